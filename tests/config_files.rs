@@ -241,7 +241,8 @@ outrigger.yaml: 5 errors
 
 #[test]
 fn json_findings_carry_positions_in_characters_and_key_paths() {
-    let findings = parse(&with("routes: [{ name: \"ü\", service: é }]\n")).unwrap_err().to_json();
+    let findings =
+        serde_json::json!(parse(&with("routes: [{ name: \"ü\", service: é }]\n")).unwrap_err().to_document());
     let first = &findings["items"][0];
     assert_eq!((&first["code"], &first["severity"]), (&"OR112".into(), &"error".into()));
     assert_eq!((&first["line"], &first["column"], &first["end_column"]), (&4.into(), &18.into(), &21.into()));
@@ -739,7 +740,7 @@ fn quoted_lines_hide_the_secrets_that_are_written_in_the_file() {
             parse(&with(&format!("{section}\n"))).map_or_else(|errors| errors, |(_, warnings)| warnings);
         let rendered = findings.render_text(Style::Plain);
         assert!(rendered.contains("*******"), "{section}: the line must be quoted: {rendered}");
-        let all = format!("{rendered} {} {findings:?}", findings.to_json());
+        let all = format!("{rendered} {} {findings:?}", serde_json::json!(findings.to_document()));
         assert!(!all.contains("hunter2") && !all.contains("1a1a"), "{all}");
     }
     let findings = parse(&with("admin: { token: \"${env:NOT_SET}\" }\n")).unwrap_err();
@@ -768,7 +769,7 @@ services: { api: { endpoints: [\"${env:A}\"], health_check: { path: \"${env:A}\"
     let findings = config::parse("x", &text, &Secrets).unwrap_err();
     assert_eq!(findings.items().len(), 12);
     assert!(!findings.render_text(Style::Plain).contains("hunter2"));
-    assert!(!findings.to_json().to_string().contains("hunter2"));
+    assert!(!serde_json::json!(findings.to_document()).to_string().contains("hunter2"));
 }
 
 proptest! {
@@ -778,7 +779,7 @@ proptest! {
     fn arbitrary_text_never_panics(text in "\\PC{0,200}") {
         if let Err(findings) = parse(&text) {
             prop_assert!(!findings.render_text(Style::Plain).is_empty());
-            prop_assert!(findings.to_json().is_object());
+            prop_assert!(serde_json::json!(findings.to_document()).is_object());
         }
     }
 

@@ -2,13 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
+use http::StatusCode;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
 use super::{
     Backend, Problem, Scope,
     changes::ChangeHandler,
-    response::{AdminResponse, ok},
+    response::{AdminResponse, json},
     token_auth::TokenAuthenticator,
 };
 use outrigger_rt::run_blocking;
@@ -34,6 +35,6 @@ impl Context {
     pub(super) async fn dump(&self, build: impl FnOnce() -> Value) -> Result<AdminResponse, Problem> {
         // The semaphore is never closed. If it were, the response would be built all the same.
         let _permit = self.dump_permits.acquire().await;
-        Ok(run_blocking(|| ok(&build())))
+        Ok(run_blocking(|| json(StatusCode::OK, &build())))
     }
 }

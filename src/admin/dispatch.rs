@@ -4,8 +4,6 @@ use std::sync::Arc;
 
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
-use serde::Deserialize;
-use serde_json::{Value, json};
 
 use super::{
     Backend, Problem, ReloadMode, ReportFuture, Scope,
@@ -18,9 +16,11 @@ use super::{
     guard, keyring, kv,
     query::parse_flag,
     raft,
-    response::{self, AdminResponse, Author, ok},
+    response::{self, AdminResponse, Author},
 };
 use crate::changes::ChangeRequest;
+use outrigger_api::Document as _;
+use outrigger_api::sidecar::{Index, IndexEntry, LogChange, LogLevel};
 use outrigger_store::Store;
 use outrigger_telemetry::metrics::{AdminResult, OPENMETRICS};
 
@@ -69,13 +69,14 @@ async fn route(
     let backend = &context.backend;
     let name = path_param(pattern, request.uri().path()).unwrap_or_default().to_owned();
     match handler {
-        Handler::Index => Ok(ok(&index(context.scope))),
-        Handler::Live => Ok(response::health(&backend.liveness(), is_verbose(&request)?)),
+        Handler::Index => Ok(response::document(&index(context.scope))),
+        Handler::Live => Ok(response::health(backend.liveness(), is_verbose(&request)?)),
         Handler::Ready => Ok(response::readiness(&**backend, is_verbose(&request)?)),
         Handler::Metrics => metrics(backend, response::prefers_openmetrics(request.headers())).await,
+        Handler::OpenApi => Ok(response::content("application/json", outrigger_api::OPENAPI)),
         Handler::Document(build) => context.dump(|| build(&**backend)).await,
         Handler::Intentions if guard::is_change(request.method()) => evaluate_request(context, request).await,
-        Handler::Intentions => context.dump(|| backend.intentions()).await,
+        Handler::Intentions => context.dump(|| backend.intentions().to_json()).await,
         Handler::Change(_) | Handler::Kv | Handler::Leases | Handler::Lease => {
             let store = kv::require_store(author::store_for(context, caller, &request).await)?;
             let result = handle_store_request(context, &store, (*handler, &name), request).await;
@@ -84,15 +85,15 @@ async fn route(
             response.extensions_mut().insert(Author(store.author().to_owned()));
             Ok(response)
         }
-        Handler::Certificates => backend.certificates().map(|document| ok(&document)),
-        Handler::Members => backend.members().map(|document| ok(&document)),
+        Handler::Certificates => Ok(response::document(&backend.certificates()?)),
+        Handler::Members => Ok(response::document(&backend.members()?)),
         Handler::Keyring if guard::is_change(request.method()) => {
             context.auth.require_operator(request.headers())?;
             keyring_command(backend, request).await
         }
-        Handler::Keyring => backend.keyring().map(|document| ok(&document)),
-        Handler::Raft => kv::raft_status(backend.store()).map(|document| ok(&document)),
-        Handler::RaftMembers => raft::members(backend.store()).await.map(|document| ok(&document)),
+        Handler::Keyring => Ok(response::document(&backend.keyring()?)),
+        Handler::Raft => raft::status(backend.store()).map(|status| response::document(&status)),
+        Handler::RaftMembers => raft::members(backend.store()).await.map(|list| response::document(&list)),
         Handler::RaftCommand(verb) => {
             context.auth.require_operator(request.headers())?;
             let store = author::store_for(context, caller, &request).await;
@@ -104,7 +105,7 @@ async fn route(
         Handler::Reload => reload(backend, request).await,
         Handler::Renew => renew(backend, request).await,
         Handler::LogLevel if guard::is_change(request.method()) => set_log_level(backend, request).await,
-        Handler::LogLevel => Ok(ok(&json!({ "level": backend.log_level() }))),
+        Handler::LogLevel => Ok(response::document(&LogLevel { level: backend.log_level() })),
     }
 }
 
@@ -129,7 +130,10 @@ async fn handle_store_request(
 async fn evaluate_request(context: &Context, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
     let token = context.auth.operator_token(request.headers());
     let payload = read_body(request).await?;
-    Arc::clone(&context.backend).evaluate_request(payload, token).await.map(|document| ok(&document))
+    Arc::clone(&context.backend)
+        .evaluate_request(payload, token)
+        .await
+        .map(|document| response::document(&document))
 }
 
 /// Whether `path` matches the entry `pattern` of the list of paths.
@@ -149,13 +153,17 @@ fn endpoints_in(
     ENDPOINTS.iter().filter(move |(_, handler, ..)| scope == Scope::Full || handler.scope() == scope)
 }
 
-fn index(scope: Scope) -> Value {
-    let endpoints: Vec<Value> = endpoints_in(scope)
-        .map(|(path, _, methods, purpose)| {
-            json!({ "path": path, "methods": methods.split(", ").collect::<Vec<_>>(), "purpose": purpose })
-        })
-        .collect();
-    json!({ "name": "outrigger", "version": env!("CARGO_PKG_VERSION"), "endpoints": endpoints })
+fn index(scope: Scope) -> Index {
+    let endpoints = endpoints_in(scope).map(|&(path, _, methods, purpose)| IndexEntry {
+        path: path.to_owned(),
+        methods: methods.split(", ").map(str::to_owned).collect(),
+        purpose: purpose.to_owned(),
+    });
+    Index {
+        name: "outrigger".to_owned(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        endpoints: endpoints.collect(),
+    }
 }
 
 fn is_verbose<B>(request: &Request<B>) -> Result<bool, Problem> {
@@ -179,13 +187,14 @@ async fn reload(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Resul
     let mode = if dry_run { ReloadMode::DryRun } else { ReloadMode::Apply };
     read_body(request).await?;
     let report = detached("reload", Arc::clone(backend).reload(mode)).await?;
-    Ok(response::with_detail(ok(&report), format!("changed: {}", report["changed"])))
+    let changed = serde_json::to_string(&report.changed).unwrap_or_default();
+    Ok(response::with_detail(response::document(&report), format!("changed: {changed}")))
 }
 
 async fn renew(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
     read_body(request).await?;
     // A token is valid once, so the certificates that it pays for must be installed.
-    detached("renewal", Arc::clone(backend).renew()).await.map(|report| ok(&report))
+    detached("renewal", Arc::clone(backend).renew()).await.map(|report| response::document(&report))
 }
 
 #[expect(
@@ -206,7 +215,7 @@ async fn keyring_command(
     let result = task.await.map_err(|error| internal("keyring command", &error))?;
     Ok(response::with_outcome(
         &description,
-        result.map(|report| (ok(&report), keyring::describe_report(&report))),
+        result.map(|report| (response::document(&report), keyring::describe_report(&report))),
     ))
 }
 
@@ -215,14 +224,8 @@ async fn keyring_command(
     clippy::disallowed_methods,
     reason = "continues if the client disconnects; the control runtime ends it"
 )]
-async fn detached(what: &str, work: ReportFuture) -> Result<Value, Problem> {
+async fn detached<T: Send + 'static>(what: &str, work: ReportFuture<T>) -> Result<T, Problem> {
     tokio::spawn(work).await.map_err(|error| internal(what, &error))?
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct LogChange {
-    level: String,
 }
 
 async fn set_log_level(
@@ -231,8 +234,8 @@ async fn set_log_level(
 ) -> Result<AdminResponse, Problem> {
     let change: LogChange = parse(&read_body(request).await?, "a body like {\"level\": \"debug\"}")?;
     backend.set_log_level(&change.level).map_err(Problem::invalid)?;
-    let level = backend.log_level();
-    Ok(response::with_detail(ok(&json!({ "level": level })), format!("level: {level}")))
+    let current = LogLevel { level: backend.log_level() };
+    Ok(response::with_detail(response::document(&current), format!("level: {}", current.level)))
 }
 
 /// Parses a query that may only contain one switch: `name`, `name=true` or `name=false`. Anything else is rejected,

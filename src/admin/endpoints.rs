@@ -9,6 +9,7 @@ use super::{
     raft::Verb::{self, *},
 };
 use crate::changes::ChangePath::{self, *};
+use outrigger_api::Document as _;
 use outrigger_types::RecordKind;
 
 /// Handler of a path.
@@ -18,6 +19,7 @@ pub(super) enum Handler {
     Live,
     Ready,
     Metrics,
+    OpenApi,
     /// A document whose size grows with the configuration.
     Document(fn(&(dyn Backend + 'static)) -> Value),
     Intentions,
@@ -46,15 +48,21 @@ impl Handler {
 }
 
 /// Path, handler, methods, purpose.
-pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 40] = [
+pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 41] = [
     ("/", Index, READ, "list of all paths"),
     ("/livez", Live, READ, "liveness probe; ?verbose"),
     ("/readyz", Ready, READ, "readiness probe; ?verbose"),
     ("/metrics", Metrics, READ, "metrics in the Prometheus text format"),
-    ("/v1/status", Document(Backend::status), READ, "status of the sidecar"),
-    ("/v1/config", Document(Backend::config), READ, "current configuration, without secrets"),
-    ("/v1/services", Document(Backend::services), READ, "services and their endpoints"),
-    ("/v1/routes", Document(|backend| backend.routes()), READ, "routes in the order of evaluation"),
+    ("/v1/openapi.json", OpenApi, READ, "description of this API in OpenAPI 3.1"),
+    ("/v1/status", Document(|backend| backend.status().to_json()), READ, "status of the sidecar"),
+    (
+        "/v1/config",
+        Document(|backend| backend.config().to_json()),
+        READ,
+        "current configuration, without secrets",
+    ),
+    ("/v1/services", Document(|backend| backend.services().to_json()), READ, "services and their endpoints"),
+    ("/v1/routes", Document(|backend| backend.routes().to_json()), READ, "routes in the order of evaluation"),
     (
         "/v1/routes/{name}",
         Change(Shared(RecordKind::Route)),
@@ -73,14 +81,19 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 40] = [
         "PUT, DELETE",
         "a shared authorization rule: the body is an item of `intentions.rules`, optionally with a `destination`",
     ),
-    ("/v1/policies", Document(|backend| backend.policies()), READ, "policies of upstream services"),
+    ("/v1/policies", Document(|backend| backend.policies().to_json()), READ, "policies of upstream services"),
     (
         "/v1/policies/{name}",
         Change(Shared(RecordKind::Policy)),
         "PUT, DELETE",
         "a shared policy of an upstream service: the body has keys of `services.NAME`",
     ),
-    ("/v1/ratelimits", Document(|backend| backend.rate_limits()), READ, "rate limits of this service"),
+    (
+        "/v1/ratelimits",
+        Document(|backend| backend.rate_limits().to_json()),
+        READ,
+        "rate limits of this service",
+    ),
     (
         "/v1/ratelimits/{name}",
         Change(Shared(RecordKind::Limit)),

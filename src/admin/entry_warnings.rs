@@ -15,7 +15,7 @@ pub(super) async fn collect(backend: &Arc<dyn Backend>, operations: &[Operation]
         let Some((kind, name)) = RecordKind::from_key(key.as_str()) else { continue };
         let unknown = UnknownNames::Accepted;
         match Arc::clone(backend).check_shared(kind, name.to_owned(), value.clone(), unknown).await {
-            Ok(checked) => warnings.extend(checked["warnings"].as_str().map(str::to_owned)),
+            Ok(found) => warnings.extend(found),
             Err(problem) => warnings.push(format!("{key} is written, but ignored: {}", problem.detail())),
         }
     }

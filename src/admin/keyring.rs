@@ -2,39 +2,36 @@
 //! marks.
 
 use http::StatusCode;
-use serde::Deserialize;
-use serde_json::{Value, json};
 
 use super::Problem;
-use outrigger_api::API;
+use outrigger_api::sidecar::{GossipKeyItem, GossipKeyList, KeyringChange, KeyringFailure, KeyringReport};
 use outrigger_membership::{
-    GossipKey, GossipKeyId, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport,
+    self as membership, GossipKey, GossipKeyId, GossipKeyUsage, KeyringCommand, KeyringError,
 };
 
 /// Lists the keys, and how many members have each.
-pub fn key_list(keys: &[GossipKeyUsage]) -> Value {
-    let item = |key: &GossipKeyUsage| {
-        json!({
-            "mark": key.id.to_string(),
-            "primary": key.is_primary,
-            "holders": key.holders,
-            "sealers": key.primary_users,
-            "members": key.members,
-        })
+pub fn key_list(keys: &[GossipKeyUsage]) -> GossipKeyList {
+    let item = |key: &GossipKeyUsage| GossipKeyItem {
+        mark: key.id.to_string(),
+        primary: key.is_primary,
+        holders: key.holders,
+        sealers: key.primary_users,
+        members: key.members,
     };
-    json!({ "apiVersion": API, "kind": "KeyList", "items": keys.iter().map(item).collect::<Vec<_>>() })
+    GossipKeyList { items: keys.iter().map(item).collect() }
 }
 
 /// Reports the result of a command for the key `mark`.
-pub fn keyring_report(mark: GossipKeyId, report: &KeyringReport) -> Value {
-    let failed = report.failed.iter();
-    json!({
-        "apiVersion": API,
-        "kind": "KeyringReport",
-        "mark": mark.to_string(),
-        "done": report.done.iter().map(AsRef::as_ref).collect::<Vec<&str>>(),
-        "failed": failed.map(|(node, reason)| json!({ "node": &**node, "reason": reason })).collect::<Vec<_>>(),
-    })
+pub fn keyring_report(mark: GossipKeyId, report: &membership::KeyringReport) -> KeyringReport {
+    let failed = report
+        .failed
+        .iter()
+        .map(|(node, reason)| KeyringFailure { node: node.to_string(), reason: reason.clone() });
+    KeyringReport {
+        mark: mark.to_string(),
+        done: report.done.iter().map(ToString::to_string).collect(),
+        failed: failed.collect(),
+    }
 }
 
 /// The mark of the key in a command.
@@ -59,15 +56,6 @@ impl From<KeyringError> for Problem {
     }
 }
 
-/// JSON form of a command.
-#[derive(Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum KeyringCommandBody {
-    Install(String),
-    Use(String),
-    Remove(String),
-}
-
 /// Parses a command from the body of a request.
 pub(super) fn parse_command(body: &[u8]) -> Result<KeyringCommand, Problem> {
     // Without the error of the parser, which would quote the body, and that may contain a key.
@@ -76,11 +64,11 @@ pub(super) fn parse_command(body: &[u8]) -> Result<KeyringCommand, Problem> {
         Problem::bad_request(detail)
     })?;
     Ok(match parsed {
-        KeyringCommandBody::Install(key) => {
+        KeyringChange::Install(key) => {
             KeyringCommand::Install(GossipKey::parse(&key).map_err(Problem::invalid)?)
         }
-        KeyringCommandBody::Use(mark) => KeyringCommand::Use(mark.parse().map_err(Problem::invalid)?),
-        KeyringCommandBody::Remove(mark) => KeyringCommand::Remove(mark.parse().map_err(Problem::invalid)?),
+        KeyringChange::Use(mark) => KeyringCommand::Use(mark.parse().map_err(Problem::invalid)?),
+        KeyringChange::Remove(mark) => KeyringCommand::Remove(mark.parse().map_err(Problem::invalid)?),
     })
 }
 
@@ -95,10 +83,9 @@ pub(super) fn describe_command(command: &KeyringCommand) -> String {
 }
 
 /// Describes the result for the audit log.
-pub(super) fn describe_report(report: &Value) -> String {
-    let done = report["done"].as_array().map_or(0, Vec::len);
-    let nodes = report["failed"].as_array().into_iter().flatten().filter_map(|one| one["node"].as_str());
-    let nodes: Vec<&str> = nodes.collect();
+pub(super) fn describe_report(report: &KeyringReport) -> String {
+    let done = report.done.len();
+    let nodes: Vec<&str> = report.failed.iter().map(|one| &*one.node).collect();
     match nodes.is_empty() {
         true => format!("done on {done}"),
         false => format!("done on {done}, failed on {}", nodes.join(", ")),
@@ -107,6 +94,8 @@ pub(super) fn describe_report(report: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     const KEY: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
@@ -153,15 +142,18 @@ mod tests {
 
     #[test]
     fn a_keyring_report_names_the_nodes_that_failed() {
-        let report = KeyringReport {
+        let report = membership::KeyringReport {
             done: vec!["a".into(), "b".into()],
             failed: vec![("c".into(), "no answer".to_owned())],
         };
         let body = keyring_report(GossipKeyId(0xff), &report);
-        assert_eq!(body["mark"], "000000ff");
-        assert_eq!(body["failed"], json!([{ "node": "c", "reason": "no answer" }]));
+        assert_eq!(json!(body)["mark"], "000000ff");
+        assert_eq!(json!(body)["failed"], json!([{ "node": "c", "reason": "no answer" }]));
         assert_eq!(describe_report(&body), "done on 2, failed on c");
-        assert_eq!(describe_report(&keyring_report(GossipKeyId(1), &KeyringReport::default())), "done on 0");
+        assert_eq!(
+            describe_report(&keyring_report(GossipKeyId(1), &membership::KeyringReport::default())),
+            "done on 0"
+        );
     }
 
     #[test]
@@ -174,6 +166,6 @@ mod tests {
             members: 4,
         };
         let item = json!({ "mark": "00000abc", "primary": true, "holders": 3, "sealers": 2, "members": 4 });
-        assert_eq!(key_list(&[key])["items"], json!([item]));
+        assert_eq!(json!(key_list(&[key]))["items"], json!([item]));
     }
 }

@@ -15,7 +15,6 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use http::{Method, Request, StatusCode};
 use hyper::body::Incoming;
-use serde_json::Value;
 
 use self::{
     idempotency::IdempotencyKey,
@@ -29,29 +28,16 @@ use super::{
     response::{self, AdminResponse},
     timeouts::STORE_TIMEOUT,
 };
-use outrigger_api::API;
+use outrigger_api::store::{KeyChangeList, TransactionReport, WriteReport};
 use outrigger_rt::clock;
 use outrigger_store::{
     Readable as _, Store, StoreError, Transactional as _, Watch as _, Watchable as _, transfer_time,
 };
 use outrigger_store_core::{
-    command::{RequestError, Transaction},
+    command::{Operation, RequestError, Transaction},
     key::{Key, OpId, Revision},
     outcome::{CommandResult, OperationResult, Outcome},
 };
-
-/// Status of the store.
-pub fn raft_status(store: Option<Store>) -> Result<Value, Problem> {
-    let status = require_store(store)?.status();
-    let status = status.and_then(|status| serde_json::to_value(status).ok());
-    let Some(Value::Object(mut document)) = status else {
-        let detail = "this sidecar does not use the embedded store; its store is an etcd or in memory";
-        return Err(Problem::not_found(detail));
-    };
-    document.insert("apiVersion".to_owned(), API.into());
-    document.insert("kind".to_owned(), "StoreStatus".into());
-    Ok(Value::Object(document))
-}
 
 /// Handles a request to the store.
 pub async fn handle(
@@ -108,26 +94,33 @@ pub async fn write_key(
     key: &Key,
     value: Option<Bytes>,
     if_revision: Option<u64>,
-) -> Result<(Value, String), Problem> {
-    let change = parse::change(key, value, if_revision);
-    let result = execute(store, Store::next_op()?, change).await?;
-    Ok((result.document, result.detail))
+) -> Result<(WriteReport, String), Problem> {
+    let KvWrite { transaction, kind, .. } = parse::change(key, value, if_revision);
+    execute(store, Store::next_op()?, transaction).await?.write_report(kind)
 }
 
 async fn read(store: &Store, read: KvRead) -> Result<AdminResponse, Problem> {
-    let document = match read {
+    Ok(match read {
         KvRead::Key(key, level) => match with_timeout(store.get(&key, level)).await? {
-            Some(found) => json::entry(&key, &found),
+            Some(found) => response::document(&json::item(&key, &found)),
             None => return Err(parse::key_not_found(&key)),
         },
-        KvRead::Scan(scan, level) => json::page(&with_timeout(store.scan(&scan, level)).await?),
-        KvRead::Watch { prefix, after, wait } => watch(store, &prefix, after, wait).await?,
-    };
-    Ok(response::ok(&document))
+        KvRead::Scan(scan, level) => {
+            response::document(&json::page(&with_timeout(store.scan(&scan, level)).await?))
+        }
+        KvRead::Watch { prefix, after, wait } => {
+            response::document(&watch(store, &prefix, after, wait).await?)
+        }
+    })
 }
 
 /// Returns changes as soon as there are any, or none after `wait`.
-async fn watch(store: &Store, prefix: &str, after: Revision, wait: Duration) -> Result<Value, Problem> {
+async fn watch(
+    store: &Store,
+    prefix: &str,
+    after: Revision,
+    wait: Duration,
+) -> Result<KeyChangeList, Problem> {
     let mut watch = store.watch(prefix, after);
     let changes = match tokio::time::timeout(wait, watch.next()).await {
         Ok(changes) => changes?,
@@ -163,43 +156,87 @@ async fn write(
     change: Result<KvWrite, Problem>,
 ) -> Result<AdminResponse, Problem> {
     let started = clock::now();
-    let change = match change {
+    let KvWrite { kind, transaction, description } = match change {
         Ok(change) => change,
         // The error may quote the body.
         Err(problem) => {
             return Ok(response::with_detail(problem.to_response(), "invalid request".to_owned()));
         }
     };
-    let warnings = entry_warnings::collect(backend, &change.transaction.then).await;
-    let description = change.description.clone();
-    let result = match execute(store, op, change).await {
-        Ok(WriteResult { mut document, detail, shared_revision }) => {
-            if !warnings.is_empty() {
-                document["warnings"] = warnings.join("\n").into();
+    let warnings = entry_warnings::collect(backend, &transaction.then).await;
+    let warnings = (!warnings.is_empty()).then(|| warnings.join("\n"));
+    let result = async {
+        let executed = execute(store, op, transaction).await?;
+        let pending = if executed.changes_shared() {
+            await_applied::wait(backend, executed.revision, started).await
+        } else {
+            None
+        };
+        Ok(match kind {
+            WriteKind::Put | WriteKind::Delete => {
+                let (report, detail) = executed.write_report(kind)?;
+                (response::document(&WriteReport { warnings, pending, ..report }), detail)
             }
-            if let Some(revision) = shared_revision {
-                if let Some(pending) = await_applied::wait(backend, revision, started).await {
-                    document["pending"] = pending.into();
-                }
+            WriteKind::Transaction => {
+                let (report, detail) = executed.transaction_report();
+                (response::document(&TransactionReport { warnings, pending, ..report }), detail)
             }
-            Ok((response::ok(&document), detail))
-        }
-        Err(problem) => Err(problem),
+        })
     };
-    Ok(response::with_outcome(&description, result))
+    Ok(response::with_outcome(&description, result.await))
 }
 
-/// A successful write.
-struct WriteResult {
-    document: Value,
-    /// Result for the audit log.
-    detail: String,
-    /// Its revision, if it changes shared configuration.
-    shared_revision: Option<Revision>,
+/// A transaction that the store has executed.
+struct Executed {
+    transaction: Transaction,
+    revision: Revision,
+    held: bool,
+    results: Vec<OperationResult>,
 }
 
-async fn execute(store: &Store, op: OpId, change: KvWrite) -> Result<WriteResult, Problem> {
-    let KvWrite { transaction, kind, .. } = change;
+impl Executed {
+    /// The operations that were run.
+    fn branch(&self) -> &[Operation] {
+        if self.held { &self.transaction.then } else { &self.transaction.otherwise }
+    }
+
+    fn changes_shared(&self) -> bool {
+        await_applied::changes_shared(self.branch(), &self.results)
+    }
+
+    /// The result of a put or a delete, for the response and for the audit log; 409 if its condition failed.
+    fn write_report(&self, kind: WriteKind) -> Result<(WriteReport, String), Problem> {
+        if !self.held {
+            return Err(conflict(&self.transaction, &self.results));
+        }
+        let existed = matches!(self.results.first(), Some(OperationResult::Deleted(1..)));
+        let deleted = (kind == WriteKind::Delete).then_some(existed);
+        let detail = match deleted {
+            Some(false) => "key did not exist".to_owned(),
+            Some(true) | None => format!("revision {}", self.revision),
+        };
+        Ok((
+            WriteReport {
+                revision: Some(self.revision.0),
+                deleted: deleted.map(Some),
+                ..WriteReport::default()
+            },
+            detail,
+        ))
+    }
+
+    /// The result of a transaction, for the response and for the audit log.
+    fn transaction_report(&self) -> (TransactionReport, String) {
+        let Self { revision, held, .. } = *self;
+        let detail = if held { "held" } else { "did not hold" };
+        (
+            json::transaction(revision, held, self.branch(), &self.results),
+            format!("{detail}, revision {revision}"),
+        )
+    }
+}
+
+async fn execute(store: &Store, op: OpId, transaction: Transaction) -> Result<Executed, Problem> {
     let original = transaction.clone();
     let timeout = STORE_TIMEOUT + transfer_time(transaction.size());
     let written = store.transact(op, transaction);
@@ -207,23 +244,7 @@ async fn execute(store: &Store, op: OpId, change: KvWrite) -> Result<WriteResult
     let Outcome { revision, result: CommandResult::Transacted { held, results } } = outcome else {
         return Err(StoreError::Failed("unexpected result of a transaction".to_owned()).into());
     };
-    let branch = if held { &original.then } else { &original.otherwise };
-    let shared_revision = await_applied::changes_shared(branch, &results).then_some(revision);
-    let (document, detail) = match kind {
-        WriteKind::Put | WriteKind::Delete if !held => return Err(conflict(&original, &results)),
-        WriteKind::Put => (json::put(revision), format!("revision {revision}")),
-        WriteKind::Delete => {
-            let deleted = matches!(results.first(), Some(OperationResult::Deleted(1..)));
-            let detail =
-                if deleted { format!("revision {revision}") } else { "key did not exist".to_owned() };
-            (json::deleted(revision, deleted), detail)
-        }
-        WriteKind::Transaction => {
-            let detail = if held { "held" } else { "did not hold" };
-            (json::transaction(revision, held, branch, &results), format!("{detail}, revision {revision}"))
-        }
-    };
-    Ok(WriteResult { document, detail, shared_revision })
+    Ok(Executed { transaction: original, revision, held, results })
 }
 
 /// The condition of a put or a delete failed. The other branch has read the current revision.
@@ -237,7 +258,7 @@ fn conflict(transaction: &Transaction, results: &[OperationResult]) -> Problem {
         Revision(0) => format!("there is no key `{key}`"),
         Revision(current) => format!("the last change of `{key}` was at revision {current}"),
     };
-    Problem::conflict(detail).with("revision", current.0.into())
+    Problem::conflict(detail).with_revision(current.0)
 }
 
 impl From<StoreError> for Problem {
@@ -262,7 +283,7 @@ impl From<StoreError> for Problem {
         };
         let problem = Self::new(status, error.to_string());
         match error {
-            StoreError::Compacted { oldest } => problem.with("oldest", oldest.0.into()),
+            StoreError::Compacted { oldest } => problem.with_oldest(oldest.0),
             _ => problem,
         }
     }

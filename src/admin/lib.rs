@@ -32,7 +32,6 @@ mod token_auth;
 
 use std::{net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use serde_json::Value;
 use tokio::sync::watch;
 
@@ -41,7 +40,11 @@ pub use self::{
     members::{member_list, member_summary},
     response::Problem,
     server::{Listener, ServeParams, serve},
-    shared_backend::SharedBackend,
+    shared_backend::{MinuteCounts, SharedBackend, VoteResult},
+};
+use outrigger_api::sidecar::{
+    Certificates, ConditionName, EffectiveConfig, GossipKeyList, HealthCheck, KeyringReport, MemberList,
+    ReloadReport, Renewal, ServiceList, Status,
 };
 pub use outrigger_api::{
     API,
@@ -60,17 +63,6 @@ pub enum Scope {
     Full,
     /// Health and metrics.
     MetricsOnly,
-}
-
-/// Result of one health check.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Check {
-    /// Its name, a single word.
-    pub name: &'static str,
-    /// Whether it passes.
-    pub ok: bool,
-    /// The reason, as text.
-    pub detail: String,
 }
 
 /// Whether a reload changes anything.
@@ -93,8 +85,8 @@ pub struct SidecarsQuery {
     pub wait: Duration,
 }
 
-/// Result of an operation: a JSON report, or why nothing was changed.
-pub type ReportFuture = Pin<Box<dyn Future<Output = Result<Value, Problem>> + Send>>;
+/// Result of an operation: a report, or why nothing was changed.
+pub type ReportFuture<T = Value> = Pin<Box<dyn Future<Output = Result<T, Problem>> + Send>>;
 
 /// Data and operations behind the admin API; implemented by the composition root.
 ///
@@ -103,11 +95,11 @@ pub type ReportFuture = Pin<Box<dyn Future<Output = Result<Value, Problem>> + Se
 /// with the configuration are requested one at a time.
 pub trait Backend: SharedBackend + Send + Sync + 'static {
     /// Liveness checks. The process should be restarted if any of them fails.
-    fn liveness(&self) -> Vec<Check>;
+    fn liveness(&self) -> Vec<HealthCheck>;
     /// Readiness checks. The sidecar should get no traffic if any of them fails.
-    fn readiness(&self) -> Vec<Check>;
+    fn readiness(&self) -> Vec<HealthCheck>;
     /// Names of the current conditions, without details, because this needs no token.
-    fn conditions(&self) -> Value;
+    fn conditions(&self) -> Vec<ConditionName>;
     /// All metrics in the Prometheus text format.
     fn metrics(&self) -> String;
     /// All metrics in the OpenMetrics text format, if there are exemplars.
@@ -115,36 +107,36 @@ pub trait Backend: SharedBackend + Send + Sync + 'static {
         None
     }
     /// The status, as shown by `outrigger status`.
-    fn status(&self) -> Value;
+    fn status(&self) -> Status;
     /// The current configuration, without secrets.
-    fn config(&self) -> Value;
+    fn config(&self) -> EffectiveConfig;
     /// Services and their endpoints.
-    fn services(&self) -> Value;
+    fn services(&self) -> ServiceList;
     /// Certificate chain and trusted roots of the sidecar, without the private key.
     ///
     /// # Errors
     /// 404 without mTLS.
-    fn certificates(&self) -> Result<Value, Problem>;
+    fn certificates(&self) -> Result<Certificates, Problem>;
     /// The members of the mesh.
     ///
     /// # Errors
     /// 404 without a mesh.
-    fn members(&self) -> Result<Value, Problem>;
+    fn members(&self) -> Result<MemberList, Problem>;
     /// The gossip keys, by their marks.
     ///
     /// # Errors
     /// 404 without a mesh.
-    fn keyring(&self) -> Result<Value, Problem>;
+    fn keyring(&self) -> Result<GossipKeyList, Problem>;
     /// Changes the keyrings of all members. Continues if the client disconnects.
-    fn keyring_command(self: Arc<Self>, command: KeyringCommand) -> ReportFuture;
+    fn keyring_command(self: Arc<Self>, command: KeyringCommand) -> ReportFuture<KeyringReport>;
     /// The replicated store; `None` without one.
     fn store(&self) -> Option<Store>;
     /// Revision of the shared configuration that requests are served with.
     fn applied_revision(&self) -> watch::Receiver<Revision>;
     /// Reloads the configuration. Continues if the client disconnects.
-    fn reload(self: Arc<Self>, mode: ReloadMode) -> ReportFuture;
+    fn reload(self: Arc<Self>, mode: ReloadMode) -> ReportFuture<ReloadReport>;
     /// Renews the certificates, or reads their files. Continues if the client disconnects.
-    fn renew(self: Arc<Self>) -> ReportFuture;
+    fn renew(self: Arc<Self>) -> ReportFuture<Renewal>;
     /// The log level.
     fn log_level(&self) -> String;
     /// Changes the log level.

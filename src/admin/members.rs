@@ -1,72 +1,63 @@
-//! Members of the mesh as JSON, and their counts. Pure; the caller provides view and time.
+//! Members of the mesh as a document, and their counts. Pure; the caller provides view and time.
 
 use std::collections::BTreeMap;
 
-use serde_json::{Map, Value, json};
-
-use super::response::extend;
-use outrigger_api::API;
-use outrigger_membership::{Facts, Health, Member, MemberId, MemberState, MembershipView, Routable};
+use outrigger_api::sidecar::{MemberCounts, MemberList, MeshMember};
+use outrigger_membership::{Health, Member, MemberId, MemberState, MembershipView, Routable};
 use outrigger_types::Mono;
 
 /// All members, sorted by name; those without a known name come last.
-pub fn member_list(view: &MembershipView, now: Mono) -> Value {
+pub fn member_list(view: &MembershipView, now: Mono) -> MemberList {
     let names: BTreeMap<MemberId, &str> =
         view.members.iter().filter_map(|member| Some((member.id, &*member.facts.as_ref()?.node))).collect();
     let mut members: Vec<&Member> = view.members.iter().map(AsRef::as_ref).collect();
     members.sort_by_key(|member| (!names.contains_key(&member.id), names.get(&member.id), member.id));
-    json!({
-        "apiVersion": API,
-        "kind": "MemberList",
-        "items": members.into_iter().map(|one| member(one, &names, now)).collect::<Vec<_>>(),
-        "own": view.own.map(|id| id.to_string()),
-        "revision": view.revision,
-        "health_score": view.health_score,
-        "isolated": view.is_isolated,
-    })
+    MemberList {
+        items: members.into_iter().map(|one| member(one, &names, now)).collect(),
+        own: view.own.map(|id| id.to_string()),
+        revision: view.revision,
+        health_score: view.health_score,
+        isolated: view.is_isolated,
+    }
 }
 
 /// Number of members by state.
-pub fn member_summary(view: &MembershipView) -> Value {
-    let counts = MemberState::ALL.map(|state| (state.as_str().to_owned(), view.count(state).into()));
-    let mut summary: Map<String, Value> = counts.into_iter().collect();
-    summary.insert("isolated".to_owned(), view.is_isolated.into());
-    Value::Object(summary)
+pub fn member_summary(view: &MembershipView) -> MemberCounts {
+    MemberCounts {
+        alive: view.count(MemberState::Alive),
+        suspect: view.count(MemberState::Suspect),
+        dead: view.count(MemberState::Dead),
+        left: view.count(MemberState::Left),
+        isolated: view.is_isolated,
+    }
 }
 
-fn member(member: &Member, names: &BTreeMap<MemberId, &str>, now: Mono) -> Value {
+fn member(member: &Member, names: &BTreeMap<MemberId, &str>, now: Mono) -> MeshMember {
     let accuser = |id: &MemberId| names.get(id).map_or_else(|| id.to_string(), |name| (*name).to_owned());
-    let mut document = json!({
-        "id": member.id.to_string(),
-        "address": member.address.to_string(),
-        "state": member.state.as_str(),
-        "since_seconds": now.since(member.since).as_secs_f64(),
-        "incarnation": member.incarnation,
-        "generation": member.generation,
-        "confirmed": member.is_confirmed,
-        "routable": routable(member.routable),
-        "accusers": member.accusers.iter().map(accuser).collect::<Vec<_>>(),
-        "round_trip_seconds": member.round_trip.map(|took| took.as_secs_f64()),
-    });
-    extend(&mut document, facts(member.facts.as_deref()));
-    document
-}
-
-/// Data that a member publishes about itself. All keys are present, even if it has not published anything yet.
-fn facts(facts: Option<&Facts>) -> Value {
-    let tag = |(name, value): (&str, &str)| (name.to_owned(), Value::from(value));
-    json!({
-        "node": facts.map(|facts| &*facts.node),
-        "service": facts.map(|facts| &*facts.service),
-        "endpoint": facts.and_then(|facts| facts.endpoint).map(|endpoint| endpoint.to_string()),
-        "zone": facts.and_then(|facts| facts.tags.zone()),
-        "version": facts.map(|facts| &*facts.version),
-        "tags": facts.map(|facts| facts.tags.iter().map(tag).collect::<Map<_, _>>()),
-        "weight": facts.map(|facts| facts.weight),
-        "health": facts.map(|facts| health(facts.health)),
-        "draining": facts.map(|facts| facts.is_draining),
-        "load": facts.map(|facts| facts.load),
-    })
+    let facts = member.facts.as_deref();
+    let tag = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
+    MeshMember {
+        id: member.id.to_string(),
+        address: member.address.to_string(),
+        state: member.state.as_str().to_owned(),
+        since_seconds: now.since(member.since).as_secs_f64(),
+        incarnation: member.incarnation,
+        generation: member.generation,
+        confirmed: member.is_confirmed,
+        routable: routable(member.routable).to_owned(),
+        accusers: member.accusers.iter().map(accuser).collect(),
+        round_trip_seconds: member.round_trip.map(|took| took.as_secs_f64()),
+        node: facts.map(|facts| facts.node.to_string()),
+        service: facts.map(|facts| facts.service.to_string()),
+        endpoint: facts.and_then(|facts| facts.endpoint).map(|endpoint| endpoint.to_string()),
+        zone: facts.and_then(|facts| facts.tags.zone()).map(str::to_owned),
+        version: facts.map(|facts| facts.version.to_string()),
+        tags: facts.map(|facts| facts.tags.iter().map(tag).collect()),
+        weight: facts.map(|facts| facts.weight),
+        health: facts.map(|facts| health(facts.health).to_owned()),
+        draining: facts.map(|facts| facts.is_draining),
+        load: facts.map(|facts| facts.load),
+    }
 }
 
 fn routable(routable: Routable) -> &'static str {
@@ -90,8 +81,11 @@ fn health(health: Health) -> &'static str {
 mod tests {
     use std::{sync::Arc, time::Duration};
 
+    use serde_json::json;
+
     use super::*;
-    use outrigger_membership::AppProtocol;
+    use outrigger_api::Document as _;
+    use outrigger_membership::{AppProtocol, Facts};
     use outrigger_types::Tags;
 
     fn named(id: u64, node: &str) -> Member {
@@ -153,7 +147,7 @@ mod tests {
             ..named(2, "api-2")
         };
         let document =
-            member_list(&view(vec![named(1, "api-1"), suspected]), Mono::from_nanos(3_500_000_000));
+            member_list(&view(vec![named(1, "api-1"), suspected]), Mono::from_nanos(3_500_000_000)).to_json();
         let expected = json!({
             "id": "0000000000000002",
             "node": "api-2",
@@ -184,7 +178,8 @@ mod tests {
 
     #[test]
     fn members_are_sorted_by_name_with_unnamed_ones_last() {
-        let document = member_list(&view(vec![unnamed(1), named(2, "b"), named(3, "a")]), Mono::ZERO);
+        let document =
+            member_list(&view(vec![unnamed(1), named(2, "b"), named(3, "a")]), Mono::ZERO).to_json();
         let ids: Vec<_> = (0..3).map(|at| document["items"][at]["id"].as_str().unwrap()).collect();
         assert_eq!(ids, ["0000000000000003", "0000000000000002", "0000000000000001"]);
         let silent = document["items"][2].as_object().unwrap();
@@ -196,6 +191,9 @@ mod tests {
     fn a_summary_counts_each_state() {
         let dead = Member { state: MemberState::Dead, ..unnamed(3) };
         let document = member_summary(&view(vec![unnamed(1), unnamed(2), dead]));
-        assert_eq!(document, json!({ "alive": 2, "suspect": 0, "dead": 1, "left": 0, "isolated": true }));
+        assert_eq!(
+            json!(document),
+            json!({ "alive": 2, "suspect": 0, "dead": 1, "left": 0, "isolated": true })
+        );
     }
 }

@@ -1,9 +1,9 @@
-//! Servers of the replicated store over HTTP: their list, commands that change it, and backups.
+//! Servers of the replicated store over HTTP: their status and list, commands that change it, and backups.
+
+mod json;
 
 use bytes::Bytes;
 use http::StatusCode;
-use serde::Deserialize;
-use serde_json::{Value, json};
 
 use super::{
     Problem,
@@ -12,7 +12,7 @@ use super::{
     response::{self, AdminResponse},
     timeouts::STORE_TIMEOUT,
 };
-use outrigger_api::API;
+use outrigger_api::store::{NodeBody, StoreMemberList, StoreOrder, StoreStatus};
 use outrigger_store::{EmbeddedStore, Level, Store, StoreError};
 use outrigger_store_core::operator_command::{MembershipError, OperatorCommand};
 
@@ -24,19 +24,18 @@ pub(super) enum Verb {
     Transfer,
 }
 
-/// Body with a node.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct NodeBody {
-    node: Option<String>,
+/// Status of the store.
+pub(super) fn status(store: Option<Store>) -> Result<StoreStatus, Problem> {
+    let detail = "this sidecar does not use the embedded store; its store is an etcd or in memory";
+    require_store(store)?.status().map(json::status).ok_or_else(|| Problem::not_found(detail))
 }
 
 /// Lists the servers of the store, and the nodes that may become one.
-pub(super) async fn members(store: Option<Store>) -> Result<Value, Problem> {
+pub(super) async fn members(store: Option<Store>) -> Result<StoreMemberList, Problem> {
     let store = require_store(store)?;
     let members = tokio::time::timeout(STORE_TIMEOUT, embedded(&store)?.members());
     let members = members.await.map_err(|_| StoreError::NoQuorum)??;
-    Ok(json!({ "apiVersion": API, "kind": "StoreMemberList", "items": members }))
+    Ok(StoreMemberList { items: members.into_iter().map(json::member).collect() })
 }
 
 /// Executes a command, and describes the result for the audit log.
@@ -55,8 +54,8 @@ pub(super) async fn execute(
     };
     let outcome = embedded(&require_store(store)?)?.run_command(command).await?;
     let done = outcome.map_err(|error| to_problem(&error)).map(|done| {
-        let document = json!({ "apiVersion": API, "kind": "StoreOrder", "steps": done.steps });
-        (response::ok(&document), done.steps.join("; "))
+        let detail = done.steps.join("; ");
+        (response::document(&StoreOrder { steps: done.steps }), detail)
     });
     Ok(response::with_outcome(&description, done))
 }

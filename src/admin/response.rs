@@ -6,7 +6,13 @@ use http::{
     header::{ACCEPT, ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS},
 };
 use http_body_util::Full;
-use serde_json::{Map, Value, json};
+use serde_json::Value;
+
+use outrigger_api::{
+    Document,
+    shared::{EntryConflict, Vote},
+    sidecar::{ConditionName, HealthCheck, HealthReport, ProblemDocument, RejectionFindings},
+};
 
 /// Outcome of a change, as text for the audit log.
 #[derive(Clone, Debug)]
@@ -23,15 +29,22 @@ pub type AdminResponse = Response<Full<Bytes>>;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Problem {
     status: StatusCode,
-    detail: String,
-    extra: Map<String, Value>,
+    /// Boxed, because most results of the handlers contain a problem.
+    document: Box<ProblemDocument>,
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "callers pass texts and errors that they no longer need")]
 impl Problem {
     /// Creates a problem with the HTTP status `status`; `detail` is a sentence for people.
     pub fn new(status: StatusCode, detail: impl Into<String>) -> Self {
-        Self { status, detail: detail.into(), extra: Map::new() }
+        let document = ProblemDocument {
+            problem_type: "about:blank".to_owned(),
+            title: status.canonical_reason().unwrap_or("Error").to_owned(),
+            status: status.as_u16(),
+            detail: detail.into(),
+            ..ProblemDocument::default()
+        };
+        Self { status, document: Box::new(document) }
     }
 
     /// 400: the request cannot be understood.
@@ -54,26 +67,52 @@ impl Problem {
         Self::new(StatusCode::UNPROCESSABLE_ENTITY, detail.to_string())
     }
 
-    /// Adds a member for programs. `type`, `title`, `status` and `detail` are reserved.
-    pub fn with(mut self, name: &str, value: Value) -> Self {
-        self.extra.insert(name.to_owned(), value);
+    /// Adds the revision of the conflicting change.
+    pub fn with_revision(mut self, revision: u64) -> Self {
+        self.document.revision = Some(revision);
+        self
+    }
+
+    /// Adds where the history starts.
+    pub fn with_oldest(mut self, oldest: u64) -> Self {
+        self.document.oldest = Some(oldest);
+        self
+    }
+
+    /// Adds the session for the next request.
+    pub fn with_session(mut self, session: String) -> Self {
+        self.document.session = Some(session);
+        self
+    }
+
+    /// Adds the entries that conflict with a change.
+    pub fn with_conflicts(mut self, conflicts: Vec<EntryConflict>) -> Self {
+        self.document.conflicts = Some(conflicts);
+        self
+    }
+
+    /// Adds the votes on a rejected change.
+    pub fn with_votes(mut self, votes: Vec<Vote>) -> Self {
+        self.document.votes = Some(votes);
+        self
+    }
+
+    /// Adds what is wrong with a configuration.
+    pub fn with_findings(mut self, findings: RejectionFindings) -> Self {
+        self.document.findings = Some(findings);
         self
     }
 
     /// The detail text.
     pub fn detail(&self) -> &str {
-        &self.detail
+        &self.document.detail
     }
 
     /// Returns the problem document as a response.
     pub fn to_response(&self) -> AdminResponse {
-        let mut members = self.extra.clone();
-        members.insert("type".into(), "about:blank".into());
-        members.insert("title".into(), self.status.canonical_reason().unwrap_or("Error").into());
-        members.insert("status".into(), self.status.as_u16().into());
-        members.insert("detail".into(), self.detail.as_str().into());
-        let text = Value::Object(members).to_string() + "\n";
-        with_detail(build_response(self.status, "application/problem+json", text), self.detail.clone())
+        let json = self.document.to_json();
+        let text = format!("{json}\n");
+        with_detail(build_response(self.status, "application/problem+json", text), self.detail().to_owned())
     }
 }
 
@@ -85,7 +124,8 @@ pub fn with_detail(mut response: AdminResponse, detail: String) -> AdminResponse
 
 /// Describes a change for the audit log: what it was, and its result or why it failed.
 pub fn with_outcome(description: &str, result: Result<(AdminResponse, String), Problem>) -> AdminResponse {
-    let (response, detail) = result.unwrap_or_else(|problem| (problem.to_response(), problem.detail));
+    let (response, detail) =
+        result.unwrap_or_else(|problem| (problem.to_response(), problem.document.detail));
     with_detail(response, format!("{description}: {detail}"))
 }
 
@@ -103,20 +143,14 @@ pub fn ok(value: &Value) -> AdminResponse {
 }
 
 /// A document, with status 200.
-pub fn document(document: &impl outrigger_api::Document) -> AdminResponse {
+pub fn document(document: &impl Document) -> AdminResponse {
     ok(&document.to_json())
 }
 
-fn json(status: StatusCode, value: &Value) -> AdminResponse {
+/// A JSON body.
+pub(super) fn json(status: StatusCode, value: &Value) -> AdminResponse {
     // Indented, because many people read it with curl.
     build_response(status, "application/json", format!("{value:#}\n"))
-}
-
-/// Adds the members of the object `extra` to the object `document`.
-pub fn extend(document: &mut Value, extra: Value) {
-    if let (Value::Object(document), Value::Object(extra)) = (document, extra) {
-        document.extend(extra);
-    }
 }
 
 /// A response other than JSON, with status 200.
@@ -144,36 +178,25 @@ pub fn prefers_openmetrics(headers: &HeaderMap) -> bool {
 }
 
 /// Health: 200 if all checks pass, else 503 with the reasons. `verbose` includes all checks.
-pub fn health(checks: &[super::Check], verbose: bool) -> AdminResponse {
-    let (status, document) = check_results(checks, verbose);
-    json(status, &document)
+pub fn health(checks: Vec<HealthCheck>, verbose: bool) -> AdminResponse {
+    health_report(checks, verbose, None)
 }
 
 /// Like [`health`], with the current conditions if `verbose`.
 pub fn readiness(backend: &dyn super::Backend, verbose: bool) -> AdminResponse {
-    let (status, mut document) = check_results(&backend.readiness(), verbose);
-    if verbose {
-        document["conditions"] = backend.conditions();
-    }
-    json(status, &document)
+    health_report(backend.readiness(), verbose, verbose.then(|| backend.conditions()))
 }
 
-fn check_results(checks: &[super::Check], verbose: bool) -> (StatusCode, Value) {
-    let ok = checks.iter().all(|check| check.ok);
-    let status = if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let mut document = json!({ "ok": ok });
-    if !ok {
-        let reasons: Vec<&str> =
-            checks.iter().filter(|check| !check.ok).map(|check| check.detail.as_str()).collect();
-        document["reason"] = reasons.join("; ").into();
-    }
-    if verbose {
-        document["checks"] = checks
-            .iter()
-            .map(|check| json!({ "name": check.name, "ok": check.ok, "detail": check.detail }))
-            .collect();
-    }
-    (status, document)
+fn health_report(
+    checks: Vec<HealthCheck>,
+    verbose: bool,
+    conditions: Option<Vec<ConditionName>>,
+) -> AdminResponse {
+    let reasons: Vec<&str> = checks.iter().filter(|check| !check.ok).map(|check| &*check.detail).collect();
+    let ok = reasons.is_empty();
+    let reason = (!ok).then(|| reasons.join("; "));
+    let report = HealthReport { ok, reason, checks: verbose.then_some(checks), conditions };
+    json(if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &report.to_json())
 }
 
 fn build_response(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> AdminResponse {

@@ -9,7 +9,6 @@
 mod shared;
 
 use std::{
-    collections::HashSet,
     sync::{
         Mutex,
         atomic::{AtomicBool, Ordering},
@@ -32,7 +31,8 @@ use super::{
     server::serve_with_head_timeout,
     *,
 };
-use outrigger_membership::{KeyringError, KeyringReport};
+use outrigger_api::sidecar::{ConfigFindings, RejectionFindings, RunningStatus};
+use outrigger_membership::{self as membership, KeyringError};
 use outrigger_store::MemoryStore;
 use outrigger_telemetry::metrics::{AdminMetrics, Registry};
 
@@ -56,55 +56,59 @@ pub struct Fake {
 }
 
 impl Fake {
-    fn meshed(&self, told: Value) -> Result<Value, Problem> {
+    fn meshed<T>(&self, told: T) -> Result<T, Problem> {
         let none = || Problem::new(StatusCode::NOT_FOUND, "the sidecar is in no mesh");
         if self.alone.load(Ordering::Relaxed) { Err(none()) } else { Ok(told) }
     }
 }
 
 impl Backend for Fake {
-    fn liveness(&self) -> Vec<Check> {
+    fn liveness(&self) -> Vec<HealthCheck> {
         vec![]
     }
 
-    fn readiness(&self) -> Vec<Check> {
+    fn readiness(&self) -> Vec<HealthCheck> {
         let ok = !self.unready.load(Ordering::Relaxed);
-        vec![Check { name: "listeners", ok, detail: "inbound on 127.0.0.1:1".into() }]
+        vec![HealthCheck { name: "listeners".into(), ok, detail: "inbound on 127.0.0.1:1".into() }]
     }
 
-    fn conditions(&self) -> Value {
-        json!([{ "name": "application-unreachable", "severity": "error" }])
+    fn conditions(&self) -> Vec<ConditionName> {
+        vec![ConditionName {
+            name: "application-unreachable".into(),
+            severity: "error".into(),
+            since: String::new(),
+        }]
     }
 
     fn metrics(&self) -> String {
         "# TYPE up gauge\nup 1\n".into()
     }
 
-    fn status(&self) -> Value {
-        json!({ "generation": 7 })
+    fn status(&self) -> Status {
+        Status::Running(Box::new(RunningStatus { routes: 7, ..RunningStatus::default() }))
     }
 
-    fn config(&self) -> Value {
-        json!({ "token": "***" })
+    fn config(&self) -> EffectiveConfig {
+        EffectiveConfig(json!({ "token": "***" }))
     }
 
-    fn services(&self) -> Value {
-        json!([{ "name": "shop" }])
+    fn services(&self) -> ServiceList {
+        ServiceList::default()
     }
 
-    fn certificates(&self) -> Result<Value, Problem> {
-        Ok(json!({ "chain_pem": "" }))
+    fn certificates(&self) -> Result<Certificates, Problem> {
+        Ok(Certificates::default())
     }
 
-    fn members(&self) -> Result<Value, Problem> {
-        self.meshed(json!({ "kind": "MemberList" }))
+    fn members(&self) -> Result<MemberList, Problem> {
+        self.meshed(MemberList::default())
     }
 
-    fn keyring(&self) -> Result<Value, Problem> {
-        self.meshed(json!({ "kind": "KeyList" }))
+    fn keyring(&self) -> Result<GossipKeyList, Problem> {
+        self.meshed(GossipKeyList::default())
     }
 
-    fn keyring_command(self: Arc<Self>, order: KeyringCommand) -> ReportFuture {
+    fn keyring_command(self: Arc<Self>, order: KeyringCommand) -> ReportFuture<KeyringReport> {
         Box::pin(async move {
             let mark = command_mark(&order);
             self.orders.lock().unwrap().push(order.clone());
@@ -113,7 +117,7 @@ impl Backend for Fake {
                     Err(KeyringError::InUse { id: mark, names: "web-1".into() }.into())
                 }
                 KeyringCommand::Install(_) | KeyringCommand::Use(_) => {
-                    self.meshed(keyring_report(mark, &KeyringReport::default()))
+                    self.meshed(keyring_report(mark, &membership::KeyringReport::default()))
                 }
             }
         })
@@ -128,7 +132,7 @@ impl Backend for Fake {
         watch::channel(Revision(revision)).1
     }
 
-    fn reload(self: Arc<Self>, mode: ReloadMode) -> ReportFuture {
+    fn reload(self: Arc<Self>, mode: ReloadMode) -> ReportFuture<ReloadReport> {
         Box::pin(async move {
             if self.slow.load(Ordering::Relaxed) {
                 self.waiting.notify_one();
@@ -137,14 +141,15 @@ impl Backend for Fake {
             self.reloads.lock().unwrap().push(mode);
             if self.unready.load(Ordering::Relaxed) {
                 let problem = Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "the file has 1 problem");
-                return Err(problem.with("problems", json!(["E001"])));
+                let findings = ConfigFindings { errors: 1, ..ConfigFindings::default() };
+                return Err(problem.with_findings(RejectionFindings::One(Box::new(findings))));
             }
-            Ok(json!({ "changed": mode == ReloadMode::Apply }))
+            Ok(ReloadReport { applied: mode == ReloadMode::Apply, ..ReloadReport::default() })
         })
     }
 
-    fn renew(self: Arc<Self>) -> ReportFuture {
-        Box::pin(async { Ok(json!({ "serial": "4a" })) })
+    fn renew(self: Arc<Self>) -> ReportFuture<Renewal> {
+        Box::pin(async { Ok(Renewal { serial: "4a".into(), ..Renewal::default() }) })
     }
 
     fn log_level(&self) -> String {

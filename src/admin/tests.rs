@@ -10,16 +10,29 @@ use tokio::{
 };
 
 use super::{server::serve_with_head_timeout, testing::*, *};
+use outrigger_api::Document as _;
 use outrigger_net::bind_unix;
 use outrigger_store::MemoryStore;
 use outrigger_telemetry::metrics::{AdminMetrics, Registry};
+
+#[tokio::test]
+async fn the_openapi_document_has_exactly_the_listed_paths_and_methods() {
+    let described = start(Scope::Full).await.get("/v1/openapi.json").await.json();
+    let described = described["paths"].as_object().unwrap().iter().flat_map(|(path, item)| {
+        item.as_object().unwrap().keys().map(move |method| format!("{} {path}", method.to_uppercase()))
+    });
+    let listed = endpoints::ENDPOINTS.iter().flat_map(|(path, _, methods, _)| {
+        methods.split(", ").filter(|method| *method != "HEAD").map(move |method| format!("{method} {path}"))
+    });
+    assert_eq!(described.collect::<std::collections::BTreeSet<_>>(), listed.collect());
+}
 
 #[tokio::test]
 async fn every_listed_path_answers() {
     let api = start(Scope::Full).await;
     let index = api.get("/").await.json();
     let listed = index["endpoints"].as_array().unwrap();
-    assert_eq!(listed.len(), 40);
+    assert_eq!(listed.len(), 41);
     for endpoint in listed {
         if endpoint["methods"].as_array().unwrap().contains(&json!("GET")) {
             let path = endpoint["path"].as_str().unwrap();
@@ -29,7 +42,7 @@ async fn every_listed_path_answers() {
             assert!(reply.has("cache-control: no-store"), "{}", reply.head);
         }
     }
-    assert_eq!(api.get("/v1/status").await.json(), json!({ "generation": 7 }));
+    assert_eq!(api.get("/v1/status").await.json(), api.backend.status().to_json());
     assert_eq!(api.get("/v1/config").await.json(), json!({ "token": "***" }));
 }
 
@@ -87,13 +100,19 @@ async fn a_wrong_method_returns_405_with_an_allow_header() {
 async fn a_reload_reports_its_outcome() {
     let api = start(Scope::Full).await;
     let own = "X-Outrigger: 1\r\n";
-    assert_eq!(api.send("POST /v1/reload", own, "").await.json(), json!({ "changed": true }));
-    assert_eq!(api.send("POST /v1/reload?dry_run", own, "").await.json(), json!({ "changed": false }));
+    let report = |applied| {
+        json!({
+            "apiVersion": "v1", "kind": "Reload", "applied": applied,
+            "changed": [], "restart_required": [], "warnings": "", "hash": "",
+        })
+    };
+    assert_eq!(api.send("POST /v1/reload", own, "").await.json(), report(true));
+    assert_eq!(api.send("POST /v1/reload?dry_run", own, "").await.json(), report(false));
     assert_eq!(*api.backend.reloads.lock().unwrap(), [ReloadMode::Apply, ReloadMode::DryRun]);
 
     api.backend.unready.store(true, Ordering::Relaxed);
     let reply = api.send("POST /v1/reload", own, "").await;
-    assert_eq!((reply.status, &reply.json()["problems"]), (422, &json!(["E001"])));
+    assert_eq!((reply.status, &reply.json()["findings"]["errors"]), (422, &json!(1)));
 }
 
 #[tokio::test]

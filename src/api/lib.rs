@@ -4,6 +4,8 @@
 //! responses accept unknown fields and have defaults for missing ones.
 
 mod document;
+#[cfg(test)]
+mod openapi;
 pub mod params;
 pub mod shared;
 pub mod sidecar;
@@ -15,6 +17,9 @@ pub use document::{Document, Received};
 
 /// Version of the JSON documents.
 pub const API: &str = "v1";
+
+/// The OpenAPI document of the admin API. A test derives the file from the types of this crate.
+pub const OPENAPI: &str = include_str!("openapi.json");
 
 /// Formats a time as in the documents: RFC 3339, to the second.
 pub fn rfc3339(time: SystemTime) -> String {

@@ -2,23 +2,25 @@
 
 mod shared;
 
-use std::{collections::HashSet, sync::Arc};
+use std::sync::Arc;
 
-use bytes::Bytes;
 use http::StatusCode;
-use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use outrigger_admin::{Backend, Check, Problem, ReloadMode, ReportFuture, SidecarsQuery};
-use outrigger_api::API;
+use outrigger_admin::{Backend, Problem, ReloadMode, ReportFuture};
+use outrigger_api::sidecar::{
+    Certificates, ConditionName, EffectiveConfig, GossipKeyList, HealthCheck, KeyringReport, MemberList,
+    ReloadReport, Renewal, ServiceList, Status,
+};
 use outrigger_config::{self as config};
 use outrigger_membership::KeyringCommand;
 use outrigger_process::state::ProcessState;
 use outrigger_rt::clock;
+use outrigger_status::{health, summary};
 use outrigger_store::Store;
 use outrigger_store_core::key::Revision;
 use outrigger_telemetry::{log::LogHandle, metrics::Registry};
-use outrigger_types::{Live, RecordKind, Secret, UnknownNames};
+use outrigger_types::Live;
 
 /// A sidecar without a certificate.
 pub(crate) struct WaitingBackend {
@@ -30,17 +32,17 @@ pub(crate) struct WaitingBackend {
 }
 
 impl Backend for WaitingBackend {
-    fn liveness(&self) -> Vec<Check> {
-        vec![Check { name: "control", ok: true, detail: "answering".to_owned() }]
+    fn liveness(&self) -> Vec<HealthCheck> {
+        health::liveness()
     }
 
-    fn readiness(&self) -> Vec<Check> {
-        vec![Check { name: "certificate", ok: false, detail: self.reason.load().to_string() }]
+    fn readiness(&self) -> Vec<HealthCheck> {
+        health::readiness_without_certificate(&self.reason.load())
     }
 
-    fn conditions(&self) -> Value {
+    fn conditions(&self) -> Vec<ConditionName> {
         // The reason is reported as a check; there is no other state yet.
-        json!([])
+        Vec::new()
     }
 
     fn metrics(&self) -> String {
@@ -51,41 +53,31 @@ impl Backend for WaitingBackend {
         self.registry.render_openmetrics(clock::now())
     }
 
-    fn status(&self) -> Value {
-        let running = self.state.running();
-        json!({
-            "apiVersion": API,
-            "kind": "Status",
-            "version": env!("CARGO_PKG_VERSION"),
-            "service": &*running.bundle.directory.local.name,
-            "state": "waiting",
-            "reason": &**self.reason.load(),
-            "started_at": humantime::format_rfc3339_seconds(self.state.started).to_string(),
-            "config": { "hash": running.hash },
-        })
+    fn status(&self) -> Status {
+        summary::waiting(&self.state, &self.reason.load())
     }
 
-    fn config(&self) -> Value {
-        config::effective_json(&self.state.running().bundle)
+    fn config(&self) -> EffectiveConfig {
+        EffectiveConfig(config::effective_json(&self.state.running().bundle))
     }
 
-    fn services(&self) -> Value {
-        json!({ "apiVersion": API, "kind": "ServiceList", "items": [] })
+    fn services(&self) -> ServiceList {
+        ServiceList { items: Vec::new() }
     }
 
-    fn certificates(&self) -> Result<Value, Problem> {
+    fn certificates(&self) -> Result<Certificates, Problem> {
         Err(self.unavailable())
     }
 
-    fn members(&self) -> Result<Value, Problem> {
+    fn members(&self) -> Result<MemberList, Problem> {
         Err(self.unavailable())
     }
 
-    fn keyring(&self) -> Result<Value, Problem> {
+    fn keyring(&self) -> Result<GossipKeyList, Problem> {
         Err(self.unavailable())
     }
 
-    fn keyring_command(self: Arc<Self>, _: KeyringCommand) -> ReportFuture {
+    fn keyring_command(self: Arc<Self>, _: KeyringCommand) -> ReportFuture<KeyringReport> {
         Box::pin(async move { Err(self.unavailable()) })
     }
 
@@ -97,11 +89,11 @@ impl Backend for WaitingBackend {
         self.state.served()
     }
 
-    fn reload(self: Arc<Self>, _: ReloadMode) -> ReportFuture {
+    fn reload(self: Arc<Self>, _: ReloadMode) -> ReportFuture<ReloadReport> {
         Box::pin(async move { Err(self.unavailable()) })
     }
 
-    fn renew(self: Arc<Self>) -> ReportFuture {
+    fn renew(self: Arc<Self>) -> ReportFuture<Renewal> {
         Box::pin(async move { Err(self.unavailable()) })
     }
 

@@ -8,7 +8,8 @@ use sd_notify::NotifyState;
 use super::signals::notify;
 use outrigger_process::{Members, state::ProcessState};
 use outrigger_rt::clock;
-use outrigger_snapshot::{EndpointSource, MeshSnapshot, SnapshotCell};
+use outrigger_snapshot::SnapshotCell;
+use outrigger_status::health::services_without_endpoints;
 use outrigger_types::Live;
 
 /// Longest wait for endpoints.
@@ -44,13 +45,6 @@ pub(super) async fn with_start_notifications<T>(
             }
         }
     }
-}
-
-/// Names of services that are discovered in the mesh or by DNS and have no endpoint.
-pub(super) fn services_without_endpoints(snapshot: &MeshSnapshot) -> Vec<&str> {
-    let clusters = snapshot.clusters.iter().filter(|one| one.endpoints.is_empty());
-    let missing = clusters.filter(|one| !matches!(one.params.source, EndpointSource::Static(_)));
-    missing.map(|cluster| &*cluster.params.name).collect()
 }
 
 /// Waits for endpoints, if other members may provide them, and then reports readiness.

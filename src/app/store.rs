@@ -2,7 +2,6 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use serde_json::{Value, json};
 use tokio::{sync::watch, time::sleep};
 
 use super::startup::RunError;
@@ -154,19 +153,6 @@ async fn report_quorum_metrics(quorum: Quorum, metrics: QuorumMetrics) {
         }
         sleep(DISK_CHECK_INTERVAL).await;
     }
-}
-
-/// Size of the leaderless keyspaces on this server, for the status; null on other nodes.
-pub(super) fn keyspace_usage(store: &Store) -> Value {
-    let Some(status) = store.quorum().and_then(Quorum::status) else { return Value::Null };
-    let status = status.borrow();
-    json!({
-        "values": status.records.saturating_sub(status.tombstones),
-        "removals": status.tombstones,
-        "bytes": status.bytes,
-        "removals_bytes": status.removed_bytes,
-        "room_bytes": status.max_bytes,
-    })
 }
 
 fn quorum_numbers(status: &QuorumStatus) -> QuorumStats {

@@ -6,9 +6,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use serde_json::{Value, json};
-
-use outrigger_api::{API, rfc3339};
+use outrigger_api::{
+    rfc3339,
+    sidecar::{Certificates, IdentityStatus, RenewalProblem},
+};
 use outrigger_identity::{CertificateInfo, MeshTls, ca::Fingerprint, certificate_pem};
 use outrigger_snapshot::listeners::MtlsMode;
 
@@ -39,8 +40,8 @@ impl LastProblem {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn to_json(&self) -> Option<Value> {
-        self.last().map(|(at, text)| json!({ "at": rfc3339(at), "text": text }))
+    fn to_document(&self) -> Option<RenewalProblem> {
+        self.last().map(|(at, text)| RenewalProblem { at: rfc3339(at), text })
     }
 }
 
@@ -64,42 +65,42 @@ impl Identity {
     }
 
     /// Identity for the status.
-    pub fn status(&self, mode: MtlsMode, now: SystemTime) -> Value {
+    pub fn status(&self, mode: MtlsMode, now: SystemTime) -> IdentityStatus {
         let material = self.mesh.material();
         let facts = &material.leaf.info;
         let roots: Vec<String> = material.roots().map(|der| Fingerprint::of(der).to_string()).collect();
-        json!({
-            "spiffe_id": facts.id.as_str(),
-            "trust_domain": self.mesh.domain().as_str(),
-            "mode": format!("{mode:?}").to_lowercase(),
-            "serial": facts.serial,
-            "not_before": rfc3339(facts.not_before),
-            "not_after": rfc3339(facts.not_after),
-            "remaining_seconds": facts.not_after.duration_since(now).unwrap_or(Duration::ZERO).as_secs(),
-            "roots": roots.len(),
-            "root_fingerprints_sha256": roots,
-            "trust_epoch": self.mesh.epoch(),
-            "problem": self.problem.to_json(),
-        })
+        IdentityStatus {
+            spiffe_id: facts.id.as_str().to_owned(),
+            trust_domain: self.mesh.domain().as_str().to_owned(),
+            mode: format!("{mode:?}").to_lowercase(),
+            serial: facts.serial.clone(),
+            not_before: rfc3339(facts.not_before),
+            not_after: rfc3339(facts.not_after),
+            remaining_seconds: facts.not_after.duration_since(now).unwrap_or(Duration::ZERO).as_secs(),
+            roots: roots.len(),
+            root_fingerprints_sha256: roots,
+            trust_epoch: self.mesh.epoch(),
+            problem: self.problem.to_document(),
+        }
     }
 
     /// Certificate chain and trusted roots, without the private key.
-    pub fn certificates(&self) -> Value {
+    pub fn certificates(&self) -> Certificates {
         let material = self.mesh.material();
         let chain: String = material.leaf.chain().map(certificate_pem).collect();
         let roots: String = material.roots().map(certificate_pem).collect();
-        json!({
-            "apiVersion": API,
-            "kind": "Certificates",
-            "spiffe_id": material.leaf.info.id.as_str(),
-            "chain_pem": chain,
-            "roots_pem": roots,
-        })
+        Certificates {
+            spiffe_id: material.leaf.info.id.as_str().to_owned(),
+            chain_pem: chain,
+            roots_pem: roots,
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -109,10 +110,10 @@ mod tests {
         assert!(
             problem.record("half a file", at) && !problem.record("half a file", at + Duration::from_secs(9))
         );
-        let reported = cloned.to_json().unwrap();
-        assert_eq!(reported, json!({ "at": "1970-01-01T00:00:00Z", "text": "half a file" }));
+        let reported = cloned.to_document().unwrap();
+        assert_eq!(json!(reported), json!({ "at": "1970-01-01T00:00:00Z", "text": "half a file" }));
         assert!(problem.record("another key", at));
         problem.clear();
-        assert_eq!(cloned.to_json(), None);
+        assert_eq!(cloned.to_document(), None);
     }
 }

@@ -8,6 +8,7 @@
 pub mod commands;
 pub mod core;
 pub mod http;
+mod json;
 pub mod leader;
 mod ownership;
 pub mod shared;

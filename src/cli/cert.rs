@@ -8,11 +8,16 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::ca::format_remaining;
+use outrigger_api::{
+    Document,
+    sidecar::{Certificates, Renewal},
+};
 use outrigger_console::{
     admin::{AdminArgs, QueryArgs},
+    columns::cell,
     exit,
     failure::{Failure, context, ensure},
     input::read_file_or_stdin,
@@ -23,7 +28,6 @@ use outrigger_identity::{
     inspect::{self, Description},
 };
 use outrigger_rt::{self as rt};
-use outrigger_types::SpiffeId;
 
 /// Show certificates, or renew the certificate of a sidecar
 #[derive(clap::Subcommand, Debug)]
@@ -63,10 +67,9 @@ pub(super) fn cert(command: &CertCommand) -> Result<(), Failure> {
 }
 
 fn renew(admin: &AdminArgs) -> Result<(), Failure> {
-    let renewed = admin.send("POST", "/v1/certificates/renew", "")?;
-    let [serial, not_after] = ["serial", "not_after"].map(|key| renewed[key].as_str().unwrap_or("-"));
-    let what = if renewed["changed"] == true { "renewed" } else { "unchanged" };
-    print_text(&format!("{what}: {serial} until {not_after}\n"));
+    let renewed: Renewal = admin.send("POST", "/v1/certificates/renew", "")?;
+    let what = if renewed.changed { "renewed" } else { "unchanged" };
+    print_text(&format!("{what}: {} until {}\n", cell(&renewed.serial), cell(&renewed.not_after)));
     Ok(())
 }
 
@@ -81,16 +84,14 @@ fn show(args: &ShowArgs) -> Result<(), Failure> {
             (content, source)
         }
         None => {
-            let response = args.asked.admin.get("/v1/certificates")?;
-            // The certificate chain of the sidecar, followed by its trusted roots.
-            let parts = ["chain_pem", "roots_pem"].map(|part| response[part].as_str().unwrap_or_default());
-            (parts.concat().into_bytes(), "the certificates of the sidecar".to_owned())
+            let Certificates { chain_pem, roots_pem, .. } = args.asked.admin.get("/v1/certificates")?;
+            ((chain_pem + &roots_pem).into_bytes(), "the certificates of the sidecar".to_owned())
         }
     };
     let now = Stamp::from(rt::clock::wall());
     let certificates = inspect::describe(&content, now).map_err(context(format!("cannot show {source}")))?;
     let warnings: Vec<String> = args.file.as_deref().and_then(exposed_key_warning).into_iter().collect();
-    let document = to_json(&certificates, &warnings, now);
+    let document = to_document(&certificates, &warnings, now).to_json();
     args.asked.output.print(&document, |_| text(&certificates, &warnings, now));
     let is_healthy = warnings.is_empty() && certificates.iter().all(|one| one.problems.is_empty());
     ensure(is_healthy || !args.fail, exit::UNHEALTHY)
@@ -103,25 +104,49 @@ fn exposed_key_warning(certificate: &Path) -> Option<String> {
     (mode & 0o004 != 0).then(|| format!("the key file {} is world-readable (mode {mode:04o})", key.display()))
 }
 
-fn to_json(certificates: &[Description], warnings: &[String], now: Stamp) -> Value {
-    let item = |one: &Description| {
-        json!({
-            "identity": one.identity.as_ref().map(SpiffeId::as_str),
-            "uris": one.uris,
-            "subject": one.subject,
-            "issuer": one.issuer,
-            "serial": one.serial,
-            "key": one.key,
-            "ca": one.is_ca,
-            "not_before": one.not_before.to_string(),
-            "not_after": one.not_after.to_string(),
-            "remaining_seconds": one.not_after.since(now).as_secs(),
-            "fingerprint_sha256": one.fingerprint.to_string(),
-            "warnings": one.problems.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        })
+/// Output of `cert show -o json`.
+#[derive(Serialize)]
+struct CertificateList {
+    items: Vec<CertificateItem>,
+    warnings: Vec<String>,
+}
+
+impl Document for CertificateList {
+    const KIND: Option<&'static str> = Some("CertificateList");
+}
+
+#[derive(Serialize)]
+struct CertificateItem {
+    identity: Option<String>,
+    uris: Vec<String>,
+    subject: String,
+    issuer: String,
+    serial: String,
+    key: String,
+    ca: bool,
+    not_before: String,
+    not_after: String,
+    remaining_seconds: u64,
+    fingerprint_sha256: String,
+    warnings: Vec<String>,
+}
+
+fn to_document(certificates: &[Description], warnings: &[String], now: Stamp) -> CertificateList {
+    let item = |one: &Description| CertificateItem {
+        identity: one.identity.as_ref().map(|identity| identity.as_str().to_owned()),
+        uris: one.uris.clone(),
+        subject: one.subject.clone(),
+        issuer: one.issuer.clone(),
+        serial: one.serial.clone(),
+        key: one.key.clone(),
+        ca: one.is_ca,
+        not_before: one.not_before.to_string(),
+        not_after: one.not_after.to_string(),
+        remaining_seconds: one.not_after.since(now).as_secs(),
+        fingerprint_sha256: one.fingerprint.to_string(),
+        warnings: one.problems.iter().map(ToString::to_string).collect(),
     };
-    let items: Vec<_> = certificates.iter().map(item).collect();
-    json!({ "apiVersion": "v1", "kind": "CertificateList", "items": items, "warnings": warnings })
+    CertificateList { items: certificates.iter().map(item).collect(), warnings: warnings.to_vec() }
 }
 
 fn text(certificates: &[Description], warnings: &[String], now: Stamp) -> String {

@@ -140,7 +140,7 @@ fn read(file: &Path) -> io::Result<Text> {
 }
 
 fn report(findings: &Findings, output: Output, style: Style, to: &mut dyn Write) -> io::Result<()> {
-    to.write_all(output.format(&findings.to_json(), |_| findings.render_text(style)).as_bytes())
+    to.write_all(output.format(&findings.to_document(), |_| findings.render_text(style)).as_bytes())
 }
 
 #[cfg(test)]

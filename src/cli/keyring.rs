@@ -4,11 +4,14 @@
 use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
-use serde_json::{Value, json};
 
+use outrigger_api::{
+    Received,
+    sidecar::{GossipKeyItem, GossipKeyList, KeyringChange, KeyringReport},
+};
 use outrigger_console::{
     admin::{AdminArgs, QueryArgs},
-    columns::{elements, format_columns, text_cell, words},
+    columns::{cell, format_columns, words},
     exit,
     failure::{Failure, context, ensure},
     input::{prompted_stdin, read_bounded},
@@ -17,7 +20,6 @@ use outrigger_console::{
 };
 use outrigger_identity::{self as identity};
 use outrigger_membership::{GossipKey, GossipKeyId};
-use outrigger_types::text_enum;
 
 /// List and rotate the keys that encrypt gossip
 #[derive(clap::Subcommand, Debug)]
@@ -69,18 +71,18 @@ pub(super) struct MarkArgs {
 
 /// Runs the command.
 pub(super) fn keyring(command: &KeyringCommand) -> Result<(), Failure> {
-    let with_mark = |MarkArgs { asked, mark }: &MarkArgs, verb| {
-        send_command(&asked.admin, verb, &mark.to_string(), asked.output)
+    let with_mark = |MarkArgs { asked, mark }: &MarkArgs, change: fn(String) -> KeyringChange| {
+        send_change(&asked.admin, &change(mark.to_string()), asked.output)
     };
     match command {
         KeyringCommand::Ls(args) => args.show("/v1/keyring", format_table),
         KeyringCommand::Generate(out) => generate(out),
         KeyringCommand::Install(args) => {
             let key = read_key(args.file.as_deref())?;
-            send_command(&args.admin, Verb::Install, key.expose(), args.output)
+            send_change(&args.admin, &KeyringChange::Install(key.expose().to_owned()), args.output)
         }
-        KeyringCommand::Use(args) => with_mark(args, Verb::Use),
-        KeyringCommand::Rm(args) => with_mark(args, Verb::Remove),
+        KeyringCommand::Use(args) => with_mark(args, KeyringChange::Use),
+        KeyringCommand::Rm(args) => with_mark(args, KeyringChange::Remove),
     }
 }
 
@@ -111,56 +113,39 @@ fn read_key(file: Option<&Path>) -> Result<GossipKey, Failure> {
     GossipKey::parse(&text).map_err(context(format!("invalid key in {source}")))
 }
 
-text_enum! {
-    /// Change of the keyring.
-    enum Verb {
-        Install = "install",
-        Use = "use",
-        Remove = "remove",
-    }
-}
-
-/// Sends a command about a key or its mark to all members and prints which of them have executed it.
-fn send_command(admin: &AdminArgs, verb: Verb, key: &str, output: Output) -> Result<(), Failure> {
-    let report = admin.send("POST", "/v1/keyring", json!({ verb.as_str(): key }))?;
-    output.print(&report, |report| format_report(report, verb));
-    if !failures(&report).is_empty() {
+/// Sends a change to all members and prints which of them have executed it.
+fn send_change(admin: &AdminArgs, change: &KeyringChange, output: Output) -> Result<(), Failure> {
+    let body = serde_json::to_string(change).map_err(context("cannot encode the request"))?;
+    let report: Received<KeyringReport> = admin.send("POST", "/v1/keyring", body)?;
+    output.print(&report, |report| format_report(report, change));
+    if !report.failed.is_empty() {
         note("hint: repeat the command; it does not affect members that have already executed it");
     }
-    ensure(failures(&report).is_empty(), exit::FAILED)
+    ensure(report.failed.is_empty(), exit::FAILED)
 }
 
-fn format_table(keys: &Value) -> String {
-    let row = |key: &Value| {
-        let of_all = |count: &Value| format!("{count} of {}", key["members"]);
-        let primary = if key["primary"] == true { "primary" } else { "-" };
-        [text_cell(&key["mark"]), primary.to_owned(), of_all(&key["holders"]), of_all(&key["sealers"])]
+fn format_table(keys: &GossipKeyList) -> String {
+    let row = |key: &GossipKeyItem| {
+        let of_all = |count: usize| format!("{count} of {}", key.members);
+        let primary = if key.primary { "primary" } else { "-" };
+        [cell(&key.mark), primary.to_owned(), of_all(key.holders), of_all(key.sealers)]
     };
-    format_columns(["MARK", "LOCAL", "INSTALLED", "PRIMARY"], elements(&keys["items"]).iter().map(row))
+    format_columns(["MARK", "LOCAL", "INSTALLED", "PRIMARY"], keys.items.iter().map(row))
 }
 
-fn format_report(report: &Value, verb: Verb) -> String {
-    let (mark, done, failures) = (text_cell(&report["mark"]), elements(&report["done"]), failures(report));
-    let all = done.len() + failures.len();
-    let count = format!("{} of {all} members", done.len());
-    let mut text = match verb {
-        Verb::Install => format!("installed {mark} on {count}\n"),
-        Verb::Use => format!("{count} encrypt with {mark}\n"),
-        Verb::Remove => format!("removed {mark} from {count}\n"),
+fn format_report(KeyringReport { mark, done, failed }: &KeyringReport, change: &KeyringChange) -> String {
+    let mark = cell(mark);
+    let count = format!("{} of {} members", done.len(), done.len() + failed.len());
+    let mut text = match change {
+        KeyringChange::Install(_) => format!("installed {mark} on {count}\n"),
+        KeyringChange::Use(_) => format!("{count} encrypt with {mark}\n"),
+        KeyringChange::Remove(_) => format!("removed {mark} from {count}\n"),
     };
-    text.push_str(&format!("done    {}\n", words(done.iter().map(text_cell))));
-    for (node, reason) in failures {
-        text.push_str(&format!("FAILED  {node}: {reason}\n"));
+    text.push_str(&format!("done    {}\n", words(done.iter().map(|node| cell(node)))));
+    for failure in failed {
+        text.push_str(&format!("FAILED  {}: {}\n", cell(&failure.node), cell(&failure.reason)));
     }
     text
-}
-
-/// Returns the members that have not executed the command, with the reasons.
-fn failures(report: &Value) -> Vec<(String, String)> {
-    elements(&report["failed"])
-        .iter()
-        .map(|one| (text_cell(&one["node"]), text_cell(&one["reason"])))
-        .collect()
 }
 
 /// Maximum size of a key file, with whitespace.
@@ -169,6 +154,7 @@ const MAX_KEY: u64 = 1024;
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;
+    use serde_json::{from_value, json};
 
     use super::*;
     use crate::Cli;
@@ -184,26 +170,30 @@ MARK      LOCAL    INSTALLED  PRIMARY
 1a2b3c4d  primary  5 of 5     4 of 5
 5e6f7a8b  -        12 of 12   1 of 12
 ";
-        assert_eq!(format_table(&keys), expected);
+        assert_eq!(format_table(&from_value(keys).unwrap()), expected);
     }
 
     #[test]
     fn a_report_lists_the_members_that_succeeded_and_failed() {
-        let mut report = json!({
+        let mut report: KeyringReport = from_value(json!({
             "mark": "1a2b3c4d",
             "done": ["api-1", "web-1"],
             "failed": [{ "node": "web-2", "reason": "no answer" }],
-        });
+        }))
+        .unwrap();
         let expected =
             "installed 1a2b3c4d on 2 of 3 members\ndone    api-1,web-1\nFAILED  web-2: no answer\n";
-        assert_eq!(format_report(&report, Verb::Install), expected);
-        assert_eq!(failures(&report).len(), 1);
-        report["failed"] = json!([]);
+        assert_eq!(format_report(&report, &KeyringChange::Install(String::new())), expected);
+        assert_eq!(report.failed.len(), 1);
+        report.failed.clear();
         assert_eq!(
-            format_report(&report, Verb::Use),
+            format_report(&report, &KeyringChange::Use(String::new())),
             "2 of 2 members encrypt with 1a2b3c4d\ndone    api-1,web-1\n"
         );
-        assert!(format_report(&report, Verb::Remove).starts_with("removed 1a2b3c4d from 2 of 2 members\n"));
+        assert!(
+            format_report(&report, &KeyringChange::Remove(String::new()))
+                .starts_with("removed 1a2b3c4d from 2 of 2 members\n")
+        );
     }
 
     #[test]

@@ -5,12 +5,16 @@ use std::{
     time::Duration,
 };
 
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
 
 use super::status::format_age;
+use outrigger_api::{
+    Document, Received,
+    sidecar::{MemberList, MeshMember},
+};
 use outrigger_console::{
     admin::{AdminArgs, AdminError, printable},
-    columns::{elements, format_columns, number_cell, or_dash, text_cell, words},
+    columns::{cell, format_columns, optional_cell, or_dash, words},
     failure::Failure,
     output::print_text,
 };
@@ -58,6 +62,21 @@ enum MemberFilter {
     Draining,
 }
 
+/// A [`MemberList`] that keeps the JSON of each member, so that a filtered list still has the fields of a newer sidecar.
+#[derive(Serialize, Deserialize)]
+struct ReceivedList {
+    #[serde(default)]
+    items: Vec<Received<MeshMember>>,
+    /// All other fields.
+    #[serde(flatten)]
+    head: Received<MemberList>,
+}
+
+impl Document for ReceivedList {
+    // `head` has the kind.
+    const KIND: Option<&'static str> = None;
+}
+
 /// State of a member that is alive and does not accept new requests.
 const DRAINING: &str = "draining";
 
@@ -73,8 +92,8 @@ fn parse_filter(text: &str) -> Result<MemberFilter, String> {
 }
 
 /// Returns whether the member is alive and shutting down.
-fn is_draining(item: &Value) -> bool {
-    item["draining"] == true && item["state"] == MemberState::Alive.as_str()
+fn is_draining(item: &MeshMember) -> bool {
+    item.draining == Some(true) && item.state == MemberState::Alive.as_str()
 }
 
 /// Prints the members, once or repeatedly.
@@ -84,7 +103,7 @@ pub(super) fn members(args: &MembersArgs) -> Result<(), Failure> {
     }
     let list = args.list()?;
     print_text(&if args.output == ListFormat::Json {
-        format!("{list:#}\n")
+        format!("{:#}\n", list.to_json())
     } else {
         text(&list, args.output)
     });
@@ -98,7 +117,7 @@ fn watch(args: &MembersArgs) -> Result<(), Failure> {
     let mut has_succeeded = false;
     loop {
         let output = match args.list() {
-            Ok(list) if args.output == ListFormat::Json => format!("{list}\n"),
+            Ok(list) if args.output == ListFormat::Json => format!("{}\n", list.to_json()),
             Ok(list) => text(&list, args.output),
             // After a first success, an error probably means that the sidecar is restarting. Without one, it is a usage
             // problem.
@@ -118,24 +137,22 @@ fn watch(args: &MembersArgs) -> Result<(), Failure> {
 
 impl MembersArgs {
     /// Gets the members that match the filter.
-    fn list(&self) -> Result<Value, AdminError> {
-        let mut list = self.admin.get("/v1/members")?;
-        if let Some(items) = list["items"].as_array_mut() {
-            items.retain(|item| matches_filters(item, &self.status));
-        }
+    fn list(&self) -> Result<ReceivedList, AdminError> {
+        let mut list: ReceivedList = self.admin.get("/v1/members")?;
+        list.items.retain(|item| matches_filters(item, &self.status));
         Ok(list)
     }
 }
 
-fn matches_filters(item: &Value, filters: &[MemberFilter]) -> bool {
+fn matches_filters(item: &MeshMember, filters: &[MemberFilter]) -> bool {
     let is_match = |filter: &MemberFilter| match filter {
-        MemberFilter::State(state) => item["state"] == state.as_str(),
+        MemberFilter::State(state) => item.state == state.as_str(),
         MemberFilter::Draining => is_draining(item),
     };
     filters.is_empty() || filters.iter().any(is_match)
 }
 
-fn text(list: &Value, shape: ListFormat) -> String {
+fn text(list: &ReceivedList, shape: ListFormat) -> String {
     let [node, service, address, state, since, zone, version, ..] = COLUMNS;
     let mut text = match shape {
         ListFormat::Text | ListFormat::Json => {
@@ -143,12 +160,12 @@ fn text(list: &Value, shape: ListFormat) -> String {
         }
         ListFormat::Wide => table(list, COLUMNS),
     };
-    if list["isolated"] == true {
+    if list.head.isolated {
         text.push_str(
             "WARNING  most members were lost at once: this sidecar may be isolated from the network\n",
         );
     }
-    match list["health_score"].as_u64().unwrap_or_default() {
+    match list.head.health_score {
         0 => {}
         score => text.push_str(&format!(
             "WARNING  degraded health score of this sidecar ({score} of 8): it is slow or loses packets\n"
@@ -158,33 +175,33 @@ fn text(list: &Value, shape: ListFormat) -> String {
 }
 
 /// Column of the table: heading, and value for a member.
-type Column = (&'static str, fn(&Value) -> String);
+type Column = (&'static str, fn(&MeshMember) -> String);
 
 /// Columns of the wide table; the normal one has the first seven.
 const COLUMNS: [Column; 14] = [
     // Members that have not announced their name yet are shown by ID.
-    ("NODE", |item| text_cell(if item["node"].is_string() { &item["node"] } else { &item["id"] })),
-    ("SERVICE", |item| text_cell(&item["service"])),
-    ("ADDRESS", |item| text_cell(&item["address"])),
-    ("STATE", |item| if is_draining(item) { DRAINING.to_owned() } else { text_cell(&item["state"]) }),
-    ("SINCE", |item| or_dash(item["since_seconds"].as_f64().map(|age| format_age(age as u64)))),
-    ("ZONE", |item| text_cell(&item["zone"])),
-    ("VERSION", |item| text_cell(&item["version"])),
-    ("ENDPOINT", |item| text_cell(&item["endpoint"])),
-    ("INCARNATION", |item| number_cell(&item["incarnation"])),
-    ("RTT", |item| or_dash(item["round_trip_seconds"].as_f64().map(|took| format!("{:.1}ms", took * 1e3)))),
-    ("ROUTABLE", |item| text_cell(&item["routable"]).replace('_', "-")),
-    ("ACCUSED-BY", |item| words(elements(&item["accusers"]).iter().map(text_cell))),
+    ("NODE", |item| cell(item.node.as_ref().unwrap_or(&item.id))),
+    ("SERVICE", |item| optional_cell(item.service.as_deref())),
+    ("ADDRESS", |item| cell(&item.address)),
+    ("STATE", |item| cell(if is_draining(item) { DRAINING } else { &item.state })),
+    ("SINCE", |item| format_age(item.since_seconds as u64)),
+    ("ZONE", |item| optional_cell(item.zone.as_deref())),
+    ("VERSION", |item| optional_cell(item.version.as_deref())),
+    ("ENDPOINT", |item| optional_cell(item.endpoint.as_deref())),
+    ("INCARNATION", |item| item.incarnation.to_string()),
+    ("RTT", |item| or_dash(item.round_trip_seconds.map(|took| format!("{:.1}ms", took * 1e3)))),
+    ("ROUTABLE", |item| cell(&item.routable).replace('_', "-")),
+    ("ACCUSED-BY", |item| words(item.accusers.iter().map(|name| cell(name)))),
     ("TAGS", |item| {
-        let tags = item["tags"].as_object().into_iter().flatten();
-        words(tags.map(|(name, value)| printable(&format!("{name}={}", text_cell(value)))))
+        let tags = item.tags.iter().flatten();
+        words(tags.map(|(name, value)| printable(&format!("{name}={}", cell(value)))))
     }),
-    ("HEALTH", |item| text_cell(&item["health"])),
+    ("HEALTH", |item| optional_cell(item.health.as_deref())),
 ];
 
-fn table<const N: usize>(list: &Value, shown: [Column; N]) -> String {
-    let row = |item: &Value| shown.map(|(_, value)| value(item));
-    format_columns(shown.map(|(heading, _)| heading), elements(&list["items"]).iter().map(row))
+fn table<const N: usize>(list: &ReceivedList, shown: [Column; N]) -> String {
+    let row = |item: &MeshMember| shown.map(|(_, value)| value(item));
+    format_columns(shown.map(|(heading, _)| heading), list.items.iter().map(|item| row(item)))
 }
 
 /// Escape sequence that clears the screen and moves the cursor to the top left.
@@ -194,9 +211,13 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+
+    fn parse(list: &Value) -> ReceivedList {
+        ReceivedList::deserialize(list).unwrap()
+    }
 
     fn list() -> Value {
         json!({
@@ -233,12 +254,19 @@ api-1             api      10.0.0.1:7946   alive    2h     a     0.1.0
 web-10            web      [fd00::2]:7946  suspect  0s     -     0.1.0
 0000000000000003  -        10.0.0.3:7946   dead     1m     -     -
 ";
-        assert_eq!(text(&list(), ListFormat::Text), expected);
+        assert_eq!(text(&parse(&list()), ListFormat::Text), expected);
+    }
+
+    #[test]
+    fn json_output_keeps_the_fields_of_a_newer_sidecar() {
+        let mut list = list();
+        (list["newer"], list["items"][1]["newer"]) = (1.into(), 2.into());
+        assert_eq!(parse(&list).to_json(), list);
     }
 
     #[test]
     fn wide_output_adds_the_remaining_columns() {
-        let output = text(&list(), ListFormat::Wide);
+        let output = text(&parse(&list()), ListFormat::Wide);
         let ends: Vec<_> =
             output.lines().map(|line| line.split("  VERSION").last().unwrap_or_default()).collect();
         assert_eq!(
@@ -264,7 +292,7 @@ web-10            web      [fd00::2]:7946  suspect  0s     -     0.1.0
         let wanted = |states: &[&str]| {
             let (list, states) =
                 (list(), states.iter().map(|text| parse_filter(text).unwrap()).collect::<Vec<_>>());
-            let items = list["items"].as_array().unwrap();
+            let items = parse(&list).items;
             items.iter().filter(|item| matches_filters(item, &states)).count()
         };
         assert_eq!(wanted(&[]), 3);
@@ -282,11 +310,11 @@ web-10            web      [fd00::2]:7946  suspect  0s     -     0.1.0
         for at in [0, 2] {
             list["items"][at]["draining"] = true.into();
         }
-        let output = text(&list, ListFormat::Text);
+        let output = text(&parse(&list), ListFormat::Text);
         let state =
             |line: usize| output.lines().nth(line).unwrap().split_whitespace().nth(3).unwrap().to_owned();
         assert_eq!([state(1), state(2), state(3)], ["draining", "suspect", "dead"], "{output}");
-        let items = list["items"].as_array().unwrap();
+        let items = parse(&list).items;
         let count = |wanted| items.iter().filter(|item| matches_filters(item, &[wanted])).count();
         assert_eq!([count(MemberFilter::Draining), count(MemberFilter::State(MemberState::Alive))], [1, 1]);
     }
@@ -294,10 +322,10 @@ web-10            web      [fd00::2]:7946  suspect  0s     -     0.1.0
     #[test]
     fn isolation_and_a_degraded_health_score_print_a_warning() {
         let mut list = json!({ "items": [], "isolated": true, "health_score": 3 });
-        let output = text(&list, ListFormat::Text);
+        let output = text(&parse(&list), ListFormat::Text);
         assert!(output.contains("WARNING  most members") && output.contains("sidecar (3 of 8)"), "{output}");
         list["isolated"] = false.into();
         list["health_score"] = 0.into();
-        assert_eq!(text(&list, ListFormat::Text).lines().count(), 1);
+        assert_eq!(text(&parse(&list), ListFormat::Text).lines().count(), 1);
     }
 }

@@ -2,11 +2,16 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-
+use outrigger_api::{
+    Received,
+    sidecar::{
+        Answers, Condition, IdentityStatus, KeyspaceUsage, RunningStatus, ServiceCalls, Status, StoreSummary,
+        WaitingStatus,
+    },
+};
 use outrigger_console::{
     admin::{AdminArgs, printable},
-    columns::{elements, format_columns, or_dash, text_cell},
+    columns::{cell, format_columns, optional_cell, or_dash},
     exit,
     failure::{Failure, ensure},
     output::Output,
@@ -36,115 +41,109 @@ pub(super) struct StatusArgs {
 /// Prints the status.
 pub(super) fn status(args: &StatusArgs) -> Result<(), Failure> {
     let quiet = |failure: Failure| if args.quiet { Failure::silent(failure.code) } else { failure };
-    let status = args.admin.get("/v1/status").map_err(|error| quiet(error.into()))?;
+    let status: Received<Status> = args.admin.get("/v1/status").map_err(|error| quiet(error.into()))?;
     if !args.quiet {
-        args.output.print(&status, text);
+        args.output.print(&status, |status| text(status));
     }
-    let is_healthy = if args.fail { status["state"] == "ready" } else { !has_problems(&status) };
+    let is_healthy = match &status.document {
+        Status::Waiting(_) => !args.fail,
+        Status::Running(status) if args.fail => status.state == "ready",
+        Status::Running(status) => !has_problems(status),
+    };
     ensure(is_healthy, exit::UNHEALTHY)
 }
 
 /// Returns whether there is an error or a warning.
-fn has_problems(status: &Value) -> bool {
-    elements(&status["conditions"]).iter().any(|one| one["severity"] != "note")
+fn has_problems(status: &RunningStatus) -> bool {
+    status.conditions.iter().any(|one| one.severity != "note")
 }
 
-/// Answers the three most important questions.
-fn answers(status: &Value) -> String {
+/// Answers the three most important questions. An older sidecar has no answers.
+fn answers(answers: &Answers) -> String {
     let questions = [
-        ("can the application be called?", "inbound"),
-        ("can it call its services?", "outbound"),
-        ("is the shared state safe?", "shared"),
+        ("can the application be called?", &*answers.inbound),
+        ("can it call its services?", &*answers.outbound),
+        ("is the shared state safe?", answers.shared.as_deref().unwrap_or_default()),
     ];
-    let answer = |(question, name): (&str, &str)| {
-        let answer = match status["answers"][name].as_str()? {
-            "no" => "NO",
-            "partly" => "partly",
-            answer => answer,
-        };
-        Some(format!("{question:<31} {answer}\n"))
+    let line = |(question, answer): (&str, &str)| match answer {
+        "" => String::new(),
+        "no" => format!("{question:<31} NO\n"),
+        answer => format!("{question:<31} {answer}\n"),
     };
-    questions.into_iter().filter_map(answer).collect()
+    questions.into_iter().map(line).collect()
 }
 
 /// Formats each problem with its start and a remedy.
-fn format_problems(status: &Value) -> String {
+fn format_problems(conditions: &[Condition]) -> String {
     let line = |text: &str| text.lines().map(printable).collect::<Vec<_>>().join("\n         ");
-    let format_problem = |one: &Value| {
-        let field = |key: &str| one[key].as_str().unwrap_or_default();
+    let format_problem = |one: &Condition| {
         format!(
             "\n{:<8} {}\n         since {} ({})\n         -> {}\n",
-            field("severity").to_uppercase(),
-            line(field("text")),
-            field("since"),
-            field("name"),
-            line(field("remedy")),
+            one.severity.to_uppercase(),
+            line(&one.text),
+            one.since,
+            one.name,
+            line(&one.remedy),
         )
     };
-    elements(&status["conditions"]).iter().map(format_problem).collect()
+    conditions.iter().map(format_problem).collect()
 }
 
 /// Lists the services that the application may call, as seen by this sidecar.
-fn services(status: &Value) -> String {
-    let calls = elements(&status["calls"]);
-    if calls.is_empty() {
+fn services(status: &RunningStatus) -> String {
+    if status.calls.is_empty() {
         return String::new();
     }
-    let row = |call: &Value| {
-        let latency = call["median_ms"].as_f64().map(|millis| format!("{millis:.0} ms"));
+    let row = |call: &ServiceCalls| {
         [
-            printable(call["service"].as_str().unwrap_or_default()),
-            format!("{} of {}", call["usable"], call["endpoints"]),
-            or_dash(latency),
-            format!("{} of {}", call["failed"], call["attempts"]),
+            printable(&call.service),
+            format!("{} of {}", call.usable, call.endpoints),
+            or_dash(call.median_ms.map(|millis| format!("{millis:.0} ms"))),
+            format!("{} of {}", call.failed, call.attempts),
         ]
     };
-    let table = format_columns(["SERVICE", "USABLE", "LATENCY", "FAILED LATELY"], calls.iter().map(row));
-    match status["services"].as_u64().unwrap_or_default().saturating_sub(calls.len() as u64) {
+    let table =
+        format_columns(["SERVICE", "USABLE", "LATENCY", "FAILED LATELY"], status.calls.iter().map(row));
+    match status.services.saturating_sub(status.calls.len()) {
         0 => format!("\n{table}"),
         more => format!("\n{table}... and {more} more: GET /v1/services\n"),
     }
 }
 
 /// Counts by state: `3 healthy, 1 open`. The first state is named even if there are none.
-fn format_counts(counts: &Value, first: &str, others: &[&str]) -> String {
-    let mut text = format!("{} {first}", counts[first]);
-    for state in others.iter().filter(|state| counts[**state].as_u64().is_some_and(|count| count > 0)) {
-        text.push_str(&format!(", {} {}", counts[*state], state.replace('_', "-")));
-    }
-    text
+fn format_counts(counts: &[(usize, &str)]) -> String {
+    let shown = counts.iter().enumerate().filter(|(at, (count, _))| *at == 0 || *count > 0);
+    shown.map(|(_, (count, state))| format!("{count} {state}")).collect::<Vec<_>>().join(", ")
 }
 
 /// Formats the identity with the remaining lifetime of its certificate: `spiffe://mesh/service/web (expires in 17h)`.
-fn identity(identity: &Value) -> String {
-    let Some(id) = identity["spiffe_id"].as_str() else {
+fn identity(identity: Option<&IdentityStatus>) -> String {
+    let Some(identity) = identity else {
         return "none (mTLS is disabled)".to_owned();
     };
-    let left = match identity["remaining_seconds"].as_u64().unwrap_or_default() {
+    let left = match identity.remaining_seconds {
         0 => "EXPIRED".to_owned(),
         seconds => format!("expires in {}", format_age(seconds)),
     };
-    format!("{id} ({left})")
+    format!("{} ({left})", identity.spiffe_id)
 }
 
 /// Summarizes the store: `3 voters, led by shop-1`.
-fn store(store: &Value) -> String {
-    let voters = elements(&store["voters"]).len();
-    match (store["role"].as_str(), store["leader"].as_str()) {
-        (Some("watcher"), _) => "on other sidecars".to_owned(),
-        (Some("searching"), _) => "not found yet".to_owned(),
-        (_, Some(leader)) if store["has_quorum"] != false => format!("{voters} voters, led by {leader}"),
+fn store(store: &StoreSummary) -> String {
+    let voters = store.voters.len();
+    match (&*store.role, &store.leader) {
+        ("watcher", _) => "on other sidecars".to_owned(),
+        ("searching", _) => "not found yet".to_owned(),
+        (_, Some(leader)) if store.has_quorum != Some(false) => format!("{voters} voters, led by {leader}"),
         _ => format!("{voters} voters, no leader"),
     }
 }
 
 /// Summarizes the quorum keyspaces: `120 values, 30 removals, 12 of 256 MiB`; `None` if they are empty.
-fn keyspaces(usage: &Value) -> Option<String> {
-    let number = |key: &str| usage[key].as_u64();
-    let (values, removals) = (number("values")?, number("removals")?);
-    let (bytes, capacity) = (number("bytes")?, number("room_bytes")?);
-    let text = format!("{values} values, {removals} removals, {} of {} MiB", bytes >> 20, capacity >> 20);
-    (values + removals > 0).then_some(text)
+fn keyspaces(usage: &KeyspaceUsage) -> Option<String> {
+    let KeyspaceUsage { values, removals, bytes, room_bytes, .. } = *usage;
+    let text = format!("{values} values, {removals} removals, {} of {} MiB", bytes >> 20, room_bytes >> 20);
+    (values > 0 || removals > 0).then_some(text)
 }
 
 /// Formats a duration in its largest unit, rounded down.
@@ -161,57 +160,65 @@ pub(super) fn format_age(seconds: u64) -> String {
     humantime::format_duration(Duration::from_secs(seconds / unit * unit)).to_string()
 }
 
-fn text(status: &Value) -> String {
-    if status["state"] == "waiting" {
-        return format_waiting(status);
+fn text(status: &Status) -> String {
+    match status {
+        Status::Waiting(status) => format_waiting(status),
+        Status::Running(status) => format_running(status),
     }
-    let config = &status["config"];
-    let reload = match &config["last_reload"] {
-        Value::Null => "none since startup".to_owned(),
-        last if last["successful"] == true => {
-            format!("{} at {}", text_cell(&last["trigger"]), text_cell(&last["at"]))
-        }
-        last => format!("REJECTED at {} ({})", text_cell(&last["at"]), text_cell(&last["trigger"])),
+}
+
+fn format_running(status: &RunningStatus) -> String {
+    let RunningStatus { config, listeners, endpoints, .. } = status;
+    let reload = match &config.last_reload {
+        None => "none since startup".to_owned(),
+        Some(last) if last.successful => format!("{} at {}", cell(&last.trigger), cell(&last.at)),
+        Some(last) => format!("REJECTED at {} ({})", cell(&last.at), cell(&last.trigger)),
     };
-    let mut lines = vec![
-        ("state", text_cell(&status["state"])),
-        ("service", text_cell(&status["service"])),
-        ("identity", identity(&status["identity"])),
-        ("version", text_cell(&status["version"])),
-        ("started", text_cell(&status["started_at"])),
-        ("inbound", text_cell(&status["listeners"]["inbound"])),
-        ("outbound", text_cell(&status["listeners"]["outbound"])),
-        ("routes", status["routes"].to_string()),
-        (
-            "endpoints",
-            format_counts(&status["endpoints"], "healthy", &["unhealthy", "ejected", "open", "half_open"]),
-        ),
+    let endpoints = [
+        (endpoints.healthy, "healthy"),
+        (endpoints.unhealthy, "unhealthy"),
+        (endpoints.ejected, "ejected"),
+        (endpoints.open, "open"),
+        (endpoints.half_open, "half-open"),
     ];
-    if status["members"].is_object() {
-        lines.push(("members", format_counts(&status["members"], "alive", &["suspect", "dead"])));
+    let mut lines = vec![
+        ("state", cell(&status.state)),
+        ("service", cell(&status.service)),
+        ("identity", identity(status.identity.as_ref())),
+        ("version", cell(&status.version)),
+        ("started", cell(&status.started_at)),
+        ("inbound", optional_cell(listeners.inbound.as_deref())),
+        ("outbound", optional_cell(listeners.outbound.as_deref())),
+        ("routes", status.routes.to_string()),
+        ("endpoints", format_counts(&endpoints)),
+    ];
+    if let Some(members) = &status.members {
+        let counts = [(members.alive, "alive"), (members.suspect, "suspect"), (members.dead, "dead")];
+        lines.push(("members", format_counts(&counts)));
     }
-    if status["store"].is_object() {
-        lines.push(("store", store(&status["store"])));
+    if let Some(summary) = &status.store {
+        lines.push(("store", store(summary)));
     }
-    if let Some(summary) = keyspaces(&status["keyspaces"]) {
+    if let Some(summary) = status.keyspaces.as_ref().and_then(keyspaces) {
         lines.push(("keyspaces", summary));
     }
     lines.extend([
-        ("config", format!("{} (generation {})", text_cell(&config["hash"]), config["generation"])),
+        ("config", format!("{} (generation {})", cell(&config.hash), config.generation)),
         ("last reload", reload),
     ]);
-    format!("{}{}\n{}\n{}", answers(status), format_problems(status), table(&lines), services(status))
+    let problems = format_problems(&status.conditions);
+    format!("{}{problems}\n{}\n{}", answers(&status.answers), table(&lines), services(status))
 }
 
 /// Formats the status of a sidecar that is still waiting for its certificate.
-fn format_waiting(status: &Value) -> String {
+fn format_waiting(status: &WaitingStatus) -> String {
     let known = table(&[
-        ("state", text_cell(&status["state"])),
-        ("reason", text_cell(&status["reason"])),
-        ("service", text_cell(&status["service"])),
-        ("version", text_cell(&status["version"])),
-        ("started", text_cell(&status["started_at"])),
-        ("config", text_cell(&status["config"]["hash"])),
+        ("state", "waiting".to_owned()),
+        ("reason", cell(&status.reason)),
+        ("service", cell(&status.service)),
+        ("version", cell(&status.version)),
+        ("started", cell(&status.started_at)),
+        ("config", cell(&status.config.hash)),
     ]);
     known + "\n"
 }
@@ -223,17 +230,21 @@ fn table(lines: &[(&str, String)]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+
+    fn parse<T: serde::de::DeserializeOwned>(json: &Value) -> T {
+        T::deserialize(json).unwrap()
+    }
 
     #[test]
     fn an_identity_is_shown_with_its_remaining_lifetime() {
         let mut body = json!({ "spiffe_id": "spiffe://m/service/web", "remaining_seconds": 62_345 });
-        assert_eq!(identity(&body), "spiffe://m/service/web (expires in 17h)");
+        assert_eq!(identity(Some(&parse(&body))), "spiffe://m/service/web (expires in 17h)");
         body["remaining_seconds"] = 0.into();
-        assert_eq!(identity(&body), "spiffe://m/service/web (EXPIRED)");
-        assert_eq!(identity(&Value::Null), "none (mTLS is disabled)");
+        assert_eq!(identity(Some(&parse(&body))), "spiffe://m/service/web (EXPIRED)");
+        assert_eq!(identity(None), "none (mTLS is disabled)");
     }
 
     #[test]
@@ -248,7 +259,7 @@ mod tests {
             "answers": { "inbound": "yes", "outbound": "partly", "shared": "no" },
             "conditions": [problem],
         });
-        let output = text(&status);
+        let output = text(&parse(&status));
         let expected = "can the application be called?  yes\n\
                         can it call its services?       partly\n\
                         is the shared state safe?       NO\n\
@@ -259,14 +270,14 @@ mod tests {
             "\n         since 2026-01-01T00:00:00Z (store-no-quorum)\n         -> start the others\n"
         ));
         assert!(!output.contains('\u{1b}'), "{output}");
-        assert!(has_problems(&status));
+        assert!(has_problems(&parse(&status)));
     }
 
     #[test]
     fn a_note_does_not_count_as_a_problem() {
-        assert!(!has_problems(&json!({ "conditions": [{ "severity": "note" }] })));
+        assert!(!has_problems(&parse(&json!({ "conditions": [{ "severity": "note" }] }))));
         assert!(
-            !has_problems(&json!({ "state": "ready" })),
+            !has_problems(&parse(&json!({ "state": "ready" }))),
             "a status without `conditions` (older sidecar) has no problems"
         );
     }
@@ -276,7 +287,7 @@ mod tests {
         let call = json!({
             "service": "api", "endpoints": 3, "usable": 2, "median_ms": 11.6, "attempts": 100, "failed": 4,
         });
-        let output = services(&json!({ "services": 5, "calls": [call] }));
+        let output = services(&parse(&json!({ "services": 5, "calls": [call] })));
         let expected =
             "\nSERVICE  USABLE  LATENCY  FAILED LATELY\napi      2 of 3  12 ms    4 of 100\n... and 4 more";
         assert!(output.starts_with(expected), "{output}");
@@ -284,7 +295,7 @@ mod tests {
 
     #[test]
     fn a_waiting_sidecar_shows_the_reason_and_omits_unknown_fields() {
-        let output = text(&json!({ "state": "waiting", "reason": "no token", "service": "web" }));
+        let output = text(&parse(&json!({ "state": "waiting", "reason": "no token", "service": "web" })));
         assert!(
             output.starts_with("state        waiting\nreason       no token\nservice      web\n"),
             "{output}"
@@ -295,20 +306,20 @@ mod tests {
     #[test]
     fn members_are_counted_where_there_is_a_mesh() {
         let counts = json!({ "alive": 5, "suspect": 0, "dead": 2, "left": 1, "isolated": false });
-        assert_eq!(format_counts(&counts, "alive", &["suspect", "dead"]), "5 alive, 2 dead");
-        assert!(text(&json!({ "members": counts })).contains("\nmembers      5 alive, 2 dead\n"));
-        assert!(!text(&json!({ "members": null })).contains("members"));
+        assert_eq!(format_counts(&[(5, "alive"), (0, "suspect"), (2, "dead")]), "5 alive, 2 dead");
+        assert!(text(&parse(&json!({ "members": counts }))).contains("\nmembers      5 alive, 2 dead\n"));
+        assert!(!text(&parse(&json!({ "members": null }))).contains("members"));
     }
 
     #[test]
     fn keyspace_usage_is_shown_only_when_keyspaces_have_data() {
         let mut usage =
             json!({ "values": 5, "removals": 900_000, "bytes": 150 << 20, "room_bytes": 256 << 20 });
-        let output = text(&json!({ "keyspaces": usage }));
+        let output = text(&parse(&json!({ "keyspaces": usage })));
         assert!(output.contains("\nkeyspaces    5 values, 900000 removals, 150 of 256 MiB\n"), "{output}");
         (usage["values"], usage["removals"]) = (0.into(), 0.into());
-        assert!(!text(&json!({ "keyspaces": usage })).contains("keyspaces"));
-        assert!(!text(&json!({ "keyspaces": null })).contains("keyspaces"));
+        assert!(!text(&parse(&json!({ "keyspaces": usage }))).contains("keyspaces"));
+        assert!(!text(&parse(&json!({ "keyspaces": null }))).contains("keyspaces"));
     }
 
     #[test]

@@ -3,7 +3,6 @@
 use std::{ops::Range, sync::Arc};
 
 use annotate_snippets::{AnnotationKind, Group, Level, Renderer, Snippet};
-use serde::Serialize;
 
 use super::{
     codes::Code,
@@ -12,16 +11,19 @@ use super::{
     span::{Lines, Span},
     tree::Node,
 };
+use outrigger_api::{
+    API,
+    sidecar::{ConfigFinding, ConfigFindings, RelatedPosition},
+};
 use outrigger_types::sanitise_char;
 
 /// Maximum number of findings in the text output; the rest is only counted.
 const MAX_SHOWN: usize = 20;
 
 /// One finding. Lines and columns start at 1, columns count characters; the end is exclusive.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug)]
 pub struct Diagnostic {
     /// Stable code, such as `OR104`.
-    #[serde(serialize_with = "code_id")]
     pub code: Code,
     /// Error or warning.
     pub severity: Severity,
@@ -47,12 +49,11 @@ pub struct Diagnostic {
     pub notes: Vec<String>,
     /// Related positions.
     pub related: Vec<Related>,
-    #[serde(skip)]
     span: Range<usize>,
 }
 
 /// Related position of a finding.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug)]
 pub struct Related {
     /// Line, from 1.
     pub line: usize,
@@ -60,12 +61,33 @@ pub struct Related {
     pub column: usize,
     /// Description of this position.
     pub label: String,
-    #[serde(skip)]
     span: Range<usize>,
 }
 
-fn code_id<S: serde::Serializer>(code: &Code, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(code.id())
+impl Diagnostic {
+    fn to_document(&self) -> ConfigFinding {
+        let related =
+            |one: &Related| RelatedPosition { line: one.line, column: one.column, label: one.label.clone() };
+        let severity = match self.severity {
+            Severity::Error => "error",
+            Severity::Warning => "warning",
+        };
+        ConfigFinding {
+            code: self.code.id().to_owned(),
+            severity: severity.to_owned(),
+            message: self.message.clone(),
+            file: self.file.clone(),
+            path: self.path.clone(),
+            line: self.line,
+            column: self.column,
+            end_line: self.end_line,
+            end_column: self.end_column,
+            label: self.label.clone(),
+            help: self.help.clone(),
+            notes: self.notes.clone(),
+            related: self.related.iter().map(related).collect(),
+        }
+    }
 }
 
 /// All findings in one file, sorted by position.
@@ -160,17 +182,17 @@ impl Findings {
         format!("{}: {counts}{more}", self.file)
     }
 
-    /// Returns the findings as one JSON document.
-    pub fn to_json(&self) -> serde_json::Value {
-        serde_json::json!({
-            "apiVersion": "v1",
-            "kind": "ConfigFindings",
-            "file": self.file,
-            "errors": self.count(Severity::Error),
-            "warnings": self.count(Severity::Warning),
-            "omitted": self.dropped,
-            "items": self.items,
-        })
+    /// Returns the findings as one document, for tools.
+    pub fn to_document(&self) -> ConfigFindings {
+        ConfigFindings {
+            api_version: API.to_owned(),
+            kind: "ConfigFindings".to_owned(),
+            file: self.file.clone(),
+            errors: self.count(Severity::Error),
+            warnings: self.count(Severity::Warning),
+            omitted: self.dropped,
+            items: self.items.iter().map(Diagnostic::to_document).collect(),
+        }
     }
 
     /// Formats `item` with only the affected lines, because rendering a large file for each finding would be slow.

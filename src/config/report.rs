@@ -1,7 +1,5 @@
 //! Collects findings, so that one run reports all of them.
 
-use serde::Serialize;
-
 use super::{
     codes::{self, Code},
     span::Span,
@@ -162,8 +160,7 @@ impl Report {
 }
 
 /// Severity of a finding.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {
     /// The configuration cannot be used.
     Error,

@@ -19,7 +19,7 @@ use super::{
     output::{Output, note},
     secrets,
 };
-use outrigger_api::Received;
+use outrigger_api::{Received, sidecar::ProblemDocument};
 use outrigger_rt::clock;
 use outrigger_types::{Mono, sanitise_char};
 
@@ -195,7 +195,7 @@ impl From<AdminError> for Failure {
 impl QueryArgs {
     /// Prints the document at `path`; `text` formats it for people.
     pub fn show<T: DeserializeOwned>(&self, path: &str, text: fn(&T) -> String) -> Result<(), Failure> {
-        self.output.print(&self.admin.get_as::<Received<T>>(path)?, |received| text(received));
+        self.output.print(&self.admin.get::<Received<T>>(path)?, |received| text(received));
         Ok(())
     }
 }
@@ -215,27 +215,28 @@ impl AdminArgs {
     ///
     /// # Errors
     /// See [`AdminError`].
-    pub fn get(&self, path: &str) -> Result<Value, AdminError> {
-        self.get_as(path)
+    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, AdminError> {
+        self.send("GET", path, "")
     }
 
-    /// Typed.
-    pub fn get_as<T: DeserializeOwned>(&self, path: &str) -> Result<T, AdminError> {
-        self.send_as("GET", path, "")
-    }
-
-    /// Typed.
-    pub fn send_as<T: DeserializeOwned>(
+    /// Sends a request with `body`, which may be empty.
+    ///
+    /// # Errors
+    /// See [`AdminError`]. Without a response, the request may have been executed.
+    pub fn send<T: DeserializeOwned>(
         &self,
         method: &str,
         path: &str,
         body: impl fmt::Display,
     ) -> Result<T, AdminError> {
-        self.send_idempotent_as(method, path, body, None)
+        self.send_idempotent(method, path, body, None)
     }
 
-    /// Typed.
-    pub fn send_idempotent_as<T: DeserializeOwned>(
+    /// Sends a request with an optional idempotency key `idempotency_key`, which must be visible ASCII.
+    ///
+    /// # Errors
+    /// See [`AdminError`]. Without a response, the request may have been executed.
+    pub fn send_idempotent<T: DeserializeOwned>(
         &self,
         method: &str,
         path: &str,
@@ -248,30 +249,6 @@ impl AdminArgs {
             AdminError::NoSidecar(addr.to_string(), printable(&format!("unexpected response: {error}")))
         };
         serde_json::from_value(parse_response(&response, &addr)?).map_err(unexpected)
-    }
-
-    /// Sends a request with `body`, which may be empty.
-    ///
-    /// # Errors
-    /// See [`AdminError`]. Without a response, the request may have been executed.
-    pub fn send(&self, method: &str, path: &str, body: impl fmt::Display) -> Result<Value, AdminError> {
-        self.send_idempotent(method, path, body, None)
-    }
-
-    /// Sends a request with an optional idempotency key `idempotency_key`, which must be visible ASCII.
-    ///
-    /// # Errors
-    /// See [`AdminError`]. Without a response, the request may have been executed.
-    pub fn send_idempotent(
-        &self,
-        method: &str,
-        path: &str,
-        body: impl fmt::Display,
-        idempotency_key: Option<&str>,
-    ) -> Result<Value, AdminError> {
-        let request = AdminRequest { method, path, body: body.to_string(), idempotency_key };
-        let (addr, response) = self.round_trip(&request, MAX_RESPONSE)?;
-        parse_response(&response, &addr)
     }
 
     /// Downloads the file at `path`, at most `max_bytes` bytes.
@@ -454,18 +431,15 @@ fn split_response(response: &[u8]) -> Option<(u16, &[u8])> {
 fn parse_response(response: &[u8], addr: &AdminAddress) -> Result<Value, AdminError> {
     let unexpected = |what: &str| AdminError::NoSidecar(addr.to_string(), what.to_owned());
     let (status, body) = split_response(response).ok_or_else(|| unexpected("the response is not HTTP"))?;
-    let document = serde_json::from_slice::<Value>(body);
-    match (status, document) {
-        (200, Ok(document)) => Ok(document),
-        (200, Err(_)) => Err(unexpected("the response is not JSON")),
-        (422, Ok(problem)) if problem["findings"].is_object() => {
-            Err(AdminError::Invalid(printable_lines(problem["detail"].as_str().unwrap_or_default())))
-        }
-        (_, document) => {
-            let detail = document.ok().and_then(|problem| problem["detail"].as_str().map(printable));
-            Err(AdminError::Rejected(status, detail.unwrap_or_else(|| "no reason given".to_owned())))
-        }
+    if status == 200 {
+        return serde_json::from_slice(body).map_err(|_| unexpected("the response is not JSON"));
     }
+    let problem: ProblemDocument = serde_json::from_slice(body).unwrap_or_default();
+    Err(match &*problem.detail {
+        detail if status == 422 && problem.findings.is_some() => AdminError::Invalid(printable_lines(detail)),
+        "" => AdminError::Rejected(status, "no reason given".to_owned()),
+        detail => AdminError::Rejected(status, printable(detail)),
+    })
 }
 
 /// Percent-encodes everything but unreserved characters (RFC 3986 §2.3) and slashes. Slashes are common in keys and

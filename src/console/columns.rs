@@ -1,7 +1,5 @@
 //! Text tables with aligned columns, and the words in them.
 
-use serde_json::Value;
-
 use super::admin::printable;
 
 /// Formats `rows` under `heading`, with two spaces between columns and no trailing spaces.
@@ -33,19 +31,14 @@ pub fn section<const N: usize>(
     }
 }
 
-/// Returns the elements of an array; none if it is missing.
-pub fn elements(value: &Value) -> &[Value] {
-    value.as_array().map(Vec::as_slice).unwrap_or_default()
+/// Returns a text in printable form, or `-` if it is empty.
+pub fn cell(text: &str) -> String {
+    or_dash((!text.is_empty()).then(|| printable(text)))
 }
 
-/// Returns a string value in printable form, or `-` if it is missing or empty.
-pub fn text_cell(value: &Value) -> String {
-    or_dash(value.as_str().filter(|text| !text.is_empty()).map(printable))
-}
-
-/// Returns a count, or `-` if it is missing.
-pub fn number_cell(value: &Value) -> String {
-    or_dash(value.as_u64())
+/// Like [`cell`], for a text that may be missing.
+pub fn optional_cell(text: Option<&str>) -> String {
+    cell(text.unwrap_or_default())
 }
 
 /// Returns `-` for a missing value.
@@ -72,7 +65,7 @@ mod tests {
 
     #[test]
     fn control_characters_in_a_response_are_not_printed() {
-        assert_eq!(text_cell(&Value::from("a\u{1b}[2Jb")), "a [2Jb");
-        assert_eq!((text_cell(&Value::Null), text_cell(&Value::from(""))), ("-".to_owned(), "-".to_owned()));
+        assert_eq!(cell("a\u{1b}[2Jb"), "a [2Jb");
+        assert_eq!((optional_cell(None), cell("")), ("-".to_owned(), "-".to_owned()));
     }
 }

@@ -3,7 +3,7 @@
 
 use std::{io, net::SocketAddr, time::Duration};
 
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -68,7 +68,7 @@ impl DemoConnection {
     }
 
     /// The JSON document at `path`; `None` without a valid response of status 200.
-    pub(super) async fn json(&mut self, path: &str, limit: Duration) -> Option<Value> {
+    pub(super) async fn json<T: DeserializeOwned>(&mut self, path: &str, limit: Duration) -> Option<T> {
         let response = self.get(path, limit).await.ok().filter(|response| response.status == 200)?;
         serde_json::from_slice(&response.body).ok()
     }

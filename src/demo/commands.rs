@@ -11,7 +11,6 @@ use std::{
     time::Duration,
 };
 
-use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -22,6 +21,7 @@ use super::{
     store::{fetch_json, shared_route_revision},
     workspace::Workspace,
 };
+use outrigger_api::shared::SharedEntry;
 use outrigger_rt::clock;
 
 /// Timeout of one command.
@@ -123,8 +123,8 @@ pub(super) async fn shift(
     let args = ["routes", "put", "-o", "json", "--wait", "0s", "-f"].map(OsStr::new);
     // Safe to repeat.
     let revision = run(&[&args[..], &[file.as_os_str()]].concat(), admin, |output| {
-        let written = serde_json::from_slice::<Value>(&output.stdout).ok()?;
-        written["revision"].as_u64().filter(|_| output.status.success())
+        let written: SharedEntry = serde_json::from_slice(&output.stdout).ok()?;
+        output.status.success().then_some(written.revision)
     })
     .await?;
     let (written, count) = (clock::now(), sidecars.len());

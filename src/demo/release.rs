@@ -2,8 +2,6 @@
 
 use std::{ffi::OsStr, net::SocketAddr, process::Output};
 
-use serde_json::Value;
-
 use super::{
     DemoError,
     application::AppBehaviour,
@@ -14,6 +12,7 @@ use super::{
     sidecar::{NEW_SERVICE, OWN_RULE, ROUTE, SERVICE},
     store::{fetch_json, shared_route_revision},
 };
+use outrigger_api::shared::RouteList;
 
 /// Performs the action. Returns a description of the result, or why it failed.
 pub(super) async fn perform(
@@ -85,7 +84,7 @@ async fn check_not_applied(fleet: &Fleet<'_>) -> Result<(), String> {
 }
 
 /// The routes of a sidecar. Retried, because it may be busy.
-async fn fetch_routes(admin: SocketAddr) -> Option<Value> {
+async fn fetch_routes(admin: SocketAddr) -> Option<RouteList> {
     let mut admin = DemoConnection::new(admin);
     for _ in 0..MAX_ATTEMPTS {
         if let Some(routes) = fetch_json(&mut admin, "/v1/routes").await {

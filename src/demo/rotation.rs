@@ -2,14 +2,13 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
-use serde::Deserialize;
-use serde_json::Value;
 use tokio::{
     sync::mpsc,
     time::{MissedTickBehavior, interval},
 };
 
 use super::client::DemoConnection;
+use outrigger_api::sidecar::{MemberList, MeshMember, ServiceList};
 
 /// Interval of the queries.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -25,7 +24,7 @@ pub(super) struct MeshObservation {
 }
 
 /// A member as seen by the sidecar.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct Member {
     node: String,
     state: ListedState,
@@ -36,8 +35,22 @@ struct Member {
     generation: u64,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "snake_case")]
+impl Member {
+    /// `None` if its name or its state is unknown.
+    fn parse(member: MeshMember) -> Option<Self> {
+        let state = match &*member.state {
+            "alive" => ListedState::Alive,
+            "suspect" => ListedState::Suspect,
+            "dead" => ListedState::Dead,
+            "left" => ListedState::Left,
+            _ => return None,
+        };
+        let MeshMember { node, endpoint, accusers, generation, .. } = member;
+        Some(Self { node: node?, state, endpoint, accusers, generation })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ListedState {
     Alive,
     Suspect,
@@ -46,7 +59,7 @@ enum ListedState {
 }
 
 /// An endpoint as seen by the sidecar.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct ObservedEndpoint {
     address: String,
     state: String,
@@ -83,14 +96,21 @@ impl MeshObservation {
     pub(super) async fn fetch(admin: &mut DemoConnection) -> Option<Self> {
         let members = admin.json("/v1/members", QUERY_TIMEOUT).await?;
         let services = admin.json("/v1/services", QUERY_TIMEOUT).await?;
-        Some(Self::parse(&members, &services))
+        Some(Self::parse(members, services))
     }
 
     /// Parses the members with a known name, and the endpoints of all services, including the sidecar's own application.
-    fn parse(members: &Value, services: &Value) -> Self {
-        let services = services["items"].as_array().into_iter().flatten();
-        let endpoints = services.flat_map(|service| items(&service["endpoints"])).collect();
-        Self { members: items(&members["items"]).collect(), endpoints }
+    fn parse(members: MemberList, services: ServiceList) -> Self {
+        let endpoints = services.items.into_iter().flat_map(|service| service.endpoints);
+        let endpoints = endpoints.map(|one| ObservedEndpoint {
+            address: one.address,
+            state: one.state,
+            reason: one.reason,
+        });
+        Self {
+            members: members.items.into_iter().filter_map(Member::parse).collect(),
+            endpoints: endpoints.collect(),
+        }
     }
 
     /// Number of members that are alive.
@@ -179,14 +199,9 @@ pub(super) async fn watch(admin: SocketAddr, report: mpsc::Sender<MeshObservatio
     }
 }
 
-/// The valid items of a list.
-fn items<'v, T: Deserialize<'v>>(list: &'v Value) -> impl Iterator<Item = T> {
-    list.as_array().into_iter().flatten().filter_map(|item| T::deserialize(item).ok())
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, from_value, json};
 
     use super::*;
 
@@ -196,7 +211,7 @@ mod tests {
             { "node": null, "state": "alive", "endpoint": null, "generation": 1, "accusers": [] },
         ] });
         let services = json!({ "items": [{ "name": "api", "endpoints": endpoints }] });
-        MeshObservation::parse(&members, &services)
+        MeshObservation::parse(from_value(members).unwrap(), from_value(services).unwrap())
     }
 
     fn observe(rotation: &mut Rotation, state: &str, generation: u64, endpoint: &str) -> Vec<MemberEvent> {

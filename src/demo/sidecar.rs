@@ -17,6 +17,7 @@ use super::{
     process::{Process, START_TIMEOUT},
     workspace::Workspace,
 };
+use outrigger_api::sidecar::Status;
 use outrigger_identity::{
     self as identity,
     ca::{Authority, CertificateSpec, MasterKey, NodeName, Params},
@@ -328,11 +329,10 @@ impl Sidecar {
 /// Whether the sidecar with these addresses is ready. Its reported addresses must match, because another process may
 /// have taken a port at the last moment.
 async fn is_ready(admin: &mut DemoConnection, ports: &Ports) -> bool {
-    let Some(status) = admin.json("/v1/status", START_TIMEOUT).await else { return false };
-    let traffic = ports.traffic.to_string();
-    let listeners = &status["listeners"];
-    let is_same_process = listeners["inbound"] == *traffic || listeners["outbound"] == *traffic;
-    is_same_process && status["state"] == "ready"
+    let Some(Status::Running(status)) = admin.json("/v1/status", START_TIMEOUT).await else { return false };
+    let traffic = Some(ports.traffic.to_string());
+    let is_same_process = status.listeners.inbound == traffic || status.listeners.outbound == traffic;
+    is_same_process && status.state == "ready"
 }
 
 #[cfg(test)]

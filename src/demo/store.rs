@@ -3,8 +3,7 @@
 
 use std::{fmt, net::SocketAddr, time::Duration};
 
-use serde::Deserialize;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 use tokio::{
     sync::{mpsc, watch},
     time::{MissedTickBehavior, interval},
@@ -15,6 +14,10 @@ use super::{
     client::DemoConnection,
     fleet::{NAMES, SERVERS},
     sidecar::{ROUTE, SERVICE},
+};
+use outrigger_api::{
+    shared::{CanaryList, RouteList},
+    store::StoreStatus,
 };
 use outrigger_types::Mono;
 
@@ -42,7 +45,7 @@ pub(super) struct StoreState {
 }
 
 /// Progress of a canary.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Canary {
     /// Share of the new version.
     pub(super) percent: u64,
@@ -114,14 +117,19 @@ impl StoreState {
     }
 
     /// Parses the responses of the servers in `statuses`. Unknown values stay as in `before`.
-    fn parse(statuses: &[Value], routes: &[Option<Value>], canaries: Option<&Value>, before: &Self) -> Self {
-        let has_store = |status: &&Value| status["store"].is_string();
-        let newest = statuses.iter().filter(has_store).max_by_key(|status| status["term"].as_u64());
+    fn parse(
+        statuses: &[StoreStatus],
+        routes: &[Option<RouteList>],
+        canaries: Option<&CanaryList>,
+        before: &Self,
+    ) -> Self {
+        let has_store = |status: &&StoreStatus| status.store.is_some();
+        let newest = statuses.iter().filter(has_store).max_by_key(|status| status.term);
         let voters = newest.map(voters).filter(|voters| !voters.is_empty());
         let leader = statuses.iter().filter_map(leader).max_by_key(|leader| leader.term);
         let known = |client: usize| before.routes.get(client).copied().flatten();
-        let route = |(client, json): (usize, &Option<Value>)| {
-            json.as_ref().map_or(known(client), shared_route_revision)
+        let route = |(client, list): (usize, &Option<RouteList>)| {
+            list.as_ref().map_or(known(client), shared_route_revision)
         };
         Self {
             voters: voters.unwrap_or_else(|| before.voters.clone()),
@@ -133,9 +141,9 @@ impl StoreState {
 }
 
 impl Canary {
-    fn parse(json: &Value) -> Option<Self> {
-        let item = json["items"].as_array()?.iter().find(|item| item["service"] == SERVICE)?;
-        Self::deserialize(item).ok()
+    fn parse(canaries: &CanaryList) -> Option<Self> {
+        let settings = canaries.items.iter().find(|item| item.service == SERVICE)?.settings();
+        Some(Self { percent: settings.percent?, state: settings.state, reason: settings.reason })
     }
 }
 
@@ -177,31 +185,30 @@ impl fmt::Display for KilledLeader {
     }
 }
 
-fn voters(status: &Value) -> Vec<String> {
-    let voters = status["voters"].as_array().into_iter().flatten();
-    let mut names: Vec<_> = voters.filter_map(|voter| voter["node"].as_str()).map(str::to_owned).collect();
+fn voters(status: &StoreStatus) -> Vec<String> {
+    let mut names: Vec<_> = status.voters.iter().map(|voter| voter.node.clone()).collect();
     names.sort_unstable();
     names
 }
 
 /// The leader, if this response is from it.
-fn leader(status: &Value) -> Option<Leader> {
-    let has_quorum = status["quorum_heard_ms"].as_u64().is_some_and(|heard| heard < QUORUM_TIMEOUT_MS);
-    if status["role"] != "leader" || !has_quorum {
+fn leader(status: &StoreStatus) -> Option<Leader> {
+    let has_quorum = status.quorum_heard_ms.is_some_and(|heard| heard < QUORUM_TIMEOUT_MS);
+    if status.role != "leader" || !has_quorum {
         return None;
     }
-    let own = status["voters"].as_array()?.iter().find(|voter| voter["id"] == status["id"])?;
-    Some(Leader { node: own["node"].as_str()?.to_owned(), term: status["term"].as_u64()? })
+    let own = status.voters.iter().find(|voter| voter.id == status.id)?;
+    Some(Leader { node: own.node.clone(), term: status.term })
 }
 
 /// Revision of the route in a sidecar's list of routes, if it comes from the store.
-pub(super) fn shared_route_revision(routes: &Value) -> Option<u64> {
-    let items = routes["items"].as_array()?;
-    items.iter().find(|item| item["name"] == ROUTE && item["from"] == "store")?["revision"].as_u64()
+pub(super) fn shared_route_revision(routes: &RouteList) -> Option<u64> {
+    let mut entries = routes.items.iter().map(|item| &item.entry);
+    entries.find(|entry| entry.name == ROUTE && entry.from == "store")?.revision
 }
 
 /// The document at `path`; `None` without a valid response.
-pub(super) async fn fetch_json(admin: &mut DemoConnection, path: &str) -> Option<Value> {
+pub(super) async fn fetch_json<T: DeserializeOwned>(admin: &mut DemoConnection, path: &str) -> Option<T> {
     admin.json(path, QUERY_TIMEOUT).await
 }
 
@@ -225,7 +232,7 @@ pub(super) async fn poll_state(
         }
         let mut statuses = Vec::with_capacity(server_connections.len());
         for server in &mut server_connections {
-            statuses.extend(fetch_json(server, "/v1/raft").await);
+            statuses.extend(fetch_json::<StoreStatus>(server, "/v1/raft").await);
         }
         let mut routes = Vec::with_capacity(clients.len());
         for client in &mut clients {
@@ -244,23 +251,24 @@ pub(super) async fn poll_state(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{from_value, json};
 
     use super::*;
 
-    fn raft_status(id: &str, role: &str, term: u64, quorum_heard_ms: Option<u64>) -> Value {
+    fn raft_status(id: &str, role: &str, term: u64, quorum_heard_ms: Option<u64>) -> StoreStatus {
         let voters = ["b", "a"].map(|id| json!({ "id": id, "node": format!("api-{id}") }));
-        json!({ "id": id, "role": role, "store": "17", "term": term, "quorum_heard_ms": quorum_heard_ms, "voters": voters })
+        let status = json!({ "id": id, "role": role, "store": "17", "term": term, "quorum_heard_ms": quorum_heard_ms, "voters": voters });
+        from_value(status).unwrap()
     }
 
-    fn store_state(statuses: &[Value]) -> StoreState {
+    fn store_state(statuses: &[StoreStatus]) -> StoreState {
         StoreState::parse(statuses, &[], None, &StoreState::default())
     }
 
     #[test]
     fn a_store_that_is_not_bootstrapped_has_no_leader_or_voters() {
         let searching = json!({ "id": "a", "role": "searching", "store": null, "term": 0, "voters": [] });
-        assert_eq!(store_state(&[searching]), StoreState::default());
+        assert_eq!(store_state(&[from_value(searching).unwrap()]), StoreState::default());
         assert_eq!(store_state(&[]), StoreState::default());
     }
 
@@ -286,7 +294,8 @@ mod tests {
         let route = json!({ "items": [{ "name": "api", "from": "store", "revision": 7 }] });
         let first = StoreState::parse(
             &[raft_status("a", "leader", 1, Some(1))],
-            &[Some(route), Some(json!({ "items": [{ "name": "api", "from": "file" }] }))],
+            &[route, json!({ "items": [{ "name": "api", "from": "file" }] })]
+                .map(|list| Some(from_value(list).unwrap())),
             None,
             &StoreState::default(),
         );

@@ -2,8 +2,7 @@
 
 use std::collections::HashSet;
 
-use serde_json::Value;
-
+use outrigger_api::sidecar::ConfigFindings;
 use outrigger_config::{Record, RecordKind, RecordStatus};
 use outrigger_store_core::key::Revision;
 use outrigger_telemetry::metrics::SharedMetrics;
@@ -65,7 +64,7 @@ pub enum RecordState {
         /// Reason in one line.
         reason: String,
         /// All findings, as in `outrigger check`.
-        findings: Value,
+        findings: ConfigFindings,
     },
 }
 
@@ -92,7 +91,7 @@ impl SharedView {
                 RecordStatus::Quarantined(findings) | RecordStatus::Widened(findings) => {
                     RecordState::Quarantined {
                         reason: status.reason().unwrap_or_default(),
-                        findings: findings.to_json(),
+                        findings: findings.to_document(),
                     }
                 }
             },

@@ -3,11 +3,11 @@
 use std::{collections::HashSet, sync::Arc};
 
 use http::StatusCode;
-use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::records::SharedRecords;
 use outrigger_admin::Problem;
+use outrigger_api::sidecar::RejectionFindings;
 use outrigger_config::{Base, Findings, KnownServices, Record, Severity, Style, UnknownNames};
 use outrigger_telemetry::metrics::ReloadTrigger;
 
@@ -38,8 +38,8 @@ pub enum ReloadError {
     Invalid {
         /// Text for people.
         rendered: String,
-        /// JSON for programs.
-        findings: serde_json::Value,
+        /// The same for programs.
+        findings: RejectionFindings,
     },
     /// mTLS was switched on or off. Existing connections and pools use either one or the other.
     #[error("switching mTLS on or off requires a restart; use `mode: permissive` to migrate a running mesh")]
@@ -163,14 +163,17 @@ impl ReloadHandle {
 
 fn all_invalid(all: &[Findings]) -> ReloadError {
     let rendered = all.iter().map(|findings| findings.render_text(Style::Plain)).collect();
-    let count: usize = all.iter().map(|findings| findings.count(Severity::Error)).sum();
-    let records: serde_json::Value = all.iter().map(Findings::to_json).collect();
-    ReloadError::Invalid { rendered, findings: json!({ "errors": count, "records": records }) }
+    let errors = all.iter().map(|findings| findings.count(Severity::Error)).sum();
+    let records = all.iter().map(Findings::to_document).collect();
+    ReloadError::Invalid { rendered, findings: RejectionFindings::Several { errors, records } }
 }
 
 /// The error for a configuration with these findings.
 pub fn invalid(findings: &Findings) -> ReloadError {
-    ReloadError::Invalid { rendered: findings.render_text(Style::Plain), findings: findings.to_json() }
+    ReloadError::Invalid {
+        rendered: findings.render_text(Style::Plain),
+        findings: RejectionFindings::One(Box::new(findings.to_document())),
+    }
 }
 
 /// The file and the shared configuration that the reloader has applied.
@@ -211,7 +214,7 @@ impl From<ReloadError> for Problem {
     fn from(error: ReloadError) -> Self {
         match error {
             ReloadError::Invalid { rendered, findings } => {
-                Self::new(StatusCode::UNPROCESSABLE_ENTITY, rendered).with("findings", findings)
+                Self::new(StatusCode::UNPROCESSABLE_ENTITY, rendered).with_findings(findings)
             }
             ReloadError::Unreadable(detail) => Self::new(StatusCode::UNPROCESSABLE_ENTITY, detail),
             refused @ (ReloadError::MtlsToggled | ReloadError::MeshToggled | ReloadError::Listen(_)) => {

@@ -6,11 +6,11 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use outrigger_admin::Problem;
-use outrigger_api::API;
+use outrigger_api::shared::{
+    DryRunDecision, DryRunItem, DryRunOutcome, DryRunReport, DryRunRequest, DryRunSidecar,
+};
 use outrigger_config::{self as config, CombinedConfig, Config, Record, RecordKind, RecordStatus};
 use outrigger_membership::{Facts, MemberState, MembershipView};
 use outrigger_peer::rpc::{Call, OperatorSignature, Refusal};
@@ -32,37 +32,6 @@ pub(crate) const METHOD: &str = "rules/try";
 /// Timeout for the response of one sidecar.
 const RPC_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A hypothetical request.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct DryRunRequest {
-    /// Client: a service, a SPIFFE ID, or `anonymous`.
-    from: String,
-    /// Target service; defaults to the service of this sidecar.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    to: Option<String>,
-    #[serde(default = "default_method")]
-    method: String,
-    #[serde(default = "usual_path")]
-    path: String,
-    #[serde(default)]
-    headers: Vec<(String, String)>,
-    /// Claims of the end user's JWT.
-    #[serde(default)]
-    claims: Vec<(String, String)>,
-    /// Additional rules to evaluate, as text.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    with: Option<String>,
-}
-
-fn default_method() -> String {
-    "GET".to_owned()
-}
-
-fn usual_path() -> String {
-    "/".to_owned()
-}
-
 /// Evaluates requests.
 #[derive(Clone)]
 pub struct RequestEvaluator {
@@ -83,74 +52,66 @@ struct TrialRequest {
     claims: Option<Claims>,
 }
 
-impl DryRunRequest {
-    /// Parses the body of a request.
-    ///
-    /// # Errors
-    /// 400 if the body is invalid.
-    pub fn parse(body: &[u8]) -> Result<Self, Problem> {
-        serde_json::from_slice(body).map_err(|error| {
+/// Parses the body of a request.
+///
+/// # Errors
+/// 400 if the body is invalid.
+pub fn parse_dry_run(body: &[u8]) -> Result<DryRunRequest, Problem> {
+    serde_json::from_slice(body).map_err(|error| {
             let example = "{\"from\": \"batch\", \"to\": \"shop\", \"method\": \"GET\", \"path\": \"/\", \"headers\": [[\"x-a\", \"1\"]]}";
             Problem::new(StatusCode::BAD_REQUEST, format!("expected a body like {example}: {error}"))
         })
-    }
+}
 
-    fn to_request(&self, bundle: &Config) -> Result<TrialRequest, String> {
-        let domain = &bundle.directory.trust_domain;
-        let source = match self.from.as_str() {
-            "anonymous" => None,
-            id if id.contains("://") => {
-                Some(domain.resolve_service(id.parse().map_err(|error| format!("`{id}`: {error}"))?))
-            }
-            name => Some(domain.service(name).map_err(|error| format!("`{name}`: {error}"))?),
-        };
-        let method = self.method.parse().map_err(|_| format!("`{}` is not a valid method", self.method))?;
-        let normalised = path::normalise(&self.path, &bundle.listeners.normalisation)
-            .map_err(|_| format!("`{}` is rejected before any rule is evaluated", self.path))?;
-        let text =
-            normalised.as_deref().and_then(|path| std::str::from_utf8(path).ok()).unwrap_or(&self.path);
-        let target = text.parse().map_err(|_| format!("`{}` is not a valid path", self.path))?;
-        let mut headers = HeaderMap::new();
-        for (name, value) in &self.headers {
-            let pair = name.parse::<HeaderName>().ok().zip(HeaderValue::from_str(value).ok());
-            let (name, value) = pair.ok_or_else(|| format!("`{name}: {value}` is not a valid header"))?;
-            headers.try_append(name, value).map_err(|_| "too many headers".to_owned())?;
+fn to_request(trial: &DryRunRequest, bundle: &Config) -> Result<TrialRequest, String> {
+    let domain = &bundle.directory.trust_domain;
+    let source = match trial.from.as_str() {
+        "anonymous" => None,
+        id if id.contains("://") => {
+            Some(domain.resolve_service(id.parse().map_err(|error| format!("`{id}`: {error}"))?))
         }
-        let default_host = HeaderValue::from_str(&bundle.directory.local.name);
-        let host = headers
-            .remove(header::HOST)
-            .or(default_host.ok())
-            .unwrap_or(HeaderValue::from_static("localhost"));
-        let upgrade = headers.remove(header::UPGRADE);
-        let pairs = self.claims.iter().map(|(name, value)| (name.as_str().into(), value.as_str().into()));
-        let claims = (!self.claims.is_empty()).then(|| pairs.collect());
-        Ok(TrialRequest { source, method, target, headers, host, upgrade, claims })
+        name => Some(domain.service(name).map_err(|error| format!("`{name}`: {error}"))?),
+    };
+    let method = trial.method.parse().map_err(|_| format!("`{}` is not a valid method", trial.method))?;
+    let normalised = path::normalise(&trial.path, &bundle.listeners.normalisation)
+        .map_err(|_| format!("`{}` is rejected before any rule is evaluated", trial.path))?;
+    let text = normalised.as_deref().and_then(|path| std::str::from_utf8(path).ok()).unwrap_or(&trial.path);
+    let target = text.parse().map_err(|_| format!("`{}` is not a valid path", trial.path))?;
+    let mut headers = HeaderMap::new();
+    for (name, value) in &trial.headers {
+        let pair = name.parse::<HeaderName>().ok().zip(HeaderValue::from_str(value).ok());
+        let (name, value) = pair.ok_or_else(|| format!("`{name}: {value}` is not a valid header"))?;
+        headers.try_append(name, value).map_err(|_| "too many headers".to_owned())?;
     }
+    let default_host = HeaderValue::from_str(&bundle.directory.local.name);
+    let host =
+        headers.remove(header::HOST).or(default_host.ok()).unwrap_or(HeaderValue::from_static("localhost"));
+    let upgrade = headers.remove(header::UPGRADE);
+    let pairs = trial.claims.iter().map(|(name, value)| (name.as_str().into(), value.as_str().into()));
+    let claims = (!trial.claims.is_empty()).then(|| pairs.collect());
+    Ok(TrialRequest { source, method, target, headers, host, upgrade, claims })
 }
 
 impl RequestEvaluator {
     /// Decision of this sidecar. Names of rules in its file are only included if the client `show_local_rules` them.
-    async fn decide_locally(&self, trial: &DryRunRequest, show_local_rules: bool) -> Value {
+    async fn decide_locally(&self, trial: &DryRunRequest, show_local_rules: bool) -> DryRunItem {
         let running = self.state.running();
         let (bundle, shared) = (&running.bundle, &running.shared);
-        let request = match trial.to_request(bundle) {
+        let request = match to_request(trial, bundle) {
             Ok(request) => request,
-            Err(error) => return json!({ "error": error }),
+            Err(error) => return failed_item(error),
         };
         let evaluate = |bundle: &Config| decide(bundle, shared, &request, show_local_rules);
-        let mut result = evaluate(bundle);
-        if !self.state.opening.is_open() {
-            result = json!({ "action": "deny", "rule": Value::Null, "reason": "rules_unread" });
-        }
-        if let Some(text) = &trial.with {
-            result["with"] = match self.bundle_with_rules(text).await {
-                Ok(bundle) => evaluate(&bundle),
-                Err(error) => json!({ "error": error }),
-            };
-        }
-        result["node"] = bundle.mesh.as_ref().map_or(Value::Null, |mesh| (*mesh.node).into());
-        result["service"] = (*bundle.directory.local.name).into();
-        result
+        let outcome = if self.state.opening.is_open() { evaluate(bundle) } else { denied("rules_unread") };
+        let with = match &trial.with {
+            Some(text) => {
+                Some(self.bundle_with_rules(text).await.map_or_else(failed, |bundle| evaluate(&bundle)))
+            }
+            None => None,
+        };
+        let node = bundle.mesh.as_ref().map(|mesh| mesh.node.to_string());
+        let sidecar = Some(DryRunSidecar { node, service: bundle.directory.local.name.to_string() });
+        DryRunItem { sidecar, outcome, with }
     }
 
     /// The configuration with these additional rules, which replace existing ones with the same name.
@@ -176,7 +137,7 @@ impl RequestEvaluator {
         trial: DryRunRequest,
         members: Option<Arc<MembershipView>>,
         store: Option<&Store>,
-    ) -> Result<Value, Problem> {
+    ) -> Result<DryRunReport, Problem> {
         let own_service = Arc::clone(&self.state.running().bundle.directory.local.name);
         let to = trial.to.clone().unwrap_or_else(|| own_service.to_string());
         let mut items = Vec::new();
@@ -194,11 +155,10 @@ impl RequestEvaluator {
         let query_member = |(id, facts): (u64, &Arc<Facts>)| {
             let (facts, body) = (Arc::clone(facts), body.clone());
             async move {
-                let mut result =
-                    query_node(store, id, body).await.unwrap_or_else(|error| json!({ "error": error }));
-                result["node"] = (*facts.node).into();
-                result["service"] = (*facts.service).into();
-                result
+                let item = query_node(store, id, body).await.unwrap_or_else(failed_item);
+                let sidecar =
+                    DryRunSidecar { node: Some(facts.node.to_string()), service: facts.service.to_string() };
+                DryRunItem { sidecar: Some(sidecar), ..item }
             }
         };
         let queries: Vec<_> = others.filter(|(_, facts)| *facts.service == *to).map(query_member).collect();
@@ -207,10 +167,8 @@ impl RequestEvaluator {
             let detail = format!("no sidecar of `{to}` is known here; send the request to one of them");
             return Err(Problem::new(StatusCode::NOT_FOUND, detail));
         }
-        items.sort_by_key(|item| item["node"].as_str().unwrap_or_default().to_owned());
-        Ok(
-            json!({ "apiVersion": API, "kind": "DryRunRequest", "from": trial.from, "to": to, "items": items }),
-        )
+        items.sort_by_cached_key(|item| item.sidecar.as_ref().and_then(|sidecar| sidecar.node.clone()));
+        Ok(DryRunReport { from: trial.from, to, items })
     }
 
     /// Responds to another sidecar.
@@ -223,11 +181,12 @@ impl RequestEvaluator {
         let is_own = call.caller.as_ref().and_then(SpiffeId::service) == Some(&bundle.directory.local.name);
         let show_local_rules =
             is_own || call.operator_signature.as_ref().is_some_and(is_operator) || bundle.identity.is_none();
-        Ok(self.decide_locally(&trial, show_local_rules).await.to_string().into())
+        let item = self.decide_locally(&trial, show_local_rules).await;
+        Ok(serde_json::to_value(item).unwrap_or_default().to_string().into())
     }
 }
 
-async fn query_node(store: Option<&Store>, id: u64, body: Bytes) -> Result<Value, String> {
+async fn query_node(store: Option<&Store>, id: u64, body: Bytes) -> Result<DryRunItem, String> {
     let store = store.and_then(Store::embedded);
     let store = store.ok_or("other sidecars can only be queried through a shared store")?;
     let response = store.call_node(id, METHOD, body, RPC_TIMEOUT).await.map_err(|error| error.to_string())?;
@@ -235,10 +194,15 @@ async fn query_node(store: Option<&Store>, id: u64, body: Bytes) -> Result<Value
 }
 
 /// Decision of the rules in `bundle`.
-fn decide(bundle: &Config, shared: &SharedView, request: &TrialRequest, show_local_rules: bool) -> Value {
+fn decide(
+    bundle: &Config,
+    shared: &SharedView,
+    request: &TrialRequest,
+    show_local_rules: bool,
+) -> DryRunOutcome {
     let TrialRequest { source, method, target, headers, host, upgrade, claims } = request;
     if source.is_none() && bundle.listeners.mtls.mode == MtlsMode::Strict {
-        return json!({ "action": "deny", "rule": Value::Null, "reason": "mtls" });
+        return denied("mtls");
     }
     let policy = Policy::compile(&bundle.directory.intentions, &bundle.directory.trust_domain);
     let decision = policy.decide(&Request {
@@ -264,11 +228,28 @@ fn decide(bundle: &Config, shared: &SharedView, request: &TrialRequest, show_loc
         bundle.directory.jwt.as_ref().map(|_| "jwt"),
         bundle.directory.ext_authz.as_ref().map(|_| "ext_authz"),
     ];
-    json!({
-        "action": action,
-        "rule": rule,
-        "reason": reason,
-        "mode": if policy.mode() == EnforcementMode::Audit { "audit" } else { "enforce" },
-        "also_asked": other_checks.into_iter().flatten().collect::<Vec<_>>(),
-    })
+    let mode = if policy.mode() == EnforcementMode::Audit { "audit" } else { "enforce" };
+    let decision = DryRunDecision {
+        action: action.to_owned(),
+        rule,
+        reason: reason.to_owned(),
+        mode: Some(mode.to_owned()),
+        also_asked: Some(other_checks.into_iter().flatten().map(str::to_owned).collect()),
+    };
+    DryRunOutcome { decision: Some(decision), error: None }
+}
+
+/// A denial before any rule is evaluated.
+fn denied(reason: &str) -> DryRunOutcome {
+    let decision =
+        DryRunDecision { action: "deny".to_owned(), reason: reason.to_owned(), ..DryRunDecision::default() };
+    DryRunOutcome { decision: Some(decision), error: None }
+}
+
+fn failed(error: String) -> DryRunOutcome {
+    DryRunOutcome { decision: None, error: Some(error) }
+}
+
+fn failed_item(error: String) -> DryRunItem {
+    DryRunItem { sidecar: None, outcome: failed(error), with: None }
 }

@@ -1,7 +1,11 @@
-//! What a sidecar reports about itself: its conditions, and how its rules would decide about a request.
+//! What a sidecar reports about itself: its health, status, services and conditions, and how its rules would decide
+//! about a request.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
 
 pub mod authz_dry_run;
 pub mod conditions;
 pub mod endpoint_state;
+pub mod health;
+pub mod services;
+pub mod summary;

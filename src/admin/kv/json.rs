@@ -1,47 +1,37 @@
-//! Responses of the store as JSON. Text values are in `value`, others in `value_base64`.
+//! Converts results of the store to documents. Text values are in `value`, others in `value_base64`.
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use serde_json::{Value, json};
-
-use crate::{base64, response::extend};
-use outrigger_api::API;
+use crate::base64;
+use outrigger_api::store::{
+    EncodedValue, KeyChange, KeyChangeList, KeyMetadata, KeyValue, KeyValueList, OperationReport,
+    TransactionReport, VersionedValue,
+};
 use outrigger_store_core::{
     command::Operation,
     key::{Key, Revision},
     outcome::{self, OperationResult, Page, Versioned},
 };
 
-/// One key.
-pub fn entry(key: &Key, found: &Versioned) -> Value {
-    let mut document = json!({ "apiVersion": API, "kind": "KeyValue" });
-    extend(&mut document, item(key, found));
-    document
-}
-
-/// A page of keys; `next` is the value of `after` for the next page.
-pub fn page(page: &Page) -> Value {
-    json!({
-        "apiVersion": API,
-        "kind": "KeyValueList",
-        "revision": page.revision,
-        "items": page.entries.iter().map(|(key, found)| item(key, found)).collect::<Vec<_>>(),
-        "next": page.next.as_ref().map(Key::as_str),
-    })
+/// A page of keys.
+pub fn page(page: &Page) -> KeyValueList {
+    KeyValueList {
+        revision: Some(page.revision.0),
+        items: page.entries.iter().map(|(key, found)| item(key, found)).collect(),
+        next: page.next.as_ref().map(Key::to_string),
+    }
 }
 
 /// Changes, and the revision to continue from: `seen` if all changes fit into the response, else that of the last one in
 /// it. Large changes are split over several responses.
-pub fn changes(changes: &[outcome::Change], seen: Revision) -> Value {
+pub fn changes(changes: &[outcome::Change], seen: Revision) -> KeyChangeList {
     let included = &changes[..batch_len(changes)];
     let revision = if included.len() == changes.len() { Some(seen) } else { None };
     let last = included.last().map(|change| change.revision);
-    json!({
-        "apiVersion": API,
-        "kind": "ChangeList",
-        "revision": revision.max(last).unwrap_or_default(),
-        "items": included.iter().map(change).collect::<Vec<_>>(),
-    })
+    KeyChangeList {
+        revision: Some(revision.max(last).unwrap_or_default().0),
+        items: included.iter().map(change).collect(),
+    }
 }
 
 /// Number of changes in one response: whole revisions, and at least the first one.
@@ -58,62 +48,51 @@ fn batch_len(changes: &[outcome::Change]) -> usize {
     end
 }
 
-/// Result of a put.
-pub fn put(revision: Revision) -> Value {
-    json!({ "apiVersion": API, "kind": "Write", "revision": revision })
-}
-
-/// Result of a delete; the key may not have existed.
-pub fn deleted(revision: Revision, deleted: bool) -> Value {
-    json!({ "apiVersion": API, "kind": "Write", "revision": revision, "deleted": deleted })
-}
-
 /// Result of a transaction with its executed `operations`.
 pub fn transaction(
     revision: Revision,
     held: bool,
     operations: &[Operation],
     results: &[OperationResult],
-) -> Value {
-    json!({
-        "apiVersion": API,
-        "kind": "Transaction",
-        "revision": revision,
-        "held": held,
-        "results": operations.iter().zip(results).map(|(one, result)| operation_result(one, result)).collect::<Vec<_>>(),
-    })
+) -> TransactionReport {
+    let results = operations.iter().zip(results).map(|(one, result)| operation_result(one, result));
+    TransactionReport {
+        revision: revision.0,
+        held,
+        results: results.collect(),
+        warnings: None,
+        pending: None,
+    }
 }
 
-fn operation_result(operation: &Operation, result: &OperationResult) -> Value {
-    let mut document = match operation {
-        Operation::Get(key) => json!({ "get": key }),
-        Operation::Put { key, .. } => json!({ "put": key }),
-        Operation::Delete(key) => json!({ "delete": key }),
-        Operation::DeletePrefix(prefix) => json!({ "delete_prefix": prefix }),
+fn operation_result(operation: &Operation, result: &OperationResult) -> OperationReport {
+    let (found, deleted) = match result {
+        OperationResult::Got(found) => (found.as_ref().map(value_fields), 0),
+        OperationResult::Put => (None, 0),
+        OperationResult::Deleted(keys) => (None, *keys),
     };
-    match result {
-        OperationResult::Got(found) => {
-            document["found"] = found.as_ref().map_or(Value::Null, value_fields);
+    match operation {
+        Operation::Get(key) => OperationReport::Get { get: key.to_string(), found },
+        Operation::Put { key, .. } => OperationReport::Put { put: key.to_string() },
+        Operation::Delete(key) => OperationReport::Delete { delete: key.to_string(), deleted },
+        Operation::DeletePrefix(prefix) => {
+            OperationReport::DeletePrefix { delete_prefix: prefix.clone(), deleted }
         }
-        OperationResult::Put => {}
-        OperationResult::Deleted(keys) => document["deleted"] = (*keys).into(),
     }
-    document
 }
 
-fn change(change: &outcome::Change) -> Value {
-    let mut document = json!({
-        "change": if change.after.is_some() { "put" } else { "delete" },
-        "key": change.key,
-        "revision": change.revision,
-        "at": time(change.at_ms),
-        "author": change.author,
-        "previous": change.before.as_ref().map(|before| before.modified),
-    });
-    if let Some(after) = &change.after {
-        extend(&mut document, value_fields(after));
+fn change(change: &outcome::Change) -> KeyChange {
+    let after = change.after.as_ref();
+    KeyChange {
+        change: if after.is_some() { "put" } else { "delete" }.to_owned(),
+        key: change.key.to_string(),
+        revision: after.map_or(change.revision, |after| after.modified).0,
+        at: time(change.at_ms),
+        author: Some(change.author.to_string()),
+        previous: change.before.as_ref().map(|before| before.modified.0),
+        content: after.map(|after| value(&after.value)).unwrap_or_default(),
+        metadata: after.map(metadata),
     }
-    document
 }
 
 /// A time in the log.
@@ -125,29 +104,29 @@ pub fn time(at_ms: u64) -> Option<String> {
 }
 
 /// One key with its value and revisions.
-pub fn item(key: &Key, found: &Versioned) -> Value {
-    let mut document = json!({ "key": key });
-    extend(&mut document, value_fields(found));
-    document
+pub fn item(key: &Key, found: &Versioned) -> KeyValue {
+    let VersionedValue { content, revision, metadata } = value_fields(found);
+    KeyValue { key: key.to_string(), content, revision: Some(revision), metadata, stamp: None, session: None }
 }
 
-/// The value of a key, as text or in base64.
-pub fn value_fields(found: &Versioned) -> Value {
-    let (name, value) = value(&found.value);
-    json!({
-        name: value,
-        "revision": found.modified,
-        "created": found.created,
-        "version": found.version,
-        "lease": found.lease,
-    })
+/// The value of a key with its revisions.
+pub fn value_fields(found: &Versioned) -> VersionedValue {
+    VersionedValue {
+        content: value(&found.value),
+        revision: found.modified.0,
+        metadata: Some(metadata(found)),
+    }
 }
 
-/// A value with its name, which depends on whether it is text.
-pub fn value(bytes: &[u8]) -> (&'static str, String) {
+fn metadata(found: &Versioned) -> KeyMetadata {
+    KeyMetadata { created: found.created.0, version: found.version, lease: found.lease.map(|lease| lease.0) }
+}
+
+/// A value, as text or in base64.
+pub fn value(bytes: &[u8]) -> EncodedValue {
     match std::str::from_utf8(bytes) {
-        Ok(text) => ("value", text.to_owned()),
-        Err(_) => ("value_base64", base64::encode(bytes)),
+        Ok(text) => EncodedValue { value: Some(text.to_owned()), value_base64: None },
+        Err(_) => EncodedValue { value: None, value_base64: Some(base64::encode(bytes)) },
     }
 }
 

@@ -4,7 +4,6 @@
 use bytes::Bytes;
 use http::StatusCode;
 use serde::Deserialize;
-use serde_json::{Value, json};
 
 use super::{
     json,
@@ -17,7 +16,7 @@ use crate::{
     query::{MAX_PAGE_SIZE, Query},
     response::{self, AdminResponse},
 };
-use outrigger_api::API;
+use outrigger_api::store::{KeyValue, KeyValueList, LeaderlessPut, WriteReport};
 use outrigger_store::{Consistency, Quorum, StampedValue, Store, StoreError, Token};
 use outrigger_store_core::{
     key::{Key, OpId},
@@ -60,21 +59,15 @@ pub(super) async fn read(quorum: &Quorum, mut query: Query) -> Result<AdminRespo
     query.finish()?;
     let key = key(&text)?;
     let got = with_timeout(quorum.get(&key, consistency)).await?;
-    let session = got.session.map(|session| Value::from(session.text()));
+    let session = got.session.map(|session| session.text());
     let Some(held) = got.value else {
         let problem = key_not_found(&key);
         return Err(match session {
-            Some(session) => problem.with("session", session),
+            Some(session) => problem.with_session(session),
             None => problem,
         });
     };
-    let mut document = entry(&key, &held);
-    document["apiVersion"] = API.into();
-    document["kind"] = "KeyValue".into();
-    if let Some(session) = session {
-        document["session"] = session;
-    }
-    Ok(response::ok(&document))
+    Ok(response::document(&KeyValue { session, ..entry(&key, &held) }))
 }
 
 async fn list(
@@ -87,23 +80,11 @@ async fn list(
     let prefix = query.take("prefix").unwrap_or_default();
     query.finish()?;
     let page = with_timeout(quorum.list(&prefix, after, limit, consistency)).await?;
-    let document = json!({
-        "apiVersion": API,
-        "kind": "KeyValueList",
-        "items": page.entries.iter().map(|(key, held)| entry(key, held)).collect::<Vec<_>>(),
-        "next": page.next.as_ref().map(Key::as_str),
-    });
-    Ok(response::ok(&document))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Put {
-    key: String,
-    value: Option<String>,
-    value_base64: Option<String>,
-    ttl: Option<Value>,
-    if_revision: Option<Value>,
+    Ok(response::document(&KeyValueList {
+        revision: None,
+        items: page.entries.iter().map(|(key, held)| entry(key, held)).collect(),
+        next: page.next.as_ref().map(Key::to_string),
+    }))
 }
 
 /// Handles a body that sets one key, with `level` and `session` in the query.
@@ -114,7 +95,7 @@ pub(super) async fn put(
     op: OpId,
 ) -> Result<AdminResponse, Problem> {
     let expected = "{\"key\": ..., \"value\" or \"value_base64\": ...}";
-    let Put { key: text, value: plain, value_base64, ttl, if_revision } = parse(body, expected)?;
+    let LeaderlessPut { key: text, value: plain, value_base64, ttl, if_revision } = parse(body, expected)?;
     if ttl.is_some() || if_revision.is_some() {
         return Err(unsupported(quorum, &text, "a write with `--cas` or a time to live").into());
     }
@@ -147,14 +128,13 @@ async fn write(
     let written = with_timeout(quorum.put(op, key, value, consistency)).await;
     let result = written.map(|written| {
         let stamp = format_stamp(written.value.stamp);
-        let mut document = json!({ "apiVersion": API, "kind": "Write", "stamp": stamp });
-        if is_delete {
-            document["deleted"] = written.value.existed.into();
-        }
-        if let Some(session) = written.session {
-            document["session"] = session.text().into();
-        }
-        (response::ok(&document), stamp)
+        let report = WriteReport {
+            stamp: Some(stamp.clone()),
+            deleted: is_delete.then_some(written.value.existed),
+            session: written.session.map(|session| session.text()),
+            ..WriteReport::default()
+        };
+        (response::document(&report), stamp)
     });
     Ok(response::with_outcome(&format!("{verb} {}", display_key(key)), result))
 }
@@ -202,9 +182,13 @@ pub(super) fn status(failure: QuorumFailure) -> StatusCode {
     }
 }
 
-fn entry(key: &Key, held: &StampedValue) -> Value {
-    let (name, value) = json::value(&held.value);
-    json!({ "key": key, name: value, "stamp": format_stamp(held.stamp) })
+fn entry(key: &Key, held: &StampedValue) -> KeyValue {
+    KeyValue {
+        key: key.to_string(),
+        content: json::value(&held.value),
+        stamp: Some(format_stamp(held.stamp)),
+        ..KeyValue::default()
+    }
 }
 
 /// Formats a stamp. Its numbers order the writes of one key by time.

@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use http::{Method, Request};
 use hyper::body::Incoming;
-use serde::Deserialize;
-use serde_json::{Value, json};
 
 use super::{idempotency::IdempotencyKey, parse::parse_ttl, with_timeout_or};
 use crate::{
@@ -14,16 +12,9 @@ use crate::{
     query::{Query, number},
     response::{self, AdminResponse},
 };
-use outrigger_api::API;
+use outrigger_api::store::{Grant, Lease};
 use outrigger_store::{Leasable as _, Store, StoreError};
 use outrigger_store_core::key::LeaseId;
-
-/// Body of a grant.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Grant {
-    ttl: String,
-}
 
 /// Grants a lease.
 pub(crate) async fn grant(store: &Store, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
@@ -33,7 +24,7 @@ pub(crate) async fn grant(store: &Store, request: Request<Incoming>) -> Result<A
     let parsed: Grant = parse(&body, "{\"ttl\": \"30s\"}")?;
     let ttl = parse_ttl(&parsed.ttl)?;
     let lease = with_timeout(store.grant(idempotency.op_id(&[b"grant", &body])?, ttl)).await?;
-    Ok(ok_with_detail(&lease_json(lease, ttl), format!("granted lease {}", lease.0)))
+    Ok(ok_with_detail(&live_lease(lease, ttl), format!("granted lease {}", lease.0)))
 }
 
 /// Keeps alive or revokes the lease whose ID is `name`.
@@ -49,19 +40,19 @@ pub(crate) async fn keep_alive_or_revoke(
     read_body(request).await?;
     if is_revoke {
         let keys = with_timeout(store.revoke(Store::next_op()?, lease)).await?;
-        let document = json!({ "apiVersion": API, "kind": "Lease", "lease": lease, "keys": keys });
+        let document = Lease { lease: lease.0, ttl_seconds: None, keys: Some(keys) };
         return Ok(ok_with_detail(&document, format!("revoked, {keys} keys deleted")));
     }
     let ttl = with_timeout(store.keep_alive(lease)).await?;
-    Ok(ok_with_detail(&lease_json(lease, ttl), "kept alive".to_owned()))
+    Ok(ok_with_detail(&live_lease(lease, ttl), "kept alive".to_owned()))
 }
 
-fn lease_json(lease: LeaseId, ttl: Duration) -> Value {
-    json!({ "apiVersion": API, "kind": "Lease", "lease": lease, "ttl_seconds": ttl.as_secs_f64() })
+fn live_lease(lease: LeaseId, ttl: Duration) -> Lease {
+    Lease { lease: lease.0, ttl_seconds: Some(ttl.as_secs_f64()), keys: None }
 }
 
-fn ok_with_detail(document: &Value, detail: String) -> AdminResponse {
-    response::with_detail(response::ok(document), detail)
+fn ok_with_detail(document: &Lease, detail: String) -> AdminResponse {
+    response::with_detail(response::document(document), detail)
 }
 
 async fn with_timeout<T>(future: impl Future<Output = Result<T, StoreError>>) -> Result<T, Problem> {

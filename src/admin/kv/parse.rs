@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::Deserialize;
 
 use crate::{
     Problem, base64,
     body::parse,
     query::{MAX_PAGE_SIZE, Query, number},
 };
+use outrigger_api::store::{ComparisonBody, ComparisonRelation, OperationBody, Put, TransactionBody};
 use outrigger_store::{Level, Scan};
 use outrigger_store_core::{
     command::{Compare, Lifetime, Operand, Operation, Relation, Transaction},
@@ -130,74 +130,6 @@ pub(super) fn transaction(body: &[u8]) -> Result<KvWrite, Problem> {
     Ok(KvWrite { kind: WriteKind::Transaction, transaction, description })
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Put {
-    key: String,
-    value: Option<String>,
-    value_base64: Option<String>,
-    ttl: Option<String>,
-    lease: Option<u64>,
-    if_revision: Option<u64>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct TransactionBody {
-    #[serde(default, rename = "if")]
-    compare: Vec<ComparisonBody>,
-    #[serde(default)]
-    then: Vec<OperationBody>,
-    #[serde(default, rename = "else")]
-    otherwise: Vec<OperationBody>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ComparisonBody {
-    key: String,
-    #[serde(default = "equal", deserialize_with = "RelationDef::deserialize")]
-    relation: Relation,
-    revision: Option<u64>,
-    created: Option<u64>,
-    version: Option<u64>,
-    value: Option<String>,
-    value_base64: Option<String>,
-}
-
-const fn equal() -> Relation {
-    Relation::Equal
-}
-
-/// JSON form of [`Relation`].
-#[derive(Deserialize)]
-#[serde(remote = "Relation", rename_all = "snake_case")]
-enum RelationDef {
-    Equal,
-    NotEqual,
-    Less,
-    Greater,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum OperationBody {
-    Get(String),
-    Put(PutOperationBody),
-    Delete(String),
-    DeletePrefix(String),
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct PutOperationBody {
-    key: String,
-    value: Option<String>,
-    value_base64: Option<String>,
-    ttl: Option<String>,
-    lease: Option<u64>,
-}
-
 fn compare(parsed: ComparisonBody) -> Result<Compare, Problem> {
     let has_value = parsed.value.is_some() || parsed.value_base64.is_some();
     let with = match (parsed.revision, parsed.created, parsed.version, has_value) {
@@ -210,7 +142,13 @@ fn compare(parsed: ComparisonBody) -> Result<Compare, Problem> {
             return Err(Problem::invalid(detail));
         }
     };
-    Ok(Compare { key: key(&parsed.key)?, relation: parsed.relation, with })
+    let relation = match parsed.relation {
+        ComparisonRelation::Equal => Relation::Equal,
+        ComparisonRelation::NotEqual => Relation::NotEqual,
+        ComparisonRelation::Less => Relation::Less,
+        ComparisonRelation::Greater => Relation::Greater,
+    };
+    Ok(Compare { key: key(&parsed.key)?, relation, with })
 }
 
 fn operation(parsed: OperationBody) -> Result<Operation, Problem> {

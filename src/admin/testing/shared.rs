@@ -1,28 +1,40 @@
 //! The answers of the fake backend about shared configuration.
 
-use super::*;
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+};
+
 use bytes::Bytes;
-use std::collections::HashSet;
+use http::StatusCode;
+
+use super::Fake;
+use crate::{MinuteCounts, Problem, ReportFuture, SharedBackend, SidecarsQuery, VoteResult};
+use outrigger_api::shared::{
+    DryRunReport, IntentionList, PolicyList, Poll, RateLimitList, RouteList, SidecarList, StepProgress, Vote,
+};
+use outrigger_api::sidecar::RejectionFindings;
+use outrigger_types::{RecordKind, Secret, UnknownNames};
 
 impl SharedBackend for Fake {
-    fn routes(&self) -> Value {
-        json!([{ "name": "shop/all" }])
+    fn routes(&self) -> RouteList {
+        RouteList::default()
     }
 
-    fn intentions(&self) -> Value {
-        json!({ "items": [] })
+    fn intentions(&self) -> IntentionList {
+        IntentionList::default()
     }
 
-    fn evaluate_request(self: Arc<Self>, asked: Bytes, token: Option<Secret>) -> ReportFuture {
-        Box::pin(async move { Ok(json!({ "asked": asked.len(), "token": token.is_some() })) })
+    fn evaluate_request(self: Arc<Self>, _: Bytes, _: Option<Secret>) -> ReportFuture<DryRunReport> {
+        Box::pin(async { Ok(DryRunReport::default()) })
     }
 
-    fn policies(&self) -> Value {
-        json!({ "items": [] })
+    fn policies(&self) -> PolicyList {
+        PolicyList::default()
     }
 
-    fn rate_limits(&self) -> Value {
-        json!({ "items": [] })
+    fn rate_limits(&self) -> RateLimitList {
+        RateLimitList::default()
     }
 
     fn check_shared(
@@ -31,22 +43,22 @@ impl SharedBackend for Fake {
         _: String,
         text: Bytes,
         unknown: UnknownNames,
-    ) -> ReportFuture {
+    ) -> ReportFuture<Option<String>> {
         Box::pin(async move {
             if text == "nobody" {
                 return match unknown {
                     UnknownNames::Refused => {
                         Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "nobody is called so")
-                            .with("findings", json!({ "errors": 1 })))
+                            .with_findings(one_error()))
                     }
-                    UnknownNames::Accepted => Ok(json!({ "warnings": "nobody is called so" })),
+                    UnknownNames::Accepted => Ok(Some("nobody is called so".to_owned())),
                 };
             }
             if text == "wrong" {
                 let problem = Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "wrong");
-                return Err(problem.with("findings", json!({ "errors": 1 })));
+                return Err(problem.with_findings(one_error()));
             }
-            Ok(json!({ "warnings": (kind == RecordKind::Intention).then_some("beware") }))
+            Ok((kind == RecordKind::Intention).then(|| "beware".to_owned()))
         })
     }
 
@@ -54,23 +66,37 @@ impl SharedBackend for Fake {
         self: Arc<Self>,
         entries: Vec<(String, Bytes)>,
         changed: HashSet<String>,
-    ) -> ReportFuture {
+    ) -> ReportFuture<Option<String>> {
         Box::pin(async move {
             let is_wrong = |(key, text): &(String, Bytes)| changed.contains(key) && text == "wrong";
             match entries.iter().any(is_wrong) {
-                true => Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "wrong")
-                    .with("findings", json!({ "errors": 1 }))),
-                false => Ok(Value::Null),
+                true => {
+                    Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "wrong").with_findings(one_error()))
+                }
+                false => Ok(None),
             }
         })
     }
 
-    fn vote(self: Arc<Self>, entries: Vec<(String, Bytes)>, changed: HashSet<String>) -> ReportFuture {
+    fn vote(
+        self: Arc<Self>,
+        entries: Vec<(String, Bytes)>,
+        changed: HashSet<String>,
+    ) -> ReportFuture<VoteResult> {
         let is_refused =
             |(key, text): &(String, Bytes)| changed.contains(key) && text.starts_with(b"refused");
         let vote = if entries.iter().any(is_refused) { "no" } else { "yes" };
         Box::pin(async move {
-            Ok(json!({ "votes": [{ "node": "other", "vote": vote, "reason": "it does not fit" }] }))
+            let reason = Some("it does not fit".to_owned());
+            let vote = Vote {
+                node: "other".to_owned(),
+                service: "shop".to_owned(),
+                vote: vote.to_owned(),
+                reason,
+                concerned: true,
+            };
+            let poll = Poll { votes: vec![vote], ..Poll::default() };
+            Ok(VoteResult { poll, own_node: "own".to_owned(), is_concerned: true })
         })
     }
 
@@ -78,19 +104,26 @@ impl SharedBackend for Fake {
         one.trim_ascii() == other.trim_ascii()
     }
 
-    fn sidecars(self: Arc<Self>, asked: SidecarsQuery) -> ReportFuture {
+    fn sidecars(self: Arc<Self>, asked: SidecarsQuery) -> ReportFuture<SidecarList> {
         Box::pin(async move {
-            Ok(
-                json!({ "key": asked.key, "revision": asked.revision, "wait_ms": asked.wait.as_millis() as u64 }),
-            )
+            Ok(SidecarList {
+                key: asked.key,
+                revision: asked.revision.unwrap_or_default().0,
+                not_asked: asked.wait.as_millis() as usize,
+                items: Vec::new(),
+            })
         })
     }
 
-    fn canary_progress(self: Arc<Self>) -> ReportFuture {
-        Box::pin(async { Ok(json!({})) })
+    fn canary_progress(self: Arc<Self>) -> ReportFuture<BTreeMap<String, StepProgress>> {
+        Box::pin(async { Ok(BTreeMap::new()) })
     }
 
-    fn request_stats(self: Arc<Self>) -> ReportFuture {
-        Box::pin(async { Ok(json!({})) })
+    fn request_stats(self: Arc<Self>) -> ReportFuture<BTreeMap<String, MinuteCounts>> {
+        Box::pin(async { Ok(BTreeMap::new()) })
     }
+}
+
+fn one_error() -> RejectionFindings {
+    RejectionFindings::Several { errors: 1, records: Vec::new() }
 }

@@ -1,1 +1,30 @@
 //! What a sidecar reports about itself and the members of its mesh.
+
+mod certificates;
+mod conditions;
+mod config;
+mod findings;
+mod health;
+mod index;
+mod keyring;
+mod members;
+mod problem;
+mod services;
+mod status;
+
+pub use self::{
+    certificates::{Certificates, IdentityStatus, Renewal, RenewalProblem},
+    conditions::{Answers, Condition, ConditionName},
+    config::{ConfigHash, ConfigStatus, EffectiveConfig, LogChange, LogLevel, ReloadAttempt, ReloadReport},
+    findings::{ConfigFinding, ConfigFindings, RejectionFindings, RelatedPosition},
+    health::{HealthCheck, HealthReport},
+    index::{Index, IndexEntry},
+    keyring::{GossipKeyItem, GossipKeyList, KeyringChange, KeyringFailure, KeyringReport},
+    members::{MemberCounts, MemberList, MeshMember},
+    problem::ProblemDocument,
+    services::{EndpointCounts, EndpointGroup, Service, ServiceCalls, ServiceEndpoint, ServiceList},
+    status::{
+        KeyspaceUsage, ListenerAddresses, RunningStatus, Status, StoreSummary, TokenIssuer, WaitingState,
+        WaitingStatus,
+    },
+};

@@ -1,1 +1,22 @@
 //! Keys, leases and servers of the store.
+
+mod changes;
+mod keys;
+mod leaderless;
+mod leases;
+mod members;
+mod status;
+mod transactions;
+mod writes;
+
+pub use changes::{KeyChange, KeyChangeList};
+pub use keys::{EncodedValue, KeyMetadata, KeyValue, KeyValueList, VersionedValue};
+pub use leaderless::Put as LeaderlessPut;
+pub use leases::{Grant, Lease};
+pub use members::{NodeBody, StoreMember, StoreMemberList, StoreOrder};
+pub use status::{DiskOutage, StoreReplica, StoreStatus};
+pub use transactions::{
+    ComparisonBody, ComparisonRelation, OperationBody, OperationReport, PutOperationBody, TransactionBody,
+    TransactionReport,
+};
+pub use writes::{Put, WriteReport};

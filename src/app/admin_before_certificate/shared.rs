@@ -1,53 +1,59 @@
 //! The answers about shared configuration while there is no certificate.
 
-use super::WaitingBackend;
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+};
+
 use bytes::Bytes;
-use http::StatusCode;
-use outrigger_admin::SharedBackend;
-use outrigger_admin::{Backend, Check, Problem, ReloadMode, ReportFuture, SidecarsQuery};
-use outrigger_api::API;
-use outrigger_config::{self as config};
-use outrigger_membership::KeyringCommand;
-use outrigger_process::state::ProcessState;
-use outrigger_rt::clock;
-use outrigger_store::Store;
-use outrigger_store_core::key::Revision;
-use outrigger_telemetry::{log::LogHandle, metrics::Registry};
-use outrigger_types::{Live, RecordKind, Secret, UnknownNames};
-use serde_json::{Value, json};
-use std::{collections::HashSet, sync::Arc};
-use tokio::sync::watch;
+
+use super::WaitingBackend;
+use outrigger_admin::{MinuteCounts, ReportFuture, SharedBackend, SidecarsQuery, VoteResult};
+use outrigger_api::shared::{
+    DryRunReport, IntentionList, PolicyList, RateLimitList, RouteList, SidecarList, StepProgress,
+};
+use outrigger_types::{RecordKind, Secret, UnknownNames};
 
 impl SharedBackend for WaitingBackend {
-    fn routes(&self) -> Value {
-        json!({ "apiVersion": API, "kind": "RouteList", "items": [] })
+    fn routes(&self) -> RouteList {
+        RouteList::default()
     }
 
-    fn intentions(&self) -> Value {
-        json!({ "apiVersion": API, "kind": "IntentionList", "items": [] })
+    fn intentions(&self) -> IntentionList {
+        IntentionList::default()
     }
 
-    fn evaluate_request(self: Arc<Self>, _: Bytes, _: Option<Secret>) -> ReportFuture {
+    fn evaluate_request(self: Arc<Self>, _: Bytes, _: Option<Secret>) -> ReportFuture<DryRunReport> {
         Box::pin(async move { Err(self.unavailable()) })
     }
 
-    fn policies(&self) -> Value {
-        json!({ "apiVersion": API, "kind": "PolicyList", "items": [] })
+    fn policies(&self) -> PolicyList {
+        PolicyList::default()
     }
 
-    fn rate_limits(&self) -> Value {
-        json!({ "apiVersion": API, "kind": "RateLimitList", "items": [] })
+    fn rate_limits(&self) -> RateLimitList {
+        RateLimitList::default()
     }
 
-    fn check_shared(self: Arc<Self>, _: RecordKind, _: String, _: Bytes, _: UnknownNames) -> ReportFuture {
+    fn check_shared(
+        self: Arc<Self>,
+        _: RecordKind,
+        _: String,
+        _: Bytes,
+        _: UnknownNames,
+    ) -> ReportFuture<Option<String>> {
         Box::pin(async move { Err(self.unavailable()) })
     }
 
-    fn check_all_shared(self: Arc<Self>, _: Vec<(String, Bytes)>, _: HashSet<String>) -> ReportFuture {
+    fn check_all_shared(
+        self: Arc<Self>,
+        _: Vec<(String, Bytes)>,
+        _: HashSet<String>,
+    ) -> ReportFuture<Option<String>> {
         Box::pin(async move { Err(self.unavailable()) })
     }
 
-    fn vote(self: Arc<Self>, _: Vec<(String, Bytes)>, _: HashSet<String>) -> ReportFuture {
+    fn vote(self: Arc<Self>, _: Vec<(String, Bytes)>, _: HashSet<String>) -> ReportFuture<VoteResult> {
         Box::pin(async move { Err(self.unavailable()) })
     }
 
@@ -55,15 +61,15 @@ impl SharedBackend for WaitingBackend {
         one == other
     }
 
-    fn sidecars(self: Arc<Self>, _: SidecarsQuery) -> ReportFuture {
+    fn sidecars(self: Arc<Self>, _: SidecarsQuery) -> ReportFuture<SidecarList> {
         Box::pin(async move { Err(self.unavailable()) })
     }
 
-    fn canary_progress(self: Arc<Self>) -> ReportFuture {
+    fn canary_progress(self: Arc<Self>) -> ReportFuture<BTreeMap<String, StepProgress>> {
         Box::pin(async move { Err(self.unavailable()) })
     }
 
-    fn request_stats(self: Arc<Self>) -> ReportFuture {
+    fn request_stats(self: Arc<Self>) -> ReportFuture<BTreeMap<String, MinuteCounts>> {
         Box::pin(async move { Err(self.unavailable()) })
     }
 }

@@ -6,18 +6,24 @@ mod watch;
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 
 use self::files::{DesiredState, read_desired};
 use super::{
     effect, rollout,
-    shared::confirm,
+    shared::{Confirmed, confirm},
     state,
     votes::{VOTE_TIMEOUT, objections},
 };
+use crate::commands::cells::cell;
+use crate::json::sorted;
+use outrigger_api::{
+    Received,
+    shared::{ApplyRequest, RolloutStart, SharedChange, Vote},
+};
 use outrigger_console::{
     admin::{AdminArgs, AdminError},
-    columns::{elements, text_cell},
     exit,
     failure::{Failure, ensure},
     output::{Output, print_text},
@@ -101,86 +107,99 @@ pub fn apply(args: &ApplyArgs) -> Result<(), Failure> {
             Failure { code, ..failure }
         })?;
     let code = if args.detailed_exitcode { detailed_exit_code(&response, args.force) } else { 0 };
-    let rollout = response["rollout"].clone();
-    print_result(args, response);
-    match rollout["name"].as_str() {
-        Some(name) if args.follow => {
-            let start_revision = rollout["revision"].as_u64().unwrap_or_default();
-            rollout::ROLLOUTS.follow(&args.admin, name, start_revision)
+    print_result(args, &response);
+    match &response.rollout {
+        Some(RolloutStart { name, revision, .. }) if args.follow => {
+            rollout::ROLLOUTS.follow(&args.admin, name, revision.unwrap_or_default())
         }
         _ => ensure(code == 0, code),
     }
 }
 
+/// An [`ApplyRequest`] with `rollout` as it is in the files: the sidecar validates it, and knows its defaults.
+#[derive(Serialize)]
+struct ApplyBody<'b> {
+    #[serde(flatten)]
+    request: ApplyRequest,
+    // Older sidecars do not know this key.
+    #[serde(skip_serializing_if = "Value::is_null")]
+    rollout: &'b Value,
+}
+
 fn send_apply(
     args: &ApplyArgs,
     DesiredState { entries, rollout }: &DesiredState,
-) -> Result<Value, AdminError> {
-    let mut body = json!({
-        "entries": entries, "owner": args.owner, "message": args.message, "dry_run": args.dry_run, "force": args.force,
-    });
-    // Older sidecars do not know this key.
-    if !rollout.is_null() {
-        body["rollout"] = rollout.clone();
-    }
+) -> Result<Received<SharedChange>, AdminError> {
+    let request = ApplyRequest {
+        entries: entries.clone(),
+        owner: args.owner.clone(),
+        message: args.message.clone(),
+        rollout: None,
+        dry_run: args.dry_run,
+        force: args.force,
+    };
+    let body = sorted(&ApplyBody { request, rollout });
     args.admin.with_extra_timeout(VOTE_TIMEOUT).send("POST", "/v1/state/apply", body)
 }
 
 /// Returns the exit code as `terraform plan` does: 0 no differences, 1 would be rejected, 2 differences.
-fn detailed_exit_code(response: &Value, is_forced: bool) -> u8 {
-    let is_against = |vote: &Value| matches!(vote["vote"].as_str(), Some("no" | "silent"));
-    let is_rejected =
-        elements(&response["votes"]).iter().any(is_against) || !elements(&response["conflicts"]).is_empty();
-    match elements(&response["items"]) {
+fn detailed_exit_code(change: &SharedChange, is_forced: bool) -> u8 {
+    let is_rejected = change.votes().iter().any(Vote::is_against) || !change.conflicts.is_empty();
+    match change.items.as_slice() {
         [] => 0,
         _ if is_rejected && !is_forced => exit::FAILED,
         _ => 2,
     }
 }
 
-fn print_result(args: &ApplyArgs, mut response: Value) {
-    confirm(&mut response, &args.admin, args.wait, args.output);
+fn print_result(args: &ApplyArgs, response: &Received<SharedChange>) {
+    let confirmed =
+        Confirmed { response, applied_by: confirm(response, &args.admin, args.wait, args.output) };
     if args.watch && args.output == Output::Json {
         // One document per line.
-        print_text(&format!("{response}\n"));
+        print_text(&format!("{}\n", sorted(&confirmed)));
     } else {
-        args.output.print(&response, |response| state::entries(response) + &summary(response));
+        args.output.print(&confirmed, |_| state::entries(&response.items) + &summary(response));
     }
 }
 
 /// Returns the votes of the sidecars and the result.
-fn summary(response: &Value) -> String {
-    let votes = elements(&response["votes"]);
-    let yes_votes = votes.iter().filter(|vote| vote["vote"] == "yes").count();
+fn summary(change: &SharedChange) -> String {
+    let votes = change.votes();
+    let yes_votes = votes.iter().filter(|vote| vote.is_yes()).count();
     let agreed = |verb: &str| match votes.len() {
         0 => String::new(),
         all => format!("; {yes_votes} of {all} other sidecars {verb}"),
     };
-    let rollout = &response["rollout"];
-    let last = match (response["written"].as_u64(), elements(&response["items"]).len()) {
-        _ if rollout.is_object() => describe_rollout(rollout, &agreed("agreed")),
-        (_, 0) => "nothing to do: the shared configuration matches the files\n".to_owned(),
-        (Some(written), _) => format!("applied at revision {written}{}\n", agreed("agreed")),
-        (None, _) => format!("would be applied{}\n", agreed("agree")),
+    let last = match (&change.rollout, change.written) {
+        (Some(rollout), _) => describe_rollout(rollout, &agreed("agreed")),
+        _ if change.items.is_empty() => {
+            "nothing to do: the shared configuration matches the files\n".to_owned()
+        }
+        (None, Some(written)) => format!("applied at revision {written}{}\n", agreed("agreed")),
+        (None, None) => format!("would be applied{}\n", agreed("agree")),
     };
-    objections(response) + &effect::format_effect(response) + &last
+    objections(change) + &change.poll.as_ref().map(effect::format_effect).unwrap_or_default() + &last
 }
 
 /// Describes the rollout that was started or is already running.
-fn describe_rollout(rollout: &Value, agreed: &str) -> String {
-    let name = text_cell(&rollout["name"]);
+fn describe_rollout(rollout: &RolloutStart, agreed: &str) -> String {
+    let name = cell(&rollout.name);
     let hint = format!("`outrigger rollout status {name}` shows its progress\n");
-    if rollout["revision"].is_null() {
+    if rollout.revision.is_none() {
         return format!("rollout `{name}` is already applying this change; {hint}");
     }
-    let first: Vec<String> = elements(&rollout["sidecars"]).iter().map(text_cell).collect();
+    let first: Vec<String> = rollout.sidecars.iter().flatten().map(cell).collect();
     let first = if first.is_empty() { "all sidecars".to_owned() } else { first.join(", ") };
     format!("rollout `{name}` starts with {first}{agreed}; {hint}")
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::json::parsed;
 
     #[test]
     fn the_summary_names_dissenting_sidecars_and_whether_anything_was_applied() {
@@ -190,23 +209,26 @@ mod tests {
         ]);
         let response = json!({ "votes": votes, "items": [{}] });
         assert_eq!(
-            summary(&response),
+            summary(&parsed(&response)),
             "b votes untold: the sidecar runs an older version without votes\nc votes no: OR201: no `x`\n\
              would be applied; 1 of 3 other sidecars agree\n"
         );
-        assert!(summary(&json!({ "items": [] })).starts_with("nothing to do"));
-        assert_eq!(summary(&json!({ "items": [{}], "written": 7 })), "applied at revision 7\n");
+        assert!(summary(&parsed(&json!({ "items": [] }))).starts_with("nothing to do"));
+        assert_eq!(summary(&parsed(&json!({ "items": [{}], "written": 7 }))), "applied at revision 7\n");
     }
 
     #[test]
     fn detailed_exit_codes_match_terraform_plan() {
         let response = |vote: &str| json!({ "items": [{}], "votes": [{ "vote": "yes" }, { "vote": vote }] });
-        assert_eq!(detailed_exit_code(&json!({ "items": [], "votes": [{ "vote": "no" }] }), false), 0);
         assert_eq!(
-            ["untold", "no", "silent"].map(|vote| detailed_exit_code(&response(vote), false)),
+            detailed_exit_code(&parsed(&json!({ "items": [], "votes": [{ "vote": "no" }] })), false),
+            0
+        );
+        assert_eq!(
+            ["untold", "no", "silent"].map(|vote| detailed_exit_code(&parsed(&response(vote)), false)),
             [2, 1, 1]
         );
-        assert_eq!(detailed_exit_code(&response("no"), true), 2);
-        assert_eq!(detailed_exit_code(&json!({ "items": [{}], "conflicts": [{}] }), false), 1);
+        assert_eq!(detailed_exit_code(&parsed(&response("no")), true), 2);
+        assert_eq!(detailed_exit_code(&parsed(&json!({ "items": [{}], "conflicts": [{}] })), false), 1);
     }
 }

@@ -1,11 +1,12 @@
 //! `outrigger canary`: shifts the requests of a service to a new version step by step.
 
-use serde_json::{Value, json};
-
-use super::steps::{StepwiseOperation, progress};
+use super::steps::{Step, StepList, StepwiseOperation, progress};
+use crate::commands::cells::cell;
+use crate::json::sorted;
+use outrigger_api::shared::{CanaryItem, CanarySettings, ControlAction, StartRequest};
 use outrigger_console::{
     admin::QueryArgs,
-    columns::{elements, format_columns, number_cell, text_cell},
+    columns::{format_columns, or_dash},
     failure::Failure,
 };
 
@@ -83,44 +84,42 @@ pub struct TargetArgs {
 /// Runs the command.
 pub fn canary(command: &CanaryCommand) -> Result<(), Failure> {
     let send_action =
-        |target: &TargetArgs, action: &str| CANARIES.send_action(&target.asked, &target.service, action);
+        |target: &TargetArgs, action| CANARIES.send_action(&target.asked, &target.service, action);
     match command {
         CanaryCommand::Start(args) => start(args),
         CanaryCommand::Status { asked, service } => CANARIES.status(asked, service.as_deref(), format_table),
-        CanaryCommand::Pause(target) => send_action(target, "pause"),
-        CanaryCommand::Resume(target) => send_action(target, "resume"),
-        CanaryCommand::Promote(target) => send_action(target, "promote"),
-        CanaryCommand::Abort(target) => send_action(target, "abort"),
+        CanaryCommand::Pause(target) => send_action(target, ControlAction::Pause),
+        CanaryCommand::Resume(target) => send_action(target, ControlAction::Resume),
+        CanaryCommand::Promote(target) => send_action(target, ControlAction::Promote),
+        CanaryCommand::Abort(target) => send_action(target, ControlAction::Abort),
         CanaryCommand::Rm(target) => CANARIES.remove(&target.asked, &target.service),
     }
 }
 
 fn start(args: &StartArgs) -> Result<(), Failure> {
     let TargetArgs { asked, service } = &args.one;
-    let body = json!({
-        "to": args.to,
-        "steps": args.steps,
-        "every": args.every,
-        "max_error_percent": args.max_error_rate,
-        "max_p99": args.max_p99,
-        "min_requests": args.min_requests,
-    });
-    match CANARIES.change(asked, "PUT", service, body)? {
-        Some(revision) if args.wait => CANARIES.follow(&asked.admin, service, revision),
-        _ => Ok(()),
-    }
+    let request = StartRequest {
+        to: args.to.clone(),
+        steps: args.steps.clone(),
+        every: args.every.clone(),
+        max_error_percent: args.max_error_rate,
+        max_p99: args.max_p99.clone(),
+        min_requests: args.min_requests,
+    };
+    let revision = CANARIES.change(asked, "PUT", service, sorted(&request))?;
+    if args.wait { CANARIES.follow(&asked.admin, service, revision) } else { Ok(()) }
 }
 
 /// Formats the canaries as a table.
-fn format_table(response: &Value) -> String {
+fn format_table(response: &StepList<CanaryItem>) -> String {
     let heading = ["SERVICE", "TO", "PERCENT", "STATE", "REQUESTS", "ERRORS", "WHY"];
-    format_columns(heading, elements(&response["items"]).iter().map(row))
+    format_columns(heading, response.items.iter().map(|item| row(item)))
 }
 
-fn row(item: &Value) -> [String; 7] {
-    let [service, to, state] = ["service", "to", "state"].map(|key| text_cell(&item[key]));
-    let [requests, errors, reason] = progress(item);
-    [service, to, number_cell(&item["percent"]), state, requests, errors, reason]
+fn row(item: &CanaryItem) -> [String; 7] {
+    let CanarySettings { to, percent, state, reason, .. } = item.settings();
+    let [requests, errors, reason] = progress(item.progress.as_ref(), reason.as_deref());
+    [cell(&item.service), cell(to), or_dash(percent), cell(state), requests, errors, reason]
 }
 
 fn parse_step_percent(text: &str) -> Result<u8, String> {
@@ -133,17 +132,28 @@ fn parse_percent(text: &str) -> Result<f64, String> {
     number.filter(|percent| (0.0..=100.0).contains(percent)).ok_or_else(|| "expected 0% to 100%".to_owned())
 }
 
-const CANARIES: StepwiseOperation = StepwiseOperation {
+const CANARIES: StepwiseOperation<CanaryItem> = StepwiseOperation {
     path: "/v1/canaries",
     noun: "canary",
-    name_key: "service",
     final_states: ("promoted", "rolled_back"),
-    format_step: |item| format!("{} %", item["percent"]),
+    describe: |item| {
+        let CanarySettings { percent, state, reason, .. } = item.settings();
+        Step {
+            name: item.service.clone(),
+            revision: item.revision,
+            state,
+            reason,
+            position: format!("{} %", or_dash(percent)),
+        }
+    },
 };
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::json::parsed;
 
     #[test]
     fn canaries_are_listed_with_what_they_wait_for() {
@@ -154,7 +164,7 @@ mod tests {
               "progress": null },
         ] });
         assert_eq!(
-            format_table(&response),
+            format_table(&parsed(&response)),
             "SERVICE  TO       PERCENT  STATE        REQUESTS  ERRORS  WHY\n\
              shop     shop-v2  10       running      40        1       40 of 100 requests have come\n\
              cart     cart-v2  0        rolled_back  -         -       at 1 %: it fails\n"

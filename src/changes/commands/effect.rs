@@ -1,29 +1,23 @@
 //! Describes the effect of a route change on recent requests. The sidecars do the counting.
 
-use serde_json::Value;
-
-use outrigger_console::{
-    admin::printable,
-    columns::{elements, text_cell},
-};
+use crate::commands::cells::{cell, optional_cell};
+use outrigger_api::shared::{Poll, TrafficShift};
+use outrigger_console::admin::printable;
 
 /// Formats `effect` and `not_asked` of a response to `outrigger apply`, with one line per service whose requests would
 /// be routed differently.
-pub(super) fn format_effect(response: &Value) -> String {
-    let mut text = match response["not_asked"].as_u64() {
-        Some(more @ 1..) => format!("{more} more sidecars were not queried\n"),
-        Some(0) | None => String::new(),
+pub(super) fn format_effect(poll: &Poll) -> String {
+    let mut text = match poll.not_asked {
+        0 => String::new(),
+        more => format!("{more} more sidecars were not queried\n"),
     };
-    let effect = &response["effect"];
-    if effect.is_null() {
-        return text;
-    }
-    for name in elements(&effect["unseen"]).iter().map(text_cell) {
+    let Some(effect) = &poll.effect else { return text };
+    for name in effect.unseen.iter().map(cell) {
         text.push_str(&format!(
             "no route has matched on `{name}` so far; recent requests are evaluated without it\n"
         ));
     }
-    let items = elements(&effect["items"]);
+    let items = effect.items.as_slice();
     let lines: Vec<String> = items.iter().filter_map(line).collect();
     text.push_str(&match (items, lines.as_slice()) {
         ([], _) => "no recent requests are known that could be affected\n".to_owned(),
@@ -35,25 +29,26 @@ pub(super) fn format_effect(response: &Value) -> String {
 
 /// Formats a line such as `12 % of recent requests to shop would go to shop-v2; 0 would find no route`; `None` if
 /// nothing changes.
-fn line(item: &Value) -> Option<String> {
-    let (from, total) = (item["from"].as_str().unwrap_or_default(), item["requests"].as_f64()?);
-    let share = |requests: &Value| percent(requests.as_f64().unwrap_or_default(), total);
+fn line(item: &TrafficShift) -> Option<String> {
+    let from = &*item.from;
+    let share = |requests: f64| percent(requests, item.requests);
     let mut moved = Vec::new();
-    for (service, requests) in item["to"].as_object().into_iter().flatten() {
-        if item["service"].as_str() != Some(service) {
-            moved.extend(share(requests).map(|share| (share, format!("go to {}", printable(service)))));
+    for (service, requests) in &item.to {
+        if item.service.as_ref() != Some(service) {
+            moved.extend(share(*requests).map(|share| (share, format!("go to {}", printable(service)))));
         }
     }
-    for (kind, what) in
-        [("answered", "get a response from their sidecar"), ("passed_on", "pass through without a route")]
-    {
+    for (kind, requests, what) in [
+        ("answered", item.answered, "get a response from their sidecar"),
+        ("passed_on", item.passed_on, "pass through without a route"),
+    ] {
         if from != kind {
-            moved.extend(share(&item[kind]).map(|share| (share, what.to_owned())));
+            moved.extend(share(requests).map(|share| (share, what.to_owned())));
         }
     }
-    let lost = share(&item["no_route"]).filter(|_| from != "no_route");
+    let lost = share(item.no_route).filter(|_| from != "no_route");
     let which = match from {
-        "service" => format!("to {}", text_cell(&item["service"])),
+        "service" => format!("to {}", optional_cell(item.service.as_ref())),
         "answered" => "with a response from their sidecar".to_owned(),
         "passed_on" => "that pass through without a route".to_owned(),
         _ => "that match no route".to_owned(),
@@ -82,9 +77,10 @@ fn percent(part: f64, total: f64) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::json::parsed;
 
     fn item(from: &str, service: Option<&str>, to: &Value, others: [f64; 3]) -> Value {
         let [answered, passed_on, no_route] = others;
@@ -120,21 +116,21 @@ mod tests {
             (item("no_route", None, &json!({}), [0.0, 0.0, 200.0]), None),
             (item("passed_on", None, &json!({}), [0.0, 200.0, 0.0]), None),
         ] {
-            assert_eq!(line(&item).as_deref(), expected, "{item}");
+            assert_eq!(line(&parsed(&item)).as_deref(), expected, "{item}");
         }
     }
 
     #[test]
     fn no_effect_is_printed_if_none_was_requested() {
-        assert_eq!(format_effect(&json!({ "effect": null, "not_asked": 0 })), "");
+        assert_eq!(format_effect(&parsed(&json!({ "effect": null, "not_asked": 0 }))), "");
         let no_requests = json!({ "effect": { "items": [], "unseen": ["x-canary"] }, "not_asked": 3 });
         assert_eq!(
-            format_effect(&no_requests),
+            format_effect(&parsed(&no_requests)),
             "3 more sidecars were not queried\nno route has matched on `x-canary` so far; recent requests are evaluated without \
              it\nno recent requests are known that could be affected\n"
         );
         let stays = item("service", Some("shop"), &json!({ "shop": 200.0 }), [0.0; 3]);
         let stays = json!({ "effect": { "items": [stays], "unseen": [] } });
-        assert_eq!(format_effect(&stays), "no recent request would be routed differently\n");
+        assert_eq!(format_effect(&parsed(&stays)), "no recent request would be routed differently\n");
     }
 }

@@ -1,14 +1,17 @@
 //! `outrigger intentions`: lists and changes the rules about who may call a service.
 
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 
 use super::{
     intentions_test::{self, TestArgs},
     shared::{self, ForceArgs, PutArgs, RmArgs, WriteArgs, notes, origin},
 };
+use crate::commands::cells::{cell, optional_cell};
+use crate::json::sorted;
+use outrigger_api::shared::{IntentionItem, IntentionList};
 use outrigger_console::{
     admin::{AdminArgs, QueryArgs},
-    columns::{elements, format_columns, text_cell},
+    columns::format_columns,
     failure::Failure,
 };
 
@@ -59,6 +62,21 @@ pub struct RuleArgs {
     source: String,
 }
 
+/// The entry that `allow` and `deny` write.
+#[derive(Serialize)]
+struct Rule<'r> {
+    source: &'r str,
+    action: &'r str,
+    destination: &'r str,
+}
+
+/// The part of a sidecar's status that names its service.
+#[derive(Deserialize)]
+struct OwnService {
+    #[serde(default)]
+    service: String,
+}
+
 /// Runs the command.
 pub fn intentions(command: &IntentionsCommand) -> Result<(), Failure> {
     match command {
@@ -74,10 +92,10 @@ pub fn intentions(command: &IntentionsCommand) -> Result<(), Failure> {
 fn write(args: &RuleArgs, action: &str) -> Result<(), Failure> {
     let to = match &args.to {
         Some(to) => to.clone(),
-        None => args.admin.get("/v1/status")?["service"].as_str().unwrap_or_default().to_owned(),
+        None => args.admin.get::<OwnService>("/v1/status")?.service,
     };
     let name = args.name.clone().unwrap_or_else(|| default_name(&args.source, &to));
-    let rule = json!({ "source": args.source, "action": action, "destination": to });
+    let rule = sorted(&Rule { source: &args.source, action, destination: &to });
     let path = args.writing.path(API_PATH, &name, Some(args.insisting));
     args.writing.write(&args.admin, ("PUT", &path), format!("{rule}\n"))
 }
@@ -89,24 +107,29 @@ fn default_name(source: &str, to: &str) -> String {
 }
 
 /// Formats the rules as a table.
-fn format_table(response: &Value) -> String {
-    let rows = elements(&response["items"]).iter().map(row);
+fn format_table(response: &IntentionList) -> String {
+    let rows = response.items.iter().map(row);
     let table = format_columns(["NAME", "FROM", "SOURCE", "ACTION", "TO", "STATE"], rows);
-    let default = response["default_action"].as_str().map(|action| format!("\ndefault action: {action}\n"));
-    table + &default.unwrap_or_default() + &notes(response)
+    let default = response.enforcement.as_ref().and_then(|rules| rules.default_action.as_ref());
+    let default = default.map(|action| format!("\ndefault action: {action}\n"));
+    table
+        + &default.unwrap_or_default()
+        + &notes(response.items.iter().map(|item| &item.entry), response.status.as_ref())
 }
 
-fn row(item: &Value) -> [String; 6] {
-    let cells = ["name", "source", "action", "destination", "state"].map(|key| text_cell(&item[key]));
-    let [name, source, action, to, state] = cells;
-    [name, origin(item), source, action, to, state]
+fn row(IntentionItem { entry, source, action, destination, .. }: &IntentionItem) -> [String; 6] {
+    let [source, action, state] = [source, action, &entry.state].map(|text| optional_cell(text.as_ref()));
+    [cell(&entry.name), origin(entry), source, action, cell(destination), state]
 }
 
 const API_PATH: &str = "/v1/intentions";
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::json::parsed;
 
     #[test]
     fn a_default_rule_name_joins_source_and_destination() {
@@ -127,7 +150,7 @@ mod tests {
             ],
         });
         assert_eq!(
-            format_table(&listing),
+            format_table(&parsed(&listing)),
             "NAME  FROM     SOURCE  ACTION  TO   STATE\n\
              own   file     shop    allow   web  applied\n\
              x/y   store@4  x       deny    y    elsewhere\n\

@@ -1,11 +1,15 @@
 //! `outrigger intentions test`: evaluates the rules, or proposed rules, for a request.
 
-use serde_json::{Value, json};
-
 use super::shared;
+use crate::commands::cells::{cell, optional_cell};
+use crate::json::sorted;
+use outrigger_api::{
+    Received,
+    shared::{DryRunDecision, DryRunItem, DryRunOutcome, DryRunReport, DryRunRequest, DryRunSidecar},
+};
 use outrigger_console::{
     admin::{AdminArgs, printable},
-    columns::{elements, format_columns, text_cell},
+    columns::format_columns,
     exit,
     failure::{Failure, ensure},
     output::Output,
@@ -73,53 +77,64 @@ fn parse_claim(text: &str) -> Result<(String, String), String> {
 /// Runs the command.
 pub(super) fn test(args: &TestArgs) -> Result<(), Failure> {
     let with = args.with.as_deref().map(shared::read).transpose()?;
-    let TestArgs { from, to, method, path, headers, claims, .. } = args;
-    let body = json!({
-        "from": from, "to": to, "method": method, "path": path, "headers": headers, "claims": claims, "with": with,
-    });
-    let response = args.admin.send("POST", "/v1/intentions", body)?;
-    args.output.print(&response, |response| format_decisions(response, with.is_some()));
-    let is_expected = |item: &Value| {
-        let decided = if with.is_some() { &item["with"] } else { item };
+    let has_proposed = with.is_some();
+    let request = DryRunRequest {
+        from: args.from.clone(),
+        to: args.to.clone(),
+        method: args.method.clone(),
+        path: args.path.clone(),
+        headers: args.headers.clone(),
+        claims: args.claims.clone(),
+        with,
+    };
+    let response: Received<DryRunReport> = args.admin.send("POST", "/v1/intentions", sorted(&request))?;
+    args.output.print(&response, |response| format_decisions(response, has_proposed));
+    let is_expected = |item: &DryRunItem| {
+        let outcome = if has_proposed { item.with.as_ref() } else { Some(&item.outcome) };
+        let action = outcome.and_then(|outcome| outcome.decision.as_ref()).map(|decision| &*decision.action);
         args.expect.is_none_or(|expected| match expected {
-            Expected::Allowed => decided["action"] == "allow",
-            Expected::Denied => decided["action"] == "deny",
+            Expected::Allowed => action == Some("allow"),
+            Expected::Denied => action == Some("deny"),
         })
     };
-    let as_expected = response["items"].as_array().is_some_and(|items| items.iter().all(is_expected));
-    ensure(as_expected, exit::FAILED)
+    // A sidecar never sends an empty list.
+    ensure(!response.items.is_empty() && response.items.iter().all(is_expected), exit::FAILED)
 }
 
 /// Formats the decisions, one line per sidecar.
-fn format_decisions(response: &Value, has_proposed: bool) -> String {
-    let items = elements(&response["items"]).iter();
-    let row = |item: &Value| [text_cell(&item["node"]), text_cell(&item["service"]), decision(item)];
+fn format_decisions(response: &DryRunReport, has_proposed: bool) -> String {
+    let items = response.items.iter();
+    let row = |item: &DryRunItem| {
+        let DryRunSidecar { node, service } = item.sidecar.clone().unwrap_or_default();
+        [optional_cell(node), cell(service), decision(item.outcome.clone())]
+    };
     if !has_proposed {
         return format_columns(["NODE", "SERVICE", "DECISION"], items.map(row));
     }
     let rows = items.map(|item| {
         let [node, service, now] = row(item);
-        [node, service, now, decision(&item["with"])]
+        [node, service, now, decision(item.with.clone().unwrap_or_default())]
     });
     format_columns(["NODE", "SERVICE", "NOW", "WITH THE FILE"], rows)
 }
 
-fn decision(item: &Value) -> String {
-    if let Some(error) = item["error"].as_str() {
+fn decision(outcome: DryRunOutcome) -> String {
+    if let Some(error) = &outcome.error {
         return format!("unknown: {}", printable(error));
     }
-    let decided = if item["action"] == "allow" { "allowed" } else { "denied" };
-    let reason = match (item["rule"].as_str(), item["reason"].as_str()) {
+    let DryRunDecision { action, rule, reason, mode, also_asked } = outcome.decision.unwrap_or_default();
+    let decided = if action == "allow" { "allowed" } else { "denied" };
+    let reason = match (&rule, &*reason) {
         (Some(rule), _) => format!("by `{}`", printable(rule)),
-        (None, Some("rule")) => "by a rule in its file".to_owned(),
-        (None, Some("default_action")) => "because no rule matches".to_owned(),
-        (None, Some("mtls")) => "because a client certificate is required".to_owned(),
-        (None, Some("rules_unread")) => "because the shared rules are not loaded yet".to_owned(),
+        (None, "rule") => "by a rule in its file".to_owned(),
+        (None, "default_action") => "because no rule matches".to_owned(),
+        (None, "mtls") => "because a client certificate is required".to_owned(),
+        (None, "rules_unread") => "because the shared rules are not loaded yet".to_owned(),
         (None, _) => String::new(),
     };
-    let audit =
-        if item["mode"] == "audit" && decided == "denied" { ", but allowed by `mode: audit`" } else { "" };
-    let also: Vec<&str> = elements(&item["also_asked"]).iter().filter_map(Value::as_str).collect();
+    let is_audited = mode.as_deref() == Some("audit") && decided == "denied";
+    let audit = if is_audited { ", but allowed by `mode: audit`" } else { "" };
+    let also = also_asked.unwrap_or_default();
     let also = if also.is_empty() || decided == "denied" {
         String::new()
     } else {
@@ -130,7 +145,10 @@ fn decision(item: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::json::parsed;
 
     #[test]
     fn each_sidecar_is_listed_with_its_decision_and_reason() {
@@ -142,13 +160,13 @@ mod tests {
             { "node": "c", "service": "shop", "error": "the version of the node does not support this request" },
         ] });
         assert_eq!(
-            format_decisions(&response, false),
+            format_decisions(&parsed(&response), false),
             "NODE  SERVICE  DECISION\n\
              a     shop     allowed by `web`, if jwt allows it\n\
              b     shop     denied because no rule matches\n\
              c     shop     unknown: the version of the node does not support this request\n"
         );
-        let with = format_decisions(&response, true);
+        let with = format_decisions(&parsed(&response), true);
         assert!(with.contains("denied by `new-1`, but allowed by `mode: audit`\n"), "{with}");
         assert!(
             with.contains("denied because no rule matches ") && with.contains("  unknown: OR104: unknown\n"),

@@ -4,6 +4,7 @@
 
 pub mod apply;
 pub mod canary;
+mod cells;
 mod effect;
 pub mod intentions;
 mod intentions_test;

@@ -1,11 +1,13 @@
 //! `outrigger policies`: lists and changes the shared policies for calls to services.
 
-use serde_json::Value;
+use serde::Deserialize;
 
 use super::shared::{self, PutArgs, RmArgs, notes, origin};
+use crate::commands::cells::{cell, optional_cell};
+use outrigger_api::shared::{PolicyItem, PolicyList};
 use outrigger_console::{
     admin::QueryArgs,
-    columns::{elements, format_columns, text_cell, words},
+    columns::{format_columns, words},
     failure::Failure,
 };
 
@@ -48,17 +50,27 @@ pub fn policies(command: &PoliciesCommand) -> Result<(), Failure> {
 }
 
 /// Formats the policies as a table.
-fn format_table(response: &Value) -> String {
-    format_columns(
-        ["SERVICE", "FROM", "BALANCER", "SHARED", "STATE"],
-        elements(&response["items"]).iter().map(row),
-    ) + &notes(response)
+fn format_table(response: &PolicyList) -> String {
+    format_columns(["SERVICE", "FROM", "BALANCER", "SHARED", "STATE"], response.items.iter().map(row))
+        + &notes(response.items.iter().map(|item| &item.entry), response.status.as_ref())
 }
 
-fn row(item: &Value) -> [String; 5] {
-    let shared = elements(&item["shared"]).iter().map(text_cell);
-    let balancer = text_cell(&item["policy"]["load_balancer"]["policy"]);
-    [text_cell(&item["name"]), origin(item), balancer, words(shared), text_cell(&item["state"])]
+fn row(PolicyItem { entry, applied, .. }: &PolicyItem) -> [String; 5] {
+    let shared = applied.iter().flat_map(|applied| applied.shared.iter().flatten()).map(cell);
+    let shown = applied.as_ref().and_then(|applied| ShownPolicy::deserialize(&applied.policy).ok());
+    let balancer = optional_cell(shown.map(|shown| shown.load_balancer.policy));
+    [cell(&entry.name), origin(entry), balancer, words(shared), optional_cell(entry.state.as_ref())]
+}
+
+/// The keys of a policy that the table shows.
+#[derive(Deserialize)]
+struct ShownPolicy {
+    load_balancer: ShownBalancer,
+}
+
+#[derive(Deserialize)]
+struct ShownBalancer {
+    policy: String,
 }
 
 const API_PATH: &str = "/v1/policies";
@@ -68,6 +80,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::json::parsed;
 
     #[test]
     fn policies_are_listed_with_which_keys_are_shared() {
@@ -80,7 +93,7 @@ mod tests {
             ],
         });
         assert_eq!(
-            format_table(&response),
+            format_table(&parsed(&response)),
             "SERVICE  FROM     BALANCER  SHARED                STATE\n\
              api      store@4  maglev    load_balancer,limits  applied\n\
              db       file     -         -                     applied\n\

@@ -1,13 +1,9 @@
 //! `outrigger ratelimits`: lists and changes the rate limits of services that all sidecars share.
 
-use serde_json::Value;
-
 use super::shared::{self, PutArgs, RmArgs, notes, origin};
-use outrigger_console::{
-    admin::QueryArgs,
-    columns::{elements, format_columns, text_cell},
-    failure::Failure,
-};
+use crate::commands::cells::{cell, optional_cell};
+use outrigger_api::shared::{RateLimitItem, RateLimitKey, RateLimitList};
+use outrigger_console::{admin::QueryArgs, columns::format_columns, failure::Failure};
 
 /// List and change the rate limits that all sidecars share
 #[derive(clap::Subcommand, Debug)]
@@ -49,20 +45,19 @@ pub fn rate_limits(command: &RateLimitsCommand) -> Result<(), Failure> {
 }
 
 /// Formats the rate limits as a table.
-fn format_table(response: &Value) -> String {
-    format_columns(
-        ["NAME", "FROM", "RATE", "KEY", "TO", "STATE"],
-        elements(&response["items"]).iter().map(row),
-    ) + &notes(response)
+fn format_table(response: &RateLimitList) -> String {
+    format_columns(["NAME", "FROM", "RATE", "KEY", "TO", "STATE"], response.items.iter().map(row))
+        + &notes(response.items.iter().map(|item| &item.entry), response.status.as_ref())
 }
 
-fn row(item: &Value) -> [String; 6] {
-    let key = match item["key"]["header"].as_str() {
-        Some(_) => format!("header {}", text_cell(&item["key"]["header"])),
-        None => text_cell(&item["key"]),
+fn row(RateLimitItem { entry, rate, key, destination, .. }: &RateLimitItem) -> [String; 6] {
+    let key = match key {
+        Some(RateLimitKey::Header { header }) => format!("header {}", cell(header)),
+        Some(RateLimitKey::Property(name)) => cell(name),
+        Some(RateLimitKey::Other(_)) | None => "-".to_owned(),
     };
-    let [name, rate, to, state] = ["name", "rate", "destination", "state"].map(|name| text_cell(&item[name]));
-    [name, origin(item), rate, key, to, state]
+    let [rate, state] = [rate, &entry.state].map(|text| optional_cell(text.as_ref()));
+    [cell(&entry.name), origin(entry), rate, key, cell(destination), state]
 }
 
 const API_PATH: &str = "/v1/ratelimits";
@@ -72,6 +67,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::json::parsed;
 
     #[test]
     fn limits_are_listed_with_their_key_and_destination() {
@@ -87,7 +83,7 @@ mod tests {
             "quarantined": [{ "name": "bad", "revision": 9, "reason": "OR110: no rate" }],
         });
         assert_eq!(
-            format_table(&response),
+            format_table(&parsed(&response)),
             "NAME       FROM     RATE  KEY              TO    STATE\n\
              inbound#1  file     9/s   route            web   applied\n\
              tenants    store@4  5/m   header x-tenant  *     applied\n\

@@ -1,14 +1,10 @@
 //! `outrigger rollout`: manages changes that are rolled out to a few sidecars first. `outrigger apply` starts a
 //! rollout.
 
-use serde_json::Value;
-
-use super::steps::{StepwiseOperation, progress};
-use outrigger_console::{
-    admin::QueryArgs,
-    columns::{elements, format_columns, text_cell},
-    failure::Failure,
-};
+use super::steps::{Step, StepList, StepwiseOperation, progress};
+use crate::commands::cells::cell;
+use outrigger_api::shared::{ControlAction, RolloutItem};
+use outrigger_console::{admin::QueryArgs, columns::format_columns, failure::Failure};
 
 /// Manage changes that are rolled out to a few sidecars first
 #[derive(clap::Subcommand, Debug)]
@@ -53,60 +49,63 @@ pub struct TargetArgs {
 
 /// Runs the command.
 pub fn rollout(command: &RolloutCommand) -> Result<(), Failure> {
-    let send_action =
-        |target: &TargetArgs, action: &str| ROLLOUTS.send_action(&target.asked, &target.name, action);
+    let send_action = |target: &TargetArgs, action| ROLLOUTS.send_action(&target.asked, &target.name, action);
     match command {
         RolloutCommand::Status { asked, name } => ROLLOUTS.status(asked, name.as_deref(), format_table),
-        RolloutCommand::Pause(target) => send_action(target, "pause"),
-        RolloutCommand::Resume(target) => send_action(target, "resume"),
-        RolloutCommand::Promote(target) => send_action(target, "promote"),
-        RolloutCommand::Abort(target) => send_action(target, "abort"),
+        RolloutCommand::Pause(target) => send_action(target, ControlAction::Pause),
+        RolloutCommand::Resume(target) => send_action(target, ControlAction::Resume),
+        RolloutCommand::Promote(target) => send_action(target, ControlAction::Promote),
+        RolloutCommand::Abort(target) => send_action(target, ControlAction::Abort),
         RolloutCommand::Rm(target) => ROLLOUTS.remove(&target.asked, &target.name),
     }
 }
 
 /// Formats the rollouts as a table.
-fn format_table(response: &Value) -> String {
+fn format_table(response: &StepList<RolloutItem>) -> String {
     let heading = ["NAME", "STATE", "RING", "SIDECARS", "REQUESTS", "ERRORS", "WHY"];
-    format_columns(heading, elements(&response["items"]).iter().map(row))
+    format_columns(heading, response.items.iter().map(|item| row(item)))
 }
 
-fn row(item: &Value) -> [String; 7] {
-    let is_active = matches!(item["state"].as_str(), Some("running" | "paused"));
-    let ring = if is_active { step(item) } else { "-".to_owned() };
-    let [requests, errors, reason] = progress(item);
+fn row(item: &RolloutItem) -> [String; 7] {
+    let ring = if matches!(&*item.state, "running" | "paused") { step(item) } else { "-" };
+    let [requests, errors, reason] = progress(item.progress.as_ref(), item.reason.as_deref());
     [
-        text_cell(&item["name"]),
-        text_cell(&item["state"]),
-        ring,
-        sidecars(&item["sidecars"]),
+        cell(&item.name),
+        cell(&item.state),
+        ring.to_owned(),
+        sidecars(item.sidecars.as_deref()),
         requests,
         errors,
         reason,
     ]
 }
 
-fn step(item: &Value) -> String {
-    item["ring"].as_str().map_or_else(|| "all".to_owned(), str::to_owned)
+fn step(item: &RolloutItem) -> &str {
+    item.ring.as_deref().unwrap_or("all")
 }
 
 /// Returns the names of up to three sidecars, or the number of sidecars.
-fn sidecars(names: &Value) -> String {
-    match names.as_array().map(Vec::as_slice) {
+fn sidecars(names: Option<&[String]>) -> String {
+    match names {
         None => "all".to_owned(),
         Some([]) => "-".to_owned(),
-        Some(few) if few.len() <= 3 => few.iter().map(text_cell).collect::<Vec<_>>().join(", "),
+        Some(few) if few.len() <= 3 => few.iter().map(cell).collect::<Vec<_>>().join(", "),
         Some(many) => many.len().to_string(),
     }
 }
 
 /// Rollouts, as described by [`StepwiseOperation`].
-pub(super) const ROLLOUTS: StepwiseOperation = StepwiseOperation {
+pub(super) const ROLLOUTS: StepwiseOperation<RolloutItem> = StepwiseOperation {
     path: "/v1/rollouts",
     noun: "rollout",
-    name_key: "name",
     final_states: ("done", "withdrawn"),
-    format_step: |item| format!("{}, {}", step(item), sidecars(&item["sidecars"])),
+    describe: |item| Step {
+        name: item.name.clone(),
+        revision: item.revision,
+        state: item.state.clone(),
+        reason: item.reason.clone(),
+        position: format!("{}, {}", step(item), sidecars(item.sidecars.as_deref())),
+    },
 };
 
 #[cfg(test)]
@@ -114,6 +113,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::json::parsed;
 
     #[test]
     fn rollouts_are_listed_with_their_sidecars_and_progress() {
@@ -125,7 +125,7 @@ mod tests {
             { "name": "all", "state": "running", "ring": "100%", "sidecars": null, "reason": null, "progress": null },
         ] });
         assert_eq!(
-            format_table(&response),
+            format_table(&parsed(&response)),
             "NAME  STATE      RING  SIDECARS  REQUESTS  ERRORS  WHY\n\
              shop  running    1     web-1     40        1       40 of 100 requests have come\n\
              cart  withdrawn  -     -         -         -       at ring 5%: it fails\n\

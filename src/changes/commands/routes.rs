@@ -1,13 +1,9 @@
 //! `outrigger routes`: lists and changes the routes that all sidecars share.
 
-use serde_json::Value;
-
-use super::shared::{self, PutArgs, RmArgs, notes, origin, tags};
-use outrigger_console::{
-    admin::QueryArgs,
-    columns::{elements, format_columns, text_cell},
-    failure::Failure,
-};
+use super::shared::{self, PutArgs, RmArgs, notes, origin, tag};
+use crate::commands::cells::cell;
+use outrigger_api::shared::{RouteItem, RouteItemAction, RouteList, RouteTarget};
+use outrigger_console::{admin::QueryArgs, columns::format_columns, failure::Failure};
 
 /// List and change the routes that all sidecars share
 #[derive(clap::Subcommand, Debug)]
@@ -49,46 +45,47 @@ pub fn routes(command: &RoutesCommand) -> Result<(), Failure> {
 }
 
 /// Formats the routes as a table.
-fn format_table(response: &Value) -> String {
-    format_columns(
-        ["NAME", "FROM", "HOST", "PATH", "TO", "HITS"],
-        elements(&response["items"]).iter().map(row),
-    ) + &notes(response)
+fn format_table(response: &RouteList) -> String {
+    format_columns(["NAME", "FROM", "HOST", "PATH", "TO", "HITS"], response.items.iter().map(row))
+        + &route_notes(response)
 }
 
-fn row(item: &Value) -> [String; 6] {
-    let hits = item["hits"].as_u64().unwrap_or_default().to_string();
+/// Returns the notes below the table; they include the routes for other sidecars.
+pub(super) fn route_notes(list: &RouteList) -> String {
+    let elsewhere = list.elsewhere.iter().flatten().map(|item| &item.entry);
+    notes(list.items.iter().map(|item| &item.entry).chain(elsewhere), list.status.as_ref())
+}
+
+fn row(item: &RouteItem) -> [String; 6] {
     [
-        text_cell(&item["name"]),
-        origin(item),
-        text_cell(&item["host"]),
-        text_cell(&item["path"]),
-        action(&item["action"]),
-        hits,
+        cell(&item.entry.name),
+        origin(&item.entry),
+        cell(&item.host),
+        cell(&item.path),
+        action(&item.action),
+        item.hits.to_string(),
     ]
 }
 
 /// Formats the action of a route: `api`, `api 90, api (version=v2) 10`, `redirect 302`, `reply 200`.
-fn action(action: &Value) -> String {
-    match (&action["forward"], &action["redirect"], &action["direct_response"]) {
-        (Value::Array(shares), ..) => match shares.as_slice() {
-            [one] => target(one),
-            shares => {
-                let share = |share: &Value| format!("{} {}", target(share), share["weight"]);
-                shares.iter().map(share).collect::<Vec<_>>().join(", ")
-            }
-        },
-        (_, Value::Number(status), _) => format!("redirect {status}"),
-        (.., Value::Number(status)) => format!("reply {status}"),
-        _ => "-".to_owned(),
+fn action(action: &RouteItemAction) -> String {
+    match (action.forward.as_deref(), action.redirect, action.direct_response) {
+        (Some([one]), ..) => target(one),
+        (Some(shares), ..) => {
+            let share = |share: &RouteTarget| format!("{} {}", target(share), share.weight);
+            shares.iter().map(share).collect::<Vec<_>>().join(", ")
+        }
+        (None, Some(status), _) => format!("redirect {status}"),
+        (None, None, Some(status)) => format!("reply {status}"),
+        (None, None, None) => "-".to_owned(),
     }
 }
 
 /// Formats a service with its subset.
-fn target(share: &Value) -> String {
-    let tags = share["subset"].as_object().map(tags).unwrap_or_default();
+fn target(share: &RouteTarget) -> String {
+    let tags: Vec<String> = share.subset.iter().map(|(name, value)| tag(name, Some(value))).collect();
     let subset = if tags.is_empty() { String::new() } else { format!(" ({})", tags.join(" ")) };
-    text_cell(&share["service"]) + &subset
+    cell(&share.service) + &subset
 }
 
 const API_PATH: &str = "/v1/routes";
@@ -98,6 +95,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::json::parsed;
 
     #[test]
     fn routes_are_listed_with_where_they_are_from() {
@@ -114,7 +112,7 @@ mod tests {
             "quarantined": [{ "name": "bad", "revision": 9, "reason": "OR201: route sends to nobody" }],
         });
         assert_eq!(
-            format_table(&response),
+            format_table(&parsed(&response)),
             "NAME  FROM      HOST  PATH   TO                                        HITS\n\
              api   store@17  *     /api*  api 90, api-v2 10                         3\n\
              old   file      *     *      redirect 302                              0\n\

@@ -3,13 +3,20 @@
 
 use std::{io, path::Path, time::Duration};
 
-use serde_json::{Map, Value};
+use serde::Serialize;
+use serde_json::Value;
 
 use super::sidecars;
+use crate::commands::cells::{cell, optional_cell};
+use crate::json::sorted;
+use outrigger_api::{
+    Received,
+    shared::{ListStatus, ListedEntry, QuarantinedEntry, SharedChange, SharedEntry, SidecarList},
+};
 use outrigger_config::{Record, Style};
 use outrigger_console::{
     admin::{AdminArgs, AdminError, percent_encode, printable, printable_lines},
-    columns::{elements, section, text_cell},
+    columns::section,
     exit,
     failure::{Failure, context},
     input::read_file_or_stdin,
@@ -66,6 +73,24 @@ pub(super) struct WriteArgs {
     output: Output,
 }
 
+/// The response to a change as the commands print it: with the sidecars that have applied it.
+#[derive(Serialize)]
+#[serde(bound = "")]
+pub(super) struct Confirmed<'r, T> {
+    #[serde(flatten)]
+    pub(super) response: &'r Received<T>,
+    /// `None` if nothing was written.
+    #[serde(flatten)]
+    pub(super) applied_by: Option<AppliedBy>,
+}
+
+/// The sidecars that have applied a change.
+#[derive(Serialize)]
+pub(super) struct AppliedBy {
+    /// `None` if they were not asked, or the query failed.
+    sidecars: Option<Received<SidecarList>>,
+}
+
 impl WriteArgs {
     /// Returns the path and query for writing an entry; `base_path` is the path of its list.
     pub(super) fn path(self, base_path: &str, name: &str, force_args: Option<ForceArgs>) -> String {
@@ -83,29 +108,23 @@ impl WriteArgs {
         (method, path): (&str, &str),
         body: impl std::fmt::Display,
     ) -> Result<(), Failure> {
-        let mut written = admin.send(method, path, body)?;
-        print_warnings(&written);
+        let written: Received<SharedEntry> = admin.send(method, path, body)?;
+        print_warnings(written.warnings.as_deref(), written.pending.as_deref());
         if self.output == Output::Text {
             print_text(&format_revision(&written));
         }
-        let statuses = check_applied(
-            admin,
-            written["key"].as_str(),
-            written["revision"].as_u64(),
-            self.wait,
-            self.output,
-        );
+        let applied_by =
+            Some(check_applied(admin, Some(&written.key), written.revision, self.wait, self.output));
         if self.output == Output::Json {
-            written["sidecars"] = statuses;
-            print_text(&format!("{written:#}\n"));
+            print_text(&format!("{:#}\n", sorted(&Confirmed { response: &written, applied_by })));
         }
         Ok(())
     }
 }
 
 /// Formats the key and the revision of a write.
-pub(super) fn format_revision(written: &Value) -> String {
-    format!("{} revision {}\n", text_cell(&written["key"]), written["revision"])
+pub(super) fn format_revision(written: &SharedEntry) -> String {
+    format!("{} revision {}\n", cell(&written.key), written.revision)
 }
 
 /// Queries which sidecars have applied the change at `revision`, and prints a summary for text output; returns the
@@ -113,14 +132,14 @@ pub(super) fn format_revision(written: &Value) -> String {
 fn check_applied(
     admin: &AdminArgs,
     key: Option<&str>,
-    revision: Option<u64>,
+    revision: u64,
     wait: Duration,
     output: Output,
-) -> Value {
+) -> AppliedBy {
     if wait.is_zero() {
-        return Value::Null;
+        return AppliedBy { sidecars: None };
     }
-    let response = sidecars::query(admin, key, revision, wait);
+    let response = sidecars::query(admin, key, Some(revision), wait);
     if output == Output::Text {
         let unknown = "cannot check which sidecars have applied the change";
         note(match &response {
@@ -131,21 +150,24 @@ fn check_applied(
             Err(error) => format!("{unknown}: {error}"),
         });
     }
-    response.unwrap_or_default()
+    AppliedBy { sidecars: response.ok() }
 }
 
-/// Prints the warnings about a change of several entries, and adds the sidecars that have applied it.
-pub(super) fn confirm(response: &mut Value, admin: &AdminArgs, wait: Duration, output: Output) {
-    print_warnings(response);
-    if let Some(written) = response["written"].as_u64() {
-        response["sidecars"] = check_applied(admin, None, Some(written), wait, output);
-    }
+/// Prints the warnings about a change of several entries, and returns the sidecars that have applied it.
+pub(super) fn confirm(
+    change: &SharedChange,
+    admin: &AdminArgs,
+    wait: Duration,
+    output: Output,
+) -> Option<AppliedBy> {
+    print_warnings(change.warnings.as_deref(), change.pending.as_deref());
+    change.written.map(|written| check_applied(admin, None, written, wait, output))
 }
 
 /// Prints the warnings about a write, and the parts that the sidecar does not serve yet.
-pub fn print_warnings(written: &Value) {
-    note_text(&printable_lines(written["warnings"].as_str().unwrap_or_default()));
-    if let Some(pending) = written["pending"].as_str() {
+pub fn print_warnings(warnings: Option<&str>, pending: Option<&str>) {
+    note_text(&printable_lines(warnings.unwrap_or_default()));
+    if let Some(pending) = pending {
         note(format!("warning: {}", printable(pending)));
     }
 }
@@ -190,17 +212,19 @@ pub(super) fn remove(args: &RmArgs, base_path: &str) -> Result<(), Failure> {
 }
 
 /// Returns the notes below a list: entries that apply to some sidecars only, and rejected entries.
-pub(super) fn notes(response: &Value) -> String {
-    scoped_section(response) + &rejected_section(response)
+pub(super) fn notes<'e>(
+    entries: impl Iterator<Item = &'e ListedEntry>,
+    status: Option<&ListStatus>,
+) -> String {
+    scoped_section(entries) + &status.map(rejected_section).unwrap_or_default()
 }
 
 /// Lists entries that apply to some sidecars only, with their selectors; empty if there are none.
-fn scoped_section(response: &Value) -> String {
-    let items = ["items", "elsewhere"].into_iter().flat_map(|key| elements(&response[key]));
-    let rows = items.filter_map(|item| {
-        let only: Vec<String> = item["only"].as_object()?.iter().map(format_selector).collect();
-        let state = item["state"].as_str().unwrap_or("applied");
-        Some([text_cell(&item["name"]), printable(state), only.join("; ")])
+fn scoped_section<'e>(entries: impl Iterator<Item = &'e ListedEntry>) -> String {
+    let rows = entries.filter_map(|entry| {
+        let only: Vec<String> = entry.only.as_ref()?.as_object()?.iter().map(format_selector).collect();
+        let state = entry.state.as_deref().unwrap_or("applied");
+        Some([cell(&entry.name), printable(state), only.join("; ")])
     });
     section("limited to some sidecars", ["NAME", "STATE", "ONLY"], rows)
 }
@@ -208,30 +232,29 @@ fn scoped_section(response: &Value) -> String {
 /// Formats a selector: `zones: eu-1, eu-2` or `tags: version=v2`.
 fn format_selector((key, names): (&String, &Value)) -> String {
     let names = match names {
-        Value::Object(names) => tags(names),
-        names => elements(names).iter().map(text_cell).collect(),
+        Value::Object(tags) => tags.iter().map(|(name, value)| tag(name, value.as_str())).collect(),
+        Value::Array(names) => names.iter().map(|name| optional_cell(name.as_str())).collect(),
+        _ => Vec::new(),
     };
     format!("{}: {}", printable(key), names.join(", "))
 }
 
-/// Formats tags as `version=v2`.
-pub(super) fn tags(tags: &Map<String, Value>) -> Vec<String> {
-    tags.iter().map(|(name, value)| format!("{}={}", printable(name), text_cell(value))).collect()
+/// Formats a tag as `version=v2`.
+pub(super) fn tag(name: &str, value: Option<&str>) -> String {
+    format!("{}={}", printable(name), optional_cell(value))
 }
 
 /// Lists rejected entries with the reasons; empty if there are none.
-fn rejected_section(response: &Value) -> String {
-    let row =
-        |item: &Value| [text_cell(&item["name"]), item["revision"].to_string(), text_cell(&item["reason"])];
-    let rows = elements(&response["quarantined"]).iter().map(row);
-    section("rejected entries", ["NAME", "REVISION", "REASON"], rows)
+fn rejected_section(status: &ListStatus) -> String {
+    let row = |entry: &QuarantinedEntry| [cell(&entry.name), entry.revision.to_string(), cell(&entry.reason)];
+    section("rejected entries", ["NAME", "REVISION", "REASON"], status.quarantined.iter().map(row))
 }
 
 /// Returns the origin of an item: `file`, or `store@17`.
-pub(super) fn origin(item: &Value) -> String {
-    match item["revision"].as_u64() {
-        Some(revision) => format!("{}@{revision}", text_cell(&item["from"])),
-        None => text_cell(&item["from"]),
+pub(super) fn origin(entry: &ListedEntry) -> String {
+    match entry.revision {
+        Some(revision) => format!("{}@{revision}", cell(&entry.from)),
+        None => cell(&entry.from),
     }
 }
 
@@ -240,6 +263,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::json::parsed;
 
     #[test]
     fn the_request_path_has_the_encoded_entry_name_and_write_options() {
@@ -261,7 +285,7 @@ mod tests {
             "elsewhere": [{ "name": "us", "state": "elsewhere", "only": { "zones": ["us-1"] } }],
         });
         assert_eq!(
-            notes(&listing),
+            crate::commands::routes::route_notes(&parsed(&listing)),
             "\nlimited to some sidecars:\n\
              NAME  STATE      ONLY\n\
              eu    applied    tags: version=v2; zones: eu-1, eu-2\n\
@@ -271,10 +295,10 @@ mod tests {
 
     #[test]
     fn rejected_entries_are_listed_with_the_reason() {
-        assert_eq!(rejected_section(&json!({ "quarantined": [] })), "");
+        assert_eq!(rejected_section(&parsed(&json!({ "quarantined": [] }))), "");
         let listing = json!({ "quarantined": [{ "name": "a", "revision": 3, "reason": "OR201: no\u{1b}" }] });
         assert_eq!(
-            rejected_section(&listing),
+            rejected_section(&parsed(&listing)),
             "\nrejected entries:\nNAME  REVISION  REASON\na     3         OR201: no \n".replace(" \n", "\n")
         );
     }

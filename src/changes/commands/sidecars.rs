@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-
+use crate::commands::cells::cell;
+use outrigger_api::{
+    Received,
+    shared::{SidecarList, SidecarStanding},
+};
 use outrigger_console::{
     admin::{AdminArgs, AdminError, percent_encode, printable},
-    columns::{elements, format_columns, number_cell, section, text_cell, words},
+    columns::{format_columns, or_dash, section, words},
 };
 
 /// Maximum number of sidecars named per state in the summary.
@@ -22,7 +25,7 @@ pub(super) fn query(
     key: Option<&str>,
     revision: Option<u64>,
     wait: Duration,
-) -> Result<Value, AdminError> {
+) -> Result<Received<SidecarList>, AdminError> {
     let key = key.map(|key| format!("&key={}", percent_encode(key))).unwrap_or_default();
     let revision = revision.map(|revision| format!("&revision={revision}")).unwrap_or_default();
     admin
@@ -31,10 +34,10 @@ pub(super) fn query(
 }
 
 /// Returns a summary: `applied by 5 of 6; rejected by web-2: OR201: …`.
-pub(super) fn summary(response: &Value) -> String {
-    let items = elements(&response["items"]);
-    let in_states = |states: &[&str]| -> Vec<&Value> {
-        items.iter().filter(|item| states.iter().any(|state| item["state"] == **state)).collect()
+pub(super) fn summary(response: &SidecarList) -> String {
+    let items = &response.items;
+    let in_states = |states: &[&str]| -> Vec<&SidecarStanding> {
+        items.iter().filter(|item| states.contains(&&*item.state)).collect()
     };
     let applied = in_states(&["applied", "absent", "current"]);
     let total = items.len() - in_states(&["elsewhere", "no_store"]).len();
@@ -42,52 +45,41 @@ pub(super) fn summary(response: &Value) -> String {
         0 => "no live sidecar is affected".to_owned(),
         total => format!("applied by {} of {total}", applied.len()),
     };
-    let mut append = |what: &str, states: &[&str], detail: fn(&Value) -> String| {
+    let mut append = |what: &str, states: &[&str], detail: fn(&SidecarStanding) -> String| {
         let matching = in_states(states);
         let shown: Vec<String> =
-            matching.iter().take(MAX_NAMED).map(|item| text_cell(&item["node"]) + &detail(item)).collect();
+            matching.iter().take(MAX_NAMED).map(|item| cell(&item.node) + &detail(item)).collect();
         if !shown.is_empty() {
             let more = matching.len() - shown.len();
             let more = if more == 0 { String::new() } else { format!(" and {more} more") };
             text.push_str(&format!("; {what} {}{more}", shown.join(", ")));
         }
     };
-    let reason = |item: &Value| {
-        item["reason"].as_str().map_or(String::new(), |message| format!(": {}", printable(message)))
+    let reason = |item: &SidecarStanding| {
+        item.reason.as_deref().map_or(String::new(), |message| format!(": {}", printable(message)))
     };
     append("rejected by", &["quarantined"], reason);
-    append("pending on", &["behind"], |item| format!(" (at revision {})", item["revision"]));
+    append("pending on", &["behind"], |item| format!(" (at revision {})", or_dash(item.revision)));
     append("no response from", &["silent"], reason);
     append("unknown (older version):", &["untold"], |_| String::new());
     append("without this store:", &["no_store"], |_| String::new());
-    match response["not_asked"].as_u64() {
-        Some(more @ 1..) => text + &format!("; {more} more not queried"),
-        _ => text,
+    match response.not_asked {
+        more @ 1.. => text + &format!("; {more} more not queried"),
+        0 => text,
     }
 }
 
 /// Returns a table with one line per sidecar, and the entries that each has rejected.
-pub(super) fn table(response: &Value) -> String {
-    let items = elements(&response["items"]);
-    let row = |item: &Value| {
-        let rejected = words(elements(&item["left_out"]).iter().map(|rejected| text_cell(&rejected["key"])));
-        let state = text_cell(&item["state"]).replace('_', "-");
-        [
-            text_cell(&item["node"]),
-            text_cell(&item["service"]),
-            state,
-            number_cell(&item["revision"]),
-            rejected,
-        ]
+pub(super) fn table(response: &SidecarList) -> String {
+    let items = &response.items;
+    let row = |item: &SidecarStanding| {
+        let rejected = words(item.left_out.iter().flatten().map(|rejected| cell(&rejected.key)));
+        let state = cell(&item.state).replace('_', "-");
+        [cell(&item.node), cell(&item.service), state, or_dash(item.revision), rejected]
     };
     let rejected = items.iter().flat_map(|item| {
-        elements(&item["left_out"]).iter().map(move |rejected| {
-            [
-                text_cell(&item["node"]),
-                text_cell(&rejected["key"]),
-                rejected["revision"].to_string(),
-                text_cell(&rejected["reason"]),
-            ]
+        item.left_out.iter().flatten().map(move |rejected| {
+            [cell(&item.node), cell(&rejected.key), rejected.revision.to_string(), cell(&rejected.reason)]
         })
     });
     format_columns(["NODE", "SERVICE", "STATE", "REVISION", "LEFT-OUT"], items.iter().map(row))
@@ -96,9 +88,10 @@ pub(super) fn table(response: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::json::parsed;
 
     fn response() -> Value {
         let rejected = json!({ "key": "routes/a", "revision": 7, "reason": "OR201: no `x`" });
@@ -115,21 +108,21 @@ mod tests {
     #[test]
     fn the_summary_names_sidecars_that_have_not_applied_an_entry_and_why() {
         assert_eq!(
-            summary(&response()),
+            summary(&parsed(&response())),
             "applied by 1 of 4; rejected by web-1: OR201: no `x`; pending on slow (at revision 3); unknown (older version): \
              old"
         );
         let many: Vec<Value> =
             (0..7).map(|number| json!({ "node": format!("n{number}"), "state": "no_store" })).collect();
         assert_eq!(
-            summary(&json!({ "items": many, "not_asked": 2 })),
+            summary(&parsed(&json!({ "items": many, "not_asked": 2 }))),
             "no live sidecar is affected; without this store: n0, n1, n2, n3, n4 and 2 more; 2 more not queried"
         );
     }
 
     #[test]
     fn the_table_lists_sidecars_and_their_rejected_entries() {
-        let text = table(&response());
+        let text = table(&parsed(&response()));
         assert!(text.contains("slow   api      behind       3         -\n"), "{text}");
         assert!(
             text.ends_with(

@@ -5,14 +5,22 @@ mod format;
 use std::{str::FromStr, time::Duration};
 
 use bytes::Bytes;
-use serde_json::{Value, json};
 
 pub(super) use self::format::entries;
-use super::{shared::confirm, sidecars, votes::VOTE_TIMEOUT};
+use super::{
+    shared::{Confirmed, confirm},
+    sidecars,
+    votes::VOTE_TIMEOUT,
+};
+use crate::json::sorted;
+use outrigger_api::{
+    Received,
+    shared::{RevertRequest, SharedRevert, SharedState},
+    store::KeyValue,
+};
 use outrigger_config::{Record, shared_yaml};
 use outrigger_console::{
     admin::{AdminArgs, QueryArgs, percent_encode},
-    columns::elements,
     failure::Failure,
     output::print_text,
 };
@@ -189,7 +197,7 @@ pub fn state(command: &StateCommand) -> Result<(), Failure> {
         }
         StateCommand::Sidecars { asked, wait, key } => {
             let response = sidecars::query(&asked.admin, key.as_deref(), None, *wait)?;
-            asked.output.print(&response, sidecars::table);
+            asked.output.print(&response, |list| sidecars::table(list));
             Ok(())
         }
         StateCommand::Revert(args) => revert(args),
@@ -198,39 +206,40 @@ pub fn state(command: &StateCommand) -> Result<(), Failure> {
 
 fn at(args: &AtArgs) -> Result<(), Failure> {
     let query = args.at.as_ref().map_or_else(String::new, |at| format!("?at={}", at.parameter()));
-    let response = args.admin.get(&format!("/v1/state{query}"))?;
+    let response: Received<SharedState> = args.admin.get(&format!("/v1/state{query}"))?;
     print_text(&match args.output {
-        StateFormat::Json => format!("{response:#}\n"),
+        StateFormat::Json => format!("{:#}\n", sorted(&response)),
         StateFormat::Yaml => {
-            let records: Vec<Record> = elements(&response["items"]).iter().filter_map(record).collect();
-            format!("# revision {}\n{}", response["revision"], shared_yaml(&records))
+            let records: Vec<Record> = response.items.iter().filter_map(record).collect();
+            format!("# revision {}\n{}", response.revision, shared_yaml(&records))
         }
     });
     Ok(())
 }
 
-fn record(item: &Value) -> Option<Record> {
-    let text = item["value"].as_str().unwrap_or_default();
-    Record::from_key(item["key"].as_str()?, Bytes::copy_from_slice(text.as_bytes()))
+fn record(item: &KeyValue) -> Option<Record> {
+    let text = item.content.value.as_deref().unwrap_or_default();
+    Record::from_key(&item.key, Bytes::copy_from_slice(text.as_bytes()))
 }
 
 fn revert(args: &RevertArgs) -> Result<(), Failure> {
     let QueryArgs { admin, output } = &args.asked;
     let revision = match args.to.revision() {
-        Some(revision) => revision.into(),
-        None => admin.get(&format!("/v1/state?at={}", args.to.parameter()))?["revision"].take(),
+        Some(revision) => revision,
+        None => admin.get::<SharedState>(&format!("/v1/state?at={}", args.to.parameter()))?.revision,
     };
-    let body = json!({
-        "revision": revision,
-        "only": args.only,
-        "if_revision": args.cas,
-        "message": args.message,
-        "dry_run": args.dry_run,
-        "force": args.force,
-    });
-    let mut response = admin.with_extra_timeout(VOTE_TIMEOUT).send("POST", "/v1/state/revert", body)?;
-    confirm(&mut response, admin, args.wait, *output);
-    output.print(&response, format::revert);
+    let request = RevertRequest {
+        revision,
+        only: args.only.clone(),
+        if_revision: args.cas,
+        message: args.message.clone(),
+        dry_run: args.dry_run,
+        force: args.force,
+    };
+    let response: Received<SharedRevert> =
+        admin.with_extra_timeout(VOTE_TIMEOUT).send("POST", "/v1/state/revert", sorted(&request))?;
+    let applied_by = confirm(&response.change, admin, args.wait, *output);
+    output.print(&Confirmed { response: &response, applied_by }, |_| format::revert(&response));
     Ok(())
 }
 

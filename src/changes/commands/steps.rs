@@ -2,43 +2,68 @@
 
 use std::{thread, time::Duration};
 
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::{Map, Value};
 
 use super::shared::{format_revision, print_warnings};
+use crate::commands::cells::{cell, optional_cell};
+use crate::json::sorted;
+use outrigger_api::{
+    Received,
+    shared::{ControlAction, ControlRequest, SharedEntry, StepProgress},
+};
 use outrigger_console::{
     admin::{AdminArgs, QueryArgs, percent_encode, printable},
-    columns::{elements, number_cell, text_cell},
+    columns::or_dash,
     exit,
     failure::Failure,
     output::note,
 };
 
 /// Kind of operation.
-pub(super) struct StepwiseOperation {
+pub(super) struct StepwiseOperation<T> {
     /// Path in the admin API.
     pub(super) path: &'static str,
     /// Name of the operation.
     pub(super) noun: &'static str,
-    /// Key of an item with its name.
-    pub(super) name_key: &'static str,
     /// Final states: success and failure.
     pub(super) final_states: (&'static str, &'static str),
-    /// Formats the progress.
-    pub(super) format_step: fn(&Value) -> String,
+    /// Describes an item of the list.
+    pub(super) describe: fn(&T) -> Step,
 }
 
-impl StepwiseOperation {
+/// Where an operation stands.
+pub(super) struct Step {
+    pub(super) name: String,
+    pub(super) revision: u64,
+    pub(super) state: String,
+    pub(super) reason: Option<String>,
+    /// The current step, formatted.
+    pub(super) position: String,
+}
+
+/// A list whose items can be filtered, while all else is printed as it was received.
+#[derive(Serialize, Deserialize)]
+#[serde(bound(serialize = "", deserialize = "T: DeserializeOwned"))]
+pub(super) struct StepList<T> {
+    #[serde(default = "Vec::new")]
+    pub(super) items: Vec<Received<T>>,
+    #[serde(flatten)]
+    rest: Map<String, Value>,
+}
+
+impl<T: DeserializeOwned> StepwiseOperation<T> {
     /// Prints all operations, or only the one with this name.
     pub(super) fn status(
         &self,
         args: &QueryArgs,
         name: Option<&str>,
-        text: fn(&Value) -> String,
+        text: fn(&StepList<T>) -> String,
     ) -> Result<(), Failure> {
-        let mut response = args.admin.get(self.path)?;
-        if let (Some(name), Some(items)) = (name, response["items"].as_array_mut()) {
-            items.retain(|item| item[self.name_key] == name);
-            if items.is_empty() {
+        let mut response: StepList<T> = args.admin.get(self.path)?;
+        if let Some(name) = name {
+            response.items.retain(|item| (self.describe)(item).name == name);
+            if response.items.is_empty() {
                 return Err(Failure::new(exit::NOT_FOUND, format!("no such {}: `{name}`", self.noun)));
             }
         }
@@ -47,8 +72,13 @@ impl StepwiseOperation {
     }
 
     /// Requests an `action`, such as `pause`.
-    pub(super) fn send_action(&self, args: &QueryArgs, name: &str, action: &str) -> Result<(), Failure> {
-        self.change(args, "POST", name, json!({ "action": action })).map(drop)
+    pub(super) fn send_action(
+        &self,
+        args: &QueryArgs,
+        name: &str,
+        action: ControlAction,
+    ) -> Result<(), Failure> {
+        self.change(args, "POST", name, sorted(&ControlRequest { action })).map(drop)
     }
 
     /// Deletes the operation.
@@ -63,11 +93,12 @@ impl StepwiseOperation {
         method: &str,
         name: &str,
         body: impl std::fmt::Display,
-    ) -> Result<Option<u64>, Failure> {
-        let written = args.admin.send(method, &format!("{}/{}", self.path, percent_encode(name)), body)?;
-        print_warnings(&written);
-        args.output.print(&written, format_revision);
-        Ok(written["revision"].as_u64())
+    ) -> Result<u64, Failure> {
+        let written: Received<SharedEntry> =
+            args.admin.send(method, &format!("{}/{}", self.path, percent_encode(name)), body)?;
+        print_warnings(written.warnings.as_deref(), written.pending.as_deref());
+        args.output.print(&written, |written| format_revision(written));
+        Ok(written.revision)
     }
 
     /// Prints each step of the operation that started at `revision` until it ends. Retries if the sidecar does not
@@ -75,27 +106,27 @@ impl StepwiseOperation {
     pub(super) fn follow(&self, admin: &AdminArgs, name: &str, revision: u64) -> Result<(), Failure> {
         let (mut last, mut failures) = (revision.saturating_sub(1), 0);
         loop {
-            match admin.get(self.path) {
+            match admin.get::<StepList<T>>(self.path) {
                 Ok(response) => {
                     failures = 0;
-                    let item = elements(&response["items"]).iter().find(|item| item[self.name_key] == name);
+                    let step = response
+                        .items
+                        .iter()
+                        .map(|item| (self.describe)(item))
+                        .find(|step| step.name == name);
                     let deleted = || Failure::new(exit::CONFLICT, format!("the {} was deleted", self.noun));
-                    let item = item.ok_or_else(deleted)?;
-                    if let Some(current) = item["revision"].as_u64().filter(|current| *current > last) {
-                        last = current;
-                        note(format!(
-                            "{} {}{}",
-                            text_cell(&item["state"]),
-                            (self.format_step)(item),
-                            reason_suffix(item)
-                        ));
+                    let Step { revision, state, reason, position, .. } = step.ok_or_else(deleted)?;
+                    if revision > last {
+                        last = revision;
+                        let reason =
+                            reason.map_or_else(String::new, |reason| format!(": {}", printable(&reason)));
+                        note(format!("{} {position}{reason}", cell(&state)));
                     }
-                    match item["state"].as_str() {
-                        Some(state) if state == self.final_states.0 => return Ok(()),
-                        Some(state) if state == self.final_states.1 => {
-                            return Err(Failure::silent(exit::CONFLICT));
-                        }
-                        _ => {}
+                    if state == self.final_states.0 {
+                        return Ok(());
+                    }
+                    if state == self.final_states.1 {
+                        return Err(Failure::silent(exit::CONFLICT));
                     }
                 }
                 Err(error) if failures >= MAX_FAILURES => return Err(error.into()),
@@ -107,14 +138,10 @@ impl StepwiseOperation {
 }
 
 /// Returns the requests and errors of the new version in the current step, and the reason of the state.
-pub(super) fn progress(item: &Value) -> [String; 3] {
-    let progress = &item["progress"];
-    let reason = if item["reason"].is_null() { &progress["waits"] } else { &item["reason"] };
-    [number_cell(&progress["new"]["requests"]), number_cell(&progress["new"]["errors"]), text_cell(reason)]
-}
-
-fn reason_suffix(item: &Value) -> String {
-    item["reason"].as_str().map_or_else(String::new, |reason| format!(": {}", printable(reason)))
+pub(super) fn progress(progress: Option<&StepProgress>, reason: Option<&str>) -> [String; 3] {
+    let new = progress.map(|progress| &progress.new);
+    let reason = reason.or_else(|| progress?.waits.as_deref());
+    [or_dash(new.map(|new| new.requests)), or_dash(new.map(|new| new.errors)), optional_cell(reason)]
 }
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,32 +2,25 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-
-use outrigger_console::{
-    admin::printable,
-    columns::{elements, text_cell},
-};
+use crate::commands::cells::cell;
+use outrigger_api::shared::SharedChange;
+use outrigger_console::admin::printable;
 
 /// Extra time for the votes of the other sidecars.
 pub(super) const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Lists conflicts and rejections with their reasons.
-pub(super) fn objections(response: &Value) -> String {
+pub(super) fn objections(change: &SharedChange) -> String {
     let mut text = String::new();
-    for conflict in elements(&response["conflicts"]) {
-        text.push_str(&format!("{}: {}\n", text_cell(&conflict["key"]), text_cell(&conflict["reason"])));
+    for conflict in &change.conflicts {
+        text.push_str(&format!("{}: {}\n", cell(&conflict.key), cell(&conflict.reason)));
     }
-    for vote in elements(&response["votes"]).iter().filter(|vote| vote["vote"] != "yes") {
-        let reason = vote["reason"]
-            .as_str()
+    for vote in change.votes().iter().filter(|vote| !vote.is_yes()) {
+        let reason = vote
+            .reason
+            .as_deref()
             .map_or_else(|| "the sidecar runs an older version without votes".to_owned(), printable);
-        text.push_str(&format!(
-            "{} votes {}: {}\n",
-            text_cell(&vote["node"]),
-            text_cell(&vote["vote"]),
-            reason.trim()
-        ));
+        text.push_str(&format!("{} votes {}: {}\n", cell(&vote.node), cell(&vote.vote), reason.trim()));
     }
     text
 }

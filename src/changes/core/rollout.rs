@@ -1,6 +1,7 @@
 //! Rollouts: a change of the shared configuration reaches a few sidecars first, then more, as long as their requests
 //! succeed as often as before. Counting requests and writing the next ring happen elsewhere.
 
+mod documents;
 pub mod ring;
 
 use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
@@ -42,7 +43,8 @@ pub struct Rollout {
     pub reason: Option<String>,
     /// Who started the rollout.
     pub author: String,
-    /// Entry for the store's history: author and purpose of the change, and the votes of the sidecars.
+    /// Entry for the store's history: author and purpose of the change, and the votes of the sidecars. Kept as JSON, so
+    /// that the fields of a later release survive each step.
     #[serde(default)]
     pub note: serde_json::Value,
 }
@@ -322,20 +324,6 @@ impl Rollout {
         let mut before = RequestStats::default();
         minutes.filter(|(node, _)| self.applies_to(node)).for_each(|(_, minute)| before.add(minute));
         self.before = before;
-    }
-
-    /// Returns the entry for the store's history, with the progress of the rollout and the results before and since.
-    pub fn history_entry(&self, name: &str) -> serde_json::Value {
-        let mut note = self.note.clone();
-        note["rollout"] = serde_json::json!({
-            "name": name,
-            "state": self.state,
-            "ring": self.rings.get(self.ring),
-            "reason": self.reason,
-            "before": self.before.figures(),
-            "passed": self.passed,
-        });
-        note
     }
 
     fn advance(&self, figures: StatsSummary) -> Self {

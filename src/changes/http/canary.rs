@@ -1,13 +1,11 @@
 //! Canaries and rollouts over HTTP: lists, starts, pauses, promotes, aborts and removes them. `state::rollout` starts
 //! rollouts. Their steps are advanced elsewhere.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{Method, Request, StatusCode};
 use hyper::body::Incoming;
-use serde::Deserialize;
-use serde_json::{Value, json};
 
 use super::shared;
 use crate::core::{
@@ -21,7 +19,10 @@ use outrigger_admin::{
     query::{MAX_PAGE_SIZE, Query, percent_decode},
     response::{self, AdminResponse},
 };
-use outrigger_api::API;
+use outrigger_api::shared::{
+    CanaryItem, CanaryList, ControlAction as Action, ControlRequest, RolloutItem, RolloutList, StartRequest,
+    StepProgress,
+};
 use outrigger_rt::clock;
 use outrigger_store::{Level, Readable as _, Scan, Store};
 use outrigger_store_core::{key::Key, outcome::Versioned};
@@ -30,96 +31,48 @@ use outrigger_types::{RecordKind, UnknownNames};
 /// Prefix of the keys of rollouts.
 pub const ROLLOUTS: &str = "rollouts/";
 
-/// Body that starts a canary.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct StartRequest {
-    to: String,
-    #[serde(default = "default_steps")]
-    steps: Vec<u8>,
-    /// Shortest time of a step, such as `5m`.
-    #[serde(default = "default_every")]
-    every: String,
-    #[serde(default = "default_max_error_percent")]
-    max_error_percent: f64,
-    /// A duration, such as `300ms`.
-    max_p99: Option<String>,
-    #[serde(default = "default_min_requests")]
-    min_requests: u64,
-}
-
-/// Body that changes a canary or a rollout.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ControlRequest {
-    action: Action,
-}
-
-/// Action on a canary or a rollout.
-#[derive(Clone, Copy, Debug, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Action {
-    Pause,
-    Resume,
-    Promote,
-    Abort,
-}
+/// Progress of canaries by service, and of rollouts by key.
+type ProgressByName = BTreeMap<String, StepProgress>;
 
 /// Lists all canaries with the progress of their steps.
 pub(super) async fn canaries(backend: &Arc<dyn Backend>) -> Result<AdminResponse, Problem> {
-    list_of(backend, RecordKind::Canary.prefix(), "CanaryList", canary).await
+    Ok(response::document(&CanaryList {
+        items: list_of(backend, RecordKind::Canary.prefix(), canary).await?,
+    }))
 }
 
 /// Lists all rollouts with the progress of their rings.
 pub(super) async fn rollouts(backend: &Arc<dyn Backend>) -> Result<AdminResponse, Problem> {
-    list_of(backend, ROLLOUTS, "RolloutList", rollout).await
+    Ok(response::document(&RolloutList { items: list_of(backend, ROLLOUTS, rollout).await? }))
 }
 
 /// Lists the entries whose keys have this prefix. `item` describes one, given the progress of all.
-async fn list_of(
+async fn list_of<T>(
     backend: &Arc<dyn Backend>,
     prefix: &str,
-    kind: &str,
-    item: fn(&Key, &Versioned, &Value) -> Option<Value>,
-) -> Result<AdminResponse, Problem> {
+    item: fn(&Key, &Versioned, &ProgressByName) -> Option<T>,
+) -> Result<Vec<T>, Problem> {
     let store = kv::require_store(backend.store())?;
     let scan = Scan { prefix: prefix.to_owned(), after: None, limit: MAX_PAGE_SIZE };
     let page = kv::with_timeout(store.scan(&scan, Level::Strong)).await?;
     let progress = Arc::clone(backend).canary_progress().await?;
-    let items: Vec<Value> =
-        page.entries.iter().filter_map(|(key, entry)| item(key, entry, &progress)).collect();
-    Ok(response::ok(&json!({ "apiVersion": API, "kind": kind, "items": items })))
+    Ok(page.entries.iter().filter_map(|(key, entry)| item(key, entry, &progress)).collect())
 }
 
-fn canary(key: &Key, entry: &Versioned, progress: &Value) -> Option<Value> {
+fn canary(key: &Key, entry: &Versioned, progress: &ProgressByName) -> Option<CanaryItem> {
     let service = key.as_str().strip_prefix(RecordKind::Canary.prefix())?;
-    let mut document =
-        serde_json::from_slice(&entry.value).ok().filter(Value::is_object).unwrap_or_else(|| json!({}));
-    document["service"] = service.into();
-    document["revision"] = entry.modified.0.into();
-    document["progress"] = progress[service].clone();
-    Some(document)
+    Some(CanaryItem {
+        stored: serde_json::from_slice(&entry.value).unwrap_or_default(),
+        service: service.to_owned(),
+        revision: entry.modified.0,
+        progress: progress.get(service).cloned(),
+    })
 }
 
-fn rollout(key: &Key, entry: &Versioned, progress: &Value) -> Option<Value> {
+fn rollout(key: &Key, entry: &Versioned, progress: &ProgressByName) -> Option<RolloutItem> {
     let rollout: Rollout = serde_json::from_slice(&entry.value).ok()?;
-    Some(json!({
-        "name": key.as_str().strip_prefix(ROLLOUTS)?,
-        "revision": entry.modified,
-        "state": rollout.state,
-        "reason": rollout.reason,
-        "rings": rollout.rings,
-        "ring": rollout.rings.get(rollout.ring),
-        // `null` means all sidecars.
-        "sidecars": if rollout.state.is_in_progress() { json!(rollout.updated_sidecars()) } else { json!([]) },
-        "keys": rollout.changes.keys().collect::<Vec<_>>(),
-        "before": rollout.before.figures(),
-        "passed": rollout.passed,
-        "progress": progress[key.as_str()],
-        "author": rollout.author,
-        "owner": rollout.note["owner"],
-        "message": rollout.note["message"],
-    }))
+    let name = key.as_str().strip_prefix(ROLLOUTS)?;
+    Some(rollout.to_item(name, entry.modified.0, progress.get(key.as_str()).cloned()))
 }
 
 /// Starts, changes or removes the canary of the service in `path`, which is percent-encoded.
@@ -155,7 +108,7 @@ pub(super) async fn handle_canary(
         }
         _ => return Err(Problem::not_found(format!("`{service}` has no canary"))),
     };
-    let mut warnings = Value::Null;
+    let mut warnings = None;
     let text = match &next {
         Some(next) => {
             let text = Bytes::from(serde_json::to_vec(next).map_err(Problem::bad_request)?);
@@ -163,7 +116,7 @@ pub(super) async fn handle_canary(
             let checking =
                 Arc::clone(backend).check_shared(RecordKind::Canary, service.clone(), text.clone(), unknown);
             match checking.await {
-                Ok(mut checked) => warnings = checked["warnings"].take(),
+                Ok(found) => warnings = found,
                 Err(problem) => return Ok(shared::invalid_entry(&key, &problem)),
             }
             Some(text)
@@ -206,7 +159,7 @@ pub(super) async fn handle_rollout(
     let text = text.map_err(|error| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     let (document, detail) = kv::write_key(store, &key, text.map(Into::into), Some(found.modified.0)).await?;
     let detail = state.map_or(detail, |state| state.to_string());
-    Ok(shared::respond_when_applied(backend, started, &key, (document, detail), Value::Null).await)
+    Ok(shared::respond_when_applied(backend, started, &key, (document, detail), None).await)
 }
 
 /// The name in `path`, which is percent-encoded, and its key. The request must have no query.
@@ -282,22 +235,6 @@ fn apply_rollout_action(rollout: Rollout, action: Action, author: &str) -> Resul
         (Action::Abort, RolloutState::Running | RolloutState::Paused) => Ok(rollout.withdraw(&by("aborted"))),
         (_, state) => Err(Problem::conflict(format!("the rollout is {}", state.as_str()))),
     }
-}
-
-fn default_steps() -> Vec<u8> {
-    vec![1, 10, 50, 100]
-}
-
-fn default_every() -> String {
-    "5m".to_owned()
-}
-
-const fn default_max_error_percent() -> f64 {
-    1.0
-}
-
-const fn default_min_requests() -> u64 {
-    100
 }
 
 const EXPECTED_START: &str = "{\"to\": \"shop-v2\"}, optionally with `steps`, `every`, `max_error_percent`, `max_p99` and `min_requests`";

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, header::IF_MATCH};
 use hyper::body::Incoming;
-use serde_json::{Value, json};
 
 use outrigger_admin::{
     Backend, Problem, await_applied,
@@ -15,7 +14,7 @@ use outrigger_admin::{
     query::{Query, number, parse_flag, percent_decode},
     response::{self, AdminResponse},
 };
-use outrigger_api::API;
+use outrigger_api::{shared::SharedEntry, store::WriteReport};
 use outrigger_rt::clock;
 use outrigger_store::Store;
 use outrigger_store_core::key::{Key, Revision};
@@ -47,20 +46,20 @@ pub(super) async fn handle(
     let key = Key::new(&format!("{}{name}", kind.prefix())).map_err(Problem::invalid)?;
     if is_delete {
         let written = kv::write_key(store, &key, None, if_revision).await?;
-        if written.0["deleted"] == false {
+        if written.0.deleted == Some(Some(false)) {
             return Err(Problem::not_found(format!(
                 "there is no {kind} `{name}` in the store; entries of the configuration file are changed there"
             )));
         }
-        return Ok(respond_when_applied(backend, started, &key, written, Value::Null).await);
+        return Ok(respond_when_applied(backend, started, &key, written, None).await);
     }
     let unknown = if is_forced { UnknownNames::Accepted } else { UnknownNames::Refused };
-    let checked = match Arc::clone(backend).check_shared(kind, name, Bytes::clone(&text), unknown).await {
-        Ok(checked) => checked,
+    let warnings = match Arc::clone(backend).check_shared(kind, name, Bytes::clone(&text), unknown).await {
+        Ok(warnings) => warnings,
         Err(problem) => return Ok(invalid_entry(&key, &problem)),
     };
     let written = kv::write_key(store, &key, Some(text), if_revision).await?;
-    Ok(respond_when_applied(backend, started, &key, written, checked["warnings"].clone()).await)
+    Ok(respond_when_applied(backend, started, &key, written, warnings).await)
 }
 
 /// Responds that the entry is invalid.
@@ -83,23 +82,13 @@ pub(super) async fn respond_when_applied(
     backend: &Arc<dyn Backend>,
     started: Mono,
     key: &Key,
-    (result, detail): (Value, String),
-    warnings: Value,
+    (result, detail): (WriteReport, String),
+    warnings: Option<String>,
 ) -> AdminResponse {
-    let mut document = json!({
-        "apiVersion": API,
-        "kind": "SharedEntry",
-        "key": key.as_str(),
-        "revision": result["revision"],
-    });
-    if !warnings.is_null() {
-        document["warnings"] = warnings;
-    }
-    let revision = Revision(result["revision"].as_u64().unwrap_or_default());
-    if let Some(pending) = await_applied::wait(backend, revision, started).await {
-        document["pending"] = pending.into();
-    }
-    response::with_detail(response::ok(&document), format!("{key}: {detail}"))
+    let revision = result.revision.unwrap_or_default();
+    let pending = await_applied::wait(backend, Revision(revision), started).await;
+    let document = SharedEntry { key: key.as_str().to_owned(), revision, warnings, pending };
+    response::with_detail(response::document(&document), format!("{key}: {detail}"))
 }
 
 /// The revision in `If-Match`, with or without quotes (RFC 9110 §13.1.1).
@@ -151,7 +140,7 @@ mod tests {
         let api = start_with(crate::http::handle).await;
         let refused = put(&api, "/v1/routes/a", "", "wrong").await;
         assert_eq!(refused.status, 422, "{}", refused.body);
-        assert_eq!(refused.json()["findings"], json!({ "errors": 1 }));
+        assert_eq!(refused.json()["findings"], json!({ "errors": 1, "records": [] }));
         assert_eq!(api.get("/v1/kv?key=routes/a").await.status, 404);
     }
 

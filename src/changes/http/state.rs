@@ -1,9 +1,9 @@
 //! History of shared configuration: its state at a revision, the changes since with their authors, and reverts in one
-//! transaction. `json` formats the responses.
+//! transaction. `documents` builds the responses.
 
 mod apply;
 mod bundle;
-mod json;
+mod documents;
 mod ownership;
 mod plan;
 mod proposal;
@@ -13,6 +13,7 @@ mod rollout;
 mod tests;
 
 use outrigger_admin::changes::StateOperation;
+use outrigger_api::shared::{SharedDiff, SharedLog, SharedState};
 use std::{
     collections::BTreeMap,
     sync::Arc,
@@ -21,7 +22,6 @@ use std::{
 
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
-use serde_json::Value;
 
 pub use self::{
     bundle::{BUNDLE_KEY, NUMBERS_KEY},
@@ -80,17 +80,17 @@ pub(super) async fn handle(
         StateOperation::At | StateOperation::Diff | StateOperation::Log | StateOperation::Sidecars => {}
     }
     let mut query = Query::parse(request.uri().query())?;
-    let document = match operation {
+    Ok(match operation {
         StateOperation::At => {
             let at = query.take_as("at", EXPECTED_MOMENT, moment)?.unwrap_or(Moment::Now);
             query.finish()?;
-            with_timeout(state_at(store, at)).await?
+            response::document(&with_timeout(state_at(store, at)).await?)
         }
         StateOperation::Diff => {
             let from = query.take_as("from", EXPECTED_MOMENT, moment)?;
             let to = query.take_as("to", EXPECTED_MOMENT, moment)?.unwrap_or(Moment::Now);
             query.finish()?;
-            with_timeout(diff(store, from, to)).await?
+            response::document(&with_timeout(diff(store, from, to)).await?)
         }
         StateOperation::Sidecars => {
             let params = SidecarsQuery {
@@ -99,24 +99,23 @@ pub(super) async fn handle(
                 wait: query.take_wait()?.unwrap_or(DEFAULT_WAIT),
             };
             query.finish()?;
-            Arc::clone(backend).sidecars(params).await?
+            response::document(&Arc::clone(backend).sidecars(params).await?)
         }
         StateOperation::Log | StateOperation::Revert | StateOperation::Apply => {
             let limit = query.take_limit()?.unwrap_or(DEFAULT_LOG_LIMIT);
             query.finish()?;
-            with_timeout(log(store, limit)).await?
+            response::document(&with_timeout(log(store, limit)).await?)
         }
-    };
-    Ok(response::ok(&document))
+    })
 }
 
-async fn state_at(store: &Store, at: Moment) -> Result<Value, Problem> {
+async fn state_at(store: &Store, at: Moment) -> Result<SharedState, Problem> {
     let revision = resolve(store, at).await?;
-    Ok(json::state(&entries(store, revision).await?))
+    Ok(documents::state(&entries(store, revision).await?))
 }
 
 /// Changes between two revisions; `from` defaults to the first one in the history.
-async fn diff(store: &Store, from: Option<Moment>, to: Moment) -> Result<Value, Problem> {
+async fn diff(store: &Store, from: Option<Moment>, to: Moment) -> Result<SharedDiff, Problem> {
     let from = match from {
         Some(from) => resolve(store, from).await?,
         None => oldest(store).await?,
@@ -127,11 +126,11 @@ async fn diff(store: &Store, from: Option<Moment>, to: Moment) -> Result<Value, 
     }
     let (before, after) = (entries(store, from).await?, entries(store, to).await?);
     let (events, bundles) = (history(store, from, to).await?, bundle::between(store, from, to).await);
-    Ok(json::diff(&before, &after, &events, &bundles))
+    Ok(documents::diff(&before, &after, &events, &bundles))
 }
 
 /// The latest changes, newest first.
-async fn log(store: &Store, limit: usize) -> Result<Value, Problem> {
+async fn log(store: &Store, limit: usize) -> Result<SharedLog, Problem> {
     let now = resolve(store, Moment::Now).await?;
     let oldest = oldest(store).await?;
     let [one, two, three, four, five] = RecordKind::ALL.map(RecordKind::prefix);
@@ -139,7 +138,7 @@ async fn log(store: &Store, limit: usize) -> Result<Value, Problem> {
     let latest = events.get(events.len().saturating_sub(limit)..).unwrap_or_default();
     let before = latest.first().map_or(now, |first| Revision(first.revision.0.saturating_sub(1)));
     let bundles = bundle::between(store, before, now).await;
-    Ok(json::log(now, oldest, latest.iter().rev(), &bundles))
+    Ok(documents::log(now, oldest, latest.iter().rev(), &bundles))
 }
 
 /// The first revision in the history.
@@ -241,7 +240,7 @@ fn history_error(error: StoreError) -> Problem {
     let StoreError::Compacted { oldest } = error else { return error.into() };
     let first = oldest.0.saturating_sub(1);
     let detail = format!("the history no longer has this revision; it starts at revision {first}");
-    Problem::new(StatusCode::GONE, detail).with("oldest", first.into())
+    Problem::new(StatusCode::GONE, detail).with_oldest(first)
 }
 
 /// Default wait for the sidecars to apply a revision.

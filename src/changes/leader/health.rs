@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::Observations;
 use super::recent_counts::numbers;
 use crate::core::rollout::RequestStats;
+use outrigger_admin::MinuteCounts;
 use outrigger_membership::MembershipView;
 use outrigger_process::{
     records::RecordState,
@@ -34,6 +35,14 @@ pub struct Health {
     pub(crate) revision: u64,
     /// Rejected entries by key, with their error code. The full reason quotes the entry and must not be stored.
     pub(crate) left_out: BTreeMap<String, String>,
+}
+
+impl Health {
+    /// Counts of the last minute.
+    pub fn into_minute(self) -> MinuteCounts {
+        let RequestStats { requests, errors, refused, waits } = self.minute;
+        MinuteCounts { requests, errors, refused, waits }
+    }
 }
 
 /// Health of this sidecar.

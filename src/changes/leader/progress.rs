@@ -11,9 +11,9 @@ use std::{
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use crate::core::step_analysis::{Decision, Tally, VersionTallies};
+use outrigger_api::shared::{StepCounts, StepProgress};
 use outrigger_membership::MembershipView;
 use outrigger_process::rpc;
 use outrigger_store::Store;
@@ -43,6 +43,14 @@ impl Progress {
             Decision::Advance | Decision::RollBack(_) => None,
         };
         Self { old, new, waits }
+    }
+}
+
+impl From<Progress> for StepProgress {
+    fn from(Progress { old, new, waits }: Progress) -> Self {
+        let counts =
+            |Tally { requests, errors, refused, slow }| StepCounts { requests, errors, refused, slow };
+        Self { old: counts(old), new: counts(new), waits }
     }
 }
 
@@ -82,21 +90,25 @@ impl ProgressBoard {
     }
 
     /// Progress of all canaries and rollouts, from this sidecar or from the leader of the store.
-    pub async fn fetch(&self, view: Option<Arc<MembershipView>>, store: Option<&Store>) -> Value {
+    pub async fn fetch(
+        &self,
+        view: Option<Arc<MembershipView>>,
+        store: Option<&Store>,
+    ) -> BTreeMap<String, StepProgress> {
         let own = self.steps().clone();
-        let (Some(view), Some(store)) = (view, store) else { return json!({}) };
+        let (Some(view), Some(store)) = (view, store) else { return BTreeMap::new() };
         if !own.is_empty() {
-            return json!(own);
+            return own.into_iter().map(|(name, progress)| (name, progress.into())).collect();
         }
         let servers = rpc::queryable_members(&view).filter(|member| {
             let store_role = member.facts.as_ref().and_then(|facts| facts.store);
             store_role.is_some_and(|store_role| store_role.is_server)
         });
         let responses = rpc::query_members(store, servers, PROGRESS_METHOD, Bytes::new()).await;
-        let progress =
+        let mut progress =
             responses.into_iter().filter_map(|(_, _, response)| serde_json::from_slice(&response.ok()?).ok());
-        let is_leader = |progress: &Value| progress.as_object().is_some_and(|progress| !progress.is_empty());
-        progress.into_iter().find(is_leader).unwrap_or(json!({}))
+        // Only the leader reports any.
+        progress.find(|steps: &BTreeMap<_, _>| !steps.is_empty()).unwrap_or_default()
     }
 }
 

@@ -9,7 +9,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use serde_json::Value;
 
 use super::{
     canary::{Leader, StoredEntry, store_error},
@@ -28,7 +27,9 @@ use crate::{
         canary::ROLLOUTS,
         state::{APPLIED_PREFIX, BUNDLE_KEY, NUMBERS_KEY},
     },
+    json::sorted,
 };
+use outrigger_api::shared::{ChangeNote, ChangeNumbers};
 use outrigger_config::Record;
 use outrigger_membership::{MemberState, MembershipView};
 use outrigger_rt::clock;
@@ -264,10 +265,10 @@ impl ChangeStats {
             let revision = note.as_ref().map_or(Revision(0), |note| note.modified);
             // For changes before this sidecar became the leader, the counts from before are gone.
             let is_new = self.last.replace(revision).is_some_and(|last| revision > last);
-            let note: Value =
+            let note: ChangeNote =
                 note.and_then(|note| serde_json::from_slice(&note.value).ok()).unwrap_or_default();
             // Rollouts record their own counts.
-            if is_new && note["rollout"].is_null() && self.pending.len() < MAX_PENDING {
+            if is_new && note.rollout.is_none() && self.pending.len() < MAX_PENDING {
                 self.pending.push_back(PendingChange {
                     revision,
                     due: now.after(MEASURE_DELAY),
@@ -294,15 +295,18 @@ async fn write_stats(
     before: StatsSummary,
     after: StatsSummary,
 ) -> Result<(), StoreError> {
-    let numbers = serde_json::json!({ "revision": revision, "before": before, "after": after });
+    let numbers =
+        ChangeNumbers { revision: revision.0, before: Some(before.into()), after: Some(after.into()) };
     let key = Key::new(NUMBERS_KEY).map_err(store_error)?;
     let store = store.on_behalf_of("numbers").as_internal();
-    store.put(Store::next_op()?, key, numbers.to_string().into(), Lifetime::Forever).await.map(drop)
+    store.put(Store::next_op()?, key, sorted(&numbers).to_string().into(), Lifetime::Forever).await.map(drop)
 }
 
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
+
+    use serde_json::Value;
 
     use super::*;
     use outrigger_store::MemoryStore;

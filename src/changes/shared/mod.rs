@@ -23,7 +23,7 @@ use self::{client_admission::ClientAdmission, store_to_workers::Follower};
 pub use self::{
     neighbours::known_services,
     sidecar_status::{STATUS_METHOD, handle_rpc as handle_status_rpc, query_all as query_sidecars},
-    view::{add_source, intentions, list, policies, rate_limits, routes_elsewhere},
+    view::{applied_entry, intentions, list_status, policies, rate_limits, routes_elsewhere},
     vote::{VOTE_METHOD, Voter},
 };
 use outrigger_config::Config;

@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use outrigger_api::shared::{TrafficEffect, TrafficShift};
 use outrigger_config::{Config, RecordKind};
 use outrigger_policy::route::{RouteDestination, Routing};
 use outrigger_snapshot::recent_requests::RecentRequests;
@@ -101,21 +102,19 @@ impl TotalEffect {
         }
     }
 
-    /// The effect as JSON.
-    pub(super) fn to_json(&self) -> Value {
-        let items: Vec<Value> = self.by_destination.iter().map(|(from, to)| item(from, to)).collect();
-        let requests = self.by_destination.values().flat_map(BTreeMap::values).sum();
-        json!({
-            "sidecars": self.sidecars,
-            "requests": rounded(requests),
-            "items": items,
-            "unseen": self.unseen,
-        })
+    /// The effect for the admin API.
+    pub(super) fn to_document(&self) -> TrafficEffect {
+        TrafficEffect {
+            sidecars: self.sidecars,
+            requests: rounded(self.by_destination.values().flat_map(BTreeMap::values).sum()),
+            items: self.by_destination.iter().map(|(from, to)| item(from, to)).collect(),
+            unseen: self.unseen.iter().cloned().collect(),
+        }
     }
 }
 
 /// New destinations of the requests that go to `from` now.
-fn item(from: &RequestDestination, to: &BTreeMap<RequestDestination, f64>) -> Value {
+fn item(from: &RequestDestination, to: &BTreeMap<RequestDestination, f64>) -> TrafficShift {
     let (kind, service) = match from {
         RequestDestination::Service(service) => ("service", Some(service)),
         RequestDestination::Answered => ("answered", None),
@@ -126,17 +125,17 @@ fn item(from: &RequestDestination, to: &BTreeMap<RequestDestination, f64>) -> Va
         |destination: &RequestDestination| rounded(to.get(destination).copied().unwrap_or_default());
     let services = to.iter().filter_map(|(destination, requests)| {
         let RequestDestination::Service(service) = destination else { return None };
-        Some((service, rounded(*requests)))
+        Some((service.clone(), rounded(*requests)))
     });
-    json!({
-        "from": kind,
-        "service": service,
-        "requests": rounded(to.values().sum()),
-        "to": services.collect::<BTreeMap<_, _>>(),
-        "answered": count_to(&RequestDestination::Answered),
-        "passed_on": count_to(&RequestDestination::PassedOn),
-        "no_route": count_to(&RequestDestination::NoRoute),
-    })
+    TrafficShift {
+        from: kind.to_owned(),
+        service: service.cloned(),
+        requests: rounded(to.values().sum()),
+        to: services.collect(),
+        answered: count_to(&RequestDestination::Answered),
+        passed_on: count_to(&RequestDestination::PassedOn),
+        no_route: count_to(&RequestDestination::NoRoute),
+    }
 }
 
 /// Rounds to a tenth, because shares of a split are fractions of requests.
@@ -147,6 +146,8 @@ fn rounded(requests: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -155,7 +156,7 @@ mod tests {
             |from: Value, to: Value, requests: f64| json!({ "from": from, "to": to, "requests": requests });
         let (shop, canary) = (json!({ "service": "shop" }), json!({ "service": "shop (version=v2)" }));
         let mut total = TotalEffect::default();
-        assert_eq!(total.to_json()["requests"].to_string(), "0.0");
+        assert_eq!(json!(total.to_document())["requests"].to_string(), "0.0");
         let ways = [flow(shop.clone(), shop.clone(), 8.0), flow(shop.clone(), canary.clone(), 1.25)];
         total.add(json!({ "ways": ways, "unseen": ["x-canary"] }));
         let ways = [flow(shop, canary, 1.0), flow(json!("no_route"), json!("answered"), 3.0)];
@@ -163,7 +164,7 @@ mod tests {
         total.add(json!({ "ways": [flow(json!("moon"), json!("no_route"), 1.0)], "unseen": [] }));
         total.add(Value::Null);
         assert_eq!(
-            total.to_json(),
+            json!(total.to_document()),
             json!({
                 "sidecars": 2,
                 "requests": 13.3,

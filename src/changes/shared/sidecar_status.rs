@@ -5,11 +5,10 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use super::neighbours::other_sidecars;
 use outrigger_admin::SidecarsQuery;
-use outrigger_api::API;
+use outrigger_api::shared::{LeftOutEntry, SidecarList, SidecarStanding};
 use outrigger_membership::{Facts, MembershipView};
 use outrigger_peer::rpc::{Call, Refusal};
 use outrigger_process::{
@@ -43,14 +42,7 @@ struct SidecarStatus {
     revision: Revision,
     /// State of the requested entry, if it exists: `applied`, `elsewhere`, `quarantined`.
     state: Option<String>,
-    left_out: Vec<RejectedEntry>,
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct RejectedEntry {
-    key: String,
-    revision: Revision,
-    reason: String,
+    left_out: Vec<LeftOutEntry>,
 }
 
 /// Responds to another sidecar.
@@ -69,9 +61,9 @@ async fn wait_for_status(state: &ProcessState, request: &StatusRequest) -> Sidec
 fn local_status(view: &SharedView, key: Option<&str>) -> SidecarStatus {
     let records = || view.records.iter().filter(|record| key.is_none_or(|key| record.record.key() == key));
     let left_out = |record: &SharedRecord| match &record.state {
-        RecordState::Quarantined { reason, .. } => Some(RejectedEntry {
+        RecordState::Quarantined { reason, .. } => Some(LeftOutEntry {
             key: record.record.key(),
-            revision: record.revision,
+            revision: record.revision.0,
             reason: reason.clone(),
         }),
         RecordState::Applied | RecordState::Elsewhere => None,
@@ -90,7 +82,7 @@ pub async fn query_all(
     view: Option<Arc<MembershipView>>,
     store: Option<&Store>,
     query: SidecarsQuery,
-) -> Value {
+) -> SidecarList {
     let SidecarsQuery { key, revision, wait } = query;
     let revision = revision.unwrap_or_else(|| *state.served().borrow());
     let wait_ms = u64::try_from(wait.saturating_sub(NETWORK_MARGIN).as_millis()).unwrap_or(u64::MAX);
@@ -112,15 +104,8 @@ pub async fn query_all(
     let (own, mut items) = tokio::join!(wait_for_status(state, &request), join_all(queries));
     let bundle = state.running().bundle;
     items.push(item((bundle.node(), &bundle.directory.local.name), &request, Some(&Ok(own))));
-    items.sort_by_key(|item| item["node"].as_str().unwrap_or_default().to_owned());
-    json!({
-        "apiVersion": API,
-        "kind": "SidecarList",
-        "key": key,
-        "revision": revision,
-        "not_asked": others.len().saturating_sub(MAX_QUERIED),
-        "items": items,
-    })
+    items.sort_by(|one, other| one.node.cmp(&other.node));
+    SidecarList { key, revision: revision.0, not_asked: others.len().saturating_sub(MAX_QUERIED), items }
 }
 
 async fn query_node(
@@ -133,29 +118,28 @@ async fn query_node(
     serde_json::from_slice(&response).map_err(|error| NodeCallError::Failed(error.to_string()))
 }
 
-/// Status of one sidecar as JSON. `result` is `None` if it does not use the store.
+/// Status of one sidecar. `result` is `None` if it does not use the store.
 fn item(
     (node, service): (&str, &str),
     request: &StatusRequest,
     result: Option<&Result<SidecarStatus, NodeCallError>>,
-) -> Value {
-    let mut json = json!({ "node": node, "service": service });
+) -> SidecarStanding {
+    let mut item =
+        SidecarStanding { node: node.to_owned(), service: service.to_owned(), ..SidecarStanding::default() };
     let state = match result {
         None => "no_store",
         Some(Err(NodeCallError::Unknown)) => "untold",
         Some(Err(error @ (NodeCallError::Unverified | NodeCallError::Failed(_)))) => {
-            json["reason"] = error.to_string().into();
+            item.reason = Some(error.to_string());
             "silent"
         }
         Some(Ok(status)) => {
-            json["revision"] = status.revision.0.into();
-            json["left_out"] = json!(status.left_out);
+            item.revision = Some(status.revision.0);
+            item.left_out = Some(status.left_out.clone());
             match (&request.key, &status.state) {
                 _ if status.revision < request.revision => "behind",
                 (Some(_), Some(state)) => {
-                    if let Some(first) = status.left_out.first() {
-                        json["reason"] = first.reason.as_str().into();
-                    }
+                    item.reason = status.left_out.first().map(|first| first.reason.clone());
                     state
                 }
                 (Some(_), None) => "absent",
@@ -163,12 +147,13 @@ fn item(
             }
         }
     };
-    json["state"] = state.into();
-    json
+    SidecarStanding { state: state.to_owned(), ..item }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
     use outrigger_config::{Base, ProcessEnvironment, Record, Text};
     use outrigger_process::records::{SharedRecords, StoredRecord};
@@ -202,7 +187,7 @@ services: { api: { endpoints: [127.0.0.1:9000] } }
         result: Option<&Result<SidecarStatus, NodeCallError>>,
     ) -> Value {
         let request = StatusRequest { key: key.map(str::to_owned), revision: Revision(revision), wait_ms: 0 };
-        item(("web-1", "web"), &request, result)
+        json!(item(("web-1", "web"), &request, result))
     }
 
     #[test]

@@ -1,161 +1,169 @@
-//! The shared configuration with the status of each record, as JSON for the admin API.
+//! The shared configuration with the status of each record, as documents of the admin API.
 
-use serde_json::{Map, Value, json};
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::{Map, Value};
 
-use outrigger_api::API;
+use outrigger_api::shared::{
+    AppliedPolicy, EntryDestination, IntentionEnforcement, IntentionItem, IntentionList, ListStatus,
+    ListedEntry, PolicyItem, PolicyList, QuarantinedEntry, RateLimitItem, RateLimitList, RouteElsewhere,
+};
 use outrigger_config::{self as config, Config, RecordKind};
 use outrigger_process::records::{RecordState, SharedRecord, SharedView};
 
-/// Adds the source of an applied item: the store or the file.
-pub fn add_source(item: &mut Value, view: &SharedView, kind: RecordKind, name: &str) {
-    add_source_of(item, view.applied(kind, name));
+/// Name and origin of an applied item: the store or the file.
+pub fn applied_entry(view: &SharedView, kind: RecordKind, name: &str) -> ListedEntry {
+    listed(name, view.applied(kind, name), None)
 }
 
-fn add_source_of(item: &mut Value, record: Option<&SharedRecord>) {
-    item["from"] = if record.is_some() { "store" } else { "file" }.into();
-    if let Some(record) = record {
-        item["revision"] = record.revision.0.into();
-        add_restriction(item, record);
+/// The applied revision, and the rejected records of a kind with the reasons.
+pub fn list_status(view: &SharedView, kind: RecordKind) -> ListStatus {
+    let left_out = |record: &SharedRecord| match &record.state {
+        RecordState::Quarantined { reason, findings } if record.record.kind == kind => {
+            Some(QuarantinedEntry {
+                name: record.record.name.to_string(),
+                revision: record.revision.0,
+                reason: reason.clone(),
+                findings: findings.clone(),
+            })
+        }
+        RecordState::Quarantined { .. } | RecordState::Applied | RecordState::Elsewhere => None,
+    };
+    ListStatus {
+        store_revision: view.revision.0,
+        quarantined: view.records.iter().filter_map(left_out).collect(),
     }
 }
 
-/// The services that an applied rule or limit is for.
+/// Routes that apply to other sidecars.
+pub fn routes_elsewhere(view: &SharedView) -> Vec<RouteElsewhere> {
+    let item = |(entry, record)| RouteElsewhere { entry, destination: named_destination(record) };
+    elsewhere(view, RecordKind::Route).map(item).collect()
+}
+
+/// Authorization rules: applied ones, then those of other services.
+pub fn intentions(bundle: &Config, view: &SharedView) -> IntentionList {
+    let EffectiveIntentions { mode, default_action, rules } = effective(bundle, "/intentions");
+    let applied = rules.into_iter().map(|rule| {
+        let name = &rule.entry.name;
+        // An invalid deny rule is applied under its key.
+        let widened = name.strip_prefix(RecordKind::Intention.prefix());
+        let widened = widened.and_then(|name| view.find(RecordKind::Intention, name));
+        let record = view.applied(RecordKind::Intention, name).or(widened);
+        let state = record.map_or(&RecordState::Applied, |record| &record.state);
+        IntentionItem {
+            entry: listed(name, record, Some(state)),
+            destination: destination(record, bundle),
+            ..rule
+        }
+    });
+    let others = elsewhere(view, RecordKind::Intention).map(|(entry, record)| IntentionItem {
+        entry,
+        source: record.record.field("source"),
+        action: record.record.field("action"),
+        destination: destination(Some(record), bundle),
+        settings: Map::new(),
+    });
+    let service = bundle.directory.local.name.to_string();
+    IntentionList {
+        items: applied.chain(others).collect(),
+        enforcement: Some(IntentionEnforcement { service, mode, default_action }),
+        status: Some(list_status(view, RecordKind::Intention)),
+    }
+}
+
+/// Policies of upstream services, key by key, then policies of services that are not used here.
+pub fn policies(bundle: &Config, view: &SharedView) -> PolicyList {
+    let services: Map<String, Value> = effective(bundle, "/services");
+    let applied = services.into_iter().map(|(name, service)| {
+        let policy = match service {
+            Value::Object(keys) => keys.into_iter().filter(|(key, _)| config::is_policy(key)).collect(),
+            _ => Map::new(),
+        };
+        let record = view.applied(RecordKind::Policy, &name);
+        PolicyItem {
+            entry: listed(&name, record, Some(&RecordState::Applied)),
+            applied: Some(AppliedPolicy { policy, shared: record.map(|record| record.record.keys()) }),
+            elsewhere: None,
+        }
+    });
+    let others = elsewhere(view, RecordKind::Policy).map(|(entry, record)| PolicyItem {
+        entry,
+        applied: None,
+        elsewhere: Some(named_destination(record)),
+    });
+    PolicyList { items: applied.chain(others).collect(), status: Some(list_status(view, RecordKind::Policy)) }
+}
+
+/// Rate limits of this service, then those of others.
+pub fn rate_limits(bundle: &Config, view: &SharedView) -> RateLimitList {
+    let shown: Vec<RateLimitItem> = effective(bundle, "/service/rate_limit");
+    let applied = shown.into_iter().zip(&bundle.directory.local.traffic.limits).map(|(item, limit)| {
+        let record = view.applied(RecordKind::Limit, &limit.name);
+        let entry = listed(&limit.name, record, Some(&RecordState::Applied));
+        RateLimitItem { entry, destination: destination(record, bundle), ..item }
+    });
+    let others = elsewhere(view, RecordKind::Limit).map(|(entry, record)| RateLimitItem {
+        entry,
+        rate: record.record.field("rate"),
+        key: None,
+        destination: destination(Some(record), bundle),
+        settings: Map::new(),
+    });
+    RateLimitList {
+        items: applied.chain(others).collect(),
+        service: Some(bundle.directory.local.name.to_string()),
+        status: Some(list_status(view, RecordKind::Limit)),
+    }
+}
+
+/// The section `intentions` of the effective configuration.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct EffectiveIntentions {
+    mode: Option<String>,
+    default_action: Option<String>,
+    rules: Vec<IntentionItem>,
+}
+
+/// A section of the effective configuration, where secrets are masked; empty if it is missing.
+fn effective<T: Default + DeserializeOwned>(bundle: &Config, pointer: &str) -> T {
+    let section = config::effective_json(bundle).pointer_mut(pointer).map(Value::take);
+    section.and_then(|section| serde_json::from_value(section).ok()).unwrap_or_default()
+}
+
+/// `record` is `None` for an item of the file.
+fn listed(name: &str, record: Option<&SharedRecord>, state: Option<&RecordState>) -> ListedEntry {
+    ListedEntry {
+        name: name.to_owned(),
+        from: if record.is_some() { "store" } else { "file" }.to_owned(),
+        revision: record.map(|record| record.revision.0),
+        state: state.map(|state| state.as_str().to_owned()),
+        only: record.and_then(|record| record.record.only()),
+    }
+}
+
+/// The services that a rule or limit is for.
 fn destination(record: Option<&SharedRecord>, bundle: &Config) -> String {
     let Some(SharedRecord { record, .. }) = record else { return bundle.directory.local.name.to_string() };
     record.field("destination").unwrap_or_else(|| "*".to_owned())
 }
 
-/// Adds the sidecars that an item is restricted to, if it is.
-fn add_restriction(item: &mut Value, record: &SharedRecord) {
-    if let Some(only) = record.record.only() {
-        item["only"] = only;
-    }
+fn named_destination(record: &SharedRecord) -> EntryDestination {
+    EntryDestination { destination: record.record.field("destination") }
 }
 
-/// A list with all applied items of a kind, and the rejected records with the reasons.
-pub fn list(name: &str, kind: RecordKind, items: &[Value], view: &SharedView) -> Value {
-    json!({
-        "apiVersion": API,
-        "kind": name,
-        "store_revision": view.revision,
-        "items": items,
-        "quarantined": quarantined(view, kind),
-    })
-}
-
-/// Routes that apply to other sidecars.
-pub fn routes_elsewhere(view: &SharedView) -> Value {
-    elsewhere(view, RecordKind::Route, &[]).collect()
-}
-
-/// The rejected records of a kind, with the reasons.
-fn quarantined(view: &SharedView, kind: RecordKind) -> Value {
-    let left_out = |record: &SharedRecord| match &record.state {
-        RecordState::Quarantined { reason, findings } if record.record.kind == kind => Some(json!({
-            "name": &*record.record.name,
-            "revision": record.revision,
-            "reason": reason,
-            "findings": findings,
-        })),
-        RecordState::Quarantined { .. } | RecordState::Applied | RecordState::Elsewhere => None,
-    };
-    view.records.iter().filter_map(left_out).collect()
-}
-
-/// Authorization rules: applied ones, then those of other services.
-pub fn intentions(bundle: &Config, view: &SharedView) -> Value {
-    let mut section = config::effective_json(bundle)["intentions"].take();
-    let mut items: Vec<Value> = section["rules"].as_array_mut().map(std::mem::take).unwrap_or_default();
-    for item in &mut items {
-        let name = item["name"].as_str().unwrap_or_default().to_owned();
-        // An invalid deny rule is applied under its key.
-        let widened = name.strip_prefix(RecordKind::Intention.prefix());
-        let widened = widened.and_then(|name| view.find(RecordKind::Intention, name));
-        let record = view.applied(RecordKind::Intention, &name).or(widened);
-        add_source_of(item, record);
-        item["destination"] = destination(record, bundle).into();
-        item["state"] = record.map_or(&RecordState::Applied, |record| &record.state).as_str().into();
-    }
-    items.extend(elsewhere(view, RecordKind::Intention, &["source", "action"]));
-    let mut json = list("IntentionList", RecordKind::Intention, &items, view);
-    json["service"] = (&*bundle.directory.local.name).into();
-    json["mode"] = section["mode"].take();
-    json["default_action"] = section["default_action"].take();
-    json
-}
-
-/// Policies of upstream services, key by key, then policies of services that are not used here.
-pub fn policies(bundle: &Config, view: &SharedView) -> Value {
-    let Value::Object(services) = config::effective_json(bundle)["services"].take() else {
-        return Value::Null;
-    };
-    let item = |(name, service): (String, Value)| {
-        let keys = match service {
-            Value::Object(keys) => keys.into_iter().filter(|(key, _)| config::is_policy(key)).collect(),
-            _ => Map::new(),
-        };
-        let mut item = json!({ "name": name, "policy": keys, "state": RecordState::Applied.as_str() });
-        let record = view.applied(RecordKind::Policy, &name);
-        add_source_of(&mut item, record);
-        item["shared"] = record.map_or(Value::Null, |record| record.record.keys().into());
-        item
-    };
-    let mut items: Vec<Value> = services.into_iter().map(item).collect();
-    items.extend(elsewhere(view, RecordKind::Policy, &[]));
-    list("PolicyList", RecordKind::Policy, &items, view)
-}
-
-/// Rate limits of this service, then those of others.
-pub fn rate_limits(bundle: &Config, view: &SharedView) -> Value {
-    let mut all = config::effective_json(bundle)["service"]["rate_limit"].take();
-    let limits = &bundle.directory.local.traffic.limits;
-    let mut items: Vec<Value> = Vec::with_capacity(limits.len());
-    for (item, limit) in all.as_array_mut().into_iter().flatten().zip(limits) {
-        let mut item = item.take();
-        item["name"] = (&*limit.name).into();
-        item["state"] = RecordState::Applied.as_str().into();
-        let record = view.applied(RecordKind::Limit, &limit.name);
-        add_source_of(&mut item, record);
-        item["destination"] = destination(record, bundle).into();
-        items.push(item);
-    }
-    items.extend(elsewhere(view, RecordKind::Limit, &["rate"]));
-    let mut json = list("RateLimitList", RecordKind::Limit, &items, view);
-    json["service"] = (&*bundle.directory.local.name).into();
-    json
-}
-
-/// Records of a kind that do not apply to this sidecar, with some of their keys.
-fn elsewhere<'v>(
-    view: &'v SharedView,
-    kind: RecordKind,
-    keys: &'v [&'v str],
-) -> impl Iterator<Item = Value> + 'v {
+/// Records of a kind that do not apply to this sidecar.
+fn elsewhere(view: &SharedView, kind: RecordKind) -> impl Iterator<Item = (ListedEntry, &SharedRecord)> {
     let is_elsewhere =
         move |record: &&SharedRecord| record.record.kind == kind && record.state == RecordState::Elsewhere;
-    let wildcard = match kind {
-        RecordKind::Intention | RecordKind::Limit => Some("*"),
-        RecordKind::Route | RecordKind::Policy | RecordKind::Canary => None,
-    };
-    view.records.iter().filter(is_elsewhere).map(move |record| {
-        let mut item = json!({
-            "name": &*record.record.name,
-            "destination": record.record.field("destination").or_else(|| wildcard.map(str::to_owned)),
-            "from": "store",
-            "revision": record.revision,
-            "state": record.state.as_str(),
-        });
-        for key in keys {
-            item[*key] = record.record.field(key).into();
-        }
-        add_restriction(&mut item, record);
-        item
-    })
+    let records = view.records.iter().filter(is_elsewhere);
+    records.map(|record| (listed(&record.record.name, Some(record), Some(&record.state)), record))
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use serde_json::json;
 
     use super::*;
     use outrigger_config::{Base, ProcessEnvironment, Record, Text};
@@ -190,7 +198,7 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
             ("intentions/b", "{ source: y, action: allow, destination: shop }"),
             ("intentions/c", "{ source: y, action: perhaps }"),
         ]);
-        let listing = intentions(&bundle, &view);
+        let listing = json!(intentions(&bundle, &view));
         let short: Vec<String> = listing["items"]
             .as_array()
             .unwrap()
@@ -226,7 +234,7 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
             ("ratelimits/there", "{ rate: 8/s, only: { zones: [eu-1] } }"),
             ("ratelimits/bad", "{ rate: 6 }"),
         ]);
-        let listing = policies(&bundle, &view);
+        let listing = json!(policies(&bundle, &view));
         let api = &listing["items"][0];
         assert_eq!(
             (&api["name"], &api["from"], &api["revision"]),
@@ -238,7 +246,7 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
             (&listing["items"][1]["name"], &listing["items"][1]["state"]),
             (&json!("far"), &json!("elsewhere"))
         );
-        let listing = rate_limits(&bundle, &view);
+        let listing = json!(rate_limits(&bundle, &view));
         let short: Vec<String> = listing["items"]
             .as_array()
             .unwrap()
@@ -266,15 +274,13 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
     fn a_route_of_the_file_that_was_replaced_is_from_the_store() {
         let (_, view) =
             laid(&[("routes/first", "{ service: api }"), ("routes/second", "{ service: nobody }")]);
-        let mut item = json!({ "name": "first" });
-        add_source(&mut item, &view, RecordKind::Route, "first");
+        let item = json!(applied_entry(&view, RecordKind::Route, "first"));
         assert_eq!(item, json!({ "name": "first", "from": "store", "revision": 1 }));
-        let mut item = json!({ "name": "second" });
-        add_source(&mut item, &view, RecordKind::Route, "second");
+        let item = json!(applied_entry(&view, RecordKind::Route, "second"));
         assert_eq!(item["from"], "file");
-        assert_eq!(quarantined(&view, RecordKind::Route)[0]["name"], "second");
+        assert_eq!(list_status(&view, RecordKind::Route).quarantined[0].name, "second");
         let (_, view) = laid(&[("routes/far", "{ service: api, only: { nodes: [db-1] } }")]);
-        let route = &routes_elsewhere(&view)[0];
+        let route = json!(routes_elsewhere(&view)[0]);
         assert_eq!((&route["name"], &route["state"]), (&json!("far"), &json!("elsewhere")));
     }
 }

@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     task::JoinSet,
@@ -22,6 +22,8 @@ use super::{
     neighbours::other_sidecars,
     route_effect::{Effect, TotalEffect, reroutes},
 };
+use outrigger_admin::VoteResult;
+use outrigger_api::shared::{Poll, Vote};
 use outrigger_config::{KnownServices, Record, RecordStatus};
 use outrigger_membership::{Facts, MembershipView};
 use outrigger_peer::rpc::{Call, Refusal};
@@ -135,15 +137,15 @@ impl Voter {
         })
     }
 
-    /// Lets all other reachable sidecars that use the store vote. Returns the `votes`, the number of sidecars that were
-    /// `not_asked`, and for a change of routes the `effect` on requests, including those of this sidecar.
+    /// Lets all other reachable sidecars that use the store vote. The effect on requests includes those of
+    /// this sidecar.
     pub async fn collect_votes(
         &self,
         view: Option<Arc<MembershipView>>,
         store: Option<&Store>,
         entries: Vec<(String, Bytes)>,
         changed: HashSet<String>,
-    ) -> Value {
+    ) -> VoteResult {
         let reroutes = reroutes(changed.iter());
         let records: Vec<Record> =
             entries.iter().filter_map(|(key, text)| Record::from_key(key, text.clone())).collect();
@@ -169,23 +171,26 @@ impl Voter {
             let (short, full) = (short.clone(), full.clone());
             queries.spawn(async move {
                 let started = clock::now();
-                let (vote, reason, effect, concerned) = request_vote(&store, (id, &facts), (&short, &full)).await;
+                let (vote, reason, effect, concerned) =
+                    request_vote(&store, (id, &facts), (&short, &full)).await;
                 let took = clock::now().since(started);
-                tracing::debug!(node = &*facts.node, vote, ?took, "sidecar voted on a shared configuration change");
-                let json = json!({
-                    "node": &*facts.node, "service": &*facts.service, "vote": vote, "reason": reason, "concerned": concerned,
-                });
-                (json, effect)
+                tracing::debug!(
+                    node = &*facts.node,
+                    vote,
+                    ?took,
+                    "sidecar voted on a shared configuration change"
+                );
+                let (node, service) = (facts.node.to_string(), facts.service.to_string());
+                (Vote { node, service, vote: vote.to_owned(), reason, concerned }, effect)
             });
         }
         let ((own, concerned), responses) = tokio::join!(own, queries.join_all());
-        let (mut votes, effects): (Vec<Value>, Vec<Value>) = responses.into_iter().unzip();
-        votes.sort_by_key(|vote| vote["node"].as_str().unwrap_or_default().to_owned());
+        let (mut votes, effects): (Vec<Vote>, Vec<Value>) = responses.into_iter().unzip();
+        votes.sort_by(|one, other| one.node.cmp(&other.node));
         let mut total = TotalEffect::default();
         effects.into_iter().chain([own]).for_each(|effect| total.add(effect));
-        let effect = if reroutes { total.to_json() } else { Value::Null };
-        let own = json!({ "node": &**self.state.running().bundle.node(), "concerned": concerned });
-        json!({ "votes": votes, "own": own, "not_asked": not_asked, "effect": effect })
+        let poll = Poll { votes, not_asked, effect: reroutes.then(|| total.to_document()) };
+        VoteResult { poll, own_node: self.state.running().bundle.node().to_string(), is_concerned: concerned }
     }
 }
 

@@ -3,6 +3,7 @@
 mod restore;
 mod rotate;
 mod status;
+mod status_document;
 mod token;
 
 use std::{

@@ -3,6 +3,7 @@
 use std::{fs::File, path::PathBuf};
 
 use super::{CaLocation, exit, format_roots};
+use outrigger_api::store::EncodedValue;
 use outrigger_console::{
     admin::{AdminArgs, AdminError},
     failure::{Failure, context},
@@ -60,14 +61,15 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<String, Failure> {
 }
 
 fn fetch_copy(admin: &AdminArgs) -> Result<Vec<u8>, Failure> {
-    let found = admin.get(&format!("/v1/kv?key={COPY_KEY}&level=strong")).map_err(|error| match error {
-        AdminError::Rejected(404, _) => Failure::new(
-            exit::NOT_FOUND,
-            format!("the store has no copy of a certificate authority ({COPY_KEY})"),
-        ),
-        other => other.into(),
-    })?;
-    let copy = found["value"].as_str().map(|text| text.as_bytes().to_vec());
+    let found: EncodedValue =
+        admin.get(&format!("/v1/kv?key={COPY_KEY}&level=strong")).map_err(|error| match error {
+            AdminError::Rejected(404, _) => Failure::new(
+                exit::NOT_FOUND,
+                format!("the store has no copy of a certificate authority ({COPY_KEY})"),
+            ),
+            other => other.into(),
+        })?;
+    let copy = found.value.map(String::into_bytes);
     copy.ok_or_else(|| {
         Failure::failed(format!(
             "the value of {COPY_KEY} in the store is not a copy of a certificate authority"

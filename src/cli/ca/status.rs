@@ -2,14 +2,13 @@
 
 use std::fmt::Write as _;
 
-use serde_json::{Value, json};
-
-use super::CaLocation;
+use super::{CaLocation, status_document::to_document};
+use outrigger_api::Document as _;
 use outrigger_console::{
     failure::Failure,
     output::{Output, note},
 };
-use outrigger_identity::ca::{CaStatus, CopyStatus, Leaf, NodeName, RootStatus, Stamp};
+use outrigger_identity::ca::{CaStatus, CopyStatus, NodeName, Stamp};
 use outrigger_rt::{self as rt};
 
 #[derive(clap::Args, Debug)]
@@ -30,56 +29,7 @@ pub(super) fn status(args: &StatusArgs) -> Result<String, Failure> {
             "warning: {path} differs from the data of the certificate authority; the next change rewrites it"
         ));
     }
-    Ok(args.output.format(&to_json(&status), |_| text(&status, now.into())))
-}
-
-fn to_json(status: &CaStatus) -> Value {
-    let root = |root: &RootStatus| {
-        json!({
-            "generation": root.generation,
-            "signing": root.is_signing,
-            "fingerprint_sha256": root.fingerprint.to_string(),
-            "not_before": root.not_before.to_string(),
-            "not_after": root.not_after.to_string(),
-            "live_certificates": root.live_leaves,
-        })
-    };
-    json!({
-        "apiVersion": "v1",
-        "kind": "CertificateAuthority",
-        "trust_domain": status.trust_domain.to_string(),
-        "phase": status.phase.as_str(),
-        "ttl_seconds": status.leaf_ttl.as_secs(),
-        "roots": status.roots.iter().map(root).collect::<Vec<_>>(),
-        "crl": {
-            "number": status.crl_number,
-            "next_update": status.crl_next_update.to_string(),
-            "entries": status.crl_entries,
-        },
-        "usable_tokens": status.usable_tokens,
-        "copy": status.copy.map(|copy| json!({
-            "number": copy.last.to_string(),
-            "kept": copy.is_stored,
-            "current": copy.is_current,
-            "superseded_by": copy.superseded_by.map(|by| by.to_string()),
-        })),
-        "certificates": status.leaves.iter().map(leaf).collect::<Vec<_>>(),
-    })
-}
-
-fn leaf(leaf: &Leaf) -> Value {
-    let revoked = leaf.revoked.map(
-        |revocation| json!({ "at": revocation.at.to_string(), "reason": revocation.reason.to_string() }),
-    );
-    json!({
-        "serial": leaf.serial.to_string(),
-        "identity": leaf.identity.as_str(),
-        "node": leaf.node.as_ref().map(NodeName::as_str),
-        "root": leaf.root,
-        "issued_at": leaf.issued_at.to_string(),
-        "not_after": leaf.not_after.to_string(),
-        "revoked": revoked,
-    })
+    Ok(args.output.format(&to_document(&status).to_json(), |_| text(&status, now.into())))
 }
 
 fn text(status: &CaStatus, now: Stamp) -> String {

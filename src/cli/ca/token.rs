@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use serde_json::json;
+use serde::Serialize;
 
 use super::{CaLocation, exit, identity};
+use outrigger_api::Document;
 use outrigger_console::{
     failure::Failure,
     output::{Output, note},
@@ -74,26 +75,43 @@ pub(super) fn token(command: &TokenCommand) -> Result<String, Failure> {
     }
 }
 
+/// Output of `ca token ls -o json`.
+#[derive(Serialize)]
+struct JoinTokenList {
+    items: Vec<JoinToken>,
+}
+
+impl Document for JoinTokenList {
+    const KIND: Option<&'static str> = Some("JoinTokenList");
+}
+
+#[derive(Serialize)]
+struct JoinToken {
+    id: String,
+    identity: String,
+    state: &'static str,
+    created_at: String,
+    expires_at: String,
+    used_at: Option<String>,
+}
+
 fn list(tokens: &[Token], output: Output, now: Stamp) -> String {
     let state = |token: &Token| match token.spent_at {
         Some(_) => "used",
         None if token.is_usable(now) => "usable",
         None => "expired",
     };
-    let item = |token: &Token| {
-        json!({
-            "id": token.id.to_string(),
-            "identity": token.identity.as_str(),
-            "state": state(token),
-            "created_at": token.created_at.to_string(),
-            "expires_at": token.expires_at.to_string(),
-            "used_at": token.spent_at.map(|at| at.to_string()),
-        })
+    let item = |token: &Token| JoinToken {
+        id: token.id.to_string(),
+        identity: token.identity.as_str().to_owned(),
+        state: state(token),
+        created_at: token.created_at.to_string(),
+        expires_at: token.expires_at.to_string(),
+        used_at: token.spent_at.map(|at| at.to_string()),
     };
     let line = |token: &Token| {
         format!("{} {:<7} {} until {}\n", token.id, state(token), token.identity, token.expires_at)
     };
-    let items: Vec<_> = tokens.iter().map(item).collect();
-    let document = json!({ "apiVersion": "v1", "kind": "JoinTokenList", "items": items });
+    let document = JoinTokenList { items: tokens.iter().map(item).collect() }.to_json();
     output.format(&document, |_| tokens.iter().map(line).collect())
 }

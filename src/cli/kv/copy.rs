@@ -3,9 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::json;
-
-use super::{StoredValue, for_each_key, path, set_value};
+use super::{StoredValue, for_each_key, path, put_body};
+use outrigger_api::{
+    Document as _,
+    store::{Put, WriteReport},
+};
 use outrigger_console::{
     admin::{AdminArgs, AdminError},
     failure::Failure,
@@ -93,9 +95,8 @@ pub(super) fn copy(
         for step in writes {
             let (result, count) = match step {
                 CopyWrite::Put(key, value, revision) => {
-                    let mut body = json!({ "key": key, "if_revision": revision });
-                    set_value(&mut body, value);
-                    (to.send("PUT", "/v1/kv", body), &mut put)
+                    let body = Put { if_revision: Some(revision), ..put_body(key, value) };
+                    (to.send::<WriteReport>("PUT", "/v1/kv", body.to_json()), &mut put)
                 }
                 CopyWrite::Remove(key, revision) => {
                     let revision = revision.to_string();
@@ -121,11 +122,11 @@ fn read_keys(admin: &AdminArgs, prefix: &str) -> Result<Keys, Failure> {
     let mut keys = Keys::new();
     for_each_key(admin, prefix, &[], |item| {
         let found = CopiedValue {
-            value: StoredValue::from_response(item)?.into_bytes(),
-            revision: item["revision"].as_u64().unwrap_or_default(),
-            is_leased: !item["lease"].is_null(),
+            value: StoredValue::from_response(&item.content)?.into_bytes(),
+            revision: item.revision.unwrap_or_default(),
+            is_leased: item.lease().is_some(),
         };
-        keys.insert(item["key"].as_str().unwrap_or_default().to_owned(), found);
+        keys.insert(item.document.key, found);
         Ok(())
     })?;
     Ok(keys)

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
-
-use super::{parse_ttl, watch::is_retryable, write_stdout};
+use super::{json_line, parse_ttl, watch::is_retryable, write_stdout};
+use outrigger_api::{
+    Document as _, Received,
+    store::{Grant, Lease},
+};
 use outrigger_console::{
     admin::{AdminArgs, QueryArgs},
+    columns::or_dash,
     failure::Failure,
     output::Output,
 };
@@ -64,13 +67,13 @@ pub(super) fn lease(command: &LeaseCommand) -> Result<(), Failure> {
     match command {
         LeaseCommand::Grant { asked, ttl } => {
             let ttl = humantime::format_duration(*ttl).to_string();
-            let granted = asked.admin.send("POST", API_PATH, json!({ "ttl": ttl }))?;
-            print_line(asked.output, &granted, &granted["lease"].to_string())
+            let granted: Received<Lease> = asked.admin.send("POST", API_PATH, Grant { ttl }.to_json())?;
+            print_line(asked.output, &granted, &granted.lease.to_string())
         }
         LeaseCommand::KeepAlive(args) => keep_alive(args),
         LeaseCommand::Revoke { asked, lease } => {
-            let revoked = asked.admin.send("DELETE", &format!("{API_PATH}/{lease}"), "")?;
-            print_line(asked.output, &revoked, &format!("{} keys removed", revoked["keys"]))
+            let revoked: Received<Lease> = asked.admin.send("DELETE", &format!("{API_PATH}/{lease}"), "")?;
+            print_line(asked.output, &revoked, &format!("{} keys removed", or_dash(revoked.keys)))
         }
     }
 }
@@ -79,10 +82,10 @@ fn keep_alive(args: &KeepAliveArgs) -> Result<(), Failure> {
     let mut expires_at = None;
     loop {
         let sent_at = clock::now();
-        let pause = match args.admin.send("PUT", &format!("{API_PATH}/{}", args.lease), "") {
+        let pause = match args.admin.send::<Received<Lease>>("PUT", &format!("{API_PATH}/{}", args.lease), "")
+        {
             Ok(response) => {
-                let seconds = response["ttl_seconds"].as_f64();
-                let ttl = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+                let ttl = response.ttl_seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
                 let ttl = ttl.ok_or_else(|| Failure::failed("the response has no `ttl_seconds`"))?;
                 let text = format!("lease {} renewed for {}", args.lease, humantime::format_duration(ttl));
                 print_line(args.output, &response, &text)?;
@@ -106,9 +109,9 @@ fn keep_alive(args: &KeepAliveArgs) -> Result<(), Failure> {
 }
 
 /// Prints a result on one line in both formats.
-fn print_line(output: Output, document: &Value, text: &str) -> Result<(), Failure> {
+fn print_line(output: Output, document: &Received<Lease>, text: &str) -> Result<(), Failure> {
     match output {
-        Output::Json => write_stdout(format!("{document}\n").as_bytes()),
+        Output::Json => write_stdout(format!("{}\n", json_line(document)).as_bytes()),
         Output::Text => write_stdout(format!("{text}\n").as_bytes()),
     }
 }

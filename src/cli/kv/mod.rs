@@ -16,12 +16,16 @@ use std::{
     time::Duration,
 };
 
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use outrigger_admin::base64;
+use outrigger_api::{
+    Received,
+    store::{EncodedValue, KeyValue, KeyValueList, Put},
+};
 use outrigger_console::{
     admin::{AdminArgs, percent_encode},
-    columns::elements,
     failure::Failure,
     output::note,
 };
@@ -86,6 +90,11 @@ fn write_stdout(text: &[u8]) -> Result<(), Failure> {
     stdout.write_all(text).and_then(|()| stdout.flush()).map_err(Failure::stdout_closed)
 }
 
+/// Formats a document as JSON on one line, with its keys sorted.
+fn json_line(document: &impl Serialize) -> String {
+    serde_json::to_value(document).unwrap_or_default().to_string()
+}
+
 /// Query parameter of the store in the admin API: name and value.
 type Parameter<'a> = (&'static str, &'a str);
 
@@ -142,8 +151,8 @@ fn parse_ttl(text: &str) -> Result<Duration, humantime::DurationError> {
 }
 
 /// Prints the session token to standard error, separate from the result.
-fn print_session(response: &Value) {
-    if let Some(session) = response["session"].as_str() {
+fn print_session(session: Option<&str>) {
+    if let Some(session) = session {
         note(format!("session: {session}"));
     }
 }
@@ -155,32 +164,42 @@ fn path(parameters: &[Parameter<'_>]) -> String {
     format!("/v1/kv?{}", query.join("&"))
 }
 
+/// A list whose items keep their JSON, because they are printed one by one.
+#[derive(Deserialize)]
+#[serde(bound = "List: Deserialize<'de>, Received<Item>: Deserialize<'de>")]
+struct ReceivedList<List, Item> {
+    /// The document without its items.
+    #[serde(flatten)]
+    list: List,
+    #[serde(default = "Vec::new")]
+    items: Vec<Received<Item>>,
+}
+
 /// Reads all keys with this prefix in pages and passes each of them to `each`. A key that changes meanwhile has the
 /// value of when its page was read.
 fn for_each_key(
     admin: &AdminArgs,
     prefix: &str,
     read_params: &[Parameter<'_>],
-    mut each: impl FnMut(&Value) -> Result<(), Failure>,
+    mut each: impl FnMut(Received<KeyValue>) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let mut after: Option<String> = None;
     loop {
         let mut parameters = vec![("prefix", prefix)];
         parameters.extend(read_params);
         parameters.extend(after.as_deref().map(|after| ("after", after)));
-        let page = admin.get(&path(&parameters))?;
-        elements(&page["items"]).iter().try_for_each(&mut each)?;
-        match page["next"].as_str() {
-            Some(next) if after.as_deref() != Some(next) => after = Some(next.to_owned()),
+        let page: ReceivedList<KeyValueList, KeyValue> = admin.get(&path(&parameters))?;
+        page.items.into_iter().try_for_each(&mut each)?;
+        match page.list.next {
+            Some(next) if after.as_ref() != Some(&next) => after = Some(next),
             _ => return Ok(()),
         }
     }
 }
 
 /// Returns the key without control characters, so that it cannot send commands to the terminal.
-fn printable_key(item: &Value) -> String {
-    let text = item["key"].as_str().unwrap_or("-");
-    text.chars().map(sanitise_char).collect()
+fn printable_key(key: &str) -> String {
+    key.chars().map(sanitise_char).collect()
 }
 
 /// Value of a key, as text or as bytes.
@@ -192,15 +211,15 @@ enum StoredValue {
 
 impl StoredValue {
     /// Reads the value of a key or a change; `None` if there is none.
-    fn from_item(item: &Value) -> Option<Self> {
-        if let Some(text) = item["value"].as_str() {
-            return Some(Self::Text(text.to_owned()));
+    fn from_item(item: &EncodedValue) -> Option<Self> {
+        if let Some(text) = &item.value {
+            return Some(Self::Text(text.clone()));
         }
-        item["value_base64"].as_str().and_then(base64::decode).map(Self::Bytes)
+        item.value_base64.as_deref().and_then(base64::decode).map(Self::Bytes)
     }
 
     /// Like [`StoredValue::from_item`], for a response that must have a value.
-    fn from_response(item: &Value) -> Result<Self, Failure> {
+    fn from_response(item: &EncodedValue) -> Result<Self, Failure> {
         Self::from_item(item).ok_or_else(|| Failure::failed("the response has a key without a value"))
     }
 
@@ -226,14 +245,22 @@ impl StoredValue {
     }
 }
 
-/// Adds a value to a request body: as text if possible. Text with many escapes is sent as base64, because it would
+/// Encodes a value for a request body: as text if possible. Text with many escapes is sent as base64, because it would
 /// exceed the size limit of the admin API.
-fn set_value(body: &mut Value, bytes: &[u8]) {
+fn encode_value(bytes: &[u8]) -> EncodedValue {
     let base64 = base64::encode(bytes);
-    match std::str::from_utf8(bytes).map(Value::from) {
-        Ok(text) if text.to_string().len() <= base64.len() + 2 + TEXT_SLACK => body["value"] = text,
-        Ok(_) | Err(_) => body["value_base64"] = base64.into(),
+    match std::str::from_utf8(bytes) {
+        Ok(text) if Value::from(text).to_string().len() <= base64.len() + 2 + TEXT_SLACK => {
+            EncodedValue { value: Some(text.to_owned()), value_base64: None }
+        }
+        Ok(_) | Err(_) => EncodedValue { value: None, value_base64: Some(base64) },
     }
+}
+
+/// Returns the body that sets a key, without a condition or an expiry.
+fn put_body(key: &str, bytes: &[u8]) -> Put {
+    let EncodedValue { value, value_base64 } = encode_value(bytes);
+    Put { key: key.to_owned(), value, value_base64, ttl: None, lease: None, if_revision: None }
 }
 
 /// Text may be this many bytes longer than its base64 form, because short values are easier to read as text.

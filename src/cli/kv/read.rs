@@ -2,13 +2,16 @@
 
 use std::io::{self, IsTerminal as _};
 
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::{SessionArgs, StoredValue, for_each_key, path, print_session, printable_key, write_stdout};
-use outrigger_api::API;
+use outrigger_api::{
+    Document, Received,
+    store::{KeyValue, KeyValueList},
+};
 use outrigger_console::{
     admin::AdminArgs,
-    columns::{format_columns, number_cell, or_dash},
+    columns::{format_columns, or_dash},
     failure::Failure,
     output::Output,
 };
@@ -56,14 +59,14 @@ pub(crate) struct ListArgs {
 /// Prints a value.
 pub(super) fn get(args: &GetArgs) -> Result<(), Failure> {
     let parameters = [vec![("key", args.key.as_str())], args.reading.parameters()].concat();
-    let found = args.admin.get(&path(&parameters))?;
+    let found: Received<KeyValue> = args.admin.get(&path(&parameters))?;
     if args.raw || args.output == Output::Text {
-        print_session(&found);
+        print_session(found.session.as_deref());
     }
-    let value = StoredValue::from_response(&found)?;
+    let value = StoredValue::from_response(&found.content)?;
     write_stdout(&match args.output {
         _ if args.raw => value.into_bytes(),
-        Output::Json => format!("{found:#}\n").into_bytes(),
+        Output::Json => Output::Json.format(&found, |_| String::new()).into_bytes(),
         Output::Text => text(value, io::stdout().is_terminal())?.into_bytes(),
     })
 }
@@ -85,46 +88,48 @@ pub(super) fn text(value: StoredValue, for_terminal: bool) -> Result<String, Fai
     }
 }
 
+/// The keys of all pages.
+#[derive(Serialize)]
+struct Listing {
+    items: Vec<Received<KeyValue>>,
+}
+
+impl Document for Listing {
+    const KIND: Option<&'static str> = KeyValueList::KIND;
+}
+
 /// Lists keys.
 pub(super) fn list(args: &ListArgs) -> Result<(), Failure> {
-    let mut items = Vec::new();
+    let (mut items, mut rows) = (Vec::new(), Vec::new());
     for_each_key(&args.admin, &args.prefix, &args.reading.parameters(), |item| {
-        if args.keys_only {
-            return write_stdout(format!("{}\n", printable_key(item)).as_bytes());
+        match args.output {
+            _ if args.keys_only => write_stdout(format!("{}\n", printable_key(&item.key)).as_bytes())?,
+            Output::Json => items.push(item),
+            Output::Text => rows.push(row(&item)),
         }
-        items.push(if args.output == Output::Json { item.clone() } else { with_preview(item) });
         Ok(())
     })?;
     let output = match args.output {
         _ if args.keys_only => String::new(),
-        Output::Json => {
-            format!("{:#}\n", json!({ "apiVersion": API, "kind": "KeyValueList", "items": items }))
-        }
-        Output::Text => format_table(&items),
+        Output::Json => format!("{:#}\n", Listing { items }.to_json()),
+        Output::Text => format_table(rows),
     };
     write_stdout(output.as_bytes())
 }
 
-/// Shortens the value for the table: the full values of all keys may not fit into memory.
-fn with_preview(item: &Value) -> Value {
-    let value = or_dash(StoredValue::from_item(item).map(|value| value.preview(MAX_VALUE_WIDTH)));
-    json!({
-        "key": item["key"],
-        "revision": item["revision"],
-        "stamp": item["stamp"],
-        "version": item["version"],
-        "shown": value,
-    })
+/// Formats a key with the start of its value: the full values of all keys may not fit into memory.
+pub(super) fn row(item: &KeyValue) -> [String; 4] {
+    [
+        printable_key(&item.key),
+        item.stamp.clone().unwrap_or_else(|| or_dash(item.revision)),
+        or_dash(item.metadata.as_ref().map(|metadata| metadata.version)),
+        or_dash(StoredValue::from_item(&item.content).map(|value| value.preview(MAX_VALUE_WIDTH))),
+    ]
 }
 
-/// Formats keys and the start of their values as a table.
-pub(super) fn format_table(items: &[Value]) -> String {
-    let row = |item: &Value| {
-        let shown = item["shown"].as_str().unwrap_or_default().to_owned();
-        let revision = item["stamp"].as_str().map_or_else(|| number_cell(&item["revision"]), str::to_owned);
-        [printable_key(item), revision, number_cell(&item["version"]), shown]
-    };
-    format_columns(["KEY", "REVISION", "VERSION", "VALUE"], items.iter().map(row))
+/// Formats the rows of keys as a table.
+pub(super) fn format_table(rows: Vec<[String; 4]>) -> String {
+    format_columns(["KEY", "REVISION", "VERSION", "VALUE"], rows)
 }
 
 /// Maximum number of characters of a value in the table.

@@ -1,11 +1,14 @@
 //! `kv rm --prefix`: removes all keys with a prefix, in several transactions if they exceed the limits of one.
 
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::{Parameter, for_each_key, path};
+use outrigger_api::{
+    Document as _,
+    store::{OperationBody, OperationReport, TransactionBody, TransactionReport, WriteReport},
+};
 use outrigger_console::{
     admin::{AdminArgs, AdminError},
-    columns::elements,
     exit,
     failure::{Failure, ensure},
     output::Output,
@@ -15,8 +18,9 @@ use outrigger_console::{
 const BATCH_SIZE: usize = 128;
 
 /// Number of removed keys, and the revision of the last removal; `None` in a quorum keyspace.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(super) struct Removed {
+    #[serde(rename = "deleted")]
     pub(super) keys: u64,
     pub(super) revision: Option<u64>,
 }
@@ -32,16 +36,16 @@ pub(super) fn remove_prefix(
         // With an unset script variable, this would delete everything in the store, including the shared configuration.
         return Err(Failure::new(exit::USAGE, "the prefix is empty; this would remove every key"));
     }
-    let body = json!({ "then": [{ "delete_prefix": prefix }] });
-    let Removed { keys, revision } = match admin.send("POST", API_PATH, body) {
-        Ok(response) => Removed { keys: count_deleted(&response), revision: response["revision"].as_u64() },
+    let removed = match transact(admin, vec![OperationBody::DeletePrefix(prefix.to_owned())]) {
+        Ok(removed) => removed,
         // Too many keys for one transaction.
         Err(AdminError::Rejected(413, _)) => in_batches(admin, prefix, read_params)?,
         // A quorum keyspace, which has no transactions.
         Err(AdminError::Rejected(422, _)) => one_by_one(admin, prefix, read_params)?,
         Err(error) => return Err(error.into()),
     };
-    output.print(&json!({ "deleted": keys, "revision": revision }), |_| {
+    let Removed { keys, revision } = removed;
+    output.print(&removed, |_| {
         let at = revision.map_or(String::new(), |revision| format!(", revision {revision}"));
         format!("{keys} {} removed{at}\n", if keys == 1 { "key" } else { "keys" })
     });
@@ -50,14 +54,14 @@ pub(super) fn remove_prefix(
 
 fn in_batches(admin: &AdminArgs, prefix: &str, read_params: &[Parameter<'_>]) -> Result<Removed, Failure> {
     let (mut removed, mut batch) = (Removed::default(), Vec::with_capacity(BATCH_SIZE));
-    let mut remove = |batch: &mut Vec<Value>| -> Result<(), Failure> {
-        let response = admin.send("POST", API_PATH, json!({ "then": std::mem::take(batch) }))?;
-        removed.keys += count_deleted(&response);
-        removed.revision = response["revision"].as_u64();
+    let mut remove = |batch: &mut Vec<OperationBody>| -> Result<(), Failure> {
+        let Removed { keys, revision } = transact(admin, std::mem::take(batch))?;
+        removed.keys += keys;
+        removed.revision = revision;
         Ok(())
     };
     for_each_key(admin, prefix, read_params, |item| {
-        batch.push(json!({ "delete": item["key"] }));
+        batch.push(OperationBody::Delete(item.document.key));
         if batch.len() < BATCH_SIZE { Ok(()) } else { remove(&mut batch) }
     })?;
     if !batch.is_empty() {
@@ -69,17 +73,18 @@ fn in_batches(admin: &AdminArgs, prefix: &str, read_params: &[Parameter<'_>]) ->
 fn one_by_one(admin: &AdminArgs, prefix: &str, read_params: &[Parameter<'_>]) -> Result<Removed, Failure> {
     let mut removed = Removed::default();
     for_each_key(admin, prefix, read_params, |item| {
-        let key = ("key", item["key"].as_str().unwrap_or_default());
-        let response = admin.send("DELETE", &path(&[&[key], read_params].concat()), "")?;
-        removed.keys += u64::from(response["deleted"] == true);
+        let key = ("key", item.key.as_str());
+        let response: WriteReport = admin.send("DELETE", &path(&[&[key], read_params].concat()), "")?;
+        removed.keys += u64::from(response.deleted == Some(Some(true)));
         Ok(())
     })?;
     Ok(removed)
 }
 
-/// Returns the number of keys that a transaction has removed.
-fn count_deleted(response: &Value) -> u64 {
-    elements(&response["results"]).iter().filter_map(|result| result["deleted"].as_u64()).sum()
+/// Runs `deletes` in one transaction.
+fn transact(admin: &AdminArgs, deletes: Vec<OperationBody>) -> Result<Removed, AdminError> {
+    let body = TransactionBody { then: deletes, ..TransactionBody::default() };
+    let report: TransactionReport = admin.send("POST", "/v1/kv", body.to_json())?;
+    let keys = report.results.iter().filter_map(OperationReport::deleted).sum();
+    Ok(Removed { keys, revision: Some(report.revision) })
 }
-
-const API_PATH: &str = "/v1/kv";

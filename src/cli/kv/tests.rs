@@ -3,14 +3,14 @@
 use std::io;
 
 use clap::Parser as _;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{
     StoredValue,
     copy::{CopiedValue, CopyWrite, ExtraKeys, Keys, plan_writes},
-    path,
-    read::{format_table, text},
-    set_value,
+    encode_value, path,
+    read::{format_table, row, text},
     transfer::{Imported, export_line, put_all},
     watch::{format_change, is_retryable},
     write::{format_transaction, read_value},
@@ -21,6 +21,10 @@ use outrigger_console::{
     exit,
     output::Output,
 };
+
+fn typed<T: DeserializeOwned>(json: &Value) -> T {
+    T::deserialize(json).unwrap()
+}
 
 fn parses(arguments: &[&str]) -> bool {
     Cli::try_parse_from([&["outrigger", "kv"], arguments].concat()).is_ok()
@@ -98,11 +102,7 @@ fn a_value_is_an_argument_or_a_file() {
 
 #[test]
 fn a_value_is_sent_as_text_unless_that_is_much_longer_than_base64() {
-    let body = |bytes: &[u8]| {
-        let mut body = json!({});
-        set_value(&mut body, bytes);
-        body
-    };
+    let body = |bytes: &[u8]| json!(encode_value(bytes));
     assert_eq!(body(b"a\nb"), json!({ "value": "a\nb" }));
     assert_eq!(body(b""), json!({ "value": "" }));
     assert_eq!(body(&[0xff]), json!({ "value_base64": "/w==" }));
@@ -110,7 +110,7 @@ fn a_value_is_sent_as_text_unless_that_is_much_longer_than_base64() {
     for byte in [0, 0xff, b'"', b'a'] {
         let body = body(&vec![byte; 512 * 1024]);
         assert!(body.to_string().len() < 900_000, "{byte}");
-        assert_eq!(StoredValue::from_item(&body).map(|held| held.preview(0).is_empty()), Some(false));
+        assert_eq!(StoredValue::from_item(&typed(&body)).map(|held| held.preview(0).is_empty()), Some(false));
     }
 }
 
@@ -128,28 +128,28 @@ fn control_characters_in_a_value_are_replaced_on_a_terminal() {
 #[test]
 fn keys_are_printed_as_a_table() {
     let items = [
-        json!({ "key": "a", "revision": 7, "version": 1, "shown": "x y" }),
-        json!({ "key": "routes/web\u{1b}", "revision": 12, "version": 30, "shown": "(3 bytes)" }),
+        json!({ "key": "a", "revision": 7, "created": 7, "version": 1, "value": "x y" }),
+        json!({ "key": "routes/web\u{1b}", "revision": 12, "created": 2, "version": 30, "value_base64": "////" }),
     ];
     let expected = "\
 KEY          REVISION  VERSION  VALUE
 a            7         1        x y
 routes/web   12        30       (3 bytes)
 ";
-    assert_eq!(format_table(&items), expected);
+    assert_eq!(format_table(items.iter().map(|item| row(&typed(item))).collect()), expected);
 }
 
 #[test]
 fn a_change_is_printed_on_one_line() {
     let put = json!({ "change": "put", "key": "a b", "revision": 7, "value": "x\ny" });
-    assert_eq!(format_change(&put, Output::Text), "7 put a b x y");
+    assert_eq!(format_change(&typed(&put), Output::Text), "7 put a b x y");
     let removed = json!({ "change": "delete", "key": "a", "revision": 8 });
-    assert_eq!(format_change(&removed, Output::Text), "8 delete a");
+    assert_eq!(format_change(&typed(&removed), Output::Text), "8 delete a");
     let mut by = removed.clone();
     by["author"] = "user/alice via\u{1b} node/web-1".into();
-    assert_eq!(format_change(&by, Output::Text), "8 delete a  by user/alice via  node/web-1");
-    assert_eq!(serde_json::from_str::<Value>(&format_change(&put, Output::Json)).unwrap(), put);
-    assert!(!format_change(&put, Output::Json).contains('\n'));
+    assert_eq!(format_change(&typed(&by), Output::Text), "8 delete a  by user/alice via  node/web-1");
+    assert_eq!(serde_json::from_str::<Value>(&format_change(&typed(&put), Output::Json)).unwrap(), put);
+    assert!(!format_change(&typed(&put), Output::Json).contains('\n'));
 }
 
 #[test]
@@ -178,9 +178,9 @@ get b: not found
 delete c: 1 removed
 delete_prefix d/: 0 removed
 ";
-    assert_eq!(format_transaction(&done), expected);
+    assert_eq!(format_transaction(&typed(&done)), expected);
     let other = json!({ "held": false, "revision": 9, "results": [] });
-    assert_eq!(format_transaction(&other), "comparisons failed: `else` was executed, revision 9\n");
+    assert_eq!(format_transaction(&typed(&other)), "comparisons failed: `else` was executed, revision 9\n");
 }
 
 /// Imports `lines`. The write of the key `bad` fails.
@@ -188,10 +188,11 @@ fn imported(lines: &str) -> (Vec<Value>, Imported, Option<String>) {
     let mut put = Vec::new();
     let mut counts = Imported::default();
     let done = put_all(&mut lines.as_bytes(), &mut counts, |body| {
+        let body = json!(body);
         if body["key"] == "bad" {
             return Err(AdminError::Rejected(422, "no".to_owned()));
         }
-        put.push(body.clone());
+        put.push(body);
         Ok(())
     });
     let failure = done.err().map(|failure| failure.text.strip_prefix("error: ").unwrap().to_owned());
@@ -205,7 +206,7 @@ fn an_export_is_imported_except_for_leased_keys() {
         json!({ "key": "b", "value_base64": "/w==", "revision": 5, "created": 5, "version": 1, "lease": null }),
         json!({ "key": "c", "value": "x", "revision": 6, "created": 6, "version": 1, "lease": 6 }),
     ];
-    let lines: String = items.iter().map(|item| export_line(item).to_string() + "\n").collect();
+    let lines: String = items.iter().map(|item| export_line(&typed(item)) + "\n").collect();
     assert_eq!(lines.lines().count(), 3);
     let (put, counts, failure) = imported(&lines);
     assert_eq!(put, [json!({ "key": "a", "value": "1\n" }), json!({ "key": "b", "value_base64": "/w==" })]);

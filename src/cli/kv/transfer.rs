@@ -1,17 +1,20 @@
 //! `kv export` and `kv import`: keys as JSON lines, `{"key": ..., "value": ...}` or with `value_base64`.
 
 use std::{
+    collections::BTreeMap,
     fs::File,
     io::{self, BufRead, BufReader, BufWriter, Read as _, Write as _},
 };
 
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize, de::IgnoredAny};
+use serde_json::Value;
 
 use super::{
     ConsistencyArgs, StoredValue,
     copy::{ExtraKeys, copy},
-    for_each_key, set_value,
+    encode_value, for_each_key, json_line,
 };
+use outrigger_api::store::{EncodedValue, KeyValue, WriteReport};
 use outrigger_console::{
     admin::{AdminAddress, AdminArgs, AdminError, printable},
     failure::{Failure, context},
@@ -72,20 +75,45 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
     let mut stdout = BufWriter::new(io::stdout().lock());
     let read_params: Vec<_> = args.reading.parameter().into_iter().collect();
     for_each_key(&args.admin, &args.prefix, &read_params, |item| {
-        writeln!(stdout, "{}", export_line(item)).map_err(Failure::stdout_closed)
+        writeln!(stdout, "{}", export_line(&item)).map_err(Failure::stdout_closed)
     })?;
     stdout.flush().map_err(Failure::stdout_closed)
 }
 
+/// A line of an export.
+#[derive(Serialize)]
+struct ExportLine<'a> {
+    key: &'a str,
+    #[serde(flatten)]
+    content: &'a EncodedValue,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease: Option<u64>,
+}
+
 /// Returns the exported form of a key.
-pub(super) fn export_line(item: &Value) -> Value {
-    let mut line = json!({ "key": item["key"] });
-    for name in ["value", "value_base64", "lease"] {
-        if !item[name].is_null() {
-            line[name] = item[name].clone();
-        }
-    }
-    line
+pub(super) fn export_line(item: &KeyValue) -> String {
+    json_line(&ExportLine { key: &item.key, content: &item.content, lease: item.lease() })
+}
+
+/// A line of an import, as the user wrote it: its fields may have any type.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ImportLine {
+    key: Value,
+    value: Value,
+    value_base64: Value,
+    lease: Option<IgnoredAny>,
+    #[serde(flatten)]
+    unknown: BTreeMap<String, IgnoredAny>,
+}
+
+/// The body that sets an imported key.
+#[derive(Serialize)]
+pub(super) struct ImportedKey {
+    /// As in the line; the sidecar checks it.
+    key: Value,
+    #[serde(flatten)]
+    content: EncodedValue,
 }
 
 /// Imports keys from a file or from another store.
@@ -99,7 +127,9 @@ pub(super) fn import(args: &ImportArgs) -> Result<(), Failure> {
         file => Box::new(BufReader::new(File::open(file).map_err(context(format!("cannot read {file}")))?)),
     };
     let mut counts = Imported::default();
-    let result = put_all(&mut *source, &mut counts, |body| args.admin.send("PUT", "/v1/kv", body).map(drop));
+    let result = put_all(&mut *source, &mut counts, |body| {
+        args.admin.send::<WriteReport>("PUT", "/v1/kv", json_line(body)).map(drop)
+    });
     print_text(&format!("{}\n", counts.summary()));
     result
 }
@@ -126,7 +156,7 @@ impl Imported {
 pub(super) fn put_all(
     source: &mut dyn BufRead,
     counts: &mut Imported,
-    mut put: impl FnMut(&Value) -> Result<(), AdminError>,
+    mut put: impl FnMut(&ImportedKey) -> Result<(), AdminError>,
 ) -> Result<(), Failure> {
     for number in 1_usize.. {
         let failed = |what: String| Failure::failed(format!("line {number}: {what}"));
@@ -160,22 +190,22 @@ fn read_line(source: &mut dyn BufRead) -> Result<Option<Vec<u8>>, String> {
 }
 
 /// Parses a line; `None` if the key has a lease.
-fn parse_line(line: &[u8]) -> Result<Option<Value>, String> {
+fn parse_line(line: &[u8]) -> Result<Option<ImportedKey>, String> {
     let expected = "expected {\"key\": ..., \"value\" or \"value_base64\": ...}";
     let text = decode_text(line).map_err(|_| format!("{expected}: not UTF-8 text"))?;
     let parsed: Value = serde_json::from_str(&text).map_err(|error| format!("{expected}: {error}"))?;
-    let members = parsed.as_object().ok_or(expected)?;
-    if members.get("lease").is_some_and(|lease| !lease.is_null()) {
+    let parsed = ImportLine::deserialize(parsed).map_err(|_| expected)?;
+    if parsed.lease.is_some() {
         return Ok(None);
     }
     // Accept only the fields that `kv export` writes: a line must not contain a condition or a misspelled field.
-    let is_known = |name: &String| ["key", "value", "value_base64", "lease"].contains(&name.as_str());
-    if let Some(name) = members.keys().find(|name| !is_known(name)) {
+    if let Some(name) = parsed.unknown.keys().next() {
         return Err(format!("{expected}, unexpected field `{}`", printable(name)));
     }
-    let mut body = json!({ "key": parsed["key"] });
-    set_value(&mut body, &StoredValue::from_item(&parsed).ok_or(expected)?.into_bytes());
-    Ok(Some(body))
+    let string = |field: &Value| field.as_str().map(str::to_owned);
+    let content = EncodedValue { value: string(&parsed.value), value_base64: string(&parsed.value_base64) };
+    let bytes = StoredValue::from_item(&content).ok_or(expected)?.into_bytes();
+    Ok(Some(ImportedKey { key: parsed.key, content: encode_value(&bytes) }))
 }
 
 /// Maximum length of a line: a value that is escaped to six times its size, and its key.

@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-
-use super::{ConsistencyArgs, StoredValue, path, printable_key, write_stdout};
+use super::{ConsistencyArgs, ReceivedList, StoredValue, json_line, path, printable_key, write_stdout};
+use outrigger_api::{
+    Received,
+    store::{KeyChange, KeyChangeList, KeyValueList},
+};
 use outrigger_console::{
     admin::{AdminArgs, AdminError, printable},
-    columns::elements,
     failure::Failure,
     output::Output,
 };
@@ -44,7 +45,8 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
         None => {
             let mut parameters = vec![("prefix", &*args.prefix), ("limit", "1")];
             parameters.extend(args.reading.parameter());
-            revision(&args.admin.get(&path(&parameters))?)?
+            let page: KeyValueList = args.admin.get(&path(&parameters))?;
+            require_revision(page.revision)?
         }
     };
     let client = args.admin.with_extra_timeout(POLL_TIMEOUT);
@@ -53,13 +55,13 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
     let mut is_disconnected = false;
     loop {
         let text = after.to_string();
-        match client.get(&path(&[("watch", &args.prefix), ("after", &text), ("wait", POLL_TIMEOUT_TEXT)])) {
+        let path = path(&[("watch", &args.prefix), ("after", &text), ("wait", POLL_TIMEOUT_TEXT)]);
+        match client.get::<ReceivedList<KeyChangeList, KeyChange>>(&path) {
             Ok(response) => {
                 (has_connected, is_disconnected) = (true, false);
-                let lines =
-                    elements(&response["items"]).iter().map(|item| format_change(item, args.output) + "\n");
+                let lines = response.items.iter().map(|item| format_change(item, args.output) + "\n");
                 write_stdout(lines.collect::<String>().as_bytes())?;
-                after = after.max(revision(&response)?);
+                after = after.max(require_revision(response.list.revision)?);
             }
             Err(error) if has_connected && is_retryable(&error) => {
                 if !is_disconnected {
@@ -82,23 +84,22 @@ pub(super) fn is_retryable(error: &AdminError) -> bool {
     }
 }
 
-fn revision(document: &Value) -> Result<u64, Failure> {
-    let revision = document["revision"].as_u64();
+fn require_revision(revision: Option<u64>) -> Result<u64, Failure> {
     revision
         .ok_or_else(|| Failure::failed("the response has no revision; quorum keyspaces cannot be watched"))
 }
 
 /// Formats a change.
-pub(super) fn format_change(item: &Value, output: Output) -> String {
+pub(super) fn format_change(item: &Received<KeyChange>, output: Output) -> String {
     if output == Output::Json {
-        return item.to_string();
+        return json_line(item);
     }
-    let (change, key) = (printable(item["change"].as_str().unwrap_or("-")), printable_key(item));
-    let value = StoredValue::from_item(item)
+    let (change, key) = (printable(&item.change), printable_key(&item.key));
+    let value = StoredValue::from_item(&item.content)
         .map(|stored| format!(" {}", stored.preview(MAX_VALUE_CHARS)))
         .unwrap_or_default();
-    let author = item["author"].as_str().map_or_else(String::new, |who| format!("  by {}", printable(who)));
-    format!("{} {change} {key}{value}{author}", item["revision"])
+    let author = item.author.as_deref().map_or_else(String::new, |who| format!("  by {}", printable(who)));
+    format!("{} {change} {key}{value}{author}", item.revision)
 }
 
 /// Maximum duration of one long-polling request.

@@ -2,13 +2,17 @@
 
 use std::{fs::File, time::Duration};
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::{SessionArgs, StoredValue, parse_ttl, path, print_session, remove, set_value};
+use super::{SessionArgs, StoredValue, parse_ttl, path, print_session, put_body, remove, write_stdout};
+use outrigger_api::{
+    Document as _, Received,
+    store::{OperationReport, Put, TransactionReport, WriteReport},
+};
 use outrigger_changes::commands::shared::print_warnings;
 use outrigger_console::{
     admin::{AdminArgs, printable},
-    columns::elements,
+    columns::or_dash,
     exit,
     failure::{Failure, context, ensure},
     input::{prompted_stdin, read_bounded},
@@ -122,20 +126,15 @@ fn parse_write_id(text: &str) -> Result<String, &'static str> {
 
 /// Sets a key.
 pub(super) fn put(args: &PutArgs) -> Result<(), Failure> {
-    let mut body = json!({ "key": args.key });
-    set_value(&mut body, &read_value(&args.value)?);
-    if let Some(ttl) = args.ttl {
-        body["ttl"] = humantime::format_duration(ttl).to_string().into();
-    }
-    if let Some(lease) = args.lease {
-        body["lease"] = lease.into();
-    }
-    if let Some(revision) = args.cas {
-        body["if_revision"] = revision.into();
-    }
+    let body = Put {
+        ttl: args.ttl.map(|ttl| humantime::format_duration(ttl).to_string()),
+        lease: args.lease,
+        if_revision: args.cas,
+        ..put_body(&args.key, &read_value(&args.value)?)
+    };
     let path = path(&args.reading.parameters());
-    let written = args.admin.send_idempotent("PUT", &path, body, args.once.id.as_deref())?;
-    print_result(&written, args.output, &format_revision(&written))
+    let written = args.admin.send_idempotent("PUT", &path, body.to_json(), args.once.id.as_deref())?;
+    print_write(&written, args.output)
 }
 
 /// Removes a key.
@@ -148,62 +147,73 @@ pub(super) fn remove(args: &RmArgs) -> Result<(), Failure> {
     let mut parameters = vec![("key", args.key.as_str())];
     parameters.extend(revision.as_deref().map(|revision| ("if_revision", revision)));
     parameters.extend(read_params);
-    let removed = args.admin.send_idempotent("DELETE", &path(&parameters), "", args.once.id.as_deref())?;
-    if removed["deleted"] == false {
+    let removed: Received<WriteReport> =
+        args.admin.send_idempotent("DELETE", &path(&parameters), "", args.once.id.as_deref())?;
+    if removed.deleted == Some(Some(false)) {
         let error = format!("there is no key `{}`", printable(&args.key));
         return Err(Failure::new(exit::NOT_FOUND, error));
     }
-    print_result(&removed, args.output, &format_revision(&removed))
+    print_write(&removed, args.output)
 }
 
 /// Runs a transaction.
 pub(super) fn transact(args: &TxnArgs) -> Result<(), Failure> {
     let bytes = read(Some(args.file.as_str()).filter(|file| *file != "-"))?;
     let text = decode_text(&bytes).map_err(context("cannot decode the transaction"))?;
+    // The sidecar checks the fields: it may know more of them.
     let body: Value = serde_json::from_str(&text).map_err(context("the transaction is not valid JSON"))?;
-    let response = args.admin.send_idempotent("POST", "/v1/kv", body, args.once.id.as_deref())?;
-    print_result(&response, args.output, &format_transaction(&response))?;
-    ensure(response["held"] == true, exit::CONFLICT)
+    let response: Received<TransactionReport> =
+        args.admin.send_idempotent("POST", "/v1/kv", body, args.once.id.as_deref())?;
+    if args.output == Output::Text {
+        print_warnings(response.warnings.as_deref(), response.pending.as_deref());
+    }
+    write_stdout(args.output.format(&response, |response| format_transaction(response)).as_bytes())?;
+    ensure(response.held, exit::CONFLICT)
 }
 
 /// Formats the result of a transaction, one line per operation.
-pub(super) fn format_transaction(response: &Value) -> String {
-    let which = if response["held"] == true {
+pub(super) fn format_transaction(response: &TransactionReport) -> String {
+    let which = if response.held {
         "comparisons succeeded: `then` was executed"
     } else {
         "comparisons failed: `else` was executed"
     };
-    let mut text = format!("{which}, revision {}\n", response["revision"]);
-    for result in elements(&response["results"]) {
-        let kinds = ["get", "put", "delete", "delete_prefix"];
-        let kind = kinds.into_iter().find(|kind| result[kind].is_string()).unwrap_or("-");
-        let key = printable(result[kind].as_str().unwrap_or_default());
-        let what = match (&result["found"], result["deleted"].as_u64()) {
-            (_, Some(keys)) => format!(": {keys} removed"),
-            (Value::Object(_), None) => StoredValue::from_item(&result["found"])
-                .map_or(String::new(), |stored| format!(": {}", stored.preview(1000))),
-            _ if kind == "get" => ": not found".to_owned(),
-            _ => String::new(),
-        };
-        text.push_str(&format!("{kind} {key}{what}\n"));
-    }
+    let mut text = format!("{which}, revision {}\n", response.revision);
+    text.extend(response.results.iter().map(format_operation));
     text
 }
 
+fn format_operation(result: &OperationReport) -> String {
+    let removed = result.deleted().map(|keys| format!("{keys} removed"));
+    let (kind, key, what) = match result {
+        OperationReport::Get { get, found: Some(found) } => {
+            ("get", get.as_str(), StoredValue::from_item(&found.content).map(|stored| stored.preview(1000)))
+        }
+        OperationReport::Get { get, found: None } => ("get", get.as_str(), Some("not found".to_owned())),
+        OperationReport::Put { put } => ("put", put.as_str(), None),
+        OperationReport::Delete { delete, .. } => ("delete", delete.as_str(), removed),
+        OperationReport::DeletePrefix { delete_prefix, .. } => {
+            ("delete_prefix", delete_prefix.as_str(), removed)
+        }
+        OperationReport::Unknown { .. } => ("-", "", removed),
+    };
+    format!("{kind} {}{}\n", printable(key), what.map_or(String::new(), |what| format!(": {what}")))
+}
+
 /// Formats the revision or stamp of a write.
-fn format_revision(written: &Value) -> String {
-    match written["stamp"].as_str() {
+fn format_revision(written: &WriteReport) -> String {
+    match &written.stamp {
         Some(stamp) => format!("stamp {stamp}\n"),
-        None => format!("revision {}\n", written["revision"]),
+        None => format!("revision {}\n", or_dash(written.revision)),
     }
 }
 
-fn print_result(document: &Value, output: Output, text: &str) -> Result<(), Failure> {
+fn print_write(written: &Received<WriteReport>, output: Output) -> Result<(), Failure> {
     if output == Output::Text {
-        print_warnings(document);
-        print_session(document);
+        print_warnings(written.warnings.as_deref(), written.pending.as_deref());
+        print_session(written.session.as_deref());
     }
-    super::write_stdout(output.format(document, |_| text.to_owned()).as_bytes())
+    write_stdout(output.format(written, |written| format_revision(written)).as_bytes())
 }
 
 /// Reads the value that an argument refers to.

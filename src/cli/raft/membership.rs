@@ -1,11 +1,14 @@
 //! `outrigger raft members`, `add`, `remove` and `transfer-leader`: commands for the leader of the store, sent through
 //! any sidecar.
 
-use serde_json::{Value, json};
-
+use super::cell;
+use outrigger_api::{
+    Document as _, Received,
+    store::{NodeBody, StoreMember, StoreMemberList, StoreOrder},
+};
 use outrigger_console::{
     admin::QueryArgs,
-    columns::{elements, format_columns, number_cell, text_cell},
+    columns::{format_columns, or_dash},
     exit,
     failure::Failure,
 };
@@ -54,26 +57,36 @@ pub(super) fn remove(args: &RemoveArgs) -> Result<(), Failure> {
 
 /// Sends a command about `node` to the leader, and prints the steps that it took.
 pub(super) fn send_command(args: &QueryArgs, command: &str, node: Option<&str>) -> Result<(), Failure> {
-    let response = args.admin.send("POST", &format!("/v1/raft/{command}"), json!({ "node": node }))?;
-    args.output.print(&response, |response| {
-        elements(&response["steps"]).iter().map(|step| text_cell(step) + "\n").collect()
-    });
+    let body = NodeBody { node: node.map(str::to_owned) }.to_json();
+    let response: Received<StoreOrder> = args.admin.send("POST", &format!("/v1/raft/{command}"), body)?;
+    args.output.print(&response, |response| response.steps.iter().map(|step| cell(step) + "\n").collect());
     Ok(())
 }
 
 /// Formats the servers as a table.
-pub(super) fn format_table(response: &Value) -> String {
-    let row = |member: &Value| {
-        let words = ["node", "role", "state", "address", "zone", "id"].map(|key| text_cell(&member[key]));
-        let [node, role, state, address, zone, id] = words;
-        [node, role, state, address, zone, number_cell(&member["lag"]), number_cell(&member["heard_ms"]), id]
+pub(super) fn format_table(response: &StoreMemberList) -> String {
+    let row = |member: &StoreMember| {
+        let StoreMember { id, node, address, zone, role, state, lag, heard_ms } = member;
+        let zone = cell(zone.as_deref().unwrap_or_default());
+        [
+            cell(node),
+            cell(role),
+            cell(state),
+            cell(address),
+            zone,
+            or_dash(*lag),
+            or_dash(*heard_ms),
+            cell(id),
+        ]
     };
     let heading = ["NODE", "ROLE", "STATE", "ADDRESS", "ZONE", "LAG", "HEARD_MS", "ID"];
-    format_columns(heading, elements(&response["items"]).iter().map(row))
+    format_columns(heading, response.items.iter().map(row))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -87,6 +100,6 @@ NODE  ROLE    STATE  ADDRESS     ZONE  LAG  HEARD_MS  ID
 a     leader  alive  10.0.0.1:1  -     0    -         01
 b     client  gone   10.0.0.2:1  -     -    -         02
 ";
-        assert_eq!(format_table(&response), expected);
+        assert_eq!(format_table(&serde_json::from_value(response).unwrap()), expected);
     }
 }

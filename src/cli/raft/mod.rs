@@ -4,12 +4,14 @@ mod disk;
 mod membership;
 mod snapshot;
 
-use serde_json::Value;
-
 use super::status::format_age;
+use outrigger_api::{
+    Received,
+    store::{StoreReplica, StoreStatus},
+};
 use outrigger_console::{
     admin::QueryArgs,
-    columns::{elements, format_columns, number_cell, text_cell},
+    columns::{cell, format_columns, or_dash},
     exit,
     failure::{Failure, ensure},
 };
@@ -60,18 +62,18 @@ pub(super) fn raft(command: &RaftCommand) -> Result<(), Failure> {
 }
 
 fn status(args: &QueryArgs) -> Result<(), Failure> {
-    let status = args.admin.get("/v1/raft")?;
-    args.output.print(&status, text);
-    ensure(status["has_quorum"] != false, exit::UNHEALTHY)
+    let status: Received<StoreStatus> = args.admin.get("/v1/raft")?;
+    args.output.print(&status, |status| text(status));
+    ensure(status.has_quorum != Some(false), exit::UNHEALTHY)
 }
 
 /// Describes the loss of the quorum, if any.
-fn lost_quorum(status: &Value) -> Option<String> {
-    if status["has_quorum"] != false {
+fn lost_quorum(status: &StoreStatus) -> Option<String> {
+    if status.has_quorum != Some(false) {
         return None;
     }
-    let since = status["age_ms"].as_u64().map(|age| format!(" for {}", format_age(age / 1000)));
-    let voters = elements(&status["voters"]).len();
+    let since = status.age_ms.map(|age| format!(" for {}", format_age(age / 1000)));
+    let voters = status.voters.len();
     Some(format!(
         "no contact with most of its {voters} voters{}: writes fail. Restart their sidecars; if most are \
          permanently lost, `outrigger raft recover` restores the store from one disk",
@@ -79,27 +81,25 @@ fn lost_quorum(status: &Value) -> Option<String> {
     ))
 }
 
-fn text(status: &Value) -> String {
-    let row = |replica: &Value, role: &str| {
+fn text(status: &StoreStatus) -> String {
+    let row = |replica: &StoreReplica, role: &str| {
         // Without a quorum, the last leader is not a leader any more.
-        let is_leader = replica["id"] == status["leader"] && status["has_quorum"] != false;
+        let is_leader = status.leader.as_ref() == Some(&replica.id) && status.has_quorum != Some(false);
         let role = if is_leader { "leader" } else { role }.to_owned();
-        let [node, address, zone, id] = ["node", "address", "zone", "id"].map(|key| text_cell(&replica[key]));
-        [node, role, address, zone, number_cell(&replica["lag"]), id]
+        let zone = cell(replica.zone.as_deref().unwrap_or_default());
+        [cell(&replica.node), role, cell(&replica.address), zone, or_dash(replica.lag), cell(&replica.id)]
     };
-    let replicas = [("voters", "voter"), ("standbys", "standby")];
-    let rows =
-        replicas.iter().flat_map(|(kind, role)| elements(&status[kind]).iter().map(|one| row(one, role)));
-    let rows: Vec<_> = rows.collect();
-    let (role, store) = (text_cell(&status["role"]), text_cell(&status["store"]));
-    let epoch = status["epoch"].as_u64().unwrap_or_default();
+    let voters = status.voters.iter().map(|voter| row(voter, "voter"));
+    let rows: Vec<_> = voters.chain(status.standbys.iter().map(|standby| row(standby, "standby"))).collect();
+    let (role, store) = (cell(&status.role), cell(status.store.as_deref().unwrap_or_default()));
+    let epoch = status.epoch.unwrap_or_default();
     let mut output = if role == "watcher" {
         format!(
             "this node is a client of store {store}, epoch {epoch}, and has no replica; query one of its servers\n"
         )
     } else {
-        let is = if role == "leader" && status["has_quorum"] == false { "was" } else { "is" };
-        let (term, revision, keys) = (&status["term"], &status["revision"], &status["keys"]);
+        let is = if role == "leader" && status.has_quorum == Some(false) { "was" } else { "is" };
+        let StoreStatus { term, revision, keys, .. } = status;
         format!(
             "this node {is} {role} in store {store}, epoch {epoch}, term {term}, revision {revision}, {keys} keys\n"
         )
@@ -107,10 +107,10 @@ fn text(status: &Value) -> String {
     if let Some(problem) = lost_quorum(status) {
         output.push_str(&format!("NO QUORUM  {problem}\n"));
     }
-    if let Some(reason) = status["away"]["why"].as_str() {
-        output.push_str(&format!("NO DISK  requests go to the other servers: {reason}\n"));
+    if let Some(away) = &status.away {
+        output.push_str(&format!("NO DISK  requests go to the other servers: {}\n", away.why));
     }
-    if let Some(failure) = status["failure"].as_str() {
+    if let Some(failure) = &status.failure {
         output.push_str(&format!("FAILED  {failure}\n"));
     }
     if !rows.is_empty() {
@@ -121,9 +121,11 @@ fn text(status: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
-    use super::*;
+    fn text(status: &Value) -> String {
+        super::text(&serde_json::from_value(status.clone()).unwrap())
+    }
 
     #[test]
     fn a_store_without_a_quorum_is_shown_without_a_leader() {

@@ -13,14 +13,15 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use serde_json::{Value, json};
-
 use self::{
     catalogue::ALL,
     disk::DiskSpace,
     trend::{Trend, Trends},
 };
-use outrigger_api::rfc3339;
+use outrigger_api::{
+    rfc3339,
+    sidecar::{Answers, Condition, ConditionName, ServiceCalls},
+};
 use outrigger_certificates::identity::Identity;
 use outrigger_directory::{FailedLookup, FailedLookups};
 use outrigger_membership::{self as membership};
@@ -127,43 +128,48 @@ pub struct ActiveCondition {
     checks: u32,
 }
 
-/// All conditions that hold, as JSON.
-pub fn to_json(conditions: &[ActiveCondition]) -> Value {
+/// All conditions that hold, with their details.
+pub fn details(conditions: &[ActiveCondition]) -> Vec<Condition> {
     let items = conditions.iter().map(
-        |ActiveCondition { kind, finding: Finding { subject, text, .. }, since, .. }| {
-            json!({
-                "name": kind.name,
-                "severity": kind.severity.as_str(),
-                "concerns": kind.concerns.iter().map(|concern| concern.as_str()).collect::<Vec<_>>(),
-                "subject": (!subject.is_empty()).then_some(subject),
-                "text": text,
-                "remedy": kind.remedy,
-                "since": rfc3339(*since),
-            })
+        |ActiveCondition { kind, finding: Finding { subject, text, .. }, since, .. }| Condition {
+            name: kind.name.to_owned(),
+            severity: kind.severity.as_str().to_owned(),
+            concerns: kind.concerns.iter().map(|concern| concern.as_str().to_owned()).collect(),
+            subject: (!subject.is_empty()).then(|| subject.clone()),
+            text: text.clone(),
+            remedy: kind.remedy.to_owned(),
+            since: rfc3339(*since),
         },
     );
     items.collect()
 }
 
 /// Names of the conditions, for clients without a token.
-pub fn names(conditions: &[ActiveCondition]) -> Value {
-    let name = |one: &ActiveCondition| json!({ "name": one.kind.name, "severity": one.kind.severity.as_str(), "since": rfc3339(one.since) });
+pub fn names(conditions: &[ActiveCondition]) -> Vec<ConditionName> {
+    let name = |one: &ActiveCondition| ConditionName {
+        name: one.kind.name.to_owned(),
+        severity: one.kind.severity.as_str().to_owned(),
+        since: rfc3339(one.since),
+    };
     conditions.iter().map(name).collect()
 }
 
 /// Answers each [`Concern`] with `yes`, `partly` or `no`. `shared` is null without a store.
-pub fn answers(conditions: &[ActiveCondition], has_store: bool) -> Value {
+pub fn answers(conditions: &[ActiveCondition], has_store: bool) -> Answers {
     let answer = |concern: Concern| {
         let relevant = conditions.iter().filter(|one| one.kind.concerns.contains(&concern));
-        match relevant.map(|one| one.kind.severity).min() {
-            _ if concern == Concern::Shared && !has_store => None,
-            Some(Severity::Error) => Some("no"),
-            Some(Severity::Warning) => Some("partly"),
-            Some(Severity::Note) | None => Some("yes"),
-        }
+        let answer = match relevant.map(|one| one.kind.severity).min() {
+            Some(Severity::Error) => "no",
+            Some(Severity::Warning) => "partly",
+            Some(Severity::Note) | None => "yes",
+        };
+        answer.to_owned()
     };
-    let answers = Concern::ALL.map(|concern| (concern.as_str().to_owned(), answer(concern).into()));
-    Value::Object(answers.into_iter().collect())
+    Answers {
+        inbound: answer(Concern::Inbound),
+        outbound: answer(Concern::Outbound),
+        shared: has_store.then(|| answer(Concern::Shared)),
+    }
 }
 
 /// Parts of the process that are checked.
@@ -241,7 +247,7 @@ impl Conditions {
     }
 
     /// State of the upstream services as seen by this sidecar; those with problems come first.
-    pub fn calls(&self) -> Value {
+    pub fn calls(&self) -> Vec<ServiceCalls> {
         let (snapshot, now, history) = (self.parts.cell.load(), clock::now(), self.lock());
         let call = |cluster: &Arc<Cluster>| {
             let trend = history.trends.outbound(&cluster.params.name);
@@ -253,15 +259,13 @@ impl Conditions {
         calls.sort_by_key(|(cluster, usable, _, recent)| {
             (*usable == cluster.endpoints.len(), recent.failures == 0)
         });
-        let items = calls.iter().take(MAX_UPSTREAMS).map(|(cluster, usable, median, recent)| {
-            json!({
-                "service": &*cluster.params.name,
-                "endpoints": cluster.endpoints.len(),
-                "usable": usable,
-                "median_ms": median.map(|median| median.as_secs_f64() * 1000.0),
-                "attempts": recent.attempts,
-                "failed": recent.failures,
-            })
+        let items = calls.iter().take(MAX_UPSTREAMS).map(|(cluster, usable, median, recent)| ServiceCalls {
+            service: cluster.params.name.to_string(),
+            endpoints: cluster.endpoints.len(),
+            usable: *usable,
+            median_ms: median.map(|median| median.as_secs_f64() * 1000.0),
+            attempts: recent.attempts,
+            failed: recent.failures,
         });
         items.collect()
     }

@@ -1,5 +1,7 @@
 //! Reports of conditions, and that the documentation lists all of them.
 
+use serde_json::json;
+
 use super::*;
 
 const PAGE: &str = include_str!("../../../docs/operations/status.md");
@@ -29,7 +31,7 @@ fn each_area_reports_the_worst_condition_that_affects_it() {
         ["application-slow", "service-down", "restart-awaited"].map(|name| condition(kind(name)));
     let areas = |all: &[&ActiveCondition], has_store| {
         let all: Vec<ActiveCondition> = all.iter().copied().cloned().collect();
-        answers(&all, has_store)
+        json!(answers(&all, has_store))
     };
     assert_eq!(areas(&[&restart], true), json!({ "inbound": "yes", "outbound": "yes", "shared": "yes" }));
     let expected = json!({ "inbound": "partly", "outbound": "no", "shared": null });
@@ -40,5 +42,5 @@ fn each_area_reports_the_worst_condition_that_affects_it() {
 fn the_restricted_view_of_a_condition_has_only_name_severity_and_start() {
     let restricted = names(&[condition(kind("disk-full"))]);
     let expected = json!([{ "name": "disk-full", "severity": "error", "since": "1970-01-01T00:00:00Z" }]);
-    assert_eq!(restricted, expected);
+    assert_eq!(json!(restricted), expected);
 }

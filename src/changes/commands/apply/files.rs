@@ -1,11 +1,12 @@
 //! Reads the shared entries from files.
 
 use std::{
+    collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
 };
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::ApplyArgs;
 use crate::commands::shared::read;
@@ -20,7 +21,7 @@ use outrigger_console::{
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct DesiredState {
     /// Values by key.
-    pub(super) entries: Map<String, Value>,
+    pub(super) entries: BTreeMap<String, String>,
     /// The `rollout` section; null to update all sidecars at once.
     pub(super) rollout: Value,
 }
@@ -48,7 +49,7 @@ pub(super) fn read_desired(args: &ApplyArgs) -> Result<DesiredState, Failure> {
             for record in records {
                 let key = record.key();
                 let text = String::from_utf8_lossy(&record.text).into_owned();
-                if desired.entries.insert(key.clone(), text.into()).is_some() {
+                if desired.entries.insert(key.clone(), text).is_some() {
                     return Err(invalid(format!("{name}: duplicate entry `{key}`")));
                 }
             }

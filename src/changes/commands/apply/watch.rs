@@ -3,7 +3,6 @@
 
 use std::{io, time::Duration};
 
-use serde_json::Value;
 use tokio::{
     runtime::{Builder, Runtime},
     signal::unix::{Signal, SignalKind, signal},
@@ -14,9 +13,9 @@ use super::{
     files::{DesiredState, read_desired},
     print_result, send_apply,
 };
+use outrigger_api::shared::SharedState;
 use outrigger_console::{
     admin::AdminError,
-    columns::elements,
     exit,
     failure::{Failure, context},
     output::note,
@@ -28,7 +27,7 @@ const SETTLE_DELAY: Duration = Duration::from_secs(1);
 const MAX_BACKOFF_ROUNDS: u32 = 15;
 
 /// Content of the files, and the revision of each shared entry.
-type WatchedInputs = (DesiredState, Value);
+type WatchedInputs = (DesiredState, Vec<(String, u64)>);
 
 /// State from previous rounds.
 #[derive(Default)]
@@ -97,9 +96,8 @@ impl WatchState {
 
     /// Applies `desired` if the files or the shared configuration have changed.
     fn reconcile(&mut self, args: &ApplyArgs, desired: DesiredState) -> Result<(), String> {
-        let shared = args.admin.get("/v1/state").map_err(|error| format!("error: {error}"))?;
-        let items = elements(&shared["items"]).iter();
-        let revisions = items.map(|item| Value::from(vec![item["key"].clone(), item["revision"].clone()]));
+        let shared: SharedState = args.admin.get("/v1/state").map_err(|error| format!("error: {error}"))?;
+        let revisions = shared.items.into_iter().map(|item| (item.key, item.revision.unwrap_or_default()));
         let inputs = (desired, revisions.collect());
         if self.last_applied.as_ref() == Some(&inputs) {
             return Ok(());
@@ -109,8 +107,8 @@ impl WatchState {
         }
         match send_apply(args, &inputs.0) {
             Ok(response) => {
-                if !elements(&response["items"]).is_empty() {
-                    print_result(args, response);
+                if !response.items.is_empty() {
+                    print_result(args, &response);
                 }
                 (self.last_applied, self.rejected) = (Some(inputs), None);
                 Ok(())
@@ -164,8 +162,6 @@ fn listen_for_signals() -> io::Result<(Runtime, [Signal; 2])> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     fn files(text: &str) -> Result<DesiredState, String> {
@@ -197,7 +193,7 @@ mod tests {
     #[test]
     fn a_rejected_apply_backs_off_exponentially_until_its_inputs_change() {
         let mut state = WatchState::default();
-        let inputs = |revision: u64| (files("1").unwrap(), json!([["routes/a", revision]]));
+        let inputs = |revision: u64| (files("1").unwrap(), vec![("routes/a".to_owned(), revision)]);
         let mut rounds = |revision: u64| {
             let rested = (0..100).take_while(|_| state.is_backing_off(&inputs(revision))).count();
             state.record_rejection(inputs(revision));

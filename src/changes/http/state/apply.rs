@@ -6,13 +6,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use http::Request;
 use hyper::body::Incoming;
-use serde::Deserialize;
-use serde_json::Value;
 
 use super::{
-    Entries, Moment,
-    bundle::{self, ChangeNote},
-    entries,
+    Entries, Moment, bundle, entries,
     ownership::EntryOwnership,
     plan::Plan,
     proposal::{self, ApplyMode, Proposal},
@@ -20,6 +16,7 @@ use super::{
     rollout::{self, RolloutDecision, RolloutsByKey},
 };
 use outrigger_admin::{Backend, Problem, response::AdminResponse};
+use outrigger_api::shared::{ApplyRequest, ChangeNote, SharedChange};
 use outrigger_store::Store;
 use outrigger_store_core::{
     key::{Key, Revision},
@@ -28,27 +25,6 @@ use outrigger_store_core::{
 use outrigger_types::RecordKind;
 
 const EXPECTED: &str = "{\"entries\": {\"routes/shop\": \"...\"}}, optionally with `owner`, `message`, `rollout`, `dry_run` and `force`";
-
-/// Body of the request.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ApplyRequest {
-    /// Texts by key, such as `routes/shop`.
-    entries: BTreeMap<String, String>,
-    /// Owner of the entries. Entries of its last apply that are missing here are deleted.
-    owner: Option<String>,
-    /// Reason for the change, for the history.
-    message: Option<String>,
-    /// Starts a rollout: a few sidecars get the change first, and the others if it does no harm.
-    #[serde(default, deserialize_with = "rollout_object")]
-    rollout: Option<rollout::RolloutRequest>,
-    /// Only reports the effect.
-    #[serde(default)]
-    dry_run: bool,
-    /// Applies the change even if sidecars reject it or do not respond, or if the entries belong to others.
-    #[serde(default)]
-    force: bool,
-}
 
 /// Handles the request.
 pub(super) async fn handle(
@@ -96,27 +72,24 @@ async fn propose(
     keys.sort();
     let mut plan = Plan { current, target, keys };
     plan.validate(extra.as_ref(), "apply them in parts")?;
-    let (rollouts, mut start, mut running) = (RolloutsByKey::read(store).await?, None, Value::Null);
+    let (rollouts, mut start, mut running) = (RolloutsByKey::read(store).await?, None, None);
     let key = request
         .rollout
         .as_ref()
-        .map(|requested| requested.key(store, request.owner.as_deref()))
+        .map(|requested| rollout::key(requested, store, request.owner.as_deref()))
         .transpose()?;
     conflicts.extend(rollouts.conflicts(&plan, key.as_ref()));
     if let Some((requested, key)) = request.rollout.as_ref().zip(key).filter(|_| !plan.keys.is_empty()) {
-        match requested.plan((key, &rollouts), (&plan, extra.as_ref()), &mut conflicts)? {
+        match rollout::decide(requested, (key, &rollouts), (&plan, extra.as_ref()), &mut conflicts)? {
             RolloutDecision::Begin(begin) => start = Some(*begin),
             RolloutDecision::Running(document) => {
-                running = document;
+                running = Some(document);
                 plan.keys.clear();
                 (extra, conflicts) = (None, Vec::new());
             }
         }
     }
-    let mut document = plan.to_json("SharedChange");
-    if !running.is_null() {
-        document["rollout"] = running;
-    }
+    let document = SharedChange { rollout: running, ..plan.to_document() };
     let message = bundle::validate_message(request.message.as_ref())?;
     let bundle =
         ChangeNote { order: "apply".to_owned(), owner: request.owner, message, ..ChangeNote::default() };
@@ -138,28 +111,4 @@ fn desired_entries(request: &ApplyRequest) -> Result<BTreeMap<Key, Bytes>, Probl
         desired.insert(key, Bytes::copy_from_slice(text.as_bytes()));
     }
     Ok(desired)
-}
-
-/// Reads `rollout`. Without this, serde would take a list for the values of its keys.
-fn rollout_object<'de, D: serde::Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Option<rollout::RolloutRequest>, D::Error> {
-    let keys = Option::<serde_json::Map<String, serde_json::Value>>::deserialize(deserializer)?;
-    keys.map(|keys| serde_json::from_value(keys.into()).map_err(serde::de::Error::custom)).transpose()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_rollout_is_an_object() {
-        let read = |rollout: &str| {
-            let request = serde_json::from_str::<ApplyRequest>(&format!(
-                r#"{{"entries": {{}}, "rollout": {rollout}}}"#
-            ));
-            request.ok().map(|request| request.rollout.is_some())
-        };
-        assert_eq!(["{}", "null", "[]"].map(read), [Some(true), Some(false), None]);
-    }
 }

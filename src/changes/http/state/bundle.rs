@@ -3,10 +3,8 @@
 
 use std::collections::HashMap;
 
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
-
 use outrigger_admin::Problem;
+use outrigger_api::shared::{ChangeNote, ChangeNumbers, Vote, VoteCounts};
 use outrigger_store::{Historical as _, Store, StoreError};
 use outrigger_store_core::key::Revision;
 
@@ -20,60 +18,21 @@ const MAX_MESSAGE_LEN: usize = 500;
 /// Most names of objecting sidecars in a note; all are counted.
 const MAX_OBJECTOR_NAMES: usize = 20;
 
-/// The note. It must not contain texts of entries or reasons of votes, because it is kept for months.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct ChangeNote {
-    /// `apply` or `revert`.
-    pub(super) order: String,
-    /// Owner of the applied files.
-    pub(super) owner: Option<String>,
-    /// Message of the client.
-    pub(super) message: Option<String>,
-    /// Target revision of a `revert`.
-    pub(super) to: Option<Revision>,
-    /// Number of changed entries.
-    pub(super) entries: usize,
-    /// Whether the change was forced despite objections.
-    pub(super) forced: bool,
-    pub(super) votes: Votes,
-    /// Progress of its rollout, if it has one: see `policy::rollout`.
-    #[serde(skip_serializing_if = "Value::is_null")]
-    pub(super) rollout: Value,
-    /// Outcome of requests `before` and `after`, if recorded: see `policy::rollout::StatsSummary`.
-    #[serde(skip_serializing_if = "Value::is_null")]
-    pub(super) numbers: Value,
-}
-
-/// Number of votes of the other sidecars.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Votes {
-    yes: usize,
-    no: usize,
-    silent: usize,
-    /// Sidecars of older versions, which cannot vote.
-    untold: usize,
-    /// Names of sidecars that voted no or did not respond.
-    against: Vec<String>,
-}
-
-impl ChangeNote {
-    /// Counts the votes of the sidecars.
-    pub(super) fn count_votes(&mut self, votes: &Value) {
-        for vote in votes.as_array().into_iter().flatten() {
-            let (counter, is_against) = match vote["vote"].as_str() {
-                Some("yes") => (&mut self.votes.yes, false),
-                Some("no") => (&mut self.votes.no, true),
-                Some("silent") => (&mut self.votes.silent, true),
-                _ => (&mut self.votes.untold, false),
-            };
-            *counter += 1;
-            if is_against && self.votes.against.len() < MAX_OBJECTOR_NAMES {
-                self.votes.against.extend(vote["node"].as_str().map(str::to_owned));
-            }
+/// Counts the votes of the sidecars. The note must not have their reasons, because it is kept for months.
+pub(super) fn count_votes(votes: &[Vote]) -> VoteCounts {
+    let mut counts = VoteCounts::default();
+    for vote in votes {
+        *match &*vote.vote {
+            "yes" => &mut counts.yes,
+            "no" => &mut counts.no,
+            "silent" => &mut counts.silent,
+            _ => &mut counts.untold,
+        } += 1;
+        if vote.is_against() && counts.against.len() < MAX_OBJECTOR_NAMES {
+            counts.against.push(vote.node.clone());
         }
     }
+    counts
 }
 
 /// Checks the length of a message.
@@ -106,15 +65,15 @@ pub(super) async fn between(store: &Store, after: Revision, to: Revision) -> Has
             let Some(value) = change.after.map(|entry| entry.value) else { continue };
             match change.key.as_str() {
                 BUNDLE_KEY => bundles.extend(Some(change.revision).zip(serde_json::from_slice(&value).ok())),
-                NUMBERS_KEY => numbers.extend(serde_json::from_slice::<Value>(&value)),
+                NUMBERS_KEY => numbers.extend(serde_json::from_slice::<ChangeNumbers>(&value)),
                 _ => {}
             }
         }
     }
     for numbers in numbers {
-        let revision = Revision(numbers["revision"].as_u64().unwrap_or_default());
+        let revision = Revision(numbers.revision);
         if let Some(bundle) = bundles.get_mut(&revision) {
-            bundle.numbers = numbers;
+            bundle.numbers = Some(numbers);
         }
     }
     bundles
@@ -125,6 +84,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::json::parsed;
 
     #[test]
     fn votes_are_counted_and_dissenting_nodes_are_named_without_their_reasons() {
@@ -133,8 +93,8 @@ mod tests {
             json!({ "node": "a", "vote": "yes" }),
             json!({ "node": "b", "vote": "no", "reason": "x: secret" }),
         ];
-        let mut bundle = ChangeNote::default();
-        bundle.count_votes(&votes.into_iter().chain(many).collect());
+        let votes: Vec<Vote> = parsed(&votes.into_iter().chain(many).collect());
+        let bundle = ChangeNote { votes: count_votes(&votes), ..ChangeNote::default() };
         let serialized = serde_json::to_string(&bundle).unwrap();
         assert!(
             serialized.contains("\"yes\":1,\"no\":1,\"silent\":30,\"untold\":0,\"against\":[\"b\",\"n0\""),

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
-
 use super::{Entries, history, plan::ExtraWrite};
+use crate::json::sorted;
 use outrigger_admin::Problem;
+use outrigger_api::shared::EntryConflict;
 use outrigger_store::{Level, Readable as _, Scan, Store};
 use outrigger_store_core::key::{Key, Revision};
 
@@ -116,7 +116,7 @@ impl EntryOwnership {
         if is_same && !is_changed && !revisions.any(is_newer) {
             return None;
         }
-        let value = Value::from_iter(desired.iter().copied()).to_string();
+        let value = sorted(desired).to_string();
         Some(ExtraWrite { key: self.key.clone(), value: value.into(), prev_revision: self.own.applied_at })
     }
 
@@ -138,8 +138,8 @@ impl Conflict {
         Self { key, reason }
     }
 
-    pub(super) fn to_json(&self) -> Value {
-        json!({ "key": self.key, "reason": self.reason })
+    pub(super) fn to_document(&self) -> EntryConflict {
+        EntryConflict { key: self.key.as_str().to_owned(), reason: self.reason.clone() }
     }
 
     /// Text for the response and the audit log; does not quote the entry.

@@ -5,15 +5,10 @@ use std::{collections::HashSet, sync::Arc};
 
 use bytes::Bytes;
 use http::StatusCode;
-use serde_json::{Value, json};
 
-use super::{
-    Entries,
-    bundle::{BUNDLE_KEY, ChangeNote},
-    json::difference,
-};
+use super::{Entries, bundle::BUNDLE_KEY, documents::difference};
 use outrigger_admin::{Backend, Problem, await_applied, kv::with_timeout_or};
-use outrigger_api::API;
+use outrigger_api::shared::{ChangeNote, SharedChange};
 use outrigger_rt::clock;
 use outrigger_store::{Store, StoreError, Transactional as _};
 use outrigger_store_core::{
@@ -82,16 +77,13 @@ impl Plan {
         &self,
         backend: &Arc<dyn Backend>,
         store: &Store,
-        document: &mut Value,
+        document: &mut SharedChange,
         (extra, bundle): (Option<ExtraWrite>, &ChangeNote),
     ) -> Result<Revision, Problem> {
         let started = clock::now();
         let revision = transact(store, self.transaction(extra, bundle)).await?;
-        document["applied"] = true.into();
-        document["written"] = revision.0.into();
-        if let Some(pending) = await_applied::wait(backend, revision, started).await {
-            document["pending"] = pending.into();
-        }
+        (document.applied, document.written) = (true, Some(revision.0));
+        document.pending = await_applied::wait(backend, revision, started).await;
         Ok(revision)
     }
 
@@ -122,15 +114,14 @@ impl Plan {
         transaction
     }
 
-    pub(super) fn to_json(&self, kind: &str) -> Value {
+    /// The differences, as a change that is not applied yet.
+    pub(super) fn to_document(&self) -> SharedChange {
         let item = |key: &Key| difference(key, self.current.items.get(key), self.target.items.get(key));
-        json!({
-            "apiVersion": API,
-            "kind": kind,
-            "revision": self.current.revision,
-            "applied": false,
-            "items": self.keys.iter().map(item).collect::<Vec<_>>(),
-        })
+        SharedChange {
+            revision: self.current.revision.0,
+            items: self.keys.iter().map(item).collect(),
+            ..SharedChange::default()
+        }
     }
 }
 

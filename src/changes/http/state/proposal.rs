@@ -6,20 +6,20 @@ use std::sync::Arc;
 use http::Request;
 use hyper::body::Incoming;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 
 use super::{
-    bundle::ChangeNote,
+    bundle::count_votes,
     ownership::Conflict,
     plan::{ExtraWrite, Plan},
     rollout::PreparedRollout,
     with_timeout,
 };
 use outrigger_admin::{
-    Backend, Problem,
+    Backend, Problem, VoteResult,
     body::{parse, read_escaped_body},
     response::{self, AdminResponse},
 };
+use outrigger_api::shared::{ChangeNote, SharedChange, SharedRevert, Vote};
 use outrigger_store::Store;
 use outrigger_store_core::key::Key;
 
@@ -57,7 +57,7 @@ pub(super) struct Proposal {
     /// Note for the history.
     pub(super) bundle: ChangeNote,
     /// The response.
-    pub(super) document: Value,
+    pub(super) document: SharedChange,
     /// The rollout that brings the change to the sidecars in rings; `None` changes all at once.
     pub(super) start: Option<PreparedRollout>,
     pub(super) mode: ApplyMode,
@@ -89,46 +89,54 @@ impl Proposal {
         let Self { plan, extra, conflicts, mut bundle, mut document, start, mode } = self;
         let (entries, changed) = plan.result_entries();
         // The error quotes entries, but the audit log contains only keys.
-        let checked = match Arc::clone(backend).check_all_shared(entries.clone(), changed.clone()).await {
-            Ok(checked) => checked,
+        document.warnings = match Arc::clone(backend).check_all_shared(entries.clone(), changed.clone()).await
+        {
+            Ok(warnings) => warnings,
             Err(problem) => return Ok((problem.to_response(), "rejected by this sidecar".to_owned())),
         };
-        if !checked["warnings"].is_null() {
-            document["warnings"] = checked["warnings"].clone();
-        }
         if plan.keys.is_empty() && extra.is_none() {
-            return Ok((response::ok(&document), "no changes".to_owned()));
+            return Ok((respond(document, &bundle), "no changes".to_owned()));
         }
         if !conflicts.is_empty() {
             if mode == ApplyMode::IfAgreed {
                 return Err(conflict_problem(&conflicts));
             }
-            document["conflicts"] = conflicts.iter().map(Conflict::to_json).collect();
+            document.conflicts = conflicts.iter().map(Conflict::to_document).collect();
         }
-        let mut own_vote = Value::Null;
+        let mut sidecars = Vec::new();
         if !plan.keys.is_empty() {
-            let mut poll = Arc::clone(backend).vote(entries, changed).await?;
-            own_vote = poll["own"].take();
-            ["votes", "not_asked", "effect"].into_iter().for_each(|key| document[key] = poll[key].take());
+            let VoteResult { poll, own_node, is_concerned } =
+                Arc::clone(backend).vote(entries, changed).await?;
+            sidecars.extend(poll.votes.iter().map(|vote| (vote.node.clone(), vote.concerned)));
+            sidecars.push((own_node, is_concerned));
+            document.poll = Some(poll);
         }
-        let objections = collect_objections(&document["votes"]);
+        let objections = collect_objections(document.votes());
         match mode {
-            ApplyMode::DryRun => return Ok((response::ok(&document), "tried".to_owned())),
+            ApplyMode::DryRun => return Ok((respond(document, &bundle), "tried".to_owned())),
             ApplyMode::IfAgreed if !objections.is_empty() => {
-                return Ok(rejection(&objections, document["votes"].take()));
+                return Ok(rejection(&objections, document.votes()));
             }
             ApplyMode::IfAgreed | ApplyMode::Force => {}
         }
-        bundle.count_votes(&document["votes"]);
+        bundle.votes = count_votes(document.votes());
         (bundle.entries, bundle.forced) = (plan.keys.len(), mode == ApplyMode::Force);
         let (revision, prefix) = match start {
             Some(start) => {
-                (start.begin(backend, store, (&mut document, &own_vote), &bundle).await?, "rollout from ")
+                (start.begin(backend, store, (&mut document, &sidecars), &bundle).await?, "rollout from ")
             }
             None => (plan.commit(backend, store, &mut document, (extra, &bundle)).await?, ""),
         };
         let keys: Vec<&str> = plan.keys.iter().map(Key::as_str).collect();
-        Ok((response::ok(&document), format!("{prefix}revision {revision}: {}", keys.join(", "))))
+        Ok((respond(document, &bundle), format!("{prefix}revision {revision}: {}", keys.join(", "))))
+    }
+}
+
+/// Responds with the result of an apply, or of a revert if the note has a target revision.
+fn respond(change: SharedChange, note: &ChangeNote) -> AdminResponse {
+    match note.to {
+        Some(to) => response::document(&SharedRevert { to, change }),
+        None => response::document(&change),
     }
 }
 
@@ -136,8 +144,8 @@ fn conflict_problem(conflicts: &[Conflict]) -> Problem {
     let lines: Vec<String> = conflicts.iter().map(Conflict::describe).collect();
     let detail =
         format!("nothing was changed because of conflicts (use `force` to override): {}", lines.join("; "));
-    let document: Value = conflicts.iter().map(Conflict::to_json).collect();
-    Problem::conflict(detail).with("conflicts", document)
+    let items: Vec<_> = conflicts.iter().map(Conflict::to_document).collect();
+    Problem::conflict(detail).with_conflicts(items)
 }
 
 /// A sidecar that objects to the change, with its reason.
@@ -146,20 +154,21 @@ struct Objection {
     reason: String,
 }
 
-fn collect_objections(votes: &Value) -> Vec<Objection> {
-    let items = votes.as_array().into_iter().flatten();
-    let negative = items.filter(|vote| matches!(vote["vote"].as_str(), Some("no" | "silent")));
-    let text = |value: &Value| value.as_str().unwrap_or("no reason given").trim().to_owned();
-    negative.map(|vote| Objection { node: text(&vote["node"]), reason: text(&vote["reason"]) }).collect()
+fn collect_objections(votes: &[Vote]) -> Vec<Objection> {
+    let objection = |vote: &Vote| Objection {
+        node: vote.node.clone(),
+        reason: vote.reason.as_deref().unwrap_or("no reason given").trim().to_owned(),
+    };
+    votes.iter().filter(|vote| vote.is_against()).map(objection).collect()
 }
 
 /// Rejects the change. The reasons quote entries, so they are in the response but not in the audit log.
-fn rejection(objections: &[Objection], votes: Value) -> AuditedResponse {
+fn rejection(objections: &[Objection], votes: &[Vote]) -> AuditedResponse {
     let summary = "nothing was changed, because some sidecars reject it";
     let reasons: Vec<String> = objections.iter().map(|one| format!("{}: {}", one.node, one.reason)).collect();
     let nodes: Vec<&str> = objections.iter().map(|one| &*one.node).collect();
     let problem = Problem::conflict(format!("{summary}: {}", reasons.join("; ")));
-    (problem.with("votes", votes).to_response(), format!("{summary}: {}", nodes.join(", ")))
+    (problem.with_votes(votes.to_vec()).to_response(), format!("{summary}: {}", nodes.join(", ")))
 }
 
 #[cfg(test)]
@@ -168,6 +177,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::json::parsed;
     use outrigger_admin::response::Detail;
 
     #[test]
@@ -178,9 +188,10 @@ mod tests {
             { "node": "c", "vote": "silent", "reason": "no answer in time" },
             { "node": "d", "vote": "untold" },
         ]);
+        let votes: Vec<Vote> = parsed(&votes);
         let against = collect_objections(&votes);
         assert_eq!(against.iter().map(|one| &*one.node).collect::<Vec<_>>(), ["b", "c"]);
-        let (handle, logged) = rejection(&against, votes);
+        let (handle, logged) = rejection(&against, &votes);
         assert_eq!(handle.status(), StatusCode::CONFLICT);
         let document = &handle.extensions().get::<Detail>().unwrap().0;
         assert!(document.ends_with("reject it: b: OR201: no `x`; c: no answer in time"), "{document}");

@@ -5,44 +5,21 @@ use std::{collections::HashSet, sync::Arc};
 
 use http::Request;
 use hyper::body::Incoming;
-use serde::Deserialize;
 
 use super::{
-    Entries, Moment,
-    bundle::{self, ChangeNote},
-    entries, history,
+    Entries, Moment, bundle, entries, history,
     plan::Plan,
     proposal::{self, ApplyMode, Proposal},
     resolve,
 };
 use outrigger_admin::{Backend, Problem, response::AdminResponse};
+use outrigger_api::shared::{ChangeNote, RevertRequest};
 use outrigger_store::Store;
 use outrigger_store_core::key::{Key, Revision};
 use outrigger_types::RecordKind;
 
 const EXPECTED: &str =
     "{\"revision\": 17}, optionally with `only`, `if_revision`, `message`, `dry_run` and `force`";
-
-/// Body of the request.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RevertRequest {
-    /// The revision to revert to.
-    revision: u64,
-    /// Keys, or prefixes that end with a slash; empty for all entries.
-    #[serde(default)]
-    only: Vec<String>,
-    /// Fails if any of the entries was changed after this revision.
-    if_revision: Option<u64>,
-    /// Reason for the change, for the history.
-    message: Option<String>,
-    /// Only reports the effect.
-    #[serde(default)]
-    dry_run: bool,
-    /// Reverts even if sidecars reject the change or do not respond.
-    #[serde(default)]
-    force: bool,
-}
 
 /// Handles the request.
 pub(super) async fn handle(
@@ -57,9 +34,7 @@ pub(super) async fn handle(
 async fn propose(store: &Store, request: RevertRequest) -> Result<Proposal, Problem> {
     let message = bundle::validate_message(request.message.as_ref())?;
     let plan = plan(store, &request).await?;
-    let mut document = plan.to_json("SharedRevert");
-    document["to"] = plan.target.revision.0.into();
-    let to = Some(plan.target.revision);
+    let (document, to) = (plan.to_document(), Some(plan.target.revision.0));
     let bundle = ChangeNote { order: "revert".to_owned(), message, to, ..ChangeNote::default() };
     let mode = ApplyMode::from_flags(request.dry_run, request.force);
     Ok(Proposal { plan, extra: None, conflicts: Vec::new(), bundle, document, start: None, mode })
@@ -98,7 +73,7 @@ async fn plan(store: &Store, request: &RevertRequest) -> Result<Plan, Problem> {
                 "`{}` was changed at revision {} by {}, after revision {seen}",
                 event.key, event.revision, event.author
             );
-            return Err(Problem::conflict(detail).with("revision", event.revision.0.into()));
+            return Err(Problem::conflict(detail).with_revision(event.revision.0));
         }
     }
     Ok(plan)

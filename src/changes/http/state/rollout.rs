@@ -4,56 +4,27 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use http::StatusCode;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 use xxhash_rust::xxh64::xxh64;
 
 use super::{
-    bundle::{BUNDLE_KEY, ChangeNote},
+    bundle::BUNDLE_KEY,
     ownership::Conflict,
     plan::{ExtraWrite, Plan, compare, put, transact},
 };
 use crate::{
     core::rollout::{RequestStats, Ring, Rollout, RolloutChange, RolloutState},
     http::canary::{ROLLOUTS, parse_millis},
+    json::sorted,
 };
-use outrigger_admin::{Backend, Problem, query::MAX_PAGE_SIZE};
+use outrigger_admin::{Backend, MinuteCounts, Problem, query::MAX_PAGE_SIZE};
+use outrigger_api::shared::{ChangeNote, RolloutRequest, RolloutStart, SharedChange};
 use outrigger_store::{Level, Readable as _, Scan, Store};
 use outrigger_store_core::{
     command::{MAX_OPERATIONS, Transaction},
     key::{Key, Revision},
     outcome::Versioned,
 };
-
-/// `rollout` in the body of an apply.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub(super) struct RolloutRequest {
-    /// Defaults to the owner.
-    name: Option<String>,
-    /// Numbers of sidecars, or shares such as `5%`.
-    rings: Vec<Value>,
-    /// Shortest time of a ring, such as `1m`.
-    every: String,
-    /// A percentage, such as `1%`.
-    max_error_rate: Value,
-    /// A duration, such as `300ms`.
-    max_p99: Option<String>,
-    min_requests: u64,
-}
-
-impl Default for RolloutRequest {
-    fn default() -> Self {
-        Self {
-            name: None,
-            rings: ["1", "5%", "50%", "100%"].map(Value::from).to_vec(),
-            every: "1m".to_owned(),
-            max_error_rate: "1%".into(),
-            max_p99: None,
-            min_requests: 100,
-        }
-    }
-}
 
 /// A rollout that is ready to start.
 pub(super) struct PreparedRollout {
@@ -67,7 +38,7 @@ pub(super) struct PreparedRollout {
 pub(super) enum RolloutDecision {
     Begin(Box<PreparedRollout>),
     /// The same rollout is already running.
-    Running(Value),
+    Running(RolloutStart),
 }
 
 /// Rollouts in the store, by key.
@@ -95,86 +66,88 @@ impl RolloutsByKey {
     }
 }
 
-impl RolloutRequest {
-    /// The key of the rollout.
-    pub(super) fn key(&self, store: &Store, owner: Option<&str>) -> Result<Key, Problem> {
-        if store.embedded().is_none() {
-            let detail = "rollouts require the embedded store; this sidecar uses another one";
-            return Err(Problem::conflict(detail));
-        }
-        let name = self
-            .name
-            .as_deref()
-            .or(owner)
-            .ok_or_else(|| Problem::bad_request("`rollout` requires a `name` or an `owner`"))?;
-        Key::new(&format!("{ROLLOUTS}{name}")).map_err(Problem::bad_request)
+/// The key of the rollout.
+pub(super) fn key(request: &RolloutRequest, store: &Store, owner: Option<&str>) -> Result<Key, Problem> {
+    if store.embedded().is_none() {
+        let detail = "rollouts require the embedded store; this sidecar uses another one";
+        return Err(Problem::conflict(detail));
     }
+    let name = request
+        .name
+        .as_deref()
+        .or(owner)
+        .ok_or_else(|| Problem::bad_request("`rollout` requires a `name` or an `owner`"))?;
+    Key::new(&format!("{ROLLOUTS}{name}")).map_err(Problem::bad_request)
+}
 
-    /// Decides what to do, given the `rollouts` rollouts. Adds a conflict if the same change was withdrawn under this name
-    /// before.
-    pub(super) fn plan(
-        &self,
-        (key, rollouts): (Key, &RolloutsByKey),
-        (plan, extra): (&Plan, Option<&ExtraWrite>),
-        conflicts: &mut Vec<Conflict>,
-    ) -> Result<RolloutDecision, Problem> {
-        let changes = changes(plan, extra)?;
-        if changes.len() > MAX_CHANGES {
-            let detail = format!("{} entries differ, but a rollout has at most {MAX_CHANGES}", changes.len());
-            return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
-        }
-        let texts: Vec<(&String, &Option<String>)> =
-            changes.iter().map(|(key, change)| (key, &change.text)).collect();
-        let mark = format!("{:016x}", xxh64(json!(texts).to_string().as_bytes(), 0));
-        let previous = rollouts.0.get(&key);
-        if let Some((_, same)) = previous.filter(|(_, previous)| previous.mark == mark) {
-            let reason = same.reason.as_deref().unwrap_or("it failed");
-            match same.state {
-                RolloutState::Running | RolloutState::Paused => {
-                    return Ok(RolloutDecision::Running(rollout_json(&key, same)));
-                }
-                RolloutState::Withdrawn => conflicts.push(Conflict::new(
-                    key.clone(),
-                    format!("the same change was withdrawn ({reason}); change it, or remove it with `outrigger rollout rm`"),
-                )),
-                RolloutState::Done => {}
+/// Decides what to do, given the stored `rollouts`. Adds a conflict if the same change was withdrawn under this name
+/// before.
+pub(super) fn decide(
+    request: &RolloutRequest,
+    (key, rollouts): (Key, &RolloutsByKey),
+    (plan, extra): (&Plan, Option<&ExtraWrite>),
+    conflicts: &mut Vec<Conflict>,
+) -> Result<RolloutDecision, Problem> {
+    let changes = changes(plan, extra)?;
+    if changes.len() > MAX_CHANGES {
+        let detail = format!("{} entries differ, but a rollout has at most {MAX_CHANGES}", changes.len());
+        return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
+    }
+    let texts: Vec<(&String, &Option<String>)> =
+        changes.iter().map(|(key, change)| (key, &change.text)).collect();
+    let mark = format!("{:016x}", xxh64(sorted(&texts).to_string().as_bytes(), 0));
+    let previous = rollouts.0.get(&key);
+    if let Some((_, same)) = previous.filter(|(_, previous)| previous.mark == mark) {
+        let reason = same.reason.as_deref().unwrap_or("it failed");
+        match same.state {
+            RolloutState::Running | RolloutState::Paused => {
+                return Ok(RolloutDecision::Running(same.to_start(name(&key), None)));
             }
+            RolloutState::Withdrawn => conflicts.push(Conflict::new(
+                key.clone(),
+                format!("the same change was withdrawn ({reason}); change it, or remove it with `outrigger rollout rm`"),
+            )),
+            RolloutState::Done => {}
         }
-        let rollout = self.rollout(changes, mark)?;
-        rollout.validate().map_err(Problem::bad_request)?;
-        let prev_revision = previous.map_or(Revision(0), |(revision, _)| *revision);
-        Ok(RolloutDecision::Begin(Box::new(PreparedRollout { key, prev_revision, rollout })))
     }
+    let rollout = new_rollout(request, changes, mark)?;
+    rollout.validate().map_err(Problem::bad_request)?;
+    let prev_revision = previous.map_or(Revision(0), |(revision, _)| *revision);
+    Ok(RolloutDecision::Begin(Box::new(PreparedRollout { key, prev_revision, rollout })))
+}
 
-    fn rollout(&self, changes: BTreeMap<String, RolloutChange>, mark: String) -> Result<Rollout, Problem> {
-        let as_text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        let rings = self.rings.iter().map(|ring| as_text(ring).parse::<Ring>().map_err(Problem::bad_request));
-        let rate = as_text(&self.max_error_rate);
-        let rate = rate.trim().trim_end_matches('%').trim_end().parse();
-        Ok(Rollout {
-            changes,
-            mark,
-            rings: rings.collect::<Result<_, _>>()?,
-            ring: 0,
-            sidecars: Vec::new(),
-            every_ms: parse_millis("every", &self.every)?,
-            max_error_percent: rate
-                .map_err(|_| Problem::bad_request("`max_error_rate` must be a percentage, such as `1%`"))?,
-            max_p99_ms: self.max_p99.as_deref().map(|text| parse_millis("max_p99", text)).transpose()?,
-            min_requests: self.min_requests,
-            before: RequestStats::default(),
-            passed: Vec::new(),
-            state: RolloutState::Running,
-            reason: None,
-            author: String::new(),
-            note: Value::Null,
-        })
-    }
+fn new_rollout(
+    request: &RolloutRequest,
+    changes: BTreeMap<String, RolloutChange>,
+    mark: String,
+) -> Result<Rollout, Problem> {
+    let as_text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let rings = request.rings.iter().map(|ring| as_text(ring).parse::<Ring>().map_err(Problem::bad_request));
+    let rate = as_text(&request.max_error_rate);
+    let rate = rate.trim().trim_end_matches('%').trim_end().parse();
+    Ok(Rollout {
+        changes,
+        mark,
+        rings: rings.collect::<Result<_, _>>()?,
+        ring: 0,
+        sidecars: Vec::new(),
+        every_ms: parse_millis("every", &request.every)?,
+        max_error_percent: rate
+            .map_err(|_| Problem::bad_request("`max_error_rate` must be a percentage, such as `1%`"))?,
+        max_p99_ms: request.max_p99.as_deref().map(|text| parse_millis("max_p99", text)).transpose()?,
+        min_requests: request.min_requests,
+        before: RequestStats::default(),
+        passed: Vec::new(),
+        state: RolloutState::Running,
+        reason: None,
+        author: String::new(),
+        note: Value::Null,
+    })
 }
 
 impl PreparedRollout {
-    /// Starts the rollout. The first sidecars apply the change as soon as they see it. `document` has the votes of the
-    /// other sidecars, and `own_vote` is that of this one. Adds the result to `document` and returns the revision.
+    /// Starts the rollout. The first sidecars apply the change as soon as they see it. `sidecars` has the name of each,
+    /// and whether the change affects it. Adds the result to `document` and returns the revision.
     ///
     /// # Errors
     /// Nothing has started, except perhaps after a timeout.
@@ -182,24 +155,21 @@ impl PreparedRollout {
         self,
         backend: &Arc<dyn Backend>,
         store: &Store,
-        (document, own_vote): (&mut Value, &Value),
+        (document, sidecars): (&mut SharedChange, &[(String, bool)]),
         bundle: &ChangeNote,
     ) -> Result<Revision, Problem> {
         let Self { key, prev_revision, mut rollout } = self;
         let stats = Arc::clone(backend).request_stats().await?;
         let minutes: BTreeMap<String, RequestStats> = stats
-            .as_object()
             .into_iter()
-            .flatten()
-            .filter_map(|(node, node_stats)| {
-                Some((node.clone(), serde_json::from_value(node_stats["minute"].clone()).ok()?))
+            .map(|(node, MinuteCounts { requests, errors, refused, waits })| {
+                (node, RequestStats { requests, errors, refused, waits })
             })
             .collect();
-        let votes = document["votes"].as_array().into_iter().flatten().chain([own_vote]);
-        rollout.sidecars = rollout_order(votes, &minutes, &rollout.mark);
+        rollout.sidecars = rollout_order(sidecars, &minutes, &rollout.mark);
         rollout.record_baseline(minutes.iter().map(|(node, minute)| (&**node, minute)));
         store.author().clone_into(&mut rollout.author);
-        rollout.note = json!(bundle);
+        rollout.note = sorted(bundle);
         let value = serde_json::to_vec(&rollout).map_err(Problem::bad_request)?;
         let note = rollout.history_entry(name(&key)).to_string().into_bytes();
         let entries =
@@ -216,23 +186,21 @@ impl PreparedRollout {
             otherwise: Vec::new(),
         };
         let revision = transact(store, transaction).await?;
-        document["rollout"] = rollout_json(&key, &rollout);
-        document["rollout"]["revision"] = revision.0.into();
+        document.rollout = Some(rollout.to_start(name(&key), Some(revision.0)));
         Ok(revision)
     }
 }
 
 /// Order in which sidecars get the change: only those that it affects, and first those with traffic, which show its
 /// effect.
-fn rollout_order<'v>(
-    votes: impl Iterator<Item = &'v Value>,
+fn rollout_order(
+    sidecars: &[(String, bool)],
     minutes: &BTreeMap<String, RequestStats>,
     mark: &str,
 ) -> Vec<String> {
-    let (affected, others): (Vec<&Value>, Vec<&Value>) = votes.partition(|vote| vote["concerned"] != false);
+    let (affected, others): (Vec<_>, Vec<_>) = sidecars.iter().partition(|(_, is_affected)| *is_affected);
     let candidates = if affected.is_empty() { others } else { affected };
-    let mut nodes: Vec<String> =
-        candidates.iter().filter_map(|vote| vote["node"].as_str().map(str::to_owned)).collect();
+    let mut nodes: Vec<String> = candidates.iter().map(|(node, _)| node.clone()).collect();
     nodes.sort_by_cached_key(|node| {
         let is_idle = minutes.get(node).is_none_or(|minute| minute.requests == 0);
         // Varies by change, so that not always the same sidecar comes first.
@@ -261,10 +229,6 @@ fn changes(plan: &Plan, extra: Option<&ExtraWrite>) -> Result<BTreeMap<String, R
     Ok(changes)
 }
 
-fn rollout_json(key: &Key, rollout: &Rollout) -> Value {
-    json!({ "name": name(key), "state": rollout.state, "sidecars": rollout.updated_sidecars() })
-}
-
 fn name(key: &Key) -> &str {
     key.as_str().strip_prefix(ROLLOUTS).unwrap_or_default()
 }
@@ -274,7 +238,11 @@ const MAX_CHANGES: usize = MAX_OPERATIONS - 2;
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::json::parsed;
+    use outrigger_api::shared::Vote;
 
     #[test]
     fn a_rollout_starts_with_affected_sidecars_that_have_traffic() {
@@ -287,11 +255,12 @@ mod tests {
             json!({ "node": "silent" }),
             json!({ "node": "busy", "concerned": true }),
         ];
+        let votes = votes.map(|vote| parsed::<Vote>(&vote)).map(|vote| (vote.node, vote.concerned));
         let minutes = minutes.into();
-        let nodes = rollout_order(votes.iter(), &minutes, "m");
+        let nodes = rollout_order(&votes, &minutes, "m");
         assert_eq!((&*nodes[0], nodes.len()), ("busy", 3));
         assert_eq!(
-            rollout_order(votes[..1].iter(), &minutes, "m"),
+            rollout_order(&votes[..1], &minutes, "m"),
             ["far"],
             "an unaffected sidecar must go first if it is the only one"
         );
@@ -302,7 +271,8 @@ mod tests {
         let read = |value: Value| -> Result<Rollout, String> {
             let candidates: RolloutRequest =
                 serde_json::from_value(value).map_err(|error| error.to_string())?;
-            candidates.rollout(BTreeMap::new(), String::new()).map_err(|problem| problem.detail().to_owned())
+            new_rollout(&candidates, BTreeMap::new(), String::new())
+                .map_err(|problem| problem.detail().to_owned())
         };
         let usual = read(json!({})).unwrap();
         assert_eq!((usual.every_ms, usual.max_error_percent, usual.rings.len()), (60_000, 1.0, 4));

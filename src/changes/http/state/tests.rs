@@ -116,8 +116,12 @@ async fn an_entry_created_and_deleted_within_a_diff_is_reported_as_same() {
 async fn sidecar_status_is_queried_for_one_entry_or_all() {
     let api = start_with(crate::http::handle).await;
     let body = api.get("/v1/state/sidecars?key=routes/a&revision=7&wait=300ms").await.json();
-    assert_eq!(body, json!({ "key": "routes/a", "revision": 7, "wait_ms": 300 }));
-    assert_eq!(api.get("/v1/state/sidecars").await.json()["wait_ms"], 2000);
+    // The fake backend reports the wait, in milliseconds, as `not_asked`.
+    assert_eq!(
+        body,
+        json!({ "apiVersion": "v1", "kind": "SidecarList", "key": "routes/a", "revision": 7, "not_asked": 300, "items": [] })
+    );
+    assert_eq!(api.get("/v1/state/sidecars").await.json()["not_asked"], 2000);
     for wrong in ["wait=61s", "revision=x", "kee=routes/a"] {
         assert_eq!(api.get(&format!("/v1/state/sidecars?{wrong}")).await.status, 400, "{wrong}");
     }

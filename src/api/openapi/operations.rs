@@ -1,0 +1,129 @@
+//! The operations of the admin API, with the types of their bodies. A test of `admin` compares them with its paths.
+
+use super::{JSON, Operation};
+use crate::{shared::*, sidecar::*, store::*};
+
+pub(super) fn all() -> impl Iterator<Item = Operation> {
+    [sidecar(), entries(), changes(), store()].into_iter().flatten()
+}
+
+fn sidecar() -> Vec<Operation> {
+    vec![
+        get("/", "List all paths").returns::<Index>(),
+        get("/livez", "Check liveness").query(&["verbose"]).returns::<HealthReport>(),
+        get("/readyz", "Check readiness").query(&["verbose"]).returns::<HealthReport>(),
+        get("/metrics", "Read the metrics")
+            .returns_other("text/plain")
+            .returns_other("application/openmetrics-text"),
+        get("/v1/openapi.json", "Read this document").returns_other(JSON),
+        get("/v1/status", "Read the status").returns::<Status>(),
+        get("/v1/config", "Read the current configuration, without secrets").returns::<EffectiveConfig>(),
+        get("/v1/services", "List services and their endpoints").returns::<ServiceList>(),
+        get("/v1/certificates", "Read the certificates").returns::<Certificates>(),
+        post("/v1/certificates/renew", "Renew the certificates").returns::<Renewal>(),
+        get("/v1/members", "List the members of the mesh").returns::<MemberList>(),
+        get("/v1/keyring", "List the gossip keys").returns::<GossipKeyList>(),
+        post("/v1/keyring", "Change the gossip keys of all members")
+            .takes::<KeyringChange>()
+            .returns::<KeyringReport>(),
+        post("/v1/reload", "Reload the configuration").query(&["dry_run"]).returns::<ReloadReport>(),
+        get("/v1/log", "Read the log level").returns::<LogLevel>(),
+        put("/v1/log", "Set the log level").takes::<LogChange>().returns::<LogLevel>(),
+    ]
+}
+
+fn entries() -> Vec<Operation> {
+    let mut operations = vec![
+        get("/v1/routes", "List the routes in the order of evaluation").returns::<RouteList>(),
+        get("/v1/intentions", "List the access rules").returns::<IntentionList>(),
+        post("/v1/intentions", "Evaluate the access rules for a request")
+            .takes::<DryRunRequest>()
+            .returns::<DryRunReport>(),
+        get("/v1/policies", "List the policies of upstream services").returns::<PolicyList>(),
+        get("/v1/ratelimits", "List the rate limits").returns::<RateLimitList>(),
+    ];
+    for path in ["/v1/routes/{name}", "/v1/intentions/{name}", "/v1/policies/{name}", "/v1/ratelimits/{name}"]
+    {
+        let write =
+            put(path, "Write a shared entry, as in the configuration file").query(&["if_revision", "force"]);
+        operations.push(write.takes_text("application/yaml").takes_text(JSON).returns::<SharedEntry>());
+        operations
+            .push(delete(path, "Remove a shared entry").query(&["if_revision"]).returns::<SharedEntry>());
+    }
+    operations
+}
+
+fn changes() -> Vec<Operation> {
+    let (canary, rollout) = ("/v1/canaries/{name}", "/v1/rollouts/{name}");
+    let control = |path| {
+        post(path, "Pause, resume, promote or abort").takes::<ControlRequest>().returns::<SharedEntry>()
+    };
+    vec![
+        get("/v1/state", "Read the shared configuration, current or past")
+            .query(&["at"])
+            .returns::<SharedState>(),
+        get("/v1/state/diff", "Compare two revisions").query(&["from", "to"]).returns::<SharedDiff>(),
+        get("/v1/state/log", "List the latest changes").query(&["limit"]).returns::<SharedLog>(),
+        get("/v1/state/sidecars", "List what each sidecar applies")
+            .query(&["key", "revision", "wait"])
+            .returns::<SidecarList>(),
+        post("/v1/state/apply", "Change several entries atomically")
+            .takes::<ApplyRequest>()
+            .returns::<SharedChange>(),
+        post("/v1/state/revert", "Revert to a revision").takes::<RevertRequest>().returns::<SharedRevert>(),
+        get("/v1/canaries", "List the canaries").returns::<CanaryList>(),
+        put(canary, "Start the canary of a service")
+            .query(&["force"])
+            .takes::<StartRequest>()
+            .returns::<SharedEntry>(),
+        control(canary),
+        delete(canary, "Remove a canary").returns::<SharedEntry>(),
+        get("/v1/rollouts", "List the rollouts").returns::<RolloutList>(),
+        control(rollout),
+        delete(rollout, "Remove a rollout").returns::<SharedEntry>(),
+    ]
+}
+
+fn store() -> Vec<Operation> {
+    let (kv, lease) = ("/v1/kv", "/v1/kv/leases/{name}");
+    let order = |path, summary| post(path, summary).takes::<NodeBody>().returns::<StoreOrder>();
+    vec![
+        get(kv, "Read a key, list keys, or wait for changes")
+            .query(&["key", "prefix", "watch", "after", "limit", "wait", "level", "session"])
+            .returns::<KeyValue>()
+            .returns::<KeyValueList>()
+            .returns::<KeyChangeList>(),
+        put(kv, "Write a key").query(&["level", "session"]).takes::<Put>().returns::<WriteReport>(),
+        delete(kv, "Delete a key")
+            .query(&["key", "if_revision", "level", "session"])
+            .returns::<WriteReport>(),
+        post(kv, "Run a transaction").takes::<TransactionBody>().returns::<TransactionReport>(),
+        post("/v1/kv/leases", "Grant a lease").takes::<Grant>().returns::<Lease>(),
+        put(lease, "Keep a lease alive").returns::<Lease>(),
+        delete(lease, "Revoke a lease, and delete its keys").returns::<Lease>(),
+        get("/v1/raft", "Read the status of the store").returns::<StoreStatus>(),
+        get("/v1/raft/members", "List the servers of the store").returns::<StoreMemberList>(),
+        order("/v1/raft/add", "Add a server as a learner"),
+        order("/v1/raft/remove", "Remove a server permanently"),
+        order("/v1/raft/transfer-leader", "Transfer the leadership"),
+        get("/v1/raft/snapshot", "Download a backup")
+            .query(&["stale"])
+            .returns_other("application/octet-stream"),
+    ]
+}
+
+fn get(path: &'static str, summary: &'static str) -> Operation {
+    Operation::new("get", path, summary)
+}
+
+fn put(path: &'static str, summary: &'static str) -> Operation {
+    Operation::new("put", path, summary)
+}
+
+fn post(path: &'static str, summary: &'static str) -> Operation {
+    Operation::new("post", path, summary)
+}
+
+fn delete(path: &'static str, summary: &'static str) -> Operation {
+    Operation::new("delete", path, summary)
+}

@@ -1,0 +1,108 @@
+//! Canaries.
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::StepProgress;
+use crate::Document;
+
+/// A canary to start.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct StartRequest {
+    /// Service of the new version.
+    pub to: String,
+    /// Percentage of requests for the new version in each step.
+    #[serde(default = "default_steps")]
+    pub steps: Vec<u8>,
+    /// Shortest time of a step, such as `5m`.
+    #[serde(default = "default_every")]
+    pub every: String,
+    /// Maximum percentage of failed requests.
+    #[serde(default = "default_max_error_percent")]
+    pub max_error_percent: f64,
+    /// Maximum 99th percentile of the response time, such as `300ms`.
+    pub max_p99: Option<String>,
+    /// Minimum number of requests before a step can succeed.
+    #[serde(default = "default_min_requests")]
+    pub min_requests: u64,
+}
+
+/// All canaries.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct CanaryList {
+    /// The canaries, by service.
+    pub items: Vec<CanaryItem>,
+}
+
+impl Document for CanaryList {
+    const KIND: Option<&'static str> = Some("CanaryList");
+}
+
+/// A canary.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct CanaryItem {
+    /// The entry as it is in the store, where anything may have been written.
+    #[serde(flatten)]
+    #[cfg_attr(test, schemars(with = "CanarySettings"))]
+    pub stored: Map<String, Value>,
+    /// The service whose requests are shifted.
+    pub service: String,
+    /// Revision of the entry.
+    pub revision: u64,
+    /// Progress of the current step.
+    pub progress: Option<StepProgress>,
+}
+
+impl CanaryItem {
+    /// The fields of the entry; none if it is invalid.
+    pub fn settings(&self) -> CanarySettings {
+        CanarySettings::deserialize(&self.stored).unwrap_or_default()
+    }
+}
+
+/// The entry of a canary.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct CanarySettings {
+    /// Service of the new version.
+    pub to: String,
+    /// Percentage of requests that the new version receives now.
+    pub percent: Option<u64>,
+    /// Percentages of the steps, ascending.
+    pub steps: Vec<u8>,
+    /// Minimum duration of a step.
+    pub every_ms: u64,
+    /// Maximum percentage of failed requests.
+    pub max_error_percent: f64,
+    /// Maximum 99th percentile of the response time.
+    pub max_p99_ms: Option<u64>,
+    /// Minimum number of requests before a step can succeed.
+    pub min_requests: u64,
+    /// `running`, `paused`, `promoted` or `rolled_back`.
+    pub state: String,
+    /// Reason for the state.
+    pub reason: Option<String>,
+}
+
+fn default_steps() -> Vec<u8> {
+    vec![1, 10, 50, 100]
+}
+
+fn default_every() -> String {
+    "5m".to_owned()
+}
+
+const fn default_max_error_percent() -> f64 {
+    1.0
+}
+
+const fn default_min_requests() -> u64 {
+    100
+}

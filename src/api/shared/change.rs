@@ -1,0 +1,147 @@
+//! Changes of several entries in one transaction: apply and revert.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::{EntryDifference, Poll, RolloutRequest, RolloutStart};
+use crate::Document;
+
+/// Entries to apply.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ApplyRequest {
+    /// Texts by key, such as `routes/shop`.
+    pub entries: BTreeMap<String, String>,
+    /// Owner of the entries. Entries of its last apply that are missing here are deleted.
+    pub owner: Option<String>,
+    /// Reason for the change, for the history.
+    pub message: Option<String>,
+    /// Starts a rollout: a few sidecars get the change first, and the others if it does no harm.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "rollout_object")]
+    pub rollout: Option<RolloutRequest>,
+    /// Only reports the effect.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// Applies the change even if sidecars reject it or do not respond, or if the entries belong to others.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// A revision to go back to.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RevertRequest {
+    /// The revision to revert to.
+    pub revision: u64,
+    /// Keys, or prefixes that end with a slash; empty for all entries.
+    #[serde(default)]
+    pub only: Vec<String>,
+    /// Fails if any of the entries was changed after this revision.
+    pub if_revision: Option<u64>,
+    /// Reason for the change, for the history.
+    pub message: Option<String>,
+    /// Only reports the effect.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// Reverts even if sidecars reject the change or do not respond.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// The result of a change of several entries, or of its dry run.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct SharedChange {
+    /// The revision that the change was compared with.
+    pub revision: u64,
+    /// The entries that differ.
+    pub items: Vec<EntryDifference>,
+    /// Whether the entries were written.
+    pub applied: bool,
+    /// Revision of the write.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub written: Option<u64>,
+    /// Why this sidecar does not apply the write yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pending: Option<String>,
+    /// Warnings about the entries, as text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warnings: Option<String>,
+    /// Conflicts that a dry run found, or that `force` overrode.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub conflicts: Vec<EntryConflict>,
+    /// The votes, if any entry differs.
+    #[serde(flatten)]
+    pub poll: Option<Poll>,
+    /// The rollout that brings the change to the sidecars.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rollout: Option<RolloutStart>,
+}
+
+impl Document for SharedChange {
+    const KIND: Option<&'static str> = Some("SharedChange");
+}
+
+impl SharedChange {
+    /// The votes of the other sidecars.
+    pub fn votes(&self) -> &[super::Vote] {
+        self.poll.as_ref().map_or(&[], |poll| &poll.votes)
+    }
+}
+
+/// The result of a revert, or of its dry run.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct SharedRevert {
+    /// The target revision.
+    pub to: u64,
+    /// The change that leads to it.
+    #[serde(flatten)]
+    pub change: SharedChange,
+}
+
+impl Document for SharedRevert {
+    const KIND: Option<&'static str> = Some("SharedRevert");
+}
+
+/// Why an entry must not be changed.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct EntryConflict {
+    /// Key of the entry.
+    pub key: String,
+    /// The reason; it does not quote the entry.
+    pub reason: String,
+}
+
+/// Reads `rollout`. Without this, serde would take a list for the values of its keys.
+fn rollout_object<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<RolloutRequest>, D::Error> {
+    let keys = Option::<Map<String, Value>>::deserialize(deserializer)?;
+    keys.map(|keys| serde_json::from_value(keys.into()).map_err(serde::de::Error::custom)).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rollout_is_an_object() {
+        let read = |rollout: &str| {
+            let request = serde_json::from_str::<ApplyRequest>(&format!(
+                r#"{{"entries": {{}}, "rollout": {rollout}}}"#
+            ));
+            request.ok().map(|request| request.rollout.is_some())
+        };
+        assert_eq!(["{}", "null", "[]"].map(read), [Some(true), Some(false), None]);
+    }
+}

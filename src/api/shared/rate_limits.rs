@@ -1,0 +1,62 @@
+//! Rate limits.
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::{ListStatus, ListedEntry};
+use crate::Document;
+
+/// The rate limits that a sidecar knows.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct RateLimitList {
+    /// Limits of this service, then those of others.
+    pub items: Vec<RateLimitItem>,
+    /// Service of the sidecar.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
+    /// Revision and rejected entries.
+    #[serde(flatten)]
+    pub status: Option<ListStatus>,
+}
+
+impl Document for RateLimitList {
+    const KIND: Option<&'static str> = Some("RateLimitList");
+}
+
+/// A rate limit.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct RateLimitItem {
+    /// Name and origin.
+    #[serde(flatten)]
+    pub entry: ListedEntry,
+    /// The rate, such as `100/s`.
+    pub rate: Option<String>,
+    /// What is counted separately.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<RateLimitKey>,
+    /// The limited services.
+    pub destination: String,
+    /// Its other keys, as in the effective configuration.
+    #[serde(flatten)]
+    pub settings: Map<String, Value>,
+}
+
+/// What a rate limit counts separately.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(untagged, deny_unknown_fields)]
+pub enum RateLimitKey {
+    /// A property of requests, such as `route`.
+    Property(String),
+    /// The values of a header.
+    Header {
+        /// Name of the header.
+        header: String,
+    },
+    /// Any other key, as in the effective configuration.
+    Other(Value),
+}

@@ -1,0 +1,58 @@
+//! Which sidecars apply the shared configuration.
+
+use serde::{Deserialize, Serialize};
+
+use crate::Document;
+
+/// Status of the shared configuration on all sidecars.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct SidecarList {
+    /// The entry that was asked about; null for all.
+    pub key: Option<String>,
+    /// The revision that was waited for.
+    pub revision: u64,
+    /// Number of sidecars that were not asked, because there are too many.
+    pub not_asked: usize,
+    /// The sidecars, by node.
+    pub items: Vec<SidecarStanding>,
+}
+
+impl Document for SidecarList {
+    const KIND: Option<&'static str> = Some("SidecarList");
+}
+
+/// Status of the shared configuration on one sidecar.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct SidecarStanding {
+    /// Name of the sidecar.
+    pub node: String,
+    /// Its service.
+    pub service: String,
+    /// `current`, `behind`, `silent`, `untold` or `no_store`; for one entry also `applied`, `elsewhere`, `quarantined` or `absent`.
+    pub state: String,
+    /// The revision that it applies, if it responded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
+    /// The entries that it rejects, if it responded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub left_out: Option<Vec<LeftOutEntry>>,
+    /// Why it rejects the entry, or did not respond.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}
+
+/// An entry that a sidecar rejects.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct LeftOutEntry {
+    /// Key of the entry.
+    pub key: String,
+    /// Revision of the entry.
+    pub revision: u64,
+    /// The first error, in one line.
+    pub reason: String,
+}

@@ -1,0 +1,88 @@
+//! The votes of the sidecars on a change, and its predicted effect on requests.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// What the sidecars say about a change.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Poll {
+    /// Votes of the other sidecars, by node.
+    pub votes: Vec<Vote>,
+    /// Number of sidecars that were not asked, because there are too many.
+    pub not_asked: usize,
+    /// The effect on recent requests, for a change of routes.
+    pub effect: Option<TrafficEffect>,
+}
+
+/// The vote of a sidecar.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Vote {
+    /// Name of the sidecar.
+    pub node: String,
+    /// Its service.
+    pub service: String,
+    /// `yes`, `no`, `silent` (no response) or `untold` (an older version).
+    pub vote: String,
+    /// Why it does not agree.
+    pub reason: Option<String>,
+    /// Whether the change affects the sidecar.
+    #[serde(default = "assume_concerned")]
+    pub concerned: bool,
+}
+
+impl Vote {
+    /// Whether the sidecar accepts the change.
+    pub fn is_yes(&self) -> bool {
+        self.vote == "yes"
+    }
+
+    /// Whether the vote prevents a change that is not forced.
+    pub fn is_against(&self) -> bool {
+        matches!(&*self.vote, "no" | "silent")
+    }
+}
+
+/// Where recent requests would go with the new routes. Counts are rounded to a tenth.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct TrafficEffect {
+    /// Number of sidecars that replayed their requests.
+    pub sidecars: usize,
+    /// All replayed requests.
+    pub requests: f64,
+    /// The requests by their current destination.
+    pub items: Vec<TrafficShift>,
+    /// Criteria of the new routes that were not recorded with the requests.
+    pub unseen: Vec<String>,
+}
+
+/// The new destinations of requests with the same current one.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct TrafficShift {
+    /// The current destination: `service`, `answered`, `passed_on` or `no_route`.
+    pub from: String,
+    /// The service, if `from` is `service`.
+    pub service: Option<String>,
+    /// All of these requests.
+    pub requests: f64,
+    /// Those that would go to a service, by service.
+    pub to: BTreeMap<String, f64>,
+    /// Those that would get a response from their sidecar.
+    pub answered: f64,
+    /// Those that would pass through without a route.
+    pub passed_on: f64,
+    /// Those that would match no route.
+    pub no_route: f64,
+}
+
+const fn assume_concerned() -> bool {
+    true
+}

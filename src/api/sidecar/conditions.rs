@@ -1,0 +1,50 @@
+//! Problems that a sidecar has detected, and their effect.
+
+use serde::{Deserialize, Serialize};
+
+/// A problem that holds now.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Condition {
+    /// Name in alerts, logs and documentation.
+    pub name: String,
+    /// `error`, `warning` or `note`.
+    pub severity: String,
+    /// The answers that it affects: `inbound`, `outbound`, `shared`.
+    pub concerns: Vec<String>,
+    /// The affected object; null if the condition can only hold once.
+    pub subject: Option<String>,
+    /// Description of the problem.
+    pub text: String,
+    /// How to fix it.
+    pub remedy: String,
+    /// When it began (RFC 3339).
+    pub since: String,
+}
+
+/// A condition without its details.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ConditionName {
+    /// Name in alerts, logs and documentation.
+    pub name: String,
+    /// `error`, `warning` or `note`.
+    pub severity: String,
+    /// When it began (RFC 3339).
+    pub since: String,
+}
+
+/// The most important questions, each answered with `yes`, `partly` or `no`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Answers {
+    /// Whether clients can reach the application.
+    pub inbound: String,
+    /// Whether the application can reach its services.
+    pub outbound: String,
+    /// Whether the shared state is safe; null without a store.
+    pub shared: Option<String>,
+}

@@ -1,0 +1,92 @@
+//! Members of the mesh, as seen by one sidecar: `/v1/members`.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::Document;
+
+/// All known members.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct MemberList {
+    /// Sorted by name; those without a known name come last.
+    pub items: Vec<MeshMember>,
+    /// ID of this sidecar.
+    pub own: Option<String>,
+    /// Increases with each change of the list.
+    pub revision: u64,
+    /// From 0 to 8; above 0, this sidecar is slow or loses packets.
+    pub health_score: u8,
+    /// Whether most members were lost at once.
+    pub isolated: bool,
+}
+
+impl Document for MemberList {
+    const KIND: Option<&'static str> = Some("MemberList");
+}
+
+/// A member. The fields that it publishes itself are null until they have arrived.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct MeshMember {
+    /// Its ID.
+    pub id: String,
+    /// Its gossip address.
+    pub address: String,
+    /// `alive`, `suspect`, `dead` or `left`.
+    pub state: String,
+    /// Time in this state.
+    pub since_seconds: f64,
+    /// Increases when it refutes a suspicion.
+    pub incarnation: u32,
+    /// Increases with each start.
+    pub generation: u64,
+    /// Whether its state is confirmed.
+    pub confirmed: bool,
+    /// Whether it gets traffic: `yes`, `thinned`, `last_resort` or `no`.
+    pub routable: String,
+    /// Names or IDs of the members that suspect it.
+    pub accusers: Vec<String>,
+    /// Round-trip time of probes, if measured.
+    pub round_trip_seconds: Option<f64>,
+    /// Its name.
+    pub node: Option<String>,
+    /// Its service.
+    pub service: Option<String>,
+    /// Its address for requests, if it takes any.
+    pub endpoint: Option<String>,
+    /// Its zone.
+    pub zone: Option<String>,
+    /// Release of its sidecar.
+    pub version: Option<String>,
+    /// Its tags.
+    pub tags: Option<BTreeMap<String, String>>,
+    /// Its weight in load balancing.
+    pub weight: Option<u16>,
+    /// Health of its application: `unchecked`, `healthy` or `unhealthy`.
+    pub health: Option<String>,
+    /// Whether it is shutting down.
+    pub draining: Option<bool>,
+    /// The load that it reports.
+    pub load: Option<u8>,
+}
+
+/// Number of members by state.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct MemberCounts {
+    /// They respond.
+    pub alive: usize,
+    /// They have stopped responding.
+    pub suspect: usize,
+    /// They were declared dead.
+    pub dead: usize,
+    /// They left gracefully.
+    pub left: usize,
+    /// Whether most members were lost at once.
+    pub isolated: bool,
+}
