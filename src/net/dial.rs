@@ -188,11 +188,10 @@ fn configure_stream(stream: TcpStream) -> io::Result<Stream> {
 
 #[cfg(test)]
 mod tests {
+    use outrigger_testkit::{LIMIT, Need, free_address, has};
     use tokio::net::TcpListener;
 
     use super::*;
-
-    const LIMIT: Duration = Duration::from_secs(10);
 
     async fn listener(address: &str) -> (TcpListener, EndpointAddress) {
         let listener = TcpListener::bind(address).await.unwrap();
@@ -210,8 +209,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_second_address_is_used_if_the_first_refuses() {
-        let (closed, first) = listener("127.0.0.1:0").await;
-        drop(closed);
+        let first = EndpointAddress::Tcp(free_address());
         let (two, second) = listener("127.0.0.2:0").await;
         let (dialed, accepted) = tokio::join!(dial_happy_eyeballs(&first, &second, LIMIT), two.accept());
         assert!(dialed.is_ok() && accepted.is_ok());
@@ -221,7 +219,10 @@ mod tests {
     async fn connections_from_a_range_of_ports_share_it_and_keep_to_it() {
         let ports = 61000..=61999;
         for ip in ["127.0.0.1:0", "[::1]:0"] {
-            let Ok(listener) = TcpListener::bind(ip).await else { continue };
+            if ip.starts_with('[') && !has(Need::Ipv6) {
+                continue;
+            }
+            let listener = TcpListener::bind(ip).await.unwrap();
             let address = listener.local_addr().unwrap();
             let mut open = Vec::new();
             for _ in 0..100 {
@@ -237,7 +238,10 @@ mod tests {
     #[tokio::test]
     async fn dialing_loopback_as_remote_uses_a_non_loopback_source_if_one_exists() {
         for ip in ["127.0.0.1:0", "[::1]:0"] {
-            let Ok(listener) = TcpListener::bind(ip).await else { continue };
+            if ip.starts_with('[') && !has(Need::Ipv6) {
+                continue;
+            }
+            let listener = TcpListener::bind(ip).await.unwrap();
             let address = listener.local_addr().unwrap();
             let to = EndpointAddress::Tcp(address);
             let (dialed, accepted) = tokio::join!(dial_as_remote(&to, LIMIT), listener.accept());
@@ -249,8 +253,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_refused_connection_reports_its_cause() {
-        let (closed, first) = listener("127.0.0.1:0").await;
-        drop(closed);
+        let first = EndpointAddress::Tcp(free_address());
         let Err(DialError::Refused(error)) = dial(&first, LIMIT).await else {
             panic!("the connection must be refused")
         };

@@ -130,6 +130,8 @@ fn bind_one(
 
 #[cfg(test)]
 mod tests {
+    use outrigger_testkit::{Need, has};
+
     use super::*;
 
     #[test]
@@ -145,7 +147,9 @@ mod tests {
     fn only_loopback_and_ipv4_wildcard_addresses_also_bind_the_other_family() {
         for (address, other) in [("127.0.0.1:0", "::1"), ("0.0.0.0:0", "::"), ("[::1]:0", "127.0.0.1")] {
             // A machine without IPv6 returns no sockets, and no error.
-            for socket in bind_other_family(address.parse().unwrap(), 2).unwrap() {
+            let sockets = bind_other_family(address.parse().unwrap(), 2).unwrap();
+            assert!(sockets.len() == 2 || !has(Need::Ipv6), "{address}");
+            for socket in sockets {
                 assert_eq!(socket.local_addr().unwrap().ip().to_string(), other);
             }
         }
@@ -157,11 +161,8 @@ mod tests {
     fn wildcard_addresses_of_both_families_can_share_a_port() {
         let sockets = bind("0.0.0.0:0".parse().unwrap(), 1).unwrap();
         let address = sockets[0].local_addr().unwrap();
-        assert!(
-            bind_other_family(address, 1)
-                .unwrap()
-                .iter()
-                .all(|other| other.local_addr().unwrap().port() == address.port())
-        );
+        let others = bind_other_family(address, 1).unwrap();
+        assert!(others.len() == 1 || !has(Need::Ipv6));
+        assert!(others.iter().all(|other| other.local_addr().unwrap().port() == address.port()));
     }
 }

@@ -118,16 +118,20 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     use super::*;
+    use outrigger_testkit::{Need, has, has_if};
 
     #[test]
     fn sock_diag_finds_the_uid_that_owns_a_connection() {
-        let Ok(owners) = SockDiag::new() else { return };
+        let Some(owners) = has_if(Need::SockDiag, SockDiag::new().ok()) else { return };
         for ip in ["127.0.0.1:0", "[::1]:0"] {
-            let Ok(listener) = TcpListener::bind(ip) else { continue };
+            if ip.starts_with('[') && !has(Need::Ipv6) {
+                continue;
+            }
+            let listener = TcpListener::bind(ip).unwrap();
             let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
             let (source, destination) = (client.local_addr().unwrap(), client.peer_addr().unwrap());
             // Some sandboxes do not respond.
-            if let Some(user) = owners.owner_uid(source, destination) {
+            if let Some(user) = has_if(Need::SockDiag, owners.owner_uid(source, destination)) {
                 assert_eq!(user, outrigger_rt::uid().unwrap());
             }
             drop(client);
@@ -138,15 +142,18 @@ mod tests {
 
     #[test]
     fn sock_diag_finds_whether_an_address_has_a_listener() {
-        let Ok(owners) = SockDiag::new() else { return };
+        let Some(owners) = has_if(Need::SockDiag, SockDiag::new().ok()) else { return };
         for bind_address in ["127.0.0.1:0", "[::1]:0", "0.0.0.0:0", "[::]:0"] {
-            let Ok(listener) = TcpListener::bind(bind_address) else { continue };
+            if bind_address.starts_with('[') && !has(Need::Ipv6) {
+                continue;
+            }
+            let listener = TcpListener::bind(bind_address).unwrap();
             let mut address = listener.local_addr().unwrap();
             if address.ip().is_unspecified() {
                 address.set_ip(IpAddr::V4(Ipv4Addr::LOCALHOST));
             }
             // Some sandboxes do not respond.
-            let Some(is_listening) = owners.has_listener(address) else { return };
+            let Some(is_listening) = has_if(Need::SockDiag, owners.has_listener(address)) else { return };
             assert!(is_listening, "{bind_address}");
             drop(listener);
             assert_eq!(owners.has_listener(address), Some(false), "{bind_address}");

@@ -395,7 +395,8 @@ pub(super) async fn a_key_with_a_ttl_goes_by_itself(store: &impl Whole) {
 }
 
 pub(super) async fn a_lease_that_nobody_keeps_ends(store: &impl Whole) {
-    let lease = store.grant(op(), Duration::from_secs(1)).await.unwrap();
+    // Long enough to bind a key to it on a busy machine.
+    let lease = store.grant(op(), Duration::from_secs(3)).await.unwrap();
     let at = put_while(store, "a", "1", Lifetime::Lease(lease)).await;
     let changes = soon(store.watch("a", at).next()).await.unwrap();
     assert_eq!(changes[0].after, None);

@@ -268,8 +268,7 @@ mod tests {
 
     #[test]
     fn files_that_root_writes_for_a_sidecar_are_owned_by_its_user() {
-        if rt::uid() != Some(0) {
-            eprintln!("SKIPPED: only root can change the owner of a file");
+        if !outrigger_testkit::has(outrigger_testkit::Need::Root) {
             return;
         }
         let home = folder("home", SIDECAR);
@@ -285,8 +284,7 @@ mod tests {
 
     #[test]
     fn a_replaced_file_keeps_its_owner_unless_others_can_write_the_directory() {
-        if rt::uid() != Some(0) {
-            eprintln!("SKIPPED: only root can change the owner of a file");
+        if !outrigger_testkit::has(outrigger_testkit::Need::Root) {
             return;
         }
         let folder = folder("root", 0);

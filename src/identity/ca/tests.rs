@@ -358,11 +358,10 @@ fn a_key_file_that_a_platform_mounted_may_be_readable_and_not_writable() {
     fs::create_dir(&dir.0).unwrap();
     let file = dir.file("ca.key");
     key().write(&file).unwrap();
-    // Only root can change the owner of a file.
-    if std::os::unix::fs::chown(&file, Some(65_534), None).is_err() {
-        eprintln!("SKIPPED: only root can make a file that belongs to another user");
+    if !outrigger_testkit::has(outrigger_testkit::Need::Root) {
         return;
     }
+    std::os::unix::fs::chown(&file, Some(65_534), None).unwrap();
     fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
     MasterKey::read(&file).unwrap();
     fs::set_permissions(&file, fs::Permissions::from_mode(0o646)).unwrap();

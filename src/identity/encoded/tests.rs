@@ -20,8 +20,7 @@ impl Drop for Pki {
 impl Pki {
     /// `None`, with a message, if openssl is missing.
     fn new(name: &str, algorithm: &[&str]) -> Option<Self> {
-        if Command::new("openssl").arg("version").output().is_err() {
-            eprintln!("SKIPPED: openssl is needed to generate the files");
+        if !outrigger_testkit::has(outrigger_testkit::Need::Openssl) {
             return None;
         }
         let folder = std::env::temp_dir().join(format!("outrigger-encoded-{name}-{}", std::process::id()));

@@ -3,18 +3,16 @@
 mod relay;
 mod world;
 
-use std::{
-    net::SocketAddr,
-    sync::atomic::Ordering::Relaxed,
-    time::{Duration, Instant},
-};
+use std::{net::SocketAddr, pin::pin, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use bytes::Bytes;
 use http::StatusCode;
+use outrigger_testkit::{FrozenClock, free_address};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     task::JoinSet,
+    time::Instant,
 };
 
 use self::{
@@ -25,6 +23,8 @@ use super::{error::Part, *};
 use outrigger_rt::Phase;
 
 const SECOND: Duration = Duration::from_secs(1);
+/// The resolution of timers.
+const TICK: Duration = Duration::from_millis(1);
 const LONG: Duration = Duration::from_secs(20);
 
 fn target(node: u64, address: SocketAddr) -> RpcTarget {
@@ -161,18 +161,34 @@ async fn a_rejection_reaches_the_caller_with_its_status_and_text() {
 async fn a_call_times_out_at_its_deadline_and_its_handler_is_cancelled() {
     let node = TestNode::start(7, None).await;
     let limit = Duration::from_millis(200);
-    let began = Instant::now();
-    let late = caller(3, None).call(&node.target(), Lane::Log, "hang", Bytes::new(), limit).await;
-    assert_eq!(late.unwrap_err().failure, RpcFailure::TimedOut(limit));
-    assert!(began.elapsed() >= limit && began.elapsed() < 5 * SECOND);
-    eventually("the handler is cancelled", || node.answers.dropped.load(Relaxed) == 1).await;
+    let (caller, to, clock) = (caller(3, None), node.target(), FrozenClock::start());
+    let mut late = pin!(caller.call(&to, Lane::Log, "hang", Bytes::new(), limit));
+    let almost = async {
+        clock.until("the call reaches the handler", || node.answers.calls.load(Relaxed) == 1).await;
+        clock.advance(limit - TICK).await;
+    };
+    tokio::select! {
+        biased;
+        early = &mut late => panic!("the call ended before its deadline: {early:?}"),
+        () = almost => {}
+    }
+    clock.advance(2 * TICK).await;
+    let deadline = Instant::now();
+    assert_eq!(late.await.unwrap_err().failure, RpcFailure::TimedOut(limit));
+    assert_eq!(deadline.elapsed(), Duration::ZERO);
+    clock.until("the handler is cancelled", || node.answers.dropped.load(Relaxed) == 1).await;
 }
 
 #[tokio::test]
 async fn a_server_enforces_the_deadline_even_if_the_caller_keeps_waiting() {
     let node = TestNode::start(7, None).await;
     let request = raw::request("hang", 7, 100).body(raw::empty()).unwrap();
-    let response = raw::send(node.address, request).await;
+    let clock = FrozenClock::start();
+    let expiring = async {
+        clock.until("the call reaches the handler", || node.answers.calls.load(Relaxed) == 1).await;
+        clock.advance(100 * TICK + TICK).await;
+    };
+    let (response, ()) = tokio::join!(raw::send(node.address, request), expiring);
     assert_eq!(response.status(), StatusCode::GATEWAY_TIMEOUT);
     assert_eq!(node.answers.dropped.load(Relaxed), 1);
 }
@@ -244,17 +260,19 @@ async fn malformed_calls_are_refused_one_by_one() {
 async fn a_peer_that_is_gone_is_unreachable_at_once_and_works_again_when_it_is_back() {
     let world = Authorities::new();
     let mesh = world.ours("api");
-    let node = TestNode::start(7, Some(mesh.clone())).await;
+    let node = TestNode::start_at(free_address(), 7, Some(mesh.clone())).await;
     let to = node.target();
     let caller = caller(3, Some(&world.ours("web")));
     assert!(echo(&caller, &to, Lane::Heartbeat).await.is_ok());
     node.stop().await;
+    let clock = FrozenClock::start();
     let began = Instant::now();
     for _ in 0..100 {
         let error = echo(&caller, &to, Lane::Heartbeat).await.unwrap_err();
         assert!(matches!(error.failure, RpcFailure::Unreachable(_)), "{error}");
     }
-    assert!(began.elapsed() < 5 * SECOND, "{:?}", began.elapsed());
+    assert_eq!(began.elapsed(), Duration::ZERO, "no call may wait for a timer");
+    drop(clock);
     let _back = TestNode::start_at(to.address, 7, Some(mesh)).await;
     let again = tokio::time::timeout(LONG, async {
         while echo(&caller, &to, Lane::Heartbeat).await.is_err() {
@@ -276,8 +294,7 @@ async fn a_call_after_a_closed_connection_reconnects_and_succeeds() {
         relay.cut();
         eventually("the relayed connection is closed", || relay.open() == 0).await;
         // A connection that breaks immediately is not retried at once.
-        let cut = Instant::now();
-        eventually("the back-off is over", || cut.elapsed() > 2 * connection::BACKOFF).await;
+        tokio::time::sleep(2 * connection::BACKOFF).await;
     }
 }
 
@@ -309,17 +326,20 @@ async fn each_lane_has_its_own_connection() {
     assert!(echo(&caller, &to, Lane::Bulk).await.is_ok());
     relay.freeze();
     assert!(echo(&caller, &to, Lane::Heartbeat).await.is_ok());
-    let big = caller.call(&to, Lane::Bulk, "echo", Bytes::from(vec![0; MAX_BODY_SIZE]), 2 * SECOND);
+    let clock = FrozenClock::start();
+    let mut big = pin!(caller.call(&to, Lane::Bulk, "echo", Bytes::from(vec![0; MAX_BODY_SIZE]), SECOND));
     let beats = async {
-        let began = Instant::now();
         for _ in 0..50 {
             assert!(echo(&caller, &to, Lane::Heartbeat).await.is_ok());
         }
-        began.elapsed()
     };
-    let (stalled, took) = tokio::join!(big, beats);
-    assert!(took < SECOND, "{took:?}");
-    assert!(matches!(stalled.unwrap_err().failure, RpcFailure::TimedOut(_)));
+    tokio::select! {
+        biased;
+        stalled = &mut big => panic!("the heartbeats waited for the stalled call: {:?}", stalled.err()),
+        () = beats => {}
+    }
+    clock.advance(SECOND + TICK).await;
+    assert!(matches!(big.await.unwrap_err().failure, RpcFailure::TimedOut(_)));
     assert!(echo(&caller, &to, Lane::Log).await.is_ok());
     assert_eq!(relay.count(), 3);
 }
@@ -331,10 +351,14 @@ async fn a_peer_that_falls_silent_is_noticed_by_pings() {
     let (caller, to) = (caller(3, None), target(7, relay.address));
     assert!(echo(&caller, &to, Lane::Heartbeat).await.is_ok());
     relay.freeze();
+    // Nothing gets through any more, so paused time cannot overtake a response.
+    tokio::task::yield_now().await;
+    tokio::time::pause();
     let began = Instant::now();
     let error = echo(&caller, &to, Lane::Heartbeat).await.unwrap_err();
     assert!(matches!(error.failure, RpcFailure::Aborted(_)), "{error}");
-    assert!(began.elapsed() < 10 * SECOND, "{:?}", began.elapsed());
+    assert!(began.elapsed() < 6 * SECOND, "{:?}", began.elapsed());
+    tokio::time::resume();
     assert!(echo(&caller, &to, Lane::Heartbeat).await.is_ok());
 }
 

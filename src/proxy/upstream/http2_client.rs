@@ -299,3 +299,56 @@ impl AsyncWrite for EarlyResponse {
         Pin::new(&mut self.get_mut().io).poll_shutdown(cx)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::{io::Read as _, os::unix::net::UnixStream};
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    /// Lengths of the client preface and of the head of a frame, and the type of a PING (RFC 9113).
+    const PREFACE: usize = 24;
+    const FRAME_HEAD: usize = 9;
+    const PING: u8 = 6;
+
+    /// Drives a connection to a silent peer for `time`. Returns the number of PINGs, and whether it was given up.
+    ///
+    /// Paused time cannot overtake the socket: the peer sends nothing, and reads only at the end.
+    async fn silence(time: Duration, to_sidecar: bool, has_requests: bool) -> (usize, bool) {
+        let (near, mut far) = UnixStream::pair().unwrap();
+        near.set_nonblocking(true).unwrap();
+        let stream = Stream::Unix(tokio::net::UnixStream::from_std(near).unwrap());
+        let (sender, mut driver) = connect(stream, Rc::default(), to_sidecar).await.unwrap();
+        let ended = tokio::time::timeout(time, poll_fn(|cx| driver.poll(cx, || has_requests))).await;
+        drop((sender, driver));
+        let mut sent = Vec::new();
+        far.read_to_end(&mut sent).unwrap();
+        let (mut frames, mut pings) = (&sent[PREFACE..], 0);
+        while let [a, b, c, kind, ..] = *frames {
+            pings += usize::from(kind == PING);
+            frames = &frames[FRAME_HEAD + u32::from_be_bytes([0, a, b, c]) as usize..];
+        }
+        (pings, ended.is_ok())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_endpoint_that_is_silent_for_five_minutes_gets_no_ping() {
+        assert_eq!(silence(301 * SECOND, false, true).await, (0, false));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_endpoint_that_does_not_respond_to_a_ping_is_given_up() {
+        assert_eq!(silence(400 * SECOND, false, true).await, (1, true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_sidecar_is_given_up_within_a_minute() {
+        assert_eq!(silence(60 * SECOND, true, true).await, (1, true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_without_requests_gets_no_ping() {
+        assert_eq!(silence(3600 * SECOND, true, false).await, (0, false));
+    }
+}

@@ -2,7 +2,6 @@
 
 use std::{
     fs,
-    net::{Ipv4Addr, TcpListener},
     path::PathBuf,
     process::{Child, Command, Stdio},
     sync::{
@@ -12,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use outrigger_testkit::{LIMIT, Need, free_address, has, one_cluster_at_a_time};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -49,21 +49,12 @@ impl Drop for Etcd {
     }
 }
 
-/// Returns whether etcd is installed. Prints a notice if it is not.
-fn is_installed() -> bool {
-    let is_there = Command::new("etcd").arg("--version").stdout(Stdio::null()).status().is_ok();
-    if !is_there {
-        eprintln!("SKIPPED: etcd is not installed, the etcd store was not tested");
-    }
-    is_there
-}
-
 fn free_url() -> String {
-    let socket = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    format!("http://{}", socket.local_addr().unwrap())
+    format!("http://{}", free_address())
 }
 
 fn start() -> Etcd {
+    one_cluster_at_a_time();
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     let name = format!("outrigger-etcd-{}-{}", std::process::id(), NEXT.fetch_add(1, Relaxed));
     let directory = std::env::temp_dir().join(name);
@@ -98,11 +89,11 @@ async fn until_there(store: &EtcdStore) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), there).await.expect("etcd must become ready");
+    tokio::time::timeout(LIMIT, there).await.expect("etcd must become ready");
 }
 
 async fn open() -> Option<(EtcdStore, Etcd)> {
-    if !is_installed() {
+    if !has(Need::Etcd) {
         return None;
     }
     let etcd = start();
@@ -116,6 +107,7 @@ macro_rules! rules {
     ($($rule:ident),* $(,)?) => {
         $(
             #[tokio::test]
+            #[ignore = "full level: starts an etcd"]
             async fn $rule() {
                 let Some((store, _etcd)) = open().await else { return };
                 crate::conformance::$rule(&Store::Etcd(store)).await;
@@ -149,6 +141,7 @@ rules! {
 
 /// The operator of etcd configures how much history it keeps: here only the latest revisions.
 #[tokio::test]
+#[ignore = "full level: starts an etcd"]
 async fn a_watch_says_that_changes_are_forgotten() {
     let Some((store, etcd)) = open().await else { return };
     let forgetful = store.clone();
@@ -223,6 +216,7 @@ fn base64(bytes: impl AsRef<[u8]>) -> String {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts an etcd"]
 async fn values_are_interoperable_with_other_etcd_clients() {
     let Some((store, etcd)) = open().await else { return };
     let mut watch = store.watch("routes/", Revision(0));
@@ -249,6 +243,7 @@ async fn values_are_interoperable_with_other_etcd_clients() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts an etcd"]
 async fn another_member_is_asked_when_one_is_gone() {
     let Some((_, etcd)) = open().await else { return };
     let dead_url: Arc<str> = free_url().into();
@@ -272,6 +267,7 @@ async fn without_a_reachable_member_every_operation_fails_as_unreachable() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts an etcd"]
 async fn a_prefix_is_replaced_atomically() {
     let Some((store, _etcd)) = open().await else { return };
     for name in ["p/a", "p/b", "p/c", "q"] {
@@ -290,6 +286,7 @@ async fn a_prefix_is_replaced_atomically() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts an etcd"]
 async fn concurrent_writers_lose_no_write() {
     let Some((store, _etcd)) = open().await else { return };
     put(&store, "n", "0").await;
@@ -312,6 +309,7 @@ async fn concurrent_writers_lose_no_write() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts an etcd"]
 async fn a_retried_write_with_an_unknown_outcome_returns_its_first_result() {
     let Some((store, _etcd)) = open().await else { return };
     put(&store, "a", "1").await;
@@ -328,6 +326,7 @@ async fn a_retried_write_with_an_unknown_outcome_returns_its_first_result() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts an etcd"]
 async fn large_values_are_paged_without_loss() {
     let Some((store, _etcd)) = open().await else { return };
     // Together larger than one response may be, with values of which a page contains three.
@@ -395,6 +394,7 @@ async fn a_watch_ends_if_etcd_was_restored_or_is_another_one() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts an etcd"]
 async fn past_revisions_can_be_read_until_etcd_compacts_them() {
     let Some((store, etcd)) = open().await else { return };
     let mut revisions = Vec::new();
@@ -421,6 +421,7 @@ async fn past_revisions_can_be_read_until_etcd_compacts_them() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts an etcd"]
 async fn an_etcd_user_needs_permission_only_for_the_prefix() {
     let Some((_, etcd)) = open().await else { return };
     let prefix = "outrigger/tests/";

@@ -135,16 +135,16 @@ fn everything_that_was_counted_is_rendered() {
 
 #[test]
 fn promtool_finds_nothing_to_complain_about() {
-    let Ok(mut promtool) = Command::new("promtool")
+    if !outrigger_testkit::has(outrigger_testkit::Need::Promtool) {
+        return;
+    }
+    let mut promtool = Command::new("promtool")
         .args(["check", "metrics"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-    else {
-        eprintln!("SKIPPED: promtool is not installed, the exposition format was not checked");
-        return;
-    };
+        .unwrap();
     let text = full_registry().render(Mono::ZERO);
     promtool.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
     let output = promtool.wait_with_output().unwrap();

@@ -242,7 +242,7 @@ fn the_sample_rate_sets_the_fraction_of_sampled_traces() {
     assert!((850..1150).contains(&tenth), "{tenth}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_full_queue_drops_spans_and_a_full_batch_wakes_the_exporter() {
     let params = BatchParams { queue: 5, size: 3, ..BatchParams::default() };
     let (queue, mut waiting) = span_queue(&params, metrics::Counter::noop());

@@ -63,7 +63,7 @@ mod tests {
     const SOON: Duration = Duration::from_millis(5);
     const UNLIMITED: Linger = Linger { max_bytes: usize::MAX, timeout: NEVER, idle_timeout: NEVER };
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn lingering_ends_on_client_close_byte_limit_or_timeout() {
         for (linger, sent, closes) in [
             (UNLIMITED, 0, true),

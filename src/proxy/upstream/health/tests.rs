@@ -1,11 +1,18 @@
 //! Checks against real servers on loopback. Durations are only used as limits; no test asserts how long a check took.
 
-use std::{convert::Infallible, sync::Arc};
+use std::{
+    convert::Infallible,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, combinators::BoxBody};
 use hyper::{Request, Response, body::Incoming, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use outrigger_testkit::{FrozenClock, free_address};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, UnixListener},
@@ -76,6 +83,21 @@ async fn check(
     outcome.map_err(|failure| failure.to_string())
 }
 
+/// Runs a check whose [`SHORT`] timeout expires as soon as the server has set `arrived`, and not before.
+async fn check_until_timeout(
+    kind: &HealthCheckKind,
+    protocol: Protocol,
+    address: &EndpointAddress,
+    arrived: &AtomicBool,
+) -> Result<(), String> {
+    let clock = FrozenClock::start();
+    let expiring = async {
+        clock.until("the check reaches the server", || arrived.swap(false, Relaxed)).await;
+        clock.advance(2 * SHORT).await;
+    };
+    tokio::join!(check(kind, protocol, address, SHORT), expiring).0
+}
+
 #[tokio::test]
 async fn an_http_check_asks_for_path_host_and_headers_in_both_versions() {
     for protocol in [Protocol::Auto, Protocol::Http1, Protocol::Http2] {
@@ -136,35 +158,40 @@ async fn a_slow_answer_within_the_timeout_passes() {
 
 #[tokio::test]
 async fn an_answer_that_comes_too_late_fails() {
-    let never = |_| std::future::pending::<Reply>();
+    static ARRIVED: AtomicBool = AtomicBool::new(false);
+    let never = |_| {
+        ARRIVED.store(true, Relaxed);
+        std::future::pending::<Reply>()
+    };
     for protocol in [Protocol::Http1, Protocol::Http2] {
         let address = serve(protocol, never).await;
-        let outcome = check(&get("/"), protocol, &address, SHORT).await;
+        let outcome = check_until_timeout(&get("/"), protocol, &address, &ARRIVED).await;
         assert_eq!(outcome, Err("timed out waiting for the response after 50ms".into()), "{protocol:?}");
     }
 }
 
 #[tokio::test]
 async fn a_server_that_accepts_but_never_responds_fails_every_check_but_tcp() {
+    static ARRIVED: AtomicBool = AtomicBool::new(false);
     let (listener, address) = listener().await;
     tokio::spawn(async move {
         let mut kept = Vec::new();
-        while let Ok((stream, _)) = listener.accept().await {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            ARRIVED.store(stream.read_u8().await.is_ok(), Relaxed);
             kept.push(stream);
         }
     });
     let grpc = HealthCheckKind::Grpc { service: String::new() };
     let late = Err("timed out waiting for the response after 50ms".to_owned());
-    assert_eq!(check(&get("/"), Protocol::Http1, &address, SHORT).await, late);
-    assert_eq!(check(&get("/"), Protocol::Http2, &address, SHORT).await, late);
-    assert_eq!(check(&grpc, Protocol::Auto, &address, SHORT).await, late);
+    assert_eq!(check_until_timeout(&get("/"), Protocol::Http1, &address, &ARRIVED).await, late);
+    assert_eq!(check_until_timeout(&get("/"), Protocol::Http2, &address, &ARRIVED).await, late);
+    assert_eq!(check_until_timeout(&grpc, Protocol::Auto, &address, &ARRIVED).await, late);
     assert_eq!(check(&HealthCheckKind::Tcp, Protocol::Auto, &address, AMPLE).await, Ok(()));
 }
 
 #[tokio::test]
 async fn a_closed_port_fails_the_check_with_connection_refused() {
-    let (closed, address) = listener().await;
-    drop(closed);
+    let address = EndpointAddress::Tcp(free_address());
     for kind in [get("/"), HealthCheckKind::Tcp, HealthCheckKind::Grpc { service: String::new() }] {
         let outcome = check_once(&kind, Protocol::Auto, "orders", &address, &UpstreamTls::None, AMPLE).await;
         let Err(CheckFailure::Connect(error)) = outcome else { panic!("{outcome:?}") };

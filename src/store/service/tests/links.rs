@@ -114,6 +114,7 @@ async fn gossip_stores(
 
 impl Far {
     async fn start() -> Self {
+        outrigger_testkit::one_cluster_at_a_time();
         let (drain, mut tasks, mut links) = (Drain::default(), Tasks::default(), JoinSet::new());
         let (mut stores, mut founded) = (Vec::new(), Vec::new());
         let (mut addresses, mut peers) = (Vec::new(), Vec::new());
@@ -200,6 +201,7 @@ impl Far {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full level: the default election timeout must hold in real time"]
 async fn the_largest_values_are_written_over_slow_links_without_a_leader_change() {
     let far = Far::start().await;
     let leader = far.leader().await;
@@ -214,6 +216,7 @@ async fn the_largest_values_are_written_over_slow_links_without_a_leader_change(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full level: a failover must fit into the time limit of a request"]
 async fn requests_sent_to_a_hung_leader_are_completed_by_the_next_leader() {
     let far = Far::start().await;
     let leader = far.leader().await;

@@ -373,18 +373,9 @@ impl Mesh {
     }
 }
 
-/// Runs `check` with 200 seeds, or only with the selected one.
+/// Runs `check` with the selected ones of 200 seeds.
 fn seeds(check: impl Fn(u64)) {
-    match std::env::var("OUTRIGGER_SEED").ok().and_then(|seed| seed.parse().ok()) {
-        Some(seed) => check(seed),
-        None => (0..200).for_each(|seed| {
-            let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| check(seed)));
-            if let Err(panic) = outcome {
-                eprintln!("failed with OUTRIGGER_SEED={seed}");
-                std::panic::resume_unwind(panic);
-            }
-        }),
-    }
+    outrigger_testkit::for_each_seed(200, check);
 }
 
 #[test]

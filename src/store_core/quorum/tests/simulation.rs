@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use outrigger_testkit::seeds;
+
 use super::{
     super::rules::{Level, Planted, QuorumReply, QuorumRequest, Rules},
     world::{STEP, World, rules},
@@ -16,12 +18,6 @@ const CHAOS: u64 = 12_000;
 const HEALING: u64 = 9_000;
 /// Longer than any operation takes: a client without a response continues after this time.
 const CLIENT_TIMEOUT: u64 = 1_500;
-
-/// Returns the seeds of a normal run, or only the selected one.
-fn seeds(count: u64) -> Vec<u64> {
-    let selected = std::env::var("OUTRIGGER_SEED").ok().and_then(|seed| seed.parse().ok());
-    selected.map_or_else(|| (0..count).collect(), |seed| vec![seed])
-}
 
 /// A client that reads and writes, one operation after the other.
 #[derive(Default)]

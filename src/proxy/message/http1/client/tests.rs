@@ -32,7 +32,7 @@ async fn text(response: Response<IncomingBody>) -> io::Result<String> {
     Ok(String::from_utf8(body.to_vec()).unwrap())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_connection_takes_the_next_request_after_a_complete_response() {
     let (client, mut endpoint) = connect(1024);
     for _ in 0..2 {
@@ -53,14 +53,14 @@ async fn a_connection_takes_the_next_request_after_a_complete_response() {
     assert!(!client.is_idle());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unsolicited_response_makes_a_connection_unusable() {
     let (client, mut endpoint) = connect(1024);
     endpoint.write_all(b"HTTP/1.1 408 Request Timeout\r\n\r\n").await.unwrap();
     assert!(!client.is_idle());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn interim_responses_are_passed_on_and_the_final_one_counts() {
     let (client, mut endpoint) = connect(1024);
     post(&client, b"");
@@ -74,7 +74,7 @@ async fn interim_responses_are_passed_on_and_the_final_one_counts() {
     assert!(client.is_idle());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_early_response_arrives_although_the_request_cannot_be_sent() {
     const LARGE: &[u8] = &[b'x'; 10_000];
     let (client, mut endpoint) = connect(64);
@@ -90,7 +90,7 @@ async fn an_early_response_arrives_although_the_request_cannot_be_sent() {
     assert!(!client.is_sent() || !client.may_be_reused());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_rest_of_a_request_can_be_sent_after_its_response() {
     const LARGE: &[u8] = &[b'x'; 1000];
     let (client, mut endpoint) = connect(100);
@@ -110,7 +110,7 @@ async fn the_rest_of_a_request_can_be_sent_after_its_response() {
     assert!(reusable && client.is_idle());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_close_before_the_response_is_distinguished_from_a_malformed_response() {
     let (client, endpoint) = connect(1024);
     drop(endpoint);

@@ -51,7 +51,7 @@ async fn echo(request: Request<IncomingBody>) -> Response<TestBody> {
     Response::new(Full::from(text).map_err(|never| match never {}).boxed_unsync())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pipelined_requests_are_answered_in_order_until_connection_close() {
     let chunked = "POST /b HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\nX: y\r\n\r\n";
     let last = "GET /c HTTP/1.1\r\nConnection: close\r\n\r\n";
@@ -68,7 +68,7 @@ async fn pipelined_requests_are_answered_in_order_until_connection_close() {
     assert!(closed);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_that_expects_a_100_gets_it_when_the_body_is_read() {
     let head = "POST / HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n";
     assert_eq!(served(head, echo).await.0, "HTTP/1.1 100 Continue\r\n\r\n");
@@ -91,7 +91,7 @@ async fn a_client_that_expects_a_100_gets_it_when_the_body_is_read() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unread_body_closes_the_connection_only_if_it_is_incomplete() {
     let ok = async |_| Response::new(whole("ok"));
     let head = "POST / HTTP/1.1\r\nContent-Length: 3\r\n\r\n";
@@ -100,7 +100,7 @@ async fn an_unread_body_closes_the_connection_only_if_it_is_incomplete() {
     assert!(received.matches("Connection: close").count() == 1 && closed, "{received}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_body_of_unknown_length_is_sent_in_chunks_with_its_trailers() {
     let body = || {
         let trailers = HeaderMap::from_iter([(http::header::ETAG, HeaderValue::from_static("1"))]);
@@ -119,7 +119,7 @@ async fn a_body_of_unknown_length_is_sent_in_chunks_with_its_trailers() {
     assert!(received.contains("Connection: close") && received.ends_with("xxx") && closed);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_failed_response_body_aborts_the_connection_without_a_final_chunk() {
     let broken =
         || frames(vec![Ok(Frame::data(Bytes::from_static(b"hello"))), Err(io::ErrorKind::Other.into())]);
@@ -127,7 +127,7 @@ async fn a_failed_response_body_aborts_the_connection_without_a_final_chunk() {
     assert!(!closed && !received.contains("0\r\n\r\n"), "{received}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_that_disconnects_cancels_its_request() {
     struct Cancelled<'a>(&'a Cell<u32>);
     impl Drop for Cancelled<'_> {
@@ -151,7 +151,7 @@ async fn a_client_that_disconnects_cancels_its_request() {
     assert_eq!(cancelled.get(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_tunnel_gets_what_was_received_after_its_request() {
     let (mut client, io): (DuplexStream, _) = tokio::io::duplex(1024);
     client.write_all(b"CONNECT a:1 HTTP/1.1\r\nHost: a:1\r\n\r\nearly").await.unwrap();
