@@ -6,7 +6,7 @@ use std::{fs, panic, path::Path};
 #[path = "../fuzz/properties.rs"]
 mod properties;
 
-/// Number of variations per seed; `tests/scripts/fuzz.sh` tries more.
+/// Number of variations per seed with `OUTRIGGER_SEEDS=all`; `tests/scripts/fuzz.sh` tries more.
 const VARIATIONS: u64 = 200;
 
 /// Returns a seed with some bytes changed, removed, duplicated or moved.
@@ -46,7 +46,7 @@ fn every_property_holds_for_its_seeds_and_variations_of_them() {
         for path in paths {
             let seed = fs::read(&path).expect("a readable seed");
             property(&seed);
-            for number in 0..VARIATIONS {
+            for number in outrigger_testkit::seeds(VARIATIONS) {
                 let varied = vary(&seed, &mut fastrand::Rng::with_seed(number));
                 let result = panic::catch_unwind(|| property(&varied));
                 assert!(result.is_ok(), "{target}: variation {number} of {}: {varied:?}", path.display());

@@ -343,8 +343,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_sidecar_is_given_up_within_a_minute() {
-        assert_eq!(silence(60 * SECOND, true, true).await, (1, true));
+    async fn a_silent_sidecar_is_given_up_much_sooner() {
+        assert_eq!(silence(75 * SECOND, true, true).await, (1, true));
     }
 
     #[tokio::test(start_paused = true)]

@@ -367,6 +367,60 @@ fn a_snapshot_that_was_built_late_does_not_replace_a_newer_one() {
 fn a_killed_leader_leads_again_only_in_a_later_term_and_keeps_acknowledged_writes() {
     runtime().block_on(async {
         let backend: Arc<dyn StorageBackend> = Arc::new(Memory::default());
+        let first = lone_voter(&backend, Duration::from_millis(150)).await;
+        first.initialize([(1, Voter::default())].into()).await.unwrap();
+        for number in 1..=20 {
+            while !matches!(first.propose(command(number, "k", 10)).await, StoreReply::Done(_)) {}
+        }
+        let (written, term) = (first.state().read(Kv::revision), first.status().term);
+        // State after a kill: all entries exist, but none is known to be committed.
+        let left: Arc<dyn StorageBackend> = Arc::new(Memory::default());
+        let mut batch = Batch::default();
+        for table in Table::ALL {
+            for (key, value) in backend.range(table, Span::ALL, 1000).unwrap() {
+                if key != b"committed" {
+                    batch.put(table, key, value);
+                }
+            }
+        }
+        left.apply(batch, Durability::Durable).unwrap();
+        let second = lone_voter(&left, Duration::from_millis(150)).await;
+        while second.read_barrier::<()>(LeadershipCheck::ReadIndex).await.is_err() {}
+        assert!(second.status().term > term);
+        assert_eq!(second.state().read(Kv::revision), written);
+    });
+}
+
+/// Starts a replica without others.
+async fn lone_voter(backend: &Arc<dyn StorageBackend>, election_timeout: Duration) -> Node {
+    let own = LocalNode { cluster: "tests".into(), node: 1 };
+    let (_, peers) = tokio::sync::watch::channel(Arc::new(Vec::new()));
+    let network =
+        Network { caller: Caller::new(&own, None), peers, own_id: 1, fence: Fence::new(None, None) };
+    let timing = Timing { heartbeat: Duration::from_millis(50), election_timeout };
+    let node = Node::new(1, Arc::default());
+    node.open(timing, network, backend).await.unwrap();
+    node
+}
+
+#[test]
+fn a_restarted_replica_grants_no_vote_until_its_promise_to_the_leader_expires() {
+    let backend: Arc<dyn StorageBackend> = Arc::new(Memory::default());
+    let ballot = protocol::write(&Ballot::new(Vote::new(1 << 20, 7), Some(log_id(1 << 19, 1 << 20))));
+    let call = |method| Call {
+        method: Method::parse(method).unwrap(),
+        from: 7,
+        caller: None,
+        operator_signature: None,
+        body: ballot.clone(),
+        deadline: clock::now().after(Duration::from_secs(20)),
+    };
+    let is_granted = |answer: Option<Result<Bytes, _>>| {
+        let answer =
+            answer.unwrap().unwrap_or_else(|_: Refusal| panic!("the vote request must get a response"));
+        protocol::read::<VoteResponse<TypeConfig>>(&answer).unwrap().vote_granted
+    };
+    runtime().block_on(async {
         // The replica has made no promise yet. If it waited nevertheless, it would take two hours.
         let first = lone_voter(&backend, Duration::from_secs(3600)).await;
         let answer =
