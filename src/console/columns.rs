@@ -32,13 +32,14 @@ pub fn section<const N: usize>(
 }
 
 /// Returns a text in printable form, or `-` if it is empty.
-pub fn cell(text: &str) -> String {
+pub fn cell(text: impl AsRef<str>) -> String {
+    let text = text.as_ref();
     or_dash((!text.is_empty()).then(|| printable(text)))
 }
 
 /// Like [`cell`], for a text that may be missing.
-pub fn optional_cell(text: Option<&str>) -> String {
-    cell(text.unwrap_or_default())
+pub fn optional_cell(text: Option<impl AsRef<str>>) -> String {
+    cell(text.as_ref().map_or("", AsRef::as_ref))
 }
 
 /// Returns `-` for a missing value.

@@ -16,12 +16,12 @@ use super::{
     state,
     votes::{VOTE_TIMEOUT, objections},
 };
-use crate::commands::cells::cell;
 use crate::json::sorted;
 use outrigger_api::{
     Received,
     shared::{ApplyRequest, RolloutStart, SharedChange, Vote},
 };
+use outrigger_console::columns::cell;
 use outrigger_console::{
     admin::{AdminArgs, AdminError},
     exit,

@@ -1,12 +1,11 @@
 //! `outrigger canary`: shifts the requests of a service to a new version step by step.
 
 use super::steps::{Step, StepList, StepwiseOperation, progress};
-use crate::commands::cells::cell;
 use crate::json::sorted;
 use outrigger_api::shared::{CanaryItem, CanarySettings, ControlAction, StartRequest};
 use outrigger_console::{
     admin::QueryArgs,
-    columns::{format_columns, or_dash},
+    columns::{cell, format_columns, or_dash},
     failure::Failure,
 };
 

@@ -1,8 +1,8 @@
 //! Describes the effect of a route change on recent requests. The sidecars do the counting.
 
-use crate::commands::cells::{cell, optional_cell};
 use outrigger_api::shared::{Poll, TrafficShift};
 use outrigger_console::admin::printable;
+use outrigger_console::columns::{cell, optional_cell};
 
 /// Formats `effect` and `not_asked` of a response to `outrigger apply`, with one line per service whose requests would
 /// be routed differently.

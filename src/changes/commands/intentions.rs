@@ -6,12 +6,11 @@ use super::{
     intentions_test::{self, TestArgs},
     shared::{self, ForceArgs, PutArgs, RmArgs, WriteArgs, notes, origin},
 };
-use crate::commands::cells::{cell, optional_cell};
 use crate::json::sorted;
 use outrigger_api::shared::{IntentionItem, IntentionList};
 use outrigger_console::{
     admin::{AdminArgs, QueryArgs},
-    columns::format_columns,
+    columns::{cell, format_columns, optional_cell},
     failure::Failure,
 };
 

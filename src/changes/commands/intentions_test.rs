@@ -1,7 +1,6 @@
 //! `outrigger intentions test`: evaluates the rules, or proposed rules, for a request.
 
 use super::shared;
-use crate::commands::cells::{cell, optional_cell};
 use crate::json::sorted;
 use outrigger_api::{
     Received,
@@ -9,7 +8,7 @@ use outrigger_api::{
 };
 use outrigger_console::{
     admin::{AdminArgs, printable},
-    columns::format_columns,
+    columns::{cell, format_columns, optional_cell},
     exit,
     failure::{Failure, ensure},
     output::Output,

@@ -4,7 +4,6 @@
 
 pub mod apply;
 pub mod canary;
-mod cells;
 mod effect;
 pub mod intentions;
 mod intentions_test;

@@ -3,11 +3,10 @@
 use serde::Deserialize;
 
 use super::shared::{self, PutArgs, RmArgs, notes, origin};
-use crate::commands::cells::{cell, optional_cell};
 use outrigger_api::shared::{PolicyItem, PolicyList};
 use outrigger_console::{
     admin::QueryArgs,
-    columns::{format_columns, words},
+    columns::{cell, format_columns, optional_cell, words},
     failure::Failure,
 };
 

@@ -1,9 +1,12 @@
 //! `outrigger ratelimits`: lists and changes the rate limits of services that all sidecars share.
 
 use super::shared::{self, PutArgs, RmArgs, notes, origin};
-use crate::commands::cells::{cell, optional_cell};
 use outrigger_api::shared::{RateLimitItem, RateLimitKey, RateLimitList};
-use outrigger_console::{admin::QueryArgs, columns::format_columns, failure::Failure};
+use outrigger_console::{
+    admin::QueryArgs,
+    columns::{cell, format_columns, optional_cell},
+    failure::Failure,
+};
 
 /// List and change the rate limits that all sidecars share
 #[derive(clap::Subcommand, Debug)]

@@ -2,9 +2,12 @@
 //! rollout.
 
 use super::steps::{Step, StepList, StepwiseOperation, progress};
-use crate::commands::cells::cell;
 use outrigger_api::shared::{ControlAction, RolloutItem};
-use outrigger_console::{admin::QueryArgs, columns::format_columns, failure::Failure};
+use outrigger_console::{
+    admin::QueryArgs,
+    columns::{cell, format_columns},
+    failure::Failure,
+};
 
 /// Manage changes that are rolled out to a few sidecars first
 #[derive(clap::Subcommand, Debug)]

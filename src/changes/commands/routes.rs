@@ -1,9 +1,12 @@
 //! `outrigger routes`: lists and changes the routes that all sidecars share.
 
 use super::shared::{self, PutArgs, RmArgs, notes, origin, tag};
-use crate::commands::cells::cell;
 use outrigger_api::shared::{RouteItem, RouteItemAction, RouteList, RouteTarget};
-use outrigger_console::{admin::QueryArgs, columns::format_columns, failure::Failure};
+use outrigger_console::{
+    admin::QueryArgs,
+    columns::{cell, format_columns},
+    failure::Failure,
+};
 
 /// List and change the routes that all sidecars share
 #[derive(clap::Subcommand, Debug)]

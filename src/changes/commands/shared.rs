@@ -7,7 +7,6 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::sidecars;
-use crate::commands::cells::{cell, optional_cell};
 use crate::json::sorted;
 use outrigger_api::{
     Received,
@@ -16,7 +15,7 @@ use outrigger_api::{
 use outrigger_config::{Record, Style};
 use outrigger_console::{
     admin::{AdminArgs, AdminError, percent_encode, printable, printable_lines},
-    columns::section,
+    columns::{cell, optional_cell, section},
     exit,
     failure::{Failure, context},
     input::read_file_or_stdin,

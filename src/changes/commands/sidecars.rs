@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use crate::commands::cells::cell;
 use outrigger_api::{
     Received,
     shared::{SidecarList, SidecarStanding},
 };
 use outrigger_console::{
     admin::{AdminArgs, AdminError, percent_encode, printable},
-    columns::{format_columns, or_dash, section, words},
+    columns::{cell, format_columns, or_dash, section, words},
 };
 
 /// Maximum number of sidecars named per state in the summary.

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
 use super::shared::{format_revision, print_warnings};
-use crate::commands::cells::{cell, optional_cell};
 use crate::json::sorted;
 use outrigger_api::{
     Received,
@@ -14,7 +13,7 @@ use outrigger_api::{
 };
 use outrigger_console::{
     admin::{AdminArgs, QueryArgs, percent_encode, printable},
-    columns::or_dash,
+    columns::{cell, optional_cell, or_dash},
     exit,
     failure::Failure,
     output::note,

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::commands::cells::cell;
 use outrigger_api::shared::SharedChange;
 use outrigger_console::admin::printable;
+use outrigger_console::columns::cell;
 
 /// Extra time for the votes of the other sidecars.
 pub(super) const VOTE_TIMEOUT: Duration = Duration::from_secs(3);

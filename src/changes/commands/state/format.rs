@@ -1,6 +1,5 @@
 //! Formats the shared state and its changes: removed lines start with `-`, added lines with `+`.
 
-use crate::commands::cells::{cell, optional_cell};
 use crate::commands::votes::objections;
 use crate::json::sorted;
 use outrigger_api::shared::{
@@ -9,7 +8,7 @@ use outrigger_api::shared::{
 };
 use outrigger_console::{
     admin::printable,
-    columns::{format_columns, or_dash},
+    columns::{cell, format_columns, optional_cell, or_dash},
 };
 
 /// Formats the changes, entry by entry.
