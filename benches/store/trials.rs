@@ -301,11 +301,11 @@ impl Figures {
             "{} does not exist; run cargo build --release --example echo_app",
             binary.display()
         );
-        let log = directory.0.join("app.log");
+        let output = directory.0.join("app.log");
         let mut command = Command::new(binary);
-        let app = Process::start(command.args(["--listen", "127.0.0.1:0"]), &log)?;
+        let app = Process::start(command.args(["--listen", "127.0.0.1:0"]), &output)?;
         let address = until("the application listens", async || {
-            let text = fs::read_to_string(&log).ok()?;
+            let text = fs::read_to_string(&output).ok()?;
             text.split_whitespace().find(|word| word.starts_with("127.0.0.1:")).map(str::to_owned)
         });
         let address = address.await?;

@@ -1,9 +1,12 @@
 //! For tests: the admin API on a real socket, with a backend that returns what it was asked.
 
 #![expect(missing_docs, reason = "only tests use this module")]
-#![cfg_attr(
-    not(test),
-    expect(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "they fail the test")
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::disallowed_methods,
+    reason = "code of tests"
 )]
 
 mod shared;
@@ -193,6 +196,7 @@ pub async fn start_for(access: Access, scope: Scope, head_timeout: Duration) -> 
 }
 
 /// Answers each change of the mesh with the name of its path.
+#[expect(clippy::needless_pass_by_value, reason = "it is a `ChangeHandler`")]
 pub fn name_path(
     change: ChangeRequest,
 ) -> Pin<Box<dyn Future<Output = Result<AdminResponse, Problem>> + Send>> {

@@ -141,7 +141,7 @@ fn format_report(KeyringReport { mark, done, failed }: &KeyringReport, change: &
         KeyringChange::Use(_) => format!("{count} encrypt with {mark}\n"),
         KeyringChange::Remove(_) => format!("removed {mark} from {count}\n"),
     };
-    text.push_str(&format!("done    {}\n", words(done.iter().map(|node| cell(node)))));
+    text.push_str(&format!("done    {}\n", words(done.iter().map(cell))));
     for failure in failed {
         text.push_str(&format!("FAILED  {}: {}\n", cell(&failure.node), cell(&failure.reason)));
     }

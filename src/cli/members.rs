@@ -191,7 +191,7 @@ const COLUMNS: [Column; 14] = [
     ("INCARNATION", |item| item.incarnation.to_string()),
     ("RTT", |item| or_dash(item.round_trip_seconds.map(|took| format!("{:.1}ms", took * 1e3)))),
     ("ROUTABLE", |item| cell(&item.routable).replace('_', "-")),
-    ("ACCUSED-BY", |item| words(item.accusers.iter().map(|name| cell(name)))),
+    ("ACCUSED-BY", |item| words(item.accusers.iter().map(cell))),
     ("TAGS", |item| {
         let tags = item.tags.iter().flatten();
         words(tags.map(|(name, value)| printable(&format!("{name}={}", cell(value)))))

@@ -39,7 +39,7 @@ pub fn cell(text: impl AsRef<str>) -> String {
 
 /// Like [`cell`], for a text that may be missing.
 pub fn optional_cell(text: Option<impl AsRef<str>>) -> String {
-    cell(text.as_ref().map_or("", AsRef::as_ref))
+    text.map_or_else(|| cell(""), cell)
 }
 
 /// Returns `-` for a missing value.
@@ -67,6 +67,6 @@ mod tests {
     #[test]
     fn control_characters_in_a_response_are_not_printed() {
         assert_eq!(cell("a\u{1b}[2Jb"), "a [2Jb");
-        assert_eq!((optional_cell(None), cell("")), ("-".to_owned(), "-".to_owned()));
+        assert_eq!((optional_cell(None::<&str>), cell("")), ("-".to_owned(), "-".to_owned()));
     }
 }

@@ -60,9 +60,13 @@ pub struct CanaryItem {
 }
 
 impl CanaryItem {
-    /// The fields of the entry; none if it is invalid.
+    /// The valid fields of the entry.
     pub fn settings(&self) -> CanarySettings {
-        CanarySettings::deserialize(&self.stored).unwrap_or_default()
+        let mut valid = self.stored.clone();
+        valid.retain(|key, value| {
+            CanarySettings::deserialize(&Map::from_iter([(key.clone(), value.clone())])).is_ok()
+        });
+        CanarySettings::deserialize(&valid).unwrap_or_default()
     }
 }
 

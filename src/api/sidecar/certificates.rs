@@ -61,7 +61,7 @@ pub struct IdentityStatus {
     pub roots: usize,
     /// Their fingerprints.
     pub root_fingerprints_sha256: Vec<String>,
-    /// Increases when the trust in peers changes.
+    /// Number of changes of the trusted roots or revocation lists.
     pub trust_epoch: u64,
     /// Why the last renewal failed.
     pub problem: Option<RenewalProblem>,

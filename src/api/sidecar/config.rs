@@ -22,7 +22,7 @@ pub struct ConfigStatus {
     pub hash: String,
     /// When the file was last applied (RFC 3339).
     pub loaded_at: String,
-    /// Increases with each change of routes or endpoints.
+    /// Counts from 1; increases whenever a configuration or a new set of endpoints is applied.
     pub generation: u64,
     /// Null before the first reload.
     pub last_reload: Option<ReloadAttempt>,
@@ -50,7 +50,7 @@ pub struct ReloadAttempt {
     pub trigger: String,
     /// Whether the file was applied.
     pub successful: bool,
-    /// Why not, as `outrigger check` prints it.
+    /// Why not; for an invalid file, includes what `outrigger check` prints.
     pub error: Option<String>,
 }
 

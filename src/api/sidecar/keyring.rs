@@ -26,11 +26,11 @@ pub struct GossipKeyItem {
     pub mark: String,
     /// Whether this sidecar encrypts with it.
     pub primary: bool,
-    /// Number of members that have it.
+    /// Number of live members that have it.
     pub holders: usize,
-    /// Number of members that encrypt with it.
+    /// Number of live members that encrypt with it.
     pub sealers: usize,
-    /// Number of all members.
+    /// Number of live members.
     pub members: usize,
 }
 

@@ -17,7 +17,7 @@ pub struct MemberList {
     pub own: Option<String>,
     /// Increases with each change of the list.
     pub revision: u64,
-    /// From 0 to 8; above 0, this sidecar is slow or loses packets.
+    /// From 0 to 7; above 0, this sidecar is slow or loses packets.
     pub health_score: u8,
     /// Whether most members were lost at once.
     pub isolated: bool,
@@ -44,13 +44,13 @@ pub struct MeshMember {
     pub incarnation: u32,
     /// Increases with each start.
     pub generation: u64,
-    /// Whether its state is confirmed.
+    /// Whether it has proved its service and its current endpoint by mutual TLS; always true without mTLS.
     pub confirmed: bool,
     /// Whether it gets traffic: `yes`, `thinned`, `last_resort` or `no`.
     pub routable: String,
     /// Names or IDs of the members that suspect it.
     pub accusers: Vec<String>,
-    /// Round-trip time of probes, if measured.
+    /// Round-trip time of the last probe; null if this sidecar has not probed it.
     pub round_trip_seconds: Option<f64>,
     /// Its name.
     pub node: Option<String>,
@@ -70,7 +70,7 @@ pub struct MeshMember {
     pub health: Option<String>,
     /// Whether it is shutting down.
     pub draining: Option<bool>,
-    /// The load that it reports.
+    /// Its requests in progress: 0 for none, else 1 + ⌊log₂⌋ of their number.
     pub load: Option<u8>,
 }
 

@@ -29,7 +29,7 @@ use crate::{
     },
     json::sorted,
 };
-use outrigger_api::shared::{ChangeNote, ChangeNumbers};
+use outrigger_api::shared::ChangeNumbers;
 use outrigger_config::Record;
 use outrigger_membership::{MemberState, MembershipView};
 use outrigger_rt::clock;
@@ -244,6 +244,12 @@ struct ChangeStats {
     pending: VecDeque<PendingChange>,
 }
 
+/// What tells the note of a rollout from that of another change, whatever its other fields are.
+#[derive(Default, serde::Deserialize)]
+struct NoteKind {
+    rollout: Option<serde::de::IgnoredAny>,
+}
+
 #[derive(Debug)]
 struct PendingChange {
     revision: Revision,
@@ -265,7 +271,7 @@ impl ChangeStats {
             let revision = note.as_ref().map_or(Revision(0), |note| note.modified);
             // For changes before this sidecar became the leader, the counts from before are gone.
             let is_new = self.last.replace(revision).is_some_and(|last| revision > last);
-            let note: ChangeNote =
+            let note: NoteKind =
                 note.and_then(|note| serde_json::from_slice(&note.value).ok()).unwrap_or_default();
             // Rollouts record their own counts.
             if is_new && note.rollout.is_none() && self.pending.len() < MAX_PENDING {

@@ -1,5 +1,7 @@
 //! A gRPC test server with predefined responses. Accepts calls with one message.
 
+#![allow(clippy::unwrap_used, reason = "code of tests")]
+
 use std::{net::SocketAddr, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
