@@ -14,7 +14,7 @@ use std::{
 
 use super::HistoryGap;
 use crate::{
-    Change, Compacted, EmbeddedStore, Level, Page, Revision, Scan,
+    Change, Compacted, EmbeddedStore, Kv, Level, Page, Revision, Scan,
     backend::{Batch, Durability, Keys, Span, StorageBackend, Table},
     files::{OpenFiles, SealedDisk},
     protocol::{self, Query, QueryResult},
@@ -137,9 +137,10 @@ impl HistoryStore {
                 continue;
             };
             attempts = 0;
+            let oldest = node.state().read(Kv::oldest);
             let is_due = !found.changes.is_empty()
                 || found.restart_at.is_some()
-                || found.to.0 >= written.0 + MAX_UNWRITTEN;
+                || is_position_due(written, oldest, found.to);
             if is_due {
                 written = found.to;
             }
@@ -237,6 +238,14 @@ impl HistoryStore {
     }
 }
 
+/// Whether to write the position `to` although no relevant key changed since `written`. A restart continues from the
+/// written position, so it must stay among the revisions from `oldest` on, which the state still has. The state drops
+/// them by the number and size of their changes, so after large transactions there are only a few.
+fn is_position_due(written: Revision, oldest: Revision, to: Revision) -> bool {
+    let unwritten = to.0.saturating_sub(written.0);
+    unwritten >= MAX_UNWRITTEN || unwritten > written.0.saturating_sub(oldest.0)
+}
+
 /// New changes, and the revision up to which they are complete.
 struct HistoryUpdate {
     changes: Vec<Change>,
@@ -309,6 +318,20 @@ mod tests {
     use super::*;
     use crate::backend::{self, Records};
     use outrigger_store_core::{key::Key, outcome::Versioned};
+
+    #[test]
+    fn the_written_position_stays_within_a_state_that_keeps_few_revisions() {
+        // The state has room for 78 transactions of 128 keys.
+        let (mut written, mut writes) = (Revision(500), 0);
+        for to in 501..2000 {
+            let oldest = Revision(to - 77);
+            assert!(written >= oldest, "a restart at {to} would lose the history");
+            if is_position_due(written, oldest, Revision(to)) {
+                (written, writes) = (Revision(to), writes + 1);
+            }
+        }
+        assert!(writes < 50, "{writes} writes");
+    }
 
     /// A disk that can be full.
     #[derive(Debug, Default)]
