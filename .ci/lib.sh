@@ -6,6 +6,8 @@ export CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-never}
 # CI builds each crate once and needs no debugger, so incremental files and debug information would only cost time and
 # disk space. Panics print their location without them.
 if [ "${CI:-}" = true ]; then export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=0; fi
+# Most tests wait most of the time.
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) * 3))}
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 # The output of each step, the rows of the summary, and the lines about what was not tested.
