@@ -4,6 +4,7 @@
 //! responses accept unknown fields and have defaults for missing ones.
 
 mod document;
+mod findings;
 #[cfg(test)]
 mod openapi;
 pub mod params;

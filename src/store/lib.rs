@@ -42,8 +42,8 @@ mod traits;
 mod voters;
 mod writers;
 
-pub use outrigger_store_core as core;
 use outrigger_store_core::params;
+pub use outrigger_store_core::{self as core, quorum as quorum_core};
 
 pub use self::{
     core::outcome::Scan,
@@ -67,7 +67,7 @@ pub use peers::{Peer, PeerState, Peers};
 pub use protocol::{POSITION, ReplicaPosition, WITH_LAST_TERM};
 pub use quorum::{
     Agreement, Consistency, Keyspace, KeyspaceLevel, Keyspaces, PeerKeyspaces, Quorum, QuorumStatus,
-    StampedValue, Token, core as quorum_core, core::rules::Spec,
+    StampedValue, Token, core::rules::Spec,
 };
 pub use recover::{DiskOwner, NewEpoch, Position, RecordedMember, inspect, recover};
 pub use service::{ServiceParams, StartError, StoreService};

@@ -62,10 +62,13 @@ fn secured(config: Value, folder: &CertDir) -> Value {
 
 /// Returns its gossip address.
 async fn gossip_address(sidecar: &Sidecar) -> String {
-    let members = sidecar.admin_json("/v1/members").await;
-    let own = members["items"].as_array().into_iter().flatten().find(|one| one["id"] == members["own"]);
-    let address = own.and_then(|own| own["address"].as_str());
-    address.expect("the member list has the sidecar's own address").to_owned()
+    // The thread of the mesh may publish its first list after the sidecar is ready.
+    eventually("the member list has the sidecar's own address", async || {
+        let members = sidecar.admin_json("/v1/members").await;
+        let own = members["items"].as_array()?.iter().find(|one| one["id"] == members["own"])?;
+        own["address"].as_str().map(str::to_owned)
+    })
+    .await
 }
 
 /// Returns all members with the name `node` that `sidecar` knows.

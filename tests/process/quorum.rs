@@ -1,5 +1,5 @@
 //! Quorum keyspaces on three real servers: one is killed and restarted, then two, and a session changes servers. The
-//! simulation in src/store/quorum/core tests the protocol.
+//! simulation in src/store_core/quorum tests the protocol.
 
 use serde_json::{Value, json};
 

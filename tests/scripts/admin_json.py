@@ -4,6 +4,7 @@ each response must have the same status and the same fields with the same types;
 Also validates /v1/openapi.json, and each request and response of this build against it."""
 
 import contextlib
+import itertools
 import json
 import re
 import subprocess
@@ -19,6 +20,8 @@ from sidecar import ask, binary, check, end, need_packages, wait_for
 # So long that the demo's first failure does not happen during the trial.
 DEMO_SECONDS = 7200
 READY_SECONDS = 120
+# Some fields exist only on the leader, so it is the same sidecar in each demo.
+LEADER = "api-2"
 OPENAPI = "/v1/openapi.json"
 READS = ["/", "/livez", "/livez?verbose", "/readyz", "/readyz?verbose", "/v1/status", "/v1/config", "/v1/services",
          "/v1/routes", "/v1/intentions", "/v1/policies", "/v1/ratelimits", "/v1/state", "/v1/state/diff", "/v1/state/log",
@@ -47,10 +50,10 @@ class Session:
         self.addresses = addresses
         self.exchanges: dict[str, Exchange] = {}
 
-    def send(self, method: str, path: str, body: Any = None, node: str = "api-1") -> Any:
+    def send(self, method: str, path: str, body: Any = None, node: str = "api-1", expect: int = 200) -> Any:
         text = body if body is None or isinstance(body, str) else json.dumps(body)
         status, answer = ask(self.addresses[node], path, method, {"X-Outrigger": "1"}, text)
-        check(status != 0, f"{node} answers {method} {path}")
+        check(status == expect, f"{node} answers {method} {path} with {expect}", f"{status} {answer}")
         response = None if path in OTHER_FORMATS else json.loads(answer)
         name = f"{len(self.exchanges)} {method} {re.sub(r'[0-9]{2,}|(?<=[=/])[0-9]+', 'N', path)}"
         self.exchanges[name] = Exchange(method, path, body, status, response)
@@ -60,8 +63,14 @@ class Session:
         status, answer = ask(self.addresses[node], path)
         return json.loads(answer) if status == 200 else {}
 
+    def make_leader(self) -> bool:
+        status = self.peek(LEADER, "/v1/raft")
+        if status.get("role") != "leader":
+            ask(self.addresses[LEADER], "/v1/raft/transfer-leader", "POST", {"X-Outrigger": "1"}, json.dumps({"node": LEADER}))
+        return status.get("role") == "leader" and len(status["voters"]) == 3
+
     def read_all(self) -> None:
-        for node in ("leader", "client-1"):
+        for node in (LEADER, "client-1"):
             for path in READS:
                 self.send("GET", path, node=node)
 
@@ -72,11 +81,11 @@ def demo(program: Path) -> Iterator[Session]:
         child = subprocess.Popen([program, "demo", "--seconds", str(DEMO_SECONDS)], stdout=output, stderr=output)
         try:
             read = Path(output.name).read_text
-            leader = wait_for(lambda: re.search(r"(\S+) leads the store", read()), "the demo has a store", READY_SECONDS)
+            wait_for(lambda: "leads the store" in read(), "the demo has a store", READY_SECONDS)
             addresses = dict(re.findall(r"^  (\S+) .* its admin API at (\S+)$", read(), re.MULTILINE))
-            session = Session(addresses | {"leader": addresses[leader[1]]})
-            wait_for(lambda: all(len(session.peek(node, "/v1/raft").get("voters", [])) == 3 for node in ("leader", "client-1")),
-                     "the store has three voters", READY_SECONDS)
+            session = Session(addresses)
+            wait_for(session.make_leader, f"{LEADER} leads three voters", READY_SECONDS)
+            wait_for(lambda: session.peek("client-1", "/v1/kv?prefix=trial/"), "the client reads the store", READY_SECONDS)
             yield session
         finally:
             end(child, seconds=READY_SECONDS)
@@ -87,11 +96,12 @@ def use_store(session: Session) -> None:
     lease = send("POST", "/v1/kv/leases", {"ttl": "1h"})["lease"]
     first = send("PUT", "/v1/kv", {"key": "trial/text", "value": "a"})["revision"]
     send("PUT", "/v1/kv", {"key": "trial/bytes", "value_base64": "/w==", "lease": lease})
-    send("PUT", "/v1/kv", {"key": "trial/text", "value": "b", "if_revision": 0})
+    send("PUT", "/v1/kv", {"key": "trial/text", "value": "b", "if_revision": 0}, expect=409)
     send("PUT", "/v1/kv", {"key": "trial/gone", "value": "c", "ttl": "1h"})
     send("DELETE", "/v1/kv?key=trial/gone")
-    for query in ("key=trial/text", "key=trial/bytes", "key=trial/gone", "prefix=trial/&limit=1", f"watch=trial/&after={first}"):
+    for query in ("key=trial/text", "key=trial/bytes", "prefix=trial/&limit=1", f"watch=trial/&after={first}"):
         send("GET", f"/v1/kv?{query}")
+    send("GET", "/v1/kv?key=trial/gone", expect=404)
     operations = [{"get": "trial/text"}, {"get": "trial/gone"}, {"put": {"key": "trial/new", "value": "d"}},
                   {"delete": "trial/none"}, {"delete_prefix": "trial/none/"}]
     send("POST", "/v1/kv", {"if": [{"key": "trial/text", "revision": first}], "then": operations, "else": []})
@@ -103,8 +113,8 @@ def change_mesh(session: Session) -> None:
     send = session.send
     before = send("PUT", "/v1/routes/one", ROUTE % "one")["revision"]
     send("PUT", "/v1/routes/moved", "{ match: { path_prefix: /moved }, redirect: { path: /one } }")
-    send("PUT", "/v1/routes/bad", "{ servce: api }")
-    send("PUT", "/v1/routes/one?if_revision=0", ROUTE % "one")
+    send("PUT", "/v1/routes/bad", "{ servce: api }", expect=422)
+    send("PUT", "/v1/routes/one?if_revision=0", ROUTE % "one", expect=409)
     send("PUT", "/v1/kv", {"key": "routes/invalid", "value": "{ servce: api }"})
     send("PUT", "/v1/intentions/guest", "{ source: guest, action: deny, destination: api }")
     send("PUT", "/v1/policies/api", "{ slow_start: 5s }")
@@ -112,22 +122,24 @@ def change_mesh(session: Session) -> None:
     send("POST", "/v1/intentions", {"from": "guest", "to": "api", "method": "GET", "path": "/"})
     for dry_run in (True, False):
         send("POST", "/v1/state/apply", {"entries": {"routes/two": ROUTE % "two"}, "owner": "trial", "dry_run": dry_run})
-    send("POST", "/v1/state/apply", {"entries": {"routes/two": ROUTE % "other"}, "owner": "another"})
+    send("POST", "/v1/state/apply", {"entries": {"routes/two": ROUTE % "other"}, "owner": "another"}, expect=409)
     send("POST", "/v1/state/revert", {"revision": before, "only": ["routes/two"], "message": "back"})
     rollout = {"name": "slow", "every": "1h"}
     send("POST", "/v1/state/apply", {"entries": {"routes/three": ROUTE % "three"}, "rollout": rollout})
-    send("PUT", "/v1/canaries/api?force", {"to": "api-next", "every": "1h"})
-    for path in ("/v1/canaries/api", "/v1/rollouts/slow"):
-        send("POST", path, {"action": "pause"})
+    send("PUT", "/v1/canaries/client", {"to": "api", "every": "1h"})
+    for node, path in itertools.product((LEADER, "client-1"), ("/v1/canaries", "/v1/rollouts")):
+        wait_for(lambda: session.peek(node, path)["items"][0]["progress"], f"{path} has progress", READY_SECONDS)
     send("GET", "/v1/state/sidecars?key=routes/one&wait=20s")
 
 
 def clean_up(session: Session) -> None:
-    for path in ("/v1/canaries/api", "/v1/rollouts/slow"):
+    for path in ("/v1/canaries/client", "/v1/rollouts/slow"):
+        session.send("POST", path, {"action": "pause"})
         session.send("POST", path, {"action": "abort"})
         session.send("DELETE", path)
-    for path in ("routes/one", "routes/none", "intentions/guest", "policies/api", "ratelimits/api"):
+    for path in ("routes/one", "intentions/guest", "policies/api", "ratelimits/api"):
         session.send("DELETE", f"/v1/{path}")
+    session.send("DELETE", "/v1/routes/none", expect=404)
 
 
 def operate(session: Session) -> None:
@@ -135,15 +147,15 @@ def operate(session: Session) -> None:
     for path in ("/v1/reload", "/v1/reload?dry_run", "/v1/certificates/renew"):
         send("POST", path)
     send("PUT", "/v1/log", {"level": "info"})
-    send("PUT", "/v1/log", {"level": "loud"})
+    send("PUT", "/v1/log", {"level": "loud"}, expect=422)
     send("POST", "/v1/keyring", {"install": "ab" * 32})
-    send("POST", "/v1/keyring", {"use": "00000000"})
+    send("POST", "/v1/keyring", {"use": "00000000"}, expect=404)
     for path in OTHER_FORMATS:
         send("GET", path)
-    send("GET", "/v1/none")
-    send("DELETE", "/v1/status")
-    send("POST", "/v1/raft/add", {"node": "nobody"})
-    send("POST", "/v1/raft/remove", {"node": "nobody"})
+    send("GET", "/v1/none", expect=404)
+    send("DELETE", "/v1/status", expect=405)
+    send("POST", "/v1/raft/add", {"node": "nobody"}, expect=404)
+    send("POST", "/v1/raft/remove", {"node": "nobody"}, expect=404)
     send("POST", "/v1/raft/transfer-leader")
 
 
@@ -173,12 +185,10 @@ def compare(old: dict[str, Exchange], new: dict[str, Exchange]) -> None:
     lost = []
     for name, before in old.items():
         was, now = ({field for field in shape(one.response) if not BY_CHANCE.search(field)} for one in (before, new[name]))
-        if before.status != new[name].status:
-            lost.append(f"{name}: status {before.status} became {new[name].status}")
         lost += [f"{name}: {field}" for field in sorted(was - now)]
         for field in sorted(now - was):
             print(f"new in {name}: {field}")
-    check(not lost, "each response has the status, fields and types of the last release", "\n".join(lost))
+    check(not lost, "each response has the fields and types of the last release", "\n".join(lost))
 
 
 def validate(document: Any, exchanges: dict[str, Exchange]) -> None:

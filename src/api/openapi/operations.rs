@@ -72,10 +72,7 @@ fn changes() -> Vec<Operation> {
             .returns::<SharedChange>(),
         post("/v1/state/revert", "Revert to a revision").takes::<RevertRequest>().returns::<SharedRevert>(),
         get("/v1/canaries", "List the canaries").returns::<CanaryList>(),
-        put(canary, "Start the canary of a service")
-            .query(&["force"])
-            .takes::<StartRequest>()
-            .returns::<SharedEntry>(),
+        put(canary, "Start the canary of a service").takes::<StartRequest>().returns::<SharedEntry>(),
         control(canary),
         delete(canary, "Remove a canary").returns::<SharedEntry>(),
         get("/v1/rollouts", "List the rollouts").returns::<RolloutList>(),

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::{Document, sidecar::ConfigFindings};
+use crate::{Document, findings::ConfigFindings};
 
 /// Name and origin of an item of a list.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -3,7 +3,6 @@
 mod certificates;
 mod conditions;
 mod config;
-mod findings;
 mod health;
 mod index;
 mod keyring;
@@ -16,7 +15,6 @@ pub use self::{
     certificates::{Certificates, IdentityStatus, Renewal, RenewalProblem},
     conditions::{Answers, Condition, ConditionName},
     config::{ConfigHash, ConfigStatus, EffectiveConfig, LogChange, LogLevel, ReloadAttempt, ReloadReport},
-    findings::{ConfigFinding, ConfigFindings, RejectionFindings, RelatedPosition},
     health::{HealthCheck, HealthReport},
     index::{Index, IndexEntry},
     keyring::{GossipKeyItem, GossipKeyList, KeyringChange, KeyringFailure, KeyringReport},
@@ -28,3 +26,4 @@ pub use self::{
         WaitingStatus,
     },
 };
+pub use crate::findings::{ConfigFinding, ConfigFindings, RejectionFindings, RelatedPosition};
