@@ -20,6 +20,7 @@ pub use outrigger_types as types;
 /// The admin API.
 pub mod admin {
     pub use outrigger_admin::*;
+    pub use outrigger_api::sidecar::HealthCheck as Check;
     pub use outrigger_changes::{APPLIED_PREFIX, BUNDLE_KEY, NUMBERS_KEY, ROLLOUTS};
 }
 
@@ -32,7 +33,7 @@ pub mod app {
 
 /// The configuration.
 pub mod config {
-    pub use outrigger_changes::OWNERSHIP_RULES;
+    pub use outrigger_changes::OWNERSHIP_RULES as CONCERNS;
     pub use outrigger_config::{Config as Bundle, *};
 }
 
