@@ -30,7 +30,7 @@ mod tests;
 mod timeouts;
 mod token_auth;
 
-use std::{net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
+use std::{pin::Pin, sync::Arc, time::Duration};
 
 use serde_json::Value;
 use tokio::sync::watch;
@@ -53,7 +53,6 @@ pub use outrigger_api::{
 use outrigger_membership::KeyringCommand;
 use outrigger_store::Store;
 use outrigger_store_core::key::Revision;
-use outrigger_types::Secret;
 pub use outrigger_types::{RecordKind, UnknownNames};
 
 /// Paths that a listener serves.

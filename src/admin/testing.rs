@@ -12,6 +12,7 @@
 mod shared;
 
 use std::{
+    net::SocketAddr,
     sync::{
         Mutex,
         atomic::{AtomicBool, Ordering},
@@ -38,6 +39,7 @@ use outrigger_api::sidecar::{ConfigFindings, RejectionFindings, RunningStatus};
 use outrigger_membership::{self as membership, KeyringError};
 use outrigger_store::MemoryStore;
 use outrigger_telemetry::metrics::{AdminMetrics, Registry};
+use outrigger_types::Secret;
 
 pub const SOON: Duration = Duration::from_secs(20);
 

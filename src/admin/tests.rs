@@ -14,6 +14,7 @@ use outrigger_api::Document as _;
 use outrigger_net::bind_unix;
 use outrigger_store::MemoryStore;
 use outrigger_telemetry::metrics::{AdminMetrics, Registry};
+use outrigger_types::Secret;
 
 #[tokio::test]
 async fn the_openapi_document_has_exactly_the_listed_paths_and_methods() {

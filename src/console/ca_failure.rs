@@ -15,7 +15,7 @@ impl From<CaError> for Failure {
     }
 }
 
-/// Describes the certificates, each on an indented line, up to [`MAX_LISTED`].
+/// Describes the certificates, each on an indented line, up to `MAX_LISTED`.
 pub fn format_leaves(leaves: &[Leaf]) -> String {
     let line = |leaf: &Leaf| {
         let node = leaf.node.as_ref().map_or("-", NodeName::as_str);

@@ -154,7 +154,7 @@ pub fn names(conditions: &[ActiveCondition]) -> Vec<ConditionName> {
     conditions.iter().map(name).collect()
 }
 
-/// Answers each [`Concern`] with `yes`, `partly` or `no`. `shared` is null without a store.
+/// Answers each `Concern` with `yes`, `partly` or `no`. `shared` is null without a store.
 pub fn answers(conditions: &[ActiveCondition], has_store: bool) -> Answers {
     let answer = |concern: Concern| {
         let relevant = conditions.iter().filter(|one| one.kind.concerns.contains(&concern));
