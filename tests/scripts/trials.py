@@ -37,12 +37,12 @@ def quick(lane: Lane, name: str) -> Trial:
 PARTS: dict[str, list[Trial]] = {
     # These must pass on a busy machine: no limit on time that a working program can reach, and no race.
     "gate": [
-        Trial(Lane.ALONE, "curl"),
-        Trial(Lane.ALONE, "first_page --no-browser"),
-        Trial(Lane.ALONE, "load_generators"),
-        Trial(Lane.ALONE, "prometheus"),
-        Trial(Lane.ALONE, "transparent"),
-        Trial(Lane.ALONE, "troubles --quick http2_callers large_heads"),
+        Trial(Lane.OTHERS, "curl"),
+        Trial(Lane.OTHERS, "first_page --no-browser"),
+        Trial(Lane.OTHERS, "load_generators"),
+        Trial(Lane.OTHERS, "prometheus"),
+        Trial(Lane.CLUSTERS, "transparent"),
+        Trial(Lane.OTHERS, "troubles --quick http2_callers large_heads"),
     ],
     "proxy": [
         Trial(Lane.OTHERS, "first_page"),
