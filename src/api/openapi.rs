@@ -1,10 +1,16 @@
 //! Derives openapi.json from the types of the documents, and checks that the file is current.
 
 mod operations;
+mod parameters;
 
-use schemars::{JsonSchema, SchemaGenerator, generate::SchemaSettings};
+use schemars::{
+    JsonSchema, Schema, SchemaGenerator,
+    generate::SchemaSettings,
+    transform::{RecursiveTransform, ReplaceBoolSchemas},
+};
 use serde_json::{Map, Value, json};
 
+use self::parameters::{NAME, NOT_A_FORM, Parameter};
 use crate::{API, Document, OPENAPI, sidecar::ProblemDocument};
 
 #[test]
@@ -25,8 +31,7 @@ struct Operation {
     method: &'static str,
     path: &'static str,
     summary: &'static str,
-    /// Names of the query parameters, all optional as far as OpenAPI can tell.
-    query: &'static [&'static str],
+    parameters: Vec<Parameter>,
     /// The forms of the request body; empty without one.
     requests: Vec<Body>,
     /// The forms of a response with status 200.
@@ -41,11 +46,11 @@ struct Body {
 
 impl Operation {
     fn new(method: &'static str, path: &'static str, summary: &'static str) -> Self {
-        Self { method, path, summary, query: &[], requests: Vec::new(), responses: Vec::new() }
+        Self { method, path, summary, parameters: Vec::new(), requests: Vec::new(), responses: Vec::new() }
     }
 
-    fn query(self, query: &'static [&'static str]) -> Self {
-        Self { query, ..self }
+    fn parameters(self, parameters: &[Parameter]) -> Self {
+        Self { parameters: parameters.to_vec(), ..self }
     }
 
     fn takes<T: JsonSchema>(mut self) -> Self {
@@ -75,7 +80,7 @@ impl Operation {
             "summary": self.summary,
             "responses": {
                 "200": { "description": "Success.", "content": content(&self.responses, responses) },
-                "default": { "description": "The request was rejected or failed.", "content": content(&[problem], responses) },
+                "default": { "description": FAILURE, "content": content(&[problem], responses) },
             },
         });
         if PROBES.contains(&self.path) {
@@ -83,26 +88,32 @@ impl Operation {
                 json!({ "description": "A check fails.", "content": content(&self.responses, responses) });
         }
         if !self.requests.is_empty() {
-            json["requestBody"] = json!({ "content": content(&self.requests, requests) });
+            json["requestBody"] = json!({ "required": true, "content": content(&self.requests, requests) });
         }
-        let parameter = |place: &str, name: &str| json!({ "in": place, "name": name, "required": place == "path", "schema": { "type": "string" } });
-        let mut parameters: Vec<_> = self.query.iter().map(|name| parameter("query", name)).collect();
-        parameters.extend(self.path.ends_with("{name}").then(|| parameter("path", "name")));
+        let mut parameters = self.parameters.clone();
+        parameters.extend(self.path.ends_with("{name}").then(|| NAME.required()));
         if self.method != "get" {
-            parameters.push(json!({ "$ref": "#/components/parameters/X-Outrigger" }));
+            let is_json = matches!(self.requests[..], [Body { media_type: JSON, .. }]);
+            parameters.push(if is_json { NOT_A_FORM } else { NOT_A_FORM.required() });
         }
         if !parameters.is_empty() {
-            json["parameters"] = parameters.into();
+            json["parameters"] = parameters.into_iter().map(Parameter::to_json).collect();
         }
         json
     }
 }
 
 fn document() -> Value {
+    // Some generators of clients cannot read `true` as a schema.
+    let mut boolean_schemas = ReplaceBoolSchemas::default();
+    boolean_schemas.skip_additional_properties = true;
     let settings = SchemaSettings::draft2020_12()
-        .with(|settings| settings.definitions_path = "/components/schemas".into());
+        .with(|settings| settings.definitions_path = "/components/schemas".into())
+        .with_transform(boolean_schemas);
     let mut requests = settings.clone().for_deserialize().into_generator();
-    let mut responses = settings.for_serialize().into_generator();
+    // The defaults of a response are for the command line; they say nothing about the sidecar.
+    let without_defaults = RecursiveTransform(|schema: &mut Schema| drop(schema.remove("default")));
+    let mut responses = settings.with_transform(without_defaults).for_serialize().into_generator();
     let mut paths = json!({});
     for operation in operations::all() {
         paths[operation.path][operation.method] = operation.to_json(&mut requests, &mut responses);
@@ -122,14 +133,6 @@ fn document() -> Value {
         "components": {
             "schemas": schemas,
             "securitySchemes": { "token": { "type": "http", "scheme": "bearer" } },
-            "parameters": {
-                "X-Outrigger": {
-                    "in": "header",
-                    "name": "X-Outrigger",
-                    "description": "Required unless the request has `Content-Type: application/json`.",
-                    "schema": { "type": "string", "const": "1" },
-                },
-            },
         },
     })
 }
@@ -139,7 +142,12 @@ fn document_schema<T: Document + JsonSchema>(schemas: &mut SchemaGenerator) -> V
     let own = schemas.subschema_for::<T>().into();
     let Some(kind) = T::KIND else { return own };
     let properties = json!({ "apiVersion": { "const": API }, "kind": { "const": kind } });
-    json!({ "allOf": [own, { "type": "object", "properties": properties, "required": ["apiVersion", "kind"] }] })
+    let with_kind = |form: &Value| json!({ "allOf": [form, { "type": "object", "properties": properties, "required": ["apiVersion", "kind"] }] });
+    // Generators of clients expect objects in `allOf`, so each form of an enum is extended by itself.
+    match schemas.definitions()[&*T::schema_name()]["anyOf"].as_array() {
+        Some(forms) => json!({ "anyOf": forms.iter().map(with_kind).collect::<Value>() }),
+        None => with_kind(&own),
+    }
 }
 
 /// The schemas of `bodies` by media type; several of one type are alternatives.
@@ -152,6 +160,7 @@ fn content(bodies: &[Body], schemas: &mut SchemaGenerator) -> Map<String, Value>
     bodies.chunk_by(|one, next| one.media_type == next.media_type).map(media).collect()
 }
 
+const FAILURE: &str = "Rejected or failed. After 503 a write has not happened; after 500 or 504 it may have.";
 const JSON: &str = "application/json";
 /// These answer 503 with their usual document.
 const PROBES: [&str; 2] = ["/livez", "/readyz"];

@@ -1,6 +1,6 @@
 //! The operations of the admin API, with the types of their bodies. A test of `admin` compares them with its paths.
 
-use super::{JSON, Operation};
+use super::{JSON, Operation, parameters::*};
 use crate::{shared::*, sidecar::*, store::*};
 
 pub(super) fn all() -> impl Iterator<Item = Operation> {
@@ -10,8 +10,8 @@ pub(super) fn all() -> impl Iterator<Item = Operation> {
 fn sidecar() -> Vec<Operation> {
     vec![
         get("/", "List all paths").returns::<Index>(),
-        get("/livez", "Check liveness").query(&["verbose"]).returns::<HealthReport>(),
-        get("/readyz", "Check readiness").query(&["verbose"]).returns::<HealthReport>(),
+        get("/livez", "Check liveness").parameters(&[VERBOSE]).returns::<HealthReport>(),
+        get("/readyz", "Check readiness").parameters(&[VERBOSE]).returns::<HealthReport>(),
         get("/metrics", "Read the metrics")
             .returns_other("text/plain")
             .returns_other("application/openmetrics-text"),
@@ -26,7 +26,7 @@ fn sidecar() -> Vec<Operation> {
         post("/v1/keyring", "Change the gossip keys of all members")
             .takes::<KeyringChange>()
             .returns::<KeyringReport>(),
-        post("/v1/reload", "Reload the configuration").query(&["dry_run"]).returns::<ReloadReport>(),
+        post("/v1/reload", "Reload the configuration").parameters(&[DRY_RUN]).returns::<ReloadReport>(),
         get("/v1/log", "Read the log level").returns::<LogLevel>(),
         put("/v1/log", "Set the log level").takes::<LogChange>().returns::<LogLevel>(),
     ]
@@ -44,11 +44,17 @@ fn entries() -> Vec<Operation> {
     ];
     for path in ["/v1/routes/{name}", "/v1/intentions/{name}", "/v1/policies/{name}", "/v1/ratelimits/{name}"]
     {
-        let write =
-            put(path, "Write a shared entry, as in the configuration file").query(&["if_revision", "force"]);
+        let write = put(path, "Write a shared entry, as in the configuration file").parameters(&[
+            IF_MATCH,
+            IF_REVISION,
+            FORCE,
+        ]);
         operations.push(write.takes_text("application/yaml").takes_text(JSON).returns::<SharedEntry>());
-        operations
-            .push(delete(path, "Remove a shared entry").query(&["if_revision"]).returns::<SharedEntry>());
+        operations.push(
+            delete(path, "Remove a shared entry")
+                .parameters(&[IF_MATCH, IF_REVISION])
+                .returns::<SharedEntry>(),
+        );
     }
     operations
 }
@@ -60,12 +66,12 @@ fn changes() -> Vec<Operation> {
     };
     vec![
         get("/v1/state", "Read the shared configuration, current or past")
-            .query(&["at"])
+            .parameters(&[AT])
             .returns::<SharedState>(),
-        get("/v1/state/diff", "Compare two revisions").query(&["from", "to"]).returns::<SharedDiff>(),
-        get("/v1/state/log", "List the latest changes").query(&["limit"]).returns::<SharedLog>(),
+        get("/v1/state/diff", "Compare two revisions").parameters(&[FROM, TO]).returns::<SharedDiff>(),
+        get("/v1/state/log", "List the latest changes").parameters(&[LIMIT]).returns::<SharedLog>(),
         get("/v1/state/sidecars", "List what each sidecar applies")
-            .query(&["key", "revision", "wait"])
+            .parameters(&[ENTRY, REVISION, WAIT])
             .returns::<SidecarList>(),
         post("/v1/state/apply", "Change several entries atomically")
             .takes::<ApplyRequest>()
@@ -86,25 +92,34 @@ fn store() -> Vec<Operation> {
     let order = |path, summary| post(path, summary).takes::<NodeBody>().returns::<StoreOrder>();
     vec![
         get(kv, "Read a key, list keys, or wait for changes")
-            .query(&["key", "prefix", "watch", "after", "limit", "wait", "level", "session"])
+            .parameters(&[KEY, PREFIX, WATCH, AFTER, LIMIT, WAIT, LEVEL, SESSION])
             .returns::<KeyValue>()
             .returns::<KeyValueList>()
             .returns::<KeyChangeList>(),
-        put(kv, "Write a key").query(&["level", "session"]).takes::<Put>().returns::<WriteReport>(),
-        delete(kv, "Delete a key")
-            .query(&["key", "if_revision", "level", "session"])
+        put(kv, "Write a key; needs `value` or `value_base64`")
+            .parameters(&[LEVEL, SESSION, IDEMPOTENCY_KEY])
+            .takes::<Put>()
             .returns::<WriteReport>(),
-        post(kv, "Run a transaction").takes::<TransactionBody>().returns::<TransactionReport>(),
-        post("/v1/kv/leases", "Grant a lease").takes::<Grant>().returns::<Lease>(),
+        delete(kv, "Delete a key")
+            .parameters(&[KEY.required(), IF_REVISION, LEVEL, SESSION, IDEMPOTENCY_KEY])
+            .returns::<WriteReport>(),
+        post(kv, "Run a transaction")
+            .parameters(&[IDEMPOTENCY_KEY])
+            .takes::<TransactionBody>()
+            .returns::<TransactionReport>(),
+        post("/v1/kv/leases", "Grant a lease")
+            .parameters(&[IDEMPOTENCY_KEY])
+            .takes::<Grant>()
+            .returns::<Lease>(),
         put(lease, "Keep a lease alive").returns::<Lease>(),
         delete(lease, "Revoke a lease, and delete its keys").returns::<Lease>(),
         get("/v1/raft", "Read the status of the store").returns::<StoreStatus>(),
         get("/v1/raft/members", "List the servers of the store").returns::<StoreMemberList>(),
-        order("/v1/raft/add", "Add a server as a learner"),
-        order("/v1/raft/remove", "Remove a server permanently"),
-        order("/v1/raft/transfer-leader", "Transfer the leadership"),
+        order("/v1/raft/add", "Add the server `node` as a learner"),
+        order("/v1/raft/remove", "Remove the server `node` permanently"),
+        order("/v1/raft/transfer-leader", "Transfer the leadership to `node`, or to any other voter"),
         get("/v1/raft/snapshot", "Download a backup")
-            .query(&["stale"])
+            .parameters(&[STALE])
             .returns_other("application/octet-stream"),
     ]
 }

@@ -15,6 +15,7 @@ pub struct StartRequest {
     pub to: String,
     /// Percentage of requests for the new version in each step.
     #[serde(default = "default_steps")]
+    #[cfg_attr(test, schemars(inner(range(min = 1, max = 100))))]
     pub steps: Vec<u8>,
     /// Shortest time of a step, such as `5m`.
     #[serde(default = "default_every")]

@@ -9,7 +9,7 @@ use crate::Document;
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Grant {
-    /// Time to live, such as `30s`; a plain number is in seconds.
+    /// Time to live, such as `30s`; a text without a unit is in seconds.
     pub ttl: String,
 }
 

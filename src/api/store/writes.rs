@@ -17,7 +17,7 @@ pub struct Put {
     /// The value in base64 with padding, instead of `value`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value_base64: Option<String>,
-    /// Time to live, such as `30s`; a plain number is in seconds.
+    /// Time to live, such as `30s`; a text without a unit is in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl: Option<String>,
     /// Lease to bind the key to, instead of `ttl`.

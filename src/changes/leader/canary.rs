@@ -1,6 +1,6 @@
 //! Canaries. The sidecar that leads the store collects the outcome of requests from all others and writes each next step
 //! into the log. A new leader takes over and restarts the observation of the current step. A step is written only if the
-//! previous one is unchanged, so each happens once. `policy::canary` evaluates the counts. Rollouts are advanced in the
+//! previous one is unchanged, so each happens once. `core::canary` evaluates the counts. Rollouts are advanced in the
 //! same way, and use [`Leader`] and `ProgressBoard`, too.
 
 use std::{

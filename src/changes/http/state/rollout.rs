@@ -1,5 +1,5 @@
 //! Starts a rollout: the change is not applied to all, but stored where a few sidecars take it from first. The leader
-//! advances it; `admin::canary` pauses or aborts it.
+//! advances it; `http::canary` pauses or aborts it.
 
 use std::{collections::BTreeMap, sync::Arc};
 
