@@ -18,8 +18,12 @@ pub(super) struct Workspace {
 impl Workspace {
     /// Creates a directory below the system's temporary directory, named after this process.
     pub(super) fn create() -> io::Result<Self> {
+        Self::with_prefix("outrigger-demo")
+    }
+
+    fn with_prefix(prefix: &str) -> io::Result<Self> {
         let base = std::env::temp_dir();
-        let name = format!("outrigger-demo-{}", std::process::id());
+        let name = format!("{prefix}-{}", std::process::id());
         // The name may be taken by an earlier process with the same ID and another user.
         for suffix in std::iter::once(String::new()).chain((2..).map(|number| format!("-{number}"))) {
             let path = base.join(format!("{name}{suffix}"));
@@ -83,7 +87,8 @@ mod tests {
     #[test]
     fn a_workspace_is_private_and_removed_on_drop() {
         use std::os::unix::fs::PermissionsExt as _;
-        let workspace = Workspace::create().unwrap();
+        // Another test could take the usual name as soon as it is free.
+        let workspace = Workspace::with_prefix("outrigger-dropped").unwrap();
         let path = workspace.path.clone();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
         workspace.write("client.yaml", "version: 1\n").unwrap();
