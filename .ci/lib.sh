@@ -3,9 +3,8 @@
 
 exec </dev/null
 export CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-never}
-# CI builds each crate once and needs no debugger, so incremental files and debug information would only cost time and
-# disk space. Panics print their location without them.
-if [ "${CI:-}" = true ]; then export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=0; fi
+# CI builds each crate once, so incremental files would only cost time and disk space.
+if [ "${CI:-}" = true ]; then export CARGO_INCREMENTAL=0; fi
 # Most tests wait most of the time.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) * 3))}
 

@@ -201,6 +201,7 @@ fn slow_receiver_deaths(layer: Lifeguard, seed: u64) -> usize {
 }
 
 #[test]
+#[ignore = "full level: simulates large meshes for half a minute"]
 fn lifeguard_cuts_false_deaths_from_slow_receivers_by_a_factor_of_twenty() {
     let deaths = |layer| -> usize { (0..40).map(|seed| slow_receiver_deaths(layer, seed)).sum() };
     let (with, without) = (deaths(Lifeguard::On), deaths(Lifeguard::Off));
