@@ -99,6 +99,9 @@ listeners:
   # Case of header names on HTTP/1, for programs that do not ignore case: title (`Content-Type`) | preserve (as received,
   # if both sides use HTTP/1; uses some CPU) | lower
   header_case: title
+  # What reads and writes HTTP/1, on new connections of both sides: hyper | builtin (Outrigger's own; needs less CPU)
+  http1_codec: hyper
+  max_concurrent_streams: 4096 # per HTTP/2 connection of a client (1 to 7000); the client holds further requests back
   normalize: # for paths and headers that servers interpret differently; applied before routing. Dot segments are always resolved
     # %2f and %5c in paths: keep | unescape (to `/`) | reject (400). Always reject them if they hide a `..`
     escaped_slashes: keep

@@ -97,6 +97,8 @@ pub(super) const REDIRECTED_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 pub(super) const DETECT_TIMEOUT: Duration = Duration::from_millis(100);
 pub(super) const MAX_HEADER_BYTES: u32 = 60 * 1024;
 pub(super) const MAX_HEADERS: u32 = 100;
+/// A gRPC client has one connection, and its calls beyond this limit wait without an error.
+pub(super) const MAX_CONCURRENT_STREAMS: u32 = 4096;
 
 /// Limits for open and waiting requests. They are high enough for applications with many concurrent requests, such as
 /// long polls.

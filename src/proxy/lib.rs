@@ -21,7 +21,7 @@ pub use outrigger_snapshot::{
     StartupGate,
     listeners::{
         ListenerParams, ListenersParams, MtlsMode, MtlsParams, ServerNameRoute, TcpListenerParams,
-        message::{EscapedSlashes, HeaderCase, Normalisation, Underscores},
+        message::{EscapedSlashes, HeaderCase, Http1Codec, Normalisation, Underscores},
     },
     recent_requests::RecentRequests,
 };

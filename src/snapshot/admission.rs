@@ -59,7 +59,7 @@ impl Admission {
     }
 
     /// The endpoint of this attempt.
-    pub fn endpoint(&self) -> &Endpoint {
+    pub fn endpoint(&self) -> &Arc<Endpoint> {
         &self.endpoint
     }
 

@@ -40,6 +40,8 @@ pub struct EndpointLive {
     reported_unhealthy: AtomicBool,
     /// Whether its sidecar did not respond to some member of the mesh.
     suspected: AtomicBool,
+    /// The mesh has declared it dead, and it is an endpoint only for lack of others.
+    dead: AtomicBool,
     /// Whether the last connection attempt failed, with no response since.
     unreachable: AtomicBool,
     /// Cause of the current ejection, plus one; 0 if not ejected.
@@ -98,6 +100,11 @@ impl EndpointLive {
         self.suspected.load(Relaxed)
     }
 
+    /// Whether the mesh has declared it dead.
+    pub fn is_dead(&self) -> bool {
+        self.dead.load(Relaxed)
+    }
+
     /// Records the result of the active checks of this sidecar, obtained at `at`.
     pub fn record_health_check(&self, healthy: bool, reason: Option<String>, at: SystemTime) {
         self.healthy.store(healthy, Relaxed);
@@ -113,10 +120,11 @@ impl EndpointLive {
 
     /// Records what the mesh reports about the endpoint since `at`. Returns the previous report.
     pub fn set_reported_health(&self, health: ReportedHealth, at: SystemTime) -> ReportedHealth {
-        let ReportedHealth { is_unhealthy, is_suspected } = health;
+        let ReportedHealth { is_unhealthy, is_suspected, is_dead } = health;
         let before = ReportedHealth {
             is_unhealthy: self.reported_unhealthy.swap(is_unhealthy, Relaxed),
             is_suspected: self.suspected.swap(is_suspected, Relaxed),
+            is_dead: self.dead.swap(is_dead, Relaxed),
         };
         if before.is_unhealthy != is_unhealthy {
             self.lock().reported_since = is_unhealthy.then_some(at);
@@ -281,6 +289,8 @@ pub struct ReportedHealth {
     pub is_unhealthy: bool,
     /// Its sidecar did not respond to some member and has not refuted the suspicion yet.
     pub is_suspected: bool,
+    /// It was declared dead, and is an endpoint of last resort.
+    pub is_dead: bool,
 }
 
 /// Results by source.

@@ -5,7 +5,7 @@ mod tcp;
 
 use std::{net::SocketAddr, time::Duration};
 
-use crate::listeners::message::{HeaderCase, Normalisation};
+use crate::listeners::message::{HeaderCase, Http1Codec, Normalisation};
 use outrigger_identity::edge::EdgeParams;
 use outrigger_policy::limit::RateLimitParams;
 use outrigger_types::{DNS_PORT, Direction};
@@ -51,6 +51,10 @@ pub struct ListenersParams {
     pub max_headers: u32,
     /// Spelling of header field names on HTTP/1.
     pub header_case: HeaderCase,
+    /// Codec of new HTTP/1 connections, from clients and to endpoints.
+    pub http1_codec: Http1Codec,
+    /// Maximum number of concurrent streams of a client's HTTP/2 connection.
+    pub max_concurrent_streams: u32,
     /// Handling of requests that servers interpret differently.
     pub normalisation: Normalisation,
     /// Mutual TLS settings of the inbound listener.

@@ -34,7 +34,8 @@ async fn sidecar() -> (App, Sidecar, Footprint) {
         }
     })
     .await;
-    let config = json!({ "services": { "api": { "protocol": "http1" } }, "telemetry": { "log": { "level": "info" } } });
+    let config = json!({ "services": { "api": { "protocol": "http1" } }, "telemetry": { "log": { "level": "info" } },
+        "listeners": { "max_concurrent_streams": 100 } });
     let sidecar = Sidecar::start(with(api(&[app.endpoint()]), config)).await;
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
     let footprint = Footprint::of(&sidecar);

@@ -30,7 +30,7 @@ use outrigger_snapshot::{
     PassthroughParams, Protocol,
     listeners::{
         ListenerParams, ListenersParams, ServerNameRoute, TcpListenerParams,
-        message::{EscapedSlashes, HeaderCase, Normalisation, Underscores},
+        message::{EscapedSlashes, HeaderCase, Http1Codec, Normalisation, Underscores},
     },
 };
 
@@ -71,6 +71,8 @@ pub(crate) fn read(
         max_header_bytes: defaults::MAX_HEADER_BYTES,
         max_headers: defaults::MAX_HEADERS,
         header_case: HeaderCase::default(),
+        http1_codec: Http1Codec::default(),
+        max_concurrent_streams: defaults::MAX_CONCURRENT_STREAMS,
         normalisation: Normalisation::default(),
         // Set by sections/mtls.rs.
         mtls: defaults::MTLS,
@@ -122,6 +124,9 @@ keys! {
             aliases ["max_header_bytes"],
         "max_headers" => max_headers: Count(1..=1000),
         "header_case" => header_case: Words(&HEADER_CASES),
+        "http1_codec" => http1_codec: Words(&HTTP1_CODECS),
+        // The windows of all streams must fit into that of their connection.
+        "max_concurrent_streams" => max_concurrent_streams: Count(1..=7000),
         "normalize" => normalisation: NORMALIZE; aliases ["normalise", "path_normalization"],
     }
     rest { inbound: _, outbound: _, tcp: _, transparent: _, mtls: _ }
@@ -145,6 +150,9 @@ keys! {
 
 const HEADER_CASES: [(&str, HeaderCase); 3] =
     [("title", HeaderCase::Title), ("preserve", HeaderCase::Preserve), ("lower", HeaderCase::Lower)];
+
+const HTTP1_CODECS: [(&str, Http1Codec); 2] =
+    [("hyper", Http1Codec::Hyper), ("builtin", Http1Codec::Builtin)];
 
 const ESCAPED_SLASHES: [(&str, EscapedSlashes); 3] = [
     ("keep", EscapedSlashes::Keep),

@@ -172,6 +172,7 @@ impl<'a> Candidate<'a> {
         ReportedHealth {
             is_unhealthy: self.facts.health == Health::Unhealthy,
             is_suspected: self.member.routable == Routable::Reduced,
+            is_dead: self.member.state == MemberState::Dead,
         }
     }
 

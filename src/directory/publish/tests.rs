@@ -314,7 +314,7 @@ async fn an_endpoint_warms_up_after_a_suspicion_that_lasted_and_not_after_a_shor
     let cluster = mesh.cluster();
     let start = clock::now();
     let suspect = |is_suspected, seconds| {
-        let health = ReportedHealth { is_suspected, is_unhealthy: false };
+        let health = ReportedHealth { is_suspected, is_unhealthy: false, is_dead: false };
         let _ = cluster.endpoints[1].live.set_reported_health(health, clock::wall());
         cluster.refresh(start.after(Duration::from_secs(seconds)));
     };

@@ -48,6 +48,7 @@ pub(crate) async fn run(worker: Rc<Worker>, index: usize) {
         if worker.policy_changes.tick(worker.snapshot.peek().inbound.authz.fingerprint(), now) {
             worker.sweeper.wake_all();
         }
+        worker.pools.check_members(now);
         count = count.wrapping_add(1);
         if count.is_multiple_of(POOL_TICKS) {
             worker.pools.sweep(now);

@@ -20,7 +20,7 @@ use crate::{
     message::{
         deadline::SpareTimer,
         framing::{ConnState, Detected, GuardedIo},
-        http1::server::{self, Served, Settings},
+        http1::{self, Served},
     },
     request::{
         handle,
@@ -160,7 +160,7 @@ async fn serve_http(
         timer: SpareTimer::default(),
         intercepted,
     });
-    let mut io = GuardedIo::new(stream, Rc::clone(&state), Rc::new((&*limits).into()));
+    let mut io = GuardedIo::on_socket(stream, Rc::clone(&state), Rc::new((&*limits).into()));
     let metrics = worker.listener_metrics(side);
     let protocol = match io.detect().await {
         Ok(Detected::Http1) => ConnectionProtocol::Http1,
@@ -182,11 +182,9 @@ async fn serve_http(
 async fn serve_http1(downstream: Rc<Downstream>, io: GuardedIo<Stream>) {
     // Set by the request that turns the connection into a tunnel.
     let tunnel: Cell<Option<Box<TunnelPlan>>> = Cell::new(None);
-    let limits = &downstream.limits;
-    let settings = Settings { max_headers: limits.max_headers as usize, header_case: limits.header_case };
     // Boxed per request, so that an idle connection does not reserve memory for a request.
     let service = |request| boxed(|| handle::serve_http1(Rc::clone(&downstream), request, &tunnel));
-    let served = server::serve(io, settings, service).await;
+    let served = http1::serve(io, (&*downstream.limits).into(), service).await;
     let plan = tunnel.take();
     match (served, plan) {
         (Ok(Served { mut io, received }), Some(plan)) => {
@@ -198,6 +196,7 @@ async fn serve_http1(downstream: Rc<Downstream>, io: GuardedIo<Stream>) {
             Box::pin(tunnel::on_connection(&downstream, io, early_data, *plan)).await;
         }
         (Ok(Served { mut io, .. }), None) => {
+            downstream.state.ends_by_close.set(false);
             // If that fails, the client is gone.
             let _ = io.shutdown().await;
             io.close().await;

@@ -5,7 +5,7 @@ use std::{
     future::{Future, poll_fn},
     pin::Pin,
     rc::Rc,
-    task::{Context, Poll, ready},
+    task::{Context, Poll},
     time::Duration,
 };
 
@@ -19,10 +19,11 @@ use crate::{
     message::{
         date,
         error::BoxError,
-        framing::GuardedIo,
+        framing::{GuardedIo, Role},
         http2::{
-            CONNECTION_WINDOW, ClientStream, MAX_STREAMS, MESH_MAX_FRAME_SIZE, SEND_BUFFER, STREAM_WINDOW,
-            StreamBody, TunnelStream, keep_alive::KeepAlive, pipe::Pipe, prepare_fields,
+            CONNECTION_WINDOW, ClientStream, Inflow, Link, LinkIo, MESH_MAX_FRAME_SIZE, Monitor,
+            REMEMBERED_RESETS, SEND_BUFFER, SMALL_FRAME_BUDGET, STREAM_WINDOW, StreamBody, TunnelStream,
+            limit_unsent, pipe::Pipe, prepare_fields,
         },
         incoming::Incoming,
     },
@@ -38,6 +39,12 @@ const HEAD_ALLOWANCE: u32 = 4 * 1024;
 const FIELD_OVERHEAD: u32 = 32;
 /// Interval of PINGs to a client.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
+/// Streams that were reset before they were accepted, from a client and from a sidecar. They collect while this process
+/// pauses; the guard limits their rate.
+const MAX_UNACCEPTED_RESETS: [usize; 2] = [1024, 10_000];
+/// The connection window of a 0.2 sidecar holds four stream windows. With this many responses stalled, it is asked to
+/// send further requests on a new connection.
+const MAX_STALLED: usize = 3;
 
 /// Serves a client connection until it closes. Each request has a task of its own, which ends with its stream.
 pub(crate) async fn serve(downstream: Rc<Downstream>, io: GuardedIo<Stream>) {
@@ -54,54 +61,78 @@ pub(crate) async fn serve(downstream: Rc<Downstream>, io: GuardedIo<Stream>) {
     clippy::disallowed_methods,
     reason = "one for each request of a client's connection; ends with its stream"
 )]
-async fn serve_requests(downstream: &Rc<Downstream>, io: GuardedIo<Stream>) -> Result<(), h2::Error> {
-    let limits = &downstream.limits;
-    let mut builder = h2::server::Builder::new();
-    if downstream.caller.is_some() {
-        builder.max_frame_size(MESH_MAX_FRAME_SIZE);
+async fn serve_requests(downstream: &Rc<Downstream>, mut io: GuardedIo<Stream>) -> Result<(), h2::Error> {
+    let is_sidecar = downstream.caller.is_some();
+    if is_sidecar {
+        io.expect_sidecar();
     }
-    let handshake = builder
-        .max_concurrent_streams(MAX_STREAMS)
-        .initial_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_header_list_size(limits.max_header_bytes + limits.max_headers * FIELD_OVERHEAD + HEAD_ALLOWANCE)
-        .max_send_buffer_size(SEND_BUFFER)
-        // Permits WebSockets (RFC 8441), as upgrades do on HTTP/1.1.
-        .enable_connect_protocol()
-        .handshake::<_, Bytes>(io);
-    let mut connection = handshake.await?;
-    let mut keep_alive = connection.ping_pong().map(|pings| KeepAlive::new(pings, PING_INTERVAL));
-    let mut is_draining = false;
+    limit_unsent(io.get_ref());
+    let link = Rc::new(Link::default());
+    let mut connection =
+        builder(downstream).handshake::<_, Bytes>(LinkIo::new(io, Role::Server, &link)).await?;
+    let mut monitor = Monitor::new(Rc::clone(&link), connection.ping_pong(), PING_INTERVAL);
+    let (mut is_draining, mut is_dead) = (false, false);
     poll_fn(|cx| {
+        let set_window = |window| connection.set_initial_window_size(window).is_ok();
+        if monitor.poll(cx, || true, set_window).is_ready() && !std::mem::replace(&mut is_dead, true) {
+            connection.abrupt_shutdown(Reason::NO_ERROR);
+        }
+        if is_sidecar && !is_draining && monitor.poll_stalled(MAX_STALLED, cx).is_ready() {
+            downstream.state.request_graceful();
+        }
         if !is_draining && downstream.state.poll_graceful_requested(cx).is_ready() {
             is_draining = true;
             connection.graceful_shutdown();
         }
-        if keep_alive.as_mut().is_some_and(|keep_alive| keep_alive.poll(cx, || true).is_ready()) {
-            keep_alive = None;
-            connection.abrupt_shutdown(Reason::NO_ERROR);
-        }
-        while let Some(request) = ready!(connection.poll_accept(cx)) {
-            let (request, respond) = request?;
+        while let Poll::Ready(request) = connection.poll_accept(cx) {
+            let Some((request, respond)) = request.transpose()? else { return Poll::Ready(Ok(())) };
             let stream = Rc::new(ClientStream::new(downstream.limits.stream_idle_timeout));
             // Boxed, because starting a task copies it several times.
-            let future = boxed(|| serve_stream(Rc::clone(downstream), request, respond, Rc::clone(&stream)));
+            let future = boxed(|| {
+                serve_stream(Rc::clone(downstream), Rc::clone(&link), request, respond, Rc::clone(&stream))
+            });
             let task = tokio::task::spawn_local(future).abort_handle();
             downstream.worker.sweeper.flows.watch(stream, task);
         }
-        Poll::Ready(Ok(()))
+        monitor.after_poll();
+        Poll::Pending
     })
     .await
+}
+
+fn builder(downstream: &Downstream) -> h2::server::Builder {
+    let (limits, is_sidecar) = (&downstream.limits, downstream.caller.is_some());
+    let mut builder = h2::server::Builder::new();
+    if is_sidecar {
+        builder.max_frame_size(MESH_MAX_FRAME_SIZE);
+    }
+    builder
+        .max_concurrent_streams(limits.max_concurrent_streams)
+        .initial_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_header_list_size(limits.max_header_bytes + limits.max_headers * FIELD_OVERHEAD + HEAD_ALLOWANCE)
+        .max_send_buffer_size(SEND_BUFFER)
+        .data_frame_budget(SMALL_FRAME_BUDGET)
+        .max_pending_accept_reset_streams(MAX_UNACCEPTED_RESETS[usize::from(is_sidecar)])
+        .max_concurrent_reset_streams(REMEMBERED_RESETS.0)
+        .reset_stream_duration(REMEMBERED_RESETS.1)
+        // h2 counts these for the life of the connection; the guard limits their rate.
+        .max_local_error_reset_streams(None)
+        // Permits WebSockets (RFC 8441), as upgrades do on HTTP/1.1.
+        .enable_connect_protocol();
+    builder
 }
 
 /// Responds to one request. If the client resets the stream, the request is cancelled.
 async fn serve_stream(
     downstream: Rc<Downstream>,
+    link: Rc<Link>,
     request: Request<RecvStream>,
     mut respond: SendResponse<Bytes>,
     stream: Rc<ClientStream>,
 ) {
     let (head, receive) = request.into_parts();
+    let receive = Inflow::new(&link).with(receive);
     let (body, tunnel) = if head.method == Method::CONNECT {
         (Incoming::Empty, Some(receive))
     } else {
@@ -109,6 +140,7 @@ async fn serve_stream(
     };
     let request = Request::from_parts(head, body);
     let Some(response) = serve_request(&downstream, request, &mut respond, &stream).await else { return };
+    stream.expectation.decline();
     let (mut head, body) = response.into_parts();
     prepare_headers(&mut head.headers, &body, &downstream);
     match (body, tunnel) {
@@ -124,7 +156,7 @@ async fn serve_stream(
         (body, tunnel) => {
             drop(tunnel);
             if let Err(error) =
-                send_response(Response::from_parts(head, ()), body, respond, &stream, &downstream).await
+                send_response(Response::from_parts(head, ()), body, respond, &stream, link, &downstream).await
             {
                 tracing::debug!(%error, peer = %downstream.peer, "HTTP/2 response not sent completely");
             }
@@ -161,6 +193,7 @@ async fn send_response(
     body: ResponseBody,
     mut respond: SendResponse<Bytes>,
     stream: &Rc<ClientStream>,
+    link: Rc<Link>,
     downstream: &Downstream,
 ) -> Result<(), BoxError> {
     let end_of_stream = body.is_end_stream();
@@ -169,7 +202,7 @@ async fn send_response(
         return Ok(());
     }
     let body = WatchedBody { body, stream: Rc::clone(stream), clock: Rc::clone(&downstream.worker.clock) };
-    Pipe::new(body, send_stream).await
+    Pipe::new(body, send_stream, link).await
 }
 
 /// Prepares a response head for HTTP/2: adds required fields and removes invalid ones.

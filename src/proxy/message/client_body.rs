@@ -3,23 +3,44 @@
 //! received and discarded for a moment. On HTTP/1 the same happens when the connection closes
 //! (proxy/message/framing/linger.rs).
 
-use std::{pin::Pin, task::Context};
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use http::Version;
 use http_body::{Body, SizeHint};
 use http_body_util::BodyExt as _;
+use tokio::time::Sleep;
 
 use super::{
     error::BoxError,
+    expectation::Expectation,
     framing::Linger,
     incoming::{Incoming, PolledFrame},
+    interim::InterimSink,
 };
+
+/// How long an endpoint has to answer `Expect: 100-continue` before the proxy does. Many ignore it, and clients wait for
+/// a second or more.
+const CONTINUE_AFTER: Duration = Duration::from_millis(500);
 
 /// Request body from a client.
 pub(crate) struct ClientBody {
     incoming: Incoming,
     lingers: bool,
+    /// Set while the client waits for a 100.
+    waiting: Option<Box<Waiting>>,
+}
+
+struct Waiting {
+    client: InterimSink,
+    /// Whether the endpoint decides.
+    is_forwarded: bool,
+    /// Starts when the endpoint gets the head.
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl ClientBody {
@@ -29,7 +50,20 @@ impl ClientBody {
     }
 
     pub(crate) fn new(incoming: Incoming, version: Version) -> Self {
-        Self { incoming, lingers: version == Version::HTTP_2 }
+        Self { incoming, lingers: version == Version::HTTP_2, waiting: None }
+    }
+
+    /// Records that `client` waits for a 100, which it gets when the body is read.
+    pub(crate) fn expect_continue(&mut self, client: InterimSink) {
+        if let Some(expectation) = client.expectation().filter(|_| !self.incoming.is_end_stream()) {
+            expectation.begin();
+            self.waiting = Some(Box::new(Waiting { client, is_forwarded: false, timer: None }));
+        }
+    }
+
+    /// Leaves the 100 to the endpoint for a moment. Returns whether the client waits for one.
+    pub(crate) fn forward_expectation(&mut self) -> bool {
+        self.waiting.as_mut().map(|waiting| waiting.is_forwarded = true).is_some()
     }
 }
 
@@ -38,7 +72,22 @@ impl Body for ClientBody {
     type Error = BoxError;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
-        Pin::new(&mut self.get_mut().incoming).poll_frame(cx)
+        let this = self.get_mut();
+        let polled = Pin::new(&mut this.incoming).poll_frame(cx);
+        let Some(waiting) = &mut this.waiting else { return polled };
+        if polled.is_ready() {
+            waiting.client.expectation().into_iter().for_each(Expectation::on_body);
+        } else {
+            if waiting.is_forwarded {
+                let timer = waiting.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(CONTINUE_AFTER)));
+                if timer.as_mut().poll(cx).is_pending() {
+                    return Poll::Pending;
+                }
+            }
+            waiting.client.send_continue();
+        }
+        this.waiting = None;
+        polled
     }
 
     fn is_end_stream(&self) -> bool {

@@ -76,6 +76,11 @@ impl Deadline {
         }
     }
 
+    /// Returns how long the endpoint may be silent.
+    pub(crate) fn idle_timeout(&self) -> Duration {
+        self.timeouts.idle
+    }
+
     /// Whether the caller announced a deadline.
     pub(crate) fn has_caller_deadline(&self) -> bool {
         self.timeouts.caller.is_some()

@@ -205,6 +205,11 @@ impl ProxyError {
 
     /// The HTTP/2 stream failed before the response head was received.
     pub(crate) fn stream(error: h2::Error, unsent: bool, reused: bool) -> Self {
+        // Only this stream was reset: its response is malformed, and so its request was processed.
+        if error.is_library() && error.is_reset() && error.reason() == Some(h2::Reason::PROTOCOL_ERROR) {
+            return Self::new("bad_answer", Flag::UpstreamReset, "http_protocol_error", FINAL)
+                .with_source(error);
+        }
         let refusal = unprocessed_reason(&error);
         let failure = match (unsent, refusal) {
             (true, _) => Failure::NothingSent,

@@ -12,9 +12,10 @@ use http_body::Frame;
 
 use super::{
     error::Refused,
+    framing::decimal,
     hints::{FORWARDED_CLIENT_CERT, Hints},
     host,
-    http1::client::OwnField,
+    http1::OwnField,
     path,
     upgrade::Upgrade,
 };
@@ -34,6 +35,8 @@ pub(crate) struct RequestInfo {
     pub(crate) upgrade: Option<Box<Upgrade>>,
     /// Whether `TE: trailers` was present, which gRPC needs on HTTP/2.
     pub(crate) wants_trailers: bool,
+    /// Whether the client sent `Expect: 100-continue`.
+    pub(crate) expects_continue: bool,
     /// Information from the caller's sidecar.
     pub(crate) hints: Hints,
     /// Fault that the caller asks for. The route determines whether it may.
@@ -125,10 +128,10 @@ pub(crate) fn clean_request(
         .then(|| requested_upgrade(&parts.headers))
         .flatten();
     drop_hop_by_hop(&mut parts.headers, &found);
-    if found.expect {
-        // The client gets a 100 as soon as the body is read; forwarding the expectation would cause a second one.
-        parts.headers.remove(header::EXPECT);
-    }
+    // Added again if the endpoint is to decide.
+    let expectation = found.expect.then(|| parts.headers.remove(header::EXPECT)).flatten();
+    let expects_continue =
+        expectation.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
     let (mut hints, mut requested_fault) = (Hints::default(), Fault::default());
     let mut priority = Priority::default();
     if found.reserved {
@@ -140,7 +143,7 @@ pub(crate) fn clean_request(
         // Identities and sidecar headers are removed, whoever sent them; only the priority is forwarded.
         remove_all(headers, |name| is_reserved(name.as_str()) && **name != PRIORITY);
     }
-    Ok(RequestInfo { authority, upgrade, wants_trailers, hints, requested_fault, priority })
+    Ok(RequestInfo { authority, upgrade, wants_trailers, expects_continue, hints, requested_fault, priority })
 }
 
 /// Cleans a response head in place. `switching` keeps the fields that a 101 needs.
@@ -150,6 +153,7 @@ pub(crate) fn clean_response(parts: &mut response::Parts, switching: bool) {
         // The body was parsed as chunked; an additional length is wrong or a smuggling attempt (RFC 9112 §6.3).
         parts.headers.remove(header::CONTENT_LENGTH);
     }
+    clean_length(parts);
     parts.version = Version::HTTP_11;
     let upgrade = if switching { parts.headers.get(header::UPGRADE).cloned() } else { None };
     drop_hop_by_hop(&mut parts.headers, &found);
@@ -159,13 +163,39 @@ pub(crate) fn clean_response(parts: &mut response::Parts, switching: bool) {
     }
 }
 
+/// Returns the announced length, which may be repeated. `None` if there is none or if it is invalid.
+pub(super) fn content_length(headers: &HeaderMap) -> Option<u64> {
+    let values = headers.get_all(header::CONTENT_LENGTH).into_iter();
+    let mut lengths = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+    let first = decimal(lengths.next()?.trim_ascii())?;
+    lengths.all(|length| decimal(length.trim_ascii()) == Some(first)).then_some(first)
+}
+
+/// Leaves at most one plain `Content-Length`, as HTTP/2 needs it. An invalid one only gets here without a body.
+fn clean_length(parts: &mut response::Parts) {
+    /// Every number of this many digits is valid.
+    const MAX_DIGITS: usize = 18;
+    let mut values = parts.headers.get_all(header::CONTENT_LENGTH).into_iter();
+    let Some(first) = values.next().map(HeaderValue::as_bytes) else { return };
+    // RFC 9110 §8.6.
+    let is_forbidden = parts.status == StatusCode::NO_CONTENT || parts.status.is_informational();
+    let is_plain = (1..=MAX_DIGITS).contains(&first.len()) && first.iter().all(u8::is_ascii_digit);
+    if is_plain && values.next().is_none() && !is_forbidden {
+        return;
+    }
+    match content_length(&parts.headers).filter(|_| !is_forbidden) {
+        Some(length) => parts.headers.insert(header::CONTENT_LENGTH, length.into()),
+        None => parts.headers.remove(header::CONTENT_LENGTH),
+    };
+}
+
 /// Removes fields that are not permitted in trailers (RFC 9110 §6.5.1): framing, routing and authentication would
 /// otherwise change after they were processed.
 pub(crate) fn clean_trailers(frame: Frame<Bytes>) -> Frame<Bytes> {
     let is_forbidden = |name: &&HeaderName| match name.as_str() {
         "authorization" | "connection" | "content-encoding" | "content-length" | "content-range"
         | "content-type" | "cookie" | "expect" | "host" | "set-cookie" | "te" | "transfer-encoding"
-        | "upgrade" => true,
+        | "upgrade" | "keep-alive" | "proxy-connection" => true,
         // gRPC sends its status in trailers; sidecars send none of their fields there.
         other => is_reserved(other),
     };

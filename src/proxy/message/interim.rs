@@ -1,12 +1,14 @@
 //! Interim responses (1xx, RFC 9110 §15.2): what an endpoint sends before its response, for example early hints (103).
-//! They are forwarded to the client immediately. Only 100 is not, because the proxy sends it itself when the request
-//! body is read.
+//! They are forwarded to the client immediately. A 100 is forwarded once, to a client that asked for it.
 
 use std::rc::Rc;
 
 use http::{Response, StatusCode, Version};
 
-use super::{framing::ConnState, http1::HeaderWriter, http2::ClientStream, incoming::Incoming};
+use super::{
+    expectation::Expectation, framing::ConnState, http2::ClientStream, incoming::Incoming,
+    names::HeaderWriter,
+};
 use outrigger_snapshot::listeners::message::HeaderCase;
 
 /// Destination of a request's interim responses.
@@ -37,13 +39,39 @@ impl InterimSink {
         }
     }
 
+    /// Returns whether the client waits for a 100.
+    pub(crate) fn expectation(&self) -> Option<&Expectation> {
+        match self {
+            Self::Discard => None,
+            Self::Http1(client, _) => Some(&client.expectation),
+            Self::Http2(client) => Some(&client.expectation),
+        }
+    }
+
+    /// Tells a client that waits to send its body.
+    pub(crate) fn send_continue(&self) {
+        let mut head = Response::new(());
+        *head.status_mut() = StatusCode::CONTINUE;
+        self.forward(head);
+    }
+
     /// Forwards an interim response.
     pub(crate) fn forward(&self, mut head: Response<()>) {
-        if matches!(head.status(), StatusCode::CONTINUE | StatusCode::SWITCHING_PROTOCOLS) {
+        let is_unasked =
+            head.status() == StatusCode::CONTINUE && !self.expectation().is_some_and(Expectation::take);
+        if is_unasked || head.status() == StatusCode::SWITCHING_PROTOCOLS {
             return;
         }
         // These belong to the connection or to the final response.
-        for name in ["connection", "content-length", "transfer-encoding", "upgrade", "keep-alive"] {
+        for name in [
+            "connection",
+            "content-length",
+            "transfer-encoding",
+            "upgrade",
+            "keep-alive",
+            "proxy-connection",
+            "te",
+        ] {
             head.headers_mut().remove(name);
         }
         match self {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use http::{HeaderValue, StatusCode, header};
 
+use super::reply::PROXY_STATUS;
 use crate::{
     message::{error::ProxyError, headers::FLAG_HEADER},
     upstream::attempt::UpstreamResponse,
@@ -19,7 +20,11 @@ use outrigger_types::Flag;
 pub(super) fn classify(upstream: &UpstreamResponse, grpc: bool) -> Option<Failure> {
     let status = upstream.response.status();
     if let Some(failure) = sidecar_flag(upstream, grpc).and_then(reported_failure) {
-        return Some(failure);
+        // A malformed response is still a response: the application has processed the request.
+        let status = upstream.response.headers().get(PROXY_STATUS).map_or(&[][..], HeaderValue::as_bytes);
+        let is_malformed =
+            status.starts_with(b"outrigger; error=http_protocol_error") && !status.contains(&b'"');
+        return Some(if is_malformed { Failure::Final } else { failure });
     }
     if grpc && status == StatusCode::OK {
         // Only a response without messages has its status here; others cannot be retried, because they have already

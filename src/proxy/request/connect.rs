@@ -21,6 +21,7 @@ use crate::{
     message::{
         error::{ProxyError, Refused},
         framing,
+        lifeline::Tethered,
     },
     stream::{
         tcp::{self, ConnectFailure},
@@ -83,7 +84,8 @@ pub(crate) async fn serve(
     }
     record.status = StatusCode::OK.as_u16();
     record.head_sent_at = Some(clock::now());
-    let upstream = TunnelUpstream::Dialed(stream);
+    let line = downstream.worker.pools.for_endpoint(admission.endpoint(), cluster).lifeline();
+    let upstream = TunnelUpstream::Dialed(Tethered::new(stream, line));
     let plan = TunnelPlan { upstream, admission: Some(admission), record, is_websocket: false };
     Response::new(ResponseBody::Tunnel(Box::new(plan)))
 }

@@ -22,6 +22,7 @@ use crate::{
         error::ProxyError,
         headers,
         hints::FORWARDED_CLIENT_CERT,
+        http1::Settings,
         incoming::Incoming,
         interim::InterimSink,
     },
@@ -173,6 +174,7 @@ fn build_request(authz: &ExtAuthz, original: &ClientRequest) -> Result<UpstreamR
     fields.insert(FORWARDED_METHOD, text(method.as_str())?);
     fields.insert(FORWARDED_URI, text(target)?);
     let (head, ()) = request.into_parts();
+    let http1 = Settings { header_case: HeaderCase::default(), ..(&*record.downstream.limits).into() };
     Ok(UpstreamRequest {
         head,
         method,
@@ -180,6 +182,7 @@ fn build_request(authz: &ExtAuthz, original: &ClientRequest) -> Result<UpstreamR
         authority: info.authority.clone(),
         upgrade: None,
         wants_trailers: false,
+        expects_continue: false,
         // Independent of the client's protocol: HTTP/1.1, unless the service is configured for HTTP/2.
         from_http2: false,
         may_retry: false,
@@ -190,7 +193,7 @@ fn build_request(authz: &ExtAuthz, original: &ClientRequest) -> Result<UpstreamR
         // The request is sent only once, so it must not use a connection that the endpoint may be closing.
         connection: ConnectionOptions {
             max_idle: ConnectionOptions::SAFE_IDLE,
-            ..ConnectionOptions::any(&authz.cluster, HeaderCase::default())
+            ..ConnectionOptions::any(&authz.cluster, http1)
         },
         interims: InterimSink::Discard,
         trace: record.next_hop(),

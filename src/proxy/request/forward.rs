@@ -46,7 +46,7 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
     let RouteAction::Forward(forward) = &route.action else {
         return direct_response::respond(route, request);
     };
-    let ClientRequest { mut head, info, body, mut record } = request;
+    let ClientRequest { mut head, info, mut body, mut record } = request;
     let runs_once =
         route.traffic.idempotency.is_some() && matches!(idempotency_key(&head.headers), Ok(Some(_)));
     let downstream = Rc::clone(&record.downstream);
@@ -70,6 +70,7 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
 
     let header_case = downstream.limits.header_case;
     let interims = InterimSink::new(&downstream.state, header_case, head.version, body.incoming());
+    let expects_continue = body.forward_expectation();
     // An HTTP/2 endpoint, or the sidecar of an endpoint, can signal that it did not process a request that it has
     // received. Then it can be retried whatever its method.
     let may_retry = route.retry.attempts > 0;
@@ -85,10 +86,11 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
         from_http2: client_uses_http2(&downstream, head.version, &info.hints),
         upgrade: info.upgrade,
         wants_trailers: info.wants_trailers,
+        expects_continue,
         method: head.method.clone(),
         grpc: record.grpc,
         attempt: 1,
-        connection: ConnectionOptions::any(cluster, header_case),
+        connection: ConnectionOptions::any(cluster, (&*downstream.limits).into()),
         interims,
         trace: None,
         body: Some(body),

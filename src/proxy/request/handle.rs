@@ -3,7 +3,8 @@
 
 use std::{cell::Cell, rc::Rc, sync::Arc};
 
-use http::{Method, Request, Response, request::Parts};
+use http::{Method, Request, Response, Version, request::Parts};
+use http_body::Body as _;
 
 use super::{
     authorize,
@@ -27,6 +28,7 @@ use crate::{
         hints,
         http1::IncomingBody,
         incoming::Incoming,
+        interim::InterimSink,
         upgrade::Upgrade,
     },
 };
@@ -43,8 +45,12 @@ pub(crate) async fn serve_http1(
     tunnel_slot: &Cell<Option<Box<TunnelPlan>>>,
 ) -> Response<ResponseBody> {
     let connection = Rc::clone(&downstream);
+    let is_http10 = request.version() == Version::HTTP_10;
     let mut response = serve(downstream, request.map(Incoming::Http1)).await;
-    if connection.state.wants_graceful() {
+    connection.state.begin_response();
+    connection.state.ends_by_close.set(is_http10 && response.body().size_hint().exact().is_none());
+    // Without a 100, it is not known whether the body or the next request follows.
+    if connection.state.expectation.decline() || connection.state.wants_graceful() {
         headers::set_connection_close(&mut response);
     }
     date::add(response.headers_mut(), connection.worker.wall_at(connection.worker.clock.get()));
@@ -67,6 +73,12 @@ pub(crate) async fn serve(downstream: Rc<Downstream>, request: Request<Incoming>
             Err(rejection) => return rejection.into_response(record),
         }
     };
+    if request.info.expects_continue {
+        let Downstream { state, limits, .. } = &*request.record.downstream;
+        let client =
+            InterimSink::new(state, limits.header_case, request.head.version, request.body.incoming());
+        request.body.expect_continue(client);
+    }
     if request.record.downstream.only_probes {
         return Box::pin(probe::serve(&snapshot, request)).await;
     }

@@ -244,7 +244,7 @@ impl RetryLoop<'_> {
 
     /// Returns the requirements of the next attempt for its connection.
     fn connection_options(&self, outgoing: &UpstreamRequest, history: &AttemptHistory) -> ConnectionOptions {
-        let defaults = ConnectionOptions::any(self.cluster, outgoing.connection.header_case);
+        let defaults = ConnectionOptions::any(self.cluster, outgoing.connection.http1);
         let max_idle = if history.stale {
             Duration::ZERO
         } else if self.may_repeat(outgoing) {

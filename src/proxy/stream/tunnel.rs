@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     context::Downstream,
-    message::{framing::GuardedIo, http2::TunnelStream},
+    message::{framing::GuardedIo, http2::TunnelStream, lifeline::Tethered},
     upstream::{
         attempt::{Lease, TunnelTransport},
         pool::TunnelParts,
@@ -26,7 +26,7 @@ pub(crate) enum TunnelUpstream {
     /// An endpoint that accepted the upgrade or CONNECT.
     Switched(TunnelTransport, Lease),
     /// A new TCP connection to an endpoint.
-    Dialed(Stream),
+    Dialed(Tethered),
 }
 
 /// One side of a tunnel.
@@ -35,10 +35,10 @@ pub(crate) trait TunnelIo: AsyncRead + AsyncWrite + Unpin {
     fn reset_on_close(&self);
 }
 
-impl TunnelIo for Stream {
+impl TunnelIo for Tethered {
     fn reset_on_close(&self) {
         // If the reset fails, the connection is already gone.
-        let _ = Stream::reset_on_close(self);
+        let _ = self.stream.reset_on_close();
     }
 }
 

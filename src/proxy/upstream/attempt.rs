@@ -8,6 +8,7 @@ use std::{
     rc::Rc,
     sync::Arc,
     task::Poll,
+    time::Duration,
 };
 
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header, request::Parts};
@@ -26,6 +27,10 @@ use outrigger_snapshot::{Admission, Cluster, Protocol, UpstreamTls};
 use outrigger_telemetry::trace::NextHop;
 use outrigger_types::Mono;
 
+/// After an early response that is no success, the endpoint may never read the rest of the request. Its connection is
+/// closed if the upload pauses for this long.
+const UNWANTED_UPLOAD_PAUSE: Duration = Duration::from_secs(1);
+
 /// A request to an endpoint, stored so that it can be sent again where that is safe.
 pub(crate) struct UpstreamRequest {
     /// The cleaned head. Moved out by the last attempt over HTTP/2.
@@ -36,6 +41,8 @@ pub(crate) struct UpstreamRequest {
     pub(crate) authority: HeaderValue,
     pub(crate) upgrade: Option<Box<Upgrade>>,
     pub(crate) wants_trailers: bool,
+    /// Whether the client waits for a 100 before it sends the body.
+    pub(crate) expects_continue: bool,
     /// Whether the client uses HTTP/2.
     pub(crate) from_http2: bool,
     /// Whether another attempt may follow after bytes were sent, so that the head must be kept.
@@ -98,6 +105,7 @@ impl UpstreamRequest {
             authority: self.authority.clone(),
             upgrade: self.upgrade.clone(),
             wants_trailers: self.wants_trailers,
+            expects_continue: false,
             from_http2: self.from_http2,
             may_retry: self.may_retry,
             client: self.client.clone(),
@@ -187,18 +195,25 @@ pub(crate) async fn run_http1(
         outgoing.wants_trailers,
         is_chunked,
     );
-    let connection = lease.connection();
+    let upload = body.upload();
+    let connection = lease.begin_request();
     connection.begin(&outgoing.head, &own_fields, body);
     let on_interim = |head| outgoing.interims.forward(head);
     let result = with_deadline(deadline, poll_fn(|cx| connection.poll_response(on_interim, cx))).await?;
     let response = match result {
         Ok(response) => response.map(Incoming::Http1),
         Err(error) => {
-            let unsent = connection.has_sent_nothing() && outgoing.body.is_some();
+            let unsent = connection.guard().written() == 0 && outgoing.body.is_some();
             return Err(ProxyError::exchange(error, unsent, lease.reuse()));
         }
     };
-    lease.continue_upload();
+    // A client that got no 100 need not send its body.
+    let is_declined = outgoing.expects_continue && upload.is_some_and(|upload| upload.bytes() == 0);
+    lease.continue_upload(match response.status() {
+        _ if is_declined => Duration::ZERO,
+        status if status.is_success() => deadline.idle_timeout(),
+        _ => UNWANTED_UPLOAD_PAUSE,
+    });
     lease.count_request(&cluster.params.limits);
     let tunnel = outgoing.upgrade.is_some().then_some(TunnelTransport::Connection);
     if response.status() == StatusCode::UNAUTHORIZED
@@ -224,8 +239,9 @@ async fn run_http2(
     deadline: &mut Deadline,
     started: Mono,
 ) -> Result<Box<UpstreamResponse>, ProxyError> {
-    let lease = with_deadline(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, started)))
-        .await??;
+    let mut lease =
+        with_deadline(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, started)))
+            .await??;
     let (mut head, body) = take_request(outgoing).into_parts();
     let service = &cluster.params.name;
     headers::set_http2_target(
@@ -247,7 +263,10 @@ async fn run_http2(
     let request = Request::from_parts(head, body);
     let result = with_deadline(deadline, pin!(lease.sender().send(request, &outgoing.interims))).await?;
     let response = match result {
-        Ok(response) => response,
+        Ok((response, upload)) => {
+            lease.hold_until(upload);
+            response
+        }
         Err(failed) => {
             let SendError { error, unsent } = *failed;
             let is_unsent = restore_unsent(unsent, outgoing);
@@ -280,6 +299,9 @@ pub(crate) fn add_hop_headers(
     }
     if outgoing.attempt > 1 {
         hints::set_attempt(fields, outgoing.attempt);
+    }
+    if outgoing.expects_continue {
+        fields.insert(header::EXPECT, HeaderValue::from_static("100-continue"));
     }
     if let Some(trace) = &outgoing.trace {
         trace.write(fields);

@@ -15,25 +15,28 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header
 use http_body::Body as _;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    task::AbortHandle,
+    task::JoinHandle,
 };
 
 use crate::message::{
     body::RequestBody,
+    framing::{MAX_RESPONSE_FIELDS, MAX_RESPONSE_HEAD, Role},
     http2::{
-        CONNECTION_WINDOW, MESH_MAX_FRAME_SIZE, SEND_BUFFER, STREAM_WINDOW, StreamBody, TunnelStream,
-        keep_alive::KeepAlive, pipe::Pipe, prepare_fields,
+        CONNECTION_WINDOW, Inflow, Link, LinkIo, MESH_MAX_FRAME_SIZE, Monitor, REMEMBERED_RESETS,
+        SEND_BUFFER, SMALL_FRAME_BUDGET, STREAM_WINDOW, StreamBody, TunnelStream, limit_unsent, pipe::Pipe,
+        prepare_fields,
     },
     incoming::Incoming,
     interim::InterimSink,
+    lifeline::Tethered,
     stall_watchdog::StallWatchdog,
 };
-use outrigger_net::Stream;
+use outrigger_types::Mono;
 
 /// Maximum number of streams before the endpoint's SETTINGS were received: a number that no endpoint can send.
 pub(crate) const STREAM_LIMIT_UNKNOWN: usize = usize::MAX - 1;
-/// Maximum size of a response head: the same as for HTTP/1.
-const MAX_RESPONSE_HEAD: u32 = 400 * 1024;
+/// Maximum size of a response head: that of HTTP/1, HTTP/2's overhead per field, and room for the fields of a sidecar.
+const MAX_HEADER_LIST: u32 = (MAX_RESPONSE_HEAD + 32 * MAX_RESPONSE_FIELDS + 4096) as u32;
 /// Interval of PINGs to an endpoint with open requests. gRPC servers close connections with more than one PING in five
 /// minutes without data (gRFC A8).
 const PING_INTERVAL: Duration = Duration::from_secs(330);
@@ -53,11 +56,12 @@ pub(crate) struct SendError {
 pub(crate) struct Sender {
     requests: SendRequest<Bytes>,
     flows: Rc<StallWatchdog>,
+    link: Rc<Link>,
 }
 
 impl Sender {
     /// Sends a request and waits for the head of its response; interim responses go to `interims`. Dropping the future
-    /// resets the stream.
+    /// resets the stream. Also returns the task that sends the rest of the request, if there is one.
     ///
     /// # Errors
     /// [`SendError`], with the request if it can be sent elsewhere.
@@ -65,7 +69,7 @@ impl Sender {
         mut self,
         request: Request<RequestBody>,
         interims: &InterimSink,
-    ) -> Result<Response<Incoming>, Box<SendError>> {
+    ) -> Result<(Response<Incoming>, Option<JoinHandle<()>>), Box<SendError>> {
         if let Err(error) = poll_fn(|cx| self.requests.poll_ready(cx)).await {
             return Err(Box::new(SendError { error, unsent: Some(request) }));
         }
@@ -76,11 +80,11 @@ impl Sender {
         let end_of_stream = body.is_end_stream();
         let sent = self.requests.send_request(Request::from_parts(head, ()), end_of_stream);
         let (response, stream) = sent.map_err(failed)?;
+        let inflow = Inflow::new(&self.link);
         let mut uploading = if end_of_stream { UploadTask(None) } else { self.upload(body, stream).await };
-        let response = receive_head(response, interims).await.map_err(failed)?;
+        let response = receive_head(response, inflow, interims).await.map_err(failed)?;
         // The task may continue: the endpoint resets the stream if it does not need the rest.
-        uploading.0 = None;
-        Ok(response)
+        Ok((response, uploading.0.take()))
     }
 
     /// Asks for a tunnel with CONNECT. If the response is 200, the stream becomes the tunnel.
@@ -93,12 +97,19 @@ impl Sender {
     ) -> Result<(Response<Incoming>, Option<TunnelStream>), h2::Error> {
         poll_fn(|cx| self.requests.poll_ready(cx)).await?;
         let (response, send) = self.requests.send_request(request, false)?;
+        let inflow = Inflow::new(&self.link);
         let (head, receive) = response.await?.into_parts();
+        let receive = inflow.with(receive);
         if head.status == StatusCode::OK {
             return Ok((Response::from_parts(head, Incoming::Empty), Some(TunnelStream::new(send, receive))));
         }
         let body = Incoming::Http2(StreamBody::new(receive, &head.headers));
         Ok((Response::from_parts(head, body), None))
+    }
+
+    /// Whether a stalled upload may have used up the endpoint's connection window, which all streams need.
+    pub(crate) fn is_congested(&self, now: Mono) -> bool {
+        self.link.has_stalled(1, now)
     }
 
     /// Whether the endpoint supports extended CONNECT (RFC 8441), according to its SETTINGS.
@@ -113,7 +124,7 @@ impl Sender {
     )]
     async fn upload(&self, body: RequestBody, stream: h2::SendStream<Bytes>) -> UploadTask {
         let upload = body.upload();
-        let mut pipe = Pipe::new(body, stream);
+        let mut pipe = Pipe::new(body, stream, Rc::clone(&self.link));
         let polled = poll_fn(|cx| Poll::Ready(Pin::new(&mut pipe).poll(cx))).await;
         if polled.is_ready() {
             // An error belongs to the stream or the body; both report it themselves.
@@ -127,12 +138,12 @@ impl Sender {
         if let Some(upload) = upload {
             self.flows.watch(upload, task.abort_handle());
         }
-        UploadTask(Some(task.abort_handle()))
+        UploadTask(Some(task))
     }
 }
 
 /// The task that sends a body. It is aborted on drop, unless the response has begun.
-struct UploadTask(Option<AbortHandle>);
+struct UploadTask(Option<JoinHandle<()>>);
 
 impl Drop for UploadTask {
     fn drop(&mut self) {
@@ -144,6 +155,7 @@ impl Drop for UploadTask {
 
 async fn receive_head(
     mut response: ResponseFuture,
+    inflow: Inflow,
     interims: &InterimSink,
 ) -> Result<Response<Incoming>, h2::Error> {
     let response = poll_fn(|cx| {
@@ -153,7 +165,7 @@ async fn receive_head(
         Pin::new(&mut response).poll(cx)
     });
     let (head, receive) = response.await?.into_parts();
-    let body = Incoming::Http2(StreamBody::new(receive, &head.headers));
+    let body = Incoming::Http2(StreamBody::new(inflow.with(receive), &head.headers));
     Ok(Response::from_parts(head, body))
 }
 
@@ -168,10 +180,10 @@ fn set_content_length(headers: &mut HeaderMap, method: &Method, body: &RequestBo
 
 /// Drives a connection.
 pub(crate) struct Driver {
-    connection: Connection<EarlyResponse, Bytes>,
+    connection: Connection<LinkIo<EarlyResponse>, Bytes>,
     /// Keeps the connection open until it is retired.
     pub(crate) requests: Option<SendRequest<Bytes>>,
-    keep_alive: Option<KeepAlive>,
+    monitor: Monitor,
 }
 
 impl Driver {
@@ -181,12 +193,17 @@ impl Driver {
         cx: &mut Context<'_>,
         has_requests: impl Fn() -> bool,
     ) -> Poll<Result<(), h2::Error>> {
-        let Self { connection, keep_alive, .. } = self;
-        if keep_alive.as_mut().is_some_and(|keep_alive| keep_alive.poll(cx, has_requests).is_ready()) {
+        let Self { connection, monitor, .. } = self;
+        if monitor
+            .poll(cx, has_requests, |window| connection.set_initial_window_size(window).is_ok())
+            .is_ready()
+        {
             tracing::debug!("HTTP/2 PING timed out; closing upstream connection");
             return Poll::Ready(Ok(()));
         }
-        Pin::new(connection).poll(cx)
+        let polled = Pin::new(connection).poll(cx);
+        monitor.after_poll();
+        polled
     }
 }
 
@@ -195,10 +212,12 @@ impl Driver {
 /// # Errors
 /// If the connection closes meanwhile.
 pub(crate) async fn connect(
-    stream: Stream,
+    stream: Tethered,
     flows: Rc<StallWatchdog>,
     to_sidecar: bool,
 ) -> Result<(Sender, Driver), h2::Error> {
+    limit_unsent(&stream.stream);
+    let link = Rc::new(Link::default());
     let mut builder = h2::client::Builder::new();
     if to_sidecar {
         builder.max_frame_size(MESH_MAX_FRAME_SIZE);
@@ -207,15 +226,20 @@ pub(crate) async fn connect(
         .initial_max_send_streams(STREAM_LIMIT_UNKNOWN)
         .initial_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_header_list_size(MAX_RESPONSE_HEAD)
+        .max_header_list_size(MAX_HEADER_LIST)
         .max_send_buffer_size(SEND_BUFFER)
+        .data_frame_budget(SMALL_FRAME_BUDGET)
+        .max_concurrent_reset_streams(REMEMBERED_RESETS.0)
+        .reset_stream_duration(REMEMBERED_RESETS.1)
+        // h2 counts these for the life of the connection, so the malformed responses to one client would end it.
+        .max_local_error_reset_streams(None)
         .enable_push(false)
-        .handshake(EarlyResponse::new(stream))
+        .handshake(LinkIo::new(EarlyResponse::new(stream), Role::Client, &link))
         .await?;
     let interval = if to_sidecar { MESH_PING_INTERVAL } else { PING_INTERVAL };
-    let keep_alive = connection.ping_pong().map(|pings| KeepAlive::new(pings, interval));
-    let driver = Driver { connection, requests: Some(requests.clone()), keep_alive };
-    Ok((Sender { requests, flows }, driver))
+    let monitor = Monitor::new(Rc::clone(&link), connection.ping_pong(), interval);
+    let driver = Driver { connection, requests: Some(requests.clone()), monitor };
+    Ok((Sender { requests, flows, link }, driver))
 }
 
 /// A connection on which a failed write only ends writing until something is received: later data is discarded. If
@@ -225,14 +249,14 @@ pub(crate) async fn connect(
 /// preface with an error and closes the connection. Then writing fails while the response can still be read. `h2`
 /// closes a connection at the first error, so write errors are hidden from it until the first byte is received.
 struct EarlyResponse {
-    io: Stream,
+    io: Tethered,
     write_failed: bool,
     /// Whether something was received, so that write errors are reported.
     has_received: bool,
 }
 
 impl EarlyResponse {
-    fn new(io: Stream) -> Self {
+    fn new(io: Tethered) -> Self {
         Self { io, write_failed: false, has_received: false }
     }
 
@@ -318,7 +342,8 @@ mod tests {
     async fn silence(time: Duration, to_sidecar: bool, has_requests: bool) -> (usize, bool) {
         let (near, mut far) = UnixStream::pair().unwrap();
         near.set_nonblocking(true).unwrap();
-        let stream = Stream::Unix(tokio::net::UnixStream::from_std(near).unwrap());
+        let stream = outrigger_net::Stream::Unix(tokio::net::UnixStream::from_std(near).unwrap());
+        let stream = Tethered::new(stream, Rc::default());
         let (sender, mut driver) = connect(stream, Rc::default(), to_sidecar).await.unwrap();
         let ended = tokio::time::timeout(time, poll_fn(|cx| driver.poll(cx, || has_requests))).await;
         drop((sender, driver));

@@ -13,6 +13,16 @@ pub enum HeaderCase {
     Lower,
 }
 
+/// The code that reads and writes HTTP/1.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Http1Codec {
+    /// hyper.
+    #[default]
+    Hyper,
+    /// Outrigger's own, which needs less CPU.
+    Builtin,
+}
+
 /// Handling of well-formed requests that servers interpret differently. It is applied before any decision, so that the
 /// forwarded request is the one that was checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -289,7 +289,7 @@ fn reported_health_is_looked_up_by_endpoint_address() {
     let view = view(vec![member(1, Routable::Reduced, facts("api", 1)), member(2, Routable::Yes, unwell)]);
     let instances = &discover_endpoints(&[of_mesh("api")], &view).instances["api"];
     let of = |text: &str| instances.health(&text.parse().unwrap());
-    assert_eq!(of("10.0.0.1:1"), ReportedHealth { is_unhealthy: false, is_suspected: true });
-    assert_eq!(of("10.0.0.1:2"), ReportedHealth { is_unhealthy: true, is_suspected: false });
+    assert_eq!(of("10.0.0.1:1"), ReportedHealth { is_unhealthy: false, is_suspected: true, is_dead: false });
+    assert_eq!(of("10.0.0.1:2"), ReportedHealth { is_unhealthy: true, is_suspected: false, is_dead: false });
     assert_eq!(of("10.0.0.1:3"), ReportedHealth::default());
 }

@@ -5,6 +5,8 @@
 //! Budgets are used instead of fixed rates, because real clients send bursts. The frames of a request earn the control
 //! frames that it needs (a WINDOW_UPDATE for each DATA, a PING to measure the path), as in Envoy.
 
+use std::time::Duration;
+
 use outrigger_types::{Mono, text_enum};
 
 /// Control frames that a connection may send before it has earned any.
@@ -24,25 +26,29 @@ const RESET_BURST: u32 = 200;
 const RESETS_PER_SECOND: u32 = 20;
 /// Envoy's rule: a connection with more than half of its streams reset is an attack.
 const REQUESTS_PER_RESET: u32 = 2;
+/// A stream that was answered, or open for this long, may be reset for free: its client has waited like any other.
+const SETTLED_AFTER: Duration = Duration::from_millis(500);
+/// Maximum number of such resets that a connection saves up: above the highest limit of its streams.
+const MAX_SAVED_RESETS: u32 = 10_000;
 
 /// Length of a frame header.
-const HEADER_LEN: usize = 9;
+pub(crate) const HEADER_LEN: usize = 9;
 /// Bytes of a payload that are read: an error code.
 const PEEK_LEN: usize = 4;
 /// Length of the client's connection preface.
 const PREFACE_LEN: u32 = 24;
 
-const DATA: u8 = 0;
+pub(crate) const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const PRIORITY: u8 = 2;
 const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
-const WINDOW_UPDATE: u8 = 8;
+pub(crate) const WINDOW_UPDATE: u8 = 8;
 const CONTINUATION: u8 = 9;
 
 const FLAG_ACK: u8 = 1;
-const FLAG_END_STREAM: u8 = 1;
+pub(crate) const FLAG_END_STREAM: u8 = 1;
 const FLAG_PADDED: u8 = 8;
 
 text_enum! {
@@ -87,23 +93,61 @@ pub struct FloodDetector {
     /// Requests since the last one that earned a reset.
     requests: u32,
     last_stream: u32,
+    /// Free resets of any stream: one for each response, and two for each request of a sidecar.
+    earned_resets: u32,
+    is_sidecar: bool,
+    settled: Settled,
+}
+
+/// The streams that were opened at least [`SETTLED_AFTER`] ago.
+#[derive(Debug)]
+struct Settled {
+    up_to: u32,
+    /// The last stream at the start of the current period, and that time.
+    period: (u32, Mono),
+    /// Free resets of such streams: one for each request.
+    resets: u32,
+}
+
+impl Settled {
+    /// Must be called before each frame that opens or resets a stream.
+    fn advance(&mut self, last_stream: u32, now: Mono) {
+        let (at_start, started) = self.period;
+        let elapsed = now.since(started);
+        if elapsed >= SETTLED_AFTER {
+            self.up_to = if elapsed >= 2 * SETTLED_AFTER { last_stream } else { at_start };
+            self.period = (last_stream, now);
+        }
+    }
+}
+
+fn save(tokens: &mut u32, count: u32) {
+    *tokens = (*tokens + count).min(MAX_SAVED_RESETS);
+}
+
+fn spend(tokens: &mut u32) -> bool {
+    tokens.checked_sub(1).map(|left| *tokens = left).is_some()
 }
 
 impl FloodDetector {
     /// Creates the statistics of a new connection.
     pub fn new(role: Role, now: Mono) -> Self {
-        let (received, sent) = match role {
-            Role::Server => (PREFACE_LEN, 0),
-            Role::Client => (0, PREFACE_LEN),
-        };
         Self {
-            received: Cursor::skipping(received),
-            sent: Cursor::skipping(sent),
+            received: Cursor::receiving(role),
+            sent: Cursor::receiving(if role == Role::Server { Role::Client } else { Role::Server }),
             control: Budget::new(CONTROL_BURST, CONTROL_PER_SECOND, now),
             resets: Budget::new(RESET_BURST, RESETS_PER_SECOND, now),
             requests: 0,
             last_stream: 0,
+            earned_resets: 0,
+            is_sidecar: false,
+            settled: Settled { up_to: 0, period: (0, now), resets: 0 },
         }
+    }
+
+    /// Lets the peer reset all its streams. The first read is checked before this is known.
+    pub(super) fn expect_sidecar(&mut self) {
+        (self.is_sidecar, self.earned_resets) = (true, MAX_SAVED_RESETS);
     }
 
     /// Checks bytes received from the peer.
@@ -113,11 +157,18 @@ impl FloodDetector {
     pub fn received(&mut self, mut bytes: &[u8], now: Mono) -> Result<(), Flood> {
         let mut result = Ok(());
         while let Some(frame) = self.received.next(&mut bytes) {
+            if matches!(frame.kind, HEADERS | RST_STREAM) {
+                self.settled.advance(self.last_stream, now);
+            }
             self.last_stream = self.last_stream.max(frame.stream);
             let charged = match frame.kind {
+                RST_STREAM if frame.stream <= self.settled.up_to && spend(&mut self.settled.resets) => Ok(()),
+                RST_STREAM if spend(&mut self.earned_resets) => Ok(()),
                 RST_STREAM => self.resets.charge(now, Flood::Resets),
                 HEADERS if frame.length > 0 => {
                     self.control.earn(EARNED_BY_HEADERS);
+                    save(&mut self.settled.resets, 1);
+                    save(&mut self.earned_resets, if self.is_sidecar { 2 } else { 0 });
                     self.requests = (self.requests + 1) % REQUESTS_PER_RESET;
                     self.resets.earn(u32::from(self.requests == 0));
                     Ok(())
@@ -144,10 +195,13 @@ impl FloodDetector {
         let mut result = Ok(());
         while let Some(frame) = self.sent.next(&mut bytes) {
             match frame.kind {
-                RST_STREAM if frame.is_peer_error() => {
+                RST_STREAM if frame.is_peer_error() && !spend(&mut self.earned_resets) => {
                     result = result.and(self.resets.charge(now, Flood::Resets));
                 }
-                HEADERS => self.control.earn(EARNED_BY_HEADERS),
+                HEADERS => {
+                    self.control.earn(EARNED_BY_HEADERS);
+                    save(&mut self.earned_resets, 1);
+                }
                 DATA => self.control.earn(EARNED_BY_DATA_SENT),
                 _ => {}
             }
@@ -180,13 +234,13 @@ const fn flood_kind(kind: u8) -> Flood {
 
 /// The relevant parts of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct FrameHeader {
-    length: u32,
-    kind: u8,
-    flags: u8,
-    stream: u32,
+pub(crate) struct FrameHeader {
+    pub(crate) length: u32,
+    pub(crate) kind: u8,
+    pub(crate) flags: u8,
+    pub(crate) stream: u32,
     /// The first bytes of the payload.
-    peek: [u8; PEEK_LEN],
+    pub(crate) peek: [u8; PEEK_LEN],
 }
 
 impl FrameHeader {
@@ -206,7 +260,7 @@ impl FrameHeader {
 
 /// Position in the frames of one direction.
 #[derive(Debug)]
-struct Cursor {
+pub(crate) struct Cursor {
     /// Header and first payload bytes of the current frame.
     buffer: [u8; HEADER_LEN + PEEK_LEN],
     filled: usize,
@@ -215,6 +269,11 @@ struct Cursor {
 }
 
 impl Cursor {
+    /// Starts at the first byte that a connection with this role receives.
+    pub(crate) const fn receiving(role: Role) -> Self {
+        Self::skipping(if matches!(role, Role::Server) { PREFACE_LEN } else { 0 })
+    }
+
     const fn skipping(skip: u32) -> Self {
         Self { buffer: [0; HEADER_LEN + PEEK_LEN], filled: 0, skip }
     }
@@ -224,7 +283,7 @@ impl Cursor {
     }
 
     /// Parses `bytes` up to the next frame; returns `None` at their end.
-    fn next(&mut self, bytes: &mut &[u8]) -> Option<FrameHeader> {
+    pub(crate) fn next(&mut self, bytes: &mut &[u8]) -> Option<FrameHeader> {
         let skipped = bytes.len().min(self.skip as usize);
         *bytes = &bytes[skipped..];
         self.skip -= u32::try_from(skipped).unwrap_or(self.skip);

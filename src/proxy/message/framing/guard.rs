@@ -19,12 +19,13 @@ use super::{
     frames::{Flood, FloodDetector, Role},
     head::HeadLimits,
     linger::Linger,
+    read::poll_read_some,
     reject::Reject,
     scan::{RequestScanner, Rest, Scan},
     state::{ConnState, Phase, ReadState, UpgradeDecision},
     target::rewrite,
 };
-use outrigger_net::{MAX_COALESCED, coalesce};
+use outrigger_net::{MAX_COALESCED, Stream, coalesce};
 
 /// Placeholder request that the codec gets instead of a rejected head. The service recognises it by
 /// [`ActiveRequest::reject`](super::ActiveRequest::reject), never by its text.
@@ -61,6 +62,26 @@ pub struct GuardedIo<S> {
     flood_detector: Option<Box<FloodDetector>>,
     /// Whether bytes after the last request were dropped: the client keeps sending data that is not read.
     has_discarded: bool,
+    /// Returns the socket below `io`, if there is one.
+    socket: fn(&S) -> Option<&Stream>,
+}
+
+impl GuardedIo<Stream> {
+    /// Like [`Self::new`], for a real socket: the guard notices its reset, and can reset it.
+    pub(crate) fn on_socket(io: Stream, state: Rc<ConnState>, limits: Rc<HeadLimits>) -> Self {
+        let mut guard = Self::new(io, state, limits);
+        guard.socket = |io| Some(io);
+        guard
+    }
+}
+
+impl<S> Drop for GuardedIo<S> {
+    fn drop(&mut self) {
+        if let Some(socket) = (self.socket)(&self.io).filter(|_| self.state.ends_by_close.get()) {
+            // If that fails, the client is gone.
+            let _ = socket.reset_on_close();
+        }
+    }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
@@ -77,6 +98,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
             broken_body: None,
             flood_detector: None,
             has_discarded: false,
+            socket: |_| None,
         }
     }
 
@@ -158,6 +180,32 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
     /// Returns the socket.
     pub fn get_ref(&self) -> &S {
         &self.io
+    }
+
+    pub(crate) fn state(&self) -> &Rc<ConnState> {
+        &self.state
+    }
+
+    /// Gives a proven sidecar more resets: it passes on those of all its clients.
+    pub(crate) fn expect_sidecar(&mut self) {
+        if let Some(detector) = &mut self.flood_detector {
+            detector.expect_sidecar();
+        }
+    }
+
+    /// Takes back bytes that were just read.
+    pub(crate) fn unread(&mut self, bytes: &[u8]) {
+        self.buffered.splice(self.delivered..self.delivered, bytes.iter().copied());
+        self.validated += bytes.len();
+    }
+
+    /// Waits for data without a buffer. Returns false at the end of the stream.
+    pub(crate) fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        let mut space = [0u8; DETECT_READ_SIZE];
+        let mut buffer = ReadBuf::new(&mut space);
+        ready!(Pin::new(&mut *self).poll_read(cx, &mut buffer))?;
+        self.unread(buffer.filled());
+        Poll::Ready(Ok(!buffer.filled().is_empty()))
     }
 
     fn pass_raw(&mut self, phase: Phase) {
@@ -291,7 +339,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
                 Phase::Head => self.state.truncated.set(true),
                 // The client may close its sending direction and wait for the response. The codec would treat that as a
                 // disconnect.
-                Phase::Closing | Phase::Idle if self.state.on_half_close() => return self.park(cx),
+                Phase::Closing | Phase::Idle if self.state.on_half_close() => {
+                    // After the end of the stream, reads do not report a reset.
+                    let tcp = (self.socket)(&self.io).and_then(Stream::tcp);
+                    if tcp.is_none_or(|tcp| tcp.peer_addr().is_ok()) {
+                        return self.park(cx);
+                    }
+                }
                 _ => {}
             }
             return Poll::Ready(Ok(true));
@@ -365,35 +419,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
         }
     }
 
-    /// Writes pending interim responses before further bytes of the codec.
-    fn poll_interims(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    /// Writes what was inserted before further bytes of the codec. Returns how many of those are left out.
+    fn poll_inserts(&mut self, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         if self.state.is_aborted.get() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         // Only if there are any, so that the write timeout of a client that does not read keeps running.
-        if !self.state.interims.borrow().is_empty() {
-            let written = self.write_interims(cx);
+        if self.state.inserts().has_pending() {
+            let written = self.state.inserts().poll_write(&mut self.io, cx);
             ready!(self.track_write(cx, written))?;
         }
-        self.state.is_writing.set(true);
-        Poll::Ready(Ok(()))
-    }
-
-    fn write_interims(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut pending = self.state.interims.borrow_mut();
-        while !pending.is_empty() {
-            let count = ready!(Pin::new(&mut self.io).poll_write(cx, &pending))?;
-            if count == 0 {
-                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
-            }
-            pending.drain(..count);
-        }
-        Poll::Ready(Ok(()))
+        Poll::Ready(Ok(self.state.inserts().on_write(slices)))
     }
 
     /// Reads from the socket. Fails if a timeout expired before there were bytes.
     fn poll_socket(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let read = Pin::new(&mut self.io).poll_read(cx, buf);
+        let read = poll_read_some(&mut self.io, cx, buf);
         if read.is_pending() {
             if self.state.read_state.get() == ReadState::TimedOut {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
@@ -443,7 +484,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for GuardedIo<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedIo<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let guard = self.get_mut();
-        ready!(guard.poll_interims(cx))?;
+        if let skipped @ 1.. = ready!(guard.poll_inserts(cx, &[IoSlice::new(bytes)]))? {
+            return Poll::Ready(Ok(skipped));
+        }
         let written = Pin::new(&mut guard.io).poll_write(cx, bytes);
         let written = guard.check_written_frames(cx, &[IoSlice::new(bytes)], written);
         guard.track_write(cx, written)
@@ -455,7 +498,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedIo<S> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let guard = self.get_mut();
-        ready!(guard.poll_interims(cx))?;
+        if let skipped @ 1.. = ready!(guard.poll_inserts(cx, slices))? {
+            return Poll::Ready(Ok(skipped));
+        }
         let mut scratch = [0; MAX_COALESCED];
         let written = match coalesce(slices, &mut scratch) {
             Some(joined) => Pin::new(&mut guard.io).poll_write(cx, joined),
@@ -471,9 +516,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedIo<S> {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let guard = self.get_mut();
-        // The codec flushes when it has nothing left to write.
-        guard.state.is_writing.set(false);
-        ready!(guard.write_interims(cx))?;
+        guard.state.inserts().on_flush();
+        ready!(guard.state.inserts().poll_write(&mut guard.io, cx))?;
         Pin::new(&mut guard.io).poll_flush(cx)
     }
 

@@ -5,27 +5,37 @@
 //! the codec serve the guard. Per request: call [`ConnState::begin_request`], and if [`ActiveRequest::reject`] returns a
 //! rejection, reply with its status. The worker's sweeper calls [`ConnState::sweep`] on every connection. When the
 //! codec has finished, take the guard back and call either [`GuardedIo::start_tunnel`] or [`GuardedIo::close`].
+//!
+//! Connections to endpoints have a guard, too, which checks the heads of responses: `EndpointIo`.
 
 mod chunked;
 mod detect;
+mod endpoint;
 mod frames;
 mod guard;
 mod head;
+mod inserts;
 mod linger;
+mod read;
 mod reject;
 mod rejected_head;
+mod response;
 mod scan;
 mod state;
 mod target;
 
 pub use chunked::{ChunkScanner, MAX_EXTENSION_BYTES, MAX_TRAILER_BYTES, MAX_TRAILERS, Progress};
 pub use detect::{H2_PREFACE, Sniff, sniff};
+pub(crate) use endpoint::{EndpointIo, EndpointState};
+pub(crate) use frames::{Cursor, DATA, FLAG_END_STREAM, HEADER_LEN, WINDOW_UPDATE};
 pub use frames::{Flood, FloodDetector, Role};
 pub use guard::{Detected, GuardedIo};
 pub use head::{BodyFraming, HeadLimits, HeadParser, REJECT_METHOD, RequestFraming, validate_head};
+pub(crate) use inserts::Inserts;
 pub use linger::Linger;
 pub use reject::{Reject, RejectReason};
 pub use rejected_head::RejectedHead;
+pub(crate) use response::{MAX_RESPONSE_FIELDS, MAX_RESPONSE_HEAD, describe};
 pub use scan::{RequestScanner, Rest, Scan};
 pub use state::{ActiveRequest, CoarseClock, ConnState, Expired, Phase, TimeLimits};
 pub(crate) use target::{Escaping, check_path_and_query, decimal, escape, valid_authority};

@@ -2,7 +2,7 @@
 //! and the sweeper that applies the timeouts. Used by one thread; the clock is passed in.
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::Cell,
     rc::Rc,
     task::{Context, Poll},
     time::Duration,
@@ -10,10 +10,11 @@ use std::{
 
 use super::{
     frames::Flood,
+    inserts::Inserts,
     reject::{Reject, RejectReason},
     rejected_head::RejectedHead,
 };
-use crate::message::waker::WakerSlot;
+use crate::message::{expectation::Expectation, waker::WakerSlot};
 use outrigger_snapshot::listeners::ListenersParams;
 use outrigger_types::{Mono, text_enum};
 
@@ -24,13 +25,19 @@ pub type CoarseClock = Rc<Cell<Mono>>;
 /// request on its way; a request within this time gets a response with `Connection: close`.
 const IDLE_CLOSE_DELAY: Duration = Duration::from_secs(1);
 
-/// Size of the interim responses that may wait for a client; others are dropped.
-const MAX_INTERIM_BYTES: usize = 64 * 1024;
-
 /// How long a client that closed its sending direction is assumed to wait for the response to its last request. A
 /// client that disconnected looks the same, and its request must not run forever. Starts at the last bytes of a
 /// response.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A client that announced its last request has no such limit. It is sent the first bytes of its response instead, one
+/// at a time: if it has disconnected, its kernel replies with a reset. The first probe leaves time to deliver the request
+/// of a client that wants no response.
+const FIRST_PROBE: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// A client that half-closes does so with its request. One that closes during the response, later than this, has left.
+const HALF_CLOSE_WITHIN: Duration = Duration::from_millis(250);
+/// After this time without a request, an HTTP/1 connection frees the buffers of its codec.
+const REST_AFTER: Duration = Duration::from_secs(1);
 
 /// Timeouts of a client connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -185,10 +192,17 @@ pub struct ConnState {
     graceful_since: Cell<Option<Mono>>,
     /// Since when the client has closed its sending direction while a response is pending.
     half_closed_at: Cell<Option<Mono>>,
-    /// Interim responses that are written before the next response of the codec, as bytes.
-    pub(super) interims: RefCell<Vec<u8>>,
-    /// Whether the codec is writing a message, which an interim response would interrupt.
-    pub(super) is_writing: Cell<bool>,
+    /// When that client is probed next; `None` if it has left, or did not announce its last request.
+    next_probe: Cell<Option<Mono>>,
+    inserts: Rc<Inserts>,
+    /// Whether the service has returned the response to the last request.
+    is_responding: Cell<bool>,
+    /// Whether the client waits for a 100.
+    pub(crate) expectation: Expectation,
+    /// Whether nothing was received for [`REST_AFTER`].
+    may_rest: Cell<bool>,
+    /// Whether a response is under way whose end is that of the connection, so that only a reset can abort it.
+    pub(crate) ends_by_close: Cell<bool>,
 }
 
 impl ConnState {
@@ -220,8 +234,12 @@ impl ConnState {
             early_data: Cell::default(),
             graceful_since: Cell::default(),
             half_closed_at: Cell::default(),
-            interims: RefCell::default(),
-            is_writing: Cell::default(),
+            next_probe: Cell::default(),
+            inserts: Rc::default(),
+            is_responding: Cell::default(),
+            expectation: Expectation::default(),
+            may_rest: Cell::default(),
+            ends_by_close: Cell::default(),
         })
     }
 
@@ -240,13 +258,38 @@ impl ConnState {
         self.flood.get()
     }
 
-    /// Writes an interim response, as bytes, before the next response of the service. Must be called while the service
-    /// is polled. It is dropped if the client is still receiving the previous response.
+    /// Writes an interim response, as bytes, before the next response of the service. It is dropped if the client is
+    /// still receiving the previous response.
     pub fn send_interim(&self, head: &[u8]) {
-        let mut interims = self.interims.borrow_mut();
-        if !self.is_writing.get() && interims.len() + head.len() <= MAX_INTERIM_BYTES {
-            interims.extend_from_slice(head);
-        }
+        self.inserts.add_interim(head);
+        self.reader.task.wake();
+    }
+
+    pub(crate) fn inserts(&self) -> &Rc<Inserts> {
+        &self.inserts
+    }
+
+    /// Records that the service has returned the response to the last request.
+    pub(crate) fn begin_response(&self) {
+        self.is_responding.set(true);
+    }
+
+    pub(crate) fn is_responding(&self) -> bool {
+        self.is_responding.get()
+    }
+
+    /// Whether the body of the last request that reached the service was not received completely.
+    pub(crate) fn is_receiving_body(&self) -> bool {
+        self.phase.get() == Phase::Body && self.heads.get() == self.started.get()
+    }
+
+    /// Whether the connection has been between two requests for a while. Its reader is woken when that begins.
+    pub(crate) fn is_resting(&self) -> bool {
+        self.may_rest.get()
+            && self.phase.get() == Phase::Idle
+            && self.active.get() == 0
+            && self.heads.get() == self.started.get()
+            && !self.inserts.is_writing()
     }
 
     /// Registers a request. The service calls this first for every request, in the order in which the codec passes
@@ -254,6 +297,7 @@ impl ConnState {
     pub fn begin_request(self: &Rc<Self>) -> ActiveRequest {
         let number = self.started.get();
         self.started.set(number + 1);
+        self.is_responding.set(false);
         self.active.set(self.active.get() + 1);
         ActiveRequest { state: Rc::clone(self), number }
     }
@@ -272,13 +316,13 @@ impl ConnState {
         if self.read_state.get() != ReadState::Open || self.head_timed_out.get() {
             return None;
         }
-        // A client that announced its last request does wait for the response.
-        let half_closed_at = self.half_closed_at.get().filter(|_| self.phase.get() != Phase::Closing);
-        if half_closed_at
-            .is_some_and(|since| now.since(since.max(self.writer.last_transfer.get())) > HALF_CLOSE_TIMEOUT)
-        {
+        if self.has_half_close_expired(now) {
             self.fail_reads(ReadState::Eof);
             return None;
+        }
+        if self.phase.get() == Phase::Idle && self.idle_for(now) > REST_AFTER && !self.may_rest.replace(true)
+        {
+            self.reader.task.wake();
         }
         let (is_expired, read_state, expired) = match self.phase.get() {
             Phase::Detect | Phase::Idle if self.may_close_idle(now) => (true, ReadState::Eof, Expired::Idle),
@@ -359,6 +403,21 @@ impl ConnState {
         Poll::Pending
     }
 
+    /// Whether a client that closed its sending direction is assumed to have left. Sends the probes.
+    fn has_half_close_expired(&self, now: Mono) -> bool {
+        let Some(since) = self.half_closed_at.get() else { return false };
+        let Some(next_probe) = self.next_probe.get() else {
+            return now.since(since.max(self.writer.last_transfer.get())) > HALF_CLOSE_TIMEOUT;
+        };
+        if now >= next_probe && self.active.get() > 0 && !self.is_responding.get() {
+            self.inserts.add_probe();
+            self.next_probe.set(Some(now.after(PROBE_INTERVAL)));
+        }
+        // The guard writes the probe, and looks for the reset.
+        self.reader.task.wake();
+        false
+    }
+
     /// Whether an idle connection that should close has stayed open long enough for a request on its way.
     fn may_close_idle(&self, now: Mono) -> bool {
         let drain_elapsed =
@@ -431,6 +490,7 @@ impl ConnState {
 
     pub(super) fn record_read(&self) {
         self.received_any.set(true);
+        self.may_rest.set(false);
         self.reader.record_transfer(self.clock.get());
     }
 
@@ -440,11 +500,14 @@ impl ConnState {
         // A request may still be within the codec.
         let is_response_pending = self.active.get() > 0 || self.heads.get() > self.started.get();
         let is_waiting = is_response_pending || self.writer.blocked_since.get().is_some();
-        self.half_closed_at.set(if is_waiting {
-            self.half_closed_at.get().or(Some(self.clock.get()))
-        } else {
-            None
-        });
+        let now = self.clock.get();
+        if is_waiting && self.half_closed_at.get().is_none() {
+            let has_left =
+                self.is_responding.get() && now.since(self.reader.last_transfer.get()) > HALF_CLOSE_WITHIN;
+            let is_last = self.phase.get() == Phase::Closing;
+            self.next_probe.set((is_last && !has_left).then(|| now.after(FIRST_PROBE)));
+        }
+        self.half_closed_at.set(self.half_closed_at.get().or(Some(now)).filter(|_| is_waiting));
         is_waiting
     }
 

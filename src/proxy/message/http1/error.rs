@@ -1,4 +1,4 @@
-//! Failures of a request on a connection to an endpoint.
+//! Failures of HTTP/1 connections.
 
 use std::{error::Error, io};
 
@@ -26,16 +26,13 @@ impl ClientError {
     }
 }
 
-impl From<httparse::Error> for ClientError {
-    fn from(error: httparse::Error) -> Self {
-        Self::Malformed(match error {
-            httparse::Error::HeaderName => "invalid header name",
-            httparse::Error::HeaderValue => "invalid header value",
-            httparse::Error::NewLine => "invalid line end",
-            httparse::Error::Status => "invalid status",
-            httparse::Error::Token => "invalid token",
-            httparse::Error::TooManyHeaders => "too many headers",
-            httparse::Error::Version => "invalid version",
-        })
-    }
+/// Why serving a client's connection failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ServeError {
+    #[error("client disconnected")]
+    Disconnected,
+    #[error("connection failed")]
+    Io(#[from] io::Error),
+    #[error("response aborted")]
+    Aborted(#[source] Box<dyn Error + Send + Sync>),
 }

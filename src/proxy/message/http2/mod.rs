@@ -1,35 +1,53 @@
 //! HTTP/2 on both sides of the proxy, directly on `h2`: hyper's layer above it hides details that a proxy needs (ADR
 //! 0040).
 
-pub(crate) mod keep_alive;
+mod link;
+mod link_io;
+mod monitor;
 pub(crate) mod pipe;
 mod stream_body;
 mod tunnel_stream;
+mod window;
 
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName};
 
 use super::headers::remove_all;
-use outrigger_net::BULK_IO_SIZE;
+use outrigger_net::{BULK_IO_SIZE, Stream};
 
+pub(crate) use link::{Inflow, Link};
+pub(crate) use link_io::LinkIo;
+pub(crate) use monitor::Monitor;
 pub(crate) use stream_body::{ClientStream, StreamBody};
 pub(crate) use tunnel_stream::TunnelStream;
 
-/// Maximum number of concurrent streams per client connection.
-pub(crate) const MAX_STREAMS: u32 = 100;
-/// Flow-control window of a stream in bytes: the memory that the slowest reader can cost.
-pub(crate) const STREAM_WINDOW: u32 = 256 * 1024;
-/// Flow-control window of a connection; larger than that of a stream, so that one stalled stream cannot block the
-/// others.
-pub(crate) const CONNECTION_WINDOW: u32 = 1024 * 1024;
+/// Flow-control window that each stream starts with, in bytes.
+pub(crate) const STREAM_WINDOW: u32 = window::BASE;
+/// Flow-control window of a connection. It has room for the windows of all streams, so that stalled ones cannot block
+/// the others.
+pub(crate) const CONNECTION_WINDOW: u32 = 2_000_000_000;
+/// h2 ends a connection when its streams hold too many small frames, and also counts frames of reset streams for good.
+/// [`Link`] joins such frames instead.
+pub(crate) const SMALL_FRAME_BUDGET: usize = usize::MAX;
+/// How many reset streams are remembered, and for how long. Each frame that was still on its way to a forgotten one
+/// causes another reset, which the peer may take for a flood.
+pub(crate) const REMEMBERED_RESETS: (usize, Duration) = (4096, Duration::from_secs(2));
 /// Maximum number of buffered bytes per stream towards a peer that does not read.
 pub(crate) const SEND_BUFFER: usize = 64 * 1024;
-/// A peer that does not acknowledge a PING for this long counts as dead. Long enough for a short pause of the peer.
-const PING_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of bytes that wait in the kernel and were not sent yet. The frames of all streams queue behind them.
+const MAX_UNSENT: u32 = 128 * 1024;
 
 /// Maximum size of a frame from another sidecar. Each large frame costs a write, and the usual limit is 16 KiB.
 pub(crate) const MESH_MAX_FRAME_SIZE: u32 = BULK_IO_SIZE as u32;
+
+/// Keeps the kernel's queue short, so that a small response does not wait behind megabytes of a download.
+pub(crate) fn limit_unsent(stream: &Stream) {
+    if let Some(tcp) = stream.tcp() {
+        // Without it, the connection works as well.
+        let _ = socket2::SockRef::from(tcp).set_tcp_notsent_lowat(MAX_UNSENT);
+    }
+}
 
 /// Prepares fields for HTTP/2. Removes those that belong to an HTTP/1 connection (RFC 9113 §8.2.2). Keeps those that
 /// differ in each request out of HPACK's table, where they would displace the useful entries.

@@ -3,6 +3,7 @@
 use std::{
     future::Future,
     pin::Pin,
+    rc::Rc,
     task::{Context, Poll, ready},
 };
 
@@ -10,6 +11,7 @@ use bytes::Bytes;
 use h2::{Reason, SendStream};
 use http_body::Body;
 
+use super::link::{Blocked, Link};
 use crate::message::error::{BoxError, http2_error};
 
 /// Sends a body on a stream. Dropping it before the end resets the stream.
@@ -19,11 +21,13 @@ pub(crate) struct Pipe<B> {
     /// A piece that waits for flow-control capacity, and whether it is the last one.
     pending: Option<(Bytes, bool)>,
     has_ended: bool,
+    link: Rc<Link>,
+    blocked: Option<Blocked>,
 }
 
 impl<B> Pipe<B> {
-    pub(crate) fn new(body: B, stream: SendStream<Bytes>) -> Self {
-        Self { body, stream, pending: None, has_ended: false }
+    pub(crate) fn new(body: B, stream: SendStream<Bytes>, link: Rc<Link>) -> Self {
+        Self { body, stream, pending: None, has_ended: false, link, blocked: None }
     }
 }
 
@@ -44,6 +48,8 @@ impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Pipe<B> {
             }
         };
         match frame.into_data() {
+            // Peers limit the number of empty frames.
+            Ok(data) if data.is_empty() && !self.body.is_end_stream() => {}
             Ok(data) => {
                 // Capacity for one byte is enough to pass on the whole piece. Reserving more before there is data would
                 // take capacity from other streams.
@@ -65,11 +71,13 @@ impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Pipe<B> {
     fn poll_send_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
         let Some((data, _)) = &self.pending else { return Poll::Ready(Ok(())) };
         while !data.is_empty() && self.stream.capacity() == 0 {
+            self.blocked = self.blocked.take().or_else(|| Blocked::new(&self.link));
             match ready!(self.stream.poll_capacity(cx)) {
                 Some(capacity) => drop(capacity?),
                 None => return Poll::Ready(Err("the stream is closed".into())),
             }
         }
+        self.blocked = None;
         if let Some((data, is_last)) = self.pending.take() {
             self.has_ended = is_last;
             self.stream.send_data(data, is_last)?;

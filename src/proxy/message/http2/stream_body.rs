@@ -9,57 +9,42 @@ use std::{
 };
 
 use bytes::Bytes;
-use h2::RecvStream;
-use http::{HeaderMap, Response, StatusCode, header};
+use http::{HeaderMap, Response, header};
 use http_body::{Body, Frame, SizeHint};
 
-use crate::message::stall_watchdog::Flow;
+use super::link::Inflow;
+use crate::message::{expectation::Expectation, stall_watchdog::Flow};
 
 /// Maximum number of queued interim responses; more than a few would be a flood.
 const MAX_INTERIMS: usize = 16;
 
 /// A received body. Flow control stops the peer while the body is not read.
 pub(crate) struct StreamBody {
-    receive: RecvStream,
+    receive: Inflow,
     /// Remaining bytes of the announced length.
     remaining: Option<u64>,
     /// Whether only trailers can follow.
     data_ended: bool,
     client: Option<Rc<ClientStream>>,
-    /// Set if the client waits for 100 before it sends the body (RFC 9110 §10.1.1).
-    expects_continue: bool,
 }
 
 impl StreamBody {
     /// Creates the body of a message with these headers.
-    pub(crate) fn new(receive: RecvStream, headers: &HeaderMap) -> Self {
+    pub(crate) fn new(receive: Inflow, headers: &HeaderMap) -> Self {
         let announced =
             headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         let remaining = if announced.is_none() && receive.is_end_stream() { Some(0) } else { announced };
-        Self { receive, remaining, data_ended: false, client: None, expects_continue: false }
+        Self { receive, remaining, data_ended: false, client: None }
     }
 
     /// Creates the body of a request from `client`.
-    pub(crate) fn for_request(receive: RecvStream, headers: &HeaderMap, client: Rc<ClientStream>) -> Self {
-        let expects_continue = headers
-            .get(header::EXPECT)
-            .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
-        Self { client: Some(client), expects_continue, ..Self::new(receive, headers) }
+    pub(crate) fn for_request(receive: Inflow, headers: &HeaderMap, client: Rc<ClientStream>) -> Self {
+        Self { client: Some(client), ..Self::new(receive, headers) }
     }
 
     /// Returns the stream of the response; `None` for the body of a response.
     pub(crate) fn client(&self) -> Option<&Rc<ClientStream>> {
         self.client.as_ref()
-    }
-
-    fn send_continue(&mut self) {
-        if std::mem::take(&mut self.expects_continue)
-            && let Some(client) = &self.client
-        {
-            let mut response = Response::new(());
-            *response.status_mut() = StatusCode::CONTINUE;
-            client.send_interim(response);
-        }
     }
 }
 
@@ -72,13 +57,9 @@ impl Body for StreamBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
         let this = self.get_mut();
-        this.send_continue();
         if !this.data_ended {
             match ready!(this.receive.poll_data(cx)) {
                 Some(Ok(data)) => {
-                    // A poll means that the previous data was processed. An error means that the stream has closed,
-                    // which the next poll reports.
-                    let _ = this.receive.flow_control().release_capacity(data.len());
                     this.remaining =
                         this.remaining.map(|remaining| remaining.saturating_sub(data.len() as u64));
                     return Poll::Ready(Some(Ok(Frame::data(data))));
@@ -104,12 +85,17 @@ impl Body for StreamBody {
 pub(crate) struct ClientStream {
     flow: Flow,
     interims: RefCell<Vec<Response<()>>>,
+    pub(crate) expectation: Expectation,
 }
 
 impl ClientStream {
     /// Creates the state of a stream whose response may stall for at most `limit`.
     pub(crate) fn new(limit: Duration) -> Self {
-        Self { flow: Flow::with_timeout(limit), interims: RefCell::default() }
+        Self {
+            flow: Flow::with_timeout(limit),
+            interims: RefCell::default(),
+            expectation: Expectation::default(),
+        }
     }
 
     /// Returns the progress of the response.

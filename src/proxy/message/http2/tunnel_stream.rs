@@ -8,8 +8,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use h2::{Reason, RecvStream, SendStream};
+use h2::{Reason, SendStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::link::{Blocked, Inflow};
 
 /// Maximum bytes that are copied at once.
 const MAX_WRITE: usize = 16 * 1024;
@@ -18,16 +20,17 @@ const MAX_WRITE: usize = 16 * 1024;
 /// data.
 pub(crate) struct TunnelStream {
     send: SendStream<Bytes>,
-    receive: RecvStream,
+    receive: Inflow,
     /// Received data that was not read yet.
     unread: Bytes,
     /// Whether the end of the data was sent.
     finished: bool,
+    blocked: Option<Blocked>,
 }
 
 impl TunnelStream {
-    pub(crate) fn new(send: SendStream<Bytes>, receive: RecvStream) -> Self {
-        Self { send, receive, unread: Bytes::new(), finished: false }
+    pub(crate) fn new(send: SendStream<Bytes>, receive: Inflow) -> Self {
+        Self { send, receive, unread: Bytes::new(), finished: false, blocked: None }
     }
 }
 
@@ -54,8 +57,6 @@ impl AsyncRead for TunnelStream {
         let count = this.unread.len().min(buf.remaining());
         let taken = this.unread.split_to(count);
         buf.put_slice(&taken);
-        // An error means that the stream has closed, which the next read reports.
-        let _ = this.receive.flow_control().release_capacity(count);
         Poll::Ready(Ok(()))
     }
 }
@@ -68,12 +69,14 @@ impl AsyncWrite for TunnelStream {
         let wanted = bytes.len().min(MAX_WRITE);
         self.send.reserve_capacity(wanted);
         while self.send.capacity() == 0 {
+            self.blocked = self.blocked.take().or_else(|| Blocked::new(self.receive.link()));
             match ready!(self.send.poll_capacity(cx)) {
                 Some(Ok(_)) => {}
                 Some(Err(error)) => return Poll::Ready(Err(to_io_error(error))),
                 None => return Poll::Ready(Err(self.reset_reason(cx))),
             }
         }
+        self.blocked = None;
         let count = self.send.capacity().min(wanted);
         let sent = self.send.send_data(Bytes::copy_from_slice(&bytes[..count]), false);
         Poll::Ready(sent.map(|()| count).map_err(to_io_error))

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     context::{Origin, Worker, security::Caller},
+    message::lifeline::Tethered,
     upstream::{
         gauge::GaugeGuard,
         sidecar_tunnel::{ForwardResult, ForwardedConnection},
@@ -181,7 +182,7 @@ async fn forward(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResu
         record.endpoint = Some(Arc::clone(endpoint));
     };
     let connected = connect(worker, &cluster, addresses(&arrival, client), on_attempt).await;
-    let (mut connected, _admission) = match connected {
+    let (mut connected, admission) = match connected {
         Ok(connected) => connected,
         Err(ConnectFailure { result, reason }) => {
             (record.result, record.reason) = (Some(result), reason);
@@ -212,11 +213,14 @@ async fn forward(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResu
     let is_used = Cell::new(false);
     let detector = arrival.http_detector;
     let mut filtered = HttpFilter { stream: client, detector, was_http: false, is_used: &is_used };
+    let line = worker.pools.for_endpoint(admission.endpoint(), &cluster).lifeline();
+    let mut tethered = Tethered::new(&mut *endpoint.stream, line);
     let copied = tokio::select! {
-        copied = relay(&mut filtered, endpoint.stream, flows, arrival.idle_timeout, &worker.clock) => copied,
+        copied = relay(&mut filtered, &mut tethered, flows, arrival.idle_timeout, &worker.clock) => copied,
         () = drained_unused(worker, arrival.direction, &is_used) => Ok(()),
         () = wait_until_denied(worker, generation, &arrival) => return Some(TcpResult::Denied),
     };
+    drop(tethered);
     let result = match copied {
         Ok(()) => TcpResult::Closed,
         Err(RelayError::Idle) => TcpResult::Idle,

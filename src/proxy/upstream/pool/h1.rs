@@ -20,24 +20,21 @@ use crate::{
     message::{
         body::RequestBody,
         error::{ProxyError, Reuse},
-        framing::ConnState,
-        http1::client::Client,
+        framing::{ConnState, EndpointIo},
+        http1::Client,
+        lifeline::{Lifeline, Tethered},
     },
     upstream::gauge::{ConnectionGauge, GaugeGuard},
 };
 use outrigger_identity::Alpn;
-use outrigger_net::Stream;
 use outrigger_rt::clock;
 use outrigger_snapshot::{Cluster, Limits, TlsEpoch};
 use outrigger_telemetry::metrics::{ConnectionProtocol, LimitKind};
 use outrigger_types::Mono;
 
-/// Maximum time for sending the rest of a request after its response; then the connection is closed.
-const UPLOAD_FINISH_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// The parts of a connection after an upgrade.
 pub(crate) struct TunnelParts {
-    pub(crate) stream: Stream,
+    pub(crate) stream: Tethered,
     /// Data that was already read and belongs to the tunnel.
     pub(crate) buffered: Bytes,
     /// Counts the connection as open until this is dropped.
@@ -72,7 +69,8 @@ enum Grant {
 
 /// An open connection. Dropping it closes it, and thereby cancels a request.
 struct Connection {
-    http: Rc<Client<Stream, RequestBody>>,
+    http: Rc<Client<Tethered, RequestBody>>,
+    line: Rc<Lifeline>,
     opened: Mono,
     /// TLS settings that it was opened with.
     epoch: TlsEpoch,
@@ -208,11 +206,20 @@ pub(crate) struct H1Lease {
     /// Set if the endpoint authenticates the connection, so that only this client may use it. The connection is closed
     /// after the request if its client is unknown, or if other requests wait for the slot.
     owner: Option<Option<Weak<ConnState>>>,
+    /// How long the rest of the request may pause after the response has ended.
+    upload_pause: Duration,
 }
 
 impl H1Lease {
     fn new(pool: &Rc<EndpointPool>, connection: Connection, reuse: Reuse) -> Self {
-        Self { pool: Rc::clone(pool), connection, reuse, expires: None, owner: None }
+        Self {
+            pool: Rc::clone(pool),
+            connection,
+            reuse,
+            expires: None,
+            owner: None,
+            upload_pause: Duration::ZERO,
+        }
     }
 
     /// Takes an idle connection, opens a new one, or waits in the queue for either. Cancel-safe.
@@ -267,22 +274,23 @@ impl H1Lease {
         Ok(Self::new(pool, connection, if reused { Reuse::Reused } else { Reuse::New }))
     }
 
-    /// Returns the connection.
-    pub(crate) fn connection(&self) -> &Rc<Client<Stream, RequestBody>> {
+    /// Returns the connection for a request. Closing it cancels the request from now on.
+    pub(crate) fn begin_request(&self) -> &Client<Tethered, RequestBody> {
+        self.connection.line.has_request.set(true);
         &self.connection.http
     }
 
-    /// Sends the rest of the request, if there is any, while its response is read.
+    /// Sends the rest of the request, if there is any, while its response is read. After that, it may pause for `pause`.
     #[expect(
         clippy::disallowed_methods,
         reason = "drivers of connections on the worker's runtime, which drops them when it ends"
     )]
-    pub(crate) fn continue_upload(&mut self) {
+    pub(crate) fn continue_upload(&mut self, pause: Duration) {
+        self.upload_pause = pause;
         let connection = &mut self.connection;
         if connection.http.is_sent() {
             return;
         }
-        connection.http.begin_upload();
         let http = Rc::downgrade(&connection.http);
         let sending = poll_fn(move |cx| http.upgrade().map_or(Poll::Ready(()), |http| http.poll_upload(cx)));
         connection.upload = Some(UploadTask(tokio::task::spawn_local(sending).abort_handle()));
@@ -309,8 +317,9 @@ impl H1Lease {
 
     /// Returns the stream after the endpoint has switched protocols; `None` if it has not.
     pub(crate) fn into_tunnel(self) -> Option<TunnelParts> {
-        let Connection { http, gauge, slot, .. } = self.connection;
-        let (stream, buffered) = http.into_tunnel()?;
+        let Connection { http, line, gauge, slot, .. } = self.connection;
+        line.has_request.set(false);
+        let (stream, buffered) = Rc::into_inner(http)?.into_tunnel()?;
         Some(TunnelParts { stream, buffered, _open: (slot, gauge) })
     }
 
@@ -325,13 +334,12 @@ impl H1Lease {
         let is_unusable = self.expires.is_some_and(|expires| now >= expires)
             || self.connection.epoch != self.pool.epoch()
             || self.pool.is_retired();
-        if is_unusable || !self.connection.http.may_be_reused() {
-            return;
-        }
-        let Self { pool, connection, owner, .. } = self;
+        let Self { pool, connection, owner, upload_pause, .. } = self;
+        connection.line.has_request.set(false);
         let checkin = move |pool: &Rc<EndpointPool>, connection: Connection, now| match owner {
+            _ if is_unusable => {}
             None => checkin(pool, connection, now),
-            Some(Some(owner)) if pool.h1.waiters.borrow().is_empty() => {
+            Some(Some(owner)) if pool.h1.waiters.borrow().is_empty() && connection.http.is_idle() => {
                 connection.gauge.set_idle(true);
                 pool.h1.pinned.borrow_mut().push((owner, connection));
             }
@@ -341,11 +349,27 @@ impl H1Lease {
             checkin(&pool, connection, now);
         } else {
             tokio::task::spawn_local(async move {
-                let sent = poll_fn(|cx| connection.http.poll_sent(cx));
-                if tokio::time::timeout(UPLOAD_FINISH_TIMEOUT, sent).await == Ok(true) {
+                if finish_upload(&connection.http, upload_pause).await {
                     checkin(&pool, connection, clock::now());
                 }
             });
+        }
+    }
+}
+
+/// Sends the rest of a request whose response is complete. Returns false if nothing was written for `pause`, or if the
+/// endpoint takes no more.
+async fn finish_upload(http: &Client<Tethered, RequestBody>, pause: Duration) -> bool {
+    loop {
+        let written = http.guard().written();
+        let progress = poll_fn(|cx| match http.poll_upload(cx) {
+            _ if http.guard().write_failed() => Poll::Ready(Some(false)),
+            Poll::Ready(()) => Poll::Ready(Some(true)),
+            Poll::Pending if http.guard().written() > written => Poll::Ready(None),
+            Poll::Pending => Poll::Pending,
+        });
+        if let Some(is_sent) = tokio::time::timeout(pause, progress).await.unwrap_or(Some(false)) {
+            return is_sent;
         }
     }
 }
@@ -435,8 +459,10 @@ async fn open(
 ) -> Result<Connection, ProxyError> {
     let epoch = cluster.tls.epoch();
     let stream = pool.dial(cluster, Alpn::Http1, options.connect_timeout).await?;
+    let stream = Tethered::new(stream, pool.lifeline());
     Ok(Connection {
-        http: Client::new(stream, options.header_case),
+        line: Rc::clone(stream.line()),
+        http: Rc::new(Client::new(EndpointIo::new(stream), options.http1)),
         opened: clock::now(),
         epoch,
         served: 0,

@@ -12,11 +12,14 @@ use std::{
     time::Duration,
 };
 
-use tokio::sync::{Notify, oneshot};
+use tokio::{
+    sync::{Notify, oneshot},
+    task::JoinHandle,
+};
 
 use super::{ConnectionOptions, EndpointPool};
 use crate::{
-    message::{error::ProxyError, waker::WakerSlot},
+    message::{error::ProxyError, lifeline::Tethered, waker::WakerSlot},
     upstream::{
         gauge::{ConnectionGauge, GaugeGuard},
         http2_client::{self, STREAM_LIMIT_UNKNOWN, Sender},
@@ -153,14 +156,17 @@ impl H2Pool {
         self.streams.get() == 0 && self.connections.borrow().is_empty()
     }
 
-    /// Returns a connection with a free stream. A silent one is used only if no other may be opened.
+    /// Returns a connection with a free stream. A silent or congested one is used only if no other may be opened.
     fn find_available(&self, cluster: &Cluster, max: u32, now: Mono) -> Option<Rc<Connection>> {
         let mut connections = self.connections.borrow_mut();
         // Connections that accept no more requests are removed; their requests in progress keep them open.
         connections.retain(|connection| !connection.is_exhausted(cluster, now));
         let available = || connections.iter().filter(|connection| connection.has_capacity());
         let last_resort = || available().next().filter(|_| connections.len() >= max as usize);
-        available().find(|connection| !connection.is_unresponsive(now)).or_else(last_resort).map(Rc::clone)
+        let is_good = |connection: &&Rc<Connection>| {
+            !connection.is_unresponsive(now) && !connection.sender.is_congested(now)
+        };
+        available().find(is_good).or_else(last_resort).map(Rc::clone)
     }
 
     /// Whether another connection may be opened, and waiting for a new one to receive its SETTINGS would not be better.
@@ -202,6 +208,8 @@ pub(crate) struct H2Lease {
     pool: Rc<EndpointPool>,
     connection: Rc<Connection>,
     reused: bool,
+    /// Sends the rest of the request; the stream stays open until then.
+    upload: Option<JoinHandle<()>>,
 }
 
 impl H2Lease {
@@ -238,7 +246,12 @@ impl H2Lease {
         connection.gauge.set_idle(false);
         connection.served.set(connection.served.get() + 1);
         pool.h2.streams.set(pool.h2.streams.get() + 1);
-        Self { pool: Rc::clone(pool), connection, reused }
+        Self { pool: Rc::clone(pool), connection, reused, upload: None }
+    }
+
+    /// Keeps the slot until `upload` has ended, also after the response.
+    pub(crate) fn hold_until(&mut self, upload: Option<JoinHandle<()>>) {
+        self.upload = upload;
     }
 
     /// Returns a handle for sending one request.
@@ -278,7 +291,18 @@ impl H2Lease {
 }
 
 impl Drop for H2Lease {
+    #[expect(clippy::disallowed_methods, reason = "ends with the upload, which the stall watchdog limits")]
     fn drop(&mut self) {
+        if let Some(upload) = self.upload.take().filter(|upload| !upload.is_finished()) {
+            let (pool, connection) = (Rc::clone(&self.pool), Rc::clone(&self.connection));
+            let successor = Self { pool, connection, reused: self.reused, upload: None };
+            tokio::task::spawn_local(async move {
+                // However it ends, the stream is closed.
+                let _ = upload.await;
+                drop(successor);
+            });
+            return;
+        }
         self.connection.shared.streams.set(self.connection.shared.streams.get() - 1);
         self.pool.h2.streams.set(self.pool.h2.streams.get() - 1);
         if self.connection.shared.streams.get() == 0 {
@@ -359,6 +383,7 @@ async fn open(
     let to_sidecar = matches!(cluster.tls, UpstreamTls::Mesh(_));
     let opened = match pool.dial(cluster, Alpn::Http2, connect_timeout).await {
         Ok(stream) => {
+            let stream = Tethered::new(stream, pool.lifeline());
             let started = http2_client::connect(stream, Rc::clone(&pool.flows), to_sidecar).await;
             started.map_err(ProxyError::handshake)
         }

@@ -3,6 +3,7 @@
 
 mod h1;
 mod h2;
+mod vanished;
 
 use std::{
     cell::{Cell, RefCell},
@@ -15,16 +16,14 @@ use rustc_hash::FxHashMap;
 use tokio::io::AsyncWriteExt;
 
 use super::sidecar_tunnel::{self, ForwardOutcome};
-use crate::message::{error::ProxyError, stall_watchdog::StallWatchdog};
+use crate::message::{error::ProxyError, http1::Settings, lifeline::Lifeline, stall_watchdog::StallWatchdog};
 use outrigger_identity::{Alpn, TlsRefusal};
 use outrigger_net::{
     DialError, Stream, dial, dial_as_remote, dial_happy_eyeballs,
     tls::{self, TlsTarget},
 };
 use outrigger_rt::clock;
-use outrigger_snapshot::{
-    Cluster, Endpoint, EndpointId, TlsEpoch, UpstreamTls, listeners::message::HeaderCase,
-};
+use outrigger_snapshot::{Cluster, Endpoint, EndpointId, EndpointSource, TlsEpoch, UpstreamTls};
 use outrigger_telemetry::metrics::{ClusterMetrics, ConnectResult, Registry, TlsMetrics};
 use outrigger_types::{Direction, Mono};
 
@@ -38,8 +37,8 @@ pub(crate) struct ConnectionOptions {
     pub(crate) max_idle: Duration,
     /// Timeout for opening a new connection, including TLS.
     pub(crate) connect_timeout: Duration,
-    /// Spelling of header field names on a new HTTP/1 connection.
-    pub(crate) header_case: HeaderCase,
+    /// Properties of a new HTTP/1 connection.
+    pub(crate) http1: Settings,
 }
 
 impl ConnectionOptions {
@@ -48,8 +47,8 @@ impl ConnectionOptions {
     pub(crate) const SAFE_IDLE: Duration = Duration::from_secs(1);
 
     /// Accepts any pooled connection, or a new one within the service's connect timeout.
-    pub(crate) fn any(cluster: &Cluster, header_case: HeaderCase) -> Self {
-        Self { max_idle: Duration::MAX, connect_timeout: cluster.params.connect_timeout, header_case }
+    pub(crate) fn any(cluster: &Cluster, http1: Settings) -> Self {
+        Self { max_idle: Duration::MAX, connect_timeout: cluster.params.connect_timeout, http1 }
     }
 }
 
@@ -114,8 +113,14 @@ impl Pools {
             let idle_timeout = if is_retired { Duration::ZERO } else { pool.idle_timeout.get() };
             pool.h1.sweep(now, idle_timeout, pool.epoch());
             h2::sweep(pool, now, idle_timeout);
-            !(is_retired && pool.h1.is_empty() && pool.h2.is_empty() && !pool.has_mtls_in_flight())
+            let is_empty = pool.h1.is_empty() && pool.h2.is_empty() && !pool.has_mtls_in_flight();
+            !(is_retired && is_empty && pool.lifelines.as_ref().is_none_or(vanished::Lifelines::is_empty))
         });
+    }
+
+    /// Ends the connections to members that have vanished.
+    pub(crate) fn check_members(&self, now: Mono) {
+        self.endpoints.borrow().values().for_each(|pool| vanished::check(pool, now));
     }
 }
 
@@ -142,6 +147,8 @@ pub(crate) struct EndpointPool {
     tls_failure: Cell<Option<TlsRefusal>>,
     /// Whether the endpoint accepted an HTTP/2 connection but never sent SETTINGS.
     lacks_http2: Cell<bool>,
+    /// `None` unless the endpoint is a member of the mesh.
+    lifelines: Option<vanished::Lifelines>,
     h1: h1::H1Pool,
     h2: h2::H2Pool,
 }
@@ -152,6 +159,7 @@ impl EndpointPool {
             endpoint: RefCell::new(endpoint),
             workers: pools.workers,
             idle_timeout: Cell::default(),
+            lifelines: (cluster.params.source == EndpointSource::Mesh).then(vanished::Lifelines::default),
             h1: h1::H1Pool::default(),
             h2: h2::H2Pool::default(),
             flows: Rc::clone(&pools.flows),
@@ -205,6 +213,13 @@ impl EndpointPool {
             self.presented_epoch.set(epoch);
         }
         tracing::debug!(endpoint = %endpoint.address, proven, "tested the renewed certificate in a handshake with an endpoint");
+    }
+
+    /// Returns the lifeline for a new connection.
+    pub(crate) fn lifeline(&self) -> Rc<Lifeline> {
+        let line = Rc::default();
+        self.lifelines.iter().for_each(|lifelines| lifelines.add(&line));
+        line
     }
 
     /// Whether the endpoint was found not to support HTTP/2.

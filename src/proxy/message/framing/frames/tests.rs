@@ -90,6 +90,26 @@ fn resetting_half_of_the_streams_is_allowed_and_resetting_all_is_a_flood() {
 }
 
 #[test]
+fn all_streams_may_be_reset_if_they_are_old_or_answered_or_of_a_sidecar() {
+    let (request, reset) =
+        (frame(HEADERS, 5, 1, &[0x82]).repeat(1000), frame(RST_STREAM, 0, 1, &[0, 0, 0, 8]));
+    let opened = || {
+        let mut watch = watch();
+        assert_eq!(watch.received(&request, at(1)), Ok(()));
+        watch
+    };
+    assert_eq!(opened().received(&reset.repeat(1000), at(2)), Err(Flood::Resets));
+    assert_eq!(opened().received(&reset.repeat(1000), at(1000)), Ok(()));
+    assert_eq!(opened().received(&reset.repeat(2000), at(1000)), Err(Flood::Resets));
+    let mut answered = opened();
+    assert_eq!(answered.sent(&request, at(1)), Ok(()));
+    assert_eq!(answered.received(&reset.repeat(1000), at(2)), Ok(()));
+    let mut sidecar = watch();
+    sidecar.expect_sidecar();
+    assert_eq!(taken(&mut sidecar, &[frame(HEADERS, 5, 1, &[0x82]), reset].concat()).1, None);
+}
+
+#[test]
 fn resets_sent_for_peer_errors_count_as_a_flood_and_local_cancels_do_not() {
     let mut watch = watch();
     let own = frame(RST_STREAM, 0, 1, &[0, 0, 0, 8]);

@@ -133,6 +133,30 @@ fn a_half_closed_client_does_not_expire_if_it_asked_to_close_the_connection() {
 }
 
 #[test]
+fn a_half_closed_client_that_asked_to_close_is_probed_until_its_response_begins() {
+    for is_responding in [false, true] {
+        let bench = Bench::new();
+        let _request = bench.state.begin_request();
+        bench.state.enter_phase(Phase::Closing);
+        bench.state.is_responding.set(is_responding);
+        assert!(bench.state.on_half_close());
+        assert_eq!(bench.sweep(2), None);
+        assert_eq!(bench.state.inserts.has_pending(), !is_responding);
+    }
+}
+
+#[test]
+fn a_client_that_closes_in_the_middle_of_its_last_response_has_left() {
+    let bench = Bench::new();
+    let _request = bench.state.begin_request();
+    bench.state.enter_phase(Phase::Closing);
+    bench.state.begin_response();
+    assert_eq!(bench.sweep(2), None);
+    assert!(bench.state.on_half_close());
+    assert_eq!((bench.sweep(8), bench.state.read_state.get()), (None, ReadState::Eof));
+}
+
+#[test]
 fn a_body_times_out_only_while_a_reader_is_waiting() {
     let bench = Bench::new();
     bench.state.enter_phase(Phase::Body);

@@ -22,9 +22,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::message::{
     framing::{CoarseClock, ConnState, Detected, GuardedIo, HeadLimits, Reject},
-    http1::server::{self, Settings},
+    http1::{self, Settings},
 };
-use outrigger_snapshot::listeners::message::HeaderCase;
+use outrigger_snapshot::listeners::message::{HeaderCase, Http1Codec};
 
 pub(super) const LIMITS: HeadLimits = HeadLimits { max_bytes: 60 * 1024, max_headers: 100 };
 
@@ -195,10 +195,17 @@ pub(super) fn serve(script: Script) -> Served {
         if guarded.detect().await.expect("a scripted socket never fails") != Detected::Http1 {
             return;
         }
-        let settings = Settings { max_headers: LIMITS.max_headers, header_case: HeaderCase::Lower };
-        let service = |request| answer(Rc::clone(&state), Rc::clone(&events), request);
+        let settings = Settings {
+            codec: Http1Codec::Hyper,
+            max_headers: LIMITS.max_headers,
+            header_case: HeaderCase::Lower,
+        };
+        let service = |request| {
+            let response = answer(Rc::clone(&state), Rc::clone(&events), request);
+            Box::pin(async { response.await.unwrap() })
+        };
         // A connection that fails is a valid result.
-        let _ = server::serve(guarded, settings, async |request| service(request).await.unwrap()).await;
+        let _ = http1::serve(guarded, settings, service).await;
     };
     let finished = run_until_stalled(connection);
     Served { events: events.take(), written: written.take(), finished, state }

@@ -5,8 +5,9 @@ use std::mem::MaybeUninit;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, Version, header, request::Parts};
 
-use super::{
-    decoder::{ChunkState, Decoder},
+use super::decoder::{ChunkState, Decoder};
+use crate::message::{
+    http1::codec::OwnField,
     names::{HeaderWriter, OriginalNames},
 };
 use outrigger_snapshot::listeners::message::HeaderCase;
@@ -23,8 +24,6 @@ pub(super) struct RequestHead {
     pub(super) body: Decoder,
     /// Whether the client keeps the connection open.
     pub(super) keep_alive: bool,
-    /// Whether the client waits for a 100 before it sends the body.
-    pub(super) expects_continue: bool,
 }
 
 impl RequestHead {
@@ -51,7 +50,7 @@ impl RequestHead {
         parts.uri = Uri::from_maybe_shared(head.slice_ref(parsed.path?.as_bytes())).ok()?;
         let is_http11 = parsed.version? == 1;
         parts.version = if is_http11 { Version::HTTP_11 } else { Version::HTTP_10 };
-        let (mut body, mut expects_continue) = (Decoder::Done, false);
+        let mut body = Decoder::Done;
         let mut connection = ConnectionOptions::default();
         let names = read_fields(head, parsed.headers, case, &mut parts.headers, |name, value| {
             match *name {
@@ -61,7 +60,6 @@ impl RequestHead {
                 // The guard accepts no other coding.
                 header::TRANSFER_ENCODING => body = Decoder::Chunked(ChunkState::Size),
                 header::CONNECTION => connection.read(value),
-                header::EXPECT => expects_continue = is_http11,
                 _ => {}
             }
             Some(())
@@ -69,7 +67,7 @@ impl RequestHead {
         if let Some(names) = names {
             parts.extensions.insert(names);
         }
-        Some(Self { parts, body, keep_alive: connection.keep_alive(is_http11), expects_continue })
+        Some(Self { parts, body, keep_alive: connection.keep_alive(is_http11) })
     }
 }
 
@@ -119,9 +117,6 @@ pub(super) fn read_fields(
 /// Room for the fields that the proxy adds.
 const ADDED_FIELDS: usize = 4;
 
-/// A field that belongs to the connection and not to the message.
-pub(crate) type OwnField<'a> = Option<(HeaderName, &'a [u8])>;
-
 /// Writes a head. The fields in `own_fields` come first, and replace those of the same name.
 pub(super) fn write(out: &mut Vec<u8>, parts: &Parts, own_fields: &[OwnField<'_>], case: HeaderCase) {
     out.reserve(HEAD_CAPACITY);
@@ -151,7 +146,7 @@ mod tests {
         let head =
             parse("POST /a?b HTTP/1.1\r\nHost: x\r\nContent-Length: 12\r\nExpect: 100-continue\r\n\r\n")
                 .unwrap();
-        assert_eq!((head.body, head.keep_alive, head.expects_continue), (Decoder::Length(12), true, true));
+        assert_eq!((head.body, head.keep_alive), (Decoder::Length(12), true));
         assert_eq!((head.parts.method, head.parts.uri), (Method::POST, Uri::from_static("/a?b")));
         assert_eq!(head.parts.headers[header::HOST], "x");
         for (fields, keep_alive) in [

@@ -2,28 +2,26 @@
 
 use std::{io::Write, mem::MaybeUninit};
 
-use bytes::{Bytes, BytesMut};
-use http::{HeaderMap, HeaderName, Method, Response, StatusCode, Version, header, response::Parts};
+use bytes::BytesMut;
+use http::{HeaderName, Method, Response, StatusCode, Version, header, response::Parts};
 use http_body::Body;
+use hyper::ext::ReasonPhrase;
 
 use super::{
     decoder::{ChunkState, Decoder},
     encoder::Encoder,
-    error::ClientError,
-    names::HeaderWriter,
     request_head::{ConnectionOptions, read_fields},
 };
-use crate::message::framing::decimal;
+use crate::message::{
+    framing::{MAX_RESPONSE_FIELDS, describe},
+    headers::content_length,
+    http1::error::ClientError,
+    names::HeaderWriter,
+};
 use outrigger_snapshot::listeners::message::HeaderCase;
 
 /// Size of most heads with a short body.
 const HEAD_CAPACITY: usize = 512;
-/// Maximum number of fields of a response head.
-const MAX_FIELDS: usize = 100;
-
-/// The text after the status, if it is not the usual one.
-#[derive(Clone, Debug)]
-struct ReasonPhrase(Bytes);
 
 /// A response head from an endpoint.
 #[derive(Debug)]
@@ -41,18 +39,15 @@ impl ResponseHead {
         request_method: &Method,
         case: HeaderCase,
     ) -> Result<Self, ClientError> {
-        let head = head.freeze();
-        Self::parse_strict(&head, request_method, case)
-            .or_else(|error| Self::parse_strict(&unfold(&head).ok_or(error)?, request_method, case))
-    }
-
-    fn parse_strict(head: &Bytes, request_method: &Method, case: HeaderCase) -> Result<Self, ClientError> {
-        let mut fields = [const { MaybeUninit::uninit() }; MAX_FIELDS];
+        let head = &head.freeze();
+        // The guard may add one.
+        let mut fields = [const { MaybeUninit::uninit() }; MAX_RESPONSE_FIELDS + 1];
         let mut parsed = httparse::Response::new(&mut []);
         // Some old applications send these; the sidecar writes its own head for the client.
         let complete = httparse::ParserConfig::default()
             .allow_spaces_after_header_name_in_responses(true)
-            .parse_response_with_uninit_headers(&mut parsed, head, &mut fields)?;
+            .parse_response_with_uninit_headers(&mut parsed, head, &mut fields)
+            .map_err(|error| ClientError::Malformed(describe(error)))?;
         if complete.is_partial() {
             return Err(ClientError::Malformed("incomplete head"));
         }
@@ -62,8 +57,10 @@ impl ResponseHead {
         let is_http11 = parsed.version == Some(1);
         parts.version = if is_http11 { Version::HTTP_11 } else { Version::HTTP_10 };
         let reason = parsed.reason.unwrap_or_default();
-        if Some(reason) != parts.status.canonical_reason() && !reason.is_empty() {
-            parts.extensions.insert(ReasonPhrase(head.slice_ref(reason.as_bytes())));
+        if Some(reason) != parts.status.canonical_reason()
+            && let Ok(reason) = ReasonPhrase::try_from(reason.as_bytes())
+        {
+            parts.extensions.insert(reason);
         }
         let mut connection = ConnectionOptions::default();
         let names = read_fields(head, parsed.headers, case, &mut parts.headers, |name, value| {
@@ -89,13 +86,9 @@ fn framing(parts: &Parts, request_method: &Method) -> Result<Decoder, ClientErro
     if *request_method == Method::HEAD || has_no_body(parts.status) {
         return Ok(Decoder::Done);
     }
-    if let Some(last) = headers.get_all(header::TRANSFER_ENCODING).iter().next_back() {
-        if parts.version == Version::HTTP_10 {
-            return Err(ClientError::Malformed("transfer-encoding in HTTP/1.0"));
-        }
-        let last = last.as_bytes().rsplit(|byte| *byte == b',').next().unwrap_or_default();
-        let is_chunked = last.trim_ascii().eq_ignore_ascii_case(b"chunked");
-        return Ok(if is_chunked { Decoder::Chunked(ChunkState::Size) } else { Decoder::UntilClose });
+    // The guard passes no other coding.
+    if headers.contains_key(header::TRANSFER_ENCODING) {
+        return Ok(Decoder::Chunked(ChunkState::Size));
     }
     if !headers.contains_key(header::CONTENT_LENGTH) {
         return Ok(Decoder::UntilClose);
@@ -105,35 +98,6 @@ fn framing(parts: &Parts, request_method: &Method) -> Result<Decoder, ClientErro
 
 fn has_no_body(status: StatusCode) -> bool {
     status.is_informational() || matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED)
-}
-
-/// Returns the announced length, which may be repeated. `None` if there is none or if it is invalid.
-fn content_length(headers: &HeaderMap) -> Option<u64> {
-    let mut known = None;
-    for value in headers.get_all(header::CONTENT_LENGTH) {
-        for length in value.as_bytes().split(|byte| *byte == b',') {
-            let length: u64 = decimal(length.trim_ascii())?;
-            if known.is_some_and(|known| known != length) {
-                return None;
-            }
-            known = Some(length);
-        }
-    }
-    known
-}
-
-/// Replaces the line ends of folded fields by spaces (RFC 9112 §5.2); `None` if there are none.
-fn unfold(head: &[u8]) -> Option<Bytes> {
-    let mut unfolded = head.to_vec();
-    for at in memchr::memchr_iter(b'\n', head) {
-        if matches!(head.get(at + 1), Some(b' ' | b'\t')) {
-            unfolded[at] = b' ';
-            if at > 0 && head[at - 1] == b'\r' {
-                unfolded[at - 1] = b' ';
-            }
-        }
-    }
-    (unfolded != head).then(|| unfolded.into())
 }
 
 /// What the form of a response depends on.
@@ -220,7 +184,7 @@ fn write_status(out: &mut Vec<u8>, parts: &Parts, is_http11: bool) {
     out.extend_from_slice(parts.status.as_str().as_bytes());
     out.push(b' ');
     match parts.extensions.get::<ReasonPhrase>() {
-        Some(ReasonPhrase(reason)) => out.extend_from_slice(reason),
+        Some(reason) => out.extend_from_slice(reason.as_bytes()),
         None => out.extend_from_slice(parts.status.canonical_reason().unwrap_or_default().as_bytes()),
     }
     out.extend_from_slice(b"\r\n");
@@ -228,6 +192,7 @@ fn write_status(out: &mut Vec<u8>, parts: &Parts, is_http11: bool) {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use http_body_util::{Empty, Full};
 
     use super::*;
@@ -246,8 +211,6 @@ mod tests {
                 Decoder::Chunked(ChunkState::Size),
                 true,
             ),
-            ("200 OK\r\nTransfer-Encoding: gzip, Chunked\r\n", Decoder::Chunked(ChunkState::Size), true),
-            ("200 OK\r\nTransfer-Encoding: gzip\r\n", Decoder::UntilClose, false),
             ("200 OK\r\n", Decoder::UntilClose, false),
             ("200 OK\r\nContent-Length: 0\r\nConnection: close\r\n", Decoder::Done, false),
             ("204 No Content\r\nContent-Length: 3\r\n", Decoder::Done, true),
@@ -263,7 +226,6 @@ mod tests {
             "HTTP/1.1 200 OK\r\nContent-Length: 3\r\nContent-Length: 4\r\n\r\n",
             "HTTP/1.1 200 OK\r\nContent-Length: +3\r\n\r\n",
             "HTTP/1.1 200 OK\r\nContent-Length: \r\n\r\n",
-            "HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n",
             "HTTP/2 200 OK\r\n\r\n",
             "nonsense\r\n\r\n",
         ] {
@@ -273,10 +235,9 @@ mod tests {
 
     #[test]
     fn legacy_response_syntax_is_accepted() {
-        let head = parse("HTTP/1.1 299 Odd\nX-Folded : a\r\n\t b\r\nX-Two: c\n\n").unwrap();
+        let head = parse("HTTP/1.1 299 Odd\nX-Spaced : a\r\nX-Two: c\n\n").unwrap();
         assert_eq!(head.parts.headers["x-two"], "c");
-        let folded = head.parts.headers["x-folded"].to_str().unwrap();
-        assert_eq!(folded.split_ascii_whitespace().collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(head.parts.headers["x-spaced"], "a");
         let mut out = Vec::new();
         write_status(&mut out, &head.parts, true);
         assert_eq!(out, b"HTTP/1.1 299 Odd\r\n");

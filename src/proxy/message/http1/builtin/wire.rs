@@ -85,12 +85,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         self.write_buffer.is_empty() && !self.is_unflushed
     }
 
-    /// Discards what waits to be written.
-    pub(super) fn discard(&mut self) {
-        self.write_buffer.clear();
-        self.is_unflushed = false;
-    }
-
     /// Takes a complete head, up to and including its empty line; `None` if it is incomplete. Empty lines before it are
     /// dropped.
     pub(super) fn take_head(&mut self) -> Option<BytesMut> {

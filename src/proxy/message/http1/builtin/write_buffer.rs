@@ -48,7 +48,7 @@ impl WriteBuffer {
         self.written == self.coalesced.len() && self.chunks.is_empty()
     }
 
-    pub(super) fn len(&self) -> usize {
+    fn len(&self) -> usize {
         self.coalesced.len() - self.written + self.chunk_bytes
     }
 

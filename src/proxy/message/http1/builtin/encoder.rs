@@ -5,7 +5,8 @@ use std::io::Write;
 use bytes::Bytes;
 use http::{Extensions, HeaderMap};
 
-use super::{names::HeaderWriter, write_buffer::WriteBuffer};
+use super::write_buffer::WriteBuffer;
+use crate::message::names::HeaderWriter;
 use outrigger_snapshot::listeners::message::HeaderCase;
 
 /// How the end of a body is marked.

@@ -79,24 +79,11 @@ impl Decoder {
                     }
                     return Ok(Decoded::Data(data));
                 }
-                // The parser reads a line without digits as size 0, so that a cut-off body would look complete.
-                Self::Chunked(ChunkState::Size) if !received[0].is_ascii_hexdigit() => {
-                    return Err(malformed("chunk without a size"));
+                Self::Chunked(ChunkState::Size) => {
+                    let Some(size) = take_size(received)? else { return Ok(Decoded::Incomplete) };
+                    *self =
+                        Self::Chunked(if size == 0 { ChunkState::Trailers } else { ChunkState::Data(size) });
                 }
-                Self::Chunked(ChunkState::Size) => match httparse::parse_chunk_size(received) {
-                    Ok(httparse::Status::Complete((length, size))) => {
-                        received.advance(length);
-                        *self = Self::Chunked(if size == 0 {
-                            ChunkState::Trailers
-                        } else {
-                            ChunkState::Data(size)
-                        });
-                    }
-                    Ok(httparse::Status::Partial) if received.len() <= MAX_LINE => {
-                        return Ok(Decoded::Incomplete);
-                    }
-                    Ok(httparse::Status::Partial) | Err(_) => return Err(malformed("invalid chunk size")),
-                },
                 Self::Chunked(ChunkState::Data(remaining)) => {
                     let data = take_data(remaining, received);
                     if *remaining == 0 {
@@ -134,6 +121,28 @@ fn take_data(remaining: &mut u64, received: &mut BytesMut) -> Bytes {
     let count = usize::try_from(*remaining).unwrap_or(usize::MAX).min(received.len());
     *remaining -= count as u64;
     received.split_to(count).freeze()
+}
+
+/// Takes the first line of a chunk; `None` if it is incomplete.
+fn take_size(received: &mut BytesMut) -> io::Result<Option<u64>> {
+    let invalid = || malformed("invalid chunk size");
+    let Some(end) = memchr::memchr(b'\n', &received[..received.len().min(MAX_LINE)]) else {
+        return if received.len() < MAX_LINE && received[0].is_ascii_hexdigit() {
+            Ok(None)
+        } else {
+            Err(invalid())
+        };
+    };
+    let line =
+        received[..end].strip_suffix(b"\r").filter(|line| !line.contains(&b'\r')).ok_or_else(invalid)?;
+    let (digits, rest) = line.split_at(line.iter().take_while(|byte| byte.is_ascii_hexdigit()).count());
+    if !matches!(rest.iter().find(|byte| !matches!(byte, b' ' | b'\t')), None | Some(b';')) {
+        return Err(invalid());
+    }
+    let size = std::str::from_utf8(digits).ok().and_then(|digits| u64::from_str_radix(digits, 16).ok());
+    let size = size.ok_or_else(invalid)?;
+    received.advance(end + 1);
+    Ok(Some(size))
 }
 
 /// Takes the trailer section; `None` if it is incomplete.
@@ -195,7 +204,7 @@ mod tests {
                 Some(("Wikipedia".into(), 0, "next".into())),
                 "{piece}"
             );
-            let body = "1 \r\nx\r\n0\r\nA: b\r\nC: d\r\n\r\nnext";
+            let body = "00000000000000001 \r\nx\r\n0\r\nA: b\r\nC: d\r\n\r\nnext";
             assert_eq!(decoded(chunked, body, piece), Some(("x".into(), 2, "next".into())), "{piece}");
             let length = Decoder::with_length(3);
             assert_eq!(decoded(length, "abcnext", piece), Some(("abc".into(), 0, "next".into())), "{piece}");
@@ -214,6 +223,7 @@ mod tests {
             "0\r\n",
             "0\r\nbad name: x\r\n\r\n",
             "-1\r\n",
+            "5;a\nhello\r\nworld\r\n0\r\n\r\n",
             &long,
         ] {
             for piece in [7, 100_000] {

@@ -7,10 +7,10 @@ use outrigger_snapshot::listeners::message::HeaderCase;
 
 /// Field names as the sender of a head spelled them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct OriginalNames(HeaderMap<Bytes>);
+pub(crate) struct OriginalNames(HeaderMap<Bytes>);
 
 impl OriginalNames {
-    pub(super) fn add(&mut self, name: &HeaderName, original: Bytes) {
+    pub(crate) fn add(&mut self, name: &HeaderName, original: Bytes) {
         self.0.append(name.clone(), original);
     }
 }
@@ -30,7 +30,7 @@ impl<'a> HeaderWriter<'a> {
     }
 
     /// Writes one field.
-    pub(super) fn write(self, out: &mut Vec<u8>, name: &str, value: &[u8]) {
+    pub(crate) fn write(self, out: &mut Vec<u8>, name: &str, value: &[u8]) {
         let original = self.original.and_then(|original| original.0.get(name));
         self.write_as(out, original, name, value);
     }

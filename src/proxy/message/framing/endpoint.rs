@@ -1,0 +1,280 @@
+//! The guard around a connection to an endpoint. The codec gets only final responses whose head was checked. It gets no
+//! write errors either: an endpoint may respond early and close (413, 401), and the response can then still be read.
+
+use std::{
+    cell::{Cell, RefCell},
+    io::{self, IoSlice},
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll, ready},
+};
+
+use http::{Method, Response};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::{
+    inserts::Inserts,
+    read::poll_read_some,
+    response::{self, Head},
+};
+
+/// Maximum number of interim responses that wait to be forwarded; more are dropped.
+const MAX_INTERIMS: usize = 64;
+
+/// What the guard shares with the user of the codec.
+#[derive(Default)]
+pub(crate) struct EndpointState {
+    inserts: Rc<Inserts>,
+    expects_head: Cell<bool>,
+    is_to_head: Cell<bool>,
+    /// Whether the guard has bytes that the codec has not read.
+    holds_bytes: Cell<bool>,
+    interims: RefCell<Vec<Response<()>>>,
+    malformed: Cell<Option<&'static str>>,
+    /// Number of bytes of the current request that were written.
+    written: Cell<u64>,
+    is_unflushed: Cell<bool>,
+    write_failed: Cell<bool>,
+    end: Cell<End>,
+}
+
+/// The end of the endpoint's data. An endpoint may close its sending direction and go on reading. hyper would then stop
+/// sending, so it learns of the end only if the response needs it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum End {
+    #[default]
+    NotReached,
+    Held,
+    PassedNext,
+    Passed,
+}
+
+impl EndpointState {
+    pub(crate) fn begin_request(&self, method: &Method) {
+        self.expects_head.set(true);
+        self.is_to_head.set(method == Method::HEAD);
+        self.written.set(0);
+    }
+
+    pub(crate) fn inserts(&self) -> &Rc<Inserts> {
+        &self.inserts
+    }
+
+    pub(crate) fn take_interims(&self) -> Vec<Response<()>> {
+        self.interims.take()
+    }
+
+    /// Returns why the guard rejected the response, if it did.
+    pub(crate) fn malformed(&self) -> Option<&'static str> {
+        self.malformed.get()
+    }
+
+    /// Returns the number of bytes of the current request that were written.
+    pub(crate) fn written(&self) -> u64 {
+        self.written.get()
+    }
+
+    /// Whether the endpoint takes no more data, so that the rest of the request is discarded.
+    pub(crate) fn write_failed(&self) -> bool {
+        self.write_failed.get()
+    }
+
+    /// Whether the guard knows nothing against another request.
+    pub(crate) fn is_clean(&self) -> bool {
+        !self.write_failed.get() && !self.holds_bytes.get() && self.end.get() == End::NotReached
+    }
+
+    /// Whether hyper has not written the whole request yet.
+    pub(crate) fn is_sending(&self) -> bool {
+        self.inserts.has_body.get() || self.is_unflushed.get()
+    }
+
+    /// Lets the next read return the end of the stream; false if none is held back.
+    pub(crate) fn pass_held_end(&self) -> bool {
+        let is_held = self.end.get() == End::Held;
+        if is_held {
+            self.end.set(End::PassedNext);
+        }
+        is_held
+    }
+}
+
+/// An endpoint's socket behind the guard.
+pub(crate) struct EndpointIo<S> {
+    io: S,
+    state: Rc<EndpointState>,
+    /// Received bytes that were not passed on: an incomplete head, or a checked one and what follows it.
+    held: Vec<u8>,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> EndpointIo<S> {
+    pub(crate) fn new(io: S) -> Self {
+        Self { io, state: Rc::default(), held: Vec::new() }
+    }
+
+    pub(crate) fn state(&self) -> &Rc<EndpointState> {
+        &self.state
+    }
+
+    /// Returns the socket, and the bytes that were received but not read.
+    pub(crate) fn into_inner(self) -> (S, Vec<u8>) {
+        (self.io, self.held)
+    }
+
+    fn poll_socket(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        match ready!(poll_read_some(&mut self.io, cx, buf)) {
+            // TLS without close_notify, which many servers leave out. A length or chunks still show a cut.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            read => Poll::Ready(read),
+        }
+    }
+
+    /// Reads until there is a final head. It is then in `buf` or in `held`; in neither at the end of the stream.
+    fn poll_head(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let start = buf.filled().len();
+        while self.state.expects_head.get() {
+            ready!(self.poll_socket(cx, buf))?;
+            let (received, before) = (&buf.filled()[start..], self.held.len());
+            if received.is_empty() {
+                self.held = Vec::new();
+                break;
+            }
+            if before == 0
+                && matches!(response::check(received, self.state.is_to_head.get()), Ok(Head::Usual))
+            {
+                self.state.expects_head.set(false);
+                break;
+            }
+            self.held.extend_from_slice(received);
+            buf.set_filled(start);
+            if response::needs_check(&self.held, before) {
+                self.check_held().map_err(|malformed| {
+                    self.state.malformed.set(Some(malformed));
+                    io::Error::new(io::ErrorKind::InvalidData, malformed)
+                })?;
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn check_held(&mut self) -> Result<(), &'static str> {
+        loop {
+            match response::check(&self.held, self.state.is_to_head.get())? {
+                Head::Incomplete => return Ok(()),
+                Head::Usual => break,
+                Head::Rewritten(length, head) => {
+                    self.held.splice(..length, head);
+                    break;
+                }
+                Head::Interim(length, interim) => {
+                    self.held.drain(..length);
+                    let mut interims = self.state.interims.borrow_mut();
+                    if interims.len() < MAX_INTERIMS {
+                        interims.push(*interim);
+                    }
+                }
+            }
+        }
+        self.state.expects_head.set(false);
+        Ok(())
+    }
+
+    fn poll_body(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let start = buf.filled().len();
+        ready!(self.poll_socket(cx, buf))?;
+        if buf.filled().len() > start || !self.state.inserts.has_body.get() {
+            return Poll::Ready(Ok(()));
+        }
+        match self.state.end.get() {
+            End::NotReached | End::Held => self.state.end.set(End::Held),
+            End::PassedNext => {
+                self.state.end.set(End::Passed);
+                return Poll::Ready(Ok(()));
+            }
+            End::Passed => {}
+        }
+        Poll::Pending
+    }
+
+    /// Hides a write error. `discarded` is the result of the write then.
+    fn mask<T>(&self, written: io::Result<T>, discarded: T) -> Poll<io::Result<T>> {
+        self.state.write_failed.set(self.state.write_failed.get() || written.is_err());
+        Poll::Ready(Ok(written.unwrap_or(discarded)))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for EndpointIo<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let guard = self.get_mut();
+        if buf.remaining() == 0 {
+            return Poll::Ready(Ok(()));
+        }
+        if guard.state.expects_head.get() {
+            ready!(guard.poll_head(cx, buf))?;
+        } else if guard.held.is_empty() {
+            return guard.poll_body(cx, buf);
+        }
+        if !guard.held.is_empty() {
+            let count = guard.held.len().min(buf.remaining());
+            buf.put_slice(&guard.held[..count]);
+            guard.held = guard.held.split_off(count);
+            guard.state.holds_bytes.set(!guard.held.is_empty());
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for EndpointIo<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let guard = self.get_mut();
+        let total = slices.iter().map(|slice| slice.len()).sum();
+        if guard.state.write_failed.get() {
+            return Poll::Ready(Ok(total));
+        }
+        guard.state.is_unflushed.set(true);
+        if let Err(error) = ready!(guard.state.inserts.poll_write(&mut guard.io, cx)) {
+            return guard.mask(Err(error), total);
+        }
+        let skipped = guard.state.inserts.on_write(slices);
+        if skipped > 0 {
+            return Poll::Ready(Ok(skipped));
+        }
+        let written = ready!(match slices {
+            [bytes] => Pin::new(&mut guard.io).poll_write(cx, bytes),
+            _ => Pin::new(&mut guard.io).poll_write_vectored(cx, slices),
+        });
+        guard
+            .state
+            .written
+            .set(guard.state.written.get() + written.as_ref().map_or(0, |count| *count as u64));
+        guard.mask(written, total)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let guard = self.get_mut();
+        guard.state.inserts.on_flush();
+        let flushed = if guard.state.write_failed.get() {
+            Ok(())
+        } else {
+            ready!(Pin::new(&mut guard.io).poll_flush(cx))
+        };
+        guard.state.is_unflushed.set(false);
+        guard.mask(flushed, ())
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().io).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,230 @@
+//! A connection to an endpoint on hyper's client. It has no task: whoever waits for it polls it.
+
+use std::{
+    cell::RefCell,
+    future::{Future, poll_fn},
+    pin::{Pin, pin},
+    rc::Rc,
+    sync::Arc,
+    task::{Context, Poll, Waker, ready},
+};
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Request, Response, header, request::Parts};
+use http_body::Body;
+use hyper::{
+    body::Incoming,
+    client::conn::http1::{Builder, Connection, SendRequest},
+};
+use hyper_util::rt::TokioIo;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    task::unconstrained,
+};
+
+use super::{
+    incoming::{BodySource, IncomingBody, PolledFrame, to_io_error},
+    outgoing::{Framing, OutgoingBody},
+    wakers::{Driver, Wakers},
+};
+use crate::message::{
+    framing::{EndpointIo, EndpointState, MAX_RESPONSE_FIELDS, MAX_RESPONSE_HEAD},
+    http1::{
+        codec::{ClientCodec, OwnField, SentBody},
+        error::ClientError,
+    },
+};
+use outrigger_snapshot::listeners::message::HeaderCase;
+
+pub(in crate::message::http1) struct Client<S: AsyncRead + AsyncWrite + Unpin, B: SentBody> {
+    state: RefCell<State<S, B>>,
+    response: RefCell<Option<ResponseFuture>>,
+    guard: Rc<EndpointState>,
+    case: HeaderCase,
+    wakers: Arc<Wakers>,
+    /// Wakes `wakers`.
+    waker: Waker,
+}
+
+type ResponseFuture = Pin<Box<dyn Future<Output = hyper::Result<Response<Incoming>>>>>;
+
+enum State<S: AsyncRead + AsyncWrite + Unpin, B: SentBody> {
+    Open(SendRequest<OutgoingBody<B>>, Box<Connection<TokioIo<EndpointIo<S>>, OutgoingBody<B>>>),
+    /// HTTP has ended; the connection may go on as a tunnel that starts with these bytes.
+    Ended(EndpointIo<S>, Bytes),
+    Closed,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + 'static, B: SentBody> Client<S, B> {
+    pub(in crate::message::http1) fn new(io: EndpointIo<S>, case: HeaderCase) -> Self {
+        let guard = Rc::clone(io.state());
+        let mut builder = Builder::new();
+        builder
+            .title_case_headers(case != HeaderCase::Lower)
+            .preserve_header_case(case == HeaderCase::Preserve)
+            .allow_spaces_after_header_name_in_responses(true)
+            .max_headers(MAX_RESPONSE_FIELDS + 1)
+            // The guard limits the head, and may add to it.
+            .max_buf_size(2 * MAX_RESPONSE_HEAD)
+            .writev(true);
+        // The handshake of HTTP/1 sends nothing, and so completes at once.
+        let state =
+            match pin!(builder.handshake(TokioIo::new(io))).poll(&mut Context::from_waker(Waker::noop())) {
+                Poll::Ready(Ok((sender, connection))) => State::Open(sender, Box::new(connection)),
+                Poll::Ready(Err(_)) | Poll::Pending => State::Closed,
+            };
+        let wakers = Arc::new(Wakers::default());
+        let waker = Waker::from(Arc::clone(&wakers));
+        Self { state: RefCell::new(state), response: RefCell::default(), guard, case, wakers, waker }
+    }
+
+    fn drive_as(&self, driver: Driver, cx: &Context<'_>) {
+        self.wakers.set(driver, Some(cx.waker().clone()));
+        self.drive();
+    }
+
+    /// Lets hyper read and write what it can. It reports errors to the response or its body.
+    fn drive(&self) {
+        let state = &mut *self.state.borrow_mut();
+        let State::Open(_, connection) = state else { return };
+        if connection.poll_without_shutdown(&mut Context::from_waker(&self.waker)).is_ready()
+            && let State::Open(_, connection) = std::mem::replace(state, State::Closed)
+        {
+            let parts = connection.into_parts();
+            *state = State::Ended(parts.io.into_inner(), parts.read_buf);
+            self.waker.wake_by_ref();
+        }
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + 'static, B: SentBody> ClientCodec<EndpointIo<S>, B>
+    for Client<S, B>
+{
+    type Body = IncomingBody;
+
+    fn is_idle(&self) -> bool {
+        self.wakers.set(Driver::Reader, None);
+        // Unconstrained: tokio's budget for one task would make closed connections look open.
+        let _ = poll_now(poll_fn(|_| {
+            self.drive();
+            Poll::Ready(())
+        }));
+        matches!(&*self.state.borrow(), State::Open(sender, _) if sender.is_ready())
+    }
+
+    fn begin(&self, head: &Parts, own_fields: &[OwnField<'_>], body: B) {
+        let State::Open(sender, _) = &mut *self.state.borrow_mut() else { return };
+        let headers = fields(&head.headers, own_fields);
+        let is_chunked = !body.is_end_stream() && !headers.contains_key(header::CONTENT_LENGTH);
+        let framing = if is_chunked { Framing::Chunked(self.case) } else { Framing::Plain };
+        let mut request = Request::new(OutgoingBody::new(body, framing, self.guard.inserts()));
+        *request.method_mut() = head.method.clone();
+        *request.uri_mut() = head.uri.path_and_query().cloned().map(Into::into).unwrap_or_default();
+        *request.headers_mut() = headers;
+        if self.case == HeaderCase::Preserve {
+            // They hold the original spelling.
+            *request.extensions_mut() = head.extensions.clone();
+        }
+        self.response.replace(Some(Box::pin(sender.send_request(request))));
+    }
+
+    fn poll_response(
+        self: &Rc<Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Response<IncomingBody>, ClientError>> {
+        self.drive_as(Driver::Reader, cx);
+        let pending = &mut *self.response.borrow_mut();
+        let Some(response) = pending else { return Poll::Ready(Err(ClientError::Closed)) };
+        // Only `drive` completes it, so it needs no waker.
+        let response = ready!(poll_now(response));
+        *pending = None;
+        Poll::Ready(
+            response.map(|response| response.map(|body| IncomingBody::new(body, self))).map_err(classify),
+        )
+    }
+
+    fn is_sent(&self) -> bool {
+        !self.guard.is_sending() || !matches!(*self.state.borrow(), State::Open(..))
+    }
+
+    fn poll_upload(&self, cx: &mut Context<'_>) -> Poll<()> {
+        self.drive_as(Driver::Uploader, cx);
+        if !self.is_sent() {
+            return Poll::Pending;
+        }
+        // The end of the stream is no longer held back.
+        self.waker.wake_by_ref();
+        Poll::Ready(())
+    }
+
+    fn into_tunnel(self) -> Option<(EndpointIo<S>, Bytes)> {
+        match self.state.into_inner() {
+            State::Open(_, connection) => {
+                let parts = connection.into_parts();
+                Some((parts.io.into_inner(), parts.read_buf))
+            }
+            State::Ended(io, received) => Some((io, received)),
+            State::Closed => None,
+        }
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + 'static, B: SentBody> BodySource for Client<S, B> {
+    fn poll_frame(&self, body: &mut Incoming, cx: &mut Context<'_>) -> PolledFrame {
+        loop {
+            // Taking a frame wakes the connection, for which this task need not run again.
+            self.wakers.set(Driver::Reader, None);
+            let mut next_frame = || Pin::new(&mut *body).poll_frame(&mut Context::from_waker(&self.waker));
+            if let Poll::Ready(frame) = next_frame() {
+                return Poll::Ready(frame);
+            }
+            self.wakers.take_woken();
+            self.drive();
+            let polled = next_frame();
+            if polled.is_ready() {
+                return polled;
+            }
+            if !self.guard.pass_held_end() {
+                // hyper wakes itself when it yields.
+                if self.wakers.take_woken() {
+                    cx.waker().wake_by_ref();
+                }
+                self.wakers.set(Driver::Reader, Some(cx.waker().clone()));
+                return Poll::Pending;
+            }
+        }
+    }
+
+    fn body_ended(&self, _: Option<Incoming>) {}
+}
+
+/// Polls once, without a waker and regardless of tokio's budget.
+fn poll_now<F: Future>(future: F) -> Poll<F::Output> {
+    pin!(unconstrained(future)).poll(&mut Context::from_waker(Waker::noop()))
+}
+
+/// Returns the fields of a request. hyper consumes them, and the request may be sent again.
+fn fields(headers: &HeaderMap, own_fields: &[OwnField<'_>]) -> HeaderMap {
+    // hyper reuses the map for the response.
+    let mut fields = HeaderMap::with_capacity(headers.len() + own_fields.len());
+    for (name, value) in own_fields.iter().flatten() {
+        fields.extend(HeaderValue::from_bytes(value).ok().map(|value| (name.clone(), value)));
+    }
+    let is_own = |name| own_fields.iter().flatten().any(|(own_name, _)| own_name == name);
+    for (name, value) in headers.iter().filter(|(name, _)| !is_own(*name)) {
+        fields.append(name, value.clone());
+    }
+    fields
+}
+
+fn classify(error: hyper::Error) -> ClientError {
+    if error.is_parse() {
+        ClientError::Malformed("invalid head")
+    } else if error.is_user() {
+        ClientError::Body(error.into())
+    } else if error.is_incomplete_message() || error.is_canceled() {
+        ClientError::Closed
+    } else {
+        ClientError::Io(to_io_error(error))
+    }
+}

@@ -1,0 +1,247 @@
+//! What the streams of one HTTP/2 connection share with the task that drives it: their received data, their windows, and
+//! which of them wait for the peer (ADR 0048).
+
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
+
+use bytes::{Bytes, BytesMut};
+use h2::RecvStream;
+use http::HeaderMap;
+use slab::Slab;
+
+use super::window;
+use crate::message::waker::WakerSlot;
+use outrigger_rt::clock;
+use outrigger_types::Mono;
+
+/// A stream that was read by this many bytes may need a larger window.
+const BULK: u32 = window::BASE / 2;
+/// Maximum size of a piece of joined frames.
+const MAX_PIECE: usize = 64 * 1024;
+/// A sender that has waited this long for the peer's window counts as stalled.
+pub(super) const STALLED_AFTER: Duration = Duration::from_millis(100);
+
+thread_local! {
+    /// The part of [`window::BUDGET`] that this worker has granted.
+    static GRANTED: Cell<u64> = const { Cell::new(0) };
+}
+
+/// The shared state of one connection.
+#[derive(Default)]
+pub(crate) struct Link {
+    streams: RefCell<Slab<Entry>>,
+    /// Bytes by which the window of each stream exceeds [`window::BASE`].
+    extra: Cell<u32>,
+    /// Number of the current measurement, and the most that a stream was read during it.
+    sample: Cell<(u32, u32)>,
+    /// Since when each sender has been waiting for the peer's window.
+    blocked: RefCell<Slab<Mono>>,
+    /// Whether the peer's connection window is so large that stalled streams do not use it up.
+    pub(super) is_peer_isolating: Cell<bool>,
+    /// Number of DATA frames that were received, and of small ones among them. Both wrap around.
+    pub(super) frames: Cell<(u32, u32)>,
+    /// Number of small frames that may be read before the streams have had their turn.
+    pub(super) allowance: Cell<u32>,
+    /// Wakes the driver when the budget is exceeded, or a sender starts to wait.
+    pub(super) driver: WakerSlot,
+}
+
+#[derive(Default)]
+struct Entry {
+    /// `None` until the head was received.
+    receive: Option<RecvStream>,
+    /// Data that was taken from h2 and not read.
+    joined: BytesMut,
+    /// Whether the reader waits for h2.
+    is_waiting: bool,
+    /// The largest `extra` that the stream has had; the peer may have used it.
+    granted: u32,
+    read: u32,
+    /// Number of a measurement, and the bytes read during it.
+    sample: (u32, u32),
+}
+
+impl Link {
+    /// Whether `count` senders are stalled, and may have used up the peer's connection window.
+    pub(crate) fn has_stalled(&self, count: usize, now: Mono) -> bool {
+        let blocked = self.blocked.borrow();
+        blocked.len() >= count
+            && blocked.iter().filter(|(_, since)| now.since(**since) >= STALLED_AFTER).count() >= count
+    }
+
+    pub(super) fn blocked(&self) -> usize {
+        self.blocked.borrow().len()
+    }
+
+    /// Returns the window of each stream.
+    pub(super) fn window(&self) -> u32 {
+        window::BASE + self.extra.get()
+    }
+
+    /// Whether larger windows take at most half of what is left of the budget, so that other connections can grow, too.
+    pub(super) fn can_afford(&self, window: u32) -> bool {
+        let streams = self.streams.borrow();
+        let costs =
+            streams.iter().map(|(_, entry)| u64::from((window - window::BASE).saturating_sub(entry.granted)));
+        GRANTED.get() + 2 * costs.sum::<u64>() <= window::BUDGET
+    }
+
+    /// Whether the windows have to return to their base size.
+    pub(super) fn is_over_budget(&self) -> bool {
+        self.extra.get() > 0 && GRANTED.get() > window::BUDGET
+    }
+
+    /// Records the window that the peer is told.
+    pub(super) fn set_window(&self, window: u32) {
+        self.extra.set(window - window::BASE);
+        self.streams.borrow_mut().iter_mut().for_each(|(_, entry)| entry.grant(self.extra.get()));
+    }
+
+    /// Returns the most that a large body was read since the last call.
+    pub(super) fn take_sample(&self) -> u32 {
+        self.sample.replace((self.sample.get().0.wrapping_add(1), 0)).1
+    }
+
+    /// Joins the frames that wait for their readers. In h2 each one costs 256 bytes, and keeps the buffer that it was
+    /// read into.
+    pub(super) fn join_frames(&self) {
+        let mut cx = Context::from_waker(Waker::noop());
+        for (_, entry) in self.streams.borrow_mut().iter_mut().filter(|(_, entry)| !entry.is_waiting) {
+            // h2 reports the end or an error again.
+            while let Some(Poll::Ready(Some(Ok(data)))) =
+                entry.receive.as_mut().map(|receive| receive.poll_data(&mut cx))
+            {
+                entry.joined.extend_from_slice(&data);
+            }
+        }
+    }
+
+    /// Lets h2 check which windows need an update. It does not when they shrink, and a stream would then wait forever.
+    pub(super) fn renew_windows(&self) {
+        let mut streams = self.streams.borrow_mut();
+        let shrunk =
+            streams.iter_mut().filter(|(_, entry)| entry.granted > self.extra.get() && entry.read >= BULK);
+        for receive in shrunk.filter_map(|(_, entry)| entry.receive.as_mut()) {
+            // Releasing nothing cannot fail.
+            let _ = receive.flow_control().release_capacity(0);
+        }
+    }
+}
+
+impl Entry {
+    fn grant(&mut self, extra: u32) {
+        if extra > self.granted {
+            GRANTED.set(GRANTED.get() + u64::from(extra - self.granted));
+            self.granted = extra;
+        }
+    }
+
+    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
+        let Some(receive) = &mut self.receive else { return Poll::Ready(None) };
+        let polled = match self.joined.len() {
+            0 => receive.poll_data(cx),
+            ..=MAX_PIECE => Poll::Ready(Some(Ok(std::mem::take(&mut self.joined).freeze()))),
+            _ => Poll::Ready(Some(Ok(self.joined.split_to(MAX_PIECE).freeze()))),
+        };
+        // After the data, the reader waits for the trailers.
+        self.is_waiting = !matches!(polled, Poll::Ready(Some(Ok(_))));
+        if let Poll::Ready(Some(Ok(data))) = &polled {
+            // An error means that the stream has closed, which the next poll reports.
+            let _ = receive.flow_control().release_capacity(data.len());
+        }
+        polled
+    }
+}
+
+/// The receiving side of a stream. Flow control stops the peer while it is not read.
+pub(crate) struct Inflow {
+    link: Rc<Link>,
+    key: usize,
+}
+
+impl Inflow {
+    /// Registers a stream on which the peer may send data from now on.
+    pub(crate) fn new(link: &Rc<Link>) -> Self {
+        let mut entry = Entry::default();
+        entry.grant(link.extra.get());
+        if link.is_over_budget() {
+            link.driver.wake();
+        }
+        Self { link: Rc::clone(link), key: link.streams.borrow_mut().insert(entry) }
+    }
+
+    /// Adds the stream when its head was received.
+    pub(crate) fn with(self, receive: RecvStream) -> Self {
+        self.link.streams.borrow_mut()[self.key].receive = Some(receive);
+        self
+    }
+
+    pub(super) fn link(&self) -> &Rc<Link> {
+        &self.link
+    }
+
+    pub(super) fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
+        let entry = &mut self.link.streams.borrow_mut()[self.key];
+        let polled = entry.poll_data(cx);
+        if let Poll::Ready(Some(Ok(data))) = &polled {
+            let count = u32::try_from(data.len()).unwrap_or(u32::MAX);
+            entry.read = entry.read.saturating_add(count);
+            if entry.read >= BULK {
+                let (number, most) = self.link.sample.get();
+                let before = if entry.sample.0 == number { entry.sample.1 } else { 0 };
+                entry.sample = (number, before.saturating_add(count));
+                self.link.sample.set((number, most.max(entry.sample.1)));
+            }
+        }
+        polled
+    }
+
+    pub(super) fn poll_trailers(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<HeaderMap>, h2::Error>> {
+        let receive = &mut self.link.streams.borrow_mut()[self.key].receive;
+        receive.as_mut().map_or(Poll::Ready(Ok(None)), |receive| receive.poll_trailers(cx))
+    }
+
+    pub(super) fn is_end_stream(&self) -> bool {
+        let entry = &self.link.streams.borrow()[self.key];
+        entry.joined.is_empty() && entry.receive.as_ref().is_none_or(RecvStream::is_end_stream)
+    }
+}
+
+impl Drop for Inflow {
+    fn drop(&mut self) {
+        let entry = self.link.streams.borrow_mut().remove(self.key);
+        if entry.granted > 0 {
+            GRANTED.set(GRANTED.get() - u64::from(entry.granted));
+        }
+    }
+}
+
+/// Counts a sender as waiting for the peer's window, until it is dropped.
+pub(super) struct Blocked {
+    link: Rc<Link>,
+    key: usize,
+}
+
+impl Blocked {
+    /// Returns `None` if the wait cannot affect other streams.
+    pub(super) fn new(link: &Rc<Link>) -> Option<Self> {
+        if link.is_peer_isolating.get() {
+            return None;
+        }
+        link.driver.wake();
+        Some(Self { link: Rc::clone(link), key: link.blocked.borrow_mut().insert(clock::now()) })
+    }
+}
+
+impl Drop for Blocked {
+    fn drop(&mut self) {
+        self.link.blocked.borrow_mut().remove(self.key);
+    }
+}

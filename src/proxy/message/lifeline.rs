@@ -1,0 +1,125 @@
+//! Lets the pool end a connection to an endpoint whose machine has vanished. The kernel would take a minute or more.
+
+use std::{
+    borrow::BorrowMut,
+    cell::Cell,
+    io::{self, IoSlice},
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll},
+};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::waker::WakerSlot;
+use outrigger_net::Stream;
+
+/// What a connection shares with its pool.
+#[derive(Default)]
+pub(crate) struct Lifeline {
+    /// Whether data was received since the pool last reset this.
+    pub(crate) has_received: Cell<bool>,
+    /// Whether closing the connection cancels a request. It is then reset, because a close looks like a half-close.
+    pub(crate) has_request: Cell<bool>,
+    is_cut: Cell<bool>,
+    reader: WakerSlot,
+    writer: WakerSlot,
+}
+
+impl Lifeline {
+    /// Lets reads and writes fail as soon as they would wait.
+    pub(crate) fn cut(&self) {
+        self.is_cut.set(true);
+        self.reader.wake();
+        self.writer.wake();
+    }
+
+    fn check<T>(
+        &self,
+        task: &WakerSlot,
+        cx: &Context<'_>,
+        polled: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if polled.is_pending() {
+            if self.is_cut.get() {
+                let reason = "the member is dead, and its machine does not respond";
+                return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionReset, reason)));
+            }
+            task.register(cx);
+        }
+        polled
+    }
+}
+
+/// A connection on a lifeline.
+pub(crate) struct Tethered<S: BorrowMut<Stream> = Stream> {
+    pub(crate) stream: S,
+    line: Rc<Lifeline>,
+}
+
+impl<S: BorrowMut<Stream>> Tethered<S> {
+    pub(crate) fn new(stream: S, line: Rc<Lifeline>) -> Self {
+        Self { stream, line }
+    }
+
+    pub(crate) fn line(&self) -> &Rc<Lifeline> {
+        &self.line
+    }
+
+    fn io(&mut self) -> Pin<&mut Stream> {
+        Pin::new(self.stream.borrow_mut())
+    }
+}
+
+impl<S: BorrowMut<Stream>> Drop for Tethered<S> {
+    fn drop(&mut self) {
+        if self.line.has_request.get() || self.line.is_cut.get() {
+            // If that fails, the connection is already gone.
+            let _ = self.io().reset_on_close();
+        }
+    }
+}
+
+impl<S: BorrowMut<Stream> + Unpin> AsyncRead for Tethered<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let read = self.io().poll_read(cx, buf);
+        if read.is_ready() {
+            self.line.has_received.set(true);
+        }
+        self.line.check(&self.line.reader, cx, read)
+    }
+}
+
+impl<S: BorrowMut<Stream> + Unpin> AsyncWrite for Tethered<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let written = self.io().poll_write(cx, bytes);
+        self.line.check(&self.line.writer, cx, written)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = self.io().poll_write_vectored(cx, slices);
+        self.line.check(&self.line.writer, cx, written)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = self.io().poll_flush(cx);
+        self.line.check(&self.line.writer, cx, flushed)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let closed = self.io().poll_shutdown(cx);
+        self.line.check(&self.line.writer, cx, closed)
+    }
+}
