@@ -112,6 +112,20 @@ async fn an_application_that_speaks_first_is_answered_in_its_own_protocol() {
 }
 
 #[tokio::test]
+async fn commands_that_resemble_http_are_relayed_after_a_greeting() {
+    let app = greeting_echo().await;
+    let sidecar = Sidecar::start(detecting(&app)).await;
+    for command in
+        ["CONNECT {\"verbose\":false}\r\n", "CWD /pub\r\n", "HEAD 12\r\n", "GET key\r\n", "SUB * 1\r\n"]
+    {
+        let mut client = Client::connect(sidecar.inbound()).await;
+        assert_eq!(client.bytes(9).await, b"220 ready");
+        client.send(command).await;
+        assert_eq!(client.bytes(command.len()).await, command.as_bytes());
+    }
+}
+
+#[tokio::test]
 async fn leading_empty_lines_do_not_bypass_http_detection() {
     let app = App::responding(|_| ok("hello")).await;
     let mut config = detecting(&app);

@@ -47,12 +47,18 @@ pub(crate) enum DetectedProtocol {
 /// It assumes the most lenient HTTP server. Some skip any white space before a request (Python's `http.server` splits
 /// the request line there), most skip `\r` and `\n` individually (llhttp, nginx), and many accept methods of any name and
 /// length (Go).
+///
+/// No HTTP/1 server sends a greeting. After one, a method and a path alone are a command of the server's own protocol
+/// (`CWD /pub` in FTP, `HEAD 12` in NNTP). A line with an HTTP version is still HTTP, and so is `GET /`, the only request
+/// that needs no version.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HttpDetector {
     state: State,
     method: [u8; METHOD_BUFFER_LEN],
     /// Length of the method, including the part that does not fit into the buffer.
     length: usize,
+    /// Whether the server sent data before the client began its first word.
+    is_greeted: bool,
 }
 
 /// Position in the request line.
@@ -71,7 +77,12 @@ enum State {
 
 impl HttpDetector {
     pub(crate) fn new() -> Self {
-        Self { state: State::Start, method: [0; METHOD_BUFFER_LEN], length: 0 }
+        Self { state: State::Start, method: [0; METHOD_BUFFER_LEN], length: 0, is_greeted: false }
+    }
+
+    /// Records that the server has sent data.
+    fn on_server_data(&mut self) {
+        self.is_greeted |= self.state == State::Start;
     }
 
     /// Continues with `bytes`; returns `None` if more are needed. Must not be called again after a result.
@@ -92,28 +103,33 @@ impl HttpDetector {
             }
             // The line has ended after one word, to which no server responds.
             (State::Method | State::Gap | State::Line(_), b'\n') => Some(DetectedProtocol::Other),
-            (State::Method, b' ') if self.is_known() && !self.is_ambiguous() => Some(DetectedProtocol::Http),
+            (State::Method, b' ') if self.is_http_only() => Some(DetectedProtocol::Http),
             (State::Method | State::Gap, _) if is_blank(byte) => {
                 self.state = State::Gap;
                 None
             }
+            (State::Gap, b'/') if self.is(b"GET") => Some(DetectedProtocol::Http),
+            (State::Gap, _) if self.is_greeted => self.match_version(Some(0), byte),
             // This is also the preface of HTTP/2.
             (State::Gap, b'/' | b'*') => Some(DetectedProtocol::Http),
-            (State::Gap, b'h' | b'H') if self.is_ambiguous() => Some(DetectedProtocol::Http),
-            (State::Gap, _) if self.is_known() && !self.is_ambiguous() => Some(DetectedProtocol::Http),
+            (State::Gap, b'h' | b'H') if self.is(b"OPTIONS") => Some(DetectedProtocol::Http),
+            (State::Gap, _) if self.is(b"CONNECT") && byte != b'{' => Some(DetectedProtocol::Http),
+            (State::Gap, _) if self.is_http_only() => Some(DetectedProtocol::Http),
             (State::Gap, _) => self.match_version(Some(0), byte),
             (State::Line(matched), _) => self.match_version(matched, byte),
             (State::Start | State::Method, _) => Some(DetectedProtocol::Other),
         }
     }
 
-    fn is_known(&self) -> bool {
-        self.method.get(..self.length).is_some_and(|method| KNOWN_METHODS.contains(&method))
+    fn is(&self, method: &[u8]) -> bool {
+        self.method.get(..self.length) == Some(method)
     }
 
-    /// RTSP and SIP have this method, too, with their own URLs (`OPTIONS rtsp://camera RTSP/1.0`).
-    fn is_ambiguous(&self) -> bool {
-        self.method.get(..self.length) == Some(b"OPTIONS")
+    /// Whether the method alone shows that this is HTTP. RTSP and SIP have `OPTIONS`, too, with their own URLs
+    /// (`OPTIONS rtsp://camera RTSP/1.0`), and NATS has `CONNECT` with a JSON object.
+    fn is_http_only(&self) -> bool {
+        let is_shared = self.is(b"OPTIONS") || self.is(b"CONNECT");
+        !self.is_greeted && !is_shared && KNOWN_METHODS.iter().any(|known| self.is(known))
     }
 
     fn match_version(&mut self, matched: Option<usize>, byte: u8) -> Option<DetectedProtocol> {
@@ -258,8 +274,12 @@ impl AsyncRead for HttpFilter<'_> {
 
 impl AsyncWrite for HttpFilter<'_> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        self.is_used.set(true);
-        Pin::new(&mut *self.get_mut().stream).poll_write(cx, buf)
+        let Self { stream, detector, is_used, .. } = self.get_mut();
+        is_used.set(true);
+        if let Some(detector) = detector.as_mut().filter(|_| !buf.is_empty()) {
+            detector.on_server_data();
+        }
+        Pin::new(&mut **stream).poll_write(cx, buf)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -291,6 +311,7 @@ mod tests {
             b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
             b"PROPFIND / HTTP/1.1",
             b"OPTIONS * ",
+            b"CONNECT db:5432 ",
             b"OPTIONS http://a/ ",
         ] {
             assert_eq!(classify(bytes), Some(DetectedProtocol::Http), "{bytes:?}");
@@ -305,6 +326,7 @@ mod tests {
             b"EHLO mail.example\r\n",
             b"SET key value\r\n",
             b"PING\r\n",
+            b"CONNECT {\"verbose\":false}\r\n",
             b"*1\r\n$4\r\nPING\r\n",
             b"SSH-2.0-OpenSSH_9.6\r\n",
             b"OPTIONS rtsp://camera/ RTSP/1.0\r\n",
@@ -352,5 +374,24 @@ mod tests {
             assert_eq!(detector.push(line), None, "{text}");
             assert_eq!(detector.push(&[*end]), Some(DetectedProtocol::Other), "{text}");
         }
+    }
+
+    #[test]
+    fn after_a_greeting_a_request_is_still_http() {
+        for text in
+            ["GET /admin", "POST /a HTTP/1", "CONNECT a:1 HTTP/1", "CONNECT {} HTTP/1", "PRI * HTTP/2"]
+        {
+            let mut detector = HttpDetector::new();
+            detector.on_server_data();
+            assert_eq!(detector.push(text.as_bytes()), Some(DetectedProtocol::Http), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_response_to_the_first_word_is_no_greeting() {
+        let mut detector = HttpDetector::new();
+        assert_eq!(detector.push(b"POST"), None);
+        detector.on_server_data();
+        assert_eq!(detector.push(b" /admin\r\n"), Some(DetectedProtocol::Http));
     }
 }
