@@ -4,14 +4,17 @@ use std::{sync::Arc, time::Duration};
 
 use http::HeaderName;
 
-use super::{AdaptiveLimiter, Cluster, Passthrough, StatusRange, route::Route};
+use super::{AdaptiveLimiter, Cluster, Passthrough, Protocol, StatusRange, route::Route};
 use outrigger_identity::jwt::Verifier;
-use outrigger_policy::{authz::Policy, route::RouteTable};
+use outrigger_policy::{
+    authz::{Action, EnforcementMode, Policy},
+    route::RouteTable,
+};
 use outrigger_telemetry::{
     metrics::{ExtAuthzMetrics, HttpMetrics},
     trace::TraceParams,
 };
-use outrigger_types::{Direction, Live};
+use outrigger_types::{Direction, Live, SpiffeId};
 
 /// The cell through which snapshots reach the data plane.
 pub type SnapshotCell = Arc<Live<MeshSnapshot>>;
@@ -79,6 +82,16 @@ impl InboundApp {
     #[must_use]
     pub fn allows_raw_tcp(&self) -> bool {
         self.ext_authz.is_none() && !self.jwt.as_ref().is_some_and(|verifier| verifier.is_required())
+    }
+
+    /// Whether `caller` may send requests, or some of them, but no raw connection. Counts and logs nothing.
+    #[must_use]
+    pub fn allows_only_http(&self, caller: Option<&SpiffeId>) -> bool {
+        let is_enforced = self.authz.mode() == EnforcementMode::Enforce;
+        let is_raw_denied = is_enforced && self.authz.decide_connection(caller).action == Action::Deny;
+        self.cluster.params.protocol != Protocol::Tcp
+            && (is_raw_denied || !self.allows_raw_tcp())
+            && (!is_enforced || self.authz.may_allow_requests(caller))
     }
 }
 

@@ -164,6 +164,11 @@ impl Sidecars {
         ports.is_some_and(|ports| destination.port() != 80 && !ports.contains(&destination.port()))
     }
 
+    /// Whether `destination` is an endpoint of a service that has no sidecar.
+    pub fn is_endpoint(&self, destination: SocketAddr) -> bool {
+        self.plain.get(&destination.ip()).is_some_and(|ports| ports.contains(&destination.port()))
+    }
+
     /// Adds an endpoint of a service that has no sidecar.
     pub fn add_plain(&mut self, address: SocketAddr) {
         let ports = self.plain.entry(address.ip()).or_default();

@@ -1,7 +1,7 @@
 //! Bytes that are forwarded without parsing to an application that may support HTTP: they must never be an HTTP
 //! request, on any path, and are rejected if every request must be authorized.
 
-use std::{fs, os::unix::fs::PermissionsExt, process::Command};
+use std::{fs, os::unix::fs::PermissionsExt, process::Command, time::Duration};
 
 use serde_json::{Value, json};
 
@@ -55,6 +55,28 @@ async fn an_initially_silent_client_that_sends_http_gets_the_http_checks() {
     assert_eq!((request.field("x-outrigger-source"), request.field("x-user")), (None, Some("root")));
     assert_eq!(sidecar.logged("/admin").await["status"], 200);
     assert_eq!(sidecar.metric(CONNECTIONS, &["result=\"http\""]).await, 0.0);
+}
+
+#[tokio::test]
+async fn a_silent_client_that_may_only_send_requests_is_waited_for() {
+    let (app, authz) = (App::with_body("hello").await, App::with_body("").await);
+    let only_get =
+        json!({ "source": "anonymous", "action": "allow", "permissions": [{ "methods": ["GET"] }] });
+    for intentions in
+        [json!({ "rules": [only_get] }), json!({ "ext_authz": { "service": "api", "path": "/check" } })]
+    {
+        let config = with(api(&[authz.endpoint()]), detecting(&app));
+        let sidecar = Sidecar::start(with(config, json!({ "intentions": intentions }))).await;
+        let mut requesting = Client::connect(sidecar.inbound()).await;
+        let mut other = Client::connect(sidecar.inbound()).await;
+        // The pause is the input: longer than `detect_timeout`.
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        requesting.send("GET / HTTP/1.1\r\nhost: web\r\n\r\n").await;
+        assert_eq!(requesting.response().await.text(), "hello");
+        other.send("EHLO mail.example\r\n").await;
+        other.closed().await;
+        tcp_log_entry(&sidecar, "denied").await;
+    }
 }
 
 #[tokio::test]

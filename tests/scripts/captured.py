@@ -23,7 +23,7 @@ from captured_machines import (APP, CLOSED, ECHO, GREETER, HELD, LAN, NAMED, OTH
                                config, lan, servers, sidecars)
 from captured_programs import Table, curl, python
 from sidecar import TARGET, check, end, need_root, need_tools, not_tried, skip, wait_for
-from transparent import UID, host, sidecar
+from transparent import UID, End, Namespace, host, sidecar
 
 BURSTS = 720 if QUICK else 10_000
 GO_CLIENT = """
@@ -136,6 +136,40 @@ def servers_do_not_take_callers_for_their_own(machines):
     for address in LAN["b"]:
         done = machines["a"].run(*python("print(s.recv(64).decode())")(address, WHO))
         check(done.stdout.strip() == address, f"a server of another port sees {done.stdout.strip()}, no loopback address", done)
+
+
+def after_a_pause(caller: End, address: str, port: int, request: str) -> bytes:
+    """Returns the first bytes from the server; none if it closes. The pause is longer than `detect_timeout`."""
+    with caller.connect(address, port) as connection:
+        time.sleep(0.3)
+        try:
+            connection.sendall(request.encode())
+            return connection.recv(4096)
+        except ConnectionError:
+            return b""
+
+
+def a_late_request_is_judged_as_a_request(a: End, b: End, folder: Path) -> None:
+    get, put = (f"{method} / HTTP/1.1\r\nHost: b.mesh\r\nContent-Length: 0\r\n\r\n" for method in ("GET", "PUT"))
+    only_get = {"source": "a", "action": "allow", "permissions": [{"methods": ["GET"]}]}
+    b.use({**config(folder, "b"), "intentions": {"rules": [only_get]}})
+    for request, status in ((get, b"200"), (put, b"403"), ("\0", b"")):
+        got = after_a_pause(a, LAN["b"][0], APP, request)
+        check(got[9:12] == status, f"with a rule for GET, a late {request[:3]!r} gets {status.decode() or 'nothing'}", got)
+    b.use({**config(folder, "b"), "intentions": {"rules": []}})
+    check(after_a_pause(a, LAN["b"][0], APP, "") == b"", "  and a silent caller that no rule allows is disconnected")
+    b.use(config(folder, "b"))
+
+
+def without_passthrough_a_late_request_is_routed(machines: dict[str, Namespace], folder: Path, flags: list[str]) -> None:
+    settings = config(folder, "a")
+    settings["listeners"]["outbound"]["passthrough"] = False
+    with sidecar(machines["b"], config(folder, "b")), sidecar(machines["a"], settings) as a:
+        a.iptables("apply", "--uid", str(UID), *flags)
+        got = after_a_pause(a, LAN["b"][0], 80, "GET / HTTP/1.1\r\nHost: b.mesh\r\n\r\n")
+        check(got[9:12] == b"200", "without passthrough, a late request is routed", got)
+        check(after_a_pause(a, LAN["c"][0], GREETER, "") == b"", "  and a silent client of another server is disconnected")
+        a.iptables("remove", *flags)
 
 
 def a_rule_ends_what_it_forbids(a, b, folder):
@@ -296,9 +330,11 @@ def main():
                 servers_do_not_take_callers_for_their_own(machines)
                 what_is_not_for_routes_passes_unchanged(a, machines)
                 go_client(machines, folder)
+                a_late_request_is_judged_as_a_request(a, b, folder)
                 a_rule_ends_what_it_forbids(a, b, folder)
                 for end_ in (a, b):
                     end_.iptables("remove", *flags)
+            without_passthrough_a_late_request_is_routed(machines, folder, flags)
             loops_end_at_once(machines, folder, flags)
             an_application_at_the_machines_address_is_no_loop(machines, folder, flags)
             calls_go_on_until_the_last_request_is_done(machines, folder, flags)

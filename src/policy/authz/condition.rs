@@ -59,12 +59,17 @@ impl CompiledRule {
     pub(super) fn matches(&self, view: Option<&View<'_>>) -> bool {
         let Some(view) = view else {
             // Unknown content may be what a rule denies, and cannot be assumed to be what a rule allows.
-            return self.action == Action::Deny || (self.permissions.is_none() && self.claims.is_empty());
+            return self.action == Action::Deny || self.is_unconditional();
         };
         let permitted = |permissions: &Vec<CompiledPermission>| {
             permissions.iter().any(|one| one.matches(view, self.action))
         };
         self.permissions.as_ref().is_none_or(permitted) && self.claims_match(view.request.claims)
+    }
+
+    /// Whether the rule matches everything that its source sends.
+    pub(super) fn is_unconditional(&self) -> bool {
+        self.permissions.is_none() && self.claims.is_empty()
     }
 
     fn claims_match(&self, claims: Option<&Claims>) -> bool {

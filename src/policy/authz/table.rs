@@ -91,6 +91,15 @@ impl Policy {
         self.evaluate(source, None)
     }
 
+    /// Whether some request of `source` may be allowed: no rule denies all of them, and a rule or the default action
+    /// allows some.
+    pub fn may_allow_requests(&self, source: Option<&SpiffeId>) -> bool {
+        let domain = &self.trust_domain;
+        self.deny.find(source, domain, Action::Deny, CompiledRule::is_unconditional).is_none()
+            && (self.allow.find(source, domain, Action::Allow, |_| true).is_some()
+                || self.default_for(source) == Action::Allow)
+    }
+
     fn evaluate(&self, source: Option<&SpiffeId>, view: Option<&View<'_>>) -> Decision {
         for (action, table) in [(Action::Deny, &self.deny), (Action::Allow, &self.allow)] {
             let predicate = |condition: &CompiledRule| condition.matches(view);
@@ -98,11 +107,14 @@ impl Policy {
                 return Decision { action, reason: Reason::Rule(rule.index) };
             }
         }
+        Decision { action: self.default_for(source), reason: Reason::Default }
+    }
+
+    fn default_for(&self, source: Option<&SpiffeId>) -> Action {
         // Other trust domains are allowed only by rules that name their identities, not by the default action.
         let default_applies =
             !self.is_configured || source.is_none_or(|id| id.belongs_to(&self.trust_domain));
-        let action = if default_applies { self.default_action } else { Action::Deny };
-        Decision { action, reason: Reason::Default }
+        if default_applies { self.default_action } else { Action::Deny }
     }
 }
 

@@ -584,3 +584,19 @@ proptest! {
         decide(&policy(vec![rule("web", Action::Deny, under("/a%"))]), "web", &get(&path));
     }
 }
+
+#[test]
+fn requests_may_be_allowed_unless_the_source_alone_decides_against_them() {
+    let some = |action| rule("web", action, under("/a"));
+    for (default_action, rules, expected) in [
+        (Action::Deny, vec![some(Action::Allow)], true),
+        (Action::Deny, vec![allow("web"), some(Action::Deny)], true),
+        (Action::Allow, vec![some(Action::Deny)], true),
+        (Action::Deny, vec![some(Action::Deny)], false),
+        (Action::Deny, vec![allow("shop")], false),
+        (Action::Allow, vec![some(Action::Allow), deny("*")], false),
+    ] {
+        let policy = with(default_action, rules.clone());
+        assert_eq!(policy.may_allow_requests(Some(&id("web"))), expected, "{rules:?}");
+    }
+}

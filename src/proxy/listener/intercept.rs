@@ -158,6 +158,9 @@ async fn admit_outbound(
             passthrough.sidecars.is_unknown_port(destination)
         }
     };
+    let is_service_port = destination.port() == DEFAULT_HTTP_PORT
+        || passthrough.sidecars.is_endpoint(destination)
+        || matches!(accepted_ports, Some(AcceptedPorts::Ports { application: Some(_), .. }) if !is_other_port);
     let raw = |is_silent| {
         if !allowed {
             return InterceptAction::Refused;
@@ -184,8 +187,15 @@ async fn admit_outbound(
         .detect_timeout
         .map(|timeout| if is_cheap { timeout.min(EARLY_CONNECT_DELAY) } else { timeout });
     let first_bytes = passthrough::sniff(stream, snapshot, silence_timeout, limits.header_timeout).await;
-    // A sidecar that permits no passthrough replies with HTTP.
-    if first_bytes == FirstBytes::Http || (first_bytes == FirstBytes::ToProxy && !allowed) {
+    let is_http = match first_bytes {
+        FirstBytes::Http => true,
+        // A sidecar that permits no passthrough replies with HTTP.
+        FirstBytes::ToProxy => !allowed,
+        // Without passthrough, a request that comes later is all that the connection can be used for.
+        FirstBytes::Silence => !allowed && is_service_port,
+        FirstBytes::Other => false,
+    };
+    if is_http {
         return InterceptAction::Http(Some(Intercepted::new(destination, client, is_other_port)));
     }
     raw(first_bytes == FirstBytes::Silence)

@@ -10,8 +10,9 @@ use super::proxy_header;
 use crate::{
     context::{Origin, Worker, security::Caller, sweeper::ConnectionPermission},
     stream::tcp::{
-        HttpDetector,
+        DetectedProtocol, HttpDetector,
         client_hello::HelloReader,
+        detect,
         session::{self, Arrival},
     },
     upstream::sidecar_tunnel::{ForwardResult, ForwardedConnection},
@@ -156,7 +157,16 @@ pub(crate) async fn serve_inbound(
     caller: Option<Rc<Caller>>,
     arrival: InboundArrival,
 ) -> Option<Stream> {
-    let InboundArrival { origin, is_silent, forwarded } = arrival;
+    let InboundArrival { origin, mut is_silent, forwarded } = arrival;
+    let caller_id = caller.as_deref().map(|caller| &caller.id);
+    let is_http_only = worker.snapshot.peek().inbound.allows_only_http(caller_id);
+    // Silence is no reason to refuse a client that may send requests: it may have opened the connection for later.
+    if let (true, Stream::Tcp(silent)) = (is_silent && is_http_only, &stream) {
+        if wait_for_protocol(worker, silent).await? == DetectedProtocol::Http {
+            return Some(stream);
+        }
+        is_silent = false;
+    }
     let snapshot = worker.snapshot.load();
     let application = &snapshot.inbound;
     // If the application's protocol is not configured, it may be HTTP, and requests must not bypass the HTTP
@@ -181,10 +191,11 @@ pub(crate) async fn serve_inbound(
         idle_timeout: worker.limits.peek().tcp_idle_timeout,
         http_detector: may_be_http.then(HttpDetector::new),
     };
-    let caller_id = caller.as_deref().map(|caller| &caller.id);
     if !application.allows_raw_tcp() || !worker.authz.may_connect(&application.authz, caller_id) {
         if let Some(forwarded) = forwarded {
-            let _ = forwarded.reply(&mut stream, ForwardResult::Denied).await;
+            // After `HttpOnly` the caller's sidecar waits for the request of a silent client.
+            let refusal = if is_http_only { ForwardResult::HttpOnly } else { ForwardResult::Denied };
+            let _ = forwarded.reply(&mut stream, refusal).await;
         }
         session::refuse(worker, arrival, &worker.inbound_tcp, TcpResult::Denied);
         return None;
@@ -192,6 +203,17 @@ pub(crate) async fn serve_inbound(
     let cluster = Arc::clone(&application.cluster);
     drop(snapshot);
     session::serve(worker, arrival, stream, Some(cluster), &worker.inbound_tcp).await
+}
+
+/// Waits for the first bytes of a silent client; `None` if it stays idle, or until clients are asked to close.
+async fn wait_for_protocol(worker: &Worker, client: &TcpStream) -> Option<DetectedProtocol> {
+    let limits = worker.limits.load();
+    tokio::select! {
+        detected = detect(client, Some(limits.idle_timeout), limits.header_timeout) => {
+            (detected != DetectedProtocol::Silent).then_some(detected)
+        }
+        () = worker.wait_for_drain(Direction::Inbound) => None,
+    }
 }
 
 /// Routes by server name. The cost of a lookup depends on the labels of the name, not on the number of routes. If several
