@@ -95,6 +95,19 @@ def closed_stays_closed(a, machines):
             check(status == 200 and f"x-instance: b-{APP}" in head, f"  and b.mesh:{port} reaches the service", (status, head))
 
 
+def a_name_means_its_service_only_at_its_ports(a: End) -> None:
+    """The name of `b` resolves to a machine without a sidecar."""
+    for address in LAN["c"]:
+        for port, server in ((OTHER, f"c-{OTHER}"), (APP, f"b-{APP}"), (80, f"b-{APP}")):
+            for options in ([], ["--http2-prior-knowledge"], ["-H", "Host: b.mesh"]):
+                status, head, _ = a.curl(*options, "--resolve", f"b.mesh:{port}:{host(address)}", f"http://b.mesh:{port}/")
+                check(status == 200 and f"x-instance: {server}" in head, f"b.mesh:{port} at {address} is {server} {options}", head)
+        got = after_a_pause(a, address, OTHER, f"GET / HTTP/1.1\r\nHost: b.mesh:{OTHER}\r\n\r\n")
+        check(f"c-{OTHER}".encode() in got, "  also for a late request", got)
+        got = after_a_pause(a, address, OTHER, "GET http://b.mesh/ HTTP/1.1\r\nHost: b.mesh\r\n\r\n")
+        check(f"b-{APP}".encode() in got, "  but the port of a forward proxy does not count", got)
+
+
 def the_client_is_known(a, machines):
     _, _, body = a.curl("--resolve", f"b.mesh:80:{LAN['b'][0]}", "http://b.mesh/headers")
     seen = next((line.split()[1] for line in body.lower().splitlines() if line.startswith("x-forwarded-for:")), "none")
@@ -326,6 +339,7 @@ def main():
                 names_are_resolved(machines, folder)
                 closed_to_strangers(machines)
                 closed_stays_closed(a, machines)
+                a_name_means_its_service_only_at_its_ports(a)
                 the_client_is_known(a, machines)
                 servers_do_not_take_callers_for_their_own(machines)
                 what_is_not_for_routes_passes_unchanged(a, machines)

@@ -1,7 +1,7 @@
 //! State of redirected connections: the original destination, and destinations whose servers send the first bytes.
 
 use std::{
-    cell::{OnceCell, RefCell},
+    cell::{Cell, OnceCell, RefCell},
     net::SocketAddr,
     sync::Arc,
 };
@@ -13,23 +13,64 @@ use outrigger_snapshot::{EndpointLive, MeshSnapshot, Route};
 /// Maximum number of destinations that each worker remembers.
 const MAX_SERVER_FIRST: usize = 4096;
 
+/// What is known about the port of the original destination.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CalledPort {
+    /// It stands for services: all routes apply.
+    Service,
+    /// It belongs to another program on the machine of a service: no route applies.
+    Other,
+    /// Nothing: a route applies if its service has this port.
+    Unknown,
+}
+
 /// A redirected connection.
 pub(crate) struct Intercepted {
     pub(crate) destination: SocketAddr,
     pub(crate) client: SocketAddr,
-    /// Whether the destination port belongs to a program other than the service itself.
-    is_other_port: bool,
+    port: Cell<CalledPort>,
+    /// The route that was last compared with the port, and whether it applies.
+    compared: RefCell<Option<(Arc<str>, bool)>>,
     route: OnceCell<(Arc<Route>, Arc<EndpointLive>)>,
 }
 
 impl Intercepted {
-    pub(crate) fn new(destination: SocketAddr, client: SocketAddr, is_other_port: bool) -> Self {
-        Self { destination, client, is_other_port, route: OnceCell::new() }
+    pub(crate) fn new(destination: SocketAddr, client: SocketAddr, port: CalledPort) -> Self {
+        Self {
+            destination,
+            client,
+            port: Cell::new(port),
+            compared: RefCell::default(),
+            route: OnceCell::new(),
+        }
     }
 
     /// Whether requests are routed by their host.
     pub(crate) fn is_routed(&self) -> bool {
-        !self.is_other_port
+        self.port.get() != CalledPort::Other
+    }
+
+    /// Records that the client takes the destination for a forward proxy, whose port says nothing about the service.
+    pub(crate) fn mark_as_proxy(&self) {
+        if self.port.get() == CalledPort::Unknown {
+            self.port.set(CalledPort::Service);
+        }
+    }
+
+    /// Whether `route`, which matches a request, applies at this port; `None` if the ports of its services decide.
+    pub(crate) fn applies(&self, route: &Route) -> Option<bool> {
+        match self.port.get() {
+            CalledPort::Service | CalledPort::Other => Some(true),
+            CalledPort::Unknown => {
+                let compared = self.compared.borrow();
+                compared.as_ref().filter(|(name, _)| *name == route.name).map(|(_, applies)| *applies)
+            }
+        }
+    }
+
+    /// Records whether `route` applies at this port, for the next requests.
+    pub(crate) fn record_comparison(&self, route: &Route, applies: bool) {
+        self.compared.replace(Some((Arc::clone(&route.name), applies)));
     }
 
     /// Returns the fallback route to the original destination, for requests that no route matches; `None` if it is not

@@ -15,7 +15,11 @@ use tokio::{io::AsyncReadExt, net::TcpStream};
 
 use super::tcp::{self, InboundArrival};
 use crate::{
-    context::{Origin, Worker, intercepted::Intercepted, security::Caller},
+    context::{
+        Origin, Worker,
+        intercepted::{CalledPort, Intercepted},
+        security::Caller,
+    },
     stream::passthrough::{self, DEFAULT_HTTP_PORT, FirstBytes, PassthroughPlan},
     upstream::sidecar_tunnel::{
         self, ForwardedConnection,
@@ -25,7 +29,7 @@ use crate::{
 use outrigger_net::{self as net, Stream};
 use outrigger_rt::{self as rt, clock};
 use outrigger_snapshot::{
-    AcceptedPorts, MeshSnapshot, Passthrough, PassthroughSide, Protocol, listeners::ListenersParams,
+    AcceptedPorts, MeshSnapshot, Passthrough, PassthroughSide, Protocol, Sidecars, listeners::ListenersParams,
 };
 use outrigger_telemetry::metrics::PassthroughResult;
 use outrigger_types::{BYPASS_SOURCE_PORTS, Direction, EndpointAddress, Mono};
@@ -152,21 +156,13 @@ async fn admit_outbound(
         _ if destination.port() == DEFAULT_HTTP_PORT => None,
         sidecars => sidecar_tunnel::query_accepted_ports(worker.pools.handshakes(), sidecars).await,
     };
-    let is_other_port = match accepted_ports {
-        Some(AcceptedPorts::Ports { application: Some(port), .. }) => port != destination.port(),
-        Some(AcceptedPorts::Ports { application: None, .. } | AcceptedPorts::Nothing) | None => {
-            passthrough.sidecars.is_unknown_port(destination)
-        }
-    };
-    let is_service_port = destination.port() == DEFAULT_HTTP_PORT
-        || passthrough.sidecars.is_endpoint(destination)
-        || matches!(accepted_ports, Some(AcceptedPorts::Ports { application: Some(_), .. }) if !is_other_port);
+    let port = called_port(&passthrough.sidecars, accepted_ports, destination);
     let raw = |is_silent| {
         if !allowed {
             return InterceptAction::Refused;
         }
         InterceptAction::Raw(PassthroughPlan {
-            intercepted: Intercepted::new(destination, client, is_other_port),
+            intercepted: Intercepted::new(destination, client, port),
             side: Direction::Outbound,
             metrics: Arc::clone(metrics),
             sidecars: sidecars.to_vec(),
@@ -174,7 +170,7 @@ async fn admit_outbound(
         })
     };
     // No route applies, whatever the protocol is, so there is no need to wait for data from the client.
-    if is_other_port && *allowed && matches!(accepted_ports, Some(AcceptedPorts::Ports { .. })) {
+    if port == CalledPort::Other && *allowed && matches!(accepted_ports, Some(AcceptedPorts::Ports { .. })) {
         return raw(false);
     }
     // Connected immediately, because the client waits for the server's greeting.
@@ -188,17 +184,41 @@ async fn admit_outbound(
         .map(|timeout| if is_cheap { timeout.min(EARLY_CONNECT_DELAY) } else { timeout });
     let first_bytes = passthrough::sniff(stream, snapshot, silence_timeout, limits.header_timeout).await;
     let is_http = match first_bytes {
-        FirstBytes::Http => true,
+        FirstBytes::Http | FirstBytes::RoutedProxy => true,
         // A sidecar that permits no passthrough replies with HTTP.
         FirstBytes::ToProxy => !allowed,
         // Without passthrough, a request that comes later is all that the connection can be used for.
-        FirstBytes::Silence => !allowed && is_service_port,
+        FirstBytes::Silence => !allowed && port == CalledPort::Service,
         FirstBytes::Other => false,
     };
     if is_http {
-        return InterceptAction::Http(Some(Intercepted::new(destination, client, is_other_port)));
+        let intercepted = Intercepted::new(destination, client, port);
+        if first_bytes == FirstBytes::RoutedProxy {
+            intercepted.mark_as_proxy();
+        }
+        return InterceptAction::Http(Some(intercepted));
     }
     raw(first_bytes == FirstBytes::Silence)
+}
+
+/// Classifies the port of `destination`. `accepted_ports` is what the sidecar of that machine accepts, if it is known.
+fn called_port(
+    known: &Sidecars,
+    accepted_ports: Option<AcceptedPorts>,
+    destination: SocketAddr,
+) -> CalledPort {
+    let application = match accepted_ports {
+        Some(AcceptedPorts::Ports { application, .. }) => application,
+        Some(AcceptedPorts::Nothing) | None => None,
+    };
+    match application {
+        _ if destination.port() == DEFAULT_HTTP_PORT => CalledPort::Service,
+        Some(port) if port == destination.port() => CalledPort::Service,
+        Some(_) => CalledPort::Other,
+        None if known.is_endpoint(destination) => CalledPort::Service,
+        None if known.is_unknown_port(destination) => CalledPort::Other,
+        None => CalledPort::Unknown,
+    }
 }
 
 /// Returns the original destination of a redirected connection; `None` if the client connected to the listener itself.

@@ -6,7 +6,7 @@ use std::{cell::Cell, rc::Rc, sync::Arc};
 use http::{Method, Request, Response, request::Parts};
 
 use super::{
-    authorize,
+    authorize, called_port,
     client_request::{ClientRequest, view},
     connect, discovery, ext_authz,
     forward::forward,
@@ -121,11 +121,13 @@ async fn admit(
     }
     sample_request(&snapshot, request);
     let Some(route) = find_route(&snapshot, request) else {
-        request.record.set_metrics(snapshot.unrouted.for_direction(request.record.downstream.side));
-        return Err(Rejection::unrouted(Reason::no_route()));
+        return Err(no_route(&snapshot, request));
     };
     let find = |snapshot: &MeshSnapshot| find_route(snapshot, request);
     let (snapshot, route) = discovery::wait(&request.record.downstream, snapshot, route, find).await;
+    let Some(route) = called_port::check(&request.record.downstream, &snapshot, route).await else {
+        return Err(no_route(&snapshot, request));
+    };
     route.record_hit();
     let rejected = |reason| Rejection::for_route(&route, reason);
     authorize::check(&snapshot, request).map_err(rejected)?;
@@ -139,6 +141,11 @@ async fn admit(
         Box::pin(ext_authz::check(&snapshot, &route, request)).await?;
     }
     Ok(route)
+}
+
+fn no_route(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Box<Rejection> {
+    request.record.set_metrics(snapshot.unrouted.for_direction(request.record.downstream.side));
+    Rejection::unrouted(Reason::no_route())
 }
 
 /// Adds the caller's identity to the request, for the application, and to the record.

@@ -2,6 +2,7 @@
 
 pub(super) mod attempt_outcome;
 pub(super) mod authorize;
+mod called_port;
 pub(super) mod canary;
 mod client_request;
 pub(super) mod connect;

@@ -13,7 +13,12 @@ use super::tcp::{
     first_sender, relay,
 };
 use crate::{
-    context::{Worker, intercepted::Intercepted, security::Caller, sweeper::ConnectionPermission},
+    context::{
+        Worker,
+        intercepted::{CalledPort, Intercepted},
+        security::Caller,
+        sweeper::ConnectionPermission,
+    },
     message::error,
     upstream::{
         gauge::GaugeGuard,
@@ -56,7 +61,8 @@ impl PassthroughPlan {
         client: SocketAddr,
         metrics: &Arc<PassthroughMetrics>,
     ) -> Self {
-        let (intercepted, metrics) = (Intercepted::new(destination, client, true), Arc::clone(metrics));
+        let (intercepted, metrics) =
+            (Intercepted::new(destination, client, CalledPort::Other), Arc::clone(metrics));
         Self { intercepted, side: Direction::Inbound, metrics, sidecars: Vec::new(), is_silent: false }
     }
 }
@@ -152,7 +158,7 @@ pub(crate) async fn run(
         biased;
         dialed = &mut dialing => dialed,
         () = wait_readable(&client), if plan.is_silent => {
-            if is_http(worker, &client, limits.header_timeout).await {
+            if is_http(worker, plan, &client, limits.header_timeout).await {
                 record.result = None;
                 return Some(client);
             }
@@ -167,7 +173,7 @@ pub(crate) async fn run(
             // The destination may not exist if service names resolve to it: the requests are routed elsewhere.
             if plan.is_silent && may_be_http {
                 let readable = wait_for_data(worker, idle_timeout, wait_readable(&client)).await;
-                if readable.is_some() && is_http(worker, &client, limits.header_timeout).await {
+                if readable.is_some() && is_http(worker, plan, &client, limits.header_timeout).await {
                     record.result = None;
                     return Some(client);
                 }
@@ -181,7 +187,7 @@ pub(crate) async fn run(
     record.on_connected();
     if plan.is_silent {
         match wait_for_data(worker, idle_timeout, first_sender(&client, &mut upstream)).await {
-            Some(FirstSender::Client) if is_http(worker, &client, limits.header_timeout).await => {
+            Some(FirstSender::Client) if is_http(worker, plan, &client, limits.header_timeout).await => {
                 record.result = None;
                 return Some(client);
             }
@@ -317,6 +323,8 @@ async fn wait_readable(client: &TcpStream) {
 pub(crate) enum FirstBytes {
     /// HTTP.
     Http,
+    /// HTTP to a forward proxy, for a host with a route.
+    RoutedProxy,
     /// HTTP to a forward proxy, for a host without a route.
     ToProxy,
     /// Another protocol.
@@ -356,7 +364,7 @@ pub(crate) async fn sniff(
             FirstLine::Other => return FirstBytes::Other,
             FirstLine::ToProxy { authority, is_connect } => {
                 let is_known = is_routed(snapshot, authority, is_connect);
-                return if is_known { FirstBytes::Http } else { FirstBytes::ToProxy };
+                return if is_known { FirstBytes::RoutedProxy } else { FirstBytes::ToProxy };
             }
             FirstLine::MaybeHttp => true,
             FirstLine::MaybeOther => false,
@@ -371,8 +379,17 @@ pub(crate) async fn sniff(
 }
 
 /// Waits for data from `client`; returns whether it is HTTP that a route may match.
-async fn is_http(worker: &Worker, client: &TcpStream, header_timeout: Duration) -> bool {
-    sniff(client, &worker.snapshot.load(), None, header_timeout).await == FirstBytes::Http
+async fn is_http(
+    worker: &Worker,
+    plan: &PassthroughPlan,
+    client: &TcpStream,
+    header_timeout: Duration,
+) -> bool {
+    let first_bytes = sniff(client, &worker.snapshot.load(), None, header_timeout).await;
+    if first_bytes == FirstBytes::RoutedProxy {
+        plan.intercepted.mark_as_proxy();
+    }
+    matches!(first_bytes, FirstBytes::Http | FirstBytes::RoutedProxy)
 }
 
 /// Whether a route may match requests for this host.
