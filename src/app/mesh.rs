@@ -71,13 +71,14 @@ pub(super) struct FactSources {
 pub(super) fn start(membership: Membership, sources: FactSources, process: &mut Process) -> Handle {
     let (handle, gossip) = (membership.handle(), membership.address());
     let tags = &sources.state.running().bundle.directory.local.tags;
-    if announced_tags(tags, None) != *tags {
+    let second_address = sources.second_address(gossip);
+    let first = sources.facts(gossip, second_address.as_deref(), 0);
+    if !first.tags.contains_all(tags) {
         tracing::warn!(
             "too many tags to announce in the mesh; only {MAX_TAGS} tags with {MAX_TAG_BYTES} bytes in total are sent"
         );
     }
-    let second_address = sources.second_address(gossip);
-    let (sender, facts) = watch::channel(sources.facts(gossip, second_address.as_deref(), 0));
+    let (sender, facts) = watch::channel(first);
     process.spawn_until(
         Phase::Stopped,
         "facts for the mesh",
@@ -139,12 +140,13 @@ impl FactSources {
         let local = &bundle.directory.local;
         let trust = self.trust.as_ref().map(|mesh| mesh.trust_fingerprint());
         let mesh = bundle.mesh.as_ref();
-        // Without a store, no other member needs the features.
-        let features = self.store.is_some().then(Feature::known);
+        // The other features concern the store.
+        let features =
+            if self.store.is_some() { Feature::known() } else { Feature::HashByNode.as_str().to_owned() };
         let own_tags = [
             trust.as_deref().map(|mark| (TRUST_TAG, mark)),
             second_address.map(|at| (ALT_ADDRESS, at)),
-            features.as_deref().map(|known| (FEATURES, known)),
+            Some((FEATURES, features.as_str())),
         ];
         let snapshot = self.cell.load();
         let endpoint = snapshot.inbound.cluster.endpoints.first();

@@ -13,6 +13,7 @@ use super::{DirectoryParams, LiveTable, inputs::Inputs, params::PASSTHROUGH, reu
 use outrigger_policy::{
     affinity::SessionId,
     authz::Policy,
+    balance::BalanceParams,
     concurrency::ConcurrencyMode,
     limit::KeyHasher,
     route::{Action, HeaderEdits, PathPattern, Rewrite, RouteParams, Target},
@@ -129,7 +130,7 @@ impl Builder<'_> {
         (is_same_zone && reuse::is_unchanged(&cached, found.as_deref(), subsets)).then_some(cached)
     }
 
-    /// The endpoints of a service, sorted by address, each address once.
+    /// The endpoints of a service, each address once. Sorted by address, but members for `jump_hash` by node name.
     fn endpoint_params(&self, params: &ClusterParams) -> Vec<EndpointParams> {
         let mut found: Vec<EndpointParams> = match &params.source {
             EndpointSource::Static(endpoints) => endpoints.clone(),
@@ -141,6 +142,10 @@ impl Builder<'_> {
         };
         found.sort_by(|one, other| one.address.cmp(&other.address));
         found.dedup_by(|one, other| one.address == other.address);
+        if matches!(params.balance, BalanceParams::JumpHash(_)) {
+            // Keys go by position. Shorter names first, so that `shard-10` is added after `shard-9`.
+            found.sort_by_cached_key(|endpoint| endpoint.node.clone().map(|node| (node.len(), node)));
+        }
         found
     }
 
@@ -175,8 +180,9 @@ impl Builder<'_> {
                     alternate,
                     serves_external_clients,
                     live: endpoint_live,
-                    session: SessionId::of(&label),
+                    session: SessionId::of(endpoint.node.as_ref().unwrap_or(&label)),
                     label,
+                    node: endpoint.node,
                     address: endpoint.address,
                     weight: endpoint.weight,
                     priority: endpoint.priority,

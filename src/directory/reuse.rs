@@ -73,8 +73,8 @@ fn services(route: &RouteParams) -> impl Iterator<Item = &Arc<str>> {
 pub(super) fn is_unchanged(cluster: &Cluster, found: Option<&[EndpointParams]>, subsets: &[Tags]) -> bool {
     let same_endpoints = found.is_none_or(|found| {
         let is_same = |(known, current): (&Arc<outrigger_snapshot::Endpoint>, &EndpointParams)| {
-            (&known.address, known.weight, known.priority, &known.tags)
-                == (&current.address, current.weight, current.priority, &current.tags)
+            (&known.address, known.weight, known.priority, &known.tags, &known.node)
+                == (&current.address, current.weight, current.priority, &current.tags, &current.node)
         };
         cluster.endpoints.len() == found.len() && cluster.endpoints.iter().zip(found).all(is_same)
     });

@@ -17,15 +17,15 @@ pub struct AffinityParams {
     pub path: Arc<str>,
 }
 
-/// Cookie value of an endpoint: a hash of its address. It is the same on every sidecar and does not reveal the address.
+/// Cookie value of an endpoint: a hash of its node name or address. It is the same on every sidecar and reveals neither.
 /// It is not a secret: a client that guesses one only reaches an endpoint that it could reach anyway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionId(u64);
 
 impl SessionId {
-    /// Returns the session value of the endpoint at `address`.
-    pub fn of(address: &str) -> Self {
-        Self(hash_bytes(address.as_bytes()))
+    /// Returns the session value of the endpoint with this node name or address.
+    pub fn of(identity: &str) -> Self {
+        Self(hash_bytes(identity.as_bytes()))
     }
 
     fn parse(text: &[u8]) -> Option<Self> {

@@ -89,8 +89,11 @@ impl Cluster {
     /// Index of the endpoint of `selection` with session affinity to the client, if it is eligible at `now`.
     pub fn find_session(&self, selection: SelectionId, session: SessionId, now: Mono) -> Option<usize> {
         let tags = &self.selection(selection).tags;
-        let is_match =
-            |endpoint: &Arc<Endpoint>| endpoint.session == session && endpoint.tags.contains_all(tags);
+        let is_match = |endpoint: &Arc<Endpoint>| {
+            // Cookies from before all members hashed by node name stay valid.
+            let is_by_address = || endpoint.node.is_some() && SessionId::of(&endpoint.label) == session;
+            (endpoint.session == session || is_by_address()) && endpoint.tags.contains_all(tags)
+        };
         self.endpoints.iter().position(is_match).filter(|index| self.endpoints[*index].eligible(now))
     }
 

@@ -312,6 +312,8 @@ pub struct Endpoint {
     pub serves_external_clients: bool,
     /// `address` as text, formatted once.
     pub label: Arc<str>,
+    /// As in [`EndpointParams`](super::EndpointParams).
+    pub node: Option<Arc<str>>,
     /// 1 to 1000.
     pub weight: u32,
     /// 0 is used first.
@@ -443,7 +445,7 @@ impl Candidate for Endpoint {
     }
 
     fn hash_identity(&self) -> &str {
-        &self.label
+        self.node.as_ref().unwrap_or(&self.label)
     }
 
     fn ramp(&self, now: Mono) -> f32 {

@@ -110,12 +110,14 @@ pub struct EndpointParams {
     pub priority: u8,
     /// Its tags.
     pub tags: Tags,
+    /// Name of its member, which identifies it for hashing and affinity; `None` if the address does.
+    pub node: Option<Arc<str>>,
 }
 
 impl EndpointParams {
     /// Creates an endpoint with default weight and priority, and without tags.
     pub fn new(address: EndpointAddress) -> Self {
-        Self { address, weight: 1, priority: 0, tags: Tags::default() }
+        Self { address, weight: 1, priority: 0, tags: Tags::default(), node: None }
     }
 }
 

@@ -78,6 +78,7 @@ impl Passthrough {
         let endpoint = Arc::new(Endpoint {
             label: address.to_string().into(),
             address,
+            node: None,
             alternate: None,
             serves_external_clients: false,
             weight: 1,

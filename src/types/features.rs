@@ -13,6 +13,8 @@ text_enum! {
         /// Sidecars that check a change of the shared configuration before it is written get only the change, not the
         /// whole configuration.
         ShortBallots = "short-ballots",
+        /// Hashing policies and affinity cookies identify members by node name, not by address.
+        HashByNode = "hash-by-node",
     }
 }
 
@@ -37,7 +39,7 @@ mod tests {
         let parse = |text: &str| Feature::from_tags(&Tags::new([(FEATURES.to_owned(), text.to_owned())]));
         assert_eq!(
             parse(&format!("of-tomorrow {}", Feature::known())),
-            [Feature::StoreLimits, Feature::ShortBallots]
+            [Feature::StoreLimits, Feature::ShortBallots, Feature::HashByNode]
         );
         assert_eq!(parse(""), []);
         assert_eq!(Feature::from_tags(&Tags::default()), []);

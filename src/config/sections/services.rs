@@ -348,6 +348,7 @@ keys! {
         "priority" => priority: Count(0..=MAX_PRIORITY.into()),
         "tags" => tags: TAGS; aliases ["metadata", "labels"],
     }
+    rest { node: _ }
 }
 
 /// Returns the endpoint and the position of its address.

@@ -8,15 +8,16 @@ use crate::{
 };
 use outrigger_membership::{Facts, Health, Member, MemberState, Routable};
 use outrigger_policy::{
+    affinity::SessionId,
     authz::{self, Intentions},
-    balance::Candidate as _,
+    balance::{BalanceParams, Candidate as _, HashOn, Hashing},
     concurrency::{ConcurrencyMode, ConcurrencyParams},
     retry::RetryParams,
     route::{Action, HeaderEdits, Rewrite, RouteMatch, RouteParams, Target},
     traffic::TrafficParams,
 };
 use outrigger_snapshot::{Cluster, Protocol, ReportedHealth, SelectionId};
-use outrigger_types::{Tags, TrustDomain};
+use outrigger_types::{FEATURES, Tags, TrustDomain};
 
 fn no_tracing() -> TraceParams {
     TraceParams { propagation: Vec::new(), spans: None }
@@ -385,4 +386,61 @@ fn a_lookup_failure_is_reported_only_when_its_name_or_error_kind_changes() {
             && is_logged(failed("web.test.", DnsError::NoSuchName))
     );
     assert!(!is_logged(failed("web.test.", DnsError::NoSuchName)));
+}
+
+/// A member that hashes by node name.
+fn named(node: &str, port: u16) -> Member {
+    let tags = Tags::new([(FEATURES.to_owned(), "hash-by-node".to_owned())]);
+    member(u64::from(port), Routable::Yes, Facts { node: node.into(), tags, ..facts("api", port) })
+}
+
+fn hashed(policy: fn(Hashing) -> BalanceParams) -> ClusterParams {
+    let balance = policy(Hashing { hash_on: HashOn::SourceAddress, max_load_percent: None });
+    ClusterParams { balance, ..of_mesh("api") }
+}
+
+/// The ports of the endpoints of some keys.
+fn owners(mesh: &Mesh) -> Vec<String> {
+    let (cluster, mut rng) = (mesh.cluster(), fastrand::Rng::with_seed(1));
+    let owner = |key: u64| {
+        let key = Some(key.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let index = cluster.pick(SelectionId::ALL, &[], key, Mono::ZERO, &mut rng).unwrap();
+        cluster.endpoints[index].label.replace("10.0.0.1:", "")
+    };
+    (0..300).map(owner).collect()
+}
+
+#[tokio::test]
+async fn a_member_that_returns_at_a_new_address_keeps_its_keys() {
+    for policy in [BalanceParams::RingHash, BalanceParams::Maglev, BalanceParams::JumpHash] {
+        let mut mesh = Mesh::start(hashed(policy), vec![named("a", 1), named("b", 2), named("c", 3)]).await;
+        let expected: Vec<String> = owners(&mesh).iter().map(|port| port.replace('1', "9")).collect();
+        mesh.now_has(vec![named("a", 9), named("b", 2), named("c", 3)]);
+        assert_eq!(owners(&mesh), expected, "{:?}", hashed(policy).balance);
+    }
+}
+
+#[tokio::test]
+async fn keys_go_by_address_while_a_member_of_an_earlier_release_runs() {
+    let service = || hashed(BalanceParams::RingHash);
+    let by_address = owners(&Mesh::start(service(), vec![usual(1), usual(2)]).await);
+    let with = |other: Member| vec![named("a", 1), named("b", 2), other];
+    let caller = || member(7, Routable::Yes, facts("web", 7));
+    let mut mesh = Mesh::start(service(), with(caller())).await;
+    assert_eq!(owners(&mesh), by_address);
+    mesh.now_has(with(Member { state: MemberState::Left, ..caller() }));
+    let by_node = owners(&mesh);
+    assert_ne!(by_node, by_address);
+    mesh.now_has(with(Member { facts: None, ..caller() }));
+    assert_eq!(owners(&mesh), by_node);
+}
+
+#[tokio::test]
+async fn an_affinity_cookie_follows_its_member_and_one_by_address_stays_valid() {
+    let mut mesh = Mesh::start(of_mesh("api"), vec![named("a", 1), named("b", 2)]).await;
+    let cookie = mesh.cluster().endpoints[0].session;
+    mesh.now_has(vec![named("a", 9), named("b", 2)]);
+    let find = |session| mesh.cluster().find_session(SelectionId::ALL, session, Mono::ZERO);
+    assert_eq!(mesh.addresses(), ["10.0.0.1:2", "10.0.0.1:9"]);
+    assert_eq!((find(cookie), find(SessionId::of("10.0.0.1:2"))), (Some(1), Some(0)));
 }

@@ -99,7 +99,7 @@ pub trait Candidate {
     fn in_flight(&self) -> u32;
     /// Cost of one more request at `now`, in seconds: latency times requests in flight, including the new one.
     fn cost(&self, now: Mono) -> f32;
-    /// Hash ring key, stable across processes and reloads (the address).
+    /// Hash ring key, stable across processes and reloads (the node name, or the address).
     fn hash_identity(&self) -> &str;
     /// Slow start factor at `now`, above 0 and at most 1: the share of its usual traffic that the endpoint gets.
     /// Policies that compare costs divide by it; the others skip some of its turns.
