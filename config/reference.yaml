@@ -306,7 +306,7 @@ services: # destinations of routes; default: none. With `mesh`, only services wi
       # With `mesh`, expected identity of the endpoints; default: this service. Can be in another trust domain:
       # identity: spiffe://other.mesh/service/payments
       server_name: payments.example.com # SNI, and expected name in the certificate. Default: the name under `dns`; example
-      ca_file: /etc/ssl/payments-ca.pem # trusted CA certificates, PEM. Default: the trust store of the system
+      ca_file: /etc/ssl/payments-ca.pem # trusted CAs, or the server's own certificate; PEM. Default: the trust store of the system
       cert_file: /etc/outrigger/client.pem # PEM, the certificate first. Required for `mutual`; example
       key_file: /etc/outrigger/client.key # PEM; other users must not be able to change it. Required for `mutual`; example
       min_version: tls1.2 # or tls1.3

@@ -1,6 +1,8 @@
 //! TLS to services outside of the mesh: trusted roots, client certificate, oldest TLS version. Only creates
 //! configurations. `mesh.rs` has the TLS within the mesh.
 
+mod verifier;
+
 use std::{
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
@@ -8,11 +10,12 @@ use std::{
 
 use ::aws_lc_rs::digest::{Context, SHA256};
 use rustls::{
-    ClientConfig, RootCertStore,
+    ClientConfig,
     crypto::aws_lc_rs,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName},
 };
 
+use self::verifier::Verifier;
 use super::{
     Alpn, TlsVersion,
     bounded_file::{self, FileError, Readers},
@@ -113,7 +116,8 @@ pub fn client_config(
     let builder = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(params.min_version.accepted_versions())
         .map_err(ExternalTlsError::Versions)?
-        .with_root_certificates(roots);
+        .dangerous()
+        .with_custom_certificate_verifier(roots);
     let mut config = match &params.client {
         None => builder.with_no_client_auth(),
         Some(ClientFiles { certificate, key }) => {
@@ -181,15 +185,15 @@ fn fingerprint(params: &ExternalTlsParams) -> Result<u64, FileError> {
 }
 
 /// Failures are not cached, so that installing the roots does not require a restart.
-fn system_roots() -> Result<Arc<RootCertStore>, ExternalTlsError> {
-    static LOADED: OnceLock<Arc<RootCertStore>> = OnceLock::new();
+fn system_roots() -> Result<Arc<Verifier>, ExternalTlsError> {
+    static LOADED: OnceLock<Arc<Verifier>> = OnceLock::new();
     if let Some(roots) = LOADED.get() {
         return Ok(Arc::clone(roots));
     }
     let found = rustls_native_certs::load_native_certs();
-    let mut roots = RootCertStore::empty();
+    let mut roots = Verifier::empty();
     // Roots that cannot be parsed are skipped.
-    let (_, ignored) = roots.add_parsable_certificates(found.certs);
+    let ignored = found.certs.into_iter().filter_map(|certificate| roots.add(certificate).err()).count();
     if roots.is_empty() {
         let reason = found.errors.first().map_or_else(|| format!("{ignored} unusable"), ToString::to_string);
         return Err(ExternalTlsError::NoSystemRoots(reason));
@@ -197,8 +201,8 @@ fn system_roots() -> Result<Arc<RootCertStore>, ExternalTlsError> {
     Ok(Arc::clone(LOADED.get_or_init(|| Arc::new(roots))))
 }
 
-fn read_roots(path: &Path) -> Result<RootCertStore, ExternalTlsError> {
-    let mut roots = RootCertStore::empty();
+fn read_roots(path: &Path) -> Result<Verifier, ExternalTlsError> {
+    let mut roots = Verifier::empty();
     for certificate in read_certificates(path)? {
         // The operator chose each of these certificates, so an unusable one is an error.
         roots.add(certificate).map_err(|error| malformed(path, CERTIFICATE, &error))?;
