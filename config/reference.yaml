@@ -123,6 +123,7 @@ defaults: # inherited by all routes and services that do not set these keys
 
 # Precedence: the most specific host, then exact path, regular expression, longest prefix, most conditions, and order in
 # this file. `outrigger check --routes FILE` prints the order. Without a matching route: reply 404.
+# `path_prefix: /` is a prefix, too: it wins over routes without a path. `check` warns about a route that another hides.
 routes: # default: none
   - name: api # default: `<service>-<position in the list>`; a label of metrics, so it should be stable
     match: # all conditions must match; missing conditions always match

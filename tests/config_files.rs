@@ -65,6 +65,38 @@ fn redirected_connections_have_long_default_timeouts_that_can_be_overridden() {
 }
 
 #[test]
+fn a_route_that_the_root_prefix_hides_gets_a_warning_whose_remedy_works() {
+    let file = |path: &str| {
+        with(&format!(
+            "services: {{ api: {{ endpoints: [127.0.0.1:9000] }} }}
+routes:
+  - {{ name: all, service: api, match: {{ path_prefix: / }} }}
+  - {{ service: api, match: {{ {path} headers: [{{ name: x-canary, exact: \"1\" }}] }} }}"
+        ))
+    };
+    assert_eq!(findings_of(&file("")), ["OR310 7:5"]);
+    let text = parse(&file("")).unwrap().1.render_text(Style::Plain);
+    assert!(text.contains("add `path_prefix: /` to this route, or remove it from route `all`"), "{text}");
+    valid(&file("path_prefix: /,"));
+}
+
+#[test]
+fn a_tcp_route_without_a_server_name_of_its_own_gets_a_warning() {
+    let text = with(
+        "services: { db: { protocol: tcp, endpoints: [127.0.0.1:5432] } }
+listeners:
+  tcp:
+    - name: db
+      address: 127.0.0.1:15432
+      routes:
+        - { sni: [a.test, \"*.test\"], service: db }
+        - { sni: [a.test, b.test], service: db }
+        - { sni: [a.test], service: db }",
+    );
+    assert_eq!(findings_of(&text), ["OR310 12:11"]);
+}
+
+#[test]
 fn the_example_of_a_shop_parses_without_warnings() {
     assert_eq!(valid(include_str!("../examples/shop.yaml")).directory.routes.len(), 2);
 }

@@ -164,8 +164,10 @@ codes! {
         characters. They look alike, but YAML treats them as letters: `“secret”` is two letters longer than \
         `secret`. Use the ordinary character, or put the whole value between `\"` if the character is \
         intended.";
-    SHADOWED = "OR310", "No request can reach this route: an earlier route with the same precedence matches \
-        all of its requests. Delete one of them, or make the match of this route narrower.";
+    SHADOWED = "OR310", "No request can reach this route: another one has precedence and matches all of its \
+        requests. The path counts before other conditions: a route with `path_prefix: /` wins over every route \
+        without a path, so give both the same kind of path. Among equals the earlier route wins, so put the \
+        narrower one first. `outrigger check --routes` prints the order.";
     EMPTY_SUBSET = "OR311", "A route selects endpoints with tags that no endpoint of the service has. Its \
         requests fail, or go to any endpoint if the service has `subset_fallback: any`. Correct the tags of \
         the route or of the endpoints.";

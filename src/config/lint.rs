@@ -1,5 +1,9 @@
 //! Warnings about valid settings that are probably mistakes.
 
+use std::mem::discriminant;
+
+use rustc_hash::FxHashSet;
+
 use super::{
     codes,
     report::{Finding, Report, warning},
@@ -7,7 +11,8 @@ use super::{
     span::Span,
     tree::{Content, Kind, Node},
 };
-use outrigger_policy::route::shadowed;
+use outrigger_policy::route::{HostPattern, PathPattern, RouteParams, shadowed};
+use outrigger_snapshot::listeners::ServerNameRoute;
 
 /// Warns about unquoted scalars that YAML 1.1 parsers read differently.
 pub(super) fn yaml_words(node: &Node, report: &mut Report) {
@@ -61,20 +66,58 @@ fn is_octal(text: &str) -> bool {
 
 /// Warns about routes that no request can reach.
 pub(super) fn shadowed_routes(routes: &Routes, report: &mut Report) {
-    for (route, winner_index) in shadowed(routes.params.iter().map(|route| &route.matcher)) {
-        let (Some(span), Some(winner_span), Some(winner)) =
-            (routes.spans.get(route), routes.spans.get(winner_index), routes.params.get(winner_index))
-        else {
-            continue;
-        };
-        shadowed_route(*span, &winner.name, *winner_span).add_to(report);
+    let route_at = |index: usize| Some((routes.params.get(index)?, *routes.spans.get(index)?));
+    for (route, winner) in shadowed(routes.params.iter().map(|route| &route.matcher)) {
+        if let (Some(route), Some(winner)) = (route_at(route), route_at(winner)) {
+            shadowed_route(route, winner).add_to(report);
+        }
     }
 }
 
-/// Returns the finding for the route at `span`, whose requests are all matched by `winner` at `winner_span`.
-pub(super) fn shadowed_route(span: Span, winner: &str, winner_span: Span) -> Finding {
-    warning(codes::SHADOWED, span, "route can never match")
-        .label(format!("route `{winner}` matches all of its requests"))
-        .related(winner_span, "this route has the same precedence and comes first")
-        .help("delete one of the two routes, or make this match narrower")
+/// Returns the finding for `route`, whose requests are all matched by `winner`.
+pub(super) fn shadowed_route(
+    (route, span): (&RouteParams, Span),
+    (winner, winner_span): (&RouteParams, Span),
+) -> Finding {
+    let name = &winner.name;
+    let finding = warning(codes::SHADOWED, span, "route can never match")
+        .label(format!("route `{name}` matches all of its requests"));
+    if discriminant(&route.matcher.path) == discriminant(&winner.matcher.path) {
+        return finding
+            .related(winner_span, "this route has the same precedence and comes first")
+            .help(REORDER_HELP);
+    }
+    let finding = finding
+        .related(winner_span, "the path of this route has precedence, whatever the other conditions are");
+    finding.help(match (&route.matcher.path, &winner.matcher.path) {
+        (PathPattern::Any, PathPattern::Prefix(_)) => {
+            format!("add `path_prefix: /` to this route, or remove it from route `{name}`")
+        }
+        (PathPattern::Any | PathPattern::Prefix(_), _) => {
+            format!("use `path_prefix` in route `{name}`, or `path_regex` in this route and move it before that one")
+        }
+        (PathPattern::Exact(_) | PathPattern::Regex(_), _) => "use `path` in this route, or delete it".to_owned(),
+    })
 }
+
+/// Warns about routes of a TCP listener whose server names all belong to earlier ones. `nodes` are their sources.
+pub(super) fn shadowed_server_names(routes: &[ServerNameRoute], nodes: &[Node], report: &mut Report) {
+    let mut known = FxHashSet::default();
+    for (route, node) in routes.iter().zip(nodes) {
+        let before = known.len();
+        known.extend(route.names.iter().map(|pattern| match pattern {
+            // A suffix starts with a dot, and a name does not.
+            HostPattern::Exact(text) | HostPattern::Suffix(text) => text,
+        }));
+        if known.len() == before {
+            warning(codes::SHADOWED, node.span, "route can never match")
+                .label("earlier routes have all of its server names")
+                .help("delete this route, or remove its names from the others")
+                .add_to(report);
+        }
+    }
+}
+
+/// The remedy if the order of two routes decides.
+pub(super) const REORDER_HELP: &str =
+    "move this route before the other one if it is narrower; else delete one of the two, or add a condition";

@@ -89,7 +89,7 @@ impl Base {
             let route_nodes = self.root().get("routes").map_or(&[][..], Node::items);
             let by = by.and_then(|by| Some((file_routes.get(by)?, route_nodes.get(by)?.span)));
             if let (Some(candidate), Some((winner, span))) = (stored.get(&*route.name), by) {
-                lint::shadowed_route(candidate.span(), &winner.name, span).add_to(report);
+                lint::shadowed_route((route, candidate.span()), (winner, span)).add_to(report);
             }
         }
     }
@@ -171,8 +171,8 @@ impl Base {
             }
         }
         finding.secondary = secondary;
-        if finding.code == codes::SHADOWED_RULE || finding.code == codes::SHADOWED {
-            // The author of a shared entry cannot delete the route or rule in the file.
+        if finding.code == codes::SHADOWED_RULE || finding.help.as_deref() == Some(lint::REORDER_HELP) {
+            // The author of a shared entry cannot move or delete the route or rule in the file.
             finding.help = None;
         }
         finding

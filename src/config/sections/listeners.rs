@@ -16,6 +16,7 @@ use crate::{
     fields::{Fields, list},
     form,
     keys::{OptionalMapping, keys},
+    lint,
     report::{Report, error},
     show::{json_list, put},
     span::Span,
@@ -309,6 +310,9 @@ fn tcp_listener(
         max_connections: common.max_connections,
     };
     let is_complete = TCP_LISTENER.fill(&mut listener, &fields, report);
+    if is_complete.is_some() {
+        lint::shadowed_server_names(&listener.routes, node.get("routes").map_or(&[], Node::items), report);
+    }
     let in_routes =
         node.get("routes").into_iter().flat_map(Node::items).filter_map(|route| route.get("service"));
     forwards.extend(in_routes.chain(fields.get("service")).filter_map(|node| {

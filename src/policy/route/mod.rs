@@ -5,6 +5,7 @@
 
 mod action;
 mod conditions;
+mod cover;
 mod host;
 mod key_lengths;
 mod pattern;

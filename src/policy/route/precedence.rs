@@ -81,7 +81,7 @@ fn host_rank(host: Option<&HostPattern>) -> HostRank {
     }
 }
 
-fn rank_below_host(matcher: &RouteMatch) -> RankBelowHost {
+pub(super) fn rank_below_host(matcher: &RouteMatch) -> RankBelowHost {
     let (class, length, text) = match &matcher.path {
         PathPattern::Exact(path) => (0, 0, path.clone()),
         // Several regexes may match one path, so their text must not affect the order.

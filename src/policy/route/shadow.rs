@@ -1,90 +1,121 @@
 //! Finds shadowed routes: routes that can never match, because another one takes all their requests. Routes are indexed
-//! by what two such routes have in common, so the cost grows linearly with their number.
+//! by what two such routes have in common, so the cost grows linearly with their number. `cover` compares two of them.
 
-use std::{cmp::Reverse, collections::BTreeSet};
+use std::{collections::BTreeSet, hash::BuildHasher};
 
-use http::Method;
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxBuildHasher, FxHashMap};
 
-use super::{HostPattern, PathPattern, RouteMatch, ValueMatch, host::normalise_host, prefix::prefix_key};
+use super::{
+    HostPattern, PathPattern, RouteMatch, ValueMatch, cover, host::normalise_host,
+    precedence::rank_below_host, prefix::prefix_key,
+};
 
 /// Routes, indexed by what a route must share with another one to shadow it.
 #[derive(Debug, Default)]
 pub struct ShadowIndex {
-    routes: Vec<RouteSummary>,
-    /// Indices in `routes`, ascending. A route with several hosts is listed under each.
-    by_conditions: FxHashMap<RouteConditions, FxHashMap<Host, Vec<usize>>>,
+    routes: Vec<RouteMatch>,
+    /// Indices in `routes`, ascending, by a hash of host, path and one condition. A collision only adds a candidate.
+    by_key: FxHashMap<u64, Vec<usize>>,
+    /// Lengths of the texts in [`PathKey::Below`].
+    stem_lengths: BTreeSet<usize>,
 }
 
-/// Conditions of a route other than host and method. A route can shadow another only if these are equal: with more
-/// conditions it does not take all requests, with fewer it has a lower precedence.
-#[derive(Debug, PartialEq, Eq, Hash)]
-struct RouteConditions {
-    path: (u8, Box<str>),
-    headers: BTreeSet<MatchCondition>,
-    query: BTreeSet<MatchCondition>,
-}
-
-/// Name of a field or parameter, kind of condition, and its text.
-type MatchCondition = (Box<str>, u8, Box<str>);
-
-/// Kind of a host pattern, and its text.
+/// Kind of a host pattern, and its text. A route can shadow another only with the same patterns: a wider one has a
+/// lower precedence.
 type Host = (u8, Box<str>);
 
-/// The remaining properties of a route that matter here.
-#[derive(Debug)]
-struct RouteSummary {
-    rank: Rank,
-    hosts: BTreeSet<Host>,
-    methods: Vec<Method>,
+#[derive(Clone, Copy, Debug, Hash)]
+enum PathKey<'a> {
+    Exact(&'a str),
+    Regex(&'a str),
+    /// A regex for all paths below this text.
+    Below(&'a str),
+    Prefix(&'a str),
+    Any,
 }
 
-/// Precedence among routes of the same path: most headers, most query parameters, methods given.
-type Rank = (Reverse<usize>, Reverse<usize>, bool);
+/// A condition on a header or a query parameter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct ConditionKey<'a> {
+    is_header: bool,
+    name: &'a str,
+    /// Kind and text; `None` stands for every condition on this name that several values meet.
+    value: Option<(u8, &'a str)>,
+}
 
 impl ShadowIndex {
     /// Indexes `routes`, which must be in file order.
     pub fn new<'r>(routes: impl IntoIterator<Item = &'r RouteMatch>) -> Self {
-        let mut shadows = Self::default();
-        for (index, route) in routes.into_iter().enumerate() {
-            let summary = RouteSummary::of(route);
-            let by_host = shadows.by_conditions.entry(RouteConditions::of(route)).or_default();
-            for host in &summary.hosts {
-                by_host.entry(host.clone()).or_default().push(index);
-            }
-            shadows.routes.push(summary);
+        let routes: Vec<RouteMatch> = routes.into_iter().cloned().collect();
+        let mut uses: FxHashMap<ConditionKey<'_>, usize> = FxHashMap::default();
+        for condition in routes.iter().flat_map(conditions) {
+            *uses.entry(condition).or_default() += 1;
         }
-        shadows
+        let (mut by_key, mut stem_lengths) = (FxHashMap::<u64, Vec<usize>>::default(), BTreeSet::new());
+        for (index, route) in routes.iter().enumerate() {
+            let path = path_key(&route.path);
+            if let PathKey::Below(stem) = path {
+                stem_lengths.insert(stem.len());
+            }
+            // A shadowed route implies all conditions, so one is enough to find this route; the rarest is the fastest.
+            let rarest = conditions(route).min_by_key(|condition| uses.get(condition));
+            let by_name = rarest.filter(|condition| !matches!(condition.value, Some((EXACT, _))));
+            for host in hosts(route) {
+                by_key.entry(key(&host, path, rarest)).or_default().push(index);
+                if let Some(condition) = by_name {
+                    let listed = by_key.entry(key(&host, path, Some(condition.any_value()))).or_default();
+                    listed.extend((listed.len() < MAX_BY_NAME).then_some(index));
+                }
+            }
+        }
+        Self { routes, by_key, stem_lengths }
     }
 
     /// Returns the first route that shadows `route`, which has the index `index`. Routes for which `is_present` returns
     /// false are ignored.
     ///
-    /// There are no false positives, but not every shadowed route is found: only routes of the same path are compared,
-    /// and their hosts and conditions as text. Overlapping regexes are not detected, nor routes that are shadowed by
-    /// several others together.
+    /// There are no false positives, but not every shadowed route is found: regexes are only understood in their
+    /// simplest forms, and routes that are shadowed by several others together are not detected.
     pub fn shadowed_by(
         &self,
         route: &RouteMatch,
         index: usize,
         is_present: impl Fn(usize) -> bool,
     ) -> Option<usize> {
-        let summary = RouteSummary::of(route);
-        let mut candidates = self.candidates(route, &summary).iter().copied();
-        candidates.find(|&by| {
-            by != index
-                && is_present(by)
-                && self.routes.get(by).is_some_and(|wide| wide.shadows(by, &summary, index))
-        })
+        let own_hosts = hosts(route);
+        let shadows = |by: usize, wide: &RouteMatch| {
+            cover::covers(wide, route)
+                && (rank_below_host(wide), by) < (rank_below_host(route), index)
+                && own_hosts.is_subset(&hosts(wide))
+        };
+        let first = |candidates: &[usize]| {
+            let mut present = candidates.iter().copied().filter(|&by| by != index && is_present(by));
+            present.find(|&by| self.routes.get(by).is_some_and(|wide| shadows(by, wide)))
+        };
+        self.candidates(route).into_iter().filter_map(first).min()
     }
 
-    /// Returns the routes with the same conditions that share one host with `route`; for speed, the host with the
-    /// fewest routes.
-    fn candidates(&self, route: &RouteMatch, summary: &RouteSummary) -> &[usize] {
-        let Some(by_host) = self.by_conditions.get(&RouteConditions::of(route)) else { return &[] };
+    /// Returns lists of the routes that may shadow `route` at one of its hosts; for speed, the host with the fewest.
+    fn candidates(&self, route: &RouteMatch) -> Vec<&[usize]> {
+        let mut paths = vec![path_key(&route.path)];
+        match &route.path {
+            PathPattern::Any => paths.push(PathKey::Prefix("")),
+            PathPattern::Regex(regex) => paths.extend(cover::literal(regex).map(PathKey::Exact)),
+            PathPattern::Exact(_) | PathPattern::Prefix(_) => {}
+        }
+        // `/` for the regex of all paths but `*`.
+        let start = Some(cover::start(&route.path)).filter(|start| !start.is_empty()).unwrap_or("/");
+        paths.extend(self.stem_lengths.iter().filter_map(|length| start.get(..*length)).map(PathKey::Below));
+        let implied = conditions(route).flat_map(|condition| [Some(condition), Some(condition.any_value())]);
+        let implied: Vec<_> = implied.chain([None]).collect();
+        let of_host = |host: &Host| {
+            let keys =
+                paths.iter().flat_map(|path| implied.iter().map(|condition| key(host, *path, *condition)));
+            keys.filter_map(|key| self.by_key.get(&key)).map(Vec::as_slice).collect::<Vec<_>>()
+        };
         // A route that lacks one of the hosts does not take all requests.
-        let of_hosts = summary.hosts.iter().map(|host| by_host.get(host).map_or(&[][..], Vec::as_slice));
-        of_hosts.min_by_key(|indices| indices.len()).unwrap_or_default()
+        let count = |lists: &Vec<&[usize]>| lists.iter().map(|list| list.len()).sum::<usize>();
+        hosts(route).iter().map(of_host).min_by_key(count).unwrap_or_default()
     }
 }
 
@@ -96,60 +127,55 @@ pub fn shadowed<'r>(routes: impl IntoIterator<Item = &'r RouteMatch> + Clone) ->
     routes.filter_map(|(index, route)| Some((index, shadows.shadowed_by(route, index, |_| true)?))).collect()
 }
 
-impl RouteSummary {
-    fn of(route: &RouteMatch) -> Self {
-        let rank = (Reverse(route.headers.len()), Reverse(route.query.len()), route.methods.is_empty());
-        let mut hosts: BTreeSet<Host> = route.hosts.iter().map(host).collect();
-        if hosts.is_empty() {
-            // A route without hosts does not shadow one with hosts, because it has a lower precedence.
-            hosts.insert((2, "".into()));
-        }
-        Self { rank, hosts, methods: route.methods.clone() }
-    }
-
-    /// Whether this route, at index `index`, has precedence over `narrow`, at index `other`, and matches all its
-    /// requests. Both must have the same conditions.
-    fn shadows(&self, index: usize, narrow: &Self, other: usize) -> bool {
-        let methods_cover = self.methods.is_empty()
-            || (!narrow.methods.is_empty()
-                && narrow.methods.iter().all(|method| self.methods.contains(method)));
-        (self.rank, index) < (narrow.rank, other) && methods_cover && narrow.hosts.is_subset(&self.hosts)
+impl ConditionKey<'_> {
+    fn any_value(self) -> Self {
+        Self { value: None, ..self }
     }
 }
 
-impl RouteConditions {
-    fn of(route: &RouteMatch) -> Self {
-        let (kind, path) = match &route.path {
-            PathPattern::Exact(path) => (0, path.as_str()),
-            PathPattern::Regex(regex) => (1, regex.as_str()),
-            PathPattern::Prefix(prefix) => (2, prefix_key(prefix)),
-            PathPattern::Any => (3, ""),
-        };
-        Self {
-            path: (kind, path.into()),
-            headers: route.headers.iter().map(|field| condition(field.name.as_str(), &field.value)).collect(),
-            query: route.query.iter().map(|field| condition(&field.name, &field.value)).collect(),
-        }
-    }
+fn key(host: &Host, path: PathKey<'_>, condition: Option<ConditionKey<'_>>) -> u64 {
+    FxBuildHasher.hash_one((host, path, condition))
 }
 
-fn host(pattern: &HostPattern) -> Host {
-    match pattern {
+fn hosts(route: &RouteMatch) -> BTreeSet<Host> {
+    let host = |pattern: &HostPattern| match pattern {
         HostPattern::Exact(name) => (0, normalise_host(name).into()),
         HostPattern::Suffix(suffix) => (1, normalise_host(suffix).into()),
+    };
+    route.hosts.iter().map(host).chain(route.hosts.is_empty().then(|| (2, "".into()))).collect()
+}
+
+fn path_key(path: &PathPattern) -> PathKey<'_> {
+    match path {
+        PathPattern::Exact(path) => PathKey::Exact(path),
+        PathPattern::Regex(regex) => {
+            cover::stem(regex).map_or(PathKey::Regex(regex.as_str()), PathKey::Below)
+        }
+        PathPattern::Prefix(prefix) => PathKey::Prefix(prefix_key(prefix)),
+        PathPattern::Any => PathKey::Any,
     }
 }
 
-fn condition(name: &str, value: &ValueMatch) -> MatchCondition {
-    let (kind, text) = match value {
-        ValueMatch::Exact(text) => (0, text.as_str()),
-        ValueMatch::Prefix(text) => (1, text.as_str()),
-        ValueMatch::Regex(regex) => (2, regex.as_str()),
-        ValueMatch::Present(true) => (3, ""),
-        ValueMatch::Present(false) => (4, ""),
-    };
-    (name.into(), kind, text.into())
+fn conditions(route: &RouteMatch) -> impl Iterator<Item = ConditionKey<'_>> {
+    let headers = route.headers.iter().map(|field| (true, field.name.as_str(), &field.value));
+    let query = route.query.iter().map(|field| (false, field.name.as_str(), &field.value));
+    headers.chain(query).map(|(is_header, name, value)| {
+        let value = match value {
+            ValueMatch::Exact(text) => (EXACT, text.as_str()),
+            ValueMatch::Prefix(text) => (1, text.as_str()),
+            ValueMatch::Regex(regex) => (2, regex.as_str()),
+            ValueMatch::Present(true) => (3, ""),
+            ValueMatch::Present(false) => (4, ""),
+        };
+        ConditionKey { is_header, name, value: Some(value) }
+    })
 }
+
+/// Kind of [`ValueMatch::Exact`] in a [`ConditionKey`].
+const EXACT: u8 = 0;
+/// Most routes of one host and path whose conditions on one name are compared with different ones. Without a limit,
+/// thousands of tenants with a prefix each would take quadratic time.
+const MAX_BY_NAME: usize = 64;
 
 #[cfg(test)]
 mod tests {
@@ -161,7 +187,7 @@ mod tests {
     /// Returns the maximum number of pairs that are compared to check all routes.
     fn compared(routes: &[RouteMatch]) -> usize {
         let shadows = ShadowIndex::new(routes);
-        routes.iter().map(|route| shadows.candidates(route, &RouteSummary::of(route)).len()).sum()
+        routes.iter().map(|route| shadows.candidates(route).concat().len()).sum()
     }
 
     fn on(host: &str) -> RouteMatch {

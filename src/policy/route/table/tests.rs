@@ -208,6 +208,56 @@ fn a_route_is_shadowed_by_an_earlier_one_that_takes_all_its_requests() {
     assert_eq!(shadowed(&routes), [(1, 0), (4, 3), (8, 7)]);
 }
 
+#[test]
+fn a_route_is_shadowed_by_a_path_that_has_precedence_and_includes_its_own() {
+    let whole = |text: &str| regex(&format!("^(?:{text})$"));
+    for (wide, narrow, is_shadowed) in [
+        (prefix("/"), PathPattern::Any, true),
+        (whole(".*"), PathPattern::Any, true),
+        (whole("^/.*$"), prefix("/a"), true),
+        (whole("/a.*"), prefix("/ab"), true),
+        (whole("/a(/.*)?"), prefix("/a/"), true),
+        (whole("/a/.*"), prefix("/a/b"), true),
+        (exact("/a"), whole("/a"), true),
+        (prefix("/"), prefix("/a"), false),
+        (prefix("/a"), PathPattern::Any, false),
+        (whole(".*"), exact("/a"), false),
+        (whole("/a/.*"), prefix("/a"), false),
+        (whole("/a(/.*)?"), prefix("/ab"), false),
+        // `OPTIONS *` is left.
+        (whole("/.*"), PathPattern::Any, false),
+    ] {
+        let routes = [RouteMatch { headers: vec![has("h")], ..on(&[], narrow) }, on(&[], wide)];
+        assert_eq!(shadowed(&routes).contains(&(0, 1)), is_shadowed, "{routes:?}");
+    }
+    for (later, is_shadowed) in [("/a/[0-9]+", true), ("/a/?b", false), ("/a/b|/c", false), ("/a/*", false)] {
+        let routes = [on(&[], whole("/a/.*")), on(&[], whole(later))];
+        assert_eq!(shadowed(&routes).contains(&(1, 0)), is_shadowed, "{later}");
+    }
+}
+
+#[test]
+fn a_route_is_shadowed_by_an_earlier_one_with_a_weaker_condition() {
+    let (is, starts) =
+        (|text: &str| ValueMatch::Exact(text.into()), |text: &str| ValueMatch::Prefix(text.into()));
+    let with =
+        |value| RouteMatch { headers: vec![HeaderMatch { value, ..has("h") }], ..RouteMatch::default() };
+    for (first, second, is_shadowed) in [
+        (ValueMatch::Present(true), is("v1"), true),
+        (ValueMatch::Present(true), starts("v"), true),
+        (starts("v"), is("v1"), true),
+        (starts("v"), starts("v1"), true),
+        (ValueMatch::Regex(Regex::new("^v[0-9]$").unwrap().into()), is("v1"), true),
+        (is("v1"), ValueMatch::Present(true), false),
+        (starts("v1"), starts("v"), false),
+        (ValueMatch::Present(false), is("v1"), false),
+        (ValueMatch::Present(true), ValueMatch::Present(false), false),
+    ] {
+        let routes = [with(first), with(second)];
+        assert_eq!(shadowed(&routes), if is_shadowed { vec![(1, 0)] } else { vec![] }, "{routes:?}");
+    }
+}
+
 /// Reference implementation of [`RouteTable::find`]: the first match in `precedence`, tried one by one.
 fn find_by_definition(
     routes: &[Arc<RouteParams>],
@@ -261,7 +311,11 @@ fn random_match(rng: &mut fastrand::Rng) -> RouteMatch {
         0 => PathPattern::Any,
         1 => PathPattern::Exact(random_path(rng)),
         2 => PathPattern::Prefix(random_path(rng)),
-        _ => regex(["^/a.*$", "^/.*b$", "^/[ab]+/?$"][rng.usize(0..3)]),
+        _ => {
+            let texts =
+                ["^/a.*$", "^/.*b$", "^/[ab]+/?$", "^/a(/.*)?$", "^/a/.*$", "^/.*$", "^/ab?$", "^/a$"];
+            regex(texts[rng.usize(0..texts.len())])
+        }
     };
     let mut matcher = RouteMatch { hosts, path, ..RouteMatch::default() };
     if rng.bool() {

@@ -1,0 +1,113 @@
+//! Decides whether one route matches every request of another. In doubt it does not. Hosts and precedence are left to
+//! `shadow`.
+
+use http::{Method, header};
+use regex::Regex;
+
+use super::{
+    PathPattern, RouteMatch, ValueMatch,
+    conditions::value_matches,
+    prefix::{prefix_key, strip_path_prefix},
+};
+
+/// Whether `wide` matches every request that `narrow` matches, apart from their hosts.
+pub(super) fn covers(wide: &RouteMatch, narrow: &RouteMatch) -> bool {
+    let covers_methods = wide.methods.is_empty()
+        || (!narrow.methods.is_empty() && narrow.methods.iter().all(|method| wide.methods.contains(method)));
+    let covers_headers = wide.headers.iter().all(|wanted| {
+        let mut given = narrow.headers.iter().filter(|given| given.name == wanted.name);
+        // An exact host is normalised before it is compared, so its text says nothing about the value.
+        let is_host = wanted.name == header::HOST;
+        given.any(
+            |given| if is_host { given.value == wanted.value } else { implies(&given.value, &wanted.value) },
+        )
+    });
+    let covers_query = wide.query.iter().all(|wanted| {
+        narrow.query.iter().any(|given| given.name == wanted.name && implies(&given.value, &wanted.value))
+    });
+    covers_methods && covers_headers && covers_query && covers_path(&wide.path, narrow)
+}
+
+/// Returns a text with which all paths of `path` start; it may be empty.
+pub(super) fn start(path: &PathPattern) -> &str {
+    match path {
+        PathPattern::Any => "",
+        PathPattern::Exact(path) => path,
+        PathPattern::Prefix(prefix) => prefix_key(prefix),
+        PathPattern::Regex(regex) => {
+            let Some(text) = unanchored(regex).filter(|text| !text.contains('|')) else { return "" };
+            let (plain, rest) = text.split_at(text.bytes().take_while(|byte| is_plain(*byte)).count());
+            let is_last_optional = rest.starts_with(['?', '*', '{', '+']);
+            &plain[..plain.len().saturating_sub(usize::from(is_last_optional))]
+        }
+    }
+}
+
+/// Returns the only text that `regex` matches, if it is written as one.
+pub(super) fn literal(regex: &Regex) -> Option<&str> {
+    unanchored(regex).filter(|text| text.bytes().all(is_plain))
+}
+
+/// Returns `/api` for `/api.*` and `/api(/.*)?`.
+pub(super) fn stem(regex: &Regex) -> Option<&str> {
+    let text = unanchored(regex)?;
+    let stem = text.strip_suffix(ANY_TEXT).or_else(|| text.strip_suffix(ANY_SEGMENTS))?;
+    stem.bytes().all(is_plain).then_some(stem)
+}
+
+fn covers_path(wide: &PathPattern, narrow: &RouteMatch) -> bool {
+    match (wide, &narrow.path) {
+        (PathPattern::Any, _) => true,
+        (PathPattern::Prefix(wide), PathPattern::Prefix(narrow)) => prefix_key(wide) == prefix_key(narrow),
+        (PathPattern::Prefix(wide), _) => prefix_key(wide).is_empty(),
+        (PathPattern::Exact(wide), PathPattern::Regex(regex)) => literal(regex) == Some(wide),
+        (PathPattern::Regex(regex), _) if *wide != narrow.path => regex_covers(regex, narrow),
+        (PathPattern::Exact(_) | PathPattern::Regex(_), path) => wide == path,
+    }
+}
+
+fn regex_covers(regex: &Regex, narrow: &RouteMatch) -> bool {
+    let Some(stem) = stem(regex) else { return false };
+    // Only `OPTIONS *` has a path without a slash.
+    let has_slash = !narrow.methods.is_empty() && !narrow.methods.contains(&Method::OPTIONS);
+    let start = match start(&narrow.path) {
+        "" if has_slash => "/",
+        start => start,
+    };
+    if unanchored(regex).is_some_and(|text| text.ends_with(ANY_TEXT)) {
+        return start.starts_with(stem);
+    }
+    // `/api` as a prefix ends with its segment; the start of a regex need not.
+    let is_prefix = matches!(narrow.path, PathPattern::Prefix(_));
+    !stem.ends_with('/') && strip_path_prefix(start, stem).is_some_and(|rest| is_prefix || !rest.is_empty())
+}
+
+/// Whether every value that meets `given` meets `wanted`.
+fn implies(given: &ValueMatch, wanted: &ValueMatch) -> bool {
+    match (given, wanted) {
+        (ValueMatch::Exact(text), _) => value_matches(wanted, text.as_bytes()),
+        (ValueMatch::Prefix(given), ValueMatch::Prefix(wanted)) => given.starts_with(wanted),
+        (ValueMatch::Prefix(_) | ValueMatch::Regex(_), ValueMatch::Present(true)) => true,
+        (ValueMatch::Prefix(_) | ValueMatch::Regex(_) | ValueMatch::Present(_), _) => given == wanted,
+    }
+}
+
+/// Returns the text of `regex` between its anchors; `None` without them.
+fn unanchored(regex: &Regex) -> Option<&str> {
+    let text = regex.as_str().strip_prefix('^')?.strip_suffix('$')?;
+    // The configuration adds a group and anchors to what the user wrote, which may have anchors of its own.
+    let Some(text) = text.strip_prefix("(?:").and_then(|text| text.strip_suffix(')')) else {
+        return Some(text);
+    };
+    let text = text.strip_prefix('^').unwrap_or(text);
+    Some(text.strip_suffix('$').unwrap_or(text))
+}
+
+/// Whether the byte stands for itself in a regex.
+fn is_plain(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'/' | b'-' | b'_')
+}
+
+/// Matches every rest of a path, since paths are text without line breaks.
+const ANY_TEXT: &str = ".*";
+const ANY_SEGMENTS: &str = "(/.*)?";
