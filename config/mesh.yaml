@@ -7,6 +7,7 @@ routes:
   - service: api
 
 mesh:
+  bind: "0.0.0.0:7946" # the default
   join: ["10.0.0.1:7946", "10.0.0.2:7946", "10.0.0.3:7946"] # one reachable member is enough
   gossip_key: ${file:/etc/outrigger/gossip.key} # create with `outrigger keyring generate`; the same key on all members
   data_dir: /var/lib/outrigger/mesh
@@ -15,3 +16,9 @@ mtls:
   ca: { mode: builtin, servers: ["10.0.0.1:15012"], token_file: /etc/outrigger/join.token }
 
 intentions: { rules: [] } # no service may call `web`
+
+# These addresses are the defaults.
+listeners:
+  inbound: { address: "0.0.0.0:15006" } # mutual TLS
+  outbound: { address: 127.0.0.1:15001 }
+admin: { address: 127.0.0.1:15000, metrics_address: "0.0.0.0:15020" }

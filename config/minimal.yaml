@@ -10,3 +10,9 @@ services:
   api: { endpoints: [127.0.0.1:9000] }
 
 mtls: { mode: disabled } # no authentication of callers; README.md describes how to set up certificates
+
+# These addresses are the defaults.
+listeners:
+  inbound: { address: "0.0.0.0:15006" } # plaintext, from every machine to the application
+  outbound: { address: 127.0.0.1:15001 }
+admin: { address: 127.0.0.1:15000, metrics_address: "0.0.0.0:15020" }

@@ -5,6 +5,10 @@
 version: 1
 service: { name: web, address: 127.0.0.1:8080, tags: { zone: a } }
 
+listeners:
+  inbound: { enabled: false } # no service calls `web`
+  outbound: { address: 127.0.0.1:15001 }
+
 routes:
   - name: checkout
     match: { path_prefix: /checkout }
@@ -38,3 +42,4 @@ services:
     slow_start: 30s
 
 mtls: { mode: disabled }
+admin: { address: 127.0.0.1:15000, metrics_address: 127.0.0.1:15020 }

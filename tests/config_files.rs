@@ -2,6 +2,8 @@
 
 #[path = "config/etcd.rs"]
 mod etcd;
+#[path = "config/examples.rs"]
+mod examples;
 #[path = "config/keyspaces.rs"]
 mod keyspaces;
 #[path = "config/mesh.rs"]
@@ -103,8 +105,9 @@ fn the_example_of_a_shop_parses_without_warnings() {
 
 #[test]
 fn the_example_of_an_edge_parses_without_warnings() {
-    let outbound = valid(include_str!("../examples/edge.yaml")).listeners.outbound;
-    assert!(outbound.is_some_and(|listener| listener.tls.is_some()));
+    let listeners = valid(include_str!("../examples/edge.yaml")).listeners;
+    assert_eq!(listeners.inbound, None);
+    assert!(listeners.outbound.is_some_and(|listener| listener.tls.is_some()));
 }
 
 #[test]

@@ -17,5 +17,7 @@ mesh:
 
 listeners:
   inbound: { enabled: false } # no service calls `web`
+  outbound: { address: 127.0.0.1:15001 }
 
 mtls: { mode: disabled }
+admin: { address: 127.0.0.1:15000, metrics_address: 127.0.0.1:15020 }

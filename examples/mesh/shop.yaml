@@ -10,7 +10,9 @@ mtls:
 
 intentions: { default_action: deny } # no service calls `shop`
 
-listeners: { inbound: { enabled: false } }
+listeners:
+  inbound: { enabled: false }
+  outbound: { address: 127.0.0.1:15001 }
 
 routes:
   - service: web

@@ -14,4 +14,8 @@ intentions:
   rules:
     - { source: shop, action: allow, permissions: [{ methods: [GET, HEAD] }] }
 
-listeners: { outbound: { enabled: false } }
+listeners:
+  inbound: { address: 127.0.0.1:15006 }
+  outbound: { enabled: false }
+
+admin: { address: 127.0.0.1:15000, metrics_address: 127.0.0.1:15020 }

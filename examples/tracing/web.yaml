@@ -12,9 +12,11 @@ services:
 
 listeners:
   inbound: { enabled: false } # no service calls `web`
+  outbound: { address: 127.0.0.1:15001 }
 
 telemetry:
   tracing:
     export: { endpoint: "http://127.0.0.1:4317" }
 
 mtls: { mode: disabled }
+admin: { address: 127.0.0.1:15000, metrics_address: 127.0.0.1:15020 }

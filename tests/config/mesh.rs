@@ -47,7 +47,7 @@ fn the_mesh_section_of_reference_yaml_is_valid_and_matches_the_defaults() {
     assert_eq!(round_trip(&bundle).mesh, bundle.mesh);
 }
 
-struct Hostname(&'static str);
+pub(super) struct Hostname(pub(super) &'static str);
 
 impl Environment for Hostname {
     fn variable(&self, _: &str) -> Option<String> {
