@@ -1,7 +1,7 @@
 //! Bytes that are forwarded without parsing to an application that may support HTTP: they must never be an HTTP
 //! request, on any path, and are rejected if every request must be authorized.
 
-use std::{fs, os::unix::fs::PermissionsExt, process::Command};
+use std::{fs, os::unix::fs::PermissionsExt, process::Command, time::Duration};
 
 use serde_json::{Value, json};
 
@@ -58,6 +58,28 @@ async fn an_initially_silent_client_that_sends_http_gets_the_http_checks() {
 }
 
 #[tokio::test]
+async fn a_silent_client_that_may_only_send_requests_is_waited_for() {
+    let (app, authz) = (App::with_body("hello").await, App::with_body("").await);
+    let only_get =
+        json!({ "source": "anonymous", "action": "allow", "permissions": [{ "methods": ["GET"] }] });
+    for intentions in
+        [json!({ "rules": [only_get] }), json!({ "ext_authz": { "service": "api", "path": "/check" } })]
+    {
+        let config = with(api(&[authz.endpoint()]), detecting(&app));
+        let sidecar = Sidecar::start(with(config, json!({ "intentions": intentions }))).await;
+        let mut requesting = Client::connect(sidecar.inbound()).await;
+        let mut other = Client::connect(sidecar.inbound()).await;
+        // The pause is the input: longer than `detect_timeout`.
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        requesting.send("GET / HTTP/1.1\r\nhost: web\r\n\r\n").await;
+        assert_eq!(requesting.response().await.text(), "hello");
+        other.send("EHLO mail.example\r\n").await;
+        other.closed().await;
+        tcp_log_entry(&sidecar, "denied").await;
+    }
+}
+
+#[tokio::test]
 async fn a_client_that_sends_http_after_the_server_greeting_is_disconnected() {
     let app = greeting_echo().await;
     let sidecar = Sidecar::start(detecting(&app)).await;
@@ -109,6 +131,20 @@ async fn an_application_that_speaks_first_is_answered_in_its_own_protocol() {
     client.half_close().await;
     client.closed().await;
     tcp_log_entry(&sidecar, "closed").await;
+}
+
+#[tokio::test]
+async fn commands_that_resemble_http_are_relayed_after_a_greeting() {
+    let app = greeting_echo().await;
+    let sidecar = Sidecar::start(detecting(&app)).await;
+    for command in
+        ["CONNECT {\"verbose\":false}\r\n", "CWD /pub\r\n", "HEAD 12\r\n", "GET key\r\n", "SUB * 1\r\n"]
+    {
+        let mut client = Client::connect(sidecar.inbound()).await;
+        assert_eq!(client.bytes(9).await, b"220 ready");
+        client.send(command).await;
+        assert_eq!(client.bytes(command.len()).await, command.as_bytes());
+    }
 }
 
 #[tokio::test]
