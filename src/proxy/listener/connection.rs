@@ -162,10 +162,11 @@ async fn serve_http(
     });
     let mut io = GuardedIo::new(stream, Rc::clone(&state), Rc::new((&*limits).into()));
     let metrics = worker.listener_metrics(side);
+    // A client must speak the version that it negotiated (RFC 7301 §3.2, RFC 9113 §3.4).
     let protocol = match io.detect().await {
-        Ok(Detected::Http1) => ConnectionProtocol::Http1,
-        Ok(Detected::Http2) => ConnectionProtocol::Http2,
-        Ok(Detected::Closed) | Err(_) => {
+        Ok(Detected::Http1) if negotiated(io.get_ref()) != Some(Alpn::Http2) => ConnectionProtocol::Http1,
+        Ok(Detected::Http2) if negotiated(io.get_ref()) != Some(Alpn::Http1) => ConnectionProtocol::Http2,
+        Ok(Detected::Http1 | Detected::Http2 | Detected::Closed) | Err(_) => {
             return metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Error);
         }
     };
@@ -177,6 +178,12 @@ async fn serve_http(
     } else {
         serve_http1(downstream, io).await;
     }
+}
+
+/// Returns the protocol that was negotiated with ALPN, in the mesh or at the edge.
+fn negotiated(stream: &Stream) -> Option<Alpn> {
+    let Stream::Tls(tls) = stream else { return None };
+    Alpn::negotiated(tls.get_ref().1.alpn_protocol())
 }
 
 async fn serve_http1(downstream: Rc<Downstream>, io: GuardedIo<Stream>) {
