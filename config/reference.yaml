@@ -99,7 +99,9 @@ listeners:
   # Case of header names on HTTP/1, for programs that do not ignore case: title (`Content-Type`) | preserve (as received,
   # if both sides use HTTP/1; uses some CPU) | lower
   header_case: title
-  normalize: # for paths and headers that servers interpret differently; applied before routing. Dot segments are always resolved
+  # Where a route or rule reads the path, its dot segments are resolved, and backslashes and invalid escapes get 400. Other
+  # paths are forwarded as sent, unless `escaped_slashes` or `merge_slashes` differs from its default
+  normalize: # for paths and headers that servers interpret differently; applied before routing
     # %2f and %5c in paths: keep | unescape (to `/`) | reject (400). Always reject them if they hide a `..`
     escaped_slashes: keep
     merge_slashes: false # true: `//` in a path becomes `/`

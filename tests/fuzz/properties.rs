@@ -157,6 +157,10 @@ fn scan_chunks(pieces: &[&[u8]]) -> (usize, bool, bool) {
 fn end_of_data(body: &[u8]) -> Option<usize> {
     let mut at = 0;
     loop {
+        // `httparse` reads at most 16 digits, even if they are leading zeros.
+        while matches!(body[at..], [b'0', next, ..] if next.is_ascii_hexdigit()) {
+            at += 1;
+        }
         let httparse::Status::Complete((line, size)) = httparse::parse_chunk_size(&body[at..]).ok()? else {
             return None;
         };

@@ -40,7 +40,7 @@ async fn a_malformed_request_is_logged_with_its_parsed_parts_reason_and_request_
             "/x",
             "shop",
         ),
-        ("GET /%zz HTTP/1.1\r\nhost: shop\r\n\r\n", "target", "GET /%zz HTTP/1.1", "/%zz", "shop"),
+        ("GET /%00 HTTP/1.1\r\nhost: shop\r\n\r\n", "target", "GET /%00 HTTP/1.1", "/%00", "shop"),
         ("\u{1}\u{2}garbage\r\n\r\n", "request_line", "\\x01\\x02garbage", "", ""),
     ] {
         let answer = send(sidecar.outbound(), request).await;

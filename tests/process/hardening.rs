@@ -55,7 +55,8 @@ async fn forwarded_target(sidecar: &Sidecar, target: &str) -> Result<String, u16
 
 #[tokio::test]
 async fn a_traversal_is_resolved_or_refused_before_a_route_is_chosen() {
-    let (_app, sidecar) = echo(json!({})).await;
+    let routes = json!([{ "match": { "path_prefix": "/admin" }, "service": "api" }, { "service": "api" }]);
+    let (_app, sidecar) = echo(json!({ "routes": routes })).await;
     for (target, expected) in [
         ("/public/../admin", Ok("/admin")),
         ("/public/%2e%2E/admin", Ok("/admin")),

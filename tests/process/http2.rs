@@ -217,7 +217,8 @@ async fn a_cookie_that_the_client_splits_is_one_field_for_an_http1_endpoint() {
 async fn a_target_that_http1_would_not_allow_is_refused_on_http2_too() {
     let app = App::with_body("served").await;
     let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http1" } } }));
-    let sidecar = Sidecar::start(config).await;
+    let routes = json!([{ "match": { "path_prefix": "/admin" }, "service": "api" }, { "service": "api" }]);
+    let sidecar = Sidecar::start(with(config, json!({ "routes": routes }))).await;
     let client = Http2::connect(sidecar.outbound()).await;
     for target in ["/%00", "/a/../../b", "/%zz"] {
         let answer = client.get("h", target).await.expect("a response");

@@ -10,6 +10,8 @@ mod access_log;
 #[cfg(test)]
 mod admin;
 #[cfg(test)]
+mod ambiguous_paths;
+#[cfg(test)]
 mod apply_watch;
 #[cfg(test)]
 mod atomic_changes;
@@ -110,6 +112,8 @@ mod reauthorization;
 mod released;
 #[cfg(test)]
 mod reload;
+#[cfg(test)]
+mod request_heads;
 #[cfg(test)]
 mod retries;
 #[cfg(test)]

@@ -49,6 +49,19 @@ async fn a_tunnel_carries_bytes_both_ways_until_both_sides_are_done() {
 }
 
 #[tokio::test]
+async fn a_length_of_zero_or_a_missing_host_does_not_prevent_a_tunnel() {
+    let (database, web) = (echo().await, web().await);
+    let sidecar = Sidecar::start(tunnelling(&database, &web)).await;
+    for fields in ["host: db.internal:5432\r\ncontent-length: 0\r\n", ""] {
+        let mut client = Client::connect(sidecar.outbound()).await;
+        client.send(format!("CONNECT db.internal:5432 HTTP/1.1\r\n{fields}\r\n")).await;
+        assert_eq!(client.head().await.expect("a response").start_line, "HTTP/1.1 200 OK", "{fields}");
+        client.send("hello").await;
+        assert_eq!(client.bytes(5).await, b"hello");
+    }
+}
+
+#[tokio::test]
 async fn http10_clients_get_a_tunnel_too() {
     let (database, web) = (echo().await, web().await);
     let sidecar = Sidecar::start(tunnelling(&database, &web)).await;

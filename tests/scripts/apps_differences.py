@@ -38,7 +38,6 @@ EXPECTED = [
     expected("HTTP/1.0 requests without `Host` get one", r"- body: seen host: |\+ body: seen host: app",
              "HTTP/1.0 without Host|a script with nc"),
     expected("requests without a body may get `Content-Length: 0`", r"\+ body: seen content-length: 0"),
-    expected("dot segments in paths are resolved", r"[-+] body: seen GET /a/\S*c( http)?", "dot segments"),
     expected("responses get a `Date`", r"\+ (field|field of 101|trailer): date: .*"),
     expected("gRPC deadlines may be reported by a sidecar",
              r"[-+] status: \S+ deadline.*|\+ trailer: (proxy-status|x-outrigger-flag|x-request-id): .*",

@@ -320,6 +320,8 @@ def check_nothing_is_kept(sidecar, cases):
 def main():
     with echo_app() as app:
         config = base_config(app)
+        # Without a setting, rule or route for them, paths would be forwarded as they were sent.
+        config["listeners"]["normalize"] = {"merge_slashes": True}
         with Sidecar(config) as sidecar:
             cases = FRAMING + LINES + TARGETS + SEMANTICS
             for listener, address in sidecar.listeners():

@@ -67,6 +67,11 @@ impl CompiledRule {
         self.permissions.as_ref().is_none_or(permitted) && self.claims_match(view.request.claims)
     }
 
+    /// Whether the rule has a condition on the path.
+    pub(super) fn reads_path(&self) -> bool {
+        self.permissions.iter().flatten().any(|permission| permission.path.raw.is_selective())
+    }
+
     fn claims_match(&self, claims: Option<&Claims>) -> bool {
         let is_match = |claims: &Claims| {
             self.claims.iter().all(|one| one.values.iter().any(|value| claims.has(&one.name, value)))
@@ -133,6 +138,11 @@ impl PathMatcher {
     fn matches(&self, view: &View<'_>, action: Action) -> bool {
         if matches!(self.raw, PathPattern::Any) {
             return true;
+        }
+        // Only in a request that began before there was a rule on its path. Servers resolve such segments in too many
+        // ways to tell what it has reached.
+        if self.raw.is_selective() && view.path.has_dot_segments() {
+            return action == Action::Deny;
         }
         let raw = self.raw.matches(view.path.raw);
         match action {

@@ -15,11 +15,12 @@ pub(super) struct PathVariants<'a> {
     pub(super) raw: &'a str,
     /// Path parameters removed after decoding, and before decoding.
     normalised: OnceCell<[Cow<'a, str>; 2]>,
+    has_dot_segments: OnceCell<bool>,
 }
 
 impl<'a> PathVariants<'a> {
     pub(super) fn new(raw: &'a str) -> Self {
-        Self { raw, normalised: OnceCell::new() }
+        Self { raw, normalised: OnceCell::new(), has_dot_segments: OnceCell::new() }
     }
 
     /// The normalised paths: of a server that decodes before it removes parameters, and of one that removes them first,
@@ -32,6 +33,21 @@ impl<'a> PathVariants<'a> {
     /// Whether the path needs no normalisation.
     pub(super) fn is_normalised(&self) -> bool {
         matches!(self.variants()[0], Cow::Borrowed(_))
+    }
+
+    /// Whether some server sees a `.` or `..` segment in the path.
+    pub(super) fn has_dot_segments(&self) -> bool {
+        let has_dots = |path: &str| {
+            path.split('/').any(|segment| {
+                matches!(
+                    segment.as_bytes(),
+                    [b'.'] | [b'.', b'.'] | [b'.', b';', ..] | [b'.', b'.', b';', ..]
+                )
+            })
+        };
+        *self.has_dot_segments.get_or_init(|| {
+            if self.is_normalised() { has_dots(self.raw) } else { has_dots(&percent_decode(self.raw)) }
+        })
     }
 
     fn variants(&self) -> &[Cow<'a, str>; 2] {

@@ -85,6 +85,13 @@ impl Policy {
         self.evaluate(request.source, Some(&View { request, path: PathVariants::new(request.path) }))
     }
 
+    /// Whether a rule for this caller has a condition on the path.
+    pub fn reads_path(&self, source: Option<&SpiffeId>) -> bool {
+        [(Action::Deny, &self.deny), (Action::Allow, &self.allow)].into_iter().any(|(action, table)| {
+            table.find(source, &self.trust_domain, action, CompiledRule::reads_path).is_some()
+        })
+    }
+
     /// Checks a connection whose bytes are forwarded unparsed. Conditions cannot be evaluated: an allow rule that has
     /// some never matches, a deny rule always does.
     pub fn decide_connection(&self, source: Option<&SpiffeId>) -> Decision {

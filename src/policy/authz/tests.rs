@@ -584,3 +584,31 @@ proptest! {
         decide(&policy(vec![rule("web", Action::Deny, under("/a%"))]), "web", &get(&path));
     }
 }
+
+#[test]
+fn the_path_is_read_only_for_callers_with_a_rule_on_it() {
+    let policy = policy(vec![
+        rule("web", Action::Allow, under("/cart")),
+        rule("batch-*", Action::Deny, under("/admin")),
+        rule("shop", Action::Allow, under("/")),
+        rule("*", Action::Allow, permission(&[Method::GET], PathPattern::Any, Vec::new())),
+    ]);
+    for (caller, expected) in [("web", true), ("batch-1", true), ("shop", false), ("other", false)] {
+        assert_eq!(policy.reads_path(Some(&id(caller))), expected, "{caller}");
+    }
+    assert!(!policy.reads_path(None));
+}
+
+#[test]
+fn a_path_with_dot_segments_meets_every_denial_and_no_permission_of_a_path() {
+    let denying = with(Action::Allow, vec![rule("web", Action::Deny, under("/a/admin"))]);
+    let allowing = policy(vec![rule("web", Action::Allow, under("/a"))]);
+    let allowing_all = policy(vec![rule("web", Action::Allow, under("/"))]);
+    for path in ["/a/x/../admin", "/a//../admin", "/a/./admin", "/a/%2e%2E/b", "/a/x\\..\\admin", "/a/..;x/b"]
+    {
+        assert_eq!(decide(&denying, "web", &get(path)).action, Action::Deny, "{path}");
+        assert_eq!(decide(&allowing, "web", &get(path)).action, Action::Deny, "{path}");
+        assert_eq!(decide(&allowing_all, "web", &get(path)).action, Action::Allow, "{path}");
+    }
+    assert_eq!(decide(&allowing, "web", &get("/a/.b/.../..c")).action, Action::Allow);
+}

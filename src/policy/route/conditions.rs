@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use super::{
     HeaderMatch, PathPattern, QueryMatch, RequestView, RouteMatch, ValueMatch,
     host::{host_without_port, normalise_host},
-    prefix::strip_path_prefix,
+    prefix::{prefix_key, strip_path_prefix},
 };
 use crate::request::query_value;
 
@@ -39,6 +39,15 @@ fn request_header_matches(condition: &HeaderMatch, request: &RequestView<'_>) ->
 }
 
 impl PathPattern {
+    /// Whether the pattern tells paths apart. The prefix `/` does not.
+    pub(crate) fn is_selective(&self) -> bool {
+        match self {
+            Self::Any => false,
+            Self::Prefix(prefix) => !prefix_key(prefix).is_empty(),
+            Self::Exact(_) | Self::Regex(_) => true,
+        }
+    }
+
     /// Whether the pattern matches `path`.
     pub(crate) fn matches(&self, path: &str) -> bool {
         match self {

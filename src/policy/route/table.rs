@@ -6,7 +6,7 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 
 use super::{
-    HostPattern, MatchCriteria, PathPattern, RouteParams, conditions,
+    Action, HostPattern, MatchCriteria, PathPattern, RouteParams, conditions,
     host::normalise_host,
     key_lengths::key_lengths,
     precedence,
@@ -50,6 +50,8 @@ struct HostRoutes {
     /// has.
     prefix_lengths: Vec<usize>,
     any: Vec<usize>,
+    /// Those of the routes above that do not match every path.
+    selective: Vec<usize>,
 }
 
 impl RouteTable {
@@ -97,13 +99,34 @@ impl RouteTable {
     /// Returns the index of the matching route in the compiled slice. Allocates only for hosts in mixed case and for
     /// conditions on repeated fields.
     pub fn find(&self, request: &RequestView<'_>) -> Option<usize> {
+        self.candidates(&normalise_host(request.host)).find_map(|routes| self.find_in_host(routes, request))
+    }
+
+    /// Whether the path of `request` matters: another path might select another route, or its route rewrites the path.
+    /// The result does not depend on the path itself.
+    pub fn reads_path(&self, request: &RequestView<'_>) -> bool {
         let host = normalise_host(request.host);
+        let decide = |routes: &HostRoutes| {
+            let may_match = |route: &usize| conditions::all_match(&self.routes[*route].matcher, request);
+            if routes.selective.iter().any(may_match) {
+                return Some(true);
+            }
+            self.find_in_host(routes, request).map(|route| match &self.routes[route].action {
+                Action::Forward { rewrite, .. } => rewrite.path.is_some(),
+                Action::Redirect(redirect) => redirect.path.is_some(),
+                Action::Direct(_) => false,
+            })
+        };
+        self.candidates(&host).find_map(decide).unwrap_or(false)
+    }
+
+    /// Returns the routes for a normalised host, in order of precedence.
+    fn candidates<'t>(&'t self, host: &'t str) -> impl Iterator<Item = &'t HostRoutes> {
         // The host must be longer than the suffix, so that at least one label precedes it.
         let lengths = self.suffix_lengths.iter().filter(|length| **length < host.len());
         let ends = lengths.filter_map(|length| host.get(host.len() - length..));
         let suffixes = ends.filter(|end| end.starts_with('.')).filter_map(|end| self.suffix.get(end));
-        let mut candidates = self.exact.get(&*host).into_iter().chain(suffixes).chain([&self.any]);
-        candidates.find_map(|routes| self.find_in_host(routes, request))
+        self.exact.get(host).into_iter().chain(suffixes).chain([&self.any])
     }
 
     fn find_in_host(&self, routes: &HostRoutes, request: &RequestView<'_>) -> Option<usize> {
@@ -129,6 +152,9 @@ impl RouteTable {
 
 impl HostRoutes {
     fn insert(&mut self, path: &PathPattern, route: usize) {
+        if path.is_selective() {
+            self.selective.push(route);
+        }
         match path {
             PathPattern::Exact(path) => self.exact.entry(path.as_str().into()).or_default().push(route),
             PathPattern::Regex(regex) => self.regex.push(regex, route),

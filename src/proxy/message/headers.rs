@@ -12,6 +12,7 @@ use http_body::Frame;
 
 use super::{
     error::Refused,
+    framing,
     hints::{FORWARDED_CLIENT_CERT, Hints},
     host,
     http1::client::OwnField,
@@ -30,6 +31,9 @@ use outrigger_types::Priority;
 pub(crate) struct RequestInfo {
     /// The authority of the request, as the client sent it.
     pub(crate) authority: HeaderValue,
+    /// Whether servers may read the path in different ways, so that it needs [`normalise_target`] before any decision
+    /// depends on it.
+    pub(crate) has_ambiguous_path: bool,
     /// Protocol of the upgrade that the client asks for.
     pub(crate) upgrade: Option<Box<Upgrade>>,
     /// Whether `TE: trailers` was present, which gRPC needs on HTTP/2.
@@ -102,7 +106,7 @@ fn is_reserved(name: &str) -> bool {
 }
 
 /// Cleans a request head in place and determines its authority. Afterwards `uri` contains only path and query, and
-/// there is no `Host`: the attempt adds what its protocol needs.
+/// there is no `Host`: the attempt adds what its protocol needs. The path is not normalised.
 ///
 /// # Errors
 /// If the head is ambiguous or its target cannot be routed. The head is then only partly cleaned and must not be
@@ -112,13 +116,15 @@ pub(crate) fn clean_request(
     normalisation: &Normalisation,
 ) -> Result<RequestInfo, Refused> {
     let authority = host::take_authority(parts)?;
-    let cleaned = clean_target(parts, normalisation);
+    let cleaned = clean_target(parts);
     if let Err(refused) =
         cleaned.and_then(|()| clean_underscores(&mut parts.headers, normalisation.underscores))
     {
         parts.headers.insert(header::HOST, authority);
         return Err(refused);
     }
+    let has_ambiguous_path = path::normalise(parts.uri.path(), normalisation) != Ok(None);
+    clean_content_length(&mut parts.headers);
     let found = find_special_fields(&parts.headers);
     let wants_trailers = found.te && has_token(&parts.headers, &header::TE, "trailers");
     let upgrade = (found.upgrade && found.connection && parts.version == Version::HTTP_11)
@@ -140,7 +146,30 @@ pub(crate) fn clean_request(
         // Identities and sidecar headers are removed, whoever sent them; only the priority is forwarded.
         remove_all(headers, |name| is_reserved(name.as_str()) && **name != PRIORITY);
     }
-    Ok(RequestInfo { authority, upgrade, wants_trailers, hints, requested_fault, priority })
+    Ok(RequestInfo {
+        authority,
+        has_ambiguous_path,
+        upgrade,
+        wants_trailers,
+        hints,
+        requested_fault,
+        priority,
+    })
+}
+
+/// Normalises the path of a cleaned head.
+///
+/// # Errors
+/// If the path has no normal form. The head is then unchanged.
+pub(crate) fn normalise_target(
+    parts: &mut request::Parts,
+    normalisation: &Normalisation,
+) -> Result<(), Refused> {
+    let target = parts.uri.path_and_query().map_or("/", PathAndQuery::as_str);
+    if let Some(normal) = path::normalise(target, normalisation).map_err(Refused::bad_request)? {
+        parts.uri = Uri::from(parse_target(normal)?);
+    }
+    Ok(())
 }
 
 /// Cleans a response head in place. `switching` keeps the fields that a 101 needs.
@@ -178,7 +207,7 @@ pub(crate) fn clean_trailers(frame: Frame<Bytes>) -> Frame<Bytes> {
     }
 }
 
-fn clean_target(parts: &mut request::Parts, normalisation: &Normalisation) -> Result<(), Refused> {
+fn clean_target(parts: &mut request::Parts) -> Result<(), Refused> {
     if parts.method == Method::CONNECT || parts.method == Method::TRACE {
         return Err(Refused { status: StatusCode::METHOD_NOT_ALLOWED, reason: "method" });
     }
@@ -195,20 +224,25 @@ fn clean_target(parts: &mut request::Parts, normalisation: &Normalisation) -> Re
         if parts.method != Method::OPTIONS {
             return Err(Refused::bad_request("target"));
         }
-    } else {
-        if let Some(escaped) = path::check(target.as_str()).map_err(Refused::bad_request)? {
-            target = parse_target(escaped)?;
-            parts.uri = Uri::from(target.clone());
-        }
-        if let Some(normal) = path::normalise(target.as_str(), normalisation).map_err(Refused::bad_request)? {
-            parts.uri = Uri::from(parse_target(normal)?);
-            return Ok(());
-        }
+    } else if let Some(escaped) = path::check(target.as_str()).map_err(Refused::bad_request)? {
+        target = parse_target(escaped)?;
+        parts.uri = Uri::from(target.clone());
     }
     if parts.uri.authority().is_some() || parts.uri.scheme().is_some() {
         parts.uri = Uri::from(target);
     }
     Ok(())
+}
+
+/// Removes leading zeros from `Content-Length`: some servers read them as octal, and `h2` resets a stream whose length
+/// has more than 19 digits.
+fn clean_content_length(headers: &mut HeaderMap) {
+    if let Some(value) = headers.get_mut(header::CONTENT_LENGTH)
+        && let [b'0', _, ..] = value.as_bytes()
+        && let Some(length) = framing::content_length(value.as_bytes())
+    {
+        *value = HeaderValue::from(length);
+    }
 }
 
 fn parse_target(text: impl Into<Bytes>) -> Result<PathAndQuery, Refused> {

@@ -17,7 +17,8 @@ pub(super) fn take_authority(parts: &mut request::Parts) -> Result<HeaderValue, 
         Entry::Vacant(_) => None,
     };
     let authority = match (parts.uri.authority(), host) {
-        // HTTP/1.0 has no Host; such a request can only match routes for any host.
+        // HTTP/1.0 has no Host, and on HTTP/1.1 it may be empty; such a request can only match routes for any host.
+        (None, Some(host)) if host.is_empty() && parts.version != Version::HTTP_2 => return Ok(host),
         (None, None) if parts.version <= Version::HTTP_10 => return Ok(HeaderValue::from_static("")),
         // On HTTP/1 the guard has validated it; HTTP/2 permits `Host` without `:authority`.
         (None, host) => host,

@@ -13,6 +13,7 @@ pub(super) mod hints;
 mod host;
 pub(super) mod http1;
 pub(super) mod http2;
+pub(super) mod http2_request;
 pub(super) mod incoming;
 pub(super) mod interim;
 pub(super) mod stall_watchdog;

@@ -1,5 +1,6 @@
-//! Validates and normalises request targets. Done once, before routing, and the result is forwarded, so that decisions
-//! apply to the same bytes that the application receives.
+//! Validates and normalises request targets. A path is normalised before a rule or route reads it, and the result is
+//! forwarded, so that decisions apply to the same bytes that the application receives. proxy/request/ambiguous_path.rs
+//! decides whether that is needed.
 
 use bytes::Bytes;
 
@@ -24,9 +25,13 @@ pub fn check(target: &str) -> Result<Option<Bytes>, &'static str> {
 ///
 /// # Errors
 /// If a `..` would leave the root, or is hidden behind a path parameter (`..;x`, `..%3bx`) or an escaped slash
-/// (`%2f..`), which only some servers resolve. Also if escaped slashes are not permitted.
+/// (`%2f..`), which only some servers resolve. If the path has a backslash or an invalid escape, which servers repair in
+/// different ways. Also if escaped slashes are not permitted.
 pub fn normalise(target: &str, normalisation: &Normalisation) -> Result<Option<Bytes>, &'static str> {
     let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
+    if is_malformed(path.as_bytes()) {
+        return Err("target");
+    }
     let unescaped = match find_escaped_slash(path) {
         None => None,
         Some(first) => match normalisation.escaped_slashes {
@@ -85,6 +90,13 @@ fn resolve(path: &str, merges: bool) -> Result<Option<String>, &'static str> {
         normal.push('/');
     }
     Ok(Some(normal))
+}
+
+/// Whether the path has a backslash, or a `%` without two hex digits.
+fn is_malformed(path: &[u8]) -> bool {
+    memchr::memchr2_iter(b'%', b'\\', path).any(
+        |at| !matches!(path[at..], [b'%', high, low, ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit()),
+    )
 }
 
 /// Returns the position of the first `%2f` or `%5c`.
@@ -239,10 +251,16 @@ mod tests {
     }
 
     #[test]
+    fn backslashes_and_invalid_escapes_pass_the_check_but_cannot_be_normalised() {
+        for target in ["/a\\b", "/%zz", "/%", "/%0", "/50%off", "/%+1", "/%u002e", "/%2?f"] {
+            assert_eq!((check(target), normal(target)), (Ok(None), Err("target")), "{target}");
+        }
+        assert_eq!(normal("/%41?50%\\"), Ok(None));
+    }
+
+    #[test]
     fn characters_that_servers_read_differently_are_refused() {
-        for target in
-            ["x", "", "?x", "/a b", "/a#b", "/a\\b", "/%zz", "/%", "/%0", "/%00", "/a\u{1}", "/?a b"]
-        {
+        for target in ["x", "", "?x", "/a b", "/a#b", "/%00", "/a\u{1}", "/?a b"] {
             assert_eq!(check(target), Err("target"), "{target:?}");
         }
         assert_eq!(check("/a/b%20c?x=%2F&y={50%}"), Ok(None));

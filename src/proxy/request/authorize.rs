@@ -15,8 +15,8 @@ use outrigger_snapshot::MeshSnapshot;
 use outrigger_telemetry::metrics::{AuthzAction, AuthzReason};
 use outrigger_types::Direction;
 
-/// Checks whether the caller may send this request. Its head must be cleaned, so that the path is the one that the
-/// application receives. Outbound requests are always allowed.
+/// Checks whether the caller may send this request. Its head must be cleaned, and an ambiguous path resolved, so that the
+/// path is the one that the application receives. Outbound requests are always allowed.
 ///
 /// # Errors
 /// The reason for the reply; the rule is stored in the record.
@@ -185,6 +185,7 @@ mod tests {
                 0..8,
             ),
             merge_slashes: bool,
+            is_normalised: bool,
         ) {
             let target = format!("/{}", parts.concat());
             let (mut head, ()) = http::Request::new(()).into_parts();
@@ -192,6 +193,10 @@ mod tests {
             head.uri = target.parse::<Uri>().unwrap();
             let how = Normalisation { merge_slashes, ..Normalisation::default() };
             if headers::clean_request(&mut head, &how).is_err() {
+                return Ok(());
+            }
+            // The rule may also arrive while the request runs with its path as it was sent.
+            if is_normalised && headers::normalise_target(&mut head, &how).is_err() {
                 return Ok(());
             }
             let path = head.uri.path();

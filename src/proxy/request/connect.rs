@@ -91,7 +91,7 @@ pub(crate) async fn serve(
 /// Reply if no CONNECT route matches.
 const NO_ROUTE: Refused = Refused { status: StatusCode::METHOD_NOT_ALLOWED, reason: "method" };
 
-/// Checks an HTTP/2 head as strictly as the guard checks HTTP/1.1: one authority, with a port.
+/// Checks an HTTP/2 head as strictly as the guard checks HTTP/1.1: one authority, with a port, and no body.
 fn validate(head: &Parts) -> Result<(), Refused> {
     let bad = |reason| Err(Refused { status: StatusCode::BAD_REQUEST, reason });
     if head.extensions.get::<ext::Protocol>().is_some() {
@@ -107,6 +107,13 @@ fn validate(head: &Parts) -> Result<(), Refused> {
     let agrees = |host: &[u8]| host.eq_ignore_ascii_case(authority.as_str().as_bytes());
     if !head.headers.get_all(header::HOST).iter().all(|host| agrees(host.as_bytes())) {
         return bad("host");
+    }
+    if head
+        .headers
+        .get(header::CONTENT_LENGTH)
+        .is_some_and(|length| framing::content_length(length.as_bytes()) != Some(0))
+    {
+        return bad("method");
     }
     Ok(())
 }

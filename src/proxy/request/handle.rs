@@ -3,10 +3,10 @@
 
 use std::{cell::Cell, rc::Rc, sync::Arc};
 
-use http::{Method, Request, Response, request::Parts};
+use http::{Method, Request, Response, Version, header, request::Parts};
 
 use super::{
-    authorize,
+    ambiguous_path, authorize,
     client_request::{ClientRequest, view},
     connect, discovery, ext_authz,
     forward::forward,
@@ -22,10 +22,12 @@ use crate::{
     message::{
         client_body::ClientBody,
         date,
-        framing::REJECT_METHOD,
+        error::Refused,
+        framing::{HeadLimits, REJECT_METHOD},
         headers::{self, RequestInfo},
         hints,
         http1::IncomingBody,
+        http2_request,
         incoming::Incoming,
         upgrade::Upgrade,
     },
@@ -86,11 +88,16 @@ fn prepare(
     head: &mut Parts,
     record: &mut RequestRecord,
 ) -> Result<Option<RequestInfo>, Box<Rejection>> {
-    if head.method.as_str() == REJECT_METHOD {
+    let is_http2 = head.version == Version::HTTP_2;
+    if !is_http2 && head.method.as_str() == REJECT_METHOD {
         return Err(rejection::from_guard(snapshot, record));
     }
     if let Some(reason) = rejection::check_permission(&record.downstream, record.started) {
         return Err(rejection::refuse(snapshot, reason, &mut head.headers, record));
+    }
+    if is_http2 {
+        http2_request::check_head(head, head_limits(&record.downstream))
+            .map_err(|refused| refuse(snapshot, refused, head, record))?;
     }
     let mut websocket = None;
     if head.method == Method::CONNECT {
@@ -100,13 +107,41 @@ fn prepare(
         }
     }
     let normalisation = &record.downstream.limits.normalisation;
-    let mut info = headers::clean_request(head, normalisation).map_err(|refused| {
-        record.downstream.worker.listener_metrics(record.downstream.side).record_rejection(refused.reason);
-        rejection::refuse(snapshot, Reason::refused(refused), &mut head.headers, record)
-    })?;
+    let mut info = headers::clean_request(head, normalisation)
+        .map_err(|refused| refuse(snapshot, refused, head, record))?;
     info.upgrade = websocket.or(info.upgrade);
+    if info.has_ambiguous_path
+        && let Err(refused) = ambiguous_path::resolve(snapshot, &record.downstream, head, &mut info)
+    {
+        // For the access log.
+        head.headers.insert(header::HOST, info.authority);
+        return Err(refuse(snapshot, refused, head, record));
+    }
     identify(snapshot, head, &info, record);
     Ok(Some(info))
+}
+
+/// Returns the limits of an HTTP/2 head. `None` for a caller with an identity: its sidecar has applied them before it
+/// added fields, so only the larger limit of the connection remains.
+fn head_limits(downstream: &Downstream) -> Option<HeadLimits> {
+    let limits = HeadLimits::from(&*downstream.limits);
+    match downstream.side {
+        Direction::Outbound => Some(limits),
+        Direction::Inbound if downstream.caller.is_some() => None,
+        // Without mutual TLS, a sidecar looks like any other client.
+        Direction::Inbound => Some(http2_request::with_added_fields(limits)),
+    }
+}
+
+/// Counts and rejects a request whose head is not acceptable.
+fn refuse(
+    snapshot: &MeshSnapshot,
+    refused: Refused,
+    head: &mut Parts,
+    record: &mut RequestRecord,
+) -> Box<Rejection> {
+    record.downstream.worker.listener_metrics(record.downstream.side).record_rejection(refused.reason);
+    rejection::refuse(snapshot, Reason::refused(refused), &mut head.headers, record)
 }
 
 /// Authenticates, routes, authorizes and limits a request, in this order.
@@ -121,11 +156,13 @@ async fn admit(
     }
     sample_request(&snapshot, request);
     let Some(route) = find_route(&snapshot, request) else {
-        request.record.set_metrics(snapshot.unrouted.for_direction(request.record.downstream.side));
-        return Err(Rejection::unrouted(Reason::no_route()));
+        return Err(unrouted(&snapshot, Reason::no_route(), request));
     };
     let find = |snapshot: &MeshSnapshot| find_route(snapshot, request);
-    let (snapshot, route) = discovery::wait(&request.record.downstream, snapshot, route, find).await;
+    let (snapshot, mut route) = discovery::wait(&request.record.downstream, snapshot, route, find).await;
+    if request.info.has_ambiguous_path {
+        route = route_again(&snapshot, request)?;
+    }
     route.record_hit();
     let rejected = |reason| Rejection::for_route(&route, reason);
     authorize::check(&snapshot, request).map_err(rejected)?;
@@ -139,6 +176,24 @@ async fn admit(
         Box::pin(ext_authz::check(&snapshot, &route, request)).await?;
     }
     Ok(route)
+}
+
+/// Routes a request whose path is still as it was sent. It may have waited for a newer `snapshot`, whose rules or routes
+/// read the path.
+fn route_again(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Result<Arc<Route>, Box<Rejection>> {
+    let ClientRequest { head, info, record, .. } = request;
+    let downstream = &record.downstream;
+    if let Err(refused) = ambiguous_path::resolve(snapshot, downstream, head, info) {
+        downstream.worker.listener_metrics(downstream.side).record_rejection(refused.reason);
+        return Err(unrouted(snapshot, Reason::refused(refused), request));
+    }
+    find_route(snapshot, request).ok_or_else(|| unrouted(snapshot, Reason::no_route(), request))
+}
+
+/// Rejects a request that has no route.
+fn unrouted(snapshot: &MeshSnapshot, reason: Reason, request: &mut ClientRequest) -> Box<Rejection> {
+    request.record.set_metrics(snapshot.unrouted.for_direction(request.record.downstream.side));
+    Rejection::unrouted(reason)
 }
 
 /// Adds the caller's identity to the request, for the application, and to the record.

@@ -1,6 +1,7 @@
 //! One HTTP request, from its head to the end of its response. `handle` has the phases in order.
 
-pub(super) mod attempt_outcome;
+pub(super) mod ambiguous_path;
+mod attempt_outcome;
 pub(super) mod authorize;
 pub(super) mod canary;
 mod client_request;

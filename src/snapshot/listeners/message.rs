@@ -25,7 +25,15 @@ pub struct Normalisation {
     pub underscores: Underscores,
 }
 
-/// Handling of `%2f` and `%5c` in a path. A path in which they hide a `..` segment is always rejected.
+impl Normalisation {
+    /// Whether a setting asks for all paths to be normalised, even those that no rule or route reads.
+    #[must_use]
+    pub fn applies_to_all_paths(&self) -> bool {
+        self.merge_slashes || self.escaped_slashes != EscapedSlashes::Keep
+    }
+}
+
+/// Handling of `%2f` and `%5c` in a path. Normalisation always rejects a path in which they hide a `..` segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EscapedSlashes {
     /// Keep them unchanged.

@@ -305,3 +305,36 @@ fn the_table_matches_the_same_route_as_the_reference_implementation() {
         }
     }
 }
+
+fn reads_path(routes: &[RouteParams], host: &str) -> bool {
+    let routes: Vec<_> = routes.iter().cloned().map(Arc::new).collect();
+    let (method, headers) = (&Method::GET, &HeaderMap::new());
+    let request = RequestView { host, path: "/x/../y", query: None, method, headers, upgrade: None };
+    RouteTable::compile(&routes).reads_path(&request)
+}
+
+#[test]
+fn a_path_is_read_only_if_a_route_with_a_path_condition_could_take_the_request() {
+    for path in [exact("/a"), prefix("/a"), regex("/a.*")] {
+        let routes = [
+            route(on(&[suffix(".shop")], path.clone())),
+            route(on(&[exact_host("all.shop")], prefix("/"))),
+            route(RouteMatch { headers: vec![has("x")], ..on(&[exact_host("some.shop")], PathPattern::Any) }),
+            route(RouteMatch { methods: vec![Method::POST], ..on(&[], path) }),
+        ];
+        for (host, expected) in [("A.shop", true), ("some.shop", true), ("all.shop", false), ("other", false)]
+        {
+            assert_eq!(reads_path(&routes, host), expected, "{host}");
+        }
+    }
+}
+
+#[test]
+fn a_route_that_rewrites_the_path_reads_it() {
+    use crate::route::{PathRewrite, Rewrite};
+    for path in [None, Some(PathRewrite::Prefix("/v1".into()))] {
+        let expected = path.is_some();
+        let action = Action::Forward { targets: Vec::new(), rewrite: Rewrite { path, host: None } };
+        assert_eq!(reads_path(&[RouteParams { action, ..route(on(&[], prefix("/"))) }], "a"), expected);
+    }
+}

@@ -1,7 +1,7 @@
 //! Strict parser for chunked bodies (RFC 9112 §7.1): finds their end. Pure; it does not copy the bytes.
 //!
-//! A chunk size is 1 to 16 hex digits and nothing else. The RFC permits readers to tolerate white space around it, but
-//! parsers have too often disagreed about that.
+//! A chunk size is hex digits that fit into 64 bits. White space may only stand between it and an extension, as in the
+//! RFC's grammar: parsers have too often disagreed about other places.
 
 use memchr::memchr;
 
@@ -16,6 +16,9 @@ pub const MAX_EXTENSION_BYTES: usize = 16 * 1024;
 pub const MAX_TRAILER_BYTES: usize = 16 * 1024;
 /// Maximum number of trailer fields.
 pub const MAX_TRAILERS: usize = 100;
+
+/// Maximum number of digits of a chunk size, including leading zeros. Endless zeros would count as progress of a body.
+const MAX_SIZE_DIGITS: u8 = 64;
 
 /// Trailer fields that a later reader could take for framing. The code that forwards the message removes other
 /// untrusted ones.
@@ -46,6 +49,7 @@ pub struct ChunkScanner {
 #[derive(Clone, Copy, Debug)]
 enum State {
     Size { digits: u8, size: u64 },
+    BeforeExtension { size: u64 },
     Extension { size: u64 },
     SizeLf { size: u64 },
     Data { remaining: u64 },
@@ -103,6 +107,7 @@ impl ChunkScanner {
                 return Ok(count);
             }
             State::Extension { size } => return self.extension(bytes, size),
+            State::BeforeExtension { .. } => self.count_extension_bytes(1)?,
             State::Value => return self.value(bytes),
             State::LineStart | State::Name(_) | State::ValueLf | State::EndLf => {
                 self.count_trailer_bytes(1)?;
@@ -112,6 +117,8 @@ impl ChunkScanner {
         }
         self.state = match (self.state, bytes[0]) {
             (State::Size { digits, size }, byte) => Self::size(digits, size, byte)?,
+            (State::BeforeExtension { size }, b' ' | b'\t') => State::BeforeExtension { size },
+            (State::BeforeExtension { size }, b';') => State::Extension { size },
             (State::SizeLf { size: 0 }, b'\n') => State::LineStart,
             (State::SizeLf { size }, b'\n') => State::Data { remaining: size },
             (State::DataCr, b'\r') => State::DataLf,
@@ -129,12 +136,12 @@ impl ChunkScanner {
 
     fn size(digits: u8, size: u64, byte: u8) -> Result<State, Reject> {
         match (char::from(byte).to_digit(16), byte) {
-            // 16 digits fill 64 bits; a 17th would overflow, even after a leading zero.
-            (Some(digit), _) if digits < 16 => {
+            (Some(digit), _) if digits < MAX_SIZE_DIGITS && size.leading_zeros() >= 4 => {
                 Ok(State::Size { digits: digits + 1, size: (size << 4) | u64::from(digit) })
             }
             (None, b'\r') if digits > 0 => Ok(State::SizeLf { size }),
             (None, b';') if digits > 0 => Ok(State::Extension { size }),
+            (None, b' ' | b'\t') if digits > 0 => Ok(State::BeforeExtension { size }),
             _ => Err(CHUNK),
         }
     }
@@ -142,8 +149,8 @@ impl ChunkScanner {
     fn extension(&mut self, bytes: &[u8], size: u64) -> Result<usize, Reject> {
         let end = memchr(b'\r', bytes);
         let extension = &bytes[..end.unwrap_or(bytes.len())];
-        self.extension_bytes += extension.len();
-        if self.extension_bytes >= MAX_EXTENSION_BYTES || has_control(extension) {
+        self.count_extension_bytes(extension.len())?;
+        if has_control(extension) {
             return Err(CHUNK);
         }
         if end.is_some() {
@@ -187,6 +194,11 @@ impl ChunkScanner {
         Ok(State::Value)
     }
 
+    fn count_extension_bytes(&mut self, count: usize) -> Result<(), Reject> {
+        self.extension_bytes += count;
+        if self.extension_bytes >= MAX_EXTENSION_BYTES { Err(CHUNK) } else { Ok(()) }
+    }
+
     fn count_trailer_bytes(&mut self, count: usize) -> Result<(), Reject> {
         self.trailer_bytes += count;
         if self.trailer_bytes >= MAX_TRAILER_BYTES { Err(TRAILER.with_status(431)) } else { Ok(()) }
@@ -221,13 +233,15 @@ mod tests {
 
     #[test]
     fn bodies_end_where_their_last_line_ends() {
-        let bodies: [&[u8]; 7] = [
+        let bodies: [&[u8]; 9] = [
             b"0\r\n\r\n",
             b"1\r\nx\r\n0\r\n\r\n",
             b"A;name=\"v\"\r\n0123456789\r\n000\r\n\r\n",
             b"0\r\nX-Sum: 1\r\nGrpc-Status: 0\r\n\r\n",
             b"0\r\nEmpty:\r\n\r\n",
             b"0;last\r\n\r\n",
+            b"1 \t;a\r\nx\r\n0\r\n\r\n",
+            b"00000000000000000001\r\nx\r\n00000000000000000\r\n\r\n",
             b"000000000000000a\r\n0123456789\r\n0\r\n\r\n",
         ];
         for body in bodies {
@@ -251,7 +265,7 @@ mod tests {
             b"-1\r\n",
             b" 1\r\nx\r\n",
             b"1 \r\nx\r\n",
-            b"1 ;a\r\nx\r\n",
+            b"1 1;a\r\nx\r\n",
             b"1\nx\r\n",
             b"1\r\nxy\r\n",
             b"1\r\nx\n",
@@ -292,6 +306,8 @@ mod tests {
         let extension = [b"1;".as_slice(), &[b'a'; MAX_EXTENSION_BYTES], b"\r\nx\r\n0\r\n\r\n"].concat();
         assert_eq!(whole(&extension), Err(CHUNK));
         assert_eq!(bytewise(&extension), Err(CHUNK));
+        assert_eq!(whole(&[b'0'; MAX_SIZE_DIGITS as usize + 1]), Err(CHUNK));
+        assert_eq!(whole(&[b"1".as_slice(), &[b' '; MAX_EXTENSION_BYTES + 1]].concat()), Err(CHUNK));
         let long = [b"0\r\na: ".as_slice(), &[b'a'; MAX_TRAILER_BYTES], b"\r\n\r\n"].concat();
         assert_eq!(whole(&long).map_err(|reject| reject.status), Err(431));
         let many = [b"0\r\n".as_slice(), &b"a:b\r\n".repeat(MAX_TRAILERS + 1), b"\r\n"].concat();

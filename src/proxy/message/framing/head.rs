@@ -9,7 +9,7 @@ use memchr::memchr;
 use super::{
     reject::{Reject, RejectReason},
     target::{
-        Escaping, byte_table, check_target, check_tunnel_target, decimal, missing_path, rewrite,
+        Escaping, byte_table, check_target, check_tunnel_target, decimal, missing_path, rewrite, trim_spaces,
         valid_authority,
     },
 };
@@ -55,15 +55,15 @@ pub struct RequestFraming {
     pub keep_alive: bool,
     /// Length in bytes, including the empty line at the end.
     pub head_len: usize,
-    /// Whether the request line is valid but the codec needs another spelling (`rewrite`).
+    /// Whether the head is valid but the codec needs another spelling (`rewrite`).
     pub rewrite: bool,
 }
 
 /// Method of the placeholder for rejected requests; not accepted from clients.
 pub const REJECT_METHOD: &str = "OUTRIGGER-REJECT";
 
-/// Empty lines that are skipped before a request line. RFC 9112 §2.2 requires one; old clients send CRLF after a body,
-/// and a retry may add another.
+/// Empty lines before a request line that the codec skips itself; more are removed for it. RFC 9112 §2.2 requires one;
+/// old clients send CRLF after a body, and a retry may add another. All count towards the size of the head.
 const MAX_LEADING_EMPTY_LINES: u8 = 2;
 
 /// Maximum `Content-Length`, 2^63.
@@ -148,10 +148,8 @@ impl HeadParser {
 
     fn parse_start_line(&mut self, line: &[u8]) -> Result<(), Reject> {
         if line.is_empty() {
-            self.leading_empty_lines += 1;
-            if self.leading_empty_lines > MAX_LEADING_EMPTY_LINES {
-                return Err(Reject::new(RejectReason::RequestLine));
-            }
+            self.leading_empty_lines = self.leading_empty_lines.saturating_add(1);
+            self.rewrite |= self.leading_empty_lines > MAX_LEADING_EMPTY_LINES;
             return Ok(());
         }
         self.has_request_line = true;
@@ -221,20 +219,23 @@ impl HeadParser {
             _ => return Err(MALFORMED),
         };
         self.http11 = http11;
+        // More than one space around the target (RFC 9112 §3).
+        let target = trim_spaces(rest);
+        self.rewrite |= !known_version || target.len() < rest.len();
         let escaping = match method {
             // The codec does not support tunnels on HTTP/1.0.
             b"CONNECT" => {
                 self.connect = true;
-                self.rewrite = !http11 || !known_version;
-                return check_tunnel_target(rest);
+                self.rewrite |= !http11;
+                return check_tunnel_target(target);
             }
             b"TRACE" => return Err(Reject::new(RejectReason::Method).with_status(405)),
             _ if method == REJECT_METHOD.as_bytes() => return Err(Reject::new(RejectReason::Method)),
-            _ => check_target(method, rest)?,
+            _ => check_target(method, target)?,
         };
         // The target may be the server itself, which the codec would confuse with the path `/`.
-        let is_server_wide = method == b"OPTIONS" && missing_path(rest).is_some();
-        self.rewrite = !known_version || escaping == Escaping::Needed || is_server_wide;
+        let is_server_wide = method == b"OPTIONS" && missing_path(target).is_some();
+        self.rewrite |= escaping == Escaping::Needed || is_server_wide;
         Ok(())
     }
 
@@ -247,7 +248,10 @@ impl HeadParser {
         // The length is compared first: most fields are none of these and cost one comparison.
         match name.len() {
             4 if name.eq_ignore_ascii_case(b"host") => self.parse_host(value)?,
-            6 if name.eq_ignore_ascii_case(b"expect") => check_expect(value)?,
+            6 if name.eq_ignore_ascii_case(b"expect") => {
+                check_expect(value)?;
+                self.rewrite |= value.is_empty();
+            }
             7 if name.eq_ignore_ascii_case(b"upgrade") => self.has_upgrade = true,
             10 if name.eq_ignore_ascii_case(b"connection") => self.parse_connection(value),
             14 if name.eq_ignore_ascii_case(b"content-length") => self.parse_content_length(value)?,
@@ -258,7 +262,8 @@ impl HeadParser {
     }
 
     fn parse_host(&mut self, value: &[u8]) -> Result<(), Reject> {
-        if self.has_host || !valid_authority(value) {
+        // Empty if the client knows no authority (RFC 9112 §3.2).
+        if self.has_host || !(value.is_empty() || valid_authority(value)) {
             return Err(Reject::new(RejectReason::Host));
         }
         self.has_host = true;
@@ -266,7 +271,7 @@ impl HeadParser {
     }
 
     fn parse_content_length(&mut self, value: &[u8]) -> Result<(), Reject> {
-        let length = decimal(value).filter(|length| *length <= MAX_CONTENT_LENGTH);
+        let length = content_length(value);
         // Rejected even if both are equal, since some readers merge them and others do not.
         if length.is_none() || self.content_length.is_some() {
             return Err(Reject::new(RejectReason::ContentLength));
@@ -295,7 +300,8 @@ impl HeadParser {
     }
 
     fn finish(&self) -> Result<RequestFraming, Reject> {
-        if self.http11 && !self.has_host {
+        // The target of CONNECT is its authority.
+        if self.http11 && !self.has_host && !self.connect {
             return Err(Reject::new(RejectReason::Host));
         }
         let body = match (self.chunked, self.content_length) {
@@ -305,7 +311,7 @@ impl HeadParser {
             (false, Some(length)) => BodyFraming::Length(length),
         };
         // A body of CONNECT has no defined meaning (RFC 9110 §9.3.6).
-        if self.connect && (self.chunked || self.content_length.is_some()) {
+        if self.connect && body != BodyFraming::None {
             return Err(Reject::new(RejectReason::Method));
         }
         Ok(RequestFraming {
@@ -330,8 +336,18 @@ fn is_compression(value: &[u8]) -> bool {
         && codings.next().is_none()
 }
 
-fn check_expect(value: &[u8]) -> Result<(), Reject> {
-    if value.eq_ignore_ascii_case(b"100-continue") { Ok(()) } else { Err(Reject::new(RejectReason::Expect)) }
+/// Parses the value of `Content-Length`; `None` if it is invalid.
+pub(crate) fn content_length(value: &[u8]) -> Option<u64> {
+    decimal(value).filter(|length| *length <= MAX_CONTENT_LENGTH)
+}
+
+/// Validates the value of `Expect`. An empty one expects nothing.
+pub(crate) fn check_expect(value: &[u8]) -> Result<(), Reject> {
+    if value.is_empty() || value.eq_ignore_ascii_case(b"100-continue") {
+        Ok(())
+    } else {
+        Err(Reject::new(RejectReason::Expect))
+    }
 }
 
 #[cfg(test)]

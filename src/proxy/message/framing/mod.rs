@@ -23,6 +23,7 @@ pub use detect::{H2_PREFACE, Sniff, sniff};
 pub use frames::{Flood, FloodDetector, Role};
 pub use guard::{Detected, GuardedIo};
 pub use head::{BodyFraming, HeadLimits, HeadParser, REJECT_METHOD, RequestFraming, validate_head};
+pub(crate) use head::{check_expect, content_length};
 pub use linger::Linger;
 pub use reject::{Reject, RejectReason};
 pub use rejected_head::RejectedHead;

@@ -14,7 +14,7 @@ text_enum! {
         ContentLength = "content_length",
         /// `Transfer-Encoding` repeated, not `chunked`, or on HTTP/1.0.
         TransferEncoding = "transfer_encoding",
-        /// `Host` missing on HTTP/1.1, repeated, or not `host[:port]`.
+        /// `Host` missing on HTTP/1.1, repeated, or neither empty nor `host[:port]`.
         Host = "host",
         /// The request line is not `METHOD SP target SP HTTP/x.y`.
         RequestLine = "request_line",

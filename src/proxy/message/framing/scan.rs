@@ -32,7 +32,7 @@ pub enum Rest {
     Held,
     /// They follow the last request of the connection: drop them.
     Ignored,
-    /// They start with a valid head of this length whose request line must be rewritten for the codec.
+    /// They start with a valid head of this length that must be rewritten for the codec.
     Rewrite(usize),
     /// They start with a rejected head: drop them and everything after them.
     RejectedHead(Reject),

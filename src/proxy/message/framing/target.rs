@@ -1,8 +1,8 @@
 //! Validates request targets and `Host` fields (RFC 9112 §3.2, RFC 3986 §3.2.2); rewrites targets for the codec. Pure.
 //!
-//! As lenient as common proxies where the meaning is clear, mainly in queries. Rejects what another reader could
-//! interpret differently: fragments, and in paths backslashes, `%00` and invalid escapes. Bytes that `http::Uri` does
-//! not support are percent-encoded, which is equivalent for every application.
+//! As lenient as common proxies where the meaning is clear. Rejects what makes another reader end the target early:
+//! spaces, control bytes, fragments, and `%00` in paths. Bytes that `http::Uri` does not support are percent-encoded,
+//! which is equivalent for every application. proxy/message/path.rs handles paths that servers read differently.
 
 use std::{net::Ipv6Addr, str};
 
@@ -66,7 +66,7 @@ pub(super) fn check_tunnel_target(target: &[u8]) -> Result<(), Reject> {
         return Err(Reject::new(RejectReason::TargetTooLong));
     }
     // In an authority, a colon outside of brackets starts the port.
-    let has_port = target.contains(&b':') && !target.ends_with(b"]");
+    let has_port = target.contains(&b':') && target.last().is_some_and(u8::is_ascii_digit);
     if has_port && valid_authority(target) { Ok(()) } else { Err(Reject::new(RejectReason::Target)) }
 }
 
@@ -103,12 +103,7 @@ pub(crate) fn check_path_and_query(bytes: &[u8]) -> Option<Escaping> {
         let is_path = at < query;
         match *byte {
             0..=b' ' | 0x7f | b'#' => return None,
-            b'\\' if is_path => return None,
-            b'%' if is_path => match bytes.get(at + 1..at + 3) {
-                None | Some(b"00") => return None,
-                Some(hex) if !hex.iter().all(u8::is_ascii_hexdigit) => return None,
-                Some(_) => {}
-            },
+            b'%' if is_path && bytes[at + 1..].starts_with(b"00") => return None,
             byte if must_escape(byte, is_path) => escaping = Escaping::Needed,
             _ => {}
         }
@@ -136,10 +131,18 @@ pub(crate) fn escape(target: &[u8]) -> Vec<u8> {
     escaped
 }
 
-/// Returns `head` with a request line in the form that the codec needs: HTTP/1.1 for later minor versions and for
-/// tunnels, and percent-encoding for bytes that `http::Uri` does not support. `OPTIONS http://host` addresses the
-/// server itself (RFC 9112 §3.2.4), but `http::Uri` would give it the path `/`. So it is rewritten to `http://host?`,
-/// and an original `http://host?` to `http://host/?`.
+/// Returns `bytes` without spaces at either end. Other white space stays, since it makes a target invalid.
+pub(super) fn trim_spaces(mut bytes: &[u8]) -> &[u8] {
+    while let [b' ', rest @ ..] | [rest @ .., b' '] = bytes {
+        bytes = rest;
+    }
+    bytes
+}
+
+/// Returns `head` in the form that the codec needs: no empty lines before it, no empty `Expect`, single spaces in the
+/// request line, HTTP/1.1 for later minor versions and for tunnels, and percent-encoding for bytes that `http::Uri` does
+/// not support. `OPTIONS http://host` addresses the server itself (RFC 9112 §3.2.4), but `http::Uri` would give it the
+/// path `/`. So it is rewritten to `http://host?`, and an original `http://host?` to `http://host/?`.
 ///
 /// `head` must be a whole head that [`validate_head`](super::validate_head) accepted.
 pub(super) fn rewrite(head: &[u8]) -> Vec<u8> {
@@ -152,19 +155,23 @@ pub(super) fn rewrite(head: &[u8]) -> Vec<u8> {
     };
     let is_http10 = line[version..].ends_with(b"1.0") && !line.starts_with(b"CONNECT ");
     let mut rewritten = Vec::with_capacity(head.len() + 32);
-    let mut target = escape(&line[method + 1..version]);
+    let mut target = escape(trim_spaces(&line[method + 1..version]));
     if let (b"OPTIONS", Some(at)) = (&line[..method], missing_path(&target)) {
         target.insert(at, if at == target.len() { b'?' } else { b'/' });
     }
     rewritten.extend_from_slice(&line[..=method]);
     rewritten.extend(target);
     rewritten.extend_from_slice(if is_http10 { b" HTTP/1.0" } else { b" HTTP/1.1" });
-    rewritten.extend_from_slice(rest);
+    for line in rest.split_inclusive(|byte| *byte == b'\n') {
+        if !line.trim_ascii_end().eq_ignore_ascii_case(b"expect:") {
+            rewritten.extend_from_slice(line);
+        }
+    }
     rewritten
 }
 
 /// Whether `value` is `host` or `host:port`, where the host is a name, an IPv4 address or a bracketed IPv6 address.
-/// User info, an empty host and an empty port are invalid.
+/// The port may be empty (RFC 3986 §3.2.3). User info and an empty host are invalid.
 pub(crate) fn valid_authority(value: &[u8]) -> bool {
     if let [b'[', rest @ ..] = value {
         let Some(end) = memchr::memchr(b']', rest) else {
@@ -179,7 +186,7 @@ pub(crate) fn valid_authority(value: &[u8]) -> bool {
 
 fn valid_port_suffix(suffix: &[u8]) -> bool {
     match suffix {
-        [] => true,
+        [] | [b':'] => true,
         [b':', port @ ..] => decimal::<u16>(port).is_some(),
         _ => false,
     }
@@ -237,11 +244,11 @@ mod tests {
     }
 
     #[test]
-    fn escapes_in_paths_must_be_two_hex_digits_and_not_nul() {
-        for good in ["/%41", "/a%2Fb?x=%fF", "/%25"] {
+    fn a_path_may_have_any_escape_but_that_of_nul() {
+        for good in ["/%41", "/a%2Fb?x=%fF", "/%25", "/%", "/%4", "/%zz", "/a%0", "/%+1", "//a\\b"] {
             assert!(check_target(b"GET", good.as_bytes()).is_ok(), "{good}");
         }
-        for bad in ["/%", "/%4", "/%zz", "/%00", "/a%0", "/%+1"] {
+        for bad in ["/%00", "/a%%00b", "http://a/%00"] {
             assert!(check_target(b"GET", bad.as_bytes()).is_err(), "{bad}");
         }
     }
@@ -251,8 +258,7 @@ mod tests {
         for good in ["/", "http://a/", "http://a", "HTTPS://a:80/x?y", "http://[::1]:8080/", "http://a?q"] {
             assert!(check_target(b"GET", good.as_bytes()).is_ok(), "{good}");
         }
-        let bad =
-            ["", "*", "a:80", "a", "?q", "ftp://a/", "http://", "http:///x", "http://u@a/", "//a\\b", "/#f"];
+        let bad = ["", "*", "a:80", "a", "?q", "ftp://a/", "http://", "http:///x", "http://u@a/", "/#f"];
         for bad in bad {
             assert!(check_target(b"GET", bad.as_bytes()).is_err(), "{bad}");
         }
@@ -261,13 +267,14 @@ mod tests {
 
     #[test]
     fn an_authority_is_host_and_port_and_nothing_else() {
-        for good in ["a", "a.b-c:80", "127.0.0.1:65535", "[::1]", "[::ffff:1.2.3.4]:1", "a_b"] {
+        for good in ["a", "a.b-c:80", "127.0.0.1:65535", "[::1]", "[::ffff:1.2.3.4]:1", "a_b", "a:", "[::1]:"]
+        {
             assert!(valid_authority(good.as_bytes()), "{good}");
             assert!(good.parse::<http::uri::Authority>().is_ok(), "{good}");
         }
         let bad = [
-            "", ":80", "a:", "a:65536", "a:+1", "u@a", "a b", "a,b", "a/b", "[::1", "[a]", "[::1]x", "a%41",
-            "a:1:2",
+            "", ":80", ":", "a::", "a:65536", "a:+1", "u@a", "a b", "a,b", "a/b", "[::1", "[a]", "[::1]x",
+            "a%41", "a:1:2",
         ];
         for bad in bad {
             assert!(!valid_authority(bad.as_bytes()), "{bad}");
@@ -280,6 +287,13 @@ mod tests {
         assert_eq!(rewritten, b"GET /a?%22b c%22 HTTP/1.0\r\nHost: \"x\"\r\n\r\n");
         assert_eq!(rewrite(b"GET / HTTP/1.2\r\n\r\n"), b"GET / HTTP/1.1\r\n\r\n");
         assert_eq!(rewrite(b"CONNECT a:1 HTTP/1.0\r\n\r\n"), b"CONNECT a:1 HTTP/1.1\r\n\r\n");
+    }
+
+    #[test]
+    fn a_rewrite_removes_extra_spaces_and_an_empty_expectation() {
+        let rewritten =
+            rewrite(b"GET   /a  HTTP/1.1\r\nEXPECT: \t\r\nX: expect:\r\nExpect: 100-continue\r\n\r\n");
+        assert_eq!(rewritten, b"GET /a HTTP/1.1\r\nX: expect:\r\nExpect: 100-continue\r\n\r\n");
     }
 
     #[test]

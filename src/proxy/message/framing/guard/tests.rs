@@ -65,15 +65,13 @@ fn ambiguous_framing_is_rejected_and_never_served() {
 
 #[test]
 fn invalid_targets_hosts_and_versions_are_rejected_and_never_served() {
-    let cases: [(Vec<u8>, &str); 20] = [
+    let cases: [(Vec<u8>, &str); 18] = [
         ("GET / HTTP/1.1\r\n\r\n".into(), "400 host"),
         (get("/", "Host: b\r\n").into(), "400 host"),
         (get("a:80", "").into(), "400 target"),
         ("TRACE / HTTP/1.1\r\nHost: a\r\n\r\n".into(), "405 method"),
-        (get("/%zz", "").into(), "400 target"),
         (get("/#f", "").into(), "400 target"),
         (get("/?a b", "").into(), "400 target"),
-        (get("/a\\b", "").into(), "400 target"),
         (get("/%00", "").into(), "400 target"),
         ("GET / HTTP/1.1\r\nHost: u@a\r\n\r\n".into(), "400 host"),
         ("GET / HTTP/1.1\r\nHost: a b\r\n\r\n".into(), "400 host"),
@@ -104,6 +102,9 @@ fn unusual_but_unambiguous_requests_are_served() {
         (post("Expect: 100-continue\r\nContent-Length: 1\r\n", "x"), 1),
         (get("/", "").repeat(2), 2),
         (get("/", "X_A: 1\r\n"), 1),
+        (get("/50%off\\b", ""), 1),
+        (get(" / ", "Expect:\r\n").repeat(2), 2),
+        ("\r\n".repeat(5) + &get("/", ""), 1),
         ("GET / HTTP/1.0\r\n\r\n".into(), 1),
         (post("Content-Length: 1\r\n", &format!("x{}", get("/", ""))), 2),
         (get("/", "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\n").repeat(2), 2),

@@ -90,7 +90,9 @@ fn request_lines_are_method_target_version() {
     let bad = [
         "GET /",
         "GET",
-        "GET  / HTTP/1.1",
+        "GET   HTTP/1.1",
+        "GET \t/ HTTP/1.1",
+        "GET  /a b HTTP/1.1",
         " GET / HTTP/1.1",
         "GET / HTTP/1.1 ",
         "GET / http/1.1",
@@ -108,6 +110,7 @@ fn request_lines_are_method_target_version() {
         assert_eq!(refused(format!("GET / {version}\r\nHost: a\r\n\r\n")), (505, RejectReason::Version));
     }
     assert!(read("GET / HTTP/1.0\r\n\r\n").is_ok());
+    assert!(read("GET  /  HTTP/1.1\r\nHost: a\r\n\r\n").unwrap().unwrap().rewrite);
     let later = read("GET / HTTP/1.2\r\nHost: a\r\n\r\n").unwrap().unwrap();
     assert!(later.keep_alive && later.rewrite, "HTTP/1.2 must be treated as HTTP/1.1");
 }
@@ -130,9 +133,13 @@ fn connect_names_a_host_and_a_port_and_nothing_else() {
         let head = format!("CONNECT {target} HTTP/1.1\r\nHost: b:80\r\n\r\n");
         assert_eq!(refused(head), (400, RejectReason::Target), "{target}");
     }
-    for field in ["Content-Length: 3", "Content-Length: 0", "Transfer-Encoding: chunked"] {
+    for field in ["Content-Length: 3", "Transfer-Encoding: chunked"] {
         let head = format!("CONNECT b:80 HTTP/1.1\r\nHost: b:80\r\n{field}\r\n\r\n");
         assert_eq!(refused(head), (400, RejectReason::Method), "{field}");
+    }
+    for fields in ["Host: b:80\r\nContent-Length: 0\r\n", ""] {
+        let framing = read(format!("CONNECT b:80 HTTP/1.1\r\n{fields}\r\n")).unwrap().unwrap();
+        assert!(framing.connect && framing.body == BodyFraming::None, "{fields}");
     }
     let old = read("CONNECT b:80 HTTP/1.0\r\n\r\n").unwrap().unwrap();
     assert!(old.connect && old.rewrite);
@@ -143,7 +150,10 @@ fn a_request_needs_exactly_one_valid_host_header() {
     assert_eq!(refused("GET / HTTP/1.1\r\n\r\n").1, RejectReason::Host);
     assert_eq!(with("Host: a\r\n"), Err(RejectReason::Host));
     assert_eq!(refused("GET / HTTP/1.0\r\nHost: a\r\nHost: a\r\n\r\n").1, RejectReason::Host);
-    for host in ["", "a b", "u@a", "a,b", "a/b", "a:x"] {
+    for host in ["", "a:", "[::1]:"] {
+        assert!(read(format!("GET / HTTP/1.1\r\nHost: {host}\r\n\r\n")).is_ok(), "{host}");
+    }
+    for host in [":", "a b", "u@a", "a,b", "a/b", "a:x"] {
         assert_eq!(
             refused(format!("GET / HTTP/1.1\r\nHost: {host}\r\n\r\n")).1,
             RejectReason::Host,
@@ -168,14 +178,16 @@ fn persistence_and_upgrade_follow_the_connection_field() {
 #[test]
 fn only_expect_100_continue_is_accepted() {
     assert!(with("Expect: 100-Continue\r\n").is_ok());
+    assert!(with("Expect: \r\n").is_ok_and(|f| f.rewrite), "an empty field expects nothing, and is removed");
     assert_eq!(refused("GET / HTTP/1.1\r\nHost: a\r\nExpect: bogus\r\n\r\n"), (417, RejectReason::Expect));
 }
 
 #[test]
-fn two_empty_lines_may_precede_a_request_and_belong_to_its_head() {
+fn empty_lines_may_precede_a_request_and_belong_to_its_head() {
     let head = "\r\n\r\nGET / HTTP/1.1\r\nHost: a\r\n\r\n";
     assert!(read(head).is_ok_and(|f| f.is_some_and(|f| f.head_len == head.len())));
-    assert_eq!(refused(format!("\r\n{head}")).1, RejectReason::RequestLine);
+    assert!(read("\r\n".repeat(300) + head).is_ok_and(|f| f.is_some_and(|f| f.rewrite)));
+    assert_eq!(refused("\r\n".repeat(LIMITS.max_bytes)).1, RejectReason::TargetTooLong);
     let mut parser = HeadParser::default();
     assert_eq!(parser.advance(b"\r\n\r", &LIMITS), Ok(None));
     assert!(!parser.has_begun(b"\r\n\r"));

@@ -1,0 +1,207 @@
+//! Checks HTTP/2 requests as the framing guard checks those of HTTP/1, as far as `h2` does not. The target and the
+//! authority are checked for both versions in headers.rs. Pure.
+
+use http::{HeaderName, HeaderValue, StatusCode, header, request::Parts};
+
+use super::{
+    error::Refused,
+    framing::{self, HeadLimits, REJECT_METHOD, Reject, RejectReason},
+};
+
+/// Validates a head, and removes white space around its values, as an HTTP/1 parser does: rules must see the values that
+/// the application sees.
+///
+/// # Errors
+/// With the status and reason that the same head gets on HTTP/1.
+pub(crate) fn check_head(head: &mut Parts, limits: Option<HeadLimits>) -> Result<(), Refused> {
+    let checked = check_request_line(head)
+        .and_then(|()| check_fields(head))
+        .and_then(|()| limits.map_or(Ok(()), |limits| check_size(head, limits)));
+    checked.map_err(|Reject { status, reason }| {
+        // For the access log.
+        let authority = head.uri.authority().and_then(|authority| authority.as_str().parse().ok());
+        if let Some(authority) = authority {
+            // Fails if the map is full.
+            let _ = head.headers.try_insert(header::HOST, authority);
+        }
+        Refused {
+            status: StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_REQUEST),
+            reason: reason.as_str(),
+        }
+    })
+}
+
+/// Returns `limits` with room for the fields that the sidecar of a caller adds.
+pub(crate) const fn with_added_fields(limits: HeadLimits) -> HeadLimits {
+    HeadLimits { max_bytes: limits.max_bytes + ADDED_BYTES, max_headers: limits.max_headers + ADDED_FIELDS }
+}
+
+fn check_request_line(head: &Parts) -> Result<(), Reject> {
+    if head.method.as_str() == REJECT_METHOD {
+        return Err(Reject::new(RejectReason::Method));
+    }
+    let is_http = |scheme: &str| scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https");
+    // Some clients open WebSockets with the scheme `ws`.
+    if head.uri.scheme_str().is_none_or(is_http) || head.method == http::Method::CONNECT {
+        Ok(())
+    } else {
+        Err(Reject::new(RejectReason::Target))
+    }
+}
+
+fn check_fields(head: &mut Parts) -> Result<(), Reject> {
+    let (mut has_length, mut has_empty_expect) = (false, false);
+    for (name, value) in &mut head.headers {
+        trim(value);
+        match *name {
+            header::CONTENT_LENGTH => {
+                if has_length || framing::content_length(value.as_bytes()).is_none() {
+                    return Err(Reject::new(RejectReason::ContentLength));
+                }
+                has_length = true;
+            }
+            header::EXPECT => {
+                framing::check_expect(value.as_bytes())?;
+                has_empty_expect |= value.is_empty();
+            }
+            _ if !is_token(name) => return Err(Reject::new(RejectReason::HeaderField)),
+            _ => {}
+        }
+    }
+    if has_empty_expect && head.headers.get_all(header::EXPECT).iter().all(HeaderValue::is_empty) {
+        head.headers.remove(header::EXPECT);
+    }
+    Ok(())
+}
+
+/// Applies the limits to the head as HTTP/1.1 would have it: with `Host`, and with all cookies in one field.
+fn check_size(head: &Parts, limits: HeadLimits) -> Result<(), Reject> {
+    let target = head.uri.path_and_query().map_or("", |target| target.as_str());
+    // Other bytes that need an escape do not get past `h2`.
+    let escapes = target.bytes().filter(|byte| matches!(byte, b'"' | 0x80..)).count();
+    let mut bytes = head.method.as_str().len() + target.len() + 2 * escapes + "  HTTP/1.1\r\n".len();
+    if bytes > limits.max_bytes {
+        return Err(Reject::new(RejectReason::TargetTooLong));
+    }
+    let (mut fields, mut has_cookie, mut has_host) = (0, false, false);
+    for (name, value) in &head.headers {
+        if *name == header::COOKIE && std::mem::replace(&mut has_cookie, true) {
+            bytes += "; ".len() + value.len();
+        } else {
+            has_host |= *name == header::HOST;
+            fields += 1;
+            bytes += line_length(name, value.len());
+        }
+    }
+    if let Some(authority) = head.uri.authority().filter(|_| !has_host) {
+        fields += 1;
+        bytes += line_length(&header::HOST, authority.as_str().len());
+    }
+    if fields > limits.max_headers {
+        return Err(Reject::new(RejectReason::TooManyHeaders));
+    }
+    if bytes + "\r\n".len() > limits.max_bytes { Err(Reject::new(RejectReason::TooLarge)) } else { Ok(()) }
+}
+
+/// Returns the size of a field on HTTP/1.
+fn line_length(name: &HeaderName, value_length: usize) -> usize {
+    name.as_str().len() + ": \r\n".len() + value_length
+}
+
+/// Whether a name is valid on HTTP/1. The only other byte that `h2` accepts is `"`.
+fn is_token(name: &HeaderName) -> bool {
+    !name.as_str().as_bytes().contains(&b'"')
+}
+
+fn trim(value: &mut HeaderValue) {
+    let trimmed = value.as_bytes().trim_ascii();
+    if trimmed.len() < value.len()
+        && let Ok(mut trimmed) = HeaderValue::from_bytes(trimmed)
+    {
+        trimmed.set_sensitive(value.is_sensitive());
+        *value = trimmed;
+    }
+}
+
+/// More than a sidecar adds by itself: request ID, trace context, forwarding, hints.
+const ADDED_FIELDS: usize = 16;
+const ADDED_BYTES: usize = 2048;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMITS: HeadLimits = HeadLimits { max_bytes: 200, max_headers: 4 };
+
+    fn head(target: &str, fields: &[(&str, &str)]) -> Parts {
+        let (mut head, ()) = http::Request::post(target).body(()).unwrap().into_parts();
+        for (name, value) in fields {
+            head.headers.append(HeaderName::from_lowercase(name.as_bytes()).unwrap(), value.parse().unwrap());
+        }
+        head
+    }
+
+    fn verdict(mut head: Parts) -> Result<(), (u16, &'static str)> {
+        check_head(&mut head, Some(LIMITS)).map_err(|refused| (refused.status.as_u16(), refused.reason))
+    }
+
+    fn verdict_of_guard(target: &str, fields: &[(&str, &str)]) -> Result<(), (u16, &'static str)> {
+        let lines: Vec<String> = fields.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+        let text = format!("POST {target} HTTP/1.1\r\nhost: a\r\n{}\r\n", lines.concat());
+        framing::validate_head(text.as_bytes(), &LIMITS)
+            .map(|_| ())
+            .map_err(|reject| (reject.status, reject.reason.as_str()))
+    }
+
+    #[test]
+    fn fields_get_the_verdict_that_they_get_on_http1() {
+        let cases: [(&[(&str, &str)], bool); 11] = [
+            (&[("content-length", "2")], true),
+            (&[("content-length", "2"), ("content-length", "2")], false),
+            (&[("content-length", "")], false),
+            (&[("content-length", "9223372036854775809")], false),
+            (&[("expect", "100-Continue")], true),
+            (&[("expect", "")], true),
+            (&[("expect", "100-continue"), ("expect", "more")], false),
+            (&[("x\"y", "1")], false),
+            (&[("x", " 1\t")], true),
+            (&[("x", "1"); 3], true),
+            (&[("x", "1"); 4], false),
+        ];
+        for (fields, is_valid) in cases {
+            let verdict = verdict(head("http://a/", fields));
+            assert_eq!((verdict, verdict.is_ok()), (verdict_of_guard("/", fields), is_valid), "{fields:?}");
+        }
+    }
+
+    #[test]
+    fn the_size_limit_is_that_of_http1_to_the_byte() {
+        for length in 150..220 {
+            let text = "x".repeat(length);
+            assert_eq!(verdict(head("http://a/", &[("x", &text)])), verdict_of_guard("/", &[("x", &text)]));
+            assert_eq!(
+                verdict(head(&format!("http://a/{text}"), &[])),
+                verdict_of_guard(&format!("/{text}"), &[])
+            );
+        }
+    }
+
+    #[test]
+    fn split_cookies_count_as_one_field() {
+        assert_eq!(verdict(head("http://a/", &[("cookie", "a=1"); 20])), Ok(()));
+    }
+
+    #[test]
+    fn white_space_around_values_is_removed() {
+        let mut head = head("http://a/", &[("x", "\t a b "), ("y", " "), ("expect", " ")]);
+        assert!(check_head(&mut head, None).is_ok());
+        assert_eq!((head.headers["x"].as_bytes(), head.headers["y"].as_bytes()), (&b"a b"[..], &b""[..]));
+        assert!(!head.headers.contains_key("expect"));
+    }
+
+    #[test]
+    fn only_the_schemes_of_http_are_served() {
+        assert_eq!(verdict(head("https://a/", &[])), Ok(()));
+        assert_eq!(verdict(head("ftp://a/", &[])), Err((400, "target")));
+    }
+}
