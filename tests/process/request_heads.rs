@@ -10,8 +10,8 @@ use crate::{
     mtls::Pair,
     support::{
         App, Client, Sidecar, frames,
-        http2::Http2,
-        ok,
+        http2::{Http2, Http2Response},
+        ok, send,
         sidecar::{Directory, api, with},
         tls::Dialer,
     },
@@ -94,6 +94,39 @@ async fn fields_that_http1_refuses_are_refused_on_http2_and_the_connection_goes_
         assert_eq!(client.send(post(&[("x", "1"); 99], "")).await.expect("a response").status, 200);
     }
     assert_eq!(app.requests().len(), 2);
+}
+
+#[tokio::test]
+async fn trailers_that_http1_refuses_are_refused_on_http2_and_the_request_never_looks_whole() {
+    let app = App::with_body("served").await;
+    let (single, pair) = start(&app).await;
+    let large = "x".repeat(17 * 1024);
+    let cases: [&[(&str, &str)]; 4] =
+        [&[("content-length", "2")], &[("x\"y", "1")], &[("x", "1"); 101], &[("x", &large)]];
+    for outbound in [single.outbound(), pair.web.outbound()] {
+        let client = Http2::connect(outbound).await;
+        for trailers in cases {
+            let response = client.begin(post(&[], "hi"), Some(header_map(trailers))).await;
+            assert_eq!(
+                Http2Response::read(response).await.expect("a response").status,
+                400,
+                "{}",
+                trailers[0].0
+            );
+        }
+    }
+    assert!(app.requests().iter().all(|request| !request.body.complete));
+}
+
+#[tokio::test]
+async fn trailers_of_the_connection_are_dropped_on_every_path() {
+    let app = App::responding(|request| ok(&request.body.trailers.len().to_string())).await;
+    let (single, pair) = start(&app).await;
+    let request = "POST / HTTP/1.1\r\nhost: h\r\ntransfer-encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\
+                   keep-alive: 5\r\nproxy-connection: close\r\nx-sum: 1\r\n\r\n";
+    for outbound in [single.outbound(), pair.web.outbound()] {
+        assert_eq!(send(outbound, request).await.text(), "1");
+    }
 }
 
 #[tokio::test]

@@ -3,7 +3,10 @@
 //! received and discarded for a moment. On HTTP/1 the same happens when the connection closes
 //! (proxy/message/framing/linger.rs).
 
-use std::{pin::Pin, task::Context};
+use std::{
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
 
 use bytes::Bytes;
 use http::Version;
@@ -13,13 +16,14 @@ use http_body_util::BodyExt as _;
 use super::{
     error::BoxError,
     framing::Linger,
+    http2_request,
     incoming::{Incoming, PolledFrame},
 };
 
 /// Request body from a client.
 pub(crate) struct ClientBody {
     incoming: Incoming,
-    lingers: bool,
+    is_http2: bool,
 }
 
 impl ClientBody {
@@ -29,7 +33,7 @@ impl ClientBody {
     }
 
     pub(crate) fn new(incoming: Incoming, version: Version) -> Self {
-        Self { incoming, lingers: version == Version::HTTP_2 }
+        Self { incoming, is_http2: version == Version::HTTP_2 }
     }
 }
 
@@ -38,7 +42,15 @@ impl Body for ClientBody {
     type Error = BoxError;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
-        Pin::new(&mut self.get_mut().incoming).poll_frame(cx)
+        let this = self.get_mut();
+        let mut polled = ready!(Pin::new(&mut this.incoming).poll_frame(cx));
+        if this.is_http2
+            && let Some(Ok(frame)) = &mut polled
+            && let Some(trailers) = frame.trailers_mut()
+        {
+            http2_request::check_trailers(trailers)?;
+        }
+        Poll::Ready(polled)
     }
 
     fn is_end_stream(&self) -> bool {
@@ -56,7 +68,7 @@ impl Drop for ClientBody {
         reason = "discards the rest of a body on the worker's runtime, bounded in size and time"
     )]
     fn drop(&mut self) {
-        if self.lingers && !self.incoming.is_end_stream() {
+        if self.is_http2 && !self.incoming.is_end_stream() {
             tokio::task::spawn_local(discard(std::mem::replace(&mut self.incoming, Incoming::Empty)));
         }
     }

@@ -194,7 +194,7 @@ pub(crate) fn clean_trailers(frame: Frame<Bytes>) -> Frame<Bytes> {
     let is_forbidden = |name: &&HeaderName| match name.as_str() {
         "authorization" | "connection" | "content-encoding" | "content-length" | "content-range"
         | "content-type" | "cookie" | "expect" | "host" | "set-cookie" | "te" | "transfer-encoding"
-        | "upgrade" => true,
+        | "upgrade" | "keep-alive" | "proxy-connection" => true,
         // gRPC sends its status in trailers; sidecars send none of their fields there.
         other => is_reserved(other),
     };

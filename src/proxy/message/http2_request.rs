@@ -1,11 +1,14 @@
 //! Checks HTTP/2 requests as the framing guard checks those of HTTP/1, as far as `h2` does not. The target and the
 //! authority are checked for both versions in headers.rs. Pure.
 
-use http::{HeaderName, HeaderValue, StatusCode, header, request::Parts};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header, request::Parts};
 
 use super::{
     error::Refused,
-    framing::{self, HeadLimits, REJECT_METHOD, Reject, RejectReason},
+    framing::{
+        self, FORBIDDEN_TRAILERS, HeadLimits, MAX_TRAILER_BYTES, MAX_TRAILERS, REJECT_METHOD, Reject,
+        RejectReason,
+    },
 };
 
 /// Validates a head, and removes white space around its values, as an HTTP/1 parser does: rules must see the values that
@@ -29,6 +32,24 @@ pub(crate) fn check_head(head: &mut Parts, limits: Option<HeadLimits>) -> Result
             reason: reason.as_str(),
         }
     })
+}
+
+/// Validates trailers, and removes white space around their values.
+///
+/// # Errors
+/// If HTTP/1 would not accept them.
+pub(super) fn check_trailers(trailers: &mut HeaderMap) -> Result<(), Reject> {
+    const TRAILER: Reject = Reject::new(RejectReason::Trailer);
+    let mut bytes = 0;
+    for (name, value) in trailers.iter_mut() {
+        if !is_token(name) || FORBIDDEN_TRAILERS.contains(&name.as_str().as_bytes()) {
+            return Err(TRAILER);
+        }
+        trim(value);
+        // The shortest form, so that what the guard of another sidecar has accepted passes here too.
+        bytes += name.as_str().len() + ":\r\n".len() + value.len();
+    }
+    if trailers.len() > MAX_TRAILERS || bytes >= MAX_TRAILER_BYTES { Err(TRAILER) } else { Ok(()) }
 }
 
 /// Returns `limits` with room for the fields that the sidecar of a caller adds.

@@ -22,7 +22,7 @@ const MAX_SIZE_DIGITS: u8 = 64;
 
 /// Trailer fields that a later reader could take for framing. The code that forwards the message removes other
 /// untrusted ones.
-const FORBIDDEN_TRAILERS: [&[u8]; 3] = [b"content-length", b"transfer-encoding", b"host"];
+pub(crate) const FORBIDDEN_TRAILERS: [&[u8]; 3] = [b"content-length", b"transfer-encoding", b"host"];
 const LONGEST_FORBIDDEN: usize = b"transfer-encoding".len();
 
 const CHUNK: Reject = Reject::new(RejectReason::Chunk);

@@ -18,6 +18,7 @@ mod scan;
 mod state;
 mod target;
 
+pub(crate) use chunked::FORBIDDEN_TRAILERS;
 pub use chunked::{ChunkScanner, MAX_EXTENSION_BYTES, MAX_TRAILER_BYTES, MAX_TRAILERS, Progress};
 pub use detect::{H2_PREFACE, Sniff, sniff};
 pub use frames::{Flood, FloodDetector, Role};
