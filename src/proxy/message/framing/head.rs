@@ -136,9 +136,12 @@ impl HeadParser {
         if head.len() >= limits.max_bytes { Err(self.overflow_error()) } else { Ok(None) }
     }
 
-    /// Whether a byte of the request line has been received; empty lines before it do not count.
+    /// Whether a byte of the request line has been received. Empty lines before it only count if there are more than
+    /// clients usually send, so that the timeout of a head also ends a slow stream of them.
     pub fn has_begun(&self, head: &[u8]) -> bool {
-        self.has_request_line || !matches!(head[self.line_start..], [] | [b'\r'])
+        self.has_request_line
+            || self.leading_empty_lines > MAX_LEADING_EMPTY_LINES
+            || !matches!(head[self.line_start..], [] | [b'\r'])
     }
 
     fn overflow_error(&self) -> Reject {

@@ -193,6 +193,9 @@ fn empty_lines_may_precede_a_request_and_belong_to_its_head() {
     assert!(!parser.has_begun(b"\r\n\r"));
     assert_eq!(parser.advance(b"\r\n\r\nG", &LIMITS), Ok(None));
     assert!(parser.has_begun(b"\r\n\r\nG"));
+    let mut parser = HeadParser::default();
+    assert_eq!(parser.advance(b"\r\n\r\n\r\n", &LIMITS), Ok(None));
+    assert!(parser.has_begun(b"\r\n\r\n\r\n"));
 }
 
 #[test]
