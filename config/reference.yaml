@@ -102,7 +102,9 @@ listeners:
   # What reads and writes HTTP/1, on new connections of both sides: hyper | builtin (Outrigger's own; needs less CPU)
   http1_codec: hyper
   max_concurrent_streams: 4096 # per HTTP/2 connection of a client (1 to 7000); the client holds further requests back
-  normalize: # for paths and headers that servers interpret differently; applied before routing. Dot segments are always resolved
+  # Where a route or rule reads the path, its dot segments are resolved, and backslashes and invalid escapes get 400. Other
+  # paths are forwarded as sent, unless `escaped_slashes` or `merge_slashes` differs from its default
+  normalize: # for paths and headers that servers interpret differently; applied before routing
     # %2f and %5c in paths: keep | unescape (to `/`) | reject (400). Always reject them if they hide a `..`
     escaped_slashes: keep
     merge_slashes: false # true: `//` in a path becomes `/`

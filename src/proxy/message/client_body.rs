@@ -19,6 +19,7 @@ use super::{
     error::BoxError,
     expectation::Expectation,
     framing::Linger,
+    http2_request,
     incoming::{Incoming, PolledFrame},
     interim::InterimSink,
 };
@@ -30,7 +31,7 @@ const CONTINUE_AFTER: Duration = Duration::from_millis(500);
 /// Request body from a client.
 pub(crate) struct ClientBody {
     incoming: Incoming,
-    lingers: bool,
+    is_http2: bool,
     /// Set while the client waits for a 100.
     waiting: Option<Box<Waiting>>,
 }
@@ -50,7 +51,7 @@ impl ClientBody {
     }
 
     pub(crate) fn new(incoming: Incoming, version: Version) -> Self {
-        Self { incoming, lingers: version == Version::HTTP_2, waiting: None }
+        Self { incoming, is_http2: version == Version::HTTP_2, waiting: None }
     }
 
     /// Records that `client` waits for a 100, which it gets when the body is read.
@@ -73,7 +74,13 @@ impl Body for ClientBody {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
         let this = self.get_mut();
-        let polled = Pin::new(&mut this.incoming).poll_frame(cx);
+        let mut polled = Pin::new(&mut this.incoming).poll_frame(cx);
+        if this.is_http2
+            && let Poll::Ready(Some(Ok(frame))) = &mut polled
+            && let Some(trailers) = frame.trailers_mut()
+        {
+            http2_request::check_trailers(trailers)?;
+        }
         let Some(waiting) = &mut this.waiting else { return polled };
         if polled.is_ready() {
             waiting.client.expectation().into_iter().for_each(Expectation::on_body);
@@ -105,7 +112,7 @@ impl Drop for ClientBody {
         reason = "discards the rest of a body on the worker's runtime, bounded in size and time"
     )]
     fn drop(&mut self) {
-        if self.lingers && !self.incoming.is_end_stream() {
+        if self.is_http2 && !self.incoming.is_end_stream() {
             tokio::task::spawn_local(discard(std::mem::replace(&mut self.incoming, Incoming::Empty)));
         }
     }

@@ -27,6 +27,8 @@ pub(crate) struct EndpointState {
     inserts: Rc<Inserts>,
     expects_head: Cell<bool>,
     is_to_head: Cell<bool>,
+    /// Whether the codec has not begun to write the request. hyper takes a response for an error until then.
+    is_early: Cell<bool>,
     /// Whether the guard has bytes that the codec has not read.
     holds_bytes: Cell<bool>,
     interims: RefCell<Vec<Response<()>>>,
@@ -52,6 +54,7 @@ enum End {
 impl EndpointState {
     pub(crate) fn begin_request(&self, method: &Method) {
         self.expects_head.set(true);
+        self.is_early.set(true);
         self.is_to_head.set(method == Method::HEAD);
         self.written.set(0);
     }
@@ -139,8 +142,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> EndpointIo<S> {
                 self.held = Vec::new();
                 break;
             }
-            if before == 0
-                && matches!(response::check(received, self.state.is_to_head.get()), Ok(Head::Usual))
+            if before == 0 && !self.state.is_early.get() && matches!(response::check(received, self.state.is_to_head.get()), Ok(Head::Usual))
             {
                 self.state.expects_head.set(false);
                 break;
@@ -215,6 +217,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for EndpointIo<S> {
             return guard.poll_body(cx, buf);
         }
         if !guard.held.is_empty() {
+            if guard.state.is_early.get() {
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
             let count = guard.held.len().min(buf.remaining());
             buf.put_slice(&guard.held[..count]);
             guard.held = guard.held.split_off(count);
@@ -235,6 +241,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for EndpointIo<S> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let guard = self.get_mut();
+        guard.state.is_early.set(false);
         let total = slices.iter().map(|slice| slice.len()).sum();
         if guard.state.write_failed.get() {
             return Poll::Ready(Ok(total));

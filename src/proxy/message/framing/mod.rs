@@ -24,6 +24,7 @@ mod scan;
 mod state;
 mod target;
 
+pub(crate) use chunked::FORBIDDEN_TRAILERS;
 pub use chunked::{ChunkScanner, MAX_EXTENSION_BYTES, MAX_TRAILER_BYTES, MAX_TRAILERS, Progress};
 pub use detect::{H2_PREFACE, Sniff, sniff};
 pub(crate) use endpoint::{EndpointIo, EndpointState};
@@ -32,6 +33,7 @@ pub use frames::{Flood, FloodDetector, Role};
 pub use guard::{Detected, GuardedIo};
 pub use head::{BodyFraming, HeadLimits, HeadParser, REJECT_METHOD, RequestFraming, validate_head};
 pub(crate) use inserts::Inserts;
+pub(crate) use head::{check_expect, content_length};
 pub use linger::Linger;
 pub use reject::{Reject, RejectReason};
 pub use rejected_head::RejectedHead;

@@ -104,17 +104,12 @@ async fn pipelined_requests_are_answered_in_order_until_connection_close() {
 #[tokio::test(start_paused = true)]
 async fn a_codec_leaves_the_100_to_the_service() {
     for codec in CODECS {
-        let head = "POST / HTTP/1.1
-Expect: 100-continue
-Content-Length: 2
-
-";
+        let head = "POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n";
         assert_eq!(served(codec, head, echo).await.0, "");
         let (received, _) = served(codec, &format!("{head}hi"), echo).await;
         assert!(
             received.starts_with(
-                "HTTP/1.1 200 OK
-"
+                "HTTP/1.1 200 OK\r\n"
             ),
             "{received}"
         );
@@ -126,8 +121,7 @@ Content-Length: 2
         let (received, closed) = served(codec, head, refused).await;
         assert!(
             received.starts_with(
-                "HTTP/1.1 403 Forbidden
-"
+                "HTTP/1.1 403 Forbidden\r\n"
             ) && received.contains("Connection: close")
                 && closed,
             "{received}"
@@ -142,19 +136,14 @@ async fn a_304_keeps_the_length_of_the_body_that_it_does_not_have() {
             async |_| Response::builder().status(304).header("content-length", "9").body(whole("")).unwrap();
         let (received, _) = served(
             codec,
-            &"GET / HTTP/1.1
-
-"
+            &"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
             .repeat(2),
             unchanged,
         )
         .await;
         assert_eq!(
             received,
-            "HTTP/1.1 304 Not Modified
-Content-Length: 9
-
-"
+            "HTTP/1.1 304 Not Modified\r\nContent-Length: 9\r\n\r\n"
             .repeat(2)
         );
     }
