@@ -43,6 +43,8 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.OTHERS, "prometheus"),
         Trial(Lane.CLUSTERS, "transparent"),
         Trial(Lane.OTHERS, "troubles --quick http2_callers large_heads"),
+        Trial(Lane.OTHERS, "troubles --quick --proxy outrigger:mtls paused_downloads unread_uploads watches "
+                           "giving_up_on_stopped_callee"),
     ],
     "proxy": [
         Trial(Lane.OTHERS, "first_page"),
@@ -56,6 +58,7 @@ PARTS: dict[str, list[Trial]] = {
         quick(Lane.OTHERS, "collector"),
         Trial(Lane.OTHERS, "big_bodies"),
         Trial(Lane.ALONE, "troubles --quick", "troubles --proxy outrigger --proxy outrigger:mtls"),
+        quick(Lane.ALONE, "troubles --timed neighbours"),
         Trial(Lane.ALONE, "resilience"),
     ],
     "mesh": [
@@ -84,6 +87,7 @@ PARTS: dict[str, list[Trial]] = {
     "upgrade": [
         quick(Lane.CLUSTERS, "upgrade"),
         Trial(Lane.CLUSTERS, "admin_json"),
+        quick(Lane.CLUSTERS, "troubles last_release"),
     ],
     "bugs": [
         Trial(Lane.CLUSTERS, "store --bug stale-read"),
@@ -102,5 +106,7 @@ NOT_TRIALS = {
     "run.py": "runs the trials",
     "text_order.py": "writes build/text.order; an old order only costs memory",
     "troubles_app.py": "an application for trials",
+    "troubles_bad_clients.py": "clients for trials",
+    "troubles_shared_app.py": "an application for trials",
     "unit.py": "replaces systemctl in trials",
 }

@@ -5,6 +5,8 @@ configured. Each scenario defines how many requests may fail: none, unless it gi
 
     troubles.py                                   both forms of the sidecar, in less than two minutes
     troubles.py --proxy haproxy bursts deployment
+    troubles.py --quick --timed neighbours        a good client beside bad ones, compared with HAProxy, in four minutes
+    troubles.py --quick last_release              bad clients, and the last release at one end
 
 Listens on loopback only, and in its own namespaces."""
 
@@ -23,18 +25,23 @@ from multiprocessing.context import ForkProcess
 from pathlib import Path
 from typing import Any
 
+from releases import last_release
 from sidecar import ROOT, binary, free_ports, need_tools, not_tried
 
 sys.path.insert(0, str(ROOT / "tests/support"))
 # pylint: disable=wrong-import-position
+import troubles_distance  # noqa: F401 (adds its scenarios)
+import troubles_neighbours  # noqa: F401 (adds its scenarios)
 import troubles_network
 from testnet import LIBC
 from troubles_callers import OK
-from troubles_scenarios import SCENARIOS, Scenario
+from troubles_scenarios import EVERYDAY, GROUPS, LAST_RELEASE, SCENARIOS, Scenario
 from troubles_trial import ENVOY, HAPROXY, KINDS, MTLS, PLAIN, WITH_PARENT, Ports, Trial, issue_certificates
 
 # Scenarios wait most of the time. More of them would delay each other on two cores.
 AT_ONCE = 20
+# Bad neighbours keep the processor busy.
+BUSY_AT_ONCE = 4
 PORTS_OF_A_TRIAL = 32
 MOST_FILES = 16_000
 PR_SET_PDEATHSIG = 1
@@ -46,6 +53,7 @@ class Result:
     scenario: Scenario
     kind: str
     counts: collections.Counter[str] = field(default_factory=collections.Counter)
+    figures: list[str] = field(default_factory=list)
     broken: str | None = None
 
     def __post_init__(self) -> None:
@@ -70,19 +78,21 @@ class Result:
             return f"FAILED: {about}: {self.broken}"
         bad = "".join(f"; {count} x {verdict}" for verdict, count in self.counts.most_common() if verdict != OK)
         why = f", {self.scenario.allowed} may be: {self.scenario.why}" if self.scenario.allowed else ""
-        return f"{'ok' if self.is_passed else 'FAILED'}: {about}: {self.cell()} bad{why}{bad}"
+        figures = f" ({'; '.join(self.figures)})" if self.figures else ""
+        return f"{'ok' if self.is_passed else 'FAILED'}: {about}: {self.cell()} bad{why}{bad}{figures}"
 
 
 class Player(ForkProcess):
     """A process that runs a scenario; everything that it started ends with it. It is a fork of this process, which has
     neither threads nor connections; that is much faster than a new process."""
 
-    def __init__(self, result: Result, ports: list[int], directory: Path, is_quick: bool) -> None:
+    def __init__(self, result: Result, ports: list[int], directory: Path, is_quick: bool, is_timed: bool) -> None:
         super().__init__(daemon=True)
         self.result = result
         self.ports = ports
         self.directory = directory
         self.is_quick = is_quick
+        self.is_timed = is_timed
 
     def run(self) -> None:
         LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
@@ -93,30 +103,34 @@ class Player(ForkProcess):
         scenario = self.result.scenario
         if scenario.has_own_network:
             troubles_network.enter()
-        with Trial(self.result.kind, self.directory, Ports(iter(self.ports)), self.is_quick) as trial:
+        with Trial(self.result.kind, self.directory, Ports(iter(self.ports)), self.is_quick, self.is_timed) as trial:
             verdicts = asyncio.run(scenario.play(trial))
-        (self.directory / "verdicts.json").write_text(json.dumps(verdicts), encoding="utf-8")
+        (self.directory / "verdicts.json").write_text(json.dumps([verdicts, trial.figures]), encoding="utf-8")
 
     def finish(self) -> None:
         """Reads the result when the process has ended."""
         self.join()
         if self.exitcode == 0:
-            self.result.counts.update(json.loads((self.directory / "verdicts.json").read_text(encoding="utf-8")))
+            verdicts, self.result.figures = json.loads((self.directory / "verdicts.json").read_text(encoding="utf-8"))
+            self.result.counts.update(verdicts)
         else:
             said = (self.directory / "said.log").read_text(encoding="utf-8", errors="replace")
             self.result.broken = f"exit code {self.exitcode}\n{said[-3000:]}"
 
 
-def try_all(results: list[Result], directory: Path, is_quick: bool) -> None:
-    """Runs several scenarios concurrently and fills in their results."""
+def try_all(results: list[Result], directory: Path, is_quick: bool, is_timed: bool) -> None:
+    """Runs the scenarios and fills in their results: several concurrently, unless they are timed."""
+    is_busy = any(result.scenario.group != EVERYDAY for result in results)
+    at_once = 1 if is_timed else BUSY_AT_ONCE if is_busy else AT_ONCE
     # Created together, so that they are unique.
     ports = free_ports(PORTS_OF_A_TRIAL * len(results))
-    waiting = [Player(result, ports[number * PORTS_OF_A_TRIAL:][:PORTS_OF_A_TRIAL], directory / str(number), is_quick)
+    waiting = [Player(result, ports[number * PORTS_OF_A_TRIAL:][:PORTS_OF_A_TRIAL], directory / str(number), is_quick,
+                      is_timed)
                for number, result in enumerate(results) if not result.not_tried]
     running: dict[Any, Player] = {}
     try:
         while waiting or running:
-            while waiting and len(running) < AT_ONCE:
+            while waiting and len(running) < at_once:
                 player = waiting.pop(0)
                 player.start()
                 running[player.sentinel] = player
@@ -135,21 +149,28 @@ def print_table(results: list[Result], kinds: list[str]) -> None:
     names = list(dict.fromkeys(result.scenario.name for result in results))
     print(f"\n{'bad requests':28}" + "".join(f"{kind:>17}" for kind in kinds))
     for name in names:
-        print(f"{name:28}" + "".join(f"{cells[name, kind]:>17}" for kind in kinds))
+        print(f"{name:28}" + "".join(f"{cells.get((name, kind), '-'):>17}" for kind in kinds))
 
 
 def arguments() -> argparse.Namespace:
-    listed = "\n".join(f"  {name:28}{scenario.play.__doc__}" for name, scenario in SCENARIOS.items())
-    parser = argparse.ArgumentParser(description=__doc__, epilog=f"scenarios:\n{listed}",
-                                     formatter_class=argparse.RawDescriptionHelpFormatter)
+    listed = "\n\n".join("\n".join([f"scenarios of the group {group}:",
+                                    *(f"  {one.name:28}{one.play.__doc__}" for one in select([group]))]) for group in GROUPS)
+    parser = argparse.ArgumentParser(description=__doc__, epilog=listed, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--proxy", action="append", choices=KINDS, help="can be repeated")
     parser.add_argument("--binary", help="path of the sidecar; default: the latest build")
     parser.add_argument("--quick", action="store_true", help="use shorter outages; the default without arguments")
-    parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help="default: all")
+    parser.add_argument("--timed", action="store_true",
+                        help="apply the limits on time of the group neighbours; runs one scenario at a time, and needs HAProxy")
+    parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=f"a scenario or a group; default: {EVERYDAY}")
     given = parser.parse_args()
-    if unknown := set(given.scenarios) - set(SCENARIOS):
+    if unknown := set(given.scenarios) - set(SCENARIOS) - set(GROUPS):
         parser.error(f"no such scenario: {', '.join(sorted(unknown))}")
     return given
+
+
+def select(names: list[str]) -> list[Scenario]:
+    """Returns the scenarios with these names, and those of these groups."""
+    return [scenario for scenario in SCENARIOS.values() if scenario.name in names or scenario.group in names]
 
 
 def need(kinds: list[str]) -> None:
@@ -163,10 +184,15 @@ def need(kinds: list[str]) -> None:
 def main() -> None:
     given = arguments()
     kinds = given.proxy or [PLAIN, MTLS]
-    results = [Result(SCENARIOS[name], kind) for name in given.scenarios or SCENARIOS for kind in kinds]
+    results = [Result(one, kind) for one in select(given.scenarios or [EVERYDAY]) for kind in kinds if kind in one.kinds]
+    if not results:
+        sys.exit(f"none of these scenarios is meant for {', '.join(kinds)}")
     if given.binary:
         os.environ["OUTRIGGER_BIN"] = given.binary
-    need(kinds)
+    need([*kinds, HAPROXY] if given.timed else kinds)
+    if any(result.scenario.group == LAST_RELEASE for result in results):
+        # Builds it once, before the scenarios need it.
+        os.environ["OUTRIGGER_LAST_BIN"] = os.path.abspath(last_release())
     # Otherwise the exit would not run the cleanup.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -177,7 +203,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="outrigger-") as directory:
         if MTLS in kinds:
             issue_certificates(Path(directory))
-        try_all(results, Path(directory), given.quick or len(sys.argv) == 1)
+        try_all(results, Path(directory), given.quick or len(sys.argv) == 1, given.timed)
     print_table(results, kinds)
     sys.exit(not all(result.is_passed for result in results))
 

@@ -36,6 +36,14 @@ def enter() -> None:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
 
 
+def limit_tcp_buffers(size: int) -> None:
+    """Sets the size to which the buffers of a TCP socket may grow. Call it only after `enter`."""
+    for name in ("tcp_rmem", "tcp_wmem"):
+        setting = Path("/proc/sys/net/ipv4", name)
+        least, default, _ = setting.read_text(encoding="ascii").split()
+        setting.write_text(f"{least} {default} {size}", encoding="ascii")
+
+
 class DnsServer:
     """A DNS server that returns `address` for all names, the only one in the namespace. `delay` is in seconds; with
     None it does not respond."""

@@ -13,10 +13,11 @@ from sidecar import Unmet
 from testnet import faketime_library
 from troubles_app import PIECE
 from troubles_callers import OK, Posts, ask, call_during
-from troubles_trial import DIRECT, ENVOY, App, Trial
+from troubles_trial import DIRECT, ENVOY, KINDS, App, Trial
 
 Call = Callable[[], Coroutine[Any, Any, str]]
 Play = Callable[[Trial], Coroutine[Any, Any, list[str]]]
+EVERYDAY, NEIGHBOURS, LAST_RELEASE = GROUPS = ("everyday", "neighbours", "last_release")
 
 
 @dataclass(frozen=True)
@@ -29,6 +30,11 @@ class Scenario:
     is_for_direct: bool
     has_own_network: bool
     has_own_clock: bool
+    group: str
+    # The proxies that it is meant for.
+    kinds: tuple[str, ...]
+    # Returns what else it needs and this machine lacks.
+    missing: Callable[[], Unmet | None]
 
     @property
     def name(self) -> str:
@@ -42,7 +48,7 @@ class Scenario:
             return Unmet("another-proxy", "envoy does not start with libfaketime")
         if self.has_own_clock and faketime_library() is None:
             return Unmet("faketime", "not installed: libfaketime")
-        return troubles_network.missing() if self.has_own_network else None
+        return troubles_network.missing() if self.has_own_network else self.missing()
 
 
 # In the order of their start: the longest first.
@@ -50,9 +56,11 @@ SCENARIOS: dict[str, Scenario] = {}
 
 
 def scenario(*, allowed: int = 0, why: str = "", is_for_direct: bool = True, has_own_network: bool = False,
-             has_own_clock: bool = False) -> Callable[[Play], Play]:
+             has_own_clock: bool = False, group: str = EVERYDAY, kinds: tuple[str, ...] = KINDS,
+             missing: Callable[[], Unmet | None] = lambda: None) -> Callable[[Play], Play]:
     def add(play: Play) -> Play:
-        SCENARIOS[play.__name__] = Scenario(play, allowed, why, is_for_direct, has_own_network, has_own_clock)
+        SCENARIOS[play.__name__] = Scenario(play, allowed, why, is_for_direct, has_own_network, has_own_clock, group, kinds,
+                                            missing)
         return play
     return add
 

@@ -36,9 +36,10 @@ class Ports:
 
 
 class App:
-    """An instance of troubles_app.py, always at the same address."""
+    """An instance of troubles_app.py or of another `program`, always at the same address."""
 
-    def __init__(self, host: str, port: int, **options: Any) -> None:
+    def __init__(self, host: str, port: int, program: str = "troubles_app.py", **options: Any) -> None:
+        self.program = str(Path(__file__).with_name(program))
         self.port = port
         self.address = f"{host}:{port}"
         self.options = [f"--host={host}", f"--port={port}"]
@@ -48,8 +49,7 @@ class App:
 
     def start(self) -> None:
         # Python starts three times as fast without site packages.
-        program = str(Path(__file__).with_name("troubles_app.py"))
-        command = [*WITH_PARENT, sys.executable, "-I", "-S", program, *self.options]
+        command = [*WITH_PARENT, sys.executable, "-E", "-S", self.program, *self.options]
         self.child = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         if not self.child.stdout or not self.child.stdout.readline().startswith("listening"):
             raise RuntimeError(f"an application does not listen on {self.address}")
@@ -82,11 +82,16 @@ class App:
 class Trial:
     """Use as a context manager. After `proxy`, requests go to `host` and `port`."""
 
-    def __init__(self, kind: str, directory: Path, ports: Ports, is_quick: bool) -> None:
+    def __init__(self, kind: str, directory: Path, ports: Ports, is_quick: bool, is_timed: bool = False) -> None:
         self.kind = kind
         self.directory = directory
         self.ports = ports
         self.is_quick = is_quick
+        # Whether limits on time apply.
+        self.is_timed = is_timed
+        # Measurements, which are printed with the result.
+        self.figures: list[str] = []
+        self.children: dict[str, subprocess.Popen[bytes]] = {}
         self.ends = contextlib.ExitStack()
         self.host = "127.0.0.1"
         self.port = 0
@@ -131,6 +136,7 @@ class Trial:
         with open(log_path, "wb") as log:
             child = subprocess.Popen([*WITH_PARENT, *map(str, command)], cwd=self.directory, stdout=log,
                                      stderr=subprocess.STDOUT)
+        self.children[name] = child
         # Ignores the exit code, which other scripts test.
         self.ends.callback(end, child, stop)
         wait_for(lambda: is_up() or child.poll() is not None, f"{name} is up", UP_WITHIN_SECONDS)
@@ -220,8 +226,11 @@ listen app
     def sidecar(self, name: str, config: dict[str, Any]) -> None:
         path = self.write(f"{name}.yaml", json.dumps(config, indent=2))
         metrics = int(config["admin"]["metrics_address"].split(":")[1])
-        self.run(name, [binary("OUTRIGGER_BIN", "outrigger"), "run", "--config", path],
-                 lambda: answers(metrics, "/readyz"))
+        self.run(name, [self.program(name), "run", "--config", path], lambda: answers(metrics, "/readyz"))
+
+    def program(self, name: str) -> object:
+        """Returns the binary of the sidecar with this name."""
+        return binary("OUTRIGGER_BIN", "outrigger")
 
 
 def issue_certificates(directory: Path) -> None:
