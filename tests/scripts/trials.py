@@ -40,6 +40,7 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.OTHERS, "curl"),
         Trial(Lane.OTHERS, "first_page --no-browser"),
         Trial(Lane.OTHERS, "load_generators"),
+        Trial(Lane.OTHERS, "messages"),
         Trial(Lane.OTHERS, "prometheus"),
         Trial(Lane.CLUSTERS, "transparent"),
         Trial(Lane.OTHERS, "troubles --quick http2_callers large_heads"),
@@ -57,6 +58,7 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.OTHERS, "big_bodies"),
         Trial(Lane.ALONE, "troubles --quick", "troubles --proxy outrigger --proxy outrigger:mtls"),
         Trial(Lane.ALONE, "resilience"),
+        Trial(Lane.ALONE, "exchanges"),
     ],
     "mesh": [
         Trial(Lane.OTHERS, "network"),
