@@ -148,6 +148,13 @@ impl FactSources {
             second_address.map(|at| (ALT_ADDRESS, at)),
             Some((FEATURES, features.as_str())),
         ];
+        let announced =
+            |own_tags: &[Option<_>]| announced_tags(&local.tags, own_tags.iter().flatten().copied());
+        let mut tags = announced(&own_tags);
+        if self.store.is_none() && !tags.contains_all(&local.tags) {
+            // The user's tags come first; the mesh then goes on hashing by address.
+            tags = announced(&own_tags[..2]);
+        }
         let snapshot = self.cell.load();
         let endpoint = snapshot.inbound.cluster.endpoints.first();
         let health = match (&local.health_check, endpoint) {
@@ -173,7 +180,7 @@ impl FactSources {
             },
             secured: bundle.identity.is_some(),
             weight: mesh.map_or(1, |mesh| mesh.weight),
-            tags: announced_tags(&local.tags, own_tags.into_iter().flatten()),
+            tags,
             health,
             is_draining: self.state.drain.phase() > Phase::Running,
             load,

@@ -1,6 +1,8 @@
 //! Properties of all parsers of external bytes, which must hold for any input. The fuzz targets search for
 //! counterexamples; `tests/process/fuzz_seeds.rs` checks the seeds, and variations of them, with every `cargo test`.
 
+#[path = "codecs.rs"]
+pub(crate) mod codecs;
 #[path = "gossip.rs"]
 mod gossip;
 #[path = "quorum.rs"]
@@ -50,10 +52,12 @@ pub(crate) use self::{
 pub(crate) type Property = (&'static str, fn(&[u8]));
 
 /// All properties.
-pub(crate) const ALL: [Property; 25] = [
+pub(crate) const ALL: [Property; 27] = [
     ("h1_head", h1_head),
     ("h1_chunked", h1_chunked),
     ("h1_guard", h1_guard),
+    ("h1_requests", codecs::h1_requests),
+    ("h1_responses", codecs::h1_responses),
     ("h2_frames", h2_frames),
     ("detect", detect),
     ("client_hello", client_hello),

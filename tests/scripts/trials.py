@@ -40,6 +40,7 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.OTHERS, "curl"),
         Trial(Lane.OTHERS, "first_page --no-browser"),
         Trial(Lane.OTHERS, "load_generators"),
+        Trial(Lane.OTHERS, "messages"),
         Trial(Lane.OTHERS, "prometheus"),
         Trial(Lane.CLUSTERS, "transparent"),
         Trial(Lane.OTHERS, "troubles --quick http2_callers large_heads"),
@@ -60,6 +61,7 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.ALONE, "troubles --quick", "troubles --proxy outrigger --proxy outrigger:mtls"),
         quick(Lane.ALONE, "troubles --timed neighbours"),
         Trial(Lane.ALONE, "resilience"),
+        Trial(Lane.ALONE, "exchanges"),
     ],
     "mesh": [
         Trial(Lane.OTHERS, "network"),

@@ -142,7 +142,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> EndpointIo<S> {
                 self.held = Vec::new();
                 break;
             }
-            if before == 0 && !self.state.is_early.get() && matches!(response::check(received, self.state.is_to_head.get()), Ok(Head::Usual))
+            if before == 0
+                && !self.state.is_early.get()
+                && matches!(response::check(received, self.state.is_to_head.get()), Ok(Head::Usual))
             {
                 self.state.expects_head.set(false);
                 break;

@@ -32,8 +32,8 @@ pub(crate) use frames::{Cursor, DATA, FLAG_END_STREAM, HEADER_LEN, WINDOW_UPDATE
 pub use frames::{Flood, FloodDetector, Role};
 pub use guard::{Detected, GuardedIo};
 pub use head::{BodyFraming, HeadLimits, HeadParser, REJECT_METHOD, RequestFraming, validate_head};
-pub(crate) use inserts::Inserts;
 pub(crate) use head::{check_expect, content_length};
+pub(crate) use inserts::Inserts;
 pub use linger::Linger;
 pub use reject::{Reject, RejectReason};
 pub use rejected_head::RejectedHead;

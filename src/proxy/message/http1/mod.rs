@@ -9,6 +9,7 @@ mod codec;
 mod error;
 mod on_hyper;
 mod server;
+pub mod transcript;
 
 pub(crate) use body::IncomingBody;
 pub(crate) use client::Client;

@@ -4,10 +4,12 @@ use std::io;
 
 use bytes::{Buf, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue};
+use memchr::memmem;
+
+use crate::message::framing::MAX_RESPONSE_FIELDS;
 
 /// Maximum size of a chunk's first line, and of the trailer section.
 const MAX_LINE: usize = 16 * 1024;
-const MAX_TRAILERS: usize = 100;
 /// Size of reads when it is not known how much data follows.
 const DEFAULT_READ_SIZE: usize = 16 * 1024;
 /// The rest of a chunked body after its last data.
@@ -147,25 +149,31 @@ fn take_size(received: &mut BytesMut) -> io::Result<Option<u64>> {
 
 /// Takes the trailer section; `None` if it is incomplete.
 fn take_trailers(received: &mut BytesMut) -> io::Result<Option<HeaderMap>> {
-    let mut fields = [httparse::EMPTY_HEADER; MAX_TRAILERS];
-    let (length, trailers) = match httparse::parse_headers(received, &mut fields) {
-        Ok(httparse::Status::Complete((length, fields))) => {
-            let mut trailers = HeaderMap::new();
-            for field in fields {
-                let (Ok(name), Ok(value)) =
-                    (HeaderName::from_bytes(field.name.as_bytes()), HeaderValue::from_bytes(field.value))
-                else {
-                    return Err(malformed("invalid trailer"));
-                };
-                trailers.append(name, value);
-            }
-            (length, trailers)
-        }
-        Ok(httparse::Status::Partial) if received.len() <= MAX_LINE => return Ok(None),
-        Ok(httparse::Status::Partial) | Err(_) => return Err(malformed("invalid trailers")),
+    let invalid = || malformed("invalid trailers");
+    let section = &received[..received.len().min(MAX_LINE)];
+    let end = if section.starts_with(b"\r\n") {
+        Some(2)
+    } else {
+        memmem::find(section, b"\r\n\r\n").map(|at| at + 4)
     };
-    received.advance(length);
-    Ok(Some(trailers))
+    let Some(end) = end else { return if received.len() < MAX_LINE { Ok(None) } else { Err(invalid()) } };
+    let section = received.split_to(end);
+    let lines = memmem::find_iter(&section, b"\r\n").count();
+    let mut fields = vec![httparse::EMPTY_HEADER; lines - 1];
+    let Ok(httparse::Status::Complete((_, fields))) = httparse::parse_headers(&section, &mut fields) else {
+        return Err(invalid());
+    };
+    let has_bare_cr = memchr::memchr_iter(b'\r', &section).count() > lines;
+    if has_bare_cr || fields.len() > MAX_RESPONSE_FIELDS {
+        return Err(invalid());
+    }
+    let field = |field: &httparse::Header<'_>| {
+        Some((
+            HeaderName::from_bytes(field.name.as_bytes()).ok()?,
+            HeaderValue::from_bytes(field.value).ok()?,
+        ))
+    };
+    fields.iter().map(field).collect::<Option<_>>().map(Some).ok_or_else(invalid)
 }
 
 fn malformed(message: &'static str) -> io::Error {

@@ -1,5 +1,5 @@
-//! The built-in codec, for `listeners.http1_codec: builtin`. `httparse` parses heads; the rest is here. The fuzz target
-//! `h1_codecs` compares it with hyper.
+//! The built-in codec, for `listeners.http1_codec: builtin`. `httparse` parses heads; the rest is here. The fuzz targets
+//! `h1_requests` and `h1_responses` compare it with hyper.
 
 mod body;
 mod client;

@@ -107,12 +107,7 @@ async fn a_codec_leaves_the_100_to_the_service() {
         let head = "POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n";
         assert_eq!(served(codec, head, echo).await.0, "");
         let (received, _) = served(codec, &format!("{head}hi"), echo).await;
-        assert!(
-            received.starts_with(
-                "HTTP/1.1 200 OK\r\n"
-            ),
-            "{received}"
-        );
+        assert!(received.starts_with("HTTP/1.1 200 OK\r\n"), "{received}");
         let refused = async |_| {
             let mut refused = Response::new(whole("no"));
             *refused.status_mut() = StatusCode::FORBIDDEN;
@@ -120,9 +115,8 @@ async fn a_codec_leaves_the_100_to_the_service() {
         };
         let (received, closed) = served(codec, head, refused).await;
         assert!(
-            received.starts_with(
-                "HTTP/1.1 403 Forbidden\r\n"
-            ) && received.contains("Connection: close")
+            received.starts_with("HTTP/1.1 403 Forbidden\r\n")
+                && received.contains("Connection: close")
                 && closed,
             "{received}"
         );
@@ -134,18 +128,8 @@ async fn a_304_keeps_the_length_of_the_body_that_it_does_not_have() {
     for codec in CODECS {
         let unchanged =
             async |_| Response::builder().status(304).header("content-length", "9").body(whole("")).unwrap();
-        let (received, _) = served(
-            codec,
-            &"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
-            .repeat(2),
-            unchanged,
-        )
-        .await;
-        assert_eq!(
-            received,
-            "HTTP/1.1 304 Not Modified\r\nContent-Length: 9\r\n\r\n"
-            .repeat(2)
-        );
+        let (received, _) = served(codec, &"GET / HTTP/1.1\r\nHost: a\r\n\r\n".repeat(2), unchanged).await;
+        assert_eq!(received, "HTTP/1.1 304 Not Modified\r\nContent-Length: 9\r\n\r\n".repeat(2));
     }
 }
 
