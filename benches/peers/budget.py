@@ -25,8 +25,8 @@ from processes import Failure, Process, wait_until
 from run import ROOT, application, comma_list
 
 PROXY_CORE, LOAD_CORE = 0, 1
-# Arguments of h2load. `spans` is `h1` with a tenth of the traces exported.
-LOADS = {"h1": ["--h1", "-c64"], "h2": ["-c16", "-m16"], "spans": ["--h1", "-c64"]}
+# Arguments of h2load. `spans` is `h1` with a tenth of the traces exported, `builtin` is `h1` with the built-in codec.
+LOADS = {"h1": ["--h1", "-c64"], "h2": ["-c16", "-m16"], "spans": ["--h1", "-c64"], "builtin": ["--h1", "-c64"]}
 COUNTED_REQUESTS = 12_800
 TIMED_REQUESTS = 256_000
 # The first pattern that is found in the name of a function decides. Inlined code counts for its caller.
@@ -36,7 +36,7 @@ PARTS = {
     "allocator": r"_rjem_|__rust_(de|re)?alloc|tcache|raw_vec",
     "clock": r"clock_gettime|vdso|Timespec|time::Instant|rt::clock",
     "framing guard": r"message::framing",
-    "HTTP/1 codec": r"message::http1|httparse",
+    "HTTP/1 codec": r"message::http1|httparse|hyper",
     "HTTP/2 codec": r"\bh2::|message::http2|indexmap|tokio_util|[sS]ip",
     "metrics, logs, spans": r"telemetry::|request::record|prost::",
     "routing, balancing, breakers": r"outrigger::(policy|snapshot)",
@@ -89,6 +89,9 @@ class Bench:
         is_http2 = self.scenario == "h2"
         process, self.listen = proxies.Outrigger(self.binary).start(
             self.app, "http2" if is_http2 else "http1", PROXY_CORE, self.directory)
+        if self.scenario == "builtin":
+            config = Path(process.command[-1])
+            config.write_text(config.read_text().replace("\nlisteners:\n", "\nlisteners:\n  http1_codec: builtin\n"))
         export = [f"OTEL_EXPORTER_OTLP_ENDPOINT={self.collector}", "OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf",
                   "OTEL_TRACES_SAMPLER=parentbased_traceidratio", "OTEL_TRACES_SAMPLER_ARG=0.1"]
         process.command[:0] = ["env", *(export if self.scenario == "spans" else []), *wrapper]

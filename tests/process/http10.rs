@@ -220,7 +220,7 @@ async fn an_http10_response_is_framed_by_http10_rules() {
         connection
             .send(match request.target() {
                 "/close" => "HTTP/1.0 200 OK\r\n\r\nto the end",
-                // HTTP/1.0 has no chunked encoding, so the framing is undefined.
+                // HTTP/1.0 has no chunked encoding, but servers send it, and clients read it.
                 _ => "HTTP/1.0 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nno\r\n0\r\n\r\n",
             })
             .await;
@@ -234,6 +234,6 @@ async fn an_http10_response_is_framed_by_http10_rules() {
     );
     assert!(response.is_complete());
     let response = get(sidecar.outbound(), "h", "/chunked").await;
-    assert_eq!((response.status, response.flag()), (502, "upstream_reset"));
+    assert_eq!((response.status, response.text().as_str()), (200, "no"));
     wait_until("all upstream connections are closed", || app.open() == 0).await;
 }

@@ -11,8 +11,8 @@ use tokio::sync::Semaphore;
 use crate::support::{
     App, Client, Sidecar,
     frames::{
-        self, CANCEL, END_HEADERS, END_STREAM, ENHANCE_YOUR_CALM, Frames, GOAWAY, HEADERS, INTERNAL_ERROR,
-        NO_ERROR, frame, request_fields,
+        self, CANCEL, END_HEADERS, END_STREAM, Frames, GOAWAY, HEADERS, INTERNAL_ERROR, NO_ERROR, frame,
+        request_fields,
     },
     get,
     http2::{self, Http2, Http2Response, reply},
@@ -292,11 +292,10 @@ async fn a_flood_of_resets_ends_the_connection_that_sends_it_and_no_other() {
     let mut other = Client::connect(sidecar.outbound()).await;
     let cancelled = |stream: u32| [frames::get(stream, "/slow"), frames::reset(stream, CANCEL)].concat();
     let requests = |count: u32| (0..count).flat_map(|number| cancelled(2 * number + 1)).collect::<Vec<u8>>();
-    // More than the 20 that the HTTP/2 library allows in one read. Few enough for the first read of 2 KiB,
-    // so the sidecar closes without unread data, and no TCP reset discards the GOAWAY.
+    // More than the 20 that the HTTP/2 library allows in one read by default, and within the budget.
     let mut short = Frames::connect(sidecar.outbound(), &[]).await;
-    short.send(requests(25)).await;
-    assert_eq!(short.closed().await.goaway, Some(ENHANCE_YOUR_CALM));
+    short.send([requests(190), frames::get(381, "/")].concat()).await;
+    assert_eq!(short.until(frames::HEADERS, 381).await.and_then(|frame| frame.status()), Some(200));
     let mut long = Frames::connect(sidecar.outbound(), &[]).await;
     long.send(requests(2000)).await;
     long.closed().await;

@@ -62,6 +62,8 @@ PARTS: dict[str, list[Trial]] = {
         quick(Lane.ALONE, "troubles --timed neighbours"),
         Trial(Lane.ALONE, "resilience"),
         Trial(Lane.ALONE, "exchanges"),
+        Trial(Lane.ALONE, "exchanges --codec builtin"),
+        Trial(Lane.OTHERS, "messages --codec builtin"),
     ],
     "mesh": [
         Trial(Lane.OTHERS, "network"),

@@ -192,23 +192,25 @@ impl ProxyError {
             Reuse::Reused => unsent,
             Reuse::AfterPause => unsent || error.is_disconnect(),
         };
-        let (error_type, failure, reason) = if matches!(error, ClientError::Malformed(_)) {
-            // A malformed response is still a response: the request has been processed.
-            ("http_protocol_error", FINAL, "bad_answer")
-        } else {
-            let failure = if unsent { Failure::NothingSent } else { Failure::NoResponseByte };
-            (TERMINATED, failure, disconnect_reason(&error))
-        };
-        let base = Self::new(reason, Flag::UpstreamReset, error_type, failure).with_source(error);
+        if matches!(error, ClientError::Malformed(_)) {
+            return Self::malformed(error);
+        }
+        let failure = if unsent { Failure::NothingSent } else { Failure::NoResponseByte };
+        let base =
+            Self::new(disconnect_reason(&error), Flag::UpstreamReset, TERMINATED, failure).with_source(error);
         Self { was_stale, ..base }.or_tls_rejected(reuse != Reuse::New)
+    }
+
+    /// A malformed response is still a response: the request has been processed.
+    pub(crate) fn malformed(error: impl Into<BoxError>) -> Self {
+        Self::new("bad_answer", Flag::UpstreamReset, "http_protocol_error", FINAL).with_source(error)
     }
 
     /// The HTTP/2 stream failed before the response head was received.
     pub(crate) fn stream(error: h2::Error, unsent: bool, reused: bool) -> Self {
-        // Only this stream was reset: its response is malformed, and so its request was processed.
+        // h2 has reset only this stream, for its response.
         if error.is_library() && error.is_reset() && error.reason() == Some(h2::Reason::PROTOCOL_ERROR) {
-            return Self::new("bad_answer", Flag::UpstreamReset, "http_protocol_error", FINAL)
-                .with_source(error);
+            return Self::malformed(error);
         }
         let refusal = unprocessed_reason(&error);
         let failure = match (unsent, refusal) {

@@ -20,11 +20,7 @@ use outrigger_types::Flag;
 pub(super) fn classify(upstream: &UpstreamResponse, grpc: bool) -> Option<Failure> {
     let status = upstream.response.status();
     if let Some(failure) = sidecar_flag(upstream, grpc).and_then(reported_failure) {
-        // A malformed response is still a response: the application has processed the request.
-        let status = upstream.response.headers().get(PROXY_STATUS).map_or(&[][..], HeaderValue::as_bytes);
-        let is_malformed =
-            status.starts_with(b"outrigger; error=http_protocol_error") && !status.contains(&b'"');
-        return Some(if is_malformed { Failure::Final } else { failure });
+        return Some(if reports_bad_response(upstream) { Failure::Final } else { failure });
     }
     if grpc && status == StatusCode::OK {
         // Only a response without messages has its status here; others cannot be retried, because they have already
@@ -64,6 +60,14 @@ fn reported_failure(flag: &HeaderValue) -> Option<Failure> {
     } else {
         is_flag(flag, Flag::UpstreamReset).then_some(Failure::NoResponseByte)
     }
+}
+
+/// Whether the endpoint's sidecar got a response that it could not forward, so that the request was processed. A
+/// protocol error with details is another case: the application did not understand the request.
+fn reports_bad_response(upstream: &UpstreamResponse) -> bool {
+    let status = upstream.response.headers().get(PROXY_STATUS).map_or(&[][..], HeaderValue::as_bytes);
+    status == b"outrigger; error=http_protocol_error"
+        || status.starts_with(b"outrigger; error=http_upgrade_failed")
 }
 
 /// Returns the flag if the response comes from the endpoint's sidecar.

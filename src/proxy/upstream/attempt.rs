@@ -276,6 +276,11 @@ async fn run_http2(
         }
     };
     lease.on_response();
+    // h2 reads an empty length as zero, and would reject the body only after its head was forwarded.
+    let is_unknown = response.body().size_hint().exact().is_none();
+    if is_unknown && response.headers().contains_key(header::CONTENT_LENGTH) {
+        return Err(ProxyError::malformed("invalid content-length"));
+    }
     Ok(Box::new(UpstreamResponse {
         response,
         lease: Lease::Http2(lease),
