@@ -20,12 +20,12 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Maximum allocations per request: the measured 15.2 plus five percent, which is less than one more. Reduce it when
+/// Maximum allocations per request: the measured 18.2 plus five percent, which is less than one more. Reduce it when
 /// the number decreases.
-const MAX_ALLOCATIONS: f64 = 16.0;
-/// Maximum allocated bytes per request: the measured 9,750 plus a fifth, because the size of futures depends on the
-/// compiler.
-const MAX_BYTES: f64 = 11_700.0;
+const MAX_ALLOCATIONS: f64 = 19.1;
+/// Maximum allocated bytes per request: the measured 89,200 plus 2,000, because the size of futures depends on the
+/// compiler. Of these, hyper reserves 64,000 for the fields of a response, and touches few of them.
+const MAX_BYTES: f64 = 91_200.0;
 /// Number of counted requests.
 const COUNTED: u32 = 1000;
 /// Number of requests before counting starts, which create pools, buffers and metrics.

@@ -2,8 +2,6 @@
 
 use std::mem::discriminant;
 
-use rustc_hash::FxHashSet;
-
 use super::{
     codes,
     report::{Finding, Report, warning},
@@ -11,8 +9,7 @@ use super::{
     span::Span,
     tree::{Content, Kind, Node},
 };
-use outrigger_policy::route::{HostPattern, PathPattern, RouteParams, shadowed};
-use outrigger_snapshot::listeners::ServerNameRoute;
+use outrigger_policy::route::{PathPattern, RouteParams, shadowed};
 
 /// Warns about unquoted scalars that YAML 1.1 parsers read differently.
 pub(super) fn yaml_words(node: &Node, report: &mut Report) {
@@ -98,24 +95,6 @@ pub(super) fn shadowed_route(
         }
         (PathPattern::Exact(_) | PathPattern::Regex(_), _) => "use `path` in this route, or delete it".to_owned(),
     })
-}
-
-/// Warns about routes of a TCP listener whose server names all belong to earlier ones. `nodes` are their sources.
-pub(super) fn shadowed_server_names(routes: &[ServerNameRoute], nodes: &[Node], report: &mut Report) {
-    let mut known = FxHashSet::default();
-    for (route, node) in routes.iter().zip(nodes) {
-        let before = known.len();
-        known.extend(route.names.iter().map(|pattern| match pattern {
-            // A suffix starts with a dot, and a name does not.
-            HostPattern::Exact(text) | HostPattern::Suffix(text) => text,
-        }));
-        if known.len() == before {
-            warning(codes::SHADOWED, node.span, "route can never match")
-                .label("earlier routes have all of its server names")
-                .help("delete this route, or remove its names from the others")
-                .add_to(report);
-        }
-    }
 }
 
 /// The remedy if the order of two routes decides.

@@ -2,6 +2,7 @@
 
 use std::{collections::HashMap, net::SocketAddr, path::PathBuf, sync::Arc};
 
+use rustc_hash::FxHashSet;
 use serde_json::Value;
 
 use super::{
@@ -16,8 +17,7 @@ use crate::{
     fields::{Fields, list},
     form,
     keys::{OptionalMapping, keys},
-    lint,
-    report::{Report, error},
+    report::{Report, error, warning},
     show::{json_list, put},
     span::Span,
     tree::{Content, Node},
@@ -27,6 +27,7 @@ use outrigger_identity::{
     TlsVersion,
     edge::{EdgeFiles, EdgeParams},
 };
+use outrigger_policy::route::HostPattern;
 use outrigger_snapshot::{
     PassthroughParams, Protocol,
     listeners::{
@@ -146,6 +147,24 @@ keys! {
         "merge_slashes" => merge_slashes: FLAG,
         "headers_with_underscores" => underscores: Words(&UNDERSCORES);
             aliases ["headers_with_underscores_action", "underscores_in_headers"],
+    }
+}
+
+/// Warns about routes of a TCP listener whose server names all belong to earlier ones. `nodes` are their sources.
+fn shadowed_server_names(routes: &[ServerNameRoute], nodes: &[Node], report: &mut Report) {
+    let mut known = FxHashSet::default();
+    for (route, node) in routes.iter().zip(nodes) {
+        let before = known.len();
+        known.extend(route.names.iter().map(|pattern| match pattern {
+            // A suffix starts with a dot, and a name does not.
+            HostPattern::Exact(text) | HostPattern::Suffix(text) => text,
+        }));
+        if known.len() == before {
+            warning(codes::SHADOWED, node.span, "route can never match")
+                .label("earlier routes have all of its server names")
+                .help("delete this route, or remove its names from the others")
+                .add_to(report);
+        }
     }
 }
 
@@ -319,7 +338,7 @@ fn tcp_listener(
     };
     let is_complete = TCP_LISTENER.fill(&mut listener, &fields, report);
     if is_complete.is_some() {
-        lint::shadowed_server_names(&listener.routes, node.get("routes").map_or(&[], Node::items), report);
+        shadowed_server_names(&listener.routes, node.get("routes").map_or(&[], Node::items), report);
     }
     let in_routes =
         node.get("routes").into_iter().flat_map(Node::items).filter_map(|route| route.get("service"));

@@ -229,7 +229,7 @@ mod tests {
             headers: fields.iter().map(|text| field(text)).collect(),
             ..on("a")
         };
-        assert_eq!(shadowed(&[with(&["1"]), with(&["1", "1"]), with(&["1", "2"])]), [(0, 1)]);
+        assert_eq!(shadowed(&[with(&["1"]), with(&["1", "1"]), with(&["1", "2"])]), [(0, 1), (2, 1)]);
     }
 
     #[test]

@@ -134,7 +134,9 @@ impl Upload {
             Some(Err(error)) => self.fault.set(Some(UploadFault::from_error(error))),
             None => {}
         }
-        let has_ended = client.is_end_stream() || frame.is_none() || self.fault.get().is_some();
+        // hyper does not poll beyond the announced length, and HTTP/2 may mark the end in a frame of its own.
+        let is_complete = client.is_end_stream() || client.size_hint().exact() == Some(0);
+        let has_ended = is_complete || frame.is_none() || self.fault.get().is_some();
         if has_ended && self.ended_at.get().is_none() {
             self.ended_at.set(Some(now));
             self.waker.wake();

@@ -21,6 +21,10 @@ impl Expectation {
         self.0.set(State::Waiting);
     }
 
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.0.get() == State::Waiting
+    }
+
     pub(crate) fn on_body(&self) {
         if self.0.get() == State::Waiting {
             self.0.set(State::Sending);

@@ -12,7 +12,7 @@ use http_body::Frame;
 
 use super::{
     error::Refused,
-    framing::{self, decimal},
+    framing,
     hints::{FORWARDED_CLIENT_CERT, Hints},
     host,
     http1::OwnField,
@@ -66,6 +66,7 @@ struct SpecialFields {
 
 /// Header with the [flag](outrigger_types::Flag) of a reply.
 pub(crate) const FLAG_HEADER: HeaderName = HeaderName::from_static("x-outrigger-flag");
+pub(crate) const PROXY_STATUS: HeaderName = HeaderName::from_static("proxy-status");
 pub(crate) const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 static PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
 static KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
@@ -192,14 +193,6 @@ pub(crate) fn clean_response(parts: &mut response::Parts, switching: bool) {
     }
 }
 
-/// Returns the announced length, which may be repeated. `None` if there is none or if it is invalid.
-pub(super) fn content_length(headers: &HeaderMap) -> Option<u64> {
-    let values = headers.get_all(header::CONTENT_LENGTH).into_iter();
-    let mut lengths = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
-    let first = decimal(lengths.next()?.trim_ascii())?;
-    lengths.all(|length| decimal(length.trim_ascii()) == Some(first)).then_some(first)
-}
-
 /// Leaves at most one plain `Content-Length`, as HTTP/2 needs it. An invalid one only gets here without a body.
 fn clean_length(parts: &mut response::Parts) {
     /// Every number of this many digits is valid.
@@ -212,7 +205,7 @@ fn clean_length(parts: &mut response::Parts) {
     if is_plain && values.next().is_none() && !is_forbidden {
         return;
     }
-    match content_length(&parts.headers).filter(|_| !is_forbidden) {
+    match framing::announced_length(&parts.headers).filter(|_| !is_forbidden) {
         Some(length) => parts.headers.insert(header::CONTENT_LENGTH, length.into()),
         None => parts.headers.remove(header::CONTENT_LENGTH),
     };

@@ -6,8 +6,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header, request::Part
 use super::{
     error::Refused,
     framing::{
-        self, FORBIDDEN_TRAILERS, HeadLimits, MAX_TRAILER_BYTES, MAX_TRAILERS, REJECT_METHOD, Reject,
-        RejectReason,
+        self, FORBIDDEN_TRAILERS, MAX_TRAILER_BYTES, MAX_TRAILERS, REJECT_METHOD, Reject, RejectReason,
     },
 };
 
@@ -16,10 +15,8 @@ use super::{
 ///
 /// # Errors
 /// With the status and reason that the same head gets on HTTP/1.
-pub(crate) fn check_head(head: &mut Parts, limits: Option<HeadLimits>) -> Result<(), Refused> {
-    let checked = check_request_line(head)
-        .and_then(|()| check_fields(head))
-        .and_then(|()| limits.map_or(Ok(()), |limits| check_size(head, limits)));
+pub(crate) fn check_head(head: &mut Parts) -> Result<(), Refused> {
+    let checked = check_request_line(head).and_then(|()| check_fields(head));
     checked.map_err(|Reject { status, reason }| {
         // For the access log.
         let authority = head.uri.authority().and_then(|authority| authority.as_str().parse().ok());
@@ -50,11 +47,6 @@ pub(super) fn check_trailers(trailers: &mut HeaderMap) -> Result<(), Reject> {
         bytes += name.as_str().len() + ":\r\n".len() + value.len();
     }
     if trailers.len() > MAX_TRAILERS || bytes >= MAX_TRAILER_BYTES { Err(TRAILER) } else { Ok(()) }
-}
-
-/// Returns `limits` with room for the fields that the sidecar of a caller adds.
-pub(crate) const fn with_added_fields(limits: HeadLimits) -> HeadLimits {
-    HeadLimits { max_bytes: limits.max_bytes + ADDED_BYTES, max_headers: limits.max_headers + ADDED_FIELDS }
 }
 
 fn check_request_line(head: &Parts) -> Result<(), Reject> {
@@ -95,40 +87,6 @@ fn check_fields(head: &mut Parts) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Applies the limits to the head as HTTP/1.1 would have it: with `Host`, and with all cookies in one field.
-fn check_size(head: &Parts, limits: HeadLimits) -> Result<(), Reject> {
-    let target = head.uri.path_and_query().map_or("", |target| target.as_str());
-    // Other bytes that need an escape do not get past `h2`.
-    let escapes = target.bytes().filter(|byte| matches!(byte, b'"' | 0x80..)).count();
-    let mut bytes = head.method.as_str().len() + target.len() + 2 * escapes + "  HTTP/1.1\r\n".len();
-    if bytes > limits.max_bytes {
-        return Err(Reject::new(RejectReason::TargetTooLong));
-    }
-    let (mut fields, mut has_cookie, mut has_host) = (0, false, false);
-    for (name, value) in &head.headers {
-        if *name == header::COOKIE && std::mem::replace(&mut has_cookie, true) {
-            bytes += "; ".len() + value.len();
-        } else {
-            has_host |= *name == header::HOST;
-            fields += 1;
-            bytes += line_length(name, value.len());
-        }
-    }
-    if let Some(authority) = head.uri.authority().filter(|_| !has_host) {
-        fields += 1;
-        bytes += line_length(&header::HOST, authority.as_str().len());
-    }
-    if fields > limits.max_headers {
-        return Err(Reject::new(RejectReason::TooManyHeaders));
-    }
-    if bytes + "\r\n".len() > limits.max_bytes { Err(Reject::new(RejectReason::TooLarge)) } else { Ok(()) }
-}
-
-/// Returns the size of a field on HTTP/1.
-fn line_length(name: &HeaderName, value_length: usize) -> usize {
-    name.as_str().len() + ": \r\n".len() + value_length
-}
-
 /// Whether a name is valid on HTTP/1. The only other byte that `h2` accepts is `"`.
 fn is_token(name: &HeaderName) -> bool {
     !name.as_str().as_bytes().contains(&b'"')
@@ -144,15 +102,11 @@ fn trim(value: &mut HeaderValue) {
     }
 }
 
-/// More than a sidecar adds by itself: request ID, trace context, forwarding, hints.
-const ADDED_FIELDS: usize = 16;
-const ADDED_BYTES: usize = 2048;
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const LIMITS: HeadLimits = HeadLimits { max_bytes: 200, max_headers: 4 };
+    const LIMITS: framing::HeadLimits = framing::HeadLimits { max_bytes: 200, max_headers: 4 };
 
     fn head(target: &str, fields: &[(&str, &str)]) -> Parts {
         let (mut head, ()) = http::Request::post(target).body(()).unwrap().into_parts();
@@ -163,7 +117,7 @@ mod tests {
     }
 
     fn verdict(mut head: Parts) -> Result<(), (u16, &'static str)> {
-        check_head(&mut head, Some(LIMITS)).map_err(|refused| (refused.status.as_u16(), refused.reason))
+        check_head(&mut head).map_err(|refused| (refused.status.as_u16(), refused.reason))
     }
 
     fn verdict_of_guard(target: &str, fields: &[(&str, &str)]) -> Result<(), (u16, &'static str)> {
@@ -176,7 +130,7 @@ mod tests {
 
     #[test]
     fn fields_get_the_verdict_that_they_get_on_http1() {
-        let cases: [(&[(&str, &str)], bool); 11] = [
+        let cases: [(&[(&str, &str)], bool); 10] = [
             (&[("content-length", "2")], true),
             (&[("content-length", "2"), ("content-length", "2")], false),
             (&[("content-length", "")], false),
@@ -187,7 +141,6 @@ mod tests {
             (&[("x\"y", "1")], false),
             (&[("x", " 1\t")], true),
             (&[("x", "1"); 3], true),
-            (&[("x", "1"); 4], false),
         ];
         for (fields, is_valid) in cases {
             let verdict = verdict(head("http://a/", fields));
@@ -196,26 +149,9 @@ mod tests {
     }
 
     #[test]
-    fn the_size_limit_is_that_of_http1_to_the_byte() {
-        for length in 150..220 {
-            let text = "x".repeat(length);
-            assert_eq!(verdict(head("http://a/", &[("x", &text)])), verdict_of_guard("/", &[("x", &text)]));
-            assert_eq!(
-                verdict(head(&format!("http://a/{text}"), &[])),
-                verdict_of_guard(&format!("/{text}"), &[])
-            );
-        }
-    }
-
-    #[test]
-    fn split_cookies_count_as_one_field() {
-        assert_eq!(verdict(head("http://a/", &[("cookie", "a=1"); 20])), Ok(()));
-    }
-
-    #[test]
     fn white_space_around_values_is_removed() {
         let mut head = head("http://a/", &[("x", "\t a b "), ("y", " "), ("expect", " ")]);
-        assert!(check_head(&mut head, None).is_ok());
+        assert!(check_head(&mut head).is_ok());
         assert_eq!((head.headers["x"].as_bytes(), head.headers["y"].as_bytes()), (&b"a b"[..], &b""[..]));
         assert!(!head.headers.contains_key("expect"));
     }

@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use http::{HeaderValue, StatusCode, header};
 
-use super::reply::PROXY_STATUS;
 use crate::{
-    message::{error::ProxyError, headers::FLAG_HEADER},
+    message::{
+        error::ProxyError,
+        headers::{FLAG_HEADER, PROXY_STATUS},
+    },
     upstream::attempt::UpstreamResponse,
 };
 use outrigger_policy::{

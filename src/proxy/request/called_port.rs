@@ -51,8 +51,8 @@ async fn may_have_port(worker: &Worker, sidecars: &Sidecars, service: &Cluster, 
         return true;
     }
     match service.tls {
-        UpstreamTls::None | UpstreamTls::External(_) => return false,
-        UpstreamTls::Onward(_) | UpstreamTls::Unusable => return true,
+        UpstreamTls::None => return false,
+        UpstreamTls::External(_) | UpstreamTls::Onward(_) | UpstreamTls::Unusable => return true,
         UpstreamTls::Mesh(_) => {}
     }
     let usable = service.endpoints.iter().filter(|endpoint| endpoint.is_usable());

@@ -23,6 +23,7 @@ use crate::{
         error::ProxyError,
         headers,
         hints::{self, Hints},
+        http1::Settings,
         interim::InterimSink,
     },
     upstream::{
@@ -68,8 +69,8 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
     }
     route.request_headers.apply(&mut head.headers);
 
-    let header_case = downstream.limits.header_case;
-    let interims = InterimSink::new(&downstream.state, header_case, head.version, body.incoming());
+    let http1 = Settings::from(&*downstream.limits);
+    let interims = InterimSink::new(&downstream.state, http1.header_case, head.version, body.incoming());
     let expects_continue = body.forward_expectation();
     // An HTTP/2 endpoint, or the sidecar of an endpoint, can signal that it did not process a request that it has
     // received. Then it can be retried whatever its method.
@@ -78,7 +79,7 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
     let max_buffered = route.retry.max_body.max(if mirrored { mirror::MAX_BODY } else { 0 });
     let (body, upload) = RequestBody::new(body, may_retry || mirrored, max_buffered);
     record.upload = upload.inspect(|upload| restrict_upload(upload, route));
-    strip_extensions(&mut head.extensions, header_case);
+    strip_extensions(&mut head.extensions, http1.header_case);
     let mut outgoing = UpstreamRequest {
         client: downstream.single_client(head.version),
         is_first: info.hints.is_first || downstream.state.requests() <= 1,
@@ -90,7 +91,7 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
         method: head.method.clone(),
         grpc: record.grpc,
         attempt: 1,
-        connection: ConnectionOptions::any(cluster, (&*downstream.limits).into()),
+        connection: ConnectionOptions::any(cluster, http1),
         interims,
         trace: None,
         body: Some(body),
@@ -118,15 +119,12 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
     let result = canary::run(&mut retries, (route, forward, chosen), &mut in_progress).await;
     let Some(result) = result else { return reply::error_response(&Reason::denied("intentions"), record) };
     mirror_request.into_iter().for_each(mirror::MirrorRequest::send);
-    match result {
-        Ok(mut upstream) => {
-            if affinity.is_some() {
-                set_affinity_cookie(retries.cluster, session, &mut upstream);
-            }
-            into_response(route, *upstream, &outgoing, deadline, record)
-        }
-        Err(error) => failure_response(route, &error, record),
-    }
+    let mut upstream = match result {
+        Ok(upstream) => upstream,
+        Err(error) => return failure_response(route, &error, record),
+    };
+    set_affinity_cookie(retries.cluster, session, &mut upstream);
+    into_response(route, *upstream, &outgoing, deadline, record)
 }
 
 /// Applies the size limit and the reserved fields of a route to a request body.
@@ -158,7 +156,8 @@ fn strip_extensions(extensions: &mut Extensions, header_case: HeaderCase) {
 
 /// Sets the affinity cookie if the client does not have it yet.
 fn set_affinity_cookie(cluster: &Cluster, requested: Option<SessionId>, upstream: &mut UpstreamResponse) {
-    let Some(session) = upstream.admission.as_ref().map(|admission| admission.endpoint().session) else {
+    let admission = upstream.admission.as_ref().filter(|_| cluster.params.affinity.is_some());
+    let Some(session) = admission.map(|admission| admission.endpoint().session) else {
         return;
     };
     let affinity = cluster.params.affinity.as_ref().filter(|_| requested != Some(session));

@@ -24,7 +24,7 @@ use crate::{
         client_body::ClientBody,
         date,
         error::Refused,
-        framing::{HeadLimits, REJECT_METHOD},
+        framing::REJECT_METHOD,
         headers::{self, RequestInfo},
         hints,
         http1::IncomingBody,
@@ -108,8 +108,7 @@ fn prepare(
         return Err(rejection::refuse(snapshot, reason, &mut head.headers, record));
     }
     if is_http2 {
-        http2_request::check_head(head, head_limits(&record.downstream))
-            .map_err(|refused| refuse(snapshot, refused, head, record))?;
+        http2_request::check_head(head).map_err(|refused| refuse(snapshot, refused, head, record))?;
     }
     let mut websocket = None;
     if head.method == Method::CONNECT {
@@ -131,18 +130,6 @@ fn prepare(
     }
     identify(snapshot, head, &info, record);
     Ok(Some(info))
-}
-
-/// Returns the limits of an HTTP/2 head. `None` for a caller with an identity: its sidecar has applied them before it
-/// added fields, so only the larger limit of the connection remains.
-fn head_limits(downstream: &Downstream) -> Option<HeadLimits> {
-    let limits = HeadLimits::from(&*downstream.limits);
-    match downstream.side {
-        Direction::Outbound => Some(limits),
-        Direction::Inbound if downstream.caller.is_some() => None,
-        // Without mutual TLS, a sidecar looks like any other client.
-        Direction::Inbound => Some(http2_request::with_added_fields(limits)),
-    }
 }
 
 /// Counts and rejects a request whose head is not acceptable.

@@ -12,12 +12,11 @@ use super::{record::RequestRecord, response_body::ResponseBody};
 use crate::message::{
     body::UploadFault,
     error::{HTTP2_UNSUPPORTED, ProxyError, Refused},
-    headers::GRPC_MESSAGE,
+    headers::{GRPC_MESSAGE, PROXY_STATUS},
 };
 use outrigger_policy::classify::GRPC_STATUS;
 use outrigger_types::{Flag, GrpcStatus};
 
-pub(super) const PROXY_STATUS: HeaderName = HeaderName::from_static("proxy-status");
 pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 pub(super) const GRPC_PUSHBACK: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");
 

@@ -19,8 +19,8 @@ use super::{
     pool::{ConnectionOptions, EndpointPool, H1Lease, H2Lease},
 };
 use crate::message::{
-    body::RequestBody, deadline::Deadline, error::ProxyError, framing::ConnState, headers, hints,
-    http2::TunnelStream, incoming::Incoming, interim::InterimSink, upgrade::Upgrade,
+    body::RequestBody, deadline::Deadline, error::ProxyError, expectation::Expectation, framing::ConnState,
+    headers, hints, http2::TunnelStream, incoming::Incoming, interim::InterimSink, upgrade::Upgrade,
 };
 use outrigger_rt::{boxed, clock};
 use outrigger_snapshot::{Admission, Cluster, Protocol, UpstreamTls};
@@ -195,7 +195,6 @@ pub(crate) async fn run_http1(
         outgoing.wants_trailers,
         is_chunked,
     );
-    let upload = body.upload();
     let connection = lease.begin_request();
     connection.begin(&outgoing.head, &own_fields, body);
     let on_interim = |head| outgoing.interims.forward(head);
@@ -208,7 +207,7 @@ pub(crate) async fn run_http1(
         }
     };
     // A client that got no 100 need not send its body.
-    let is_declined = outgoing.expects_continue && upload.is_some_and(|upload| upload.bytes() == 0);
+    let is_declined = outgoing.interims.expectation().is_some_and(Expectation::is_waiting);
     lease.continue_upload(match response.status() {
         _ if is_declined => Duration::ZERO,
         status if status.is_success() => deadline.idle_timeout(),

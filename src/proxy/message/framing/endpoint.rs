@@ -37,6 +37,8 @@ pub(crate) struct EndpointState {
     written: Cell<u64>,
     is_unflushed: Cell<bool>,
     write_failed: Cell<bool>,
+    /// Whether [`End`] applies.
+    pub(crate) holds_end: Cell<bool>,
     end: Cell<End>,
 }
 
@@ -90,6 +92,11 @@ impl EndpointState {
     /// Whether hyper has not written the whole request yet.
     pub(crate) fn is_sending(&self) -> bool {
         self.inserts.has_body.get() || self.is_unflushed.get()
+    }
+
+    /// Whether data waits for the endpoint to read.
+    pub(crate) fn is_unflushed(&self) -> bool {
+        self.is_unflushed.get() && !self.write_failed.get()
     }
 
     /// Lets the next read return the end of the stream; false if none is held back.
@@ -186,7 +193,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> EndpointIo<S> {
     fn poll_body(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let start = buf.filled().len();
         ready!(self.poll_socket(cx, buf))?;
-        if buf.filled().len() > start || !self.state.inserts.has_body.get() {
+        if buf.filled().len() > start || !(self.state.holds_end.get() && self.state.is_sending()) {
             return Poll::Ready(Ok(()));
         }
         match self.state.end.get() {

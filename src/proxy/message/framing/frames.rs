@@ -160,7 +160,10 @@ impl FloodDetector {
             if matches!(frame.kind, HEADERS | RST_STREAM) {
                 self.settled.advance(self.last_stream, now);
             }
-            self.last_stream = self.last_stream.max(frame.stream);
+            // Other frames can name streams that were never opened.
+            if frame.kind == HEADERS {
+                self.last_stream = self.last_stream.max(frame.stream);
+            }
             let charged = match frame.kind {
                 RST_STREAM if frame.stream <= self.settled.up_to && spend(&mut self.settled.resets) => Ok(()),
                 RST_STREAM if spend(&mut self.earned_resets) => Ok(()),

@@ -517,8 +517,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedIo<S> {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let guard = self.get_mut();
         guard.state.inserts().on_flush();
-        ready!(guard.state.inserts().poll_write(&mut guard.io, cx))?;
-        Pin::new(&mut guard.io).poll_flush(cx)
+        let flushed = match guard.state.inserts().poll_write(&mut guard.io, cx)? {
+            Poll::Ready(()) => Pin::new(&mut guard.io).poll_flush(cx),
+            Poll::Pending => Poll::Pending,
+        };
+        // TLS holds data that the socket does not take. A flush without such data is no progress.
+        if flushed.is_pending() || guard.state.is_write_blocked() {
+            guard.track_write(cx, flushed)
+        } else {
+            flushed
+        }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -79,10 +79,6 @@ impl Inserts {
         Poll::Pending
     }
 
-    pub(super) fn is_writing(&self) -> bool {
-        self.is_writing.get()
-    }
-
     pub(super) fn has_pending(&self) -> bool {
         !self.pending.borrow().is_empty()
     }

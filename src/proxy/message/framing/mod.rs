@@ -37,7 +37,7 @@ pub(crate) use inserts::Inserts;
 pub use linger::Linger;
 pub use reject::{Reject, RejectReason};
 pub use rejected_head::RejectedHead;
-pub(crate) use response::{MAX_RESPONSE_FIELDS, MAX_RESPONSE_HEAD, describe};
+pub(crate) use response::{MAX_RESPONSE_FIELDS, MAX_RESPONSE_HEAD, announced_length, describe};
 pub use scan::{RequestScanner, Rest, Scan};
 pub use state::{ActiveRequest, CoarseClock, ConnState, Expired, Phase, TimeLimits};
 pub(crate) use target::{Escaping, check_path_and_query, decimal, escape, valid_authority};

@@ -5,9 +5,10 @@
 //! has a body that could be misread.
 
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue, Response, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use memchr::memchr_iter;
 
+use super::target::decimal;
 use crate::message::names::OriginalNames;
 
 /// Maximum size of a response head in bytes.
@@ -89,6 +90,14 @@ fn parse<'a>(bytes: &'a [u8], parsed: &mut httparse::Response<'_, 'a>) -> Result
         .allow_spaces_after_header_name_in_responses(true)
         .allow_obsolete_multiline_headers_in_responses(true);
     config.parse_response(parsed, bytes).map(|status| status.is_complete()).map_err(describe)
+}
+
+/// Returns the announced length, which may be repeated. `None` if there is none or if it is invalid.
+pub(crate) fn announced_length(headers: &HeaderMap) -> Option<u64> {
+    let values = headers.get_all(header::CONTENT_LENGTH).into_iter();
+    let mut lengths = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+    let first = decimal(lengths.next()?.trim_ascii())?;
+    lengths.all(|length| decimal(length.trim_ascii()) == Some(first)).then_some(first)
 }
 
 /// Returns the text of a parser's error.

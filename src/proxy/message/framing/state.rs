@@ -289,7 +289,12 @@ impl ConnState {
             && self.phase.get() == Phase::Idle
             && self.active.get() == 0
             && self.heads.get() == self.started.get()
-            && !self.inserts.is_writing()
+            && !self.is_write_blocked()
+    }
+
+    /// Whether data waits for the client to read.
+    pub(crate) fn is_write_blocked(&self) -> bool {
+        self.writer.blocked_since.get().is_some()
     }
 
     /// Registers a request. The service calls this first for every request, in the order in which the codec passes
@@ -456,9 +461,10 @@ impl ConnState {
         Some(Expired::Idle)
     }
 
-    /// Returns how long nothing was read and no request was in progress.
+    /// Returns how long nothing was read and no request was in progress. The end of a response may still be in the
+    /// codec.
     fn idle_for(&self, now: Mono) -> Duration {
-        if self.active.get() > 0 {
+        if self.active.get() > 0 || self.is_write_blocked() {
             return Duration::ZERO;
         }
         now.since(self.reader.last_transfer.get().max(self.last_request_end.get()))
@@ -499,7 +505,7 @@ impl ConnState {
     pub(super) fn on_half_close(&self) -> bool {
         // A request may still be within the codec.
         let is_response_pending = self.active.get() > 0 || self.heads.get() > self.started.get();
-        let is_waiting = is_response_pending || self.writer.blocked_since.get().is_some();
+        let is_waiting = is_response_pending || self.is_write_blocked();
         let now = self.clock.get();
         if is_waiting && self.half_closed_at.get().is_none() {
             let has_left =
@@ -519,6 +525,10 @@ impl ConnState {
     }
 
     pub(super) fn record_write(&self) {
+        // The client may send its next request as soon as it has the end of a response.
+        if self.is_write_blocked() && self.phase.get() == Phase::Idle {
+            self.last_request_end.set(self.clock.get());
+        }
         self.writer.record_transfer(self.clock.get());
         self.wake_if_half_closed();
     }

@@ -36,7 +36,7 @@ pub struct Message {
 /// Returns the requests in `input`, which arrives in pieces of `piece` bytes.
 pub fn requests(codec: Http1Codec, input: &[u8], piece: usize) -> Vec<Message> {
     let (state, messages) = (ConnState::new(CoarseClock::default()), RefCell::new(Vec::new()));
-    let mut io = GuardedIo::new(socket(input, piece), Rc::clone(&state), Rc::new(LIMITS));
+    let mut io = GuardedIo::new(socket(input, piece, End::Silence), Rc::clone(&state), Rc::new(LIMITS));
     let service = |request: Request<IncomingBody>| {
         let (active, messages) = (state.begin_request(), &messages);
         Box::pin(async move {
@@ -62,7 +62,7 @@ pub fn requests(codec: Http1Codec, input: &[u8], piece: usize) -> Vec<Message> {
 
 /// Returns the interim responses and the final one in `input`, which responds to `method`.
 pub fn responses(codec: Http1Codec, method: Method, input: &[u8], piece: usize) -> Vec<Message> {
-    let client = Client::new(EndpointIo::new(socket(input, piece)), settings(codec));
+    let client = Client::new(EndpointIo::new(socket(input, piece, End::Close)), settings(codec));
     let (mut head, ()) = Request::new(()).into_parts();
     head.method = method;
     client.begin(&head, &[], Empty::<Bytes>::new());
@@ -102,13 +102,24 @@ fn run(input: &[u8], work: impl Future<Output = ()>) {
 }
 
 /// Returns a connection that discards what is written.
-fn socket(input: &[u8], piece: usize) -> tokio::io::Join<Pieces, tokio::io::Sink> {
-    tokio::io::join(Pieces { rest: Bytes::copy_from_slice(input), piece: piece.max(1) }, tokio::io::sink())
+fn socket(input: &[u8], piece: usize, end: End) -> tokio::io::Join<Pieces, tokio::io::Sink> {
+    tokio::io::join(
+        Pieces { rest: Bytes::copy_from_slice(input), piece: piece.max(1), end },
+        tokio::io::sink(),
+    )
 }
 
 struct Pieces {
     rest: Bytes,
     piece: usize,
+    end: End,
+}
+
+/// What follows the input. A client stays, because its close would cancel requests.
+#[derive(PartialEq)]
+enum End {
+    Close,
+    Silence,
 }
 
 impl AsyncRead for Pieces {
@@ -117,6 +128,9 @@ impl AsyncRead for Pieces {
         _: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if self.rest.is_empty() && self.end == End::Silence {
+            return Poll::Pending;
+        }
         let count = self.piece.min(self.rest.len()).min(buf.remaining());
         buf.put_slice(&self.rest.split_to(count));
         Poll::Ready(Ok(()))

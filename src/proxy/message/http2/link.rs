@@ -44,6 +44,8 @@ pub(crate) struct Link {
     pub(super) is_peer_isolating: Cell<bool>,
     /// Number of DATA frames that were received, and of small ones among them. Both wrap around.
     pub(super) frames: Cell<(u32, u32)>,
+    /// Whether bytes were read or written since this was last reset.
+    pub(super) has_moved: Cell<bool>,
     /// Number of small frames that may be read before the streams have had their turn.
     pub(super) allowance: Cell<u32>,
     /// Wakes the driver when the budget is exceeded, or a sender starts to wait.
@@ -56,8 +58,8 @@ struct Entry {
     receive: Option<RecvStream>,
     /// Data that was taken from h2 and not read.
     joined: BytesMut,
-    /// Whether the reader waits for h2.
-    is_waiting: bool,
+    /// The reader, if it has waited for h2 since it last got data.
+    reader: Option<Waker>,
     /// The largest `extra` that the stream has had; the peer may have used it.
     granted: u32,
     read: u32,
@@ -109,22 +111,26 @@ impl Link {
     /// Joins the frames that wait for their readers. In h2 each one costs 256 bytes, and keeps the buffer that it was
     /// read into.
     pub(super) fn join_frames(&self) {
-        let mut cx = Context::from_waker(Waker::noop());
-        for (_, entry) in self.streams.borrow_mut().iter_mut().filter(|(_, entry)| !entry.is_waiting) {
+        for (_, Entry { receive, joined, reader, .. }) in self.streams.borrow_mut().iter_mut() {
+            let Some(receive) = receive else { continue };
+            let (before, mut cx) =
+                (joined.len(), Context::from_waker(reader.as_ref().unwrap_or(Waker::noop())));
             // h2 reports the end or an error again.
-            while let Some(Poll::Ready(Some(Ok(data)))) =
-                entry.receive.as_mut().map(|receive| receive.poll_data(&mut cx))
-            {
-                entry.joined.extend_from_slice(&data);
+            while let Poll::Ready(Some(Ok(data))) = receive.poll_data(&mut cx) {
+                joined.extend_from_slice(&data);
             }
+            reader.iter().filter(|_| joined.len() > before).for_each(Waker::wake_by_ref);
         }
+    }
+
+    pub(super) fn streams(&self) -> usize {
+        self.streams.borrow().len()
     }
 
     /// Lets h2 check which windows need an update. It does not when they shrink, and a stream would then wait forever.
     pub(super) fn renew_windows(&self) {
         let mut streams = self.streams.borrow_mut();
-        let shrunk =
-            streams.iter_mut().filter(|(_, entry)| entry.granted > self.extra.get() && entry.read >= BULK);
+        let shrunk = streams.iter_mut().filter(|(_, entry)| entry.read >= BULK);
         for receive in shrunk.filter_map(|(_, entry)| entry.receive.as_mut()) {
             // Releasing nothing cannot fail.
             let _ = receive.flow_control().release_capacity(0);
@@ -144,11 +150,10 @@ impl Entry {
         let Some(receive) = &mut self.receive else { return Poll::Ready(None) };
         let polled = match self.joined.len() {
             0 => receive.poll_data(cx),
-            ..=MAX_PIECE => Poll::Ready(Some(Ok(std::mem::take(&mut self.joined).freeze()))),
+            1..=MAX_PIECE => Poll::Ready(Some(Ok(std::mem::take(&mut self.joined).freeze()))),
             _ => Poll::Ready(Some(Ok(self.joined.split_to(MAX_PIECE).freeze()))),
         };
-        // After the data, the reader waits for the trailers.
-        self.is_waiting = !matches!(polled, Poll::Ready(Some(Ok(_))));
+        self.reader = polled.is_pending().then(|| cx.waker().clone());
         if let Poll::Ready(Some(Ok(data))) = &polled {
             // An error means that the stream has closed, which the next poll reports.
             let _ = receive.flow_control().release_capacity(data.len());

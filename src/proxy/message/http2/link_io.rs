@@ -34,6 +34,11 @@ impl<S> LinkIo<S> {
         Self { io, link: Rc::clone(link), cursor: Cursor::receiving(role) }
     }
 
+    fn record<T>(&self, written: Poll<T>) -> Poll<T> {
+        self.link.has_moved.set(self.link.has_moved.get() || written.is_ready());
+        written
+    }
+
     fn inspect(&mut self, received: &mut [u8]) {
         let mut at = 0;
         loop {
@@ -71,6 +76,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for LinkIo<S> {
         }
         let start = buf.filled().len();
         ready!(Pin::new(&mut this.io).poll_read(cx, buf))?;
+        this.link.has_moved.set(true);
         this.inspect(&mut buf.filled_mut()[start..]);
         Poll::Ready(Ok(()))
     }
@@ -78,7 +84,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for LinkIo<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for LinkIo<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().io).poll_write(cx, bytes)
+        let this = self.get_mut();
+        let written = Pin::new(&mut this.io).poll_write(cx, bytes);
+        this.record(written)
     }
 
     fn poll_write_vectored(
@@ -86,7 +94,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LinkIo<S> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().io).poll_write_vectored(cx, slices)
+        let this = self.get_mut();
+        let written = Pin::new(&mut this.io).poll_write_vectored(cx, slices);
+        this.record(written)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -32,7 +32,7 @@ pub(crate) const CONNECTION_WINDOW: u32 = 2_000_000_000;
 pub(crate) const SMALL_FRAME_BUDGET: usize = usize::MAX;
 /// How many reset streams are remembered, and for how long. Each frame that was still on its way to a forgotten one
 /// causes another reset, which the peer may take for a flood.
-pub(crate) const REMEMBERED_RESETS: (usize, Duration) = (4096, Duration::from_secs(2));
+pub(crate) const REMEMBERED_RESETS: (usize, Duration) = (8192, Duration::from_secs(10));
 /// Maximum number of buffered bytes per stream towards a peer that does not read.
 pub(crate) const SEND_BUFFER: usize = 64 * 1024;
 /// Maximum number of bytes that wait in the kernel and were not sent yet. The frames of all streams queue behind them.

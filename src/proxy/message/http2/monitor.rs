@@ -21,8 +21,8 @@ use outrigger_types::Mono;
 
 /// A peer that does not acknowledge a PING for this long counts as dead. Long enough for a short pause of the peer.
 const PING_TIMEOUT: Duration = Duration::from_secs(60);
-/// Waiting frames are joined after this many small ones.
-const JOIN_AFTER: u32 = 64;
+/// Waiting frames are joined after this many small ones, or after one for each stream if that is more.
+const JOIN_AFTER: usize = 64;
 /// Small frames that h2 reads at once.
 const FRAMES_PER_POLL: u32 = 1024;
 /// Pause between two measurements of a short link.
@@ -76,7 +76,7 @@ impl Monitor {
         self.link.driver.register(cx);
         self.link.allowance.set(FRAMES_PER_POLL);
         let small = self.link.frames.get().1;
-        if small.wrapping_sub(self.frames_at_join) >= JOIN_AFTER {
+        if small.wrapping_sub(self.frames_at_join) as usize >= JOIN_AFTER.max(self.link.streams()) {
             self.frames_at_join = small;
             self.link.join_frames();
         }
@@ -104,7 +104,8 @@ impl Monitor {
 
     /// Must be called after each poll of the connection, in which the peer may have acknowledged a smaller window.
     pub(crate) fn after_poll(&self) {
-        if self.has_shrunk {
+        // Not after each poll: h2 wakes the driver for windows of ended streams, which it never renews.
+        if self.link.has_moved.take() && self.has_shrunk {
             self.link.renew_windows();
         }
     }

@@ -101,6 +101,9 @@ fn all_streams_may_be_reset_if_they_are_old_or_answered_or_of_a_sidecar() {
     assert_eq!(opened().received(&reset.repeat(1000), at(2)), Err(Flood::Resets));
     assert_eq!(opened().received(&reset.repeat(1000), at(1000)), Ok(()));
     assert_eq!(opened().received(&reset.repeat(2000), at(1000)), Err(Flood::Resets));
+    let mut early = watch();
+    assert_eq!(early.received(&frame(PRIORITY, 0, 99, &[0; 5]), at(1)), Ok(()));
+    assert_eq!(early.received(&[request.clone(), reset.repeat(1000)].concat(), at(1000)), Err(Flood::Resets));
     let mut answered = opened();
     assert_eq!(answered.sent(&request, at(1)), Ok(()));
     assert_eq!(answered.received(&reset.repeat(1000), at(2)), Ok(()));

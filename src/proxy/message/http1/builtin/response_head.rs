@@ -13,8 +13,7 @@ use super::{
     request_head::{ConnectionOptions, read_fields},
 };
 use crate::message::{
-    framing::{MAX_RESPONSE_FIELDS, describe},
-    headers::content_length,
+    framing::{MAX_RESPONSE_FIELDS, announced_length, describe},
     http1::error::ClientError,
     names::HeaderWriter,
 };
@@ -93,7 +92,9 @@ fn framing(parts: &Parts, request_method: &Method) -> Result<Decoder, ClientErro
     if !headers.contains_key(header::CONTENT_LENGTH) {
         return Ok(Decoder::UntilClose);
     }
-    content_length(headers).map(Decoder::with_length).ok_or(ClientError::Malformed("invalid content-length"))
+    announced_length(headers)
+        .map(Decoder::with_length)
+        .ok_or(ClientError::Malformed("invalid content-length"))
 }
 
 fn has_no_body(status: StatusCode) -> bool {
@@ -130,7 +131,7 @@ pub(super) fn write(
         || (request.method == Method::CONNECT && status.is_success());
     let no_body = is_tunnel || request.method == Method::HEAD || has_no_body(status);
     let known_length = if body.is_end_stream() { Some(0) } else { body.size_hint().exact() };
-    let known_length = known_length.or_else(|| content_length(headers));
+    let known_length = known_length.or_else(|| announced_length(headers));
     let encoder = match known_length {
         _ if no_body => Encoder::Length(0),
         Some(length) => Encoder::Length(length),

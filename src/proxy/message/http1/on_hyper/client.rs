@@ -58,6 +58,7 @@ enum State<S: AsyncRead + AsyncWrite + Unpin, B: SentBody> {
 impl<S: AsyncRead + AsyncWrite + Unpin + 'static, B: SentBody> Client<S, B> {
     pub(in crate::message::http1) fn new(io: EndpointIo<S>, case: HeaderCase) -> Self {
         let guard = Rc::clone(io.state());
+        guard.holds_end.set(true);
         let mut builder = Builder::new();
         builder
             .title_case_headers(case != HeaderCase::Lower)
@@ -87,9 +88,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, B: SentBody> Client<S, B> {
     fn drive(&self) {
         let state = &mut *self.state.borrow_mut();
         let State::Open(_, connection) = state else { return };
-        if connection.poll_without_shutdown(&mut Context::from_waker(&self.waker)).is_ready()
-            && let State::Open(_, connection) = std::mem::replace(state, State::Closed)
-        {
+        let has_ended = match connection.poll_without_shutdown(&mut Context::from_waker(&self.waker)) {
+            // hyper ends without waiting for its last write; polled again, it goes on.
+            Poll::Ready(Ok(())) => !self.guard.is_unflushed(),
+            polled => polled.is_ready(),
+        };
+        if has_ended && let State::Open(_, connection) = std::mem::replace(state, State::Closed) {
             let parts = connection.into_parts();
             *state = State::Ended(parts.io.into_inner(), parts.read_buf);
             self.waker.wake_by_ref();

@@ -25,6 +25,7 @@ use crate::message::{
         codec::{SentBody, Served, Settings},
         error::ServeError,
     },
+    waker::WakerSlot,
 };
 use outrigger_snapshot::listeners::message::HeaderCase;
 
@@ -48,17 +49,21 @@ where
         case: settings.header_case,
         is_uploading: Cell::new(false),
         unread: Cell::new(None),
+        task: WakerSlot::default(),
     });
     loop {
         let service = service_fn(|request| shared.call(request, &service));
         let mut connection = Box::new(builder(settings).serve_connection(TokioIo::new(io), service));
         let has_ended = poll_fn(|cx| {
             let polled = connection.poll_without_shutdown(cx);
+            shared.task.register(cx);
             shared.skip_unread(cx);
             match polled {
                 Poll::Pending if shared.state.is_resting() && !shared.is_uploading.get() => {
                     Poll::Ready(Ok(false))
                 }
+                // hyper ends without waiting for its last write; polled again, it goes on.
+                Poll::Ready(Ok(())) if shared.state.is_write_blocked() => Poll::Pending,
                 polled => polled.map_ok(|()| true),
             }
         });
@@ -108,6 +113,7 @@ struct Shared {
     is_uploading: Cell<bool>,
     /// That body, if nobody reads it any more.
     unread: Cell<Option<Incoming>>,
+    task: WakerSlot,
 }
 
 impl Shared {
@@ -165,7 +171,7 @@ impl BodySource for Shared {
             None => self.is_uploading.set(false),
             Some(unread) => {
                 self.unread.set(Some(unread));
-                self.state.wake();
+                self.task.wake();
             }
         }
     }
