@@ -7,12 +7,16 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use h2::{Reason, SendStream};
-use http_body::Body;
+use http_body::{Body, Frame};
 
 use super::link::{Blocked, Link};
 use crate::message::error::{BoxError, http2_error};
+
+/// Pieces that are available at once are joined while they are smaller than this. Each frame costs the peer time, in
+/// which the other streams of the connection wait.
+const JOIN_BELOW: usize = 4 * 1024;
 
 /// Sends a body on a stream. Dropping it before the end resets the stream.
 pub(crate) struct Pipe<B> {
@@ -20,6 +24,8 @@ pub(crate) struct Pipe<B> {
     stream: SendStream<Bytes>,
     /// A piece that waits for flow-control capacity, and whether it is the last one.
     pending: Option<(Bytes, bool)>,
+    /// What the body returned after that piece, if it was no data.
+    ahead: Option<Option<Result<Frame<Bytes>, BoxError>>>,
     has_ended: bool,
     link: Rc<Link>,
     blocked: Option<Blocked>,
@@ -27,14 +33,18 @@ pub(crate) struct Pipe<B> {
 
 impl<B> Pipe<B> {
     pub(crate) fn new(body: B, stream: SendStream<Bytes>, link: Rc<Link>) -> Self {
-        Self { body, stream, pending: None, has_ended: false, link, blocked: None }
+        Self { body, stream, pending: None, ahead: None, has_ended: false, link, blocked: None }
     }
 }
 
 impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Pipe<B> {
     /// Reads the next piece of the body, or handles its end.
     fn poll_next_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
-        let frame = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+        let next = match self.ahead.take() {
+            Some(next) => next,
+            None => ready!(Pin::new(&mut self.body).poll_frame(cx)),
+        };
+        let frame = match next {
             Some(Ok(frame)) => frame,
             Some(Err(error)) => {
                 self.has_ended = true;
@@ -79,10 +89,31 @@ impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Pipe<B> {
         }
         self.blocked = None;
         if let Some((data, is_last)) = self.pending.take() {
+            let (data, is_last) =
+                if is_last || data.len() >= JOIN_BELOW { (data, is_last) } else { self.join(data, cx) };
             self.has_ended = is_last;
             self.stream.send_data(data, is_last)?;
         }
         Poll::Ready(Ok(()))
+    }
+
+    /// Adds the available data to `first`; also returns whether that is the last piece. Only called when it can be
+    /// sent, because the stall watchdog takes a poll of the body for progress.
+    fn join(&mut self, first: Bytes, cx: &mut Context<'_>) -> (Bytes, bool) {
+        let (mut joined, mut is_last) = (BytesMut::new(), false);
+        while joined.len() < JOIN_BELOW && !is_last {
+            let Poll::Ready(next) = Pin::new(&mut self.body).poll_frame(cx) else { break };
+            let Some(data) = next.as_ref().and_then(|next| next.as_ref().ok()?.data_ref()) else {
+                self.ahead = Some(next);
+                break;
+            };
+            if joined.is_empty() {
+                joined.extend_from_slice(&first);
+            }
+            joined.extend_from_slice(data);
+            is_last = self.body.is_end_stream();
+        }
+        (if joined.is_empty() { first } else { joined.freeze() }, is_last)
     }
 }
 
