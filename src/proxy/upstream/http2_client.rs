@@ -107,9 +107,10 @@ impl Sender {
         Ok((Response::from_parts(head, body), None))
     }
 
-    /// Whether a stalled upload may have used up the endpoint's connection window, which all streams need.
+    /// Whether a stalled upload may have used up the endpoint's connection window, which all streams need, or several
+    /// large ones soon may.
     pub(crate) fn is_congested(&self, now: Mono) -> bool {
-        self.link.has_stalled(1, now)
+        self.link.blocked() >= 2 || self.link.has_stalled(1, now)
     }
 
     /// Whether the endpoint supports extended CONNECT (RFC 8441), according to its SETTINGS.

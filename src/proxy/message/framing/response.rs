@@ -151,13 +151,18 @@ fn check_unusual(head: &[u8], end: usize, lines: usize, is_to_head: bool) -> Res
 
 /// Whether the body is chunked. Other codings are rejected: the proxy would remove their label, and not decode them.
 fn is_chunked(fields: &[httparse::Header<'_>]) -> Result<bool, &'static str> {
-    let mut codings =
-        values(fields, "transfer-encoding").filter(|coding| !coding.eq_ignore_ascii_case(b"identity"));
-    match (codings.next(), codings.next()) {
-        (None, _) => Ok(false),
-        (Some(coding), None) if coding.eq_ignore_ascii_case(b"chunked") => Ok(true),
-        (Some(_), _) => Err("unsupported transfer-encoding"),
+    let mut is_chunked = false;
+    // Field by field: gateways repeat `chunked` when they copy the field, and clients decode such a body once.
+    for field in fields.chunks(1) {
+        let mut codings =
+            values(field, "transfer-encoding").filter(|coding| !coding.eq_ignore_ascii_case(b"identity"));
+        match (codings.next(), codings.next()) {
+            (None, _) => {}
+            (Some(coding), None) if coding.eq_ignore_ascii_case(b"chunked") => is_chunked = true,
+            (Some(_), _) => return Err("unsupported transfer-encoding"),
+        }
     }
+    Ok(is_chunked)
 }
 
 /// Returns the elements of a list, which may be empty (RFC 9110 §5.6.1.2).
@@ -205,6 +210,10 @@ mod tests {
     fn unusual_heads_are_rewritten_to_one_form() {
         for (sent, fields) in [
             ("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked,\r\n\r\n", "Transfer-Encoding: chunked\r\n"),
+            (
+                "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n\r\n",
+                "Transfer-Encoding: chunked\r\n",
+            ),
             ("HTTP/1.1 200 OK\r\nTransfer-Encoding: identity\r\n\r\n", ""),
             ("\r\nHTTP/1.1 200 OK\nA : b\r\n\t c\n\n", "A: b c\r\n"),
             ("HTTP/1.0 200 OK\r\n\r\n", "Connection: close\r\n"),
@@ -222,8 +231,8 @@ mod tests {
     fn a_body_that_could_be_misread_is_rejected() {
         for head in [
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip, chunked\r\n\r\n",
+            "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked, chunked\r\n\r\n",
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip\r\n\r\n",
-            "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n\r\n",
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n , gzip\r\n\r\n",
             "HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\nContent-Length: 1\r\n\r\n",
         ] {

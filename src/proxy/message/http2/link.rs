@@ -38,8 +38,8 @@ pub(crate) struct Link {
     extra: Cell<u32>,
     /// Number of the current measurement, and the most that a stream was read during it.
     sample: Cell<(u32, u32)>,
-    /// Since when each sender has been waiting for the peer's window.
-    blocked: RefCell<Slab<Mono>>,
+    /// The senders that have had to wait for the peer's window, and since when they are waiting now.
+    blocked: RefCell<Slab<Option<Mono>>>,
     /// Whether the peer's connection window is so large that stalled streams do not use it up.
     pub(super) is_peer_isolating: Cell<bool>,
     /// Number of DATA frames that were received, and of small ones among them. Both wrap around.
@@ -72,10 +72,15 @@ impl Link {
     pub(crate) fn has_stalled(&self, count: usize, now: Mono) -> bool {
         let blocked = self.blocked.borrow();
         blocked.len() >= count
-            && blocked.iter().filter(|(_, since)| now.since(**since) >= STALLED_AFTER).count() >= count
+            && blocked
+                .iter()
+                .filter(|(_, since)| since.is_some_and(|since| now.since(since) >= STALLED_AFTER))
+                .count()
+                >= count
     }
 
-    pub(super) fn blocked(&self) -> usize {
+    /// Returns the number of open streams that have had to wait for a window which all streams need.
+    pub(crate) fn blocked(&self) -> usize {
         self.blocked.borrow().len()
     }
 
@@ -228,25 +233,41 @@ impl Drop for Inflow {
     }
 }
 
-/// Counts a sender as waiting for the peer's window, until it is dropped.
-pub(super) struct Blocked {
+/// Tells the connection when one sender waits for the peer's window, unless that cannot affect other streams.
+pub(super) struct Outflow {
     link: Rc<Link>,
-    key: usize,
+    /// `None` until it first waits.
+    key: Option<usize>,
 }
 
-impl Blocked {
-    /// Returns `None` if the wait cannot affect other streams.
-    pub(super) fn new(link: &Rc<Link>) -> Option<Self> {
-        if link.is_peer_isolating.get() {
-            return None;
+impl Outflow {
+    pub(super) fn new(link: Rc<Link>) -> Self {
+        Self { link, key: None }
+    }
+
+    pub(super) fn on_blocked(&mut self) {
+        if self.link.is_peer_isolating.get() {
+            return;
         }
-        link.driver.wake();
-        Some(Self { link: Rc::clone(link), key: link.blocked.borrow_mut().insert(clock::now()) })
+        let mut blocked = self.link.blocked.borrow_mut();
+        let key = *self.key.get_or_insert_with(|| {
+            self.link.driver.wake();
+            blocked.insert(None)
+        });
+        blocked[key].get_or_insert_with(clock::now);
+    }
+
+    pub(super) fn on_sent(&self) {
+        if let Some(key) = self.key {
+            self.link.blocked.borrow_mut()[key] = None;
+        }
     }
 }
 
-impl Drop for Blocked {
+impl Drop for Outflow {
     fn drop(&mut self) {
-        self.link.blocked.borrow_mut().remove(self.key);
+        if let Some(key) = self.key {
+            self.link.blocked.borrow_mut().remove(key);
+        }
     }
 }

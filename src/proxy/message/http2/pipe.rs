@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use h2::{Reason, SendStream};
 use http_body::{Body, Frame};
 
-use super::link::{Blocked, Link};
+use super::link::{Link, Outflow};
 use crate::message::error::{BoxError, http2_error};
 
 /// Pieces that are available at once are joined while they are smaller than this. Each frame costs the peer time, in
@@ -27,13 +27,12 @@ pub(crate) struct Pipe<B> {
     /// What the body returned after that piece, if it was no data.
     ahead: Option<Option<Result<Frame<Bytes>, BoxError>>>,
     has_ended: bool,
-    link: Rc<Link>,
-    blocked: Option<Blocked>,
+    outflow: Outflow,
 }
 
 impl<B> Pipe<B> {
     pub(crate) fn new(body: B, stream: SendStream<Bytes>, link: Rc<Link>) -> Self {
-        Self { body, stream, pending: None, ahead: None, has_ended: false, link, blocked: None }
+        Self { body, stream, pending: None, ahead: None, has_ended: false, outflow: Outflow::new(link) }
     }
 }
 
@@ -81,13 +80,13 @@ impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Pipe<B> {
     fn poll_send_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
         let Some((data, _)) = &self.pending else { return Poll::Ready(Ok(())) };
         while !data.is_empty() && self.stream.capacity() == 0 {
-            self.blocked = self.blocked.take().or_else(|| Blocked::new(&self.link));
+            self.outflow.on_blocked();
             match ready!(self.stream.poll_capacity(cx)) {
                 Some(capacity) => drop(capacity?),
                 None => return Poll::Ready(Err("the stream is closed".into())),
             }
         }
-        self.blocked = None;
+        self.outflow.on_sent();
         if let Some((data, is_last)) = self.pending.take() {
             let (data, is_last) =
                 if is_last || data.len() >= JOIN_BELOW { (data, is_last) } else { self.join(data, cx) };

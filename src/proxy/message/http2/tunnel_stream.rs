@@ -4,6 +4,7 @@
 use std::{
     io,
     pin::Pin,
+    rc::Rc,
     task::{Context, Poll, ready},
 };
 
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use h2::{Reason, SendStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::link::{Blocked, Inflow};
+use super::link::{Inflow, Outflow};
 
 /// Maximum bytes that are copied at once.
 const MAX_WRITE: usize = 16 * 1024;
@@ -25,12 +26,13 @@ pub(crate) struct TunnelStream {
     unread: Bytes,
     /// Whether the end of the data was sent.
     finished: bool,
-    blocked: Option<Blocked>,
+    outflow: Outflow,
 }
 
 impl TunnelStream {
     pub(crate) fn new(send: SendStream<Bytes>, receive: Inflow) -> Self {
-        Self { send, receive, unread: Bytes::new(), finished: false, blocked: None }
+        let outflow = Outflow::new(Rc::clone(receive.link()));
+        Self { send, receive, unread: Bytes::new(), finished: false, outflow }
     }
 }
 
@@ -69,14 +71,14 @@ impl AsyncWrite for TunnelStream {
         let wanted = bytes.len().min(MAX_WRITE);
         self.send.reserve_capacity(wanted);
         while self.send.capacity() == 0 {
-            self.blocked = self.blocked.take().or_else(|| Blocked::new(self.receive.link()));
+            self.outflow.on_blocked();
             match ready!(self.send.poll_capacity(cx)) {
                 Some(Ok(_)) => {}
                 Some(Err(error)) => return Poll::Ready(Err(to_io_error(error))),
                 None => return Poll::Ready(Err(self.reset_reason(cx))),
             }
         }
-        self.blocked = None;
+        self.outflow.on_sent();
         let count = self.send.capacity().min(wanted);
         let sent = self.send.send_data(Bytes::copy_from_slice(&bytes[..count]), false);
         Poll::Ready(sent.map(|()| count).map_err(to_io_error))
