@@ -29,6 +29,24 @@ async fn expect_100_continue_gets_a_100_and_the_body_is_forwarded() {
 }
 
 #[tokio::test]
+async fn a_client_that_waits_for_100_gets_it_before_an_early_success() {
+    let app = App::script(|mut connection| async move {
+        connection.head().await;
+        connection.send("HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\n").await;
+        let body = connection.wire.body(crate::support::wire::Framing::Length(5)).await;
+        connection.send(body.data).await;
+    })
+    .await;
+    let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
+    let mut client = Client::connect(sidecar.outbound()).await;
+    client.send("PUT / HTTP/1.1\r\nhost: h\r\nexpect: 100-continue\r\ncontent-length: 5\r\n\r\n").await;
+    let interim = client.head().await.expect("an interim response");
+    assert!(interim.start_line.starts_with("HTTP/1.1 100"), "{interim:?}");
+    client.send("hello").await;
+    assert_eq!(client.response().await.text(), "hello");
+}
+
+#[tokio::test]
 async fn a_request_that_is_refused_before_its_body_gets_no_100() {
     let sidecar = Sidecar::start(json!({})).await;
     let mut client = Client::connect(sidecar.outbound()).await;

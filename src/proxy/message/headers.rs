@@ -9,6 +9,7 @@ use http::{
     uri::{Authority, PathAndQuery, Scheme},
 };
 use http_body::Frame;
+use hyper::ext::ReasonPhrase;
 
 use super::{
     error::Refused,
@@ -184,6 +185,10 @@ pub(crate) fn clean_response(parts: &mut response::Parts, switching: bool) {
         parts.headers.remove(header::CONTENT_LENGTH);
     }
     clean_length(parts);
+    if parts.extensions.get::<ReasonPhrase>().is_some_and(|reason| reason.as_bytes().is_empty()) {
+        // Some clients need one; they get the usual one.
+        parts.extensions.remove::<ReasonPhrase>();
+    }
     parts.version = Version::HTTP_11;
     let upgrade = if switching { parts.headers.get(header::UPGRADE).cloned() } else { None };
     drop_hop_by_hop(&mut parts.headers, &found);

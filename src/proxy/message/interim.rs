@@ -55,6 +55,13 @@ impl InterimSink {
         self.forward(head);
     }
 
+    /// Called with the status of the endpoint's final response. After a success it may go on to read the body.
+    pub(crate) fn on_response(&self, status: StatusCode) {
+        if status.is_success() && self.expectation().is_some_and(Expectation::is_waiting) {
+            self.send_continue();
+        }
+    }
+
     /// Forwards an interim response.
     pub(crate) fn forward(&self, mut head: Response<()>) {
         let is_unasked =

@@ -206,6 +206,7 @@ pub(crate) async fn run_http1(
             return Err(ProxyError::exchange(error, unsent, lease.reuse()));
         }
     };
+    outgoing.interims.on_response(response.status());
     // A client that got no 100 need not send its body.
     let is_declined = outgoing.interims.expectation().is_some_and(Expectation::is_waiting);
     lease.continue_upload(match response.status() {
@@ -275,6 +276,7 @@ async fn run_http2(
         }
     };
     lease.on_response();
+    outgoing.interims.on_response(response.status());
     // h2 reads an empty length as zero, and would reject the body only after its head was forwarded.
     let is_unknown = response.body().size_hint().exact().is_none();
     if is_unknown && response.headers().contains_key(header::CONTENT_LENGTH) {
