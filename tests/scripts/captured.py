@@ -145,6 +145,13 @@ def what_is_not_for_routes_passes_unchanged(a, machines):
     check(True, "connections that are forwarded as bytes are in the access log")
 
 
+def paths_to_other_hosts_arrive_as_sent(a: End) -> None:
+    for address in LAN["c"]:
+        for path in ("/bucket/a/../b", "/sale/50%off", "/a\\b"):
+            _, _, body = a.curl("--path-as-is", f"http://{host(address)}:{OTHER}/headers{path}")
+            check(body.startswith(f"GET /headers{path} "), f"{path} arrives at {address} as it was sent", body)
+
+
 def servers_do_not_take_callers_for_their_own(machines):
     for address in LAN["b"]:
         done = machines["a"].run(*python("print(s.recv(64).decode())")(address, WHO))
@@ -343,6 +350,7 @@ def main():
                 the_client_is_known(a, machines)
                 servers_do_not_take_callers_for_their_own(machines)
                 what_is_not_for_routes_passes_unchanged(a, machines)
+                paths_to_other_hosts_arrive_as_sent(a)
                 go_client(machines, folder)
                 a_late_request_is_judged_as_a_request(a, b, folder)
                 a_rule_ends_what_it_forbids(a, b, folder)
