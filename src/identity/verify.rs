@@ -26,7 +26,7 @@ use super::{
 };
 use outrigger_types::{Live, SpiffeId, TrustDomain};
 
-/// The part that is the same in both verifiers: a handshake must be signed with the key of the certificate.
+/// The part that is the same in all verifiers: a handshake must be signed with the key of the certificate.
 macro_rules! signature_checks {
     () => {
         fn verify_tls12_signature(
@@ -52,6 +52,7 @@ macro_rules! signature_checks {
         }
     };
 }
+pub(crate) use signature_checks;
 
 /// Verifies client certificates against the current roots.
 #[derive(Debug)]
