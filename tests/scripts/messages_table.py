@@ -140,6 +140,7 @@ HARMLESS_RESPONSES = cases(Outcome.ARRIVES, {
     "a comma after chunked": in_chunks(response(), CHUNKS, "chunked,"),
     "a comma before chunked": in_chunks(response(), CHUNKS, ", chunked"),
     "chunk extensions": in_chunks(response(), '2;a\r\nhe\r\n3;b="c;d"\r\nllo\r\n0;e=f\r\n\r\n'),
+    "40 KiB of chunk extensions": in_chunks(response(), "".join(f"1;{'e' * 8192}\r\n{c}\r\n" for c in "hello") + "0\r\n\r\n"),
     "a space after a chunk size": in_chunks(response(), "5 \r\nhello\r\n0\r\n\r\n"),
     "a chunk size of 17 digits": in_chunks(response(), "0" * 16 + CHUNKS),
     "a last chunk of 20 digits": in_chunks(response(), "5\r\nhello\r\n" + "0" * 20 + "\r\n\r\n"),

@@ -13,6 +13,7 @@ use http::{Method, Response};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{
+    extensions::ExtensionEraser,
     inserts::Inserts,
     read::poll_read_some,
     response::{self, Head},
@@ -27,6 +28,7 @@ pub(crate) struct EndpointState {
     inserts: Rc<Inserts>,
     expects_head: Cell<bool>,
     is_to_head: Cell<bool>,
+    is_to_connect: Cell<bool>,
     /// Whether the codec has not begun to write the request. hyper takes a response for an error until then.
     is_early: Cell<bool>,
     /// Whether the guard has bytes that the codec has not read.
@@ -58,6 +60,7 @@ impl EndpointState {
         self.expects_head.set(true);
         self.is_early.set(true);
         self.is_to_head.set(method == Method::HEAD);
+        self.is_to_connect.set(method == Method::CONNECT);
         self.written.set(0);
     }
 
@@ -115,11 +118,17 @@ pub(crate) struct EndpointIo<S> {
     state: Rc<EndpointState>,
     /// Received bytes that were not passed on: an incomplete head, or a checked one and what follows it.
     held: Vec<u8>,
+    /// `None` if the codec gets chunk extensions.
+    eraser: Option<ExtensionEraser>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> EndpointIo<S> {
     pub(crate) fn new(io: S) -> Self {
-        Self { io, state: Rc::default(), held: Vec::new() }
+        Self { io, state: Rc::default(), held: Vec::new(), eraser: None }
+    }
+
+    pub(crate) fn without_chunk_extensions(self) -> Self {
+        Self { eraser: Some(ExtensionEraser::Off), ..self }
     }
 
     pub(crate) fn state(&self) -> &Rc<EndpointState> {
@@ -151,9 +160,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> EndpointIo<S> {
             }
             if before == 0
                 && !self.state.is_early.get()
-                && matches!(response::check(received, self.state.is_to_head.get()), Ok(Head::Usual))
+                && let Ok(Head::Usual { chunks_at }) = response::check(received, self.state.is_to_head.get())
             {
-                self.state.expects_head.set(false);
+                self.begin_response(chunks_at);
                 break;
             }
             self.held.extend_from_slice(received);
@@ -169,13 +178,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> EndpointIo<S> {
     }
 
     fn check_held(&mut self) -> Result<(), &'static str> {
-        loop {
+        let chunks_at = loop {
             match response::check(&self.held, self.state.is_to_head.get())? {
                 Head::Incomplete => return Ok(()),
-                Head::Usual => break,
-                Head::Rewritten(length, head) => {
+                Head::Usual { chunks_at } => break chunks_at,
+                Head::Rewritten { length, head, is_chunked } => {
+                    let chunks_at = is_chunked.then_some(head.len());
                     self.held.splice(..length, head);
-                    break;
+                    break chunks_at;
                 }
                 Head::Interim(length, interim) => {
                     self.held.drain(..length);
@@ -185,9 +195,36 @@ impl<S: AsyncRead + AsyncWrite + Unpin> EndpointIo<S> {
                     }
                 }
             }
-        }
-        self.state.expects_head.set(false);
+        };
+        self.begin_response(chunks_at);
         Ok(())
+    }
+
+    fn begin_response(&mut self, chunks_at: Option<usize>) {
+        self.state.expects_head.set(false);
+        if let Some(eraser) = &mut self.eraser {
+            // What follows the response to a CONNECT may be a tunnel, whatever its head says (RFC 9112 §6.3).
+            *eraser = ExtensionEraser::new(chunks_at.filter(|_| !self.state.is_to_connect.get()));
+        }
+    }
+
+    fn poll_checked(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.state.expects_head.get() {
+            ready!(self.poll_head(cx, buf))?;
+        } else if self.held.is_empty() {
+            return self.poll_body(cx, buf);
+        }
+        if !self.held.is_empty() {
+            if self.state.is_early.get() {
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            let count = self.held.len().min(buf.remaining());
+            buf.put_slice(&self.held[..count]);
+            self.held = self.held.split_off(count);
+            self.state.holds_bytes.set(!self.held.is_empty());
+        }
+        Poll::Ready(Ok(()))
     }
 
     fn poll_body(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
@@ -220,20 +257,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for EndpointIo<S> {
         if buf.remaining() == 0 {
             return Poll::Ready(Ok(()));
         }
-        if guard.state.expects_head.get() {
-            ready!(guard.poll_head(cx, buf))?;
-        } else if guard.held.is_empty() {
-            return guard.poll_body(cx, buf);
-        }
-        if !guard.held.is_empty() {
-            if guard.state.is_early.get() {
-                cx.waker().wake_by_ref();
-                return Poll::Pending;
-            }
-            let count = guard.held.len().min(buf.remaining());
-            buf.put_slice(&guard.held[..count]);
-            guard.held = guard.held.split_off(count);
-            guard.state.holds_bytes.set(!guard.held.is_empty());
+        let start = buf.filled().len();
+        ready!(guard.poll_checked(cx, buf))?;
+        if let Some(eraser) = &mut guard.eraser {
+            eraser.erase(&mut buf.filled_mut()[start..]);
         }
         Poll::Ready(Ok(()))
     }

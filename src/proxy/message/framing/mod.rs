@@ -11,6 +11,7 @@
 mod chunked;
 mod detect;
 mod endpoint;
+mod extensions;
 mod frames;
 mod guard;
 mod head;
@@ -28,6 +29,7 @@ pub(crate) use chunked::FORBIDDEN_TRAILERS;
 pub use chunked::{ChunkScanner, MAX_EXTENSION_BYTES, MAX_TRAILER_BYTES, MAX_TRAILERS, Progress};
 pub use detect::{H2_PREFACE, Sniff, sniff};
 pub(crate) use endpoint::{EndpointIo, EndpointState};
+pub(crate) use extensions::MAX_CHUNK_LINE;
 pub(crate) use frames::{Cursor, DATA, FLAG_END_STREAM, HEADER_LEN, WINDOW_UPDATE};
 pub use frames::{Flood, FloodDetector, Role};
 pub use guard::{Detected, GuardedIo};

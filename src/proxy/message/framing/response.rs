@@ -25,10 +25,16 @@ const USUAL_CHUNKED: &[u8] = b"transfer-encoding: chunked\r\n";
 #[derive(Debug)]
 pub(super) enum Head {
     Incomplete,
-    /// A final response that the codec gets as it is.
-    Usual,
-    /// A final response whose first bytes, this many, are replaced.
-    Rewritten(usize, Vec<u8>),
+    /// A final response that the codec gets as it is. `chunks_at` is the length of its head, if that announces chunks.
+    Usual {
+        chunks_at: Option<usize>,
+    },
+    /// A final response whose first `length` bytes are replaced by `head`.
+    Rewritten {
+        length: usize,
+        head: Vec<u8>,
+        is_chunked: bool,
+    },
     /// An interim response of this length, which the codec does not get.
     Interim(usize, Box<Response<()>>),
 }
@@ -58,7 +64,7 @@ pub(super) fn check(bytes: &[u8], is_to_head: bool) -> Result<Head, &'static str
         return match () {
             () if end > MAX_RESPONSE_HEAD => Err("head is too large"),
             () if fields > MAX_RESPONSE_FIELDS => Err("too many headers"),
-            () if is_usual => Ok(Head::Usual),
+            () if is_usual => Ok(Head::Usual { chunks_at: is_chunked.then_some(end) }),
             () => check_unusual(&bytes[start..end], end, fields, is_to_head),
         };
     }
@@ -146,7 +152,7 @@ fn check_unusual(head: &[u8], end: usize, lines: usize, is_to_head: bool) -> Res
         rewritten.extend_from_slice(b"Connection: close\r\n");
     }
     rewritten.extend_from_slice(b"\r\n");
-    Ok(Head::Rewritten(end, rewritten))
+    Ok(Head::Rewritten { length: end, head: rewritten, is_chunked })
 }
 
 /// Whether the body is chunked. Other codings are rejected: the proxy would remove their label, and not decode them.
@@ -198,8 +204,8 @@ mod tests {
     /// Returns the head that the codec gets.
     fn passed(head: &str) -> Result<String, &'static str> {
         match check(head.as_bytes(), false)? {
-            Head::Usual => Ok(head.to_owned()),
-            Head::Rewritten(length, rewritten) if length == head.len() => {
+            Head::Usual { .. } => Ok(head.to_owned()),
+            Head::Rewritten { length, head: rewritten, .. } if length == head.len() => {
                 Ok(String::from_utf8(rewritten).unwrap())
             }
             other => panic!("{head:?}: {other:?}"),

@@ -6,10 +6,10 @@ use bytes::{Buf, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use memchr::memmem;
 
-use crate::message::framing::MAX_RESPONSE_FIELDS;
+use crate::message::framing::{MAX_CHUNK_LINE, MAX_RESPONSE_FIELDS};
 
 /// Maximum size of a chunk's first line, and of the trailer section.
-const MAX_LINE: usize = 16 * 1024;
+const MAX_LINE: usize = MAX_CHUNK_LINE;
 /// Size of reads when it is not known how much data follows.
 const DEFAULT_READ_SIZE: usize = 16 * 1024;
 /// The rest of a chunked body after its last data.

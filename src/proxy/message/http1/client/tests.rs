@@ -8,6 +8,7 @@ use http_body_util::{BodyExt, Full};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
 use super::*;
+use crate::message::framing::MAX_CHUNK_LINE;
 use outrigger_snapshot::listeners::message::HeaderCase;
 
 const CODECS: [Http1Codec; 2] = [Http1Codec::Hyper, Http1Codec::Builtin];
@@ -55,6 +56,29 @@ async fn a_connection_takes_the_next_request_after_a_complete_response() {
         }
         drop(endpoint);
         assert!(!client.is_idle());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn chunk_extensions_are_limited_per_chunk_and_not_per_body() {
+    let chunk = |extension: usize| format!("1;{}\r\n;\r\n", "e".repeat(extension));
+    let longest = MAX_CHUNK_LINE - "1;\r\n".len();
+    for codec in CODECS {
+        // The guard passes on the first head, and rewrites the second.
+        for coding in ["chunked", "chunked,"] {
+            let (client, mut endpoint) = connect(codec, 1 << 20);
+            for (chunks, body) in [
+                (chunk(100).repeat(400), Some(";".repeat(400))),
+                (chunk(longest).repeat(3), Some(";;;".to_owned())),
+                (chunk(longest + 1), None),
+            ] {
+                post(&client, b"");
+                let sent = format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: {coding}\r\n\r\n{chunks}0\r\n\r\n");
+                endpoint.write_all(sent.as_bytes()).await.unwrap();
+                assert_eq!(text(response(&client).await.unwrap()).await.ok(), body, "{codec:?} {coding}");
+                assert_eq!(client.is_idle(), body.is_some());
+            }
+        }
     }
 }
 

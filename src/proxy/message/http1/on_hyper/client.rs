@@ -57,6 +57,7 @@ enum State<S: AsyncRead + AsyncWrite + Unpin, B: SentBody> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin + 'static, B: SentBody> Client<S, B> {
     pub(in crate::message::http1) fn new(io: EndpointIo<S>, case: HeaderCase) -> Self {
+        let io = io.without_chunk_extensions();
         let guard = Rc::clone(io.state());
         guard.holds_end.set(true);
         let mut builder = Builder::new();
