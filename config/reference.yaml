@@ -178,6 +178,9 @@ routes: # default: none
     #   required: false # true: reply 400 to POST and PATCH requests without a key
     #   unknown: refuse # if it is unknown whether the first request was executed: refuse (409) or run
     #   without_store: refuse # while the store is unavailable: refuse (503) or run
+    #   scope: user # who shares a key: one user of one calling service (user), a calling service (caller), or all (service)
+    #   credentials: [x-user-id, "cookie:session"] # example; what identifies a user. Default: the usual headers and cookies
+    #   other_credentials: run # if a key was used with another opaque token or session: run (another user) or refuse (409)
     fault: # default: none. Fault injection for tests
       delay: 200ms # example; delay before forwarding; default: none
       abort: 503 # example; reply with this status, 400 to 599; default: none

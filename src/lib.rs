@@ -6,6 +6,7 @@
 
 pub use outrigger_cli as cli;
 pub use outrigger_directory as directory;
+pub use outrigger_idempotency as idempotency;
 pub use outrigger_identity as identity;
 pub use outrigger_membership as membership;
 pub use outrigger_net as net;

@@ -25,6 +25,7 @@ use outrigger_console::{
     failure::Failure,
     output::{note, note_text},
 };
+use outrigger_idempotency::command as idempotency;
 use outrigger_identity::{self as identity};
 use outrigger_iptables as iptables;
 
@@ -79,6 +80,9 @@ enum Verb {
     /// Show and revert changes to shared configuration
     #[command(subcommand)]
     State(state::StateCommand),
+    /// Show what happened to a request with an `Idempotency-Key`, or let it run again
+    #[command(subcommand)]
+    Idempotency(idempotency::IdempotencyCommand),
     /// Redirect the connections of an unmodified application through the sidecar
     #[command(subcommand)]
     Iptables(iptables::IptablesCommand),
@@ -140,6 +144,7 @@ fn run_verb(verb: Verb) -> Result<(), Failure> {
         Verb::Canary(args) => canary::canary(&args),
         Verb::Rollout(args) => rollout::rollout(&args),
         Verb::State(args) => state::state(&args),
+        Verb::Idempotency(args) => idempotency::run(&args),
         Verb::Iptables(args) => iptables::iptables(&args),
         Verb::Ca(args) => ca::ca(&args),
         Verb::Cert(args) => cert::cert(&args),

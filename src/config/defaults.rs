@@ -13,7 +13,7 @@ use outrigger_policy::{
     classify::CountedErrors,
     concurrency::{ConcurrencyMode, ConcurrencyParams},
     fault::FaultParams,
-    idempotency::{IdempotencyParams, WhenUnknown, WithoutStore},
+    idempotency::{IdempotencyParams, KeyScope, OtherCredentials, WhenUnknown, WithoutStore},
     locality::ZoneParams,
     outlier::{ConsecutiveParams, FailurePercentageParams, OutlierParams, SuccessRateParams},
     overload::OverloadParams,
@@ -139,6 +139,9 @@ pub(super) const IDEMPOTENCY: IdempotencyParams = IdempotencyParams {
     required: false,
     unknown: WhenUnknown::Refuse,
     without_store: WithoutStore::Refuse,
+    scope: KeyScope::User,
+    credentials: Vec::new(),
+    other_credentials: OtherCredentials::Run,
 };
 pub(super) const FAULT: FaultParams = FaultParams { delay: None, abort: None, percent: 100, headers: false };
 /// Consecutive failures as in linkerd2-proxy; 50 % of at least 20 requests as in Hystrix.

@@ -292,7 +292,8 @@ impl Builder<'_> {
             let metrics = MirrorMetrics::resolve(self.registry, &mirror.service);
             Some(Mirror { cluster: Arc::clone(cluster), percent: mirror.percent, metrics })
         });
-        let (sticky, max_request_bytes, idempotency) = (sticky.clone(), *max_request_bytes, *idempotency);
+        let (sticky, max_request_bytes, idempotency) =
+            (sticky.clone(), *max_request_bytes, idempotency.clone());
         Traffic { limits, fault, mirror, sticky, max_request_bytes, idempotency }
     }
 

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use http::HeaderName;
+
 /// Idempotency settings of a route, or of a sidecar's application.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IdempotencyParams {
     /// How long a response and its key are kept.
     pub ttl: Duration,
@@ -17,6 +19,42 @@ pub struct IdempotencyParams {
     pub unknown: WhenUnknown,
     /// Handling of requests while the store is unavailable.
     pub without_store: WithoutStore,
+    /// Who shares a key.
+    pub scope: KeyScope,
+    /// What identifies a user; if it is empty, or a request has none of them, the usual headers and cookies do.
+    pub credentials: Vec<Credential>,
+    /// Handling of a key that was used with other credentials, with [`KeyScope::User`].
+    pub other_credentials: OtherCredentials,
+}
+
+/// Who shares a key, and so gets the same response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyScope {
+    /// The requests of one user through one calling service.
+    User,
+    /// All requests of one calling service.
+    Caller,
+    /// All requests to the service.
+    Service,
+}
+
+/// A part of a request that identifies its user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Credential {
+    /// The header of this name.
+    Header(HeaderName),
+    /// The cookie of this name.
+    Cookie(String),
+}
+
+/// Handling of a key that was used with other credentials. An opaque token does not tell whether it belongs to another
+/// user or was refreshed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OtherCredentials {
+    /// Run the request as that of another user.
+    Run,
+    /// Reject it.
+    Refuse,
 }
 
 /// Handling of a repeated request if it is unknown whether the first one ran.

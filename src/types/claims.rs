@@ -13,6 +13,11 @@ impl Claims {
         self.0.get(name).map_or(&[], Vec::as_slice)
     }
 
+    /// Returns all names with their values, ordered by name.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().flat_map(|(name, values)| values.iter().map(move |value| (&**name, &**value)))
+    }
+
     /// Whether one of the values of `name` is `value`. A `scope` is a space-separated list in one text (RFC 8693 §4.2).
     pub fn has(&self, name: &str, value: &str) -> bool {
         let is_value =

@@ -15,6 +15,8 @@ text_enum! {
         ShortBallots = "short-ballots",
         /// Hashing policies and affinity cookies identify members by node name, not by address.
         HashByNode = "hash-by-node",
+        /// Idempotency keys belong to a caller and a user.
+        ScopedKeys = "scoped-keys",
     }
 }
 
@@ -37,10 +39,7 @@ mod tests {
     #[test]
     fn unknown_features_of_a_later_release_are_ignored() {
         let parse = |text: &str| Feature::from_tags(&Tags::new([(FEATURES.to_owned(), text.to_owned())]));
-        assert_eq!(
-            parse(&format!("of-tomorrow {}", Feature::known())),
-            [Feature::StoreLimits, Feature::ShortBallots, Feature::HashByNode]
-        );
+        assert_eq!(parse(&format!("of-tomorrow {}", Feature::known())), Feature::ALL);
         assert_eq!(parse(""), []);
         assert_eq!(Feature::from_tags(&Tags::default()), []);
     }

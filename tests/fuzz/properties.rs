@@ -15,6 +15,7 @@ use std::{io, path::Path, time::Duration};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use outrigger::{
     config,
+    idempotency::{credentials::User, record::Record},
     identity::jwt::{KeySet, Token},
     net::proxy_protocol::{self, MAX_HEADER, Parsed},
     policy::{
@@ -52,7 +53,7 @@ pub(crate) use self::{
 pub(crate) type Property = (&'static str, fn(&[u8]));
 
 /// All properties.
-pub(crate) const ALL: [Property; 27] = [
+pub(crate) const ALL: [Property; 28] = [
     ("h1_head", h1_head),
     ("h1_chunked", h1_chunked),
     ("h1_guard", h1_guard),
@@ -69,6 +70,7 @@ pub(crate) const ALL: [Property; 27] = [
     ("fields", fields),
     ("configuration", configuration),
     ("jwt", jwt),
+    ("idempotency", idempotency),
     ("gossip_envelope", gossip_envelope),
     ("gossip_packet", gossip_packet),
     ("gossip_message", gossip_message),
@@ -514,5 +516,22 @@ pub(crate) fn jwt(input: &[u8]) {
     }
     if let Ok(keys) = KeySet::from_jwks(input) {
         assert!((1..=64).contains(&keys.len()));
+    }
+}
+
+/// Reads a record of an idempotency key, and the same bytes as credentials: a changed token never gets the response.
+pub(crate) fn idempotency(input: &[u8]) {
+    if let Some(record) = Record::decode(input) {
+        assert_eq!(Record::decode(&record.encode()), Some(record));
+    }
+    let user = |name: &'static str, value: &[u8]| {
+        let field = (HeaderName::from_static(name), HeaderValue::from_bytes(value).ok()?);
+        Some(User::of("key", &HeaderMap::from_iter([field]), None, &[]))
+    };
+    assert_eq!(user("cookie", input), user("cookie", &[b"; ", input].concat()));
+    if let (Some(one), Some(other)) =
+        (user("authorization", input), user("authorization", &[input, b"x"].concat()))
+    {
+        assert_ne!(one.proof, other.proof);
     }
 }

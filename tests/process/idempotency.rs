@@ -1,5 +1,5 @@
 //! Requests with an `Idempotency-Key`: each is executed once, regardless of repetitions, the path that it takes, and
-//! sidecars that die. src/app/idempotency/ tests the evaluation of claims.
+//! sidecars that die. src/idempotency/ tests the evaluation of claims.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -72,6 +72,8 @@ mod http_semantics;
 #[cfg(test)]
 mod idempotency;
 #[cfg(test)]
+mod idempotency_scope;
+#[cfg(test)]
 mod identities;
 #[cfg(test)]
 mod intentions;

@@ -81,6 +81,7 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.CLUSTERS, "crash_loop --times 20", "crash_loop"),
         quick(Lane.CLUSTERS, "disk_faults"),
         quick(Lane.CLUSTERS, "etcd_cluster"),
+        quick(Lane.CLUSTERS, "keys capacity"),
         quick(Lane.ALONE, "steady_leader"),
         quick(Lane.ALONE, "slow_links"),
     ],
@@ -91,6 +92,7 @@ PARTS: dict[str, list[Trial]] = {
     "upgrade": [
         quick(Lane.CLUSTERS, "upgrade"),
         Trial(Lane.CLUSTERS, "admin_json"),
+        Trial(Lane.CLUSTERS, "keys releases"),
         quick(Lane.CLUSTERS, "troubles last_release"),
     ],
     "bugs": [

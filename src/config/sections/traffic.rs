@@ -2,11 +2,11 @@
 
 use std::{num::NonZeroU32, time::Duration};
 
-use http::StatusCode;
+use http::{HeaderName, StatusCode};
 use serde_json::{Value, json};
 
 use crate::{
-    codec::{Codec, Count, DURATION, FLAG, Optional, OrZero, Plain, Size, WAIT, Words},
+    codec::{Codec, Count, DURATION, FLAG, Optional, OptionalList, OrZero, Plain, Size, WAIT, Words},
     codes, defaults,
     fields::{AllowMissing, Fields},
     form,
@@ -18,7 +18,7 @@ use crate::{
 use outrigger_policy::{
     concurrency::{ConcurrencyMode, ConcurrencyParams},
     fault::FaultParams,
-    idempotency::{IdempotencyParams, WhenUnknown, WithoutStore},
+    idempotency::{Credential, IdempotencyParams, KeyScope, OtherCredentials, WhenUnknown, WithoutStore},
     limit::{LimitKey, Period, Rate, RateLimitParams},
     overload::{Action, OverloadParams},
 };
@@ -183,8 +183,24 @@ keys! {
         "unknown" => unknown: Words(&[("refuse", WhenUnknown::Refuse), ("run", WhenUnknown::Run)]),
         "without_store" => without_store:
             Words(&[("refuse", WithoutStore::Refuse), ("run", WithoutStore::Run)]),
+        "scope" => scope:
+            Words(&[("user", KeyScope::User), ("caller", KeyScope::Caller), ("service", KeyScope::Service)]),
+        "credentials" => credentials: CREDENTIALS,
+        "other_credentials" => other_credentials:
+            Words(&[("run", OtherCredentials::Run), ("refuse", OtherCredentials::Refuse)]),
     }
     check |params, fields, report| {
+        let about_users = [
+            ("credentials", !params.credentials.is_empty()),
+            ("other_credentials", params.other_credentials == OtherCredentials::Refuse),
+        ];
+        for (key, is_set) in about_users {
+            if is_set && params.scope != KeyScope::User {
+                error(codes::CHOICE, fields.span_of(key), format!("`{key}` needs `scope: user`"))
+                    .label("in a wider scope, all users get the same response")
+                    .add_to(report);
+            }
+        }
         if !TTL.contains(&params.ttl) {
             error(codes::OUT_OF_RANGE, fields.span_of("ttl"), "`ttl` is out of range")
                 .label("expected 1s to 24h")
@@ -192,6 +208,25 @@ keys! {
         }
     };
 }
+
+/// Begins an item of `credentials` that names a cookie.
+const COOKIE_PREFIX: &str = "cookie:";
+
+const CREDENTIALS: OptionalList<Credential> = OptionalList(
+    "header names or `cookie:NAME`",
+    Plain {
+        read: |node, report| match value::text(node, report)?.strip_prefix(COOKIE_PREFIX).map(str::trim) {
+            // Names of headers and of cookies are both tokens (RFC 9110 §5.6.2).
+            Some(name) if HeaderName::try_from(name).is_ok() => Some(Credential::Cookie(name.to_owned())),
+            Some(_) => form::bad_name(node.span, "cookie", "").fail(report),
+            None => form::header_name(node, report).map(Credential::Header),
+        },
+        show: |credential| match credential {
+            Credential::Header(name) => name.as_str().into(),
+            Credential::Cookie(name) => format!("{COOKIE_PREFIX}{name}").into(),
+        },
+    },
+);
 
 /// Reports `idempotency` if there is no store.
 pub(crate) fn check_idempotency(root: &Fields<'_>, report: &mut Report) {

@@ -1,28 +1,39 @@
 //! Interface between the workers and the control plane, which keeps the claims of requests with an `Idempotency-Key` in
 //! the store.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, StatusCode};
 use tokio::sync::{mpsc, oneshot};
 
 use outrigger_policy::idempotency::IdempotencyParams;
+use outrigger_types::Claims;
 
 /// Maximum number of queued messages. Above it, requests are handled as if the store were unavailable.
 const QUEUE_CAPACITY: usize = 1024;
 
-/// A request that must not run twice.
-#[derive(Clone, Debug)]
+/// A request that must not run twice. It has credentials, so it cannot be printed.
+#[derive(Clone)]
 pub struct IdempotentRequest {
     /// The `Idempotency-Key` from the client.
     pub key: String,
-    /// Scope of the key: the service or the host that the request is for.
-    pub scope: String,
+    /// The service of this sidecar.
+    pub service: Arc<str>,
+    /// The host of an outbound request, in lower case; `None` for a request to the local application.
+    pub host: Option<String>,
+    /// The calling service, if its certificate proves it.
+    pub caller: Option<String>,
+    /// The claims of the user's token, if this sidecar has verified it.
+    pub verified: Option<Arc<Claims>>,
+    /// The ID of the request in the access log.
+    pub request_id: String,
     /// Method.
     pub method: Method,
     /// Path and query.
     pub target: String,
+    /// Header fields.
+    pub headers: HeaderMap,
     /// Complete body.
     pub body: Bytes,
     /// Settings of the route.
@@ -40,28 +51,29 @@ pub struct StoredResponse {
     pub body: Bytes,
 }
 
-/// A claim: the exclusive right to run a request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RunClaim {
-    /// Key in the store.
-    pub key: String,
-    /// Store revision at which it was created.
-    pub revision: u64,
-    /// Fingerprint of the request.
-    pub fingerprint: String,
-    /// How long the result is kept.
-    pub ttl: Duration,
+/// A claim: the exclusive right to run a request. Dropping it leaves the outcome unknown.
+#[derive(Debug)]
+pub struct RunClaim(pub oneshot::Sender<(Outcome, oneshot::Sender<()>)>);
+
+impl RunClaim {
+    /// Reports the outcome, and waits until it is stored or the store has had its time.
+    pub async fn settle(self, outcome: Outcome) {
+        let (stored_tx, stored_rx) = oneshot::channel();
+        // Both fail only while the sidecar stops.
+        let _ = self.0.send((outcome, stored_tx));
+        let _ = stored_rx.await;
+    }
 }
 
 /// How to handle a request.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub enum Decision {
     /// Run it; no other sidecar will.
     Run(RunClaim),
     /// Return the stored response of the earlier request.
     Replay(Box<StoredResponse>),
-    /// Reject it.
-    Refuse(Refusal),
+    /// Reject it, because of the record with this ID if there is one.
+    Refuse(Refusal, Option<String>),
 }
 
 /// Why a request with a key is rejected.
@@ -73,8 +85,12 @@ pub enum Refusal {
     KeyReused,
     /// It is unknown whether the first request ran.
     Unknown,
-    /// The first request has run, but its response was too large to be stored.
+    /// The first request has run, but its response could not be stored.
     NotStored,
+    /// The key was used with other credentials, possibly by the same user.
+    CredentialsChanged,
+    /// The store has no room for another record.
+    StoreFull,
     /// The store is unavailable.
     StoreUnavailable,
 }
@@ -84,21 +100,20 @@ pub enum Refusal {
 pub enum Outcome {
     /// The application responded.
     Responded(Box<StoredResponse>),
-    /// The application responded, but the response is too large to be stored.
-    TooLarge,
-    /// The application certainly did not receive the request: the next one may run.
+    /// The application responded with this status, but the response is too large to be stored.
+    TooLarge(StatusCode),
+    /// The application did not receive the request, or turned it away: the next one may run.
     NotRun,
     /// The application may have received the request.
     Unknown,
 }
 
-/// A message from a worker.
-#[derive(Debug)]
-pub enum ClaimMessage {
-    /// Asks how to handle a request.
-    Decide(Box<IdempotentRequest>, oneshot::Sender<Decision>),
-    /// Stores the result of a claim; confirmed when done.
-    Settle(RunClaim, Outcome, oneshot::Sender<()>),
+/// A worker asks how to handle a request.
+pub struct ClaimMessage {
+    /// The request.
+    pub request: Box<IdempotentRequest>,
+    /// Takes the answer.
+    pub reply: oneshot::Sender<Decision>,
 }
 
 /// Sends these messages; clones use the same queue.
@@ -116,16 +131,7 @@ impl RunClaims {
     pub(crate) async fn decide(&self, request: IdempotentRequest) -> Decision {
         let (reply_tx, reply_rx) = oneshot::channel();
         // If the queue is full, this drops the message, and with it the sender of the answer.
-        let _ = self.0.try_send(ClaimMessage::Decide(Box::new(request), reply_tx));
-        reply_rx.await.unwrap_or(Decision::Refuse(Refusal::StoreUnavailable))
-    }
-
-    /// Stores the result of a claim.
-    pub(crate) async fn settle(&self, claim: RunClaim, outcome: Outcome) {
-        let (reply_tx, reply_rx) = oneshot::channel();
-        // If this fails, the result of the claim remains unknown.
-        if self.0.send(ClaimMessage::Settle(claim, outcome, reply_tx)).await.is_ok() {
-            let _ = reply_rx.await;
-        }
+        let _ = self.0.try_send(ClaimMessage { request: Box::new(request), reply: reply_tx });
+        reply_rx.await.unwrap_or(Decision::Refuse(Refusal::StoreUnavailable, None))
     }
 }

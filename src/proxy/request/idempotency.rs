@@ -1,5 +1,7 @@
 //! Idempotent requests: a request with an `Idempotency-Key` runs once, and its repetitions get the same response. The
-//! claim in the shared store, handled by `app::idempotency`, determines which sidecar runs it.
+//! claim in the shared store, handled by the crate `idempotency`, determines which sidecar runs it.
+
+mod problem;
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
@@ -9,6 +11,7 @@ use http_body::Body;
 use http_body_util::BodyExt as _;
 use tokio::sync::oneshot;
 
+use self::problem::Problem;
 use super::{
     client_request::ClientRequest,
     forward,
@@ -27,6 +30,9 @@ use outrigger_types::{Direction, Flag, idempotency_key};
 
 /// Marks a response that was replayed.
 const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
+/// Fields of a response that give its client a session. Only the client of the first request gets them.
+const NEVER_REPLAYED: [&str; 4] =
+    ["set-cookie", "set-cookie2", "authentication-info", "proxy-authentication-info"];
 /// Maximum body size of a request with a key, since the whole body is compared.
 const MAX_BODY: usize = 1024 * 1024;
 /// Timeout for the next bytes of a body.
@@ -35,7 +41,7 @@ const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Returns the settings of a route to a service if they apply to this request. They do not apply to methods that can be
 /// repeated anyway, nor to requests whose response cannot be stored (upgrades, gRPC).
 pub(super) fn params_for(route: &Route, request: &ClientRequest) -> Option<IdempotencyParams> {
-    let params = route.traffic.idempotency?;
+    let params = route.traffic.idempotency.as_ref()?;
     let applies = matches!(route.action, RouteAction::Forward(_))
         && !matches!(
             request.head.method,
@@ -43,7 +49,7 @@ pub(super) fn params_for(route: &Route, request: &ClientRequest) -> Option<Idemp
         )
         && request.info.upgrade.is_none()
         && !request.record.grpc;
-    applies.then_some(params)
+    applies.then(|| params.clone())
 }
 
 /// Runs the request, or returns the response of an earlier one with the same key.
@@ -60,22 +66,15 @@ pub(super) async fn serve(
     let key = match idempotency_key(&request.head.headers) {
         Ok(Some(key)) => key.to_owned(),
         Ok(None) if !requires_key => return forward::forward(&route, request).await,
-        Ok(None) => return refuse(&route, request, StatusCode::BAD_REQUEST, "idempotency_key_missing"),
-        Err(_) => return refuse(&route, request, StatusCode::BAD_REQUEST, "idempotency_key"),
+        Ok(None) => return Problem::KEY_MISSING.reply(&route, request.record, None),
+        Err(_) => return Problem::KEY_INVALID.reply(&route, request.record, None),
     };
     let body = match collect(&mut request.body).await {
         Ok(body) => body,
         Err(reason) => return Rejection::for_route(&route, reason).into_response(request.record),
     };
     request.body = ClientBody::new(Incoming::Buffered(Some(body.clone())), http::Version::HTTP_11);
-    let keyed_request = IdempotentRequest {
-        key,
-        scope: scope(&route, &request),
-        method: request.head.method.clone(),
-        target: request.head.uri.path_and_query().map_or("/", |target| target.as_str()).to_owned(),
-        body,
-        params,
-    };
+    let keyed_request = describe(&request, key, body, params);
     // Continues if the client disconnects: otherwise the claim would stay open, and a repetition needs the response.
     let (response_tx, response_rx) = oneshot::channel();
     tokio::task::spawn_local(async move {
@@ -89,17 +88,28 @@ pub(super) async fn serve(
     })
 }
 
-/// Returns the scope of the keys. Clients of different services may use the same key.
-fn scope(route: &Route, request: &ClientRequest) -> String {
-    match (request.record.downstream.side, &route.action) {
-        (Direction::Inbound, RouteAction::Forward(forward)) => {
-            let service = forward.destinations.first().map(|destination| &destination.cluster.params.name);
-            format!("service/{}", service.map_or("", |name| name))
-        }
-        (Direction::Inbound, RouteAction::Direct(..) | RouteAction::Redirect(..)) => String::new(),
-        (Direction::Outbound, _) => {
-            format!("host/{}", String::from_utf8_lossy(request.info.authority.as_bytes()).to_lowercase())
-        }
+/// Returns what decides whether `request` repeats an earlier one.
+fn describe(
+    request: &ClientRequest,
+    key: String,
+    body: Bytes,
+    params: IdempotencyParams,
+) -> IdempotentRequest {
+    let ClientRequest { head, info, record, .. } = request;
+    let downstream = &record.downstream;
+    let host = || String::from_utf8_lossy(info.authority.as_bytes()).to_lowercase();
+    IdempotentRequest {
+        key,
+        service: Arc::clone(&downstream.worker.snapshot.load().inbound.cluster.params.name),
+        host: (downstream.side == Direction::Outbound).then(host),
+        caller: downstream.caller.as_ref().map(|caller| caller.name().to_owned()),
+        verified: record.verified.as_ref().map(|verified| Arc::clone(&verified.claims)),
+        request_id: String::from_utf8_lossy(record.request_id().unwrap_or_default()).into_owned(),
+        method: head.method.clone(),
+        target: head.uri.path_and_query().map_or("/", |target| target.as_str()).to_owned(),
+        headers: head.headers.clone(),
+        body,
+        params,
     }
 }
 
@@ -110,40 +120,22 @@ async fn run_once(
     keyed_request: IdempotentRequest,
 ) -> Response<ResponseBody> {
     let claims = request.record.downstream.worker.claims.clone();
-    let params = keyed_request.params;
-    let (status, details) = match claims.decide(keyed_request).await {
+    let IdempotencyParams { max_response, without_store, .. } = keyed_request.params;
+    match claims.decide(keyed_request).await {
         Decision::Run(claim) => {
             let (response, outcome) =
-                buffer_response(forward::forward(route, request).await, params.max_response).await;
-            claims.settle(claim, outcome).await;
-            return response;
+                buffer_response(forward::forward(route, request).await, max_response).await;
+            claim.settle(outcome).await;
+            response
         }
-        Decision::Replay(response) => return replay(*response, request.record),
-        Decision::Refuse(Refusal::StoreUnavailable) if params.without_store == WithoutStore::Run => {
-            return forward::forward(route, request).await;
+        Decision::Replay(response) => replay(*response, request.record),
+        Decision::Refuse(Refusal::StoreUnavailable | Refusal::StoreFull, _)
+            if without_store == WithoutStore::Run =>
+        {
+            forward::forward(route, request).await
         }
-        Decision::Refuse(Refusal::Running) => (StatusCode::CONFLICT, "idempotency_running"),
-        Decision::Refuse(Refusal::KeyReused) => (StatusCode::UNPROCESSABLE_ENTITY, "idempotency_key_reused"),
-        Decision::Refuse(Refusal::Unknown) => (StatusCode::CONFLICT, "idempotency_outcome_unknown"),
-        Decision::Refuse(Refusal::NotStored) => (StatusCode::CONFLICT, "idempotency_response_not_kept"),
-        Decision::Refuse(Refusal::StoreUnavailable) => {
-            (StatusCode::SERVICE_UNAVAILABLE, "idempotency_no_store")
-        }
-    };
-    refuse(route, request, status, details)
-}
-
-fn refuse(
-    route: &Arc<Route>,
-    request: ClientRequest,
-    status: StatusCode,
-    details: &'static str,
-) -> Response<ResponseBody> {
-    let (flag, error_type) = match status {
-        StatusCode::SERVICE_UNAVAILABLE => (Flag::Overload, "destination_unavailable"),
-        _ => (Flag::BadRequest, "http_request_error"),
-    };
-    Rejection::for_route(route, Reason::new(status, flag, error_type, details)).into_response(request.record)
+        Decision::Refuse(refusal, id) => Problem::from(refusal).reply(route, request.record, id.as_deref()),
+    }
 }
 
 /// Reads the complete body of a request.
@@ -187,6 +179,7 @@ async fn buffer_response(
             None => {
                 let mut headers = head.headers.clone();
                 headers.remove(header::CONTENT_LENGTH);
+                remove_sessions(&mut headers);
                 let body = buffer.freeze();
                 break Outcome::Responded(Box::new(StoredResponse { status: head.status, headers, body }));
             }
@@ -196,7 +189,7 @@ async fn buffer_response(
                 }
                 prefetched.push_back(Ok(frame));
                 if buffer.len() > max_bytes {
-                    break Outcome::TooLarge;
+                    break Outcome::TooLarge(head.status);
                 }
             }
             Some(Err(error)) => {
@@ -208,8 +201,8 @@ async fn buffer_response(
     (Response::from_parts(head, ResponseBody::Prefetched(prefetched, Box::new(body))), outcome)
 }
 
-/// Returns the result for a response that is not final; `None` if it is final. After a 503 the client retries, and must
-/// not get the stored 503 again.
+/// Returns the result for a response that is not final; `None` if it is final. After a 503 the client retries, after a
+/// 401 it logs in first, and it must not get the stored response again.
 fn non_final_outcome(status: StatusCode, headers: &HeaderMap) -> Option<Outcome> {
     let flag = headers.get(reply::FLAG_HEADER).map(HeaderValue::as_bytes);
     let may_have_run = [Flag::UpstreamReset, Flag::UpstreamTimeout, Flag::Deadline, Flag::Internal];
@@ -219,15 +212,26 @@ fn non_final_outcome(status: StatusCode, headers: &HeaderMap) -> Option<Outcome>
             let is_unknown = may_have_run.iter().any(|candidate| flag == Some(candidate.as_str().as_bytes()));
             Some(if is_unknown { Outcome::Unknown } else { Outcome::NotRun })
         }
-        StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => Some(Outcome::NotRun),
+        StatusCode::UNAUTHORIZED
+        | StatusCode::FORBIDDEN
+        | StatusCode::TOO_MANY_REQUESTS
+        | StatusCode::SERVICE_UNAVAILABLE => Some(Outcome::NotRun),
         StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT => Some(Outcome::Unknown),
         _ => None,
     }
 }
 
+fn remove_sessions(headers: &mut HeaderMap) {
+    for name in NEVER_REPLAYED {
+        headers.remove(name);
+    }
+}
+
 /// Returns the stored response.
 fn replay(stored: StoredResponse, record: Box<RequestRecord>) -> Response<ResponseBody> {
-    let StoredResponse { status, headers, body } = stored;
+    let StoredResponse { status, mut headers, body } = stored;
+    // Release 0.2.0 stored them.
+    remove_sessions(&mut headers);
     let mut response = reply::direct_response(status, None, body, record);
     let reply_headers = response.headers_mut();
     reply_headers.remove(header::CONTENT_TYPE);
@@ -253,9 +257,14 @@ mod tests {
         for status in [200, 302, 400, 409, 500] {
             assert!(outcome(status, None).is_none(), "{status}");
         }
-        for (status, flag) in
-            [(503, None), (429, None), (503, Some(Flag::NoHealthyEndpoint)), (403, Some(Flag::Denied))]
-        {
+        for (status, flag) in [
+            (401, None),
+            (403, None),
+            (503, None),
+            (429, None),
+            (503, Some(Flag::NoHealthyEndpoint)),
+            (403, Some(Flag::Denied)),
+        ] {
             assert!(matches!(outcome(status, flag), Some(Outcome::NotRun)), "{status}");
         }
         for (status, flag) in [(504, None), (502, Some(Flag::UpstreamReset)), (504, Some(Flag::Deadline))] {

@@ -1,0 +1,258 @@
+//! The claim of one request: which entries it concerns, what they say about earlier requests, and the transactions that
+//! take and settle it. `manager` sends them.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use data_encoding::HEXLOWER;
+
+use crate::{
+    credentials::User,
+    flat::FlatEntry,
+    names::{self, Hash},
+    record::{Instance, Record, State},
+    versions::Versions,
+};
+use outrigger_policy::idempotency::{KeyScope, OtherCredentials};
+use outrigger_proxy::{IdempotentRequest, Refusal};
+use outrigger_store_core::{
+    command::{Compare, Lifetime, Operand, Operation, Relation, Transaction},
+    key::{Key, Revision},
+    outcome::Versioned,
+};
+
+/// What a request needs to know and to write before it may run.
+pub(crate) struct Claim {
+    /// The records come first.
+    entries: Vec<Entry>,
+    /// The record while the request runs.
+    record: Record,
+    /// The fingerprint in flat entries.
+    flat_fingerprint: String,
+    /// The service that markers name.
+    service: String,
+    lifetime: Lifetime,
+}
+
+/// An entry of the store that may tell of an earlier request.
+struct Entry {
+    key: Key,
+    role: Role,
+    /// Its value when it was last read.
+    found: Option<Versioned>,
+}
+
+enum Role {
+    /// The record, under the names of the original versions of the service and of its caller.
+    Record,
+    /// Where the record was written before a canary made this service, or its caller, a version of another one.
+    FormerRecord,
+    /// Where the sidecars of 0.2.0 of this service look for the key.
+    Flat(String),
+}
+
+/// An earlier request with the same key.
+pub(crate) struct Earlier<'a> {
+    pub(crate) key: &'a Key,
+    pub(crate) revision: Revision,
+    /// Its state, or why this request is no repetition of it.
+    pub(crate) state: Result<State, Refusal>,
+}
+
+/// Which markers a transaction may count on.
+#[derive(Clone, Copy)]
+pub(crate) enum Markers<'a> {
+    /// Those that this claim created are unchanged. Those of these services get the response, for sidecars of 0.2.0.
+    Unchanged(&'a BTreeSet<String>),
+    /// Another user may have sent the same key.
+    Shared,
+}
+
+impl Claim {
+    /// Returns the claim of `request`, which `instance` would run at `now`, in seconds since 1970. `None` if the name of
+    /// a service is not valid in a key of the store.
+    pub(crate) fn new(
+        request: &IdempotentRequest,
+        versions: &Versions,
+        instance: Instance,
+        now: u64,
+    ) -> Option<Self> {
+        let IdempotentRequest { key, service, host, method, target, body, params, .. } = request;
+        let (caller, identity, proof) = client(request);
+        let name = |service, caller| {
+            let user = identity.as_ref().map_or(&[][..], |identity| identity);
+            names::record(service, key, host.as_deref().unwrap_or_default(), caller, user)
+        };
+        let (services, callers) = (versions.originals(service), versions.originals(caller));
+        let mut roles: Vec<(String, Role)> = Vec::new();
+        for one in services.iter().copied().chain([&**service]) {
+            for other in callers.iter().copied().chain([caller]) {
+                let is_original = services.contains(&one) && callers.contains(&other);
+                roles.push((name(one, other), if is_original { Role::Record } else { Role::FormerRecord }));
+            }
+        }
+        for version in versions.all(service) {
+            roles.push((names::flat(version, host.as_deref(), key), Role::Flat(version.to_owned())));
+        }
+        let mut seen = BTreeSet::new();
+        let entries = roles.into_iter().filter(|(name, _)| seen.insert(name.clone()));
+        let entries =
+            entries.map(|(name, role)| Some(Entry { key: Key::new(&name).ok()?, role, found: None }));
+        let fingerprint = names::sha256([method.as_str().as_bytes(), target.as_bytes(), body]);
+        Some(Self {
+            entries: entries.collect::<Option<_>>()?,
+            record: Record {
+                fingerprint: std::array::from_fn(|at| fingerprint[at]),
+                proof,
+                caller: request.caller.clone().unwrap_or_default(),
+                host: host.clone(),
+                request_id: request.request_id.chars().take(MAX_REQUEST_ID).collect(),
+                started: now,
+                state: State::Running(instance),
+            },
+            flat_fingerprint: HEXLOWER.encode(&fingerprint),
+            service: (*services.first()?).to_owned(),
+            lifetime: Lifetime::Ttl(u64::try_from(params.ttl.as_millis()).unwrap_or(u64::MAX)),
+        })
+    }
+
+    /// Returns the transaction that takes the claim if the entries are as they were last read, and otherwise reads them.
+    pub(crate) fn take(&self) -> Transaction {
+        let compare = self.entries.iter().map(|entry| {
+            let with = match &entry.found {
+                // Whatever other users do with a marker is no reason to try again.
+                Some(found) if entry.is_shared() => Operand::Created(found.created),
+                found => Operand::Modified(found.as_ref().map_or(Revision(0), |found| found.modified)),
+            };
+            Compare { key: entry.key.clone(), relation: Relation::Equal, with }
+        });
+        Transaction {
+            compare: compare.collect(),
+            then: self.writes(&self.record, Markers::Unchanged(&BTreeSet::new())),
+            otherwise: self.entries.iter().map(|entry| Operation::Get(entry.key.clone())).collect(),
+        }
+    }
+
+    /// Notes the values that [`Claim::take`] has read. Entries without one count as missing.
+    pub(crate) fn update(&mut self, values: impl IntoIterator<Item = Option<Versioned>>) {
+        let mut values = values.into_iter();
+        for entry in &mut self.entries {
+            entry.found = values.next().flatten();
+        }
+    }
+
+    /// Returns the earlier requests that the entries tell of.
+    pub(crate) fn earlier(&self) -> impl Iterator<Item = Earlier<'_>> {
+        self.entries.iter().filter_map(|Entry { key, role, found }| {
+            let found = found.as_ref()?;
+            let state = match role {
+                Role::Record | Role::FormerRecord => self.judge_record(&found.value),
+                Role::Flat(_) => self.judge_flat(&found.value)?,
+            };
+            Some(Earlier { key, revision: found.modified, state })
+        })
+    }
+
+    /// Returns the transaction that ends the claim taken at `revision`, unless it was released or taken over. Without a
+    /// `state`, the key is free again.
+    pub(crate) fn settle(
+        &self,
+        revision: Revision,
+        state: Option<&State>,
+        markers: Markers<'_>,
+    ) -> Transaction {
+        let own = self.entries.iter().filter(|entry| match entry.role {
+            Role::Record => true,
+            Role::FormerRecord => false,
+            Role::Flat(_) => matches!(markers, Markers::Unchanged(_)) && !entry.is_shared(),
+        });
+        let then = match state {
+            None => own.clone().map(|entry| Operation::Delete(entry.key.clone())).collect(),
+            Some(state) => {
+                let mut record = Record { state: state.clone(), ..self.record.clone() };
+                if *state != State::Unknown {
+                    record.request_id.clear();
+                }
+                self.writes(&record, markers)
+            }
+        };
+        let transaction = Transaction { then, ..Transaction::default() };
+        own.fold(transaction, |transaction, entry| transaction.if_modified_at(entry.key.clone(), revision))
+    }
+
+    /// Returns the operations that write `record` and its markers.
+    fn writes(&self, record: &Record, markers: Markers<'_>) -> Vec<Operation> {
+        let encoded = record.encode();
+        let value = |entry: &Entry| -> Option<Bytes> {
+            let service = match &entry.role {
+                Role::Record => return Some(encoded.clone()),
+                Role::FormerRecord => return None,
+                Role::Flat(service) => service,
+            };
+            // Release 0.2.0 replays a response to anybody, and a marker for several users has no one state.
+            let state = match (markers, &record.state) {
+                (Markers::Unchanged(old), State::Answered(_)) if !old.contains(service) => {
+                    &State::NotKept(None)
+                }
+                (Markers::Unchanged(_), state) if !entry.is_shared() => state,
+                (Markers::Unchanged(_) | Markers::Shared, _) => &State::NotKept(None),
+            };
+            Some(FlatEntry::marker(&self.service, &self.flat_fingerprint, state))
+        };
+        let put = |entry: &Entry| {
+            Some(Operation::Put { key: entry.key.clone(), value: value(entry)?, stay: self.lifetime })
+        };
+        self.entries.iter().filter_map(put).collect()
+    }
+
+    fn judge_record(&self, value: &[u8]) -> Result<State, Refusal> {
+        // A later release may have written it.
+        let record = Record::decode(value).ok_or(Refusal::NotStored)?;
+        if record.proof != self.record.proof {
+            Err(Refusal::CredentialsChanged)
+        } else if record.fingerprint != self.record.fingerprint {
+            Err(Refusal::KeyReused)
+        } else {
+            Ok(record.state)
+        }
+    }
+
+    /// Release 0.2.0 did not note the user, so its records count for everybody. `None` if the entry prevents no run.
+    fn judge_flat(&self, value: &[u8]) -> Option<Result<State, Refusal>> {
+        let Some(entry) = FlatEntry::decode(value) else { return Some(Err(Refusal::NotStored)) };
+        if entry.is_marker() {
+            return None;
+        }
+        let is_same = entry.fingerprint == self.flat_fingerprint;
+        match entry.into_state() {
+            state if matches!(state.status(), Some(401 | 403)) => None,
+            state if is_same => Some(Ok(state)),
+            _ => Some(Err(Refusal::KeyReused)),
+        }
+    }
+}
+
+impl Entry {
+    /// Whether it was the marker of another claim when it was last read.
+    fn is_shared(&self) -> bool {
+        let found = self.found.as_ref().filter(|_| matches!(self.role, Role::Flat(_)));
+        found.and_then(|found| FlatEntry::decode(&found.value)).is_some_and(|entry| entry.is_marker())
+    }
+}
+
+/// Returns the caller and the user that name the record, as far as the scope has them, and the proof.
+fn client(request: &IdempotentRequest) -> (&str, Option<Hash>, Hash) {
+    let IdempotentRequest { key, headers, verified, params, .. } = request;
+    let caller = request.caller.as_deref().unwrap_or_default();
+    match params.scope {
+        KeyScope::Service => ("", None, Hash::default()),
+        KeyScope::Caller => (caller, None, Hash::default()),
+        KeyScope::User => {
+            let User { identity, proof } = User::of(key, headers, verified.as_deref(), &params.credentials);
+            (caller, (params.other_credentials == OtherCredentials::Run).then_some(identity), proof)
+        }
+    }
+}
+
+/// Clients may choose the ID of a request; this many characters of it are kept.
+const MAX_REQUEST_ID: usize = 128;
