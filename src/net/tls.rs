@@ -1,6 +1,10 @@
 //! TLS handshakes with a time limit. `identity` decides which certificates to present and to trust.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use rustls::{
     ClientConfig, CommonState, HandshakeKind,
@@ -230,6 +234,12 @@ where
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?
         .to_owned();
     TlsConnector::from(config).connect(name, stream).await
+}
+
+/// Returns when the certificate of a peer in the mesh expires; `None` if the stream has none.
+pub fn peer_expiry(stream: &Stream) -> Option<SystemTime> {
+    let Stream::Tls(stream) = stream else { return None };
+    Some(CertificateInfo::read(peer_certificate(stream.get_ref().1).ok()?).ok()?.not_after)
 }
 
 fn peer_certificate(session: &CommonState) -> Result<&CertificateDer<'static>, TlsError> {

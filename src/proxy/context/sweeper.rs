@@ -1,6 +1,6 @@
 //! Checks what is open on a worker, ten times a second: timeouts, so that requests need no timers of their own for
-//! these, and whether the clients still have access. A connection closes if its client's certificate was revoked or has
-//! expired, or if plaintext is no longer permitted: first gracefully, and immediately after a grace period. After a
+//! these, and whether the clients still have access. A connection closes if the certificate of either side was revoked or
+//! has expired, or if plaintext is no longer permitted: first gracefully, and immediately after a grace period. After a
 //! change of the access rules, everything in progress is checked.
 
 use std::{
@@ -20,7 +20,7 @@ use crate::message::{
     framing::{ConnState, TimeLimits},
     stall_watchdog::StallWatchdog,
 };
-use outrigger_identity::CertificateStatus;
+use outrigger_identity::{CertificateStatus, MeshTls};
 use outrigger_rt::clock;
 use outrigger_snapshot::listeners::ListenersParams;
 use outrigger_types::{Direction, Mono};
@@ -64,6 +64,8 @@ pub(crate) struct Sweeper {
     opaque: RefCell<Vec<(Weak<Notify>, ConnectionPermission)>>,
     /// Bodies that wait for HTTP/2 flow control.
     pub(crate) flows: Rc<StallWatchdog>,
+    /// Trust epoch in which the certificate of this sidecar was last found not to be revoked.
+    own_epoch: Cell<u64>,
 }
 
 struct Watched {
@@ -116,6 +118,9 @@ impl Sweeper {
         }
         let allows_plaintext = !worker.limits.peek().mtls.is_strict();
         let wall = worker.wall_at(now);
+        // Callers that have a connection make no handshake, in which they would reject the certificate.
+        let mesh_tls =
+            mesh_tls.map(|mesh_tls| (mesh_tls, self.is_own_certificate_valid(&mesh_tls.mesh, wall)));
         let check =
             |permission: &ConnectionPermission| permission.check(mesh_tls, allows_plaintext, wall, now);
         self.flows.sweep(now);
@@ -138,6 +143,18 @@ impl Sweeper {
             }
             true
         });
+    }
+
+    /// Whether the certificate of this sidecar has neither expired nor been revoked.
+    fn is_own_certificate_valid(&self, mesh: &MeshTls, wall: SystemTime) -> bool {
+        let epoch = mesh.epoch();
+        if epoch != self.own_epoch.get() {
+            if mesh.verify_own(wall) == CertificateStatus::Revoked {
+                return false;
+            }
+            self.own_epoch.set(epoch);
+        }
+        wall <= mesh.material().leaf.info.not_after
     }
 }
 
@@ -180,16 +197,19 @@ impl ConnectionPermission {
     }
 
     /// Checks the connection; called in each tick of the worker. Costs two comparisons unless something has changed.
+    /// `mesh_tls` comes with whether the certificate of this sidecar is valid.
     fn check(
         &self,
-        mesh_tls: Option<&MeshTlsAcceptor>,
+        mesh_tls: Option<(&MeshTlsAcceptor, bool)>,
         allows_plaintext: bool,
         wall: SystemTime,
         now: Mono,
     ) -> Disposition {
         let is_valid = match &self.caller {
             None => Some(allows_plaintext),
-            Some(caller) => mesh_tls.and_then(|mesh_tls| self.verify(caller, mesh_tls, wall)),
+            Some(caller) => mesh_tls.and_then(|(mesh_tls, is_own_valid)| {
+                if is_own_valid { self.verify(caller, mesh_tls, wall) } else { Some(false) }
+            }),
         };
         let invalid_since = self.invalid_since.get();
         match (is_valid, invalid_since) {
@@ -198,10 +218,17 @@ impl ConnectionPermission {
             (Some(false), None) => {
                 self.invalid_since.set(Some(now));
                 let source = self.caller.as_ref().map_or("anonymous", |caller| caller.name());
-                tracing::warn!(
-                    source, peer = %self.peer, grace = ?GRACE_PERIOD,
-                    "closing connection: the client's certificate or plaintext access is no longer valid"
-                );
+                if self.caller.is_some() && matches!(mesh_tls, Some((_, false))) {
+                    tracing::warn!(
+                        source, peer = %self.peer, grace = ?GRACE_PERIOD,
+                        "closing connection: the certificate of this sidecar is no longer valid"
+                    );
+                } else {
+                    tracing::warn!(
+                        source, peer = %self.peer, grace = ?GRACE_PERIOD,
+                        "closing connection: the client's certificate or plaintext access is no longer valid"
+                    );
+                }
                 Disposition::Drain
             }
             (Some(true) | None, _) => {

@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use tokio::{sync::oneshot, task::AbortHandle};
 
-use super::{ConnectionOptions, EndpointPool};
+use super::{ConnectionOptions, EndpointPool, PeerExpiry};
 use crate::{
     message::{
         body::RequestBody,
@@ -74,6 +74,7 @@ struct Connection {
     opened: Mono,
     /// TLS settings that it was opened with.
     epoch: TlsEpoch,
+    peer_expiry: PeerExpiry,
     served: u32,
     gauge: Rc<ConnectionGauge>,
     slot: Slot,
@@ -188,7 +189,8 @@ impl H1Pool {
     fn pop(&self, epoch: TlsEpoch, max_idle: Duration, now: Mono) -> Option<Idle> {
         loop {
             let idle = self.idle.borrow_mut().pop_if(|idle| now.since(idle.since) < max_idle)?;
-            if idle.connection.epoch == epoch && idle.connection.http.is_idle() {
+            let is_trusted = idle.connection.epoch == epoch && !idle.connection.peer_expiry.has_passed(now);
+            if is_trusted && idle.connection.http.is_idle() {
                 return Some(idle);
             }
         }
@@ -333,6 +335,7 @@ impl H1Lease {
         self.connection.upload = None;
         let is_unusable = self.expires.is_some_and(|expires| now >= expires)
             || self.connection.epoch != self.pool.epoch()
+            || self.connection.peer_expiry.has_passed(now)
             || self.pool.is_retired();
         let Self { pool, connection, owner, upload_pause, .. } = self;
         connection.line.has_request.set(false);
@@ -459,12 +462,14 @@ async fn open(
 ) -> Result<Connection, ProxyError> {
     let epoch = cluster.tls.epoch();
     let stream = pool.dial(cluster, Alpn::Http1, options.connect_timeout).await?;
+    let peer_expiry = PeerExpiry::of(&stream, cluster);
     let stream = Tethered::new(stream, pool.lifeline());
     Ok(Connection {
         line: Rc::clone(stream.line()),
         http: Rc::new(Client::new(EndpointIo::new(stream), options.http1)),
         opened: clock::now(),
         epoch,
+        peer_expiry,
         served: 0,
         gauge: Rc::new(ConnectionGauge::new(&pool.metrics, ConnectionProtocol::Http1)),
         slot,

@@ -17,7 +17,7 @@ use tokio::{
     task::JoinHandle,
 };
 
-use super::{ConnectionOptions, EndpointPool};
+use super::{ConnectionOptions, EndpointPool, PeerExpiry};
 use crate::{
     message::{error::ProxyError, lifeline::Tethered, waker::WakerSlot},
     upstream::{
@@ -91,6 +91,7 @@ struct Connection {
     opened: Mono,
     /// TLS settings that it was opened with.
     epoch: TlsEpoch,
+    peer_expiry: PeerExpiry,
     idle_since: Cell<Mono>,
     /// When the first request since the last response was sent. Cancelled requests count, too.
     unanswered_since: Cell<Option<Mono>>,
@@ -132,6 +133,7 @@ impl Connection {
         let limits = &cluster.params.limits;
         self.shared.is_closed.get()
             || self.epoch != cluster.tls.epoch()
+            || self.peer_expiry.has_passed(now)
             || self.served.get()
                 >= limits.max_requests_per_connection.unwrap_or(MAX_REQUESTS).min(MAX_REQUESTS)
             || limits.max_connection_age.is_some_and(|max| now.since(self.opened) >= max)
@@ -383,14 +385,15 @@ async fn open(
     let to_sidecar = matches!(cluster.tls, UpstreamTls::Mesh(_));
     let opened = match pool.dial(cluster, Alpn::Http2, connect_timeout).await {
         Ok(stream) => {
+            let peer_expiry = PeerExpiry::of(&stream, cluster);
             let stream = Tethered::new(stream, pool.lifeline());
             let started = http2_client::connect(stream, Rc::clone(&pool.flows), to_sidecar).await;
-            started.map_err(ProxyError::handshake)
+            started.map(|started| (started, peer_expiry)).map_err(ProxyError::handshake)
         }
         Err(error) => Err(error),
     };
     permit.failed = opened.is_err();
-    let (sender, driver) = opened?;
+    let ((sender, driver), peer_expiry) = opened?;
     let gauge = Rc::new(ConnectionGauge::new(&pool.metrics, ConnectionProtocol::Http2));
     let shared =
         Rc::new(SharedState { max_streams: Cell::new(STREAM_LIMIT_UNKNOWN), ..SharedState::default() });
@@ -402,6 +405,7 @@ async fn open(
         served: Cell::new(0),
         opened: now,
         epoch,
+        peer_expiry,
         idle_since: Cell::new(now),
         unanswered_since: Cell::default(),
         gauge,

@@ -332,6 +332,23 @@ impl EndpointPool {
     }
 }
 
+/// When the certificate expires with which a sidecar has proved its service on a connection. From then on, the connection
+/// takes no requests: a new handshake shows whether the sidecar has another one.
+#[derive(Clone, Copy)]
+struct PeerExpiry(Option<Mono>);
+
+impl PeerExpiry {
+    fn of(stream: &Stream, cluster: &Cluster) -> Self {
+        let is_sidecar = matches!(cluster.tls, UpstreamTls::Mesh(_) | UpstreamTls::Onward(_));
+        let not_after = is_sidecar.then(|| tls::peer_expiry(stream)).flatten();
+        Self(not_after.map(|at| clock::now().after(at.duration_since(clock::wall()).unwrap_or_default())))
+    }
+
+    fn has_passed(self, now: Mono) -> bool {
+        self.0.is_some_and(|at| now > at)
+    }
+}
+
 /// Sends `header` as the first bytes of a connection.
 async fn send_header(header: &[u8], mut stream: Stream, limit: Duration) -> Result<Stream, DialError> {
     if header.is_empty() {
