@@ -16,17 +16,16 @@ use outrigger_certificates::TRUST_TAG;
 use outrigger_config::Config;
 use outrigger_directory::dns::Resolver;
 use outrigger_identity::MeshTls;
-use outrigger_membership::{AppProtocol, Facts, Handle, Health, Lookup, Membership, Seed, core::fact};
+use outrigger_membership::{
+    AppProtocol, Facts, Handle, Health, Lookup, Membership, Seed,
+    core::{announced_tags::announced_tags, fact},
+};
 use outrigger_net::{self as net, advertised_address};
 use outrigger_process::state::{Process, ProcessState};
 use outrigger_rt::{Phase, clock};
 use outrigger_snapshot::{Protocol, SnapshotCell};
-use outrigger_types::{ALT_ADDRESS, EndpointAddress, FEATURES, Feature, Mono, Tags};
+use outrigger_types::{ALT_ADDRESS, EndpointAddress, FEATURES, Feature, Mono};
 
-/// Limits on announced tags: their number, and the bytes of all together. All members receive them, and one packet must
-/// hold all facts about a member.
-const MAX_TAGS: usize = 16;
-const MAX_TAG_BYTES: usize = 512;
 /// Interval at which the announced facts are updated.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 /// Shortest interval between updates of the load, which changes all the time and is sent to all members.
@@ -75,7 +74,7 @@ pub(super) fn start(membership: Membership, sources: FactSources, process: &mut 
     let first = sources.facts(gossip, second_address.as_deref(), 0);
     if !first.tags.contains_all(tags) {
         tracing::warn!(
-            "too many tags to announce in the mesh; only {MAX_TAGS} tags with {MAX_TAG_BYTES} bytes in total are sent"
+            "too many tags to announce in the mesh; `outrigger check` names those that are left out"
         );
     }
     let (sender, facts) = watch::channel(first);
@@ -87,18 +86,6 @@ pub(super) fn start(membership: Membership, sources: FactSources, process: &mut 
     let running = membership.run(facts, process.drain.watch());
     process.tasks.spawn_on(&process.mesh_thread, "membership", running);
     handle
-}
-
-/// The announced tags: `first`, and as many of `tags` as fit, in the order of their names.
-fn announced_tags<'a>(tags: &'a Tags, first: impl IntoIterator<Item = (&'a str, &'a str)>) -> Tags {
-    let mut remaining = MAX_TAG_BYTES;
-    let fits = first.into_iter().chain(tags.iter()).take(MAX_TAGS).take_while(|(name, value)| {
-        let length = name.len() + value.len();
-        let fits = length <= remaining && name.len().max(value.len()) <= fact::MAX_NAME;
-        remaining = remaining.saturating_sub(length);
-        fits
-    });
-    Tags::new(fits.map(|(name, value)| (name.to_owned(), value.to_owned())))
 }
 
 fn lookup(resolver: Arc<Resolver>) -> Lookup {
@@ -148,8 +135,9 @@ impl FactSources {
             second_address.map(|at| (ALT_ADDRESS, at)),
             Some((FEATURES, features.as_str())),
         ];
-        let announced =
-            |own_tags: &[Option<_>]| announced_tags(&local.tags, own_tags.iter().flatten().copied());
+        let announced = |own_tags: &[Option<_>]| {
+            announced_tags(&local.tags, &own_tags.iter().flatten().copied().collect::<Vec<_>>())
+        };
         let mut tags = announced(&own_tags);
         if self.store.is_none() && !tags.contains_all(&local.tags) {
             // The user's tags come first; the mesh then goes on hashing by address.
@@ -215,22 +203,5 @@ impl FactSources {
                 before != *current
             });
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn tags(count: usize, length: usize) -> Tags {
-        Tags::new((0..count).map(|number| (format!("{number:02}"), "x".repeat(length))))
-    }
-
-    #[test]
-    fn announced_tags_are_limited_to_what_fits_in_one_packet() {
-        assert_eq!(announced_tags(&tags(16, 20), None), tags(16, 20));
-        assert_eq!(announced_tags(&tags(17, 1), None), tags(16, 1));
-        assert_eq!(announced_tags(&tags(16, 62), None), tags(8, 62));
-        assert_eq!(announced_tags(&tags(1, 65), None), Tags::default());
     }
 }

@@ -42,8 +42,8 @@ const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Most pending renewal requests.
 const MAX_PENDING_REQUESTS: usize = 4;
 
-/// Tag of the holder with the mark of the current trust bundle.
-pub const TRUST_TAG: &str = "outrigger.trust";
+pub use outrigger_types::TRUST_TAG;
+
 /// Longest random delay before a fetch, so that not all sidecars ask at the same moment.
 const MAX_FETCH_JITTER: Duration = Duration::from_millis(500);
 

@@ -41,5 +41,5 @@ pub use proxy_version::ProxyVersion;
 pub use record_kind::{RecordKind, UnknownNames};
 pub use sanitise::{is_unsafe_char, sanitise_char};
 pub use secret::Secret;
-pub use tags::{ALT_ADDRESS, Tags, ZONE};
+pub use tags::{ALT_ADDRESS, TRUST_TAG, Tags, ZONE};
 pub use time::Mono;

@@ -12,6 +12,9 @@ pub const ZONE: &str = "zone";
 /// Tag for a member's second address, of the other IP version.
 pub const ALT_ADDRESS: &str = "outrigger.also_at";
 
+/// Tag with which the sidecar that holds the certificate authority announces the hash of its trust bundle.
+pub const TRUST_TAG: &str = "outrigger.trust";
+
 impl Tags {
     /// Sorts the tags by name. Of several with the same name, the last is kept.
     pub fn new(pairs: impl IntoIterator<Item = (String, String)>) -> Self {

@@ -9,7 +9,7 @@ use outrigger_types::Tags;
 /// Maximum length of a node name, a service name, and the name or value of a tag, in bytes.
 pub const MAX_NAME: usize = 64;
 /// Maximum number of tags of a member.
-const MAX_TAGS: usize = 16;
+pub const MAX_TAGS: usize = 16;
 /// Maximum number of keys in a member's keyring.
 pub const MAX_KEYS: usize = 8;
 
