@@ -57,7 +57,7 @@ codes! {
         instead of a text (quote it), or nothing after the colon. An empty value is not an empty text; write \
         `\"\"` for that.";
     BAD_QUANTITY = "OR108", "Durations and sizes need a unit. Durations: `h`, `m`, `s`, `ms`, as in `1h30m`, \
-        `15s` or `500ms`. Sizes: `B`, `KB`, `KiB`, `MB`, `MiB`, as in `60KiB`. Shares: a number with a \
+        `15s` or `500ms`. Sizes: `B`, `KB`, `KiB`, `MB`, `MiB`, `GB`, `GiB`, as in `60KiB`. Shares: a number with a \
         percent sign, as in `5%`.";
     UNKNOWN_WORD = "OR109", "The value is not one of the allowed words. The notes list them all.";
     RESERVED_WORD = "OR110", "The value is reserved for a later version of Outrigger. It is rejected instead of \
@@ -92,7 +92,7 @@ codes! {
         or ::1) only this machine can reach it, and on a Unix socket (`unix:/path`, mode 0600) only its \
         owner; on any other address `admin.token` is required. For scrapers and probes, use \
         `admin.metrics_address`: it can be any address and only serves `/metrics`, `/livez` and `/readyz`.";
-    BAD_REGEX = "OR209", "The regular expression does not compile, or its compiled form is larger than 1 MiB. \
+    BAD_REGEX = "OR209", "The regular expression does not compile, or its compiled form is larger than 5 MiB. \
         The syntax is that of Rust's regex crate: like Perl's, without look-around and backreferences. \
         Expressions must match the whole value; `^` and `$` are not needed.";
     PER_TRY_TOO_LONG = "OR210", "`retry.per_try_timeout` is longer than the `timeout` of the whole request, \
@@ -183,14 +183,23 @@ codes! {
         or if their token is invalid or missing. These requests are counted and logged. Use this mode to \
         test rules. Set `mode: enforce` when `outrigger_authz_decisions_total{action=\"audit_deny\"}` has \
         the expected values.";
-    NEVER_MATCHES = "OR324", "The condition uses a hop-by-hop header (`te`, `transfer-encoding`). A sidecar \
-        removes it before it evaluates the rules, so the rule matches no request. Remove the condition.";
+    NEVER_MATCHES = "OR324", "The condition is about a header that sidecars remove (`te`, `transfer-encoding`, \
+        `authorization` with `forward_token: false`), add (`x-request-id`) or compare in lower case (`upgrade`), \
+        so it does not match what the client has sent. Remove the condition, or follow the hint.";
     NOT_FEDERATED = "OR325", "The rule has an identity of another trust domain, but this sidecar does not \
         have the roots of that domain: certificates from it are rejected before the rules are evaluated. Set \
         the file with the roots in `mtls.federates_with`, or correct the identity.";
     WILDCARD = "OR326", "`*` and `{id}` are wildcards in other programs, but literal characters here, so the \
         path matches hardly any request. Use `path_prefix` for all paths below a path, and `path_regex` for \
         other patterns.";
+    MISSPELLED_CONDITION = "OR327", "The condition needs something that no request has when it is compared: a line \
+        break (`>` and `|` of YAML keep the last one, `>-` does not), a space, a query or `..` in a path. Or it is \
+        an empty prefix, which every value has.";
+    EMPTY_LIST = "OR328", "An empty list is the same as a missing one: `hosts: []` matches every host. Templates \
+        write such lists when a value is not set. Add an item, remove the key, or leave out the whole route.";
+    UNANNOUNCED_TAGS = "OR329", "A member announces 16 tags, of which the sidecar needs up to three for itself. The \
+        names and values of the others may have 512 bytes together. `zone` and `version` come first. Other \
+        members do not learn the rest, so subsets do not find this instance by them. Remove or shorten tags.";
 }
 
 #[cfg(test)]

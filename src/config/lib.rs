@@ -12,6 +12,7 @@
 
 mod codec;
 mod codes;
+mod dead_conditions;
 mod defaults;
 mod diagnostic;
 mod diff;

@@ -3,13 +3,19 @@
 use std::mem::discriminant;
 
 use super::{
-    codes,
+    Config, codes,
     report::{Finding, Report, warning},
     sections::routes::Routes,
     span::Span,
     tree::{Content, Kind, Node},
 };
+use outrigger_identity::IdentitySource;
+use outrigger_membership::core::{
+    announced_tags::{MAX_TAG_BYTES, announced_tags},
+    fact::MAX_TAGS,
+};
 use outrigger_policy::route::{PathPattern, RouteParams, shadowed};
+use outrigger_types::{ALT_ADDRESS, FEATURES, TRUST_TAG};
 
 /// Warns about unquoted scalars that YAML 1.1 parsers read differently.
 pub(super) fn yaml_words(node: &Node, report: &mut Report) {
@@ -59,6 +65,35 @@ fn is_sexagesimal(text: &str) -> bool {
 /// `012` is 10 in YAML 1.1.
 fn is_octal(text: &str) -> bool {
     text.len() > 1 && text.starts_with('0') && text.bytes().all(|b| b.is_ascii_digit())
+}
+
+/// Warns about the tags of the service, at `tags`, that the other members will not learn.
+pub(super) fn unannounced_tags(bundle: &Config, tags: &Node, report: &mut Report) {
+    let Some(mesh) = &bundle.mesh else { return };
+    let holds_authority = bundle.identity.as_ref().is_some_and(
+        |identity| matches!(&identity.source, IdentitySource::Builtin(builtin) if builtin.authority.is_some()),
+    );
+    let own = [
+        (TRUST_TAG, holds_authority),
+        (ALT_ADDRESS, bundle.listeners.transparent && mesh.advertise_endpoint.is_none()),
+        (FEATURES, bundle.store.is_some()),
+    ];
+    let own: Vec<(&str, &str)> =
+        own.iter().filter(|(_, is_used)| *is_used).map(|(name, _)| (*name, "")).collect();
+    let wanted = &bundle.directory.local.tags;
+    let announced = announced_tags(wanted, &own);
+    let missing = wanted.iter().filter(|(name, value)| announced.get(name) != Some(value));
+    let missing: Vec<&str> = missing.map(|(name, _)| name).collect();
+    if !missing.is_empty() {
+        let message = format!("these tags are not announced in the mesh: {}", missing.join(", "));
+        let count = MAX_TAGS - own.len();
+        warning(codes::UNANNOUNCED_TAGS, tags.span, message)
+            .label("no subset can select this instance by them")
+            .help(format!(
+                "keep at most {count} tags, with {MAX_TAG_BYTES} bytes of names and values together"
+            ))
+            .add_to(report);
+    }
 }
 
 /// Warns about routes that no request can reach.

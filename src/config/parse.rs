@@ -94,6 +94,11 @@ pub(super) fn read(file: &str, text: &str, environment: &dyn Environment) -> Res
     lookalikes::warn(&root, &mut report);
     let masked = environment::substitute(&mut root, environment, &mut report);
     let bundle = bundle(&root, masked, environment, &mut report);
+    if let Some((bundle, tags)) =
+        bundle.as_ref().zip(root.get("service").and_then(|service| service.get("tags")))
+    {
+        lint::unannounced_tags(bundle, tags, &mut report);
+    }
     let failed = report.failed();
     let findings = Findings::new(file, text, Some(&root), report);
     match bundle {
@@ -156,7 +161,7 @@ pub(super) fn bundle(
     // Without issuers, tokens are not verified.
     let jwt = jwt.filter(|jwt| !jwt.issuers.is_empty());
     let routes = routes::read(&fields, &inherited, report);
-    let rules = intentions::read(&fields, intentions.as_ref(), &mtls, report);
+    let rules = intentions::read(&fields, intentions.as_ref(), &mtls, jwt.as_ref(), report);
     let telemetry = telemetry::read(&fields, environment, report);
     let reload = fields.value("reload", &process::RELOAD, defaults::RELOAD, report);
     let overload = fields.value("overload", &traffic::OVERLOAD, defaults::OVERLOAD, report);

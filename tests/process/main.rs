@@ -135,6 +135,8 @@ mod slow_peers;
 #[cfg(test)]
 mod spans;
 #[cfg(test)]
+mod spellings;
+#[cfg(test)]
 mod state;
 mod store;
 #[cfg(test)]

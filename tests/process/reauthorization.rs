@@ -7,15 +7,16 @@ use serde_json::{Value, json};
 
 use crate::{
     ca_server::TestCa,
-    mtls::{Pair, callee_config, mtls_config},
+    mtls::{HANDSHAKES, Pair, callee_config, caller_config, dual_protocol_app, mtls_config},
     support::{
         App, Client, Connection, Sidecar,
         authority::{Authority, CertDir, CertSpec, Credentials, HOUR},
+        eventually, get,
         http2::Http2,
         ok,
         sidecar::with,
         streams::upgrade_response,
-        tls::{ClientTlsStream, Dialer},
+        tls::{ClientTlsStream, Dialer, TlsTerminator},
         within,
     },
     tcp::{address, echo, tcp_log_entry},
@@ -144,6 +145,86 @@ async fn a_rule_with_conditions_closes_only_matching_streams() {
         tokio::time::timeout(pause, open.events.bytes(1)).await.is_err(),
         "the /events stream must stay open"
     );
+}
+
+#[tokio::test]
+async fn a_rule_on_a_header_closes_the_streams_that_were_opened_with_it() {
+    let app = streaming_app().await;
+    let by_key = |action: &str, key: &str| {
+        let permission = json!({ "headers": [{ "name": "x-api-key", "exact": key }] });
+        json!({ "source": "anonymous", "action": action, "permissions": [permission] })
+    };
+    let rules = |rules: Value| json!({ "intentions": { "rules": rules } });
+    let all = json!({ "source": "anonymous", "action": "allow" });
+    let run = async |before: Value, after: Value| {
+        let mut sidecar =
+            Sidecar::start(with(json!({ "service": { "address": app.endpoint() } }), before)).await;
+        let mut streams = Vec::new();
+        for key in ["old", "new"] {
+            let mut events = Client::connect(sidecar.inbound()).await;
+            events.send(format!("GET /events HTTP/1.1\r\nhost: api\r\nx-api-key: {key}\r\n\r\n")).await;
+            assert_eq!(events.head().await.expect("a head").start_line, "HTTP/1.1 200 OK");
+            assert_eq!(events.bytes(10).await, b"5\r\nfirst\r\n");
+            streams.push(events);
+        }
+        sidecar.edit(after);
+        assert_eq!(sidecar.reload().await.0, 200);
+        assert_eq!(streams[0].rest().await, b"");
+        let other = tokio::time::timeout(Duration::from_millis(50), streams[1].bytes(1)).await;
+        assert!(other.is_err(), "the stream with the other key must stay open");
+    };
+    tokio::join!(
+        run(json!({}), rules(json!([by_key("deny", "old"), all]))),
+        run(
+            rules(json!([by_key("allow", "old"), by_key("allow", "new")])),
+            rules(json!([by_key("allow", "new")]))
+        ),
+    );
+}
+
+#[tokio::test]
+async fn a_sidecar_whose_certificate_expires_closes_its_connections_and_gets_no_more_requests() {
+    let (app, authority) = (streaming_app().await, Authority::new("mesh"));
+    let not_after = SystemTime::now() + Duration::from_secs(6);
+    let expiring = authority.issue(&CertSpec { not_after, ..CertSpec::for_service("api") });
+    let (api_folder, web_folder) =
+        (CertDir::new(&expiring, &authority.root()), CertDir::for_service(&authority, "web"));
+    let api = Sidecar::start(callee_config(&app, &api_folder, "strict")).await;
+    let web = Sidecar::start(caller_config(&web_folder, &[api.inbound().to_string()])).await;
+    assert_eq!(get(web.outbound(), "api", "/").await.status, 200);
+    OpenStreams::start(&api, &Dialer::with_cert(&authority.service("batch"))).await.ended().await;
+    assert!(SystemTime::now() > not_after);
+    assert_eq!(get(web.outbound(), "api", "/").await.status, 502);
+}
+
+#[tokio::test]
+async fn a_caller_stops_using_a_connection_when_the_certificate_of_its_endpoint_expires() {
+    let (app, authority) = (dual_protocol_app().await, Authority::new("mesh"));
+    let not_after = SystemTime::now() + Duration::from_secs(5);
+    let expiring = authority.issue(&CertSpec { not_after, ..CertSpec::for_service("api") });
+    let endpoint = TlsTerminator::start(app.address, &expiring, &["h2", "http/1.1"]).await;
+    let folder = CertDir::for_service(&authority, "web");
+    let call_until_refused = async |protocol: &str| {
+        let protocol = json!({ "services": { "api": { "protocol": protocol } } });
+        let web = Sidecar::start(with(caller_config(&folder, &[endpoint.endpoint()]), protocol)).await;
+        assert_eq!(get(web.outbound(), "api", "/").await.status, 200);
+        let is_refused = async || (get(web.outbound(), "api", "/").await.status == 502).then_some(());
+        eventually("the endpoint is refused", is_refused).await;
+        assert!(web.metric(HANDSHAKES, &["result=\"expired\""]).await >= 1.0);
+    };
+    tokio::join!(call_until_refused("http1"), call_until_refused("http2"));
+}
+
+#[tokio::test]
+async fn a_sidecar_whose_certificate_is_revoked_closes_its_connections() {
+    let (app, authority) = (streaming_app().await, Authority::new("mesh"));
+    let own = authority.service("api");
+    let folder = CertDir::new(&own, &authority.root());
+    folder.revoke(&authority.revoke(&[]));
+    let sidecar = Sidecar::start(callee_config(&app, &folder, "strict")).await;
+    let open = OpenStreams::start(&sidecar, &Dialer::with_cert(&authority.service("web"))).await;
+    folder.revoke(&authority.revoke(&[own.serial]));
+    open.ended().await;
 }
 
 #[tokio::test]

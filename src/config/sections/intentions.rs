@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     codec::{Codec, FLAG, Plain, Words, text},
-    codes,
+    codes, dead_conditions,
     fields::{AllowMissing, Fields, each, list, named_entries},
     form,
     keys::keys,
@@ -69,6 +69,7 @@ pub(crate) fn read(
     root: &Fields<'_>,
     fields: Option<&Fields<'_>>,
     mtls: &Mtls,
+    jwt: Option<&JwtParams>,
     report: &mut Report,
 ) -> Intentions {
     let default_action = if mtls.has_identities() { Action::Deny } else { Action::Allow };
@@ -98,6 +99,9 @@ pub(crate) fn read(
     check_names(&rules, report);
     warn_permissive(fields, &params, report);
     warn_ineffective_rules(&rules, mtls, report);
+    for rule in &rules {
+        dead_conditions::warn_on_rule(&rule.params, jwt, rule.span, report);
+    }
     params.rules = rules.into_iter().map(|rule| rule.params).collect();
     Intentions::Configured(params)
 }

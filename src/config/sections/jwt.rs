@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::http_edits;
 use crate::{
     codec::{Codec, DURATION, DurationRange, FLAG, OptionalList, Plain, Size, at_least, text},
-    codes, defaults,
+    codes, dead_conditions, defaults,
     fields::{AllowMissing, Fields, list, named_entries},
     form,
     keys::keys,
@@ -78,6 +78,8 @@ fn issuer(node: &Node, report: &mut Report) -> Option<(IssuerParams, Span)> {
         forward_token: true,
     };
     let is_complete = JWT.fill(&mut params, &fields, report);
+    let effect = "tokens for every audience are accepted";
+    dead_conditions::warn_on_empty_list(fields.get("audiences"), "audiences", effect, report);
     params.source = source(&fields, report)?;
     is_complete.map(|()| (params, fields.span_of("issuer")))
 }

@@ -5,28 +5,16 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     codec::{Codec, OptionalList, Plain, text},
-    codes,
+    codes, dead_conditions,
     fields::{AllowMissing, Fields},
     form,
     keys::keys,
-    patterns,
-    report::{Report, error, warning},
+    report::{Report, error},
     show::put,
     tree::Node,
     value, wildcards,
 };
 use outrigger_policy::route::{HeaderMatch, HostPattern, PathPattern, QueryMatch, RouteMatch, ValueMatch};
-
-/// Hop-by-hop headers, which the sidecar removes before matching.
-const HOP_BY_HOP_HEADERS: [&str; 7] = [
-    "connection",
-    "http2-settings",
-    "keep-alive",
-    "proxy-authorization",
-    "proxy-connection",
-    "te",
-    "transfer-encoding",
-];
 
 keys! {
     static MATCH: RouteMatch = "match", "path_prefix: /api" {
@@ -40,7 +28,12 @@ keys! {
         "query" => query: OptionalList("conditions", QUERY); aliases ["query_params", "query_parameters"],
     }
     rest { path: _ }
-    check |matcher, fields, report| matcher.path = path_pattern(fields, report).unwrap_or_default();
+    check |matcher, fields, report| {
+        matcher.path = path_pattern(fields, report).unwrap_or_default();
+        for key in ["hosts", "methods", "headers", "query"] {
+            dead_conditions::warn_on_empty_list(fields.get(key), key, "every request meets this condition", report);
+        }
+    };
 }
 
 /// `match` of a route; nothing is inherited.
@@ -79,7 +72,7 @@ pub(super) fn put_path_pattern(fields: &mut Map<String, Value>, path: &PathPatte
         PathPattern::Any => {}
         PathPattern::Exact(path) => put(fields, "path", path.as_str()),
         PathPattern::Prefix(prefix) => put(fields, "path_prefix", prefix.as_str()),
-        PathPattern::Regex(regex) => put(fields, "path_regex", patterns::show(regex)),
+        PathPattern::Regex(regex) => put(fields, "path_regex", regex.written()),
     }
 }
 
@@ -87,7 +80,7 @@ fn show_condition(name: &str, value: &ValueMatch) -> Value {
     match value {
         ValueMatch::Exact(text) => json!({ "name": name, "exact": text }),
         ValueMatch::Prefix(text) => json!({ "name": name, "prefix": text }),
-        ValueMatch::Regex(regex) => json!({ "name": name, "regex": patterns::show(regex) }),
+        ValueMatch::Regex(regex) => json!({ "name": name, "regex": regex.written() }),
         ValueMatch::Present(present) => json!({ "name": name, "present": present }),
     }
 }
@@ -98,11 +91,12 @@ pub(super) fn path_pattern(fields: &Fields<'_>, report: &mut Report) -> Option<P
     if key != "path_regex" {
         wildcards::warn_on_wildcard(node, report);
     }
-    match key {
+    let path = match key {
         "path" => form::path(node, report).map(PathPattern::Exact),
         "path_prefix" => form::path(node, report).map(PathPattern::Prefix),
         _ => form::regex(node, report).map(PathPattern::Regex),
-    }
+    };
+    path.inspect(|path| dead_conditions::warn_on_path(path, node.span, report))
 }
 
 fn host_pattern(node: &Node, report: &mut Report) -> Option<HostPattern> {
@@ -134,11 +128,9 @@ pub(super) fn header(node: &Node, report: &mut Report) -> Option<HeaderMatch> {
     let fields = Fields::open(node, &VALUE_MATCH, report)?;
     let name = fields.required("name", "name: x-canary", report, form::header_name);
     let value = condition(&fields, report);
-    if let Some(name) = name.as_ref().filter(|name| HOP_BY_HOP_HEADERS.contains(&name.as_str())) {
-        let message = format!("`{name}` is a hop-by-hop header, so this condition never matches");
-        warning(codes::NEVER_MATCHES, node.span, message).label("matches no request").add_to(report);
-    }
-    Some(HeaderMatch { name: name?, value: value? })
+    let header = HeaderMatch { name: name?, value: value? };
+    dead_conditions::warn_on_header(&header, node.span, report);
+    Some(header)
 }
 
 fn query(node: &Node, report: &mut Report) -> Option<QueryMatch> {
@@ -150,10 +142,11 @@ fn query(node: &Node, report: &mut Report) -> Option<QueryMatch> {
 
 fn condition(fields: &Fields<'_>, report: &mut Report) -> Option<ValueMatch> {
     let (key, node) = fields.one_of(&["exact", "prefix", "regex", "present"], AllowMissing::No, report)?;
-    match key {
+    let condition = match key {
         "exact" => value::text(node, report).map(|text| ValueMatch::Exact(text.to_owned())),
         "prefix" => value::text(node, report).map(|text| ValueMatch::Prefix(text.to_owned())),
         "regex" => form::regex(node, report).map(ValueMatch::Regex),
         _ => value::flag(node, report).map(ValueMatch::Present),
-    }
+    };
+    condition.inspect(|condition| dead_conditions::warn_on_value(condition, node.span, report))
 }

@@ -3,10 +3,11 @@
 
 use std::borrow::Cow;
 
-use http::{HeaderValue, Method, header};
-use regex::RegexBuilder;
+use http::{HeaderMap, Method, header};
 
-use super::{Action, ClaimMatch, Permission, Request, RuleParams, normalise};
+use super::{
+    Action, ClaimMatch, Permission, Request, RuleParams, denied_claim, denied_header::DeniedHeader, normalise,
+};
 use crate::route::{
     self, HeaderMatch, PathPattern, ValueMatch, host_without_port, lower_case, normalise_host,
     upgrade_matches, value_matches,
@@ -30,7 +31,14 @@ struct CompiledPermission {
     path: PathMatcher,
     /// Second pattern of a deny rule: some applications (Express) ignore the case and a trailing slash of a path.
     loose_path: Option<PathMatcher>,
-    headers: Vec<HeaderMatch>,
+    headers: HeaderConditions,
+    is_exact: bool,
+}
+
+#[derive(Debug)]
+enum HeaderConditions {
+    Allowed(Vec<HeaderMatch>),
+    Denied(Vec<DeniedHeader>),
 }
 
 /// A path pattern, as written and normalised.
@@ -43,6 +51,8 @@ struct PathMatcher {
 /// A request, with all interpretations of its path.
 pub(super) struct View<'a> {
     pub(super) request: &'a Request<'a>,
+    /// The header fields before the sidecar changed any.
+    pub(super) sent: Option<&'a HeaderMap>,
     pub(super) path: normalise::PathVariants<'a>,
 }
 
@@ -79,7 +89,10 @@ impl CompiledRule {
 
     fn claims_match(&self, claims: Option<&Claims>) -> bool {
         let is_match = |claims: &Claims| {
-            self.claims.iter().all(|one| one.values.iter().any(|value| claims.has(&one.name, value)))
+            self.claims.iter().all(|one| match self.action {
+                Action::Allow => one.values.iter().any(|value| claims.has(&one.name, value)),
+                Action::Deny => denied_claim::matches(one, claims),
+            })
         };
         self.claims.is_empty() || claims.is_some_and(is_match)
     }
@@ -88,56 +101,69 @@ impl CompiledRule {
 impl CompiledPermission {
     fn new(permission: &Permission, action: Action) -> Self {
         let Permission { methods, path, headers, exact } = permission;
-        let loose_path = (action == Action::Deny && !exact).then(|| PathMatcher::loose(path)).flatten();
-        Self {
-            methods: methods.clone(),
-            path: PathMatcher::new(path.clone()),
-            loose_path,
-            headers: headers.clone(),
-        }
+        let path = match (path, action) {
+            (PathPattern::Regex(regex), Action::Deny) => PathPattern::Regex(regex.without_line_breaks()),
+            _ => path.clone(),
+        };
+        let loose_path = (action == Action::Deny && !exact).then(|| PathMatcher::loose(&path)).flatten();
+        let headers = match action {
+            Action::Allow => HeaderConditions::Allowed(headers.clone()),
+            Action::Deny => HeaderConditions::Denied(headers.iter().map(DeniedHeader::new).collect()),
+        };
+        Self { methods: methods.clone(), path: PathMatcher::new(path), loose_path, headers, is_exact: *exact }
     }
 
     fn matches(&self, view: &View<'_>, action: Action) -> bool {
-        (self.methods.is_empty()
-            || self.methods.iter().any(|method| method_matches(method, view.request.method, action)))
-            && self.headers.iter().all(|header| header_matches(header, view, action))
+        let is_method = |method: &Method| match action {
+            Action::Allow => method == view.request.method,
+            // Methods are case-sensitive (RFC 9110 §9.1), but some applications ignore the case.
+            Action::Deny => {
+                method.as_str().eq_ignore_ascii_case(view.request.method.as_str())
+                    || (!self.is_exact && stands_for(view.request, method))
+            }
+        };
+        (self.methods.is_empty() || self.methods.iter().any(is_method))
             && (self.path.matches(view, action)
                 || self.loose_path.as_ref().is_some_and(|path| path.matches_loosely(view)))
+            && match &self.headers {
+                HeaderConditions::Allowed(all) => all.iter().all(|one| is_header_allowed(one, view.request)),
+                HeaderConditions::Denied(all) => all.iter().all(|one| one.matches(view.request, view.sent)),
+            }
     }
 }
 
 impl PathMatcher {
     fn new(raw: PathPattern) -> Self {
-        let normalised = match &raw {
-            PathPattern::Exact(path) => PathPattern::Exact(normalise::normalise_path(path).into_owned()),
-            PathPattern::Prefix(prefix) => {
-                PathPattern::Prefix(normalise::normalise_path(prefix).into_owned())
-            }
-            PathPattern::Any | PathPattern::Regex(_) => raw.clone(),
-        };
-        Self { raw, normalised }
+        Self { normalised: map_text(&raw, normalise::normalise_path), raw }
     }
 
-    /// Returns the pattern for lower-case paths without a trailing slash; `None` if the pattern matches every path
+    /// Returns the pattern for paths in any case and without a trailing slash; `None` if the pattern matches every path
     /// anyway.
     fn loose(path: &PathPattern) -> Option<Self> {
-        Some(Self::new(match path {
-            PathPattern::Any => return None,
-            PathPattern::Exact(path) => PathPattern::Exact(loosen(path).into_owned()),
-            PathPattern::Prefix(path) => PathPattern::Prefix(loosen(path).into_owned()),
-            PathPattern::Regex(regex) => {
-                let text = regex.as_str();
-                let case_insensitive = RegexBuilder::new(text).case_insensitive(true).build();
-                // Without regard to case, `[A-Z]` would match every letter; its author means capitals only.
-                let case_insensitive = case_insensitive.ok().filter(|_| !has_capital_range(text));
-                PathPattern::Regex(case_insensitive.map_or_else(|| regex.clone(), Into::into))
+        match path {
+            PathPattern::Any => None,
+            PathPattern::Exact(_) | PathPattern::Prefix(_) => {
+                let Self { raw, normalised } = Self::new(path.clone());
+                Some(Self { raw: map_text(&raw, loosen), normalised: map_text(&normalised, loosen) })
             }
-        }))
+            // Without regard to case, `[A-Z]` would match every letter; its author means capitals only.
+            PathPattern::Regex(regex) if has_capital_range(regex.written()) => {
+                Some(Self::new(PathPattern::Regex(regex.ignoring_case_of_literals())))
+            }
+            PathPattern::Regex(regex) => Some(Self::new(PathPattern::Regex(regex.ignoring_case()))),
+        }
     }
 
     fn matches_loosely(&self, view: &View<'_>) -> bool {
-        self.raw.matches(&loosen(view.path.raw))
-            || view.path.normalised().any(|path| self.normalised.matches(&loosen(path)))
+        let is_match = |pattern: &PathPattern, path: &str| {
+            let is_regex = matches!(pattern, PathPattern::Regex(_));
+            pattern.matches(&loosen(path))
+                || (is_regex
+                    && (pattern.matches(path)
+                        || path.strip_suffix('/').is_some_and(|path| pattern.matches(path))))
+        };
+        is_match(&self.raw, view.path.raw)
+            || view.path.normalised().any(|path| is_match(&self.normalised, path))
     }
 
     fn matches(&self, view: &View<'_>, action: Action) -> bool {
@@ -151,10 +177,24 @@ impl PathMatcher {
         }
         let raw = self.raw.matches(view.path.raw);
         match action {
-            _ if view.path.is_normalised() => raw,
+            // With `merge_slashes`, a request for `/a//b` arrives here as `/a/b`.
+            Action::Deny if view.path.is_normalised() => {
+                let is_text = matches!(self.raw, PathPattern::Exact(_) | PathPattern::Prefix(_));
+                raw || (is_text && self.normalised.is_selective() && self.normalised.matches(view.path.raw))
+            }
+            Action::Allow if view.path.is_normalised() => raw,
             Action::Allow => raw && view.path.normalised().all(|path| self.normalised.matches(path)),
             Action::Deny => raw || view.path.normalised().any(|path| self.normalised.matches(path)),
         }
+    }
+}
+
+/// Applies `change` to the text of a path or prefix.
+fn map_text(path: &PathPattern, change: fn(&str) -> Cow<'_, str>) -> PathPattern {
+    match path {
+        PathPattern::Exact(path) => PathPattern::Exact(change(path).into_owned()),
+        PathPattern::Prefix(prefix) => PathPattern::Prefix(change(prefix).into_owned()),
+        PathPattern::Any | PathPattern::Regex(_) => path.clone(),
     }
 }
 
@@ -176,38 +216,38 @@ fn loosen(path: &str) -> Cow<'_, str> {
     lower_case(if path.len() > 1 { path.strip_suffix('/').unwrap_or(path) } else { path })
 }
 
-/// Compares methods. They are case-sensitive (RFC 9110 §9.1), but some applications ignore the case, so deny rules do
-/// too.
-fn method_matches(expected: &Method, method: &Method, action: Action) -> bool {
-    expected == method || (action == Action::Deny && expected.as_str().eq_ignore_ascii_case(method.as_str()))
+/// Whether applications run the handler of `method` for a request with another one: that of GET for HEAD, and the one
+/// that an override header names for POST.
+fn stands_for(request: &Request<'_>, method: &Method) -> bool {
+    let is = |other: Method| other.as_str().eq_ignore_ascii_case(request.method.as_str());
+    let overrides = |headers: &HeaderMap| {
+        headers.iter().any(|(name, value)| {
+            METHOD_OVERRIDES.iter().any(|known| normalise::is_header_alias(name.as_str(), known))
+                && value
+                    .as_bytes()
+                    .split(|byte| *byte == b',')
+                    .any(|item| item.trim_ascii().eq_ignore_ascii_case(method.as_str().as_bytes()))
+        })
+    };
+    (method == Method::GET && is(Method::HEAD))
+        || (is(Method::POST) && request.headers.is_some_and(overrides))
 }
 
-/// Whether a header condition matches. If a field is repeated or holds a list, an application may use the first item,
-/// the last, or all of them. It may also take a field of a similar name for this one (`_` for `-`).
-fn header_matches(header: &HeaderMatch, view: &View<'_>, action: Action) -> bool {
+/// Whether a header condition of a rule that allows matches. An application may use any of repeated fields, and may
+/// take a field of a similar name for this one (`_` for `-`).
+fn is_header_allowed(header: &HeaderMatch, request: &Request<'_>) -> bool {
     if header.name == header::HOST {
-        return host_matches(&header.value, view.request.host.as_bytes());
+        return host_matches(&header.value, request.host.as_bytes());
     }
     if header.name == header::UPGRADE {
-        return upgrade_matches(&header.value, view.request.upgrade);
+        return upgrade_matches(&header.value, request.upgrade);
     }
-    let Some(headers) = view.request.headers else { return action == Action::Allow };
-    let is_match = |value: &HeaderValue| value_matches(&header.value, value.as_bytes());
-    let any_item_matches = |value: &HeaderValue| {
-        let mut parts = value.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
-        is_match(value) || parts.any(|part| value_matches(&header.value, part))
-    };
+    let Some(headers) = request.headers else { return true };
     let mut aliases = headers.iter().filter(|(name, _)| {
         **name != header.name && normalise::is_header_alias(name.as_str(), header.name.as_str())
     });
-    match action {
-        Action::Allow => route::header_matches(header, headers) && aliases.all(|(_, value)| is_match(value)),
-        Action::Deny => {
-            route::header_matches(header, headers)
-                || headers.get_all(&header.name).iter().any(any_item_matches)
-                || aliases.any(|(_, value)| any_item_matches(value))
-        }
-    }
+    route::header_matches(header, headers)
+        && aliases.all(|(_, value)| value_matches(&header.value, value.as_bytes()))
 }
 
 /// Compares hosts without regard to case, port or a trailing dot.
@@ -217,3 +257,5 @@ fn host_matches(condition: &ValueMatch, host: &[u8]) -> bool {
     let name = name.as_ref().map_or(&*lower, |name| name.as_bytes());
     [host, &lower, name].into_iter().any(|host| value_matches(condition, host))
 }
+
+const METHOD_OVERRIDES: [&str; 3] = ["x-http-method-override", "x-http-method", "x-method-override"];

@@ -1,9 +1,12 @@
 //! Authorization rules (intentions): which caller identities may send which requests to this service. This file has the
 //! parameters and the request type. `table` finds the rule, `condition` matches one rule, `normalise` normalises paths,
+//! `denied_header` and `denied_claim` know the spellings of values,
 //! `lint` finds rules that do something else than their text suggests.
 //! `identity` verifies the caller; `proxy` rejects the request.
 
 mod condition;
+mod denied_claim;
+mod denied_header;
 mod lint;
 mod normalise;
 mod table;
@@ -122,7 +125,7 @@ pub struct Permission {
     pub path: PathPattern,
     /// All of these headers.
     pub headers: Vec<HeaderMatch>,
-    /// A deny rule compares this path literally, without other spellings that some applications accept.
+    /// A deny rule does not extend to another case of the path, a trailing slash, or a method that stands for another.
     pub exact: bool,
 }
 

@@ -107,6 +107,25 @@ fn percent_decode(path: &str) -> String {
     output
 }
 
+/// Decodes all escapes once, as applications do with the value of a cookie.
+pub(super) fn percent_decode_value(value: &str) -> String {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    let mut decoded = Vec::with_capacity(value.len());
+    let mut rest = value.as_bytes();
+    while let [first, tail @ ..] = rest {
+        rest = tail;
+        if let (b'%', [high, low, after @ ..]) = (first, tail)
+            && let Some((high, low)) = digit(high).zip(digit(low))
+        {
+            decoded.push((high * 16 + low) as u8);
+            rest = after;
+        } else {
+            decoded.push(*first);
+        }
+    }
+    String::from_utf8_lossy(&decoded).into_owned()
+}
+
 /// Removes path parameters and empty segments, and resolves the `.` and `..` that decoding revealed.
 fn resolve_segments(path: &str) -> String {
     let mut segments: Vec<&str> = Vec::new();

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use http::HeaderMap;
 use rustc_hash::FxHashMap;
 use xxhash_rust::xxh64::xxh64;
 
@@ -24,6 +25,7 @@ pub struct Policy {
     mode: EnforcementMode,
     default_action: Action,
     is_configured: bool,
+    denies_by_header: bool,
     fingerprint: u64,
     names: Vec<Arc<str>>,
     deny: BySource<CompiledRule>,
@@ -47,6 +49,10 @@ impl Policy {
             mode,
             default_action,
             is_configured: matches!(intentions, Intentions::Configured(_)),
+            denies_by_header: rules.iter().any(|rule| {
+                let permissions = rule.scope.permissions().unwrap_or_default();
+                rule.action == Action::Deny && permissions.iter().any(|one| !one.headers.is_empty())
+            }),
             fingerprint: xxh64(format!("{intentions:?} {trust_domain}").as_bytes(), 0),
             names: rules.iter().map(|rule| Arc::clone(&rule.name)).collect(),
             deny: table(Action::Deny),
@@ -80,9 +86,20 @@ impl Policy {
     }
 
     /// Checks a request. Allocates only for paths with escapes, parameters or repeated slashes, and for conditions on
-    /// repeated fields.
+    /// headers.
     pub fn decide(&self, request: &Request<'_>) -> Decision {
-        self.evaluate(request.source, Some(&View { request, path: PathVariants::new(request.path) }))
+        self.decide_as_sent(request, None)
+    }
+
+    /// Like [`Policy::decide`]. Rules that deny also see the fields that the client has `sent`, of which the sidecar
+    /// removes or replaces some; rules that allow only see what the application gets.
+    pub fn decide_as_sent(&self, request: &Request<'_>, sent: Option<&HeaderMap>) -> Decision {
+        self.evaluate(request.source, Some(&View { request, sent, path: PathVariants::new(request.path) }))
+    }
+
+    /// Whether a rule that denies has a condition on a header.
+    pub fn denies_by_header(&self) -> bool {
+        self.denies_by_header
     }
 
     /// Whether a rule for this caller has a condition on the path.

@@ -628,3 +628,80 @@ fn a_path_with_dot_segments_meets_every_denial_and_no_permission_of_a_path() {
     }
     assert_eq!(decide(&allowing, "web", &get("/a/.b/.../..c")).action, Action::Allow);
 }
+
+/// Writes the letters of `text` in the cases that the bits of `cases` choose.
+fn recased(text: &str, cases: u32) -> String {
+    let case = |(at, letter): (usize, char)| {
+        if cases >> (at % 32) & 1 == 1 { letter.to_ascii_uppercase() } else { letter.to_ascii_lowercase() }
+    };
+    text.chars().enumerate().map(case).collect()
+}
+
+/// Returns one of the spellings of the value that `word` has in the field `name`.
+fn spelled(name: &str, word: &str, cases: u32) -> String {
+    match name {
+        "host" | "x-forwarded-host" | "upgrade" | "content-type" | "expect" => recased(word, cases),
+        "authorization" => {
+            format!("{}{}{word}", recased("bearer", cases), " ".repeat(1 + cases as usize % 2))
+        }
+        "cookie" => [format!("id={word}"), format!("id = \"{word}\"")][cases as usize % 2].clone(),
+        _ => word.to_owned(),
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(1000) })]
+
+    #[test]
+    fn a_header_is_denied_however_rule_and_request_spell_it_and_allowed_only_as_written(
+        (name, before, after) in select(vec![
+            ("host", "", ".:8080"),
+            ("x-forwarded-host", "x.test, ", "."),
+            ("upgrade", "x, ", "/13"),
+            ("content-type", "", " ;charset=x"),
+            ("expect", "", ""),
+            ("authorization", "", ""),
+            ("cookie", "x=1; ", ";y=2"),
+            ("x-key", "x,", " , y"),
+        ]),
+        word in "[a-wA-W][a-zA-Z0-9]{0,8}",
+        (rule_cases, request_cases, is_decorated, is_removed) in any::<(u32, u32, bool, bool)>(),
+        kind in 0..3,
+        end in select(vec!["", "\n", "\r\n"]),
+    ) {
+        // A regex has one spelling of what is not a matter of case.
+        let rule_cases = if kind == 2 && matches!(name, "authorization" | "cookie") { 0 } else { rule_cases };
+        let written = spelled(name, &word, rule_cases) + end;
+        let value = match kind {
+            0 => ValueMatch::Exact(written.clone()),
+            1 => ValueMatch::Prefix(written.clone()),
+            _ => ValueMatch::Regex(crate::route::Pattern::compile(&written).unwrap()),
+        };
+        let scope = permission(&[], PathPattern::Any, vec![HeaderMatch { name: name.parse().unwrap(), value }]);
+        let decide = |action, otherwise, value: &str| {
+            let sent = HeaderMap::from_iter([(name.parse().unwrap(), value.parse().unwrap())]);
+            let headers = if is_removed { HeaderMap::new() } else { sent.clone() };
+            let request = Request {
+                source: None,
+                method: &Method::GET,
+                path: "/",
+                headers: Some(&headers),
+                host: headers.get("host").unwrap_or(&NO_HOST),
+                upgrade: headers.get("upgrade"),
+                claims: None,
+            };
+            with(otherwise, vec![rule("anonymous", action, scope.clone())]).decide_as_sent(&request, Some(&sent)).action
+        };
+        let (before, after) = if is_decorated { (before, after) } else { ("", "") };
+        let same = format!("{before}{}{after}", spelled(name, &word, request_cases));
+        let other = spelled(name, &format!("0{word}"), request_cases);
+        prop_assert_eq!(decide(Action::Deny, Action::Allow, &same), Action::Deny, "{:?}", same);
+        prop_assert_eq!(decide(Action::Deny, Action::Allow, &other), Action::Allow, "{:?}", other);
+        if decide(Action::Allow, Action::Deny, &same) == Action::Allow {
+            let is_lowered = matches!(name, "host" | "upgrade") && same.to_ascii_lowercase().starts_with(&written);
+            prop_assert!(!is_removed && (same.starts_with(&written) || is_lowered), "{:?}", same);
+        }
+    }
+}
+
+static NO_HOST: HeaderValue = HeaderValue::from_static("");

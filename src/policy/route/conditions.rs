@@ -29,13 +29,29 @@ fn request_header_matches(condition: &HeaderMatch, request: &RequestView<'_>) ->
         let host = normalise_host(request.host);
         return match &condition.value {
             ValueMatch::Exact(expected) => normalise_host(host_without_port(expected)) == host,
-            other => value_matches(other, host.as_bytes()),
+            other => {
+                matches_in_any_case(other, host.as_bytes()) || value_matches(other, request.host.as_bytes())
+            }
         };
     }
     if condition.name == header::UPGRADE {
-        return upgrade_matches(&condition.value, request.upgrade);
+        return upgrade_matches(&condition.value, request.upgrade)
+            || request
+                .upgrade
+                .is_some_and(|protocol| matches_in_any_case(&condition.value, protocol.as_bytes()));
     }
     header_matches(condition, request.headers)
+}
+
+/// Like [`value_matches`], but ignores the case of a text in the condition.
+fn matches_in_any_case(condition: &ValueMatch, value: &[u8]) -> bool {
+    match condition {
+        ValueMatch::Exact(expected) => value.eq_ignore_ascii_case(expected.as_bytes()),
+        ValueMatch::Prefix(prefix) => {
+            value.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
+        }
+        ValueMatch::Regex(_) | ValueMatch::Present(_) => value_matches(condition, value),
+    }
 }
 
 impl PathPattern {
@@ -175,6 +191,9 @@ mod tests {
         assert!(holds("upgrade", ValueMatch::Exact("websocket".into()), Some(&websocket)));
         assert!(!holds("upgrade", ValueMatch::Exact("websocket".into()), None));
         assert!(holds("upgrade", ValueMatch::Present(false), None));
+        assert!(holds("upgrade", ValueMatch::Exact("WEBSOCKET".into()), Some(&websocket)));
+        assert!(holds("upgrade", regex("^WebSocket$"), Some(&websocket)));
+        assert!(holds("host", ValueMatch::Prefix("A.EX".into()), None));
     }
 
     #[test]

@@ -106,7 +106,7 @@ fn describe_path(path: &PathPattern) -> String {
         PathPattern::Any => "any".to_owned(),
         PathPattern::Exact(path) => format!("exact {path}"),
         PathPattern::Prefix(prefix) => format!("prefix {prefix}"),
-        PathPattern::Regex(regex) => format!("regex {}", regex.as_str()),
+        PathPattern::Regex(regex) => format!("regex ^(?:{})$", regex.written()),
     }
 }
 
@@ -127,7 +127,7 @@ fn describe_value(name: &str, value: &ValueMatch) -> String {
     match value {
         ValueMatch::Exact(text) => format!("{name} = {text}"),
         ValueMatch::Prefix(text) => format!("{name} starts with {text}"),
-        ValueMatch::Regex(regex) => format!("{name} ~ {}", regex.as_str()),
+        ValueMatch::Regex(regex) => format!("{name} ~ ^(?:{})$", regex.written()),
         ValueMatch::Present(true) => format!("{name} is present"),
         ValueMatch::Present(false) => format!("{name} is absent"),
     }

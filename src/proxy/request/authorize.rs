@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use http::request::Parts;
+
 use super::{
     client_request::ClientRequest,
     permit::{self, AuthorizedRequest},
@@ -14,6 +16,17 @@ use outrigger_policy::authz::{Action, Decision, EnforcementMode, Policy, Request
 use outrigger_snapshot::MeshSnapshot;
 use outrigger_telemetry::metrics::{AuthzAction, AuthzReason};
 use outrigger_types::Direction;
+
+/// Keeps the fields of a head that is not cleaned yet, so that a rule denies a header also if the sidecar removes or
+/// replaces it. With JWTs they are kept for a rule about the token that may come while the request runs.
+pub(super) fn keep_sent_headers(snapshot: &MeshSnapshot, head: &Parts, record: &mut RequestRecord) {
+    let inbound = &snapshot.inbound;
+    if record.downstream.side == Direction::Inbound
+        && (inbound.authz.denies_by_header() || inbound.jwt.is_some())
+    {
+        record.sent_headers = Some(Box::new(head.headers.clone()));
+    }
+}
 
 /// Checks whether the caller may send this request. Its head must be cleaned, and an ambiguous path resolved, so that the
 /// path is the one that the application receives. Outbound requests are always allowed.
@@ -30,7 +43,8 @@ pub(super) fn check(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Res
         return Err(Reason::rules_pending());
     }
     // Stored for another check if the rules change before the request ends.
-    record.permit = Some(AuthorizedRequest::new(downstream, head, info, record.verified.clone()));
+    let sent = record.sent_headers.take();
+    record.permit = Some(AuthorizedRequest::new(downstream, head, info, sent, record.verified.clone()));
     if policy.allows_all() {
         return Ok(());
     }
@@ -43,7 +57,8 @@ pub(super) fn check(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Res
         upgrade: info.upgrade.as_ref().map(|upgrade| &upgrade.protocol),
         claims: record.claims(),
     };
-    enforce(policy, policy.decide(&request), AccessSubject::Request(head), record)
+    let sent = record.permit.as_ref().and_then(|permit| permit.sent.as_deref());
+    enforce(policy, policy.decide_as_sent(&request, sent), AccessSubject::Request(head), record)
 }
 
 /// Checks whether the caller may open a tunnel, of which only the caller is known.

@@ -110,6 +110,7 @@ fn prepare(
     if is_http2 {
         http2_request::check_head(head).map_err(|refused| refuse(snapshot, refused, head, record))?;
     }
+    authorize::keep_sent_headers(snapshot, head, record);
     let mut websocket = None;
     if head.method == Method::CONNECT {
         websocket = Upgrade::from_extended_connect(&mut record.downstream.worker.rng.borrow_mut(), head);

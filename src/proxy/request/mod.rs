@@ -10,6 +10,7 @@ pub(super) mod connect;
 pub(super) mod direct_response;
 pub(super) mod discovery;
 pub(super) mod ext_authz;
+mod field_copy;
 pub(super) mod forward;
 pub(super) mod forwarded;
 pub(super) mod handle;

@@ -5,6 +5,7 @@ use std::{cell::Cell, rc::Rc, sync::Arc};
 
 use http::{HeaderMap, HeaderValue, Method, Uri, request::Parts};
 
+use super::field_copy::FieldCopy;
 use crate::{
     context::{Downstream, authz_state::AccessSubject},
     message::headers::RequestInfo,
@@ -20,8 +21,9 @@ pub(crate) struct AuthorizedRequest {
     target: Uri,
     host: HeaderValue,
     upgrade: Option<HeaderValue>,
-    /// Only for upgrade requests: most others end soon, and copying the headers would cost each of them.
-    headers: Option<Box<HeaderMap>>,
+    headers: FieldCopy,
+    /// The fields before they were cleaned, if a rule may need them.
+    pub(super) sent: Option<Box<HeaderMap>>,
     verified: Option<Arc<Verified>>,
 }
 
@@ -30,6 +32,7 @@ impl AuthorizedRequest {
         downstream: &Downstream,
         head: &Parts,
         info: &RequestInfo,
+        sent: Option<Box<HeaderMap>>,
         verified: Option<Arc<Verified>>,
     ) -> Self {
         Self {
@@ -38,7 +41,8 @@ impl AuthorizedRequest {
             target: head.uri.clone(),
             host: info.authority.clone(),
             upgrade: info.upgrade.as_ref().map(|upgrade| upgrade.protocol.clone()),
-            headers: info.upgrade.is_some().then(|| Box::new(head.headers.clone())),
+            headers: FieldCopy::new(&head.headers),
+            sent,
             verified,
         }
     }
@@ -55,17 +59,18 @@ impl AuthorizedRequest {
         if policy.allows_all() {
             return true;
         }
+        let headers = self.headers.to_headers();
         let request = Request {
             source: downstream.caller_id(),
             method: &self.method,
             path: self.target.path(),
-            headers: self.headers.as_deref(),
+            headers: Some(&headers),
             host: &self.host,
             upgrade: self.upgrade.as_ref(),
             claims: self.verified.as_deref().map(|verified| &*verified.claims),
         };
         let subject = AccessSubject::InFlight { method: request.method, path: request.path };
-        enforce(downstream, policy, policy.decide(&request), subject)
+        enforce(downstream, policy, policy.decide_as_sent(&request, self.sent.as_deref()), subject)
     }
 }
 

@@ -57,6 +57,8 @@ pub(crate) struct RequestRecord {
     pub(super) admitted: Admitted,
     /// The verified token that it was sent with.
     pub(super) verified: Option<Arc<Verified>>,
+    /// Its header fields before they were cleaned, until it is authorized; see `authorize::keep_sent_headers`.
+    pub(super) sent_headers: Option<Box<HeaderMap>>,
     /// What it was authorized for, for another check if the rules change.
     pub(super) permit: Option<AuthorizedRequest>,
     /// Authorization rule or other reason that denied it, also in audit mode.
@@ -122,6 +124,7 @@ impl RequestRecord {
             service_permit: None,
             admitted: Admitted::default(),
             verified: None,
+            sent_headers: None,
             permit: None,
             rule: None,
             is_audited: false,
