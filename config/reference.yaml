@@ -170,7 +170,7 @@ routes: # default: none
       key: source_address # route (default): one bucket for all requests; source_address (IPv6: /64); { header: x-tenant }
       shadow: false # true: only count requests above the limit, do not reject them
       max_keys: 100000 # maximum number of buckets; more keys share one bucket
-    max_request_size: 0B # maximum size of a request body, up to 4095MiB; larger requests get a 413 reply. 0B: no limit
+    max_request_size: 0B # maximum size of a request body; larger requests get a 413 reply. 0B: no limit
     # idempotency: # default: none. Executes requests with the same `Idempotency-Key` only once; needs `store`
     #   ttl: 1h # time to keep the response, 1s to 24h
     #   wait: 30s # maximum time that a repeated request waits for the first one
@@ -404,7 +404,7 @@ intentions: # who may call this service: requests and connections on the inbound
         # All keys of a permission must match. Paths are compared as sent to the application. If a path has escapes, `;` or
         # repeated slashes, it is also compared in the form that a server sees after decoding and normalizing it: a rule that
         # denies matches if either form matches, a rule that allows only if both match. Rules that deny also ignore case and a
-        # trailing slash, like some applications, unless `exact: true` is set.
+        # trailing slash, like some applications, unless `exact: true` is set. More: docs/operations/access.md, "Spellings".
         - path: /healthz # exact match; or path_prefix, by whole segments; or path_regex, for the whole path
           methods: [GET, HEAD] # default: all
           headers: [{ name: x-env, exact: prod }] # default: all; keys: see `match`

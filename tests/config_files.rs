@@ -1,5 +1,7 @@
 //! Tests of the configuration files that are part of a release, and of the findings for invalid ones.
 
+#[path = "config/causes.rs"]
+mod causes;
 #[path = "config/etcd.rs"]
 mod etcd;
 #[path = "config/examples.rs"]

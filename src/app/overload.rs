@@ -88,7 +88,7 @@ fn measure(
     if !params.enabled {
         return [None; 3];
     }
-    let limit = params.max_memory.map(u64::from).or(cgroup);
+    let limit = params.max_memory.or(cgroup);
     let memory = limit.and_then(|limit| Some(resident_memory()? as f64 / limit as f64));
     let descriptors = max_descriptors().and_then(|max| Some(open_descriptors()? as f64 / max as f64));
     [memory, descriptors, Some(lag.as_secs_f64() / params.max_lag.as_secs_f64())]

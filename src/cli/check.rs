@@ -14,6 +14,7 @@ use outrigger_console::{
     failure::{Failure, ensure},
     output::Output,
 };
+use outrigger_types::sanitise_char;
 
 /// Arguments of `outrigger check`.
 #[derive(clap::Args, Debug)]
@@ -42,7 +43,7 @@ pub(super) struct CheckArgs {
     /// Treat warnings as errors
     #[arg(long)]
     strict: bool,
-    /// Do not open the files that the configuration refers to: certificates, keys, tokens
+    /// Do not open the files that the configuration refers to: certificates, keys, tokens, directories
     #[arg(long)]
     skip_files: bool,
     /// Explain a finding code, such as OR201, and exit
@@ -93,9 +94,13 @@ fn run(args: &CheckArgs, streams: &mut Streams<'_>) -> io::Result<u8> {
     };
     let opens_files = !args.skip_files && !args.print && !args.routes;
     let problems = bundle.as_ref().filter(|_| opens_files).map(files::problems).unwrap_or_default();
-    for problem in &problems {
-        writeln!(streams.err, "error: {problem}")?;
+    let warnings = bundle.as_ref().filter(|_| opens_files).map(files::warnings).unwrap_or_default();
+    for (severity, all) in [("error", &problems), ("warning", &warnings)] {
+        for problem in all {
+            writeln!(streams.err, "{severity}: {}", problem.chars().map(sanitise_char).collect::<String>())?;
+        }
     }
+    let are_files_usable = problems.is_empty() && (warnings.is_empty() || !args.strict);
     match &bundle {
         Some(bundle) if args.print || args.routes => {
             if !findings.is_empty() {
@@ -111,12 +116,12 @@ fn run(args: &CheckArgs, streams: &mut Streams<'_>) -> io::Result<u8> {
             }
         }
         // The report would say that the configuration is valid.
-        _ if findings.is_empty() && !problems.is_empty() && args.output == Output::Text => {}
+        _ if findings.is_empty() && !are_files_usable && args.output == Output::Text => {}
         _ => report(&findings, args.output, streams.out_style, streams.out)?,
     }
     let failures = if args.strict { findings.items().len() } else { findings.count(Severity::Error) };
     Ok(match failures {
-        0 if problems.is_empty() => 0,
+        0 if are_files_usable => 0,
         0 => exit::FAILED,
         _ => exit::INVALID,
     })

@@ -11,7 +11,7 @@ use super::{
     form,
     report::{Report, error},
     show::json_list,
-    tree::Node,
+    tree::{Kind, Node},
     value::{self, show_duration, show_share, show_size},
 };
 
@@ -156,13 +156,20 @@ pub(super) struct Size(pub(super) RangeInclusive<u32>);
 
 impl<N: TryFrom<u32> + TryInto<u32> + Copy> Codec<N> for Size {
     fn read(&self, node: &Node, _: &N, report: &mut Report) -> Option<N> {
-        value::size(node, self.0.clone(), report).and_then(|size| N::try_from(size).ok())
+        let size = value::size(node, (*self.0.start()).into()..=(*self.0.end()).into(), report)?;
+        N::try_from(u32::try_from(size).ok()?).ok()
     }
 
     fn show(&self, value: &N) -> Value {
-        show_size((*value).try_into().unwrap_or(u32::MAX)).into()
+        show_size((*value).try_into().unwrap_or(u32::MAX).into()).into()
     }
 }
+
+/// A number of bytes that may be as large as a memory or a disk.
+pub(super) const LARGE_SIZE: Plain<u64> = Plain {
+    read: |node, report| value::size(node, 0..=value::MAX_SIZE, report),
+    show: |size| show_size(*size).into(),
+};
 
 /// One of several words.
 pub(super) struct Words<V: 'static>(pub(super) &'static [(&'static str, V)]);
@@ -209,6 +216,12 @@ pub(super) struct OrNone<C>(pub(super) C);
 
 impl<V, C: Codec<Option<V>>> Codec<Option<V>> for OrNone<C> {
     fn read(&self, node: &Node, default: &Option<V>, report: &mut Report) -> Option<Option<V>> {
+        if node.scalar().is_some_and(|scalar| scalar.kind == Kind::Bool(false)) {
+            return error(codes::WRONG_TYPE, node.span, "expected settings or `none`, found a boolean")
+                .suggest(Some(OFF))
+                .note(value::CONVERTED_SWITCH)
+                .fail(report);
+        }
         if is_off(node) { Some(None) } else { self.0.read(node, default, report) }
     }
 

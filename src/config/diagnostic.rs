@@ -113,8 +113,9 @@ impl Findings {
     pub(super) fn new(file: &str, text: &str, root: Option<&Node>, report: Report) -> Self {
         let (findings, dropped) = report.finish();
         let lines = Lines::of(text);
-        let items: Vec<_> =
-            findings.into_iter().map(|finding| diagnostic(finding, file, &lines, text, root)).collect();
+        let substituted = root.filter(|_| !findings.is_empty()).map(redact::substituted).unwrap_or_default();
+        let findings = findings.into_iter().map(|finding| redact::finding(finding, &substituted));
+        let items: Vec<_> = findings.map(|finding| diagnostic(finding, file, &lines, text, root)).collect();
         let text = if items.is_empty() { String::new() } else { redact::secrets(text, root) };
         Self { file: file.to_owned(), text: text.into(), items, dropped }
     }

@@ -7,7 +7,8 @@ use super::{
     schema::Section,
     span::Span,
     suggest::closest,
-    tree::{Content, Entry, Node},
+    tree::{Content, Entry, Kind, Node},
+    value::CONVERTED_SWITCH,
 };
 
 /// Mapping whose keys have been checked against the schema.
@@ -24,10 +25,11 @@ impl<'n> Fields<'n> {
     pub(super) fn open(node: &'n Node, section: &'n Section, report: &mut Report) -> Option<Self> {
         let Content::Map(entries) = &node.content else {
             let message = format!("`{}` is a mapping of keys to values", section.name);
-            return error(codes::WRONG_TYPE, node.span, message)
+            let finding = error(codes::WRONG_TYPE, node.span, message)
                 .label(format!("found {}", node.type_name()))
-                .help(format!("write it as `{{ {} }}`", section.example))
-                .fail(report);
+                .help(format!("write it as `{{ {} }}`", section.example));
+            let is_boolean = node.scalar().is_some_and(|scalar| matches!(scalar.kind, Kind::Bool(_)));
+            return if is_boolean { finding.note(CONVERTED_SWITCH) } else { finding }.fail(report);
         };
         let fields = Self { entries, section, span: node.span };
         for entry in entries.iter().filter(|entry| !section.known.contains(&entry.key.as_str())) {

@@ -261,7 +261,9 @@ pub(super) fn method(node: &Node, report: &mut Report) -> Option<Method> {
         Ok(method) if scalar.text == upper => Some(method),
         _ => malformed(node, scalar, "a method")
             .label("methods are case-sensitive")
-            .suggest(Method::from_bytes(upper.as_bytes()).is_ok().then_some(upper.as_str()))
+            .suggest(
+                (!scalar.secret && Method::from_bytes(upper.as_bytes()).is_ok()).then_some(upper.as_str()),
+            )
             .fail(report),
     }
 }

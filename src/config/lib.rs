@@ -38,6 +38,7 @@ mod source;
 mod span;
 mod suggest;
 mod surrogates;
+mod syntax_help;
 mod tree;
 mod value;
 mod wildcards;
@@ -56,7 +57,7 @@ pub use overlay::{
     RecordStatus, UnknownNames, is_policy, parse_document, parse_rules, shared_yaml,
 };
 pub use parse::{load, parse};
-pub use precedence::{precedence, routes_in_order};
+pub use precedence::{masked_targets, precedence, routes_in_order};
 pub use report::Severity;
 pub use sections::otel_variables::span_batches;
 pub use source::{Debounce, FileSource, Fingerprint, Text};

@@ -3,11 +3,16 @@
 use rustc_hash::FxHashMap;
 
 use super::{Config, mask::MASK};
-use outrigger_policy::route::{PrecedenceRow, RouteTable};
+use outrigger_api::shared::RouteTarget;
+use outrigger_policy::route::{Action, PrecedenceRow, RouteTable, Target};
+use outrigger_types::is_unsafe_char;
 
 /// Formats one line per route and host, highest precedence first: rank, name, host, path, other conditions.
 pub fn routes_in_order(bundle: &Config) -> String {
-    let rows = precedence(bundle, &RouteTable::compile(&bundle.directory.routes));
+    let mut rows = precedence(bundle, &RouteTable::compile(&bundle.directory.routes));
+    for row in &mut rows {
+        (row.path, row.conditions) = (escape(&row.path), escape(&row.conditions));
+    }
     let width = |cell: fn(&PrecedenceRow) -> &str| {
         rows.iter().map(|row| cell(row).chars().count()).max().unwrap_or(0)
     };
@@ -18,6 +23,40 @@ pub fn routes_in_order(bundle: &Config) -> String {
         format!("{}\n", line.trim_end())
     };
     rows.iter().map(line).collect()
+}
+
+/// Writes characters that would act on a terminal as escapes.
+fn escape(text: &str) -> String {
+    text.chars()
+        .map(|one| if is_unsafe_char(one) { one.escape_default().to_string() } else { one.into() })
+        .collect()
+}
+
+/// Describes the `targets` of the route at `index` of `bundle`, with substituted values masked. A canary may have added
+/// targets, so they are recognised by their values.
+pub fn masked_targets(bundle: &Config, index: usize, targets: &[Target]) -> Vec<RouteTarget> {
+    let written = match bundle.directory.routes.get(index).map(|route| &route.action) {
+        Some(Action::Forward { targets, .. }) => targets.as_slice(),
+        Some(Action::Redirect(_) | Action::Direct(_)) | None => &[],
+    };
+    let route = format!("/routes/{index}/");
+    let keys: Vec<&str> = bundle.masked.iter().filter_map(|pointer| pointer.strip_prefix(&route)).collect();
+    let shown = |value: &str, key: &str, read: &dyn Fn(&Target) -> Option<&str>| {
+        let is_substituted =
+            |at: usize| keys.iter().any(|known| *known == key || *known == format!("split/{at}/{key}"));
+        let is_secret =
+            written.iter().enumerate().any(|(at, one)| read(one) == Some(value) && is_substituted(at));
+        if is_secret { MASK.to_owned() } else { value.to_owned() }
+    };
+    let describe = |Target { service, subset, weight }: &Target| {
+        let tag = |(name, value): (&str, &str)| {
+            let key = format!("subset/{}", name.replace('/', "~1"));
+            (name.to_owned(), shown(value, &key, &|one| one.subset.get(name)))
+        };
+        let service = shown(service, "service", &|one| Some(&*one.service));
+        RouteTarget { service, weight: *weight, subset: subset.iter().map(tag).collect() }
+    };
+    targets.iter().map(describe).collect()
 }
 
 /// Returns the rows of `table`, which has the routes of `bundle`, with substituted values masked.

@@ -6,9 +6,12 @@ use std::{ops::Range, sync::LazyLock};
 use regex::Regex;
 
 use super::{
-    mask::{HEADER_KEYS, is_secret_header},
+    mask::{HEADER_KEYS, MASK, is_secret_header},
+    report::Finding,
+    span::Span,
     tree::{Kind, Node},
 };
+use outrigger_types::sanitise_char;
 
 /// Keys whose values are secret, in any section. `secret` is a common mistake for one of the others.
 const SECRET_KEYS: [&str; 6] =
@@ -38,6 +41,48 @@ pub(super) fn secrets(text: &str, root: Option<&Node>) -> String {
         }
     }
     String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// Returns the values in `node` that come from `${env:…}` or `${file:…}`, with their positions.
+pub(super) fn substituted(node: &Node) -> Vec<(Span, &str)> {
+    let own = node.scalar().filter(|scalar| scalar.secret && !scalar.text.is_empty());
+    let children = node.items().iter().chain(node.entries().iter().map(|entry| &entry.value));
+    own.map(|scalar| (node.span, scalar.text.as_str()))
+        .into_iter()
+        .chain(children.flat_map(substituted))
+        .collect()
+}
+
+/// Makes the texts of a finding safe to print: without control characters, and without the `substituted` values at the
+/// positions that it is about.
+pub(super) fn finding(mut finding: Finding, substituted: &[(Span, &str)]) -> Finding {
+    let spans: Vec<Span> = finding.secondary.iter().map(|(span, _)| *span).chain([finding.span]).collect();
+    let is_concerned = |at: &Span| spans.iter().any(|span| span.start < at.end && at.start < span.end);
+    let values: Vec<&str> =
+        substituted.iter().filter(|(at, _)| is_concerned(at)).map(|(_, value)| *value).collect();
+    let Finding { message, label, help, notes, secondary, .. } = &mut finding;
+    let related = secondary.iter_mut().map(|(_, label)| label);
+    for text in [message].into_iter().chain(label).chain(help).chain(notes).chain(related) {
+        for value in &values {
+            *text = mask_value(&text.replace(&format!("{value:?}"), MASK), value);
+        }
+        *text = text.chars().map(sanitise_char).collect();
+    }
+    finding
+}
+
+/// Masks `value` where it is not part of a longer word.
+fn mask_value(text: &str, value: &str) -> String {
+    let (mut masked, mut copied) = (String::new(), 0);
+    for (start, found) in text.match_indices(value) {
+        let end = start + found.len();
+        if !text[..start].ends_with(char::is_alphanumeric) && !text[end..].starts_with(char::is_alphanumeric)
+        {
+            masked.extend([&text[copied..start], MASK]);
+            copied = end;
+        }
+    }
+    masked + &text[copied..]
 }
 
 /// Collects the positions of the secret values in `node`, which is the value of `key`.

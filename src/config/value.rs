@@ -17,6 +17,11 @@ use super::{
 /// Maximum duration: a year. Longer values are mistakes.
 pub(super) const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
+/// Maximum of sizes that have no other limit.
+pub(super) const MAX_SIZE: u64 = 1 << 50;
+/// Note for a boolean that its author may never have written.
+pub(super) const CONVERTED_SWITCH: &str = "Helm and other YAML 1.1 tools turn an unquoted `off`, `on`, `no` or `yes` into a boolean; quote the word there";
+
 fn expected(node: &Node, what: &str, example: &str) -> Finding {
     error(codes::WRONG_TYPE, node.span, format!("expected {what}, found {}", node.type_name()))
         .label(format!("not {what}"))
@@ -63,6 +68,9 @@ pub(super) fn text_scalar<'n>(
         Some((host, port)) if port.parse::<u16>().is_ok() && scalar.text.parse::<u16>().is_ok() => {
             finding.help(format!("write `{host}:{}`", scalar.text))
         }
+        _ if matches!(scalar.kind, Kind::Bool(_)) => {
+            finding.help(format!("quote it: \"{}\"", scalar.text)).note(CONVERTED_SWITCH)
+        }
         _ => finding.help(format!("quote it: \"{}\"", scalar.text)),
     }
     .fail(report)
@@ -87,6 +95,13 @@ pub(super) fn number<N: TryFrom<u32>>(
         return N::try_from(value).ok();
     }
     let value = shown(scalar);
+    let whole = whole_number(scalar).and_then(|whole| u32::try_from(whole).ok());
+    if let Some(whole) = whole.filter(|whole| range.contains(whole) && !scalar.secret) {
+        return error(codes::OUT_OF_RANGE, node.span, format!("{value} is not written as a whole number"))
+            .label("expected only digits")
+            .help(format!("write `{whole}`; in a Helm template, add `| int`"))
+            .fail(report);
+    }
     let message = if range.start() == range.end() {
         format!("{value} is not supported; the only value is {}", range.start())
     } else {
@@ -122,6 +137,10 @@ pub(super) fn word<T: Clone>(
     let names: Vec<&str> = words.iter().map(|(name, _)| *name).collect();
     let choice = format!("one of: {}", names.join(", "));
     let example = names.first().copied().unwrap_or_default();
+    if let Some(&Scalar { kind: Kind::Bool(is_on), .. }) = node.scalar() {
+        let finding = expected(node, "a word", example).help(choice.clone());
+        return finding.suggest(word_for_switch(is_on, &names)).note(CONVERTED_SWITCH).fail(report);
+    }
     let scalar = text_scalar(node, "a word", example, report)?;
     if let Some((_, value)) = words.iter().find(|(name, _)| *name == scalar.text) {
         return Some(value.clone());
@@ -135,9 +154,18 @@ pub(super) fn word<T: Clone>(
     }
     error(codes::UNKNOWN_WORD, node.span, format!("{} is not an allowed value", shown(scalar)))
         .label("unknown")
-        .suggest(closest(&scalar.text, names.iter().chain(reserved).copied(), &[]))
+        .suggest(match &*scalar.text.to_ascii_lowercase() {
+            "off" | "no" | "false" | "none" | "disabled" => word_for_switch(false, &names),
+            _ => closest(&scalar.text, names.iter().chain(reserved).copied(), &[]),
+        })
         .note(choice)
         .fail(report)
+}
+
+/// Returns the one of `names` that means on or off.
+fn word_for_switch<'w>(is_on: bool, names: &[&'w str]) -> Option<&'w str> {
+    let meanings: &[&str] = if is_on { &["on", "enabled"] } else { &["off", "none", "disabled", "never"] };
+    names.iter().copied().find(|name| meanings.contains(name))
 }
 
 /// Returns the word for `value`.
@@ -215,31 +243,30 @@ pub(super) fn show_duration(value: Duration) -> String {
 }
 
 /// Reads a number of bytes within `range`.
-pub(super) fn size(node: &Node, range: RangeInclusive<u32>, report: &mut Report) -> Option<u32> {
+pub(super) fn size(node: &Node, range: RangeInclusive<u64>, report: &mut Report) -> Option<u64> {
     let scalar = scalar(node, "a size", "64KiB", report)?;
     match kind(scalar) {
         Kind::Unsigned(_) | Kind::Number(_) => {
             let finding = error(codes::BAD_QUANTITY, node.span, format!("{} has no unit", shown(scalar)));
-            let suggestion = (!scalar.secret).then(|| format!("{}B", scalar.text));
+            let bytes = whole_number(scalar).filter(|_| !scalar.secret);
+            let suggestion = bytes.map(|bytes| format!("{bytes}B"));
             return finding.label("a size needs a unit").suggest(suggestion.as_deref()).fail(report);
         }
         Kind::Bool(_) | Kind::Null | Kind::Text => {}
     }
     let digits = scalar.text.bytes().take_while(u8::is_ascii_digit).count();
     let unit = scalar.text[digits..].trim().to_ascii_lowercase();
-    let unit_known = matches!(&*unit, "b" | "kb" | "kib" | "mb" | "mib" | "gb" | "gib");
+    let unit_known = matches!(&*unit, "b" | "kb" | "kib" | "mb" | "mib" | "gb" | "gib" | "tb" | "tib");
     let bytes = (digits > 0 && unit_known).then(|| ByteSize::from_str(scalar.text.trim()).ok()).flatten();
     let Some(bytes) = bytes else {
         let finding = error(codes::BAD_QUANTITY, node.span, format!("{} is not a size", shown(scalar)))
-            .label("expected a whole number with the unit B, KB, KiB, MB or MiB")
+            .label("expected a whole number with the unit B, KB, KiB, MB, MiB, GB or GiB")
             .help("for example `60KiB`");
-        // Ambiguous: some programs mean 1000, others 1024.
-        let suggestion = (digits > 0 && matches!(&*unit, "k" | "m" | "g") && !scalar.secret)
-            .then(|| format!("{}{}iB", &scalar.text[..digits], unit.to_ascii_uppercase()));
+        let suggestion = respell_size(&scalar.text).filter(|_| !scalar.secret);
         return finding.suggest(suggestion.as_deref()).fail(report);
     };
-    match u32::try_from(bytes.as_u64()) {
-        Ok(value) if range.contains(&value) => Some(value),
+    match bytes.as_u64() {
+        value if range.contains(&value) => Some(value),
         _ => {
             let message =
                 format!("must be from {} to {}", show_size(*range.start()), show_size(*range.end()));
@@ -248,10 +275,35 @@ pub(super) fn size(node: &Node, range: RangeInclusive<u32>, report: &mut Report)
     }
 }
 
+/// Spells a size as the file needs it: `10Mi` of Kubernetes, `1.5GiB`, or `10M`, by which some programs mean powers of
+/// 1000 and others of 1024.
+fn respell_size(text: &str) -> Option<String> {
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.')?);
+    let unit = unit.trim().to_ascii_uppercase();
+    let letter = unit.trim_end_matches('B').trim_end_matches('I');
+    if !["K", "M", "G", "T"].contains(&letter) {
+        return None;
+    }
+    if number.parse::<u64>().is_ok() {
+        return Some(format!("{number}{letter}iB"));
+    }
+    let unit = if unit == format!("{letter}B") { unit.clone() } else { format!("{letter}iB") };
+    Some(show_size(ByteSize::from_str(&format!("{number}{unit}")).ok()?.as_u64()))
+}
+
+/// Returns a whole number, also if it is written as `1e+06`, as Helm does.
+fn whole_number(scalar: &Scalar) -> Option<u64> {
+    match kind(scalar) {
+        Kind::Unsigned(number) => Some(number),
+        Kind::Number(number) => (number >= 0.0 && number.fract() == 0.0).then_some(number as u64),
+        Kind::Null | Kind::Bool(_) | Kind::Text => None,
+    }
+}
+
 /// Formats a size exactly, as in the file.
-pub(super) fn show_size(bytes: u32) -> String {
-    const KIB: u32 = 1024;
-    const MIB: u32 = 1024 * 1024;
+pub(super) fn show_size(bytes: u64) -> String {
+    const KIB: u64 = 1024;
+    const MIB: u64 = 1024 * 1024;
     match bytes {
         0 => "0B".to_owned(),
         _ if bytes.is_multiple_of(MIB) => format!("{}MiB", bytes / MIB),

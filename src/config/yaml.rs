@@ -11,7 +11,7 @@ use super::{
     diagnostic::shorten,
     report::{Finding, Report, error},
     span::Span,
-    surrogates,
+    surrogates, syntax_help,
     tree::{Content, Entry, Kind, Node, Scalar},
 };
 
@@ -33,9 +33,15 @@ pub(super) fn read(text: &str, report: &mut Report) -> Option<Node> {
     };
     let deserializer = serde_yaml::Deserializer::from_str(text);
     if let Err(cause) = Resolve(&mut root).deserialize(deserializer) {
-        let at = cause.location().map_or(0, |location| location.index().min(text.len()));
-        let finding = error(codes::SYNTAX, Span::new(at, at + 1), format!("ambiguous YAML: {cause}"));
-        return finding.help("quote the values near this position").fail(report);
+        let info = cause.to_string();
+        // The error about a control character has no position.
+        let control = text.find(|c: char| c.is_control() && !matches!(c, '\t' | '\r' | '\n' | '\u{85}'));
+        let at = control.filter(|_| info.contains("control characters"));
+        let at =
+            at.unwrap_or_else(|| cause.location().map_or(0, |location| location.index().min(text.len())));
+        let finding = error(codes::SYNTAX, Span::new(at, at + 1), format!("ambiguous YAML: {info}"));
+        let help = syntax_help::for_error(text, at, &info).unwrap_or("quote the values near this position");
+        return finding.help(help).fail(report);
     }
     if let Cow::Owned(_) = text {
         surrogates::restore_pairs(&mut root);
@@ -133,12 +139,9 @@ impl<'t> Builder<'t> {
         let at = self.offset(marker.index());
         let next = self.text.get(at..).and_then(|rest| rest.chars().next()).map_or(at, |c| at + c.len_utf8());
         let finding = error(codes::SYNTAX, Span::new(at, next), format!("not valid YAML: {info}"));
-        let line_start = self.text.get(..at).and_then(|before| before.rfind('\n')).map_or(0, |at| at + 1);
-        let line = self.text.get(line_start..).and_then(|rest| rest.lines().next()).unwrap_or_default();
-        Box::new(if line.contains("${") {
-            finding.help("quote \"${env:NAME}\" inside of `{ }` and `[ ]`")
-        } else {
-            finding
+        Box::new(match syntax_help::for_error(self.text, at, info) {
+            Some(help) => finding.help(help),
+            None => finding,
         })
     }
 
@@ -171,11 +174,13 @@ impl<'t> Builder<'t> {
             | Event::MappingStart(anchor, _)
                 if anchor != 0 =>
             {
-                Err(unsupported(span, "an anchor"))
+                Err(Box::new(unsupported(span, "an anchor").note("quote a value that starts with `&`")))
             }
             Event::Scalar(_, _, _, Some(_))
             | Event::SequenceStart(_, Some(_))
-            | Event::MappingStart(_, Some(_)) => Err(unsupported(span, "a tag")),
+            | Event::MappingStart(_, Some(_)) => {
+                Err(Box::new(unsupported(span, "a tag").note("quote a value that starts with `!`")))
+            }
             Event::Alias(_) => Err(unsupported(span, "an alias")),
             Event::Scalar(text, style, _, _) => {
                 // A copy, because the parser reserves much more memory than a short text needs.
@@ -217,7 +222,11 @@ impl<'t> Builder<'t> {
                     });
                 }
                 Event::Scalar(text, _, 0, None) => String::from(&*text),
-                _ => return Err(unsupported(key_span, "a key that is not plain text")),
+                _ => {
+                    let finding = unsupported(key_span, "a key that is not plain text");
+                    let help = syntax_help::for_error(self.text, key_span.start, "");
+                    return Err(Box::new(finding.help(help.unwrap_or("write the value out"))));
+                }
             };
             if key == "<<" {
                 return Err(unsupported(key_span, "a merge key"));

@@ -82,7 +82,7 @@ pub struct OverloadParams {
     /// Disabled: nothing is measured and no action taken.
     pub enabled: bool,
     /// Memory limit of the process in bytes; `None` uses the limit of its cgroup, if there is one.
-    pub max_memory: Option<u32>,
+    pub max_memory: Option<u64>,
     /// Maximum tolerated scheduling delay of a worker.
     pub max_lag: Duration,
     /// Threshold of each action in percent of a resource, by [`Action`].

@@ -32,6 +32,8 @@ mod change_preview;
 #[cfg(test)]
 mod change_votes;
 #[cfg(test)]
+mod check;
+#[cfg(test)]
 mod compatibility;
 #[cfg(test)]
 mod conditions;

@@ -74,7 +74,7 @@ impl Setup {
         Self { app, key, folder }
     }
 
-    fn config(&self, rules: Vec<Value>) -> Value {
+    fn config(&self, rules: &[Value]) -> Value {
         let issuer = json!({
             "issuer": ISSUER,
             "jwks_file": self.folder.0.join("jwks.json"),
@@ -91,12 +91,12 @@ impl Setup {
     /// Starts a sidecar that allows everything but `denied`.
     async fn denying(&self, denied: impl Iterator<Item = Value>) -> Sidecar {
         let rules = denied.map(|part| rule("deny", part)).chain([rule("allow", json!({}))]);
-        Sidecar::start(self.config(rules.collect())).await
+        Sidecar::start(self.config(&rules.collect::<Vec<_>>())).await
     }
 
     fn passes_strict_check(&self, rule: Value) -> bool {
         let file = self.folder.0.join("outrigger.yaml");
-        let config = with(self.config(vec![rule]), json!({ "version": 1, "mtls": { "mode": "disabled" } }));
+        let config = with(self.config(&[rule]), json!({ "version": 1, "mtls": { "mode": "disabled" } }));
         fs::write(&file, config.to_string()).expect("the directory is writable");
         let file = file.display().to_string();
         assert!(run(&["check", &file]).status.success(), "{config} must load");
@@ -192,7 +192,7 @@ async fn a_rule_allows_only_what_the_application_gets_as_it_is_written() {
     let is_literal = |name: &Value| name != "host" && name != "x-request-timeout-ms";
     cases.retain(|case| is_literal(&case.condition["name"]));
     let rules = cases.iter().map(|case| rule("allow", case.permissions()));
-    let sidecar = Sidecar::start(setup.config(rules.collect())).await;
+    let sidecar = Sidecar::start(setup.config(&rules.collect::<Vec<_>>())).await;
     for Case { path, condition, spellings } in &cases {
         let (name, value) = spellings[0].split_once(": ").expect("a field");
         for fields in spellings {
@@ -238,8 +238,10 @@ async fn a_rule_denies_each_spelling_of_a_path_a_method_and_a_claim() {
     ];
     let denying = setup.denying(table.iter().map(|(part, ..)| part.clone())).await;
     let allowed = table.iter().filter(|(part, ..)| !part.to_string().contains("{36}"));
-    let allowing =
-        Sidecar::start(setup.config(allowed.map(|(part, ..)| rule("allow", part.clone())).collect())).await;
+    let allowing = Sidecar::start(
+        setup.config(&allowed.map(|(part, ..)| rule("allow", part.clone())).collect::<Vec<_>>()),
+    )
+    .await;
     for (part, start, fields) in &table {
         for sidecar in [&denying, &allowing] {
             let mut client = Client::connect(sidecar.inbound()).await;

@@ -11,14 +11,13 @@ use super::AppBackend;
 use outrigger_admin::{MinuteCounts, ReportFuture, SharedBackend, SidecarsQuery, VoteResult};
 use outrigger_api::shared::{
     DryRunReport, IntentionList, ListedEntry, PolicyList, RateLimitList, RouteItem, RouteItemAction,
-    RouteList, RouteTarget, SidecarList, StepProgress,
+    RouteList, SidecarList, StepProgress,
 };
 use outrigger_changes::{
     leader::health,
     shared::{self, Voter},
 };
-use outrigger_config::{self as config, Record, RecordKind, Style};
-use outrigger_policy::route::Target;
+use outrigger_config::{self as config, Config, Record, RecordKind, Style};
 use outrigger_snapshot::RouteAction;
 use outrigger_status::authz_dry_run::{RequestEvaluator, parse_dry_run};
 use outrigger_types::{Secret, UnknownNames};
@@ -35,7 +34,7 @@ impl SharedBackend for AppBackend {
                 host: row.host,
                 path: row.path,
                 conditions: row.conditions,
-                action: action(&found.action),
+                action: action(&found.action, &running.bundle, row.route),
                 timeout_seconds: found.timeout.map(|timeout| timeout.as_secs_f64()),
                 hits: found.hits.load(Relaxed),
             })
@@ -145,17 +144,15 @@ impl SharedBackend for AppBackend {
     }
 }
 
-fn action(action: &RouteAction) -> RouteItemAction {
+/// Describes the action of the route at `index` of `bundle`.
+fn action(action: &RouteAction, bundle: &Config, index: usize) -> RouteItemAction {
     let mut item = RouteItemAction::default();
     match action {
-        RouteAction::Forward(forward) => item.forward = Some(forward.shares.iter().map(target).collect()),
+        RouteAction::Forward(forward) => {
+            item.forward = Some(config::masked_targets(bundle, index, &forward.shares));
+        }
         RouteAction::Redirect(redirect, _) => item.redirect = Some(redirect.status.as_u16()),
         RouteAction::Direct(direct, _) => item.direct_response = Some(direct.status.as_u16()),
     }
     item
-}
-
-fn target(share: &Target) -> RouteTarget {
-    let subset = share.subset.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-    RouteTarget { service: share.service.to_string(), weight: share.weight, subset }
 }

@@ -119,6 +119,13 @@ pub(crate) fn read(root: &Fields<'_>, report: &mut Report) -> Mtls {
         }
         MtlsMode::Strict => {}
     }
+    let means_disabled =
+        |mode: &Node| ["false", "off", "no", "none", "disable"].iter().any(|word| mode.is(word));
+    if fields.get("ca").is_none() && fields.get("mode").is_some_and(means_disabled) {
+        // The file is rejected. Findings about certificates and rules would only lead away from the cause.
+        mtls.listener.mode = MtlsMode::Disabled;
+        return mtls;
+    }
     if fields.get("ca").is_none() {
         no_certificates(node.span, "`ca` is missing in `mtls`").of_mapping().add_to(report);
     }

@@ -6,7 +6,9 @@ use http::{HeaderName, StatusCode};
 use serde_json::{Value, json};
 
 use crate::{
-    codec::{Codec, Count, DURATION, FLAG, Optional, OptionalList, OrZero, Plain, Size, WAIT, Words},
+    codec::{
+        Codec, Count, DURATION, FLAG, LARGE_SIZE, Optional, OptionalList, OrZero, Plain, Size, WAIT, Words,
+    },
     codes, defaults,
     fields::{AllowMissing, Fields},
     form,
@@ -125,13 +127,8 @@ fn key(node: &Node, report: &mut Report) -> Option<LimitKey> {
 }
 
 /// `max_request_size`: the maximum size of a request body; zero means no limit.
-pub(super) const MAX_REQUEST: Plain<u64> = Plain {
-    read: |node, report| value::size(node, 0..=u32::MAX, report).map(u64::from),
-    show: |max| match u32::try_from(*max).unwrap_or(u32::MAX) {
-        0 => Value::Null,
-        max => value::show_size(max).into(),
-    },
-};
+pub(super) const MAX_REQUEST: Plain<u64> =
+    Plain { read: LARGE_SIZE.read, show: |max| if *max == 0 { Value::Null } else { LARGE_SIZE.show(max) } };
 
 /// `fault`; nothing is inherited.
 pub(crate) const FAULTS: OptionalMapping<FaultParams> = OptionalMapping(&FAULT, |_| defaults::FAULT);
@@ -268,7 +265,7 @@ const THRESHOLD: Count = Count(1..=100);
 keys! {
     static OVERLOAD: OverloadParams = "overload", "max_memory: 256MiB" {
         "enabled" => enabled: FLAG,
-        "max_memory" => max_memory: OrZero(Size(0..=u32::MAX)); aliases ["memory", "max_heap_size_bytes"],
+        "max_memory" => max_memory: OrZero(LARGE_SIZE); aliases ["memory", "max_heap_size_bytes"],
         "max_lag" => max_lag: WAIT,
         "stop_keep_alive" in all.thresholds[Action::StopKeepAlive as usize]: THRESHOLD;
             aliases ["disable_http_keepalive"],
