@@ -28,6 +28,7 @@ use super::{
     Lane, RpcTarget, VerifiedNodes,
     error::RpcFailure,
     operator_signature::sign_call,
+    verified_nodes::NodeIdentityError,
     wire::{
         self, Activity, CLUSTER, CountingStream, DEADLINE, FROM, HELLO, IncomingBody, MAX_REJECTION_TEXT,
         OPERATOR, TO, Traffic,
@@ -379,14 +380,16 @@ async fn establish(
         None => (plain, wire::MAX_CONNECTION_AGE),
         Some(tls) => {
             let connected = tls::connect_any_member(plain, tls, Alpn::Http2, limit).await;
-            let (stream, facts) =
-                connected.map_err(|error| RpcFailure::Unreachable(format!("TLS: {error}")))?;
+            let (stream, facts) = connected.map_err(|error| RpcFailure::of_handshake(&error))?;
             if let Some(verified) = &identity.verified
                 && let Err(error) = verified.check_identity(to.node, &facts.id)
             {
                 verified
                     .log_rejection("RPC call not sent: the peer has not proved its node identity", &error);
-                return Err(RpcFailure::Unreachable(error.to_string()));
+                return Err(match error {
+                    NodeIdentityError::Unknown(_) => RpcFailure::Unverified(error.to_string()),
+                    NodeIdentityError::WrongService { .. } => RpcFailure::Unreachable(error.to_string()),
+                });
             }
             let left = facts.not_after.duration_since(clock::wall()).unwrap_or_default();
             (stream, wire::MAX_CONNECTION_AGE.min(left))
@@ -411,7 +414,8 @@ async fn establish(
         .initial_max_send_streams(1)
         .handshake(CountingStream::new(stream, Arc::clone(&shared.traffic)))
         .await;
-    let (sender, connection) = handshake.map_err(|error| RpcFailure::Unreachable(with_causes(&error)))?;
+    let (sender, connection) =
+        handshake.map_err(|error| RpcFailure::of_new_connection(&error, with_causes(&error)))?;
     let mut connection = Box::new(connection);
     let pings = connection.ping_pong();
     let conn = RpcConnection { sender, shared, epoch };
@@ -432,11 +436,13 @@ async fn confirm_peer(
     };
     // The response may have arrived just before the end. Otherwise the greeting fails now.
     drop(connection);
-    let reason =
-        ended.err().map_or_else(|| "connection closed by peer".to_owned(), |error| with_causes(&error));
+    let failure = match ended {
+        Ok(()) => RpcFailure::Unreachable("connection closed by peer".to_owned()),
+        Err(error) => RpcFailure::of_new_connection(&error, with_causes(&error)),
+    };
     Err(match hello.await {
         Err(refused @ RpcFailure::Refused { .. }) => refused,
-        Ok(()) | Err(_) => RpcFailure::Unreachable(reason),
+        Ok(()) | Err(_) => failure,
     })
 }
 
@@ -458,7 +464,10 @@ async fn send_hello(conn: RpcConnection, limit: Duration) -> Result<(), RpcFailu
             Err(read_rejection(status, response).await)
         }
         SendOutcome::NotSent => Err(RpcFailure::Unreachable("connection closed by peer".to_owned())),
-        SendOutcome::MaybeSent(reason) => Err(RpcFailure::Unreachable(reason)),
+        // HTTP/2 keeps only the text of an alert.
+        SendOutcome::MaybeSent(reason) => {
+            Err(RpcFailure::of_new_connection(&std::io::Error::other(reason.clone()), reason))
+        }
     }
 }
 

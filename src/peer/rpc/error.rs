@@ -5,6 +5,8 @@ use std::time::Duration;
 use http::StatusCode;
 
 use super::{RpcTarget, verified_nodes::is_unverified_text, wire::MAX_BODY_SIZE};
+use outrigger_identity::{TlsRefusal, certificate_refusal_by_peer};
+use outrigger_net::tls::TlsError;
 use outrigger_types::text_enum;
 
 /// A call failed.
@@ -23,6 +25,17 @@ pub enum RpcFailure {
     /// There is no connection, for this reason. Nothing was sent.
     #[error("cannot be reached: {0}")]
     Unreachable(String),
+    /// One side rejected the certificate of the other. Nothing was sent.
+    #[error("cannot be reached: {text}")]
+    Certificate {
+        /// What is wrong with the peer's certificate, or [`TlsRefusal::RefusedByPeer`] if it rejected ours.
+        reason: TlsRefusal,
+        /// Description by the TLS library.
+        text: String,
+    },
+    /// The peer has not proved its identity to this node yet. Nothing was sent.
+    #[error("cannot be reached: {0}")]
+    Unverified(String),
     /// The peer received the call and rejected it without processing it.
     #[error("rejected the call ({}): {text}", status.as_u16())]
     Refused {
@@ -44,26 +57,63 @@ pub enum RpcFailure {
 }
 
 impl RpcFailure {
+    /// Classifies a failed handshake.
+    pub(super) fn of_handshake(error: &TlsError) -> Self {
+        use TlsRefusal as R;
+        let text = format!("TLS: {error}");
+        match error.reason {
+            R::Expired
+            | R::NotYetValid
+            | R::UnknownIssuer
+            | R::Revoked
+            | R::WrongUsage
+            | R::Identity
+            | R::WrongService
+            | R::Absent
+            | R::BadCertificate => Self::Certificate { reason: error.reason, text },
+            R::RefusedByPeer => Self::of_new_connection(error, text),
+            R::Plaintext | R::Protocol | R::ServerName | R::Alpn | R::Timeout | R::Overflow | R::Closed => {
+                Self::Unreachable(text)
+            }
+        }
+    }
+
+    /// Classifies the end of a connection before its first call. If the peer rejects our certificate, its alert arrives
+    /// after the handshake.
+    pub(super) fn of_new_connection(error: &(dyn std::error::Error + 'static), text: String) -> Self {
+        match certificate_refusal_by_peer(error) {
+            Some(_) => Self::Certificate { reason: TlsRefusal::RefusedByPeer, text },
+            None => Self::Unreachable(text),
+        }
+    }
+
     /// Whether the peer certainly has not processed the call, and will not.
     pub fn is_unprocessed(&self) -> bool {
         match self {
-            Self::Unreachable(_) | Self::Refused { .. } | Self::TooLong(Part::Request) => true,
+            Self::Unreachable(_)
+            | Self::Certificate { .. }
+            | Self::Unverified(_)
+            | Self::Refused { .. }
+            | Self::TooLong(Part::Request) => true,
             Self::TimedOut(_) | Self::Aborted(_) | Self::TooLong(Part::Response) => false,
         }
     }
 
-    /// Whether one side rejected the other's certificate. If the peer rejects ours, its alert arrives after the
-    /// handshake.
+    /// Whether one side rejected the other's certificate.
     pub fn is_certificate_rejected(&self) -> bool {
-        matches!(self, Self::Unreachable(reason) if reason.starts_with("TLS: ") || reason.contains("received fatal alert"))
+        matches!(self, Self::Certificate { .. })
     }
 
     /// Whether the nodes have not yet proved their identities to each other, which takes up to a second.
     pub fn is_unverified(&self) -> bool {
         match self {
-            Self::Unreachable(reason) => is_unverified_text(reason),
+            Self::Unverified(_) => true,
             Self::Refused { status, text } => *status == StatusCode::FORBIDDEN && is_unverified_text(text),
-            Self::TimedOut(_) | Self::Aborted(_) | Self::TooLong(_) => false,
+            Self::Unreachable(_)
+            | Self::Certificate { .. }
+            | Self::TimedOut(_)
+            | Self::Aborted(_)
+            | Self::TooLong(_) => false,
         }
     }
 }

@@ -47,7 +47,7 @@ pub enum Lane {
     Heartbeat,
     /// Log entries, reads and writes.
     Log,
-    /// Snapshots and other large data.
+    /// Snapshots, other large data, and idempotency records.
     Bulk,
 }
 

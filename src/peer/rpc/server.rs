@@ -38,8 +38,8 @@ use outrigger_rt::{DrainWatch, Phase, clock};
 use outrigger_telemetry::truncate_str;
 use outrigger_types::SpiffeId;
 
-/// Maximum number of authenticated connections: three from each of 85 peers.
-const MAX_CONNECTIONS: usize = 256;
+/// Maximum number of authenticated connections: two from each client in a mesh of 2000, which all may ask one leader.
+const MAX_CONNECTIONS: usize = 4096;
 /// Maximum number of additional connections that are not authenticated yet, so that unknown clients cannot use up the
 /// connections for peers.
 const MAX_UNAUTHENTICATED: usize = 64;

@@ -388,7 +388,7 @@ async fn untrusted_and_plaintext_peers_cannot_exchange_calls() {
     let node = TestNode::start(7, Some(world.ours("api"))).await;
     for untrusted in [world.of_another_domain("web"), world.of_another_root("web")] {
         let error = echo(&caller(3, Some(&untrusted)), &node.target(), Lane::Log).await.unwrap_err();
-        assert!(matches!(error.failure, RpcFailure::Unreachable(_)), "{error}");
+        assert!(error.failure.is_certificate_rejected() && error.failure.is_unprocessed(), "{error}");
     }
     let plain = echo(&caller(3, None), &node.target(), Lane::Log).await.unwrap_err();
     assert!(matches!(plain.failure, RpcFailure::Unreachable(_)), "{plain}");
@@ -396,8 +396,36 @@ async fn untrusted_and_plaintext_peers_cannot_exchange_calls() {
     // An unknown server does not receive a call either.
     let untrusted = TestNode::start(8, Some(world.of_another_root("api"))).await;
     let error = echo(&caller(3, Some(&world.ours("web"))), &untrusted.target(), Lane::Log).await.unwrap_err();
-    assert!(matches!(error.failure, RpcFailure::Unreachable(_)), "{error}");
+    assert!(error.failure.is_certificate_rejected() && error.failure.is_unprocessed(), "{error}");
     assert_eq!(untrusted.answers.calls.load(Relaxed), 0);
+}
+
+#[tokio::test]
+async fn a_handshake_that_breaks_off_is_no_rejected_certificate() {
+    let caller = caller(3, Some(&Authorities::new().ours("web")));
+    // A reset, an end, a server without TLS, and the alert `internal_error`.
+    let replies: [Option<&[u8]>; 4] =
+        [None, Some(b""), Some(b"HTTP/1.1 400 Bad Request\r\n\r\n"), Some(&[21, 3, 3, 0, 2, 2, 80])];
+    for (node, reply) in (7..).zip(replies) {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let to = target(node, listener.local_addr().unwrap());
+        let serve = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            // Closing with unread bytes sends a reset.
+            stream.read_exact(&mut [0]).await.unwrap();
+            if let Some(reply) = reply {
+                stream.write_all(reply).await.unwrap();
+                stream.shutdown().await.unwrap();
+                let _ = stream.read_to_end(&mut Vec::new()).await;
+            }
+        };
+        let (result, ()) = tokio::join!(echo(&caller, &to, Lane::Log), serve);
+        let failure = result.unwrap_err().failure;
+        assert!(
+            matches!(failure, RpcFailure::Unreachable(_)) && !failure.is_certificate_rejected(),
+            "{failure}"
+        );
+    }
 }
 
 #[tokio::test]

@@ -220,7 +220,9 @@ impl Link {
         match response {
             Ok(response) => protocol::read(&response).ok_or_else(|| failed("unexpected response")),
             Err(error) => Err(match &error.failure {
-                RpcFailure::Unreachable(_) => RPCError::Unreachable(Unreachable::new(&error)),
+                RpcFailure::Unreachable(_) | RpcFailure::Certificate { .. } | RpcFailure::Unverified(_) => {
+                    RPCError::Unreachable(Unreachable::new(&error))
+                }
                 RpcFailure::TimedOut(timeout) => {
                     let (id, target) = (self.links.network.own_id, self.target);
                     RPCError::Timeout(Timeout { action, id, target, timeout: *timeout })
