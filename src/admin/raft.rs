@@ -85,7 +85,8 @@ fn parse_command(verb: Verb, body: &[u8]) -> Result<OperatorCommand, Problem> {
 
 fn to_problem(error: &MembershipError) -> Problem {
     let status = match error {
-        MembershipError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        // Earlier steps were executed, and the failed one may be in the log.
+        MembershipError::Failed(_) => StatusCode::GATEWAY_TIMEOUT,
         error if error.is_unknown() => StatusCode::NOT_FOUND,
         _ => StatusCode::CONFLICT,
     };

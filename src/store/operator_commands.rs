@@ -52,7 +52,7 @@ impl EmbeddedStore {
     /// Executes `command` on the leader. Without a response, the command may still be executed; it can be repeated.
     ///
     /// # Errors
-    /// If there is no leader, or it does not respond. The inner error is the reason why the leader rejects the command.
+    /// [`StoreError::TimedOut`] if there is no leader, or it does not respond. The inner error is the reason why the leader rejects the command.
     pub async fn run_command(
         &self,
         command: OperatorCommand,
@@ -85,7 +85,12 @@ impl EmbeddedStore {
                 sleep(LEADER_RETRY_DELAY).await;
             }
         };
-        timeout(COMMAND_TIMEOUT, Box::pin(attempts)).await.unwrap_or(Err(StoreError::NoQuorum))
+        // A leader that has lost its quorum without noticing may have a step in its log, and commit it when that returns.
+        let unanswered = match request {
+            OperatorRequest::Members => StoreError::NoQuorum,
+            OperatorRequest::Order(_) => StoreError::TimedOut,
+        };
+        timeout(COMMAND_TIMEOUT, Box::pin(attempts)).await.unwrap_or(Err(unanswered))
     }
 
     /// Handles a request if this node is the leader.

@@ -1,6 +1,8 @@
 //! `outrigger raft members`, `add`, `remove` and `transfer-leader`: commands for the leader of the store, sent through
 //! any sidecar.
 
+use std::time::Duration;
+
 use super::cell;
 use outrigger_api::{
     Document as _, Received,
@@ -12,6 +14,9 @@ use outrigger_console::{
     exit,
     failure::Failure,
 };
+
+/// How long a sidecar waits for the leader. Whoever gives up earlier does not learn that the result is unknown.
+const LEADER_TIME: Duration = Duration::from_secs(10);
 
 /// Add a replica on a server now: the server becomes a standby, and is promoted when the store lacks a voter
 #[derive(clap::Args, Debug)]
@@ -58,7 +63,8 @@ pub(super) fn remove(args: &RemoveArgs) -> Result<(), Failure> {
 /// Sends a command about `node` to the leader, and prints the steps that it took.
 pub(super) fn send_command(args: &QueryArgs, command: &str, node: Option<&str>) -> Result<(), Failure> {
     let body = NodeBody { node: node.map(str::to_owned) }.to_json();
-    let response: Received<StoreOrder> = args.admin.send("POST", &format!("/v1/raft/{command}"), body)?;
+    let admin = args.admin.with_extra_timeout(LEADER_TIME);
+    let response: Received<StoreOrder> = admin.send("POST", &format!("/v1/raft/{command}"), body)?;
     args.output.print(&response, |response| response.steps.iter().map(|step| cell(step) + "\n").collect());
     Ok(())
 }
