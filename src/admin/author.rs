@@ -12,14 +12,14 @@ use http::Request;
 use super::{caller::Caller, context::Context, guard};
 use outrigger_store::Store;
 
-/// Returns the store. For a change, it records the client as the author.
+/// Returns the store with the permissions of the client. For a change, it records the client as the author.
 pub(super) async fn store_for<B>(context: &Context, caller: &Caller, request: &Request<B>) -> Option<Store> {
     let store = context.backend.store()?;
-    if !guard::is_change(request.method()) {
-        return Some(store);
-    }
-    let identity = author(caller, context.auth.requires_token()).await;
-    let store = store.on_behalf_of(&identity);
+    let store = if guard::is_change(request.method()) {
+        store.on_behalf_of(&author(caller, context.auth.requires_token()).await)
+    } else {
+        store.on_behalf_of("reader")
+    };
     Some(match context.auth.operator_token(request.headers()) {
         Some(token) => store.with_token(token),
         None => store,

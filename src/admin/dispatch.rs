@@ -100,7 +100,9 @@ async fn route(
             raft::execute(store, *verb, &read_body(request).await?).await
         }
         Handler::Snapshot => {
-            raft::snapshot(backend.store(), parse_only_flag(request.uri().query(), "stale")?).await
+            context.auth.require_operator(request.headers())?;
+            let store = author::store_for(context, caller, &request).await;
+            raft::snapshot(store, parse_only_flag(request.uri().query(), "stale")?).await
         }
         Handler::Reload => reload(backend, request).await,
         Handler::Renew => renew(backend, request).await,

@@ -64,7 +64,7 @@ impl TokenAuthenticator {
         if self.operator.is_none() || self.operator_token(headers).is_some() {
             return Ok(());
         }
-        let detail = "changes to the whole mesh require the operator's token (`admin.operator_token`)";
+        let detail = "changes to the whole mesh, and its snapshots, require the operator's token (`admin.operator_token`)";
         Err(Problem::new(StatusCode::FORBIDDEN, detail))
     }
 

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use outrigger_identity::ca::{Authority, COPY_KEY, CaError, NextCopy, Version};
 use outrigger_rt::clock;
-use outrigger_store::{Level, Readable as _, Store, StoreError, Transactional as _};
+use outrigger_store::{AUTHORITY_AUTHOR, Level, Readable as _, Store, StoreError, Transactional as _};
 use outrigger_store_core::{
     command::{Lifetime, MAX_VALUE, Transaction},
     key::{Key, Revision},
@@ -75,7 +75,7 @@ impl AuthorityBackup {
     pub(super) fn new(authority: Arc<Authority>, store: &Store, metrics: CaCopyMetrics) -> Option<Self> {
         Some(Self {
             authority,
-            store: store.on_behalf_of("authority"),
+            store: store.on_behalf_of(AUTHORITY_AUTHOR),
             metrics,
             key: Key::new(COPY_KEY).ok()?,
             last_synced: clock::now(),

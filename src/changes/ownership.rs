@@ -2,7 +2,10 @@
 
 use crate::{
     core::rollout::Rollout,
-    http::{canary::ROLLOUTS, state::BUNDLE_KEY},
+    http::{
+        canary::ROLLOUTS,
+        state::{APPLIED_PREFIX, BUNDLE_KEY},
+    },
 };
 use outrigger_config::{Record, RecordKind, is_name};
 use outrigger_store::{EntryScope, OwnershipRules, Subject};
@@ -12,7 +15,8 @@ pub const OWNERSHIP_RULES: OwnershipRules = OwnershipRules {
     prefixes: HISTORY_PREFIXES.split_at(HISTORY_PREFIXES.len() - 1).0,
     history_prefixes: &HISTORY_PREFIXES,
     classify: scope_of,
-    nested_writes: rollout_changes,
+    nested_writes,
+    successor,
 };
 
 /// Key prefixes of entries with a long history. The last one is for notes about changes, which every sidecar may write.
@@ -25,6 +29,23 @@ const HISTORY_PREFIXES: [&str; 7] = [
     ROLLOUTS,
     BUNDLE_KEY,
 ];
+
+/// Opens the keys below `outrigger/` that `apply` writes.
+fn nested_writes(key: &str, value: &[u8]) -> Option<Vec<(String, Option<Vec<u8>>)>> {
+    if key == BUNDLE_KEY {
+        return Some(Vec::new());
+    }
+    if key.starts_with(APPLIED_PREFIX) {
+        // The next apply of this owner may delete the entries in its list. An invalid list counts as empty.
+        let listed: Vec<String> = serde_json::from_slice(value).unwrap_or_default();
+        return Some(listed.into_iter().map(|key| (key, None)).collect());
+    }
+    rollout_changes(key, value)
+}
+
+fn successor(key: &str, value: &[u8]) -> Option<String> {
+    Record::from_key(key, bytes::Bytes::copy_from_slice(value))?.field("to")
+}
 
 /// Returns the entries that a rollout would change.
 fn rollout_changes(key: &str, value: &[u8]) -> Option<Vec<(String, Option<Vec<u8>>)>> {
@@ -60,6 +81,20 @@ mod tests {
             ["intentions/", "routes/", "policies/", "ratelimits/", "canaries/", "rollouts/"]
         );
         assert!(OWNERSHIP_RULES.history_prefixes.contains(&BUNDLE_KEY));
+    }
+
+    #[test]
+    fn all_shared_entries_have_the_quota_of_the_mesh() {
+        assert_eq!(OWNERSHIP_RULES.prefixes, outrigger_store_core::area::SHARED_PREFIXES);
+    }
+
+    #[test]
+    fn the_list_of_an_owner_needs_the_permission_for_its_entries_and_other_own_keys_stay_closed() {
+        let listed = nested_writes("outrigger/applied/team", br#"["routes/pay"]"#);
+        assert_eq!(listed, Some(vec![("routes/pay".to_owned(), None)]));
+        assert_eq!(nested_writes(BUNDLE_KEY, b"{}"), Some(Vec::new()));
+        assert_eq!(nested_writes(crate::NUMBERS_KEY, b"{}"), None);
+        assert_eq!(successor("canaries/pay", br#"{"to": "pay-v2"}"#).as_deref(), Some("pay-v2"));
     }
 
     #[test]

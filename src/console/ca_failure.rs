@@ -50,9 +50,10 @@ fn classify(error: &CaError) -> (u8, Option<&'static str>) {
             "use the machine that runs the CA now, or move the CA here: rename the directory and run \
              `outrigger ca restore`",
         ),
-        CaError::OtherAuthority(_) => {
-            (exit::CONFLICT, "if the other CA is permanently lost, run `outrigger kv rm outrigger/authority`")
-        }
+        CaError::OtherAuthority(_) => (
+            exit::CONFLICT,
+            "if the other CA is permanently lost, run `outrigger kv rm outrigger/authority` with the operator token",
+        ),
         CaError::OldRootInUse(_) => (
             exit::CONFLICT,
             "reissue these certificates, wait until they expire, or use --force: they are then rejected",

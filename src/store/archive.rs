@@ -14,6 +14,7 @@ use super::{
     files, format_id,
     protocol::StoreReply,
     raft::LogPosition,
+    records::{RecordAccess, Requester},
     recover::{read_replica, start_next_epoch},
 };
 use outrigger_identity::ca::make_directory;
@@ -132,7 +133,7 @@ impl Archive {
 
 impl EmbeddedStore {
     /// Returns a snapshot file from the replica of this node: with [`Level::Eventual`] of its current state, otherwise
-    /// including all earlier writes.
+    /// including all earlier writes. Only that of the operator has the idempotency records of other services.
     ///
     /// # Errors
     /// If there is no quorum, or this node has no replica.
@@ -150,9 +151,24 @@ impl EmbeddedStore {
             node.wait_for_revision(revision, CATCH_UP_TIMEOUT).await.or_else(StoreReply::result)?;
         }
         let (cluster, taken_ms) = (cluster.as_ref().to_owned(), clock::wall_ms());
-        let archived = node
-            .with_state_copy(move |kv, last| encode(&ArchiveHeader { cluster, store, last, taken_ms }, kv))
-            .await;
+        let (reader, successor) = (self.requester(), self.inner.owners.ownership.successor);
+        let archive = move |kv: &Kv, last| {
+            let header = ArchiveHeader { cluster, store, last, taken_ms };
+            if reader == Requester::Operator {
+                return encode(&header, kv);
+            }
+            let access = RecordAccess::new(kv, successor, &reader);
+            let visible = kv.clone().without_records(|key, entry| access.may_see(key, entry));
+            if visible.len() < kv.len() {
+                let records = kv.len() - visible.len();
+                tracing::warn!(
+                    records,
+                    "snapshot without the operator token lacks idempotency records of other services"
+                );
+            }
+            encode(&header, &visible)
+        };
+        let archived = node.with_state_copy(archive).await;
         let archived = archived.map_err(|error| StoreError::Failed(error.to_string()))?;
         archived.ok_or_else(|| StoreError::Failed("this server has no log yet".to_owned()))
     }

@@ -1,15 +1,15 @@
 //! Tracks the age of the state on this node. The node regularly asks the leader for the committed index, and records
 //! when it had all entries up to there. A read that permits this age then needs no request. Requests during a read are
-//! in embedded.rs.
+//! in embedded.rs. The responses also spread the warnings of the leader.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    EmbeddedStore, Role,
+    EmbeddedStore, Role, Warnings,
     embedded::{CALL_TIMEOUT, Destination, TimeLimit},
     millis,
     protocol::{self, FRESHNESS_METHOD, StoreReply},
@@ -26,22 +26,35 @@ const CLIENT_INTERVAL: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A committed index, and when it was current.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CommitFreshness {
     /// Everything committed before that time is at or before this log entry.
     pub(super) committed: u64,
     /// Time since a quorum last confirmed the leader, at the time of the response.
     pub(super) age_ms: u64,
+    /// Earlier releases neither send nor read this field.
+    #[serde(deserialize_with = "if_present", skip_serializing_if = "is_empty")]
+    pub(super) warnings: Warnings,
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "serde requires this signature")]
+fn if_present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Warnings, D::Error> {
+    Ok(Warnings::deserialize(deserializer).unwrap_or_default())
+}
+
+fn is_empty(warnings: &Warnings) -> bool {
+    *warnings == Warnings::default()
 }
 
 /// Handles a request to this replica. The request contains the clock of the sender.
-pub(super) fn handle(node: &Node, call: &Call) -> Result<Bytes, Refusal> {
+pub(super) fn handle(store: &EmbeddedStore, node: &Node, call: &Call) -> Result<Bytes, Refusal> {
     node.record_clock(call.from, protocol::parse_request(call)?);
     let reply = match node.age() {
         Some(age) => StoreReply::Done(CommitFreshness {
             // Everything up to this entry was committed `age` ago.
             committed: node.state().applied().log.map_or(0, |log| log.index),
             age_ms: millis(age).saturating_add(1),
+            warnings: store.warnings(),
         }),
         None => StoreReply::NoQuorum,
     };
@@ -63,7 +76,10 @@ pub(super) async fn run(store: EmbeddedStore) {
         let target = if store.replica().is_some() { Destination::Leader } else { Destination::Any };
         let limit = TimeLimit::PerServer(CALL_TIMEOUT);
         let request = Box::pin(store.send_request(target, FRESHNESS_METHOD, clock::wall_ms(), limit));
-        let Ok(StoreReply::Done(freshness)) = timeout(TIMEOUT, request).await else { continue };
+        let Ok(StoreReply::<CommitFreshness>::Done(freshness)) = timeout(TIMEOUT, request).await else {
+            continue;
+        };
+        store.last_warnings().clone_from(&freshness.warnings);
         let Some(at) = valid_at(sent_at, &freshness) else { continue };
         match store.replica() {
             Some(node) if node.wait_for_index(freshness.committed, TIMEOUT).await => {
@@ -94,10 +110,21 @@ mod tests {
 
     #[test]
     fn freshness_is_dated_from_the_request_time_minus_the_reported_age() {
-        let pulse = |age_ms| CommitFreshness { committed: 7, age_ms };
+        let pulse = |age_ms| CommitFreshness { committed: 7, age_ms, warnings: Warnings::default() };
         assert_eq!(valid_at(at(10), &pulse(2000)), Some(at(8)));
         assert_eq!(valid_at(at(1), &pulse(2000)), None);
         assert_eq!(valid_at(at(1), &pulse(u64::MAX)), None);
+    }
+
+    #[test]
+    fn warnings_pass_between_releases_without_breaking_the_response() {
+        let voters = Some(crate::VoterShortage { present: 2, expected: 3, excluded: vec!["a".to_owned()] });
+        let warned =
+            CommitFreshness { committed: 7, age_ms: 1, warnings: Warnings { quotas: Vec::new(), voters } };
+        assert_eq!(protocol::read(&protocol::write(&warned)), Some(warned.clone()));
+        assert_eq!(protocol::read(&protocol::write(&warned)), Some((7_u64, 1_u64)));
+        let plain = CommitFreshness { warnings: Warnings::default(), ..warned };
+        assert_eq!(protocol::read(&protocol::write(&(7_u64, 1_u64))), Some(plain));
     }
 
     #[test]

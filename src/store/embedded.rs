@@ -32,7 +32,8 @@ pub(super) use self::{
 use super::{
     Change, Command, CommandResult, Key, Kv, Leasable, LeaseId, Level, OpId, OperationResult, Outcome, Page,
     Peers, Progress, Quorum, Readable, Replicated, Request, Revision, Role, Scan, StoreError, StoreStatus,
-    Transaction, Transactional, Versioned, Watch, Watchable, Writable,
+    Transaction, Transactional, Versioned, Warnings, Watch, Watchable, Writable,
+    admission::Admission,
     fence::Fence,
     freshness::Freshness,
     metrics::StoreMeters,
@@ -40,10 +41,11 @@ use super::{
     owners::{Owners, WriteClient},
     protocol::{COMMAND, QUERY, Query, QueryResult, StoreReply},
     raft::Node,
+    records::{self, Requester},
 };
-use outrigger_peer::rpc::{Caller, RpcError, transfer_time};
+use outrigger_peer::rpc::{Caller, Lane, RpcError, transfer_time};
 use outrigger_rt::clock;
-use outrigger_store_core::command::author;
+use outrigger_store_core::{area::Area, command::author};
 use outrigger_types::{Mono, Secret};
 
 /// Timeout for one write or strong read, including retries. Shorter than the timeout of the admin API, which would
@@ -67,6 +69,8 @@ pub struct EmbeddedStore {
     pub(super) token: Option<Secret>,
     /// Whether the request originates from the store itself.
     pub(super) is_internal: bool,
+    /// The connection for requests to other nodes.
+    pub(super) lane: Lane,
 }
 
 /// What this node has learned about the servers from their responses.
@@ -80,6 +84,8 @@ pub(super) struct ServerHints {
     pub(super) freshness: Freshness,
     /// Why no server is reachable, if one side rejected the identity of the other.
     trust_error: Mutex<Option<RpcError>>,
+    /// The last warnings of the leader.
+    pub(super) warnings: Mutex<Warnings>,
 }
 
 impl fmt::Debug for EmbeddedStore {
@@ -108,6 +114,7 @@ pub(super) struct StoreInner {
     pub(super) quorum: Quorum,
     /// Rules for writes of entries that concern other services.
     pub(super) owners: Owners,
+    pub(super) admission: Admission,
     /// Long history of such entries. `None` on a node without a replica.
     pub(super) history: Option<Arc<HistoryStore>>,
     /// Handler for calls that do not concern the store.
@@ -118,7 +125,7 @@ pub(super) struct StoreInner {
 impl EmbeddedStore {
     pub(super) fn new(inner: StoreInner) -> Self {
         let author = Arc::clone(&inner.author);
-        Self { inner: Arc::new(inner), author, token: None, is_internal: false }
+        Self { inner: Arc::new(inner), author, token: None, is_internal: false, lane: Lane::Log }
     }
 
     /// Returns the same store with `client` as the author of changes, through this node.
@@ -134,7 +141,26 @@ impl EmbeddedStore {
 
     /// Returns the status of the store, as known to this node.
     pub fn status(&self) -> StoreStatus {
-        StoreStatus::of(&self.inner)
+        StoreStatus::of(self)
+    }
+
+    /// Returns this node, or the client for which it acts, as the sender of a request.
+    fn as_sender(&self) -> WriteClient<'_> {
+        let owners = &self.inner.owners;
+        let is_operator = self.is_internal || owners.is_operator(self.token.as_ref());
+        WriteClient { node: self.inner.own_id, caller: owners.identity.as_ref(), is_operator }
+    }
+
+    /// Returns who makes the requests of this handle.
+    pub(super) fn requester(&self) -> Requester {
+        self.inner.owners.requester(self.as_sender(), &self.author)
+    }
+
+    /// Returns the same store for requests about the key or prefix `name`. Those about idempotency records have a
+    /// connection of their own, so that however many of them wait, changes of the mesh and their watches do not.
+    fn for_key(&self, name: Option<&str>) -> Self {
+        let lane = if name.map(Area::of) == Some(Area::Records) { Lane::Bulk } else { Lane::Log };
+        Self { lane, ..self.clone() }
     }
 
     /// Returns the leaderless tier.
@@ -148,7 +174,10 @@ impl EmbeddedStore {
     /// See [`StoreError`].
     pub(super) async fn execute(&self, op: OpId, request: Request) -> Result<Outcome, StoreError> {
         let operation = crate::metrics::operation_of(&request);
-        let result = self.validate_and_commit(op, request).await;
+        let first =
+            if let Request::Transact(transaction) = &request { transaction.then.first() } else { None };
+        let store = self.for_key(first.map(crate::Operation::name));
+        let result = store.validate_and_commit(op, request).await;
         self.inner.meters.record_request(operation, &result);
         result
     }
@@ -158,7 +187,9 @@ impl EmbeddedStore {
         command.check()?;
         self.inner.quorum.refuse_request(&command.request)?;
         let transfer_time = match &command.request {
-            Request::Transact(transaction) => transfer_time(transaction.size()),
+            Request::Transact(transaction) | Request::Admitted(transaction) => {
+                transfer_time(transaction.size())
+            }
             Request::Grant { .. } | Request::KeepAlive(_) | Request::Revoke(_) | Request::Expire => {
                 Duration::ZERO
             }
@@ -173,12 +204,7 @@ impl EmbeddedStore {
         loop {
             let reply = match self.as_leader() {
                 Some(node) => {
-                    let owners = &self.inner.owners;
-                    let writer = WriteClient {
-                        caller: owners.identity.as_ref(),
-                        is_operator: self.is_internal || owners.is_operator(self.token.as_ref()),
-                    };
-                    let proposal = self.propose(node, command.clone(), writer);
+                    let proposal = self.propose(node, command.clone(), self.as_sender());
                     timeout_at(clock::instant(deadline), proposal).await.unwrap_or(StoreReply::TimedOut)
                 }
                 None => {
@@ -216,18 +242,24 @@ impl EmbeddedStore {
 
     async fn query(&self, query: Query, level: Level, wait: Duration) -> Result<QueryResult, StoreError> {
         let operation = query.operation();
-        let result = self.query_with_retries(query, level, wait).await;
+        let mut result = self.for_key(query.name()).query_with_retries(&query, level, wait).await;
+        if let (Ok(found), Requester::Client(service)) = (&mut result, self.requester())
+            && let Err(why) = records::redact(&query, found, &service)
+        {
+            result = Err(StoreError::Denied(why));
+        }
         self.inner.meters.record_request(operation, &result);
         result
     }
 
     async fn query_with_retries(
         &self,
-        query: Query,
+        query: &Query,
         level: Level,
         wait: Duration,
     ) -> Result<QueryResult, StoreError> {
-        self.inner.quorum.refuse_query(&query)?;
+        self.inner.quorum.refuse_query(query)?;
+        let reader = self.requester();
         let limit = REQUEST_TIMEOUT + wait;
         let call_limit = TimeLimit::PerServer(CALL_TIMEOUT + wait);
         let request = (query.clone(), level);
@@ -239,7 +271,7 @@ impl EmbeddedStore {
             loop {
                 let mut reply = match &self.inner.node {
                     Some(node) if node.role() != Role::Searching => {
-                        self.execute_query(node, &query, level).await
+                        self.execute_query(node, query, level, &reader).await
                     }
                     _ => self.send_request(destination, QUERY, &request, call_limit).await,
                 };
@@ -255,7 +287,7 @@ impl EmbeddedStore {
                         self.inner.node.as_ref().filter(|node| !node.is_running() && node.has_log())
                 {
                     // The disk of this node has failed, and no other server responds: use the last state in memory.
-                    reply = self.execute_query(node, &query, level).await;
+                    reply = self.execute_query(node, query, level, &reader).await;
                 }
                 match reply {
                     // Reads may be repeated.

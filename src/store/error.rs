@@ -25,8 +25,8 @@ pub enum StoreError {
     /// The client lacks the permission.
     #[error("{0}")]
     Denied(String),
-    /// The store has reached its limits.
-    #[error("the store is full: remove unused keys")]
+    /// The write would exceed a quota of the store.
+    #[error("the store is full: a quota is used up (`outrigger status` names it)")]
     Full,
     /// The requested changes are no longer in the history.
     #[error("the history of changes begins at revision {oldest}; read the current state instead")]

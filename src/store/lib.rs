@@ -3,6 +3,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
 
+mod admission;
 mod archive;
 pub mod backend;
 pub mod bodies;
@@ -33,6 +34,7 @@ mod protocol;
 pub mod quorum;
 pub mod raft;
 mod readmission;
+mod records;
 mod recover;
 mod replica_metrics;
 mod resealing;
@@ -59,7 +61,7 @@ pub use etcd::{EtcdStore, EtcdWatch};
 pub use handle::{Store, StoreWatch};
 #[cfg(any(test, feature = "test-util"))]
 pub use memory::{MemoryStore, MemoryWatch};
-pub use owners::{Concern, Concerns, EntryScope, OwnershipRules, Subject};
+pub use owners::{AUTHORITY_AUTHOR, Concern, Concerns, EntryScope, OwnershipRules, Subject};
 pub use params::{
     Backend, EtcdCertificate, EtcdLogin, EtcdParams, EtcdTls, Params, StoreKey, StoreKeys, StoreMode, Timing,
 };
@@ -69,9 +71,10 @@ pub use quorum::{
     Agreement, Consistency, Keyspace, KeyspaceLevel, Keyspaces, PeerKeyspaces, Quorum, QuorumStatus,
     StampedValue, Token, core::rules::Spec,
 };
+pub use raft::MAX_SNAPSHOT;
 pub use recover::{DiskOwner, NewEpoch, Position, RecordedMember, inspect, recover};
 pub use service::{ServiceParams, StartError, StoreService};
-pub use status::{Replica, StoreStatus};
+pub use status::{QuotaUse, Replica, StoreStatus, VoterShortage, Warnings};
 pub use traits::{
     Historical, Leasable, Level, Progress, Readable, Replicated, Reply, Role, Transactional, Watch,
     Watchable, Writable,

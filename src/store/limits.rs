@@ -1,10 +1,14 @@
-//! Checks changes of the store's limits: the new values must be valid, and all servers must support them.
+//! The checks of the leader before a write, in their order. Changes of the store's limits must be valid, and all servers
+//! must support them.
 
 use super::{
     Command, EmbeddedStore, Operation, Outcome, Peer, Request, format_id, owners::WriteClient,
     protocol::StoreReply, raft::Node,
 };
-use outrigger_store_core::kv::{LIMITS_KEY, Limits};
+use outrigger_store_core::{
+    kv::{LIMITS_KEY, Limits},
+    quota::{Priority, QUOTAS_KEY, RecordQuotas},
+};
 use outrigger_types::Feature;
 
 impl EmbeddedStore {
@@ -24,16 +28,35 @@ impl EmbeddedStore {
             }
             tracing::info!(limits = %String::from_utf8_lossy(value), "changing the capacity limits of the store");
         }
-        self.inner.owners.propose(node, command, writer).await
+        if let Some(Err(reason)) = new_value(&command.request, QUOTAS_KEY).map(RecordQuotas::read) {
+            return StoreReply::Denied(format!("cannot change the quotas of the store: {reason}"));
+        }
+        self.propose_if_permitted(node, command, writer).await.unwrap_or_else(|reply| reply)
+    }
+
+    async fn propose_if_permitted(
+        &self,
+        node: &Node,
+        command: Command,
+        writer: WriteClient<'_>,
+    ) -> Result<StoreReply<Outcome>, StoreReply<Outcome>> {
+        self.inner.admission.catch_up(node).await?;
+        let _turn = self.inner.owners.authorize(node, &command, writer).await?;
+        let priority = if writer.is_operator { Priority::Steering } else { Priority::Member };
+        self.propose_within_quotas(node, command, priority).await
     }
 }
 
 /// Returns the new value of the limits, if the request sets them.
 fn new_limits(request: &Request) -> Option<&[u8]> {
+    new_value(request, LIMITS_KEY)
+}
+
+fn new_value<'a>(request: &'a Request, name: &str) -> Option<&'a [u8]> {
     let Request::Transact(transaction) = request else { return None };
     let operations = transaction.then.iter().chain(&transaction.otherwise);
     operations.into_iter().find_map(|operation| match operation {
-        Operation::Put { key, value, .. } if key.as_str() == LIMITS_KEY => Some(&value[..]),
+        Operation::Put { key, value, .. } if key.as_str() == name => Some(&value[..]),
         _ => None,
     })
 }

@@ -85,7 +85,7 @@ fn outcome(error: &StoreError) -> StoreOutcome {
 /// Returns the label of `request` for the metrics.
 pub(super) fn operation_of(request: &Request) -> StoreOperation {
     match request {
-        Request::Transact(_) => StoreOperation::Transact,
+        Request::Transact(_) | Request::Admitted(_) => StoreOperation::Transact,
         Request::Grant { .. } | Request::KeepAlive(_) | Request::Revoke(_) | Request::Expire => {
             StoreOperation::Lease
         }

@@ -1,17 +1,34 @@
 //! Ownership of entries: only the sidecars of a service may write entries that concern it, and clients with the
-//! operator token. The leader checks the verified identity of the requesting sidecar, also for its own requests. The
-//! caller defines which entries concern which service.
+//! operator token. Outrigger's own keys are closed to members unless a rule opens them. The leader checks the verified
+//! identity of the requesting sidecar, also for its own requests. The caller defines which entries concern which service;
+//! the rules for idempotency records are in records.rs.
 
-use tokio::sync::Mutex;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use tokio::sync::{Mutex, MutexGuard};
 
 use super::{
-    Command, Key, Kv, Operation, Outcome, Request, Scan, Transaction, Versioned,
+    Command, Key, Kv, Operation, Outcome, Request, Transaction,
     protocol::StoreReply,
     raft::{LeadershipCheck, Node},
+    records::{OPERATOR_TOKEN_HINT, RecordAccess, Requester},
 };
-use outrigger_peer::rpc::Call;
+use outrigger_identity::ca::COPY_KEY;
+use outrigger_peer::rpc::{Call, VerifiedNodes};
 use outrigger_rt::clock;
+use outrigger_store_core::{
+    area::{self, Area, OWN_PREFIX, RECORDS_PREFIX},
+    kv::LIMITS_KEY,
+    quota::QUOTAS_KEY,
+};
 use outrigger_types::{OperatorKey, Secret, SpiffeId};
+
+/// The client on whose behalf a sidecar writes the copy of its certificate authority. No client of the admin API has
+/// this name.
+pub const AUTHORITY_AUTHOR: &str = "authority";
 
 /// The services that an entry concerns.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,8 +60,11 @@ pub struct OwnershipRules {
     pub classify: fn(&str, &[u8]) -> EntryScope,
     /// Returns the entries that an entry with this key and value will change later, with their new values; a missing
     /// value removes the entry. Returns `None` for entries without such an effect. Writing the entry requires
-    /// permission to write all of these.
+    /// permission to write all of these. For a key below `outrigger/`, `None` means that it is closed to members.
     pub nested_writes: NestedWrites,
+    /// Returns the service to which a canary, by its key and value, sends requests. It may use the idempotency records
+    /// of the canary's service.
+    pub successor: fn(&str, &[u8]) -> Option<String>,
 }
 
 /// The earlier name of [`EntryScope`].
@@ -62,12 +82,15 @@ impl OwnershipRules {
         history_prefixes: &[],
         classify: |_, _| EntryScope { subject: Subject::MultipleServices, is_access: false },
         nested_writes: |_, _| None,
+        successor: |_, _| None,
     };
 }
 
 /// The client of a write.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WriteClient<'a> {
+    /// Id of its sidecar.
+    pub(super) node: u64,
     /// Verified identity of its sidecar; `None` without mTLS.
     pub(super) caller: Option<&'a SpiffeId>,
     /// Whether it has the operator token.
@@ -77,8 +100,9 @@ pub(super) struct WriteClient<'a> {
 /// Checks the permission for writes.
 #[derive(Debug)]
 pub(super) struct Owners {
-    ownership: OwnershipRules,
+    pub(super) ownership: OwnershipRules,
     operator: Option<OperatorKey>,
+    verified_nodes: Arc<VerifiedNodes>,
     /// The identity of this node; `None` without mTLS.
     pub(super) identity: Option<SpiffeId>,
     /// Serializes writes of entries that concern others, because each check reads the present entries.
@@ -90,36 +114,54 @@ impl Owners {
         ownership: OwnershipRules,
         operator: Option<OperatorKey>,
         identity: Option<SpiffeId>,
+        verified_nodes: Arc<VerifiedNodes>,
     ) -> Self {
-        Self { ownership, operator, identity, write_lock: Mutex::default() }
+        Self { ownership, operator, verified_nodes, identity, write_lock: Mutex::default() }
     }
 
-    /// Proposes `command` on `node`, if it is the leader and the client has permission. Cancel-safe like
-    /// [`Node::propose`].
-    pub(super) async fn propose(
+    /// Checks whether the client may have `command` proposed on `node`, the leader. Hold the result until it is applied.
+    pub(super) async fn authorize(
         &self,
         node: &Node,
-        command: Command,
+        command: &Command,
         writer: WriteClient<'_>,
-    ) -> StoreReply<Outcome> {
-        let is_enforced = self.identity.is_some() || self.operator.is_some();
-        if !is_enforced || !self.may_touch(&command.request) {
-            return node.propose(command).await;
+    ) -> Result<Option<MutexGuard<'_, ()>>, StoreReply<Outcome>> {
+        let mut turn = None;
+        if self.may_touch(&command.request) {
+            // Also for operators: their writes must not run between the check and the write of another client.
+            turn = Some(self.write_lock.lock().await);
+            // The state may lack entries committed by an earlier leader, and writes whose clients did not wait for them.
+            node.read_barrier(LeadershipCheck::ReadIndex).await?;
+            node.wait_until_applied().await?;
         }
-        // Also for operators: their writes must not run between the check and the write of another client.
-        let _guard = self.write_lock.lock().await;
-        // The state may lack entries committed by an earlier leader, and writes whose clients did not wait for them.
-        for ready in [node.read_barrier(LeadershipCheck::ReadIndex).await, node.wait_until_applied().await] {
-            if let Err(reply) = ready {
-                return reply;
+        if writer.is_operator {
+            return Ok(turn);
+        }
+        let requester = self.requester(writer, &command.author);
+        node.state().read(|kv| {
+            // Records are written without a turn, so one might get this lease before it is revoked.
+            if let Request::Revoke(lease) = command.request
+                && kv.with_lease(lease).is_none()
+                && !kv.remembers(command.op)
+            {
+                return Err(StoreReply::NoLease(lease));
             }
-        }
-        let refusal = || node.state().read(|kv| self.refusal(kv, &command.request, writer));
-        if let Some(why) = (!writer.is_operator).then(refusal).flatten() {
+            let refusal = RecordAccess::new(kv, self.ownership.successor, &requester).refuse_command(command);
+            let Some(why) = refusal.or_else(|| self.refusal(kv, command, writer)) else { return Ok(turn) };
             tracing::warn!(author = %command.author, why, "store write rejected");
-            return StoreReply::Denied(why);
+            Err(StoreReply::Denied(why))
+        })
+    }
+
+    /// Returns who makes a request that `client` sends in the name of `author`.
+    pub(super) fn requester(&self, client: WriteClient<'_>, author: &str) -> Requester {
+        let identified = client.caller.map(|caller| Arc::from(caller.service().unwrap_or_default()));
+        match identified.or_else(|| self.verified_nodes.service(client.node)) {
+            _ if client.is_operator => Requester::Operator,
+            service if !author.starts_with(SIDECAR_AUTHOR) => Requester::Client(service.unwrap_or_default()),
+            Some(service) => Requester::Sidecar(service),
+            None => Requester::Newcomer,
         }
-        node.propose(command).await
     }
 
     /// Returns whether `call` is signed with the operator token. Pass the call as received.
@@ -140,34 +182,48 @@ impl Owners {
         self.operator.zip(token).is_some_and(|(key, token)| key.matches(token.expose()))
     }
 
+    /// Returns the prefixes of the keys that not everybody may write. Without identities and a token, these are only
+    /// the tombstones, which remove a voter without the checks of `outrigger raft remove`.
+    fn guarded(&self) -> impl Iterator<Item = &'static str> {
+        let is_enforced = self.identity.is_some() || self.operator.is_some();
+        let (entries, own) =
+            if is_enforced { (self.ownership.prefixes, OWN_PREFIX) } else { (&[][..], TOMBSTONE_PREFIX) };
+        entries.iter().copied().chain([own])
+    }
+
     /// Returns whether the entry `key` concerns others.
     fn concerns(&self, key: &str) -> bool {
-        self.ownership.prefixes.iter().any(|prefix| key.starts_with(prefix))
+        Area::of(key) != Area::Records && self.guarded().any(|prefix| key.starts_with(prefix))
     }
 
     /// Returns whether `request` could write or remove an entry that concerns others, whatever the present state is.
     fn may_touch(&self, request: &Request) -> bool {
         match request {
-            Request::Transact(Transaction { then, otherwise, .. }) => {
-                then.iter().chain(otherwise).any(|operation| match operation {
+            Request::Transact(transaction) | Request::Admitted(transaction) => {
+                transaction.then.iter().chain(&transaction.otherwise).any(|operation| match operation {
                     Operation::Get(_) => false,
                     Operation::Put { key, .. } | Operation::Delete(key) => self.concerns(key.as_str()),
-                    Operation::DeletePrefix(deleted) => {
-                        let mut prefixes = self.ownership.prefixes.iter();
-                        prefixes.any(|one| one.starts_with(&**deleted) || deleted.starts_with(one))
-                    }
+                    Operation::DeletePrefix(deleted) => self.guarded_within(deleted).next().is_some(),
                 })
             }
             // The entries bound to the lease are not known here.
-            Request::Revoke(_) => !self.ownership.prefixes.is_empty(),
+            Request::Revoke(_) => true,
             Request::Grant { .. } | Request::KeepAlive(_) | Request::Expire => false,
         }
     }
 
-    fn refusal(&self, kv: &Kv, request: &Request, writer: WriteClient<'_>) -> Option<String> {
+    /// Returns the prefixes of the guarded keys that have the prefix `deleted`.
+    fn guarded_within<'a>(&self, deleted: &'a str) -> impl Iterator<Item = &'a str> {
+        let overlaps = self.guarded().filter_map(move |prefix| area::overlap(prefix, deleted));
+        overlaps.filter(|prefix| !prefix.starts_with(RECORDS_PREFIX))
+    }
+
+    fn refusal(&self, kv: &Kv, command: &Command, writer: WriteClient<'_>) -> Option<String> {
         let service = writer.caller.and_then(SpiffeId::service);
-        self.touched(kv, request).into_iter().find_map(|(key, EntryScope { subject, is_access })| {
-            if !is_access && self.operator.is_none() {
+        let is_authority =
+            command.author.split_once(" via ").is_some_and(|(client, _)| client == AUTHORITY_AUTHOR);
+        self.touched(kv, &command.request).into_iter().find_map(|(key, EntryScope { subject, is_access })| {
+            if (!is_access && self.operator.is_none()) || (is_authority && key == COPY_KEY) {
                 return None;
             }
             match subject {
@@ -175,6 +231,9 @@ impl Owners {
                 Subject::Service(name) => Some(format!(
                     "{key} concerns `{name}`: only sidecars of `{name}` may write it, or clients with {OPERATOR_TOKEN_HINT}"
                 )),
+                Subject::MultipleServices if key.starts_with(OWN_PREFIX) => {
+                    Some(format!("{key} is one of Outrigger's own keys: writing it requires {OPERATOR_TOKEN_HINT}"))
+                }
                 Subject::MultipleServices => {
                     Some(format!("{key} concerns several services: writing it requires {OPERATOR_TOKEN_HINT}"))
                 }
@@ -186,196 +245,75 @@ impl Owners {
     /// values.
     fn touched(&self, kv: &Kv, request: &Request) -> Vec<(String, EntryScope)> {
         let mut touched = Vec::new();
-        let mut visit = |key: &str, value: &[u8]| {
-            if !self.concerns(key) {
-                return;
-            }
-            let Some(nested_writes) = (self.ownership.nested_writes)(key, value) else {
-                touched.push((key.to_owned(), (self.ownership.classify)(key, value)));
-                return;
-            };
-            for (key, value) in nested_writes.into_iter().filter(|(key, _)| self.concerns(key)) {
-                let before = Key::new(&key).ok().and_then(|key| Some(kv.get(&key)?.value.to_vec()));
-                let values = [before, value].into_iter().flatten();
-                touched.extend(values.map(|value| (key.clone(), (self.ownership.classify)(&key, &value))));
-            }
-        };
+        let mut visit =
+            |key: &Key, value: &[u8]| self.collect(kv, (key.as_str(), value), MAX_NESTING, &mut touched);
         match request {
-            Request::Transact(Transaction { then, otherwise, .. }) => {
+            Request::Transact(Transaction { then, otherwise, .. })
+            | Request::Admitted(Transaction { then, otherwise, .. }) => {
                 for operation in then.iter().chain(otherwise) {
                     if let Operation::Put { key, value, .. } = operation {
-                        visit(key.as_str(), value);
+                        visit(key, value);
                     }
                     match operation {
                         Operation::Get(_) => {}
                         Operation::Put { key, .. } | Operation::Delete(key) => {
                             if let Some(before) = kv.get(key) {
-                                visit(key.as_str(), &before.value);
+                                visit(key, &before.value);
                             }
                         }
                         Operation::DeletePrefix(deleted) => {
-                            self.for_each_entry(kv, |key, before| {
-                                if key.starts_with(&**deleted) {
-                                    visit(key, &before.value);
-                                }
-                            });
+                            let entries =
+                                self.guarded_within(deleted).flat_map(|prefix| kv.with_prefix(prefix));
+                            entries.for_each(|(key, before)| visit(key, &before.value));
                         }
                     }
                 }
             }
-            Request::Revoke(lease) => self.for_each_entry(kv, |key, before| {
-                if before.lease == Some(*lease) {
-                    visit(key, &before.value);
-                }
-            }),
+            Request::Revoke(lease) => {
+                kv.with_lease(*lease)
+                    .into_iter()
+                    .flatten()
+                    .for_each(|(key, before)| visit(key, &before.value));
+            }
             Request::Grant { .. } | Request::KeepAlive(_) | Request::Expire => {}
         }
         touched
     }
 
-    /// Calls `visit` for all entries that concern others.
-    fn for_each_entry(&self, kv: &Kv, mut visit: impl FnMut(&str, &Versioned)) {
-        for prefix in self.ownership.prefixes {
-            let mut scan = Scan { prefix: (*prefix).to_owned(), after: None, limit: PAGE_SIZE };
-            loop {
-                let page = kv.scan(&scan);
-                page.entries.iter().for_each(|(key, before)| visit(key.as_str(), before));
-                match page.next {
-                    Some(next) => scan.after = Some(next),
-                    None => break,
-                }
+    /// Adds what an entry concerns, directly or through at most `depth` entries that change others.
+    fn collect(
+        &self,
+        kv: &Kv,
+        (key, value): (&str, &[u8]),
+        depth: usize,
+        touched: &mut Vec<(String, EntryScope)>,
+    ) {
+        if !self.concerns(key) {
+            return;
+        }
+        let nested = (depth > 0).then(|| (self.ownership.nested_writes)(key, value)).flatten();
+        let Some(nested) = nested else {
+            let scope = if key.starts_with(OWN_PREFIX) {
+                // Limits are like the commands of `outrigger raft`: for every member while there is no operator.
+                let is_access = ![LIMITS_KEY, QUOTAS_KEY].contains(&key);
+                EntryScope { subject: Subject::MultipleServices, is_access }
+            } else {
+                (self.ownership.classify)(key, value)
+            };
+            return touched.push((key.to_owned(), scope));
+        };
+        for (key, after) in nested {
+            let before = Key::new(&key).ok().and_then(|key| Some(&kv.get(&key)?.value[..]));
+            for value in before.into_iter().chain(after.as_deref()) {
+                self.collect(kv, (&key, value), depth - 1, touched);
             }
         }
     }
 }
 
-const PAGE_SIZE: usize = 1000;
-/// Description of the operator token in errors.
-const OPERATOR_TOKEN_HINT: &str =
-    "the operator token (`admin.operator_token`; create one with `outrigger token new`)";
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-
-    use super::*;
-    use outrigger_store_core::{
-        command::Lifetime,
-        key::{Key, LeaseId, OpId},
-    };
-
-    /// Keys are `rule/SERVICE/...`, `way/SERVICE/...`, and others without an owner. The value of `later/...` is a key
-    /// and its later value.
-    const OWNERSHIP_RULES: OwnershipRules = OwnershipRules {
-        prefixes: &["rule/", "way/", "later/"],
-        history_prefixes: &[],
-        classify: |key, value| EntryScope {
-            subject: match value {
-                b"*" => Subject::MultipleServices,
-                name => Subject::Service(String::from_utf8_lossy(name).into_owned()),
-            },
-            is_access: key.starts_with("rule/"),
-        },
-        nested_writes: |key, value| {
-            key.strip_prefix("later/")?;
-            let text = String::from_utf8_lossy(value).into_owned();
-            let (key, value) = text.split_once('=')?;
-            Some(vec![(key.to_owned(), (!value.is_empty()).then(|| value.into()))])
-        },
-    };
-
-    fn put(key: &str, value: &str) -> Operation {
-        let value = Bytes::copy_from_slice(value.as_bytes());
-        Operation::Put { key: Key::new(key).unwrap(), value, stay: Lifetime::Forever }
-    }
-
-    fn one(operation: Operation) -> Request {
-        Request::Transact(Transaction { then: vec![operation], ..Transaction::default() })
-    }
-
-    fn state(entries: &[(&str, &str)]) -> Kv {
-        let mut kv = Kv::default();
-        for (at, (key, value)) in (1..).zip(entries) {
-            let op = OpId { client: 1, sequence: at };
-            kv.apply(&Command { op, at_ms: 1, author: "a".into(), request: one(put(key, value)) });
-        }
-        kv
-    }
-
-    #[test]
-    fn keys_of_a_service_are_writable_only_by_its_sidecars_and_operators() {
-        let web: SpiffeId = "spiffe://mesh.local/service/web".parse().unwrap();
-        let kv = state(&[("rule/a", "shop"), ("rule/b", "web"), ("way/a", "shop"), ("free", "x")]);
-        let delete = |key: &str| Operation::Delete(Key::new(key).unwrap());
-        // Expected results for web: without a configured token, with a wrong token, and with the operator token.
-        for (operation, expected) in [
-            (put("free", "shop"), [true, true, true]),
-            (put("rule/new", "web"), [true, true, true]),
-            (put("rule/new", "shop"), [false, false, true]),
-            (put("rule/new", "*"), [false, false, true]),
-            (put("rule/a", "web"), [false, false, true]),
-            (put("rule/b", "web"), [true, true, true]),
-            (delete("rule/a"), [false, false, true]),
-            (delete("rule/b"), [true, true, true]),
-            (delete("rule/none"), [true, true, true]),
-            (put("way/new", "shop"), [true, false, true]),
-            (delete("way/a"), [true, false, true]),
-            (Operation::DeletePrefix(String::new()), [false, false, true]),
-            (Operation::DeletePrefix("rule/b".to_owned()), [true, true, true]),
-            // A later change requires the same permission as a direct one.
-            (put("later/x", "rule/new=web"), [true, true, true]),
-            (put("later/x", "rule/new=shop"), [false, false, true]),
-            (put("later/x", "rule/a=web"), [false, false, true]),
-            (put("later/x", "rule/a="), [false, false, true]),
-            (put("later/x", "rule/b="), [true, true, true]),
-            (put("later/x", "free=x"), [true, true, true]),
-        ] {
-            let (token, request) = (Secret::new(&"0".repeat(64)), one(operation));
-            let may = |operator: Option<OperatorKey>, token: Option<&Secret>| {
-                let owners = Owners::new(OWNERSHIP_RULES, operator, Some(web.clone()));
-                let writer = WriteClient { caller: Some(&web), is_operator: owners.is_operator(token) };
-                let refusal = owners.refusal(&kv, &request, writer);
-                assert!(refusal.is_none() || owners.may_touch(&request), "{request:?}");
-                writer.is_operator || refusal.is_none()
-            };
-            let key = OperatorKey::from_token(token.expose());
-            let wrong = Secret::new(&"1".repeat(64));
-            assert_eq!(
-                [may(None, Some(&token)), may(key, Some(&wrong)), may(key, Some(&token))],
-                expected,
-                "{request:?}"
-            );
-            // The same operation in the other branch is rejected too.
-            let Request::Transact(Transaction { then, .. }) = &request else { continue };
-            let otherwise =
-                Request::Transact(Transaction { otherwise: then.clone(), ..Transaction::default() });
-            let writer = WriteClient { caller: Some(&web), is_operator: false };
-            let owners = Owners::new(OWNERSHIP_RULES, None, Some(web.clone()));
-            assert_eq!(owners.refusal(&kv, &otherwise, writer).is_none(), expected[0]);
-        }
-    }
-
-    #[test]
-    fn a_writer_cannot_revoke_a_lease_that_holds_keys_of_another_owner() {
-        let web: SpiffeId = "spiffe://mesh.local/service/web".parse().unwrap();
-        let mut kv = Kv::default();
-        let command = |sequence, request| Command {
-            op: OpId { client: 1, sequence },
-            at_ms: 1,
-            author: "a".into(),
-            request,
-        };
-        kv.apply(&command(1, Request::Grant { ttl_ms: 60_000 }));
-        let lease = kv.leases().next().unwrap().lease;
-        let bound = Operation::Put {
-            key: Key::new("rule/a").unwrap(),
-            value: "shop".into(),
-            stay: Lifetime::Lease(lease),
-        };
-        kv.apply(&command(2, one(bound)));
-        let owners = Owners::new(OWNERSHIP_RULES, None, Some(web.clone()));
-        let writer = WriteClient { caller: Some(&web), is_operator: false };
-        assert!(owners.refusal(&kv, &Request::Revoke(lease), writer).is_some());
-        assert!(owners.refusal(&kv, &Request::Revoke(LeaseId(99)), writer).is_none());
-    }
-}
+/// Key prefix of the tombstones of permanently removed nodes.
+pub(super) const TOMBSTONE_PREFIX: &str = "outrigger/tombstones/";
+/// Start of the author of what a sidecar writes by itself, in all releases.
+pub(super) const SIDECAR_AUTHOR: &str = "node/";
+/// A rollout writes the list of an owner, which names entries.
+const MAX_NESTING: usize = 2;

@@ -20,6 +20,8 @@ text_enum! {
         LeaderRestore = "leader-restore",
         /// In a keyspace kept by quorum, a hint counts as a replica.
         HintsAsWrites = "hints-as-writes",
+        /// There are no quotas: applications can use up the space that the mesh needs.
+        NoReserve = "no-reserve",
     }
 }
 
@@ -40,7 +42,7 @@ pub fn plant() -> Result<String, String> {
     let unknown = || {
         format!(
             "this binary is built with planted bugs (feature `planted-bugs`) and is for trials only: set {VARIABLE} \
-             to `stale-read`, `early-ack`, `leader-restore` or `hints-as-writes`"
+             to `stale-read`, `early-ack`, `leader-restore`, `hints-as-writes` or `no-reserve`"
         )
     };
     let bug = Bug::parse(&named).ok_or_else(unknown)?;

@@ -138,6 +138,19 @@ pub(super) enum Query {
     },
 }
 
+impl Query {
+    /// Returns its key or prefix.
+    pub(super) fn name(&self) -> Option<&str> {
+        match self {
+            Self::Get(key) => Some(key.as_str()),
+            Self::Scan { prefix, .. } | Self::Changes { prefix, .. } | Self::Past { prefix, .. } => {
+                Some(prefix)
+            }
+            Self::RevisionAt { .. } => None,
+        }
+    }
+}
+
 /// Result of a query.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum QueryResult {

@@ -24,13 +24,14 @@ use self::{
 use super::{
     DiskUnavailable, EmbeddedStore, Kv, OpId, OwnershipRules, Params, Peers, Quorum, Request, Role, Store,
     StoreMode,
+    admission::Admission,
     bootstrap_runner::InboundMessage,
     commit_freshness,
     embedded::{HistoryStore, ServerHints, StoreInner},
     fence::Fence,
     files::{self, FileLocation},
     metrics::StoreMeters,
-    owners::Owners,
+    owners::{Owners, SIDECAR_AUTHOR},
     raft::{CompactionProgress, Node},
     replica_metrics,
     voters::{self, Voters},
@@ -112,9 +113,10 @@ impl StoreService {
     pub async fn open(params: ServiceParams) -> Result<Self, StartError> {
         let ServiceParams { id, node: name, cluster, seeds, is_seed, mesh, peers, promise_dir, .. } = params;
         let ServiceParams { store: params, concerns, operator, .. } = params;
-        let owners = Owners::new(concerns, operator, mesh.as_ref().map(|mesh| mesh.own().clone()));
         let anyone = mesh.as_ref().map(|mesh| mesh.any_member()).transpose().map_err(|_| StartError::Tls)?;
         let (own, verified_nodes) = (LocalNode { cluster, node: id }, Arc::new(VerifiedNodes::default()));
+        let identity = mesh.as_ref().map(|mesh| mesh.own().clone());
+        let owners = Owners::new(concerns, operator, identity, Arc::clone(&verified_nodes));
         let rpc = RpcServer::bind(params.bind, mesh, own.clone())?
             .with_verified_nodes(Arc::clone(&verified_nodes))
             .until_stopped();
@@ -126,7 +128,7 @@ impl StoreService {
         let node = is_server.then(|| Node::new(id, Arc::clone(&meters)));
         let (founded, store_id) = watch::channel(None);
         let store = EmbeddedStore::new(StoreInner {
-            author: format!("node/{name}").into(),
+            author: format!("{SIDECAR_AUTHOR}{name}").into(),
             own_id: id,
             cluster: Arc::clone(&own.cluster),
             node: node.clone(),
@@ -137,6 +139,7 @@ impl StoreService {
             fence,
             meters,
             owners,
+            admission: Admission::default(),
             history: is_server.then(|| Arc::new(HistoryStore::new(concerns.history_prefixes))),
             other_handler: OnceLock::new(),
             hints: ServerHints::default(),
@@ -167,6 +170,7 @@ impl StoreService {
             store: store.clone(),
             permissions: permissions.clone(),
             target: if params.bootstrap_expect == 5 { VoterTarget::Five } else { VoterTarget::Auto },
+            expected: params.bootstrap_expect,
             thresholds: params.thresholds,
             leader_since: None,
             stable_since: BTreeMap::new(),

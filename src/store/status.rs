@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::{DiskUnavailable, Revision, Role};
 
@@ -54,6 +54,65 @@ pub struct StoreStatus {
     pub failure: Option<String>,
     /// Why its disk and its replica are unavailable at the moment; the node retries by itself.
     pub away: Option<DiskUnavailable>,
+    /// The quotas that its state uses; empty on a node without a replica.
+    pub quotas: Vec<QuotaUse>,
+    /// What the leader last warned about.
+    pub warnings: Warnings,
+}
+
+/// Problems that the leader sees. All nodes learn them, so that each `outrigger status` can name them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Warnings {
+    /// The quotas that are low or full.
+    pub quotas: Vec<QuotaUse>,
+    /// `None` if there are enough voters.
+    pub voters: Option<VoterShortage>,
+}
+
+/// A quota, and what counts towards it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuotaUse {
+    /// `applications`, `mesh`, `idempotency`, `idempotency/SERVICE` or `total`.
+    pub name: String,
+    /// Number of keys.
+    pub keys: u64,
+    /// Size of keys and values.
+    pub bytes: u64,
+    /// Maximum number of keys, if there is one.
+    pub max_keys: Option<u64>,
+    /// Maximum size.
+    pub max_bytes: u64,
+    /// Whether it has rejected a write recently, and no space was freed since. Only the leader knows.
+    pub has_rejected: bool,
+}
+
+impl QuotaUse {
+    /// Returns whether writes are rejected, or all but the smallest would be.
+    pub fn is_full(&self) -> bool {
+        self.has_rejected || self.has_reached(99)
+    }
+
+    /// Returns whether it is full, or at most a fifth is left.
+    pub fn is_low(&self) -> bool {
+        self.has_rejected || self.has_reached(80)
+    }
+
+    fn has_reached(&self, percent: u128) -> bool {
+        let has_reached = |used: u64, max: u64| u128::from(used) * 100 >= u128::from(max) * percent;
+        has_reached(self.bytes, self.max_bytes)
+            || self.max_keys.is_some_and(|max| has_reached(self.keys, max))
+    }
+}
+
+/// The store has fewer voters than it was founded with.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VoterShortage {
+    /// Number of voters that the mesh does not consider gone.
+    pub present: usize,
+    /// `store.bootstrap_expect` of the leader.
+    pub expected: usize,
+    /// Names of the servers whose service may not keep a replica.
+    pub excluded: Vec<String>,
 }
 
 /// A member of the store.

@@ -10,9 +10,11 @@ use std::{
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::{
-    EmbeddedStore, Key, Lifetime, Peer, PeerState, Peers, Request, Role, Scan, Store, Transaction,
+    EmbeddedStore, Key, Kv, Lifetime, Peer, PeerState, Peers, Request, Role, Store, Transaction,
+    VoterShortage,
     bootstrap_runner::voter,
     format_id,
+    owners::TOMBSTONE_PREFIX,
     raft::{Node, ReplicaStatus},
     writers::ServerPermissions,
 };
@@ -24,8 +26,6 @@ use outrigger_types::Mono;
 
 /// Interval of checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Key prefix of the tombstones of permanently removed nodes.
-const TOMBSTONE_PREFIX: &str = "outrigger/tombstones/";
 /// How long a stopping leader waits for its successor.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -35,6 +35,8 @@ pub(super) struct Voters {
     pub(super) store: EmbeddedStore,
     pub(super) permissions: ServerPermissions,
     pub(super) target: VoterTarget,
+    /// With fewer voters, the status warns.
+    pub(super) expected: usize,
     pub(super) thresholds: Thresholds,
     /// When this node became the leader; `None` if it is not.
     pub(super) leader_since: Option<Mono>,
@@ -61,11 +63,30 @@ impl Voters {
                 self.stable_since.clear();
                 continue;
             }
+            self.store.last_warnings().voters = self.shortage(&status);
+            for key in self.permissions.unrecorded_services(&self.node) {
+                let put = Transaction::put(key, bytes::Bytes::new(), Lifetime::Forever);
+                if let Err(error) = change(&self.store, put).await {
+                    tracing::debug!(error, "cannot record the service of a server; retrying");
+                }
+            }
             let cluster_state = self.cluster_state(&status, now);
             if let Some(step) = decide(&cluster_state, now) {
                 self.execute_step(step, now).await;
             }
         }
+    }
+
+    fn shortage(&self, status: &ReplicaStatus) -> Option<VoterShortage> {
+        let peers = Arc::clone(&self.store.inner.peers.borrow());
+        let servers = || peers.iter().filter(|peer| peer.is_server && peer.state != PeerState::Gone);
+        let present = status.voter_ids().filter(|id| servers().any(|peer| peer.id == *id)).count();
+        let excluded = servers().filter(|peer| !self.permissions.permits(peer.id, &self.node));
+        (present < self.expected).then(|| VoterShortage {
+            present,
+            expected: self.expected,
+            excluded: excluded.map(|peer| peer.name.as_ref().to_owned()).collect(),
+        })
     }
 
     fn cluster_state(&mut self, status: &ReplicaStatus, now: Mono) -> ClusterState {
@@ -165,9 +186,12 @@ pub(super) async fn execute(node: &Node, peers: &Peers, step: MembershipStep) ->
 
 /// Returns the ids of permanently removed nodes.
 pub(super) fn tombstones(node: &Node) -> BTreeSet<u64> {
-    let scan = Scan { prefix: TOMBSTONE_PREFIX.to_owned(), after: None, limit: 1000 };
-    let page = node.state().read(|kv| kv.scan(&scan));
-    let ids = page.entries.iter().filter_map(|(key, _)| key.as_str().strip_prefix(TOMBSTONE_PREFIX));
+    node.state().read(tombstones_in)
+}
+
+fn tombstones_in(kv: &Kv) -> BTreeSet<u64> {
+    let ids =
+        kv.with_prefix(TOMBSTONE_PREFIX).filter_map(|(key, _)| key.as_str().strip_prefix(TOMBSTONE_PREFIX));
     ids.filter_map(|id| u64::from_str_radix(id, 16).ok()).collect()
 }
 
@@ -214,6 +238,7 @@ pub(super) async fn remove_tombstone(store: &EmbeddedStore, id: u64) -> Result<(
 
 async fn change(store: &EmbeddedStore, change: Transaction) -> Result<(), String> {
     let op = Store::next_op().map_err(|error| error.to_string())?;
+    let store = EmbeddedStore { is_internal: true, ..store.clone() };
     store.execute(op, Request::Transact(change)).await.map(|_| ()).map_err(|error| error.to_string())
 }
 
@@ -252,4 +277,21 @@ pub(super) async fn has_stepped_down(node: &Node, limit: Duration) -> bool {
         }
     };
     tokio::time::timeout(limit, stepped_down).await.is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Command, OpId};
+
+    #[test]
+    fn all_tombstones_count_however_many_there_are() {
+        let mut kv = Kv::default();
+        for id in 1..=1500 {
+            let put = Transaction::put(tombstone_key(id).unwrap(), "".into(), Lifetime::Forever);
+            let op = OpId { client: 1, sequence: id };
+            kv.apply(&Command { op, at_ms: 1, author: "a".into(), request: Request::Transact(put) });
+        }
+        assert_eq!(tombstones_in(&kv).len(), 1500);
+    }
 }

@@ -1,5 +1,5 @@
 //! Permissions of other nodes, by their verified identities: which clients may write, and which nodes may keep a replica.
-//! A leader can write everything, so these are only nodes of services that already keep one, and those in
+//! A leader can write everything, so these are only nodes of services that keep or kept one, and those in
 //! `store.servers`.
 
 use std::{
@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use super::raft::Node;
+use super::{Key, raft::Node};
 use outrigger_peer::rpc::{Call, VerifiedNodes};
 use outrigger_rt::clock;
 use outrigger_store_core::params::Writer;
@@ -19,6 +19,9 @@ use outrigger_types::{Mono, SpiffeId};
 
 /// Minimum interval between log lines, because rejected clients may retry at once.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Key prefix of the services that have kept a replica beside another service.
+const SERVICES_PREFIX: &str = "outrigger/servers/";
 
 /// All clients with permission to write.
 #[derive(Debug)]
@@ -85,10 +88,23 @@ impl ServerPermissions {
         let replicas = node.replicas();
         // No replica is known yet: accept the log from any node that has it.
         replicas.is_empty()
-            || self
-                .verified_nodes
-                .service(id)
-                .is_some_and(|service| self.permits_service(&service, identity, &replicas))
+            || self.verified_nodes.service(id).is_some_and(|service| {
+                self.permits_service(&service, identity, &replicas) || is_recorded(&service, node)
+            })
+    }
+
+    /// Returns the keys that the leader has yet to write, so that a service stays permitted when its only server
+    /// loses its disk or the store is restored. Not for those in `store.servers`, which ends their permission.
+    pub(super) fn unrecorded_services(&self, node: &Node) -> Vec<Key> {
+        let replicas = node.replicas().into_iter();
+        let services: BTreeSet<Arc<str>> =
+            replicas.filter_map(|id| self.verified_nodes.service(id)).collect();
+        if self.identity.is_none() || services.len() < 2 {
+            return Vec::new();
+        }
+        let is_listed = |service: &str| self.servers.iter().any(|one| one.is_service(service));
+        let missing = services.iter().filter(|service| !is_listed(service) && !is_recorded(service, node));
+        missing.filter_map(|service| service_key(service)).collect()
     }
 
     fn permits_service(&self, service: &str, identity: &SpiffeId, replicas: &[u64]) -> bool {
@@ -108,4 +124,12 @@ impl ServerPermissions {
             );
         }
     }
+}
+
+fn service_key(service: &str) -> Option<Key> {
+    Key::new(&format!("{SERVICES_PREFIX}{service}")).ok()
+}
+
+fn is_recorded(service: &str, node: &Node) -> bool {
+    service_key(service).is_some_and(|key| node.state().read(|kv| kv.get(&key).is_some()))
 }

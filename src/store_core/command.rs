@@ -51,6 +51,9 @@ pub enum Request {
     Revoke(LeaseId),
     /// Ends all expired leases. Only a leader proposes this.
     Expire,
+    /// A transaction that the leader has checked against the quotas, and to which the limits for all keys together do
+    /// not apply. Only a leader makes this. Release 0.2.0 cannot parse it, and so cannot come to another result.
+    Admitted(Transaction),
 }
 
 /// An atomic transaction: `then` runs if all comparisons hold, otherwise `otherwise`.
@@ -184,7 +187,7 @@ impl Command {
             return Err(RequestError::Author);
         }
         match &self.request {
-            Request::Transact(transaction) => transaction.check(),
+            Request::Transact(transaction) | Request::Admitted(transaction) => transaction.check(),
             Request::Grant { ttl_ms } => check_ttl(*ttl_ms),
             Request::KeepAlive(_) | Request::Revoke(_) | Request::Expire => Ok(()),
         }
@@ -244,6 +247,14 @@ impl Compare {
 }
 
 impl Operation {
+    /// Returns its key or prefix.
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Get(key) | Self::Put { key, .. } | Self::Delete(key) => key.as_str(),
+            Self::DeletePrefix(prefix) => prefix,
+        }
+    }
+
     fn size(&self) -> usize {
         match self {
             Self::Get(key) | Self::Delete(key) => key.as_str().len(),

@@ -1,6 +1,7 @@
 //! The decisions of the store, and its parameters. Pure: each command of the strong tier has the time that the leader
 //! read, so all replicas reach the same state. `quorum` is the leaderless tier.
 
+pub mod area;
 pub mod autopilot;
 pub mod bootstrap;
 pub mod command;
@@ -13,3 +14,5 @@ pub mod outcome;
 pub mod params;
 pub mod quorum;
 pub mod quorum_failure;
+pub mod quota;
+pub mod usage;

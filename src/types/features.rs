@@ -17,6 +17,8 @@ text_enum! {
         HashByNode = "hash-by-node",
         /// Idempotency keys belong to a caller and a user.
         ScopedKeys = "scoped-keys",
+        /// The store holds more than its limits for all keys together, within quotas that its leader checks.
+        Quotas = "quota",
     }
 }
 

@@ -144,6 +144,10 @@ mod store;
 #[cfg(test)]
 mod store_disk_loss;
 #[cfg(test)]
+mod store_quotas;
+#[cfg(test)]
+mod store_servers;
+#[cfg(test)]
 mod tcp;
 #[cfg(test)]
 mod tcp_connect;

@@ -16,7 +16,7 @@ use crate::{
 pub(crate) const KEY: &str = "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
 
 /// Configuration of a node that uses the store; those with a `directory` are servers.
-fn node(name: &str, join: &[&str], gossip: &str, directory: Option<&Directory>) -> Value {
+pub(crate) fn node(name: &str, join: &[&str], gossip: &str, directory: Option<&Directory>) -> Value {
     let mesh = json!({
         "node": name,
         "bind": gossip,

@@ -1,7 +1,7 @@
 //! Converts the status and the members of the embedded store to documents.
 
-use outrigger_api::store::{DiskOutage, StoreMember, StoreReplica, StoreStatus};
-use outrigger_store::{self as store, DiskProblem, Replica, Role};
+use outrigger_api::store::{DiskOutage, StoreMember, StoreQuota, StoreReplica, StoreStatus};
+use outrigger_store::{self as store, DiskProblem, QuotaUse, Replica, Role};
 
 /// Status of the store.
 pub(super) fn status(status: store::StoreStatus) -> StoreStatus {
@@ -28,7 +28,12 @@ pub(super) fn status(status: store::StoreStatus) -> StoreStatus {
         standbys: status.standbys.into_iter().map(replica).collect(),
         failure: status.failure,
         away: status.away.map(|away| DiskOutage { trouble: trouble(away.trouble).to_owned(), why: away.why }),
+        quotas: status.quotas.into_iter().map(quota).collect(),
     }
+}
+
+fn quota(QuotaUse { name, keys, bytes, max_keys, max_bytes, .. }: QuotaUse) -> StoreQuota {
+    StoreQuota { name, keys, bytes, max_keys, max_bytes }
 }
 
 /// A member of the store, or a node that may become one.

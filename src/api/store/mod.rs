@@ -14,7 +14,7 @@ pub use keys::{EncodedValue, KeyMetadata, KeyValue, KeyValueList, VersionedValue
 pub use leaderless::Put as LeaderlessPut;
 pub use leases::{Grant, Lease};
 pub use members::{NodeBody, StoreMember, StoreMemberList, StoreOrder};
-pub use status::{DiskOutage, StoreReplica, StoreStatus};
+pub use status::{DiskOutage, StoreQuota, StoreReplica, StoreStatus};
 pub use transactions::{
     ComparisonBody, ComparisonRelation, OperationBody, OperationReport, PutOperationBody, TransactionBody,
     TransactionReport,

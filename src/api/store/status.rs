@@ -53,10 +53,29 @@ pub struct StoreStatus {
     pub failure: Option<String>,
     /// Why the disk and the replica are unavailable at the moment; the node retries by itself.
     pub away: Option<DiskOutage>,
+    /// The quotas that are in use; empty on a node without a replica.
+    pub quotas: Vec<StoreQuota>,
 }
 
 impl Document for StoreStatus {
     const KIND: Option<&'static str> = Some("StoreStatus");
+}
+
+/// A quota, and what counts towards it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct StoreQuota {
+    /// `applications`, `mesh`, `idempotency`, `idempotency/SERVICE`, or `total` while a server has an earlier release.
+    pub name: String,
+    /// Number of keys.
+    pub keys: u64,
+    /// Size of keys and values in bytes.
+    pub bytes: u64,
+    /// Maximum number of keys; null if only the size is limited.
+    pub max_keys: Option<u64>,
+    /// Maximum size in bytes.
+    pub max_bytes: u64,
 }
 
 /// A voter or a learner.

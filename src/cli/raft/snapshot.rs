@@ -16,10 +16,10 @@ use outrigger_console::{
     input::read_bounded,
     output::{Output, note_text, print_text},
 };
-use outrigger_store::Archive;
+use outrigger_store::{Archive, MAX_SNAPSHOT as MAX_FILE};
 
-/// Maximum size of a snapshot file: twice the largest store, with its history.
-const MAX_FILE: u64 = 512 * 1024 * 1024;
+/// Time for a server to serialize and send a large store, in addition to `--timeout`.
+const SAVE_TIME: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Save, inspect and restore snapshots of the store
 #[derive(clap::Subcommand, Debug)]
@@ -77,7 +77,7 @@ pub(super) fn snapshot(command: &SnapshotCommand) -> Result<(), Failure> {
 
 fn save(args: &SaveArgs) -> Result<(), Failure> {
     let path = if args.stale { "/v1/raft/snapshot?stale" } else { "/v1/raft/snapshot" };
-    let bytes = args.admin.fetch(path, MAX_FILE)?;
+    let bytes = args.admin.with_extra_timeout(SAVE_TIME).fetch(path, MAX_FILE)?;
     // Verify the snapshot before saving it.
     let archive = Archive::read(&bytes).map_err(context("the sidecar sent an invalid snapshot"))?;
     let file = args.file.display();

@@ -27,6 +27,7 @@ use crate::{
 };
 use outrigger_membership::{self as membership};
 use outrigger_store_core::{
+    area::Area,
     autopilot::Thresholds,
     keyspaces::{Keyspace, KeyspaceLevel, Keyspaces},
     params::{Backend, Params, StoreKey, StoreKeys, StoreMode, Timing, Writer},
@@ -41,8 +42,6 @@ const LEVELS: [(&str, KeyspaceLevel); 3] = [
     ("eventual", KeyspaceLevel::Eventual),
 ];
 
-/// Reserved names of the sidecars, which are always in the log.
-const RESERVED: [&str; 3] = ["routes", "intentions", "outrigger"];
 const REPLICAS: Count = Count(1..=7);
 /// The admin API waits four seconds for a response, including one second for the round trip to a server.
 const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_secs(3);
@@ -407,7 +406,7 @@ fn keyspace(entry: &Entry, report: &mut Report) -> Option<Keyspace> {
     if !form::is_name(&entry.key, "") {
         form::bad_name(entry.key_span, "keyspace", "").add_to(report);
     }
-    if RESERVED.contains(&entry.key.as_str()) {
+    if Area::of(&format!("{}/", entry.key)) == Area::Mesh {
         let message = format!("`{}` is reserved for the log", entry.key);
         error(codes::MALFORMED, entry.key_span, message)
             .label("cannot be a quorum keyspace")

@@ -7,7 +7,7 @@ mod shared;
 
 use std::time::Duration;
 
-use self::shared::{FULL_PERCENT, LOW_PERCENT, keyspace_usage, without_disk};
+use self::shared::{FULL_PERCENT, LOW_PERCENT, keyspace_usage, quotas, without_disk};
 use super::{
     Concern::{self, Inbound, Outbound, Shared},
     Detector::{self, Each, Once, Service},
@@ -15,14 +15,20 @@ use super::{
     Severity::{self, Error, Note, Warning},
     disk::DiskSpace,
 };
-use outrigger_store::DiskProblem::{self, Full, InUse, OtherRelease, Unusable};
+use outrigger_store::{
+    DiskProblem::{self, Full, InUse, OtherRelease, Unusable},
+    QuotaUse,
+};
 
 /// Disks whose log cannot be used any more.
 const LOG_LOST: [DiskProblem; 4] =
     [DiskProblem::Damaged, DiskProblem::Lost, DiskProblem::Replaced, DiskProblem::Joining];
 
+const QUOTA_REMEDY: &str = "remove keys, or shorten `idempotency.ttl`; `outrigger/limits` in the store raises the \
+                            quota of applications, `outrigger/quotas` those of idempotency records";
+
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 36] = [
+pub(super) static ALL: [Kind; 39] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
@@ -108,6 +114,14 @@ pub(super) static ALL: [Kind; 36] = [
         "run `outrigger raft status` on a server of the store; until then the last known \
          configuration is used",
     ),
+    condition("store-few-voters", Warning, &[Shared], Once(shared::store_few_voters)).remedy(
+        "start the missing servers; to admit one of another service, add that service to `store.servers` \
+         on all servers",
+    ),
+    condition("store-quota-full", Error, &[Shared], Each(|input| quotas(input, QuotaUse::is_full)))
+        .remedy(QUOTA_REMEDY),
+    condition("store-quota-low", Warning, &[], Each(|input| quotas(input, |quota| !quota.is_full())))
+        .remedy(QUOTA_REMEDY),
     condition(
         "keyspaces-full",
         Error,

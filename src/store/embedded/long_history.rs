@@ -88,8 +88,8 @@ impl HistoryStore {
     pub(crate) fn scan(&self, node: &Node, revision: Revision, scan: &Scan) -> Result<Page, Compacted> {
         let history = self.history();
         node.state().read(|kv| match self.covers(&scan.prefix) {
-            true => kv.at_with_history(&history, revision).map(|past| past.scan(scan)),
-            false => kv.at(revision).map(|past| past.scan(scan)),
+            true => kv.at_with_history(&history, &scan.prefix, revision).map(|past| past.scan(scan)),
+            false => Err(Compacted { oldest: kv.oldest() }),
         })
     }
 

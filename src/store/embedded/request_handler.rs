@@ -4,12 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
-use super::{CALL_TIMEOUT, EmbeddedStore, MAX_CHANGES, WATCH_WAIT, long_history::HistoryStore};
+use super::{CALL_TIMEOUT, EmbeddedStore, MAX_CHANGES, WATCH_WAIT};
 use crate::{
-    Command, Compacted, Key, Level, Revision, Role, Scan,
-    owners::WriteClient,
+    Change, Command, Compacted, Key, Level, Request, Revision, Role, Scan,
+    owners::{SIDECAR_AUTHOR, WriteClient},
     protocol::{self, Query, QueryResult, StoreReply},
     raft::{LeadershipCheck, Node},
+    records::{RecordAccess, Requester},
 };
 use outrigger_peer::rpc::{Call, Refusal};
 use outrigger_rt::clock;
@@ -24,21 +25,31 @@ impl EmbeddedStore {
         is_operator: bool,
     ) -> Result<Bytes, Refusal> {
         let command: Command = protocol::parse_request(call)?;
-        let writer = WriteClient { caller: call.caller.as_ref(), is_operator };
+        let writer = WriteClient { node: call.from, caller: call.caller.as_ref(), is_operator };
         Ok(protocol::write(&match command.check() {
+            Ok(()) if matches!(command.request, Request::Admitted(_)) => {
+                StoreReply::Denied("only the leader admits a write".to_owned())
+            }
             Ok(()) => self.propose(node, command, writer).await,
             Err(error) => StoreReply::Refused(error.to_string()),
         }))
     }
 
     /// Handles a query of another node to `node`, the replica of this store.
-    pub(crate) async fn handle_read(&self, node: &Node, call: &Call) -> Result<Bytes, Refusal> {
+    pub(crate) async fn handle_read(
+        &self,
+        node: &Node,
+        call: &Call,
+        is_operator: bool,
+    ) -> Result<Bytes, Refusal> {
         let (query, level): (Query, Level) = protocol::parse_request(call)?;
         if node.role() == Role::Searching {
             // The state of this replica is empty; another server has a newer one.
             return Ok(protocol::write(&StoreReply::<QueryResult>::Elsewhere(None)));
         }
-        Ok(protocol::write(&self.execute_query(node, &query, level).await))
+        let sender = WriteClient { node: call.from, caller: call.caller.as_ref(), is_operator };
+        let reader = self.inner.owners.requester(sender, SIDECAR_AUTHOR);
+        Ok(protocol::write(&self.execute_query(node, &query, level, &reader).await))
     }
 
     pub(super) async fn execute_query(
@@ -46,24 +57,37 @@ impl EmbeddedStore {
         node: &Node,
         query: &Query,
         level: Level,
+        reader: &Requester,
     ) -> StoreReply<QueryResult> {
         if let Err(reply) = wait_for_level(node, level).await {
             return reply;
         }
-        let history = self.inner.history.as_deref();
+        let (history, successor) = (self.inner.history.as_deref(), self.inner.owners.ownership.successor);
+        if let Some(why) =
+            node.state().read(|kv| RecordAccess::new(kv, successor, reader).refuse_query(query))
+        {
+            return StoreReply::Denied(why);
+        }
         let found = match query {
             Query::Get(key) => Ok(QueryResult::Got(node.state().read(|kv| kv.get(key).cloned()))),
             Query::Scan { prefix, after, limit } => {
                 let scan = scan(prefix, after.as_ref(), *limit);
-                Ok(QueryResult::Page(node.state().read(|kv| kv.scan(&scan))))
+                Ok(QueryResult::Page(node.state().read(|kv| {
+                    let access = RecordAccess::new(kv, successor, reader);
+                    kv.scan_where(&scan, |key, entry| access.may_see(key, entry))
+                })))
             }
             Query::Changes { prefix, after, wait_ms } => {
                 let wait = Duration::from_millis(u64::from(*wait_ms)).min(WATCH_WAIT);
-                changes(node, history, prefix, *after, wait).await
+                self.changes_for(node, reader, prefix, *after, wait).await
             }
             Query::Past { revision, prefix, after, limit } => {
                 let scan = scan(prefix, after.as_ref(), *limit);
-                let page = node.state().read(|kv| kv.at(*revision).map(|past| past.scan(&scan)));
+                let page = node.state().read(|kv| {
+                    let access = RecordAccess::new(kv, successor, reader);
+                    kv.at(*revision)
+                        .map(|past| past.scan_where(&scan, |key, entry| access.may_see(key, entry)))
+                });
                 let from_long_history = |compacted| {
                     history.map_or(Err(compacted), |history| history.scan(node, *revision, &scan))
                 };
@@ -80,6 +104,47 @@ impl EmbeddedStore {
         match found {
             Ok(found) => StoreReply::Done(found),
             Err(Compacted { oldest }) => StoreReply::Compacted(oldest),
+        }
+    }
+
+    /// Returns the changes after `after` that `reader` may see; waits if there are none.
+    async fn changes_for(
+        &self,
+        node: &Node,
+        reader: &Requester,
+        prefix: &str,
+        mut after: Revision,
+        wait: Duration,
+    ) -> Result<QueryResult, Compacted> {
+        let _waiting = Arc::clone(&node.meters.watchers);
+        let history = self.inner.history.as_deref();
+        let mut applied = node.state().watch();
+        let deadline = clock::instant(clock::now().after(wait));
+        loop {
+            let latest = applied.borrow_and_update().revision;
+            let found = node.state().read(|kv| kv.changes_after(after, prefix, MAX_CHANGES));
+            let from_long_history = |compacted| {
+                history.map_or(Err(compacted), |history| history.changes(after, prefix, compacted))
+            };
+            let (mut changes, to) = found.or_else(from_long_history)?;
+            node.state().read(|kv| {
+                let access = RecordAccess::new(kv, self.inner.owners.ownership.successor, reader);
+                let is_visible = |Change { key, before, after, .. }: &Change| {
+                    before.iter().chain(after).all(|entry| access.may_watch(prefix, key, entry))
+                };
+                changes.retain(is_visible);
+            });
+            if !changes.is_empty() {
+                return Ok(QueryResult::Changes(changes, to));
+            }
+            // An empty response must be complete, so a page that ends early is followed by the next one.
+            let is_partial = after < to && to < latest;
+            after = to;
+            if !is_partial
+                && !matches!(tokio::time::timeout_at(deadline, applied.changed()).await, Ok(Ok(())))
+            {
+                return Ok(QueryResult::Changes(Vec::new(), after));
+            }
         }
     }
 }
@@ -99,32 +164,5 @@ async fn wait_for_level(node: &Node, level: Level) -> Result<(), StoreReply<Quer
             Some(age) if age <= max_age => Ok(()),
             Some(_) | None => node.read_barrier(LeadershipCheck::ReadIndex).await,
         },
-    }
-}
-
-/// Returns the changes after `after`; waits if there are none.
-async fn changes(
-    node: &Node,
-    history: Option<&HistoryStore>,
-    prefix: &str,
-    mut after: Revision,
-    wait: Duration,
-) -> Result<QueryResult, Compacted> {
-    let _waiting = Arc::clone(&node.meters.watchers);
-    let mut applied = node.state().watch();
-    let deadline = clock::instant(clock::now().after(wait));
-    loop {
-        applied.mark_unchanged();
-        let found = node.state().read(|kv| kv.changes_after(after, prefix, MAX_CHANGES));
-        let from_long_history =
-            |compacted| history.map_or(Err(compacted), |history| history.changes(after, prefix, compacted));
-        let (changes, to) = found.or_else(from_long_history)?;
-        if !changes.is_empty() {
-            return Ok(QueryResult::Changes(changes, to));
-        }
-        after = to;
-        if !matches!(tokio::time::timeout_at(deadline, applied.changed()).await, Ok(Ok(()))) {
-            return Ok(QueryResult::Changes(Vec::new(), after));
-        }
     }
 }

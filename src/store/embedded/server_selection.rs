@@ -17,7 +17,7 @@ use crate::{
     protocol::{self, COMMAND, QUERY, Query, QueryResult, StoreReply},
     raft::Node,
 };
-use outrigger_peer::rpc::{Lane, RpcError, RpcFailure, RpcTarget};
+use outrigger_peer::rpc::{RpcError, RpcFailure, RpcTarget};
 use outrigger_rt::clock;
 use outrigger_types::Mono;
 
@@ -91,7 +91,7 @@ impl EmbeddedStore {
         limit: Duration,
     ) -> Result<Bytes, RpcError> {
         let caller = &self.inner.caller;
-        caller.call_with_token(self.token.as_ref(), to, Lane::Log, method, body, limit).await
+        caller.call_with_token(self.token.as_ref(), to, self.lane, method, body, limit).await
     }
 
     /// Marks a server that did not respond: others are asked first for a while.

@@ -1,25 +1,43 @@
 //! Collects the status of the store on this node.
 
-use super::StoreInner;
+use std::sync::{MutexGuard, PoisonError};
+
+use super::{EmbeddedStore, StoreInner};
 use crate::{
     Role, StoreId,
     metrics::OlderKeys,
     millis,
     protocol::format_id,
     raft::{ReplicaStatus, Voter},
-    status::{Replica, StoreStatus},
+    status::{QuotaUse, Replica, StoreStatus, Warnings},
 };
 
+impl EmbeddedStore {
+    /// Returns the warnings of the leader: the current ones if that is this node, otherwise the last that arrived.
+    pub(crate) fn warnings(&self) -> Warnings {
+        let mut warnings = self.last_warnings().clone();
+        if let Some(node) = self.as_leader() {
+            warnings.quotas = self.quota_use(node).into_iter().filter(QuotaUse::is_low).collect();
+        }
+        warnings
+    }
+
+    pub(crate) fn last_warnings(&self) -> MutexGuard<'_, Warnings> {
+        self.inner.hints.warnings.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 impl StoreStatus {
-    /// Returns the status of the node with these parts.
-    pub(super) fn of(parts: &StoreInner) -> Self {
-        let StoreInner { own_id: own, node, founded, fence, meters, .. } = parts;
+    /// Returns the status of this node.
+    pub(super) fn of(embedded: &EmbeddedStore) -> Self {
+        let StoreInner { own_id: own, node, founded, fence, meters, .. } = &*embedded.inner;
         let (store, away) = (*founded.borrow(), meters.disk_problem());
         let mut result = Self {
             id: format_id(*own),
             role: if node.is_some() { Role::Searching } else { Role::Watcher },
             store: store.map(format_id),
             epoch: store.map(|store| StoreId(store).epoch()),
+            warnings: embedded.warnings(),
             ..Self::default()
         };
         if let Some(node) = node {
@@ -36,6 +54,7 @@ impl StoreStatus {
                 revision,
                 keys,
                 bytes,
+                quotas: embedded.quota_use(node),
                 has_quorum: node.has_quorum(),
                 quorum_heard_ms: status.since_quorum_ack.map(millis),
                 age_ms: node.age().map(millis),

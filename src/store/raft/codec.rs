@@ -3,10 +3,12 @@
 
 use std::io;
 
+use openraft::EntryPayload;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use super::types::Entry;
 use crate::{
-    StoreId,
+    Command, Request, StoreId,
     backend::{Batch, Durability, StorageBackend, Table},
     protocol,
 };
@@ -14,6 +16,15 @@ use crate::{
 /// Serializes `value` as a record.
 pub(super) fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
     protocol::write_record(FORMAT, value)
+}
+
+/// Serializes an entry of the log. One that release 0.2.0 cannot parse gets a format of its own, so that this release
+/// reports the file as that of another one and leaves it alone, instead of replacing it as damaged.
+pub(super) fn encode_entry(entry: &Entry) -> io::Result<Vec<u8>> {
+    let is_admitted = |command: &Command| matches!(command.request, Request::Admitted(_));
+    let is_new =
+        matches!(&entry.payload, EntryPayload::Normal(proposal) if proposal.0.iter().any(is_admitted));
+    protocol::write_record(if is_new { ADMITTED_FORMAT } else { FORMAT }, entry)
 }
 
 /// Reads and parses the record `key` of `table`, if it exists.
@@ -36,7 +47,7 @@ pub(super) fn load<T: DeserializeOwned>(
 pub(super) fn decode<T: DeserializeOwned>(table: Table, key: &[u8], bytes: &[u8]) -> io::Result<T> {
     match bytes.split_first() {
         // Ignore additional data of later releases at the end.
-        Some((&FORMAT, rest)) => {
+        Some((&format, rest)) if format == FORMAT || (format == ADMITTED_FORMAT && table == Table::Log) => {
             postcard::from_bytes(rest).map_err(|error| damaged(table, key, &error.to_string()))
         }
         Some((other, _)) => {
@@ -64,6 +75,8 @@ pub(super) fn clone_error(error: &io::Error) -> io::Error {
 /// Format version. It changes with openraft's types, which are alpha, and with our own, unless fields are only added at
 /// the end.
 const FORMAT: u8 = 1;
+/// Format of entries with a [`Request::Admitted`]; otherwise the same as [`FORMAT`].
+const ADMITTED_FORMAT: u8 = 2;
 
 /// Label of a log file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

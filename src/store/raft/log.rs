@@ -199,7 +199,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut batch = Batch::default();
         let mut recent = Vec::new();
         for entry in entries {
-            let record = codec::encode(&entry)?;
+            let record = codec::encode_entry(&entry)?;
             let (key, bytes) = (log_key(entry.log_id.index), record.len());
             recent.push(RecentEntry { entry, bytes, sequence: 0 });
             batch.put(Table::Log, key, record);

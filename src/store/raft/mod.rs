@@ -27,6 +27,7 @@ pub(crate) use self::{
 pub use self::{
     log::{LogReader, LogStore},
     machine::{SnapshotBuilder, StateMachine},
+    node::inbox::MAX_SNAPSHOT,
     state::{Applied, ReplicatedState},
     types::{
         Entry, LogId, Membership, Outcomes, Proposal, SnapshotData, SnapshotMeta, StoredMembership,

@@ -391,6 +391,11 @@ impl Node {
         self.with_metrics(|metrics| role(metrics.state, || is_member(metrics))).unwrap_or(Role::Searching)
     }
 
+    /// Returns its current term.
+    pub(crate) fn term(&self) -> u64 {
+        self.with_metrics(|metrics| metrics.current_term).unwrap_or(0)
+    }
+
     /// Returns the leader, if known.
     pub(crate) fn leader(&self) -> Option<u64> {
         self.with_metrics(|metrics| metrics.current_leader.filter(|_| metrics.running_state.is_ok()))
@@ -518,6 +523,14 @@ fn age(metrics: &RaftMetrics<TypeConfig>, freshness: Option<Duration>) -> Option
 /// openraft limits only the number of entries, but one entry may be as large as a transaction.
 const SNAPSHOT_AFTER_BYTES: u64 = 32 * 1024 * 1024;
 const TRAILING_LOG_BYTES: u64 = 16 * 1024 * 1024;
+/// Number of entries after which a snapshot of a small state is created.
+const SNAPSHOT_AFTER_ENTRIES: u64 = 5000;
+
+/// A snapshot writes the whole state. So that of a large one waits until the log has a quarter of its size.
+fn is_snapshot_due(entries: u64, log_bytes: u64, state_bytes: u64) -> bool {
+    log_bytes >= SNAPSHOT_AFTER_BYTES.max(state_bytes / 4)
+        || (entries >= SNAPSHOT_AFTER_ENTRIES && state_bytes <= SNAPSHOT_AFTER_BYTES)
+}
 
 /// Positions up to which compaction was already requested.
 #[derive(Clone, Copy, Debug, Default)]
@@ -533,7 +546,8 @@ impl Node {
         let (Some(raft), Some(log)) = (self.raft(), self.log()) else { return };
         let status = self.status();
         let since = status.snapshot.max(requested.snapshot);
-        if status.applied > since && log.view().bytes_after(since) >= SNAPSHOT_AFTER_BYTES {
+        let (entries, state_bytes) = (status.applied.saturating_sub(since), self.state().read(Kv::bytes));
+        if entries > 0 && is_snapshot_due(entries, log.view().bytes_after(since), state_bytes as u64) {
             requested.snapshot = status.applied;
             // This fails if the replica has stopped.
             let _ = raft.trigger().snapshot().await;

@@ -18,9 +18,9 @@ use crate::{Timing, millis};
 use outrigger_rt::clock;
 use outrigger_types::Mono;
 
-/// Number of log entries after which a snapshot is created, and number of entries kept before it for replicas that are
-/// behind.
-const SNAPSHOT_THRESHOLD: u64 = 5000;
+/// Number of log entries after which a snapshot is created at the latest (`Node::compact` requests most earlier), and
+/// number of entries kept before it for replicas that are behind.
+const SNAPSHOT_THRESHOLD: u64 = 200_000;
 const TRAILING_LOGS: u64 = 1000;
 
 /// How long a leader may assume, without asking, that there is no other leader. Each replica guarantees this for twice

@@ -99,13 +99,13 @@ impl RpcHandler {
                 return Ok(protocol::write(&StoreReply::<Outcome>::Elsewhere(None)));
             }
             match call.method.as_str() {
-                FRESHNESS_METHOD => commit_freshness::handle(&node, &call),
+                FRESHNESS_METHOD => commit_freshness::handle(&store, &node, &call),
                 READMIT => readmission::handle(&store, &call).await,
                 OPERATOR_REQUEST => Ok(protocol::write(
                     &store.handle_operator_request(&protocol::parse_request(&call)?).await,
                 )),
                 COMMAND => store.handle_command(&node, &call, is_operator).await,
-                QUERY => store.handle_read(&node, &call).await,
+                QUERY => store.handle_read(&node, &call, is_operator).await,
                 _ => {
                     let unknown = || Err(Refusal::new(StatusCode::NOT_FOUND, "unknown method"));
                     node.handle_rpc(&call).await.unwrap_or_else(unknown)

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use super::super::{
+    area::Area,
     key::Revision,
     outcome::{Change, Changes, Versioned},
 };
@@ -11,6 +12,9 @@ use super::super::{
 pub(super) const MAX_CHANGES: usize = 10_000;
 /// Maximum size of their keys and of the values before and after them, in bytes.
 pub(super) const MAX_CHANGES_BYTES: usize = 16 * 1024 * 1024;
+
+/// A page of changes ends with the revision that brings it to this size, so that it fits into a call between nodes.
+const MAX_PAGE_BYTES: usize = 1024 * 1024;
 
 /// The requested changes are no longer in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,6 +31,32 @@ pub struct History {
     pub(crate) bytes: usize,
     /// The last dropped revision.
     pub compacted: Revision,
+}
+
+/// The changes of [`Area::Mesh`] once more, where other changes cannot displace them before their watches have read
+/// them. It is not in the image, so replicas differ in how far it reaches back, and it does not count for equality.
+#[derive(Clone, Debug, Default, Eq)]
+pub(super) struct MeshHistory(pub(super) History);
+
+impl MeshHistory {
+    /// Returns the part of `history` that is about the mesh.
+    pub(super) fn of(history: &History) -> Self {
+        let mut mesh = Self(History::starting_after(history.compacted));
+        mesh.add(&history.changes);
+        mesh
+    }
+
+    /// Adds those of `changes` that are about the mesh.
+    pub(super) fn add<'a>(&mut self, changes: impl IntoIterator<Item = &'a Change>) {
+        let own = changes.into_iter().filter(|change| Area::of(change.key.as_str()) == Area::Mesh);
+        self.0.add(own.cloned().collect(), MAX_CHANGES, MAX_CHANGES_BYTES, u64::MAX);
+    }
+}
+
+impl PartialEq for MeshHistory {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
 }
 
 impl History {
@@ -70,23 +100,24 @@ impl History {
     }
 
     /// Returns about `limit` changes after `revision` of keys with one of these prefixes, and the revision up to which
-    /// they are complete: `end` unless the limit stopped the read before.
+    /// they are complete: `end` unless the limit or their size stopped the read before. Without a limit, returns all.
     pub(crate) fn page(
         &self,
         revision: Revision,
         prefixes: &[&str],
-        limit: usize,
+        limit: Option<usize>,
         end: Revision,
     ) -> Result<Changes, Compacted> {
-        let mut page: Vec<Change> = Vec::new();
+        let (mut page, mut bytes) = (Vec::<Change>::new(), 0);
         for change in self.after(revision)? {
             if let Some(last) = page.last().map(|last| last.revision)
-                && page.len() >= limit
+                && limit.is_some_and(|limit| page.len() >= limit || bytes >= MAX_PAGE_BYTES)
                 && last != change.revision
             {
                 return Ok((page, last));
             }
             if prefixes.iter().any(|prefix| change.key.as_str().starts_with(prefix)) {
+                bytes += change_size(change);
                 page.push(change.clone());
             }
         }

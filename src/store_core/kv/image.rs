@@ -10,9 +10,10 @@ use super::{
     super::{
         key::{Key, LeaseId, OpId, Revision},
         outcome::{Change, Versioned},
+        usage::Usage,
     },
     Kv, Limits,
-    history::History,
+    history::{History, MeshHistory},
     leases::{LeaseRecord, Leases},
     response_cache::{ResponseCache, StoredResult},
     size,
@@ -105,9 +106,10 @@ impl DecodedImage {
         for (lease, terms) in self.leases {
             leases.restore(lease, terms, BTreeSet::new());
         }
-        let mut bytes = 0;
+        let (mut bytes, mut usage) = (0, Usage::default());
         for (key, entry) in &self.keys {
             bytes += size(key, entry);
+            usage.count(key, None, Some(&entry.value));
             let is_bound = entry.lease.is_none_or(|lease| leases.bind(lease, key.clone()));
             if !is_bound || entry.created > entry.modified || entry.modified > revision {
                 return None;
@@ -123,9 +125,19 @@ impl DecodedImage {
             return None;
         }
         let history = History::restore(self.forgotten, revision, self.changes)?;
-        let limits = Limits::default();
-        let mut kv =
-            Kv { revision, at_ms: self.at_ms, keys: self.keys, bytes, limits, leases, responses, history };
+        let (limits, mesh_history) = (Limits::default(), MeshHistory::of(&history));
+        let mut kv = Kv {
+            revision,
+            at_ms: self.at_ms,
+            keys: self.keys,
+            bytes,
+            limits,
+            leases,
+            responses,
+            history,
+            mesh_history,
+            usage,
+        };
         kv.read_limits();
         Some(kv)
     }

@@ -61,6 +61,11 @@ impl Leases {
         self.by_id.get(&lease).is_some_and(|lease| lease.record.stage != Stage::Ended)
     }
 
+    /// Returns the keys of a lease that has not ended.
+    pub(super) fn keys(&self, lease: LeaseId) -> Option<&BTreeSet<Key>> {
+        self.by_id.get(&lease).filter(|lease| lease.record.stage != Stage::Ended).map(|lease| &lease.keys)
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = LeaseState> {
         self.by_id.iter().filter(|(_, lease)| lease.record.stage != Stage::Ended).map(|(id, lease)| {
             let LeaseRecord { ttl_ms, ends_ms, .. } = lease.record;

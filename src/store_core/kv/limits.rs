@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 /// Key of the limits. If it is missing or cannot be parsed, [`Limits::default`] applies.
 pub const LIMITS_KEY: &str = "outrigger/limits";
 
-/// Maximum number of keys, and maximum size of keys and values together.
+/// Maximum number of keys, and maximum size of keys and values together: the quota of applications. Replicas apply it to
+/// all keys, except in transactions that the leader has admitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {

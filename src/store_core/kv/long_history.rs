@@ -48,7 +48,7 @@ impl LongHistory {
     /// # Errors
     /// If some of these changes are no longer in the history.
     pub fn changes(&self, revision: Revision, prefix: &str, limit: usize) -> Result<Changes, Compacted> {
-        self.history.page(revision, &[prefix], limit, self.seen)
+        self.history.page(revision, &[prefix], Some(limit), self.seen)
     }
 }
 

@@ -15,16 +15,17 @@ mod transact;
 use std::collections::BTreeMap;
 
 use self::{
+    history::MeshHistory,
     leases::{Leases, Stage},
     long_history::LongHistory,
     response_cache::ResponseCache,
 };
 use super::{
     command::{Command, Request},
-    key::{Key, LeaseId, Revision},
+    key::{Key, LeaseId, OpId, Revision},
     outcome::{Changes, CommandResult, Outcome, Page, Versioned},
 };
-use crate::outcome::Scan;
+use crate::{area, outcome::Scan, usage::Usage};
 
 pub(super) use self::history::History;
 pub use self::{
@@ -62,6 +63,8 @@ pub struct Kv {
     leases: Leases,
     responses: ResponseCache,
     history: History,
+    mesh_history: MeshHistory,
+    usage: Usage,
 }
 
 impl Kv {
@@ -85,14 +88,16 @@ impl Kv {
         self.at_ms = self.at_ms.max(command.at_ms);
         self.responses.evict_expired(self.at_ms);
         let needs_dedup = match command.request {
-            Request::Transact(_) | Request::Grant { .. } | Request::Revoke(_) => true,
+            Request::Transact(_) | Request::Admitted(_) | Request::Grant { .. } | Request::Revoke(_) => true,
             Request::KeepAlive(_) | Request::Expire => false,
         };
         if needs_dedup && let Some(outcome) = self.responses.get(command.op) {
             return outcome;
         }
         let result = match &command.request {
-            Request::Transact(transaction) => self.transact(transaction, command),
+            Request::Transact(transaction) | Request::Admitted(transaction) => {
+                self.transact(transaction, command)
+            }
             Request::Grant { ttl_ms } => self.grant(*ttl_ms),
             Request::KeepAlive(lease) => self.keep_alive(*lease),
             Request::Revoke(lease) => self.revoke(*lease, command),
@@ -115,8 +120,31 @@ impl Kv {
             return None;
         }
         self.revision = revision;
-        self.history = History::starting_after(revision);
+        self.forget_history();
         Some(self)
+    }
+
+    /// Returns this state without the idempotency records that are not `visible`, as a backup for a reader who may not
+    /// see them. The history and the remembered reads may hold any record, and are dropped.
+    pub fn without_records(mut self, visible: impl Fn(&Key, &Versioned) -> bool) -> Self {
+        let hidden = self.with_prefix(area::RECORDS_PREFIX).filter(|(key, entry)| !visible(key, entry));
+        for key in hidden.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            let Some(entry) = self.keys.remove(&key) else { continue };
+            self.bytes -= size(&key, &entry);
+            self.usage.count(&key, Some(&entry.value), None);
+            if let Some(lease) = entry.lease {
+                self.leases.unbind(lease, &key);
+                self.leases.release(lease);
+            }
+        }
+        self.responses = self.responses.without_values();
+        self.forget_history();
+        self
+    }
+
+    fn forget_history(&mut self) {
+        self.history = History::starting_after(self.revision);
+        self.mesh_history = MeshHistory::of(&self.history);
     }
 
     /// Returns the value of `key` and its revisions.
@@ -127,7 +155,43 @@ impl Kv {
     /// Returns a page of keys in order. It ends at the limit of `scan`, at 1000 keys, or with the entry that exceeds 1
     /// MiB of keys and values. A limit of 0 is 1000.
     pub fn scan(&self, scan: &Scan) -> Page {
-        pages::page(self.keys.range::<str, _>(pages::scan_range(scan)), scan, self.revision)
+        self.scan_where(scan, |_, _| true)
+    }
+
+    /// Like [`Kv::scan`], as if only the `visible` keys existed.
+    pub fn scan_where(&self, scan: &Scan, visible: impl Fn(&Key, &Versioned) -> bool) -> Page {
+        pages::page(self.keys.range::<str, _>(pages::scan_range(scan)), scan, self.revision, visible)
+    }
+
+    /// Returns all keys with this prefix, in order.
+    pub fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a Key, &'a Versioned)> {
+        let rest = self.keys.range::<str, _>(pages::range_from(prefix));
+        rest.take_while(move |(key, _)| key.as_str().starts_with(prefix))
+    }
+
+    /// Returns the keys of a lease; `None` if it does not exist, or no longer.
+    pub fn with_lease(&self, lease: LeaseId) -> Option<impl Iterator<Item = (&Key, &Versioned)>> {
+        Some(self.leases.keys(lease)?.iter().filter_map(|key| self.keys.get_key_value(key)))
+    }
+
+    /// Returns whether a command with this id would only get the response of an earlier one.
+    pub fn remembers(&self, op: OpId) -> bool {
+        self.responses.contains(op)
+    }
+
+    /// Returns the limits in effect.
+    pub fn limits(&self) -> Limits {
+        self.limits
+    }
+
+    /// Returns what counts towards each quota.
+    pub fn usage(&self) -> &Usage {
+        &self.usage
+    }
+
+    /// Returns the number that [`MAX_LEASES`] limits.
+    pub fn lease_count(&self) -> usize {
+        self.leases.len()
     }
 
     /// Returns the current revision.
@@ -163,13 +227,13 @@ impl Kv {
 
     /// Returns the changes after a revision of keys with this prefix, and the revision from which to continue.
     /// Revisions are returned whole, so there may be more than `limit` changes: the last revision begins before the
-    /// limit. A limit of 0 is 1000. For a revision in the future there are no changes.
+    /// limit, and before 1 MiB. A limit of 0 is 1000. For a revision in the future there are no changes.
     ///
     /// # Errors
     /// If some of these changes are no longer in the history.
     pub fn changes_after(&self, after: Revision, prefix: &str, limit: usize) -> Result<Changes, Compacted> {
         let limit = if limit == 0 { DEFAULT_CHANGE_LIMIT } else { limit };
-        self.history.page(after, &[prefix], limit, self.revision.max(after))
+        self.history_of(&[prefix], after).page(after, &[prefix], Some(limit), self.revision.max(after))
     }
 
     /// Returns the keys as of `revision`, or the current ones if it is in the future.
@@ -187,20 +251,22 @@ impl Kv {
     /// # Errors
     /// If some of these changes are no longer in the history.
     pub fn changes_among(&self, prefixes: &[&str], revision: Revision) -> Result<Changes, Compacted> {
-        self.history.page(revision, prefixes, usize::MAX, self.revision.max(revision))
+        self.history_of(prefixes, revision).page(revision, prefixes, None, self.revision.max(revision))
     }
 
     /// Returns the keys as of `revision` with the help of `long`, which reaches back further than the history of this
-    /// state. The result is valid only for keys whose changes `long` records.
+    /// state. The result is valid only for keys with this prefix, whose changes `long` must record.
     ///
     /// # Errors
     /// If some changes since then are in neither history.
     pub fn at_with_history<'a>(
         &'a self,
         long: &'a LongHistory,
+        prefix: &str,
         revision: Revision,
     ) -> Result<Past<'a>, Compacted> {
-        let (newer, older) = (self.history.after(long.seen)?, long.history.after(revision)?);
+        let newer = self.history_of(&[prefix], long.seen).after(long.seen)?;
+        let older = long.history.after(revision)?;
         Ok(Past::new(&self.keys, newer.rev().chain(older.rev()), revision.min(self.revision)))
     }
 
@@ -216,6 +282,12 @@ impl Kv {
     /// Returns the first revision in the history, or the next revision if the history is empty.
     pub fn oldest(&self) -> Revision {
         self.history.oldest()
+    }
+
+    /// Returns the history that is most likely to have the changes after `revision` of keys with these prefixes.
+    fn history_of(&self, prefixes: &[&str], revision: Revision) -> &History {
+        let is_mesh = prefixes.iter().all(|prefix| area::is_mesh_prefix(prefix));
+        if is_mesh && revision < self.history.compacted { &self.mesh_history.0 } else { &self.history }
     }
 
     /// Applies the limits stored in [`LIMITS_KEY`].

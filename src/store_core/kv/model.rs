@@ -41,7 +41,7 @@ impl Model {
         }
         let before = (self.keys.clone(), self.leases.keys().copied().collect::<Vec<_>>());
         let result = match &command.request {
-            Request::Transact(transaction) => self.transact(transaction),
+            Request::Transact(transaction) | Request::Admitted(transaction) => self.transact(transaction),
             Request::Grant { ttl_ms } => {
                 self.leases.insert(self.revision + 1, (*ttl_ms, now + ttl_ms, false));
                 CommandResult::Leased { lease: LeaseId(self.revision + 1), ttl_ms: *ttl_ms }

@@ -30,16 +30,18 @@ pub(super) fn scan_range(scan: &Scan) -> (Bound<&str>, Bound<&str>) {
     }
 }
 
-/// Returns the first page of `entries`, which start at [`scan_range`] of the same `scan`.
+/// Returns the first page of the `visible` `entries`, which start at [`scan_range`] of the same `scan`.
 pub(super) fn page<'a>(
     entries: impl Iterator<Item = (&'a Key, &'a Versioned)>,
     scan: &Scan,
     revision: Revision,
+    visible: impl Fn(&Key, &Versioned) -> bool,
 ) -> Page {
     let limit = if scan.limit == 0 { MAX_PAGE } else { scan.limit.min(MAX_PAGE) };
     let mut page = Page { revision, entries: Vec::new(), next: None };
     let mut bytes = 0;
-    for (key, entry) in entries.take_while(|(key, _)| key.as_str().starts_with(&scan.prefix)) {
+    let entries = entries.take_while(|(key, _)| key.as_str().starts_with(&scan.prefix));
+    for (key, entry) in entries.filter(|(key, entry)| visible(key, entry)) {
         if page.entries.len() >= limit || bytes >= MAX_PAGE_BYTES {
             page.next = page.entries.last().map(|(key, _)| key.clone());
             break;

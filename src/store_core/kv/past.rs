@@ -35,7 +35,12 @@ impl<'a> Past<'a> {
 
     /// Returns a page of keys in order, with the limits of [`Kv::scan`](super::Kv::scan).
     pub fn scan(&self, scan: &Scan) -> Page {
-        pages::page(self.range(pages::scan_range(scan)), scan, self.revision)
+        self.scan_where(scan, |_, _| true)
+    }
+
+    /// Like [`Past::scan`], as if only the `visible` keys had existed.
+    pub fn scan_where(&self, scan: &Scan, visible: impl Fn(&Key, &Versioned) -> bool) -> Page {
+        pages::page(self.range(pages::scan_range(scan)), scan, self.revision, visible)
     }
 
     fn range(&self, bounds: (Bound<&str>, Bound<&str>)) -> impl Iterator<Item = (&'a Key, &'a Versioned)> {

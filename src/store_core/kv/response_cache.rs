@@ -46,6 +46,21 @@ impl ResponseCache {
         Some(Outcome { revision: stored.revision, result })
     }
 
+    pub(super) fn contains(&self, op: OpId) -> bool {
+        self.by_op.contains_key(&op)
+    }
+
+    /// Returns the same responses without the results of their reads.
+    pub(super) fn without_values(&self) -> Self {
+        let mut stripped = Self::default();
+        for (at_ms, op) in &self.in_order {
+            if let Some(Outcome { revision, result }) = self.get(*op) {
+                stripped.insert(*op, *at_ms, &Outcome { revision, result: without_reads(&result) });
+            }
+        }
+        stripped
+    }
+
     /// Drops responses that are expired at `at_ms`.
     pub(super) fn evict_expired(&mut self, at_ms: u64) {
         while self

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{
     super::{
-        command::{Command, Compare, Lifetime, Operand, Operation, Relation, Transaction},
+        command::{Command, Compare, Lifetime, Operand, Operation, Relation, Request, Transaction},
         key::{Key, LeaseId, Revision},
         outcome::{Change, CommandResult, OperationResult, Versioned},
     },
@@ -69,7 +69,8 @@ impl Kv {
         let too_many_leases =
             !draft.new_leases.is_empty() && self.leases.len() + draft.new_leases.len() > MAX_LEASES;
         let removes_too_many = draft.removals_left.is_none();
-        if removes_too_many || too_large || too_many_leases {
+        let is_admitted = matches!(command.request, Request::Admitted(_));
+        if removes_too_many || (!is_admitted && (too_large || too_many_leases)) {
             self.roll_back(draft.changes);
             debug_assert_eq!(self.bytes, bytes);
             return if removes_too_many { CommandResult::TooMany } else { CommandResult::Full };
@@ -180,6 +181,11 @@ impl Kv {
         }
         let lease_of = |entry: &Option<Versioned>| entry.as_ref().and_then(|entry| entry.lease);
         for Change { key, before, after, .. } in &draft.changes {
+            self.usage.count(
+                key,
+                before.as_ref().map(|one| &one.value),
+                after.as_ref().map(|one| &one.value),
+            );
             if let Some(lease) = lease_of(before) {
                 self.leases.unbind(lease, key);
             }
@@ -194,6 +200,7 @@ impl Kv {
         for lease in draft.changes.iter().filter_map(|change| lease_of(&change.before)) {
             self.leases.release(lease);
         }
+        self.mesh_history.add(&draft.changes);
         self.history.add(draft.changes, MAX_CHANGES, MAX_CHANGES_BYTES, u64::MAX);
     }
 }

@@ -9,7 +9,7 @@ use super::{finding, finding_for};
 use crate::conditions::{ConditionInput, Finding};
 use outrigger_membership::{Handle, MemberState};
 use outrigger_process::records::{RecordState, SharedRecord};
-use outrigger_store::{DiskProblem, Quorum, QuorumStatus, Replicated as _, Store, StoreStatus};
+use outrigger_store::{DiskProblem, Quorum, QuorumStatus, QuotaUse, Replicated as _, Store, StoreStatus};
 
 /// Used percentage of the space for leaderless keyspaces from which it counts as low, and as full.
 pub(super) const LOW_PERCENT: usize = 80;
@@ -71,6 +71,49 @@ pub(super) fn store_unreachable(input: &ConditionInput<'_>) -> Option<Finding> {
     let text = "no server of the store with a quorum responds; writes fail";
     (contact_age >= UNREACHABLE_AFTER)
         .then(|| Finding { since: Some(ago(input, contact_age)), ..finding(text) })
+}
+
+pub(super) fn store_few_voters(input: &ConditionInput<'_>) -> Option<Finding> {
+    // Without a quorum, that is the condition.
+    let status = input.store_status.as_ref().filter(|store| store.has_quorum != Some(false))?;
+    let shortage = status.warnings.voters.as_ref()?;
+    let mut text = format!("the store has only {} of {} voters", shortage.present, shortage.expected);
+    if !shortage.excluded.is_empty() {
+        text = format!("{text}; not admitted because of their service: {}", shortage.excluded.join(", "));
+    }
+    Some(finding(text))
+}
+
+/// Reports the `selected` ones among the quotas of the store that are low or full.
+pub(super) fn quotas(input: &ConditionInput<'_>, selected: fn(&QuotaUse) -> bool) -> Vec<Finding> {
+    let low = input.store_status.iter().flat_map(|status| &status.warnings.quotas);
+    low.filter(|quota| selected(quota)).map(|quota| finding_for(&quota.name, describe_quota(quota))).collect()
+}
+
+fn describe_quota(quota: &QuotaUse) -> String {
+    const KEYS: &str = "requests with a new idempotency key are rejected";
+    let (users, effect) = match (quota.name.as_str(), quota.name.strip_prefix("idempotency/")) {
+        (_, Some("")) => ("idempotency records of sidecars of an earlier release".to_owned(), KEYS),
+        (_, Some(service)) => (format!("idempotency records of `{service}`"), KEYS),
+        ("idempotency", _) => ("idempotency records of all services".to_owned(), KEYS),
+        ("applications", _) => (
+            "keys of applications".to_owned(),
+            "their writes are rejected, routes and rules are not affected",
+        ),
+        ("mesh", _) => ("shared entries".to_owned(), "only the operator can add more"),
+        _ => (
+            "while a server has an earlier release, all keys together".to_owned(),
+            "writes of applications and new idempotency keys are rejected",
+        ),
+    };
+    let [used, size] = [quota.bytes, quota.max_bytes].map(|bytes| bytes as f64 / f64::from(1 << 20));
+    let keys = quota.max_keys.map_or_else(String::new, |max| format!(" and {} of {max} keys", quota.keys));
+    let usage = format!("{users} use {used:.1} of {size:.1} MiB{keys}");
+    if quota.is_full() {
+        format!("a quota of the store is full: {usage}; {effect}")
+    } else {
+        format!("a quota of the store is almost used up: {usage}")
+    }
 }
 
 /// Reports the used space of the leaderless keyspaces, if its percentage is in the range.

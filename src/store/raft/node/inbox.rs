@@ -18,8 +18,8 @@ use crate::{
 };
 use outrigger_peer::rpc::{Call, Refusal};
 
-/// Maximum size of a received snapshot: twice the largest store.
-const MAX_SNAPSHOT: u64 = 512 * 1024 * 1024;
+/// Maximum size of a snapshot: the largest quotas together, and half as much again for revisions, leases and history.
+pub const MAX_SNAPSHOT: u64 = 4 << 30;
 
 /// A snapshot being received, and its sender.
 pub(in crate::raft) struct Incoming {
