@@ -279,3 +279,9 @@ async fn keys_run_once_during_a_canary_to_another_service() {
 async fn a_thousand_keys_run_once_during_a_canary_to_another_service() {
     keys_run_once_during_a_canary(1000, "pay-v2", "pay-v2").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: 3000 requests with a key"]
+async fn a_thousand_keys_run_once_during_a_canary_by_tags() {
+    keys_run_once_during_a_canary(1000, "pay", "version=v2").await;
+}
