@@ -131,7 +131,7 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 41] = [
         "/v1/canaries/{name}",
         Change(Canary),
         "PUT, POST, DELETE",
-        "canary of a service: PUT {\"to\": \"shop-v2\"} starts it, POST {\"action\": \"pause\", `resume`, `promote` or `abort`}, DELETE removes it",
+        "canary of a service: PUT {\"to\": \"version=v2\"} starts it, POST {\"action\": \"pause\", `resume`, `promote` or `abort`}, DELETE removes it",
     ),
     ("/v1/rollouts", Change(Rollouts), READ, "rollouts of changes, running and finished"),
     (

@@ -9,9 +9,10 @@ use bytes::Bytes;
 
 use crate::{ReportFuture, SidecarsQuery};
 use outrigger_api::shared::{
-    DryRunReport, IntentionList, PolicyList, Poll, RateLimitList, RouteList, SidecarList, StepProgress,
+    DryRunReport, IntentionList, PolicyList, Poll, RateLimitList, RequestFilter, RouteList, SidecarList,
+    SidecarTraffic, StepProgress,
 };
-use outrigger_types::{RecordKind, Secret, UnknownNames};
+use outrigger_types::{Feature, RecordKind, Secret, Tags, UnknownNames};
 
 /// The part of [`crate::Backend`] for routes, rules, policies and rate limits, and for changing them.
 pub trait SharedBackend {
@@ -54,8 +55,21 @@ pub trait SharedBackend {
     fn sidecars(self: Arc<Self>, query: SidecarsQuery) -> ReportFuture<SidecarList>;
     /// Progress of canaries, by service, and of rollouts, by key, from the leader of the store.
     fn canary_progress(self: Arc<Self>) -> ReportFuture<BTreeMap<String, StepProgress>>;
-    /// Recent outcome of requests at all sidecars, by name.
-    fn request_stats(self: Arc<Self>) -> ReportFuture<BTreeMap<String, MinuteCounts>>;
+    /// Tags of the instances of `service` that can take requests, as far as this sidecar knows.
+    fn instances(&self, service: &str) -> Vec<Tags>;
+    /// Names of the sidecars that use the store and lack `feature`.
+    fn sidecars_without(&self, feature: Feature) -> Vec<String>;
+    /// What these new texts of entries, or their deletion, touch at each sidecar that can tell, by name.
+    fn touched_traffic(
+        self: Arc<Self>,
+        changes: BTreeMap<String, Option<String>>,
+    ) -> ReportFuture<BTreeMap<String, SidecarTraffic>>;
+    /// Recent outcome of the requests that `filter` selects at all sidecars, by name. Of all requests without a filter,
+    /// and at sidecars that cannot select.
+    fn request_stats(
+        self: Arc<Self>,
+        filter: Option<RequestFilter>,
+    ) -> ReportFuture<BTreeMap<String, MinuteCounts>>;
 }
 
 /// The result of [`SharedBackend::vote`].

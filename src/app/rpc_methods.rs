@@ -4,8 +4,8 @@ use std::{future::ready, sync::Arc};
 
 use outrigger_changes::{
     leader::{
-        canary::{self, Leader},
-        health, progress,
+        Leader, canary, health, progress,
+        touched::{self, TrafficSurvey},
     },
     shared::{self, Voter},
 };
@@ -20,6 +20,12 @@ pub(super) fn register(store: &EmbeddedStore, leader: &Leader, reload: &ReloadHa
     let observations = Arc::clone(&leader.observations);
     let evaluator = RequestEvaluator { state: Arc::clone(&state), reload: reload.clone() };
     let voter = Voter::new(Arc::clone(&state), reload.clone());
+    let survey = TrafficSurvey {
+        state: Arc::clone(&state),
+        reload: reload.clone(),
+        registry: Arc::clone(&registry),
+        observations: Arc::clone(&observations),
+    };
     store.set_other_handler(Box::new(move |call| match call.method.as_str() {
         shared::STATUS_METHOD => Box::pin(shared::handle_status_rpc(Arc::clone(&state), call)),
         shared::VOTE_METHOD => Box::pin(voter.clone().handle_rpc(call)),
@@ -27,7 +33,8 @@ pub(super) fn register(store: &EmbeddedStore, leader: &Leader, reload: &ReloadHa
             observations.progress.record_query(clock::now());
             Box::pin(ready(canary::handle_counts_rpc(&registry, &call)))
         }
-        health::HEALTH_METHOD => Box::pin(ready(reply(&health::local(&state, &registry, &observations)))),
+        health::HEALTH_METHOD => Box::pin(ready(health::handle_rpc(&state, &registry, &observations, &call))),
+        touched::TOUCHED_METHOD => Box::pin(survey.clone().handle_rpc(call)),
         progress::PROGRESS_METHOD => Box::pin(ready(reply(&*observations.progress.steps()))),
         _ => Box::pin(evaluator.clone().handle_rpc(call)),
     }));

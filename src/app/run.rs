@@ -23,7 +23,7 @@ use outrigger_admin::{self as admin};
 use outrigger_certificates::{self as certificates, Started};
 use outrigger_changes::{
     leader::Observations,
-    leader::{canary, rollout},
+    leader::{Leader, canary, rollout},
     shared,
 };
 use outrigger_config::Config;
@@ -217,13 +217,8 @@ fn follow_store(
 ) {
     if let (Some(embedded), Some(members)) = (store.embedded(), members.clone()) {
         let (state, registry) = (Arc::clone(&process.state), Arc::clone(&process.registry));
-        let leader = canary::Leader {
-            store: store.clone(),
-            members,
-            registry,
-            state,
-            observations: Arc::clone(observations),
-        };
+        let leader =
+            Leader { store: store.clone(), members, registry, state, observations: Arc::clone(observations) };
         rpc_methods::register(embedded, &leader, reload);
         process.spawn_until(Phase::Stopped, "canaries", canary::CanaryDriver::new(leader.clone()).run());
         process.spawn_until(Phase::Stopped, "rollouts", rollout::RolloutDriver::new(leader).run());

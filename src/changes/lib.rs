@@ -12,6 +12,7 @@ mod json;
 pub mod leader;
 mod ownership;
 pub mod shared;
+mod stored;
 
 pub use self::{
     http::{

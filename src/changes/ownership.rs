@@ -7,7 +7,7 @@ use crate::{
         state::{APPLIED_PREFIX, BUNDLE_KEY},
     },
 };
-use outrigger_config::{Record, RecordKind, is_name};
+use outrigger_config::{Record, RecordKind, is_name, is_version_of};
 use outrigger_store::{EntryScope, OwnershipRules, Subject};
 
 /// Ownership rules for all shared entries.
@@ -58,6 +58,12 @@ fn rollout_changes(key: &str, value: &[u8]) -> Option<Vec<(String, Option<Vec<u8
 fn scope_of(key: &str, value: &[u8]) -> EntryScope {
     let record = Record::from_key(key, bytes::Bytes::copy_from_slice(value));
     let service = record.as_ref().and_then(|record| match record.kind {
+        // Rules and limits follow a canary, so one to an unrelated service concerns that, too.
+        RecordKind::Canary
+            if record.field("to").is_some_and(|to| is_name(&to, "") && !is_version_of(&record.name, &to)) =>
+        {
+            None
+        }
         RecordKind::Policy | RecordKind::Canary => Some(record.name.to_string()),
         RecordKind::Intention | RecordKind::Limit => record.field("destination"),
         RecordKind::Route => None,
@@ -107,6 +113,8 @@ mod tests {
             ("ratelimits/a", "{ rate: 5/s, destination: shop }", "shop"),
             ("policies/shop", "{ slow_start: 5s }", "shop"),
             ("canaries/shop", "{ to: shop-v2, percent: 5 }", "shop"),
+            ("canaries/shop", "{ to: version=v2, percent: 5 }", "shop"),
+            ("canaries/shop", "{ to: bank, percent: 5 }", "-"),
             ("routes/shop", "{ service: shop }", "-"),
         ] {
             let EntryScope { subject: owner, is_access } = scope_of(key, text.as_bytes());

@@ -74,6 +74,7 @@ pub(super) fn document(bundle: &Config) -> Value {
         passthrough: _,
         // Canaries are not a key of the file.
         canaries: _,
+        versions: _,
     } = directory;
     let services: Map<String, Value> =
         clusters.iter().map(|cluster| (cluster.name.to_string(), services::show(cluster))).collect();

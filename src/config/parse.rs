@@ -206,6 +206,7 @@ pub(super) fn bundle(
             clusters: into_arcs(services.valid.into_iter().map(|service| service.params)),
             passthrough: listeners::passthrough(&listeners),
             canaries: Vec::new(),
+            versions: [].into(),
         },
         listeners,
         admin,

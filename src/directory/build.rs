@@ -32,7 +32,7 @@ use outrigger_telemetry::metrics::{
 use outrigger_types::{Direction, EndpointAddress, Mono, Tags};
 
 /// Route label of requests without a route. The next one is the label of the only inbound route.
-pub(super) const NO_ROUTE: &str = "none";
+pub const NO_ROUTE: &str = "none";
 pub(super) const INBOUND_ROUTE: &str = "inbound";
 
 /// Builds snapshot number `generation`. `live` provides the live state, registers new endpoints, and has the services
@@ -73,6 +73,7 @@ pub fn build(
     let snapshot = MeshSnapshot {
         generation,
         table: live.last.table(route_params),
+        retired: canary::retired(inputs.params, &routes),
         routes,
         clusters,
         inbound,
@@ -127,7 +128,10 @@ impl Builder<'_> {
             EndpointSource::Dns { .. } | EndpointSource::Mesh => Some(self.endpoint_params(params)),
         };
         let is_same_zone = cached.zone.as_deref() == self.inputs.params.local.tags.zone();
-        (is_same_zone && reuse::is_unchanged(&cached, found.as_deref(), subsets)).then_some(cached)
+        let split = cached.versions.as_ref().map(|versions| &versions.split);
+        let is_same_split = split == self.inputs.params.versions.get(&params.name);
+        (is_same_zone && is_same_split && reuse::is_unchanged(&cached, found.as_deref(), subsets))
+            .then_some(cached)
     }
 
     /// The endpoints of a service, each address once. Sorted by address, but members for `jump_hash` by node name.
@@ -195,7 +199,8 @@ impl Builder<'_> {
             })
             .collect();
         endpoints.shrink_to_fit();
-        let cluster = Cluster {
+        let mut cluster = Cluster {
+            versions: None,
             selections: Selections::new(params, subsets, &endpoints, self.inputs.seed),
             tls: self.tls(params),
             params: Arc::clone(params),
@@ -204,6 +209,10 @@ impl Builder<'_> {
             live,
             metrics,
         };
+        if let Some(split) = self.inputs.params.versions.get(&params.name).filter(|_| !local) {
+            let requests = self.registry.versions(&params.name, &split.step);
+            cluster.split_versions(split.clone(), requests, self.inputs.seed);
+        }
         cluster.update_shares(self.inputs.discovered_at.unwrap_or(Mono::ZERO));
         cluster
     }

@@ -14,11 +14,11 @@ pub mod dns;
 pub(crate) mod reuse;
 
 pub use build::{
-    build,
+    NO_ROUTE, build,
     members::{DiscoveredEndpoints, Mismatch, discover_endpoints},
 };
 pub use failed_lookups::{FailedLookup, FailedLookups};
 pub use inputs::{Inputs, Instances};
 pub use live::LiveTable;
-pub use params::{CanaryShare, DirectoryParams, LocalServiceParams};
+pub use params::{CanaryShare, DirectoryParams, LocalServiceParams, PASSTHROUGH};
 pub use publish::{Directory, Publisher};

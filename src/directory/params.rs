@@ -1,6 +1,6 @@
 //! Configuration of the snapshot.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use outrigger_identity::jwt::JwtParams;
 use outrigger_policy::{
@@ -14,7 +14,7 @@ use outrigger_policy::{
 };
 use outrigger_snapshot::{
     ClusterParams, EndpointParams, EndpointSource, ExtAuthzParams, HealthCheckParams, Limits,
-    PassthroughParams, Protocol, SubsetFallback, UpstreamTlsParams,
+    PassthroughParams, Protocol, SubsetFallback, UpstreamTlsParams, VersionSplit,
 };
 use outrigger_types::{EndpointAddress, Tags, TrustDomain};
 
@@ -37,8 +37,10 @@ pub struct DirectoryParams {
     pub clusters: Vec<Arc<ClusterParams>>,
     /// Handling of redirected connections; `None` if no connections are redirected.
     pub passthrough: Option<PassthroughParams>,
-    /// Running canaries, at most one per service.
+    /// Canaries to another service, at most one per service.
     pub canaries: Vec<CanaryShare>,
+    /// Services whose requests a canary divides between their instances.
+    pub versions: BTreeMap<Arc<str>, VersionSplit>,
 }
 
 /// Share of the requests for a service that goes to its new version.
@@ -143,4 +145,4 @@ impl LocalServiceParams {
 }
 
 /// Service and route label of requests that pass to their original destination.
-pub(super) const PASSTHROUGH: &str = "passthrough";
+pub const PASSTHROUGH: &str = "passthrough";

@@ -7,7 +7,7 @@ use rustc_hash::FxHashMap;
 
 use crate::CanaryShare;
 use outrigger_policy::route::{RouteParams, RouteTable};
-use outrigger_snapshot::{Cluster, ClusterParams, EndpointParams, Route, UpstreamTlsParams};
+use outrigger_snapshot::{Cluster, ClusterParams, EndpointParams, Route, UpstreamTlsParams, Versions};
 use outrigger_types::Tags;
 
 /// Services and routes of the last snapshot, by name, with the params that they were built from.
@@ -78,5 +78,8 @@ pub(super) fn is_unchanged(cluster: &Cluster, found: Option<&[EndpointParams]>, 
         };
         cluster.endpoints.len() == found.len() && cluster.endpoints.iter().zip(found).all(is_same)
     });
-    same_endpoints && cluster.selections.iter().skip(1).map(|selection| &selection.tags).eq(subsets)
+    let of_routes =
+        cluster.selections.iter().count() - cluster.versions.as_ref().map_or(0, |_| Versions::SELECTIONS);
+    same_endpoints
+        && cluster.selections.iter().take(of_routes).skip(1).map(|selection| &selection.tags).eq(subsets)
 }

@@ -2,8 +2,11 @@
 //! Health checks, outlier detection and circuit breakers exclude endpoints, but a request never fails only because all
 //! endpoints are excluded.
 
+mod versions;
+
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
+pub use self::versions::{Version, VersionSplit, Versions};
 use super::{
     Admission, ClusterParams, Endpoint, Selection, SelectionId, SubsetFallback, UpstreamTls,
     cluster_live::{ActiveRequest, ClusterLive},
@@ -65,10 +68,9 @@ impl Cluster {
         if total == 0 || self.params.panic_threshold_percent == 0 {
             return None;
         }
-        let tags = &self.selection(selection).tags;
+        let selection = self.selection(selection);
         let start = rng.usize(0..total);
-        let is_match =
-            |index: &usize| !tried.contains(index) && self.endpoints[*index].tags.contains_all(tags);
+        let is_match = |index: &usize| !tried.contains(index) && selection.contains(&self.endpoints[*index]);
         let index = (start..total).chain(0..start).find(is_match)?;
         Some((index, self.endpoints[index].force_admit(now)))
     }
@@ -88,11 +90,11 @@ impl Cluster {
 
     /// Index of the endpoint of `selection` with session affinity to the client, if it is eligible at `now`.
     pub fn find_session(&self, selection: SelectionId, session: SessionId, now: Mono) -> Option<usize> {
-        let tags = &self.selection(selection).tags;
+        let selection = self.selection(selection);
         let is_match = |endpoint: &Arc<Endpoint>| {
             // Cookies from before all members hashed by node name stay valid.
             let is_by_address = || endpoint.node.is_some() && SessionId::of(&endpoint.label) == session;
-            (endpoint.session == session || is_by_address()) && endpoint.tags.contains_all(tags)
+            (endpoint.session == session || is_by_address()) && selection.contains(endpoint)
         };
         self.endpoints.iter().position(is_match).filter(|index| self.endpoints[*index].eligible(now))
     }
@@ -217,6 +219,8 @@ pub struct Cluster {
     pub endpoints: Vec<Arc<Endpoint>>,
     /// Subsets of `endpoints` that a request may go to: all of them, and those that routes select by tags.
     pub selections: Selections,
+    /// Its versions, while it has a canary by tags. They divide the requests of routes without a subset.
+    pub versions: Option<Box<Versions>>,
     /// How the endpoints are authenticated.
     pub tls: UpstreamTls,
     /// Zone of this sidecar.
@@ -235,8 +239,20 @@ impl Selections {
     /// `subsets` are the tags that routes select by; none of them is empty. `seed` is the one of
     /// [`Balancer::new`](outrigger_policy::balance::Balancer::new).
     pub fn new(params: &ClusterParams, subsets: &[Tags], endpoints: &[Arc<Endpoint>], seed: u64) -> Self {
-        let select = |tags: &Tags| Selection::new(params, tags.clone(), endpoints, seed);
+        let select = |tags: &Tags| Selection::new(params, (tags.clone(), Vec::new()), endpoints, seed);
         Self(select(&Tags::default()), subsets.iter().map(select).collect())
+    }
+
+    /// Adds a selection after those of the routes; see [`Selection::new`].
+    fn add(
+        &mut self,
+        params: &ClusterParams,
+        tags: (Tags, Vec<Tags>),
+        endpoints: &[Arc<Endpoint>],
+        seed: u64,
+    ) -> SelectionId {
+        self.1.push(Selection::new(params, tags, endpoints, seed));
+        SelectionId(self.1.len())
     }
 
     /// All selections; the first one has all endpoints.

@@ -24,7 +24,7 @@ mod upstream_tls;
 
 pub use adaptive::{AdaptiveLimiter, AdaptiveLive, ConcurrencySlot};
 pub use admission::Admission;
-pub use cluster::{Cluster, LoadChanges, Selections};
+pub use cluster::{Cluster, LoadChanges, Selections, Version, VersionSplit, Versions};
 pub use cluster_live::{ActiveRequest, ActiveRetry, ClusterLive};
 pub use endpoint::{Endpoint, EndpointId, EndpointLive, HealthResult, ReportedHealth};
 pub use limiter::{KeyStore, Limited, RateLimiter};

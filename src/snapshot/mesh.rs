@@ -30,6 +30,8 @@ pub struct MeshSnapshot {
     pub routes: Vec<Arc<Route>>,
     /// Services, sorted by name.
     pub clusters: Vec<Arc<Cluster>>,
+    /// Services that get no requests because of a canary: replaced by another one, or rolled back. Sorted.
+    pub retired: Vec<Arc<str>>,
     /// The application behind the inbound listener.
     pub inbound: InboundApp,
     /// Metrics per listener of requests without a route and of requests rejected before routing.
@@ -96,6 +98,11 @@ impl InboundApp {
 }
 
 impl MeshSnapshot {
+    /// The services that are not [retired](Self::retired).
+    pub fn clusters_in_use(&self) -> impl Iterator<Item = &Arc<Cluster>> {
+        self.clusters.iter().filter(|cluster| self.retired.binary_search(&cluster.params.name).is_err())
+    }
+
     /// All services, including the local application.
     pub fn all_clusters(&self) -> impl Iterator<Item = &Arc<Cluster>> {
         self.clusters.iter().chain(std::iter::once(&self.inbound.cluster))

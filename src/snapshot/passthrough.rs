@@ -98,6 +98,7 @@ impl Passthrough {
             tls: self.tls_to(destination, client),
             selections: Selections::new(&params, &[], &endpoints, 0),
             zone: None,
+            versions: None,
             params,
             endpoints,
             live: Arc::clone(&self.cluster.live),

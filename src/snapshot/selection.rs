@@ -29,6 +29,8 @@ impl SelectionId {
 pub struct Selection {
     /// The tags.
     pub tags: Tags,
+    /// Endpoints that have all tags of one of these are left out.
+    without: Vec<Tags>,
     /// Never empty; sorted by priority and zone.
     groups: Vec<Group>,
     members: usize,
@@ -68,14 +70,19 @@ impl Group {
 }
 
 impl Selection {
-    /// Selects those of `endpoints` that have all of `tags`. `seed` is the one of [`Balancer::new`].
-    pub fn new(params: &ClusterParams, tags: Tags, endpoints: &[Arc<Endpoint>], seed: u64) -> Self {
+    /// Selects those of `endpoints` that have all of `tags`, and not all tags of one of `without`. `seed` is the one of [`Balancer::new`].
+    pub fn new(
+        params: &ClusterParams,
+        (tags, without): (Tags, Vec<Tags>),
+        endpoints: &[Arc<Endpoint>],
+        seed: u64,
+    ) -> Self {
         let locality_of = |endpoint: &Arc<Endpoint>| {
             let zone = endpoint.tags.zone().filter(|_| params.zones.groups_by_zone());
             (endpoint.priority, zone.map(Box::<str>::from))
         };
         let mut chosen: Vec<usize> =
-            (0..endpoints.len()).filter(|&index| endpoints[index].tags.contains_all(&tags)).collect();
+            (0..endpoints.len()).filter(|&index| is_selected(&endpoints[index], &tags, &without)).collect();
         let members = chosen.len();
         chosen.sort_by_cached_key(|&index| (locality_of(&endpoints[index]), index));
         let group = |indices: &[usize]| {
@@ -94,7 +101,12 @@ impl Selection {
             groups.push(group(&[]));
         }
         groups.shrink_to_fit();
-        Self { tags, groups, members }
+        Self { tags, without, groups, members }
+    }
+
+    /// Whether `endpoint` is among its endpoints.
+    pub(super) fn contains(&self, endpoint: &Endpoint) -> bool {
+        is_selected(endpoint, &self.tags, &self.without)
     }
 
     /// Number of endpoints.
@@ -195,6 +207,10 @@ impl Selection {
         self.groups.iter().zip(shares).for_each(|(group, share)| group.share.store(share, Relaxed));
         panic
     }
+}
+
+fn is_selected(endpoint: &Endpoint, tags: &Tags, without: &[Tags]) -> bool {
+    endpoint.tags.contains_all(tags) && !without.iter().any(|tags| endpoint.tags.contains_all(tags))
 }
 
 /// Maps `key` to a number below [`TOTAL_SHARE`].

@@ -11,7 +11,9 @@ use outrigger_admin::Problem;
 use outrigger_api::shared::{
     DryRunDecision, DryRunItem, DryRunOutcome, DryRunReport, DryRunRequest, DryRunSidecar,
 };
-use outrigger_config::{self as config, CombinedConfig, Config, Record, RecordKind, RecordStatus};
+use outrigger_config::{
+    self as config, CombinedConfig, Config, Record, RecordKind, RecordStatus, Succession,
+};
 use outrigger_membership::{Facts, MemberState, MembershipView};
 use outrigger_peer::rpc::{Call, OperatorSignature, Refusal};
 use outrigger_policy::authz::{Action, EnforcementMode, Policy, Reason, Request};
@@ -128,7 +130,7 @@ impl RequestEvaluator {
         if reasons.is_empty() { Ok(bundle) } else { Err(reasons.join("; ")) }
     }
 
-    /// Decisions of all sidecars of the target service.
+    /// Decisions of all sidecars of the target service, and of the services to which a canary sends its requests.
     ///
     /// # Errors
     /// 404 if none is known.
@@ -138,10 +140,13 @@ impl RequestEvaluator {
         members: Option<Arc<MembershipView>>,
         store: Option<&Store>,
     ) -> Result<DryRunReport, Problem> {
-        let own_service = Arc::clone(&self.state.running().bundle.directory.local.name);
+        let running = self.state.running();
+        let own_service = Arc::clone(&running.bundle.directory.local.name);
         let to = trial.to.clone().unwrap_or_else(|| own_service.to_string());
+        let successors = Succession::of(running.shared.records.iter().map(|one| &one.record)).receivers(&to);
+        let is_asked = |service: &Arc<str>| **service == *to || successors.contains(service);
         let mut items = Vec::new();
-        if *own_service == *to {
+        if is_asked(&own_service) {
             items.push(self.decide_locally(&trial, true).await);
         }
         let view = members.unwrap_or_default();
@@ -149,8 +154,7 @@ impl RequestEvaluator {
             .members
             .iter()
             .filter(|member| view.own != Some(member.id) && member.state == MemberState::Alive);
-        let others =
-            others.filter_map(|member| Some((member.id.0, member.facts.as_ref()?))).take(MAX_QUERIED);
+        let others = others.filter_map(|member| Some((member.id.0, member.facts.as_ref()?)));
         let body = Bytes::from(serde_json::to_vec(&trial).unwrap_or_default());
         let query_member = |(id, facts): (u64, &Arc<Facts>)| {
             let (facts, body) = (Arc::clone(facts), body.clone());
@@ -161,8 +165,11 @@ impl RequestEvaluator {
                 DryRunItem { sidecar: Some(sidecar), ..item }
             }
         };
-        let queries: Vec<_> = others.filter(|(_, facts)| *facts.service == *to).map(query_member).collect();
-        items.extend(join_all(queries).await);
+        let asked: Vec<_> = others.filter(|(_, facts)| is_asked(&facts.service)).collect();
+        for batch in asked.chunks(MAX_QUERIED) {
+            let queries: Vec<_> = batch.iter().copied().map(query_member).collect();
+            items.extend(join_all(queries).await);
+        }
         if items.is_empty() {
             let detail = format!("no sidecar of `{to}` is known here; send the request to one of them");
             return Err(Problem::new(StatusCode::NOT_FOUND, detail));

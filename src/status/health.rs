@@ -39,7 +39,7 @@ pub fn readiness_without_certificate(reason: &str) -> Vec<HealthCheck> {
 
 /// Names of services that are discovered in the mesh or by DNS and have no endpoint.
 pub fn services_without_endpoints(snapshot: &MeshSnapshot) -> Vec<&str> {
-    let clusters = snapshot.clusters.iter().filter(|one| one.endpoints.is_empty());
+    let clusters = snapshot.clusters_in_use().filter(|one| one.endpoints.is_empty());
     let missing = clusters.filter(|one| !matches!(one.params.source, EndpointSource::Static(_)));
     missing.map(|cluster| &*cluster.params.name).collect()
 }

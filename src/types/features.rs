@@ -19,6 +19,8 @@ text_enum! {
         ScopedKeys = "scoped-keys",
         /// The store holds more than its limits for all keys together, within quotas that its leader checks.
         Quotas = "quota",
+        /// A canary divides the requests of a service between its instances by their tags.
+        CanaryByTags = "split",
     }
 }
 

@@ -22,6 +22,7 @@ mod secret;
 mod tags;
 mod text_enum;
 mod time;
+mod versions;
 
 pub use address::{AddressError, BYPASS_SOURCE_PORTS, DNS_PORT, EndpointAddress};
 pub use backoff::Backoff;
@@ -43,3 +44,4 @@ pub use sanitise::{is_unsafe_char, sanitise_char};
 pub use secret::Secret;
 pub use tags::{ALT_ADDRESS, TRUST_TAG, Tags, ZONE};
 pub use time::Mono;
+pub use versions::VersionTags;

@@ -39,7 +39,7 @@ use outrigger::{
         },
     },
     telemetry::{Propagation, request_id, trace},
-    types::{EndpointAddress, Mono, Priority, ProxyVersion},
+    types::{EndpointAddress, Mono, Priority, ProxyVersion, VersionTags},
 };
 
 use self::gossip::changed;
@@ -441,6 +441,9 @@ pub(crate) fn fields(value: &[u8]) {
         && let Ok(address) = text.parse::<EndpointAddress>()
     {
         assert_eq!(address.to_string().parse::<EndpointAddress>().ok(), Some(address));
+    }
+    if let Some(tags) = std::str::from_utf8(value).ok().and_then(VersionTags::parse) {
+        assert_eq!(VersionTags::parse(&VersionTags::format(&tags)), Some(tags));
     }
     let Ok(cookie) = HeaderValue::from_bytes(value) else { return };
     let mut headers = HeaderMap::new();

@@ -1,5 +1,5 @@
 //! Canaries over several sidecars: the new version is promoted or rolled back, and clients only see errors of the new
-//! version itself. src/policy/canary/ tests the evaluation of the numbers.
+//! version itself. src/changes/core/ tests the evaluation of the numbers.
 
 use std::{
     collections::BTreeMap,
@@ -82,8 +82,18 @@ async fn history(node: &Sidecar) -> Vec<String> {
 
 /// The [`history`] of a good version with [`QUICK`].
 const PROMOTION: [&str; 4] = ["running 20", "running 60", "running 100", "promoted 100"];
-const QUICK: [&str; 8] =
-    ["--to", "shop-v2", "--every", "1s", "--min-requests", "20", "--steps", "20%,60%,100%"];
+const QUICK: [&str; 10] = [
+    "--to",
+    "shop-v2",
+    "--every",
+    "1s",
+    "--min-requests",
+    "20",
+    "--steps",
+    "20%,60%,100%",
+    "--max-p99",
+    "30s",
+];
 
 // Several threads, because the requests continue while a CLI command runs.
 #[tokio::test(flavor = "multi_thread")]

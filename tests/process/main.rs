@@ -27,6 +27,7 @@ mod ca_restore;
 mod ca_server;
 #[cfg(test)]
 mod canary;
+mod canary_safety;
 #[cfg(test)]
 mod change_preview;
 #[cfg(test)]

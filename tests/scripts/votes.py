@@ -272,7 +272,8 @@ def clocks(cluster):
     for leader, asked in ((ahead, other), (other, ahead)):
         hand_over(cluster, leader)
         apply(cluster, asked, f"led-by-{leader}")
-    start = ["canary", "start", "shop", "--to", "shop-v2", "--steps", "20%,60%,100%", "--every", "2s", "--min-requests", "10"]
+    start = ["canary", "start", "shop", "--to", "shop-v2", "--steps", "20%,60%,100%", "--every", "2s", "--min-requests", "10",
+             "--max-p99", "10s"]
     done = other.cli(*start)
     check(done.returncode == 0, "a canary is started", done.stdout + done.stderr)
     # Without requests the canary stays at its first step, however long the transfer takes.

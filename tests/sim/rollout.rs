@@ -72,6 +72,7 @@ impl World {
             rings: vec![Ring::Count(1), Ring::Percent(10), Ring::Percent(50), Ring::Percent(100)],
             ring: 0,
             sidecars: nodes.iter().map(|node| node.name.clone()).collect(),
+            touched: None,
             every_ms: 10_000,
             max_error_percent: 1.0,
             max_p99_ms: None,

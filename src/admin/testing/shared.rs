@@ -11,10 +11,11 @@ use http::StatusCode;
 use super::Fake;
 use crate::{MinuteCounts, Problem, ReportFuture, SharedBackend, SidecarsQuery, VoteResult};
 use outrigger_api::shared::{
-    DryRunReport, IntentionList, PolicyList, Poll, RateLimitList, RouteList, SidecarList, StepProgress, Vote,
+    DryRunReport, IntentionList, PolicyList, Poll, RateLimitList, RequestFilter, RouteList, SidecarList,
+    SidecarTraffic, StepProgress, Vote,
 };
 use outrigger_api::sidecar::RejectionFindings;
-use outrigger_types::{RecordKind, Secret, UnknownNames};
+use outrigger_types::{Feature, RecordKind, Secret, Tags, UnknownNames};
 
 impl SharedBackend for Fake {
     fn routes(&self) -> RouteList {
@@ -119,7 +120,25 @@ impl SharedBackend for Fake {
         Box::pin(async { Ok(BTreeMap::new()) })
     }
 
-    fn request_stats(self: Arc<Self>) -> ReportFuture<BTreeMap<String, MinuteCounts>> {
+    fn instances(&self, _: &str) -> Vec<Tags> {
+        Vec::new()
+    }
+
+    fn sidecars_without(&self, _: Feature) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn touched_traffic(
+        self: Arc<Self>,
+        _: BTreeMap<String, Option<String>>,
+    ) -> ReportFuture<BTreeMap<String, SidecarTraffic>> {
+        Box::pin(async { Ok(BTreeMap::new()) })
+    }
+
+    fn request_stats(
+        self: Arc<Self>,
+        _: Option<RequestFilter>,
+    ) -> ReportFuture<BTreeMap<String, MinuteCounts>> {
         Box::pin(async { Ok(BTreeMap::new()) })
     }
 }

@@ -48,6 +48,7 @@ fn entries() -> Vec<Operation> {
             IF_MATCH,
             IF_REVISION,
             FORCE,
+            FORCE_REMOVAL,
         ]);
         operations.push(write.takes_text("application/yaml").takes_text(JSON).returns::<SharedEntry>());
         operations.push(
@@ -80,7 +81,7 @@ fn changes() -> Vec<Operation> {
         get("/v1/canaries", "List the canaries").returns::<CanaryList>(),
         put(canary, "Start the canary of a service").takes::<StartRequest>().returns::<SharedEntry>(),
         control(canary),
-        delete(canary, "Remove a canary").returns::<SharedEntry>(),
+        delete(canary, "Remove a canary").parameters(&[FORCE_REMOVAL]).returns::<SharedEntry>(),
         get("/v1/rollouts", "List the rollouts").returns::<RolloutList>(),
         control(rollout),
         delete(rollout, "Remove a rollout").returns::<SharedEntry>(),

@@ -40,6 +40,8 @@ pub(super) const FORCE: Parameter = Parameter::new(
     "boolean",
     "Also writes an entry that names services which are not in the mesh.",
 );
+pub(super) const FORCE_REMOVAL: Parameter =
+    Parameter::new("query", "force", "boolean", "Also removes a canary that keeps requests from a version.");
 pub(super) const IF_REVISION: Parameter = Parameter::new(
     "query",
     "if_revision",

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::StepProgress;
+use super::{DEFAULT_EVERY, DEFAULT_MAX_ERROR_PERCENT, DEFAULT_MIN_REQUESTS, StepProgress};
 use crate::Document;
 
 /// A canary to start.
@@ -11,7 +11,7 @@ use crate::Document;
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct StartRequest {
-    /// Service of the new version.
+    /// The new version: tags of instances of the same service, such as `version=v2`, or another service.
     pub to: String,
     /// Percentage of requests for the new version in each step.
     #[serde(default = "default_steps")]
@@ -23,11 +23,14 @@ pub struct StartRequest {
     /// Maximum percentage of failed requests.
     #[serde(default = "default_max_error_percent")]
     pub max_error_percent: f64,
-    /// Maximum 99th percentile of the response time, such as `300ms`.
+    /// Maximum 99th percentile of the response time, such as `300ms`; by default twice that of the old version.
     pub max_p99: Option<String>,
     /// Minimum number of requests before a step can succeed.
     #[serde(default = "default_min_requests")]
     pub min_requests: u64,
+    /// Starts although one of the versions has no instance yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }
 
 /// All canaries.
@@ -76,8 +79,14 @@ impl CanaryItem {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct CanarySettings {
-    /// Service of the new version.
+    /// The new version: tags of instances of the same service, or another service.
     pub to: String,
+    /// Tags of the old version, if an earlier canary promoted them; otherwise it is all other instances.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub from: Option<String>,
+    /// Tags of versions that earlier canaries rolled back.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub without: Vec<String>,
     /// Percentage of requests that the new version receives now.
     pub percent: Option<u64>,
     /// Percentages of the steps, ascending.
@@ -101,13 +110,13 @@ fn default_steps() -> Vec<u8> {
 }
 
 fn default_every() -> String {
-    "5m".to_owned()
+    DEFAULT_EVERY.to_owned()
 }
 
 const fn default_max_error_percent() -> f64 {
-    1.0
+    DEFAULT_MAX_ERROR_PERCENT
 }
 
 const fn default_min_requests() -> u64 {
-    100
+    DEFAULT_MIN_REQUESTS
 }

@@ -13,6 +13,7 @@ mod rollouts;
 mod routes;
 mod sidecars;
 mod steps;
+mod touched;
 mod votes;
 
 pub use self::{
@@ -28,6 +29,10 @@ pub use self::{
     rollouts::{PassedRing, RequestFigures, RolloutItem, RolloutList, RolloutRequest, RolloutStart},
     routes::{RouteElsewhere, RouteItem, RouteItemAction, RouteList, RouteTarget},
     sidecars::{LeftOutEntry, SidecarList, SidecarStanding},
-    steps::{ControlAction, ControlRequest, StepCounts, StepProgress},
+    steps::{
+        ControlAction, ControlRequest, DEFAULT_EVERY, DEFAULT_MAX_ERROR_PERCENT, DEFAULT_MIN_REQUESTS,
+        StepCounts, StepProgress,
+    },
+    touched::{RequestFilter, SidecarTraffic, TouchedRequests, Usage},
     votes::{Poll, TrafficEffect, TrafficShift, Vote},
 };

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::StepProgress;
+use super::{DEFAULT_EVERY, DEFAULT_MAX_ERROR_PERCENT, DEFAULT_MIN_REQUESTS, StepProgress};
 use crate::Document;
 
 /// How to roll out a change.
@@ -15,11 +15,11 @@ pub struct RolloutRequest {
     pub name: Option<String>,
     /// Numbers of sidecars, or shares such as `5%`.
     pub rings: Vec<Value>,
-    /// Shortest time of a ring, such as `1m`.
+    /// Shortest time of a ring, such as `5m`.
     pub every: String,
     /// Maximum percentage of failed requests: a number, or a text such as `1%`.
     pub max_error_rate: Value,
-    /// Maximum 99th percentile of the response time, such as `300ms`.
+    /// Maximum 99th percentile of the response time, such as `300ms`; by default twice that without the change.
     pub max_p99: Option<String>,
     /// Minimum number of requests before a ring can succeed.
     pub min_requests: u64,
@@ -30,10 +30,10 @@ impl Default for RolloutRequest {
         Self {
             name: None,
             rings: ["1", "5%", "50%", "100%"].map(Value::from).to_vec(),
-            every: "1m".to_owned(),
-            max_error_rate: "1%".into(),
+            every: DEFAULT_EVERY.to_owned(),
+            max_error_rate: format!("{DEFAULT_MAX_ERROR_PERCENT}%").into(),
             max_p99: None,
-            min_requests: 100,
+            min_requests: DEFAULT_MIN_REQUESTS,
         }
     }
 }

@@ -2,6 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Default minimum duration of a step or a ring.
+pub const DEFAULT_EVERY: &str = "5m";
+/// Default maximum percentage of failed requests.
+pub const DEFAULT_MAX_ERROR_PERCENT: f64 = 1.0;
+/// Default minimum number of requests before a step or a ring can succeed.
+pub const DEFAULT_MIN_REQUESTS: u64 = 100;
+
 /// An intervention in a canary or a rollout.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -9,6 +16,9 @@ use serde::{Deserialize, Serialize};
 pub struct ControlRequest {
     /// What to do.
     pub action: ControlAction,
+    /// Promotes or aborts a canary although the version that then gets all requests has no instance.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }
 
 /// Action on a canary or a rollout.

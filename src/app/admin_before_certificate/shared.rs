@@ -10,9 +10,10 @@ use bytes::Bytes;
 use super::WaitingBackend;
 use outrigger_admin::{MinuteCounts, ReportFuture, SharedBackend, SidecarsQuery, VoteResult};
 use outrigger_api::shared::{
-    DryRunReport, IntentionList, PolicyList, RateLimitList, RouteList, SidecarList, StepProgress,
+    DryRunReport, IntentionList, PolicyList, RateLimitList, RequestFilter, RouteList, SidecarList,
+    SidecarTraffic, StepProgress,
 };
-use outrigger_types::{RecordKind, Secret, UnknownNames};
+use outrigger_types::{Feature, RecordKind, Secret, Tags, UnknownNames};
 
 impl SharedBackend for WaitingBackend {
     fn routes(&self) -> RouteList {
@@ -69,7 +70,25 @@ impl SharedBackend for WaitingBackend {
         Box::pin(async move { Err(self.unavailable()) })
     }
 
-    fn request_stats(self: Arc<Self>) -> ReportFuture<BTreeMap<String, MinuteCounts>> {
+    fn instances(&self, _: &str) -> Vec<Tags> {
+        Vec::new()
+    }
+
+    fn sidecars_without(&self, _: Feature) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn touched_traffic(
+        self: Arc<Self>,
+        _: BTreeMap<String, Option<String>>,
+    ) -> ReportFuture<BTreeMap<String, SidecarTraffic>> {
+        Box::pin(async move { Err(self.unavailable()) })
+    }
+
+    fn request_stats(
+        self: Arc<Self>,
+        _: Option<RequestFilter>,
+    ) -> ReportFuture<BTreeMap<String, MinuteCounts>> {
         Box::pin(async move { Err(self.unavailable()) })
     }
 }

@@ -10,17 +10,17 @@ use bytes::Bytes;
 use super::AppBackend;
 use outrigger_admin::{MinuteCounts, ReportFuture, SharedBackend, SidecarsQuery, VoteResult};
 use outrigger_api::shared::{
-    DryRunReport, IntentionList, ListedEntry, PolicyList, RateLimitList, RouteItem, RouteItemAction,
-    RouteList, SidecarList, StepProgress,
+    DryRunReport, IntentionList, ListedEntry, PolicyList, RateLimitList, RequestFilter, RouteItem,
+    RouteItemAction, RouteList, SidecarList, SidecarTraffic, StepProgress,
 };
 use outrigger_changes::{
-    leader::health,
+    leader::{health, touched::TrafficSurvey},
     shared::{self, Voter},
 };
 use outrigger_config::{self as config, Config, Record, RecordKind, Style};
 use outrigger_snapshot::RouteAction;
 use outrigger_status::authz_dry_run::{RequestEvaluator, parse_dry_run};
-use outrigger_types::{Secret, UnknownNames};
+use outrigger_types::{Feature, Secret, Tags, UnknownNames};
 
 impl SharedBackend for AppBackend {
     fn routes(&self) -> RouteList {
@@ -132,13 +132,39 @@ impl SharedBackend for AppBackend {
         )
     }
 
-    fn request_stats(self: Arc<Self>) -> ReportFuture<BTreeMap<String, MinuteCounts>> {
+    fn instances(&self, service: &str) -> Vec<Tags> {
+        shared::instances(&self.parts.cell.load(), &self.view().unwrap_or_default(), service)
+    }
+
+    fn sidecars_without(&self, feature: Feature) -> Vec<String> {
+        shared::sidecars_without(&self.view().unwrap_or_default(), feature)
+    }
+
+    fn touched_traffic(
+        self: Arc<Self>,
+        changes: BTreeMap<String, Option<String>>,
+    ) -> ReportFuture<BTreeMap<String, SidecarTraffic>> {
+        Box::pin(async move {
+            let Some(store) = &self.parts.store else { return Ok(BTreeMap::new()) };
+            let survey = TrafficSurvey {
+                state: Arc::clone(&self.parts.state),
+                reload: self.reload.clone(),
+                registry: Arc::clone(&self.registry),
+                observations: Arc::clone(&self.observations),
+            };
+            Ok(survey.query_all(store, &self.view().unwrap_or_default(), &changes).await)
+        })
+    }
+
+    fn request_stats(
+        self: Arc<Self>,
+        filter: Option<RequestFilter>,
+    ) -> ReportFuture<BTreeMap<String, MinuteCounts>> {
         Box::pin(async move {
             let view = self.view().unwrap_or_default();
             let Some(store) = &self.parts.store else { return Ok(BTreeMap::new()) };
-            let all =
-                health::collect_all(store, &view, &self.parts.state, &self.registry, &self.observations)
-                    .await;
+            let own = health::local(&self.parts.state, &self.registry, &self.observations, filter.as_slice());
+            let all = health::collect_all(store, &view, (&self.parts.state, own), filter.as_slice()).await;
             Ok(all.into_iter().map(|(node, health)| (node.to_string(), health.into_minute())).collect())
         })
     }

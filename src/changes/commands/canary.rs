@@ -2,7 +2,10 @@
 
 use super::steps::{Step, StepList, StepwiseOperation, progress};
 use crate::json::sorted;
-use outrigger_api::shared::{CanaryItem, CanarySettings, ControlAction, StartRequest};
+use outrigger_api::shared::{
+    CanaryItem, CanarySettings, ControlAction, ControlRequest, DEFAULT_EVERY, DEFAULT_MAX_ERROR_PERCENT,
+    DEFAULT_MIN_REQUESTS, StartRequest,
+};
 use outrigger_console::{
     admin::QueryArgs,
     columns::{cell, format_columns, or_dash},
@@ -12,14 +15,15 @@ use outrigger_console::{
 /// Shift requests to a new version step by step, and roll back if it fails
 #[derive(clap::Subcommand, Debug)]
 #[command(
-    after_help = "The canary applies to all routes to the service, on every sidecar of the mesh. Where no instance\n\
-                  of the new version can be reached, the old version serves the request.\n\n\
+    after_help = "The new version is the instances of the service that have certain tags, or another service. The\n\
+                  canary applies to all routes to the service, on every sidecar of the mesh. Where no instance of\n\
+                  the new version can be reached, the old version serves the request.\n\n\
                   Exit codes: 0 success, 1 failed, 2 usage error, 3 invalid canary, 4 cannot reach the sidecar, 5\n\
                   no such canary, or no store, 6 access denied, 7 not possible in the current state, or with\n\
                   --wait: the canary was rolled back, 8 timeout: the change may have been applied.\n\n\
                   Examples:\n  \
-                  outrigger canary start shop --to shop-v2\n  \
-                  outrigger canary start shop --to shop-v2 --steps 5%,50%,100% --every 10m --max-p99 300ms --wait\n  \
+                  outrigger canary start shop --to version=v2\n  \
+                  outrigger canary start shop --to version=v2 --steps 5%,50%,100% --every 10m --max-p99 300ms --wait\n  \
                   outrigger canary status\n  \
                   outrigger canary abort shop"
 )]
@@ -38,38 +42,50 @@ pub enum CanaryCommand {
     /// Resume a paused canary
     Resume(TargetArgs),
     /// Send all requests to the new version now
-    Promote(TargetArgs),
+    Promote(ForcedArgs),
     /// Send all requests to the old version now, also after a promotion
-    Abort(TargetArgs),
-    /// Delete a canary that receives no requests
-    Rm(TargetArgs),
+    Abort(ForcedArgs),
+    /// Delete a canary that no longer decides where requests go
+    Rm(ForcedArgs),
 }
 
 #[derive(clap::Args, Debug)]
 pub struct StartArgs {
     #[command(flatten)]
     one: TargetArgs,
-    /// Service of the new version
-    #[arg(long, value_name = "SERVICE")]
+    /// The new version: tags of its instances, such as version=v2, or another service
+    #[arg(long, value_name = "TAGS|SERVICE")]
     to: String,
     /// Percentage of requests for the new version in each step
     #[arg(long, value_name = "PERCENT,...", value_delimiter = ',', value_parser = parse_step_percent, default_value = "1%,10%,50%,100%")]
     steps: Vec<u8>,
     /// Minimum duration of a step
-    #[arg(long, value_name = "DURATION", default_value = "5m")]
+    #[arg(long, value_name = "DURATION", default_value = DEFAULT_EVERY)]
     every: String,
     /// Maximum percentage of failed requests
-    #[arg(long, value_name = "PERCENT", default_value = "1%", value_parser = parse_percent)]
+    #[arg(long, value_name = "PERCENT", default_value_t = DEFAULT_MAX_ERROR_PERCENT, value_parser = parse_percent)]
     max_error_rate: f64,
-    /// Maximum 99th percentile of the response time; default: no limit
+    /// Maximum 99th percentile of the response time; default: twice that of the old version, at least 20ms
     #[arg(long, value_name = "DURATION")]
     max_p99: Option<String>,
     /// Minimum number of requests before a step can succeed
-    #[arg(long, value_name = "COUNT", default_value_t = 100)]
+    #[arg(long, value_name = "COUNT", default_value_t = DEFAULT_MIN_REQUESTS)]
     min_requests: u64,
     /// Wait until the canary is promoted or rolled back
     #[arg(long)]
     wait: bool,
+    /// Start although one of the versions has no instance yet
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(clap::Args, Debug)]
+pub struct ForcedArgs {
+    #[command(flatten)]
+    one: TargetArgs,
+    /// Also if requests then go to a version without instances, or to instances that the canary keeps out
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(clap::Args, Debug)]
@@ -84,14 +100,20 @@ pub struct TargetArgs {
 pub fn canary(command: &CanaryCommand) -> Result<(), Failure> {
     let send_action =
         |target: &TargetArgs, action| CANARIES.send_action(&target.asked, &target.service, action);
+    let send_forced = |ForcedArgs { one, force }: &ForcedArgs, action| {
+        CANARIES.send(&one.asked, &one.service, &ControlRequest { action, force: *force })
+    };
     match command {
         CanaryCommand::Start(args) => start(args),
         CanaryCommand::Status { asked, service } => CANARIES.status(asked, service.as_deref(), format_table),
         CanaryCommand::Pause(target) => send_action(target, ControlAction::Pause),
         CanaryCommand::Resume(target) => send_action(target, ControlAction::Resume),
-        CanaryCommand::Promote(target) => send_action(target, ControlAction::Promote),
-        CanaryCommand::Abort(target) => send_action(target, ControlAction::Abort),
-        CanaryCommand::Rm(target) => CANARIES.remove(&target.asked, &target.service),
+        CanaryCommand::Promote(target) => send_forced(target, ControlAction::Promote),
+        CanaryCommand::Abort(target) => send_forced(target, ControlAction::Abort),
+        CanaryCommand::Rm(ForcedArgs { one, force: false }) => CANARIES.remove(&one.asked, &one.service),
+        CanaryCommand::Rm(ForcedArgs { one, force: true }) => {
+            CANARIES.change(&one.asked, "DELETE", (&one.service, "?force"), "").map(drop)
+        }
     }
 }
 
@@ -104,8 +126,9 @@ fn start(args: &StartArgs) -> Result<(), Failure> {
         max_error_percent: args.max_error_rate,
         max_p99: args.max_p99.clone(),
         min_requests: args.min_requests,
+        force: args.force,
     };
-    let revision = CANARIES.change(asked, "PUT", service, sorted(&request))?;
+    let revision = CANARIES.change(asked, "PUT", (service, ""), sorted(&request))?;
     if args.wait { CANARIES.follow(&asked.admin, service, revision) } else { Ok(()) }
 }
 

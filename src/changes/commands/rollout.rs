@@ -13,7 +13,7 @@ use outrigger_console::{
 #[derive(clap::Subcommand, Debug)]
 #[command(
     after_help = "`outrigger apply` starts a rollout if one of its files has a `rollout` section, such as\n\
-                  `rollout: { rings: [1, 5%, 50%, 100%], every: 1m }`.\n\n\
+                  `rollout: { rings: [1, 5%, 50%, 100%], every: 5m }`.\n\n\
                   Exit codes: 0 success, 1 failed, 2 usage error, 4 cannot reach the sidecar, 5 no such rollout, or\n\
                   no store, 6 access denied, 7 not possible in the current state, 8 timeout: the change may have\n\
                   been applied.\n\n\

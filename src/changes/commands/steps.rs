@@ -77,12 +77,17 @@ impl<T: DeserializeOwned> StepwiseOperation<T> {
         name: &str,
         action: ControlAction,
     ) -> Result<(), Failure> {
-        self.change(args, "POST", name, sorted(&ControlRequest { action })).map(drop)
+        self.send(args, name, &ControlRequest { action, force: false })
+    }
+
+    /// Sends a request for an action.
+    pub(super) fn send(&self, args: &QueryArgs, name: &str, request: &ControlRequest) -> Result<(), Failure> {
+        self.change(args, "POST", (name, ""), sorted(request)).map(drop)
     }
 
     /// Deletes the operation.
     pub(super) fn remove(&self, args: &QueryArgs, name: &str) -> Result<(), Failure> {
-        self.change(args, "DELETE", name, "").map(drop)
+        self.change(args, "DELETE", (name, ""), "").map(drop)
     }
 
     /// Sends a change and prints the result; returns its revision.
@@ -90,11 +95,11 @@ impl<T: DeserializeOwned> StepwiseOperation<T> {
         &self,
         args: &QueryArgs,
         method: &str,
-        name: &str,
+        (name, query): (&str, &str),
         body: impl std::fmt::Display,
     ) -> Result<u64, Failure> {
         let written: Received<SharedEntry> =
-            args.admin.send(method, &format!("{}/{}", self.path, percent_encode(name)), body)?;
+            args.admin.send(method, &format!("{}/{}{query}", self.path, percent_encode(name)), body)?;
         print_warnings(written.warnings.as_deref(), written.pending.as_deref());
         args.output.print(&written, |written| format_revision(written));
         Ok(written.revision)

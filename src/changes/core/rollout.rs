@@ -8,7 +8,9 @@ use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::step_analysis::{Baseline, Conditions, Decision, Tally};
+use super::step_analysis::{Baseline, Conditions, Decision};
+pub use super::step_analysis::{RequestStats, StatsSummary};
+use outrigger_api::shared::TouchedRequests;
 use outrigger_types::text_enum;
 
 /// A rollout in the shared configuration, stored under its name. Unknown fields of later releases are ignored.
@@ -24,11 +26,14 @@ pub struct Rollout {
     pub ring: usize,
     /// The affected sidecars, in the order in which they get the change.
     pub sidecars: Vec<String>,
+    /// The requests by which the rings are judged; `None` for all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub touched: Option<TouchedRequests>,
     /// Minimum duration of a ring.
     pub every_ms: u64,
     /// Maximum percentage of failed requests.
     pub max_error_percent: f64,
-    /// Maximum 99th percentile of the response time; without it, twice the earlier value is the limit.
+    /// Maximum 99th percentile of the response time; without it, see [`Conditions::slow_limit`].
     pub max_p99_ms: Option<u64>,
     /// Minimum number of requests before a ring can succeed.
     pub min_requests: u64,
@@ -83,30 +88,6 @@ pub enum Ring {
     Count(usize),
     /// A percentage of the sidecars, at least one.
     Percent(u8),
-}
-
-/// Request results with a histogram of the time to the response head.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RequestStats {
-    /// All requests, including those without a response.
-    pub requests: u64,
-    /// Failed requests.
-    pub errors: u64,
-    /// Rejected requests (4xx).
-    pub refused: u64,
-    /// Responses per bucket, by its upper bound in microseconds.
-    pub waits: BTreeMap<u64, u64>,
-}
-
-/// Request results for display.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct StatsSummary {
-    /// All requests.
-    pub requests: u64,
-    /// Percentage of failed requests.
-    pub error_percent: f64,
-    /// 99th percentile of the time to the response head, as exact as the histogram buckets; `None` without responses.
-    pub p99_ms: Option<f64>,
 }
 
 /// A completed ring.
@@ -175,78 +156,6 @@ impl From<Ring> for String {
     }
 }
 
-impl RequestStats {
-    /// Returns the difference to `before`; zero if a count went down, as when the metrics of a removed route were
-    /// dropped.
-    pub fn since(&self, before: &Self) -> Self {
-        if self.requests < before.requests || self.errors < before.errors || self.refused < before.refused {
-            return Self::default();
-        }
-        let previous_count = |bucket: &u64| before.waits.get(bucket).copied().unwrap_or_default();
-        Self {
-            requests: self.requests - before.requests,
-            errors: self.errors - before.errors,
-            refused: self.refused - before.refused,
-            // Empty buckets stay: the bound of each is the lower bound of the next one.
-            waits: self
-                .waits
-                .iter()
-                .map(|(bucket, count)| (*bucket, count.saturating_sub(previous_count(bucket))))
-                .collect(),
-        }
-    }
-
-    /// Adds `other`.
-    pub fn add(&mut self, other: &Self) {
-        self.requests += other.requests;
-        self.errors += other.errors;
-        self.refused += other.refused;
-        for (bucket, count) in &other.waits {
-            *self.waits.entry(*bucket).or_default() += count;
-        }
-    }
-
-    /// Returns the totals, with the responses that certainly took longer than `limit` as slow.
-    pub fn tally(&self, limit: Duration) -> Tally {
-        let limit = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
-        // A response took longer than the upper bound of the previous bucket.
-        let (mut slow, mut lower_bound) = (0, 0);
-        for (bucket, count) in &self.waits {
-            if lower_bound >= limit {
-                slow += count;
-            }
-            lower_bound = *bucket;
-        }
-        Tally { requests: self.requests, errors: self.errors, refused: self.refused, slow }
-    }
-
-    /// Returns the 99th percentile of the time to the response head.
-    fn p99(&self) -> Option<Duration> {
-        let total: u64 = self.waits.values().sum();
-        if total == 0 {
-            return None;
-        }
-        let mut seen = 0;
-        let bound = self.waits.iter().find_map(|(bucket, count)| {
-            seen += count;
-            (seen * 100 >= total * 99).then_some(*bucket)
-        })?;
-        // The last bucket has no upper bound.
-        let longest = self.waits.keys().rev().find(|bucket| **bucket < u64::MAX).copied().unwrap_or_default();
-        Some(Duration::from_micros(if bound == u64::MAX { longest } else { bound }))
-    }
-
-    /// Returns the results for display.
-    pub fn figures(&self) -> StatsSummary {
-        let tally = self.tally(Duration::MAX);
-        StatsSummary {
-            requests: self.requests,
-            error_percent: (tally.error_percent() * 100.0).round() / 100.0,
-            p99_ms: self.p99().map(|time| time.as_micros() as f64 / 1000.0),
-        }
-    }
-}
-
 impl Rollout {
     /// Validates the rollout.
     ///
@@ -279,26 +188,16 @@ impl Rollout {
         Conditions {
             min_duration: Duration::from_millis(self.every_ms),
             max_error_percent: self.max_error_percent,
-            max_p99: self.slow_threshold(),
+            max_p99: self.max_p99_ms.map(Duration::from_millis),
             min_requests: self.min_requests,
         }
     }
 
-    /// Returns the time above which responses are slow; `None` if it is neither configured nor known from earlier
-    /// requests.
-    pub fn slow_threshold(&self) -> Option<Duration> {
-        let from_baseline = || self.before.p99().map(|p99| (p99 * 2).max(MIN_SLOW_THRESHOLD));
-        self.max_p99_ms.map(Duration::from_millis).or_else(from_baseline)
-    }
-
-    /// Returns the totals of `stats`, including slow responses.
-    pub fn tally(&self, stats: &RequestStats) -> Tally {
-        stats.tally(self.slow_threshold().unwrap_or(Duration::MAX))
-    }
-
     /// Returns the baseline for comparison, besides the results of the other sidecars.
     pub fn baseline(&self) -> Baseline {
-        Baseline { name: "before or on other sidecars", before: self.tally(&self.before) }
+        let p99 = self.before.p99();
+        let before = self.before.tally(self.conditions().slow_limit(p99).unwrap_or(Duration::MAX));
+        Baseline { name: "before or on other sidecars", before, p99 }
     }
 
     /// Returns the rollout after `decision`; `figures` are the results of the current ring. `None` if nothing changes.
@@ -361,13 +260,18 @@ impl Rollout {
     }
 
     fn finish(self, state: RolloutState, reason: String) -> Self {
-        Self { changes: BTreeMap::new(), sidecars: Vec::new(), state, reason: Some(reason), ..self }
+        Self {
+            changes: BTreeMap::new(),
+            sidecars: Vec::new(),
+            touched: None,
+            state,
+            reason: Some(reason),
+            ..self
+        }
     }
 }
 
 const MAX_RINGS: usize = 20;
-/// Minimum limit: twice a very short time would be exceeded by any pause of the machine.
-const MIN_SLOW_THRESHOLD: Duration = Duration::from_millis(20);
 
 #[cfg(test)]
 mod tests;

@@ -1,10 +1,13 @@
 //! One step of a gradual change (canary or rollout): collects request results with and without the change and decides
 //! whether the step succeeded. Counting requests and choosing the next step happen elsewhere.
 
+mod request_stats;
+
 use std::{collections::VecDeque, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
+pub use self::request_stats::{RequestStats, StatsSummary};
 use outrigger_types::Mono;
 
 /// Conditions for a successful step.
@@ -14,10 +17,18 @@ pub struct Conditions {
     pub min_duration: Duration,
     /// Maximum percentage of failed requests.
     pub max_error_percent: f64,
-    /// Maximum 99th percentile of the time to the response head; without it, latency is not checked.
+    /// Maximum 99th percentile of the time to the response head; without it, see [`Self::slow_limit`].
     pub max_p99: Option<Duration>,
     /// Minimum number of requests before a step can succeed.
     pub min_requests: u64,
+}
+
+impl Conditions {
+    /// Returns the time above which responses are slow, given the 99th percentile without the change: the configured
+    /// limit, or else twice that. `None` if there is neither.
+    pub fn slow_limit(&self, usual_p99: Option<Duration>) -> Option<Duration> {
+        self.max_p99.or_else(|| usual_p99.map(|p99| p99.saturating_mul(2).max(MIN_SLOW_LIMIT)))
+    }
 }
 
 /// Request counts by result.
@@ -94,6 +105,20 @@ pub enum Decision {
     RollBack(String),
 }
 
+/// Keeps the first decision to roll back, so that it still holds when it could not be written at once.
+#[derive(Debug, Default)]
+pub struct FirstFailure(Option<String>);
+
+impl FirstFailure {
+    /// Returns `decision`, unless an earlier one was to roll back.
+    pub fn or(&mut self, decision: Decision) -> Decision {
+        if let (None, Decision::RollBack(reason)) = (&self.0, &decision) {
+            self.0 = Some(reason.clone());
+        }
+        self.0.clone().map_or(decision, Decision::RollBack)
+    }
+}
+
 /// The baseline that the new version is compared with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Baseline {
@@ -101,6 +126,8 @@ pub struct Baseline {
     pub name: &'static str,
     /// Results at the same place before the step; zero if unknown.
     pub before: Tally,
+    /// Their 99th percentile of the time to the response head.
+    pub p99: Option<Duration>,
 }
 
 /// Monitors one step, by the clock of the process that monitors it. If another process takes over, it starts again.
@@ -109,17 +136,20 @@ pub struct StepMonitor {
     baseline: Baseline,
     started_at: Mono,
     totals: VersionTallies,
+    /// Requests without the change, for their latencies.
+    old_stats: RequestStats,
     /// Counts of the last minute, oldest first.
     recent: VecDeque<(Mono, VersionTallies)>,
 }
 
 impl StepMonitor {
     /// Starts with zero counts.
-    pub const fn new(baseline: Baseline, now: Mono) -> Self {
+    pub fn new(baseline: Baseline, now: Mono) -> Self {
         Self {
             baseline,
             started_at: now,
             totals: VersionTallies { old: ZERO_TALLY, new: ZERO_TALLY },
+            old_stats: RequestStats::default(),
             recent: VecDeque::new(),
         }
     }
@@ -133,6 +163,31 @@ impl StepMonitor {
         }
     }
 
+    /// Adds the requests since the last call: those of each sidecar without the change, and with it.
+    pub fn record_stats(
+        &mut self,
+        conditions: &Conditions,
+        (old, new): (&[RequestStats], &[RequestStats]),
+        now: Mono,
+    ) {
+        old.iter().for_each(|stats| self.old_stats.add(stats));
+        let limit = self.slow_limit(conditions).unwrap_or(Duration::MAX);
+        // One by one, because the buckets of two sidecars may differ.
+        let sum =
+            |all: &[RequestStats]| all.iter().fold(ZERO_TALLY, |sum, stats| sum.plus(stats.tally(limit)));
+        self.record(VersionTallies { old: sum(old), new: sum(new) }, now);
+    }
+
+    /// Returns the time above which responses are slow. Like errors, they must be worse than every baseline.
+    pub fn slow_limit(&self, conditions: &Conditions) -> Option<Duration> {
+        conditions.slow_limit(self.baseline.p99.max(self.old_p99()))
+    }
+
+    /// Returns the 99th percentile of the requests without the change during this step.
+    pub fn old_p99(&self) -> Option<Duration> {
+        self.old_stats.p99()
+    }
+
     /// Returns the total counts.
     pub const fn totals(&self) -> VersionTallies {
         self.totals
@@ -142,7 +197,8 @@ impl StepMonitor {
     /// them no step succeeds.
     pub fn evaluate(&self, conditions: &Conditions, unreported: Option<&str>, now: Mono) -> Decision {
         let recent = self.recent.iter().fold(VersionTallies::default(), |sum, (_, delta)| sum.plus(*delta));
-        let failure = |tallies| self.baseline.failure(conditions, tallies);
+        let slow_limit = self.slow_limit(conditions);
+        let failure = |tallies| self.baseline.failure(conditions, slow_limit, tallies);
         if let Some(reason) = failure(recent).or_else(|| failure(self.totals)) {
             return Decision::RollBack(reason);
         }
@@ -162,7 +218,7 @@ impl StepMonitor {
         if new.error_percent() > conditions.max_error_percent {
             return wait(format!("{:.1} % of requests fail", new.error_percent()));
         }
-        if conditions.max_p99.is_some() && ratio(new.slow, new.requests) > MAX_SLOW_RATIO {
+        if slow_limit.is_some() && ratio(new.slow, new.requests) > MAX_SLOW_RATIO {
             return wait(format!("{:.1} % of responses are slow", ratio(new.slow, new.requests) * 100.0));
         }
         Decision::Advance
@@ -175,6 +231,7 @@ impl Baseline {
     fn failure(
         &self,
         conditions: &Conditions,
+        slow_limit: Option<Duration>,
         VersionTallies { old, new }: VersionTallies,
     ) -> Option<String> {
         let others =
@@ -203,7 +260,8 @@ impl Baseline {
                 refused * 100.0
             ));
         }
-        let limit = conditions.max_p99?;
+        let is_past_warm_up = new.slow >= WARM_UP_RESPONSES.min(conditions.min_requests);
+        let limit = slow_limit.filter(|_| conditions.max_p99.is_some() || is_past_warm_up)?;
         is_significantly_above(new.slow, new.requests, MAX_SLOW_RATIO.max(baseline_rate(|tally| tally.slow)))
             .then(|| {
                 let (slow, total, limit) = (new.slow, new.requests, limit.as_millis());
@@ -237,9 +295,13 @@ const ZERO_TALLY: Tally = Tally { requests: 0, errors: 0, refused: 0, slow: 0 };
 /// Recent failures are also evaluated alone, so that hours without failures do not hide them.
 const RECENT_WINDOW: Duration = Duration::from_secs(60);
 /// Minimum requests of a baseline.
-const MIN_BASELINE_REQUESTS: u64 = 100;
+pub(super) const MIN_BASELINE_REQUESTS: u64 = 100;
 /// Permitted share of slow responses.
 const MAX_SLOW_RATIO: f64 = 0.01;
+/// Minimum default limit: twice a very short time would be exceeded by any pause of the machine.
+const MIN_SLOW_LIMIT: Duration = Duration::from_millis(20);
+/// The first responses of a version meet new connections and cold caches. Fewer slow ones do not fail the default limit.
+const WARM_UP_RESPONSES: u64 = 10;
 /// Required significance: with 1 % permitted, three failures of three requests reach it.
 const SIGNIFICANCE: f64 = 13.0;
 

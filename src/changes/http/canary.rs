@@ -1,30 +1,38 @@
 //! Canaries and rollouts over HTTP: lists, starts, pauses, promotes, aborts and removes them. `state::rollout` starts
 //! rollouts. Their steps are advanced elsewhere.
 
+mod instances;
+mod start;
+
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{Method, Request, StatusCode};
 use hyper::body::Incoming;
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::{Map, Value};
 
+use self::instances::Instances;
 use super::shared;
 use crate::core::{
     canary::{Canary, CanaryState},
     rollout::{Rollout, RolloutState},
 };
+use crate::stored::{read_all, shortened};
 use outrigger_admin::{
     Backend, Problem,
     body::{parse, read_body},
     kv,
-    query::{MAX_PAGE_SIZE, Query, percent_decode},
+    query::{Query, parse_flag, percent_decode},
     response::{self, AdminResponse},
 };
 use outrigger_api::shared::{
     CanaryItem, CanaryList, ControlAction as Action, ControlRequest, RolloutItem, RolloutList, StartRequest,
     StepProgress,
 };
+use outrigger_api::store::WriteReport;
 use outrigger_rt::clock;
-use outrigger_store::{Level, Readable as _, Scan, Store};
+use outrigger_store::{Level, Readable as _, Store};
 use outrigger_store_core::{key::Key, outcome::Versioned};
 use outrigger_types::{RecordKind, UnknownNames};
 
@@ -53,16 +61,17 @@ async fn list_of<T>(
     item: fn(&Key, &Versioned, &ProgressByName) -> Option<T>,
 ) -> Result<Vec<T>, Problem> {
     let store = kv::require_store(backend.store())?;
-    let scan = Scan { prefix: prefix.to_owned(), after: None, limit: MAX_PAGE_SIZE };
-    let page = kv::with_timeout(store.scan(&scan, Level::Strong)).await?;
+    let entries = kv::with_timeout(read_all(&store, prefix, Level::Strong)).await?;
     let progress = Arc::clone(backend).canary_progress().await?;
-    Ok(page.entries.iter().filter_map(|(key, entry)| item(key, entry, &progress)).collect())
+    Ok(entries.iter().filter_map(|(key, entry)| item(key, entry, &progress)).collect())
 }
 
 fn canary(key: &Key, entry: &Versioned, progress: &ProgressByName) -> Option<CanaryItem> {
     let service = key.as_str().strip_prefix(RecordKind::Canary.prefix())?;
+    let mut stored: Map<String, Value> = read(entry).unwrap_or_default();
+    stored.retain(|field, _| !INTERNAL_FIELDS.contains(&&**field));
     Some(CanaryItem {
-        stored: serde_json::from_slice(&entry.value).unwrap_or_default(),
+        stored,
         service: service.to_owned(),
         revision: entry.modified.0,
         progress: progress.get(service).cloned(),
@@ -87,45 +96,56 @@ pub(super) async fn handle_canary(
         let detail = "canaries require the embedded store; this sidecar uses another one";
         return Err(Problem::conflict(detail));
     }
-    let (service, key) = name_and_key(RecordKind::Canary.prefix(), path, &request)?;
-    let found = kv::with_timeout(store.get(&key, Level::Strong)).await?;
-    let revision = found.as_ref().map_or(0, |entry| entry.modified.0);
-    let current = found.and_then(|entry| serde_json::from_slice::<Canary>(&entry.value).ok());
-    let method = request.method().clone();
+    let (service, key) = name_and_key(RecordKind::Canary.prefix(), path)?;
+    let (method, mut query) = (request.method().clone(), Query::parse(request.uri().query())?);
+    let is_forced = method == Method::DELETE
+        && query.take_as("force", "`true`, `false` or empty", parse_flag)?.unwrap_or(false);
+    query.finish()?;
     let text = read_body(request).await?;
-    let next = match (method, current) {
-        (Method::PUT, current) => Some(start(&service, current, parse(&text, EXPECTED_START)?)?),
-        (Method::DELETE, Some(canary)) if canary.percent > 0 => {
-            let percent = canary.percent;
-            let detail =
-                format!("the canary of `{service}` gets {percent} % of the requests; abort it first");
-            return Err(Problem::conflict(detail));
-        }
-        (Method::DELETE, _) if revision > 0 => None,
-        (Method::POST, Some(canary)) => {
-            let ControlRequest { action } = parse(&text, EXPECTED_ACTION)?;
-            Some(apply_canary_action(canary, action, store.author())?)
-        }
-        _ => return Err(Problem::not_found(format!("`{service}` has no canary"))),
-    };
-    let mut warnings = None;
-    let text = match &next {
-        Some(next) => {
-            let text = Bytes::from(serde_json::to_vec(next).map_err(Problem::bad_request)?);
-            let unknown = if next.percent > 0 { UnknownNames::Refused } else { UnknownNames::Accepted };
+    let not_found = || Problem::not_found(format!("`{service}` has no canary"));
+    let (written, warnings) = match method {
+        Method::PUT => {
+            let found = kv::with_timeout(store.get(&key, Level::Strong)).await?;
+            let request: StartRequest = parse(&text, EXPECTED_START)?;
+            let unknown = if request.force { UnknownNames::Accepted } else { UnknownNames::Refused };
+            let (canary, notes) =
+                start::canary(backend, &service, found.as_ref().and_then(read), request).await?;
+            let text = Bytes::from(serde_json::to_vec(&canary).map_err(Problem::bad_request)?);
             let checking =
-                Arc::clone(backend).check_shared(RecordKind::Canary, service.clone(), text.clone(), unknown);
-            match checking.await {
-                Ok(found) => warnings = found,
+                Arc::clone(backend).check_shared(RecordKind::Canary, service, text.clone(), unknown);
+            let warnings = match checking.await {
+                Ok(found) => Some(notes + &found.unwrap_or_default()).filter(|all| !all.is_empty()),
                 Err(problem) => return Ok(shared::invalid_entry(&key, &problem)),
-            }
-            Some(text)
+            };
+            let revision = found.map_or(0, |entry| entry.modified.0);
+            ((kv::write_key(store, &key, Some(text), Some(revision)).await?.0, describe(&canary)), warnings)
         }
-        None => None,
+        Method::DELETE => {
+            let found = kv::with_timeout(store.get(&key, Level::Strong)).await?.ok_or_else(not_found)?;
+            if let Some(canary) =
+                read::<Canary>(&found).filter(|one| !is_forced || one.state.is_in_progress())
+            {
+                Instances::of(&**backend, &service, &canary).check_removal()?;
+            }
+            (kv::write_key(store, &key, None, Some(found.modified.0)).await?, None)
+        }
+        _ => {
+            let ControlRequest { action, force } = parse(&text, EXPECTED_ACTION)?;
+            let next = |canary: Canary| {
+                if !force {
+                    Instances::of(&**backend, &service, &canary).check_action(action)?;
+                }
+                apply_canary_action(canary, action, store.author())
+            };
+            let (report, next) = control(store, &key, action, next).await?.ok_or_else(not_found)?;
+            ((report, describe(&next)), None)
+        }
     };
-    let (document, detail) = kv::write_key(store, &key, text, Some(revision)).await?;
-    let detail = next.map_or(detail, |next| format!("{}, {} %", next.state, next.percent));
-    Ok(shared::respond_when_applied(backend, started, &key, (document, detail), warnings).await)
+    Ok(shared::respond_when_applied(backend, started, &key, written, warnings).await)
+}
+
+fn describe(canary: &Canary) -> String {
+    format!("{}, {} %", canary.state, canary.percent)
 }
 
 /// Changes or removes the rollout in `path`, which is percent-encoded.
@@ -136,62 +156,64 @@ pub(super) async fn handle_rollout(
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
     let started = clock::now();
-    let (name, key) = name_and_key(ROLLOUTS, path, &request)?;
-    let found = kv::with_timeout(store.get(&key, Level::Strong)).await?;
+    let (name, key) = name_and_key(ROLLOUTS, path)?;
+    Query::parse(request.uri().query())?.finish()?;
     let not_found = || Problem::not_found(format!("rollout `{name}` not found"));
-    let found = found.ok_or_else(not_found)?;
-    let rollout: Option<Rollout> = serde_json::from_slice(&found.value).ok();
-    let method = request.method().clone();
-    let text = read_body(request).await?;
-    let next = match (method, rollout) {
-        (Method::DELETE, Some(rollout)) if rollout.state.is_in_progress() => {
+    let written = if request.method() == Method::DELETE {
+        let found = kv::with_timeout(store.get(&key, Level::Strong)).await?.ok_or_else(not_found)?;
+        if read::<Rollout>(&found).is_some_and(|rollout| rollout.state.is_in_progress()) {
             return Err(Problem::conflict(format!("rollout `{name}` is running; abort it first")));
         }
-        (Method::DELETE, _) => None,
-        (_, Some(rollout)) => {
-            let ControlRequest { action } = parse(&text, EXPECTED_ACTION)?;
-            Some(apply_rollout_action(rollout, action, store.author())?)
-        }
-        (_, None) => return Err(not_found()),
+        kv::write_key(store, &key, None, Some(found.modified.0)).await?
+    } else {
+        let ControlRequest { action, .. } = parse(&read_body(request).await?, EXPECTED_ACTION)?;
+        let next = |rollout| apply_rollout_action(rollout, action, store.author());
+        let (report, next) = control(store, &key, action, next).await?.ok_or_else(not_found)?;
+        (report, next.state.to_string())
     };
-    let state = next.as_ref().map(|next| next.state);
-    let text = next.map(|next| serde_json::to_vec(&next)).transpose();
-    let text = text.map_err(|error| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
-    let (document, detail) = kv::write_key(store, &key, text.map(Into::into), Some(found.modified.0)).await?;
-    let detail = state.map_or(detail, |state| state.to_string());
-    Ok(shared::respond_when_applied(backend, started, &key, (document, detail), None).await)
+    Ok(shared::respond_when_applied(backend, started, &key, written, None).await)
 }
 
-/// The name in `path`, which is percent-encoded, and its key. The request must have no query.
-fn name_and_key<B>(prefix: &str, path: &str, request: &Request<B>) -> Result<(String, Key), Problem> {
+/// Replaces the canary or rollout at `key` by what `next` makes of it; `None` if there is none. An abort is also written
+/// if the store is full, or if the leader has taken a step meanwhile.
+async fn control<T: Serialize + DeserializeOwned>(
+    store: &Store,
+    key: &Key,
+    action: Action,
+    next: impl Fn(T) -> Result<T, Problem>,
+) -> Result<Option<(WriteReport, T)>, Problem> {
+    let (mut attempts, mut is_full) = (if action == Action::Abort { ABORT_ATTEMPTS } else { 1 }, false);
+    loop {
+        let Some(found) = kv::with_timeout(store.get(key, Level::Strong)).await? else { return Ok(None) };
+        let Some(entry) = read(&found).map(&next).transpose()? else { return Ok(None) };
+        let text = if is_full {
+            shortened(&entry, found.value.len())
+        } else {
+            serde_json::to_vec(&entry).map_err(Problem::bad_request)?.into()
+        };
+        let problem = match kv::write_key(store, key, Some(text), Some(found.modified.0)).await {
+            Ok((report, _)) => return Ok(Some((report, entry))),
+            Err(problem) => problem,
+        };
+        attempts -= 1;
+        match problem.to_response().status() {
+            StatusCode::INSUFFICIENT_STORAGE if attempts > 0 => is_full = true,
+            StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED if attempts > 0 => {}
+            _ => return Err(problem),
+        }
+    }
+}
+
+fn read<T: DeserializeOwned>(entry: &Versioned) -> Option<T> {
+    serde_json::from_slice(&entry.value).ok()
+}
+
+/// The name in `path`, which is percent-encoded, and its key.
+fn name_and_key(prefix: &str, path: &str) -> Result<(String, Key), Problem> {
     let name =
         percent_decode(path).ok_or_else(|| Problem::bad_request("the name is not percent-encoded UTF-8"))?;
-    Query::parse(request.uri().query())?.finish()?;
     let key = Key::new(&format!("{prefix}{name}")).map_err(Problem::invalid)?;
     Ok((name, key))
-}
-
-fn start(service: &str, current: Option<Canary>, start: StartRequest) -> Result<Canary, Problem> {
-    if let Some(current) =
-        current.filter(|current| matches!(current.state, CanaryState::Running | CanaryState::Paused))
-    {
-        let Canary { to, percent, .. } = current;
-        let detail = format!("the canary of `{service}` to `{to}` is at {percent} %; abort it first");
-        return Err(Problem::conflict(detail));
-    }
-    let canary = Canary {
-        percent: start.steps.first().copied().unwrap_or_default(),
-        every_ms: parse_millis("every", &start.every)?,
-        max_p99_ms: start.max_p99.as_deref().map(|text| parse_millis("max_p99", text)).transpose()?,
-        to: start.to,
-        steps: start.steps,
-        max_error_percent: start.max_error_percent,
-        min_requests: start.min_requests,
-        state: CanaryState::Running,
-        reason: None,
-    };
-    canary.validate().map_err(Problem::bad_request)?;
-    Ok(canary)
 }
 
 /// Parses the duration `text` of the key `name`.
@@ -237,6 +259,10 @@ fn apply_rollout_action(rollout: Rollout, action: Action, author: &str) -> Resul
     }
 }
 
-const EXPECTED_START: &str = "{\"to\": \"shop-v2\"}, optionally with `steps`, `every`, `max_error_percent`, `max_p99` and `min_requests`";
+const EXPECTED_START: &str = "{\"to\": \"version=v2\"}, optionally with `steps`, `every`, `max_error_percent`, `max_p99`, `min_requests` and `force`";
 const EXPECTED_ACTION: &str = "{\"action\": \"pause\"}, `resume`, `promote` or `abort`";
+/// Fields of a canary that only the leader needs.
+const INTERNAL_FIELDS: [&str; 3] = ["started_ms", "awaits_instances", "before"];
+/// The leader takes at most one step a second, so an abort hardly meets two.
+const ABORT_ATTEMPTS: u32 = 4;
 const MAX_DURATION: Duration = Duration::from_secs(30 * 24 * 3600);

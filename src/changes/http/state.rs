@@ -166,15 +166,17 @@ async fn resolve(store: &Store, moment: Moment) -> Result<Revision, Problem> {
 
 async fn entries(store: &Store, revision: Revision) -> Result<Entries, Problem> {
     let mut entries = Entries { revision, items: BTreeMap::new() };
-    let mut bytes = 0;
+    let (mut count, mut bytes) = (0, 0);
     for kind in RecordKind::ALL {
         let mut scan = Scan { prefix: kind.prefix().to_owned(), after: None, limit: PAGE_SIZE };
         loop {
             let page = store.scan_at(revision, &scan).await.map_err(history_error)?;
-            bytes +=
-                page.entries.iter().map(|(key, entry)| key.as_str().len() + entry.value.len()).sum::<usize>();
+            // Canaries stay after they have ended, and must not keep anything else from being changed.
+            for (key, entry) in page.entries.iter().filter(|_| kind != RecordKind::Canary) {
+                (count, bytes) = (count + 1, bytes + key.as_str().len() + entry.value.len());
+            }
             entries.items.extend(page.entries);
-            if entries.items.len() > MAX_ENTRIES || bytes > MAX_BYTES {
+            if count > MAX_ENTRIES || bytes > MAX_BYTES {
                 let detail = format!(
                     "the shared configuration has more than {MAX_ENTRIES} entries or {} MiB",
                     MAX_BYTES >> 20

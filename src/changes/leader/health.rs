@@ -1,23 +1,28 @@
 //! Outcome of this sidecar's requests and its applied configuration. The leader of the store collects both to observe
 //! the effect of a change.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Observations;
-use super::recent_counts::numbers;
+use super::{
+    Observations, query_all,
+    recent_counts::{by_route, is_selected, numbers},
+};
 use crate::core::rollout::RequestStats;
 use outrigger_admin::MinuteCounts;
+use outrigger_api::shared::RequestFilter;
 use outrigger_membership::MembershipView;
+use outrigger_peer::rpc::{Call, Refusal};
 use outrigger_process::{
     records::RecordState,
-    rpc::{MAX_QUERIED, query_members, queryable_members},
+    rpc::{parse_request, reply},
     state::{ProcessState, Running},
 };
+use outrigger_rt::clock;
 use outrigger_store::Store;
-use outrigger_telemetry::metrics::Registry;
+use outrigger_telemetry::metrics::{Registry, RouteLabels};
 
 /// RPC method: health of a sidecar.
 pub const HEALTH_METHOD: &str = "health";
@@ -35,47 +40,89 @@ pub struct Health {
     pub(crate) revision: u64,
     /// Rejected entries by key, with their error code. The full reason quotes the entry and must not be stored.
     pub(crate) left_out: BTreeMap<String, String>,
+    /// For each filter of the request; empty from sidecars of release 0.2.
+    #[serde(default)]
+    pub(crate) filtered: Vec<FilteredCounts>,
+}
+
+/// Counts of the requests that a filter selects.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct FilteredCounts {
+    /// Since the first query for them.
+    pub(crate) watched: RequestStats,
+    /// In the last minute.
+    pub(crate) minute: RequestStats,
 }
 
 impl Health {
-    /// Counts of the last minute.
+    /// Counts of the last minute: for the first filter, or else of all requests.
     pub fn into_minute(self) -> MinuteCounts {
-        let RequestStats { requests, errors, refused, waits } = self.minute;
+        let RequestStats { requests, errors, refused, waits } =
+            self.filtered.into_iter().next().map_or(self.minute, |filtered| filtered.minute);
         MinuteCounts { requests, errors, refused, waits }
     }
 }
 
-/// Health of this sidecar.
-pub fn local(state: &ProcessState, registry: &Registry, observations: &Observations) -> Health {
-    let Running { shared, .. } = state.running();
-    let all = numbers(registry.totals());
+/// Health of this sidecar. From now on it watches the requests that `filters` select.
+pub fn local(
+    state: &ProcessState,
+    registry: &Registry,
+    observations: &Observations,
+    filters: &[RequestFilter],
+) -> Health {
+    let Running { shared, bundle, .. } = state.running();
+    let (current, mut all) = (by_route(registry), RequestStats::default());
+    current.values().for_each(|stats| all.add(stats));
+    let filtered = |filter: &RequestFilter| {
+        observations.progress.record_query(clock::now());
+        let selects = |route: &RouteLabels| is_selected(filter, &bundle.directory.local.name, route);
+        let minute = observations.last_minute.delta_to(&current, selects);
+        FilteredCounts { watched: numbers(registry.watch(selects)), minute }
+    };
     let reason = |state: &RecordState| match state {
         RecordState::Quarantined { reason, .. } => reason.split(':').next().map(str::to_owned),
         RecordState::Applied | RecordState::Elsewhere => None,
     };
-    let left_out =
-        shared.records.iter().filter_map(|record| Some((record.record.key(), reason(&record.state)?)));
+    let mut left_out: Vec<_> =
+        shared.records.iter().filter_map(|one| Some((one, reason(&one.state)?))).collect();
+    // Those of a rollout are the latest.
+    left_out.sort_by_key(|(one, _)| Reverse(one.revision));
     Health {
-        minute: observations.last_minute.delta_to(&all),
+        minute: observations.last_minute.delta_to(&current, |_| true),
         all,
         revision: shared.revision.0,
-        left_out: left_out.take(MAX_REJECTED).collect(),
+        left_out: left_out
+            .into_iter()
+            .take(MAX_REJECTED)
+            .map(|(one, code)| (one.record.key(), code))
+            .collect(),
+        filtered: filters.iter().map(filtered).collect(),
     }
 }
 
-/// Health of all sidecars by name, including this one. Those that did not respond are missing.
-pub async fn collect_all(
-    store: &Store,
-    view: &MembershipView,
+/// Responds to another sidecar. One of release 0.2 sends no filters.
+pub fn handle_rpc(
     state: &ProcessState,
     registry: &Registry,
     observations: &Observations,
+    call: &Call,
+) -> Result<Bytes, Refusal> {
+    let filters: Vec<RequestFilter> = if call.body.is_empty() { Vec::new() } else { parse_request(call)? };
+    reply(&local(state, registry, observations, &filters))
+}
+
+/// Health of all sidecars by name, with `own` for this one. Those that did not respond are missing.
+pub async fn collect_all(
+    store: &Store,
+    view: &MembershipView,
+    (state, own): (&ProcessState, Health),
+    filters: &[RequestFilter],
 ) -> BTreeMap<Arc<str>, Health> {
-    let responses =
-        query_members(store, queryable_members(view).take(MAX_QUERIED), HEALTH_METHOD, Bytes::new()).await;
+    let request = Bytes::from(serde_json::to_vec(filters).unwrap_or_default());
+    let responses = query_all(store, view, HEALTH_METHOD, request).await;
     let parse = |(node, _, response): (_, _, Result<Bytes, _>)| {
         Some((node, serde_json::from_slice(&response.ok()?).ok()?))
     };
-    let own = (Arc::clone(state.running().bundle.node()), local(state, registry, observations));
+    let own = (Arc::clone(state.running().bundle.node()), own);
     responses.into_iter().filter_map(parse).chain([own]).collect()
 }

@@ -16,7 +16,7 @@ use crate::core::step_analysis::{Decision, Tally, VersionTallies};
 use outrigger_api::shared::{StepCounts, StepProgress};
 use outrigger_membership::MembershipView;
 use outrigger_process::rpc;
-use outrigger_store::Store;
+use outrigger_store::{Store, StoreError};
 use outrigger_types::Mono;
 
 /// RPC method of servers of the store: progress of the steps that they observe.
@@ -37,12 +37,20 @@ pub struct Progress {
 }
 
 impl Progress {
-    pub(crate) fn new(VersionTallies { old, new }: VersionTallies, decision: Decision) -> Self {
+    pub(crate) fn new(VersionTallies { old, new }: VersionTallies, decision: &Decision) -> Self {
         let waits = match decision {
-            Decision::Wait(reason) => Some(reason),
+            Decision::Wait(reason) => Some(reason.clone()),
             Decision::Advance | Decision::RollBack(_) => None,
         };
         Self { old, new, waits }
+    }
+
+    /// Shows that `decision` could not be written.
+    pub(crate) fn blocked_by(&mut self, decision: &Decision, error: &StoreError) {
+        self.waits = Some(match decision {
+            Decision::RollBack(reason) => format!("{reason}; cannot go back yet: {error}"),
+            Decision::Wait(_) | Decision::Advance => format!("cannot write the next step: {error}"),
+        });
     }
 }
 

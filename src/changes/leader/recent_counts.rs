@@ -1,44 +1,79 @@
-//! Counts of this sidecar's requests during the last minute.
+//! Counts of this sidecar's requests during the last minute, by route.
 
 use std::{
-    collections::VecDeque,
-    sync::{Mutex, PoisonError},
+    collections::{HashMap, VecDeque},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
-use crate::core::rollout::RequestStats;
-use outrigger_telemetry::metrics::{Registry, Totals};
-use outrigger_types::Mono;
+use crate::core::step_analysis::RequestStats;
+use outrigger_api::shared::RequestFilter;
+use outrigger_telemetry::metrics::{Registry, RouteLabels, Totals};
+use outrigger_types::{Direction, Mono};
 
 /// Interval of the samples, and how many are kept: those of one minute.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 
 const MAX_SAMPLES: usize = 7;
 
+/// The counts since the start of each route that had requests.
+pub(super) type ByRoute = HashMap<RouteLabels, Arc<RequestStats>>;
+
 /// Samples of this sidecar's counts during the last minute.
 #[derive(Debug, Default)]
-pub(crate) struct LastMinute(Mutex<VecDeque<(Mono, RequestStats)>>);
+pub(crate) struct LastMinute(Mutex<VecDeque<(Mono, ByRoute)>>);
 
 impl LastMinute {
     /// Takes a sample if one is due. Called every second.
-    pub(crate) fn sample(&self, registry: &Registry, now: Mono) {
+    pub(super) fn sample(&self, current: impl FnOnce() -> ByRoute, now: Mono) {
         let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if samples.back().is_none_or(|(at, _)| now.since(*at) >= SAMPLE_INTERVAL) {
-            samples.push_back((now, numbers(registry.totals())));
-            if samples.len() > MAX_SAMPLES {
-                samples.pop_front();
+        if samples.back().is_some_and(|(at, _)| now.since(*at) < SAMPLE_INTERVAL) {
+            return;
+        }
+        let mut current = current();
+        // An idle route keeps one copy for all samples.
+        for (route, before) in samples.back().into_iter().flat_map(|(_, sample)| sample) {
+            if let Some(same) = current.get_mut(route).filter(|stats| *stats == before) {
+                *same = Arc::clone(before);
             }
+        }
+        samples.push_back((now, current));
+        if samples.len() > MAX_SAMPLES {
+            samples.pop_front();
         }
     }
 
-    pub(super) fn delta_to(&self, all: &RequestStats) -> RequestStats {
+    /// The requests of the last minute on the routes that `selects` selects. In the first minute, all since the start.
+    pub(super) fn delta_to(&self, current: &ByRoute, selects: impl Fn(&RouteLabels) -> bool) -> RequestStats {
         let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        samples.front().map(|(_, before)| all.since(before)).unwrap_or_default()
+        let oldest = samples.front().filter(|_| samples.len() == MAX_SAMPLES).map(|(_, sample)| sample);
+        let mut sum = RequestStats::default();
+        for (route, stats) in current.iter().filter(|(route, _)| selects(route)) {
+            match oldest.and_then(|oldest| oldest.get(route)) {
+                Some(before) => sum.add(&stats.since(before)),
+                None => sum.add(stats),
+            }
+        }
+        sum
+    }
+}
+
+pub(super) fn by_route(registry: &Registry) -> ByRoute {
+    registry.totals_by_route().into_iter().map(|(route, totals)| (route, Arc::new(numbers(totals)))).collect()
+}
+
+/// Whether `filter` selects the requests on `route` at a sidecar of `service`.
+pub(super) fn is_selected(filter: &RequestFilter, service: &str, route: &RouteLabels) -> bool {
+    match route.direction {
+        Direction::Inbound => filter.inbound.contains(service),
+        Direction::Outbound => {
+            filter.routes.contains(&*route.route) || filter.services.contains(&*route.service)
+        }
     }
 }
 
 pub(super) fn numbers(totals: Totals) -> RequestStats {
-    let Totals { requests, errors, rejected: refused, latency_buckets: waits } = totals;
+    let Totals { requests, errors, rejected: refused, latency_buckets: waits, diverted: _ } = totals;
     let micros = |nanos: u64| if nanos == u64::MAX { nanos } else { nanos / 1000 };
     let waits = waits.into_iter().map(|(nanos, count)| (micros(nanos), count)).collect();
     RequestStats { requests, errors, refused, waits }
@@ -50,20 +85,23 @@ mod tests {
 
     #[test]
     fn the_last_minute_is_counted_from_the_oldest_sample() {
+        let counts = |requests: u64| -> ByRoute {
+            let route = |name: &str, requests| {
+                let labels = RouteLabels {
+                    direction: Direction::Outbound,
+                    service: "shop".into(),
+                    route: name.into(),
+                };
+                (labels, Arc::new(RequestStats { requests, ..RequestStats::default() }))
+            };
+            [route("busy", requests), route("idle", 5)].into()
+        };
         let minute = LastMinute::default();
-        let numbers = |requests| RequestStats { requests, ..RequestStats::default() };
-        assert_eq!(
-            minute.delta_to(&numbers(5)),
-            numbers(0),
-            "the delta must be zero without an earlier sample"
-        );
-        let registry = Registry::new(100, 1);
-        let at = |seconds: u64| Mono::from_nanos(seconds * 1_000_000_000);
+        assert_eq!(minute.delta_to(&counts(2), |_| true).requests, 7, "at first all requests are recent");
         for second in 0..100 {
-            minute.sample(&registry, at(second));
+            minute.sample(|| counts(second), Mono::from_nanos(second * 1_000_000_000));
         }
-        let samples = minute.0.lock().unwrap();
-        let times: Vec<u64> = samples.iter().map(|(at, _)| at.as_nanos() / 1_000_000_000).collect();
-        assert_eq!(times, [30, 40, 50, 60, 70, 80, 90]);
+        let of = |name: &str| minute.delta_to(&counts(100), |route| *route.route == *name).requests;
+        assert_eq!((of("busy"), of("idle")), (70, 0));
     }
 }

@@ -11,9 +11,11 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    canary::{Leader, StoredEntry, store_error},
+    Leader,
+    entries::{Entries, Stage, StoredEntry, store_error},
     health::{self, Health},
     progress::Progress,
+    recent_counts::by_route,
 };
 use crate::{
     core::{
@@ -21,7 +23,7 @@ use crate::{
             RequestStats, Rollout, RolloutChange, RolloutState, StatsSummary,
             ring::{Presence, RingMonitor, Sidecar, SidecarReport},
         },
-        step_analysis::Decision,
+        step_analysis::{Decision, FirstFailure},
     },
     http::{
         canary::ROLLOUTS,
@@ -29,7 +31,7 @@ use crate::{
     },
     json::sorted,
 };
-use outrigger_api::shared::ChangeNumbers;
+use outrigger_api::shared::{ChangeNumbers, RequestFilter};
 use outrigger_config::Record;
 use outrigger_membership::{MemberState, MembershipView};
 use outrigger_rt::clock;
@@ -42,8 +44,6 @@ use outrigger_types::Mono;
 
 /// Interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Most rollouts that are advanced at the same time.
-const MAX_ROLLOUTS: usize = 20;
 /// Delay after a change. The counts of the last minute, which may cover ten seconds more, then contain only later
 /// requests.
 const MEASURE_DELAY: Duration = Duration::from_secs(70);
@@ -53,14 +53,25 @@ const MAX_PENDING: usize = 100;
 /// Advances rollouts while this sidecar leads the store.
 pub struct RolloutDriver {
     leader: Leader,
+    entries: Entries<Rollout>,
     /// By name.
-    watched: BTreeMap<String, RingMonitor>,
+    watched: BTreeMap<String, (RingMonitor, FirstFailure)>,
+}
+
+/// The health of all sidecars by name, for one rollout.
+struct Reports<'r> {
+    healths: &'r BTreeMap<Arc<str>, Health>,
+    /// Position of its filter for sidecars without the change. That for the others follows.
+    filter: usize,
 }
 
 impl RolloutDriver {
     /// Creates a driver that observes no step yet.
     pub fn new(leader: Leader) -> Self {
-        Self { leader, watched: BTreeMap::new() }
+        let stage = |rollout: &Rollout| {
+            if rollout.state.is_in_progress() { Stage::InProgress } else { Stage::Finished }
+        };
+        Self { leader, entries: Entries::new(ROLLOUTS, "rollout", stage), watched: BTreeMap::new() }
     }
 
     /// Checks the current steps regularly, while this sidecar leads the store. Never returns.
@@ -69,23 +80,24 @@ impl RolloutDriver {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let observations = Arc::clone(&self.leader.observations);
-            observations.last_minute.sample(&self.leader.registry, clock::now());
-            let mut rollouts = if self.leader.store.role() == Role::Leader {
+            observations.last_minute.sample(|| by_route(&self.leader.registry), clock::now());
+            let rollouts = if self.leader.store.role() == Role::Leader {
                 change_stats.record_if_due(&self.leader.store, clock::now(), || self.last_minute()).await;
-                let is_under_way = |rollout: &Rollout| rollout.state.is_in_progress();
-                self.leader.read(ROLLOUTS, MAX_ROLLOUTS * 10, is_under_way).await
+                let Ok(rollouts) = self.entries.in_progress(&self.leader.store).await else { continue };
+                rollouts
             } else {
                 change_stats = ChangeStats::default();
                 Vec::new()
             };
-            rollouts.truncate(MAX_ROLLOUTS);
             self.watched.retain(|name, _| rollouts.iter().any(|one| one.name == *name));
             let mut progresses = BTreeMap::new();
             if !rollouts.is_empty() {
-                let (view, healths) = self.collect_health().await;
-                for one in rollouts {
-                    let key = format!("{ROLLOUTS}{}", one.name);
-                    progresses.insert(key, self.evaluate(one, &view, &healths).await);
+                let touched = rollouts.iter().map(|one| one.entry.touched.clone().unwrap_or_default());
+                let filters: Vec<_> = touched.flat_map(|touched| [touched.without, touched.with]).collect();
+                let (view, healths) = self.collect_health(&filters).await;
+                for (index, one) in rollouts.iter().enumerate() {
+                    let reports = Reports { healths: &healths, filter: index * 2 };
+                    progresses.insert(one.key.to_string(), self.evaluate(one, &view, &reports).await);
                 }
             }
             observations.progress.publish(|key| key.starts_with(ROLLOUTS), progresses);
@@ -93,48 +105,60 @@ impl RolloutDriver {
     }
 
     /// The members, and the health of all sidecars by name.
-    async fn collect_health(&self) -> (Arc<MembershipView>, BTreeMap<Arc<str>, Health>) {
+    async fn collect_health(
+        &self,
+        filters: &[RequestFilter],
+    ) -> (Arc<MembershipView>, BTreeMap<Arc<str>, Health>) {
         let Leader { store, members, registry, state, observations } = &self.leader;
         let view = Arc::clone(&members.borrow());
-        let healths = health::collect_all(store, &view, state, registry, observations).await;
+        let own = health::local(state, registry, observations, filters);
+        let healths = health::collect_all(store, &view, (state, own), filters).await;
         (view, healths)
     }
 
     /// Outcome of the requests at all sidecars in the last minute.
     async fn last_minute(&self) -> StatsSummary {
         let mut all = RequestStats::default();
-        self.collect_health().await.1.values().for_each(|health| all.add(&health.minute));
+        self.collect_health(&[]).await.1.values().for_each(|health| all.add(&health.minute));
         all.figures()
     }
 
     /// Evaluates the health of the sidecars and decides on the next ring.
     async fn evaluate(
         &mut self,
-        stored: StoredEntry<Rollout>,
+        stored: &StoredEntry<Rollout>,
         view: &MembershipView,
-        healths: &BTreeMap<Arc<str>, Health>,
+        reports: &Reports<'_>,
     ) -> Progress {
         let now = clock::now();
-        let StoredEntry { name, revision, entry: rollout } = stored;
-        let conflict = self.find_conflict(&rollout).await;
-        let new = || RingMonitor::new(revision.0, &rollout, now);
+        let StoredEntry { name, revision, entry: rollout, .. } = stored;
+        let conflict = self.find_conflict(rollout).await;
+        let new = || (RingMonitor::new(revision.0, rollout, now), FirstFailure::default());
         let watched = self.watched.entry(name.clone()).or_insert_with(new);
-        if watched.revision != revision.0 {
+        if watched.0.revision != revision.0 {
             *watched = new();
         }
-        let decision = watched.evaluate(&rollout, sidecars(view, healths), now);
-        let decision = conflict.map_or(decision, Decision::RollBack);
-        let (counted, figures) = (watched.totals(), watched.figures());
-        if let Some(mut next) = rollout.apply(&decision, figures) {
+        let (monitor, failure) = watched;
+        let decision = monitor.evaluate(rollout, reports.sidecars(view, rollout), now);
+        let decision = failure.or(conflict.map_or(decision, Decision::RollBack));
+        let mut progress = Progress::new(monitor.totals(), &decision);
+        if let Some(mut next) = rollout.apply(&decision, monitor.figures()) {
             if next.state.is_in_progress() {
                 // Sidecars that do not respond now are left out of the next ring, so that their failure is not
                 // attributed to the change.
-                next.sidecars.retain(|node| healths.contains_key(&**node));
-                next.record_baseline(healths.iter().map(|(node, health)| (&**node, &health.minute)));
+                next.sidecars.retain(|node| reports.healths.contains_key(&**node));
+                next.record_baseline(
+                    reports
+                        .healths
+                        .iter()
+                        .map(|(node, health)| (&**node, reports.counts(rollout, node, health).1)),
+                );
             }
-            self.write(&name, revision, &rollout, &next).await;
+            if let Err(error) = self.write(stored, &next).await {
+                progress.blocked_by(&decision, &error);
+            }
         }
-        Progress::new(counted, decision)
+        progress
     }
 
     /// Returns why the rollout cannot continue, if one of its entries was changed meanwhile.
@@ -155,35 +179,30 @@ impl RolloutDriver {
 
     /// Writes the next state of the rollout, unless it was changed meanwhile. When the rollout is done, all its changes
     /// are written in the same transaction.
-    async fn write(&self, name: &str, revision: Revision, current: &Rollout, next: &Rollout) {
-        let state = next.state;
+    async fn write(&self, stored: &StoredEntry<Rollout>, next: &Rollout) -> Result<(), StoreError> {
+        let (name, state, store) = (&stored.name, next.state, &self.leader.store);
         let reason = next.reason.as_deref().unwrap_or_default();
-        let write = async {
-            let key = |text: &str| Key::new(text).map_err(store_error);
-            let put = |key: Key, value: Vec<u8>| Operation::Put {
-                key,
-                value: value.into(),
-                stay: Lifetime::Forever,
-            };
-            let own = key(&format!("{ROLLOUTS}{name}"))?;
-            let json = serde_json::to_vec(next).map_err(store_error)?;
-            let note = next.history_entry(name).to_string().into_bytes();
-            let then = vec![put(own.clone(), json), put(key(BUNDLE_KEY)?, note)];
-            let mut transaction =
-                Transaction { then, ..Transaction::default() }.if_modified_at(own, revision);
-            if next.state == RolloutState::Done {
-                for (name, RolloutChange { text, seen }) in &current.changes {
-                    let key = key(name)?;
-                    transaction.then.push(match text {
-                        Some(text) => put(key.clone(), text.clone().into_bytes()),
-                        None => Operation::Delete(key.clone()),
-                    });
-                    transaction = transaction.if_modified_at(key, Revision(*seen));
-                }
+        let key = |text: &str| Key::new(text).map_err(store_error);
+        let put =
+            |key: Key, value: String| Operation::Put { key, value: value.into(), stay: Lifetime::Forever };
+        let then = vec![put(key(BUNDLE_KEY)?, next.history_entry(name).to_string())];
+        let mut more = Transaction { then, ..Transaction::default() };
+        if state == RolloutState::Done {
+            for (name, RolloutChange { text, seen }) in &stored.entry.changes {
+                let key = key(name)?;
+                more.then.push(match text {
+                    Some(text) => put(key.clone(), text.clone()),
+                    None => Operation::Delete(key.clone()),
+                });
+                more = more.if_modified_at(key, Revision(*seen));
             }
-            self.leader.write("rollout", transaction).await
+        }
+        let written = if state == RolloutState::Withdrawn {
+            self.entries.go_back(store, (stored, next), more).await
+        } else {
+            self.entries.advance(store, (stored, next), more).await
         };
-        match write.await {
+        match &written {
             Ok(true) if state == RolloutState::Withdrawn => {
                 tracing::warn!(
                     rollout = name,
@@ -206,28 +225,46 @@ impl RolloutDriver {
                 tracing::warn!(rollout = name, %error, "cannot start the next ring of the rollout; retrying");
             }
         }
+        written.map(drop)
     }
 }
 
-/// All sidecars that use the store, with their current state.
-fn sidecars<'s>(
-    view: &'s MembershipView,
-    healths: &'s BTreeMap<Arc<str>, Health>,
-) -> impl Iterator<Item = Sidecar<'s>> {
-    view.members.iter().filter_map(|member| {
-        let facts = member.facts.as_ref().filter(|facts| facts.store.is_some())?;
-        let presence = match member.state {
-            MemberState::Alive | MemberState::Suspect => Presence::Alive,
-            MemberState::Left => Presence::Left,
-            MemberState::Dead => Presence::Dead,
-        };
-        let report = healths.get(&facts.node).map(|health| SidecarReport {
-            totals: &health.all,
-            revision: health.revision,
-            ignored: &health.left_out,
-        });
-        Some(Sidecar { node: &facts.node, incarnation: member.generation, presence, report })
-    })
+impl<'r> Reports<'r> {
+    /// All sidecars that use the store, with their current state.
+    fn sidecars(&self, view: &'r MembershipView, rollout: &Rollout) -> impl Iterator<Item = Sidecar<'r>> {
+        view.members.iter().filter_map(move |member| {
+            let facts = member.facts.as_ref().filter(|facts| facts.store.is_some())?;
+            let presence = match member.state {
+                MemberState::Alive | MemberState::Suspect => Presence::Alive,
+                MemberState::Left => Presence::Left,
+                MemberState::Dead => Presence::Dead,
+            };
+            let report = self.healths.get(&facts.node).map(|health| SidecarReport {
+                totals: self.counts(rollout, &facts.node, health).0,
+                revision: health.revision,
+                ignored: &health.left_out,
+            });
+            Some(Sidecar { node: &facts.node, incarnation: member.generation, presence, report })
+        })
+    }
+
+    /// The requests at `node` by which `rollout` is judged: their totals, and those of the last minute.
+    fn counts(
+        &self,
+        rollout: &Rollout,
+        node: &str,
+        health: &'r Health,
+    ) -> (&'r RequestStats, &'r RequestStats) {
+        static NONE: RequestStats =
+            RequestStats { requests: 0, errors: 0, refused: 0, waits: BTreeMap::new() };
+        let filtered = health.filtered.get(self.filter + usize::from(rollout.applies_to(node)));
+        match (&rollout.touched, filtered) {
+            (Some(_), Some(filtered)) => (&filtered.watched, &filtered.minute),
+            // A sidecar of release 0.2 cannot select requests. They count only if the rollout has chosen it.
+            (Some(_), None) if !rollout.sidecars.iter().any(|one| one == node) => (&NONE, &NONE),
+            (Some(_), None) | (None, _) => (&health.all, &health.minute),
+        }
+    }
 }
 
 /// Whether a rollout may write this key. The leader writes on behalf of the author, whose permission was only checked

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 
 use self::{client_admission::ClientAdmission, store_to_workers::Follower};
 pub use self::{
-    neighbours::known_services,
+    neighbours::{instances, known_services, sidecars_without},
     sidecar_status::{STATUS_METHOD, handle_rpc as handle_status_rpc, query_all as query_sidecars},
     view::{applied_entry, intentions, list_status, policies, rate_limits, routes_elsewhere},
     vote::{VOTE_METHOD, Voter},

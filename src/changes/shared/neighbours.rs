@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use outrigger_config::KnownServices;
-use outrigger_membership::{Facts, Member, MemberState, MembershipView};
+use outrigger_membership::{Facts, Health, Member, MemberState, MembershipView};
+use outrigger_snapshot::{EndpointSource, MeshSnapshot};
+use outrigger_types::{Feature, Tags};
 
 /// Returns no names without a mesh.
 pub fn known_services(view: Option<&MembershipView>) -> KnownServices {
@@ -24,6 +26,35 @@ pub fn known_services(view: Option<&MembershipView>) -> KnownServices {
     services.gone.retain(|service| !services.present.contains_key(service));
     services.is_complete = others > 0 && without_facts == 0 && !view.is_isolated;
     services
+}
+
+/// Tags of the instances of `service` that can take requests: its endpoints if the file of this sidecar says where they
+/// are, or else its members.
+pub fn instances(snapshot: &MeshSnapshot, view: &MembershipView, service: &str) -> Vec<Tags> {
+    let cluster = snapshot.clusters.iter().find(|cluster| *cluster.params.name == *service);
+    if let Some(cluster) = cluster.filter(|cluster| cluster.params.source != EndpointSource::Mesh) {
+        let available = cluster.endpoints.iter().filter(|one| one.is_usable() && one.live.is_reachable());
+        return available.map(|endpoint| endpoint.tags.clone()).collect();
+    }
+    let alive = view.members.iter().filter(|member| member.state == MemberState::Alive);
+    let serving = alive.filter_map(|member| member.facts.as_deref()).filter(|facts| {
+        *facts.service == *service
+            && facts.endpoint.is_some()
+            && !facts.is_draining
+            && facts.health != Health::Unhealthy
+    });
+    serving.map(|facts| facts.tags.clone()).collect()
+}
+
+/// Names of the other sidecars that use the store and lack `feature`, sorted.
+pub fn sidecars_without(view: &MembershipView, feature: Feature) -> Vec<String> {
+    let others = view.members.iter().filter(|one| view.own != Some(one.id) && is_present(one));
+    let lacking = others
+        .filter_map(|member| member.facts.as_deref())
+        .filter(|facts| facts.store.is_some() && !Feature::from_tags(&facts.tags).contains(&feature));
+    let mut names: Vec<String> = lacking.map(|facts| facts.node.to_string()).collect();
+    names.sort();
+    names
 }
 
 /// Member IDs and facts of all other reachable sidecars. Includes suspected members: they may only be slow, and would

@@ -29,11 +29,11 @@ pub(super) struct StoredConfig {
 }
 
 impl StoredConfig {
-    /// Updates a key; `value` is `None` if it was deleted. An invalid rollout counts as deleted.
+    /// Updates a key; `value` is `None` if it was deleted. A rollout that is invalid or has ended counts as deleted.
     pub(super) fn update(&mut self, key: &str, value: Option<(Bytes, Revision)>) {
         if let Some(name) = key.strip_prefix(ROLLOUTS) {
             let read = |(text, revision): (Bytes, _)| Some((revision, serde_json::from_slice(&text).ok()?));
-            match value.and_then(read) {
+            match value.and_then(read).filter(|(_, rollout): &(_, Rollout)| rollout.state.is_in_progress()) {
                 Some(rollout) => drop(self.rollouts.insert(name.to_owned(), rollout)),
                 None => drop(self.rollouts.remove(name)),
             }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::{Base, Record, RecordKind, RecordStatus, only, record::matches_destination};
+use super::{Base, Record, RecordKind, RecordStatus, Succession, only, record::matches_destination};
 use crate::{Config, report::Report, sections::intentions, tree::Node, yaml};
 use outrigger_policy::authz::{
     Action, EnforcementMode, Intentions, IntentionsParams, RuleParams, RuleSource, Scope,
@@ -35,6 +35,7 @@ impl Base {
     pub(super) fn widen_deny_rules(
         &self,
         records: &[Record],
+        succession: &Succession,
         statuses: &mut [RecordStatus],
         bundle: &mut Config,
     ) {
@@ -44,7 +45,10 @@ impl Base {
             if !record.denies() {
                 continue;
             }
-            let source = record.read_lenient(|node| may_apply(node, bundle).then(|| source(node))).flatten();
+            let local = &*bundle.directory.local.name;
+            let names = [succession.former_names(local, record), vec![local]].concat();
+            let applies = |node: &Node| names.iter().any(|name| may_apply(node, name, bundle));
+            let source = record.read_lenient(|node| applies(node).then(|| source(node))).flatten();
             let Some(source) = source else { continue };
             rules.push(RuleParams {
                 name: Arc::from(record.key()),
@@ -75,12 +79,11 @@ impl Base {
     }
 }
 
-/// Returns whether the rule applies to this sidecar and its callers, or may apply.
-fn may_apply(node: &Node, bundle: &Config) -> bool {
+/// Returns whether the rule applies to this sidecar of `service` and its callers, or may apply.
+fn may_apply(node: &Node, service: &str, bundle: &Config) -> bool {
     let (mut destination_report, mut only_report) = (Report::default(), Report::default());
-    (matches_destination(node, &bundle.directory.local.name, &mut destination_report)
-        || destination_report.failed())
-        && (only::applies_to(node, bundle, &mut only_report) || only_report.failed())
+    (matches_destination(node, service, &mut destination_report) || destination_report.failed())
+        && (only::applies_as(node, service, bundle, &mut only_report) || only_report.failed())
 }
 
 /// Returns the source of the rule; any source if it is invalid.

@@ -36,6 +36,7 @@ impl Base {
             routes: self.merged_routes(routes, live),
             local,
             canaries: live.iter().filter_map(Candidate::canary).collect(),
+            versions: live.iter().filter_map(Candidate::version_split).collect(),
             ..base.directory
         };
         Some(Config { directory, masked: composed.masked, ..base })

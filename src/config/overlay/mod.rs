@@ -14,6 +14,7 @@ mod policy_keys;
 mod quota;
 mod record;
 mod references;
+mod succession;
 #[cfg(test)]
 mod tests;
 mod tree_edit;
@@ -36,6 +37,7 @@ pub use self::{
     document::{Document, parse_document, parse_rules, shared_yaml},
     policy_keys::is_policy,
     references::KnownServices,
+    succession::{Succession, is_version_of},
 };
 use super::{
     Config, Environment, Findings, Severity, Text, codes,
@@ -287,6 +289,7 @@ impl Base {
         });
         let (mut live, mut offset) = (Vec::new(), self.text.len() + GAP);
         let (mut quota, mut parse_quota) = (RecordQuota::default(), RecordQuota::default());
+        let succession = Succession::of(records);
         for index in order {
             let (Some(record), Some(status)) = (records.get(index), statuses.get_mut(index)) else {
                 continue;
@@ -295,8 +298,12 @@ impl Base {
                 *status = RecordStatus::Quarantined(quota_exceeded(record));
                 continue;
             }
-            match Candidate::read(record, index, offset, self) {
-                Ok(candidate) if self.affects(&candidate, &live) || checked.contains(&record) => {
+            match Candidate::read(record, index, offset, self)
+                .map(|one| one.following(record, self, &succession))
+            {
+                Ok(candidate)
+                    if self.affects(&candidate, &live, &succession) || checked.contains(&record) =>
+                {
                     // Records for others do not count towards the limits: they could displace a rule that allows
                     // callers of this service.
                     if !quota.admit(record, 1) {
@@ -311,17 +318,19 @@ impl Base {
             }
         }
         let mut bundle = self.compose_valid(live, &mut statuses);
-        self.widen_deny_rules(records, &mut statuses, &mut bundle);
+        self.widen_deny_rules(records, &succession, &mut statuses, &mut bundle);
+        succession.extend_sources(&mut bundle);
+        self.inherit_settings(&succession, (records, &statuses), &mut bundle);
         CombinedConfig { bundle, statuses }
     }
 
     /// Returns whether `candidate` affects this sidecar; `live` has the records before it, routes first.
-    fn affects(&self, candidate: &Candidate, live: &[Candidate]) -> bool {
+    fn affects(&self, candidate: &Candidate, live: &[Candidate], succession: &Succession) -> bool {
         match candidate.kind {
             RecordKind::Policy | RecordKind::Canary => {
-                candidate.is_selected
-                    && (self.knows_service(&candidate.name)
-                        || live.iter().any(|other| other.sends_to(&candidate.name)))
+                let is_called =
+                    |name: &str| self.knows_service(name) || live.iter().any(|other| other.sends_to(name));
+                candidate.is_selected && succession.names(&candidate.name).into_iter().any(is_called)
             }
             RecordKind::Route | RecordKind::Intention | RecordKind::Limit => candidate.applies_here,
         }

@@ -23,9 +23,14 @@ struct Sidecar<'b> {
 
 /// Returns whether the entry applies to the sidecar with this configuration: all conditions of `only` must match.
 pub(super) fn applies_to(node: &Node, bundle: &Config, report: &mut Report) -> bool {
+    applies_as(node, &bundle.directory.local.name, bundle, report)
+}
+
+/// Like [`applies_to`], if the service of the sidecar were called `service`.
+pub(super) fn applies_as(node: &Node, service: &str, bundle: &Config, report: &mut Report) -> bool {
     let Some(only) = node.get(ONLY) else { return true };
     let local = &bundle.directory.local;
-    let sidecar = Sidecar { service: &local.name, node: bundle.node(), tags: &local.tags };
+    let sidecar = Sidecar { service, node: bundle.node(), tags: &local.tags };
     sidecar.is_selected(only, report).unwrap_or(false)
 }
 

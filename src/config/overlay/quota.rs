@@ -1,6 +1,6 @@
 //! Limits for the number and size of shared entries.
 
-use super::{MAX_RECORD_BYTES, MAX_RECORDS, Record};
+use super::{MAX_RECORD_BYTES, MAX_RECORDS, Record, RecordKind};
 use crate::{
     Findings, codes,
     report::{Report, error},
@@ -11,7 +11,7 @@ use crate::{
 pub(super) const PARSE_QUOTA_FACTOR: usize = 16;
 
 /// Entries and bytes used so far. Rules that deny are always accepted: without them, forbidden callers would be
-/// allowed.
+/// allowed. So are canaries: finished ones must not displace anything, and a service has only one.
 #[derive(Default)]
 pub(super) struct RecordQuota {
     records: usize,
@@ -21,7 +21,7 @@ pub(super) struct RecordQuota {
 impl RecordQuota {
     /// Adds `record` and returns whether it is within `factor` the limits.
     pub(super) fn admit(&mut self, record: &Record, factor: usize) -> bool {
-        if record.denies() {
+        if record.kind == RecordKind::Canary || record.denies() {
             return true;
         }
         self.records += 1;

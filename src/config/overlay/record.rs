@@ -3,7 +3,7 @@
 use std::{str, sync::Arc};
 
 use super::{
-    Base, Record, RecordKind, RecordStatus,
+    Base, Record, RecordKind, RecordStatus, Succession,
     canary::{self, percent, target_service},
     only, policy_keys,
     tree_edit::{ensure_map, text_entry},
@@ -16,6 +16,7 @@ use crate::{
     value, yaml,
 };
 use outrigger_directory::CanaryShare;
+use outrigger_snapshot::VersionSplit;
 
 /// A valid record that can be combined with the file.
 #[derive(Clone, Debug)]
@@ -213,7 +214,25 @@ pub(super) fn routes_to(route: &Node, service: &str) -> bool {
 }
 
 impl Candidate {
-    /// Returns the percentage and target if this is a canary.
+    /// Applies a rule or rate limit here also if it is for a service that this one stands for.
+    pub(super) fn following(mut self, record: &Record, base: &Base, succession: &Succession) -> Self {
+        let applies_as = |name: &str| {
+            let report = &mut Report::default();
+            matches_destination(&self.node, name, report)
+                && only::applies_as(&self.node, name, base.bundle(), report)
+        };
+        let names = succession.former_names(&base.bundle().directory.local.name, record);
+        self.applies_here |= names.into_iter().any(applies_as);
+        self
+    }
+
+    /// Returns the service and the division of its instances, if this is a canary that divides them.
+    pub(super) fn version_split(&self) -> Option<(Arc<str>, VersionSplit)> {
+        let node = (self.kind == RecordKind::Canary).then(|| self.node())?;
+        Some((Arc::clone(&self.name), canary::version_split(node)?))
+    }
+
+    /// Returns the percentage and target if this is a canary to another service.
     pub(super) fn canary(&self) -> Option<CanaryShare> {
         let node = (self.kind == RecordKind::Canary).then(|| self.node())?;
         let (service, to) = (Arc::clone(&self.name), Arc::from(target_service(node)?));

@@ -255,7 +255,10 @@ fn references<'n>(record: &'n Record, node: &'n Node) -> Vec<ServiceReference<'n
         RecordKind::Canary => {
             let old =
                 ServiceReference { name: &record.name, span: node.span, subset: None, is_called: false };
-            let new = reference_at(node, canary::TO).map(|new| ServiceReference { is_called: true, ..new });
+            // The instances that tags select are checked when the canary starts.
+            let new = reference_at(node, canary::TO)
+                .filter(|new| form::is_name(new.name, ""))
+                .map(|new| ServiceReference { is_called: true, ..new });
             std::iter::once(old).chain(new).collect()
         }
         RecordKind::Intention | RecordKind::Limit => {

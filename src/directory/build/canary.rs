@@ -1,11 +1,12 @@
 //! Splits the requests of a route while canaries run: a share of each service goes to its new version.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use rustc_hash::FxHashSet;
 
-use crate::CanaryShare;
+use crate::{CanaryShare, DirectoryParams};
 use outrigger_policy::route::Target;
+use outrigger_snapshot::{Protocol, Route, RouteAction};
 use outrigger_types::Tags;
 
 /// A target of a route, after the canaries are applied.
@@ -48,6 +49,32 @@ pub(crate) fn shares(targets: &[Target], canaries: &[CanaryShare]) -> Vec<Share>
         shares.push(share);
     }
     shares
+}
+
+/// The services to which a canary leaves no requests, and that nothing else uses. Sorted.
+pub(super) fn retired(params: &DirectoryParams, routes: &[Arc<Route>]) -> Vec<Arc<str>> {
+    let mut retired: BTreeSet<&Arc<str>> =
+        params.canaries.iter().flat_map(|one| [&one.service, &one.to]).collect();
+    if retired.is_empty() {
+        return Vec::new();
+    }
+    for route in routes {
+        let RouteAction::Forward(forward) = &route.action else { continue };
+        for (share, destination) in forward.shares.iter().zip(&forward.destinations) {
+            // Connections go to the original service, whatever the share is.
+            let has_connections =
+                destination.fallback.is_none() && destination.cluster.params.protocol == Protocol::Tcp;
+            if share.weight > 0 || has_connections {
+                retired.remove(&share.service);
+            }
+        }
+        if let Some(mirror) = &route.traffic.mirror {
+            retired.remove(&mirror.cluster.params.name);
+        }
+    }
+    let is_unused =
+        |service: &&Arc<str>| params.ext_authz.as_ref().is_none_or(|authz| authz.service != **service);
+    retired.into_iter().filter(is_unused).cloned().collect()
 }
 
 /// Factor for the weights, for a resolution of 0.01 %, or less if their sum would overflow.

@@ -46,6 +46,7 @@ fn params(clusters: Vec<ClusterParams>) -> DirectoryParams {
         clusters: clusters.into_iter().map(Arc::new).collect(),
         passthrough: None,
         canaries: Vec::new(),
+        versions: [].into(),
     }
 }
 

@@ -1,24 +1,39 @@
-//! Fallback from the new version of a canary to the old one: if no instance of the new version is available, its
-//! requests go to the old version instead of failing.
+//! The version that a request goes to during a canary: another service, or other instances of the same one. If no
+//! instance of that version takes it, it goes to the other version instead of failing.
 
 use std::sync::Arc;
 
-use super::retry::{AttemptResult, RequestInProgress, RetryLoop};
+use super::{
+    attempt_outcome::classify,
+    record::RequestRecord,
+    retry::{AttemptResult, RequestInProgress, RetryLoop},
+};
 use crate::message::body::RequestBody;
+use outrigger_policy::{affinity::SessionId, retry::Failure};
 use outrigger_rt::clock;
-use outrigger_snapshot::{Destination, Forward, Route};
+use outrigger_snapshot::{Cluster, Destination, Forward, Route, SelectionId, Version, Versions};
 
-/// Returns the destination `chosen`, or, if it has no available endpoint, that of the previous version.
+/// Returns the destination `chosen`, or, if it has no available endpoint, that of a previous version that has one.
 pub(super) fn available_or_previous(forward: &Forward, chosen: usize) -> usize {
-    let mut current = chosen;
-    while let Some(Destination { cluster, selection, fallback: Some(previous), .. }) =
-        forward.destinations.get(current)
-        && *previous < current
-        && !cluster.has_available(*selection, clock::now())
+    let Some(new) = forward.destinations.get(chosen).filter(|one| one.fallback.is_some()) else {
+        return chosen;
+    };
+    let (mut current, mut existing, now) = (Some(chosen), None, clock::now());
+    while let Some(index) = current
+        && let Some(Destination { cluster, selection, fallback, .. }) = forward.destinations.get(index)
     {
-        current = *previous;
+        if cluster.has_available(*selection, now) {
+            existing = Some(index);
+            break;
+        }
+        existing = existing.or((!cluster.endpoints.is_empty()).then_some(index));
+        current = fallback.filter(|previous| *previous < index);
     }
-    current
+    let serving = existing.unwrap_or(chosen);
+    if let Some(watched) = new.metrics.watched().filter(|_| serving != chosen) {
+        watched.record_diverted();
+    }
+    serving
 }
 
 /// Returns the original destination for a TCP connection that would go to `chosen`: canaries apply to requests only.
@@ -30,8 +45,29 @@ pub(super) fn original(forward: &Forward, chosen: usize) -> Option<&Destination>
     Some(current)
 }
 
-/// Sends the request to the destination `chosen`. If that is a new version without any reachable endpoint, sends it to
-/// the previous version. Returns `None` if it was denied in the meantime because the rules changed.
+/// Returns the endpoints of `destination` for a request: those of one version if the service has a canary by tags.
+/// Requests with the same `key` get the same version.
+pub(super) fn select(
+    Destination { cluster, selection, .. }: &Destination,
+    key: Option<u64>,
+    session: Option<SessionId>,
+    record: &mut RequestRecord,
+) -> SelectionId {
+    let Some(versions) = cluster.versions.as_ref().filter(|_| *selection == SelectionId::ALL) else {
+        return *selection;
+    };
+    let roll = key.map_or_else(|| record.downstream.worker.rng.borrow_mut().u8(0..100), roll_of);
+    let intended = versions.intended(cluster, roll, session, record.started);
+    let serving = versions.serving(cluster, intended, clock::now());
+    if intended == Version::New && serving != intended {
+        versions.requests.new.record_diverted();
+    }
+    record.canary = Some((Arc::clone(&versions.requests), serving));
+    versions.selection(serving)
+}
+
+/// Sends the request to the destination `chosen`. If nothing processes it there and there is another version, sends it
+/// to that. Returns `None` if it was denied in the meantime because the rules changed.
 pub(super) async fn run<'a>(
     retries: &mut RetryLoop<'a>,
     (route, forward, chosen): (&Arc<Route>, &'a Forward, usize),
@@ -39,20 +75,82 @@ pub(super) async fn run<'a>(
 ) -> Option<AttemptResult> {
     let result = retries.run_while_allowed(in_progress).await;
     let chosen = &forward.destinations[chosen];
-    let Some(previous) = chosen.fallback.and_then(|previous| forward.destinations.get(previous)) else {
-        return result;
-    };
-    let is_unsent = matches!(&result, Some(Err(error)) if error.failure.is_unsent());
-    if !is_unsent || !in_progress.outgoing.body.as_ref().is_some_and(RequestBody::is_replayable) {
+    let has_versions = chosen.fallback.is_some() || in_progress.record.canary.is_some();
+    if !has_versions || !may_go_elsewhere(result.as_ref(), in_progress) {
         return result;
     }
-    let Destination { cluster, selection, metrics, .. } = previous;
+    // Boxed, so that the future of every request does not include its size.
+    Box::pin(fall_back(retries, (route, forward, chosen), in_progress, result)).await
+}
+
+/// Tries the other versions of the service of `chosen`, and then the service that it replaces.
+async fn fall_back<'a>(
+    retries: &mut RetryLoop<'a>,
+    (route, forward, chosen): (&Arc<Route>, &'a Forward, &'a Destination),
+    in_progress: &mut RequestInProgress<'_>,
+    mut result: Option<AttemptResult>,
+) -> Option<AttemptResult> {
+    retries.preferred = None;
+    if let (Some(versions), Some((_, first))) = (&chosen.cluster.versions, &in_progress.record.canary) {
+        let mut tried = vec![*first];
+        while let Some(next) = untried_version(&chosen.cluster, versions, &tried) {
+            if let Some((requests, version)) = &mut in_progress.record.canary {
+                version.counters(requests).inspect(|counters| counters.record_unreachable());
+                *version = next;
+            }
+            tried.push(next);
+            retries.selection = versions.selection(next);
+            // Frees the connection of the unwanted response.
+            drop(result);
+            result = retries.run_while_allowed(in_progress).await;
+            if !may_go_elsewhere(result.as_ref(), in_progress) {
+                return result;
+            }
+        }
+    }
+    let previous = chosen.fallback.and_then(|previous| forward.destinations.get(previous));
+    let Some(previous @ Destination { cluster, metrics, .. }) =
+        previous.filter(|previous| !previous.cluster.endpoints.is_empty())
+    else {
+        return result;
+    };
     let Some(permit) = cluster.try_begin_request() else { return result };
-    chosen.metrics.record_unreachable();
+    drop(result);
+    chosen.metrics.watched().inspect(|watched| watched.record_unreachable());
+    if let Some((requests, version)) = in_progress.record.canary.take() {
+        version.counters(&requests).inspect(|counters| counters.record_unreachable());
+    }
     in_progress.record.service_permit = Some(permit);
     in_progress.record.set_route(route, Some(&cluster.params.name));
     in_progress.record.set_metrics(metrics);
-    (retries.cluster, retries.selection, retries.preferred) = (cluster, *selection, None);
-    // Boxed, so that the future of every request does not include its size.
-    Box::pin(retries.run_while_allowed(in_progress)).await
+    (retries.cluster, retries.selection) = (cluster, select(previous, retries.key, None, in_progress.record));
+    retries.run_while_allowed(in_progress).await
+}
+
+/// The next version with an available endpoint that is in none of the versions `tried`.
+fn untried_version(cluster: &Cluster, versions: &Versions, tried: &[Version]) -> Option<Version> {
+    let (endpoints, now) =
+        (|version| cluster.selection(versions.selection(version)).endpoints(), clock::now());
+    let is_tried =
+        |endpoint| tried.iter().flat_map(|one| endpoints(*one)).any(|one| Arc::ptr_eq(one, endpoint));
+    let mut order = tried.first()?.order().into_iter();
+    order.find(|version| {
+        cluster.has_available(versions.selection(*version), now) && !endpoints(*version).all(is_tried)
+    })
+}
+
+/// Whether no application has processed the request, and it can be sent again.
+fn may_go_elsewhere(result: Option<&AttemptResult>, in_progress: &RequestInProgress<'_>) -> bool {
+    let failure = result.and_then(|result| match result {
+        Ok(upstream) => classify(upstream, in_progress.outgoing.grpc),
+        Err(error) => Some(error.failure),
+    });
+    failure.is_some_and(Failure::is_unprocessed)
+        && in_progress.outgoing.body.as_ref().is_some_and(RequestBody::is_replayable)
+}
+
+/// Maps a key to a number below 100. Splits, zones and balancers use the same key, so this mixes its bits differently.
+fn roll_of(key: u64) -> u8 {
+    let mixed = (key ^ (key >> 31)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    u8::try_from(((mixed >> 32) * 100) >> 32).unwrap_or_default()
 }

@@ -20,11 +20,15 @@ fn is_pending(route: &Route) -> bool {
             && clock::now().since(cluster.live.known_since()) < DISCOVERY_TIMEOUT
     };
     match &route.action {
-        // Requests do not wait for a new version, because the previous one can serve them.
-        RouteAction::Forward(forward) => forward
-            .destinations
-            .iter()
-            .any(|destination| destination.fallback.is_none() && is_pending(&destination.cluster)),
+        RouteAction::Forward(forward) => {
+            forward.destinations.iter().zip(&forward.shares).any(|(one, share)| {
+                // Requests do not wait for a new version while the previous one can serve them.
+                let previous = || one.fallback.and_then(|previous| forward.destinations.get(previous));
+                share.weight > 0
+                    && is_pending(&one.cluster)
+                    && previous().is_none_or(|previous| previous.cluster.endpoints.is_empty())
+            })
+        }
         RouteAction::Direct(..) | RouteAction::Redirect(..) => false,
     }
 }

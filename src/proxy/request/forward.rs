@@ -48,12 +48,11 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
         return direct_response::respond(route, request);
     };
     let ClientRequest { mut head, info, mut body, mut record } = request;
-    let runs_once =
-        route.traffic.idempotency.is_some() && matches!(idempotency_key(&head.headers), Ok(Some(_)));
+    let runs_once = runs_once(route, &head);
     let downstream = Rc::clone(&record.downstream);
     let hash = |hash_on: &HashOn| hash_key(hash_on, &view(&head, &info), downstream.peer.ip());
     let chosen = canary::available_or_previous(forward, pick_destination(&downstream, route, forward, hash));
-    let Destination { cluster, selection, metrics, .. } = &forward.destinations[chosen];
+    let destination @ Destination { cluster, metrics, .. } = &forward.destinations[chosen];
     record.set_route(route, Some(&cluster.params.name));
     record.set_metrics(metrics);
     record.service_permit = cluster.try_begin_request();
@@ -63,6 +62,7 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
     }
 
     let key = cluster.params.balance.hashing().and_then(|hashing| hash(&hashing.hash_on));
+    let sticky = cluster.versions.as_ref().and(route.traffic.sticky.as_ref()).and_then(hash);
     let mut authority = info.authority;
     if let Err(error) = rewrite(forward, route, &mut head, &mut authority) {
         return reply::error_response(&Reason::from(&error), record);
@@ -101,13 +101,14 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
     let mirror_request = mirrored.then(|| mirror::begin(route, &outgoing, &record)).flatten();
     let mut deadline = build_deadline(route, &outgoing, &record);
     cluster.live.budget().deposit(record.started);
-    let affinity = cluster.params.affinity.as_ref();
-    let session = affinity.and_then(|affinity| affinity.requested_session(&outgoing.head.headers));
+    let session =
+        cluster.params.affinity.as_ref().and_then(|one| one.requested_session(&outgoing.head.headers));
+    let selection = canary::select(destination, sticky.or(key), session, &mut record);
     let mut retries = RetryLoop {
         downstream: &downstream,
         cluster,
-        selection: *selection,
-        preferred: session.and_then(|id| cluster.find_session(*selection, id, record.started)),
+        selection,
+        preferred: session.and_then(|id| cluster.find_session(selection, id, record.started)),
         policy: &route.retry,
         key,
         grpc: outgoing.grpc,
@@ -125,6 +126,11 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
     };
     set_affinity_cookie(retries.cluster, session, &mut upstream);
     into_response(route, *upstream, &outgoing, deadline, record)
+}
+
+/// Whether the request has an idempotency key that its route honours.
+fn runs_once(route: &Route, head: &Parts) -> bool {
+    route.traffic.idempotency.is_some() && matches!(idempotency_key(&head.headers), Ok(Some(_)))
 }
 
 /// Applies the size limit and the reserved fields of a route to a request body.
@@ -177,7 +183,13 @@ fn pick_destination(
         return 0;
     }
     let total = forward.total_weight.max(1);
-    let roll = match route.traffic.sticky.as_ref().and_then(hash) {
+    // The keys of a hashing balancer stay at one version of a canary.
+    let balancer_key = || {
+        let (first, others) = forward.destinations.split_first()?;
+        let hashing = first.cluster.params.balance.hashing()?;
+        others.iter().all(|other| other.fallback.is_some()).then_some(&hashing.hash_on)
+    };
+    let roll = match route.traffic.sticky.as_ref().or_else(balancer_key).and_then(hash) {
         Some(key) => u32::try_from(key % u64::from(total)).unwrap_or_default(),
         None => downstream.worker.rng.borrow_mut().u32(0..total),
     };

@@ -26,7 +26,7 @@ use outrigger_rt::clock;
 use outrigger_snapshot::{ActiveRequest as ActiveRequestOf, Endpoint, Route};
 use outrigger_telemetry::{
     access_log::{AccessRecord, CapturedHeaders, Failure, MessageKind},
-    metrics::{HttpMetrics, InFlight, RequestOutcome, RetryReason},
+    metrics::{HttpMetrics, InFlight, RequestOutcome, RetryReason, VersionRequests},
     request_id::{self, RequestId},
     trace::{NextHop, TraceId, TraceParams},
 };
@@ -52,6 +52,8 @@ pub(crate) struct RequestRecord {
     pub(super) service: Option<Arc<str>>,
     endpoint: Option<Arc<Endpoint>>,
     metrics: Option<InFlight>,
+    /// The counters of a canary by tags, and the version that the request went to.
+    pub(super) canary: Option<(Arc<VersionRequests>, outrigger_snapshot::Version)>,
     /// Its slot in the service's request limit, which it keeps until it ends.
     pub(super) service_permit: Option<ActiveRequestOf>,
     pub(super) admitted: Admitted,
@@ -121,6 +123,7 @@ impl RequestRecord {
             service: None,
             endpoint: None,
             metrics: None,
+            canary: None,
             service_permit: None,
             admitted: Admitted::default(),
             verified: None,
@@ -323,6 +326,17 @@ impl RequestRecord {
         }
     }
 
+    fn count_for_canary(&self, outcome: &RequestOutcome<'_>) {
+        let Some(counters) = self.canary.as_ref().and_then(|(requests, version)| version.counters(requests))
+        else {
+            return;
+        };
+        counters.observe(outcome);
+        if self.grpc && self.grpc_status.is_some_and(GrpcStatus::is_server_fault) {
+            counters.record_server_fault();
+        }
+    }
+
     fn overhead(&self) -> Option<Duration> {
         let (request_sent, head_received, head_sent) =
             (self.request_sent_at?, self.head_received_at?, self.head_sent_at?);
@@ -346,7 +360,7 @@ impl Drop for RequestRecord {
         decision_log::request_ended(self, failure.as_ref(), duration);
         let ttfb = self.head_sent_at.map(|at| at.since(self.started));
         if let Some(metrics) = &self.metrics {
-            metrics.observe(&RequestOutcome {
+            let outcome = RequestOutcome {
                 source: &self.downstream.source,
                 method: &self.method,
                 status: self.status,
@@ -360,7 +374,9 @@ impl Drop for RequestRecord {
                     .spans
                     .as_ref()
                     .and_then(|spans| Some((spans.sampled_trace_id()?, worker.wall_at(now)))),
-            });
+            };
+            metrics.observe(&outcome);
+            self.count_for_canary(&outcome);
             if self.grpc {
                 metrics.record_grpc_call(self.grpc_status);
             }

@@ -255,7 +255,7 @@ impl Conditions {
             let usable = cluster.endpoints.iter().filter(|one| one.state(now) == EndpointState::Healthy);
             (Arc::clone(cluster), usable.count(), trend.and_then(Trend::median), recent)
         };
-        let mut calls: Vec<_> = snapshot.clusters.iter().map(call).collect();
+        let mut calls: Vec<_> = snapshot.clusters_in_use().map(call).collect();
         calls.sort_by_key(|(cluster, usable, _, recent)| {
             (*usable == cluster.endpoints.len(), recent.failures == 0)
         });
@@ -321,7 +321,7 @@ impl Conditions {
                 Detector::Once(detect) => detect(&input).into_iter().collect(),
                 Detector::Each(detect) => detect(&input),
                 Detector::Service(detect) => {
-                    snapshot.clusters.iter().filter_map(|cluster| detect(&input, cluster)).collect()
+                    snapshot.clusters_in_use().filter_map(|cluster| detect(&input, cluster)).collect()
                 }
             };
             if findings.len() > MAX_FINDINGS {

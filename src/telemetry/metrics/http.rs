@@ -1,11 +1,13 @@
 //! Metrics per request. Handles are resolved once per route. Counting a request takes no lock and does not allocate,
 //! except for the first request with a new combination of method, status and flag.
 
+mod watched;
+
 use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex, OnceLock, PoisonError, Weak,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::{Duration, SystemTime},
 };
@@ -13,6 +15,7 @@ use std::{
 use ::http::Method;
 use rustc_hash::FxHashMap;
 
+pub use self::watched::{VersionRequests, WatchedRequests};
 use super::{
     CallerLabel, Exemplar, HotCounter, HotGauge, HotHistogram, Registry, RouteLabels,
     failures::{FAILURES, GrpcCalls, LazyCounters},
@@ -51,21 +54,11 @@ pub struct HttpMetrics {
     failures: LazyCounters<(Hop, &'static str)>,
     /// Created at the first call.
     grpc: OnceLock<Box<GrpcCalls>>,
-    watched: CanaryCounters,
+    /// Whether a canary or a rollout watches the requests now.
+    is_watched: AtomicBool,
+    /// Created when they are first watched.
+    watched: OnceLock<Box<WatchedRequests>>,
 }
-
-/// Additional counters that are active while a canary watches the service.
-#[derive(Debug, Default)]
-struct CanaryCounters {
-    /// Responses that begin after this many nanoseconds are slow; [`UNWATCHED`] if inactive.
-    slow_after: AtomicU64,
-    requests: AtomicU64,
-    errors: AtomicU64,
-    rejected: AtomicU64,
-    slow: AtomicU64,
-}
-
-const UNWATCHED: u64 = u64::MAX;
 
 /// Result of a request.
 #[derive(Clone, Copy, Debug)]
@@ -92,20 +85,7 @@ pub struct RequestOutcome<'a> {
     pub trace: Option<(TraceId, SystemTime)>,
 }
 
-/// Request results of a watched service.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RequestCounts {
-    /// All requests except those that the client aborted.
-    pub requests: u64,
-    /// Failed requests: 5xx, gRPC server errors, and requests for which no endpoint was reachable.
-    pub errors: u64,
-    /// Rejected requests: 4xx.
-    pub rejected: u64,
-    /// Responses slower than the current limit.
-    pub slow: u64,
-}
-
-/// All requests of a sidecar since its start, without those of routes that were removed long ago.
+/// Results of requests, without those of routes that were removed long ago.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     /// Requests with a response.
@@ -114,8 +94,10 @@ pub struct Totals {
     pub errors: u64,
     /// Responses with 4xx.
     pub rejected: u64,
-    /// Number of responses per histogram bucket, by its upper bound in nanoseconds. Empty buckets are
-    /// included: the bound of each is the lower bound of the next one.
+    /// Requests that went to another version, because no endpoint was available. They are not among `requests`.
+    pub diverted: u64,
+    /// Number of responses per histogram bucket, by its upper bound in nanoseconds. The bound of each is the lower
+    /// bound of the next one that has responses, so some are empty.
     pub latency_buckets: BTreeMap<u64, u64>,
 }
 
@@ -170,7 +152,8 @@ impl HttpMetrics {
             retries: LazyCounters::new(),
             failures: LazyCounters::new(),
             grpc: OnceLock::new(),
-            watched: CanaryCounters { slow_after: AtomicU64::new(UNWATCHED), ..CanaryCounters::default() },
+            is_watched: AtomicBool::new(false),
+            watched: OnceLock::new(),
             labels,
         }
     }
@@ -178,8 +161,8 @@ impl HttpMetrics {
     /// Counts a finished request.
     pub fn observe(&self, outcome: &RequestOutcome<'_>) {
         self.count(outcome);
-        if self.watched.slow_after.load(Relaxed) != UNWATCHED {
-            self.watched.count(outcome);
+        if let Some(watched) = self.watched() {
+            watched.observe(outcome);
         }
         self.duration.observe(outcome.duration);
         if let Some((trace, at)) = outcome.trace {
@@ -215,34 +198,29 @@ impl HttpMetrics {
     /// Counts a finished gRPC call, with its status if there was one.
     pub fn record_grpc_call(&self, status: Option<GrpcStatus>) {
         self.grpc.get_or_init(Box::default).count(&self.registry, &self.labels, status);
-        if status.is_some_and(GrpcStatus::is_server_fault)
-            && self.watched.slow_after.load(Relaxed) != UNWATCHED
-        {
-            self.watched.errors.fetch_add(1, Relaxed);
+        if let Some(watched) = self.watched().filter(|_| status.is_some_and(GrpcStatus::is_server_fault)) {
+            watched.record_server_fault();
         }
     }
 
-    /// Counts a request that went to another service because no endpoint of this one was reachable.
-    pub fn record_unreachable(&self) {
-        self.watched.requests.fetch_add(1, Relaxed);
-        self.watched.errors.fetch_add(1, Relaxed);
+    /// The counters of a canary or a rollout, while one watches these requests.
+    pub fn watched(&self) -> Option<&WatchedRequests> {
+        if self.is_watched.load(Relaxed) { self.watched.get().map(Box::as_ref) } else { None }
     }
 
-    /// Adds the results of the watched requests to `counts`. From now on all requests are watched, and responses that
-    /// begin after `slow_after` are slow.
-    pub(super) fn watch(&self, slow_after: Option<Duration>, counts: &mut RequestCounts) {
-        let limit = slow_after.and_then(|limit| u64::try_from(limit.as_nanos()).ok());
-        self.watched.slow_after.store(limit.unwrap_or(UNWATCHED).min(UNWATCHED - 1), Relaxed);
-        let CanaryCounters { requests, errors, rejected, slow, slow_after: _ } = &self.watched;
-        counts.requests += requests.load(Relaxed);
-        counts.errors += errors.load(Relaxed);
-        counts.rejected += rejected.load(Relaxed);
-        counts.slow += slow.load(Relaxed);
+    /// Adds the results of the watched requests to `totals`. From now on all requests are watched.
+    pub(super) fn watch(&self, totals: &mut Totals) {
+        self.watched.get_or_init(Box::default).add_to(totals);
+        self.is_watched.store(true, Relaxed);
     }
 
     /// Stops watching.
     pub(super) fn unwatch(&self) {
-        self.watched.slow_after.store(UNWATCHED, Relaxed);
+        self.is_watched.store(false, Relaxed);
+    }
+
+    pub(super) const fn labels(&self) -> &RouteLabels {
+        &self.labels
     }
 
     /// Adds the results of all requests to `totals`.
@@ -350,25 +328,6 @@ impl HttpMetrics {
             ("flag", flag),
         ];
         Registry::weak_hot_counter(&self.registry, &family::REQUESTS, &labels)
-    }
-}
-
-impl CanaryCounters {
-    fn count(&self, outcome: &RequestOutcome<'_>) {
-        if outcome.status == 0 {
-            // The client disconnected: there is no response to evaluate.
-            return;
-        }
-        self.requests.fetch_add(1, Relaxed);
-        match outcome.status {
-            400..=499 => drop(self.rejected.fetch_add(1, Relaxed)),
-            500.. => drop(self.errors.fetch_add(1, Relaxed)),
-            _ => {}
-        }
-        let limit = u128::from(self.slow_after.load(Relaxed));
-        if outcome.time_to_first_byte.is_some_and(|elapsed| elapsed.as_nanos() > limit) {
-            self.slow.fetch_add(1, Relaxed);
-        }
     }
 }
 

@@ -30,7 +30,6 @@ mod tls;
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
-    time::Duration,
 };
 
 use metrics::{Key, Label, Level, Metadata, Recorder};
@@ -49,7 +48,7 @@ pub use self::{
     },
     gossip::{GossipDrop, GossipKind, GossipMetrics, GossipSide, JoinResult, MemberCounts, PushPullResult},
     hot::{Exemplar, HistogramSnapshot, HotCounter, HotGauge, HotHistogram},
-    http::{HttpMetrics, InFlight, RequestCounts, RequestOutcome, RetryReason, Totals},
+    http::{HttpMetrics, InFlight, RequestOutcome, RetryReason, Totals, VersionRequests, WatchedRequests},
     labels::{LiveLabels, RouteLabels},
     listener::{ConnectionProtocol, ListenerMetrics, ListenerOutcome},
     openmetrics::MEDIA_TYPE as OPENMETRICS,
@@ -99,6 +98,8 @@ struct RegistryState {
     gauges: FxHashMap<(&'static str, Labels), Arc<HotGauge>>,
     histograms: BTreeMap<&'static str, (&'static Family, BTreeMap<Labels, Arc<HotHistogram>>)>,
     http: FxHashMap<RouteLabels, Arc<HttpMetrics>>,
+    /// By service: the step of its canary, and the counters, which snapshots own.
+    versions: FxHashMap<Arc<str>, (Arc<str>, Weak<VersionRequests>)>,
     clusters: FxHashMap<Arc<str>, Arc<ClusterMetrics>>,
     /// The handle of all services beyond the limit of series.
     overflow_cluster: Option<Arc<ClusterMetrics>>,
@@ -208,32 +209,50 @@ impl Registry {
         }
     }
 
-    /// Returns the results of the requests for `service` over all routes since the first call. From now on responses
-    /// that begin after `slow_after` are slow.
+    /// Returns the results of the requests on the routes that `selects` selects, since each was first watched.
     #[must_use]
-    pub fn watch(&self, service: &str, slow_after: Option<Duration>) -> RequestCounts {
-        let is_for =
-            |labels: &RouteLabels| labels.direction == Direction::Outbound && *labels.service == *service;
-        let routes: Vec<Arc<HttpMetrics>> = {
-            let state = self.lock();
-            state
-                .http
-                .iter()
-                .filter(|(labels, _)| is_for(labels))
-                .map(|(_, found)| Arc::clone(found))
-                .collect()
-        };
-        let mut counts = RequestCounts::default();
-        routes.iter().for_each(|route| route.watch(slow_after, &mut counts));
-        counts
+    pub fn watch(&self, selects: impl Fn(&RouteLabels) -> bool) -> Totals {
+        let routes: Vec<Arc<HttpMetrics>> =
+            self.lock().http.values().filter(|route| selects(route.labels())).cloned().collect();
+        let mut totals = Totals::default();
+        routes.iter().for_each(|route| route.watch(&mut totals));
+        totals
     }
 
-    /// Returns the results of all requests in both directions.
-    pub fn totals(&self) -> Totals {
+    /// Returns the results of all requests since the start, for each route that had any, in both directions.
+    pub fn totals_by_route(&self) -> Vec<(RouteLabels, Totals)> {
         let routes: Vec<Arc<HttpMetrics>> = self.lock().http.values().cloned().collect();
-        let mut totals = Totals::default();
-        routes.iter().for_each(|route| route.add_to(&mut totals));
-        totals
+        let totals = |route: &Arc<HttpMetrics>| {
+            let mut totals = Totals::default();
+            route.add_to(&mut totals);
+            (totals.requests > 0).then(|| (route.labels().clone(), totals))
+        };
+        routes.iter().filter_map(totals).collect()
+    }
+
+    /// Returns the counters for the versions of `service` during `step` of its canary. They start at zero with each step.
+    pub fn versions(&self, service: &Arc<str>, step: &Arc<str>) -> Arc<VersionRequests> {
+        self.versions_in_use(service, step).unwrap_or_else(|| {
+            let (created, mut state) = (Arc::default(), self.lock());
+            state.versions.retain(|_, (_, requests)| requests.strong_count() > 0);
+            state.versions.insert(Arc::clone(service), (Arc::clone(step), Arc::downgrade(&created)));
+            created
+        })
+    }
+
+    /// Returns the results at the old and the new version of `service` during `step`; zero if this sidecar is at
+    /// another step, or does not call the service.
+    pub fn version_totals(&self, service: &str, step: &str) -> [Totals; 2] {
+        let [mut old, mut new] = <[Totals; 2]>::default();
+        if let Some(requests) = self.versions_in_use(service, step) {
+            requests.old.add_to(&mut old);
+            requests.new.add_to(&mut new);
+        }
+        [old, new]
+    }
+
+    fn versions_in_use(&self, service: &str, step: &str) -> Option<Arc<VersionRequests>> {
+        self.lock().versions.get(service).filter(|(known, _)| **known == *step)?.1.upgrade()
     }
 
     /// Stops watching all services.

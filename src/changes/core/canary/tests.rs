@@ -1,12 +1,20 @@
 //! The state of a canary after each decision.
 
-use super::*;
+use super::{
+    monitor::{CanaryMonitor, Counts, Report},
+    *,
+};
 use crate::core::step_analysis::{StepMonitor, VersionTallies};
 use outrigger_types::Mono;
 
 fn canary() -> Canary {
     Canary {
         to: "shop-v2".to_owned(),
+        from: None,
+        without: Vec::new(),
+        started_ms: None,
+        awaits_instances: false,
+        before: None,
         percent: 1,
         steps: vec![1, 10, 100],
         every_ms: 10_000,
@@ -79,7 +87,7 @@ fn good_versions_are_promoted_and_bad_ones_rolled_back_for_every_seed() {
         let mut rng = fastrand::Rng::with_seed(seed);
         let (mut now, mut second) = (canary(), 0);
         while now.state == CanaryState::Running {
-            let mut step = StepMonitor::new(BASELINE, at(second));
+            let mut step = StepMonitor::new(now.baseline(), at(second));
             let decision = loop {
                 second += 1;
                 assert!(second < 100_000, "seed {seed}: the canary step never reaches a decision");
@@ -103,4 +111,84 @@ fn good_versions_are_promoted_and_bad_ones_rolled_back_for_every_seed() {
     };
     assert_eq!(ended(0.002), 300);
     assert_eq!(ended(0.1), 0);
+}
+
+fn by_tags(to: &str) -> Canary {
+    Canary { to: to.to_owned(), max_p99_ms: None, ..canary() }
+}
+
+#[test]
+fn the_old_version_of_the_next_canary_is_what_has_the_requests() {
+    let versions = |canary: &Canary| (canary.from.clone(), canary.without.join(" "));
+    let third = by_tags("v=3").after(&by_tags("v=2").roll_back("bad"));
+    assert_eq!(versions(&third), (None, "v=2".to_owned()));
+    assert_eq!(versions(&by_tags("v=2").after(&third.roll_back("bad"))), (None, "v=3".to_owned()));
+    let fourth = by_tags("v=4").after(&third.promote("good"));
+    assert_eq!(versions(&fourth), (Some("v=3".to_owned()), String::new()));
+    assert_eq!(
+        versions(&canary().after(&fourth.roll_back("bad"))),
+        (Some("v=3".to_owned()), "v=4".to_owned())
+    );
+}
+
+/// Successful requests that took a little less than `millis`.
+fn served(requests: u64, millis: u64) -> Counts {
+    let waits = Some([(millis * 900, 0), (millis * 1000, requests)].into());
+    Counts { requests, waits, ..Counts::default() }
+}
+
+fn report(
+    monitor: &mut CanaryMonitor,
+    canary: &Canary,
+    (old, new): (&Counts, &Counts),
+    second: u64,
+) -> Decision {
+    monitor.evaluate(canary, [(1, "web-1", Report::Counts(old, new))].into_iter(), at(second))
+}
+
+#[test]
+fn the_last_step_is_compared_with_the_old_version_of_the_step_before() {
+    let half = Canary { percent: 10, ..by_tags("v=2") };
+    let mut monitor = CanaryMonitor::new(&half, at(0));
+    assert_eq!(report(&mut monitor, &half, (&served(900, 3), &served(100, 3)), 10), Decision::Advance);
+    let all = Canary { before: monitor.old_results(&half), ..half.advance() };
+    let decision =
+        report(&mut CanaryMonitor::new(&all, at(10)), &all, (&served(0, 3), &served(100, 2000)), 20);
+    assert!(matches!(decision, Decision::RollBack(reason) if reason.contains("more than 20 ms")));
+}
+
+#[test]
+fn a_version_without_instances_is_rolled_back_unless_they_are_still_to_come() {
+    let decisions = |canary: Canary, requests: u64| {
+        let mut monitor = CanaryMonitor::new(&canary, at(0));
+        [(1, 0), (15, 1), (24, 2), (25, 3)].map(|(second, diverted)| {
+            let new = Counts { diverted, ..served(requests, 3) };
+            match report(&mut monitor, &canary, (&served(1000, 3), &new), second) {
+                Decision::Wait(_) => "wait",
+                Decision::Advance => "advance",
+                Decision::RollBack(_) => "back",
+            }
+        })
+    };
+    let awaiting = Canary { awaits_instances: true, ..by_tags("v=2") };
+    assert_eq!(decisions(by_tags("v=2"), 0), ["wait", "wait", "wait", "back"]);
+    assert_eq!(decisions(awaiting.clone(), 1000), ["wait", "wait", "wait", "back"]);
+    assert_eq!(decisions(awaiting, 0), ["wait"; 4]);
+}
+
+#[test]
+fn a_sidecar_that_cannot_follow_tags_holds_the_step() {
+    let (canary, counts) = (by_tags("v=2"), served(1000, 3));
+    let reports = [(1, "web-1", Report::Counts(&counts, &counts)), (2, "web-2", Report::CannotFollow)];
+    let decision = CanaryMonitor::new(&canary, at(0)).evaluate(&canary, reports.into_iter(), at(60));
+    assert_eq!(decision, Decision::Wait("web-2 cannot follow a canary by tags; upgrade it".to_owned()));
+}
+
+#[test]
+fn counts_without_latencies_are_judged_too() {
+    let (canary, none) = (canary(), Counts::default());
+    let failing: Counts = serde_json::from_str(r#"{"requests":9,"errors":9,"refused":0,"slow":0}"#).unwrap();
+    let mut monitor = CanaryMonitor::new(&canary, at(0));
+    report(&mut monitor, &canary, (&none, &none), 1);
+    assert!(matches!(report(&mut monitor, &canary, (&none, &failing), 2), Decision::RollBack(_)));
 }

@@ -40,7 +40,7 @@ pub enum Presence {
 /// A report from a sidecar.
 #[derive(Clone, Copy, Debug)]
 pub struct SidecarReport<'s> {
-    /// Request results since its start.
+    /// Results of the requests that the change touches, since some time before the ring.
     pub totals: &'s RequestStats,
     /// Store revision up to which it applies the shared configuration.
     pub revision: u64,
@@ -81,7 +81,7 @@ impl RingMonitor {
         sidecars: impl Iterator<Item = Sidecar<'s>>,
         now: Mono,
     ) -> Decision {
-        let (mut delta, mut failure, mut unreported) = (VersionTallies::default(), None, None);
+        let (mut with, mut without, mut failure, mut unreported) = (Vec::new(), Vec::new(), None, None);
         for sidecar in sidecars {
             let Sidecar { node, incarnation, presence, report } = sidecar;
             if presence == Presence::Left {
@@ -105,13 +105,13 @@ impl RingMonitor {
             let Some((_, last)) = last.filter(|(previous, _)| *previous == incarnation) else { continue };
             let new = report.totals.since(&last);
             if in_ring {
-                delta.new = delta.new.plus(rollout.tally(&new));
                 self.ring_stats.add(&new);
+                with.push(new);
             } else {
-                delta.old = delta.old.plus(rollout.tally(&new));
+                without.push(new);
             }
         }
-        self.step.record(delta, now);
+        self.step.record_stats(&rollout.conditions(), (&without, &with), now);
         match failure {
             Some(reason) => Decision::RollBack(reason),
             None => self.step.evaluate(&rollout.conditions(), unreported, now),

@@ -10,6 +10,7 @@ fn rollout(sidecars: usize) -> Rollout {
         rings: [Ring::Count(1), Ring::Percent(5), Ring::Percent(50), Ring::Percent(100)].to_vec(),
         ring: 0,
         sidecars: (0..sidecars).map(|number| format!("web-{number}")).collect(),
+        touched: None,
         every_ms: 60_000,
         max_error_percent: 1.0,
         max_p99_ms: None,
@@ -91,16 +92,13 @@ fn responses_count_as_slow_by_the_lower_bound_of_their_latency_bucket() {
     let since = numbers(&[(1_000, 0), (5_000, 2), (25_000, 0), (u64::MAX, 0)]);
     assert_eq!(more.since(&some), since);
     assert_eq!(some.since(&more), RequestStats::default());
-    assert_eq!(Rollout { before: some, ..rollout(1) }.slow_threshold(), Some(Duration::from_millis(50)));
+    let limit = |rollout: Rollout| rollout.conditions().slow_limit(rollout.baseline().p99);
+    assert_eq!(limit(Rollout { before: some, ..rollout(1) }), Some(Duration::from_millis(50)));
     assert_eq!(
-        Rollout { before: numbers(&[(1_000, 5)]), ..rollout(1) }.slow_threshold(),
-        Some(MIN_SLOW_THRESHOLD)
+        limit(Rollout { before: numbers(&[(1_000, 5)]), ..rollout(1) }),
+        Some(Duration::from_millis(20))
     );
-    assert_eq!(
-        rollout(1).slow_threshold(),
-        None,
-        "there must be no slow threshold without baseline requests"
-    );
+    assert_eq!(limit(rollout(1)), None, "there must be no slow threshold without baseline requests");
 }
 
 #[test]

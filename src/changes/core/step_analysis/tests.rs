@@ -11,7 +11,7 @@ fn conditions() -> Conditions {
     }
 }
 
-const OLD: Baseline = Baseline { name: "old version", before: ZERO_TALLY };
+const OLD: Baseline = Baseline { name: "old version", before: ZERO_TALLY, p99: None };
 
 fn at(seconds: u64) -> Mono {
     Mono::from_nanos(seconds * 1_000_000_000)
@@ -118,7 +118,7 @@ fn a_counter_that_was_reset_counts_from_zero() {
 fn failures_that_predate_the_change_cause_no_rollback() {
     let refusing = |requests, refused| Tally { refused, ..tally(requests, 0, 0) };
     let decide = |before, old, new| {
-        let mut step = StepMonitor::new(Baseline { name: "others", before }, at(0));
+        let mut step = StepMonitor::new(Baseline { name: "others", before, p99: None }, at(0));
         step.record(VersionTallies { old, new }, at(10));
         step.evaluate(&conditions(), None, at(10))
     };
@@ -130,4 +130,33 @@ fn failures_that_predate_the_change_cause_no_rollback() {
         "a 4xx rate far above the pre-change rate must cause a rollback"
     );
     assert!(rolls_back(&decide(refusing(1000, 10), refusing(1000, 20), refusing(100, 100))));
+}
+
+/// Responses that took a little less than `millis`.
+fn taking(requests: u64, millis: u64) -> RequestStats {
+    let waits = [(millis * 900, 0), (millis * 1000, requests)].into();
+    RequestStats { requests, waits, ..RequestStats::default() }
+}
+
+#[test]
+fn without_a_limit_a_version_may_take_twice_as_long_as_every_baseline() {
+    let decide = |before: Option<u64>, old: RequestStats, new: RequestStats| {
+        let conditions = Conditions { max_p99: None, ..conditions() };
+        let mut step = StepMonitor::new(Baseline { p99: before.map(Duration::from_millis), ..OLD }, at(0));
+        step.record_stats(&conditions, (&[old], &[new]), at(10));
+        step.evaluate(&conditions, None, at(10))
+    };
+    let why = "100 of 100 responses took more than 20 ms (limit 1 %)";
+    assert_eq!(decide(None, taking(100, 3), taking(100, 2000)), Decision::RollBack(why.to_owned()));
+    assert!(rolls_back(&decide(Some(3), RequestStats::default(), taking(100, 2000))));
+    assert_eq!(decide(None, taking(100, 3), taking(100, 20)), Decision::Advance);
+    assert_eq!(decide(Some(3), taking(100, 1000), taking(100, 2000)), Decision::Advance);
+    assert!(waits(&decide(None, taking(100, 3), taking(9, 2000))), "the first responses may be slow");
+}
+
+#[test]
+fn a_decision_to_roll_back_is_final() {
+    let (mut first, back) = (FirstFailure::default(), Decision::RollBack("it fails".to_owned()));
+    assert_eq!(first.or(Decision::Advance), Decision::Advance);
+    assert_eq!((first.or(back.clone()), first.or(Decision::Advance)), (back.clone(), back));
 }

@@ -16,10 +16,13 @@ use crate::{
     core::rollout::{RequestStats, Ring, Rollout, RolloutChange, RolloutState},
     http::canary::{ROLLOUTS, parse_millis},
     json::sorted,
+    stored::read_all,
 };
-use outrigger_admin::{Backend, MinuteCounts, Problem, query::MAX_PAGE_SIZE};
-use outrigger_api::shared::{ChangeNote, RolloutRequest, RolloutStart, SharedChange};
-use outrigger_store::{Level, Readable as _, Scan, Store};
+use outrigger_admin::{Backend, MinuteCounts, Problem};
+use outrigger_api::shared::{
+    ChangeNote, RolloutRequest, RolloutStart, SharedChange, SidecarTraffic, TouchedRequests, Usage,
+};
+use outrigger_store::{Level, Store};
 use outrigger_store_core::{
     command::{MAX_OPERATIONS, Transaction},
     key::{Key, Revision},
@@ -46,12 +49,11 @@ pub(super) struct RolloutsByKey(BTreeMap<Key, (Revision, Rollout)>);
 
 impl RolloutsByKey {
     pub(super) async fn read(store: &Store) -> Result<Self, Problem> {
-        let scan = Scan { prefix: ROLLOUTS.to_owned(), after: None, limit: MAX_PAGE_SIZE };
-        let page = store.scan(&scan, Level::Strong).await?;
+        let entries = read_all(store, ROLLOUTS, Level::Strong).await?;
         let read = |(key, entry): (Key, Versioned)| {
             Some((key, (entry.modified, serde_json::from_slice(&entry.value).ok()?)))
         };
-        Ok(Self(page.entries.into_iter().filter_map(read).collect()))
+        Ok(Self(entries.into_iter().filter_map(read).collect()))
     }
 
     /// Conflicts between `plan` and running rollouts other than `own`.
@@ -131,6 +133,7 @@ fn new_rollout(
         rings: rings.collect::<Result<_, _>>()?,
         ring: 0,
         sidecars: Vec::new(),
+        touched: None,
         every_ms: parse_millis("every", &request.every)?,
         max_error_percent: rate
             .map_err(|_| Problem::bad_request("`max_error_rate` must be a percentage, such as `1%`"))?,
@@ -159,14 +162,18 @@ impl PreparedRollout {
         bundle: &ChangeNote,
     ) -> Result<Revision, Problem> {
         let Self { key, prev_revision, mut rollout } = self;
-        let stats = Arc::clone(backend).request_stats().await?;
+        let texts = rollout.changes.iter().map(|(key, change)| (key.clone(), change.text.clone())).collect();
+        let traffic = Arc::clone(backend).touched_traffic(texts).await?;
+        rollout.touched = touched_anywhere(&traffic);
+        let filter = rollout.touched.as_ref().map(|touched| touched.without.clone());
+        let stats = Arc::clone(backend).request_stats(filter).await?;
         let minutes: BTreeMap<String, RequestStats> = stats
             .into_iter()
             .map(|(node, MinuteCounts { requests, errors, refused, waits })| {
                 (node, RequestStats { requests, errors, refused, waits })
             })
             .collect();
-        rollout.sidecars = rollout_order(sidecars, &minutes, &rollout.mark);
+        rollout.sidecars = rollout_order(sidecars, (&traffic, &minutes), &rollout.mark);
         rollout.record_baseline(minutes.iter().map(|(node, minute)| (&**node, minute)));
         store.author().clone_into(&mut rollout.author);
         rollout.note = sorted(bundle);
@@ -191,20 +198,34 @@ impl PreparedRollout {
     }
 }
 
-/// Order in which sidecars get the change: only those that it affects, and first those with traffic, which show its
-/// effect.
+/// The requests that the change touches at any sidecar; `None` if no sidecar can name any.
+fn touched_anywhere(traffic: &BTreeMap<String, SidecarTraffic>) -> Option<TouchedRequests> {
+    let mut all = TouchedRequests::default();
+    for SidecarTraffic { touched, .. } in traffic.values() {
+        all.with.extend(&touched.with);
+        all.without.extend(&touched.without);
+    }
+    (all != TouchedRequests::default()).then_some(all)
+}
+
+/// The sidecars that get the change before all do, in order: those that it affects, and of these only the ones with
+/// requests that it touches, if there are any.
 fn rollout_order(
     sidecars: &[(String, bool)],
-    minutes: &BTreeMap<String, RequestStats>,
+    (traffic, minutes): (&BTreeMap<String, SidecarTraffic>, &BTreeMap<String, RequestStats>),
     mark: &str,
 ) -> Vec<String> {
     let (affected, others): (Vec<_>, Vec<_>) = sidecars.iter().partition(|(_, is_affected)| *is_affected);
     let candidates = if affected.is_empty() { others } else { affected };
     let mut nodes: Vec<String> = candidates.iter().map(|(node, _)| node.clone()).collect();
+    let usage = |node: &String| traffic.get(node).map_or(Usage::Unknown, |traffic| traffic.usage);
+    if nodes.iter().any(|node| usage(node) < Usage::Unknown) {
+        nodes.retain(|node| usage(node) < Usage::Unknown);
+    }
     nodes.sort_by_cached_key(|node| {
         let is_idle = minutes.get(node).is_none_or(|minute| minute.requests == 0);
         // Varies by change, so that not always the same sidecar comes first.
-        (is_idle, xxh64(format!("{mark}{node}").as_bytes(), 0))
+        (usage(node), is_idle, xxh64(format!("{mark}{node}").as_bytes(), 0))
     });
     nodes
 }
@@ -257,13 +278,24 @@ mod tests {
         ];
         let votes = votes.map(|vote| parsed::<Vote>(&vote)).map(|vote| (vote.node, vote.concerned));
         let minutes = minutes.into();
-        let nodes = rollout_order(&votes, &minutes, "m");
+        let nodes = rollout_order(&votes, (&BTreeMap::new(), &minutes), "m");
         assert_eq!((&*nodes[0], nodes.len()), ("busy", 3));
         assert_eq!(
-            rollout_order(&votes[..1], &minutes, "m"),
+            rollout_order(&votes[..1], (&BTreeMap::new(), &minutes), "m"),
             ["far"],
             "an unaffected sidecar must go first if it is the only one"
         );
+    }
+
+    #[test]
+    fn the_rings_have_only_sidecars_with_requests_that_the_change_touches() {
+        let usages = [("cart", Usage::Never), ("batch", Usage::Likely), ("web", Usage::Recent)];
+        let traffic = usages
+            .map(|(node, usage)| (node.to_owned(), SidecarTraffic { usage, ..SidecarTraffic::default() }));
+        let sidecars = ["cart", "old", "batch", "web"].map(|node| (node.to_owned(), true));
+        let known = (&traffic.into(), &BTreeMap::new());
+        assert_eq!(rollout_order(&sidecars, known, "m"), ["web", "batch"]);
+        assert_eq!(rollout_order(&sidecars[..2], known, "m"), ["old", "cart"]);
     }
 
     #[test]
@@ -275,7 +307,7 @@ mod tests {
                 .map_err(|problem| problem.detail().to_owned())
         };
         let usual = read(json!({})).unwrap();
-        assert_eq!((usual.every_ms, usual.max_error_percent, usual.rings.len()), (60_000, 1.0, 4));
+        assert_eq!((usual.every_ms, usual.max_error_percent, usual.rings.len()), (300_000, 1.0, 4));
         let all = json!({ "rings": [1, "20 %"], "every": "5s", "max_error_rate": 0.5, "max_p99": "300ms", "min_requests": 0 });
         let read_all = read(all).unwrap();
         assert_eq!(read_all.rings, [Ring::Count(1), Ring::Percent(20)]);

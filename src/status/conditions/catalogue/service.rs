@@ -43,8 +43,14 @@ fn unavailable_reason(endpoint: &Endpoint, input: &ConditionInput<'_>) -> Option
 
 /// The number of unavailable endpoints, and the first of them with the reasons; `None` if all are available.
 fn unavailable_summary(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<(usize, String)> {
-    let reasons: Vec<String> =
-        cluster.endpoints.iter().filter_map(|one| unavailable_reason(one, input)).collect();
+    let mut unavailable: Vec<_> =
+        cluster.endpoints.iter().filter_map(|one| Some((one, unavailable_reason(one, input)?))).collect();
+    if let Some(versions) = cluster.versions.as_ref().filter(|_| unavailable.len() < cluster.endpoints.len())
+    {
+        // A version to which a canary leaves no requests may be stopped.
+        unavailable.retain(|(endpoint, _)| !versions.keeps_out(endpoint));
+    }
+    let reasons: Vec<String> = unavailable.into_iter().map(|(_, reason)| reason).collect();
     let more = if reasons.len() > MAX_LISTED {
         format!(", and {} more", reasons.len() - MAX_LISTED)
     } else {

@@ -1,0 +1,151 @@
+//! One step of a canary as its leader monitors it: adds up the counts of the sidecars, and notices a new version that
+//! has no instance left.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Canary, OldResults};
+use crate::core::step_analysis::{
+    Decision, MIN_BASELINE_REQUESTS, RequestStats, StepMonitor, Tally, VersionTallies,
+};
+use outrigger_types::Mono;
+
+/// A new version that no request has found for this long has failed. An instance restarts in less.
+const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The requests of one sidecar to one version. Each count only grows.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Counts {
+    /// All requests, including those without a response.
+    pub requests: u64,
+    /// Failed requests.
+    pub errors: u64,
+    /// Rejected requests (4xx).
+    pub refused: u64,
+    /// Responses slower than the limit that the leader named. Only used without `waits`.
+    pub slow: u64,
+    /// Requests that went to another version, because this one had no available instance.
+    pub diverted: u64,
+    /// See [`RequestStats::waits`]; `None` from sidecars of release 0.2.
+    pub waits: Option<BTreeMap<u64, u64>>,
+}
+
+/// What a sidecar says about a canary.
+#[derive(Clone, Copy, Debug)]
+pub enum Report<'r> {
+    /// The counts of the old version and of the new one.
+    Counts(&'r Counts, &'r Counts),
+    /// Nothing.
+    Silent,
+    /// It is too old for a canary by tags, and sends requests to all instances.
+    CannotFollow,
+}
+
+/// Monitors the current step of a canary.
+#[derive(Debug)]
+pub struct CanaryMonitor {
+    step: StepMonitor,
+    /// Latest counts of each sidecar, by member ID.
+    last: HashMap<u64, [Counts; 2]>,
+    /// When a request first found no instance of the new version, if none has been served since.
+    unavailable_since: Option<Mono>,
+}
+
+impl Counts {
+    fn tally(&self) -> Tally {
+        Tally { requests: self.requests, errors: self.errors, refused: self.refused, slow: self.slow }
+    }
+
+    fn stats(&self) -> Option<RequestStats> {
+        let Self { requests, errors, refused, .. } = *self;
+        Some(RequestStats { requests, errors, refused, waits: self.waits.clone()? })
+    }
+
+    fn stats_since(&self, before: &Self) -> Option<RequestStats> {
+        Some(self.stats()?.since(&before.stats().unwrap_or_default()))
+    }
+}
+
+impl CanaryMonitor {
+    /// Starts monitoring with zero counts.
+    pub fn new(canary: &Canary, now: Mono) -> Self {
+        Self { step: StepMonitor::new(canary.baseline(), now), last: HashMap::new(), unavailable_since: None }
+    }
+
+    /// Adds the requests since the last call, and decides. `reports` has the member ID and name of each sidecar.
+    pub fn evaluate<'r>(
+        &mut self,
+        canary: &Canary,
+        reports: impl Iterator<Item = (u64, &'r str, Report<'r>)>,
+        now: Mono,
+    ) -> Decision {
+        let (conditions, earlier) = (canary.conditions(), self.step.totals().new);
+        let (mut old_stats, mut new_stats, mut diverted) = (Vec::new(), Vec::new(), 0);
+        let (mut silent, mut outdated) = (None, None);
+        for (id, node, report) in reports {
+            match report {
+                Report::Silent => silent = Some(node),
+                Report::CannotFollow => outdated = Some(node),
+                Report::Counts(old, new) => {
+                    let last = self.last.insert(id, [old.clone(), new.clone()]);
+                    // Counts by tags begin with the step. Those of a service from before the first report belong to none.
+                    let Some([last_old, last_new]) =
+                        last.or_else(|| canary.is_by_tags().then(Default::default))
+                    else {
+                        continue;
+                    };
+                    diverted += new.diverted.saturating_sub(last_new.diverted);
+                    if let Some((old, new)) = old.stats_since(&last_old).zip(new.stats_since(&last_new)) {
+                        old_stats.push(old);
+                        new_stats.push(new);
+                    } else {
+                        let (old, new) =
+                            (old.tally().since(last_old.tally()), new.tally().since(last_new.tally()));
+                        self.step.record(VersionTallies { old, new }, now);
+                    }
+                }
+            }
+        }
+        self.step.record_stats(&conditions, (&old_stats, &new_stats), now);
+        let (totals, served) = (self.step.totals().new, self.step.totals().new.since(earlier));
+        if served.requests > served.errors {
+            self.unavailable_since = None;
+        } else if diverted > 0 {
+            let since = *self.unavailable_since.get_or_insert(now);
+            let had_instances = !canary.awaits_instances || totals.requests > 0;
+            if had_instances && now.since(since) >= UNAVAILABLE_TIMEOUT {
+                return Decision::RollBack(format!("{UNAVAILABLE} for {} s", UNAVAILABLE_TIMEOUT.as_secs()));
+            }
+        }
+        match (self.step.evaluate(&conditions, silent, now), outdated) {
+            (failure @ Decision::RollBack(_), _) => failure,
+            (_, Some(node)) => Decision::Wait(format!("{node} cannot follow a canary by tags; upgrade it")),
+            (_, None) if self.unavailable_since.is_some() => Decision::Wait(UNAVAILABLE.to_owned()),
+            (decision, None) => decision,
+        }
+    }
+
+    /// Returns the time above which responses are slow, for sidecars that report no latencies.
+    pub fn slow_limit(&self, canary: &Canary) -> Option<Duration> {
+        self.step.slow_limit(&canary.conditions())
+    }
+
+    /// Returns the results of the old version for the next step: those of this one, unless they say less.
+    pub fn old_results(&self, canary: &Canary) -> Option<OldResults> {
+        let (old, known) = (self.step.totals().old, canary.before.unwrap_or_default().tally.requests);
+        let says_enough = old.requests >= known.clamp(1, MIN_BASELINE_REQUESTS);
+        says_enough.then(|| OldResults::new(old, self.step.old_p99())).or(canary.before)
+    }
+
+    /// Returns the request results since the step began.
+    pub const fn totals(&self) -> VersionTallies {
+        self.step.totals()
+    }
+}
+
+const UNAVAILABLE: &str = "no instance of the new version is available";

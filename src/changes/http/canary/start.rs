@@ -1,0 +1,125 @@
+//! Makes the first step of a canary from a request, and refuses one that the mesh cannot carry out. Does not write it.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{instances::Instances, parse_millis};
+use crate::core::{
+    canary::{Canary, CanaryState, OldResults},
+    step_analysis::RequestStats,
+};
+use outrigger_admin::{Backend, MinuteCounts, Problem};
+use outrigger_api::{
+    shared::{RequestFilter, StartRequest},
+    sidecar::RejectionFindings,
+};
+use outrigger_config::is_version_of;
+use outrigger_rt::clock;
+use outrigger_types::{Feature, VersionTags};
+
+/// Returns the canary of `service` that follows the stored one, `previous`, and lines of warnings.
+pub(super) async fn canary(
+    backend: &Arc<dyn Backend>,
+    service: &str,
+    previous: Option<Canary>,
+    request: StartRequest,
+) -> Result<(Canary, String), Problem> {
+    let is_forced = request.force;
+    let mut canary = first_step(request)?;
+    if let Some(previous @ Canary { to, percent, .. }) = &previous {
+        if previous.state.is_in_progress() {
+            let detail = format!("the canary of `{service}` to `{to}` is at {percent} %; abort it first");
+            return Err(Problem::conflict(detail));
+        }
+        canary = canary.after(previous);
+    }
+    let to = &canary.to;
+    if canary.from.as_ref() == Some(to) {
+        return Err(Problem::conflict(format!("`{to}` already gets all requests for `{service}`")));
+    }
+    let outdated =
+        if canary.is_by_tags() { backend.sidecars_without(Feature::CanaryByTags) } else { Vec::new() };
+    if !outdated.is_empty() {
+        return Err(Problem::conflict(format!(
+            "these sidecars cannot follow a canary by tags: {}; upgrade them, or run the new version as another service",
+            outdated.join(", ")
+        )));
+    }
+    let Instances { old, new, .. } = Instances::of(&**backend, service, &canary);
+    let promoted = previous.filter(|one| one.state == CanaryState::Promoted && !one.is_by_tags());
+    let mut warnings = String::new();
+    let mut object = |problem: fn(&str) -> Problem, text: String, advice: &str| {
+        warnings.extend(["warning: ", &text, "\n"]);
+        if is_forced { Ok(()) } else { Err(problem(&format!("{text}; {advice}"))) }
+    };
+    if canary.is_by_tags() && new == 0 {
+        let text = format!("no instance of `{service}` that can take requests has the tags `{to}`");
+        object(invalid, text, "use `--force` if they will be started later")?;
+    }
+    if let Some(Canary { to: promoted, .. }) = &promoted {
+        let text = format!("the requests that `{promoted}` gets now go back to `{service}`");
+        let advice =
+            format!("`{service}` has no instance, so start the canary of `{promoted}`, or use `--force`");
+        object(conflict, text, &advice).or_else(|problem| if old == 0 { Err(problem) } else { Ok(()) })?;
+    } else if canary.is_by_tags() && old == 0 {
+        let text = format!("`{service}` has no instance of an old version to compare `{to}` with");
+        object(conflict, text, "start one, or use `--force`")?;
+    }
+    if !canary.is_by_tags() && !is_version_of(service, to) {
+        let text = format!(
+            "of the rules about `{service}`, only those that deny apply to `{to}`, which is not named like `{service}-v2`"
+        );
+        warnings.extend(["warning: ", &text, "\n"]);
+    }
+    canary.awaits_instances = new == 0 && (is_forced || !canary.is_by_tags());
+    if canary.percent == 100 {
+        canary.before = Some(last_minute(backend, service, &canary).await?);
+    }
+    Ok((canary, warnings))
+}
+
+/// Rejects the canary like any invalid entry, so that the command exits with 3.
+fn invalid(text: &str) -> Problem {
+    Problem::invalid(text).with_findings(RejectionFindings::Several { errors: 1, records: Vec::new() })
+}
+
+fn conflict(text: &str) -> Problem {
+    Problem::conflict(text)
+}
+
+fn first_step(start: StartRequest) -> Result<Canary, Problem> {
+    let canary = Canary {
+        percent: start.steps.first().copied().unwrap_or_default(),
+        every_ms: parse_millis("every", &start.every)?,
+        max_p99_ms: start.max_p99.as_deref().map(|text| parse_millis("max_p99", text)).transpose()?,
+        to: VersionTags::parse(&start.to).map_or(start.to, |tags| VersionTags::format(&tags)),
+        from: None,
+        without: Vec::new(),
+        started_ms: Some(clock::wall_ms()),
+        awaits_instances: false,
+        before: None,
+        steps: start.steps,
+        max_error_percent: start.max_error_percent,
+        min_requests: start.min_requests,
+        state: CanaryState::Running,
+        reason: None,
+    };
+    canary.validate().map_err(Problem::bad_request)?;
+    Ok(canary)
+}
+
+/// The recent requests for `service`: the only baseline of a canary that leaves the old version none.
+async fn last_minute(
+    backend: &Arc<dyn Backend>,
+    service: &str,
+    canary: &Canary,
+) -> Result<OldResults, Problem> {
+    let filter = RequestFilter { services: [service.to_owned()].into(), ..RequestFilter::default() };
+    let mut all = RequestStats::default();
+    for MinuteCounts { requests, errors, refused, waits } in
+        Arc::clone(backend).request_stats(Some(filter)).await?.into_values()
+    {
+        all.add(&RequestStats { requests, errors, refused, waits });
+    }
+    let limit = canary.conditions().slow_limit(all.p99()).unwrap_or(Duration::MAX);
+    Ok(OldResults::new(all.tally(limit), all.p99()))
+}
