@@ -161,7 +161,7 @@ mod tests {
         let named = |args: &[&str]| command_name(&args.iter().map(OsStr::new).collect::<Vec<_>>());
         assert_eq!(named(&["routes", "put", "-f", "canary.yaml"]), "`outrigger routes put`");
         assert_eq!(named(&["apply", "-f", "change.yaml"]), "`outrigger apply`");
-        assert_eq!(named(&["canary", "start", "api", "--to", "api-v2"]), "`outrigger canary start`");
+        assert_eq!(named(&["canary", "start", "api", "--to", "version=v2"]), "`outrigger canary start`");
     }
 
     #[test]

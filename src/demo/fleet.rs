@@ -12,7 +12,7 @@ use super::{
     process::{POLL_INTERVAL, Process, START_TIMEOUT},
     rotation::MeshObservation,
     schedule::Schedule,
-    sidecar::{NEW_SERVICE, NEW_VERSION, OLD_VERSION, Ports, Role, SERVICE, Sidecar, SidecarSettings},
+    sidecar::{NEW_VERSION, OLD_VERSION, Ports, Role, SERVICE, Sidecar, SidecarSettings},
     workspace::Workspace,
 };
 use outrigger_rt::clock;
@@ -96,7 +96,7 @@ impl<'a> Fleet<'a> {
         let mut settings = SidecarSettings::new(workspace, schedule.check_interval, scenario)?;
         let first = Instance::start(0, None, &settings).await?;
         settings.join = Some(first.ports.gossip);
-        // In the canary scenario each version is a service of its own, and clients call all instances of the old one.
+        // In the canary scenario the route has no subset, so that a canary can divide its requests.
         let version = (scenario != Scenario::Canary).then_some(OLD_VERSION);
         let client = |name| Sidecar::start(name, Role::Client { version }, None, &settings);
         let (second, third, other, one, two, spare) = tokio::try_join!(
@@ -111,8 +111,7 @@ impl<'a> Fleet<'a> {
         let started = clock::now();
         let all = instances[..SPARE].iter().map(|instance| (instance.ports.admin, false));
         let all = all.chain(clients.iter().map(|client| (client.ports.admin, true)));
-        let callable = if scenario == Scenario::Canary { OTHER } else { SPARE };
-        wait_for_convergence(all.collect(), callable, &clients[0].process.log).await?;
+        wait_for_convergence(all.collect(), SPARE, &clients[0].process.log).await?;
         let converged_after = clock::now().since(started);
         Ok(Self { instances, clients, started, converged_after, settings })
     }
@@ -250,11 +249,7 @@ impl Instance {
 
 /// Role of the sidecar of an instance, whose application listens at `application`.
 fn role(index: usize, application: SocketAddr, scenario: Scenario) -> Role {
-    let (service, version) = match (index, scenario) {
-        (OTHER, Scenario::Canary) => (NEW_SERVICE, NEW_VERSION),
-        (OTHER, Scenario::Failures | Scenario::Store) => (SERVICE, NEW_VERSION),
-        _ => (SERVICE, OLD_VERSION),
-    };
+    let (service, version) = (SERVICE, if index == OTHER { NEW_VERSION } else { OLD_VERSION });
     let has_own_rule = index == REJECTING && scenario == Scenario::Canary;
     Role::Instance { application, service, version, has_own_rule, is_server: index < SERVERS }
 }

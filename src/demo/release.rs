@@ -9,7 +9,7 @@ use super::{
     commands::{self, stderr_text},
     fleet::{Fleet, NAMES, OTHER, REJECTING},
     rollout::{ReleaseAction, STEPS},
-    sidecar::{NEW_SERVICE, OWN_RULE, ROUTE, SERVICE},
+    sidecar::{NEW_VERSION, OWN_RULE, ROUTE, SERVICE},
     store::{fetch_json, shared_route_revision},
 };
 use outrigger_api::shared::RouteList;
@@ -36,10 +36,10 @@ pub(super) async fn perform(
         ReleaseAction::Start => start(&STEPS.map(|step| format!("{step}%")).join(","), admin).await,
         ReleaseAction::Clear => clear(admin).await,
         ReleaseAction::StartBad => {
+            // In this order, because without a canary the instance gets its full share.
+            let started = start("5%,100%", admin).await;
             fleet.set_behaviour(OTHER, AppBehaviour::Failing).await?;
-            start("5%,100%", admin)
-                .await
-                .map(|description| format!("{} responds with errors; {description}", NAMES[OTHER]))
+            started.map(|description| format!("{} responds with errors; {description}", NAMES[OTHER]))
         }
     })
 }
@@ -49,7 +49,7 @@ pub(super) async fn perform(
 fn change() -> String {
     format!(
         "routes:\n  \
-           {ROUTE}: {{ service: {NEW_SERVICE} }}\n\
+           {ROUTE}: {{ service: {SERVICE}, subset: {{ version: {NEW_VERSION} }} }}\n\
          intentions:\n  \
            {OWN_RULE}: {{ source: client, action: allow, destination: {SERVICE} }}\n"
     )
@@ -95,30 +95,34 @@ async fn fetch_routes(admin: SocketAddr) -> Option<RouteList> {
 }
 
 async fn start(steps: &str, admin: SocketAddr) -> Result<String, String> {
+    let to = format!("version={NEW_VERSION}");
     let args = [
         "canary",
         "start",
         SERVICE,
         "--to",
-        NEW_SERVICE,
+        &to,
         "--steps",
         steps,
         "--every",
         "3s",
         "--min-requests",
         "50",
+        // All processes share one machine, whose pauses are not the fault of the new version.
+        "--max-p99",
+        "5s",
     ];
     // A conflict means that an earlier attempt has started the canary, but its response was lost.
     let is_started = |output: &Output| matches!(output.status.code(), Some(0 | CONFLICT)).then_some(());
     commands::run(&args.map(OsStr::new), admin, is_started).await?;
-    Ok(format!("`outrigger canary start` sends the first requests to {NEW_SERVICE}; the steps are {steps}"))
+    Ok(format!("`outrigger canary start` sends the first requests to {to}; the steps are {steps}"))
 }
 
 async fn clear(admin: SocketAddr) -> Result<String, String> {
     let is_done = |output: &Output| matches!(output.status.code(), Some(0 | NOT_FOUND)).then_some(());
     commands::run(&["canary", "abort", SERVICE].map(OsStr::new), admin, is_done).await?;
-    commands::run(&["canary", "rm", SERVICE].map(OsStr::new), admin, is_done).await?;
-    Ok(format!("`outrigger canary abort` and `rm` returned all requests to {SERVICE}"))
+    commands::run(&["canary", "rm", "--force", SERVICE].map(OsStr::new), admin, is_done).await?;
+    Ok(format!("`outrigger canary abort` and `rm` returned the requests to all instances of {SERVICE}"))
 }
 
 /// Attempts to read the routes of one sidecar.

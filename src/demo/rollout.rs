@@ -158,7 +158,7 @@ impl Rollout {
         match outcome {
             Ok(rejection) if action == ReleaseAction::Change => {
                 self.rejection = Some(rejection);
-                self.stages.open("change rejected", ALMOST_NONE, now);
+                self.stages.open("change rejected", ONE_OF_FOUR, now);
             }
             Ok(_) => {}
             Err(error) => self.faults.push(error),
@@ -271,6 +271,9 @@ const KILLED_AT: u64 = STEPS[1];
 
 /// Requests through each sidecar that complete a step.
 const STAGE_REQUESTS: u64 = 150;
+
+/// Without a canary the new version is one of four instances.
+const ONE_OF_FOUR: Bounds = (20, 600);
 
 /// Almost none: a sidecar may still forward a few requests before it applies the last step.
 const ALMOST_NONE: Bounds = (0, 20);

@@ -84,9 +84,6 @@ pub(super) const OLD_VERSION: &str = "v1";
 /// See [`OLD_VERSION`].
 pub(super) const NEW_VERSION: &str = "v2";
 
-/// Name of the other version, where it is a service of its own.
-pub(super) const NEW_SERVICE: &str = "api-v2";
-
 /// Name of a rule in the file of one instance. No shared rule of its service may have the same name.
 pub(super) const OWN_RULE: &str = "clients";
 

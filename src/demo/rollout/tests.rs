@@ -49,7 +49,7 @@ fn up_to_start() -> Rollout {
     assert_eq!(rollout.current_action(), Some(ReleaseAction::Change));
     rollout.record_result(Ok("refused by api-3: it has that".to_owned()), at(1_100));
     assert_eq!(rollout.next(&store_state(Some("api-2"), None), at(1_200)), None);
-    send(&mut rollout, 0, at(1_200));
+    [0, 1, 2, OTHER].into_iter().for_each(|instance| send(&mut rollout, instance, at(1_200)));
     assert_eq!(rollout.next(&store_state(Some("api-2"), None), at(3_000)), Some(NextAction::Act));
     assert_eq!(rollout.current_action(), Some(ReleaseAction::Start));
     rollout.record_result(Ok("started".to_owned()), at(3_100));
@@ -98,7 +98,7 @@ fn the_scenario_rejects_a_change_promotes_despite_failover_and_rolls_back_a_bad_
   reverted   a bad api-v2, 2.0 s after its start: at 5 %: it fails
 
   share of v2                 client-1          client-2  requests  failed
-  change rejected         0.0 % of 300      0.0 % of 300       600       0
+  change rejected       25.0 % of 1200    25.0 % of 1200      2400       0
   promoted              100.0 % of 300    100.0 % of 300       600       0
   rolled back             0.0 % of 300      0.0 % of 300       600       0
 ";
