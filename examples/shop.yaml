@@ -2,6 +2,9 @@
 # stays in the local zone while it has healthy endpoints.
 #
 #   outrigger check examples/shop.yaml
+#
+# These shares are fixed. In a mesh with a store, `outrigger canary start shop --to version=v2` moves the requests of the
+# route `rest` step by step, and back if v2 fails.
 version: 1
 service: { name: web, address: 127.0.0.1:8080, tags: { zone: a } }
 
