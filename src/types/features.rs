@@ -16,7 +16,7 @@ text_enum! {
         /// Hashing policies and affinity cookies identify members by node name, not by address.
         HashByNode = "hash-by-node",
         /// Idempotency keys belong to a caller and a user.
-        ScopedKeys = "scoped-keys",
+        ScopedKeys = "keys",
         /// The store holds more than its limits for all keys together, within quotas that its leader checks.
         Quotas = "quota",
         /// A canary divides the requests of a service between its instances by their tags.
