@@ -269,7 +269,10 @@ impl From<StoreError> for Problem {
             }
             StoreError::TimedOut => StatusCode::GATEWAY_TIMEOUT,
             StoreError::Request(
-                RequestError::Value { .. } | RequestError::Transaction | RequestError::Removed,
+                RequestError::Value { .. }
+                | RequestError::Transaction
+                | RequestError::EarlierServers(_)
+                | RequestError::Removed,
             ) => StatusCode::PAYLOAD_TOO_LARGE,
             StoreError::Request(RequestError::Ttl(_) | RequestError::Author)
             | StoreError::Level(_)

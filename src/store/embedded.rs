@@ -185,6 +185,7 @@ impl EmbeddedStore {
     async fn validate_and_commit(&self, op: OpId, request: Request) -> Result<Outcome, StoreError> {
         let command = Command { op, at_ms: clock::wall_ms(), author: Arc::clone(&self.author), request };
         command.check()?;
+        self.check_replicable(&command.request)?;
         self.inner.quorum.refuse_request(&command.request)?;
         let transfer_time = match &command.request {
             Request::Transact(transaction) | Request::Admitted(transaction) => {

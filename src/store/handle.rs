@@ -101,6 +101,17 @@ impl Store {
         }
     }
 
+    /// Fails as `transaction` would for a lack of permission or for its size, but changes nothing.
+    ///
+    /// # Errors
+    /// See [`StoreError`].
+    pub async fn rehearse(&self, transaction: Transaction) -> Result<(), StoreError> {
+        match self {
+            Self::Etcd(store) => store.rehearse(Self::next_op()?, transaction).await,
+            other => other.transact(Self::next_op()?, transaction.into_rehearsal()).await.map(drop),
+        }
+    }
+
     /// Returns the author of changes.
     pub fn author(&self) -> &str {
         each!(self, store => store.author())

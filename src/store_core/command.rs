@@ -16,6 +16,10 @@ pub const MAX_VALUE: usize = 512 * 1024;
 pub const MAX_OPERATIONS: usize = 128;
 /// Maximum size of a transaction: the bytes of its keys and values.
 pub const MAX_TRANSACTION: usize = 1024 * 1024;
+/// Like [`MAX_OPERATIONS`], for a [large](Transaction::is_large) transaction. It can replace all shared entries.
+pub const MAX_LARGE_OPERATIONS: usize = 4096;
+/// Like [`MAX_TRANSACTION`], for a [large](Transaction::is_large) transaction.
+pub const MAX_LARGE_TRANSACTION: usize = 4 * 1024 * 1024;
 /// Maximum length of the name of an author, in bytes.
 pub const MAX_AUTHOR: usize = 256;
 /// Minimum and maximum time to live of a lease, in milliseconds.
@@ -155,6 +159,11 @@ pub enum RequestError {
         "a transaction may have at most {MAX_OPERATIONS} comparisons, as many operations, and {MAX_TRANSACTION} bytes"
     )]
     Transaction,
+    /// A large transaction, while the servers with these names cannot replicate one.
+    #[error(
+        "a change of more than {MAX_OPERATIONS} keys or {MAX_TRANSACTION} bytes requires an upgrade of these servers of the store: {0}"
+    )]
+    EarlierServers(String),
     /// A transaction removes too many keys.
     #[error(
         "a transaction may remove at most {MAX_REMOVED} keys by prefix: use longer prefixes, or remove single keys"
@@ -194,6 +203,16 @@ impl Command {
     }
 }
 
+impl Request {
+    /// Whether this is a [large](Transaction::is_large) transaction.
+    pub fn is_large(&self) -> bool {
+        match self {
+            Self::Transact(transaction) | Self::Admitted(transaction) => transaction.is_large(),
+            Self::Grant { .. } | Self::KeepAlive(_) | Self::Revoke(_) | Self::Expire => false,
+        }
+    }
+}
+
 impl Transaction {
     /// Returns a transaction that sets one key unconditionally.
     pub fn put(key: Key, value: Bytes, stay: Lifetime) -> Self {
@@ -211,9 +230,59 @@ impl Transaction {
         self
     }
 
+    /// Whether it has more than [`MAX_OPERATIONS`] comparisons or operations. Such a transaction may only set keys
+    /// without a lease and remove single keys. Releases up to 0.2.0 cannot parse it.
+    ///
+    /// The size alone makes no transaction large: those releases would parse it, reject it, and diverge.
+    pub fn is_large(&self) -> bool {
+        self.longest_list() > MAX_OPERATIONS
+    }
+
+    /// Makes the transaction large if its size requires that, by repeating its last comparison.
+    pub fn enlarged(mut self) -> Self {
+        if self.size() > MAX_TRANSACTION
+            && !self.is_large()
+            && let Some(last) = self.compare.last().cloned()
+        {
+            self.compare.resize(MAX_OPERATIONS + 1, last);
+        }
+        self
+    }
+
+    /// Returns a transaction that is checked like this one, but changes nothing: its first comparison never holds.
+    pub fn into_rehearsal(mut self) -> Self {
+        let written = self.then.iter().find_map(|operation| match operation {
+            Operation::Put { key, .. } | Operation::Delete(key) | Operation::Get(key) => Some(key),
+            Operation::DeletePrefix(_) => None,
+        });
+        let Some(key) = self.compare.first().map(|first| &first.key).or(written).cloned() else {
+            return Self::default();
+        };
+        let never = Compare { key, relation: Relation::Less, with: Operand::Version(0) };
+        self.compare.splice(..self.compare.len().min(1), [never]);
+        Self { otherwise: Vec::new(), ..self }
+    }
+
+    /// Whether it changes nothing in any state, like the result of [`Transaction::into_rehearsal`].
+    pub fn is_rehearsal(&self) -> bool {
+        let never = |first: &Compare| first.relation == Relation::Less && first.with == Operand::Version(0);
+        self.otherwise.is_empty() && self.compare.first().is_some_and(never)
+    }
+
+    fn longest_list(&self) -> usize {
+        self.compare.len().max(self.then.len()).max(self.otherwise.len())
+    }
+
     fn check(&self) -> Result<(), RequestError> {
-        let counts = [self.compare.len(), self.then.len(), self.otherwise.len()];
-        if counts.iter().any(|count| *count > MAX_OPERATIONS) {
+        let is_plain = |operation: &Operation| {
+            matches!(operation, Operation::Put { stay: Lifetime::Forever, .. } | Operation::Delete(_))
+        };
+        let (max_operations, max_size) =
+            match self.is_large() && self.then.iter().chain(&self.otherwise).all(is_plain) {
+                true => (MAX_LARGE_OPERATIONS, MAX_LARGE_TRANSACTION),
+                false => (MAX_OPERATIONS, MAX_TRANSACTION),
+            };
+        if self.longest_list() > max_operations {
             return Err(RequestError::Transaction);
         }
         for operation in self.then.iter().chain(&self.otherwise) {
@@ -226,7 +295,7 @@ impl Transaction {
                 }
             }
         }
-        if self.size() > MAX_TRANSACTION { Err(RequestError::Transaction) } else { Ok(()) }
+        if self.size() > max_size { Err(RequestError::Transaction) } else { Ok(()) }
     }
 
     /// Returns the bytes of all keys and values.
@@ -264,10 +333,10 @@ impl Operation {
     }
 }
 
-/// Reads a list of at most [`MAX_OPERATIONS`] items. The limit is checked before memory is allocated: items of a few
+/// Reads a list of at most [`MAX_LARGE_OPERATIONS`] items. The limit is checked before memory is allocated: items of a few
 /// bytes would take many times as much memory.
 fn few<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
-    bounded::<T, D>(deserializer, MAX_OPERATIONS)
+    bounded::<T, D>(deserializer, MAX_LARGE_OPERATIONS)
 }
 
 /// Reads a list of at most `max` items. A longer list is rejected at the first surplus item, or earlier.
@@ -310,3 +379,49 @@ fn check_ttl(ttl_ms: u64) -> Result<(), RequestError> {
 /// Maximum number of keys that one transaction removes by prefix, because it delays the following commands on all
 /// replicas.
 pub const MAX_REMOVED: usize = 10_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{kv::Kv, outcome::CommandResult};
+
+    fn puts(count: usize, size: usize, stay: Lifetime) -> Transaction {
+        let key = |at: usize| Key::new(&format!("k{at}")).unwrap();
+        let then = (0..count).map(|at| Operation::Put { key: key(at), value: vec![7; size].into(), stay });
+        Transaction { then: then.collect(), ..Transaction::default() }.if_modified_at(key(0), Revision(0))
+    }
+
+    #[test]
+    fn only_plain_writes_may_be_large() {
+        assert_eq!(puts(MAX_LARGE_OPERATIONS, 1000, Lifetime::Forever).check(), Ok(()));
+        for refused in [
+            puts(MAX_LARGE_OPERATIONS + 1, 1, Lifetime::Forever),
+            puts(MAX_LARGE_OPERATIONS, 1024, Lifetime::Forever),
+            puts(MAX_OPERATIONS + 1, 1, Lifetime::Ttl(1000)),
+        ] {
+            assert_eq!(refused.check(), Err(RequestError::Transaction));
+        }
+    }
+
+    #[test]
+    fn what_an_earlier_release_parses_keeps_its_size_limit() {
+        let heavy = puts(3, MAX_VALUE, Lifetime::Forever);
+        assert_eq!((heavy.is_large(), heavy.check()), (false, Err(RequestError::Transaction)));
+        let enlarged = heavy.enlarged();
+        assert_eq!((enlarged.is_large(), enlarged.check()), (true, Ok(())));
+        assert!(!puts(MAX_OPERATIONS, 1, Lifetime::Forever).enlarged().is_large());
+    }
+
+    #[test]
+    fn a_rehearsal_has_the_size_of_its_transaction_and_changes_nothing() {
+        let real = puts(MAX_OPERATIONS, 1, Lifetime::Forever);
+        let rehearsal = real.clone().into_rehearsal();
+        assert!(rehearsal.is_rehearsal() && !real.is_rehearsal());
+        assert_eq!((rehearsal.size(), &rehearsal.then), (real.size(), &real.then));
+        let (mut kv, request) = (Kv::default(), Request::Transact(rehearsal));
+        let op = OpId { client: 1, sequence: 1 };
+        let outcome = kv.apply(&Command { op, at_ms: 1, author: "a".into(), request });
+        assert_eq!(outcome.result, CommandResult::Transacted { held: false, results: Vec::new() });
+        assert!(kv.is_empty());
+    }
+}

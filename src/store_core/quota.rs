@@ -123,7 +123,9 @@ impl<'a> Quotas<'a> {
     /// Judges `transaction`. `pending` is the growth of those that are proposed and not applied yet. What does not grow
     /// always fits.
     pub fn judge(&self, transaction: &Transaction, pending: &Usage, priority: Priority) -> Verdict {
-        let held = transaction.compare.iter().all(|compare| compare.holds(self.kv.get(&compare.key)));
+        // A rehearsal is to fail like the transaction that it stands for.
+        let held = transaction.is_rehearsal()
+            || transaction.compare.iter().all(|compare| compare.holds(self.kv.get(&compare.key)));
         let (then, otherwise) = (&transaction.then, &transaction.otherwise);
         let (chosen, other) = if held { (then, otherwise) } else { (otherwise, then) };
         let changes = [self.change(chosen), self.change(other)];

@@ -21,6 +21,8 @@ text_enum! {
         Quotas = "quota",
         /// A canary divides the requests of a service between its instances by their tags.
         CanaryByTags = "split",
+        /// Servers of the store replicate large transactions.
+        LargeTransactions = "bulk",
     }
 }
 

@@ -126,6 +126,12 @@ pub(super) fn transaction(body: &[u8]) -> Result<KvWrite, Problem> {
         then: operations(parsed.then)?,
         otherwise: operations(parsed.otherwise)?,
     };
+    if transaction.is_large() {
+        return Err(outrigger_store::StoreError::from(
+            outrigger_store_core::command::RequestError::Transaction,
+        )
+        .into());
+    }
     let description = format!("transaction on {}", display_keys(&transaction));
     Ok(KvWrite { kind: WriteKind::Transaction, transaction, description })
 }

@@ -26,7 +26,7 @@ impl EmbeddedStore {
     ) -> Result<Bytes, Refusal> {
         let command: Command = protocol::parse_request(call)?;
         let writer = WriteClient { node: call.from, caller: call.caller.as_ref(), is_operator };
-        Ok(protocol::write(&match command.check() {
+        Ok(protocol::write(&match command.check().and_then(|()| self.check_replicable(&command.request)) {
             Ok(()) if matches!(command.request, Request::Admitted(_)) => {
                 StoreReply::Denied("only the leader admits a write".to_owned())
             }

@@ -60,6 +60,32 @@ impl EtcdStore {
         }
     }
 
+    /// Sends the writes of `transaction` and a note under conditions that never hold: etcd checks its limits and the
+    /// permissions first.
+    pub(crate) async fn rehearse(&self, op: OpId, transaction: Transaction) -> Result<(), StoreError> {
+        self.check(op, crate::Request::Transact(transaction.clone()))?;
+        let (layout, note) = (&self.0.layout, self.0.layout.note_key(op));
+        let writes = transaction.then.into_iter().filter_map(|operation| match operation {
+            crate::Operation::Put { key, value, .. } => {
+                Some(Request::Put(Put { key: layout.kv(key.as_str()), value, lease: 0 }))
+            }
+            crate::Operation::Delete(key) => Some(Request::DeleteRange(DeleteRange {
+                key: layout.kv(key.as_str()),
+                range_end: Vec::new(),
+            })),
+            crate::Operation::Get(_) | crate::Operation::DeletePrefix(_) => None,
+        });
+        let put_note = Request::Put(Put { key: note.clone(), ..Put::default() });
+        let guards = transaction.compare.iter().map(|one| Compare::modified(layout.kv(one.key.as_str()), 0));
+        let txn = Txn {
+            compare: guards.chain([Compare::created(note, i64::MAX)]).collect(),
+            success: writes.chain([put_note]).map(Operation::from).collect(),
+            failure: Vec::new(),
+        };
+        let call = async { Ok(self.0.client.call(Purpose::Write, &txn).await.map(drop)?) };
+        self.with_timeout(StoreError::NoQuorum, Box::pin(call)).await
+    }
+
     /// Writes only a note that `op` was completed with this result.
     pub(super) async fn write_note(&self, op: OpId, result: &CommandResult) -> Result<(), StoreError> {
         let plan = Plan::note_only(result.clone());

@@ -1,6 +1,9 @@
 //! State of the strong tier on this node, for readers and for tasks that wait for changes.
 
-use std::sync::{PoisonError, RwLock};
+use std::sync::{
+    PoisonError, RwLock,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
 
 use openraft::EntryPayload;
 use tokio::sync::watch;
@@ -13,6 +16,7 @@ use crate::{Kv, Revision};
 pub struct ReplicatedState {
     data: RwLock<StateData>,
     applied: watch::Sender<Applied>,
+    last_large_entry: AtomicU64,
 }
 
 /// Progress of a state.
@@ -39,7 +43,11 @@ impl StateData {
 
 impl ReplicatedState {
     pub(super) fn new(data: StateData) -> Self {
-        Self { applied: watch::Sender::new(data.applied()), data: RwLock::new(data) }
+        Self {
+            applied: watch::Sender::new(data.applied()),
+            data: RwLock::new(data),
+            last_large_entry: AtomicU64::new(0),
+        }
     }
 
     /// Calls `read` with the state. Keep it short: no entries are applied meanwhile.
@@ -56,6 +64,11 @@ impl ReplicatedState {
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Applied> {
         self.applied.subscribe()
+    }
+
+    /// Index of the last large transaction that this process has applied; 0 if there was none.
+    pub(super) fn last_large_entry(&self) -> u64 {
+        self.last_large_entry.load(Relaxed)
     }
 
     pub(super) fn copy(&self) -> StateData {
@@ -83,6 +96,9 @@ impl ReplicatedState {
             let outcomes = match &entry.payload {
                 EntryPayload::Blank => Vec::new(),
                 EntryPayload::Normal(proposal) => {
+                    if proposal.0.iter().any(|command| command.request.is_large()) {
+                        self.last_large_entry.store(entry.log_id.index, Relaxed);
+                    }
                     proposal.0.iter().map(|command| data.kv.apply(command)).collect()
                 }
                 EntryPayload::Membership(membership) => {
