@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
+use http::StatusCode;
+
 use super::Backend;
 use outrigger_store_core::command::Operation;
 use outrigger_types::{RecordKind, UnknownNames};
 
-/// Warnings for entries of shared configuration among `operations`, and errors of entries that sidecars will ignore.
+/// Warnings for entries of shared configuration among `operations`, and errors with their effect.
 /// Direct writes to the store are not rejected for them.
 pub(super) async fn collect(backend: &Arc<dyn Backend>, operations: &[Operation]) -> Vec<String> {
     let mut warnings = Vec::new();
@@ -16,7 +18,13 @@ pub(super) async fn collect(backend: &Arc<dyn Backend>, operations: &[Operation]
         let unknown = UnknownNames::Accepted;
         match Arc::clone(backend).check_shared(kind, name.to_owned(), value.clone(), unknown).await {
             Ok(found) => warnings.extend(found),
-            Err(problem) => warnings.push(format!("{key} is written, but ignored: {}", problem.detail())),
+            Err(problem) => {
+                let effect = match problem.to_response().status() {
+                    StatusCode::UNPROCESSABLE_ENTITY => backend.effect_if_invalid(key.as_str(), value),
+                    _ => "not checked".to_owned(),
+                };
+                warnings.push(format!("{key} is written, but {effect}: {}", problem.detail()));
+            }
         }
     }
     warnings

@@ -163,10 +163,13 @@ async fn write(
             return Ok(response::with_detail(problem.to_response(), "invalid request".to_owned()));
         }
     };
-    let warnings = entry_warnings::collect(backend, &transaction.then).await;
-    let warnings = (!warnings.is_empty()).then(|| warnings.join("\n"));
+    // Before the write, after which the entries would vouch for their own names.
+    let if_held = entry_warnings::collect(backend, &transaction.then).await;
+    let otherwise = entry_warnings::collect(backend, &transaction.otherwise).await;
     let result = async {
         let executed = execute(store, op, transaction).await?;
+        let warnings = if executed.held { if_held } else { otherwise };
+        let warnings = (!warnings.is_empty()).then(|| warnings.join("\n"));
         let pending = if executed.changes_shared() {
             await_applied::wait(backend, executed.revision, started).await
         } else {

@@ -40,7 +40,8 @@ pub use self::{
     members::{member_list, member_summary},
     response::Problem,
     server::{Listener, ServeParams, serve},
-    shared_backend::{MinuteCounts, SharedBackend, VoteResult},
+    shared_backend::{EntryWarnings, MinuteCounts, SharedBackend, Silence, VoteResult},
+    timeouts::STORE_TIMEOUT,
 };
 use outrigger_api::sidecar::{
     Certificates, ConditionName, EffectiveConfig, GossipKeyList, HealthCheck, KeyringReport, MemberList,

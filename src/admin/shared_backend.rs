@@ -12,6 +12,7 @@ use outrigger_api::shared::{
     DryRunReport, IntentionList, PolicyList, Poll, RateLimitList, RequestFilter, RouteList, SidecarList,
     SidecarTraffic, StepProgress,
 };
+use outrigger_api::sidecar::ConfigFindings;
 use outrigger_types::{Feature, RecordKind, Secret, Tags, UnknownNames};
 
 /// The part of [`crate::Backend`] for routes, rules, policies and rate limits, and for changing them.
@@ -35,19 +36,22 @@ pub trait SharedBackend {
         text: Bytes,
         unknown: UnknownNames,
     ) -> ReportFuture<Option<String>>;
-    /// Validates the entries with the keys `changed`, as if `entries` were the whole shared configuration. Returns
-    /// the warnings like [`Self::check_shared`].
+    /// Describes what sidecars do with this text of the entry `key` if it is invalid, such as `ignored`.
+    fn effect_if_invalid(&self, key: &str, text: &Bytes) -> String;
+    /// Validates the entries with the keys `changed`, as if `entries` were the whole shared configuration.
     fn check_all_shared(
         self: Arc<Self>,
         entries: Vec<(String, Bytes)>,
         changed: HashSet<String>,
-    ) -> ReportFuture<Option<String>>;
+        unknown: UnknownNames,
+    ) -> ReportFuture<EntryWarnings>;
     /// Lets all reachable sidecars vote on a change: the entries with the keys `changed`, as if `entries` were the
     /// whole shared configuration.
     fn vote(
         self: Arc<Self>,
         entries: Vec<(String, Bytes)>,
         changed: HashSet<String>,
+        silence: Silence,
     ) -> ReportFuture<VoteResult>;
     /// Whether two texts of the entry `key` have the same meaning, regardless of their formatting.
     fn is_equivalent(&self, key: &str, one: &Bytes, other: &Bytes) -> bool;
@@ -70,6 +74,24 @@ pub trait SharedBackend {
         self: Arc<Self>,
         filter: Option<RequestFilter>,
     ) -> ReportFuture<BTreeMap<String, MinuteCounts>>;
+}
+
+/// The result of [`SharedBackend::check_all_shared`].
+#[derive(Clone, Debug, Default)]
+pub struct EntryWarnings {
+    /// For people; `None` without warnings.
+    pub text: Option<String>,
+    /// The same for programs.
+    pub findings: Vec<ConfigFindings>,
+}
+
+/// What a vote does about a sidecar that does not respond.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Silence {
+    /// Asks again until it responds, or the mesh has decided whether it is dead.
+    AwaitVerdict,
+    /// Reports it at once, because the change is made anyway.
+    Report,
 }
 
 /// The result of [`SharedBackend::vote`].

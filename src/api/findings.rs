@@ -86,3 +86,13 @@ pub enum RejectionFindings {
     /// Findings in the file, or in one shared entry.
     One(Box<ConfigFindings>),
 }
+
+impl RejectionFindings {
+    /// The findings of each file or entry.
+    pub fn into_list(self) -> Vec<ConfigFindings> {
+        match self {
+            Self::Several { records, .. } => records,
+            Self::One(findings) => vec![*findings],
+        }
+    }
+}

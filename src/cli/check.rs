@@ -5,9 +5,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use crate::check_shared::SharedFindings;
 use outrigger_app::files;
+use outrigger_changes::commands::apply::SharedFiles;
 use outrigger_config::{
-    self as config, Code, FileSource, Findings, ProcessEnvironment, Severity, Style, Text,
+    self as config, Code, FileSource, Findings, ProcessEnvironment, Severity, SharedFile, Style, Text,
 };
 use outrigger_console::{
     exit,
@@ -19,16 +21,17 @@ use outrigger_types::sanitise_char;
 /// Arguments of `outrigger check`.
 #[derive(clap::Args, Debug)]
 #[command(
-    about = "Validate a configuration file and report all problems with line and column",
+    about = "Validate a configuration file, or the files of `apply`, and report all problems with line and column",
     after_help = "Exit codes: 0 valid, 1 the file, or a file that it refers to, cannot be used, 2 usage error, 3\n\
                   invalid (with --strict also: warnings).\n\n\
                   Examples:\n  \
                   outrigger check outrigger.yaml\n  \
                   outrigger check --print - < outrigger.yaml\n  \
+                  outrigger check mesh/ --against outrigger.yaml\n  \
                   outrigger check --explain OR201"
 )]
 pub(super) struct CheckArgs {
-    /// File to check; `-` reads standard input
+    /// File to check, or directory with shared entries; `-` reads standard input
     #[arg(default_value = "/etc/outrigger/outrigger.yaml")]
     file: PathBuf,
     /// Format of the findings and of --print
@@ -46,6 +49,12 @@ pub(super) struct CheckArgs {
     /// Do not open the files that the configuration refers to: certificates, keys, tokens, directories
     #[arg(long)]
     skip_files: bool,
+    /// The file has shared entries, even if it is empty or does not look so
+    #[arg(long, conflicts_with_all = ["print", "routes"])]
+    shared: bool,
+    /// Check shared entries as the sidecar with this configuration would
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["print", "routes"])]
+    against: Option<PathBuf>,
     /// Explain a finding code, such as OR201, and exit
     #[arg(long, value_name = "CODE")]
     explain: Option<String>,
@@ -81,6 +90,10 @@ fn run(args: &CheckArgs, streams: &mut Streams<'_>) -> io::Result<u8> {
     if let Some(id) = &args.explain {
         return explain(id, streams);
     }
+    let may_be_shared = !args.print && !args.routes;
+    if may_be_shared && args.file.is_dir() {
+        return check_shared(args, SharedFiles::read(&[&args.file]), streams);
+    }
     let text = match read(&args.file) {
         Ok(text) => text,
         Err(problem) => {
@@ -88,6 +101,9 @@ fn run(args: &CheckArgs, streams: &mut Streams<'_>) -> io::Result<u8> {
             return Ok(exit::FAILED);
         }
     };
+    if args.shared || args.against.is_some() || (may_be_shared && SharedFile::resembles(&text)) {
+        return check_shared(args, Ok(SharedFiles::of(&text)), streams);
+    }
     let (bundle, findings) = match config::load(&text, &ProcessEnvironment) {
         Ok((bundle, warnings)) => (Some(bundle), warnings),
         Err(errors) => (None, errors),
@@ -127,6 +143,23 @@ fn run(args: &CheckArgs, streams: &mut Streams<'_>) -> io::Result<u8> {
     })
 }
 
+fn check_shared(
+    args: &CheckArgs,
+    files: Result<SharedFiles, Failure>,
+    streams: &mut Streams<'_>,
+) -> io::Result<u8> {
+    let found = match files.and_then(|files| SharedFindings::of(&args.file, &files, args.against.as_deref()))
+    {
+        Ok(found) => found,
+        Err(failure) => return writeln!(streams.err, "{}", failure.text).map(|()| failure.code),
+    };
+    let document = found.to_document();
+    streams
+        .out
+        .write_all(args.output.format(&document, |_| found.render_text(streams.out_style)).as_bytes())?;
+    Ok(if document.errors > 0 || (args.strict && document.warnings > 0) { exit::INVALID } else { 0 })
+}
+
 fn explain(id: &str, streams: &mut Streams<'_>) -> io::Result<u8> {
     if let Some(code) = Code::find(id) {
         writeln!(streams.out, "{}: {}", code.id(), code.explanation())?;
@@ -162,6 +195,8 @@ mod tests {
             routes: false,
             strict: false,
             skip_files: false,
+            shared: false,
+            against: None,
             explain: None,
         };
         change(&mut args);

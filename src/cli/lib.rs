@@ -5,6 +5,7 @@
 mod ca;
 mod cert;
 mod check;
+mod check_shared;
 mod demo;
 mod keyring;
 mod kv;

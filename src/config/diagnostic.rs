@@ -249,6 +249,8 @@ fn diagnostic(
     let mut notes = finding.notes;
     if finding.severity == Severity::Error {
         notes.extend(lookalikes::describe_near(text, span.start));
+        // A finding that was moved from another text may have the note already.
+        notes.dedup();
     }
     Diagnostic {
         code: finding.code,

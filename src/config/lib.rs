@@ -54,8 +54,8 @@ pub use environment::{Environment, ProcessEnvironment};
 pub use form::is_name;
 pub use overlay::{
     Base, CombinedConfig, Document, KnownServices, MAX_RECORD_BYTES, MAX_RECORDS, Record, RecordKind,
-    RecordStatus, Succession, UnknownNames, is_policy, is_version_of, parse_document, parse_rules,
-    shared_yaml,
+    RecordStatus, SharedFile, Succession, UnknownNames, findings_of, is_policy, is_version_of,
+    parse_document, parse_rules, shared_yaml,
 };
 pub use parse::{load, parse};
 pub use precedence::{masked_targets, precedence, routes_in_order};

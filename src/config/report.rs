@@ -141,6 +141,11 @@ impl Report {
         self.findings.is_empty() && self.dropped == 0
     }
 
+    /// Returns whether an error starts where `span` does.
+    pub(super) fn has_error_at(&self, span: Span) -> bool {
+        self.findings.iter().any(|one| one.severity == Severity::Error && one.span.start == span.start)
+    }
+
     /// Returns whether there are errors.
     pub(super) fn failed(&self) -> bool {
         self.failed

@@ -245,10 +245,23 @@ impl AdminArgs {
     ) -> Result<T, AdminError> {
         let request = AdminRequest { method, path, body: body.to_string(), idempotency_key };
         let (addr, response) = self.round_trip(&request, MAX_RESPONSE)?;
-        let unexpected = |error| {
-            AdminError::NoSidecar(addr.to_string(), printable(&format!("unexpected response: {error}")))
-        };
-        serde_json::from_value(parse_response(&response, &addr)?).map_err(unexpected)
+        parse_document(&response, &addr)
+    }
+
+    /// Sends a POST request, for callers that explain a rejection themselves.
+    ///
+    /// # Errors
+    /// As [`Self::send`], with the document of the response; that is empty if there is none.
+    pub fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: impl fmt::Display,
+    ) -> Result<T, (AdminError, Box<ProblemDocument>)> {
+        let request = AdminRequest { method: "POST", path, body: body.to_string(), idempotency_key: None };
+        let (addr, response) =
+            self.round_trip(&request, MAX_RESPONSE).map_err(|error| (error, Box::default()))?;
+        let problem = || split_response(&response).and_then(|(_, body)| serde_json::from_slice(body).ok());
+        parse_document(&response, &addr).map_err(|error| (error, problem().unwrap_or_default()))
     }
 
     /// Downloads the file at `path`, at most `max_bytes` bytes.
@@ -426,6 +439,12 @@ fn split_response(response: &[u8]) -> Option<(u16, &[u8])> {
     let (_, status) =
         head.lines().next()?.split_once(' ').filter(|(version, _)| version.starts_with("HTTP/1."))?;
     Some((status.split(' ').next()?.parse().ok()?, &response[end + 4..]))
+}
+
+fn parse_document<T: DeserializeOwned>(response: &[u8], addr: &AdminAddress) -> Result<T, AdminError> {
+    let unexpected =
+        |error| AdminError::NoSidecar(addr.to_string(), printable(&format!("unexpected response: {error}")));
+    serde_json::from_value(parse_response(response, addr)?).map_err(unexpected)
 }
 
 fn parse_response(response: &[u8], addr: &AdminAddress) -> Result<Value, AdminError> {

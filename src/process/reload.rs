@@ -155,9 +155,13 @@ impl ReloadHandle {
         records: Vec<Record>,
         changed: HashSet<String>,
         services: KnownServices,
+        unknown_names: UnknownNames,
     ) -> Result<Vec<Findings>, ReloadError> {
-        let checked = self.inspect(move |current| current.check_all(&records, &changed, &services)).await?;
-        checked.map_err(|findings| all_invalid(&findings))
+        let check = move |Current { base, shared }| {
+            let is_changed = |record: &Record| changed.contains(&record.key());
+            base.check_change((&shared.records(), &records), is_changed, &services, unknown_names)
+        };
+        self.inspect(check).await?.map_err(|findings| all_invalid(&findings))
     }
 }
 
@@ -195,18 +199,6 @@ impl Current {
         let warnings = self.base.check(&others, record)?;
         let findings = warnings.merge(self.base.check_names(&others, record, services, unknown_names));
         if findings.count(Severity::Error) == 0 { Ok(findings) } else { Err(findings) }
-    }
-
-    fn check_all(
-        &self,
-        records: &[Record],
-        changed: &HashSet<String>,
-        services: &KnownServices,
-    ) -> Result<Vec<Findings>, Vec<Findings>> {
-        let is_changed = |record: &&Record| changed.contains(&record.key());
-        self.base.check_all(records, |record| is_changed(&record))?;
-        let names = |record: &Record| self.base.check_names(&[], record, services, UnknownNames::Accepted);
-        Ok(records.iter().filter(is_changed).map(names).filter(|found| !found.is_empty()).collect())
     }
 }
 

@@ -53,7 +53,7 @@ pub(crate) use self::{
 pub(crate) type Property = (&'static str, fn(&[u8]));
 
 /// All properties.
-pub(crate) const ALL: [Property; 28] = [
+pub(crate) const ALL: [Property; 29] = [
     ("h1_head", h1_head),
     ("h1_chunked", h1_chunked),
     ("h1_guard", h1_guard),
@@ -69,6 +69,7 @@ pub(crate) const ALL: [Property; 28] = [
     ("trace", trace),
     ("fields", fields),
     ("configuration", configuration),
+    ("shared_file", shared_file),
     ("jwt", jwt),
     ("idempotency", idempotency),
     ("gossip_envelope", gossip_envelope),
@@ -504,6 +505,26 @@ pub(crate) fn configuration(bytes: &[u8]) {
             assert!(!rendered.is_empty());
         }
     }
+}
+
+/// Parses a file of `outrigger apply`, and checks its entries.
+pub(crate) fn shared_file(bytes: &[u8]) {
+    let Ok(text) = config::Text::read("fuzzed.yaml", bytes) else { return };
+    let findings = match config::SharedFile::read(&text) {
+        Ok(file) => {
+            let stored = config::findings_of(&file.records().cloned().collect::<Vec<_>>());
+            let located = file.locate(&stored);
+            assert_eq!(located.is_empty(), stored.iter().all(|entry| entry.items.is_empty()));
+            located
+        }
+        Err(findings) => {
+            assert!(findings.count(config::Severity::Error) > 0, "a rejected file must have an error");
+            findings
+        }
+    };
+    let lines = bytes.split(|byte| *byte == b'\n').count();
+    assert!(findings.items().iter().all(|finding| (1..=lines).contains(&finding.line)), "{findings:?}");
+    assert!(!findings.render_text(config::Style::Plain).is_empty());
 }
 
 /// Parses a token before its signature is verified, and a key set as received from a server.

@@ -165,7 +165,7 @@ async fn the_change_log_records_the_message_and_the_votes_of_a_change() {
         outrigger(&server, &[&["state", "revert", &to, "-m", "as before"], flags].concat())
     };
     let (code, output) = revert(&["--dry-run"]);
-    assert!(code == Some(0) && output.contains("client votes no"), "{output}");
+    assert!(code == Some(7) && output.contains("client votes no"), "{output}");
     let (code, output) = revert(&[]);
     assert!(code == Some(7) && output.contains("client: "), "{output}");
     assert_eq!(revert(&["--force"]).0, Some(0));

@@ -32,8 +32,7 @@ pub(crate) async fn served_version(node: &Sidecar) -> Option<String> {
     one
 }
 
-/// Sends a change to `node` until it succeeds. It is rejected as a whole while a dead sidecar is still considered
-/// alive, or if another change is concurrent.
+/// Sends a change to `node` until it succeeds. It is rejected as a whole if another change is concurrent.
 pub(crate) async fn apply(node: &Sidecar, version: usize) {
     eventually("the change is applied", async || {
         let answer = node.admin_request("POST", "/v1/state/apply", &change(version)).await?;

@@ -55,29 +55,16 @@ fn vote<'t>(report: &'t Value, name: &str) -> Option<&'t str> {
 
 #[tokio::test]
 #[ignore = "full level: starts three servers of the store"]
-async fn a_hung_sidecar_blocks_a_change_until_it_is_dead_or_the_change_is_forced() {
-    // It is suspected for longer than the timeout of a vote, so one vote is made meanwhile.
+async fn a_change_waits_until_a_hung_sidecar_is_dead_unless_it_is_forced() {
+    // It is suspected for longer than the timeout of a vote, so it is asked again meanwhile.
     let (trio, hung) = trio_with_client("hung", json!({ "mesh": { "profile": "lan" } })).await;
     let nodes = [trio.node(0), trio.node(1), trio.node(2)];
     apply(nodes[0], 1).await;
     until_served(&[&nodes[..], &[&hung]].concat(), "v1").await;
 
     hung.signal("STOP");
-    let mut refusals = 0;
-    let report = loop {
-        let (status, report) = propose(nodes[0], &change(2)).await;
-        if status == 200 {
-            break report;
-        }
-        let detail = report["detail"].as_str().unwrap_or_default();
-        assert!(status == 409 && detail.contains("hung: "), "{report}");
-        assert_eq!(vote(&report, "hung"), Some("silent"), "{report}");
-        for node in nodes {
-            assert_eq!(served_version(node).await.as_deref(), Some("v1"));
-        }
-        refusals += 1;
-    };
-    assert!(refusals > 0, "the hung sidecar must block the change at least once: {report}");
+    let (status, report) = propose(nodes[0], &change(2)).await;
+    assert_eq!(status, 200, "{report}");
     // A member that is only suspected may be slow, and could have voted no.
     assert_eq!(state(nodes[0], "hung").await.as_deref(), Some("dead"), "{report}");
     assert_eq!(vote(&report, "hung"), None, "{report}");

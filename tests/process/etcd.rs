@@ -304,3 +304,25 @@ async fn all_keys_move_to_etcd_and_back() {
     copy(&in_etcd, &embedded);
     assert_eq!(["a", "b", "held"].map(|key| value_of(&embedded, key)), ["3", "", "x"]);
 }
+
+#[tokio::test]
+#[ignore = "full level: starts an etcd"]
+async fn a_dry_run_meets_the_limit_of_etcd_like_the_real_run() {
+    let Some(etcd) = Etcd::start() else { return };
+    let (apps, directory) = ([App::with_body("v1").await, App::with_body("v2").await], Directory::new());
+    let sidecar = Sidecar::start(config(&etcd, &apps, &directory)).await;
+    until_success(&sidecar, &["state", "at"]).await;
+    let file = directory.0.join("routes.json").display().to_string();
+    // Of the 128 operations, two are for notes.
+    for (count, expected) in [(127, 1), (126, 0)] {
+        let route =
+            |at: usize| (format!("r{at}"), json!({ "service": "v2", "match": { "path": format!("/{at}") } }));
+        std::fs::write(&file, json!({ "routes": (0..count).map(route).collect::<Value>() }).to_string())
+            .expect("the file is writable");
+        for flags in [&["--dry-run"][..], &[]] {
+            assert_eq!(sidecar.admin_json("/v1/state").await["items"], json!([]));
+            let (code, stderr) = outrigger(&sidecar, &[&["apply", "-f", &file], flags].concat());
+            assert_eq!((code, stderr.contains("--max-txn-ops")), (Some(expected), expected == 1), "{stderr}");
+        }
+    }
+}

@@ -12,6 +12,8 @@ mod admin;
 #[cfg(test)]
 mod ambiguous_paths;
 #[cfg(test)]
+mod apply_files;
+mod apply_votes;
 mod apply_watch;
 #[cfg(test)]
 mod atomic_changes;

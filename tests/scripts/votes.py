@@ -21,11 +21,11 @@ from mesh import ADMIN, Load, Trial, testnet
 from sidecar import binary, check, not_tried, skip
 
 SERVERS, WATCHERS = 3, 2
-# A sidecar has 2 s to vote, and the store has the timeout of a write. The rest is for a loaded machine.
-REFUSED_SECONDS = 2 + 3
+# A live sidecar is asked for 6 s, in attempts of 2 s, and a suspected one for up to 11 s more. The store has the timeout
+# of a write. The rest is for a loaded machine.
+REFUSED_SECONDS = 6 + 2 + 11 + 3
 UNDECIDED_SECONDS = 4 + 3
 SERVED_SECONDS = 10
-DEATH_SECONDS = 20
 BACK_SECONDS = 30
 CANARY_SECONDS = 30
 # One-way delays. A vote takes several round trips.
@@ -126,7 +126,7 @@ def ask(node, version, **more):
     """Proposes a change of two routes to a sidecar: (status, response, seconds)."""
     routes = {f"routes/{name}": json.dumps({"service": "shop", "match": {"path_prefix": f"/{version}/{name}"}}) for name in "ab"}
     begun = time.monotonic()
-    status, text = node.host.ask(ADMIN, "/v1/state/apply", "POST", CHANGE, json.dumps({"entries": routes, **more}), timeout=20)
+    status, text = node.host.ask(ADMIN, "/v1/state/apply", "POST", CHANGE, json.dumps({"entries": routes, **more}), timeout=40)
     return status, json.loads(text or "{}"), time.monotonic() - begun
 
 
@@ -190,7 +190,8 @@ def partition(cluster):
     majority has declared the others dead. Then the same again with `force`."""
     apply(cluster, cluster.leader(), "whole")
     few, most = sides(cluster)
-    check_refused(cut_while_voting(cluster, few, most, "cut-off"), {node.name for node in most}, "isolated during the vote")
+    # To the minority, the others are dead.
+    check_undecided(cut_while_voting(cluster, few, most, "cut-off"), REFUSED_SECONDS + UNDECIDED_SECONDS, "isolated during the vote")
     check_undecided(ask(few[0], "without-quorum"), UNDECIDED_SECONDS, "asked again")
     check(all(served(node) == {"whole"} for node in cluster.nodes.values()), "no sidecar uses any part of it")
     go_on(cluster, few, most)
@@ -238,13 +239,10 @@ def check_undecided(answer, seconds, what):
 
 
 def go_on(cluster, few, most):
-    """Checks the majority: it rejects changes until the minority is declared dead."""
+    """Checks the majority: a change waits until the minority is declared dead."""
     asked, names = cluster.leader(most[:-1]), {node.name for node in few}
-    begun = time.monotonic()
-    while (answer := ask(asked, "agreed"))[0] != 200:
-        check_refused(answer, names, "proposed on the other side")
-        if time.monotonic() - begun > DEATH_SECONDS:
-            check(False, f"{sorted(names)} are dead within {DEATH_SECONDS} s", cluster.picture())
+    answer = ask(asked, "agreed")
+    check(answer[0] == 200, "the other side applies a change", answer)
     view = asked.view()
     check({view[name] for name in names} == {"dead"}, f"the change is applied after {sorted(names)} are dead", view)
     until_served(cluster, most, "agreed")

@@ -9,7 +9,9 @@ use bytes::Bytes;
 use http::StatusCode;
 
 use super::Fake;
-use crate::{MinuteCounts, Problem, ReportFuture, SharedBackend, SidecarsQuery, VoteResult};
+use crate::{
+    EntryWarnings, MinuteCounts, Problem, ReportFuture, SharedBackend, SidecarsQuery, Silence, VoteResult,
+};
 use outrigger_api::shared::{
     DryRunReport, IntentionList, PolicyList, Poll, RateLimitList, RequestFilter, RouteList, SidecarList,
     SidecarTraffic, StepProgress, Vote,
@@ -63,18 +65,26 @@ impl SharedBackend for Fake {
         })
     }
 
+    fn effect_if_invalid(&self, _: &str, _: &Bytes) -> String {
+        "ignored".to_owned()
+    }
+
     fn check_all_shared(
         self: Arc<Self>,
         entries: Vec<(String, Bytes)>,
         changed: HashSet<String>,
-    ) -> ReportFuture<Option<String>> {
+        unknown: UnknownNames,
+    ) -> ReportFuture<EntryWarnings> {
         Box::pin(async move {
-            let is_wrong = |(key, text): &(String, Bytes)| changed.contains(key) && text == "wrong";
+            let is_wrong = |(key, text): &(String, Bytes)| {
+                changed.contains(key)
+                    && (text == "wrong" || (text == "nobody" && unknown == UnknownNames::Refused))
+            };
             match entries.iter().any(is_wrong) {
                 true => {
                     Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "wrong").with_findings(one_error()))
                 }
-                false => Ok(None),
+                false => Ok(EntryWarnings::default()),
             }
         })
     }
@@ -83,6 +93,7 @@ impl SharedBackend for Fake {
         self: Arc<Self>,
         entries: Vec<(String, Bytes)>,
         changed: HashSet<String>,
+        _: Silence,
     ) -> ReportFuture<VoteResult> {
         let is_refused =
             |(key, text): &(String, Bytes)| changed.contains(key) && text.starts_with(b"refused");
@@ -95,6 +106,7 @@ impl SharedBackend for Fake {
                 vote: vote.to_owned(),
                 reason,
                 concerned: true,
+                findings: Vec::new(),
             };
             let poll = Poll { votes: vec![vote], ..Poll::default() };
             Ok(VoteResult { poll, own_node: "own".to_owned(), is_concerned: true })

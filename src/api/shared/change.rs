@@ -1,12 +1,12 @@
 //! Changes of several entries in one transaction: apply and revert.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::{EntryDifference, Poll, RolloutRequest, RolloutStart};
-use crate::Document;
+use crate::{Document, sidecar::ConfigFindings};
 
 /// Entries to apply.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -26,9 +26,25 @@ pub struct ApplyRequest {
     /// Only reports the effect.
     #[serde(default)]
     pub dry_run: bool,
-    /// Applies the change even if sidecars reject it or do not respond, or if the entries belong to others.
+    /// Applies the change despite objections of sidecars, conflicts, and services that are not in the mesh.
     #[serde(default)]
     pub force: bool,
+    /// Where the entries come from. With it, nothing is deleted because a file was skipped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files: Option<AppliedFiles>,
+}
+
+/// The files of an owner.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct AppliedFiles {
+    /// Names of the files with entries. They are remembered until the next apply.
+    pub read: BTreeSet<String>,
+    /// Names of the empty files. If one had entries at the last apply, each deletion is a conflict.
+    pub empty: BTreeSet<String>,
+    /// Keys that only skipped files have, each with such a file. Deleting one is a conflict.
+    pub skipped: BTreeMap<String, String>,
 }
 
 /// A revision to go back to.
@@ -73,6 +89,9 @@ pub struct SharedChange {
     /// Warnings about the entries, as text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warnings: Option<String>,
+    /// The same for programs, by entry.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub findings: Vec<ConfigFindings>,
     /// Conflicts that a dry run found, or that `force` overrode.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<EntryConflict>,
@@ -92,6 +111,11 @@ impl SharedChange {
     /// The votes of the other sidecars.
     pub fn votes(&self) -> &[super::Vote] {
         self.poll.as_ref().map_or(&[], |poll| &poll.votes)
+    }
+
+    /// Whether a vote or a conflict prevents the change, unless it is forced.
+    pub fn has_objections(&self) -> bool {
+        self.votes().iter().any(super::Vote::is_against) || !self.conflicts.is_empty()
     }
 }
 

@@ -18,7 +18,7 @@ mod votes;
 
 pub use self::{
     canaries::{CanaryItem, CanaryList, CanarySettings, StartRequest},
-    change::{ApplyRequest, EntryConflict, RevertRequest, SharedChange, SharedRevert},
+    change::{AppliedFiles, ApplyRequest, EntryConflict, RevertRequest, SharedChange, SharedRevert},
     dry_run::{DryRunDecision, DryRunItem, DryRunOutcome, DryRunReport, DryRunRequest, DryRunSidecar},
     entry::{EntryDestination, ListStatus, ListedEntry, QuarantinedEntry, SharedEntry},
     history::{EntryChange, EntryDifference, SharedDiff, SharedLog, SharedLogItem, SharedState},

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::sidecar::ConfigFindings;
+
 /// What the sidecars say about a change.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -33,6 +35,9 @@ pub struct Vote {
     /// Whether the change affects the sidecar.
     #[serde(default = "assume_concerned")]
     pub concerned: bool,
+    /// The errors of the first entries that it rejects.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub findings: Vec<ConfigFindings>,
 }
 
 impl Vote {

@@ -8,7 +8,9 @@ use std::{
 use bytes::Bytes;
 
 use super::WaitingBackend;
-use outrigger_admin::{MinuteCounts, ReportFuture, SharedBackend, SidecarsQuery, VoteResult};
+use outrigger_admin::{
+    EntryWarnings, MinuteCounts, ReportFuture, SharedBackend, SidecarsQuery, Silence, VoteResult,
+};
 use outrigger_api::shared::{
     DryRunReport, IntentionList, PolicyList, RateLimitList, RequestFilter, RouteList, SidecarList,
     SidecarTraffic, StepProgress,
@@ -46,15 +48,25 @@ impl SharedBackend for WaitingBackend {
         Box::pin(async move { Err(self.unavailable()) })
     }
 
+    fn effect_if_invalid(&self, _: &str, _: &Bytes) -> String {
+        "ignored".to_owned()
+    }
+
     fn check_all_shared(
         self: Arc<Self>,
         _: Vec<(String, Bytes)>,
         _: HashSet<String>,
-    ) -> ReportFuture<Option<String>> {
+        _: UnknownNames,
+    ) -> ReportFuture<EntryWarnings> {
         Box::pin(async move { Err(self.unavailable()) })
     }
 
-    fn vote(self: Arc<Self>, _: Vec<(String, Bytes)>, _: HashSet<String>) -> ReportFuture<VoteResult> {
+    fn vote(
+        self: Arc<Self>,
+        _: Vec<(String, Bytes)>,
+        _: HashSet<String>,
+        _: Silence,
+    ) -> ReportFuture<VoteResult> {
         Box::pin(async move { Err(self.unavailable()) })
     }
 

@@ -8,7 +8,9 @@ use std::{
 use bytes::Bytes;
 
 use super::AppBackend;
-use outrigger_admin::{MinuteCounts, ReportFuture, SharedBackend, SidecarsQuery, VoteResult};
+use outrigger_admin::{
+    EntryWarnings, MinuteCounts, ReportFuture, SharedBackend, SidecarsQuery, Silence, VoteResult,
+};
 use outrigger_api::shared::{
     DryRunReport, IntentionList, ListedEntry, PolicyList, RateLimitList, RequestFilter, RouteItem,
     RouteItemAction, RouteList, SidecarList, SidecarTraffic, StepProgress,
@@ -17,7 +19,7 @@ use outrigger_changes::{
     leader::{health, touched::TrafficSurvey},
     shared::{self, Voter},
 };
-use outrigger_config::{self as config, Config, Record, RecordKind, Style};
+use outrigger_config::{self as config, Config, Findings, Record, RecordKind, Style};
 use outrigger_snapshot::RouteAction;
 use outrigger_status::authz_dry_run::{RequestEvaluator, parse_dry_run};
 use outrigger_types::{Feature, Secret, Tags, UnknownNames};
@@ -89,18 +91,24 @@ impl SharedBackend for AppBackend {
         })
     }
 
+    fn effect_if_invalid(&self, key: &str, text: &Bytes) -> String {
+        Record::from_key(key, text.clone()).map(|record| record.effect_if_invalid()).unwrap_or_default()
+    }
+
     fn check_all_shared(
         self: Arc<Self>,
         entries: Vec<(String, Bytes)>,
         changed: HashSet<String>,
-    ) -> ReportFuture<Option<String>> {
+        unknown: UnknownNames,
+    ) -> ReportFuture<EntryWarnings> {
         Box::pin(async move {
             let records =
                 entries.into_iter().filter_map(|(key, text)| Record::from_key(&key, text)).collect();
             let neighbours = shared::known_services(self.view().as_deref());
-            let warnings = self.reload.check_all(records, changed, neighbours).await?;
+            let warnings = self.reload.check_all(records, changed, neighbours, unknown).await?;
             let rendered: String = warnings.iter().map(|found| found.render_text(Style::Plain)).collect();
-            Ok((!rendered.is_empty()).then_some(rendered))
+            let findings = warnings.iter().map(Findings::to_document).collect();
+            Ok(EntryWarnings { text: (!rendered.is_empty()).then_some(rendered), findings })
         })
     }
 
@@ -108,10 +116,12 @@ impl SharedBackend for AppBackend {
         self: Arc<Self>,
         entries: Vec<(String, Bytes)>,
         changed: HashSet<String>,
+        silence: Silence,
     ) -> ReportFuture<VoteResult> {
         Box::pin(async move {
             let voter = Voter::new(Arc::clone(&self.parts.state), self.reload.clone());
-            Ok(voter.collect_votes(self.view(), self.parts.store.as_ref(), entries, changed).await)
+            let (members, store) = (self.parts.membership.as_ref(), self.parts.store.as_ref());
+            Ok(voter.collect_votes(members, store, (entries, changed), silence).await)
         })
     }
 

@@ -160,7 +160,10 @@ pub(super) fn confirm(
     output: Output,
 ) -> Option<AppliedBy> {
     print_warnings(change.warnings.as_deref(), change.pending.as_deref());
-    change.written.map(|written| check_applied(admin, None, written, wait, output))
+    change
+        .written
+        .filter(|_| !change.items.is_empty())
+        .map(|written| check_applied(admin, None, written, wait, output))
 }
 
 /// Prints the warnings about a write, and the parts that the sidecar does not serve yet.

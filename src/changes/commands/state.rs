@@ -9,8 +9,7 @@ use bytes::Bytes;
 pub(super) use self::format::entries;
 use super::{
     shared::{Confirmed, confirm},
-    sidecars,
-    votes::VOTE_TIMEOUT,
+    sidecars, votes,
 };
 use crate::json::sorted;
 use outrigger_api::{
@@ -124,7 +123,8 @@ pub struct RevertArgs {
     /// Show the changes, and whether each sidecar would accept them, without applying them
     #[arg(long)]
     dry_run: bool,
-    /// Apply even if sidecars reject the change or do not respond; they skip invalid entries
+    /// Apply even if sidecars reject the change or do not respond (they skip invalid entries), or if a service is not
+    /// in the mesh
     #[arg(long)]
     force: bool,
     /// Time to wait for sidecars to confirm the change; 0s: do not wait
@@ -236,11 +236,10 @@ fn revert(args: &RevertArgs) -> Result<(), Failure> {
         dry_run: args.dry_run,
         force: args.force,
     };
-    let response: Received<SharedRevert> =
-        admin.with_extra_timeout(VOTE_TIMEOUT).send("POST", "/v1/state/revert", sorted(&request))?;
+    let response: Received<SharedRevert> = votes::propose(admin, "/v1/state/revert", &sorted(&request))?;
     let applied_by = confirm(&response.change, admin, args.wait, *output);
     output.print(&Confirmed { response: &response, applied_by }, |_| format::revert(&response));
-    Ok(())
+    votes::ensure_accepted(&response.change, args.force)
 }
 
 #[cfg(test)]

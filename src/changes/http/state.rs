@@ -8,7 +8,7 @@ mod ownership;
 mod plan;
 mod proposal;
 mod revert;
-mod rollout;
+pub(crate) mod rollout;
 #[cfg(test)]
 mod tests;
 

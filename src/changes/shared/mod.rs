@@ -12,6 +12,7 @@ mod sidecar_status;
 mod store_to_workers;
 #[cfg(test)]
 mod tests;
+pub(crate) mod verdict;
 mod view;
 mod vote;
 

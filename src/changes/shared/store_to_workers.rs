@@ -2,7 +2,7 @@
 //! passes each change to the reloader. That merges them with the file, and `directory/publish.rs` swaps the snapshot
 //! that the workers read.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 
 use futures_util::future::{select_all, try_join_all};
 use tokio::sync::watch;
@@ -171,16 +171,14 @@ impl Follower {
         Ok(())
     }
 
-    /// Reads all entries, with their revision.
+    /// Reads all entries as they were at one revision.
     async fn scan(&self, level: Level) -> Result<(StoredConfig, Revision), StoreError> {
-        let mut stored = StoredConfig::default();
-        let mut revision: Option<Revision> = None;
+        let (mut stored, mut revisions) = (StoredConfig::default(), BTreeSet::new());
         for prefix in PREFIXES {
             let mut scan = Scan { prefix: prefix.to_owned(), after: None, limit: PAGE_SIZE };
             loop {
                 let page = self.store.scan(&scan, level).await?;
-                // Use the lowest revision of several pages; the watch provides the changes since then.
-                revision = Some(revision.map_or(page.revision, |known| known.min(page.revision)));
+                revisions.insert(page.revision);
                 for (key, entry) in page.entries {
                     stored.update(key.as_str(), Some((entry.value, entry.modified)));
                 }
@@ -190,7 +188,17 @@ impl Follower {
                 }
             }
         }
-        Ok((stored, revision.unwrap_or_default()))
+        let [oldest, newest] =
+            [revisions.first(), revisions.last()].map(|one| one.copied().unwrap_or_default());
+        if oldest == newest {
+            return Ok((stored, newest));
+        }
+        // Some pages may have a transaction that others lack. Its changes complete it.
+        let mut watches = PREFIXES.map(|prefix| self.store.watch(prefix, oldest));
+        for Change { key, after, .. } in align_watches(&mut watches, newest).await? {
+            stored.update(key.as_str(), after.map(|entry| (entry.value, entry.modified)));
+        }
+        Ok((stored, watches.iter().map(StoreWatch::seen).min().unwrap_or(newest)))
     }
 
     /// Whether the store may still catch up.
@@ -212,7 +220,7 @@ impl Follower {
             let result = tokio::time::timeout(timeout, next_changes(&mut watches)).await;
             let mut changes = result.map_err(|_| FollowError::Resync)??;
             tokio::time::sleep(BATCH_WINDOW).await;
-            changes.extend(align_watches(&mut watches).await?);
+            changes.extend(align_watches(&mut watches, self.revision).await?);
             changes.into_iter().for_each(|change| self.record_change(change));
             self.apply().await?;
         }
@@ -251,11 +259,12 @@ async fn next_changes(watches: &mut [StoreWatch]) -> Result<Vec<Change>, StoreEr
     select_all(watches.iter_mut().map(|watch| Box::pin(watch.next()))).await.0
 }
 
-/// Reads further changes until all watches are at the same revision, so that no transaction is applied in part.
-async fn align_watches(watches: &mut [StoreWatch]) -> Result<Vec<Change>, StoreError> {
+/// Reads further changes until all watches are at the same revision, `least` or later, so that no transaction is
+/// applied in part.
+async fn align_watches(watches: &mut [StoreWatch], least: Revision) -> Result<Vec<Change>, StoreError> {
     let mut changes = Vec::new();
     loop {
-        let newest = watches.iter().map(StoreWatch::seen).max().unwrap_or_default();
+        let newest = watches.iter().map(StoreWatch::seen).fold(least, Revision::max);
         let batch = try_join_all(watches.iter_mut().map(|watch| watch.catch_up(newest))).await?.concat();
         // Another watch may have advanced meanwhile, so check again.
         if batch.is_empty() {

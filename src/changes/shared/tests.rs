@@ -106,6 +106,32 @@ async fn a_transaction_is_one_change() {
     assert_eq!(following.next().await.items.len(), 61);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_during_the_first_read_is_not_applied_in_part() {
+    let store = Store::Memory(MemoryStore::new("tests"));
+    let write = async |version: u8| {
+        let put = |n: usize| Operation::Put {
+            key: Key::new(&format!("{}{n}", RecordKind::ALL[n % 4].prefix())).unwrap(),
+            value: vec![version].into(),
+            stay: Lifetime::Forever,
+        };
+        let transaction = Transaction { then: (0..2400).map(put).collect(), ..Transaction::default() };
+        store.transact(Store::next_op().unwrap(), transaction).await.unwrap();
+    };
+    write(0).await;
+    for version in 1..20 {
+        let mut following = follow_store(store.clone(), SharedRecords::default());
+        // Lets the write fall between other pages each time.
+        tokio::time::sleep(Duration::from_millis(u64::from(version % 5))).await;
+        write(version).await;
+        let records = following.next().await;
+        assert!(
+            records.items.iter().all(|item| item.record.text == records.items[0].record.text),
+            "{version}"
+        );
+    }
+}
+
 #[tokio::test]
 async fn a_store_at_an_older_revision_is_accepted_only_after_a_grace_period() {
     let first = SharedRecords { revision: Revision(9), items: vec![record("routes/old", "service: x", 9)] };

@@ -21,11 +21,15 @@ use xxhash_rust::xxh64::Xxh64;
 use super::{
     neighbours::other_sidecars,
     route_effect::{Effect, TotalEffect, reroutes},
+    verdict::{MAX_WAIT, Verdict, judge},
 };
-use outrigger_admin::VoteResult;
-use outrigger_api::shared::{Poll, Vote};
-use outrigger_config::{KnownServices, Record, RecordStatus};
-use outrigger_membership::{Facts, MembershipView};
+use outrigger_admin::{Silence, VoteResult};
+use outrigger_api::{
+    shared::{Poll, Vote},
+    sidecar::ConfigFindings,
+};
+use outrigger_config::{KnownServices, Record, RecordStatus, UnknownNames};
+use outrigger_membership::{self as membership, Facts, Profile};
 use outrigger_peer::rpc::{Call, Refusal};
 use outrigger_process::{
     records::{RecordState, SharedRecord, SharedRecords},
@@ -39,20 +43,25 @@ use outrigger_types::Feature;
 
 /// RPC method: vote on a change.
 pub const VOTE_METHOD: &str = "shared/vote";
-/// Timeout for the response of one sidecar. With the steps before and after, it is shorter than the timeout of the
-/// client that requested the change.
+/// Timeout for one attempt to ask a sidecar, and its increase for each entry that the sidecar has to check.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval for retries while the identity of a sidecar is not verified.
-const VERIFY_RETRY_DELAY: Duration = Duration::from_millis(100);
+const TIME_PER_ENTRY: Duration = Duration::from_millis(10);
+/// Pause before a sidecar is asked again.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Most entries whose errors a vote has.
+const MAX_REJECTED: usize = 20;
 /// Longest reason in characters: the first error and its place.
 const MAX_REASON_CHARS: usize = 2000;
 /// Most pending votes per node, so that a node with several changes does not block the others.
 const MAX_WAITING: usize = 4;
 
 /// The vote of a sidecar; `against` is `None` if it accepts the change.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct VoteResponse {
     against: Option<String>,
+    /// The errors in `against`, for programs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    findings: Vec<ConfigFindings>,
     /// An [`Effect`]. Kept as JSON, so that data of a later version does not invalidate the vote.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     effect: Value,
@@ -92,15 +101,18 @@ impl Voter {
             current.map_err(|error| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
         let (changed, reroutes) = (ballot.changed.clone(), ballot.effect);
         let Some(records) = ballot.records(&own) else {
-            return reply(&VoteResponse { against: None, effect: Value::Null, lacks: true, concerned: true });
+            return reply(&VoteResponse { lacks: true, concerned: true, ..VoteResponse::default() });
         };
-        let checked = self.reload.check_all(records.clone(), changed.clone(), KnownServices::default()).await;
-        let against = match checked {
-            Ok(_) => None,
-            Err(ReloadError::Invalid { rendered, .. }) => {
-                Some(rendered.chars().take(MAX_REASON_CHARS).collect())
-            }
-            Err(error) => Some(error.to_string()),
+        // The sidecar that asks has checked the names.
+        let (services, unknown) = (KnownServices::default(), UnknownNames::Accepted);
+        let checked = self.reload.check_all(records.clone(), changed.clone(), services, unknown).await;
+        let (against, findings) = match checked {
+            Ok(_) => (None, Vec::new()),
+            Err(ReloadError::Invalid { rendered, findings }) => (
+                Some(rendered.chars().take(MAX_REASON_CHARS).collect()),
+                findings.into_list().into_iter().take(MAX_REJECTED).collect(),
+            ),
+            Err(error) => (Some(error.to_string()), Vec::new()),
         };
         // The vote is more important, so predict the effect only if there is time for as much work again.
         let now = clock::now();
@@ -110,7 +122,7 @@ impl Voter {
         } else {
             (Value::Null, true)
         };
-        reply(&VoteResponse { against, effect, lacks: false, concerned })
+        reply(&VoteResponse { against, findings, effect, lacks: false, concerned })
     }
 
     /// Predicts the effect on this sidecar's recent requests if `records` were the whole shared configuration, provided
@@ -141,10 +153,10 @@ impl Voter {
     /// this sidecar.
     pub async fn collect_votes(
         &self,
-        view: Option<Arc<MembershipView>>,
+        members: Option<&membership::Handle>,
         store: Option<&Store>,
-        entries: Vec<(String, Bytes)>,
-        changed: HashSet<String>,
+        (entries, changed): (Vec<(String, Bytes)>, HashSet<String>),
+        silence: Silence,
     ) -> VoteResult {
         let reroutes = reroutes(changed.iter());
         let records: Vec<Record> =
@@ -152,7 +164,7 @@ impl Voter {
         let own = self.predict_effect(&records, &changed, reroutes);
         let short = encode(&Ballot::short(&entries, &changed, reroutes));
         let full = encode(&Ballot::full(&entries, &changed, reroutes));
-        let view = view.unwrap_or_default();
+        let view = members.map(membership::Handle::view).unwrap_or_default();
         let embedded = store.and_then(Store::embedded);
         let mut others = if embedded.is_some() { other_sidecars(&view) } else { Vec::new() };
         others.retain(|(_, facts)| facts.store.is_some());
@@ -166,26 +178,25 @@ impl Voter {
         let not_asked = others.len().saturating_sub(MAX_QUERIED);
         others.truncate(MAX_QUERIED);
         let mut queries = JoinSet::new();
-        for (id, facts) in others {
-            let Some(store) = embedded.cloned() else { continue };
-            let (short, full) = (short.clone(), full.clone());
-            queries.spawn(async move {
-                let started = clock::now();
-                let (vote, reason, effect, concerned) =
-                    request_vote(&store, (id, &facts), (&short, &full)).await;
-                let took = clock::now().since(started);
-                tracing::debug!(
-                    node = &*facts.node,
-                    vote,
-                    ?took,
-                    "sidecar voted on a shared configuration change"
-                );
-                let (node, service) = (facts.node.to_string(), facts.service.to_string());
-                (Vote { node, service, vote: vote.to_owned(), reason, concerned }, effect)
+        if let (Some(store), Some(members), Some(mesh)) =
+            (embedded, members, &self.state.running().bundle.mesh)
+        {
+            let count = u32::try_from(entries.len()).unwrap_or(u32::MAX);
+            let canvass = Arc::new(Canvass {
+                store: store.clone(),
+                members: members.clone(),
+                profile: mesh.profile,
+                short,
+                full,
+                timeout: (RPC_TIMEOUT + TIME_PER_ENTRY * count).min(MAX_WAIT / 4),
+                silence,
             });
+            for (id, facts) in others {
+                queries.spawn(Arc::clone(&canvass).vote_of(id, facts));
+            }
         }
         let ((own, concerned), responses) = tokio::join!(own, queries.join_all());
-        let (mut votes, effects): (Vec<Vote>, Vec<Value>) = responses.into_iter().unzip();
+        let (mut votes, effects): (Vec<Vote>, Vec<Value>) = responses.into_iter().flatten().unzip();
         votes.sort_by(|one, other| one.node.cmp(&other.node));
         let mut total = TotalEffect::default();
         effects.into_iter().chain([own]).for_each(|effect| total.add(effect));
@@ -198,40 +209,84 @@ fn encode(ballot: &Ballot) -> Bytes {
     serde_json::to_vec(ballot).unwrap_or_default().into()
 }
 
-/// Asks one sidecar with the `short` ballot, or with the `full` one if it does not have the other entries. Returns its
-/// vote, the reason, the effect at this sidecar, and whether the change affects it.
-async fn request_vote(
-    store: &EmbeddedStore,
-    (id, facts): (u64, &Facts),
-    (short, full): (&Bytes, &Bytes),
-) -> (&'static str, Option<String>, Value, bool) {
-    let deadline = clock::now().after(RPC_TIMEOUT);
-    let send = async |ballot: &Bytes| {
-        let response = loop {
-            match store.call_node(id, VOTE_METHOD, ballot.clone(), deadline.since(clock::now())).await {
-                // A sidecar that has just joined is usually verified within a second.
-                Err(NodeCallError::Unverified) if clock::now().after(VERIFY_RETRY_DELAY) < deadline => {
-                    tokio::time::sleep(VERIFY_RETRY_DELAY).await;
-                }
-                response => break response?,
+/// What is needed to ask the sidecars about one change.
+struct Canvass {
+    store: EmbeddedStore,
+    members: membership::Handle,
+    profile: Profile,
+    short: Bytes,
+    full: Bytes,
+    /// Timeout for one attempt.
+    timeout: Duration,
+    silence: Silence,
+}
+
+impl Canvass {
+    /// Returns the vote of a sidecar and the effect there; `None` if it turns out to have no vote.
+    async fn vote_of(self: Arc<Self>, id: u64, facts: Arc<Facts>) -> Option<(Vote, Value)> {
+        let started = clock::now();
+        let (vote, response) = match self.ask_until_verdict(id, &facts).await? {
+            Ok(response) => (if response.against.is_none() { "yes" } else { "no" }, response),
+            Err(NodeCallError::Unknown) => ("untold", VoteResponse::default()),
+            // A member that this node has not verified may be verified by the servers, and would apply the change.
+            Err(error @ (NodeCallError::Unverified | NodeCallError::Failed(_))) => {
+                let against = Some(error.to_string());
+                ("silent", VoteResponse { against, concerned: true, ..VoteResponse::default() })
             }
         };
-        serde_json::from_slice::<VoteResponse>(&response)
-            .map_err(|error| NodeCallError::Failed(error.to_string()))
-    };
-    let takes_short = Feature::from_tags(&facts.tags).contains(&Feature::ShortBallots);
-    let mut result = send(if takes_short { short } else { full }).await;
-    if takes_short && matches!(&result, Ok(response) if response.lacks) {
-        result = send(full).await;
+        let took = clock::now().since(started);
+        tracing::debug!(node = &*facts.node, vote, ?took, "sidecar voted on a shared configuration change");
+        let VoteResponse { against: reason, findings, effect, concerned, .. } = response;
+        let (node, service) = (facts.node.to_string(), facts.service.to_string());
+        Some((Vote { node, service, vote: vote.to_owned(), reason, concerned, findings }, effect))
     }
-    match result {
-        Ok(VoteResponse { against: None, effect, concerned, .. }) => ("yes", None, effect, concerned),
-        Ok(VoteResponse { against, effect, concerned, .. }) => ("no", against, effect, concerned),
-        Err(NodeCallError::Unknown) => ("untold", None, Value::Null, false),
-        // A member that this node has not verified may be verified by the servers, and would apply the change.
-        Err(error @ (NodeCallError::Unverified | NodeCallError::Failed(_))) => {
-            ("silent", Some(error.to_string()), Value::Null, true)
+
+    /// Returns the response, or the last failure; `None` if the sidecar is gone, or locked out of the store.
+    async fn ask_until_verdict(&self, id: u64, facts: &Facts) -> Option<Result<VoteResponse, NodeCallError>> {
+        let (started, mut is_first) = (clock::now(), true);
+        loop {
+            let error = match self.ask(id, facts).await {
+                Err(error @ (NodeCallError::Unverified | NodeCallError::Failed(_))) => error,
+                response => return Some(response),
+            };
+            if let Some(role) = facts.store.filter(|_| std::mem::take(&mut is_first))
+                && self.store.is_locked_out(role.address, RPC_TIMEOUT).await
+            {
+                tracing::info!(
+                    node = &*facts.node,
+                    "sidecar has no vote: its certificate is revoked or has expired"
+                );
+                return None;
+            }
+            let waited = clock::now().since(started);
+            // A sidecar that has just joined is usually verified within a second.
+            let is_new = error == NodeCallError::Unverified && waited < RPC_TIMEOUT;
+            let state = self.members.view().members.iter().find(|one| one.id.0 == id).map(|one| one.state);
+            match judge(state, waited, self.profile) {
+                _ if self.silence == Silence::Report && !is_new => return Some(Err(error)),
+                Verdict::Pending => tokio::time::sleep(RETRY_DELAY).await,
+                Verdict::Silent => return Some(Err(error)),
+                Verdict::Gone => return None,
+            }
         }
+    }
+
+    /// Asks once: with the short ballot, or with the full one if the sidecar does not have the other entries.
+    async fn ask(&self, id: u64, facts: &Facts) -> Result<VoteResponse, NodeCallError> {
+        let deadline = clock::now().after(self.timeout);
+        let send = async |ballot: &Bytes| {
+            let response =
+                self.store.call_node(id, VOTE_METHOD, ballot.clone(), deadline.since(clock::now())).await?;
+            serde_json::from_slice::<VoteResponse>(&response)
+                .map_err(|error| NodeCallError::Failed(error.to_string()))
+        };
+        if Feature::from_tags(&facts.tags).contains(&Feature::ShortBallots) {
+            let response = send(&self.short).await?;
+            if !response.lacks {
+                return Ok(response);
+            }
+        }
+        send(&self.full).await
     }
 }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::{Base, Record, RecordKind, RecordStatus, Succession, only, record::matches_destination};
-use crate::{Config, report::Report, sections::intentions, tree::Node, yaml};
+use crate::{Config, diagnostic::shorten, report::Report, sections::intentions, tree::Node, yaml};
 use outrigger_policy::authz::{
     Action, EnforcementMode, Intentions, IntentionsParams, RuleParams, RuleSource, Scope,
 };
@@ -15,6 +15,17 @@ impl Record {
         let allows = |node: &Node| node.get("action").is_some_and(|action| action.is("allow"));
         self.kind == RecordKind::Intention
             && self.read_lenient(|node| is_rule(node) && !allows(node)) == Some(true)
+    }
+
+    /// Describes what sidecars do with this record if it is invalid.
+    pub fn effect_if_invalid(&self) -> String {
+        let Some(source) = self.read_lenient(source).filter(|_| self.denies()) else {
+            let is_rule = self.kind == RecordKind::Intention;
+            return if is_rule { "ignored, so it neither allows nor denies" } else { "ignored" }.to_owned();
+        };
+        let named = self.field("source").filter(|_| source != RuleSource::Any);
+        let callers = named.map_or_else(|| "every caller".to_owned(), |name| format!("`{}`", shorten(&name)));
+        format!("invalid, so it denies everything to {callers} wherever it may apply, until it is fixed")
     }
 
     /// Applies `read` to the text if it is valid YAML, regardless of other errors.

@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 
 use super::{Record, RecordKind, field_of, only::ONLY, record};
 use crate::{
-    Findings, Style,
+    Findings,
     report::Report,
     tree::{Content, Kind, Node, Scalar},
     yaml,
@@ -35,60 +35,15 @@ impl Record {
     }
 }
 
-/// Content of a document for `outrigger apply`.
-#[derive(Clone, Debug)]
-pub struct Document {
-    /// Its entries.
-    pub records: Vec<Record>,
-    /// The `rollout` section as written; null to update all sidecars at once.
-    pub rollout: Value,
-}
-
-/// Parses a document in the format of [`shared_yaml`]: `routes`, `intentions`, `policies` and `ratelimits`, each with
-/// its entries by name, and an optional `rollout`. Findings refer to it as `file`.
-///
-/// # Errors
-/// The findings, if the document is invalid. The entries themselves are not validated.
-pub fn parse_document(file: &str, text: &str) -> Result<Document, String> {
-    let mut report = Report::default();
-    let node = match yaml::read(text, &mut report) {
-        Some(node) if !report.failed() => node,
-        // With duplicate keys, one entry would be lost.
-        node => return Err(Findings::new(file, text, node.as_ref(), report).render_text(Style::Plain)),
-    };
-    let Value::Object(sections) = json(&node) else {
-        return Err(format!(
-            "{file}: expected `routes`, `intentions`, `policies` or `ratelimits` with entries by name"
-        ));
-    };
-    let (mut records, mut rollout) = (Vec::new(), Value::Null);
-    for (section, entries) in sections {
-        if section == "rollout" {
-            // An empty `rollout:` uses the default settings.
-            rollout = if entries.is_null() { Value::Object(Map::new()) } else { entries };
-            continue;
-        }
-        let kind =
-            RecordKind::IN_DOCUMENTS.into_iter().find(|kind| kind.prefix().trim_end_matches('/') == section);
-        let Some(kind) = kind else {
-            return Err(format!(
-                "{file}: unknown section `{section}`; expected routes, intentions, policies, ratelimits or rollout"
-            ));
-        };
-        let Value::Object(entries) = entries else {
-            return Err(format!(
-                "{file}: `{section}` needs entries by name, such as `{section}: {{ shop: {{ … }} }}`"
-            ));
-        };
-        for (name, entry) in entries {
-            let text = entry.as_str().map_or_else(|| entry.to_string(), str::to_owned);
-            records.push(Record::new(kind, name.into(), text.into()));
-        }
-    }
-    Ok(Document { records, rollout })
-}
-
 impl Record {
+    /// Returns each value with the path of its key, such as `match.path_prefix` and `/new`, in the order of the text.
+    /// `None` unless the text is a valid mapping.
+    pub fn values_by_path(&self) -> Option<Vec<(String, String)>> {
+        let (node, mut values) = (self.node().filter(|node| !node.entries().is_empty())?, Vec::new());
+        flatten(node, "", &mut values);
+        Some(values)
+    }
+
     /// Returns the sidecars that the record is limited to; `None` if it is for all sidecars, or invalid.
     pub fn only(&self) -> Option<Value> {
         Some(json(self.node()?.get(ONLY)?))
@@ -146,6 +101,31 @@ pub fn parse_rules(text: &str) -> Result<Vec<Record>, String> {
     Ok((1..).zip(rules).map(record).collect())
 }
 
+fn flatten(node: &Node, path: &str, values: &mut Vec<(String, String)>) {
+    let shown = |node: &Node| {
+        let value = json(node);
+        // Quotes only where YAML needs them, so that `7` and `'7'` differ.
+        let plain = yaml::write(&value).filter(|text| text.trim_end().lines().count() == 1);
+        plain.map_or_else(|| value.to_string(), |text| text.trim_end().to_owned())
+    };
+    match &node.content {
+        Content::Map(entries) if !entries.is_empty() => {
+            let dot = if path.is_empty() { "" } else { "." };
+            entries
+                .iter()
+                .for_each(|entry| flatten(&entry.value, &format!("{path}{dot}{}", entry.key), values));
+        }
+        Content::List(items) if items.iter().any(|item| item.scalar().is_none()) => {
+            items.iter().enumerate().for_each(|(at, item)| flatten(item, &format!("{path}[{at}]"), values));
+        }
+        Content::List(items) => {
+            let items: Vec<String> = items.iter().map(shown).collect();
+            values.push((path.to_owned(), format!("[{}]", items.join(", "))));
+        }
+        Content::Map(_) | Content::Scalar(_) => values.push((path.to_owned(), shown(node))),
+    }
+}
+
 fn entry(record: &Record) -> Value {
     let text = String::from_utf8_lossy(&record.text);
     match yaml::read(&text, &mut Report::default()) {
@@ -154,7 +134,7 @@ fn entry(record: &Record) -> Value {
     }
 }
 
-fn json(node: &Node) -> Value {
+pub(super) fn json(node: &Node) -> Value {
     match &node.content {
         Content::Scalar(Scalar { text, kind, .. }) => match kind {
             Kind::Null => Value::Null,
@@ -177,6 +157,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::{Document, parse_document};
 
     #[test]
     fn rules_are_found_in_every_file_that_has_some() {

@@ -3,6 +3,7 @@
 //! other records or of the file. This module does not know where records come from.
 
 mod canary;
+mod change;
 mod compose;
 mod deny_rules;
 mod document;
@@ -14,6 +15,8 @@ mod policy_keys;
 mod quota;
 mod record;
 mod references;
+mod shared_file;
+mod source_map;
 mod succession;
 #[cfg(test)]
 mod tests;
@@ -27,17 +30,19 @@ use std::{
 
 use bytes::Bytes;
 
+pub use self::{
+    change::findings_of,
+    document::{parse_rules, shared_yaml},
+    policy_keys::is_policy,
+    references::KnownServices,
+    shared_file::{Document, SharedFile, parse_document},
+    succession::{Succession, is_version_of},
+};
 use self::{
     compose::ComposeResult,
     index::{Index, ParseScope},
     quota::{PARSE_QUOTA_FACTOR, RecordQuota, quota_exceeded},
     record::Candidate,
-};
-pub use self::{
-    document::{Document, parse_document, parse_rules, shared_yaml},
-    policy_keys::is_policy,
-    references::KnownServices,
-    succession::{Succession, is_version_of},
 };
 use super::{
     Config, Environment, Findings, Severity, Text, codes,
@@ -259,21 +264,8 @@ impl Base {
         records: &[Record],
         is_changed: impl Fn(&Record) -> bool,
     ) -> Result<(), Vec<Findings>> {
-        let checked: Vec<&Record> = records.iter().filter(|record| is_changed(record)).collect();
-        let statuses = self.apply_records(records, &checked).statuses;
-        let rejected = records.iter().zip(statuses).filter_map(|(record, status)| match status {
-            RecordStatus::Quarantined(findings) | RecordStatus::Widened(findings)
-                if checked.contains(&record) =>
-            {
-                Some(findings)
-            }
-            RecordStatus::Quarantined(_)
-            | RecordStatus::Widened(_)
-            | RecordStatus::Applied(_)
-            | RecordStatus::NotApplicable => None,
-        });
-        let errors: Vec<Findings> = rejected.collect();
-        if errors.is_empty() { Ok(()) } else { Err(errors) }
+        self.check_change((&[], records), is_changed, &KnownServices::default(), UnknownNames::Accepted)
+            .map(drop)
     }
 
     /// Like [`Base::overlay`], but also validates the records in `checked` that are for other sidecars, as far as

@@ -63,11 +63,23 @@ impl Base {
         known_services: &KnownServices,
         unknown_names: UnknownNames,
     ) -> Findings {
+        self.check_names_after((others, others), record, known_services, unknown_names)
+    }
+
+    /// Like [`Base::check_names`], for a record of a change. Only the records before it make a name known: a typo may
+    /// be in several new ones.
+    pub(super) fn check_names_after(
+        &self,
+        (others, after): (&[Record], &[Record]),
+        record: &Record,
+        known_services: &KnownServices,
+        unknown_names: UnknownNames,
+    ) -> Findings {
         let (text, mut report) = (std::str::from_utf8(&record.text).unwrap_or_default(), Report::default());
         let node = yaml::read(text, &mut Report::default());
         let services = node.iter().flat_map(|node| references(record, node));
         let services = services.filter_map(|reference| {
-            Some((reference.span, self.check_service(others, &reference, known_services)?))
+            Some((reference.span, self.check_service((others, after), &reference, known_services)?))
         });
         let weighted = node.iter().filter(|_| record.kind == RecordKind::Policy).flat_map(zones);
         let weighted = weighted.map(|zone| (zone.key.as_str(), zone.key_span));
@@ -86,7 +98,7 @@ impl Base {
     /// Returns the problem with a reference; `None` if it is valid.
     fn check_service(
         &self,
-        others: &[Record],
+        (others, after): (&[Record], &[Record]),
         reference: &ServiceReference<'_>,
         known_services: &KnownServices,
     ) -> Option<ReferenceProblem> {
@@ -101,7 +113,7 @@ impl Base {
             });
         }
         if let Some(instances) = known_services.present.get(name) {
-            return self.check_subset(others, reference, instances);
+            return self.check_subset((others, after), reference, instances);
         }
         if self.has_endpoints(name) {
             return None;
@@ -150,7 +162,7 @@ impl Base {
     /// Returns the problem with a subset that none of the `instances` matches.
     fn check_subset(
         &self,
-        others: &[Record],
+        (others, after): (&[Record], &[Record]),
         reference: &ServiceReference<'_>,
         instances: &[Tags],
     ) -> Option<ReferenceProblem> {
@@ -183,7 +195,7 @@ impl Base {
                 list(&subset)
             ),
             label: "no instance has these tags",
-            is_mistake: reference.is_called && !is_known && !self.falls_back(others, reference.name),
+            is_mistake: reference.is_called && !is_known && !self.falls_back(after, reference.name),
         })
     }
 

@@ -42,6 +42,11 @@ impl EmbeddedStore {
         self.inner.other_handler.get().filter(|_| !is_store_call)
     }
 
+    /// Whether the node at `address` has a revoked or expired certificate, with which it cannot use the store.
+    pub async fn is_locked_out(&self, address: std::net::SocketAddr, limit: Duration) -> bool {
+        self.inner.caller.finds_invalid_certificate(address, limit).await
+    }
+
     /// Calls the node with this id with a method that does not concern the store.
     ///
     /// # Errors

@@ -8,11 +8,7 @@ use tokio::{
     signal::unix::{Signal, SignalKind, signal},
 };
 
-use super::{
-    ApplyArgs,
-    files::{DesiredState, read_desired},
-    print_result, send_apply,
-};
+use super::{ApplyArgs, DesiredState, SharedFiles, explain, print_result, read_desired, send_apply};
 use outrigger_api::shared::SharedState;
 use outrigger_console::{
     admin::AdminError,
@@ -53,9 +49,13 @@ pub(super) fn watch(args: &ApplyArgs) -> Result<(), Failure> {
         listen_for_signals().map_err(context("cannot listen for signals"))?;
     let mut state = WatchState::default();
     loop {
-        let pause = match state.read(read(args)) {
+        let (read, files) = match read_desired(args) {
+            Ok((desired, files)) => (Ok(desired), files),
+            Err(failure) => (Err(failure.text), SharedFiles::default()),
+        };
+        let pause = match state.read(read) {
             Some(read) => {
-                let result = read.and_then(|desired| state.reconcile(args, desired));
+                let result = read.and_then(|desired| state.reconcile(args, desired, &files));
                 if let Some(message) = state.status_message(result.err()) {
                     note(message);
                 }
@@ -76,16 +76,6 @@ pub(super) fn watch(args: &ApplyArgs) -> Result<(), Failure> {
     }
 }
 
-/// Reads the files; the error is the text for standard error.
-fn read(args: &ApplyArgs) -> Result<DesiredState, String> {
-    let desired = read_desired(args).map_err(|failure| failure.text)?;
-    if desired.entries.is_empty() && !args.allow_empty {
-        let error = "the files have no entries; to remove all applied entries, add --allow-empty";
-        return Err(format!("error: {error}"));
-    }
-    Ok(desired)
-}
-
 impl WatchState {
     /// Returns the content of the files if it is the same as in the last read.
     fn read(&mut self, read: Result<DesiredState, String>) -> Option<Result<DesiredState, String>> {
@@ -95,7 +85,12 @@ impl WatchState {
     }
 
     /// Applies `desired` if the files or the shared configuration have changed.
-    fn reconcile(&mut self, args: &ApplyArgs, desired: DesiredState) -> Result<(), String> {
+    fn reconcile(
+        &mut self,
+        args: &ApplyArgs,
+        desired: DesiredState,
+        files: &SharedFiles,
+    ) -> Result<(), String> {
         let shared: SharedState = args.admin.get("/v1/state").map_err(|error| format!("error: {error}"))?;
         let revisions = shared.items.into_iter().map(|item| (item.key, item.revision.unwrap_or_default()));
         let inputs = (desired, revisions.collect());
@@ -108,16 +103,16 @@ impl WatchState {
         match send_apply(args, &inputs.0) {
             Ok(response) => {
                 if !response.items.is_empty() {
-                    print_result(args, &response);
+                    print_result(args, &response, files);
                 }
                 (self.last_applied, self.rejected) = (Some(inputs), None);
                 Ok(())
             }
-            Err(error) => {
-                if matches!(error, AdminError::Invalid(_) | AdminError::Rejected(400..=499, _)) {
+            Err(rejection) => {
+                if matches!(rejection.error, AdminError::Invalid(_) | AdminError::Rejected(400..=499, _)) {
                     self.record_rejection(inputs);
                 }
-                Err(format!("error: {error}"))
+                Err(explain(rejection, files).text)
             }
         }
     }

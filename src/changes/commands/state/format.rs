@@ -1,11 +1,14 @@
 //! Formats the shared state and its changes: removed lines start with `-`, added lines with `+`.
 
-use crate::commands::votes::objections;
+use std::collections::HashMap;
+
+use crate::commands::votes::{objections, reason};
 use crate::json::sorted;
 use outrigger_api::shared::{
     ChangeNote, EntryDifference, RequestFigures, RolloutNote, SharedDiff, SharedLog, SharedLogItem,
     SharedRevert,
 };
+use outrigger_config::Record;
 use outrigger_console::{
     admin::printable,
     columns::{cell, format_columns, optional_cell, or_dash},
@@ -87,7 +90,7 @@ pub(super) fn revert(SharedRevert { to, change }: &SharedRevert) -> String {
         Some(written) => format!("\nreverted to revision {to}: revision {written}\n"),
         None => format!("\nwould be reverted to revision {to}; current revision {}\n", change.revision),
     };
-    entries(&change.items) + &last + &objections(change)
+    entries(&change.items) + &last + &objections(change, reason)
 }
 
 /// Formats the change of each entry.
@@ -95,7 +98,7 @@ pub(crate) fn entries(items: &[EntryDifference]) -> String {
     items.iter().map(entry).collect()
 }
 
-/// Formats one entry: the change, its authors, and its lines.
+/// Formats one entry: the change, its authors, and the values that differ.
 fn entry(item: &EntryDifference) -> String {
     let mut text = format!("\n{} {}\n", cell(&item.what), cell(&item.key));
     for change in item.changes.iter().flatten() {
@@ -103,23 +106,46 @@ fn entry(item: &EntryDifference) -> String {
             (optional_cell(change.at.as_ref()), cell(&change.author), cell(&change.change));
         text.push_str(&format!("  {what} at revision {}, {at}, by {author}\n", change.revision));
     }
-    let [before, after] = [&item.before, &item.after].map(|side| {
-        side.as_ref()
-            .and_then(|side| side.content.value.as_deref())
-            .unwrap_or_default()
-            .lines()
-            .collect::<Vec<_>>()
+    let texts =
+        [&item.before, &item.after].map(|side| side.as_ref().and_then(|side| side.content.value.as_deref()));
+    for (sign, line) in by_key(&item.key, texts).unwrap_or_else(|| by_line(texts)) {
+        text.push_str(&format!("  {sign} {}\n", printable(&line)));
+    }
+    text
+}
+
+/// The values that differ, with the paths of their keys. `None` if a text is no valid mapping, or only its form differs.
+fn by_key(key: &str, texts: [Option<&str>; 2]) -> Option<Vec<(char, String)>> {
+    let [before, after] = texts.map(|text| match text {
+        Some(text) => Record::from_key(key, text.to_owned().into())?.values_by_path(),
+        None => Some(Vec::new()),
     });
+    let (before, after) = (before?, after?);
+    let mut unmatched: HashMap<&String, &String> = after.iter().map(|(path, value)| (path, value)).collect();
+    let mut lines = Vec::new();
+    for (path, old) in &before {
+        let new = unmatched.remove(path);
+        if new != Some(old) {
+            lines.push(('-', format!("{path}: {old}")));
+            lines.extend(new.map(|new| ('+', format!("{path}: {new}"))));
+        }
+    }
+    let added = after.iter().filter(|(path, _)| unmatched.contains_key(path));
+    lines.extend(added.map(|(path, new)| ('+', format!("{path}: {new}"))));
+    Some(lines).filter(|lines| !lines.is_empty())
+}
+
+/// The lines between the common start and the common end.
+fn by_line(texts: [Option<&str>; 2]) -> Vec<(char, String)> {
+    let [before, after] = texts.map(|text| text.unwrap_or_default().lines().collect::<Vec<_>>());
     let same = |pairs: &mut dyn Iterator<Item = (&&str, &&str)>| pairs.take_while(|(a, b)| a == b).count();
     let head = same(&mut before.iter().zip(&after));
     let max_tail = before.len().min(after.len()) - head;
     let tail = same(&mut before.iter().rev().zip(after.iter().rev())).min(max_tail);
-    for (sign, lines) in [('-', &before), ('+', &after)] {
-        for line in &lines[head..lines.len() - tail] {
-            text.push_str(&format!("  {sign} {}\n", printable(line)));
-        }
-    }
-    text
+    let differing = |sign: char, lines: &[&str]| -> Vec<(char, String)> {
+        lines[head..lines.len() - tail].iter().map(|line| (sign, (*line).to_owned())).collect()
+    };
+    [differing('-', &before), differing('+', &after)].concat()
 }
 
 #[cfg(test)]
@@ -186,6 +212,18 @@ mod tests {
         assert_eq!(entry(&parsed(&item("x\nx", "x\nx\nx"))), "\nchanged k\n  + x\n");
         assert_eq!(entry(&parsed(&item("x\nx\nx", "x"))), "\nchanged k\n  - x\n  - x\n");
         assert_eq!(entry(&parsed(&item("", "a\u{1b}b"))), "\nchanged k\n  + a b\n");
+    }
+
+    #[test]
+    fn a_diff_has_only_the_keys_that_differ_however_the_texts_are_written() {
+        let before = "match: { path: /a, methods: [GET] }\nsplit:\n- { service: a, weight: 9 }\n- { service: b, weight: 1 }\ntimeout: 1s";
+        let after = r#"{"match":{"methods":["GET","7"],"path":"/a"},"split":[{"service":"a","weight":9},{"service":"b","weight":2}]}"#;
+        let item = json!({ "key": "routes/a", "what": "changed", "before": { "value": before }, "after": { "value": after } });
+        assert_eq!(
+            entry(&parsed(&item)),
+            "\nchanged routes/a\n  - match.methods: [GET]\n  + match.methods: [GET, '7']\n  - split[1].weight: 1\n  \
+             + split[1].weight: 2\n  - timeout: 1s\n"
+        );
     }
 
     #[test]

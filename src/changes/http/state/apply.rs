@@ -24,7 +24,7 @@ use outrigger_store_core::{
 };
 use outrigger_types::RecordKind;
 
-const EXPECTED: &str = "{\"entries\": {\"routes/shop\": \"...\"}}, optionally with `owner`, `message`, `rollout`, `dry_run` and `force`";
+const EXPECTED: &str = "{\"entries\": {\"routes/shop\": \"...\"}}, optionally with `owner`, `message`, `rollout`, `files`, `dry_run` and `force`";
 
 /// Handles the request.
 pub(super) async fn handle(
@@ -46,7 +46,11 @@ async fn propose(
 ) -> Result<Proposal, Problem> {
     let desired = desired_entries(&request)?;
     let revision = resolve(store, Moment::Now).await?;
-    let current = entries(store, revision).await?;
+    let (current, rollouts) = (entries(store, revision).await?, RolloutsByKey::read(store).await?);
+    let ownership = match &request.owner {
+        Some(owner) => Some(EntryOwnership::read(store, owner).await?),
+        None => None,
+    };
     let mut target = Entries { revision, items: current.items.clone() };
     let mut changed = Vec::new();
     for (key, value) in &desired {
@@ -60,19 +64,21 @@ async fn propose(
         }
     }
     let (mut dropped, mut conflicts, mut extra) = (Vec::new(), Vec::new(), None);
-    if let Some(owner) = &request.owner {
-        let (ownership, names) =
-            (EntryOwnership::read(store, owner).await?, desired.keys().map(Key::as_str).collect());
+    if let Some(ownership) = ownership {
+        let (names, files) =
+            (desired.keys().map(Key::as_str).collect(), request.files.clone().unwrap_or_default());
         dropped = ownership.dropped(&names, &current);
         dropped.iter().for_each(|key| drop(target.items.remove(key)));
         conflicts = ownership.conflicts(store, &current, (&dropped, &changed)).await;
-        extra = ownership.list_update(&names, &current, !(dropped.is_empty() && changed.is_empty()));
+        conflicts.extend(ownership.skipped(&dropped, &files));
+        extra =
+            ownership.list_update((&names, &files), &current, !(dropped.is_empty() && changed.is_empty()));
     }
     let mut keys = [dropped, changed].concat();
     keys.sort();
     let mut plan = Plan { current, target, keys };
-    plan.validate(extra.as_ref(), "apply them in parts")?;
-    let (rollouts, mut start, mut running) = (RolloutsByKey::read(store).await?, None, None);
+    plan.validate()?;
+    let (mut start, mut running) = (None, None);
     let key = request
         .rollout
         .as_ref()
@@ -93,7 +99,7 @@ async fn propose(
     let message = bundle::validate_message(request.message.as_ref())?;
     let bundle =
         ChangeNote { order: "apply".to_owned(), owner: request.owner, message, ..ChangeNote::default() };
-    let mode = ApplyMode::from_flags(request.dry_run, request.force);
+    let mode = ApplyMode { is_dry_run: request.dry_run, is_forced: request.force };
     Ok(Proposal { plan, extra, conflicts, bundle, document, start, mode })
 }
 

@@ -6,12 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Entries, history, plan::ExtraWrite};
 use crate::json::sorted;
 use outrigger_admin::Problem;
-use outrigger_api::shared::EntryConflict;
+use outrigger_api::shared::{AppliedFiles, EntryConflict};
 use outrigger_store::{Level, Readable as _, Scan, Store};
 use outrigger_store_core::key::{Key, Revision};
 
 /// Prefix of the keys of the lists.
 pub const APPLIED_PREFIX: &str = "outrigger/applied/";
+/// Prefix of the items of a list that name a file with entries. Earlier releases take them for keys that do not exist.
+const FILE_PREFIX: &str = "file:";
 const PAGE_SIZE: usize = 100;
 
 /// The list of an owner.
@@ -40,6 +42,10 @@ pub(super) struct Conflict {
 
 impl EntryOwnership {
     pub(super) async fn read(store: &Store, owner: &str) -> Result<Self, Problem> {
+        if owner.trim().is_empty() {
+            // All pipelines whose variable is not set would be one owner, and delete each other's entries.
+            return Err(Problem::bad_request("`owner` is empty"));
+        }
         let key = Key::new(&format!("{APPLIED_PREFIX}{owner}")).map_err(Problem::bad_request)?;
         let mut others = BTreeMap::new();
         let mut scan = Scan { prefix: APPLIED_PREFIX.to_owned(), after: None, limit: PAGE_SIZE };
@@ -102,21 +108,42 @@ impl EntryOwnership {
         conflicts
     }
 
+    /// Entries to be `dropped` that may be missing only because a file was skipped.
+    pub(super) fn skipped(&self, dropped: &[Key], files: &AppliedFiles) -> Vec<Conflict> {
+        let emptied =
+            files.empty.iter().find(|file| self.own.entries.contains(&format!("{FILE_PREFIX}{file}")));
+        let conflict = |key: &Key| {
+            let reason = match files.skipped.get(key.as_str()) {
+                Some(file) => format!(
+                    "would be deleted, but is in `{file}`, which is skipped; rename or remove that file"
+                ),
+                None => format!(
+                    "would be deleted, and `{}` has become empty; remove that file, or add --allow-empty",
+                    emptied?
+                ),
+            };
+            Some(Conflict { key: key.clone(), reason })
+        };
+        dropped.iter().filter_map(conflict).collect()
+    }
+
     /// The new list of the owner. `None` if its entries are the same and were not written since.
     pub(super) fn list_update(
         &self,
-        desired: &BTreeSet<&str>,
+        (desired, files): (&BTreeSet<&str>, &AppliedFiles),
         current: &Entries,
         is_changed: bool,
     ) -> Option<ExtraWrite> {
-        let is_same = self.own.entries.iter().map(String::as_str).eq(desired.iter().copied());
+        let files = files.read.iter().map(|file| format!("{FILE_PREFIX}{file}"));
+        let list: BTreeSet<String> = desired.iter().map(|key| (*key).to_owned()).chain(files).collect();
+        let is_same = self.own.entries == list;
         let is_newer =
             |(key, revision): (&Key, _)| revision > self.own.applied_at && desired.contains(key.as_str());
         let mut revisions = current.items.iter().map(|(key, entry)| (key, entry.modified));
         if is_same && !is_changed && !revisions.any(is_newer) {
             return None;
         }
-        let value = sorted(desired).to_string();
+        let value = sorted(&list).to_string();
         Some(ExtraWrite { key: self.key.clone(), value: value.into(), prev_revision: self.own.applied_at })
     }
 

@@ -6,18 +6,22 @@ use std::{collections::HashSet, sync::Arc};
 use bytes::Bytes;
 use http::StatusCode;
 
-use super::{Entries, bundle::BUNDLE_KEY, documents::difference};
-use outrigger_admin::{Backend, Problem, await_applied, kv::with_timeout_or};
+use super::{Entries, MAX_BYTES, MAX_ENTRIES, bundle::BUNDLE_KEY, documents::difference};
+use outrigger_admin::{Backend, Problem, STORE_TIMEOUT, await_applied};
 use outrigger_api::shared::{ChangeNote, SharedChange};
 use outrigger_rt::clock;
-use outrigger_store::{Store, StoreError, Transactional as _};
+use outrigger_store::{Store, StoreError, Transactional as _, transfer_time};
 use outrigger_store_core::{
     command::{
-        Compare, Lifetime, MAX_OPERATIONS, MAX_TRANSACTION, Operand, Operation, Relation, Transaction,
+        Compare, Lifetime, MAX_LARGE_OPERATIONS, MAX_OPERATIONS, MAX_TRANSACTION, Operand, Operation,
+        Relation, Transaction,
     },
     key::{Key, Revision},
     outcome::CommandResult,
 };
+
+/// Most entries in one change. The rest of a transaction is for the list of the owner, a rollout and the note.
+const MAX_CHANGES: usize = MAX_LARGE_OPERATIONS - 3;
 
 /// Current entries, wanted entries, and the keys that differ.
 pub(super) struct Plan {
@@ -35,21 +39,25 @@ pub(super) struct ExtraWrite {
 }
 
 impl Plan {
-    /// Checks that one transaction can make the change and write `extra`. `hint` explains in errors how to make a
-    /// smaller change.
-    pub(super) fn validate(&self, extra: Option<&ExtraWrite>, hint: &str) -> Result<(), Problem> {
-        let max = MAX_OPERATIONS - usize::from(extra.is_some());
-        if self.keys.len() > max {
-            let detail = format!(
-                "{} entries differ, but one transaction changes at most {max}; select fewer ({hint})",
+    /// Checks that one transaction can make the change, and that the result can be read again.
+    pub(super) fn validate(&self) -> Result<(), Problem> {
+        let too_large = |detail: String| Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
+        if self.keys.len() > MAX_CHANGES {
+            return too_large(format!(
+                "{} entries differ, but one change has at most {MAX_CHANGES}",
                 self.keys.len()
-            );
-            return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
+            ));
+        }
+        let (entries, _) = self.result_entries();
+        let bytes: usize = entries.iter().map(|(key, text)| key.len() + text.len()).sum();
+        if entries.len() > MAX_ENTRIES || bytes > MAX_BYTES {
+            let limit = format!("{MAX_ENTRIES} entries or {} MiB", MAX_BYTES >> 20);
+            return too_large(format!("the shared configuration would have more than {limit}"));
         }
         let leased = |key: &&Key| self.target.items.get(*key).is_some_and(|entry| entry.lease.is_some());
         match self.keys.iter().find(leased) {
             Some(key) => Err(Problem::conflict(format!(
-                "`{key}` had a lease, which cannot be restored; select other entries ({hint})"
+                "`{key}` had a lease, which cannot be restored; select other entries (`only`)"
             ))),
             None => Ok(()),
         }
@@ -81,13 +89,34 @@ impl Plan {
         (extra, bundle): (Option<ExtraWrite>, &ChangeNote),
     ) -> Result<Revision, Problem> {
         let started = clock::now();
-        let revision = transact(store, self.transaction(extra, bundle)).await?;
+        let revision = transact(store, self.transaction(extra.as_ref(), bundle)).await?;
         (document.applied, document.written) = (true, Some(revision.0));
-        document.pending = await_applied::wait(backend, revision, started).await;
+        // Sidecars do not follow the list of an owner.
+        if !self.keys.is_empty() {
+            document.pending = await_applied::wait(backend, revision, started).await;
+        }
         Ok(revision)
     }
 
-    fn transaction(&self, extra: Option<ExtraWrite>, bundle: &ChangeNote) -> Transaction {
+    /// Fails as the change would for a lack of permission or for its size, but changes nothing. `rollout` is the write
+    /// of the rollout that makes the change, if there is one.
+    pub(super) async fn rehearse(
+        &self,
+        store: &Store,
+        (extra, bundle): (Option<&ExtraWrite>, &ChangeNote),
+        rollout: Option<Operation>,
+    ) -> Result<(), Problem> {
+        let mut transaction = self.transaction(extra, bundle);
+        transaction.then.extend(rollout);
+        // The store has a deadline of its own, which grows with the size.
+        store.rehearse(transaction.enlarged()).await.map_err(|error| match error {
+            // Nothing can have been written.
+            StoreError::TimedOut => StoreError::NoQuorum.into(),
+            error => error.into(),
+        })
+    }
+
+    fn transaction(&self, extra: Option<&ExtraWrite>, bundle: &ChangeNote) -> Transaction {
         let prev_revision =
             |key: &Key| self.current.items.get(key).map_or(Revision(0), |entry| entry.modified);
         let operation = |key: &Key| match self.target.items.get(key) {
@@ -100,14 +129,16 @@ impl Plan {
             otherwise: Vec::new(),
         };
         if let Some(ExtraWrite { key, value, prev_revision }) = extra {
-            transaction.compare.push(compare(&key, prev_revision));
-            transaction.then.push(put(&key, value));
+            transaction.compare.push(compare(key, *prev_revision));
+            transaction.then.push(put(key, value.clone()));
         }
-        // The note is optional, so it must not make a transaction too large.
+        let mut transaction = transaction.enlarged();
+        // The note is optional, so it must not make a transaction large, which earlier releases would refuse.
         if let (Ok(key), Ok(value)) = (Key::new(BUNDLE_KEY), serde_json::to_vec(bundle))
             && !self.keys.is_empty()
-            && transaction.then.len() < MAX_OPERATIONS
-            && transaction.size() + BUNDLE_KEY.len() + value.len() <= MAX_TRANSACTION
+            && (transaction.is_large()
+                || (transaction.then.len() < MAX_OPERATIONS
+                    && transaction.size() + BUNDLE_KEY.len() + value.len() <= MAX_TRANSACTION))
         {
             transaction.then.push(put(&key, value.into()));
         }
@@ -127,8 +158,9 @@ impl Plan {
 
 /// Carries out a transaction, and fails if its conditions do not hold.
 pub(super) async fn transact(store: &Store, transaction: Transaction) -> Result<Revision, Problem> {
+    let timeout = STORE_TIMEOUT + transfer_time(transaction.size());
     let written = store.transact(Store::next_op()?, transaction);
-    let outcome = with_timeout_or(StoreError::TimedOut, written).await?;
+    let outcome = tokio::time::timeout(timeout, written).await.map_err(|_| StoreError::TimedOut)??;
     match outcome.result {
         CommandResult::Transacted { held: true, .. } => Ok(outcome.revision),
         _ => Err(Problem::conflict("some entries were changed meanwhile; nothing was written. Try again")),

@@ -15,7 +15,7 @@ use super::{
     with_timeout,
 };
 use outrigger_admin::{
-    Backend, Problem, VoteResult,
+    Backend, Problem, Silence, UnknownNames, VoteResult,
     body::{parse, read_escaped_body},
     response::{self, AdminResponse},
 };
@@ -63,74 +63,78 @@ pub(super) struct Proposal {
     pub(super) mode: ApplyMode,
 }
 
-/// Whether to write the change.
+/// How to carry out a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ApplyMode {
-    /// Only report the effect.
-    DryRun,
-    /// Write it if no sidecar objects.
-    IfAgreed,
-    /// Write it despite objections.
-    Force,
-}
-
-impl ApplyMode {
-    pub(super) fn from_flags(dry_run: bool, force: bool) -> Self {
-        match (dry_run, force) {
-            (true, _) => Self::DryRun,
-            (false, false) => Self::IfAgreed,
-            (false, true) => Self::Force,
-        }
-    }
+pub(super) struct ApplyMode {
+    /// Make all checks, but write nothing. Objections and conflicts are then part of the response.
+    pub(super) is_dry_run: bool,
+    /// Write despite objections, conflicts and unknown names.
+    pub(super) is_forced: bool,
 }
 
 impl Proposal {
     async fn execute(self, backend: &Arc<dyn Backend>, store: &Store) -> Result<AuditedResponse, Problem> {
         let Self { plan, extra, conflicts, mut bundle, mut document, start, mode } = self;
+        let (unknown, silence) = match mode.is_forced {
+            true => (UnknownNames::Accepted, Silence::Report),
+            false => (UnknownNames::Refused, Silence::AwaitVerdict),
+        };
         let (entries, changed) = plan.result_entries();
         // The error quotes entries, but the audit log contains only keys.
-        document.warnings = match Arc::clone(backend).check_all_shared(entries.clone(), changed.clone()).await
-        {
-            Ok(warnings) => warnings,
+        match Arc::clone(backend).check_all_shared(entries.clone(), changed.clone(), unknown).await {
+            Ok(warnings) => (document.warnings, document.findings) = (warnings.text, warnings.findings),
             Err(problem) => return Ok((problem.to_response(), "rejected by this sidecar".to_owned())),
-        };
+        }
         if plan.keys.is_empty() && extra.is_none() {
             return Ok((respond(document, &bundle), "no changes".to_owned()));
         }
-        if !conflicts.is_empty() {
-            if mode == ApplyMode::IfAgreed {
-                return Err(conflict_problem(&conflicts));
-            }
-            document.conflicts = conflicts.iter().map(Conflict::to_document).collect();
+        // Also before a real change: it then fails for the same reason as its dry run, and before all sidecars work.
+        let rollout = start.as_ref().map(PreparedRollout::write).transpose()?;
+        plan.rehearse(store, (extra.as_ref(), &bundle), rollout).await?;
+        let may_object = !mode.is_dry_run && !mode.is_forced;
+        if may_object && !conflicts.is_empty() {
+            return Err(conflict_problem(&conflicts));
         }
+        document.conflicts = conflicts.iter().map(Conflict::to_document).collect();
         let mut sidecars = Vec::new();
         if !plan.keys.is_empty() {
             let VoteResult { poll, own_node, is_concerned } =
-                Arc::clone(backend).vote(entries, changed).await?;
+                Arc::clone(backend).vote(entries, changed, silence).await?;
             sidecars.extend(poll.votes.iter().map(|vote| (vote.node.clone(), vote.concerned)));
             sidecars.push((own_node, is_concerned));
             document.poll = Some(poll);
         }
         let objections = collect_objections(document.votes());
-        match mode {
-            ApplyMode::DryRun => return Ok((respond(document, &bundle), "tried".to_owned())),
-            ApplyMode::IfAgreed if !objections.is_empty() => {
-                return Ok(rejection(&objections, document.votes()));
-            }
-            ApplyMode::IfAgreed | ApplyMode::Force => {}
+        if may_object && !objections.is_empty() {
+            return Ok(rejection(&objections, document.votes()));
+        }
+        if mode.is_dry_run {
+            return Ok((respond(document, &bundle), "tried".to_owned()));
         }
         bundle.votes = count_votes(document.votes());
-        (bundle.entries, bundle.forced) = (plan.keys.len(), mode == ApplyMode::Force);
+        (bundle.entries, bundle.forced) = (plan.keys.len(), mode.is_forced);
         let (revision, prefix) = match start {
             Some(start) => {
                 (start.begin(backend, store, (&mut document, &sidecars), &bundle).await?, "rollout from ")
             }
             None => (plan.commit(backend, store, &mut document, (extra, &bundle)).await?, ""),
         };
-        let keys: Vec<&str> = plan.keys.iter().map(Key::as_str).collect();
-        Ok((respond(document, &bundle), format!("{prefix}revision {revision}: {}", keys.join(", "))))
+        let keys = abridged(plan.keys.iter().map(Key::to_string).collect(), ", ");
+        Ok((respond(document, &bundle), format!("{prefix}revision {revision}: {keys}")))
     }
 }
+
+/// Joins the first items, and counts the others.
+fn abridged(mut items: Vec<String>, separator: &str) -> String {
+    if items.len() > MAX_LISTED {
+        let more = items.split_off(MAX_LISTED).len();
+        items.push(format!("and {more} more"));
+    }
+    items.join(separator)
+}
+
+/// Most keys in a line of the audit log. The history has all.
+const MAX_LISTED: usize = 128;
 
 /// Responds with the result of an apply, or of a revert if the note has a target revision.
 fn respond(change: SharedChange, note: &ChangeNote) -> AdminResponse {
@@ -142,8 +146,10 @@ fn respond(change: SharedChange, note: &ChangeNote) -> AdminResponse {
 
 fn conflict_problem(conflicts: &[Conflict]) -> Problem {
     let lines: Vec<String> = conflicts.iter().map(Conflict::describe).collect();
-    let detail =
-        format!("nothing was changed because of conflicts (use `force` to override): {}", lines.join("; "));
+    let detail = format!(
+        "nothing was changed because of conflicts (use `force` to override): {}",
+        abridged(lines, "; ")
+    );
     let items: Vec<_> = conflicts.iter().map(Conflict::to_document).collect();
     Problem::conflict(detail).with_conflicts(items)
 }

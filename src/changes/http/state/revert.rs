@@ -36,7 +36,7 @@ async fn propose(store: &Store, request: RevertRequest) -> Result<Proposal, Prob
     let plan = plan(store, &request).await?;
     let (document, to) = (plan.to_document(), Some(plan.target.revision.0));
     let bundle = ChangeNote { order: "revert".to_owned(), message, to, ..ChangeNote::default() };
-    let mode = ApplyMode::from_flags(request.dry_run, request.force);
+    let mode = ApplyMode { is_dry_run: request.dry_run, is_forced: request.force };
     Ok(Proposal { plan, extra: None, conflicts: Vec::new(), bundle, document, start: None, mode })
 }
 
@@ -65,7 +65,7 @@ async fn plan(store: &Store, request: &RevertRequest) -> Result<Plan, Problem> {
         all.into_iter().filter(|key| is_selected(key) && differs(key)).cloned().collect();
     keys.sort();
     let plan = Plan { current, target, keys };
-    plan.validate(None, "`only`")?;
+    plan.validate()?;
     if let Some(seen) = request.if_revision {
         let events = history(store, Revision(seen), plan.current.revision).await?;
         if let Some(event) = events.iter().rev().find(|event| plan.keys.contains(&event.key)) {

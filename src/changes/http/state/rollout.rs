@@ -3,7 +3,6 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use http::StatusCode;
 use serde_json::Value;
 use xxhash_rust::xxh64::xxh64;
 
@@ -24,7 +23,7 @@ use outrigger_api::shared::{
 };
 use outrigger_store::{Level, Store};
 use outrigger_store_core::{
-    command::{MAX_OPERATIONS, Transaction},
+    command::{Operation, Transaction},
     key::{Key, Revision},
     outcome::Versioned,
 };
@@ -91,10 +90,6 @@ pub(super) fn decide(
     conflicts: &mut Vec<Conflict>,
 ) -> Result<RolloutDecision, Problem> {
     let changes = changes(plan, extra)?;
-    if changes.len() > MAX_CHANGES {
-        let detail = format!("{} entries differ, but a rollout has at most {MAX_CHANGES}", changes.len());
-        return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
-    }
     let texts: Vec<(&String, &Option<String>)> =
         changes.iter().map(|(key, change)| (key, &change.text)).collect();
     let mark = format!("{:016x}", xxh64(sorted(&texts).to_string().as_bytes(), 0));
@@ -148,7 +143,20 @@ fn new_rollout(
     })
 }
 
+/// Checks the settings of a rollout; the error is the reason.
+pub(crate) fn check(settings: Value) -> Result<(), String> {
+    let request: RolloutRequest = serde_json::from_value(settings).map_err(|error| error.to_string())?;
+    new_rollout(&request, BTreeMap::new(), String::new())
+        .map_err(|problem| problem.detail().to_owned())?
+        .validate()
+}
+
 impl PreparedRollout {
+    /// The write of the rollout, before it has sidecars.
+    pub(super) fn write(&self) -> Result<Operation, Problem> {
+        Ok(put(&self.key, serde_json::to_vec(&self.rollout).map_err(Problem::bad_request)?.into()))
+    }
+
     /// Starts the rollout. The first sidecars apply the change as soon as they see it. `sidecars` has the name of each,
     /// and whether the change affects it. Adds the result to `document` and returns the revision.
     ///
@@ -253,9 +261,6 @@ fn changes(plan: &Plan, extra: Option<&ExtraWrite>) -> Result<BTreeMap<String, R
 fn name(key: &Key) -> &str {
     key.as_str().strip_prefix(ROLLOUTS).unwrap_or_default()
 }
-
-/// At the end of a rollout, one transaction has its changes, the rollout itself and its note.
-const MAX_CHANGES: usize = MAX_OPERATIONS - 2;
 
 #[cfg(test)]
 mod tests {

@@ -235,7 +235,8 @@ async fn a_compacted_revision_returns_410() {
     let then = put(&api, "routes/a", "1").await;
     let large = "x".repeat(MAX_VALUE);
     for _ in 0..40 {
-        put(&api, "other", &large).await;
+        // Keys of applications would not displace the changes of the mesh.
+        put(&api, "outrigger/applied/other", &large).await;
     }
     put(&api, "routes/a", "2").await;
     let paths = ["/v1/state?at=1", "/v1/state/diff?from=1", "/v1/state?at=1971-01-01T00:00:00Z"];
@@ -252,16 +253,50 @@ async fn a_compacted_revision_returns_410() {
 }
 
 #[tokio::test]
-async fn a_revert_of_too_many_entries_returns_413() {
+async fn all_entries_are_replaced_and_restored_in_one_change_each() {
     let api = start_with(crate::http::handle).await;
-    for number in 0..130 {
-        put(&api, &format!("routes/{number}"), "1").await;
+    let routes = |prefix: &str, count: usize, size: usize| -> Value {
+        (0..count).map(|at| (format!("routes/{prefix}{at}"), Value::from("x".repeat(size)))).collect()
+    };
+    for (revision, entries) in
+        (1..).zip([routes("a", 1000, 1040), routes("b", 1000, 1040), routes("c", 3, 349_520)])
+    {
+        let done = apply(&api, "team", entries, json!({})).await;
+        assert_eq!((done.status, &done.json()["written"]), (200, &json!(revision)));
     }
-    let refused = revert(&api, json!({ "revision": 0 })).await;
-    assert_eq!(refused.status, 413, "{}", refused.body);
-    let most = revert(&api, json!({ "revision": 2 })).await;
-    assert_eq!((most.status, field_values(&most.json(), "key").len()), (200, 128), "{}", most.body);
-    assert_eq!(revert(&api, json!({ "revision": 0, "only": ["routes/1"] })).await.status, 200);
+    assert_eq!(apply(&api, "team", routes("c", 3, 349_521), json!({})).await.json()["written"], 4);
+    assert_eq!(revert(&api, json!({ "revision": 1 })).await.json()["written"], 5);
+    assert_eq!(state(&api, "").await, state(&api, "?at=1").await);
+    for dry_run in [true, false] {
+        for entries in [routes("d", 3001, 1), routes("d", 1, MAX_VALUE + 1)] {
+            assert_eq!(apply(&api, "other", entries, json!({ "dry_run": dry_run })).await.status, 413);
+        }
+    }
+    let puts = vec![json!({ "put": { "key": "a", "value": "1" } }); 129];
+    assert_eq!(api.send("POST /v1/kv", JSON, &json!({ "then": puts }).to_string()).await.status, 413);
+}
+
+#[tokio::test]
+async fn an_unknown_service_needs_force_also_in_a_dry_run() {
+    let api = start_with(crate::http::handle).await;
+    for (dry_run, force, status) in [(true, false, 422), (false, false, 422), (true, true, 200)] {
+        let flags = json!({ "dry_run": dry_run, "force": force });
+        assert_eq!(apply(&api, "team", json!({ "routes/a": "nobody" }), flags).await.status, status);
+    }
+    assert_eq!(state(&api, "").await, "");
+}
+
+#[tokio::test]
+async fn an_empty_owner_is_rejected() {
+    let api = start_with(crate::http::handle).await;
+    for owner in ["", " "] {
+        assert_eq!(apply(&api, owner, json!({ "routes/a": "1" }), json!({})).await.status, 400);
+    }
+}
+
+#[tokio::test]
+async fn a_malformed_revert_returns_400() {
+    let api = start_with(crate::http::handle).await;
     for request in [json!({}), json!({ "revision": 1, "dryrun": true }), json!({ "revision": "1" })] {
         assert_eq!(revert(&api, request).await.status, 400);
     }
