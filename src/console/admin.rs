@@ -129,6 +129,9 @@ pub enum AdminError {
     /// The connection failed.
     #[error("cannot reach the sidecar at {0}: {1}")]
     Unreachable(String, io::Error),
+    /// A change was sent, but no response came.
+    #[error("no response from the sidecar at {0}: {1}; the request may have taken effect, or still may")]
+    Unanswered(String, io::Error),
     /// No permission to connect to the socket.
     #[error("permission denied to connect to the sidecar at {0}")]
     PermissionDenied(String),
@@ -160,7 +163,7 @@ impl AdminError {
             Self::Invalid(_) => exit::INVALID,
             Self::Rejected(404, _) => exit::NOT_FOUND,
             Self::Rejected(409, _) => exit::CONFLICT,
-            Self::Rejected(504, _) => exit::TIMED_OUT,
+            Self::Unanswered(..) | Self::Rejected(504, _) => exit::TIMED_OUT,
             Self::Rejected(..) => exit::FAILED,
         }
     }
@@ -181,7 +184,7 @@ impl AdminError {
             Self::Rejected(403, detail) if detail.starts_with("the Host") => {
                 Some("use the IP address of the sidecar, or add the name to its `admin.hosts`")
             }
-            Self::Invalid(_) | Self::Rejected(..) => None,
+            Self::Unanswered(..) | Self::Invalid(_) | Self::Rejected(..) => None,
         }
     }
 }
@@ -302,14 +305,7 @@ impl AdminArgs {
                 Err(error) => note(format!("warning: {error}")),
             }
         }
-        let response = result.map_err(|error| {
-            let is_socket = matches!(addr, AdminAddress::Unix(_));
-            match error.kind() {
-                ErrorKind::PermissionDenied if is_socket => AdminError::PermissionDenied(addr.to_string()),
-                _ => AdminError::Unreachable(addr.to_string(), error),
-            }
-        })?;
-        Ok((addr, response))
+        Ok((addr, result?))
     }
 }
 
@@ -348,7 +344,7 @@ fn exchange(
     token: Option<&str>,
     deadline: Mono,
     max_bytes: u64,
-) -> io::Result<Vec<u8>> {
+) -> Result<Vec<u8>, AdminError> {
     let host = if let AdminAddress::Http(authority) = addr { authority } else { "localhost" };
     let AdminRequest { method, path, body, idempotency_key } = admin_request;
     let mut request = format!("{method} {path} HTTP/1.0\r\nHost: {host}\r\nConnection: close\r\n");
@@ -364,15 +360,28 @@ fn exchange(
     }
     request.push_str("\r\n");
     request.push_str(body);
-    match addr {
+    let unreachable = |error| AdminError::Unreachable(addr.to_string(), error);
+    let response = match addr {
         AdminAddress::Http(authority) => {
             let timeouts = [TcpStream::set_read_timeout, TcpStream::set_write_timeout];
-            write_and_read(connect(authority, deadline)?, timeouts, &request, deadline, max_bytes)
+            let stream = connect(authority, deadline).map_err(unreachable)?;
+            write_and_read(stream, timeouts, &request, deadline, max_bytes)
         }
         AdminAddress::Unix(path) => {
             let timeouts = [UnixStream::set_read_timeout, UnixStream::set_write_timeout];
-            write_and_read(UnixStream::connect(path)?, timeouts, &request, deadline, max_bytes)
+            let stream = UnixStream::connect(path).map_err(|error| match error.kind() {
+                ErrorKind::PermissionDenied => AdminError::PermissionDenied(addr.to_string()),
+                _ => unreachable(error),
+            })?;
+            write_and_read(stream, timeouts, &request, deadline, max_bytes)
         }
+    };
+    // A sidecar that hangs executes the request when it continues, and one that crashes may have executed it.
+    let unanswered = |error| AdminError::Unanswered(addr.to_string(), error);
+    match response {
+        response if *method == "GET" => response.map_err(unreachable),
+        Ok(response) if response.is_empty() => Err(unanswered(ErrorKind::UnexpectedEof.into())),
+        response => response.map_err(unanswered),
     }
 }
 
@@ -520,6 +529,25 @@ mod tests {
             }
             other => panic!("{other:?}"),
         }
+    }
+
+    #[test]
+    fn a_change_without_a_response_may_have_happened() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let addr = AdminAddress::Http(listener.local_addr().unwrap().to_string());
+        let exit_code = |method, timeout| {
+            let request = AdminRequest { method, path: "/v1/kv", body: String::new(), idempotency_key: None };
+            exchange(&addr, &request, None, clock::now().after(timeout), MAX_RESPONSE)
+                .unwrap_err()
+                .exit_code()
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(|| listener.accept().unwrap().0.read(&mut [0; 1024]).unwrap());
+            assert_eq!(exit_code("PUT", Duration::from_secs(30)), exit::TIMED_OUT, "closed");
+        });
+        assert_eq!(exit_code("PUT", Duration::from_secs(1)), exit::TIMED_OUT, "hangs");
+        assert_eq!(exit_code("GET", Duration::from_millis(50)), exit::UNREACHABLE, "changes nothing");
+        assert_eq!(exit_code("PUT", Duration::ZERO), exit::UNREACHABLE, "not connected");
     }
 
     #[test]

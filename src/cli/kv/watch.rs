@@ -78,7 +78,7 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
 /// Returns whether a retry may succeed.
 pub(super) fn is_retryable(error: &AdminError) -> bool {
     match error {
-        AdminError::Unreachable(..) | AdminError::NoSidecar(..) => true,
+        AdminError::Unreachable(..) | AdminError::Unanswered(..) | AdminError::NoSidecar(..) => true,
         AdminError::Rejected(status, _) => matches!(status, 503 | 504),
         AdminError::Token(..) | AdminError::PermissionDenied(_) | AdminError::Invalid(_) => false,
     }
