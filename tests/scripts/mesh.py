@@ -136,9 +136,7 @@ class Node:
 
     def start(self):
         """Starts the sidecar, and the application if it is not running; see `until_ready`."""
-        if self.service != CLIENT and self.host not in self.apps:
-            echo = [binary("ECHO_APP_BIN", "examples/echo_app"), "--listen", APP, "--name", self.name]
-            self.apps[self.host] = self.host.spawn(echo, log=self.directory / "app.log")
+        self.start_application()
         path = self.directory / "outrigger.yaml"
         path.write_text(json.dumps(self.config(), indent=2), encoding="utf-8")
         path.chmod(0o600)  # the file contains the key
@@ -146,6 +144,11 @@ class Node:
         self.process = self.host.spawn(command, log=self.log_path, env=self.environment, **self.ahead)
         self.is_stopped = False
         return self
+
+    def start_application(self):
+        if self.service != CLIENT and self.host not in self.apps:
+            echo = [binary("ECHO_APP_BIN", "examples/echo_app"), "--listen", APP, "--name", self.name]
+            self.apps[self.host] = self.host.spawn(echo, log=self.directory / "app.log")
 
     def until_ready(self):
         deadline = time.monotonic() + READY_SECONDS

@@ -95,11 +95,16 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.CLUSTERS, "keys releases"),
         quick(Lane.CLUSTERS, "troubles last_release"),
     ],
+    "week": [
+        Trial(Lane.ALONE, "week", "week --minutes 20 --seed 1 2 3 4 5"),
+    ],
     "bugs": [
         Trial(Lane.CLUSTERS, "store --bug stale-read"),
         Trial(Lane.CLUSTERS, "store --bug early-ack"),
         Trial(Lane.CLUSTERS, "crash_loop --bug early-ack --times 20"),
         Trial(Lane.CLUSTERS, "quorum --bug hints-as-writes"),
+        Trial(Lane.CLUSTERS, "week --bug wide-scope"),
+        Trial(Lane.CLUSTERS, "week --bug no-reserve"),
     ],
 }
 
