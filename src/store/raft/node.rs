@@ -1,6 +1,7 @@
 //! One replica of the log: proposes commands, performs linearizable reads, reports its status and the age of its state,
 //! and limits the size of its log. Messages of other replicas are handled in inbox.rs.
 
+mod elections;
 pub(super) mod inbox;
 
 use std::{
@@ -185,6 +186,7 @@ impl Node {
         let raft =
             Raft::new(self.id, Arc::new(config), links, log, machine).await.map_err(io::Error::other)?;
         heartbeat_pause.set_metrics(raft.metrics());
+        elections::enable_unless_outdated(&raft, self.id).await;
         let replica = Replica { raft, state, log: reader, promise };
         self.latest.swap(Arc::new(Some(replica)));
         Ok(())

@@ -439,6 +439,45 @@ fn a_restarted_replica_grants_no_vote_until_its_promise_to_the_leader_expires() 
 }
 
 #[test]
+fn a_replica_that_catches_up_does_not_lead_because_it_once_was_the_only_voter() {
+    let backend: Arc<dyn StorageBackend> = Arc::new(Memory::default());
+    let timeout = Duration::from_millis(100);
+    // Node 7 leads in term 5, and sends an entry that makes this replica the only voter.
+    let only_voter = |prev_log_id, at| {
+        let membership = types::Membership::new_with_defaults(vec![[1].into()], []);
+        let entries = vec![Entry::new_membership(at, membership)];
+        let vote = Vote::new_committed(5, 7);
+        Call {
+            method: Method::parse("raft/append").unwrap(),
+            from: 7,
+            caller: None,
+            operator_signature: None,
+            body: protocol::write(&types::Append { vote, prev_log_id, entries, leader_commit: None }),
+            deadline: clock::now().after(outrigger_testkit::LIMIT),
+        }
+    };
+    let leader_after_ticks = async |node: &Node| {
+        tokio::time::sleep(5 * timeout).await;
+        (node.status().term, node.status().role == crate::Role::Leader)
+    };
+    runtime().block_on(async {
+        let node = lone_voter(&backend, timeout).await;
+        assert!(matches!(node.handle_rpc(&only_voter(None, log_id(2, 0))).await, Some(Ok(_))));
+        assert_eq!(leader_after_ticks(&node).await, (5, false));
+        node.shut_down().await;
+        drop(node);
+        let node = lone_voter(&backend, timeout).await;
+        assert_eq!(leader_after_ticks(&node).await, (5, false), "after a restart");
+
+        // The same membership counts if the current leader has written it.
+        assert!(matches!(node.handle_rpc(&only_voter(Some(log_id(2, 0)), log_id(5, 1))).await, Some(Ok(_))));
+        let elected = tokio::time::timeout(outrigger_testkit::LIMIT, node.wait_for_new_leader(&[7]));
+        assert_eq!(elected.await, Ok(1));
+        node.shut_down().await;
+    });
+}
+
+#[test]
 fn a_message_with_too_many_entries_or_commands_is_rejected_before_allocation() {
     let vote = Vote::new_committed(3, 1);
     let message = |count: u64| {

@@ -37,6 +37,8 @@ pub(super) fn config(timing: Timing) -> Config {
         heartbeat_interval: millis(timing.heartbeat),
         election_timeout_min: shortest,
         election_timeout_max: 2 * shortest,
+        // Until the replica has checked its membership: see node/elections.rs.
+        enable_elect: false,
         // A candidate that cannot win must not disturb a working leader.
         enable_pre_vote: Some(true),
         // `HeartbeatPause` does this instead, and later.

@@ -4,10 +4,10 @@ use std::sync::PoisonError;
 
 use bytes::Bytes;
 use http::StatusCode;
-use openraft::Raft;
+use openraft::{Raft, entry::RaftEntry};
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::Node;
+use super::{Node, elections};
 use crate::{
     protocol,
     raft::{
@@ -39,6 +39,10 @@ impl Node {
             let reason = "the replica of this node is not running";
             return Some(Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, reason)));
         };
+        let append = |request: Append| {
+            let membership = request.entries.iter().rev().find_map(RaftEntry::get_membership);
+            elections::deliver(&raft, self.id, membership, raft.append_entries(request))
+        };
         let vote = async |ballot: Ballot| {
             // Taking part in this election must break no promise of this replica.
             if let Some(promise) = self.promise() {
@@ -48,9 +52,7 @@ impl Node {
         };
         Some(match call.method.as_str() {
             APPEND if !is_bounded(&call.body) => Err(parse_error()),
-            APPEND => {
-                dispatch(call, |request: &Append| &request.vote, |request| raft.append_entries(request)).await
-            }
+            APPEND => dispatch(call, |request: &Append| &request.vote, append).await,
             VOTE | PRE_VOTE => dispatch(call, |request: &Ballot| &request.vote, vote).await,
             TRANSFER => {
                 dispatch(call, TransferRequest::from_leader, |request| raft.handle_transfer_leader(request))
@@ -76,8 +78,11 @@ impl Node {
     ) -> Result<Bytes, Refusal> {
         let more: PartResponse = None;
         let Some(whole) = self.assemble_snapshot(from, &part)? else { return Ok(protocol::write(&more)) };
+        let membership = Some(part.meta.last_membership.membership().clone());
         let snapshot = Snapshot { meta: part.meta, snapshot: whole };
-        match raft.install_full_snapshot(part.vote, snapshot).await {
+        match elections::deliver(raft, self.id, membership, raft.install_full_snapshot(part.vote, snapshot))
+            .await
+        {
             Ok(response) => Ok(protocol::write(&Some(response))),
             Err(error) => Err(failed(error.to_string())),
         }
