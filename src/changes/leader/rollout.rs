@@ -232,7 +232,7 @@ impl RolloutDriver {
 impl<'r> Reports<'r> {
     /// All sidecars that use the store, with their current state.
     fn sidecars(&self, view: &'r MembershipView, rollout: &Rollout) -> impl Iterator<Item = Sidecar<'r>> {
-        view.members.iter().filter_map(move |member| {
+        view.members.iter().filter(move |member| !view.is_replaced(member)).filter_map(move |member| {
             let facts = member.facts.as_ref().filter(|facts| facts.store.is_some())?;
             let presence = match member.state {
                 MemberState::Alive | MemberState::Suspect => Presence::Alive,

@@ -117,4 +117,61 @@ impl MembershipView {
     pub fn count(&self, state: MemberState) -> usize {
         self.members.iter().filter(|member| member.state == state).count()
     }
+
+    /// Whether `member` has ended, and a live or later one has its node name, as after the loss of a data directory.
+    pub fn is_replaced(&self, member: &Member) -> bool {
+        let Some(facts) = member.facts.as_ref().filter(|_| !member.state.is_live()) else { return false };
+        self.members.iter().any(|other| {
+            (other.state.is_live() || other.generation > member.generation)
+                && other.facts.as_ref().is_some_and(|other| other.node == facts.node)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{AppProtocol, Health};
+
+    fn member(node: &str, generation: u64, state: MemberState) -> Arc<Member> {
+        let facts = Facts {
+            node: node.into(),
+            service: "api".into(),
+            endpoint: None,
+            speaks: AppProtocol::Auto,
+            secured: true,
+            weight: 1,
+            tags: outrigger_types::Tags::default(),
+            health: Health::Healthy,
+            store: None,
+            is_draining: false,
+            load: 0,
+            version: "0.2.0".into(),
+            keys: Vec::new(),
+        };
+        Arc::new(Member {
+            id: MemberId(generation),
+            generation,
+            incarnation: 0,
+            address: ([10, 0, 0, 1], 7946).into(),
+            state,
+            since: Mono::from_nanos(0),
+            is_identified: true,
+            is_confirmed: true,
+            routable: Routable::No,
+            facts: Some(Arc::new(facts)),
+            accusers: Vec::new(),
+            round_trip: None,
+        })
+    }
+
+    #[test]
+    fn of_the_members_with_one_name_the_live_or_latest_one_counts() {
+        use MemberState::{Alive, Dead, Left};
+        let members = [("a", 2, Dead), ("a", 1, Alive), ("b", 3, Left), ("b", 4, Dead), ("c", 5, Dead)];
+        let members = members.map(|(node, generation, state)| member(node, generation, state)).into();
+        let view = MembershipView { members, ..MembershipView::default() };
+        let replaced: Vec<bool> = view.members.iter().map(|member| view.is_replaced(member)).collect();
+        assert_eq!(replaced, [true, false, true, false, false]);
+    }
 }
