@@ -6,6 +6,7 @@ use std::{
     io,
     os::unix::fs::{OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
+    sync::{Mutex, PoisonError},
 };
 
 use redb::{Builder, Database, ReadableDatabase, StorageError, TableDefinition, backends::FileBackend};
@@ -20,6 +21,9 @@ use outrigger_identity::ca::inherit_owner;
 pub struct Disk {
     database: Database,
     path: PathBuf,
+    /// Held by the writer whose turn is next. The lock of redb is not fair: a thread that writes the pieces of a
+    /// snapshot would get it again each time, and the log would wait for all of them.
+    next_writer: Mutex<()>,
 }
 
 impl Disk {
@@ -59,7 +63,7 @@ impl Disk {
         builder.set_cache_size(CACHE_SIZE).set_check_integrity_on_open(true);
         let database = builder.create_with_backend(backend);
         let database = database.map_err(|error| with_path(path, &to_io_error(error.into())))?;
-        let disk = Self { database, path: path.to_owned() };
+        let disk = Self { database, path: path.to_owned(), next_writer: Mutex::default() };
         disk.create_tables().map_err(|error| disk.with_path(error))?;
         Ok(disk)
     }
@@ -77,7 +81,10 @@ impl Disk {
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), redb::Error> {
-        let mut transaction = self.database.begin_write()?;
+        let mut transaction = {
+            let _next = self.next_writer.lock().unwrap_or_else(PoisonError::into_inner);
+            self.database.begin_write()?
+        };
         transaction.set_durability(match durability {
             Durability::Durable => redb::Durability::Immediate,
             Durability::Relaxed => redb::Durability::None,
@@ -189,3 +196,29 @@ fn to_io_error(error: redb::Error) -> io::Error {
 const CACHE_SIZE: usize = 16 * 1024 * 1024;
 
 const OWNER_ONLY: u32 = 0o600;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_waiting_writer_comes_before_the_one_that_has_just_written() {
+        let disk = Disk::with_backend(Path::new("memory"), redb::backends::InMemoryBackend::new()).unwrap();
+        let put = |value: &[u8]| {
+            let mut batch = Batch::default();
+            batch.put(Table::Meta, &b"key"[..], value);
+            disk.apply(batch, Durability::Relaxed).unwrap();
+        };
+        std::thread::scope(|scope| {
+            let piece = disk.database.begin_write().unwrap();
+            scope.spawn(|| put(b"log"));
+            assert!((0..10_000).any(|_| {
+                std::thread::sleep(std::time::Duration::from_millis(1));
+                disk.next_writer.try_lock().is_err()
+            }));
+            piece.commit().unwrap();
+            put(b"next piece");
+        });
+        assert_eq!(disk.get(Table::Meta, b"key").unwrap().unwrap(), b"next piece");
+    }
+}
