@@ -144,7 +144,7 @@ async fn a_wider_scope_shares_the_response_but_neither_cookies_nor_denials() {
 async fn the_keys_of_a_route_belong_to_a_user_of_the_calling_service() {
     let (mut shop, app) = (Shop::start().await, payments("paid").await);
     let config = json!({
-        "services": { "bank": { "endpoints": [app.endpoint()], "mtls": false } },
+        "services": { "bank": { "endpoints": [app.endpoint()], "tls": { "mode": "disabled" } } },
         "routes": [{ "name": "bank", "service": "bank", "idempotency": {} }],
     });
     let mut receipts = Vec::new();
