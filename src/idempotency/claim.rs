@@ -1,5 +1,5 @@
 //! The claim of one request: which entries it concerns, what they say about earlier requests, and the transactions that
-//! take and settle it. `manager` sends them.
+//! take and settle it. `store_driver` sends them.
 
 use std::collections::BTreeSet;
 

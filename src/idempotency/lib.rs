@@ -7,11 +7,11 @@ mod claim;
 pub mod command;
 pub mod credentials;
 mod flat;
-mod manager;
 mod names;
 pub mod record;
+mod store_driver;
 #[cfg(test)]
 mod tests;
 mod versions;
 
-pub use manager::ClaimManager;
+pub use store_driver::ClaimManager;

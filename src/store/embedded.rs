@@ -1,6 +1,7 @@
 //! The store that the sidecars replicate themselves. A node with a replica of the log reads from it; all others forward
 //! requests to such a node. A replica that is not the leader forwards a write to the leader, once.
 
+mod admission;
 mod long_history;
 mod node_calls;
 mod past;
@@ -25,6 +26,7 @@ use tokio::{
 
 pub use self::node_calls::{CallHandler, NodeCallError};
 pub(super) use self::{
+    admission::Admission,
     long_history::HistoryStore,
     past::HistoryGap,
     server_selection::{Destination, TimeLimit},
@@ -33,7 +35,6 @@ use super::{
     Change, Command, CommandResult, Key, Kv, Leasable, LeaseId, Level, OpId, OperationResult, Outcome, Page,
     Peers, Progress, Quorum, Readable, Replicated, Request, Revision, Role, Scan, StoreError, StoreStatus,
     Transaction, Transactional, Versioned, Warnings, Watch, Watchable, Writable,
-    admission::Admission,
     fence::Fence,
     freshness::Freshness,
     metrics::StoreMeters,

@@ -3,7 +3,6 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
 
-mod admission;
 mod archive;
 pub mod backend;
 pub mod bodies;

@@ -24,10 +24,9 @@ use self::{
 use super::{
     DiskUnavailable, EmbeddedStore, Kv, OpId, OwnershipRules, Params, Peers, Quorum, Request, Role, Store,
     StoreMode,
-    admission::Admission,
     bootstrap_runner::InboundMessage,
     commit_freshness,
-    embedded::{HistoryStore, ServerHints, StoreInner},
+    embedded::{Admission, HistoryStore, ServerHints, StoreInner},
     fence::Fence,
     files::{self, FileLocation},
     metrics::StoreMeters,

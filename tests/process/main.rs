@@ -13,7 +13,9 @@ mod admin;
 mod ambiguous_paths;
 #[cfg(test)]
 mod apply_files;
+#[cfg(test)]
 mod apply_votes;
+#[cfg(test)]
 mod apply_watch;
 #[cfg(test)]
 mod atomic_changes;
@@ -29,6 +31,7 @@ mod ca_restore;
 mod ca_server;
 #[cfg(test)]
 mod canary;
+#[cfg(test)]
 mod canary_safety;
 #[cfg(test)]
 mod change_preview;
@@ -112,6 +115,7 @@ mod mtls_rotation;
 mod observability;
 #[cfg(test)]
 mod protocols;
+#[cfg(test)]
 mod quorum;
 #[cfg(test)]
 mod reauthorization;
@@ -143,6 +147,7 @@ mod spans;
 mod spellings;
 #[cfg(test)]
 mod state;
+#[cfg(test)]
 mod store;
 #[cfg(test)]
 mod store_disk_loss;

@@ -1,4 +1,4 @@
-//! The leader's check of a write against the quotas, just before it is proposed. The rules are in core/quota.rs.
+//! The leader's check of a write against the quotas, just before it is proposed. The rules are in store_core/quota.rs.
 
 use std::{
     collections::BTreeMap,
@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use super::{
+use crate::{
     Command, EmbeddedStore, Kv, Outcome, Peer, Request,
     protocol::StoreReply,
     raft::{LeadershipCheck, Node},
@@ -24,7 +24,7 @@ use outrigger_types::{Feature, Mono};
 
 /// What the leader remembers between writes.
 #[derive(Debug, Default)]
-pub(super) struct Admission {
+pub(crate) struct Admission {
     /// Growth of the writes that are proposed and not applied yet.
     pending: Mutex<Usage>,
     /// When each quota last rejected a write, and the space that was left then.
@@ -47,7 +47,7 @@ impl Drop for Reservation<'_> {
 
 impl Admission {
     /// Waits until the state of `node`, a new leader, has all writes of its predecessors.
-    pub(super) async fn catch_up(&self, node: &Node) -> Result<(), StoreReply<Outcome>> {
+    pub(crate) async fn catch_up(&self, node: &Node) -> Result<(), StoreReply<Outcome>> {
         let term = node.term();
         if self.current_term.load(Relaxed) != term {
             node.read_barrier(LeadershipCheck::ReadIndex).await?;
@@ -82,7 +82,7 @@ impl Admission {
 
 impl EmbeddedStore {
     /// Proposes `command` on `node`, the leader, if it fits into the quotas. Cancel-safe like [`Node::propose`].
-    pub(super) async fn propose_within_quotas(
+    pub(crate) async fn propose_within_quotas(
         &self,
         node: &Node,
         command: Command,
@@ -120,7 +120,7 @@ impl EmbeddedStore {
     }
 
     /// Returns the quotas that are in use, according to the state of `node`.
-    pub(super) fn quota_use(&self, node: &Node) -> Vec<QuotaUse> {
+    pub(crate) fn quota_use(&self, node: &Node) -> Vec<QuotaUse> {
         let (servers, now) = (self.releases(node), clock::now());
         let rejections = lock(&self.inner.admission.rejections).clone();
         node.state().read(|kv| {
