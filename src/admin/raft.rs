@@ -12,7 +12,7 @@ use super::{
     response::{self, AdminResponse},
     timeouts::STORE_TIMEOUT,
 };
-use outrigger_api::store::{NodeBody, StoreMemberList, StoreOrder, StoreStatus};
+use outrigger_api::store::{NodeBody, OMITTED_ENTRIES, StoreMemberList, StoreOrder, StoreStatus};
 use outrigger_store::{EmbeddedStore, Level, Store, StoreError};
 use outrigger_store_core::operator_command::{MembershipError, OperatorCommand};
 
@@ -64,7 +64,10 @@ pub(super) async fn execute(
 pub(super) async fn snapshot(store: Option<Store>, stale: bool) -> Result<AdminResponse, Problem> {
     let level = if stale { Level::Eventual } else { Level::Strong };
     let store = require_store(store)?;
-    Ok(response::content("application/octet-stream", embedded(&store)?.archive(level).await?))
+    let backup = embedded(&store)?.archive(level).await?;
+    let mut response = response::content("application/octet-stream", backup.file);
+    response.headers_mut().insert(OMITTED_ENTRIES, backup.omitted.into());
+    Ok(response)
 }
 
 fn embedded(store: &Store) -> Result<&EmbeddedStore, Problem> {

@@ -271,11 +271,12 @@ impl AdminArgs {
     ///
     /// # Errors
     /// See [`AdminError`].
-    pub fn fetch(&self, path: &str, max_bytes: u64) -> Result<Vec<u8>, AdminError> {
+    pub fn fetch(&self, path: &str, max_bytes: u64) -> Result<Download, AdminError> {
         let request = AdminRequest { method: "GET", path, body: String::new(), idempotency_key: None };
         let (addr, response) = self.round_trip(&request, max_bytes)?;
         if let Some((200, file)) = split_response(&response) {
-            return Ok(file.to_vec());
+            let head = String::from_utf8_lossy(&response[..response.len() - file.len()]).into_owned();
+            return Ok(Download { file: file.to_vec(), head });
         }
         // An error response is a JSON document.
         let unexpected = AdminError::NoSidecar(addr.to_string(), "the response is not a file".to_owned());
@@ -448,6 +449,22 @@ fn split_response(response: &[u8]) -> Option<(u16, &[u8])> {
     let (_, status) =
         head.lines().next()?.split_once(' ').filter(|(version, _)| version.starts_with("HTTP/1."))?;
     Some((status.split(' ').next()?.parse().ok()?, &response[end + 4..]))
+}
+
+/// A file from the admin API.
+#[derive(Debug)]
+pub struct Download {
+    /// Its contents.
+    pub file: Vec<u8>,
+    head: String,
+}
+
+impl Download {
+    /// Returns the value of a header of the response.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        let mut fields = self.head.lines().filter_map(|line| line.split_once(':'));
+        fields.find(|(one, _)| one.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
+    }
 }
 
 fn parse_document<T: DeserializeOwned>(response: &[u8], addr: &AdminAddress) -> Result<T, AdminError> {

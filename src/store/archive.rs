@@ -131,13 +131,22 @@ impl Archive {
     }
 }
 
+/// A snapshot file that was just taken.
+#[derive(Debug)]
+pub struct Backup {
+    /// Its contents.
+    pub file: Vec<u8>,
+    /// Number of idempotency entries that it lacks, because the requester may not read them.
+    pub omitted: usize,
+}
+
 impl EmbeddedStore {
     /// Returns a snapshot file from the replica of this node: with [`Level::Eventual`] of its current state, otherwise
     /// including all earlier writes. Only that of the operator has the idempotency records of other services.
     ///
     /// # Errors
     /// If there is no quorum, or this node has no replica.
-    pub async fn archive(&self, level: Level) -> Result<Vec<u8>, StoreError> {
+    pub async fn archive(&self, level: Level) -> Result<Backup, StoreError> {
         let StoreInner { node, fence, cluster, .. } = &*self.inner;
         let (Some(node), Some(store)) = (node, fence.replica().filter(|_| fence.superseded().is_none()))
         else {
@@ -155,18 +164,11 @@ impl EmbeddedStore {
         let archive = move |kv: &Kv, last| {
             let header = ArchiveHeader { cluster, store, last, taken_ms };
             if reader == Requester::Operator {
-                return encode(&header, kv);
+                return Backup { file: encode(&header, kv), omitted: 0 };
             }
             let access = RecordAccess::new(kv, successor, &reader);
             let visible = kv.clone().without_records(|key, entry| access.may_see(key, entry));
-            if visible.len() < kv.len() {
-                let records = kv.len() - visible.len();
-                tracing::warn!(
-                    records,
-                    "snapshot without the operator token lacks idempotency records of other services"
-                );
-            }
-            encode(&header, &visible)
+            Backup { file: encode(&header, &visible), omitted: kv.len() - visible.len() }
         };
         let archived = node.with_state_copy(archive).await;
         let archived = archived.map_err(|error| StoreError::Failed(error.to_string()))?;

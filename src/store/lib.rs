@@ -53,7 +53,7 @@ pub use self::{
     params::Writer,
     protocol::{CommandOutcome, StoreMember},
 };
-pub use archive::{Archive, ArchiveError, has_log, restore};
+pub use archive::{Archive, ArchiveError, Backup, has_log, restore};
 pub use disk_problem::{DiskProblem, DiskUnavailable};
 pub use embedded::{CallHandler, EmbeddedStore, EmbeddedWatch, NodeCallError};
 pub use error::StoreError;

@@ -109,12 +109,16 @@ struct Shop {
 
 impl Shop {
     async fn start() -> Self {
+        Self::start_with(|public_key| json!({ "admin": { "operator_token": public_key } })).await
+    }
+
+    async fn start_with(settings: impl FnOnce(&str) -> Value) -> Self {
         let (authority, directory) = (Authority::new("mesh"), Directory::new());
         let certificates = ["cart", "pay"].map(|service| CertDir::for_service(&authority, service));
         let token = directory.0.join("token").display().to_string();
         let created = crate::support::sidecar::run(&["token", "new", "--token-file", &token]);
         let line = String::from_utf8_lossy(&created.stdout).into_owned();
-        let admin = json!({ "admin": { "operator_token": line.split('"').nth(1).expect("a public key") } });
+        let admin = settings(line.split('"').nth(1).expect("a public key"));
         let (gossip, payments) = (free_address().to_string(), App::with_body("receipt").await);
         let server =
             with(node("cart", &[], &gossip, Some(&directory)), json!({ "store": { "bootstrap_expect": 1 } }));
@@ -201,4 +205,14 @@ async fn own_keys_of_the_mesh_need_the_operator_token() {
         json!({ "intentions": { "own": { "source": "batch", "destination": "pay", "action": "deny" } } });
     std::fs::write(&file, rule.to_string()).expect("the temp file must be writable");
     succeed(&shop.pay, &["apply", "-f", &file.display().to_string(), "--owner", "pay"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_without_the_records_of_other_services_warns() {
+    let shop = Shop::start_with(|_| json!({})).await;
+    let file = |name| shop.cart.directory().join(name).display().to_string();
+    let save = |name| succeed(&shop.cart, &["raft", "snapshot", "save", &file(name)]);
+    assert!(!save("before").contains("warning"));
+    assert_eq!(shop.charge("first").await, 200);
+    assert!(save("after").contains("warning: the file lacks 2 idempotency entries"));
 }

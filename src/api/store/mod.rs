@@ -20,3 +20,6 @@ pub use transactions::{
     TransactionReport,
 };
 pub use writes::{Put, WriteReport};
+
+/// Header of a snapshot: how many idempotency entries it lacks, because the requester may not read them.
+pub const OMITTED_ENTRIES: &str = "outrigger-omitted-entries";

@@ -9,6 +9,7 @@ use std::{
 
 use super::disk::format_recovered;
 use crate::recovery::Disk;
+use outrigger_api::store::OMITTED_ENTRIES;
 use outrigger_console::{
     admin::AdminArgs,
     exit,
@@ -77,12 +78,18 @@ pub(super) fn snapshot(command: &SnapshotCommand) -> Result<(), Failure> {
 
 fn save(args: &SaveArgs) -> Result<(), Failure> {
     let path = if args.stale { "/v1/raft/snapshot?stale" } else { "/v1/raft/snapshot" };
-    let bytes = args.admin.with_extra_timeout(SAVE_TIME).fetch(path, MAX_FILE)?;
+    let download = args.admin.with_extra_timeout(SAVE_TIME).fetch(path, MAX_FILE)?;
     // Verify the snapshot before saving it.
-    let archive = Archive::read(&bytes).map_err(context("the sidecar sent an invalid snapshot"))?;
+    let archive = Archive::read(&download.file).map_err(context("the sidecar sent an invalid snapshot"))?;
     let file = args.file.display();
-    write(&args.file, &bytes).map_err(context(format!("cannot write {file}")))?;
+    write(&args.file, &download.file).map_err(context(format!("cannot write {file}")))?;
     print_text(&format!("saved {file}: revision {}, {} keys\n", archive.revision, archive.keys));
+    if let Some(count) = download.header(OMITTED_ENTRIES).filter(|count| *count != "0") {
+        note_text(&format!(
+            "warning: the file lacks {count} idempotency entries of other services, so their requests can run \
+             again after a restore\n  help: set admin.operator_token, and save with the token\n"
+        ));
+    }
     Ok(())
 }
 

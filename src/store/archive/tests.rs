@@ -10,7 +10,7 @@ async fn a_restored_store_has_the_archived_data_and_no_later_writes() {
     server.put("a").await;
     let before = server.put("b").await;
     let embedded = server.store.embedded().unwrap().clone();
-    let bytes = embedded.archive(Level::Strong).await.unwrap();
+    let bytes = embedded.archive(Level::Strong).await.unwrap().file;
     let archive = Archive::read(&bytes).unwrap();
     assert_eq!((archive.keys, archive.revision, archive.epoch), (2, before, 0));
     assert_eq!(archive.cluster, "tests");
