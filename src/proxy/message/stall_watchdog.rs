@@ -77,6 +77,8 @@ pub(crate) struct StallWatchdog(RefCell<Vec<WatchedFlow>>);
 struct WatchedFlow {
     flow: Rc<dyn AsRef<Flow>>,
     task: AbortHandle,
+    /// Whether the last sweep found it timed out.
+    was_late: bool,
 }
 
 impl StallWatchdog {
@@ -89,7 +91,7 @@ impl StallWatchdog {
             let running = flows.len();
             flows.reserve(running);
         }
-        flows.push(WatchedFlow { flow, task });
+        flows.push(WatchedFlow { flow, task, was_late: false });
     }
 
     /// Wakes all tasks that serve streams.
@@ -101,14 +103,16 @@ impl StallWatchdog {
     }
 
     /// Aborts the tasks whose flows stalled for too long. h2 then resets the stream, and dropping the body releases the
-    /// other side.
+    /// other side. That takes two sweeps: a request's own idle timer expires at the same time, and must come first to
+    /// report a timeout instead of a reset.
     pub(crate) fn sweep(&self, now: Mono) {
-        self.0.borrow_mut().retain(|watched| {
+        self.0.borrow_mut().retain_mut(|watched| {
             if watched.task.is_finished() {
                 return false;
             }
             let flow: &Flow = (*watched.flow).as_ref();
-            if !flow.is_timed_out(now) {
+            let was_late = std::mem::replace(&mut watched.was_late, flow.is_timed_out(now));
+            if !(was_late && watched.was_late) {
                 return true;
             }
             tracing::debug!("HTTP/2 stream stalled: the flow-control window stayed closed");
@@ -159,6 +163,8 @@ mod tests {
         let tasks = [tokio::spawn(std::future::pending::<()>()), tokio::spawn(std::future::pending::<()>())];
         flows.watch(Rc::clone(&late) as Rc<dyn AsRef<Flow>>, tasks[0].abort_handle());
         flows.watch(Rc::clone(&fresh) as Rc<dyn AsRef<Flow>>, tasks[1].abort_handle());
+        flows.sweep(at(11));
+        assert!(!late.is_stalled(), "the timer of the request must get its turn");
         flows.sweep(at(11));
         let [first, second] = tasks;
         assert!(first.await.unwrap_err().is_cancelled());
