@@ -234,12 +234,19 @@ impl Baseline {
         slow_limit: Option<Duration>,
         VersionTallies { old, new }: VersionTallies,
     ) -> Option<String> {
-        let others =
-            [old, self.before].map(|other| (other.requests >= MIN_BASELINE_REQUESTS).then_some(other));
-        let baseline_rate = |part: fn(Tally) -> u64| {
-            let shares = others.iter().flatten().map(|other| ratio(part(*other), other.requests));
-            shares.fold(0.0, f64::max)
+        let is_comparable = |other: &Tally| {
+            other.requests >= MIN_BASELINE_REQUESTS || other.requests * MAX_SIZE_RATIO >= new.requests.max(1)
         };
+        let others = [old, self.before].map(|other| Some(other).filter(is_comparable));
+        // A small baseline is uncertain. `doubt` adds so many matching requests to it, and one more that does not match.
+        let estimate = |part: fn(Tally) -> u64, doubt: u64| {
+            let share = |other: &Tally| match other.requests {
+                MIN_BASELINE_REQUESTS.. => ratio(part(*other), other.requests),
+                few => ratio(part(*other) + doubt, few + doubt + 1),
+            };
+            others.iter().flatten().map(share).fold(0.0, f64::max)
+        };
+        let baseline_rate = |part| estimate(part, 0);
         let max_error_rate = (conditions.max_error_percent / 100.0).max(baseline_rate(|tally| tally.errors));
         if is_significantly_above(new.errors, new.requests, max_error_rate) {
             let (rate, max_percent) = (new.error_percent(), conditions.max_error_percent);
@@ -249,9 +256,10 @@ impl Baseline {
             ));
         }
         // The permitted rate of 4xx is unknown: it only matters in comparison with a baseline.
-        let refused = baseline_rate(|tally| tally.refused);
+        let refused = others.iter().flatten().map(|one| ratio(one.refused, one.requests)).fold(0.0, f64::max);
+        let max_refused = max_error_rate.max(estimate(|tally| tally.refused, UNSEEN_REJECTIONS));
         if others.iter().any(Option::is_some)
-            && is_significantly_above(new.refused, new.requests, max_error_rate.max(refused))
+            && is_significantly_above(new.refused, new.requests, max_refused)
         {
             return Some(format!(
                 "{:.1} % of requests rejected (4xx); {}: {:.1} %",
@@ -294,8 +302,12 @@ fn ratio(part: u64, total: u64) -> f64 {
 const ZERO_TALLY: Tally = Tally { requests: 0, errors: 0, refused: 0, slow: 0 };
 /// Recent failures are also evaluated alone, so that hours without failures do not hide them.
 const RECENT_WINDOW: Duration = Duration::from_secs(60);
-/// Minimum requests of a baseline.
+/// A baseline with so many requests is taken as exact.
 pub(super) const MIN_BASELINE_REQUESTS: u64 = 100;
+/// A smaller baseline counts until the new version has had this many times its requests.
+const MAX_SIZE_RATIO: u64 = 20;
+/// The rule of three: a share of up to 3 in n may not show in n requests.
+const UNSEEN_REJECTIONS: u64 = 3;
 /// Permitted share of slow responses.
 const MAX_SLOW_RATIO: f64 = 0.01;
 /// Minimum default limit: twice a very short time would be exceeded by any pause of the machine.

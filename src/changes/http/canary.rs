@@ -235,6 +235,8 @@ fn apply_canary_action(canary: Canary, action: Action, author: &str) -> Result<C
             Ok(Canary { state: CanaryState::Running, reason: None, ..canary })
         }
         (Action::Promote, _) => Ok(canary.promote(&by("promoted"))),
+        // Keeps the reason.
+        (Action::Abort, CanaryState::RolledBack) => Ok(canary),
         (Action::Abort, _) => Ok(canary.roll_back(&by("aborted"))),
         (Action::Pause | Action::Resume, state) => {
             Err(Problem::conflict(format!("the canary is {}", state.as_str().replace('_', " "))))

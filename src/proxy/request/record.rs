@@ -332,9 +332,20 @@ impl RequestRecord {
             return;
         };
         counters.observe(outcome);
-        if self.grpc && self.grpc_status.is_some_and(GrpcStatus::is_server_fault) {
+        if self.has_grpc_fault() || self.has_broken_off() {
             counters.record_server_fault();
         }
+    }
+
+    fn has_grpc_fault(&self) -> bool {
+        self.grpc && self.grpc_status.is_some_and(GrpcStatus::is_server_fault)
+    }
+
+    /// Whether the endpoint did not finish a response whose status tells of no failure.
+    fn has_broken_off(&self) -> bool {
+        matches!(self.flag, Flag::UpstreamReset | Flag::UpstreamTimeout)
+            && (200..400).contains(&self.status)
+            && !self.has_grpc_fault()
     }
 
     fn overhead(&self) -> Option<Duration> {
@@ -377,6 +388,9 @@ impl Drop for RequestRecord {
             };
             metrics.observe(&outcome);
             self.count_for_canary(&outcome);
+            if let Some(watched) = metrics.watched().filter(|_| self.has_broken_off()) {
+                watched.record_server_fault();
+            }
             if self.grpc {
                 metrics.record_grpc_call(self.grpc_status);
             }

@@ -89,6 +89,16 @@ fn a_version_with_far_more_4xx_than_the_old_one_is_rolled_back() {
 }
 
 #[test]
+fn a_small_baseline_counts_with_its_uncertainty() {
+    let refusing = |requests, refused| Tally { refused, ..tally(requests, 0, 0) };
+    assert!(rolls_back(&decide(refusing(25, 0), refusing(100, 100), 10)));
+    assert_eq!(decide(refusing(10, 0), refusing(100, 20), 10), Decision::Advance);
+    assert!(waits(&decide(tally(1, 1, 0), tally(4, 4, 0), 10)));
+    assert!(waits(&decide(tally(25, 25, 0), tally(100, 100, 0), 10)));
+    assert!(rolls_back(&decide(tally(10, 1, 0), tally(10, 10, 0), 10)));
+}
+
+#[test]
 fn recent_failures_are_not_masked_by_earlier_successes() {
     let mut step = StepMonitor::new(OLD, at(0));
     step.record(VersionTallies { old: ZERO_TALLY, new: tally(1_000_000, 0, 0) }, at(0));

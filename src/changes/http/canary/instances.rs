@@ -53,8 +53,12 @@ impl<'c> Instances<'c> {
     pub(super) fn check_removal(&self) -> Result<(), Problem> {
         let (Canary { percent, state, .. }, service) = (self.canary, self.service);
         if state.is_in_progress() || *percent > 0 && !self.canary.is_by_tags() {
-            let detail =
-                format!("the canary of `{service}` gets {percent} % of the requests; abort it first");
+            let remedy = if state.is_in_progress() {
+                "abort it first"
+            } else {
+                "abort it first, or point all routes at the new service and remove it with `--force`"
+            };
+            let detail = format!("the canary of `{service}` gets {percent} % of the requests; {remedy}");
             return Err(Problem::conflict(detail));
         }
         let serving = if *percent > 0 { self.new } else { self.old };

@@ -56,7 +56,7 @@ impl WatchedRequests {
         }
     }
 
-    /// Counts a gRPC call that [`Self::observe`] has counted, and that ended with a server error.
+    /// Counts as failed a request that [`Self::observe`] has counted, and that failed after the head of its response.
     pub fn record_server_fault(&self) {
         self.errors.fetch_add(1, Relaxed);
     }
