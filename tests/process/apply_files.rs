@@ -144,6 +144,13 @@ async fn nothing_is_deleted_because_a_file_was_skipped() {
         assert!(code == Some(expected) && told, "{moved}: {output}");
         assert_eq!(keys(&server).await, "routes/a routes/b routes/c");
     }
+    fs::remove_file(mesh.join("b.yml")).expect("the file exists");
+    for (left, text) in [("b.yml.orig", "routes: ["), ("moved/b.yml", "")] {
+        write(&folder, left, text);
+        let (code, output) = apply(&[]);
+        assert!(code == Some(7) && output.contains(left), "{output}");
+        fs::remove_file(mesh.join(left)).expect("the file exists");
+    }
     // As a generator leaves it that has failed.
     write(&folder, "b.yml", "");
     for flags in [&["--dry-run"][..], &[]] {

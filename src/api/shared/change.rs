@@ -41,7 +41,8 @@ pub struct ApplyRequest {
 pub struct AppliedFiles {
     /// Names of the files with entries. They are remembered until the next apply.
     pub read: BTreeSet<String>,
-    /// Names of the empty files. If one had entries at the last apply, each deletion is a conflict.
+    /// Empty files, empty directories (with a final slash), and invalid skipped files. If one stands for a file that had
+    /// entries at the last apply, each deletion is a conflict.
     pub empty: BTreeSet<String>,
     /// Keys that only skipped files have, each with such a file. Deleting one is a conflict.
     pub skipped: BTreeMap<String, String>,

@@ -123,7 +123,14 @@ impl SharedFiles {
         names.empty.retain(|name| !self.names.read.contains(name));
         for path in &self.skipped {
             let text = FileSource::new(path).read().ok();
-            let Some(file) = text.and_then(|text| SharedFile::read(&text).ok()) else { continue };
+            let Some(file) = text.and_then(|text| SharedFile::read(&text).ok()) else {
+                // Its name may tell that it stands for a file with entries, as `a.yaml.orig` does.
+                let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+                if [".yaml", ".yml", ".json"].iter().any(|extension| name.contains(extension)) {
+                    names.empty.insert(path.display().to_string());
+                }
+                continue;
+            };
             let only_there = file.records().map(Record::key).filter(|key| !keys.contains(key));
             names.skipped.extend(only_there.map(|key| (key, file.name().to_owned())));
         }
@@ -149,6 +156,8 @@ impl SharedFiles {
                     self.add(&file.path.strip_prefix(root).unwrap_or(&file.path).to_string_lossy(), &text);
                 }
             }
+            let name = |path: &PathBuf| format!("{}/", path.strip_prefix(root).unwrap_or(path).display());
+            self.names.empty.extend(listing.empty.iter().map(name));
             self.skipped.extend(listing.skipped);
             return Ok(());
         }

@@ -19,6 +19,8 @@ pub(super) struct Listing {
     pub(super) documents: Vec<ListedFile>,
     /// Those with another extension, hidden ones, and those in hidden directories.
     pub(super) skipped: Vec<PathBuf>,
+    /// Subdirectories with nothing in them, such as a volume that is not mounted.
+    pub(super) empty: Vec<PathBuf>,
 }
 
 /// A file, and what changes with its content.
@@ -66,9 +68,11 @@ struct Walk {
 }
 
 impl Walk {
-    /// The recursion ends at the longest path that the system accepts.
-    fn visible(&mut self, directory: &Path) -> Result<(), Failure> {
-        for path in children(directory).map_err(unreadable(directory))? {
+    /// Returns the number of children. The recursion ends at the longest path that the system accepts.
+    fn visible(&mut self, directory: &Path) -> Result<usize, Failure> {
+        let paths = children(directory).map_err(unreadable(directory))?;
+        let count = paths.len();
+        for path in paths {
             if name(&path).starts_with(b".") {
                 self.hidden.push(path);
                 continue;
@@ -77,8 +81,8 @@ impl Walk {
             let metadata = fs::metadata(&path).map_err(unreadable(&path))?;
             let (id, size) = (file_id(&metadata), metadata.len());
             if metadata.is_dir() {
-                if self.seen.insert(id) {
-                    self.visible(&path)?;
+                if self.seen.insert(id) && self.visible(&path)? == 0 {
+                    self.listing.empty.push(path);
                 }
             } else if !is_document(&path) {
                 self.listing.skipped.extend(metadata.is_file().then_some(path));
@@ -90,7 +94,7 @@ impl Walk {
                 self.listing.documents.push(ListedFile { path, id, modified, size });
             }
         }
-        Ok(())
+        Ok(count)
     }
 
     /// Links are followed to files only: a hidden link may lead to any large tree.

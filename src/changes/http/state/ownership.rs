@@ -110,15 +110,16 @@ impl EntryOwnership {
 
     /// Entries to be `dropped` that may be missing only because a file was skipped.
     pub(super) fn skipped(&self, dropped: &[Key], files: &AppliedFiles) -> Vec<Conflict> {
-        let emptied =
-            files.empty.iter().find(|file| self.own.entries.contains(&format!("{FILE_PREFIX}{file}")));
+        let earlier = self.own.entries.iter().filter_map(|item| item.strip_prefix(FILE_PREFIX));
+        let missing: Vec<&str> = earlier.filter(|file| !files.read.contains(*file)).collect();
+        let emptied = files.empty.iter().find(|empty| missing.iter().any(|file| stands_for(empty, file)));
         let conflict = |key: &Key| {
             let reason = match files.skipped.get(key.as_str()) {
                 Some(file) => format!(
                     "would be deleted, but is in `{file}`, which is skipped; rename or remove that file"
                 ),
                 None => format!(
-                    "would be deleted, and `{}` has become empty; remove that file, or add --allow-empty",
+                    "would be deleted, and `{}` has become empty or invalid; remove it, or add --allow-empty",
                     emptied?
                 ),
             };
@@ -156,6 +157,17 @@ impl EntryOwnership {
     }
 }
 
+/// Whether `empty` is the directory of `file`, or that file under another path or with a longer name.
+fn stands_for(empty: &str, file: &str) -> bool {
+    fn name(path: &str) -> &str {
+        path.rsplit('/').next().unwrap_or(path)
+    }
+    if empty.ends_with('/') {
+        return file.starts_with(empty);
+    }
+    name(empty).trim_start_matches(['.', '#']).starts_with(name(file))
+}
+
 fn modified(current: &Entries, key: &Key) -> Revision {
     current.items.get(key).map_or(Revision(0), |entry| entry.modified)
 }
@@ -172,5 +184,16 @@ impl Conflict {
     /// Text for the response and the audit log; does not quote the entry.
     pub(super) fn describe(&self) -> String {
         format!("{}: {}", self.key, self.reason)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_directory_stands_for_the_files_that_were_in_it() {
+        assert!(stands_for("team/", "team/deep/a.yaml"));
+        assert!(!stands_for("team/", "teams/a.yaml") && !stands_for("ba.yaml", "a.yaml"));
     }
 }

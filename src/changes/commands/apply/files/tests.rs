@@ -55,6 +55,17 @@ fn subdirectories_are_read_and_skipped_files_with_entries_are_known() {
 }
 
 #[test]
+fn empty_subdirectories_and_invalid_copies_are_known() {
+    let tree = Tree::with("hollow", &["mesh/a.yaml"]);
+    fs::create_dir_all(tree.0.join("mesh/team/volume")).unwrap();
+    for file in ["mesh/b.yaml.orig", "mesh/README.md"] {
+        fs::write(tree.0.join(file), "routes: [").unwrap();
+    }
+    let copy = tree.0.join("mesh/b.yaml.orig").display().to_string();
+    assert_eq!(tree.read(&["mesh"]).unwrap().describe().empty, [copy, "team/volume/".to_owned()].into());
+}
+
+#[test]
 fn links_are_followed_once_and_loops_end() {
     let tree = Tree::with("links", &["mesh/team/a.yaml", "common/b.yaml", "unrelated.yaml"]);
     for (link, target) in [
