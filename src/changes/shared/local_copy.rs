@@ -1,6 +1,7 @@
 //! Local copy of the shared configuration in the data directory, for a start without a quorum.
 
 use std::{
+    collections::HashMap,
     fs::File,
     io::{self, Read as _},
     path::{Path, PathBuf},
@@ -24,7 +25,7 @@ pub(super) type LatestRecords = watch::Receiver<Option<Arc<SharedRecords>>>;
 const FORMAT: u32 = 1;
 const FILE_NAME: &str = "shared.json";
 /// Largest file that is read: each byte of the records may be escaped as six.
-const MAX_FILE_SIZE: u64 = 8 * MAX_RECORD_BYTES as u64;
+const MAX_FILE_SIZE: u64 = 32 * MAX_RECORD_BYTES as u64;
 
 #[derive(Serialize, Deserialize)]
 struct LocalCopy {
@@ -74,13 +75,14 @@ pub(super) fn read(path: &Path) -> Option<SharedRecords> {
 /// Content of the file. Records over the limits or that are not UTF-8 are omitted, because they would not be applied
 /// either. Deny rules are always included.
 fn encode(records: &SharedRecords) -> serde_json::Result<Vec<u8>> {
-    let (mut count, mut size) = (0, 0);
+    let mut used = HashMap::<_, (usize, usize)>::new();
     let to_copy_record = |StoredRecord { record, revision }: &StoredRecord| {
         let key = record.key();
         if !record.denies() {
-            count += 1;
-            size += key.len() + record.text.len();
-            if count > MAX_RECORDS || size > MAX_RECORD_BYTES + MAX_FILE_KEYS {
+            let (count, size) = used.entry(record.kind).or_default();
+            *count += 1;
+            *size += key.len() + record.text.len();
+            if *count > MAX_RECORDS || *size > MAX_RECORD_BYTES + MAX_FILE_KEYS {
                 return None;
             }
         }

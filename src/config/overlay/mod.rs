@@ -56,7 +56,7 @@ use super::{
 use outrigger_policy::authz::Intentions;
 pub use outrigger_types::{RecordKind, UnknownNames};
 
-/// Maximum number of records, not counting rules that deny.
+/// Maximum number of records of one kind, not counting rules that deny.
 pub const MAX_RECORDS: usize = 1000;
 /// Maximum total size of their names and texts, in bytes.
 pub const MAX_RECORD_BYTES: usize = 1024 * 1024;
@@ -242,7 +242,12 @@ impl Base {
         let is_other = |other: &&Record| (other.kind, &other.name) != (record.kind, &record.name);
         let mut all: Vec<Record> = others.iter().filter(is_other).cloned().collect();
         let mut quota = RecordQuota::default();
-        if !all.iter().chain([record]).all(|one| quota.admit(one, 1)) && !record.denies() {
+        let service = |one: &Record| one.field("destination").filter(|name| !name.contains('*'));
+        // The rules of one service must not take the space of another one.
+        let competes = |one: &&Record| {
+            one.kind == record.kind && service(one).zip(service(record)).is_none_or(|(one, own)| one == own)
+        };
+        if !all.iter().filter(competes).chain([record]).all(|one| quota.admit(one, 1)) && !record.denies() {
             return Err(quota_exceeded(record));
         }
         all.push(record.clone());
@@ -273,14 +278,14 @@ impl Base {
     fn apply_records(&self, records: &[Record], checked: &[&Record]) -> CombinedConfig {
         let mut statuses: Vec<RecordStatus> = records.iter().map(|_| RecordStatus::NotApplicable).collect();
         let mut order: Vec<usize> = (0..records.len()).collect();
-        // If the limits are exceeded, records are accepted in this order: rules first.
+        // If the limits of a kind are exceeded, its records are accepted in the order of their names.
         order.sort_by_key(|index| {
             let record = records.get(*index)?;
             let is_no_rule = record.kind != RecordKind::Intention;
             Some((is_no_rule, record.kind as u8, Arc::clone(&record.name)))
         });
         let (mut live, mut offset) = (Vec::new(), self.text.len() + GAP);
-        let (mut quota, mut parse_quota) = (RecordQuota::default(), RecordQuota::default());
+        let [mut quota, mut foreign_quota, mut parse_quota]: [RecordQuota; 3] = Default::default();
         let succession = Succession::of(records);
         for index in order {
             let (Some(record), Some(status)) = (records.get(index), statuses.get_mut(index)) else {
@@ -298,6 +303,8 @@ impl Base {
                 {
                     // Records for others do not count towards the limits: they could displace a rule that allows
                     // callers of this service.
+                    let is_own = self.affects(&candidate, &live, &succession);
+                    let quota = if is_own { &mut quota } else { &mut foreign_quota };
                     if !quota.admit(record, 1) {
                         *status = RecordStatus::Quarantined(quota_exceeded(record));
                         continue;

@@ -167,7 +167,26 @@ fn deny_rules_are_exempt_from_the_record_limit() {
     let overlaid = base.overlay(&records);
     assert_eq!(rules(&overlaid.bundle).len(), MAX_RECORDS + 10);
     assert!(base.check(&records, &record("intentions/one-more", "{ source: x, action: deny }")).is_ok());
-    assert!(base.check(&records, &record("intentions/allowed", "{ source: x, action: allow }")).is_err());
+    assert!(base.check(&records, &record("intentions/allowed", "{ source: x, action: allow }")).is_ok());
+}
+
+#[test]
+fn the_rules_of_one_service_displace_neither_routes_nor_the_rules_of_another() {
+    let rule = |name: &str, to: &str| {
+        record(
+            &format!("intentions/{name}"),
+            &format!("{{ source: s{name}, destination: {to}, action: allow }}"),
+        )
+    };
+    let base = base(FILE);
+    let own = "web";
+    let mut records: Vec<Record> = (0..MAX_RECORDS).map(|n| rule(&n.to_string(), own)).collect();
+    assert!(base.check(&records, &rule("more", own)).is_err());
+    assert!(base.check(&records, &rule("more", "other")).is_ok());
+    let route = record("routes/z", "service: api");
+    assert!(base.check(&records, &route).is_ok());
+    records.push(route);
+    assert!(base.overlay(&records).statuses.iter().all(|status| status.reason().is_none()));
 }
 
 #[test]
