@@ -231,6 +231,8 @@ async fn a_rule_denies_each_spelling_of_a_path_a_method_and_a_claim() {
         (on(json!({ "path": "/g//h", "exact": true })), "GET /g//h", plain.clone()),
         (on(json!({ "path": "/i", "methods": ["GET"] })), "HEAD /i", plain.clone()),
         (on(json!({ "methods": ["DELETE"] })), "POST /", "x-http-method-override: delete".to_owned()),
+        (on(json!({ "methods": ["PATCH"] })), "GET /", "x-http-method-override: PATCH".to_owned()),
+        (on(json!({ "path": "/j", "methods": ["GET"] })), "POST /j", "x-http-method: HEAD".to_owned()),
         (json!({ "claims": { "scp": ["banned"] } }), "GET /", bearer(json!({ "scp": "read banned" }))),
         (json!({ "claims": { "roles": ["a b"] } }), "GET /", bearer(json!({ "roles": ["b", "c,a"] }))),
         (json!({ "claims": { "email": ["Eve@x.test"] } }), "GET /", bearer(json!({ "email": "eve@X.test" }))),

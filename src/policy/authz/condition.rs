@@ -217,20 +217,17 @@ fn loosen(path: &str) -> Cow<'_, str> {
 }
 
 /// Whether applications run the handler of `method` for a request with another one: that of GET for HEAD, and the one
-/// that an override header names for POST.
+/// that an override header names.
 fn stands_for(request: &Request<'_>, method: &Method) -> bool {
-    let is = |other: Method| other.as_str().eq_ignore_ascii_case(request.method.as_str());
+    let is_head = |name: &[u8]| method == Method::GET && name.eq_ignore_ascii_case(b"HEAD");
+    let names = |name: &[u8]| is_head(name) || name.eq_ignore_ascii_case(method.as_str().as_bytes());
     let overrides = |headers: &HeaderMap| {
         headers.iter().any(|(name, value)| {
             METHOD_OVERRIDES.iter().any(|known| normalise::is_header_alias(name.as_str(), known))
-                && value
-                    .as_bytes()
-                    .split(|byte| *byte == b',')
-                    .any(|item| item.trim_ascii().eq_ignore_ascii_case(method.as_str().as_bytes()))
+                && value.as_bytes().split(|byte| *byte == b',').any(|item| names(item.trim_ascii()))
         })
     };
-    (method == Method::GET && is(Method::HEAD))
-        || (is(Method::POST) && request.headers.is_some_and(overrides))
+    is_head(request.method.as_str().as_bytes()) || request.headers.is_some_and(overrides)
 }
 
 /// Whether a header condition of a rule that allows matches. An application may use any of repeated fields, and may
