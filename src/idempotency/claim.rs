@@ -31,6 +31,8 @@ pub(crate) struct Claim {
     flat_fingerprint: String,
     /// The service that markers name.
     service: String,
+    /// Whose markers tell of a record that this claim cannot read.
+    closed: Closed,
     lifetime: Lifetime,
 }
 
@@ -49,6 +51,15 @@ enum Role {
     FormerRecord,
     /// Where the sidecars of 0.2.0 of this service look for the key.
     Flat(String),
+}
+
+/// The services that have run a key for this one, but whose records it may not read: a new version before its canary, or
+/// the old one after the canary was removed.
+enum Closed {
+    /// Markers of inbound requests are named after the service, so any that names none of these.
+    AllBut(BTreeSet<String>),
+    /// Markers of outbound requests are shared by unrelated callers.
+    Only(BTreeSet<String>),
 }
 
 /// An earlier request with the same key.
@@ -98,6 +109,13 @@ impl Claim {
         let entries = roles.into_iter().filter(|(name, _)| seen.insert(name.clone()));
         let entries =
             entries.map(|(name, role)| Some(Entry { key: Key::new(&name).ok()?, role, found: None }));
+        let open: BTreeSet<_> = services.iter().copied().chain([&**service]).collect();
+        let closed = match host {
+            None => Closed::AllBut(open.into_iter().map(str::to_owned).collect()),
+            Some(_) => {
+                Closed::Only(versions.all(service).difference(&open).map(|one| (*one).to_owned()).collect())
+            }
+        };
         let fingerprint = names::sha256([method.as_str().as_bytes(), target.as_bytes(), body]);
         Some(Self {
             entries: entries.collect::<Option<_>>()?,
@@ -112,6 +130,7 @@ impl Claim {
             },
             flat_fingerprint: HEXLOWER.encode(&fingerprint),
             service: (*services.first()?).to_owned(),
+            closed,
             lifetime: Lifetime::Ttl(u64::try_from(params.ttl.as_millis()).unwrap_or(u64::MAX)),
         })
     }
@@ -220,10 +239,14 @@ impl Claim {
     /// Release 0.2.0 did not note the user, so its records count for everybody. `None` if the entry prevents no run.
     fn judge_flat(&self, value: &[u8]) -> Option<Result<State, Refusal>> {
         let Some(entry) = FlatEntry::decode(value) else { return Some(Err(Refusal::NotStored)) };
-        if entry.is_marker() {
-            return None;
-        }
         let is_same = entry.fingerprint == self.flat_fingerprint;
+        if let Some(service) = &entry.service {
+            let is_closed = match &self.closed {
+                Closed::AllBut(open) => !open.contains(service),
+                Closed::Only(closed) => closed.contains(service),
+            };
+            return (is_closed && is_same).then_some(Err(Refusal::NotStored));
+        }
         match entry.into_state() {
             state if matches!(state.status(), Some(401 | 403)) => None,
             state if is_same => Some(Ok(state)),

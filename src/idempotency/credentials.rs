@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use data_encoding::BASE64URL_NOPAD;
+use data_encoding::{BASE64, BASE64URL_NOPAD};
 use http::{HeaderMap, HeaderName, header};
 use serde_json::{Map, Value};
 
@@ -31,9 +31,12 @@ impl User {
             clues = self::clues(headers, verified, &[]);
         }
         let strongest = clues.iter().map(|clue| clue.kind).filter(|kind| *kind != Kind::Account).min();
+        // A client with an API key may get a session cookie between two attempts.
+        let has_api_key = clues.iter().any(|clue| clue.kind == Kind::Account && clue.source.ends_with("key"));
         let identity = clues.iter().filter(|clue| match clue.kind {
             Kind::Account => true,
-            Kind::Name | Kind::Token | Kind::Session => Some(clue.kind) == strongest,
+            Kind::Name | Kind::Token => Some(clue.kind) == strongest,
+            Kind::Session | Kind::LikelySession => Some(clue.kind) == strongest && !has_api_key,
             Kind::Secret | Kind::OtherCookie => false,
         });
         // Browsers change cookies all the time, so those of unknown purpose count only if nothing else does.
@@ -62,8 +65,10 @@ enum Kind {
     Name,
     /// An opaque token.
     Token,
-    /// A cookie that is named like a session.
+    /// The session cookie of a common framework.
     Session,
+    /// A cookie that is named like a session.
+    LikelySession,
     /// May authenticate the request, and may differ in each one.
     Secret,
     OtherCookie,
@@ -83,8 +88,7 @@ fn clues(headers: &HeaderMap, verified: Option<&Claims>, configured: &[Credentia
     let mut clues = BTreeSet::new();
     let mut add = |kind, source: &str, value: &[u8]| {
         // Anybody can write a name into a token, so the token itself stays part of the proof.
-        let name =
-            matches!(kind, Kind::Name | Kind::Token | Kind::Session).then(|| claimed_name(value)).flatten();
+        let name = (Kind::Name..=Kind::LikelySession).contains(&kind).then(|| claimed_name(value)).flatten();
         let kind = if name.is_some() { Kind::Secret } else { kind };
         clues.extend(name.map(|value| Clue { kind: Kind::Name, source: source.to_owned(), value }));
         clues.insert(Clue { kind, source: source.to_owned(), value: value.to_vec() });
@@ -93,7 +97,14 @@ fn clues(headers: &HeaderMap, verified: Option<&Claims>, configured: &[Credentia
         let is_verified = name == header::AUTHORIZATION && verified.is_some();
         if let Some(kind) = kind(Credential::Header(name.clone()), header_kind(name)).filter(|_| !is_verified)
         {
-            add(kind, name.as_str(), value.as_bytes());
+            let mut value = value.as_bytes().to_vec();
+            if name == header::AUTHORIZATION
+                && let Some(end) = value.iter().position(|byte| *byte == b' ')
+            {
+                // The scheme has no case (RFC 9110 §11.1).
+                value[..end].make_ascii_lowercase();
+            }
+            add(kind, name.as_str(), &value);
         }
     }
     let cookies =
@@ -108,11 +119,10 @@ fn clues(headers: &HeaderMap, verified: Option<&Claims>, configured: &[Credentia
     if let (Some(claims), Some(kind)) =
         (verified, kind(Credential::Header(header::AUTHORIZATION), Some(Kind::Name)))
     {
-        clues.insert(Clue {
-            kind,
-            source: header::AUTHORIZATION.to_string(),
-            value: subject(claims.iter().collect()),
-        });
+        let (claims, source): (BTreeSet<_>, _) = (claims.iter().collect(), header::AUTHORIZATION.to_string());
+        // Any other claim may say for whom the subject acts.
+        clues.insert(Clue { kind: Kind::Secret, source: source.clone(), value: lasting(&claims) });
+        clues.insert(Clue { kind, source, value: subject(&claims) });
     }
     clues
 }
@@ -128,15 +138,27 @@ fn header_kind(name: &HeaderName) -> Option<Kind> {
         Some(Kind::Account)
     } else {
         let is_other = name == header::COOKIE || name == IDEMPOTENCY_KEY || is_about_forgery(text);
-        (is_secret(name) && !is_other).then_some(Kind::Secret)
+        let may_name_user = text.split('-').any(|word| USER_WORDS.contains(&word))
+            && !["user-agent", "sec-", "outrigger-"].iter().any(|part| text.contains(part));
+        ((is_secret(name) || may_name_user) && !is_other).then_some(Kind::Secret)
     }
 }
 
 fn cookie_kind(name: &str) -> Kind {
     let name = name.to_ascii_lowercase();
-    let is_session = name.ends_with("sid") || SESSION_WORDS.iter().any(|word| name.contains(word));
-    let is_other = is_about_forgery(&name) || ANALYTICS_COOKIES.iter().any(|start| name.starts_with(start));
-    if is_session && !is_other { Kind::Session } else { Kind::OtherCookie }
+    let name = name.strip_prefix("__host-").or_else(|| name.strip_prefix("__secure-")).unwrap_or(&name);
+    if is_about_forgery(name) || THIRD_PARTY_COOKIES.iter().any(|start| name.starts_with(start)) {
+        Kind::OtherCookie
+    } else if SESSION_COOKIES.contains(&name)
+        || name.starts_with(".aspnetcore.")
+        || name.ends_with("_session")
+    {
+        Kind::Session
+    } else if name.ends_with("sid") || name == "uid" || SESSION_WORDS.iter().any(|word| name.contains(word)) {
+        Kind::LikelySession
+    } else {
+        Kind::OtherCookie
+    }
 }
 
 /// Tokens against cross-site request forgery go with a session, and may differ in each request.
@@ -154,7 +176,11 @@ fn claimed_name(value: &[u8]) -> Option<Vec<u8>> {
     {
         let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let claims: Vec<_> = claims.iter().map(|(name, value)| (name.as_str(), text(value))).collect();
-        return Some(subject(claims.iter().map(|(name, value)| (*name, value.as_str())).collect()));
+        return Some(subject(&claims.iter().map(|(name, value)| (*name, value.as_str())).collect()));
+    }
+    if value.starts_with(b"basic ") {
+        return Some(split_once(&BASE64.decode(rest).ok()?, b':')?.0.to_vec())
+            .filter(|user| !user.is_empty());
     }
     let parameters = split_once(value, b' ')?.1.split(|byte| *byte == b',');
     parameters.filter_map(|parameter| split_once(parameter.trim_ascii(), b'=')).find_map(|(name, value)| {
@@ -168,11 +194,21 @@ fn claimed_name(value: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns what the tokens of one user have in common. `sub` is unique only with `iss` (RFC 7519 §4.1.2).
-fn subject(claims: BTreeSet<(&str, &str)>) -> Vec<u8> {
-    let has_subject = claims.iter().any(|(name, _)| *name == "sub");
-    let lasts =
-        |name| if has_subject { SUBJECT_CLAIMS.contains(&name) } else { !RENEWED_CLAIMS.contains(&name) };
-    hash(claims.into_iter().filter(|(name, _)| lasts(*name)).flat_map(<[&str; 2]>::from)).to_vec()
+fn subject(claims: &BTreeSet<(&str, &str)>) -> Vec<u8> {
+    let Some(user) = USER_CLAIMS.iter().copied().find(|user| claims.iter().any(|(name, _)| name == user))
+    else {
+        return lasting(claims);
+    };
+    hash_claims(claims, |name| name == user || TENANT_CLAIMS.contains(&name))
+}
+
+/// Returns what stays the same when a token is renewed.
+fn lasting(claims: &BTreeSet<(&str, &str)>) -> Vec<u8> {
+    hash_claims(claims, |name| !RENEWED_CLAIMS.contains(&name))
+}
+
+fn hash_claims(claims: &BTreeSet<(&str, &str)>, counts: impl Fn(&str) -> bool) -> Vec<u8> {
+    hash(claims.iter().copied().filter(|(name, _)| counts(name)).flat_map(<[&str; 2]>::from)).to_vec()
 }
 
 fn split_once(text: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
@@ -184,11 +220,13 @@ fn split_once(text: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
 // header or cookie. Headers are written without a leading `x-`.
 
 /// Headers in which gateways and authentication proxies name the user.
-const USER_HEADERS: [&str; 11] = [
+const USER_HEADERS: &[&str] = &[
     "user",
     "user-id",
     "userid",
     "username",
+    "user-email",
+    "uid",
     "remote-user",
     "forwarded-user",
     "forwarded-email",
@@ -196,17 +234,91 @@ const USER_HEADERS: [&str; 11] = [
     "auth-request-email",
     "authenticated-userid",
     "customer-id",
+    "amzn-oidc-identity",
+    "ms-client-principal-id",
+    "goog-authenticated-user-id",
 ];
-const TOKEN_HEADERS: [&str; 6] =
-    ["authorization", "auth-token", "access-token", "api-token", "session-token", "session-id"];
+const TOKEN_HEADERS: &[&str] = &[
+    "authorization",
+    "auth-token",
+    "access-token",
+    "api-token",
+    "session-token",
+    "session-id",
+    "jwt-assertion",
+    "cf-access-jwt-assertion",
+];
 /// Ends of names.
-const ACCOUNT_HEADERS: [&str; 6] = ["api-key", "apikey", "tenant", "tenant-id", "account", "account-id"];
-const SESSION_WORDS: [&str; 6] = ["sess", "auth", "token", "jwt", "login", "user"];
-/// Hotjar, Application Insights, Segment and Microsoft Advertising name their cookies like sessions.
-const ANALYTICS_COOKIES: [&str; 4] = ["_hj", "ai_", "ajs_", "_uet"];
-/// One subject may act for several tenants.
-const SUBJECT_CLAIMS: [&str; 6] = ["iss", "sub", "tid", "tenant", "tenant_id", "org_id"];
-const RENEWED_CLAIMS: [&str; 6] = ["exp", "iat", "nbf", "jti", "nonce", "auth_time"];
+const ACCOUNT_HEADERS: &[&str] = &[
+    "api-key",
+    "apikey",
+    "tenant",
+    "tenant-id",
+    "account",
+    "account-id",
+    "merchant-id",
+    "client-id",
+    "consumer-id",
+    "org-id",
+    "organization-id",
+];
+/// Words in the names of other headers that may tell users apart.
+const USER_WORDS: &[&str] = &[
+    "user",
+    "userid",
+    "username",
+    "userinfo",
+    "uid",
+    "email",
+    "customer",
+    "merchant",
+    "consumer",
+    "principal",
+    "identity",
+    "subject",
+    "member",
+    "owner",
+    "org",
+    "organization",
+    "assertion",
+    "dn",
+];
+const SESSION_COOKIES: &[&str] = &[
+    "sid",
+    "session",
+    "sessionid",
+    "session_id",
+    "jsessionid",
+    "phpsessid",
+    "connect.sid",
+    "asp.net_sessionid",
+];
+const SESSION_WORDS: &[&str] = &["sess", "auth", "token", "jwt", "login", "user"];
+/// Starts of the cookies of analytics tools, chat widgets, firewalls and payment forms that are named like sessions.
+const THIRD_PARTY_COOKIES: &[&str] =
+    &["_hj", "ai_", "ajs_", "_uet", "__stripe_", "aws-waf-", "intercom-", "sbjs_", "rl_", "ph_"];
+/// The first of these that a token has names its user.
+const USER_CLAIMS: &[&str] = &["sub", "user_id", "uid", "oid", "username", "email"];
+/// One user may act for several tenants.
+const TENANT_CLAIMS: &[&str] = &["iss", "tid", "tenant", "tenant_id", "org_id", "account_id", "merchant_id"];
+/// With those of OpenID Connect, Microsoft Entra ID and Amazon Cognito.
+const RENEWED_CLAIMS: &[&str] = &[
+    "exp",
+    "iat",
+    "nbf",
+    "jti",
+    "nonce",
+    "auth_time",
+    "at_hash",
+    "c_hash",
+    "sid",
+    "session_state",
+    "uti",
+    "aio",
+    "rh",
+    "origin_jti",
+    "event_id",
+];
 
 #[cfg(test)]
 mod tests;

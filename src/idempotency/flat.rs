@@ -12,7 +12,7 @@ use crate::record::{Answer, Instance, State};
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FlatEntry {
     /// In a marker, the service of the record. Release 0.2.0 ignores it; the store looks for it at the start of the value.
-    service: Option<String>,
+    pub(crate) service: Option<String>,
     /// SHA-256 of method, target and body, in hex.
     pub(crate) fingerprint: String,
     /// Member ID and generation of the sidecar that runs the request.

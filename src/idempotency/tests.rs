@@ -214,7 +214,9 @@ async fn versions_of_the_service_and_of_the_caller_share_keys_also_from_before_t
     for key in ["old", "direct", "new"] {
         assert_eq!(claims.send(request(key, "cart-v2", "pay-v2"), "again").await, "paid", "{key}");
     }
+    assert_eq!(claims.refused(request("direct", "cart-v2", "pay")).await, Refusal::NotStored);
     claims.store.delete(Store::next_op().unwrap(), Key::new("canaries/pay").unwrap()).await.unwrap();
+    assert_eq!(claims.refused(request("new", "cart-v2", "pay-v2")).await, Refusal::NotStored);
     assert_eq!(claims.send(request("new", "cart", "pay"), "again").await, "paid");
 }
 

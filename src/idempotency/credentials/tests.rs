@@ -46,7 +46,14 @@ fn other_credentials_are_another_user() {
         ("cookie: a=1; JSESSIONID=ada", "cookie: a=1; JSESSIONID=bob"),
         ("cookie: connect.sid=ada", "cookie: a=1\ncookie: connect.sid=bob"),
         ("x-api-key: shop\nauthorization: Bearer ada", "x-api-key: shop\nauthorization: Bearer bob"),
-        ("x-api-key: shop\ncookie: session=ada", "x-api-key: shop\ncookie: session=bob"),
+        ("x-tenant: shop\ncookie: session=ada", "x-tenant: shop\ncookie: session=bob"),
+        ("cookie: shop_auth=ada", "cookie: shop_auth=bob"),
+        (
+            "cookie: ASP.NET_SessionId=1; .AspNetCore.Cookies=a",
+            "cookie: ASP.NET_SessionId=1; .AspNetCore.Cookies=b",
+        ),
+        ("x-merchant-id: 1", "x-merchant-id: 2"),
+        ("x-amzn-oidc-identity: ada", "x-amzn-oidc-identity: bob"),
         ("authorization: Bearer gateway\nx-user-id: 1", "authorization: Bearer gateway\nx-user-id: 2"),
         ("x-user-id: 1\nx-tenant-id: a", "x-user-id: 1\nx-tenant-id: b"),
         ("authorization: Digest username=\"ada\"", "authorization: Digest username=\"bob\""),
@@ -59,6 +66,8 @@ fn other_credentials_are_another_user() {
 fn what_is_no_credential_may_change() {
     for (one, other) in [
         ("user-agent: a\nx-request-id: 1", "user-agent: b\nx-request-id: 2"),
+        ("authorization: Bearer a", "authorization: bearer a"),
+        ("cookie: sid=1; __stripe_sid=a; rl_session=a", "cookie: sid=1; __stripe_sid=b; rl_session=b"),
         ("idempotency-key: a", "idempotency-key: \"a\""),
         ("cookie: session=ada; _ga=1", "cookie: _ga=2; theme=dark\ncookie: session=ada"),
         ("cookie: sid=ada; _hjSession_1=1; XSRF-TOKEN=1", "cookie: sid=ada; _hjSession_1=2; XSRF-TOKEN=2"),
@@ -73,6 +82,12 @@ fn in_doubt_a_request_neither_runs_nor_gets_the_response() {
     for (one, other) in [
         ("cookie: u=ada", "cookie: u=bob"),
         ("x-shop-secret: 1", "x-shop-secret: 2"),
+        ("x-consumer-username: ada", "x-consumer-username: bob"),
+        ("x-ssl-client-dn: CN=ada", "x-ssl-client-dn: CN=bob"),
+        ("cookie: sid=1; last_login=1", "cookie: sid=1; last_login=2"),
+        ("x-api-key: shop", "x-api-key: shop\ncookie: session=1"),
+        ("authorization: Bearer a\ncookie: uid=1", "authorization: Bearer a\ncookie: uid=2"),
+        ("authorization: Basic YTph", "authorization: Basic YTpi"),
         ("authorization: Bearer a\ncookie: session=1", "authorization: Bearer a\ncookie: session=2"),
         ("authorization: Bearer old\nx-user-id: 1", "authorization: Bearer new\nx-user-id: 1"),
         (
@@ -116,6 +131,21 @@ fn a_verified_token_may_be_refreshed() {
     assert_eq!(compare(verified("", "ada", "1"), verified("", "bob", "1")), Second::Runs);
     let forged = format!("authorization: Bearer {}", jwt(&json!({ "iss": "a", "sub": "ada" })));
     assert_eq!(compare(ada, user(&forged, None, &[])), Second::IsRefused);
+}
+
+#[test]
+fn other_claims_of_a_verified_token_tell_users_apart_unless_they_are_renewed() {
+    let second = |name: &str| {
+        let user = |value: &str| {
+            let claims = [("user_id", "ada"), (name, value)].map(|(name, value)| (name.into(), value.into()));
+            user("", Some(&claims.into_iter().collect()), &[])
+        };
+        compare(user("1"), user("2"))
+    };
+    assert_eq!(
+        ["uti", "merchant_id", "shop"].map(second),
+        [Second::IsReplayed, Second::Runs, Second::IsRefused]
+    );
 }
 
 #[test]
