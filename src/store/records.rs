@@ -167,6 +167,7 @@ pub(super) fn redact(query: &Query, result: &mut QueryResult, service: &str) -> 
 }
 
 fn denial(subject: &str) -> String {
+    let subject = if subject.is_empty() { "the empty prefix" } else { subject };
     format!(
         "{subject} concerns idempotency records of another or an unknown service: only sidecars of that service may use them, or \
          clients with {OPERATOR_TOKEN_HINT}"
@@ -177,7 +178,6 @@ fn denial(subject: &str) -> String {
 pub(super) type Successor = fn(&str, &[u8]) -> Option<String>;
 
 /// Description of the operator token in errors.
-pub(super) const OPERATOR_TOKEN_HINT: &str =
-    "the operator token (`admin.operator_token`; create one with `outrigger token new`)";
+pub(super) const OPERATOR_TOKEN_HINT: &str = "the operator token (`admin.operator_token`; pass it with `--token-file`, or create one with `outrigger token new`)";
 /// Canaries may form a cycle. No chain is longer than the number of shared entries.
 const MAX_VERSIONS: usize = 1000;

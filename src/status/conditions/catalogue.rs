@@ -24,8 +24,8 @@ use outrigger_store::{
 const LOG_LOST: [DiskProblem; 4] =
     [DiskProblem::Damaged, DiskProblem::Lost, DiskProblem::Replaced, DiskProblem::Joining];
 
-const QUOTA_REMEDY: &str = "remove keys, or shorten `idempotency.ttl`; `outrigger/limits` in the store raises the \
-                            quota of applications, `outrigger/quotas` those of idempotency records";
+const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/limits`; for idempotency records, \
+                            shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
 pub(super) static ALL: [Kind; 39] = [
