@@ -39,6 +39,7 @@ async fn a_dry_run_needs_the_permissions_of_the_real_run() {
 }
 
 #[tokio::test]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_change_waits_until_a_killed_sidecar_is_known_to_be_dead() {
     let Pair { server, client, folder } = Pair::start(api()).await;
     until_current(&server, 2).await;
@@ -48,6 +49,7 @@ async fn a_change_waits_until_a_killed_sidecar_is_known_to_be_dead() {
 }
 
 #[tokio::test]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_revoked_sidecar_has_no_vote() {
     let (authority, folder, gossip) = (Authority::new("mesh"), Directory::new(), free_address().to_string());
     let stolen = authority.service("shop");

@@ -112,6 +112,7 @@ async fn each_canary_by_tags_starts_from_the_version_that_has_the_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_hash_key_stays_at_one_version() {
     let apps = [App::with_body("v1").await, App::with_body("v2").await];
     let balancer = json!({ "load_balancer": { "policy": "ring_hash", "hash_on": { "header": "x-user" } } });
@@ -127,6 +128,7 @@ async fn a_hash_key_stays_at_one_version() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_session_stays_at_its_version_while_that_has_a_share() {
     let apps = [App::with_body("v1").await, App::with_body("v2").await];
     let pair =
@@ -157,6 +159,7 @@ async fn a_version_whose_application_is_down_fails_no_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn the_new_version_serves_if_the_old_one_cannot_be_reached() {
     let new = App::with_body("v2").await;
     let pair = shop(&[free_address().to_string(), new.endpoint()], json!({})).await;
@@ -180,6 +183,7 @@ async fn a_version_whose_instances_have_all_left_is_rolled_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn rules_and_status_follow_a_promotion_to_another_service() {
     let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let pair = Pair::start(json!({ "routes": [{ "name": "shop", "service": "shop" }] })).await;
@@ -211,6 +215,7 @@ async fn rules_and_status_follow_a_promotion_to_another_service() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_much_slower_version_is_rolled_back_by_default() {
     let old = App::with_body("old").await;
     let slow = App::script(async |mut connection| {
@@ -228,6 +233,27 @@ async fn a_much_slower_version_is_rolled_back_by_default() {
     );
     let _loads = [0; 12].map(|_| Load::on(pair.client.outbound()));
     assert!(until_canary(&pair.client, "rolled_back").await["reason"].to_string().contains("took more than"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_version_whose_responses_break_off_is_rolled_back() {
+    let old = App::with_body("old").await;
+    let torn = App::script(async |mut connection| {
+        if connection.request().await.is_some() {
+            connection.send("HTTP/1.1 200 OK\r\ncontent-length: 14\r\n\r\ntorn").await;
+        }
+    })
+    .await;
+    let pair = shop(&[old.endpoint(), torn.endpoint()], json!({})).await;
+    expect(&pair.client, 0, "canary start shop --to version=v2 --steps 50%,100% --max-p99 1m");
+    let rolled_back = eventually("the canary is rolled back", async || {
+        let mut client = Client::connect(pair.client.outbound()).await;
+        client.send("GET / HTTP/1.1\r\nhost: shop\r\nconnection: close\r\n\r\n").await;
+        client.rest().await;
+        let canary = pair.client.admin_json("/v1/canaries").await["items"][0].clone();
+        (canary["state"] == "rolled_back").then_some(canary)
+    });
+    assert!(rolled_back.await["reason"].to_string().contains("requests failed"));
 }
 
 /// A mesh whose route `shop` goes to a good service, and that knows the failing `shop-v2`.
@@ -262,6 +288,7 @@ async fn until_withdrawn(sidecar: &Sidecar) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn canaries_and_rollouts_are_watched_and_listed_behind_many_finished_ones() {
     let (old, bad) = (App::with_body("old").await, broken().await);
     let pair = with_bad_service(&old, &bad).await;
@@ -302,6 +329,7 @@ fn fill(pair: &Pair) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_canary_goes_back_while_the_store_is_full() {
     for is_aborted in [true, false] {
         let (old, bad) = (App::with_body("old").await, broken().await);
@@ -318,6 +346,7 @@ async fn a_canary_goes_back_while_the_store_is_full() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_rollout_is_withdrawn_while_the_store_is_full() {
     let (old, bad) = (App::with_body("old").await, broken().await);
     let pair = with_bad_service(&old, &bad).await;
@@ -330,6 +359,7 @@ async fn a_rollout_is_withdrawn_while_the_store_is_full() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_ring_is_chosen_and_judged_by_the_requests_that_the_change_touches() {
     let (old, bad) = (App::with_body("old").await, broken().await);
     let pair = with_bad_service(&old, &bad).await;
