@@ -490,3 +490,19 @@ async fn files_are_applied_atomically_and_entries_removed_by_their_owner_are_del
     assert_eq!(outrigger(&pair.server, &["kv", "get", "routes/b"]).0, Some(5));
     assert_eq!(outrigger(&pair.server, &["kv", "get", "routes/others"]).0, Some(0));
 }
+
+#[tokio::test]
+async fn a_sidecar_that_has_just_read_the_store_does_not_list_the_others_as_behind() {
+    let pair = Pair::start(json!({ "services": { "api": { "endpoints": ["127.0.0.1:9"] } } })).await;
+    pair.route("a", "api");
+    assert_eq!(outrigger(&pair.server, &["kv", "put", "other", "1"]).0, Some(0));
+    let seed = pair.server.admin_json("/v1/config").await["mesh"]["bind"].clone();
+    let mesh = json!({ "node": "late", "bind": "127.0.0.1:0", "join": [seed], "data_dir": "none" });
+    let mesh = with(mesh, json!({ "gossip_key": KEY, "profile": "local" }));
+    let late = Sidecar::start(json!({ "mesh": mesh, "store": { "bind": "127.0.0.1:0" } })).await;
+    eventually("it has read the store", async || {
+        (late.admin_json("/v1/routes").await["store_revision"].as_u64()? > 0).then_some(())
+    })
+    .await;
+    until_current(&late, 3).await;
+}

@@ -33,6 +33,17 @@ struct StatusRequest {
     /// Wait for this revision, for at most `wait_ms`.
     revision: Revision,
     wait_ms: u64,
+    /// The entries at that revision, if they are known. A sidecar that has just read the store has a later revision than
+    /// the others, since other keys change too.
+    #[serde(default)]
+    entries: Option<Summary>,
+}
+
+/// The number of entries and the revision of the newest: a write changes the second, and a deletion the first.
+type Summary = (usize, Revision);
+
+fn summary(view: &SharedView) -> Summary {
+    (view.records.len(), view.records.iter().map(|record| record.revision).max().unwrap_or_default())
 }
 
 /// Status of one sidecar.
@@ -51,6 +62,11 @@ pub async fn handle_rpc(state: Arc<ProcessState>, call: Call) -> Result<Bytes, R
 }
 
 async fn wait_for_status(state: &ProcessState, request: &StatusRequest) -> SidecarStatus {
+    let view = state.running().shared;
+    if request.entries == Some(summary(&view)) && *state.served().borrow() >= view.revision {
+        let status = local_status(&view, request.key.as_deref());
+        return SidecarStatus { revision: status.revision.max(request.revision), ..status };
+    }
     let wait = Duration::from_millis(request.wait_ms);
     let mut served = state.served();
     // After a timeout, the response has a lower revision.
@@ -84,9 +100,10 @@ pub async fn query_all(
     query: SidecarsQuery,
 ) -> SidecarList {
     let SidecarsQuery { key, revision, wait } = query;
+    let entries = revision.is_none().then(|| summary(&state.running().shared));
     let revision = revision.unwrap_or_else(|| *state.served().borrow());
     let wait_ms = u64::try_from(wait.saturating_sub(NETWORK_MARGIN).as_millis()).unwrap_or(u64::MAX);
-    let request = StatusRequest { key: key.clone(), revision, wait_ms };
+    let request = StatusRequest { key: key.clone(), revision, wait_ms, entries };
     let (view, store) = (view.unwrap_or_default(), store.and_then(Store::embedded));
     let others = other_sidecars(&view);
     let body = Bytes::from(serde_json::to_vec(&request).unwrap_or_default());
@@ -186,7 +203,12 @@ services: { api: { endpoints: [127.0.0.1:9000] } }
         revision: u64,
         result: Option<&Result<SidecarStatus, NodeCallError>>,
     ) -> Value {
-        let request = StatusRequest { key: key.map(str::to_owned), revision: Revision(revision), wait_ms: 0 };
+        let request = StatusRequest {
+            key: key.map(str::to_owned),
+            revision: Revision(revision),
+            wait_ms: 0,
+            entries: None,
+        };
         json!(item(("web-1", "web"), &request, result))
     }
 
