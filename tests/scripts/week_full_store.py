@@ -20,6 +20,7 @@ LARGEST_VALUE = 1 << 18
 def full_store(operator: Operator) -> None:
     for key, limit in LIMITS.items():
         operator.change("kv", "put", key, json.dumps(limit), happened=lambda: bool(operator.stored(key)))
+    operator.shop.was_full = True
     fill(operator)
     canary(operator, operator.chance.choice([BY_TAGS, OTHER_SERVICE]), Behaviour.FAILS, Promise.FULL_STORE)
     until_served(operator, Promise.FULL_STORE, "pay", publish(operator, Promise.FULL_STORE))

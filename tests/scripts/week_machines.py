@@ -53,7 +53,8 @@ def upgrade(operator: Operator) -> None:
         # The last release keeps neither keys nor rules across a canary.
         remove_canary(operator)
         shop.is_upgraded = False
-        order = order[:2]
+        # The last release cannot read the log of a store that was full (docs/operations/upgrade.md).
+        order = [sidecar for sidecar in order if not (shop.was_full and sidecar in shop.servers)][:2]
         for sidecar in order:
             install(operator, sidecar, shop.first)
     for number, sidecar in enumerate(order):

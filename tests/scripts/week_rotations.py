@@ -61,7 +61,15 @@ def rotate_gossip_key(operator: Operator) -> None:
 
 def rotate_store_key(operator: Operator) -> None:
     shop = operator.shop
-    shop.store_keys.insert(0, operator.chance.randbytes(32).hex())
+    old = shop.store_keys[0]
+
+    def has_new_key() -> bool:
+        """One key in 256 has the ID of the old one."""
+        shop.store_keys = [operator.chance.randbytes(32).hex(), old]
+        path = operator.write("rotated.yaml", shop.servers[0].config())
+        return "OR112" not in operator.run("check", "-o", "json", path, at=shop.servers[0]).stdout
+
+    operator.journal.until(Promise.STEERS, has_new_key, "a new key is accepted")
     for server in shop.servers:
         with stopped(operator, server):
             pass
