@@ -177,6 +177,7 @@ fn least_request_gives_a_slow_endpoint_less() {
 }
 
 #[test]
+#[ignore = "full level: takes seconds of CPU"]
 fn with_a_bound_not_even_one_hot_key_overloads_its_endpoint() {
     let hashing = Hashing { hash_on: HashOn::Path, max_load_percent: Some(125) };
     for params in [

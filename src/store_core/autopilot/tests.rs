@@ -459,6 +459,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "full level: takes seconds of CPU"]
     fn a_mesh_that_changes_all_the_time_never_sees_an_unsafe_step(
         start in situations(),
         turns in prop::collection::vec((0..16_u64, nodes()), 0..40),

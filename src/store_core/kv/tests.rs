@@ -548,6 +548,7 @@ fn limits_are_part_of_the_replicated_state() {
 }
 
 #[test]
+#[ignore = "full level: takes seconds of CPU"]
 fn there_is_a_limit_of_leases() {
     let mut store = Store::new();
     for n in 1..MAX_LEASES as u64 {

@@ -397,6 +397,7 @@ fn surviving_nodes_bootstrap_despite_node_deaths() {
 }
 
 #[test]
+#[ignore = "full level: takes seconds of CPU"]
 fn the_simulation_detects_split_brain_when_nodes_forget_their_promises() {
     let is_torn = |seed| {
         let mut mesh = Mesh::new(seed, Faults { deaths: false, amnesia: true });

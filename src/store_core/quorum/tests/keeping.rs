@@ -47,6 +47,7 @@ fn record(number: u64) -> Record {
 }
 
 #[test]
+#[ignore = "full level: takes seconds of CPU"]
 fn a_merkle_leaf_with_more_keys_than_one_batch_is_compared_completely() {
     let names = (0..).map(|number| key(&format!("shared/{number:08}"))).filter(|name| leaf(name) == 7);
     let names: Vec<Key> = names.take(9_000).collect();
@@ -139,6 +140,7 @@ fn value_of(answer: &QuorumReply) -> Option<&[u8]> {
 }
 
 #[test]
+#[ignore = "full level: takes seconds of CPU"]
 fn acknowledged_writes_stay_readable_during_rebalancing_and_reach_the_new_servers() {
     for seed in 0..3 {
         let mut world = World::growing(seed, 6, Rules { max_bytes: 8 << 20, ..rules() });
