@@ -315,7 +315,10 @@ fn is_final(error: &StoreError) -> bool {
 }
 
 fn log_refusal(error: &StoreError) {
-    tracing::warn!(%error, "cannot reserve the idempotency key in the store; request rejected");
+    // A full quota lasts, and has a condition in the status.
+    if !matches!(error, StoreError::Full) {
+        tracing::warn!(%error, "cannot reserve the idempotency key in the store; request rejected");
+    }
 }
 
 /// How long a client waits for the store. A new leader is elected within this time.

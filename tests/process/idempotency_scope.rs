@@ -285,3 +285,30 @@ async fn a_thousand_keys_run_once_during_a_canary_to_another_service() {
 async fn a_thousand_keys_run_once_during_a_canary_by_tags() {
     keys_run_once_during_a_canary(1000, "pay", "version=v2").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
+async fn keys_that_a_full_quota_rejects_count_for_neither_version_of_a_canary() {
+    let (mut shop, old, new) = (Shop::start().await, payments("old").await, payments("new").await);
+    let tags = |version| json!({ "service": { "tags": { "version": version } } });
+    let pay_v1 = shop.callee("pay", &old, tags("v1")).await;
+    let _pay_v2 = shop.callee("pay", &new, tags("v2")).await;
+    let cart = shop.caller("cart").await;
+    until_current(&shop.server, 4).await;
+    let succeed = |arguments: &[&str]| assert_eq!(outrigger(&pay_v1, arguments).0, Some(0), "{arguments:?}");
+    succeed(&["kv", "put", "outrigger/quotas", r#"{"idempotency_per_service": 65536}"#]);
+    let mut keys = (0..1000).map(|number| format!("order-{number}"));
+    while pay(cart.outbound(), &keys.next().expect("the quota fills"), ADA).await.status != 503 {}
+    succeed(&["canary", "start", "pay", "--to", "version=v2", "--steps", "50%", "--max-p99", "1m"]);
+    until_current(&pay_v1, 4).await;
+    for key in keys.take(40) {
+        assert_eq!(pay(cart.outbound(), &key, ADA).await.status, 503);
+    }
+    assert_eq!(get(cart.outbound(), "pay", "/").await.status / 100, 2);
+    let counts = eventually("the canary has counted", async || {
+        let progress = shop.server.admin_json("/v1/canaries").await["items"][0]["progress"].take();
+        let sum = |name: &str| Some(progress["old"][name].as_u64()? + progress["new"][name].as_u64()?);
+        Some((sum("requests")?, sum("errors")?)).filter(|(requests, _)| *requests > 0)
+    });
+    assert_eq!(counts.await, (1, 0));
+}

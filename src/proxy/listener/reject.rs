@@ -117,6 +117,7 @@ pub(super) async fn reply_tls_required(worker: &Worker, mut stream: TcpStream, p
         overhead: None,
         request_bytes: 0,
         trace: None,
+        is_judged: true,
         response_bytes: sent,
     });
     metrics.record_failure(failure.hop, failure.reason);

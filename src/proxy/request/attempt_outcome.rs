@@ -72,6 +72,16 @@ fn reports_bad_response(upstream: &UpstreamResponse) -> bool {
         || status.starts_with(b"outrigger; error=http_upgrade_failed")
 }
 
+/// Whether the endpoint's sidecar has no room for the idempotency key. All versions of a service share that quota.
+pub(super) fn reports_full_store(upstream: &UpstreamResponse) -> bool {
+    let status = upstream.response.headers().get(PROXY_STATUS).and_then(|value| value.to_str().ok());
+    upstream.response.status() == StatusCode::SERVICE_UNAVAILABLE
+        && status.is_some_and(|status| status.split('"').nth(1) == Some(STORE_FULL))
+}
+
+/// The reason for rejecting an idempotency key when the quota is used up.
+pub(super) const STORE_FULL: &str = "idempotency_store_full";
+
 /// Returns the flag if the response comes from the endpoint's sidecar.
 pub(super) fn sidecar_flag(upstream: &UpstreamResponse, grpc: bool) -> Option<&HeaderValue> {
     // Most responses are successful and need no lookup.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::{
-    attempt_outcome::classify,
+    attempt_outcome::{classify, reports_full_store},
     record::RequestRecord,
     retry::{AttemptResult, RequestInProgress, RetryLoop},
 };
@@ -142,6 +142,7 @@ fn untried_version(cluster: &Cluster, versions: &Versions, tried: &[Version]) ->
 /// Whether no application has processed the request, and it can be sent again.
 fn may_go_elsewhere(result: Option<&AttemptResult>, in_progress: &RequestInProgress<'_>) -> bool {
     let failure = result.and_then(|result| match result {
+        Ok(upstream) if reports_full_store(upstream) => None,
         Ok(upstream) => classify(upstream, in_progress.outgoing.grpc),
         Err(error) => Some(error.failure),
     });

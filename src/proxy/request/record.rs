@@ -81,6 +81,8 @@ pub(crate) struct RequestRecord {
     reason: &'static str,
     /// Failure reported by the endpoint's sidecar.
     reported: Option<Flag>,
+    /// Whether that was a full quota for idempotency keys.
+    is_store_full: bool,
     /// Whether the response was completed or has failed.
     pub(super) finished: bool,
     attempts: u32,
@@ -139,6 +141,7 @@ impl RequestRecord {
             flag: Flag::None,
             reason: "",
             reported: None,
+            is_store_full: false,
             finished: false,
             attempts: 0,
             sent_bytes: 0,
@@ -234,7 +237,7 @@ impl RequestRecord {
         self.request_sent_at = Some(upstream.request_sent_at);
         self.head_received_at = Some(upstream.head_received_at);
         self.status = upstream.response.status().as_u16();
-        self.reported = None;
+        (self.reported, self.is_store_full) = (None, false);
         if self.grpc || !upstream.response.status().is_success() {
             self.note_reported_failure(upstream);
         }
@@ -249,6 +252,7 @@ impl RequestRecord {
         let value = if may_be_reported { attempt_outcome::sidecar_flag(upstream, self.grpc) } else { None };
         let flag = |value| Flag::ALL.into_iter().find(|flag| attempt_outcome::is_flag(value, *flag));
         self.reported = value.and_then(flag).filter(|flag| !matches!(flag, Flag::None | Flag::Direct));
+        self.is_store_full = self.reported.is_some() && attempt_outcome::reports_full_store(upstream);
     }
 
     /// Whether the request is denied by the current rules after a change.
@@ -381,6 +385,7 @@ impl Drop for RequestRecord {
                 overhead: self.overhead(),
                 request_bytes: received_bytes,
                 response_bytes: self.sent_bytes,
+                is_judged: !self.is_store_full && self.reason != attempt_outcome::STORE_FULL,
                 trace: self
                     .spans
                     .as_ref()

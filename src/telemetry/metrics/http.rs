@@ -83,6 +83,8 @@ pub struct RequestOutcome<'a> {
     pub response_bytes: u64,
     /// The trace of the request if it is recorded, and the time.
     pub trace: Option<(TraceId, SystemTime)>,
+    /// Whether canaries and rollouts count it: not if it was rejected for a cause that all versions share.
+    pub is_judged: bool,
 }
 
 /// Results of requests, without those of routes that were removed long ago.

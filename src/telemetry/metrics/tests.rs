@@ -28,6 +28,7 @@ fn ok() -> RequestOutcome<'static> {
         overhead: Some(Duration::from_micros(15)),
         request_bytes: 10,
         trace: None,
+        is_judged: true,
         response_bytes: 200,
     }
 }

@@ -7,7 +7,10 @@ use serde_json::json;
 
 use crate::{
     context::run_claims::Refusal,
-    request::{record::RequestRecord, rejection::Rejection, reply::Reason, response_body::ResponseBody},
+    request::{
+        attempt_outcome::STORE_FULL, record::RequestRecord, rejection::Rejection, reply::Reason,
+        response_body::ResponseBody,
+    },
 };
 use outrigger_snapshot::Route;
 use outrigger_types::Flag;
@@ -93,7 +96,7 @@ impl From<Refusal> for Problem {
             ),
             Refusal::StoreFull => (
                 StatusCode::SERVICE_UNAVAILABLE,
-                "idempotency_store_full",
+                STORE_FULL,
                 "There is no room for another idempotency key. This request did not run; repeat it later.",
             ),
             Refusal::StoreUnavailable => (

@@ -42,7 +42,7 @@ impl WatchedRequests {
         // A client that left at once says nothing about the service. One that waited does: otherwise a service that
         // never responds would have no slow requests.
         let is_abandoned = outcome.status == 0;
-        if is_abandoned && outcome.duration < MIN_ABANDONED_WAIT {
+        if !outcome.is_judged || (is_abandoned && outcome.duration < MIN_ABANDONED_WAIT) {
             return;
         }
         self.requests.fetch_add(1, Relaxed);
