@@ -97,6 +97,7 @@ def restore(operator: Operator) -> None:
     # The manual says to stop all writers: a payment that the snapshot does not have would run again.
     with operator.customers.not_paying():
         saved = publish(operator)
+        have_run = {id(payment) for payments in operator.customers.payments.values() for payment in payments if payment.runs}
         operator.insist("raft", "snapshot", "save", snapshot, at=first)
         publish(operator)
         with contextlib.ExitStack() as handled:
@@ -112,5 +113,8 @@ def restore(operator: Operator) -> None:
             operator.journal.until(Promise.RESTORED, lambda: shop.leader() is first, f"{first} leads")
             for server in others:
                 server.start()
+        # A request that its caller gave up may have arrived after the snapshot all the same.
+        for payments in operator.customers.payments.values():
+            payments[:] = [payment for payment in payments if not payment.runs or id(payment) in have_run]
     operator.journal.verify(Promise.RESTORED, has_edition(operator, "pay", saved), f"routes/pay is not {saved}")
     until_served(operator, Promise.RESTORED, "pay", saved)

@@ -55,17 +55,23 @@ class Operator:
         path.write_text("\n---\n".join(json.dumps(document, indent=2) for document in documents), encoding="utf-8")
         return path
 
-    def run(self, *arguments: object, at: Sidecar | None = None, promise: str = Promise.STEERS) -> Done:
+    def run(self, *arguments: object, at: Sidecar | None = None, promise: str = Promise.STEERS,
+            meanwhile: Callable[[], None] = lambda: None) -> Done:
         """Runs a command on the machine of a sidecar, by default of any, whatever its state. `promise` is broken if the
-        command does not end."""
+        command does not end; `meanwhile` is called until it does."""
         at = at or self.chance.choice(self.shop.sidecars)
         command = f"{at}: " + " ".join(map(str, arguments)).replace(f"{self.shop.directory}/", "")
         environment = at.release.environment() | {"OUTRIGGER_ADMIN": ADMIN, "OUTRIGGER_TOKEN_FILE": str(self.shop.token)}
         self.journal.note(f"  $ {command}")
         with tempfile.TemporaryFile("w+") as stdout, tempfile.TemporaryFile("w+") as stderr:
             child = at.host.spawn([at.program(), *arguments], stdout=stdout, stderr=stderr, env=environment)
+
+            def has_ended() -> bool:
+                meanwhile()
+                return child.poll() is not None
+
             try:
-                self.journal.until(promise, lambda: child.poll() is not None, f"`{command}` ends")
+                self.journal.until(promise, has_ended, f"`{command}` ends")
             finally:
                 testnet.kill(child)
                 stdout.seek(0)

@@ -1,6 +1,7 @@
 """Operations that release a version step by step: canaries and rollouts, good and bad ones."""
 
 import json
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -12,6 +13,7 @@ from week_requests import EDITION, HARM, Request
 
 # Lenient, so that a good version also passes on loaded cores; a bad one fails each request.
 EVERY, MIN_REQUESTS, MAX_ERROR_RATE = "2s", 20, "20%"
+UNUSED_SECONDS = 45
 MAX_P99 = {Behaviour.WORKS: "10s", Behaviour.FAILS: "10s", Behaviour.CRAWLS: f"{SLOW_SECONDS * 1000 - 300:.0f}ms"}
 
 
@@ -118,7 +120,15 @@ def rollout(operator: Operator, is_good: bool) -> None:
                  "max_error_rate": MAX_ERROR_RATE, "max_p99": MAX_P99[Behaviour.WORKS]}
         changed = route(host, edition) if is_good else route(host, edition, **{HARM: "yes"})
         path = operator.write("rollout.yaml", {"routes": {host: changed}, "rollout": steps})
-        done = operator.run("apply", "-f", path, "--follow", promise=promise)
+        begun = time.monotonic()
+
+        def abort_if_unused() -> None:
+            """If the users of the route were down at the start, the ring has none of them, and waits."""
+            if time.monotonic() - begun > UNUSED_SECONDS and operator.stored(f"rollouts/{edition}") and not any(
+                    request.met(EDITION) == edition for request in operator.shop.requests.since(mark)):
+                operator.run("rollout", "abort", edition)
+
+        done = operator.run("apply", "-f", path, "--follow", promise=promise, meanwhile=abort_if_unused)
         state = judge_ending(operator, done, f"rollouts/{edition}", "done", "withdrawn")
         operator.journal.verify(Promise.EXIT_CODE, has_edition(operator, host, edition) == (state == "done"),
                                 f"the rollout is {state}, and the route {operator.stored(f'routes/{host}')}")
