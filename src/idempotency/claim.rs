@@ -13,6 +13,7 @@ use crate::{
     record::{Instance, Record, State},
     versions::Versions,
 };
+use outrigger_config::is_version_of;
 use outrigger_policy::idempotency::{KeyScope, OtherCredentials};
 use outrigger_proxy::{IdempotentRequest, Refusal};
 use outrigger_store_core::{
@@ -102,7 +103,9 @@ impl Claim {
                 roles.push((name(one, other), if is_original { Role::Record } else { Role::FormerRecord }));
             }
         }
-        for version in versions.all(service) {
+        // A caller may follow a canary that was removed, and send the repetition to the service that it asked for.
+        let called = Some(&*request.called).filter(|called| host.is_none() && is_version_of(called, service));
+        for version in versions.all(service).into_iter().chain(called) {
             roles.push((names::flat(version, host.as_deref(), key), Role::Flat(version.to_owned())));
         }
         let mut seen = BTreeSet::new();

@@ -91,6 +91,7 @@ fn from(user: &'static str) -> IdempotentRequest {
         key: "a".to_owned(),
         service: "pay".into(),
         host: None,
+        called: "pay".to_owned(),
         caller: Some("cart".to_owned()),
         verified: None,
         request_id: "7f1c2b9e-7f1c-2b9e-7f1c-2b9e7f1c2b9e".to_owned(),
@@ -218,6 +219,21 @@ async fn versions_of_the_service_and_of_the_caller_share_keys_also_from_before_t
     claims.store.delete(Store::next_op().unwrap(), Key::new("canaries/pay").unwrap()).await.unwrap();
     assert_eq!(claims.refused(request("new", "cart-v2", "pay-v2")).await, Refusal::NotStored);
     assert_eq!(claims.send(request("new", "cart", "pay"), "again").await, "paid");
+}
+
+#[tokio::test]
+async fn without_a_canary_a_key_runs_once_at_the_versions_of_the_service_that_was_called() {
+    let request = |key: &str, called: &str, service: &str| {
+        with(from("ada"), |it| (it.key, it.called, it.service) = (key.into(), called.into(), service.into()))
+    };
+    let claims = Claims::new();
+    for (key, first, second) in [("a", "pay-v2", "pay"), ("b", "pay", "pay-v2")] {
+        claims.send(request(key, "pay", first), "paid").await;
+        assert_eq!(claims.refused(request(key, "pay", second)).await, Refusal::NotStored);
+        assert_eq!(claims.send(request(key, "pay", first), "again").await, "paid");
+    }
+    assert_eq!(claims.send(request("b", "pay2", "pay2"), "its own").await, "its own");
+    assert_eq!(claims.send(request("b", "pay", "bank"), "its own").await, "its own");
 }
 
 #[tokio::test]

@@ -22,6 +22,8 @@ pub struct IdempotentRequest {
     pub service: Arc<str>,
     /// The host of an outbound request, in lower case; `None` for a request to the local application.
     pub host: Option<String>,
+    /// The first label of the host: the service that the caller has asked for.
+    pub called: String,
     /// The calling service, if its certificate proves it.
     pub caller: Option<String>,
     /// The claims of the user's token, if this sidecar has verified it.

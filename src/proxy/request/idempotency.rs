@@ -102,6 +102,7 @@ fn describe(
         key,
         service: Arc::clone(&downstream.worker.snapshot.load().inbound.cluster.params.name),
         host: (downstream.side == Direction::Outbound).then(host),
+        called: host().split(['.', ':']).next().unwrap_or_default().to_owned(),
         caller: downstream.caller.as_ref().map(|caller| caller.name().to_owned()),
         verified: record.verified.as_ref().map(|verified| Arc::clone(&verified.claims)),
         request_id: String::from_utf8_lossy(record.request_id().unwrap_or_default()).into_owned(),
