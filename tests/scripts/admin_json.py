@@ -126,14 +126,14 @@ def change_mesh(session: Session) -> None:
     send("POST", "/v1/state/revert", {"revision": before, "only": ["routes/two"], "message": "back"})
     rollout = {"name": "slow", "every": "1h"}
     send("POST", "/v1/state/apply", {"entries": {"routes/three": ROUTE % "three"}, "rollout": rollout})
-    send("PUT", "/v1/canaries/client", {"to": "api", "every": "1h"})
+    send("PUT", "/v1/canaries/api", {"to": "client", "every": "1h"})
     for node, path in itertools.product((LEADER, "client-1"), ("/v1/canaries", "/v1/rollouts")):
         wait_for(lambda: session.peek(node, path)["items"][0]["progress"], f"{path} has progress", READY_SECONDS)
     send("GET", "/v1/state/sidecars?key=routes/one&wait=20s")
 
 
 def clean_up(session: Session) -> None:
-    for path in ("/v1/canaries/client", "/v1/rollouts/slow"):
+    for path in ("/v1/canaries/api", "/v1/rollouts/slow"):
         session.send("POST", path, {"action": "pause"})
         session.send("POST", path, {"action": "abort"})
         session.send("DELETE", path)

@@ -57,7 +57,8 @@ def remove_canary(operator: Operator) -> None:
         return state_of(operator, "canaries/pay")
 
     if state() == "promoted":
-        operator.change("canary", "abort", "pay", happened=lambda: state() == "rolled_back")
+        # Forced, because a sidecar may not know yet that the only old instance is back.
+        operator.change("canary", "abort", "pay", "--force", happened=lambda: state() == "rolled_back")
     if state() is not None:
         # Forced, because the instances of both versions stay.
         operator.change("canary", "rm", "pay", "--force", happened=lambda: state() is None)
