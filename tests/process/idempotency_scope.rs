@@ -244,8 +244,9 @@ async fn keys_run_once_during_a_canary(keys: usize, service: &str, to: &str) {
     let before = pay(address, "before", ADA).await.text();
     let _pay_v2 = shop.callee(service, &new, tags("v2")).await;
     until_current(&shop.server, 4).await;
-    let (code, output) =
-        outrigger(&pay_v1, &["canary", "start", "pay", "--to", to, "--steps", "50%", "--max-p99", "1m"]);
+    // Forced, because this sidecar may not know the new instance yet.
+    let start = ["canary", "start", "pay", "--to", to, "--steps", "50%", "--max-p99", "1m", "--force"];
+    let (code, output) = outrigger(&pay_v1, &start);
     assert_eq!(code, Some(0), "{output}");
     eventually("the new version responds", async || {
         (get(address, "pay", "/").await.text() == "new").then_some(())
@@ -299,7 +300,18 @@ async fn keys_that_a_full_quota_rejects_count_for_neither_version_of_a_canary() 
     succeed(&["kv", "put", "outrigger/quotas", r#"{"idempotency_per_service": 65536}"#]);
     let mut keys = (0..1000).map(|number| format!("order-{number}"));
     while pay(cart.outbound(), &keys.next().expect("the quota fills"), ADA).await.status != 503 {}
-    succeed(&["canary", "start", "pay", "--to", "version=v2", "--steps", "50%", "--max-p99", "1m"]);
+    succeed(&[
+        "canary",
+        "start",
+        "pay",
+        "--to",
+        "version=v2",
+        "--steps",
+        "50%",
+        "--max-p99",
+        "1m",
+        "--force",
+    ]);
     until_current(&pay_v1, 4).await;
     for key in keys.take(40) {
         assert_eq!(pay(cart.outbound(), &key, ADA).await.status, 503);
