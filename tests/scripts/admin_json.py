@@ -125,7 +125,9 @@ def change_mesh(session: Session) -> None:
     send("POST", "/v1/state/apply", {"entries": {"routes/two": ROUTE % "other"}, "owner": "another"}, expect=409)
     send("POST", "/v1/state/revert", {"revision": before, "only": ["routes/two"], "message": "back"})
     rollout = {"name": "slow", "every": "1h"}
-    send("POST", "/v1/state/apply", {"entries": {"routes/three": ROUTE % "three"}, "rollout": rollout})
+    # The policy touches requests, so that the rollout has figures.
+    entries = {"routes/three": ROUTE % "three", "policies/api": "{ slow_start: 6s }"}
+    send("POST", "/v1/state/apply", {"entries": entries, "rollout": rollout})
     send("PUT", "/v1/canaries/api", {"to": "client", "every": "1h"})
     for node, path in itertools.product((LEADER, "client-1"), ("/v1/canaries", "/v1/rollouts")):
         wait_for(lambda: session.peek(node, path)["items"][0]["progress"], f"{path} has progress", READY_SECONDS)

@@ -48,7 +48,6 @@ fn entries() -> Vec<Operation> {
             IF_MATCH,
             IF_REVISION,
             FORCE,
-            FORCE_REMOVAL,
         ]);
         operations.push(write.takes_text("application/yaml").takes_text(JSON).returns::<SharedEntry>());
         operations.push(
