@@ -87,6 +87,7 @@ async fn until_whole(sidecar: &Sidecar, version: &str) {
 }
 
 #[tokio::test]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_thousand_routes_in_ten_subdirectories_are_one_change() {
     let Pair { server, client, folder } = Pair::start(json!({})).await;
     until_current(&client, 2).await;

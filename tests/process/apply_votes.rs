@@ -17,6 +17,7 @@ use crate::{
 };
 
 #[tokio::test]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_dry_run_needs_the_permissions_of_the_real_run() {
     let secrets = Directory::new();
     let token = secrets.0.join("token").display().to_string();

@@ -85,6 +85,7 @@ const QUICK: &str = "--steps 50%,100% --every 1s --min-requests 10 --max-p99 30s
 const HALF: &str = "--steps 50% --every 1h --max-p99 30s";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn each_canary_by_tags_starts_from_the_version_that_has_the_requests() {
     let apps = [App::with_body("v1").await, App::with_body("v2").await, broken().await];
     let pair = shop(&apps.each_ref().map(App::endpoint), json!({})).await;
@@ -147,6 +148,7 @@ async fn a_session_stays_at_its_version_while_that_has_a_share() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_version_whose_application_is_down_fails_no_request() {
     let (old, new) = (App::with_body("v1").await, App::with_body("v2").await);
     let pair = Pair::start(json!({ "routes": [{ "name": "shop", "service": "shop" }] })).await;

@@ -128,6 +128,7 @@ async fn each_user_of_each_calling_service_gets_a_response_of_its_own_and_no_coo
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_wider_scope_shares_the_response_but_neither_cookies_nor_denials() {
     let (mut shop, app) = (Shop::start().await, payments("paid").await);
     let sidecar =
@@ -141,6 +142,7 @@ async fn a_wider_scope_shares_the_response_but_neither_cookies_nor_denials() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn the_keys_of_a_route_belong_to_a_user_of_the_calling_service() {
     let (mut shop, app) = (Shop::start().await, payments("paid").await);
     let config = json!({
@@ -271,6 +273,7 @@ async fn keys_run_once_during_a_canary(keys: usize, service: &str, to: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn keys_run_once_during_a_canary_to_another_service() {
     keys_run_once_during_a_canary(50, "pay-v2", "pay-v2").await;
 }

@@ -208,6 +208,7 @@ async fn own_keys_of_the_mesh_need_the_operator_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_backup_without_the_records_of_other_services_warns() {
     let shop = Shop::start_with(|_| json!({})).await;
     let file = |name| shop.cart.directory().join(name).display().to_string();
