@@ -75,6 +75,7 @@ pub(super) fn document(bundle: &Config) -> Value {
         // Canaries are not a key of the file.
         canaries: _,
         versions: _,
+        replaces: _,
     } = directory;
     let services: Map<String, Value> =
         clusters.iter().map(|cluster| (cluster.name.to_string(), services::show(cluster))).collect();

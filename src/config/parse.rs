@@ -150,6 +150,7 @@ pub(super) fn bundle(
     let mesh = mesh::read(&fields, listeners.inbound.is_some(), environment, &mut bound, report);
     let store = store::read(&fields, mesh.as_ref(), &mut bound, report);
     store::check(&fields, mesh.as_ref(), store.as_ref(), &mtls, report);
+    let replaces = store.as_ref().map(|_| Vec::new());
     // This also applies if the section has errors, to avoid follow-up errors.
     let discovery = fields.get("mesh").map_or(Discovery::None, |_| Discovery::Mesh);
     let mut services = services::read(&fields, &inherited, discovery, report);
@@ -207,6 +208,7 @@ pub(super) fn bundle(
             passthrough: listeners::passthrough(&listeners),
             canaries: Vec::new(),
             versions: [].into(),
+            replaces,
         },
         listeners,
         admin,

@@ -356,7 +356,7 @@ impl Builder<'_> {
             let metrics = ConcurrencyMetrics::resolve(self.registry);
             AdaptiveLimiter::new(local.concurrency, Arc::clone(&self.live.concurrency), metrics)
         });
-        let DirectoryParams { intentions, trust_domain, jwt, ext_authz, .. } = self.inputs.params;
+        let DirectoryParams { intentions, trust_domain, jwt, ext_authz, replaces, .. } = self.inputs.params;
         let authz = Policy::compile(intentions, trust_domain);
         let jwt = self.live.verifier(jwt.as_ref(), self.registry);
         // Validation rejects unknown services.
@@ -365,7 +365,7 @@ impl Builder<'_> {
             let metrics = ExtAuthzMetrics::resolve(self.registry);
             Some(ExtAuthz { params: params.clone(), cluster: Arc::clone(cluster), metrics })
         });
-        InboundApp { route, cluster, jwt, ext_authz, concurrency, authz }
+        InboundApp { route, cluster, jwt, ext_authz, concurrency, authz, replaces: replaces.clone() }
     }
 }
 

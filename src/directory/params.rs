@@ -41,6 +41,8 @@ pub struct DirectoryParams {
     pub canaries: Vec<CanaryShare>,
     /// Services whose requests a canary divides between their instances.
     pub versions: BTreeMap<Arc<str>, VersionSplit>,
+    /// The services that the local one stands in for because of canaries; `None` without a store.
+    pub replaces: Option<Vec<Arc<str>>>,
 }
 
 /// Share of the requests for a service that goes to its new version.

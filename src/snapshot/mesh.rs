@@ -76,9 +76,17 @@ pub struct InboundApp {
     pub concurrency: Option<Arc<AdaptiveLimiter>>,
     /// Authorization rules for its clients.
     pub authz: Policy,
+    /// The services whose shared rules apply here because of canaries; `None` if no shared rules do.
+    pub replaces: Option<Vec<Arc<str>>>,
 }
 
 impl InboundApp {
+    /// Whether the application may get requests that a canary has taken from `service`.
+    #[must_use]
+    pub fn stands_in_for(&self, service: &[u8]) -> bool {
+        self.replaces.as_ref().is_none_or(|names| names.iter().any(|name| name.as_bytes() == service))
+    }
+
     /// Whether raw connections may reach the application. False if every request must carry something, such as a token,
     /// because that cannot be checked in a byte stream.
     #[must_use]

@@ -76,6 +76,18 @@ pub struct Forward {
     pub rewrite: Rewrite,
 }
 
+impl Forward {
+    /// The destination that the route names, from which canaries have split `chosen` off.
+    #[must_use]
+    pub fn original(&self, chosen: usize) -> Option<&Destination> {
+        let mut current = self.destinations.get(chosen)?;
+        while let Some(previous) = current.fallback {
+            current = self.destinations.get(..chosen)?.get(previous)?;
+        }
+        Some(current)
+    }
+}
+
 /// A service as the target of a route.
 #[derive(Debug)]
 pub struct Destination {

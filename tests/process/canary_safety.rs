@@ -218,6 +218,56 @@ async fn rules_and_status_follow_a_promotion_to_another_service() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full level: takes seconds with a store, and those tests take turns"]
+async fn a_service_takes_requests_for_another_one_only_while_it_knows_the_canary() {
+    let (old, new) = (App::with_body("old").await, App::with_body("new").await);
+    let pair = Pair::start(json!({ "routes": [{ "name": "shop", "service": "shop" }] })).await;
+    let (_old, stand_in) = (member(&pair, "shop", "v1", &old).await, member(&pair, "shop-v2", "v2", &new).await);
+    let node = &pair.client;
+    let call = async || {
+        send(stand_in.inbound(), "GET / HTTP/1.1\r\nhost: shop\r\nx-outrigger-called: shop\r\n\r\n").await
+    };
+    let is_rejected = async || call().await.field("proxy-status").is_some_and(|one| one.contains("canary_unknown"));
+    eventually("the request is rejected", async || is_rejected().await.then_some(())).await;
+    expect(node, 0, &format!("canary start shop --to shop-v2 {HALF}"));
+    until_canary(&stand_in, "running").await;
+    assert_eq!(call().await.text(), "new");
+    expect(node, 0, "canary abort shop");
+    expect(node, 0, "canary rm shop");
+    eventually("the request is rejected again", async || is_rejected().await.then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: waits 10 s for the new version to learn of its canary"]
+async fn the_old_version_serves_while_the_new_service_does_not_know_the_canary() {
+    let old = App::with_body("old").await;
+    // Responds like a sidecar that is cut off from the store.
+    let behind = App::responding(|request| match request.field("x-outrigger-called") {
+        Some("shop") => "HTTP/1.1 503 Service Unavailable\r\nx-outrigger-flag: draining\r\ncontent-length: 0\r\n\
+            proxy-status: outrigger; error=destination_unavailable; details=\"canary_unknown\"\r\n\r\n"
+            .into(),
+        _ => ok("without the rules of shop"),
+    })
+    .await;
+    let pair = Pair::start(json!({ "routes": [{ "name": "shop", "service": "shop" }] })).await;
+    let _old = member(&pair, "shop", "v1", &old).await;
+    let seed = pair.server.admin_json("/v1/config").await["mesh"]["bind"].clone();
+    let _new = Sidecar::start(json!({
+        "service": { "name": "shop-v2", "address": old.endpoint() },
+        "mesh": {
+            "node": "new", "bind": "127.0.0.1:0", "join": [seed], "gossip_key": KEY, "profile": "local", "data_dir": "none",
+            "advertise_endpoint": behind.endpoint(),
+        },
+    }))
+    .await;
+    let node = &pair.client;
+    expect(node, 0, &format!("canary start shop --to shop-v2 {HALF} --force"));
+    let load = Load::on(node.outbound());
+    assert!(until_canary(node, "rolled_back").await["reason"].to_string().contains("no instance"));
+    assert_eq!(Vec::from_iter(load.end().into_keys()), [(200, "old".to_owned())]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_much_slower_version_is_rolled_back_by_default() {
     let old = App::with_body("old").await;
     let slow = App::script(async |mut connection| {

@@ -319,6 +319,7 @@ impl Base {
         let mut bundle = self.compose_valid(live, &mut statuses);
         self.widen_deny_rules(records, &succession, &mut statuses, &mut bundle);
         succession.extend_sources(&mut bundle);
+        succession.list_replaced(&mut bundle.directory);
         self.inherit_settings(&succession, (records, &statuses), &mut bundle);
         CombinedConfig { bundle, statuses }
     }

@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::{Base, Record, RecordKind, RecordStatus, canary};
 use crate::Config;
+use outrigger_directory::DirectoryParams;
 use outrigger_policy::authz::{Action, Intentions, RuleParams, RuleSource};
 use outrigger_snapshot::{ClusterParams, EndpointSource, UpstreamTlsParams};
 
@@ -87,6 +88,13 @@ impl Succession {
         let follows =
             |name: &&str| restricts || record.kind == RecordKind::Intention && is_version_of(name, service);
         self.names(service).into_iter().skip(1).filter(follows).collect()
+    }
+
+    /// Notes which services the local one stands in for.
+    pub(super) fn list_replaced(&self, directory: &mut DirectoryParams) {
+        if let Some(replaces) = &mut directory.replaces {
+            *replaces = self.names(&directory.local.name).into_iter().skip(1).map(Arc::from).collect();
+        }
     }
 
     /// Extends the rules about a caller to its new versions.

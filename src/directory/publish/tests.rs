@@ -47,6 +47,7 @@ fn params(clusters: Vec<ClusterParams>) -> DirectoryParams {
         passthrough: None,
         canaries: Vec::new(),
         versions: [].into(),
+        replaces: None,
     }
 }
 

@@ -18,9 +18,11 @@ const CARRIED: HeaderName = HeaderName::from_static("x-outrigger-carried");
 const CARRIED_HTTP1: HeaderValue = HeaderValue::from_static("http/1.1");
 /// Marks the first request on the client's connection that cannot be retried.
 const FIRST: HeaderName = HeaderName::from_static("x-outrigger-first");
+/// The service that was called, if a canary sends the request to another one.
+const CALLED: HeaderName = HeaderName::from_static("x-outrigger-called");
 
 /// Information from the caller's sidecar.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(crate) struct Hints {
     /// Number of the caller's attempt, from 1.
     pub(crate) attempt: u32,
@@ -28,11 +30,13 @@ pub(crate) struct Hints {
     pub(crate) is_http1: bool,
     /// Whether this is the first request on the client's connection.
     pub(crate) is_first: bool,
+    /// The service that was called, if it is another one. Boxed, because few requests have it.
+    pub(crate) called_service: Option<Box<HeaderValue>>,
 }
 
 impl Default for Hints {
     fn default() -> Self {
-        Self { attempt: 1, is_http1: false, is_first: false }
+        Self { attempt: 1, is_http1: false, is_first: false, called_service: None }
     }
 }
 
@@ -43,6 +47,7 @@ impl Hints {
             attempt: attempt.unwrap_or(1),
             is_http1: headers.get(CARRIED).is_some_and(|value| *value == CARRIED_HTTP1),
             is_first: headers.contains_key(FIRST),
+            called_service: headers.get(CALLED).cloned().map(Box::new),
         }
     }
 }
@@ -60,6 +65,14 @@ pub(crate) fn mark_http1(headers: &mut HeaderMap) {
 /// Marks a request that needs a connection which the application cannot be closing.
 pub(crate) fn mark_first(headers: &mut HeaderMap) {
     let _ = headers.try_insert(FIRST, HeaderValue::from_static("1"));
+}
+
+/// Names the service that was called; `None` if the request goes to that one.
+pub(crate) fn set_called_service(headers: &mut HeaderMap, service: Option<&str>) {
+    match service.and_then(|service| HeaderValue::from_str(service).ok()) {
+        Some(service) => drop(headers.try_insert(CALLED, service)),
+        None => drop(headers.remove(CALLED)),
+    }
 }
 
 /// Adds the identity of the caller for the application: in Envoy's format, and the name of the service. Identity

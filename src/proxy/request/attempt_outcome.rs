@@ -74,13 +74,19 @@ fn reports_bad_response(upstream: &UpstreamResponse) -> bool {
 
 /// Whether the endpoint's sidecar has no room for the idempotency key. All versions of a service share that quota.
 pub(super) fn reports_full_store(upstream: &UpstreamResponse) -> bool {
+    upstream.response.status() == StatusCode::SERVICE_UNAVAILABLE && reports(upstream, STORE_FULL)
+}
+
+/// Whether the `Proxy-Status` of the response has these details.
+pub(super) fn reports(upstream: &UpstreamResponse, details: &str) -> bool {
     let status = upstream.response.headers().get(PROXY_STATUS).and_then(|value| value.to_str().ok());
-    upstream.response.status() == StatusCode::SERVICE_UNAVAILABLE
-        && status.is_some_and(|status| status.split('"').nth(1) == Some(STORE_FULL))
+    status.is_some_and(|status| status.split('"').nth(1) == Some(details))
 }
 
 /// The reason for rejecting an idempotency key when the quota is used up.
 pub(super) const STORE_FULL: &str = "idempotency_store_full";
+/// The reason for rejecting a request of a canary that the sidecar does not know.
+pub(super) const CANARY_UNKNOWN: &str = "canary_unknown";
 
 /// Returns the flag if the response comes from the endpoint's sidecar.
 pub(super) fn sidecar_flag(upstream: &UpstreamResponse, grpc: bool) -> Option<&HeaderValue> {

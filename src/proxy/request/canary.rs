@@ -4,14 +4,16 @@
 use std::sync::Arc;
 
 use super::{
-    attempt_outcome::{classify, reports_full_store},
+    attempt_outcome::{CANARY_UNKNOWN, classify, reports, reports_full_store},
     record::RequestRecord,
     retry::{AttemptResult, RequestInProgress, RetryLoop},
+    stand_in,
 };
 use crate::message::body::RequestBody;
 use outrigger_policy::{affinity::SessionId, retry::Failure};
 use outrigger_rt::clock;
 use outrigger_snapshot::{Cluster, Destination, Forward, Route, SelectionId, Version, Versions};
+use outrigger_telemetry::metrics::WatchedRequests;
 
 /// Returns the destination `chosen`, or, if it has no available endpoint, that of a previous version that has one.
 pub(super) fn available_or_previous(forward: &Forward, chosen: usize) -> usize {
@@ -34,15 +36,6 @@ pub(super) fn available_or_previous(forward: &Forward, chosen: usize) -> usize {
         watched.record_diverted();
     }
     serving
-}
-
-/// Returns the original destination for a TCP connection that would go to `chosen`: canaries apply to requests only.
-pub(super) fn original(forward: &Forward, chosen: usize) -> Option<&Destination> {
-    let mut current = forward.destinations.get(chosen)?;
-    while let Some(previous) = current.fallback {
-        current = forward.destinations.get(..chosen)?.get(previous)?;
-    }
-    Some(current)
 }
 
 /// Returns the endpoints of `destination` for a request: those of one version if the service has a canary by tags.
@@ -73,9 +66,13 @@ pub(super) async fn run<'a>(
     (route, forward, chosen): (&Arc<Route>, &'a Forward, usize),
     in_progress: &mut RequestInProgress<'_>,
 ) -> Option<AttemptResult> {
+    let is_new_service = forward.destinations[chosen].fallback.is_some();
+    if is_new_service {
+        stand_in::announce(&mut in_progress.outgoing.head.headers, forward, chosen);
+    }
     let result = retries.run_while_allowed(in_progress).await;
     let chosen = &forward.destinations[chosen];
-    let has_versions = chosen.fallback.is_some() || in_progress.record.canary.is_some();
+    let has_versions = is_new_service || in_progress.record.canary.is_some();
     if !has_versions || !may_go_elsewhere(result.as_ref(), in_progress) {
         return result;
     }
@@ -108,18 +105,22 @@ async fn fall_back<'a>(
             }
         }
     }
-    let previous = chosen.fallback.and_then(|previous| forward.destinations.get(previous));
-    let Some(previous @ Destination { cluster, metrics, .. }) =
-        previous.filter(|previous| !previous.cluster.endpoints.is_empty())
+    let previous = chosen.fallback.and_then(|index| Some((index, forward.destinations.get(index)?)));
+    let Some((index, previous @ Destination { cluster, metrics, .. })) =
+        previous.filter(|(_, previous)| !previous.cluster.endpoints.is_empty())
     else {
         return result;
     };
     let Some(permit) = cluster.try_begin_request() else { return result };
+    // A version whose sidecar is behind has not failed; it is not available yet.
+    let is_behind = matches!(&result, Some(Ok(upstream)) if reports(upstream, CANARY_UNKNOWN));
+    let count = if is_behind { WatchedRequests::record_diverted } else { WatchedRequests::record_unreachable };
     drop(result);
-    chosen.metrics.watched().inspect(|watched| watched.record_unreachable());
+    chosen.metrics.watched().inspect(|watched| count(watched));
     if let Some((requests, version)) = in_progress.record.canary.take() {
-        version.counters(&requests).inspect(|counters| counters.record_unreachable());
+        version.counters(&requests).inspect(|counters| count(counters));
     }
+    stand_in::announce(&mut in_progress.outgoing.head.headers, forward, index);
     in_progress.record.service_permit = Some(permit);
     in_progress.record.set_route(route, Some(&cluster.params.name));
     in_progress.record.set_metrics(metrics);

@@ -9,7 +9,7 @@ use h2::ext;
 use http::{Method, Response, StatusCode, Version, header, request::Parts};
 
 use super::{
-    authorize, canary,
+    authorize,
     record::RequestRecord,
     rejection::{self, Rejection},
     reply::{self, Reason},
@@ -147,7 +147,8 @@ fn find_destination<'s>(
     let route = snapshot.table.find(&view).and_then(|index| snapshot.routes.get(index))?;
     let RouteAction::Forward(forward) = &route.action else { return None };
     let roll = downstream.worker.rng.borrow_mut().u32(0..forward.total_weight.max(1));
-    let destination = canary::original(forward, pick_target(&forward.shares, roll))?;
+    // Canaries apply to requests only.
+    let destination = forward.original(pick_target(&forward.shares, roll))?;
     (destination.cluster.params.protocol == Protocol::Tcp).then_some((route, destination))
 }
 

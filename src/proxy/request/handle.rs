@@ -16,6 +16,7 @@ use super::{
     rejection::{self, Rejection},
     reply::Reason,
     response_body::{ResponseBody, take_tunnel},
+    stand_in,
     tunnel::TunnelPlan,
 };
 use crate::{
@@ -146,9 +147,14 @@ fn refuse(
 
 /// Authenticates, routes, authorizes and limits a request, in this order.
 async fn admit(
-    snapshot: Arc<MeshSnapshot>,
+    mut snapshot: Arc<MeshSnapshot>,
     request: &mut ClientRequest,
 ) -> Result<Arc<Route>, Box<Rejection>> {
+    if request.info.hints.called_service.is_some() {
+        snapshot = Box::pin(stand_in::check(Arc::clone(&snapshot), request))
+            .await
+            .map_err(|reason| Rejection::for_route(&snapshot.inbound.route, reason))?;
+    }
     if let Err(refusal) = jwt::authenticate(&snapshot, request)
         && !authorize::audit_only(&snapshot, AuthzReason::Token, request)
     {

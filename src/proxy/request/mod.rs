@@ -25,5 +25,6 @@ pub(super) mod rejection;
 pub(super) mod reply;
 pub(super) mod response_body;
 pub(super) mod retry;
+mod stand_in;
 pub(super) mod tunnel;
 mod upgrade;

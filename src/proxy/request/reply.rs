@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header};
 
-use super::{record::RequestRecord, response_body::ResponseBody};
+use super::{attempt_outcome::CANARY_UNKNOWN, record::RequestRecord, response_body::ResponseBody};
 use crate::message::{
     body::UploadFault,
     error::{HTTP2_UNSUPPORTED, ProxyError, Refused},
@@ -77,6 +77,11 @@ impl Reason {
     pub(crate) fn rules_pending() -> Self {
         let status = StatusCode::SERVICE_UNAVAILABLE;
         Self::new(status, Flag::Draining, "destination_unavailable", "rules_unread")
+    }
+
+    /// Rejects a request that a canary has sent here, while this sidecar does not know that canary. It was not processed.
+    pub(crate) fn canary_unknown() -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, Flag::Draining, "destination_unavailable", CANARY_UNKNOWN)
     }
 
     /// Reply if no route matches.
