@@ -4,6 +4,8 @@
 mod files;
 #[cfg(feature = "dns")]
 mod hickory;
+#[cfg(feature = "dns")]
+mod last_answers;
 #[cfg(not(feature = "dns"))]
 mod system;
 
@@ -33,6 +35,8 @@ pub struct Resolution {
     pub ttl: Duration,
     /// Number of endpoints over the limit, which are ignored.
     pub ignored: usize,
+    /// A query that failed while others succeeded. The endpoints include its last known addresses.
+    pub failure: Option<LookupError>,
 }
 
 /// Why a name has no endpoints. The message includes the cause.
@@ -78,6 +82,11 @@ pub struct LookupError {
 }
 
 impl DnsError {
+    /// Whether a server has said that there are no such records, as opposed to a failure, which says nothing about them.
+    pub const fn is_negative_answer(&self) -> bool {
+        matches!(self, Self::NoSuchName | Self::NoRecords(_))
+    }
+
     /// Result label for metrics.
     pub const fn result(&self) -> DnsResult {
         match self {
@@ -101,7 +110,7 @@ impl Resolution {
         endpoints.dedup_by(|later, first| later.address == first.address);
         let ignored = endpoints.len().saturating_sub(MAX_ENDPOINTS);
         endpoints.truncate(MAX_ENDPOINTS);
-        Self { endpoints, ttl, ignored }
+        Self { endpoints, ttl, ignored, failure: None }
     }
 }
 

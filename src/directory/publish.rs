@@ -13,7 +13,7 @@ use super::{
     DirectoryParams, Inputs, LiveTable,
     build::{self, build, canary},
     discovery::{Discovery, ViewChange},
-    dns::{LookupError, Resolver},
+    dns::{LookupError, Resolution, Resolver},
     failed_lookups::FailedLookups,
     params,
 };
@@ -358,38 +358,37 @@ async fn resolve_periodically(
     let mut last_logged: Option<LookupError> = None;
     let mut ignored = 0;
     loop {
-        let wait = match resolver.lookup(name, *port).await {
-            Ok(answer) => {
-                failures = 0;
-                failed.clear(&service);
-                metrics.record_lookup(DnsResult::Ok);
-                if let Some(LookupError { name, .. }) = last_logged.take() {
-                    tracing::info!(%service, name, endpoints = answer.endpoints.len(), "service name resolved again");
-                }
-                if answer.ignored > 0 && ignored == 0 {
-                    let used = answer.endpoints.len();
-                    tracing::warn!(%service, used, left_out = answer.ignored, "service name resolves to too many addresses; ignoring the rest");
-                }
-                ignored = answer.ignored;
-                let wait = answer.ttl.max(*min_refresh);
-                let resolved = Change::Resolved {
-                    service: Arc::clone(&service),
-                    source: source.clone(),
-                    endpoints: answer.endpoints,
-                };
-                if changes.send(resolved).await.is_err() {
-                    return;
-                }
-                wait
-            }
-            Err(unresolved) => {
-                metrics.record_lookup(unresolved.error.result());
-                failed.record(&service, describe_lookup_error(&unresolved), clock::wall());
-                log_lookup_error(&service, &unresolved, &mut last_logged);
-                failures = failures.saturating_add(1);
-                BACKOFF.delay(failures).min((*min_refresh).max(BACKOFF.first))
-            }
+        let (failure, answer) = match resolver.lookup(name, *port).await {
+            Ok(mut answer) => (answer.failure.take(), Some(answer)),
+            Err(failure) => (Some(failure), None),
         };
+        metrics.record_lookup(failure.as_ref().map_or(DnsResult::Ok, |failure| failure.error.result()));
+        let wait = if let Some(unresolved) = &failure {
+            failed.record(&service, describe_lookup_error(unresolved), clock::wall());
+            log_lookup_error(&service, unresolved, &mut last_logged);
+            failures = failures.saturating_add(1);
+            BACKOFF.delay(failures).min((*min_refresh).max(BACKOFF.first))
+        } else {
+            failures = 0;
+            failed.clear(&service);
+            if let Some(LookupError { name, .. }) = last_logged.take() {
+                let endpoints = answer.as_ref().map(|answer| answer.endpoints.len());
+                tracing::info!(%service, name, endpoints, "service name resolved again");
+            }
+            answer.as_ref().map_or(*min_refresh, |answer| answer.ttl.max(*min_refresh))
+        };
+        if let Some(Resolution { endpoints, ignored: left_out, .. }) = answer {
+            if left_out > 0 && ignored == 0 {
+                let used = endpoints.len();
+                tracing::warn!(%service, used, left_out, "service name resolves to too many addresses; ignoring the rest");
+            }
+            ignored = left_out;
+            let resolved =
+                Change::Resolved { service: Arc::clone(&service), source: source.clone(), endpoints };
+            if changes.send(resolved).await.is_err() {
+                return;
+            }
+        }
         tokio::time::sleep(wait).await;
     }
 }

@@ -5,10 +5,7 @@ use std::path::Path;
 use hickory_resolver::{
     Hosts,
     config::{ResolverConfig, ResolverOpts},
-    proto::{
-        op::Query,
-        rr::{Name, RecordType},
-    },
+    proto::rr::Name,
     system_conf::parse_resolv_conf,
 };
 
@@ -48,7 +45,8 @@ impl Files {
     /// Names in the hosts file.
     pub(super) fn hosts(&self) -> Hosts {
         let mut hosts = Hosts::default();
-        if let Err(error) = hosts.read_hosts_conf(self.hosts.as_slice()) {
+        // The parser would stop at a comment in another encoding.
+        if let Err(error) = hosts.read_hosts_conf(String::from_utf8_lossy(&self.hosts).as_bytes()) {
             tracing::warn!(%error, file = HOSTS, "cannot parse the whole hosts file");
         }
         hosts
@@ -73,11 +71,10 @@ impl SearchList {
     }
 
     /// The absolute names to query for `name`, in this order, until one exists.
-    pub(super) fn names(&self, name: &Name, hosts: &Hosts) -> Vec<Name> {
+    pub(super) fn names(&self, name: &Name) -> Vec<Name> {
         let mut absolute = name.clone();
         absolute.set_fqdn(true);
-        let is_listed = |kind| hosts.lookup_static_host(&Query::query(absolute.clone(), kind)).is_some();
-        if name.is_fqdn() || name.is_localhost() || is_listed(RecordType::A) || is_listed(RecordType::AAAA) {
+        if name.is_fqdn() || name.is_localhost() {
             return vec![absolute];
         }
         // A name that becomes too long with a search domain cannot exist.
@@ -95,10 +92,10 @@ impl SearchList {
 mod tests {
     use super::*;
 
-    fn names(resolv_conf: &str, hosts: &str, name: &str) -> String {
-        let files = Files { resolv_conf: resolv_conf.into(), hosts: hosts.into() };
+    fn names(resolv_conf: &str, name: &str) -> String {
+        let files = Files { resolv_conf: resolv_conf.into(), hosts: Vec::new() };
         let (config, options) = files.servers();
-        let names = SearchList::new(&config, &options).names(&Name::from_utf8(name).unwrap(), &files.hosts());
+        let names = SearchList::new(&config, &options).names(&Name::from_utf8(name).unwrap());
         names.iter().map(Name::to_string).collect::<Vec<_>>().join(" ")
     }
 
@@ -106,7 +103,7 @@ mod tests {
     fn a_short_name_is_looked_for_in_the_search_domains_first() {
         let kubernetes = "search shop.svc.cluster.local svc.cluster.local cluster.local\n\
                           nameserver 10.96.0.10\noptions ndots:5\n";
-        let found = |name| names(kubernetes, "", name);
+        let found = |name| names(kubernetes, name);
         assert_eq!(
             found("payments"),
             "payments.shop.svc.cluster.local. payments.svc.cluster.local. payments.cluster.local. payments."
@@ -117,12 +114,11 @@ mod tests {
         assert!(found("a.b.c.d.e.example").starts_with("a.b.c.d.e.example. a.b.c.d.e.example.shop."));
         assert_eq!(found("payments."), "payments.");
         assert_eq!(found("localhost"), "localhost.");
-        assert_eq!(names(kubernetes, "10.0.0.1 payments\n", "payments"), "payments.");
     }
 
     #[test]
     fn without_ndots_a_dotted_name_is_tried_as_absolute_first() {
-        let found = |name| names("nameserver 10.0.0.1\nsearch corp.example\n", "", name);
+        let found = |name| names("nameserver 10.0.0.1\nsearch corp.example\n", name);
         assert_eq!(found("db.example"), "db.example. db.example.corp.example.");
         assert_eq!(found("db"), "db.corp.example. db.");
     }

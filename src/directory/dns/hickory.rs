@@ -14,7 +14,7 @@ use hickory_resolver::{
     lookup::Lookup,
     net::{DnsError as WireError, NetError, NoRecords, runtime::TokioRuntimeProvider},
     proto::{
-        op::ResponseCode,
+        op::{Query, ResponseCode},
         rr::{Name, RData, RecordType, rdata::SRV},
     },
 };
@@ -22,8 +22,10 @@ use hickory_resolver::{
 use super::{
     DnsError, LookupError, RESOLVE_TIMEOUT, Resolution,
     files::{Files, SearchList},
+    last_answers::{Answers, LastAnswers},
 };
 use outrigger_policy::locality::MAX_PRIORITY;
+use outrigger_rt::clock;
 use outrigger_snapshot::EndpointParams;
 use outrigger_types::EndpointAddress;
 
@@ -38,12 +40,12 @@ const MAX_LOOKUPS: usize = 64;
 /// Highest weight of an endpoint. Records may have up to 65535.
 const MAX_WEIGHT: u32 = 1000;
 
-/// Upper limit for TTLs. Entries of the hosts file have a TTL of one day.
+/// Upper limit for TTLs.
 const MAX_TTL: Duration = Duration::from_secs(3600);
 
 /// A DNS client. Clones share their connections.
 #[derive(Clone, Debug)]
-pub struct Resolver(Arc<Mutex<Arc<Servers>>>);
+pub struct Resolver(Arc<Mutex<Arc<Servers>>>, Arc<LastAnswers>);
 
 /// Name servers, search list and hosts file.
 #[derive(Debug)]
@@ -52,7 +54,7 @@ struct Servers {
     /// Addresses of the name servers, to display.
     addresses: Vec<String>,
     search: SearchList,
-    hosts: Arc<Hosts>,
+    hosts: Hosts,
     /// The files that this was read from; `None` if it is not the system's configuration.
     files: Option<Files>,
 }
@@ -68,11 +70,28 @@ fn significance(error: &DnsError) -> u8 {
 }
 
 /// Addresses of one name.
-#[derive(Clone)]
 struct Addresses {
-    addresses: Vec<IpAddr>,
+    /// No list is empty.
+    by_type: Vec<(RecordType, Vec<IpAddr>)>,
     ttl: Duration,
+    /// Why a query failed; `by_type` has its last known addresses. Without any addresses, it is set.
+    error: Option<DnsError>,
 }
+
+impl Addresses {
+    fn all(&self) -> impl Iterator<Item = IpAddr> {
+        self.by_type.iter().flat_map(|(_, addresses)| addresses).copied()
+    }
+
+    fn add_to(&self, name: &Name, answers: &mut Answers) {
+        answers
+            .addresses
+            .extend(self.by_type.iter().map(|(kind, found)| ((name.clone(), *kind), found.clone())));
+    }
+}
+
+/// Endpoints, and the answers that they come from.
+type Found = Result<(Resolution, Answers), LookupError>;
 
 impl Resolver {
     /// Uses the servers, search domains and options of the system (`/etc/resolv.conf`, `/etc/hosts`). The files are
@@ -86,7 +105,7 @@ impl Resolver {
     }
 
     fn from_servers(servers: Servers) -> Self {
-        Self(Arc::new(Mutex::new(Arc::new(servers))))
+        Self(Arc::new(Mutex::new(Arc::new(servers))), Arc::default())
     }
 
     /// The servers according to the current files.
@@ -106,7 +125,8 @@ impl Resolver {
 
     /// Resolves `name` to endpoints: its addresses (A and AAAA) with `port`, or without a port the targets of its SRV
     /// records, with their ports, weights and priorities. A name without a trailing dot is completed with the search
-    /// domains of the system, as in other programs. Cancel-safe: yes.
+    /// domains of the system, as in other programs. If only some queries fail, their addresses from the last lookup of
+    /// `name` are used. Cancel-safe: yes.
     ///
     /// # Errors
     ///
@@ -124,10 +144,15 @@ impl Resolver {
         let servers = self.servers();
         let lookup_error =
             |error| LookupError { name: name.to_owned(), servers: servers.addresses.clone(), error };
+        // The strict form has no underscores, which are usual in Compose.
         let requested =
-            Name::from_utf8(name).map_err(|error| lookup_error(DnsError::Name(error.to_string())))?;
-        let found = tokio::time::timeout(RESOLVE_TIMEOUT, servers.find(&requested, port)).await;
-        found.unwrap_or_else(|_| Err(lookup_error(DnsError::TimedOut)))
+            Name::from_str_relaxed(name).map_err(|error| lookup_error(DnsError::Name(error.to_string())))?;
+        let request = (name.to_owned(), port);
+        let last = self.1.of(&request, clock::now());
+        let found = tokio::time::timeout(RESOLVE_TIMEOUT, servers.find(&requested, port, &last)).await;
+        let (resolution, answers) = found.unwrap_or_else(|_| Err(lookup_error(DnsError::TimedOut)))?;
+        self.1.replace(request, answers, clock::now());
+        Ok(resolution)
     }
 }
 
@@ -135,9 +160,9 @@ impl Servers {
     fn from_system(files: Files) -> Result<Self, DnsError> {
         let (config, options) = files.servers();
         let search = SearchList::new(&config, &options);
-        let hosts = Arc::new(files.hosts());
+        let hosts = files.hosts();
         let addresses = server_addresses(&config);
-        let resolver = build(config, options, TRY_TIMEOUT, Arc::clone(&hosts))?;
+        let resolver = build(config, options, TRY_TIMEOUT)?;
         Ok(Self { resolver, addresses, search, hosts, files: Some(files) })
     }
 
@@ -145,21 +170,23 @@ impl Servers {
         LookupError { name: name.to_utf8(), servers: self.addresses.clone(), error }
     }
 
-    /// The endpoints of the first name in the search list that exists.
-    async fn find(&self, requested: &Name, port: Option<u16>) -> Result<Resolution, LookupError> {
+    /// The endpoints in the hosts file, or else those of the first name in the search list that exists.
+    async fn find(&self, requested: &Name, port: Option<u16>, last: &Answers) -> Found {
+        // As with getaddrinfo, an entry matches the name as it is written: not with a final dot or a search domain.
+        if let Some((port, listed)) = port.filter(|_| !requested.is_fqdn()).zip(self.listed(requested)) {
+            return self.endpoints(requested, port, &listed);
+        }
         let mut failure: Option<LookupError> = None;
-        for name in self.search.names(requested, &self.hosts) {
+        for name in self.search.names(requested) {
             let found = match port {
-                Some(port) => match self.lookup_addresses(name.clone()).await {
-                    Ok(Addresses { addresses, ttl }) => {
-                        let endpoints = addresses.into_iter().map(|ip| endpoint(ip, port, 1));
-                        Ok(Resolution::new(endpoints.collect(), ttl))
-                    }
-                    Err(error) => Err(self.lookup_error(&name, error)),
-                },
-                None => self.lookup_srv(&name).await,
+                Some(port) => self.endpoints(&name, port, &self.lookup_addresses(&name, last).await),
+                None => self.lookup_srv(&name, last).await,
             };
             match found {
+                // The same name in the next search domain would be another service.
+                Err(failed) if last.name.as_ref() == Some(&name) && !failed.error.is_negative_answer() => {
+                    return Err(failed);
+                }
                 // Try the next name. The most significant error is returned in the end.
                 Err(failed) if significance(&failed.error) > 0 => {
                     let known = failure.as_ref().map_or(0, |known| significance(&known.error));
@@ -173,32 +200,61 @@ impl Servers {
         Err(failure.unwrap_or_else(|| self.lookup_error(requested, DnsError::NoSuchName)))
     }
 
-    /// Queries A and AAAA in parallel. One kind is enough: many servers fail on AAAA, and some hosts have only one.
-    async fn lookup_addresses(&self, name: Name) -> Result<Addresses, DnsError> {
-        let (v4, v6) = tokio::join!(
-            self.resolver.lookup(name.clone(), RecordType::A),
-            self.resolver.lookup(name.clone(), RecordType::AAAA)
-        );
-        let mut found = Addresses { addresses: Vec::new(), ttl: MAX_TTL };
-        for lookup in [&v4, &v6].into_iter().flatten() {
-            let before = found.addresses.len();
-            found.addresses.extend(lookup.answers().iter().filter_map(|record| record.data.ip_addr()));
-            if found.addresses.len() > before {
-                found.ttl = found.ttl.min(ttl(lookup));
-            }
+    fn endpoints(&self, name: &Name, port: u16, found: &Addresses) -> Found {
+        let failure = found.error.clone().map(|error| self.lookup_error(name, error));
+        let mut answers = Answers { name: Some(name.clone()), ..Answers::default() };
+        found.add_to(name, &mut answers);
+        resolution(found.all().map(|ip| endpoint(ip, port, 1)).collect(), found.ttl, failure)
+            .map(|found| (found, answers))
+    }
+
+    /// The addresses of `name` in the hosts file. If it has any, DNS is not asked for the other IP version either.
+    fn listed(&self, name: &Name) -> Option<Addresses> {
+        let listed = |kind| {
+            Some((kind, addresses(&self.hosts.lookup_static_host(&Query::query(name.clone(), kind))?)))
+        };
+        let by_type: Vec<_> = [RecordType::A, RecordType::AAAA].into_iter().filter_map(listed).collect();
+        // The file is read again at each refresh.
+        (!by_type.is_empty()).then_some(Addresses { by_type, ttl: Duration::ZERO, error: None })
+    }
+
+    /// Queries A and AAAA in parallel. A query that fails says nothing about its addresses, so those of `last` stay.
+    async fn lookup_addresses(&self, name: &Name, last: &Answers) -> Addresses {
+        let query = async |kind| (kind, self.resolver.lookup(name.clone(), kind).await);
+        let (v4, v6) = tokio::join!(query(RecordType::A), query(RecordType::AAAA));
+        let mut found = Addresses { by_type: Vec::new(), ttl: MAX_TTL, error: None };
+        let mut negative = DnsError::NoRecords("A or AAAA");
+        for (kind, result) in [v4, v6] {
+            let known = match result.as_ref().map_err(|error| to_dns_error(error, "A or AAAA")) {
+                Ok(lookup) => {
+                    let fresh = addresses(lookup);
+                    found.ttl = if fresh.is_empty() { found.ttl } else { found.ttl.min(ttl(lookup)) };
+                    fresh
+                }
+                Err(DnsError::NoRecords(_)) => continue,
+                Err(error @ DnsError::NoSuchName) => {
+                    negative = error;
+                    continue;
+                }
+                Err(error) => {
+                    let known = last.addresses.get(&(name.clone(), kind)).cloned().unwrap_or_default();
+                    // Many servers fail on AAAA, for names that only have A.
+                    if !known.is_empty() || found.by_type.is_empty() {
+                        found.error.get_or_insert(error);
+                    }
+                    known
+                }
+            };
+            found.by_type.extend((!known.is_empty()).then_some((kind, known)));
         }
-        if !found.addresses.is_empty() {
-            return Ok(found);
+        if found.by_type.is_empty() {
+            found.error.get_or_insert(negative);
         }
-        // Prefer any other error to "no such records".
-        let failures = [v4, v6].into_iter().filter_map(Result::err);
-        let failures: Vec<DnsError> = failures.map(|error| to_dns_error(&error, "A or AAAA")).collect();
-        let significant = failures.iter().find(|failure| !matches!(failure, DnsError::NoRecords(_)));
-        Err(significant.or(failures.first()).cloned().unwrap_or(DnsError::NoRecords("A or AAAA")))
+        found
     }
 
     /// The endpoints in the SRV records of `name`.
-    async fn lookup_srv(&self, name: &Name) -> Result<Resolution, LookupError> {
+    async fn lookup_srv(&self, name: &Name, last: &Answers) -> Found {
         let failed = |error| self.lookup_error(name, error);
         let lookup = self.resolver.lookup(name.clone(), RecordType::SRV).await;
         let lookup = lookup.map_err(|error| failed(to_dns_error(&error, "SRV")))?;
@@ -208,27 +264,42 @@ impl Servers {
             return Err(failed(DnsError::NoRecords("SRV")));
         }
         let names: BTreeSet<Name> = targets.iter().map(|target| target.name.clone()).collect();
-        let lookups = stream::iter(names).map(async |name| (name.clone(), self.lookup_addresses(name).await));
-        let found: BTreeMap<Name, _> = lookups.buffer_unordered(MAX_LOOKUPS).collect().await;
-        let mut endpoints = Vec::new();
-        let mut first_failure = None;
+        let lookups = stream::iter(names).map(async |name| match self.listed(&name) {
+            Some(listed) => (name, listed),
+            None => (name.clone(), self.lookup_addresses(&name, last).await),
+        });
+        let found: BTreeMap<Name, Addresses> = lookups.buffer_unordered(MAX_LOOKUPS).collect().await;
+        let (mut endpoints, mut answers) =
+            (Vec::new(), Answers { name: Some(name.clone()), ..Answers::default() });
         for Target { name, port, weight, priority } in targets {
-            match &found[&name] {
-                Ok(found) => {
-                    ttl = ttl.min(found.ttl);
-                    let params = |ip: &IpAddr| EndpointParams { priority, ..endpoint(*ip, port, weight) };
-                    endpoints.extend(found.addresses.iter().map(params));
-                }
-                Err(error) => {
-                    first_failure = first_failure.or_else(|| Some(self.lookup_error(&name, error.clone())));
-                }
-            }
+            let found = &found[&name];
+            found.add_to(&name, &mut answers);
+            ttl = ttl.min(found.ttl);
+            endpoints.extend(found.all().map(|ip| EndpointParams { priority, ..endpoint(ip, port, weight) }));
         }
-        if endpoints.is_empty() {
-            return Err(first_failure.unwrap_or_else(|| failed(DnsError::NoRecords("A or AAAA"))));
-        }
-        Ok(Resolution::new(endpoints, ttl))
+        // A target that does not exist only matters if no other one does.
+        let errors =
+            found.iter().filter_map(|(name, found)| Some(self.lookup_error(name, found.error.clone()?)));
+        let failure = errors.min_by_key(|failure| failure.error.is_negative_answer());
+        let failure = failure.filter(|failure| endpoints.is_empty() || !failure.error.is_negative_answer());
+        resolution(endpoints, ttl, failure).map(|found| (found, answers))
     }
+}
+
+/// An error if there is a failure and no endpoint.
+fn resolution(
+    endpoints: Vec<EndpointParams>,
+    ttl: Duration,
+    failure: Option<LookupError>,
+) -> Result<Resolution, LookupError> {
+    match failure {
+        Some(failure) if endpoints.is_empty() => Err(failure),
+        failure => Ok(Resolution { failure, ..Resolution::new(endpoints, ttl) }),
+    }
+}
+
+fn addresses(lookup: &Lookup) -> Vec<IpAddr> {
+    lookup.answers().iter().filter_map(|record| record.data.ip_addr()).collect()
 }
 
 /// Addresses of the name servers, each with the port that is used first.
@@ -243,19 +314,16 @@ fn build(
     config: ResolverConfig,
     mut options: ResolverOpts,
     try_timeout: Duration,
-    hosts: Arc<Hosts>,
 ) -> Result<TokioResolver, DnsError> {
     let mut builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
     options.timeout = try_timeout;
     options.attempts = RETRIES;
     // Names are queried when their TTL has ended, when a cache could only return records that are about to expire.
     options.cache_size = 0;
-    // The hosts file is set below.
+    // `Servers::listed` reads the hosts file.
     options.use_hosts_file = ResolveHosts::Never;
     *builder.options_mut() = options;
-    let mut resolver = builder.build().map_err(|error| DnsError::Configuration(error.to_string()))?;
-    resolver.set_hosts(hosts);
-    Ok(resolver)
+    builder.build().map_err(|error| DnsError::Configuration(error.to_string()))
 }
 
 fn endpoint(ip: IpAddr, port: u16, weight: u32) -> EndpointParams {

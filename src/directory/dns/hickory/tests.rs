@@ -114,8 +114,8 @@ fn resolver_for(server: SocketAddr, try_timeout: Duration, search: SearchList) -
     let server = NameServerConfig::new(server.ip(), true, connections.into());
     let config = ResolverConfig::from_name_servers(vec![server]);
     let addresses = server_addresses(&config);
-    let resolver = build(config, ResolverOpts::default(), try_timeout, Arc::default()).unwrap();
-    Resolver::from_servers(Servers { resolver, addresses, search, hosts: Arc::default(), files: None })
+    let resolver = build(config, ResolverOpts::default(), try_timeout).unwrap();
+    Resolver::from_servers(Servers { resolver, addresses, search, hosts: Hosts::default(), files: None })
 }
 
 /// Responds over UDP, and over TCP if the records do not fit into a packet.
@@ -325,4 +325,51 @@ async fn all_targets_of_srv_are_used_and_weights_keep_their_proportion() {
     let answer = resolver(server).await.resolve("_many._tcp.test", None).await.unwrap();
     let weights: Vec<u32> = answer.endpoints.iter().map(|endpoint| endpoint.weight).collect();
     assert_eq!((weights.len(), weights[0], weights[1], weights[89]), (90, 1000, 100, 100));
+}
+
+/// Resolves `name` against these entries, with the memory of `earlier`.
+async fn again(earlier: &Resolver, entries: Vec<Entry>, name: &str, port: Option<u16>) -> (String, bool) {
+    let found =
+        Resolver(resolver(entries).await.0, Arc::clone(&earlier.1)).resolve(name, port).await.unwrap();
+    let addresses: Vec<String> = endpoints(&found).into_iter().map(|(address, _)| address).collect();
+    (addresses.join(" "), found.failure.is_some())
+}
+
+#[tokio::test]
+async fn a_query_that_fails_keeps_its_addresses_and_an_empty_answer_does_not() {
+    let v4 = || entry("my_api", A, vec![a(5, [10, 0, 0, 1])]);
+    let v6 = |address| entry("my_api", AAAA, vec![aaaa(5, address)]);
+    let memory = resolver(Vec::new()).await;
+    for (entries, expected, is_reported) in [
+        (vec![v4(), v6("fd00::1")], "10.0.0.1:80 [fd00::1]:80", false),
+        (vec![failing("my_api", A, SERVER_FAILURE), v6("fd00::2")], "10.0.0.1:80 [fd00::2]:80", true),
+        (vec![v4(), failing("my_api", AAAA, REFUSED)], "10.0.0.1:80 [fd00::2]:80", true),
+        (vec![v4()], "10.0.0.1:80", false),
+        (vec![v4(), failing("my_api", AAAA, SERVER_FAILURE)], "10.0.0.1:80", false),
+    ] {
+        assert_eq!(again(&memory, entries, "my_api", Some(80)).await, (expected.to_owned(), is_reported));
+    }
+}
+
+#[tokio::test]
+async fn a_target_of_srv_keeps_its_addresses_while_its_query_fails() {
+    let with = |second: Vec<Entry>| {
+        let targets = vec![srv(5, [0, 1, 80], "one.test"), srv(5, [0, 1, 80], "two.test")];
+        [
+            vec![entry("_a._tcp.test", SRV_TYPE, targets), entry("one.test", A, vec![a(5, [10, 0, 0, 1])])],
+            second,
+        ]
+        .concat()
+    };
+    let memory = resolver(Vec::new()).await;
+    for (second, expected, is_reported) in [
+        (vec![entry("two.test", A, vec![a(5, [10, 0, 0, 2])])], "10.0.0.1:80 10.0.0.2:80", false),
+        (vec![failing("two.test", A, SERVER_FAILURE)], "10.0.0.1:80 10.0.0.2:80", true),
+        (Vec::new(), "10.0.0.1:80", false),
+    ] {
+        assert_eq!(
+            again(&memory, with(second), "_a._tcp.test", None).await,
+            (expected.to_owned(), is_reported)
+        );
+    }
 }
