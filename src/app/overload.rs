@@ -1,7 +1,7 @@
 //! Measures the resources of the process, lets `policy/overload` decide, and informs the workers. Also sweeps the
 //! buckets of rate limits, which is too slow for a worker.
 
-use std::{fs, sync::Arc, time::Duration};
+use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use outrigger_policy::overload::{Action, Overload, OverloadParams, Resource};
 use outrigger_process::state::{Process, ProcessState};
@@ -43,7 +43,8 @@ async fn sample(
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         let params = state.running().bundle.overload;
         if count.is_multiple_of(CGROUP_EVERY) {
-            cgroup = cgroup_limit();
+            let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+            cgroup = cgroup_limit(&membership, |file| fs::read_to_string(file).ok());
         }
         let lag = pressure.lag(clock::now());
         // The lower of two measurements: a single long task or a suspended machine is over when it is noticed.
@@ -102,26 +103,24 @@ fn resident_memory() -> Option<u64> {
     Some(kilobytes * 1024)
 }
 
-/// The memory limit of the process's cgroup, version 2 or 1.
-fn cgroup_limit() -> Option<u64> {
-    let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let limit = |path: String| fs::read_to_string(path).ok().and_then(|text| text.trim().parse::<u64>().ok());
-    let own = |line: &str| {
-        let mut parts = line.splitn(3, ':').skip(1);
-        let (controllers, path) = (parts.next()?, parts.next()?);
-        match controllers {
-            "" => limit(format!("/sys/fs/cgroup{path}/memory.max")),
-            _ if controllers.split(',').any(|name| name == "memory") => {
-                limit(format!("/sys/fs/cgroup/memory{path}/memory.limit_in_bytes"))
-            }
-            _ => None,
-        }
-    };
-    // In a container the path is often that of the host, while the container's cgroup is mounted at the top.
-    let root_limits = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
-    let root_limits = root_limits.into_iter().filter_map(|path| limit(path.to_owned()));
+/// The lowest memory limit of the cgroups in `membership` and their ancestors, version 2 or 1. The limit of a pod or of a
+/// systemd slice is that of an ancestor.
+fn cgroup_limit(membership: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let mut files = Vec::new();
+    for (controller, mount, name) in
+        [("", "/sys/fs/cgroup", "memory.max"), ("memory", "/sys/fs/cgroup/memory", "memory.limit_in_bytes")]
+    {
+        let own = membership.lines().find_map(|line| {
+            let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+            controllers.split(',').any(|one| one == controller).then_some(path)
+        });
+        // Up to the top: in a container the path is often that of the host, while its own cgroup is mounted there.
+        let groups = Path::new(own.unwrap_or_default().trim_start_matches('/')).ancestors();
+        files.extend(groups.map(|group| Path::new(mount).join(group).join(name)));
+    }
+    let limits = files.iter().filter_map(|file| read(file)?.trim().parse::<u64>().ok());
     // Version 1 represents "no limit" by a number near the maximum.
-    membership.lines().filter_map(own).chain(root_limits).filter(|limit| (1..1 << 60).contains(limit)).min()
+    limits.filter(|limit| (1..1 << 60).contains(limit)).min()
 }
 
 fn open_descriptors() -> Option<u64> {
@@ -139,6 +138,22 @@ fn max_descriptors() -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_lowest_limit_of_a_cgroup_and_its_ancestors_applies() {
+        let files = [
+            ("/sys/fs/cgroup/pods/memory.max", "900\n"),
+            ("/sys/fs/cgroup/pods/web/memory.max", "500\n"),
+            ("/sys/fs/cgroup/pods/web/sidecar/memory.max", "max\n"),
+            ("/sys/fs/cgroup/memory/old/memory.limit_in_bytes", "700\n"),
+            ("/sys/fs/cgroup/memory/old/sidecar/memory.limit_in_bytes", "9223372036854771712\n"),
+        ];
+        let read =
+            |file: &Path| files.iter().find(|(name, _)| file == *name).map(|(_, text)| (*text).to_owned());
+        assert_eq!(cgroup_limit("0::/pods/web/sidecar\n", read), Some(500));
+        assert_eq!(cgroup_limit("5:cpu:/pods\n4:blkio,memory:/old/sidecar\n0::/\n", read), Some(700));
+        assert_eq!(cgroup_limit("0::/other\n", read), None);
+    }
 
     #[test]
     fn resident_memory_and_descriptor_counts_are_read_from_the_kernel() {
