@@ -152,7 +152,10 @@ fn release(ReleaseArgs { key: args, force }: &ReleaseArgs) -> Result<(), Failure
 
 /// Returns the selected records: at least one.
 fn find(args: &KeyArgs) -> Result<Report, Failure> {
-    let (admin, key) = (&args.query.admin, args.key.trim_matches('"'));
+    let (admin, key) = (
+        &args.query.admin,
+        args.key.strip_prefix('"').and_then(|key| key.strip_suffix('"')).unwrap_or(&args.key),
+    );
     let host = args.host.as_deref().map(str::to_lowercase);
     let service = match &args.service {
         Some(service) => service.clone(),

@@ -9,21 +9,40 @@ const MAX_KEY_LEN: usize = 256;
 
 /// The header is present but has no valid key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`Idempotency-Key` must occur once and have 1 to 256 visible ASCII characters")]
+#[error(
+    "`Idempotency-Key` must occur once and have 1 to 256 visible ASCII characters; spaces need quotation marks around it"
+)]
 pub struct InvalidKey;
 
-/// Returns the key of a request, with or without quotation marks in the header; `None` without the header.
+/// Returns the key of a request; `None` without the header. In quotation marks, as the draft has it, a key may also have
+/// spaces and escapes (RFC 8941 §3.3.3). Escapes stay as they are, because stored keys of release 0.2.0 have them so.
 ///
 /// # Errors
-/// The key is empty, too long, not visible ASCII, or given twice.
+/// The key is empty, too long, has other characters, or is given twice.
 pub fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, InvalidKey> {
     let mut all = headers.get_all(IDEMPOTENCY_KEY).iter();
     let Some(value) = all.next() else { return Ok(None) };
     let text = value.to_str().unwrap_or_default().trim();
-    let text = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text);
-    let is_key = (1..=MAX_KEY_LEN).contains(&text.len())
-        && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"');
-    if is_key && all.next().is_none() { Ok(Some(text)) } else { Err(InvalidKey) }
+    let is_plain = |key: &&str| key.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"');
+    let bare = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text);
+    let key = Some(bare).filter(is_plain).or_else(|| structured_string(text));
+    key.filter(|key| (1..=MAX_KEY_LEN).contains(&key.len()) && all.next().is_none())
+        .map(Some)
+        .ok_or(InvalidKey)
+}
+
+/// Returns what is between the quotation marks. Parameters may follow; the draft defines none.
+fn structured_string(text: &str) -> Option<&str> {
+    let rest = text.strip_prefix('"')?;
+    let mut bytes = rest.bytes().enumerate();
+    loop {
+        match bytes.next()? {
+            (end, b'"') => return matches!(bytes.next(), None | Some((_, b';'))).then(|| &rest[..end]),
+            (_, b'\\') => drop(bytes.next().filter(|(_, escaped)| matches!(escaped, b'"' | b'\\'))?),
+            (_, b' '..=b'~') => {}
+            _ => return None,
+        }
+    }
 }
 
 #[cfg(test)]
@@ -43,7 +62,21 @@ mod tests {
         };
         assert_eq!((read(&[]), read(&["a-1"])), (Ok(None), Ok(Some("a-1".to_owned()))));
         assert_eq!(read(&["\"a-1\""]), read(&["a-1"]));
-        for wrong in [&["a", "b"][..], &[""], &["a b"], &["\"\""], &[&*"x".repeat(257)]] {
+        for (quoted, key) in
+            [(r#""a b""#, "a b"), (r#""a\"b""#, r#"a\"b"#), (r#""a";v=1"#, "a"), (r#""a\b""#, r"a\b")]
+        {
+            assert_eq!(read(&[quoted]), Ok(Some(key.to_owned())));
+        }
+        for wrong in [
+            &["a", "b"][..],
+            &[r#""a", "b""#],
+            &[r#""a b"#],
+            &["\"a\tb\""],
+            &[""],
+            &["a b"],
+            &["\"\""],
+            &[&*"x".repeat(257)],
+        ] {
             assert_eq!(read(wrong), Err(InvalidKey), "{wrong:?}");
         }
     }

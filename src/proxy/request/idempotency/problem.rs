@@ -33,7 +33,7 @@ impl Problem {
     pub(super) const KEY_INVALID: Self = Self {
         status: StatusCode::BAD_REQUEST,
         reason: "idempotency_key",
-        detail: "Idempotency-Key must occur once and have 1 to 256 visible ASCII characters.",
+        detail: "Idempotency-Key must occur once and have 1 to 256 visible ASCII characters; spaces need quotation marks around it.",
     };
 
     /// Returns the reply. `id` names the record of the earlier request, as `outrigger idempotency` takes it.
