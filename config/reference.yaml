@@ -371,7 +371,7 @@ mtls:
   # Or from a local SPIFFE agent (such as SPIRE), which also renews them.     restart
   # ca:
   #   mode: spiffe
-  #   socket: unix:///run/spire/agent/public/api.sock # the Workload API
+  #   socket: unix:///run/spire/agent/public/api.sock # the Workload API. Default: the variable SPIFFE_ENDPOINT_SOCKET
   # Or from the built-in CA, which also renews them: see docs/operations/certificates.md.     restart
   # ca:
   #   mode: builtin
@@ -547,7 +547,7 @@ reload: # SIGHUP and POST /v1/reload always work
 
 overload: # protection against overload of the process; does not affect the admin API and metrics
   enabled: true
-  max_memory: 0B # maximum resident memory; 0B: the limit of the cgroup, if any, read every 5 s
+  max_memory: 0B # maximum resident memory; 0B: the lowest limit of the cgroup and its parents, if any, read every 5 s
   max_lag: 5s # maximum delay of a worker
   # Percentage of memory, file descriptors or lag at which an action starts; it stops 3 below.
   stop_keep_alive: 95 # memory, descriptors: close connections after the current requests

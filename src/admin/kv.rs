@@ -275,6 +275,7 @@ impl From<StoreError> for Problem {
                 RequestError::Value { .. }
                 | RequestError::Transaction
                 | RequestError::EarlierServers(_)
+                | RequestError::Etcd(_)
                 | RequestError::Removed,
             ) => StatusCode::PAYLOAD_TOO_LARGE,
             StoreError::Request(RequestError::Ttl(_) | RequestError::Author)

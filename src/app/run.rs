@@ -137,6 +137,7 @@ pub(super) async fn start(
     let members = membership.as_ref().map(Membership::view);
     let limits = Arc::new(Live::new(Arc::new(bundle.listeners.clone())));
     let (queue, spans, exporter) = spans::create(&bundle, &registry);
+    let span_export = exporter.problem();
     process.tasks.spawn("spans", exporter.run(process.drain.watch()));
     let (claims, claim_requests) = RunClaims::new();
     let plane = DataPlane::start(PlaneParams {
@@ -193,7 +194,8 @@ pub(super) async fn start(
         follow_store(store, shared, &reload, &observations, members.clone(), process);
     }
     let ready = readiness::report(Arc::clone(&state), Arc::clone(&cell), members);
-    let parts = Parts { state: Arc::clone(&state), cell, identity, membership, store, failed_lookups };
+    let parts =
+        Parts { state: Arc::clone(&state), cell, identity, membership, store, failed_lookups, span_export };
     let parts = Arc::new(parts);
     let conditions = Conditions::start(Arc::clone(&parts), process);
     let backend =

@@ -1,5 +1,5 @@
 //! Certificates from a SPIFFE agent, which renews them by itself. If the agent is unavailable, the current certificate
-//! stays in use.
+//! stays in use; if it says that this process no longer has the identity, it does not.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,6 +15,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const FIRST_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before an agent without new certificates is queried again.
 const REQUERY_DELAY: Duration = Duration::from_secs(60);
+/// Longest delay before an agent that has failed is asked again. It is on this machine, and only serves a few.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How long the agent must deny the identity before it is given up, as the Workload API asks of its clients. An agent may
+/// deny it for a moment, because it is only eventually consistent (Workload Endpoint §6).
+const DENIAL_GRACE: Duration = Duration::from_secs(10);
 
 /// The task that receives certificates from the agent.
 pub(super) struct AgentWatcher {
@@ -28,6 +33,8 @@ pub(super) struct AgentWatcher {
     rng: fastrand::Rng,
     failures: u32,
     next_retry: Mono,
+    /// When the agent first denied the identity, if it has not issued it since.
+    denied_since: Option<Mono>,
 }
 
 /// Connects to the agent at `address` and returns its first update.
@@ -86,6 +93,7 @@ impl AgentWatcher {
                         rng,
                         failures: 0,
                         next_retry: Mono::ZERO,
+                        denied_since: None,
                     });
                 }
                 Err(reason) => reason,
@@ -110,7 +118,7 @@ impl AgentWatcher {
                 }
                 Some(update) = async { Some(self.updates.as_mut()?.next().await) } => {
                     let result = update.and_then(|update| update.files_for(&self.params.own, &self.params.domain));
-                    if let Err(problem) = result.map_err(|error| error.to_string()).and_then(|files| self.apply(files)) {
+                    if let Err(problem) = self.apply(result) {
                         self.record_failure(&problem);
                     }
                 }
@@ -129,11 +137,11 @@ impl AgentWatcher {
     /// Reconnects to the agent, which then sends its current state. Returns whether that has changed.
     async fn reconnect(&mut self) -> Result<bool, String> {
         self.updates = None;
-        let obtained = connect(&self.params, &self.agent).await.map_err(|error| error.to_string());
-        let result = obtained.and_then(|(updates, files)| {
+        let obtained = connect(&self.params, &self.agent).await.map(|(updates, files)| {
             self.updates = Some(updates);
-            self.apply(files)
+            files
         });
+        let result = self.apply(obtained);
         match &result {
             Ok(_) => {
                 self.failures = 0;
@@ -145,8 +153,16 @@ impl AgentWatcher {
         result
     }
 
-    fn apply(&mut self, files: PemFiles) -> Result<bool, String> {
-        if files == self.current {
+    /// Acts on what the agent says. Returns whether the certificates have changed.
+    fn apply(&mut self, update: Result<PemFiles, AgentError>) -> Result<bool, String> {
+        let files = update.map_err(|error| {
+            if error.is_denial() {
+                self.record_denial(&error);
+            }
+            error.to_string()
+        })?;
+        self.denied_since = None;
+        if files == self.current && !self.mesh.is_withdrawn() {
             return Ok(false);
         }
         let material = parse_material(&self.params, &files)?;
@@ -155,11 +171,20 @@ impl AgentWatcher {
         Ok(true)
     }
 
+    fn record_denial(&mut self, error: &AgentError) {
+        let since = *self.denied_since.get_or_insert_with(clock::now);
+        if clock::now().since(since) >= DENIAL_GRACE && !self.mesh.is_withdrawn() {
+            self.mesh.withdraw();
+            tracing::error!(%error, "identity withdrawn; no mutual TLS until the SPIFFE agent issues it again");
+        }
+    }
+
     /// Logs a new problem once, keeps the current certificate, and schedules a retry.
     fn record_failure(&mut self, problem: &str) {
         self.updates = None;
         self.failures = self.failures.saturating_add(1);
-        self.next_retry = clock::now().after(backoff(self.failures, self.rng.f64()).max(CHECK_INTERVAL));
+        self.next_retry =
+            clock::now().after(backoff(self.failures, self.rng.f64()).clamp(CHECK_INTERVAL, MAX_RETRY_DELAY));
         self.reporter.metrics.record_renewal(false);
         if self.reporter.problem.record(problem, clock::wall()) {
             tracing::warn!(problem, "no certificates from the SPIFFE agent; keeping the current ones");

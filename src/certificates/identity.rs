@@ -58,6 +58,9 @@ impl Identity {
     /// Why the certificate is not valid at `now`; `None` if it is valid.
     pub fn invalid_reason(&self, now: SystemTime) -> Option<String> {
         let CertificateInfo { not_before, not_after, .. } = self.mesh.material().leaf.info;
+        if self.mesh.is_withdrawn() {
+            return Some("the SPIFFE agent has withdrawn the identity of this sidecar".to_owned());
+        }
         if now > not_after {
             return Some(format!("the certificate expired at {}", rfc3339(not_after)));
         }

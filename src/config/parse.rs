@@ -138,7 +138,7 @@ pub(super) fn bundle(
 ) -> Option<Config> {
     let fields = Fields::open(root, &ROOT, report)?;
     fields.required("version", "version: 1", report, process::version);
-    let mtls = mtls::read(&fields, report);
+    let mtls = mtls::read(&fields, environment, report);
     let workers = fields.value("workers", &process::WORKERS, None, report);
     let inherited: Inherited = process::inherited(&fields, &mtls, report);
     let local = services::local(&fields, &inherited, report);

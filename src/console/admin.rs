@@ -1,18 +1,22 @@
 //! Client of the admin API of a running sidecar: address, token, requests, and errors with hints.
 
+mod exchange;
+
 use std::{
-    fmt,
-    io::{self, ErrorKind, Read, Write},
-    net::{IpAddr, TcpStream, ToSocketAddrs},
-    os::unix::{fs::FileTypeExt as _, net::UnixStream},
+    fmt, io,
+    net::IpAddr,
+    os::unix::fs::FileTypeExt as _,
     path::{Path, PathBuf},
     str::FromStr,
     time::Duration,
 };
 
+use bytes::Bytes;
+use http::Response;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use self::exchange::{AdminRequest, exchange};
 use super::{
     exit,
     failure::Failure,
@@ -21,7 +25,7 @@ use super::{
 };
 use outrigger_api::{Received, sidecar::ProblemDocument};
 use outrigger_rt::clock;
-use outrigger_types::{Mono, sanitise_char};
+use outrigger_types::sanitise_char;
 
 /// Default path of the admin socket.
 const DEFAULT_SOCKET: &str = "/run/outrigger/admin.sock";
@@ -109,15 +113,6 @@ impl fmt::Display for AdminAddress {
             Self::Unix(path) => write!(f, "unix:{}", path.display()),
         }
     }
-}
-
-/// One request to the admin API.
-struct AdminRequest<'a> {
-    method: &'a str,
-    path: &'a str,
-    body: String,
-    /// Idempotency key: repeated requests with the same key are executed once.
-    idempotency_key: Option<&'a str>,
 }
 
 /// Reason for a failed request.
@@ -263,7 +258,7 @@ impl AdminArgs {
         let request = AdminRequest { method: "POST", path, body: body.to_string(), idempotency_key: None };
         let (addr, response) =
             self.round_trip(&request, MAX_RESPONSE).map_err(|error| (error, Box::default()))?;
-        let problem = || split_response(&response).and_then(|(_, body)| serde_json::from_slice(body).ok());
+        let problem = || serde_json::from_slice(response.body()).ok();
         parse_document(&response, &addr).map_err(|error| (error, problem().unwrap_or_default()))
     }
 
@@ -274,9 +269,9 @@ impl AdminArgs {
     pub fn fetch(&self, path: &str, max_bytes: u64) -> Result<Download, AdminError> {
         let request = AdminRequest { method: "GET", path, body: String::new(), idempotency_key: None };
         let (addr, response) = self.round_trip(&request, max_bytes)?;
-        if let Some((200, file)) = split_response(&response) {
-            let head = String::from_utf8_lossy(&response[..response.len() - file.len()]).into_owned();
-            return Ok(Download { file: file.to_vec(), head });
+        if response.status() == 200 {
+            let (head, file) = response.into_parts();
+            return Ok(Download { file: file.into(), headers: head.headers });
         }
         // An error response is a JSON document.
         let unexpected = AdminError::NoSidecar(addr.to_string(), "the response is not a file".to_owned());
@@ -287,7 +282,7 @@ impl AdminArgs {
         &self,
         request: &AdminRequest<'_>,
         max_bytes: u64,
-    ) -> Result<(AdminAddress, Vec<u8>), AdminError> {
+    ) -> Result<(AdminAddress, Response<Bytes>), AdminError> {
         let addr = self.admin.clone().unwrap_or_else(default_address);
         // The default token is not sent unless the sidecar requires one.
         let explicit = self.token_file.as_deref().filter(|file| !file.as_os_str().is_empty());
@@ -297,7 +292,7 @@ impl AdminArgs {
         // The default token is only sent after a 401 or 403, and only to this machine.
         let default_file = || default_token_file().filter(|file| addr.is_local() && file.exists());
         if explicit.is_none()
-            && result.as_ref().is_ok_and(|response| matches!(split_response(response), Some((401 | 403, _))))
+            && result.as_ref().is_ok_and(|response| matches!(response.status().as_u16(), 401 | 403))
             && let Some(file) = default_file()
         {
             match read_token(&file) {
@@ -338,144 +333,33 @@ pub fn read_token(file: &Path) -> Result<String, AdminError> {
     Ok(line.to_owned())
 }
 
-/// Sends one HTTP/1.0 request; the response ends when the connection closes.
-fn exchange(
-    addr: &AdminAddress,
-    admin_request: &AdminRequest<'_>,
-    token: Option<&str>,
-    deadline: Mono,
-    max_bytes: u64,
-) -> Result<Vec<u8>, AdminError> {
-    let host = if let AdminAddress::Http(authority) = addr { authority } else { "localhost" };
-    let AdminRequest { method, path, body, idempotency_key } = admin_request;
-    let mut request = format!("{method} {path} HTTP/1.0\r\nHost: {host}\r\nConnection: close\r\n");
-    if *method != "GET" {
-        // Browsers do not let a page of another site send this header.
-        request.push_str(&format!("X-Outrigger: 1\r\nContent-Length: {}\r\n", body.len()));
-    }
-    if let Some(idempotency_key) = idempotency_key {
-        request.push_str(&format!("Idempotency-Key: {idempotency_key}\r\n"));
-    }
-    if let Some(token) = token {
-        request.push_str(&format!("Authorization: Bearer {token}\r\n"));
-    }
-    request.push_str("\r\n");
-    request.push_str(body);
-    let unreachable = |error| AdminError::Unreachable(addr.to_string(), error);
-    let response = match addr {
-        AdminAddress::Http(authority) => {
-            let timeouts = [TcpStream::set_read_timeout, TcpStream::set_write_timeout];
-            let stream = connect(authority, deadline).map_err(unreachable)?;
-            write_and_read(stream, timeouts, &request, deadline, max_bytes)
-        }
-        AdminAddress::Unix(path) => {
-            let timeouts = [UnixStream::set_read_timeout, UnixStream::set_write_timeout];
-            let stream = UnixStream::connect(path).map_err(|error| match error.kind() {
-                ErrorKind::PermissionDenied => AdminError::PermissionDenied(addr.to_string()),
-                _ => unreachable(error),
-            })?;
-            write_and_read(stream, timeouts, &request, deadline, max_bytes)
-        }
-    };
-    // A sidecar that hangs executes the request when it continues, and one that crashes may have executed it.
-    let unanswered = |error| AdminError::Unanswered(addr.to_string(), error);
-    match response {
-        response if *method == "GET" => response.map_err(unreachable),
-        Ok(response) if response.is_empty() => Err(unanswered(ErrorKind::UnexpectedEof.into())),
-        response => response.map_err(unanswered),
-    }
-}
-
-fn connect(authority: &str, deadline: Mono) -> io::Result<TcpStream> {
-    let mut last_error = io::Error::new(ErrorKind::NotFound, "the name has no address");
-    for address in authority.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, time_left(deadline)?) {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last_error = error,
-        }
-    }
-    Err(last_error)
-}
-
-/// Sets a timeout of a stream.
-type SetTimeout<S> = fn(&S, Option<Duration>) -> io::Result<()>;
-
-/// Sends the request and reads the response; `timeouts` set the limits of the next operation.
-fn write_and_read<S: Read + Write>(
-    mut stream: S,
-    timeouts: [SetTimeout<S>; 2],
-    request: &str,
-    deadline: Mono,
-    max_bytes: u64,
-) -> io::Result<Vec<u8>> {
-    let set_timeouts = |stream: &S| {
-        let left = time_left(deadline)?;
-        timeouts.iter().try_for_each(|set| set(stream, Some(left)))
-    };
-    set_timeouts(&stream)?;
-    stream.write_all(request.as_bytes())?;
-    let mut response = Vec::new();
-    let mut chunk = [0; 16 * 1024];
-    loop {
-        set_timeouts(&stream)?;
-        match stream.read(&mut chunk) {
-            Ok(0) => return Ok(response),
-            Ok(length) => response.extend_from_slice(&chunk[..length]),
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            // Error kind of a socket timeout.
-            Err(error) if error.kind() == ErrorKind::WouldBlock => return Err(timeout_error()),
-            Err(error) => return Err(error),
-        }
-        if response.len() as u64 > max_bytes {
-            let message = format!("the response is larger than {} MiB", max_bytes >> 20);
-            return Err(io::Error::new(ErrorKind::FileTooLarge, message));
-        }
-    }
-}
-
-fn time_left(deadline: Mono) -> io::Result<Duration> {
-    let left = deadline.since(clock::now());
-    if left.is_zero() { Err(timeout_error()) } else { Ok(left) }
-}
-
-fn timeout_error() -> io::Error {
-    io::Error::new(ErrorKind::TimedOut, "timeout")
-}
-
-/// Returns the status and the body of a response; `None` if it is not HTTP/1.
-fn split_response(response: &[u8]) -> Option<(u16, &[u8])> {
-    let end = response.windows(4).position(|window| window == b"\r\n\r\n")?;
-    let head = String::from_utf8_lossy(&response[..end]);
-    let (_, status) =
-        head.lines().next()?.split_once(' ').filter(|(version, _)| version.starts_with("HTTP/1."))?;
-    Some((status.split(' ').next()?.parse().ok()?, &response[end + 4..]))
-}
-
 /// A file from the admin API.
 #[derive(Debug)]
 pub struct Download {
     /// Its contents.
     pub file: Vec<u8>,
-    head: String,
+    headers: http::HeaderMap,
 }
 
 impl Download {
     /// Returns the value of a header of the response.
     pub fn header(&self, name: &str) -> Option<&str> {
-        let mut fields = self.head.lines().filter_map(|line| line.split_once(':'));
-        fields.find(|(one, _)| one.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
+        self.headers.get(name)?.to_str().ok()
     }
 }
 
-fn parse_document<T: DeserializeOwned>(response: &[u8], addr: &AdminAddress) -> Result<T, AdminError> {
+fn parse_document<T: DeserializeOwned>(
+    response: &Response<Bytes>,
+    addr: &AdminAddress,
+) -> Result<T, AdminError> {
     let unexpected =
         |error| AdminError::NoSidecar(addr.to_string(), printable(&format!("unexpected response: {error}")));
     serde_json::from_value(parse_response(response, addr)?).map_err(unexpected)
 }
 
-fn parse_response(response: &[u8], addr: &AdminAddress) -> Result<Value, AdminError> {
+fn parse_response(response: &Response<Bytes>, addr: &AdminAddress) -> Result<Value, AdminError> {
     let unexpected = |what: &str| AdminError::NoSidecar(addr.to_string(), what.to_owned());
-    let (status, body) = split_response(response).ok_or_else(|| unexpected("the response is not HTTP"))?;
+    let (status, body) = (response.status().as_u16(), response.body());
     if status == 200 {
         return serde_json::from_slice(body).map_err(|_| unexpected("the response is not JSON"));
     }
@@ -534,37 +418,18 @@ mod tests {
     #[test]
     fn admin_responses_are_parsed_into_json_or_errors() {
         let addr = AdminAddress::Http("h:1".into());
-        let read = |answer: &str| parse_response(answer.as_bytes(), &addr);
-        assert_eq!(read("HTTP/1.0 200 OK\r\n\r\n{\"a\":1}").unwrap()["a"], 1);
-        for unexpected in ["", "SSH-2.0-x\r\n\r\n", "HTTP/1.1 ok\r\n\r\n", "HTTP/1.1 200 OK\r\n\r\n<html>"] {
-            assert!(matches!(read(unexpected), Err(AdminError::NoSidecar(..))), "{unexpected}");
-        }
-        let denied = read("HTTP/1.1 401 Unauthorized\r\n\r\n{\"detail\":\"the token\\u001b[1m is wrong\"}");
+        let read = |status: u16, body: &'static str| {
+            parse_response(&Response::builder().status(status).body(Bytes::from(body)).unwrap(), &addr)
+        };
+        assert_eq!(read(200, "{\"a\":1}").unwrap()["a"], 1);
+        assert!(matches!(read(200, "<html>"), Err(AdminError::NoSidecar(..))));
+        let denied = read(401, "{\"detail\":\"the token\\u001b[1m is wrong\"}");
         match denied {
             Err(error @ AdminError::Rejected(401, _)) => {
                 assert_eq!(error.to_string(), "access denied by the sidecar: the token [1m is wrong");
             }
             other => panic!("{other:?}"),
         }
-    }
-
-    #[test]
-    fn a_change_without_a_response_may_have_happened() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let addr = AdminAddress::Http(listener.local_addr().unwrap().to_string());
-        let exit_code = |method, timeout| {
-            let request = AdminRequest { method, path: "/v1/kv", body: String::new(), idempotency_key: None };
-            exchange(&addr, &request, None, clock::now().after(timeout), MAX_RESPONSE)
-                .unwrap_err()
-                .exit_code()
-        };
-        std::thread::scope(|scope| {
-            scope.spawn(|| listener.accept().unwrap().0.read(&mut [0; 1024]).unwrap());
-            assert_eq!(exit_code("PUT", Duration::from_secs(30)), exit::TIMED_OUT, "closed");
-        });
-        assert_eq!(exit_code("PUT", Duration::from_secs(1)), exit::TIMED_OUT, "hangs");
-        assert_eq!(exit_code("GET", Duration::from_millis(50)), exit::UNREACHABLE, "changes nothing");
-        assert_eq!(exit_code("PUT", Duration::ZERO), exit::UNREACHABLE, "not connected");
     }
 
     #[test]

@@ -113,6 +113,6 @@ mod tests {
         let failure =
             LoadFailure { reason: "status 503: why".to_owned(), instance: Some("api-1".to_owned()) };
         assert_eq!(response(503, Some("api-1")), Err(failure));
-        assert!(classify(Err(ClientError::Closed(3))).is_err());
+        assert!(classify(Err(outrigger_client::http1::HttpError::TooLong(3).into())).is_err());
     }
 }

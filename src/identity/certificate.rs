@@ -74,6 +74,15 @@ pub(super) fn validity(der: &CertificateDer<'_>) -> Option<(SystemTime, SystemTi
     Some((validity.not_before.to_datetime().into(), validity.not_after.to_datetime().into()))
 }
 
+/// Whether the key usage of a certificate includes signing certificates or revocation lists.
+pub(super) fn may_sign_others(der: &CertificateDer<'_>) -> bool {
+    X509Certificate::from_der(der.as_ref()).is_ok_and(|(_, certificate)| {
+        certificate.extensions().iter().any(|extension| {
+            matches!(extension.parsed_extension(), ParsedExtension::KeyUsage(usage) if usage.key_cert_sign() || usage.crl_sign())
+        })
+    })
+}
+
 /// Returns the only identity among the alternative names.
 fn identity(certificate: &X509Certificate<'_>) -> Result<SpiffeId, CertificateError> {
     let mut uris = alternative_names(certificate).filter_map(uri);

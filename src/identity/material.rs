@@ -1,7 +1,13 @@
 //! TLS material of a sidecar: certificate, key and trusted roots. Parsed from PEM and checked as a whole before use, so
 //! that a half-written file never replaces a valid one.
 
-use std::{sync::Arc, time::SystemTime};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::SystemTime,
+};
 
 use rustls::{
     Error, InconsistentKeys,
@@ -122,9 +128,15 @@ pub struct Leaf {
     pub(super) certified: Arc<CertifiedKey>,
     /// Facts from the certificate.
     pub info: CertificateInfo,
+    pub(super) is_withdrawn: AtomicBool,
 }
 
 impl Leaf {
+    /// The certificate for a handshake; `None` if its issuer has withdrawn it.
+    pub(super) fn presented(&self) -> Option<Arc<CertifiedKey>> {
+        (!self.is_withdrawn.load(Relaxed)).then(|| Arc::clone(&self.certified))
+    }
+
     /// The leaf certificate and its intermediates, as DER.
     pub fn chain(&self) -> impl Iterator<Item = &[u8]> {
         self.certified.cert.iter().map(AsRef::as_ref)
@@ -170,8 +182,9 @@ impl NewTrust {
 impl Material {
     /// Returns the same certificate with new roots and lists.
     pub(super) fn with_trust(&self, NewTrust(trust): NewTrust) -> Self {
-        let Leaf { certified, info } = &self.leaf;
-        Self { leaf: Leaf { certified: Arc::clone(certified), info: info.clone() }, trust }
+        let Leaf { certified, info, is_withdrawn } = &self.leaf;
+        let is_withdrawn = is_withdrawn.load(Relaxed).into();
+        Self { leaf: Leaf { certified: Arc::clone(certified), info: info.clone(), is_withdrawn }, trust }
     }
 
     /// Parses and checks `files` as a whole. `own` is the expected identity; `now` is the wall clock.
@@ -209,7 +222,7 @@ impl Material {
                 Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => MaterialError::KeyMismatch,
                 _ => MaterialError::Key(EncodedError::Unsupported),
             })?;
-        Ok(Self { leaf: Leaf { certified: Arc::new(certified), info }, trust })
+        Ok(Self { leaf: Leaf { certified: Arc::new(certified), info, is_withdrawn: false.into() }, trust })
     }
 
     /// Returns start and end of the validity of the root that expires first; `None` if none can be parsed.

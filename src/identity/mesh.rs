@@ -322,13 +322,29 @@ impl MeshTls {
         let changed = !old.trust.equals(&self.material.peek().trust);
         // After the swap. A handshake that started earlier may still issue a ticket, but this ticket is encrypted with
         // the old key and will be rejected.
-        self.inbound.invalidate_sessions();
-        self.members.invalidate_sessions();
-        self.generation.fetch_add(1, Release);
+        self.retire_sessions();
         if changed {
             self.epoch.fetch_add(1, Release);
         }
         changed
+    }
+
+    /// Presents no certificate until the next [`MeshTls::replace`], because its issuer has withdrawn the identity.
+    pub fn withdraw(&self) {
+        self.material.peek().leaf.is_withdrawn.store(true, Release);
+        self.retire_sessions();
+    }
+
+    /// Whether the identity is withdrawn.
+    pub fn is_withdrawn(&self) -> bool {
+        self.material.peek().leaf.is_withdrawn.load(Acquire)
+    }
+
+    /// Keeps older sessions from being resumed, and older connections to others from taking new requests.
+    fn retire_sessions(&self) {
+        self.inbound.invalidate_sessions();
+        self.members.invalidate_sessions();
+        self.generation.fetch_add(1, Release);
     }
 
     /// Uses new roots and revocation lists, but keeps the current certificate, for when it has expired or was revoked

@@ -61,7 +61,7 @@ impl TlsRefusal {
             Error::AlertReceived(AlertDescription::UnrecognisedName) => Self::ServerName,
             Error::AlertReceived(_) => Self::RefusedByPeer,
             Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => Self::Plaintext,
-            // The only case in which the certificate resolver returns none: see `identity/verify.rs`.
+            // The certificate resolver returns none for that, and after a withdrawal: see `identity/verify.rs`.
             Error::General(text) if text.contains("no server certificate chain resolved") => Self::ServerName,
             _ => Self::Protocol,
         }
@@ -148,7 +148,10 @@ pub(super) fn to_tls(cause: &VerifyError) -> Error {
     let names = |text: String| Tls::Other(OtherError(std::sync::Arc::new(PeerIdentityError(text))));
     Error::InvalidCertificate(match cause {
         VerifyError::Identity(CertificateError::Malformed) => Tls::BadEncoding,
-        VerifyError::Identity(_) | VerifyError::Domain(..) => names(cause.to_string()),
+        VerifyError::Identity(_) | VerifyError::Domain(..) | VerifyError::NameConstraints => {
+            names(cause.to_string())
+        }
+        VerifyError::SigningLeaf => Tls::InvalidPurpose,
         VerifyError::Chain(error) => match error {
             webpki::Error::CertExpired { .. } => Tls::Expired,
             webpki::Error::CertNotValidYet { .. } => Tls::NotValidYet,

@@ -25,6 +25,15 @@ pub(crate) enum VerifyError {
     /// The chain, its validity, its usage or a revocation.
     #[error("{0}")]
     Chain(webpki::Error),
+    /// The key of a leaf may sign certificates or revocation lists (X509-SVID §5.2).
+    #[error("its key usage includes keyCertSign or cRLSign, which only an authority may have")]
+    SigningLeaf,
+    /// A name is outside of what an authority of the chain may sign, or cannot be checked: webpki rejects all
+    /// constraints on URIs.
+    #[error(
+        "an authority of its chain has name constraints that it violates, or constraints on URIs, which are not supported"
+    )]
+    NameConstraints,
     /// The identity in the certificate is invalid.
     #[error(transparent)]
     Identity(#[from] CertificateError),
@@ -171,7 +180,12 @@ fn verify(
     };
     let verified =
         end_entity.verify_for_usage(algorithms, anchors, intermediates, now, usage, revocation, None);
-    verified.map(drop).map_err(VerifyError::Chain)
+    match verified {
+        Ok(_) if super::certificate::may_sign_others(leaf) => Err(VerifyError::SigningLeaf),
+        Ok(_) => Ok(()),
+        Err(webpki::Error::NameConstraintViolation) => Err(VerifyError::NameConstraints),
+        Err(error) => Err(VerifyError::Chain(error)),
+    }
 }
 
 /// Converts `roots` to trust anchors.

@@ -156,7 +156,7 @@ pub(super) struct CertResolver {
 
 impl ResolvesClientCert for CertResolver {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(Arc::clone(&self.material.peek().leaf.certified))
+        self.material.peek().leaf.presented()
     }
 
     fn has_certs(&self) -> bool {
@@ -169,7 +169,7 @@ impl ResolvesServerCert for CertResolver {
     /// before it sends data.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let known = |requested: &str| self.names.iter().any(|name| name.eq_ignore_ascii_case(requested));
-        hello.server_name().is_none_or(known).then(|| Arc::clone(&self.material.peek().leaf.certified))
+        hello.server_name().is_none_or(known).then(|| self.material.peek().leaf.presented())?
     }
 }
 

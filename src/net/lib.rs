@@ -23,5 +23,4 @@ pub use original::{canonical, local_address, original_destination};
 pub use read_ahead::{BULK_IO_SIZE, ReadAhead};
 pub use sock_diag::SockDiag;
 pub use stream::{MAX_COALESCED, Stream, coalesce};
-pub use tls::secure;
 pub use unix::{SocketFile, UnixError, bind_unix};

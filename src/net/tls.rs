@@ -6,12 +6,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use rustls::{
-    ClientConfig, CommonState, HandshakeKind,
-    pki_types::{CertificateDer, ServerName},
-};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::{TlsAcceptor, TlsConnector, client::TlsStream};
+use rustls::{CommonState, HandshakeKind, pki_types::CertificateDer};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::{ReadAhead, Stream};
 use outrigger_identity::{
@@ -219,21 +215,6 @@ pub async fn terminate(stream: Stream, tls: &EdgeTls, timeout: Duration) -> Resu
         with_timeout(timeout, TlsAcceptor::from(Arc::clone(&tls.config)).accept(ReadAhead::new(stream)))
             .await?;
     Ok(Stream::tls(accepted.into()))
-}
-
-/// Starts TLS on `stream` with a server that must prove to be `server_name`, a DNS name or an IP address. Has no time
-/// limit of its own. Cancel-safe: dropping the future closes the connection.
-///
-/// # Errors
-/// If `server_name` is invalid, or if the handshake or the verification of the server's certificate fails.
-pub async fn secure<S>(stream: S, server_name: &str, config: Arc<ClientConfig>) -> io::Result<TlsStream<S>>
-where
-    S: AsyncRead + AsyncWrite + Unpin,
-{
-    let name = ServerName::try_from(server_name)
-        .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?
-        .to_owned();
-    TlsConnector::from(config).connect(name, stream).await
 }
 
 /// Returns when the certificate of a peer in the mesh expires; `None` if the stream has none.

@@ -7,9 +7,10 @@ use std::{collections::BTreeMap, time::Duration};
 use http::{HeaderName, HeaderValue};
 use tokio::time::timeout;
 
-use super::{
+use super::with_cause;
+use outrigger_client::{
+    excerpt,
     grpc::{CallError, Channel, RequestEnd, ResponseStream, Status, framed},
-    sanitize, with_cause,
 };
 use outrigger_identity::PemFiles;
 use outrigger_net::{self as net};
@@ -52,6 +53,13 @@ pub enum AgentError {
         /// The identity of this sidecar.
         expected: SpiffeId,
     },
+}
+
+impl AgentError {
+    /// Whether the agent says that this process does not have its identity.
+    pub fn is_denial(&self) -> bool {
+        matches!(self, Self::NoIdentity(_) | Self::WrongIdentity { .. })
+    }
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -100,7 +108,7 @@ impl Identities {
             id.is_ok_and(|id| own.is_satisfied_by(&id))
         };
         let svid = svids.iter().find(is_match).ok_or_else(|| {
-            let issued: Vec<_> = svids.iter().map(|svid| sanitize(&svid.spiffe_id)).collect();
+            let issued: Vec<_> = svids.iter().map(|svid| excerpt(&svid.spiffe_id)).collect();
             let issued = if issued.is_empty() { "no identity".to_owned() } else { issued.join(" or ") };
             AgentError::WrongIdentity { issued, expected: own.clone() }
         })?;
@@ -133,6 +141,7 @@ impl Updates {
             let stream = net::dial(address, RESPONSE_TIMEOUT)
                 .await
                 .map_err(|error| AgentError::Unreachable(format!("{address}: {}", with_cause(&error))))?;
+            // Without pings: SPIRE has the defaults of grpc-go, and ends the stream after the third.
             let channel = Channel::handshake(stream, "localhost").await?;
             let headers = [(HeaderName::from_static(SECURITY_HEADER), HeaderValue::from_static("true"))];
             let end = (MAX_MESSAGE, RequestEnd::AfterMessage);
@@ -160,7 +169,9 @@ impl From<CallError> for AgentError {
             CallError::Refused(Status { code: PERMISSION_DENIED, message, .. }) => Self::NoIdentity(message),
             CallError::Refused(Status { code, message, .. }) => Self::Refused(code, message),
             CallError::Unsent(reason) | CallError::Lost(reason) => Self::Unreachable(reason),
-            CallError::Malformed(_) | CallError::TooLong(_) => Self::Malformed(error.to_string()),
+            CallError::Http(_) | CallError::Malformed(_) | CallError::TooLong(_) => {
+                Self::Malformed(error.to_string())
+            }
         }
     }
 }

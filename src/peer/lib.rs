@@ -1,12 +1,11 @@
 //! Communication between sidecars, apart from the requests of applications: certificates are requested and signed, or
-//! obtained from a SPIFFE agent, and nodes call each other (`rpc`). Also a gRPC client for other services (`grpc`), and
-//! the export of spans. Knows nothing of routes and services.
+//! obtained from a SPIFFE agent, and nodes call each other (`rpc`). Also the export of spans.
+//! Knows nothing of routes and services.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
 
 mod agent;
 pub mod collector;
-pub mod grpc;
 mod protocol;
 pub mod rpc;
 mod schedule;
@@ -15,22 +14,13 @@ mod source;
 mod token_bucket;
 
 pub use agent::{AgentError, Identities, Updates};
+pub use outrigger_client::grpc;
 pub use outrigger_identity::ca::{Phase as MeshPhase, Published as Bundle};
 pub use schedule::{backoff, fetch_interval, is_due, renew_at, validity_period};
 pub use server::{CaService, ServiceError, ServiceParams};
 pub use source::{
     CaClientError, CertificateRequest, CertificateSource, Credential, IssuedCertificate, SourceError,
 };
-
-use outrigger_types::sanitise_char;
-
-/// Maximum length of a text of another program in errors and logs, in characters.
-const MAX_TEXT_CHARS: usize = 200;
-
-/// Truncates an external text and makes it safe for logs.
-fn sanitize(text: &str) -> String {
-    text.chars().take(MAX_TEXT_CHARS).map(sanitise_char).collect()
-}
 
 /// Formats an error with its cause.
 fn with_cause(error: &dyn std::error::Error) -> String {

@@ -5,21 +5,20 @@ use std::{fmt::Write as _, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, header::HOST};
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 
 use super::{
     Bundle,
     protocol::{BUNDLE_PATH, CERTIFICATES_PATH, IN_USE_PARAM, MAX_RESPONSE, SigningRequest, SigningResponse},
     with_cause,
 };
+use outrigger_client::http1::{self, BodyLimit, Limits};
 use outrigger_identity::{
     Alpn, AuthorityClientTls, CertificateInfo, Material, PemFiles,
     ca::{
         Authority, CaError, CertificateSpec, Fingerprint, JoinToken, KeyRequest, NodeName, Presented,
         PrivateKeyPem,
     },
+    refusal_by_peer,
 };
 use outrigger_net::{
     self as net,
@@ -28,8 +27,8 @@ use outrigger_net::{
 use outrigger_rt::clock;
 use outrigger_types::{EndpointAddress, SpiffeId, TrustDomain};
 
-/// Time limit for one request to one address, much longer than a healthy authority needs.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// Limits of one request to one address. The time is much longer than a healthy authority needs.
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(15), body: BodyLimit::Whole(MAX_RESPONSE) };
 /// Time limit for the connection, and for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -221,11 +220,7 @@ async fn request_any(
     let initial_text = if servers.is_empty() { "`mtls.ca.servers` is empty" } else { "" };
     let mut error = CaClientError { text: initial_text.to_owned(), is_refused: false };
     for server in servers {
-        let result =
-            tokio::time::timeout(REQUEST_TIMEOUT, request_one(server, call, method, target, body)).await;
-        let failure = match result
-            .unwrap_or_else(|_| Err(unreachable(format!("no response within {REQUEST_TIMEOUT:?}"))))
-        {
+        let failure = match request_one(server, call, method, target, body).await {
             Ok(response) => return Ok(response),
             Err(failure) => failure,
         };
@@ -256,41 +251,19 @@ async fn request_one(
     let stream = net::dial(server, CONNECT_TIMEOUT).await.map_err(|error| failed(&error))?;
     let secured = tls::connect(stream, TlsTarget::Authority(call), Alpn::Http1, CONNECT_TIMEOUT).await;
     let stream = secured.map_err(|error| refused(format!("TLS: {error}")))?;
-    let (mut sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(&error))?;
-    let request = Request::builder()
-        .method(method)
-        .uri(target)
-        .header(HOST, "outrigger-ca")
-        .body(Full::new(body.clone()))
-        .map_err(|error| failed(&error))?;
-    let exchange = async {
-        let response = sender.send_request(request).await.map_err(|error| failed(&error))?;
-        let status = response.status();
-        let body = Limited::new(response.into_body(), MAX_RESPONSE).collect().await;
-        let body = body.map_err(|error| unreachable(format!("incomplete response: {error}")))?;
-        match status {
-            StatusCode::OK => Ok(body.to_bytes()),
-            StatusCode::FORBIDDEN => {
-                Err(refused("request rejected; see the log of the certificate authority".to_owned()))
-            }
-            other => Err(unreachable(format!("HTTP status {other}"))),
+    let request = Request::builder().method(method).uri(target).header(HOST, "outrigger-ca");
+    let request = request.body(body.clone()).map_err(|error| failed(&error))?;
+    let response = http1::send_once(stream, request, LIMITS).await.map_err(|error| {
+        // A server that rejects our certificate sends its alert after our side of the handshake (RFC 8446 §4.4.2.4), so
+        // the error appears here.
+        let alert = error.io_error().filter(|error| refusal_by_peer(*error).is_some());
+        alert.map_or_else(|| failed(&error), |alert| refused(alert.to_string()))
+    })?;
+    match response.status() {
+        StatusCode::OK => Ok(response.into_body()),
+        StatusCode::FORBIDDEN => {
+            Err(refused("request rejected; see the log of the certificate authority".to_owned()))
         }
-    };
-    let mut exchange = std::pin::pin!(exchange);
-    let mut connection = std::pin::pin!(connection);
-    tokio::select! {
-        // The response may be complete at the moment when the connection ends.
-        biased;
-        response = &mut exchange => response,
-        ended = &mut connection => match ended {
-            Ok(()) => exchange.await,
-            // A server that rejects our certificate sends its alert after our side of the handshake (RFC 8446
-            // §4.4.2.4), so the error appears here.
-            Err(error) => Err(match std::error::Error::source(&error) {
-                Some(source) => refused(source.to_string()),
-                None => failed(&error),
-            }),
-        },
+        other => Err(unreachable(format!("HTTP status {other}"))),
     }
 }

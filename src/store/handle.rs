@@ -131,6 +131,11 @@ impl Store {
     pub fn status(&self) -> Option<StoreStatus> {
         self.embedded().map(EmbeddedStore::status)
     }
+
+    /// Returns why an external store fails, in its own words; `None` if it works, and for the embedded one.
+    pub fn external_failure(&self) -> Option<String> {
+        if let Self::Etcd(store) = self { store.last_failure() } else { None }
+    }
 }
 
 impl Readable for Store {

@@ -164,6 +164,9 @@ pub enum RequestError {
         "a change of more than {MAX_OPERATIONS} keys or {MAX_TRANSACTION} bytes requires an upgrade of these servers of the store: {0}"
     )]
     EarlierServers(String),
+    /// A transaction exceeds the limit that etcd sets with this option.
+    #[error("the transaction is larger than etcd allows: split it, or start etcd with a larger {0}")]
+    Etcd(&'static str),
     /// A transaction removes too many keys.
     #[error(
         "a transaction may remove at most {MAX_REMOVED} keys by prefix: use longer prefixes, or remove single keys"

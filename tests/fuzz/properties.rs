@@ -53,7 +53,7 @@ pub(crate) use self::{
 pub(crate) type Property = (&'static str, fn(&[u8]));
 
 /// All properties.
-pub(crate) const ALL: [Property; 29] = [
+pub(crate) const ALL: [Property; 30] = [
     ("h1_head", h1_head),
     ("h1_chunked", h1_chunked),
     ("h1_guard", h1_guard),
@@ -71,6 +71,7 @@ pub(crate) const ALL: [Property; 29] = [
     ("configuration", configuration),
     ("shared_file", shared_file),
     ("jwt", jwt),
+    ("grpc_response", grpc_response),
     ("idempotency", idempotency),
     ("gossip_envelope", gossip_envelope),
     ("gossip_packet", gossip_packet),
@@ -381,6 +382,21 @@ fn decoded(path: &str) -> String {
         }
     }
     String::from_utf8_lossy(&text).into_owned()
+}
+
+/// Bytes from a gRPC server: messages are taken in order and within their limit, and a status is safe for logs.
+pub(crate) fn grpc_response(input: &[u8]) {
+    use outrigger::peer::grpc::{PREFIX_LEN, Status, fill_prefix, take_message};
+    let (mut buffer, mut taken) = (input.into(), Vec::new());
+    while let Ok(Some(message)) = take_message(&mut buffer, 64) {
+        assert!(message.len() <= 64);
+        taken.extend(fill_prefix([&[0; PREFIX_LEN], &*message].concat()));
+    }
+    assert_eq!([&*taken, &*buffer].concat(), input);
+    let Ok(value) = http::HeaderValue::from_bytes(input) else { return };
+    let names = ["grpc-status", "grpc-message", "grpc-status-details-bin"].map(http::HeaderName::from_static);
+    let status = Status::from_headers(&names.into_iter().map(|name| (name, value.clone())).collect());
+    assert!(status.is_none_or(|status| !status.message.contains(char::is_control)));
 }
 
 /// Lines `name: value` with trace headers: the headers for the next hop are valid, and the next hop forwards them

@@ -221,12 +221,14 @@ async fn rules_and_status_follow_a_promotion_to_another_service() {
 async fn a_service_takes_requests_for_another_one_only_while_it_knows_the_canary() {
     let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let pair = Pair::start(json!({ "routes": [{ "name": "shop", "service": "shop" }] })).await;
-    let (_old, stand_in) = (member(&pair, "shop", "v1", &old).await, member(&pair, "shop-v2", "v2", &new).await);
+    let (_old, stand_in) =
+        (member(&pair, "shop", "v1", &old).await, member(&pair, "shop-v2", "v2", &new).await);
     let node = &pair.client;
     let call = async || {
         send(stand_in.inbound(), "GET / HTTP/1.1\r\nhost: shop\r\nx-outrigger-called: shop\r\n\r\n").await
     };
-    let is_rejected = async || call().await.field("proxy-status").is_some_and(|one| one.contains("canary_unknown"));
+    let is_rejected =
+        async || call().await.field("proxy-status").is_some_and(|one| one.contains("canary_unknown"));
     eventually("the request is rejected", async || is_rejected().await.then_some(())).await;
     expect(node, 0, &format!("canary start shop --to shop-v2 {HALF}"));
     until_canary(&stand_in, "running").await;
@@ -242,9 +244,11 @@ async fn the_old_version_serves_while_the_new_service_does_not_know_the_canary()
     let old = App::with_body("old").await;
     // Responds like a sidecar that is cut off from the store.
     let behind = App::responding(|request| match request.field("x-outrigger-called") {
-        Some("shop") => "HTTP/1.1 503 Service Unavailable\r\nx-outrigger-flag: draining\r\ncontent-length: 0\r\n\
+        Some("shop") => {
+            "HTTP/1.1 503 Service Unavailable\r\nx-outrigger-flag: draining\r\ncontent-length: 0\r\n\
             proxy-status: outrigger; error=destination_unavailable; details=\"canary_unknown\"\r\n\r\n"
-            .into(),
+                .into()
+        }
         _ => ok("without the rules of shop"),
     })
     .await;

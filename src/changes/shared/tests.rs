@@ -10,8 +10,8 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use super::*;
+use outrigger_client::grpc::test_server::{GrpcTestServer, ScriptedReply};
 use outrigger_config::{ProcessEnvironment, Record, RecordKind, parse};
-use outrigger_peer::grpc::test_server::{GrpcTestServer, ScriptedReply};
 use outrigger_process::records::StoredRecord;
 use outrigger_process::reload::{ReloadRequest, ReloadRequests};
 use outrigger_rt::{Drain, clock};

@@ -1,6 +1,6 @@
 //! Checks a change of several records: on a running sidecar, or without a mesh.
 
-use super::{Base, HostNameEnvironment, KnownServices, Record, RecordStatus, UnknownNames};
+use super::{Base, KnownServices, Record, RecordStatus, SavedEnvironment, UnknownNames};
 use crate::{
     Findings, Severity, Text, codes,
     report::{Report, error},
@@ -58,7 +58,8 @@ impl Base {
 #[expect(clippy::expect_used, reason = "the configuration is a constant, which the tests load")]
 pub fn findings_of(records: &[Record]) -> Vec<ConfigFindings> {
     let text = Text::read("any sidecar", ANY_SIDECAR.as_bytes()).expect("reading from memory succeeds");
-    let base = Base::load(&text, &HostNameEnvironment(None)).expect("the constant is a valid configuration");
+    let base =
+        Base::load(&text, &SavedEnvironment::default()).expect("the constant is a valid configuration");
     let of_file = [codes::UNKNOWN_ROLE, codes::UNKNOWN_SERVICE, codes::NO_IDENTITIES, codes::NOT_FEDERATED];
     let mut all = base.findings_of(records);
     for findings in &mut all {
@@ -104,7 +105,7 @@ mod tests {
     /// The keys that make a sidecar reject adding `new` to `before`.
     fn rejected(before: &[Record], new: &[Record], unknown_names: UnknownNames) -> Vec<String> {
         let text = Text::read("a.yaml", ANY_SIDECAR.as_bytes()).unwrap();
-        let base = Base::load(&text, &HostNameEnvironment(None)).unwrap();
+        let base = Base::load(&text, &SavedEnvironment::default()).unwrap();
         let present = [("pay".into(), vec![Tags::default()])].into();
         let services = KnownServices { present, is_complete: true, ..KnownServices::default() };
         let after = [before, new].concat();

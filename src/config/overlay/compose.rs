@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 
 use super::{
-    Base, HostNameEnvironment, RecordKind,
+    Base, RecordKind,
     index::ParseScope,
     record::Candidate,
     tree_edit::{coerce_list, ensure_list, ensure_map, text_entry},
@@ -34,7 +34,7 @@ impl Base {
     pub(super) fn compose(&self, live: &[Candidate], scope: ParseScope) -> ComposeResult {
         let (root, masked) = self.tree(live, scope);
         let mut report = Report::default();
-        let bundle = parse::bundle(&root, masked, &HostNameEnvironment(self.host.as_deref()), &mut report);
+        let bundle = parse::bundle(&root, masked, &self.environment, &mut report);
         let bundle = bundle.filter(|_| !report.failed()).and_then(|bundle| self.merge(bundle, live, scope));
         if let (Some(bundle), ParseScope::Needed) = (&bundle, scope) {
             self.find_shadowed(bundle, live, &mut report);

@@ -53,6 +53,7 @@ use super::{
     tree::Node,
     yaml,
 };
+use crate::sections::mtls::AGENT_SOCKET;
 use outrigger_policy::authz::Intentions;
 pub use outrigger_types::{RecordKind, UnknownNames};
 
@@ -102,8 +103,7 @@ pub struct Base {
     name: String,
     text: Arc<str>,
     parsed: ParsedFile,
-    /// Content of the host name file when the configuration was read, so that adding records reads no files.
-    host: Option<String>,
+    environment: SavedEnvironment,
     /// Created when the first record is added.
     index: OnceLock<Arc<Index>>,
 }
@@ -192,12 +192,15 @@ impl Base {
     pub fn load(text: &Text, environment: &dyn Environment) -> Result<Self, Findings> {
         let content = parse::decode(text)?;
         let parsed = parse::read(text.name(), &content, environment)?;
-        let host = environment.public_file(Path::new(mesh::HOST_NAME_FILE)).ok();
+        let environment = SavedEnvironment {
+            host: environment.public_file(Path::new(mesh::HOST_NAME_FILE)).ok(),
+            agent_socket: environment.variable(AGENT_SOCKET),
+        };
         Ok(Self {
             name: text.name().to_owned(),
             text: content.as_ref().into(),
             parsed,
-            host,
+            environment,
             index: OnceLock::new(),
         })
     }
@@ -429,15 +432,21 @@ fn field_of(node: &Node, key: &str) -> Option<String> {
 /// Gap between two texts, so that the end of one is not the start of the next.
 const GAP: usize = 2;
 
-/// Environment that only has the host name.
-struct HostNameEnvironment<'a>(Option<&'a str>);
+/// What a file needs of its environment to be valid, as it was when the file was read, so that adding records reads no
+/// files.
+#[derive(Clone, Debug, Default)]
+struct SavedEnvironment {
+    /// Content of the host name file.
+    host: Option<String>,
+    agent_socket: Option<String>,
+}
 
-impl Environment for HostNameEnvironment<'_> {
-    fn variable(&self, _: &str) -> Option<String> {
-        None
+impl Environment for SavedEnvironment {
+    fn variable(&self, name: &str) -> Option<String> {
+        self.agent_socket.clone().filter(|_| name == AGENT_SOCKET)
     }
 
     fn file(&self, _: &Path) -> io::Result<String> {
-        self.0.map(str::to_owned).ok_or_else(|| io::ErrorKind::NotFound.into())
+        self.host.clone().ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 }

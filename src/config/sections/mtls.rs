@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::{
     codec::{ADDRESS, Codec, Count, FILE, List, OptionalList, PORT, Plain, WAIT, Words, at_least, text},
     codes, defaults,
+    environment::Environment,
     fields::{AllowMissing, Fields, each, list, named_entries},
     form,
     keys::keys,
@@ -26,12 +27,17 @@ const MODES: [(&str, MtlsMode); 3] =
     [("strict", MtlsMode::Strict), ("permissive", MtlsMode::Permissive), ("disabled", MtlsMode::Disabled)];
 pub(super) const VERSIONS: [(&str, TlsVersion); 2] = [("1.3", TlsVersion::V13), ("1.2", TlsVersion::V12)];
 
+/// Variable with the address of the SPIFFE agent, if the file has none (Workload Endpoint §4).
+pub(crate) const AGENT_SOCKET: &str = "SPIFFE_ENDPOINT_SOCKET";
+
 /// Reads the keys that only apply to one `ca.mode`.
-type ReadSource = fn(&Fields<'_>, &mut Report) -> Option<IdentitySource>;
+type ReadSource = fn(&Fields<'_>, &dyn Environment, &mut Report) -> Option<IdentitySource>;
 /// Values of `ca.mode`, with the keys that only apply to them.
 const CA_MODES: [(&str, &[&str], ReadSource); 3] = [
-    ("files", &["cert_file", "key_file", "ca_file", "crl_file"], files),
-    ("builtin", &["authority", "servers", "token_file", "dir", "leaf_ttl", "node"], builtin),
+    ("files", &["cert_file", "key_file", "ca_file", "crl_file"], |fields, _, report| files(fields, report)),
+    ("builtin", &["authority", "servers", "token_file", "dir", "leaf_ttl", "node"], |fields, _, report| {
+        builtin(fields, report)
+    }),
     ("spiffe", &["socket"], agent),
 ];
 
@@ -84,7 +90,7 @@ keys! {
 }
 
 /// Reads the section. It is required, so that a mesh is never in plaintext by accident.
-pub(crate) fn read(root: &Fields<'_>, report: &mut Report) -> Mtls {
+pub(crate) fn read(root: &Fields<'_>, environment: &dyn Environment, report: &mut Report) -> Mtls {
     let mut mtls = Mtls {
         listener: MtlsParams { mode: MtlsMode::Strict, ..defaults::MTLS },
         domain: TrustDomain::default(),
@@ -105,7 +111,7 @@ pub(crate) fn read(root: &Fields<'_>, report: &mut Report) -> Mtls {
         federated_domains(node, &mtls.domain, report)
     });
     let version = fields.value("min_version", &Words(&VERSIONS), TlsVersion::V13, report);
-    let source = fields.get("ca").and_then(|node| ca(node, report));
+    let source = fields.get("ca").and_then(|node| ca(node, environment, report));
     match mtls.listener.mode {
         MtlsMode::Disabled => {
             fields.warn_ignored("ca", "with `mode: disabled`", "no certificates are used", report);
@@ -245,7 +251,7 @@ keys! {
     rest { authority: _, servers: _ }
 }
 
-fn ca(node: &Node, report: &mut Report) -> Option<IdentitySource> {
+fn ca(node: &Node, environment: &dyn Environment, report: &mut Report) -> Option<IdentitySource> {
     let fields = Fields::open(node, CA.section, report)?;
     let modes = CA_MODES.map(|mode| (mode.0, mode));
     let (chosen, _, read) =
@@ -256,7 +262,7 @@ fn ca(node: &Node, report: &mut Report) -> Option<IdentitySource> {
             error(codes::CHOICE, node.span, message).label("has no effect here").add_to(report);
         }
     }
-    read(&fields, report)
+    read(&fields, environment, report)
 }
 
 fn files(fields: &Fields<'_>, report: &mut Report) -> Option<IdentitySource> {
@@ -267,9 +273,19 @@ fn files(fields: &Fields<'_>, report: &mut Report) -> Option<IdentitySource> {
     Some(IdentitySource::Files(IdentityFiles { cert: cert?, key: key?, ca: ca?, crl }))
 }
 
-fn agent(fields: &Fields<'_>, report: &mut Report) -> Option<IdentitySource> {
+fn agent(fields: &Fields<'_>, environment: &dyn Environment, report: &mut Report) -> Option<IdentitySource> {
     let example = "socket: unix:///run/spire/agent/public/api.sock";
-    fields.required("socket", example, report, form::endpoint_address).map(IdentitySource::Agent)
+    let variable = environment.variable(AGENT_SOCKET).filter(|text| !text.trim().is_empty());
+    let (None, Some(text)) = (fields.get("socket"), variable) else {
+        return fields.required("socket", example, report, form::endpoint_address).map(IdentitySource::Agent);
+    };
+    form::strip_url(&text).parse().map(IdentitySource::Agent).ok().or_else(|| {
+        let message = format!("the environment variable `{AGENT_SOCKET}` is not the address of an agent");
+        error(codes::MALFORMED, fields.span_of("mode"), message)
+            .label("used because `socket` is missing")
+            .help("expected `unix:///PATH` or `tcp://IP:PORT`")
+            .fail(report)
+    })
 }
 
 fn builtin(fields: &Fields<'_>, report: &mut Report) -> Option<IdentitySource> {

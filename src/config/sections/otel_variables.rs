@@ -1,5 +1,5 @@
 //! Reads the standard environment variables of OpenTelemetry for spans. As specified, invalid values are ignored, with
-//! a warning. Warnings do not show the values, because some are secrets.
+//! a warning, and names in values are not case-sensitive. Warnings do not show the values, because some are secrets.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -63,22 +63,38 @@ impl<'e> Variables<'e> {
 
     /// Returns the address of the collector; `None` if it is not set, or if export is disabled.
     pub(super) fn endpoint(&mut self, report: &mut Report) -> Option<CollectorUrl> {
-        let is_off = self.get("OTEL_SDK_DISABLED").is_some_and(|text| text.eq_ignore_ascii_case("true"))
-            || self.get("OTEL_TRACES_EXPORTER").is_some_and(|text| text == "none");
-        let (name, text) = self.exporter_variable("ENDPOINT").filter(|_| !is_off)?;
+        let is_off = self.get("OTEL_SDK_DISABLED").is_some_and(|text| text.eq_ignore_ascii_case("true"));
+        let (name, text) =
+            self.exporter_variable("ENDPOINT").filter(|_| !is_off && self.selects_otlp(report))?;
         let Some(mut url) = CollectorUrl::parse(&text) else {
             return self.warn_invalid(&name, "an address such as `http://HOST:PORT`", report);
         };
-        // The endpoint for all signals is a base URL.
-        if !name.starts_with(TRACES_PREFIX) && !url.path.is_empty() {
-            url.path = format!("{}/v1/traces", url.path).into();
-        }
+        // The endpoint for traces is used as it is; that for all signals is a base URL.
+        url.path = match name.starts_with(TRACES_PREFIX) {
+            true => text.parse::<http::Uri>().ok()?.path().into(),
+            false => format!("{}/v1/traces", url.path).into(),
+        };
         Some(url)
+    }
+
+    /// Whether the list of exporters has OTLP, which is the default.
+    fn selects_otlp(&self, report: &mut Report) -> bool {
+        const EXPORTERS: &str = "OTEL_TRACES_EXPORTER";
+        const OTHERS: [&str; 5] = ["none", "console", "logging", "zipkin", "jaeger"];
+        let Some(list) = self.get(EXPORTERS).map(|list| list.to_ascii_lowercase()) else { return true };
+        let mut names = list.split(',').map(str::trim);
+        // Some SDKs have names such as `otlp_proto_http`.
+        names.clone().any(|name| name.starts_with("otlp"))
+            || !names.any(|name| OTHERS.contains(&name))
+                && self.warn_invalid(EXPORTERS, "`otlp` or `none`", report).unwrap_or(true)
     }
 
     pub(super) fn protocol(&self, report: &mut Report) -> Option<OtlpProtocol> {
         let (name, text) = self.exporter_variable("PROTOCOL")?;
-        let known = PROTOCOLS.iter().find(|(word, _)| *word == text).map(|(_, protocol)| *protocol);
+        let known = PROTOCOLS
+            .iter()
+            .find(|(word, _)| word.eq_ignore_ascii_case(&text))
+            .map(|(_, protocol)| *protocol);
         known.or_else(|| self.warn_invalid(&name, "`grpc` or `http/protobuf`", report))
     }
 
@@ -126,7 +142,7 @@ impl<'e> Variables<'e> {
 
     pub(super) fn sampler(&self, report: &mut Report) -> Option<Sampler> {
         const ARGUMENT: &str = "OTEL_TRACES_SAMPLER_ARG";
-        let name = self.get("OTEL_TRACES_SAMPLER")?;
+        let name = self.get("OTEL_TRACES_SAMPLER")?.to_ascii_lowercase();
         let (follows_parent, kind) = match name.strip_prefix("parentbased_") {
             Some(kind) => (true, kind),
             None => (false, name.as_str()),

@@ -1,6 +1,8 @@
 //! The keys of a token issuer: parsed from a JWKS (RFC 7517) or a secret, each restricted to the algorithms of its
 //! type, in a cell that can be replaced. Does not fetch them.
 
+mod jwk;
+
 use std::{
     fmt,
     path::{Path, PathBuf},
@@ -11,9 +13,8 @@ use std::{
     time::Duration,
 };
 
-use data_encoding::BASE64URL_NOPAD;
 use jsonwebtoken::{Algorithm, DecodingKey};
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tokio::sync::Notify;
 
 use super::{Refusal, json};
@@ -77,8 +78,8 @@ pub enum KeySetError {
     #[error("not a JWKS: {0}")]
     Malformed(&'static str),
     /// None of the keys can verify signatures.
-    #[error("none of its {0} keys can be used")]
-    NoUsableKeys(usize),
+    #[error("none of its {0} keys can be used: {1}")]
+    NoUsableKeys(usize, String),
     /// HS256 requires a secret as long as its hash (RFC 7518 §3.2).
     #[error("the secret has {0} bytes, but needs at least 32")]
     ShortSecret(usize),
@@ -87,6 +88,8 @@ pub enum KeySetError {
 /// An immutable set of an issuer's keys.
 pub struct KeySet {
     keys: Vec<Key>,
+    /// See [`KeySet::ignored`].
+    ignored: String,
     /// Digest of the source.
     digest: Option<[u8; 32]>,
     /// Unique within this process.
@@ -126,7 +129,7 @@ impl KeySet {
 
     fn new(keys: Vec<Key>, digest: Option<[u8; 32]>) -> Self {
         static VERSIONS: AtomicU64 = AtomicU64::new(1);
-        Self { keys, digest, version: VERSIONS.fetch_add(1, Relaxed) }
+        Self { keys, ignored: String::new(), digest, version: VERSIONS.fetch_add(1, Relaxed) }
     }
 
     /// Parses a JWKS. Ignores unsupported keys, keys for encryption and private keys (RFC 7517 §5). Also ignores
@@ -143,11 +146,23 @@ impl KeySet {
         if items.len() > MAX_KEYS {
             return Err(KeySetError::Malformed("it has too many keys"));
         }
-        let keys: Vec<Key> = items.iter().filter_map(|item| Key::from_jwk(item.as_object()?)).collect();
-        if keys.is_empty() {
-            return Err(KeySetError::NoUsableKeys(items.len()));
+        let (mut keys, mut ignored) = (Vec::new(), Vec::new());
+        for (number, item) in (1..).zip(items) {
+            match jwk::parse(item) {
+                Ok(key) => keys.push(key),
+                Err(reason) => ignored.push(format!("key {number} {reason}")),
+            }
         }
-        Ok(Self::new(keys, Some(sha256(text))))
+        let ignored = if items.is_empty() { "the list is empty".to_owned() } else { ignored.join("; ") };
+        if keys.is_empty() {
+            return Err(KeySetError::NoUsableKeys(items.len(), ignored));
+        }
+        Ok(Self { ignored, ..Self::new(keys, Some(sha256(text))) })
+    }
+
+    /// Which keys of the source cannot be used, and why; empty if all can.
+    pub fn ignored(&self) -> &str {
+        &self.ignored
     }
 
     /// Creates a set with an HS256 secret.
@@ -218,54 +233,6 @@ impl Key {
             (KeyId::Named(_), Some(_)) => IdMatch::Different,
         }
     }
-
-    fn from_jwk(jwk: &Map<String, Value>) -> Option<Self> {
-        let text = |name: &str| jwk.get(name).and_then(Value::as_str);
-        if jwk.contains_key("d") || text("use").is_some_and(|purpose| purpose != "sig") {
-            return None;
-        }
-        if let Some(operations) = jwk.get("key_ops") {
-            let operations = operations.as_array()?;
-            if !operations.iter().any(|one| one.as_str() == Some("verify")) {
-                return None;
-            }
-        }
-        let bytes = |name: &str| BASE64URL_NOPAD.decode(text(name)?.as_bytes()).ok();
-        let (supported, decoding_key): (&[Algorithm], DecodingKey) = match (text("kty")?, text("crv")) {
-            ("RSA", _) => {
-                let (modulus, exponent) = (bytes("n")?, bytes("e")?);
-                if !(MIN_RSA_BYTES..=MAX_RSA_BYTES).contains(&modulus.len()) || exponent.len() > 8 {
-                    return None;
-                }
-                (&RSA, DecodingKey::from_rsa_raw_components(&modulus, &exponent))
-            }
-            ("EC", Some("P-256")) => (&[Algorithm::ES256], point(&bytes("x")?, &bytes("y")?, 32)?),
-            ("EC", Some("P-384")) => (&[Algorithm::ES384], point(&bytes("x")?, &bytes("y")?, 48)?),
-            ("OKP", Some("Ed25519")) => {
-                let key = bytes("x").filter(|key| key.len() == 32)?;
-                (&[Algorithm::EdDSA], DecodingKey::from_ed_der(&key))
-            }
-            _ => return None,
-        };
-        let algorithms = match jwk.get("alg") {
-            None => supported.to_vec(),
-            Some(only) => {
-                let only = algorithm(only.as_str()?)?;
-                supported.contains(&only).then(|| vec![only])?
-            }
-        };
-        let id = match jwk.get("kid") {
-            None => KeyId::Unnamed,
-            Some(id) => KeyId::Named(id.as_str()?.into()),
-        };
-        Some(Self { id, algorithms, decoding_key })
-    }
-}
-
-/// Encodes an uncompressed point of a curve, as in certificates. Whether it lies on the curve is checked when it is
-/// used.
-fn point(x: &[u8], y: &[u8], size: usize) -> Option<DecodingKey> {
-    (x.len() == size && y.len() == size).then(|| DecodingKey::from_ec_der(&[&[4], x, y].concat()))
 }
 
 /// Parses the name of a supported algorithm. `none` is not supported.

@@ -203,7 +203,7 @@ fn a_public_key_of_rsa_is_never_the_secret_of_an_hmac() {
 fn a_symmetric_key_in_a_jwks_is_unusable() {
     let jwk = json!({ "kty": "oct", "kid": "one", "k": base64(SECRET), "alg": "HS256" });
     let read = KeySet::from_jwks(json!({ "keys": [jwk] }).to_string().as_bytes());
-    assert!(matches!(read, Err(KeySetError::NoUsableKeys(1))));
+    assert!(matches!(read, Err(KeySetError::NoUsableKeys(1, _))));
 }
 
 #[test]
@@ -219,6 +219,14 @@ fn the_usage_restrictions_of_a_jwk_are_enforced() {
     let only = verifier(params(), jwks(&[rsa_jwk(&pair, json!({ "kid": "k", "alg": "PS256" }))]));
     accepted(&only, &ps256);
     assert_eq!(refusal(&only, &rs256), Refusal::Algorithm);
+    let modulus = rsa_jwk(&pair, json!({}))["n"].as_str().unwrap().to_owned();
+    let modulus = data_encoding::BASE64URL_NOPAD.decode(modulus.as_bytes()).unwrap();
+    for sloppy in [
+        json!({ "n": base64(&[&[0], &*modulus].concat()), "e": "AAEAAQ" }),
+        json!({ "n": data_encoding::BASE64.encode(&modulus), "alg": null }),
+    ] {
+        accepted(&verifier(params(), jwks(&[rsa_jwk(&pair, sloppy)])), &rs256);
+    }
     for unfit in [
         json!({ "use": "enc" }),
         json!({ "key_ops": ["sign", "encrypt"] }),
@@ -234,7 +242,7 @@ fn the_usage_restrictions_of_a_jwk_are_enforced() {
     ] {
         let read =
             KeySet::from_jwks(json!({ "keys": [rsa_jwk(&pair, unfit.clone())] }).to_string().as_bytes());
-        assert!(matches!(read, Err(KeySetError::NoUsableKeys(1))), "{unfit}");
+        assert!(matches!(read, Err(KeySetError::NoUsableKeys(1, _))), "{unfit}");
     }
 }
 
@@ -551,7 +559,10 @@ fn a_malformed_jwks_is_rejected() {
         let read = KeySet::from_jwks(text.as_bytes());
         assert!(matches!(read, Err(KeySetError::Malformed(_))), "{}", &text[..text.len().min(40)]);
     }
-    assert!(matches!(KeySet::from_jwks(br#"{"keys":[{"kty":"X"},5]}"#), Err(KeySetError::NoUsableKeys(2))));
+    assert!(matches!(
+        KeySet::from_jwks(br#"{"keys":[{"kty":"X"},5]}"#),
+        Err(KeySetError::NoUsableKeys(2, _))
+    ));
 }
 
 #[test]

@@ -1,41 +1,32 @@
 //! A connection to a collector: OTLP over gRPC, or over HTTP/1.1 with Protocol Buffers, and the interpretation of
-//! errors. Source: the OTLP specification 1.x, "OTLP/gRPC" and "OTLP/HTTP". Time limits are set by the caller.
+//! errors. Source: the OTLP specification 1.x, "OTLP/gRPC" and "OTLP/HTTP".
 
-use std::{io, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Request, StatusCode, header};
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
+use http::{HeaderValue, Request, Response, StatusCode, header};
 use prost::Message;
-use tokio::task::JoinSet;
 
 use super::ExportTarget;
-use crate::{
-    grpc::{CallError, Channel},
-    sanitize,
+use outrigger_client::{
+    Server, excerpt,
+    grpc::{self, CallError, Channel},
+    http1::{self, BodyLimit, HttpError, Limits},
 };
 use outrigger_identity::{
     Alpn, TlsVersion,
-    external::{ExternalTls, ExternalTlsParams, Roots},
+    external::{ExternalTlsParams, Roots},
 };
-use outrigger_net::{
-    self as net, Stream,
-    tls::{self, TlsTarget},
-};
-use outrigger_rt::{Spawner, clock};
-use outrigger_telemetry::spans::{CollectorParams, OtlpProtocol};
-use outrigger_types::{EndpointAddress, error_chain};
+use outrigger_rt::clock;
+use outrigger_telemetry::spans::{CollectorParams, EncodedSpan, OtlpProtocol, encode_request};
 
 /// Time limit for connecting to one address, and for a TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const EXPORT_PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
+const PROTOBUF: &str = "application/x-protobuf";
 const USER_AGENT: &str = concat!("OTel-OTLP-Exporter-Outrigger/", env!("CARGO_PKG_VERSION"));
 /// Maximum size of a response; it contains little more than a confirmation.
 const MAX_RESPONSE: usize = 64 * 1024;
-/// Length of the prefix of a gRPC message: a flag and the message length.
-const PREFIX_LEN: usize = 5;
 
 /// `ExportTraceServiceResponse`.
 #[derive(Clone, PartialEq, Message)]
@@ -44,18 +35,21 @@ struct ExportResponse {
     partial_success: Option<PartialSuccess>,
 }
 
-/// `ExportTracePartialSuccess`.
+/// `ExportTracePartialSuccess`: what a collector says about a batch that it has accepted. Empty if all is well.
 #[derive(Clone, PartialEq, Message)]
-struct PartialSuccess {
+pub(super) struct PartialSuccess {
     #[prost(int64, tag = "1")]
-    rejected_spans: i64,
+    pub(super) rejected_spans: i64,
+    /// Why it rejected them; without rejected spans, a warning.
+    #[prost(string, tag = "2")]
+    pub(super) error_message: String,
 }
 
-impl ExportResponse {
-    fn rejected(&self) -> usize {
-        let rejected = self.partial_success.as_ref().map_or(0, |partial| partial.rejected_spans);
-        usize::try_from(rejected).unwrap_or_default()
-    }
+/// `google.rpc.Status`: the body of a failure over HTTP.
+#[derive(Clone, PartialEq, Message)]
+struct FailureBody {
+    #[prost(string, tag = "2")]
+    message: String,
 }
 
 /// Reason why a batch was not accepted.
@@ -78,7 +72,7 @@ impl ExportRejection {
     }
 
     fn disconnected(error: &dyn std::error::Error) -> Self {
-        Self { is_disconnected: true, ..Self::retryable(with_causes(error)) }
+        Self { is_disconnected: true, ..Self::retryable(error.to_string()) }
     }
 }
 
@@ -92,102 +86,114 @@ pub(super) struct CollectorConnection {
 #[derive(Debug)]
 enum Transport {
     Grpc(Channel),
-    Http { sender: http1::SendRequest<Full<Bytes>>, _driver: JoinSet<()> },
+    Http(http1::Connection),
 }
 
 impl CollectorConnection {
     /// Connects to the collector. Reads certificate files again each time. Cancel-safe: dropping the future closes the
     /// connection.
     pub(super) async fn open(target: &Arc<ExportTarget>) -> Result<Self, ExportRejection> {
-        let CollectorParams { endpoint, protocol, .. } = &target.collector;
-        let stream = connect(&target.collector).await?;
+        let CollectorParams { endpoint, protocol, ca_file, .. } = &target.collector;
+        let tls = endpoint.is_secure.then(|| ExternalTlsParams {
+            server_name: None,
+            roots: ca_file.clone().map_or(Roots::System, Roots::File),
+            client: None,
+            min_version: TlsVersion::V12,
+        });
+        let alpn = match protocol {
+            OtlpProtocol::Grpc => Alpn::Http2,
+            OtlpProtocol::Http => Alpn::Http1,
+        };
+        let stream =
+            Server { host: &endpoint.host, port: endpoint.port, tls }.connect(alpn, CONNECT_TIMEOUT).await;
+        let stream = stream.map_err(|error| ExportRejection::retryable(error.to_string()))?;
         let transport = match protocol {
-            OtlpProtocol::Grpc => {
-                let channel = Channel::handshake(stream, &endpoint.authority()).await;
-                Transport::Grpc(channel.map_err(|error| ExportRejection::disconnected(&error))?)
-            }
+            OtlpProtocol::Grpc => Transport::Grpc(
+                Channel::handshake(stream, &endpoint.authority()).await.map_err(rejection_from_call)?,
+            ),
             OtlpProtocol::Http => {
-                let handshake = http1::handshake(TokioIo::new(stream)).await;
-                let (sender, connection) =
-                    handshake.map_err(|error| ExportRejection::disconnected(&error))?;
-                let mut driver = JoinSet::new();
-                Spawner::current().spawn(&mut driver, async move {
-                    // Requests on the connection report the error.
-                    let _ = connection.await;
-                });
-                Transport::Http { sender, _driver: driver }
+                Transport::Http(http1::Connection::open(stream).await.map_err(rejection_from_http)?)
             }
         };
         Ok(Self { target: Arc::clone(target), transport })
     }
 
-    /// Whether the connection is for `target`.
+    /// Whether the connection can take a batch for `target`.
     pub(super) fn is_for(&self, target: &Arc<ExportTarget>) -> bool {
-        Arc::ptr_eq(&self.target, target)
+        let is_closed = matches!(&self.transport, Transport::Http(connection) if !connection.is_open());
+        Arc::ptr_eq(&self.target, target) && !is_closed
     }
 
-    /// Number of bytes to reserve at the start of a message.
-    pub(super) fn prefix_len(&self) -> usize {
-        match self.transport {
-            Transport::Grpc(_) => PREFIX_LEN,
-            Transport::Http { .. } => 0,
-        }
-    }
-
-    /// Sends a message, which has [`CollectorConnection::prefix_len`] bytes reserved at its start. Returns the number of spans that the
-    /// collector rejected.
-    pub(super) async fn send(&mut self, mut message: Vec<u8>) -> Result<usize, ExportRejection> {
-        let collector = &self.target.collector;
-        match &mut self.transport {
+    /// Sends a batch.
+    pub(super) async fn send(&mut self, spans: &[EncodedSpan]) -> Result<PartialSuccess, ExportRejection> {
+        let ExportTarget { collector, source } = &*self.target;
+        let response = match &mut self.transport {
             Transport::Grpc(channel) => {
-                let length = u32::try_from(message.len() - PREFIX_LEN).unwrap_or(u32::MAX);
-                message[1..PREFIX_LEN].copy_from_slice(&length.to_be_bytes());
+                let message = grpc::fill_prefix(encode_request(source, spans, grpc::PREFIX_LEN));
                 let mut fields = collector.headers.clone();
                 fields.push((header::USER_AGENT, HeaderValue::from_static(USER_AGENT)));
-                let response =
-                    channel.call::<ExportResponse>(EXPORT_PATH, &fields, message.into(), MAX_RESPONSE).await;
-                response.map(|response| response.rejected()).map_err(rejection_from_call)
+                let channel = channel.with_timeout(collector.timeout);
+                channel
+                    .call(EXPORT_PATH, &fields, message, MAX_RESPONSE)
+                    .await
+                    .map_err(rejection_from_call)?
             }
-            Transport::Http { sender, .. } => {
-                sender.ready().await.map_err(|error| ExportRejection::disconnected(&error))?;
-                let request = post(collector, message.into())
+            Transport::Http(connection) => {
+                let request = post(collector, encode_request(source, spans, 0).into())
                     .map_err(|error| ExportRejection::retryable(error.to_string()))?;
-                let response = sender.send_request(request).await;
-                let (head, body) =
-                    response.map_err(|error| ExportRejection::disconnected(&error))?.into_parts();
-                // Read in any case, so that the connection can be reused.
-                let body = Limited::new(body, MAX_RESPONSE).collect().await;
-                if head.status.is_success() {
-                    // The spans were accepted, even if the response is invalid.
-                    let response = body.ok().and_then(|body| ExportResponse::decode(body.to_bytes()).ok());
-                    return Ok(response.unwrap_or_default().rejected());
+                let limits = Limits { timeout: collector.timeout, body: BodyLimit::Start(MAX_RESPONSE) };
+                let response = connection.send(request, limits).await.map_err(rejection_from_http)?;
+                if !response.status().is_success() {
+                    return Err(rejection_from_response(&response));
                 }
-                Err(rejection_from_status(head.status, &head.headers))
+                // The spans were accepted, even if the response is invalid.
+                ExportResponse::decode(response.into_body()).unwrap_or_default()
             }
-        }
+        };
+        Ok(response.partial_success.unwrap_or_default())
     }
 }
 
-fn post(collector: &CollectorParams, message: Bytes) -> Result<Request<Full<Bytes>>, http::Error> {
-    let mut request = Request::post(&*collector.endpoint.path).body(Full::new(message))?;
+fn post(collector: &CollectorParams, message: Bytes) -> Result<Request<Bytes>, http::Error> {
+    let mut request = Request::post(&*collector.endpoint.path).body(message)?;
     let headers = request.headers_mut();
     headers.insert(header::HOST, HeaderValue::try_from(collector.endpoint.authority())?);
     headers.insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
-    headers.extend(collector.headers.iter().cloned());
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
+    headers.extend(collector.headers.iter().cloned().collect::<http::HeaderMap>());
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(PROTOBUF));
     Ok(request)
 }
 
 /// Maps an HTTP status to the result for a batch.
-fn rejection_from_status(status: StatusCode, headers: &HeaderMap) -> ExportRejection {
-    let is_retryable = matches!(status.as_u16(), 429 | 502 | 503 | 504);
-    let requested =
-        headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()).and_then(retry_after);
-    let retry_after = requested.filter(|_| is_retryable);
-    ExportRejection {
-        is_final: !is_retryable,
-        retry_after,
-        ..ExportRejection::retryable(format!("HTTP status {status}"))
+fn rejection_from_status(status: StatusCode) -> ExportRejection {
+    let is_final = !matches!(status.as_u16(), 429 | 502 | 503 | 504);
+    ExportRejection { is_final, ..ExportRejection::retryable(format!("HTTP status {status}")) }
+}
+
+/// Like [`rejection_from_status`], with the wait and the reason that the collector gives.
+fn rejection_from_response(response: &Response<Bytes>) -> ExportRejection {
+    let mut rejection = rejection_from_status(response.status());
+    let field = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
+    rejection.retry_after = field(header::RETRY_AFTER).and_then(retry_after).filter(|_| !rejection.is_final);
+    // Gateways in front of a collector respond with text.
+    let message = match field(header::CONTENT_TYPE) {
+        Some(kind) if kind.starts_with(PROTOBUF) => {
+            FailureBody::decode(&**response.body()).unwrap_or_default().message
+        }
+        _ => String::from_utf8_lossy(response.body()).into_owned(),
+    };
+    if !message.trim().is_empty() {
+        rejection.reason = format!("{}: {}", rejection.reason, excerpt(&message));
+    }
+    rejection
+}
+
+fn rejection_from_http(error: HttpError) -> ExportRejection {
+    match error {
+        HttpError::Closed(_) => ExportRejection::disconnected(&error),
+        HttpError::Malformed(_) | HttpError::TooLong(_) | HttpError::TimedOut(_) => {
+            ExportRejection::retryable(error.to_string())
+        }
     }
 }
 
@@ -213,60 +219,16 @@ fn rejection_from_call(error: CallError) -> ExportRejection {
             }
         }
         CallError::Unsent(_) | CallError::Lost(_) => ExportRejection::disconnected(&error),
+        CallError::Http(status) => rejection_from_status(status),
         // Probably not from the collector, but from a proxy in front of it.
         CallError::TooLong(_) | CallError::Malformed(_) => ExportRejection::retryable(error.to_string()),
     }
 }
 
-async fn connect(collector: &CollectorParams) -> Result<Stream, ExportRejection> {
-    let url = &collector.endpoint;
-    let external = if url.is_secure { Some(load_tls(collector).await?) } else { None };
-    let found = tokio::net::lookup_host((&*url.host, url.port)).await;
-    let found =
-        found.map_err(|error| ExportRejection::retryable(format!("cannot resolve {}: {error}", url.host)))?;
-    let mut last_error = ExportRejection::retryable(format!("{} has no address", url.host));
-    for address in found {
-        match net::dial(&EndpointAddress::Tcp(address), CONNECT_TIMEOUT).await {
-            Ok(stream) => {
-                let Some(external) = external else { return Ok(stream) };
-                let alpn = match collector.protocol {
-                    OtlpProtocol::Grpc => Alpn::Http2,
-                    OtlpProtocol::Http => Alpn::Http1,
-                };
-                let secured =
-                    tls::connect(stream, TlsTarget::External(&external), alpn, CONNECT_TIMEOUT).await;
-                return secured.map_err(|error| ExportRejection::retryable(format!("TLS: {error}")));
-            }
-            Err(error) => last_error = ExportRejection::retryable(with_causes(&error)),
-        }
-    }
-    Err(last_error)
-}
-
-/// Loads the trusted roots.
-async fn load_tls(collector: &CollectorParams) -> Result<ExternalTls, ExportRejection> {
-    let params = ExternalTlsParams {
-        server_name: Some(Arc::clone(&collector.endpoint.host)),
-        roots: collector.ca_file.clone().map_or(Roots::System, Roots::File),
-        client: None,
-        min_version: TlsVersion::V12,
-    };
-    // Reads files.
-    let read = outrigger_rt::spawn_blocking(move || ExternalTls::new(&params)).await;
-    let read =
-        read.map_err(io::Error::other).map_err(|error| ExportRejection::retryable(error.to_string()))?;
-    read.map_err(|error| ExportRejection::retryable(with_causes(&error)))
-}
-
-/// Formats an error with all its causes, safe for logs.
-fn with_causes(error: &dyn std::error::Error) -> String {
-    sanitize(&error_chain(error))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::grpc::Status;
+    use outrigger_client::grpc::Status;
 
     #[test]
     fn only_some_collector_rejections_are_retryable() {
@@ -285,10 +247,9 @@ mod tests {
             "RESOURCE_EXHAUSTED with a retry delay must be retryable"
         );
 
-        let mut headers = HeaderMap::new();
-        headers.insert(header::RETRY_AFTER, HeaderValue::from_static("7"));
         for status in [400, 401, 404, 413, 429, 500, 501, 502, 503, 504] {
-            let refusal = rejection_from_status(StatusCode::from_u16(status).unwrap(), &headers);
+            let response = Response::builder().status(status).header(header::RETRY_AFTER, "7");
+            let refusal = rejection_from_response(&response.body(Bytes::new()).unwrap());
             let is_retryable = [429, 502, 503, 504].contains(&status);
             assert_eq!(
                 (refusal.is_final, refusal.retry_after),

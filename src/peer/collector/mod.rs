@@ -3,6 +3,7 @@
 //! `connection` has the protocol.
 
 mod connection;
+mod problem;
 #[cfg(test)]
 mod tests;
 
@@ -13,16 +14,23 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use self::connection::{CollectorConnection, ExportRejection};
+pub use self::problem::ExportProblem;
+use self::{
+    connection::{CollectorConnection, ExportRejection, PartialSuccess},
+    problem::ProblemReporter,
+};
+use outrigger_client::excerpt;
 use outrigger_rt::{DrainWatch, Phase, clock};
 use outrigger_telemetry::{
     metrics::{SpanMetrics, SpanResult},
-    spans::{BatchParams, CollectorParams, EncodedSpan, SpanReceiver, SpanSource, encode_request},
+    spans::{BatchParams, CollectorParams, EncodedSpan, SpanReceiver, SpanSource},
 };
 use outrigger_types::{Backoff, Mono};
 
 /// Wait before a batch is sent again, unless the collector asks for a longer one.
 const BACKOFF: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(10) };
+/// Longest wait that a collector may ask for, so that one wrong response does not end the export.
+const MAX_REQUESTED_WAIT: Duration = Duration::from_secs(600);
 /// Time limit for the remaining spans after the workers have ended. The process waits a little longer for its tasks.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(1500);
 
@@ -44,8 +52,11 @@ pub struct Exporter {
     metrics: SpanMetrics,
     rng: fastrand::Rng,
     connection: Option<CollectorConnection>,
-    /// The last attempt failed. Avoids logging every failure.
-    is_failing: bool,
+    /// The collector that has asked for a pause, and when that ends. It holds for all batches.
+    pause: Option<(Arc<ExportTarget>, Mono)>,
+    problems: ProblemReporter,
+    /// Whether the last attempt failed for a reason that may pass.
+    is_unavailable: bool,
 }
 
 impl Exporter {
@@ -57,7 +68,22 @@ impl Exporter {
         metrics: SpanMetrics,
         rng: fastrand::Rng,
     ) -> Self {
-        Self { queue, batches, target, metrics, rng, connection: None, is_failing: false }
+        Self {
+            queue,
+            batches,
+            target,
+            metrics,
+            rng,
+            connection: None,
+            pause: None,
+            problems: ProblemReporter::default(),
+            is_unavailable: false,
+        }
+    }
+
+    /// Returns what is wrong with the export, if anything.
+    pub fn problem(&self) -> watch::Receiver<Option<ExportProblem>> {
+        self.problems.subscribe()
     }
 
     /// Runs until the workers have ended, and then for at most 1.5 seconds to send the remaining spans.
@@ -70,8 +96,13 @@ impl Exporter {
                 () = sleep(self.batches.delay) => {}
             }
             loop {
+                tokio::select! {
+                    () = self.end_of_pause() => {}
+                    () = drain.reached(Phase::Stopped) => break,
+                }
                 let spans = self.queue.take(self.batches.size);
-                if spans.is_empty() {
+                // An empty batch finds out whether the collector is back.
+                if spans.is_empty() && !self.is_unavailable {
                     break;
                 }
                 let deadline = clock::now().after(self.batches.timeout);
@@ -116,16 +147,20 @@ impl Exporter {
         loop {
             let target = self.target.borrow_and_update().clone();
             let Some(target) = target else {
-                self.connection = None;
+                (self.connection, self.is_unavailable) = (None, false);
+                self.problems.clear();
                 return self.count(SpanResult::Undelivered, spans.len());
             };
+            if self.paused_until().is_some() {
+                return self.count(SpanResult::Undelivered, spans.len());
+            }
             let limit = target.collector.timeout.min(deadline.since(clock::now()));
             let was_open = self.connection.as_ref().is_some_and(|connection| connection.is_for(&target));
             let sent = timeout(limit, self.send(&target, spans)).await;
             let rejection = match sent
                 .unwrap_or_else(|_| Err(ExportRejection::retryable(format!("no response within {limit:?}"))))
             {
-                Ok(rejected) => return self.record_delivery(&target, spans.len(), rejected),
+                Ok(response) => return self.record_delivery(&target, spans.len(), &response),
                 Err(rejection) => rejection,
             };
             self.connection = None;
@@ -133,13 +168,15 @@ impl Exporter {
                 // A collector closes idle connections, and may have been restarted.
                 continue;
             }
-            self.log_failure(&target, &rejection);
+            self.problems.report(&target, &rejection.reason);
+            self.is_unavailable = !rejection.is_final;
             if rejection.is_final {
                 return self.count(SpanResult::Refused, spans.len());
             }
-            let jittered = BACKOFF.jittered(retries, 0.5..1.5, self.rng.f64());
-            let wait = rejection.retry_after.unwrap_or_default().max(jittered);
-            if clock::now().after(wait) >= deadline {
+            let requested = rejection.retry_after.unwrap_or_default().min(MAX_REQUESTED_WAIT);
+            self.pause = Some((target, clock::now().after(requested)));
+            let wait = requested.max(BACKOFF.jittered(retries, 0.5..1.5, self.rng.f64()));
+            if spans.is_empty() || clock::now().after(wait) >= deadline {
                 return self.count(SpanResult::Undelivered, spans.len());
             }
             tokio::select! {
@@ -151,35 +188,46 @@ impl Exporter {
         }
     }
 
-    /// Makes one attempt. Returns the number of spans that the collector rejected.
+    /// When the pause ends that the current collector has asked for; `None` if there is none.
+    fn paused_until(&self) -> Option<Mono> {
+        let (asking, until) = self.pause.as_ref()?;
+        let is_current = self.target.borrow().as_ref().is_some_and(|target| Arc::ptr_eq(target, asking));
+        (is_current && clock::now() < *until).then_some(*until)
+    }
+
+    /// Waits while the collector wants no batch. The spans stay in the queue meanwhile. Cancel-safe.
+    async fn end_of_pause(&mut self) {
+        while let Some(until) = self.paused_until() {
+            tokio::select! {
+                () = tokio::time::sleep_until(clock::instant(until)) => {}
+                Ok(()) = self.target.changed() => {}
+            }
+        }
+    }
+
+    /// Makes one attempt.
     async fn send(
         &mut self,
         target: &Arc<ExportTarget>,
         spans: &[EncodedSpan],
-    ) -> Result<usize, ExportRejection> {
+    ) -> Result<PartialSuccess, ExportRejection> {
         let connection = match self.connection.take().filter(|connection| connection.is_for(target)) {
             Some(connection) => connection,
             None => CollectorConnection::open(target).await?,
         };
-        let connection = self.connection.insert(connection);
-        connection.send(encode_request(&target.source, spans, connection.prefix_len())).await
+        self.connection.insert(connection).send(spans).await
     }
 
-    fn record_delivery(&mut self, target: &ExportTarget, count: usize, rejected: usize) {
-        let rejected = rejected.min(count);
+    fn record_delivery(&mut self, target: &ExportTarget, count: usize, response: &PartialSuccess) {
+        let rejected = usize::try_from(response.rejected_spans).unwrap_or_default().min(count);
         self.count(SpanResult::Sent, count - rejected);
         self.count(SpanResult::Refused, rejected);
-        if self.is_failing {
-            tracing::info!(endpoint = %target.collector.endpoint, "span export recovered");
-            self.is_failing = false;
-        }
-    }
-
-    fn log_failure(&mut self, target: &ExportTarget, rejection: &ExportRejection) {
-        if !self.is_failing {
-            let (endpoint, reason) = (&target.collector.endpoint, &*rejection.reason);
-            tracing::warn!(%endpoint, reason, "span export failed; spans that do not fit into the queue are dropped");
-            self.is_failing = true;
+        self.is_unavailable = false;
+        match (rejected, excerpt(&response.error_message)) {
+            (0, warning) => self.problems.accepted(target, &warning),
+            (_, reason) => {
+                self.problems.report(target, &format!("the collector rejected some spans: {reason}"))
+            }
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::grpc::{
+use outrigger_client::grpc::{
     framed,
     test_server::{GrpcTestServer, ScriptedReply},
 };

@@ -34,7 +34,7 @@ use super::{
         OPERATOR, TO, Traffic,
     },
 };
-use crate::grpc::is_refused;
+use outrigger_client::grpc::is_refused;
 use outrigger_identity::{Alpn, AnyMemberTls};
 use outrigger_net::{self as net, tls};
 use outrigger_rt::{Spawner, clock};

@@ -40,7 +40,7 @@ pub(super) fn check(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Res
         return Ok(());
     }
     if downstream.worker.authz.is_awaiting_rules(policy) {
-        return Err(Reason::rules_pending());
+        return Err(Reason::unavailable(RULES_UNREAD));
     }
     // Stored for another check if the rules change before the request ends.
     let sent = record.sent_headers.take();
@@ -71,7 +71,7 @@ pub(super) fn check_tunnel(snapshot: &MeshSnapshot, record: &mut RequestRecord) 
         return Ok(());
     }
     if downstream.worker.authz.is_awaiting_rules(policy) {
-        return Err(Reason::rules_pending());
+        return Err(Reason::unavailable(RULES_UNREAD));
     }
     if policy.allows_all() {
         return Ok(());
@@ -114,6 +114,9 @@ pub(super) fn audit_only(snapshot: &MeshSnapshot, reason: AuthzReason, request: 
     record.is_audited = true;
     true
 }
+
+/// The reason for rejecting a request before the shared rules are known.
+const RULES_UNREAD: &str = "rules_unread";
 
 #[cfg(test)]
 mod tests {

@@ -114,7 +114,8 @@ async fn fall_back<'a>(
     let Some(permit) = cluster.try_begin_request() else { return result };
     // A version whose sidecar is behind has not failed; it is not available yet.
     let is_behind = matches!(&result, Some(Ok(upstream)) if reports(upstream, CANARY_UNKNOWN));
-    let count = if is_behind { WatchedRequests::record_diverted } else { WatchedRequests::record_unreachable };
+    let count =
+        if is_behind { WatchedRequests::record_diverted } else { WatchedRequests::record_unreachable };
     drop(result);
     chosen.metrics.watched().inspect(|watched| count(watched));
     if let Some((requests, version)) = in_progress.record.canary.take() {

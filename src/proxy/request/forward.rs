@@ -98,6 +98,7 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
         authority,
         head,
     };
+    record.on_forward(cluster.tls.scheme(), &outgoing);
     let mirror_request = mirrored.then(|| mirror::begin(route, &outgoing, &record)).flatten();
     let mut deadline = build_deadline(route, &outgoing, &record);
     cluster.live.budget().deposit(record.started);

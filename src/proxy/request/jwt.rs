@@ -61,23 +61,27 @@ const fn cause(refusal: Refusal) -> &'static str {
     }
 }
 
-/// Returns the token from the `Authorization` header. Schemes other than `Bearer` are ignored.
+/// Returns the token from the `Authorization` header. Schemes other than `Bearer` are ignored, but what an application
+/// may take for a bearer token is not: they split at any white space, also that of Unicode, or just cut the word off.
 fn bearer_token(headers: &HeaderMap) -> Result<Option<&[u8]>, Refusal> {
     let mut fields = headers.get_all(header::AUTHORIZATION).iter();
     let Some(field) = fields.next() else { return Ok(None) };
     if fields.next().is_some() {
         return Err(Refusal::Malformed("more than one `Authorization` header"));
     }
-    let field = field.as_bytes();
-    let Some((scheme, token)) = field.split_at_checked(SCHEME.len()) else { return Ok(None) };
+    let field = field.as_bytes().trim_ascii();
+    let start = field.iter().position(u8::is_ascii_graphic).unwrap_or_default();
+    let Some((scheme, rest)) = field[start..].split_at_checked(SCHEME.len()) else { return Ok(None) };
     if !scheme.eq_ignore_ascii_case(SCHEME) {
         return Ok(None);
     }
-    match token.split_first() {
-        Some((b' ', token)) => Ok(Some(token.trim_ascii())),
-        None => Err(Refusal::Malformed("no token")),
+    let word = rest.iter().take_while(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte)).count();
+    match (start, word, rest.get(word)) {
+        (0, 0, Some(b' ' | b'\t')) => Ok(Some(rest.trim_ascii())),
         // Another scheme that starts with the same letters.
-        Some(_) => Ok(None),
+        (0, 1.., Some(b' ')) => Ok(None),
+        (_, 0, None) => Err(Refusal::Malformed("no token")),
+        _ => Err(Refusal::Malformed("no space between `Bearer` and the token")),
     }
 }
 
@@ -97,7 +101,7 @@ mod tests {
 
     #[test]
     fn the_bearer_scheme_is_case_insensitive() {
-        for value in ["Bearer a.b.c", "bearer a.b.c", "BEARER  a.b.c"] {
+        for value in ["Bearer a.b.c", "bearer a.b.c", "BEARER  a.b.c", "Bearer\ta.b.c", " Bearer \t a.b.c"] {
             let fields = headers(&[("authorization", value)]);
             assert_eq!(bearer_token(&fields), Ok(Some(&b"a.b.c"[..])), "{value}");
         }
@@ -109,6 +113,23 @@ mod tests {
             assert_eq!(bearer_token(&headers(&[("authorization", value)])), Ok(None), "{value}");
         }
         assert_eq!(bearer_token(&HeaderMap::new()), Ok(None));
+    }
+
+    #[test]
+    fn what_an_application_may_take_for_a_bearer_token_does_not_pass_unverified() {
+        let values: [&[u8]; 6] = [
+            b"Bearer\xa0a.b.c",
+            b"Bearer\x85a.b.c",
+            "Bearer\u{2003}a.b.c".as_bytes(),
+            b"\xa0Bearer a.b.c",
+            b"Bearer:a.b.c",
+            b"Bearera.b.c",
+        ];
+        for value in values {
+            let fields =
+                HeaderMap::from_iter([(header::AUTHORIZATION, HeaderValue::from_bytes(value).unwrap())]);
+            assert!(matches!(bearer_token(&fields), Err(Refusal::Malformed(_))), "{value:?}");
+        }
     }
 
     #[test]

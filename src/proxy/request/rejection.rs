@@ -90,6 +90,10 @@ pub(super) fn identify(snapshot: &MeshSnapshot, headers: &mut HeaderMap, record:
 pub(crate) fn check_permission(downstream: &Downstream, now: Mono) -> Option<Reason> {
     let worker = &downstream.worker;
     let mesh_tls = worker.mesh_tls.as_ref().filter(|_| downstream.side == Direction::Inbound)?;
+    if downstream.caller.is_some() && mesh_tls.mesh.is_withdrawn() {
+        downstream.state.request_graceful();
+        return Some(Reason { close: true, ..Reason::unavailable("identity_withdrawn") });
+    }
     let is_valid = match &downstream.caller {
         Some(caller) => caller.is_valid(&mesh_tls.mesh, worker.wall_at(now)),
         None if downstream.only_probes => true,

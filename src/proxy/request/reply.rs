@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header};
 
-use super::{attempt_outcome::CANARY_UNKNOWN, record::RequestRecord, response_body::ResponseBody};
+use super::{record::RequestRecord, response_body::ResponseBody};
 use crate::message::{
     body::UploadFault,
     error::{HTTP2_UNSUPPORTED, ProxyError, Refused},
@@ -72,16 +72,10 @@ impl Reason {
         Self::new(StatusCode::FORBIDDEN, Flag::Denied, "http_request_denied", details)
     }
 
-    /// Rejects a request because the shared authorization rules are not known yet. It was not processed, and another
-    /// instance may know them.
-    pub(crate) fn rules_pending() -> Self {
-        let status = StatusCode::SERVICE_UNAVAILABLE;
-        Self::new(status, Flag::Draining, "destination_unavailable", "rules_unread")
-    }
-
-    /// Rejects a request that a canary has sent here, while this sidecar does not know that canary. It was not processed.
-    pub(crate) fn canary_unknown() -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, Flag::Draining, "destination_unavailable", CANARY_UNKNOWN)
+    /// Rejects a request that this sidecar cannot take now, for example because it does not know the shared rules yet. It
+    /// was not processed, and another instance may take it.
+    pub(crate) fn unavailable(cause: &'static str) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, Flag::Draining, "destination_unavailable", cause)
     }
 
     /// Reply if no route matches.

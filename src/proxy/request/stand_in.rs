@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use http::HeaderMap;
 
-use super::{client_request::ClientRequest, reply::Reason};
+use super::{attempt_outcome::CANARY_UNKNOWN, client_request::ClientRequest, reply::Reason};
 use crate::message::hints;
 use outrigger_rt::clock;
 use outrigger_snapshot::{EndpointSource, Forward, MeshSnapshot};
@@ -35,7 +35,7 @@ pub(super) async fn check(
     let called = request.info.hints.called_service.as_ref().filter(|_| downstream.side == Direction::Inbound);
     while called.is_some_and(|called| !snapshot.inbound.stands_in_for(called.as_bytes())) {
         if clock::now().since(started) >= MAX_WAIT {
-            return Err(Reason::canary_unknown());
+            return Err(Reason::unavailable(CANARY_UNKNOWN));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         snapshot = downstream.worker.snapshot.load();

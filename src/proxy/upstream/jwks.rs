@@ -161,10 +161,11 @@ impl Refresher {
     }
 
     fn on_success(&mut self, set: KeySet) {
-        let found = set.len();
+        let (found, ignored) = (set.len(), set.ignored().to_owned());
         let has_changed = self.keys.update(set) == Update::Changed;
         if has_changed || self.failures > 0 {
-            tracing::info!(issuer = &*self.issuer, keys = found, "JWT issuer keys updated");
+            let ignored = (!ignored.is_empty()).then_some(ignored);
+            tracing::info!(issuer = &*self.issuer, keys = found, ignored, "JWT issuer keys updated");
         }
         self.failures = 0;
         self.succeeded = true;

@@ -28,7 +28,7 @@ const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/li
                             shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 39] = [
+pub(super) static ALL: [Kind; 40] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
@@ -145,6 +145,8 @@ pub(super) static ALL: [Kind; 39] = [
     ),
     self_logged("restart-awaited", Note, &[], Once(process::restart_awaited))
         .remedy("restart the sidecar at a convenient time"),
+    self_logged("span-export-failing", Note, &[], Once(process::span_export_failing))
+        .remedy("check the collector and `telemetry.tracing.export`; requests are not affected"),
 ];
 
 /// Declares a condition that is logged here.

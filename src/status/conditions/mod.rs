@@ -26,6 +26,7 @@ use outrigger_certificates::identity::Identity;
 use outrigger_directory::{FailedLookup, FailedLookups};
 use outrigger_membership::{self as membership};
 use outrigger_net::SockDiag;
+use outrigger_peer::collector::ExportProblem;
 use outrigger_process::state::{Process, ProcessState, Running};
 use outrigger_rt::{Phase, clock, run_blocking};
 use outrigger_snapshot::{Cluster, MeshSnapshot, SnapshotCell};
@@ -51,7 +52,7 @@ text_enum! {
         Error = "error",
         /// A failure without impact so far, because others take over, or an imminent failure.
         Warning = "warning",
-        /// For information; nothing is wrong.
+        /// For information; no request and no stored data is at risk.
         Note = "note",
     }
 }
@@ -186,6 +187,8 @@ pub struct Parts {
     pub store: Option<Store>,
     /// Names that DNS did not resolve.
     pub failed_lookups: FailedLookups,
+    /// What is wrong with the export of spans.
+    pub span_export: tokio::sync::watch::Receiver<Option<ExportProblem>>,
 }
 
 /// Detects conditions.

@@ -21,8 +21,9 @@ use super::{
     proto::{Call, Header, Watch, Watched},
 };
 use crate::{EtcdParams, Revision, StoreError};
-use outrigger_peer::grpc::{CallError, ResponseStream, Status, framed};
+use outrigger_client::grpc::{CallError, ResponseStream, Status, framed};
 use outrigger_rt::{Spawner, clock};
+use outrigger_store_core::command::RequestError;
 use outrigger_types::Mono;
 
 /// Number of rounds over all members before they count as unreachable, and the pause between rounds.
@@ -43,6 +44,8 @@ pub(super) struct EtcdClient {
     revision: AtomicU64,
     /// When a member last proved that there is a quorum, in nanoseconds; 0 if never.
     last_quorum: AtomicU64,
+    /// Why the last call failed, if none has proved a quorum since.
+    last_failure: Mutex<Option<String>>,
 }
 
 #[derive(Default)]
@@ -116,6 +119,7 @@ impl EtcdClient {
             cluster: AtomicU64::new(0),
             revision: AtomicU64::new(0),
             last_quorum: AtomicU64::new(0),
+            last_failure: Mutex::default(),
         }
     }
 
@@ -160,6 +164,27 @@ impl EtcdClient {
     /// Records a response that requires a quorum.
     pub(super) fn record_quorum(&self) {
         self.last_quorum.store(clock::now().as_nanos().max(1), Relaxed);
+        *self.last_failure.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
+    /// Returns why the last call failed, if none has proved a quorum since.
+    pub(super) fn last_failure(&self) -> Option<String> {
+        self.last_failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn record_failure(&self, index: usize, failure: &CallFailure) {
+        let reason = match failure {
+            CallFailure::Unreachable(reason)
+            | CallFailure::Unknown(reason)
+            | CallFailure::Unauthenticated(reason)
+            | CallFailure::Final(EtcdFailure::Store(StoreError::Failed(reason))) => reason,
+            CallFailure::Leaderless => "no leader",
+            CallFailure::Denied => DENIED,
+            // These are about one request.
+            CallFailure::Final(_) => return,
+        };
+        let text = format!("{}: {reason}", self.params.endpoints[index]);
+        *self.last_failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(text);
     }
 
     /// Sends a request to one of the members. It may be sent several times, so a write must be idempotent.
@@ -239,15 +264,19 @@ impl EtcdClient {
                     remaining
                 };
                 let used = OnceLock::new();
-                let failure = match timeout(attempt_timeout, self.send(index, &used, &send)).await {
+                let sent = timeout(attempt_timeout, self.send(index, &used, &send)).await;
+                let failure = match sent {
                     Ok(Ok(response)) => return Ok(response),
-                    Ok(Err(CallFailure::Final(failure))) => return Err(failure),
-                    Ok(Err(CallFailure::Unauthenticated(reason))) => {
-                        return Err(EtcdFailure::Store(StoreError::Failed(reason)));
-                    }
                     Ok(Err(failure)) => failure,
                     Err(_) => CallFailure::Unknown("no response in time".to_owned()),
                 };
+                self.record_failure(index, &failure);
+                if matches!(
+                    failure,
+                    CallFailure::Final(_) | CallFailure::Unauthenticated(_) | CallFailure::Denied
+                ) {
+                    return Err(failure.into());
+                }
                 if matches!(failure, CallFailure::Unknown(_)) {
                     is_unknown = true;
                     in_doubt.store(true, Relaxed);
@@ -256,15 +285,8 @@ impl EtcdClient {
                 last = failure;
             }
         }
-        Err(EtcdFailure::Store(match last {
-            _ if is_unknown && purpose == Purpose::Write => StoreError::TimedOut,
-            CallFailure::Leaderless => StoreError::NoQuorum,
-            CallFailure::Unreachable(reason) | CallFailure::Unknown(reason) => {
-                StoreError::Unreachable(reason)
-            }
-            CallFailure::Unauthenticated(reason) => StoreError::Failed(reason),
-            CallFailure::Final(failure) => failure.into(),
-        }))
+        let may_be_applied = is_unknown && purpose == Purpose::Write;
+        Err(if may_be_applied { EtcdFailure::Store(StoreError::TimedOut) } else { last.into() })
     }
 
     /// Sends a request to one member, and stores the connection in `used`.
@@ -281,8 +303,7 @@ impl EtcdClient {
         let connection = self.connection(index).await?;
         let _ = used.set(connection.clone());
         match send(connection.clone()).await {
-            // A token expires after some minutes, and when the member restarts.
-            Err(CallFailure::Unauthenticated(_)) if connection.token.is_some() => {
+            Err(failure) if self.params.login.is_some() && failure.calls_for_login(&connection) => {
                 let token = &self.members[index].token;
                 token
                     .lock()
@@ -374,9 +395,18 @@ enum CallFailure {
     Leaderless,
     /// The login is not valid; the request was not executed.
     Unauthenticated(String),
+    /// The user lacks a permission; the request was not executed.
+    Denied,
 }
 
 impl CallFailure {
+    /// Whether a new login may help. A token expires after some minutes, and when the member restarts. There is none if
+    /// authentication was enabled after the connection was opened; etcd then takes the name in a client certificate
+    /// for the user.
+    fn calls_for_login(&self, connection: &Connection) -> bool {
+        matches!(self, Self::Unauthenticated(_)) || matches!(self, Self::Denied) && connection.token.is_none()
+    }
+
     /// Converts an error that occurred before the request was sent: it was not executed.
     fn into_unsent(self) -> Self {
         match self {
@@ -386,9 +416,26 @@ impl CallFailure {
     }
 }
 
+impl From<CallFailure> for EtcdFailure {
+    fn from(failure: CallFailure) -> Self {
+        Self::Store(match failure {
+            CallFailure::Leaderless => StoreError::NoQuorum,
+            CallFailure::Unreachable(reason) | CallFailure::Unknown(reason) => {
+                StoreError::Unreachable(reason)
+            }
+            CallFailure::Unauthenticated(reason) => StoreError::Failed(reason),
+            CallFailure::Denied => StoreError::Failed(DENIED.to_owned()),
+            CallFailure::Final(failure) => return failure,
+        })
+    }
+}
+
 /// Status codes of gRPC.
 mod code {
+    pub(super) const CANCELLED: u32 = 1;
+    pub(super) const UNKNOWN: u32 = 2;
     pub(super) const INVALID_ARGUMENT: u32 = 3;
+    pub(super) const DEADLINE_EXCEEDED: u32 = 4;
     pub(super) const NOT_FOUND: u32 = 5;
     pub(super) const PERMISSION_DENIED: u32 = 7;
     pub(super) const RESOURCE_EXHAUSTED: u32 = 8;
@@ -404,7 +451,9 @@ fn classify_error(error: &CallError) -> CallFailure {
         CallError::Refused(status) => status,
         CallError::Unsent(reason) => return CallFailure::Unreachable(reason.clone()),
         CallError::TooLong(_) => return CallFailure::Final(EtcdFailure::TooLong),
-        CallError::Lost(_) | CallError::Malformed(_) => return CallFailure::Unknown(error.to_string()),
+        CallError::Lost(_) | CallError::Http(_) | CallError::Malformed(_) => {
+            return CallFailure::Unknown(error.to_string());
+        }
     };
     let contains = |part: &str| message.contains(part);
     match *code {
@@ -418,18 +467,33 @@ fn classify_error(error: &CallError) -> CallFailure {
         code::RESOURCE_EXHAUSTED if contains("too many requests") => {
             CallFailure::Unreachable(message.clone())
         }
-        code::INVALID_ARGUMENT if contains("too many operations") => failed(
-            "the transaction has more operations than etcd allows: start etcd with a larger --max-txn-ops",
-        ),
+        code::INVALID_ARGUMENT if contains("too many operations") => {
+            final_error(RequestError::Etcd("--max-txn-ops").into())
+        }
+        // The second is the limit of its gRPC server, which is a little higher.
+        code::INVALID_ARGUMENT | code::RESOURCE_EXHAUSTED
+            if contains("request is too large") || contains("message larger than max") =>
+        {
+            final_error(RequestError::Etcd("--max-request-bytes").into())
+        }
+        // UNAVAILABLE before etcd 3.6.
+        code::UNAVAILABLE | code::FAILED_PRECONDITION if contains("not supported for learner") => {
+            CallFailure::Unreachable(message.clone())
+        }
         code::INVALID_ARGUMENT if contains("authentication failed") => {
             failed("etcd rejected store.etcd.username and password")
         }
-        code::PERMISSION_DENIED => failed(DENIED),
+        code::PERMISSION_DENIED => CallFailure::Denied,
         code::UNAUTHENTICATED => {
             CallFailure::Unauthenticated(format!("etcd requires a valid login: {message}"))
         }
-        // The permissions changed after the token was issued, or there is no token.
-        code::INVALID_ARGUMENT if contains("auth store is old") || contains("user name is empty") => {
+        // The permissions changed after the token was issued, or there is no token. Before 3.4.19, etcd passes on
+        // the text of its package `auth` for the first.
+        code::INVALID_ARGUMENT | code::UNKNOWN
+            if contains("auth store is old")
+                || contains("revision in header is old")
+                || contains("user name is empty") =>
+        {
             CallFailure::Unauthenticated(format!("etcd requires a valid login: {message}"))
         }
         code::UNAVAILABLE | code::FAILED_PRECONDITION
@@ -437,7 +501,11 @@ fn classify_error(error: &CallError) -> CallFailure {
         {
             CallFailure::Leaderless
         }
-        code::UNAVAILABLE => CallFailure::Unknown(message.clone()),
+        // A member that shuts down cancels its calls.
+        code::UNAVAILABLE | code::CANCELLED | code::DEADLINE_EXCEEDED => {
+            CallFailure::Unknown(message.clone())
+        }
+        code::UNKNOWN if contains("context ") => CallFailure::Unknown(message.clone()),
         _ => failed(&format!("etcd: {message}")),
     }
 }

@@ -8,17 +8,18 @@ use tokio::time::timeout;
 
 use super::proto::{Authenticate, Call, Watch, Watched};
 use crate::{EtcdLogin, EtcdParams, EtcdTls};
+use outrigger_client::{
+    Server,
+    grpc::{CallError, Channel, KeepAlive, RequestEnd, ResponseStream, Status, framed},
+};
 use outrigger_identity::{
     Alpn, TlsVersion,
-    external::{ClientFiles, ExternalTls, ExternalTlsParams, Roots},
+    external::{ClientFiles, ExternalTlsParams, Roots},
 };
-use outrigger_net::{
-    self as net, Stream,
-    tls::{self, TlsTarget},
-};
-use outrigger_peer::grpc::{CallError, Channel, RequestEnd, ResponseStream, Status, framed};
-use outrigger_types::{EndpointAddress, error_chain};
 
+/// Finds a dead member during a watch. etcd permits a ping every 5 s (`--grpc-keepalive-min-time`).
+const KEEP_ALIVE: KeepAlive =
+    KeepAlive { interval: Duration::from_secs(10), timeout: Duration::from_secs(3) };
 /// Timeout for connecting to one member, including handshakes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the login. Password hashing is slow by design, and etcd writes the token to most of its members.
@@ -55,10 +56,7 @@ impl Connection {
         })?;
         let token = match &params.login {
             Some(login) if cached_token.is_none() => {
-                let response = timeout(LOGIN_TIMEOUT, authenticate(&channel, login)).await;
-                response.unwrap_or_else(|_| {
-                    Err(CallError::Unsent(format!("no login within {LOGIN_TIMEOUT:?}")))
-                })?
+                authenticate(&channel.with_timeout(LOGIN_TIMEOUT), login).await?
             }
             Some(_) | None => cached_token,
         };
@@ -95,41 +93,23 @@ impl Connection {
     }
 }
 
-async fn connect(endpoint: &str, tls_params: Option<&EtcdTls>) -> Result<Channel, CallError> {
-    let uri = endpoint.parse::<Uri>().map_err(|error| unsent(&error))?;
+async fn connect(endpoint: &str, tls: Option<&EtcdTls>) -> Result<Channel, CallError> {
+    let uri = endpoint.parse::<Uri>().map_err(|error| CallError::Unsent(error.to_string()))?;
     let (host, port) = (uri.host().unwrap_or_default(), uri.port_u16().unwrap_or_default());
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    let mut last_error = CallError::Unsent(format!("{host} has no address"));
-    for address in tokio::net::lookup_host((host, port)).await.map_err(|error| unsent(&error))? {
-        match net::dial(&EndpointAddress::Tcp(address), CONNECT_TIMEOUT).await {
-            Ok(stream) => {
-                let stream = match tls_params {
-                    None => stream,
-                    Some(tls) => tls_handshake(stream, tls, host).await?,
-                };
-                let authority = uri.authority().map_or(host, |authority| authority.as_str());
-                return Channel::handshake(stream, authority).await;
-            }
-            Err(error) => last_error = unsent(&error),
-        }
-    }
-    Err(last_error)
-}
-
-async fn tls_handshake(stream: Stream, tls: &EtcdTls, host: &str) -> Result<Stream, CallError> {
-    let params = ExternalTlsParams {
-        server_name: Some(tls.server_name.clone().unwrap_or_else(|| host.into())),
+    let tls = tls.map(|tls| ExternalTlsParams {
+        server_name: tls.server_name.clone(),
         roots: Roots::File(tls.ca.clone()),
         client: tls
             .client
             .as_ref()
             .map(|own| ClientFiles { certificate: own.cert.clone(), key: own.key.clone() }),
         min_version: TlsVersion::V12,
-    };
-    let read = outrigger_rt::spawn_blocking(move || ExternalTls::new(&params)).await;
-    let external = read.map_err(|error| unsent(&error))?.map_err(|error| unsent(&error))?;
-    let secured = tls::connect(stream, TlsTarget::External(&external), Alpn::Http2, CONNECT_TIMEOUT).await;
-    secured.map_err(|error| CallError::Unsent(format!("TLS: {error}")))
+    });
+    let stream = Server { host, port, tls }.connect(Alpn::Http2, CONNECT_TIMEOUT).await;
+    let stream = stream.map_err(|error| CallError::Unsent(error.to_string()))?;
+    let authority = uri.authority().map_or(host, |authority| authority.as_str());
+    Channel::with_keep_alive(stream, authority, Some(KEEP_ALIVE)).await
 }
 
 /// Returns the token for `login`; `None` if etcd has authentication disabled.
@@ -149,9 +129,4 @@ async fn authenticate(channel: &Channel, login: &EtcdLogin) -> Result<Option<Hea
         .map_err(|_| CallError::Malformed("the token is not a valid header value".to_owned()))?;
     token.set_sensitive(true);
     Ok(Some(token))
-}
-
-/// Converts an error with all its causes, for a failure before the request was sent.
-fn unsent(error: &dyn std::error::Error) -> CallError {
-    CallError::Unsent(error_chain(error))
 }

@@ -112,6 +112,11 @@ impl EtcdStore {
         Self(Arc::clone(&self.0), author(&format!("{client} via {}", self.0.author)))
     }
 
+    /// Returns why the last call failed, if none has proved a quorum since.
+    pub(super) fn last_failure(&self) -> Option<String> {
+        self.0.client.last_failure()
+    }
+
     /// Returns the author of changes.
     pub(super) fn author(&self) -> &str {
         &self.1
@@ -160,7 +165,8 @@ impl EtcdStore {
             },
             None => {
                 let found = self.0.client.call(Purpose::Read, &LeaseTimeToLive { id, keys: true }).await?;
-                if found.ttl <= 0 {
+                // Whole seconds, rounded down: 0 is its last second, and -1 says that there is none.
+                if found.ttl < 0 {
                     return Err(StoreError::NoLease(lease));
                 }
                 let bound = found

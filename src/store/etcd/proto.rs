@@ -130,7 +130,7 @@ pub(super) struct DeleteRange {
 /// `RequestOp`.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Operation {
-    #[prost(oneof = "Request", tags = "1, 2, 3")]
+    #[prost(oneof = "Request", tags = "1, 2, 3, 4")]
     pub(super) request: Option<Request>,
 }
 
@@ -143,6 +143,8 @@ pub(super) enum Request {
     Put(Put),
     #[prost(message, tag = "3")]
     DeleteRange(DeleteRange),
+    #[prost(message, tag = "4")]
+    Txn(Txn),
 }
 
 impl From<Request> for Operation {

@@ -145,12 +145,21 @@ impl EtcdStore {
         requests.extend(required.keys.iter().map(|(key, reading)| TransactionRead::Key(key, *reading)));
         requests.extend(required.prefixes.iter().map(|prefix| TransactionRead::Count(prefix)));
         let mut read_set = ReadSet::default();
-        for part in requests.chunks(MAX_TXN_READS) {
+        let (mut rest, mut batch) = (&requests[..], MAX_TXN_READS);
+        while !rest.is_empty() {
+            let (part, later) = rest.split_at(batch.min(rest.len()));
             // Later parts are read at the revision of the first.
             let at = (read_set.revision > Revision(0)).then_some(read_set.revision);
             let reads = part.iter().map(|one| self.read(op, one, at)).collect();
             let response =
-                self.0.client.call(Purpose::Read, &Txn { success: reads, ..Txn::default() }).await?;
+                match self.0.client.call(Purpose::Read, &Txn { success: reads, ..Txn::default() }).await {
+                    Err(EtcdFailure::TooLong) if part.len() > 1 => {
+                        batch = part.len() / 2;
+                        continue;
+                    }
+                    response => response?,
+                };
+            rest = later;
             self.0.client.record_quorum();
             let now = self.0.client.record_header(response.header.as_ref());
             if at.is_none() {

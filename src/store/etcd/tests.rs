@@ -23,7 +23,7 @@ use crate::{
     EtcdLogin, Historical as _, Leasable as _, Level, Readable as _, Scan, Store, StoreError,
     Transactional as _, Watch as _, Watchable as _, Writable as _,
 };
-use outrigger_peer::grpc::{
+use outrigger_client::grpc::{
     framed,
     test_server::{GrpcTestServer, ScriptedReply},
 };

@@ -9,7 +9,7 @@ use super::{
     proto::{self, Header, Range, WatchCreate, WatchEvent, Watched},
 };
 use crate::{Change, Level, Revision, StoreError, Watch};
-use outrigger_peer::grpc::ResponseStream;
+use outrigger_client::grpc::ResponseStream;
 use outrigger_rt::clock;
 
 /// Author of changes without a note: expired leases, and writes by other clients of etcd.

@@ -31,6 +31,9 @@ pub(super) const NOTE_TTL: Duration = Duration::from_secs(15 * 60);
 /// How long one lease is used for new notes.
 const NOTE_LEASE_REUSE: Duration = Duration::from_secs(15 * 60);
 
+/// Default of `--max-txn-ops`.
+const MAX_TXN_OPS: usize = 128;
+
 impl EtcdStore {
     pub(super) async fn execute(&self, op: OpId, transaction: &Transaction) -> Result<Outcome, StoreError> {
         // A write with an unknown result may still be in progress. If it would change nothing now, write its note
@@ -77,11 +80,9 @@ impl EtcdStore {
         });
         let put_note = Request::Put(Put { key: note.clone(), ..Put::default() });
         let guards = transaction.compare.iter().map(|one| Compare::modified(layout.kv(one.key.as_str()), 0));
-        let txn = Txn {
-            compare: guards.chain([Compare::created(note, i64::MAX)]).collect(),
-            success: writes.chain([put_note]).map(Operation::from).collect(),
-            failure: Vec::new(),
-        };
+        let compare: Vec<Compare> = guards.chain([Compare::created(note, i64::MAX)]).collect();
+        let success = nested(writes.chain([put_note]).map(Operation::from).collect(), compare.len());
+        let txn = Txn { compare, success, failure: Vec::new() };
         let call = async { Ok(self.0.client.call(Purpose::Write, &txn).await.map(drop)?) };
         self.with_timeout(StoreError::NoQuorum, Box::pin(call)).await
     }
@@ -152,9 +153,10 @@ impl EtcdStore {
         let put_note = Put { key: note_key.clone(), value: note.write().into(), lease };
         operations.push(Request::Put(put_note).into());
 
+        let compare = self.guards(&note_key, plan, read_revision);
         let txn = Txn {
-            compare: self.guards(&note_key, plan, read_revision),
-            success: operations,
+            success: nested(operations, compare.len()),
+            compare,
             failure: vec![Request::Range(Range { key: note_key, ..Range::default() }).into()],
         };
         let response = self.0.client.call_tracked(Purpose::Write, in_doubt, &txn).await?;
@@ -206,4 +208,15 @@ impl EtcdStore {
         *self.0.note_lease.lock().unwrap_or_else(PoisonError::into_inner) = Some((id, now));
         Ok(id)
     }
+}
+
+/// Groups more operations than etcd allows by default into transactions within the transaction, if they fit then. etcd
+/// limits the longest list of a transaction plus that of each inner one (`checkTxnRequest` in its v3rpc/key.go).
+fn nested(operations: Vec<Operation>, comparisons: usize) -> Vec<Operation> {
+    let fits = |groups: &usize| groups * (MAX_TXN_OPS - groups) >= operations.len();
+    let groups = (comparisons..MAX_TXN_OPS).find(fits).filter(|_| operations.len() > MAX_TXN_OPS);
+    let Some(groups) = groups else { return operations };
+    let group =
+        |success: &[Operation]| Request::Txn(Txn { success: success.to_vec(), ..Txn::default() }).into();
+    operations.chunks(MAX_TXN_OPS - groups).map(group).collect()
 }

@@ -19,18 +19,20 @@ const REMOTE_PARENT: u32 = 0x300;
 /// Span flags: the parent span is in this process.
 const LOCAL_PARENT: u32 = 0x100;
 
-/// Common data of all spans of a request.
+/// A request as the sidecar has received it, or as it sends it.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestInfo<'a> {
     /// Trace context.
     pub context: &'a SpanContext,
+    /// Its `tracestate`; empty if there is none.
+    pub trace_state: &'a str,
     /// Method as received.
     pub method: &'a str,
     /// Path without the query.
     pub path: &'a str,
-    /// `http` or `https`, as seen by the client.
+    /// `http` or `https`.
     pub scheme: &'a str,
-    /// Host or authority as received.
+    /// Host or authority.
     pub host: &'a [u8],
     /// Whether the request is a gRPC call.
     pub call: CallKind,
@@ -119,7 +121,7 @@ impl ServerSpan<'_> {
     /// Returns the value of `error.type`: the status of the application, or the sidecar's reason. If the sidecar
     /// rejects a request with a status below 500, this is no server error.
     fn error(&self) -> Option<ErrorType<'_>> {
-        let aborted = self.failure.filter(|_| !matches!(self.flag, Flag::None | Flag::Direct));
+        let aborted = self.failure.filter(|_| is_abort(self.flag));
         match (self.request.call, self.grpc_status) {
             (CallKind::Grpc, Some(status)) if is_server_error(status) => {
                 Some(ErrorType::Name(grpc_status_name(status)))
@@ -224,6 +226,7 @@ impl AttemptSpan<'_> {
 
 impl RequestInfo<'_> {
     fn write(&self, message: &mut SpanMessage) {
+        message.span.trace_state = message.copy(self.trace_state.as_bytes());
         match self.call {
             CallKind::Grpc => {
                 let method = self.path.strip_prefix('/').unwrap_or(self.path);
@@ -245,7 +248,7 @@ impl RequestInfo<'_> {
         }
         let host = std::str::from_utf8(self.host).unwrap_or_default();
         let default_port = if self.scheme == "https" { 443 } else { 80 };
-        let (address, port) = split_port(host).unwrap_or((host, default_port));
+        let (address, port) = split_port(host).unwrap_or((without_brackets(host), default_port));
         if !address.is_empty() {
             message.text("server.address", address);
             message.number("server.port", port);
@@ -255,6 +258,12 @@ impl RequestInfo<'_> {
             message.text("outrigger.service", self.service);
         }
     }
+}
+
+/// Whether a request with this flag was rejected or broken off. That its client has cancelled it is no error ("Status" in
+/// the conventions for HTTP spans).
+pub fn is_abort(flag: Flag) -> bool {
+    !matches!(flag, Flag::None | Flag::Direct | Flag::DownstreamClosed)
 }
 
 /// Value of `error.type`.
@@ -275,6 +284,8 @@ fn write_error(message: &mut SpanMessage, error: Option<ErrorType<'_>>) {
 
 fn write_status(message: &mut SpanMessage, call: CallKind, status: u16, grpc_status: Option<GrpcStatus>) {
     if let Some(status) = grpc_status.filter(|_| call == CallKind::Grpc) {
+        message.text("rpc.status_code", grpc_status_name(status));
+        // Its name in earlier versions of the conventions, which release 0.2.0 has used.
         message.text("rpc.response.status_code", grpc_status_name(status));
     } else if status != 0 {
         message.number("http.response.status_code", u64::from(status));
@@ -286,8 +297,11 @@ fn split_port(authority: &str) -> Option<(&str, u64)> {
     // From the end: the port is short.
     let colon = authority.bytes().rposition(|byte| byte == b':')?;
     let (host, port) = (&authority[..colon], authority[colon + 1..].parse::<u16>().ok()?);
-    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    Some((bare.unwrap_or(host), u64::from(port)))
+    Some((without_brackets(host), u64::from(port)))
+}
+
+fn without_brackets(host: &str) -> &str {
+    host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
 }
 
 /// Returns the method if it is a known one: those of RFC 9110, PATCH and QUERY.

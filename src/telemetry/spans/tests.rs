@@ -29,6 +29,7 @@ fn position() -> SpanContext {
 fn exchange(position: &SpanContext) -> RequestInfo<'_> {
     RequestInfo {
         context: position,
+        trace_state: "",
         method: "GET",
         path: "/items/7",
         scheme: "http",

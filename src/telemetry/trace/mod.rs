@@ -15,6 +15,7 @@ use std::fmt;
 
 use http::HeaderMap;
 
+pub use self::state::trace_state;
 pub use self::{
     span_context::{NextHop, SpanContext},
     span_rules::SpanRules,

@@ -1,4 +1,4 @@
-//! Validates `tracestate`. Only the syntax is checked, because the values are specific to tracing vendors.
+//! Validates `tracestate`, and copies it for spans. Only the syntax is checked, because the values are specific to tracing vendors.
 
 use http::{HeaderMap, HeaderName};
 
@@ -18,6 +18,22 @@ pub(super) fn is_valid(headers: &HeaderMap, name: &HeaderName) -> bool {
             members <= MAX_MEMBERS && (member.is_empty() || is_member(member))
         })
     })
+}
+
+/// Returns the first members of a `tracestate` that was validated, as many as fit into the length that Trace Context
+/// §3.3.1.5 asks everybody to keep.
+pub fn trace_state(headers: &HeaderMap) -> String {
+    const MAX_LIST: usize = 512;
+    let lines = headers.get_all("tracestate").iter().filter_map(|line| line.to_str().ok());
+    let mut list = String::new();
+    for member in lines.flat_map(|line| line.split(',')).map(str::trim).filter(|member| !member.is_empty()) {
+        let separator = if list.is_empty() { "" } else { "," };
+        if list.len() + separator.len() + member.len() > MAX_LIST {
+            break;
+        }
+        list.extend([separator, member]);
+    }
+    list
 }
 
 /// Whether `member` has the form `key=value`.

@@ -6,20 +6,24 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use http::HeaderMap;
+use http::{HeaderMap, HeaderValue, Uri, uri::Scheme};
 
 use super::RequestRecord;
-use crate::{message::error::ProxyError, upstream::attempt::UpstreamResponse};
+use crate::{
+    message::error::ProxyError,
+    upstream::attempt::{UpstreamRequest, UpstreamResponse},
+};
 use outrigger_policy::classify::GRPC_STATUS;
 use outrigger_rt::clock;
 use outrigger_snapshot::Endpoint;
 use outrigger_telemetry::{
+    Propagation,
     access_log::Failure,
     metrics::RetryReason,
-    spans::{AttemptSpan, CallKind, RequestInfo, ServerSpan, SpanTimes},
+    spans::{AttemptSpan, CallKind, RequestInfo, ServerSpan, SpanTimes, is_abort},
     trace::{self, NextHop, SpanContext, SpanId, TraceId, TraceParams},
 };
-use outrigger_types::{Flag, GrpcStatus, Hop, Mono, RetryDenied};
+use outrigger_types::{GrpcStatus, Hop, Mono, RetryDenied};
 
 /// Reads the trace context from `headers`, or starts a trace, as configured in `params`. Returns the trace ID for the
 /// access log.
@@ -34,7 +38,18 @@ pub(super) fn join_trace(
     };
     let position = SpanContext::extract_or_start(headers, &params.propagation, rules, rng);
     let id = position.trace_id;
-    let spans = Spans { position, slow_threshold: rules.slow, first: None, others: Vec::new(), current: 0 };
+    // Without that format, the header is neither validated nor a part of this trace.
+    let has_state = position.parent.is_some() && params.propagation.contains(&Propagation::TraceContext);
+    let state = if has_state { trace::trace_state(headers) } else { String::new() };
+    let spans = Spans {
+        position,
+        state,
+        sent: None,
+        slow_threshold: rules.slow,
+        first: None,
+        others: Vec::new(),
+        current: 0,
+    };
     (Some(id), Some(Box::new(spans)))
 }
 
@@ -42,6 +57,14 @@ impl RequestRecord {
     /// Returns the trace context for other services that are called for this request; `None` if spans are not exported.
     pub(crate) fn next_hop(&self) -> Option<NextHop> {
         self.spans.as_ref().map(|spans| spans.position.next_hop(spans.position.span_id))
+    }
+
+    /// Records the URL with which the request is sent on.
+    #[inline]
+    pub(crate) fn on_forward(&mut self, scheme: Scheme, outgoing: &UpstreamRequest) {
+        if let Some(spans) = &mut self.spans {
+            spans.sent = Some((scheme, outgoing.authority.clone(), outgoing.head.uri.clone()));
+        }
     }
 
     /// Records the result of an attempt.
@@ -63,6 +86,10 @@ impl RequestRecord {
 /// Data for the spans of a request.
 pub(crate) struct Spans {
     position: SpanContext,
+    /// `tracestate`.
+    state: String,
+    /// Scheme, authority and target of the attempts, after the rewrites of the route.
+    sent: Option<(Scheme, HeaderValue, Uri)>,
     slow_threshold: Option<Duration>,
     /// The attempts. Most requests need one, which is stored without an allocation.
     first: Option<Attempt>,
@@ -204,6 +231,7 @@ impl Spans {
         let rejected_head = record.rejected_head.as_deref();
         let exchange = RequestInfo {
             context: &self.position,
+            trace_state: &self.state,
             method: rejected_head.map_or(record.method.as_str(), |head| &head.method),
             path: rejected_head.map_or(record.target.path(), |head| &head.path),
             scheme: record.downstream.scheme(),
@@ -232,15 +260,20 @@ impl Spans {
         }
         let writer = &mut *worker.spans.borrow_mut();
         writer.record_request(&served);
+        let sent = self.sent.as_ref().map_or(exchange, |(scheme, host, target)| RequestInfo {
+            scheme: scheme.as_str(),
+            host: host.as_bytes(),
+            path: target.path(),
+            ..exchange
+        });
         for (resent, attempt) in self.attempts().enumerate() {
             let is_last = resent == self.current;
             let endpoint = attempt.endpoint.as_ref().or(record.endpoint.as_ref());
             // A response may break off after its head.
-            let abort_reason =
-                failure.filter(|_| is_last && !matches!(record.flag, Flag::None | Flag::Direct));
+            let abort_reason = failure.filter(|_| is_last && is_abort(record.flag));
             let abort_reason = abort_reason.map_or("", |failure| failure.reason);
             writer.record_attempt(&AttemptSpan {
-                request: exchange,
+                request: sent,
                 span_id: attempt.span_id,
                 times: times(attempt.began, attempt.ended.unwrap_or(now)),
                 resend_count: resent,

@@ -10,7 +10,6 @@ mod schedule;
 pub use ejector::watch_outliers;
 pub(crate) use grpc::PATH as GRPC_CHECK;
 pub use grpc::ServingStatus;
-pub(super) use http::with_connection;
 pub use runner::run;
 pub use schedule::Schedule;
 
@@ -25,12 +24,6 @@ use outrigger_net::{
 };
 use outrigger_snapshot::{HealthCheckKind, Protocol, StatusRange, UpstreamTls};
 use outrigger_types::{EndpointAddress, text_enum};
-
-/// Maximum size of a response body; a health message has a few bytes.
-const MAX_BODY: usize = 64 * 1024;
-
-/// Maximum size of a response head.
-const MAX_HEAD: u32 = 64 * 1024;
 
 /// Why a check failed. The message includes all causes, since it is logged in one field.
 #[derive(Debug, thiserror::Error)]
@@ -74,7 +67,7 @@ pub enum CheckFailure {
     NotServing(ServingStatus),
     /// The response to a gRPC check is not a health message.
     #[error("not a grpc health response: {0}")]
-    InvalidGrpcResponse(&'static str),
+    InvalidGrpcResponse(String),
 }
 
 text_enum! {
@@ -87,8 +80,8 @@ text_enum! {
     }
 }
 
-/// Checks one endpoint once, over a connection of its own, which closes when the check ends. Everything runs in this
-/// future: no task is spawned, so dropping it ends the check. Cancel-safe: yes.
+/// Checks one endpoint once, over a connection of its own, which closes when the check ends. Cancel-safe: dropping the
+/// future ends the check.
 ///
 /// `upstream_tls` has the TLS settings that the endpoint is verified with. `service_name` is the host of the request if
 /// `kind` does not name one. The whole check, including connecting, takes at most `timeout`.

@@ -313,12 +313,20 @@ async fn invalid_health_responses_fail_a_grpc_check() {
     let plain = serve(Protocol::Http2, |_| async { reply(200) }).await;
     let failing = serve(Protocol::Http2, |_| async { reply(503) }).await;
     let empty = serve(Protocol::Http2, |_| async { grpc_reply(Bytes::new()) }).await;
-    let huge = serve(Protocol::Http2, |_| async { grpc_reply(Bytes::from(vec![0; 1 << 20])) }).await;
+    let huge = serve(Protocol::Http2, |_| async {
+        grpc_reply([&[0, 0, 16, 0, 0][..], &[0; 1 << 20]].concat().into())
+    })
+    .await;
+    let twice =
+        serve(Protocol::Http2, |_| async { grpc_reply([0, 0, 0, 0, 2, 8, 1].repeat(2).into()) }).await;
+    let cut = serve(Protocol::Http2, |_| async { grpc_reply(vec![0, 0, 0, 0, 2, 8].into()) }).await;
     let reasons = [
+        (twice, "not a grpc health response: more than one message"),
+        (cut, "not a grpc health response: the last message is incomplete"),
         (plain, "not a grpc health response: content type is not application/grpc"),
         (failing, "status 503 is not in 200"),
         (empty, "not a grpc health response: no message"),
-        (huge, "invalid response: body larger than 64 KiB"),
+        (huge, "invalid response: the response is longer than 65536 bytes"),
     ];
     for (address, reason) in reasons {
         assert_eq!(check(&kind, Protocol::Auto, &address, AMPLE).await, Err(reason.to_owned()));

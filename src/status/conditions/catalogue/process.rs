@@ -48,6 +48,11 @@ pub(super) fn restart_awaited(input: &ConditionInput<'_>) -> Option<Finding> {
     (!keys.is_empty()).then(|| finding(format!("these changed keys require a restart: {}", keys.join(", "))))
 }
 
+pub(super) fn span_export_failing(input: &ConditionInput<'_>) -> Option<Finding> {
+    let problem = input.parts.span_export.borrow().clone()?;
+    Some(Finding { since: Some(problem.since), ..finding(format!("spans do not reach {}", problem.text)) })
+}
+
 pub(super) fn certificate_invalid(input: &ConditionInput<'_>) -> Option<Finding> {
     input.parts.identity.as_ref()?.invalid_reason(input.wall).map(finding)
 }

@@ -66,9 +66,11 @@ pub(super) fn store_unreachable(input: &ConditionInput<'_>) -> Option<Finding> {
     if input.store_status.as_ref().is_some_and(has_other_condition) {
         return None;
     }
-    let contact_age = input.parts.store.as_ref()?.progress().since_contact;
+    let store = input.parts.store.as_ref()?;
+    let contact_age = store.progress().since_contact;
     let contact_age = contact_age.unwrap_or_else(|| input.now.since(input.parts.state.started_mono));
-    let text = "no server of the store with a quorum responds; writes fail";
+    let reason = store.external_failure().map(|reason| format!(" ({reason})")).unwrap_or_default();
+    let text = format!("no server of the store with a quorum responds; writes fail{reason}");
     (contact_age >= UNREACHABLE_AFTER)
         .then(|| Finding { since: Some(ago(input, contact_age)), ..finding(text) })
 }

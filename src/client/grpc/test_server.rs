@@ -9,13 +9,15 @@ use h2::server::{self, SendResponse};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use tokio::{net::TcpListener, task::JoinSet};
 
-use super::{PREFIX_LEN, take_message};
+use super::{CONTENT_TYPE, PREFIX_LEN, take_message};
 use outrigger_rt::Spawner;
 
 /// Response to a call.
 pub enum ScriptedReply {
     /// These messages, then this status.
     Complete(Vec<Bytes>, u32),
+    /// This status with its message.
+    Refused(u32, &'static str),
     /// These messages, without an end.
     Open(Vec<Bytes>),
 }
@@ -66,8 +68,15 @@ async fn serve(
         }
         buffer.extend_from_slice(&body.data().await.unwrap().unwrap());
     };
-    let mut stream = respond.send_response(Response::new(()), false).unwrap();
+    let mut stream = respond
+        .send_response(Response::builder().header("content-type", CONTENT_TYPE).body(()).unwrap(), false)
+        .unwrap();
+    let mut trailers = HeaderMap::new();
     let (messages, status) = match responder(head.uri.path(), request_message) {
+        ScriptedReply::Refused(status, message) => {
+            trailers.insert("grpc-message", HeaderValue::from_static(message));
+            (Vec::new(), Some(status))
+        }
         ScriptedReply::Complete(messages, status) => (messages, Some(status)),
         ScriptedReply::Open(messages) => (messages, None),
     };
@@ -76,7 +85,6 @@ async fn serve(
     }
     match status {
         Some(status) => {
-            let mut trailers = HeaderMap::new();
             trailers.insert("grpc-status", HeaderValue::from(status));
             stream.send_trailers(trailers).unwrap();
         }
