@@ -33,7 +33,8 @@ TAKEN_UP_SECONDS = 15
 class Etcd:
     """An etcd cluster."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, quota_mib=QUOTA_MIB):
+        self.quota_mib = quota_mib
         self.directory, self.context = directory, ssl.create_default_context()
         self.certificate, self.key = directory / "etcd.pem", directory / "etcd.key"
         subprocess.run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes",
@@ -68,7 +69,7 @@ class Etcd:
                    "--listen-client-urls", client, "--advertise-client-urls", client, "--cert-file", self.certificate,
                    "--key-file", self.key, "--listen-peer-urls", self.peers[at], "--initial-advertise-peer-urls",
                    self.peers[at], "--initial-cluster", members, "--initial-cluster-state", state,
-                   "--quota-backend-bytes", str(QUOTA_MIB << 20)]
+                   "--quota-backend-bytes", str(self.quota_mib << 20)]
         with open(self.directory / f"{self.names[at]}.log", "ab") as log:
             self.children[at] = subprocess.Popen(command, stdout=log, stderr=log)
 

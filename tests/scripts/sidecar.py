@@ -147,8 +147,10 @@ def chained(config):
 class Sidecar:
     """A sidecar process. Use as a context manager: it is ready inside, and must exit with 0."""
 
-    def __init__(self, config, user=None):
-        """`user` is the ID of the user (and group) of the process; default: that of the script."""
+    def __init__(self, config, user=None, variables=None, launcher=()):
+        """`user` is the ID of the user (and group) of the process; default: that of the script. `variables` are added to its
+        environment. `launcher` is the start of its command line, and must end by executing the rest."""
+        self.variables, self.launcher = variables or {}, launcher
         self.config = config
         self.user = user
         self.outbound = config["listeners"]["outbound"]["address"]
@@ -173,7 +175,7 @@ class Sidecar:
             os.chmod(self.directory.name, 0o755)
             rights = {"user": self.user, "group": self.user, "extra_groups": []}
         with open(self.log_path, "wb") as log:
-            self.child = subprocess.Popen([program, "run", "--config", self.path],
+            self.child = subprocess.Popen([*self.launcher, program, "run", "--config", self.path], env=os.environ | self.variables,
                                           stdout=log, stderr=subprocess.STDOUT, **rights)
         try:
             wait_for(self.ready_or_ended, "the sidecar is ready")
@@ -221,6 +223,10 @@ class Sidecar:
 
     def status(self):
         return ask(self.admin, "/v1/status")[1]
+
+    def condition(self, name):
+        """Returns the text of a condition; None if it does not hold."""
+        return next((one["text"] for one in json.loads(self.status())["conditions"] if one["name"] == name), None)
 
     def metrics(self):
         return ask(self.metrics_address, "/metrics")[1]

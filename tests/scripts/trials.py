@@ -85,6 +85,13 @@ PARTS: dict[str, list[Trial]] = {
         quick(Lane.ALONE, "steady_leader"),
         quick(Lane.ALONE, "slow_links"),
     ],
+    "outside": [
+        quick(Lane.OTHERS, "spiffe_agent"),
+        Trial(Lane.OTHERS, "otlp"),
+        Trial(Lane.OTHERS, "token_issuers"),
+        Trial(Lane.OTHERS, "system_files"),
+        Trial(Lane.CLUSTERS, "etcd_behaviour"),
+    ],
     "capture": [
         quick(Lane.OTHERS, "captured"),
         Trial(Lane.OTHERS, "capture_rules"),
