@@ -61,7 +61,9 @@ class Agent(workload_pb2_grpc.SpiffeWorkloadAPIServicer):
 
 
 def configuration(app: str, ca: dict[str, str]) -> dict[str, Any]:
-    return base_config(app) | {"mtls": {"mode": "strict", "ca": ca}, "intentions": {"default_action": "allow"}}
+    config = base_config(app) | {"mtls": {"mode": "strict", "ca": ca}, "intentions": {"default_action": "allow"}}
+    config["services"]["app"]["tls"] = {"mode": "disabled"}
+    return config
 
 
 @contextlib.contextmanager
