@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{CertificateReporter, MaintenanceRequest, NoCertificate, Renewed, Requests};
-use outrigger_identity::{IdentityParams, Material, MaterialError, MeshTls, PemFiles};
+use outrigger_identity::{IdentityParams, Material, MaterialError, MeshTls, PemFiles, PemPart};
 use outrigger_peer::{AgentError, Updates, backoff, renew_at};
 use outrigger_rt::{DrainWatch, Phase, clock, random};
 use outrigger_types::{EndpointAddress, Live, Mono};
@@ -58,6 +58,12 @@ fn parse_material(params: &IdentityParams, files: &PemFiles) -> Result<Material,
             Err(MaterialError::FederatedRoots { domain, reason }) => {
                 tracing::warn!(%domain, reason, "invalid roots of another trust domain; its members are not trusted");
                 files.federated.retain(|(other, _)| *other != domain);
+            }
+            Err(MaterialError::NoCertificate { part: PemPart::Roots, .. }) => {
+                return Err("the SPIFFE agent sent no valid trust bundle".to_owned());
+            }
+            Err(MaterialError::NoCertificate { .. }) => {
+                return Err("the SPIFFE agent sent no valid certificate".to_owned());
             }
             result => return result.map_err(|error| error.to_string()),
         }

@@ -366,6 +366,8 @@ fn parse_response(response: &Response<Bytes>, addr: &AdminAddress) -> Result<Val
     let problem: ProblemDocument = serde_json::from_slice(body).unwrap_or_default();
     Err(match &*problem.detail {
         detail if status == 422 && problem.findings.is_some() => AdminError::Invalid(printable_lines(detail)),
+        // The admin API always gives a reason, and a script must not take this for a missing key.
+        "" if status == 404 => unexpected("the response is a 404 of another server"),
         "" => AdminError::Rejected(status, "no reason given".to_owned()),
         detail => AdminError::Rejected(status, printable(detail)),
     })
@@ -422,7 +424,9 @@ mod tests {
             parse_response(&Response::builder().status(status).body(Bytes::from(body)).unwrap(), &addr)
         };
         assert_eq!(read(200, "{\"a\":1}").unwrap()["a"], 1);
-        assert!(matches!(read(200, "<html>"), Err(AdminError::NoSidecar(..))));
+        assert!(
+            [200, 404].iter().all(|status| matches!(read(*status, "<html>"), Err(AdminError::NoSidecar(..))))
+        );
         let denied = read(401, "{\"detail\":\"the token\\u001b[1m is wrong\"}");
         match denied {
             Err(error @ AdminError::Rejected(401, _)) => {

@@ -74,11 +74,12 @@ impl DemoConnection {
             Some(connection) => connection,
             None => {
                 let dialed = outrigger_net::dial(&EndpointAddress::Tcp(self.address), limit).await;
-                Connection::open(dialed.map_err(|error| ClientError::Connect(self.address, error))?).await?
+                let stream = dialed.map_err(|error| ClientError::Connect(self.address, error))?;
+                Box::pin(Connection::open(stream)).await?
             }
         };
-        let response =
-            connection.send(request.body(Bytes::new())?, Limits { timeout: limit, body: MAX_BODY }).await?;
+        let limits = Limits { timeout: limit, body: MAX_BODY };
+        let response = Box::pin(connection.send(request.body(Bytes::new())?, limits)).await?;
         self.idle = Some(connection);
         let instance =
             response.headers().get("x-instance").and_then(|value| value.to_str().ok()).map(str::to_owned);

@@ -146,7 +146,7 @@ pub fn demo(params: &DemoParams, out: &mut dyn Write) -> Result<DemoResult, Demo
     runtime.block_on(async {
         let mut signals = StopSignals::listen().map_err(start_error)?;
         let mut workspace = Workspace::create().map_err(DemoError::Workspace)?;
-        let outcome = run_scenario(params, &mut signals, &workspace, out).await;
+        let outcome = Box::pin(run_scenario(params, &mut signals, &workspace, out)).await;
         if params.keep_logs || !matches!(outcome, Ok(DemoResult::Clean) | Err(DemoError::Output(_))) {
             workspace.keep = true;
         }

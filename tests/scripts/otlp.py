@@ -168,6 +168,13 @@ def the_reason_of_a_400_is_logged() -> None:
             wait_for(lambda: "tenant unknown" in sidecar.log(), "the log has the reason of a 400")
 
 
+def a_login_page_is_no_success() -> None:
+    with echo_app() as app, recorder(lambda _: Response(200, {"content-type": "text/html"}, b"<h1>Sign in</h1>")) as (address, _):
+        with Sidecar(exporting(app, endpoint=f"http://{address}"), variables=PROMPT) as sidecar:
+            ask(sidecar.outbound, "/")
+            wait_for(lambda: "Sign in" in (sidecar.condition(CONDITION) or ""), "a page in place of a collector is a condition")
+
+
 def retry_after_holds_for_later_batches() -> None:
     with echo_app() as app, recorder(lambda _: Response(429, {"retry-after": "60"})) as (address, requests):
         with Sidecar(exporting(app, endpoint=f"http://{address}"), variables=PROMPT) as sidecar:
@@ -238,7 +245,7 @@ def the_scheme_is_that_of_the_connection() -> None:
 CASES = [the_condition_ends_without_traffic, variables_mean_the_same_to_the_sdk, spans_continue_a_trace_of_the_sdk,
          a_client_span_has_the_url_that_was_sent, an_address_has_no_brackets, a_cancelled_request_is_no_error,
          a_grpc_status_has_both_names, a_partial_success_is_reported, the_reason_of_a_400_is_logged,
-         retry_after_holds_for_later_batches, the_scheme_is_that_of_the_connection]
+         a_login_page_is_no_success, retry_after_holds_for_later_batches, the_scheme_is_that_of_the_connection]
 
 if __name__ == "__main__":
     cases.run(CASES, cases.options(__doc__, CASES).parse_args().only)

@@ -139,6 +139,19 @@ def a_removed_registration_ends_the_identity() -> None:
         check(status_of(connect(agent, sidecar)) == 200, "and it serves")
 
 
+def a_sidecar_without_identity_blames_nobody_else() -> None:
+    with running() as (agent, sidecar):
+        sidecar.config["services"]["web"] = {"endpoints": [sidecar.inbound]}
+        sidecar.config["routes"][0]["service"] = "web"
+        sidecar.write(sidecar.config)
+        check(sidecar.reload()[0] == 200 and ask(sidecar.outbound, "/")[0] == 200, "a call with mutual TLS succeeds")
+        agent.is_registered.clear()
+        wait_for(lambda: sidecar.condition("certificate-invalid"), "the identity is withdrawn", 30)
+        for _ in range(30):
+            check(ask(sidecar.outbound, "/")[0] >= 502 and not sidecar.condition("service-failing"), "calls fail without blame")
+            time.sleep(0.1)
+
+
 def a_leaf_that_may_sign_is_rejected() -> None:
     with running() as (agent, sidecar):
         signing = ROOT.issue(PREFIX + "cart", may_sign=True)
@@ -158,6 +171,7 @@ def constraints_on_uris_are_named() -> None:
 
 
 CASES = [one_stream_lasts, an_agent_that_is_away_costs_no_request, a_removed_registration_ends_the_identity,
+         a_sidecar_without_identity_blames_nobody_else,
          the_variable_names_the_agent, a_leaf_that_may_sign_is_rejected, constraints_on_uris_are_named]
 
 if __name__ == "__main__":

@@ -111,9 +111,9 @@ impl CollectorConnection {
             OtlpProtocol::Grpc => Transport::Grpc(
                 Channel::handshake(stream, &endpoint.authority()).await.map_err(rejection_from_call)?,
             ),
-            OtlpProtocol::Http => {
-                Transport::Http(http1::Connection::open(stream).await.map_err(rejection_from_http)?)
-            }
+            OtlpProtocol::Http => Transport::Http(
+                http1::Connection::open(stream).await.map_err(|error| rejection_from_http(&error))?,
+            ),
         };
         Ok(Self { target: Arc::clone(target), transport })
     }
@@ -142,8 +142,12 @@ impl CollectorConnection {
                 let request = post(collector, encode_request(source, spans, 0).into())
                     .map_err(|error| ExportRejection::retryable(error.to_string()))?;
                 let limits = Limits { timeout: collector.timeout, body: BodyLimit::Start(MAX_RESPONSE) };
-                let response = connection.send(request, limits).await.map_err(rejection_from_http)?;
-                if !response.status().is_success() {
+                let response =
+                    connection.send(request, limits).await.map_err(|error| rejection_from_http(&error))?;
+                // Such as the login page of a gateway.
+                let content_type = response.headers().get(header::CONTENT_TYPE);
+                let is_page = content_type.is_some_and(|kind| kind.as_bytes().starts_with(b"text/html"));
+                if !response.status().is_success() || is_page && !response.body().is_empty() {
                     return Err(rejection_from_response(&response));
                 }
                 // The spans were accepted, even if the response is invalid.
@@ -188,9 +192,9 @@ fn rejection_from_response(response: &Response<Bytes>) -> ExportRejection {
     rejection
 }
 
-fn rejection_from_http(error: HttpError) -> ExportRejection {
+fn rejection_from_http(error: &HttpError) -> ExportRejection {
     match error {
-        HttpError::Closed(_) => ExportRejection::disconnected(&error),
+        HttpError::Closed(_) => ExportRejection::disconnected(error),
         HttpError::Malformed(_) | HttpError::TooLong(_) | HttpError::TimedOut(_) => {
             ExportRejection::retryable(error.to_string())
         }

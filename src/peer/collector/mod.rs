@@ -226,7 +226,7 @@ impl Exporter {
         match (rejected, excerpt(&response.error_message)) {
             (0, warning) => self.problems.accepted(target, &warning),
             (_, reason) => {
-                self.problems.report(target, &format!("the collector rejected some spans: {reason}"))
+                self.problems.report(target, &format!("the collector rejected some spans: {reason}"));
             }
         }
     }

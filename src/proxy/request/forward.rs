@@ -121,12 +121,10 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
     let result = canary::run(&mut retries, (route, forward, chosen), &mut in_progress).await;
     let Some(result) = result else { return reply::error_response(&Reason::denied("intentions"), record) };
     mirror_request.into_iter().for_each(mirror::MirrorRequest::send);
-    let mut upstream = match result {
-        Ok(upstream) => upstream,
-        Err(error) => return failure_response(route, &error, record),
-    };
-    set_affinity_cookie(retries.cluster, session, &mut upstream);
-    into_response(route, *upstream, &outgoing, deadline, record)
+    match result.map(|upstream| with_affinity_cookie(retries.cluster, session, upstream)) {
+        Ok(upstream) => into_response(route, *upstream, &outgoing, deadline, record),
+        Err(error) => failure_response(route, &error, record),
+    }
 }
 
 /// Whether the request has an idempotency key that its route honours.
@@ -162,15 +160,20 @@ fn strip_extensions(extensions: &mut Extensions, header_case: HeaderCase) {
 }
 
 /// Sets the affinity cookie if the client does not have it yet.
-fn set_affinity_cookie(cluster: &Cluster, requested: Option<SessionId>, upstream: &mut UpstreamResponse) {
+fn with_affinity_cookie(
+    cluster: &Cluster,
+    requested: Option<SessionId>,
+    mut upstream: Box<UpstreamResponse>,
+) -> Box<UpstreamResponse> {
     let admission = upstream.admission.as_ref().filter(|_| cluster.params.affinity.is_some());
     let Some(session) = admission.map(|admission| admission.endpoint().session) else {
-        return;
+        return upstream;
     };
     let affinity = cluster.params.affinity.as_ref().filter(|_| requested != Some(session));
     if let Some(field) = affinity.and_then(|affinity| affinity.set_cookie(session)) {
         upstream.response.headers_mut().append(header::SET_COOKIE, field);
     }
+    upstream
 }
 
 /// Returns the target of a weighted split: at random, or by the sticky key, which `hash` turns into a number.

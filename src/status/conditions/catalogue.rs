@@ -50,8 +50,8 @@ pub(super) static ALL: [Kind; 40] = [
         Once(process::certificate_invalid),
     )
     .remedy(
-        "renew the certificate with `outrigger cert renew`, or write new files; if it should be \
-         valid, correct the clock",
+        "renew the certificate with `outrigger cert renew`, write new files, or register the identity \
+         with the SPIFFE agent again; if it should be valid, correct the clock",
     ),
     condition("certificate-revoked", Error, &[Inbound, Outbound, Shared], Once(process::certificate_revoked))
         .remedy(
@@ -61,7 +61,7 @@ pub(super) static ALL: [Kind; 40] = [
     self_logged("certificate-expiring", Warning, &[], Once(process::certificate_expiring))
         .remedy("renew it with `outrigger cert renew`, or write new files"),
     self_logged("certificate-renewal-failed", Warning, &[], Once(process::certificate_renewal_failed))
-        .remedy("fix the reported cause; the current certificate is used until it expires"),
+        .remedy("fix the reported cause; the current certificate is used while it is valid"),
     condition("certificate-untrusted", Note, &[], Once(process::certificate_untrusted))
         .remedy("add its root to the trust bundle; members with the same roots reject it"),
     self_logged("token-keys-missing", Error, &[Inbound], Each(application::token_keys_missing))
@@ -111,8 +111,8 @@ pub(super) static ALL: [Kind; 40] = [
     )
     .remedy("fix the reported cause; the disk is retried without a restart"),
     self_logged("store-unreachable", Error, &[Shared], Once(shared::store_unreachable)).remedy(
-        "run `outrigger raft status` on a server of the store; until then the last known \
-         configuration is used",
+        "run `outrigger raft status` on a server of the store, or check etcd and `store.etcd`; until \
+         then the last known configuration is used",
     ),
     condition("store-few-voters", Warning, &[Shared], Once(shared::store_few_voters)).remedy(
         "start the missing servers; to admit one of another service, add that service to `store.servers` \

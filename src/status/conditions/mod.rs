@@ -108,6 +108,13 @@ struct ConditionInput<'a> {
     failed_lookups: BTreeMap<Arc<str>, FailedLookup>,
 }
 
+impl ConditionInput<'_> {
+    /// Whether others reject this sidecar for its own certificate. They then look as if they had failed.
+    fn lacks_identity(&self) -> bool {
+        self.parts.identity.as_ref().is_some_and(|own| own.invalid_reason(self.wall).is_some())
+    }
+}
+
 /// An object affected by a condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Finding {

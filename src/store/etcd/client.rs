@@ -2,6 +2,7 @@
 //! fails, then the next.
 
 use std::{
+    collections::BTreeMap,
     sync::{
         Arc, Mutex, OnceLock, PoisonError,
         atomic::{
@@ -44,8 +45,8 @@ pub(super) struct EtcdClient {
     revision: AtomicU64,
     /// When a member last proved that there is a quorum, in nanoseconds; 0 if never.
     last_quorum: AtomicU64,
-    /// Why the last call failed, if none has proved a quorum since.
-    last_failure: Mutex<Option<String>>,
+    /// Why the last call to each member failed, if none has proved a quorum since.
+    failures: Mutex<BTreeMap<usize, String>>,
 }
 
 #[derive(Default)]
@@ -119,7 +120,7 @@ impl EtcdClient {
             cluster: AtomicU64::new(0),
             revision: AtomicU64::new(0),
             last_quorum: AtomicU64::new(0),
-            last_failure: Mutex::default(),
+            failures: Mutex::default(),
         }
     }
 
@@ -164,12 +165,13 @@ impl EtcdClient {
     /// Records a response that requires a quorum.
     pub(super) fn record_quorum(&self) {
         self.last_quorum.store(clock::now().as_nanos().max(1), Relaxed);
-        *self.last_failure.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        self.failures.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    /// Returns why the last call failed, if none has proved a quorum since.
+    /// Returns why the last call to each member failed, if none has proved a quorum since.
     pub(super) fn last_failure(&self) -> Option<String> {
-        self.last_failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        let failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        failures.values().cloned().reduce(|all, next| format!("{all}; {next}"))
     }
 
     fn record_failure(&self, index: usize, failure: &CallFailure) {
@@ -184,7 +186,7 @@ impl EtcdClient {
             CallFailure::Final(_) => return,
         };
         let text = format!("{}: {reason}", self.params.endpoints[index]);
-        *self.last_failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(text);
+        self.failures.lock().unwrap_or_else(PoisonError::into_inner).insert(index, text);
     }
 
     /// Sends a request to one of the members. It may be sent several times, so a write must be idempotent.

@@ -83,7 +83,7 @@ pub(super) fn status_name(code: u32) -> &'static str {
 
 fn failure(error: CallError) -> CheckFailure {
     match error {
-        CallError::Refused(status) => CheckFailure::GrpcStatus(status.code),
+        CallError::Refused(status) => CheckFailure::GrpcStatus(status.code, status.message),
         CallError::Http(status) => CheckFailure::Status {
             status: status.as_u16(),
             expected: vec![StatusRange { first: 200, last: 200 }],

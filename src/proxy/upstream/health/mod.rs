@@ -59,9 +59,9 @@ pub enum CheckFailure {
     /// The service cannot have an identity, so its endpoints cannot be verified.
     #[error("the service cannot have an identity")]
     NoIdentity,
-    /// The gRPC call failed.
-    #[error("grpc status {0} ({name})", name = grpc::status_name(*.0))]
-    GrpcStatus(u32),
+    /// The gRPC call failed, with this status and message.
+    #[error("grpc status {0} ({name}){colon}{1}", name = grpc::status_name(*.0), colon = if .1.is_empty() { "" } else { ": " })]
+    GrpcStatus(u32, String),
     /// The health service reports another status than serving.
     #[error("health status {0}")]
     NotServing(ServingStatus),

@@ -80,7 +80,7 @@ pub(super) fn endpoints_out(input: &ConditionInput<'_>, cluster: &Cluster) -> Op
 
 pub(super) fn failing(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
     let name = &cluster.params.name;
-    let counts = input.history.trends.outbound(name)?.failing()?;
+    let counts = input.history.trends.outbound(name)?.failing().filter(|_| !input.lacks_identity())?;
     let text = format!(
         "`{name}` is failing: {} of the last {} attempts ended with a 5xx or without a response",
         counts.failures, counts.attempts

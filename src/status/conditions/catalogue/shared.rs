@@ -35,7 +35,10 @@ fn ago(input: &ConditionInput<'_>, age: Duration) -> SystemTime {
 }
 
 pub(super) fn store_no_quorum(input: &ConditionInput<'_>) -> Option<Finding> {
-    let status = input.store_status.as_ref().filter(|store| store.has_quorum == Some(false))?;
+    let status = input
+        .store_status
+        .as_ref()
+        .filter(|store| store.has_quorum == Some(false) && !input.lacks_identity())?;
     let contact_age = status.quorum_heard_ms.or(status.age_ms).map(Duration::from_millis);
     let voters: Vec<&str> = status.voters.iter().map(|voter| voter.node.as_str()).collect();
     let text = match voters.len() {
@@ -69,8 +72,10 @@ pub(super) fn store_unreachable(input: &ConditionInput<'_>) -> Option<Finding> {
     let store = input.parts.store.as_ref()?;
     let contact_age = store.progress().since_contact;
     let contact_age = contact_age.unwrap_or_else(|| input.now.since(input.parts.state.started_mono));
-    let reason = store.external_failure().map(|reason| format!(" ({reason})")).unwrap_or_default();
-    let text = format!("no server of the store with a quorum responds; writes fail{reason}");
+    let text = match store.external_failure() {
+        Some(reasons) => format!("etcd cannot be used, so writes fail: {reasons}"),
+        None => "no server of the store with a quorum responds; writes fail".to_owned(),
+    };
     (contact_age >= UNREACHABLE_AFTER)
         .then(|| Finding { since: Some(ago(input, contact_age)), ..finding(text) })
 }
