@@ -46,8 +46,13 @@ def judge_ending(operator: Operator, done: Done, key: str, success: str, failure
 
 def release(operator: Operator, promise: str, attempt: Callable[[], str | None]) -> None:
     """`attempt` returns what kept it from showing the promise. That may happen once, during the faults."""
-    if attempt() is not None:
+    def second_attempt() -> list[str | None]:
+        """Empty if it was refused because a sidecar has yet to verify an instance that is back."""
         hindrance = attempt()
+        return [] if hindrance and "has no instance of an old version" in hindrance else [hindrance]
+
+    if attempt() is not None:
+        [hindrance] = operator.journal.until(promise, second_attempt, "the old version has an instance")
         operator.journal.verify(promise, hindrance is None, f"without a fault, {hindrance}")
 
 
