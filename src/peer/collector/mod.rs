@@ -88,10 +88,9 @@ impl Exporter {
 
     /// Runs until the workers have ended, and then for at most 1.5 seconds to send the remaining spans.
     pub async fn run(mut self, mut drain: DrainWatch) {
-        let mut unsent = Vec::new();
-        while unsent.is_empty() {
+        let flush_deadline = 'running: loop {
             tokio::select! {
-                () = drain.reached(Phase::Stopped) => break,
+                () = drain.reached(Phase::Stopped) => break clock::now().after(FLUSH_TIMEOUT),
                 () = self.queue.batch_ready() => {}
                 () = sleep(self.batches.delay) => {}
             }
@@ -105,44 +104,48 @@ impl Exporter {
                 if spans.is_empty() && !self.is_unavailable {
                     break;
                 }
-                let deadline = clock::now().after(self.batches.timeout);
-                tokio::select! {
-                    () = self.deliver(&spans, deadline) => {}
-                    () = drain.reached(Phase::Stopped) => {
-                        unsent = spans;
-                        break;
-                    }
+                if let Some(deadline) = self.deliver_until_stopped(&spans, &mut drain).await {
+                    break 'running deadline;
                 }
                 if self.queue.len() < self.batches.size {
                     break;
                 }
             }
-        }
-        self.finish(unsent).await;
+        };
+        self.finish(flush_deadline).await;
     }
 
-    /// Sends `unsent` and all remaining spans.
-    async fn finish(mut self, mut unsent: Vec<EncodedSpan>) {
-        let deadline = clock::now().after(FLUSH_TIMEOUT);
-        loop {
-            if unsent.is_empty() {
-                let last =
-                    timeout(deadline.since(clock::now()), self.queue.recv_batch(self.batches.size)).await;
-                unsent = last.unwrap_or_default();
-            }
-            if unsent.is_empty() {
-                break;
-            }
-            self.deliver(&unsent, deadline).await;
-            unsent.clear();
+    /// Sends one batch. If the workers end meanwhile, returns the deadline for the remaining spans, which then holds for
+    /// this batch too. An attempt in progress goes on: sent again, its spans would arrive twice.
+    async fn deliver_until_stopped(&mut self, spans: &[EncodedSpan], drain: &mut DrainWatch) -> Option<Mono> {
+        let deadline = clock::now().after(self.batches.timeout);
+        let mut delivery = Box::pin(self.deliver(spans, deadline, Some(drain.clone())));
+        tokio::select! {
+            () = &mut delivery => return None,
+            () = drain.reached(Phase::Stopped) => {}
+        }
+        let flush_deadline = clock::now().after(FLUSH_TIMEOUT);
+        let is_late = timeout(FLUSH_TIMEOUT, delivery).await.is_err();
+        if is_late {
+            self.count(SpanResult::Undelivered, spans.len());
+        }
+        Some(flush_deadline)
+    }
+
+    /// Sends the remaining spans.
+    async fn finish(mut self, deadline: Mono) {
+        while clock::now() < deadline {
+            let last = timeout(deadline.since(clock::now()), self.queue.recv_batch(self.batches.size)).await;
+            let Some(spans) = last.ok().filter(|spans| !spans.is_empty()) else { break };
+            self.deliver(&spans, deadline, None).await;
         }
         let left = self.queue.len();
         self.count(SpanResult::Undelivered, left);
     }
 
     /// Sends one batch, with retries until `deadline`. If the future is dropped, the collector may or may not have received
-    /// the batch.
-    async fn deliver(&mut self, spans: &[EncodedSpan], deadline: Mono) {
+    /// the batch. When `drain` says that the workers have ended, the next attempt is made at once.
+    async fn deliver(&mut self, spans: &[EncodedSpan], deadline: Mono, mut drain: Option<DrainWatch>) {
         let mut retries = 0_u32;
         loop {
             let target = self.target.borrow_and_update().clone();
@@ -181,6 +184,7 @@ impl Exporter {
             }
             tokio::select! {
                 () = sleep(wait) => {}
+                Some(()) = async { drain.as_mut()?.reached(Phase::Stopped).await; Some(()) } => drain = None,
                 // The wait does not apply to a new collector. It also ends if the target cannot change any more.
                 _ = self.target.changed() => {}
             }

@@ -124,3 +124,19 @@ async fn remaining_spans_are_flushed_at_shutdown_after_the_workers_end() {
     timeout(Duration::from_secs(30), task.join_next()).await.unwrap();
     assert!(registry.render(Mono::ZERO).contains("outrigger_tracing_spans_total{result=\"sent\"} 1"));
 }
+
+#[tokio::test]
+async fn a_batch_that_is_under_way_at_shutdown_is_sent_once() {
+    let (calls, mut called) = watch::channel(0);
+    let collector = GrpcTestServer::start(move |_, _| {
+        calls.send_modify(|count| *count += 1);
+        ScriptedReply::Open(Vec::new())
+    })
+    .await;
+    let mut running = Running::start(collector.address.port(), Duration::from_secs(30));
+    running.queue.put(b"one");
+    called.changed().await.unwrap();
+    running.drain.advance(Phase::Stopped);
+    timeout(Duration::from_secs(30), running.task.join_next()).await.unwrap();
+    assert_eq!((*called.borrow(), running.counted("undelivered")), (1, 1));
+}
