@@ -136,7 +136,9 @@ async fn export(
         "the body must be exactly one uncompressed gRPC message"
     );
     record_spans(&received, &message[5..]);
-    let Ok(mut answer) = respond.send_response(Response::new(()), false) else { return };
+    let mut response = Response::new(());
+    response.headers_mut().insert("content-type", HeaderValue::from_static("application/grpc"));
+    let Ok(mut answer) = respond.send_response(response, false) else { return };
     // An empty message and the status OK. The client may have disconnected.
     let _ = answer.send_data(Bytes::from_static(&[0; 5]), false);
     let mut trailers = HeaderMap::new();
