@@ -69,6 +69,11 @@ async fn member(pair: &Pair, service: &str, version: &str, app: &App) -> Sidecar
         "store": { "bind": "127.0.0.1:0" },
     }))
     .await;
+    until_known(pair, &node).await;
+    sidecar
+}
+
+async fn until_known(pair: &Pair, node: &str) {
     eventually("the member is known with its address", async || {
         let members = pair.client.admin_json("/v1/members").await;
         members["items"]
@@ -78,7 +83,6 @@ async fn member(pair: &Pair, service: &str, version: &str, app: &App) -> Sidecar
             .then_some(())
     })
     .await;
-    sidecar
 }
 
 const QUICK: &str = "--steps 50%,100% --every 1s --min-requests 10 --max-p99 30s";
@@ -263,8 +267,9 @@ async fn the_old_version_serves_while_the_new_service_does_not_know_the_canary()
         },
     }))
     .await;
+    until_known(&pair, "new").await;
     let node = &pair.client;
-    expect(node, 0, &format!("canary start shop --to shop-v2 {HALF} --force"));
+    expect(node, 0, &format!("canary start shop --to shop-v2 {HALF}"));
     let load = Load::on(node.outbound());
     assert!(until_canary(node, "rolled_back").await["reason"].to_string().contains("no instance"));
     assert_eq!(Vec::from_iter(load.end().into_keys()), [(200, "old".to_owned())]);
