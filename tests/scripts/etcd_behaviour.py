@@ -44,6 +44,8 @@ def the_most_writes_of_a_transaction() -> None:
         items = json.loads(call(sidecar, "GET", "?prefix=many/")[1])["items"]
         check((len(items), len({item["revision"] for item in items})) == (128, 1), "all at one revision")
         comparisons = [{"key": f"absent/{at}", "revision": 0} for at in range(128)]
+        status, said = call(sidecar, "POST", "", {"if": comparisons[:125], "then": writes})
+        check(status == 200 and json.loads(said)["held"], "they fit beside 125 comparisons", said)
         status, said = call(sidecar, "POST", "", {"if": comparisons, "then": writes})
         check(status == 413 and "--max-txn-ops" in said, "more than etcd allows gets 413 with its option", said)
 

@@ -42,6 +42,7 @@ class Agent(workload_pb2_grpc.SpiffeWorkloadAPIServicer):
         self.server = grpc.server(futures.ThreadPoolExecutor(4))
         workload_pb2_grpc.add_SpiffeWorkloadAPIServicer_to_server(self, self.server)
         self.server.add_insecure_port(self.address)
+        self.tcp_address = f"tcp://127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
         self.server.start()
 
     def stop(self) -> None:
@@ -111,6 +112,8 @@ def one_stream_lasts() -> None:
 def the_variable_names_the_agent() -> None:
     with running(by_variable=True) as (agent, sidecar):
         check(status_of(connect(agent, sidecar)) == 200, "SPIFFE_ENDPOINT_SOCKET is used without `socket`")
+        with Sidecar(configuration("127.0.0.1:9", {"mode": "spiffe"}), variables={"SPIFFE_ENDPOINT_SOCKET": agent.tcp_address}):
+            check(agent.streams == 2, "it may be a TCP address", agent.streams)
 
 
 def an_agent_that_is_away_costs_no_request() -> None:
