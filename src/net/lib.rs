@@ -18,7 +18,9 @@ mod unix;
 pub use accept::TcpAcceptor;
 pub use dial::{DialError, dial, dial_as_remote, dial_from_ports, dial_happy_eyeballs};
 pub use listen::{BindError, bind, bind_other_family, bind_overlapping, probe};
-pub use local_ip::{advertised_address, default_route_source, is_local_ip, routable_address, source_towards};
+pub use local_ip::{
+    advertised_address, default_route_source, is_local_ip, local_addresses, routable_address, source_towards,
+};
 pub use original::{canonical, local_address, original_destination};
 pub use read_ahead::{BULK_IO_SIZE, ReadAhead};
 pub use sock_diag::SockDiag;

@@ -1,18 +1,29 @@
 //! Finds the addresses under which other machines reach this one, without sending packets.
 
-use std::{
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
-    path::Path,
-};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+
+use if_addrs::Interface;
 
 /// Documentation addresses (RFC 5737, RFC 3849), which exist in no network: the route to them is the default route.
 /// Nothing is sent to them.
 const ROUTE_PROBE_V4: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 const ROUTE_PROBE_V6: SocketAddr =
     SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)), 9);
-/// Files in which Linux lists the addresses of the machine.
-const IPV4_ADDRESSES: &str = "/proc/net/fib_trie";
-const IPV6_ADDRESSES: &str = "/proc/net/if_inet6";
+
+/// Returns the addresses of this machine that others may reach, sorted, IPv4 first: neither loopback nor link-local.
+/// Interfaces without a link, such as an unused bridge, count only if there is no other.
+pub fn local_addresses() -> Vec<IpAddr> {
+    let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+    // A tentative or duplicate IPv6 address is listed, but cannot be bound.
+    interfaces.retain(|interface| is_routable(&interface.ip()) && is_local_ip(interface.ip()));
+    if interfaces.iter().any(Interface::is_oper_up) {
+        interfaces.retain(Interface::is_oper_up);
+    }
+    let mut addresses: Vec<IpAddr> = interfaces.iter().map(Interface::ip).collect();
+    addresses.sort_unstable();
+    addresses.dedup();
+    addresses
+}
 
 /// Whether `ip` is a non-loopback address of this machine. Asks the kernel, which takes a few microseconds.
 pub fn is_local_ip(ip: IpAddr) -> bool {
@@ -36,15 +47,9 @@ pub fn default_route_source(family_of: SocketAddr) -> Option<IpAddr> {
 
 /// Returns an address of the IP version of `family_of` under which other machines reach this one; `None` if there is none.
 pub fn routable_address(family_of: SocketAddr) -> Option<IpAddr> {
-    default_route_source(family_of).filter(is_routable).or_else(|| {
-        // A machine without a default route has few addresses and routes, so the lists are short.
-        let read = |path: &str| std::fs::read_to_string(Path::new(path)).unwrap_or_default();
-        if family_of.is_ipv4() {
-            parse_fib_trie(&read(IPV4_ADDRESSES))
-        } else {
-            parse_if_inet6(&read(IPV6_ADDRESSES))
-        }
-    })
+    default_route_source(family_of)
+        .filter(is_routable)
+        .or_else(|| local_addresses().into_iter().find(|ip| ip.is_ipv4() == family_of.is_ipv4()))
 }
 
 fn is_routable(ip: &IpAddr) -> bool {
@@ -54,50 +59,7 @@ fn is_routable(ip: &IpAddr) -> bool {
     }
 }
 
-/// Returns the first usable address in the kernel's routing trie: a line with the address, followed by one that marks
-/// it as local.
-fn parse_fib_trie(tree: &str) -> Option<IpAddr> {
-    let mut address = None;
-    tree.lines().find_map(|line| {
-        let line = line.trim_start();
-        if let Some(leaf) = line.strip_prefix("|-- ") {
-            address = leaf.trim_end().parse().ok();
-        }
-        address.filter(|ip| line.starts_with("/32 host LOCAL") && is_routable(ip))
-    })
-}
-
-/// Returns the first usable address in the kernel's list: 32 hexadecimal digits at the start of each line, and flags in
-/// the fifth column. The flags 0x08 and 0x40 mark a duplicate or a tentative address.
-fn parse_if_inet6(list: &str) -> Option<IpAddr> {
-    let address = |line: &str| {
-        let columns: Vec<&str> = line.split_whitespace().collect();
-        let flags = u32::from_str_radix(columns.get(4)?, 16).ok()?;
-        (flags & 0x48 == 0).then(|| u128::from_str_radix(columns[0], 16).ok()).flatten()
-    };
-    list.lines().filter_map(address).map(|bits| IpAddr::V6(bits.into())).find(is_routable)
-}
-
 /// Returns the address at which others reach the socket `bound`, if they reach this sidecar at `own`.
 pub fn advertised_address(bound: SocketAddr, own: SocketAddr) -> SocketAddr {
     SocketAddr::new(if bound.ip().is_unspecified() { own.ip() } else { bound.ip() }, bound.port())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn fib_trie_and_if_inet6_are_parsed() {
-        let tree = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.77.0.0\n        /24 link UNICAST\n\
-                    Local:\n     |-- 10.77.0.0\n        /24 link UNICAST\n     |-- 127.0.0.1\n        /32 host LOCAL\n\
-                    \u{20}    |-- 10.77.0.2\n        /32 host LOCAL\n     |-- 10.77.0.255\n        /32 link BROADCAST\n";
-        assert_eq!(parse_fib_trie(tree), "10.77.0.2".parse().ok());
-        let list = "00000000000000000000000000000001 01 80 10 80       lo\n\
-                    fe8000000000000000000000000000aa 02 40 20 80     eth0\n\
-                    fd770000000000000000000000000001 02 40 00 c0     eth0\n\
-                    fd770000000000000000000000000002 02 40 00 80     eth0\n";
-        assert_eq!(parse_if_inet6(list), "fd77::2".parse().ok());
-        assert_eq!((parse_fib_trie(""), parse_if_inet6("")), (None, None));
-    }
 }
