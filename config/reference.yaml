@@ -457,6 +457,7 @@ intentions: # who may call this service: requests and connections on the inbound
 #   # key there is a warning; example.     restart
 #   data_dir: /var/lib/outrigger/mesh
 #   weight: 1 # relative to the other instances of `service`, 1 to 1000
+#   route_by_name: false # whether a local request without a route reaches the service that its host names: `shop`, `shop.mesh`
 
 # store: # default: none. Replicated store for the shared data of the mesh; needs `mesh`, except for `backend: etcd`
 #   backend: embedded # embedded (in the sidecars) | etcd (external; only `data_dir` and `etcd` have an effect).     restart

@@ -32,7 +32,7 @@ const RESTART_KEYS: [&str; 17] = [
 ];
 
 /// Exceptions from [`RESTART_KEYS`] that are applied immediately.
-const HOT_RELOAD_KEYS: [&str; 1] = ["mesh.weight"];
+const HOT_RELOAD_KEYS: [&str; 2] = ["mesh.weight", "mesh.route_by_name"];
 
 /// Paths of changed keys, without values, which may be secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,6 +53,12 @@ impl Diff {
         let (old, new) = without_common(old, new);
         let mut changed: Vec<String> = canaries_changed.then(|| "canaries".to_owned()).into_iter().collect();
         compare("", &document(&old), &document(&new), &mut changed);
+        // The documents show defaults only in the routes and services that are written.
+        if let (Some(old), Some(new)) = (&old.directory.by_name, &new.directory.by_name)
+            && (old.route != new.route || old.service != new.service)
+        {
+            changed.push("defaults".to_owned());
+        }
         changed.sort();
         let restart_required = changed.iter().filter(|path| needs_restart(path)).cloned().collect();
         Self { changed, restart_required }

@@ -71,6 +71,7 @@ pub(super) fn document(bundle: &Config) -> Value {
         ext_authz,
         routes,
         clusters,
+        by_name,
         passthrough: _,
         // Canaries are not a key of the file.
         canaries: _,
@@ -97,7 +98,7 @@ pub(super) fn document(bundle: &Config) -> Value {
         "overload": OVERLOAD.show(overload),
         "shutdown": SHUTDOWN.show(shutdown),
         "workers": workers,
-        "mesh": mesh.as_ref().map(mesh::show),
+        "mesh": mesh.as_ref().map(|mesh| mesh::show(mesh, by_name.as_deref())),
         "store": store.as_ref().map(store::show),
         "intentions": intentions::show(rules, jwt.as_ref(), ext_authz.as_ref()),
     }))

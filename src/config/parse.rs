@@ -191,6 +191,7 @@ pub(super) fn bundle(
     for service in &services.valid {
         check_endpoints(service, &bound, report);
     }
+    let by_name = mesh::by_name(&fields, &inherited, &services, report);
     let (local, _) = local?;
     Some(Config {
         workers,
@@ -205,6 +206,7 @@ pub(super) fn bundle(
             ext_authz: ext_authz.map(|(params, _)| params),
             routes: into_arcs(routes.params),
             clusters: into_arcs(services.valid.into_iter().map(|service| service.params)),
+            by_name,
             passthrough: listeners::passthrough(&listeners),
             canaries: Vec::new(),
             versions: [].into(),

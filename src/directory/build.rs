@@ -70,9 +70,11 @@ pub fn build(
     let unrouted = |side| HttpMetrics::resolve(registry, side, NO_ROUTE, NO_ROUTE);
     let unrouted =
         Unrouted { inbound: unrouted(Direction::Inbound), outbound: unrouted(Direction::Outbound) };
+    let written = route_params.len().saturating_sub(inputs.names.map_or(0, |names| names.routes));
     let snapshot = MeshSnapshot {
         generation,
-        table: live.last.table(route_params),
+        table: live.last.table(&route_params[..written]),
+        names: inputs.names.cloned(),
         retired: canary::retired(inputs.params, &routes),
         routes,
         clusters,

@@ -38,7 +38,7 @@ pub(super) enum ViewChange {
 pub(super) struct Discovery {
     /// `None` without a mesh, or after its updates ended. The last view stays in use.
     views: Option<watch::Receiver<Arc<MembershipView>>>,
-    view: Arc<MembershipView>,
+    pub(super) view: Arc<MembershipView>,
     /// The instances of each service that is discovered in the mesh.
     pub(super) instances: FxHashMap<Arc<str>, Instances>,
     /// Inbound listeners of the sidecars of the mesh, with their services; empty if no connections are redirected to

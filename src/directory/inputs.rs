@@ -6,7 +6,7 @@ use rustc_hash::FxHashMap;
 
 use super::DirectoryParams;
 use outrigger_identity::MeshTls;
-use outrigger_snapshot::{EndpointParams, ReportedHealth};
+use outrigger_snapshot::{EndpointParams, ReportedHealth, ServiceNames};
 use outrigger_telemetry::trace::TraceParams;
 use outrigger_types::{EndpointAddress, Mono};
 
@@ -15,6 +15,8 @@ use outrigger_types::{EndpointAddress, Mono};
 pub struct Inputs<'a> {
     /// Routes and services.
     pub params: &'a DirectoryParams,
+    /// Services that can be called by their name.
+    pub names: Option<&'a Arc<ServiceNames>>,
     /// Endpoints from DNS, by service.
     pub resolved: &'a FxHashMap<Arc<str>, Vec<EndpointParams>>,
     /// Endpoints from the mesh, by service.

@@ -7,6 +7,7 @@ mod discovery;
 mod failed_lookups;
 mod inputs;
 mod live;
+mod names;
 mod params;
 mod publish;
 
@@ -20,5 +21,6 @@ pub use build::{
 pub use failed_lookups::{FailedLookup, FailedLookups};
 pub use inputs::{Inputs, Instances};
 pub use live::LiveTable;
-pub use params::{CanaryShare, DirectoryParams, LocalServiceParams, PASSTHROUGH};
+pub use names::named_route;
+pub use params::{ByNameParams, CanaryShare, DirectoryParams, LocalServiceParams, PASSTHROUGH};
 pub use publish::{Directory, Publisher};

@@ -35,6 +35,8 @@ pub struct DirectoryParams {
     pub routes: Vec<Arc<RouteParams>>,
     /// Services that routes may refer to. Services that are the same in memory are not rebuilt.
     pub clusters: Vec<Arc<ClusterParams>>,
+    /// Settings of services that are called by their name; `None` without `mesh.route_by_name`.
+    pub by_name: Option<Arc<ByNameParams>>,
     /// Handling of redirected connections; `None` if no connections are redirected.
     pub passthrough: Option<PassthroughParams>,
     /// Canaries to another service, at most one per service.
@@ -43,6 +45,17 @@ pub struct DirectoryParams {
     pub versions: BTreeMap<Arc<str>, VersionSplit>,
     /// The services that the local one stands in for because of canaries; `None` without a store.
     pub replaces: Option<Vec<Arc<str>>>,
+}
+
+/// Settings of services that are called by their name.
+#[derive(Clone, Debug)]
+pub struct ByNameParams {
+    /// The route of each, except for name and action.
+    pub route: RouteParams,
+    /// A service without settings of its own, except for the name.
+    pub service: ClusterParams,
+    /// The services of the file, which are built even if nothing calls them.
+    pub in_file: Vec<Arc<str>>,
 }
 
 /// Share of the requests for a service that goes to its new version.

@@ -15,6 +15,7 @@ use super::{
     discovery::{Discovery, ViewChange},
     dns::{LookupError, Resolution, Resolver},
     failed_lookups::FailedLookups,
+    names::Names,
     params,
 };
 use outrigger_identity::MeshTls;
@@ -84,6 +85,7 @@ pub struct Directory {
     tracing: TraceParams,
     resolved: FxHashMap<Arc<str>, Vec<EndpointParams>>,
     discovery: Discovery,
+    names: Names,
     live: LiveTable,
     registry: Arc<Registry>,
     metrics: ConfigMetrics,
@@ -114,13 +116,17 @@ impl Directory {
         seed: u64,
     ) -> (Self, SnapshotCell, Publisher) {
         let failed_lookups = FailedLookups::default();
+        let mut names = Names::new();
+        let params = names.configure(params);
         let resolved = initial_lookup(&params.clusters, &FxHashMap::default(), &resolver).await;
         // After DNS, so that the first snapshot has all members that are known by then.
         let discovery = Discovery::new(members, &params);
+        names.learn(&discovery.view);
         let mut live = LiveTable::default();
         live.read_external(&params.clusters);
         let inputs = Inputs {
             params: &params,
+            names: names.table.as_ref(),
             resolved: &resolved,
             members: &discovery.instances,
             sidecars: &discovery.sidecars,
@@ -143,6 +149,7 @@ impl Directory {
             tracing,
             resolved,
             discovery,
+            names,
             live,
             metrics,
             registry,
@@ -172,6 +179,12 @@ impl Directory {
                     self.refresh_members();
                     continue;
                 }
+                params = self.names.changed(&self.cell) => {
+                    self.params = params;
+                    self.discover();
+                    self.publish();
+                    continue;
+                }
                 change = self.changes.recv() => change,
             };
             let Some(change) = change else { return };
@@ -179,7 +192,7 @@ impl Directory {
                 Change::Configure { params, tracing, detected_at, done } => {
                     // The old params may be large and are freed here, too.
                     run_blocking(|| {
-                        self.params = *params;
+                        self.params = self.names.configure(*params);
                         self.live.read_external(&self.params.clusters);
                     });
                     self.tracing = tracing;
@@ -187,7 +200,7 @@ impl Directory {
                     // A new service would otherwise be published without endpoints while its first lookup runs.
                     let found = initial_lookup(&self.params.clusters, &self.resolved, &self.resolver).await;
                     self.resolved.extend(found);
-                    self.discovery.refresh(&self.params);
+                    self.discover();
                     self.publish();
                     self.log_overbroad_rules();
                     self.metrics.record_publish(clock::now().since(detected_at));
@@ -224,8 +237,14 @@ impl Directory {
         self.overbroad = overbroad;
     }
 
+    /// Takes endpoints and names from the latest view of the members.
+    fn discover(&mut self) -> ViewChange {
+        let change = self.discovery.refresh(&self.params);
+        if self.names.learn(&self.discovery.view) { ViewChange::Endpoints } else { change }
+    }
+
     fn refresh_members(&mut self) {
-        match self.discovery.refresh(&self.params) {
+        match self.discover() {
             ViewChange::Nothing => {}
             ViewChange::Health => self.discovery.apply(&self.cell.load(), clock::now()),
             ViewChange::Endpoints => self.publish(),
@@ -241,6 +260,7 @@ impl Directory {
         self.generation += 1;
         let inputs = Inputs {
             params: &self.params,
+            names: self.names.table.as_ref(),
             resolved: &self.resolved,
             members: &self.discovery.instances,
             sidecars: &self.discovery.sidecars,

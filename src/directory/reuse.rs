@@ -61,7 +61,7 @@ impl SnapshotCache {
 }
 
 /// Every service that a route refers to.
-fn services(route: &RouteParams) -> impl Iterator<Item = &Arc<str>> {
+pub(super) fn services(route: &RouteParams) -> impl Iterator<Item = &Arc<str>> {
     route
         .targets()
         .iter()

@@ -12,6 +12,7 @@ mod endpoint;
 mod limiter;
 pub mod listeners;
 mod mesh;
+mod names;
 mod params;
 mod passthrough;
 pub mod recent_requests;
@@ -29,6 +30,7 @@ pub use cluster_live::{ActiveRequest, ActiveRetry, ClusterLive};
 pub use endpoint::{Endpoint, EndpointId, EndpointLive, HealthResult, ReportedHealth};
 pub use limiter::{KeyStore, Limited, RateLimiter};
 pub use mesh::{ExtAuthz, ExtAuthzParams, InboundApp, MeshSnapshot, SnapshotCell, Unrouted};
+pub use names::{NamedService, ServiceNames};
 pub use params::{
     ClusterParams, EndpointParams, EndpointSource, FailureProtection, HealthCheckKind, HealthCheckParams,
     Limits, Protocol, StatusRange, SubsetFallback, UpstreamTlsParams,

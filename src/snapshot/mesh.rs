@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use http::HeaderName;
 
-use super::{AdaptiveLimiter, Cluster, Passthrough, Protocol, StatusRange, route::Route};
+use super::{AdaptiveLimiter, Cluster, Passthrough, Protocol, ServiceNames, StatusRange, route::Route};
 use outrigger_identity::jwt::Verifier;
 use outrigger_policy::{
     authz::{Action, EnforcementMode, Policy},
@@ -26,8 +26,10 @@ pub struct MeshSnapshot {
     pub generation: u64,
     /// Route table of the outbound listener.
     pub table: Arc<RouteTable>,
-    /// Routes, by the index that `table` returns.
+    /// Routes, by the index that `table` or `names` returns.
     pub routes: Vec<Arc<Route>>,
+    /// Services for requests that `table` has no route for; `None` without `mesh.route_by_name`.
+    pub names: Option<Arc<ServiceNames>>,
     /// Services, sorted by name.
     pub clusters: Vec<Arc<Cluster>>,
     /// Services that get no requests because of a canary: replaced by another one, or rolled back. Sorted.

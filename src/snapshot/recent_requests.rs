@@ -98,6 +98,7 @@ impl Recorder {
         &self,
         request: &RequestView<'_>,
         is_passthrough: bool,
+        named_service: Option<Arc<str>>,
         table: &RouteTable,
         rng: &mut fastrand::Rng,
     ) {
@@ -120,6 +121,7 @@ impl Recorder {
             buffer.samples.pop_front();
         }
         sample.allows_passthrough = is_passthrough;
+        sample.named_service = named_service;
         buffer.samples.push_back(sample);
     }
 }
@@ -147,7 +149,7 @@ mod tests {
                         headers: &headers,
                         upgrade: None,
                     };
-                    recorder.record(&view, false, &table, rng);
+                    recorder.record(&view, false, None, &table, rng);
                     sampled += 1;
                 }
             }

@@ -16,7 +16,7 @@ use super::{
 };
 use outrigger_api::shared::{RequestFilter, SidecarTraffic, TouchedRequests, Usage};
 use outrigger_config::{Record, RecordKind, RecordStatus, Succession};
-use outrigger_directory::{NO_ROUTE, PASSTHROUGH};
+use outrigger_directory::{NO_ROUTE, PASSTHROUGH, named_route};
 use outrigger_membership::MembershipView;
 use outrigger_peer::rpc::{Call, Refusal};
 use outrigger_policy::route::{RouteMatch, RouteParams, RouteTable, Sample};
@@ -172,7 +172,9 @@ fn rerouted(
     let (mut with, mut without, mut usage) = (changed.clone(), changed.clone(), Usage::Never);
     for sample in samples {
         let view = sample.view();
-        let unrouted = if sample.allows_passthrough { PASSTHROUGH } else { NO_ROUTE };
+        let named = sample.named_service.as_deref().map(named_route);
+        let unrouted =
+            named.as_deref().unwrap_or(if sample.allows_passthrough { PASSTHROUGH } else { NO_ROUTE });
         let [from, to] = [(&now_table, now), (&then_table, then)].map(|(table, routes)| {
             table.find(&view).and_then(|at| routes.get(at)).map_or(unrouted, |one| &one.name)
         });

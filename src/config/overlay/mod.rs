@@ -332,7 +332,7 @@ impl Base {
         match candidate.kind {
             RecordKind::Policy | RecordKind::Canary => {
                 let is_called =
-                    |name: &str| self.knows_service(name) || live.iter().any(|other| other.sends_to(name));
+                    |name: &str| self.may_call(name) || live.iter().any(|other| other.sends_to(name));
                 candidate.is_selected && succession.names(&candidate.name).into_iter().any(is_called)
             }
             RecordKind::Route | RecordKind::Intention | RecordKind::Limit => candidate.applies_here,

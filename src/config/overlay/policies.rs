@@ -17,6 +17,11 @@ impl Base {
         self.index().clusters.contains_key(service)
     }
 
+    /// Returns whether the file lets the application call `service`.
+    pub(super) fn may_call(&self, service: &str) -> bool {
+        self.bundle().directory.by_name.is_some() || self.knows_service(service)
+    }
+
     /// Adds a policy to the services of the tree. Removes the secrets of overridden values from `masked`.
     pub(super) fn apply_policy(
         &self,

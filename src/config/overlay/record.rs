@@ -69,11 +69,11 @@ impl Candidate {
             }
             RecordKind::Policy => {
                 policy_keys::check(&node, &mut report);
-                base.knows_service(&record.name)
+                base.may_call(&record.name)
             }
             RecordKind::Canary => {
                 canary::check(&record.name, &node, &mut report);
-                base.knows_service(&record.name)
+                base.may_call(&record.name)
             }
             RecordKind::Route => true,
         };

@@ -8,11 +8,17 @@ use std::{
 
 use serde_json::Value;
 
-use super::{listeners::BindAddress, mtls::PATH, services::MAX_WEIGHT};
+use super::{
+    listeners::BindAddress,
+    mtls::PATH,
+    routes,
+    services::{self, MAX_WEIGHT, Services},
+};
 use crate::{
     Environment,
-    codec::{ADDRESS, Count, OptionalList, Plain, Words, text},
-    codes, defaults,
+    codec::{ADDRESS, Count, FLAG, OptionalList, Plain, Words, text},
+    codes,
+    defaults::{self, Inherited},
     fields::Fields,
     form,
     keys::keys,
@@ -20,6 +26,7 @@ use crate::{
     tree::Node,
     value,
 };
+use outrigger_directory::ByNameParams;
 use outrigger_membership::{GossipKey, Params, Profile, Seed};
 
 /// File with the host name.
@@ -43,6 +50,7 @@ keys! {
         "profile" => profile: Words(&PROFILES); aliases ["network"],
         "data_dir"; aliases ["dir"],
         "weight" => weight: Count(1..=MAX_WEIGHT),
+        "route_by_name",
     }
     rest { node: _, key: _, data_dir: _ }
 }
@@ -86,12 +94,31 @@ pub(crate) fn read(
     is_complete.then_some(params)
 }
 
+/// Reads `route_by_name`; `services` are those of the file.
+pub(crate) fn by_name(
+    root: &Fields<'_>,
+    inherited: &Inherited,
+    services: &Services,
+    report: &mut Report,
+) -> Option<Arc<ByNameParams>> {
+    // `read` reports the errors of the section itself.
+    let fields = Fields::open(root.get("mesh")?, MESH.section, &mut Report::default())?;
+    fields.value("route_by_name", &FLAG, false, report).then(|| {
+        Arc::new(ByNameParams {
+            route: routes::default_route(inherited),
+            service: services::default_service(inherited),
+            in_file: services.valid.iter().map(|service| Arc::clone(&service.params.name)).collect(),
+        })
+    })
+}
+
 /// Returns the section with the gossip key; the caller must mask it before output.
-pub(crate) fn show(params: &Params) -> Value {
+pub(crate) fn show(params: &Params, by_name: Option<&ByNameParams>) -> Value {
     let mut shown = MESH.to_map(params);
     shown.insert("node".into(), (*params.node).into());
     shown.insert("gossip_key".into(), params.key.expose().into());
     shown.insert("data_dir".into(), params.data_dir.as_ref().map_or_else(|| NO_DIR.into(), PATH.show));
+    shown.insert("route_by_name".into(), by_name.is_some().into());
     shown.into()
 }
 

@@ -133,16 +133,7 @@ fn route(
     report: &mut Report,
 ) -> Option<(RouteParams, Span)> {
     let fields = Fields::open(node, ROUTE.section, report)?;
-    let mut route = RouteParams {
-        name: "".into(),
-        matcher: RouteMatch::default(),
-        action: Action::Forward { targets: Vec::new(), rewrite: Rewrite::default() },
-        timeout: inherited.timeout,
-        retry: inherited.retry.clone(),
-        request_headers: HeaderEdits::default(),
-        response_headers: HeaderEdits::default(),
-        traffic: TrafficParams::default(),
-    };
+    let mut route = default_route(inherited);
     ROUTE.fill(&mut route, &fields, report);
     let first = references.len();
     let action = action(&fields, &route.matcher, references, report);
@@ -165,6 +156,20 @@ fn route(
         limit.name = if number == 1 { route.name.clone() } else { format!("{}#{number}", route.name).into() };
     }
     Some((route, fields.span_of("name")))
+}
+
+/// Returns a route without name, conditions and targets.
+pub(crate) fn default_route(inherited: &Inherited) -> RouteParams {
+    RouteParams {
+        name: "".into(),
+        matcher: RouteMatch::default(),
+        action: Action::Forward { targets: Vec::new(), rewrite: Rewrite::default() },
+        timeout: inherited.timeout,
+        retry: inherited.retry.clone(),
+        request_headers: HeaderEdits::default(),
+        response_headers: HeaderEdits::default(),
+        traffic: TrafficParams::default(),
+    }
 }
 
 /// Formats the route as in the file.

@@ -174,11 +174,28 @@ fn read_service(
     report: &mut Report,
 ) -> Option<Service> {
     let source = source(fields, discovery, report);
-    let mut params = ClusterParams {
-        name: name.into(),
-        // Replaced at the end, where an invalid source ends this function.
+    let mut params =
+        ClusterParams { name: name.into(), protocol: default_protocol, ..default_service(inherited) };
+    CLUSTER.fill(&mut params, fields, report);
+    let (source, endpoints) = source?;
+    if let (EndpointSource::Mesh, UpstreamTlsParams::External(_)) = (&source, &params.tls) {
+        let message = "members of the mesh only support the mutual TLS of the mesh";
+        error(codes::CHOICE, fields.span_of("tls"), message)
+            .label("only for `endpoints` and `dns`")
+            .help("it is configured in `mtls`")
+            .add_to(report);
+    }
+    params.tls = upstream_tls::with_default_server_name(&source, params.tls);
+    params.source = source;
+    Some(Service { params, endpoints })
+}
+
+/// Returns a service of the mesh without a name and without settings of its own.
+pub(crate) fn default_service(inherited: &Inherited) -> ClusterParams {
+    ClusterParams {
+        name: "".into(),
         source: EndpointSource::Mesh,
-        protocol: default_protocol,
+        protocol: Protocol::Auto,
         tls: inherited.tls.clone(),
         send_proxy: None,
         balance: inherited.balance.clone(),
@@ -194,19 +211,7 @@ fn read_service(
         zones: inherited.zones.clone(),
         subset_fallback: SubsetFallback::None,
         affinity: None,
-    };
-    CLUSTER.fill(&mut params, fields, report);
-    let (source, endpoints) = source?;
-    if let (EndpointSource::Mesh, UpstreamTlsParams::External(_)) = (&source, &params.tls) {
-        let message = "members of the mesh only support the mutual TLS of the mesh";
-        error(codes::CHOICE, fields.span_of("tls"), message)
-            .label("only for `endpoints` and `dns`")
-            .help("it is configured in `mtls`")
-            .add_to(report);
     }
-    params.tls = upstream_tls::with_default_server_name(&source, params.tls);
-    params.source = source;
-    Some(Service { params, endpoints })
 }
 
 keys! {

@@ -57,15 +57,12 @@ impl<'r> Routing<'r> {
     fn shares(&self, sample: &Sample) -> BTreeMap<RouteDestination, f64> {
         let found = self.table.find(&sample.view()).and_then(|index| self.routes.get(index));
         let Some(route) = found else {
-            return [(
-                if sample.allows_passthrough {
-                    RouteDestination::Passthrough
-                } else {
-                    RouteDestination::NoRoute
-                },
-                1.0,
-            )]
-            .into();
+            let destination = match &sample.named_service {
+                Some(service) => RouteDestination::Service(Arc::clone(service), Tags::default()),
+                None if sample.allows_passthrough => RouteDestination::Passthrough,
+                None => RouteDestination::NoRoute,
+            };
+            return [(destination, 1.0)].into();
         };
         let targets = match &route.action {
             Action::Forward { targets, .. } => targets,

@@ -1,6 +1,8 @@
 //! Samples of requests, to test other routes with. A sample only has the parts of a request that routes match on.
 //! `proxy` chooses the requests and stores the samples.
 
+use std::sync::Arc;
+
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 
 use super::{RequestView, RouteMatch};
@@ -56,6 +58,8 @@ pub struct Sample {
     pub weight: u32,
     /// Whether the request goes to the original destination of its connection if no route matches.
     pub allows_passthrough: bool,
+    /// The service that its host names, which gets the request if no route matches.
+    pub named_service: Option<Arc<str>>,
 }
 
 impl Sample {
@@ -91,6 +95,7 @@ impl Sample {
             upgrade: upgrade.transpose().ok()?,
             weight,
             allows_passthrough: false,
+            named_service: None,
         })
     }
 

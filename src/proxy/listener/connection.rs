@@ -136,18 +136,14 @@ async fn serve_http(
         tracing::debug!(%error, "client connection closed before the first request");
         return;
     }
-    let state = ConnState::new(Rc::clone(&worker.clock));
-    if worker.is_draining(side) {
-        state.request_graceful();
-    }
     let needs_recheck = side == Direction::Inbound && worker.mesh_tls.is_some() && !only_probes;
     let permission = needs_recheck.then(|| ConnectionPermission::new(caller.clone(), peer.ip()));
-    worker.sweeper.watch(&state, &limits, side, permission);
+    let state = watched_state(&worker, &limits, side, permission);
     let source = match &caller {
         Some(caller) => caller.label.clone(),
         None => worker.anonymous_label(side).clone(),
     };
-    let downstream = Rc::new(Downstream {
+    let mut downstream = Rc::new(Downstream {
         worker: Rc::clone(&worker),
         side,
         peer,
@@ -160,24 +156,58 @@ async fn serve_http(
         timer: SpareTimer::default(),
         intercepted,
     });
-    let mut io = GuardedIo::on_socket(stream, Rc::clone(&state), Rc::new((&*limits).into()));
+    let mut io = GuardedIo::on_socket(stream, state, Rc::new((&*limits).into()));
     let metrics = worker.listener_metrics(side);
-    // A client must speak the version that it negotiated (RFC 7301 §3.2, RFC 9113 §3.4).
-    let protocol = match io.detect().await {
-        Ok(Detected::Http1) if negotiated(io.get_ref()) != Some(Alpn::Http2) => ConnectionProtocol::Http1,
-        Ok(Detected::Http2) if negotiated(io.get_ref()) != Some(Alpn::Http1) => ConnectionProtocol::Http2,
-        Ok(Detected::Http1 | Detected::Http2 | Detected::Closed) | Err(_) => {
-            return metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Error);
+    loop {
+        // A client must speak the version that it negotiated (RFC 7301 §3.2, RFC 9113 §3.4).
+        let protocol = match io.detect().await {
+            Ok(Detected::Http1) if negotiated(io.get_ref()) != Some(Alpn::Http2) => ConnectionProtocol::Http1,
+            Ok(Detected::Http2) if negotiated(io.get_ref()) != Some(Alpn::Http1) => ConnectionProtocol::Http2,
+            Ok(Detected::Http1 | Detected::Http2 | Detected::Closed) | Err(_) => {
+                return metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Error);
+            }
+        };
+        metrics.record_connection(protocol, ListenerOutcome::Accepted);
+        let _open = GaugeGuard::new(metrics.open(protocol));
+        if protocol == ConnectionProtocol::Http2 {
+            // Boxed, so that an HTTP/1 connection does not include its size.
+            return Box::pin(http2_server::serve(downstream, io)).await;
         }
-    };
-    metrics.record_connection(protocol, ListenerOutcome::Accepted);
-    let _open = GaugeGuard::new(metrics.open(protocol));
-    if protocol == ConnectionProtocol::Http2 {
-        // Boxed, so that an HTTP/1 connection does not include its size.
-        Box::pin(http2_server::serve(downstream, io)).await;
-    } else {
-        serve_http1(downstream, io).await;
+        let Some(inside) = serve_http1(downstream, io).await else { return };
+        (downstream, io) = *inside;
     }
+}
+
+/// Returns the state of a new connection, whose timeouts the sweeper applies.
+fn watched_state(
+    worker: &Worker,
+    limits: &Arc<ListenersParams>,
+    side: Direction,
+    permission: Option<ConnectionPermission>,
+) -> Rc<ConnState> {
+    let state = ConnState::new(Rc::clone(&worker.clock));
+    if worker.is_draining(side) {
+        state.request_graceful();
+    }
+    worker.sweeper.watch(&state, limits, side, permission);
+    state
+}
+
+/// Returns the inside of a tunnel that the application has opened to the outbound listener, as a new connection.
+fn inside_tunnel(outer: &Downstream) -> Rc<Downstream> {
+    Rc::new(Downstream {
+        worker: Rc::clone(&outer.worker),
+        side: outer.side,
+        peer: outer.peer,
+        caller: None,
+        source: outer.source.clone(),
+        only_probes: false,
+        decisions: CachedAuthzMetrics::default(),
+        state: watched_state(&outer.worker, &outer.limits, outer.side, None),
+        limits: Arc::clone(&outer.limits),
+        timer: SpareTimer::default(),
+        intercepted: None,
+    })
 }
 
 /// Returns the protocol that was negotiated with ALPN, in the mesh or at the edge.
@@ -186,7 +216,11 @@ fn negotiated(stream: &Stream) -> Option<Alpn> {
     Alpn::negotiated(tls.get_ref().1.alpn_protocol())
 }
 
-async fn serve_http1(downstream: Rc<Downstream>, io: GuardedIo<Stream>) {
+/// Serves HTTP/1. Returns the connection if it has become a tunnel that carries requests.
+async fn serve_http1(
+    downstream: Rc<Downstream>,
+    io: GuardedIo<Stream>,
+) -> Option<Box<(Rc<Downstream>, GuardedIo<Stream>)>> {
     // Set by the request that turns the connection into a tunnel.
     let tunnel: Cell<Option<Box<TunnelPlan>>> = Cell::new(None);
     // Boxed per request, so that an idle connection does not reserve memory for a request.
@@ -198,6 +232,11 @@ async fn serve_http1(downstream: Rc<Downstream>, io: GuardedIo<Stream>) {
             let leftover = io.take_leftover();
             let early_data =
                 if leftover.is_empty() { received } else { [&received[..], &leftover].concat().into() };
+            if plan.upstream.is_none() {
+                let inside = inside_tunnel(&downstream);
+                io.restart(Rc::clone(&inside.state), early_data.to_vec());
+                return Some(Box::new((inside, io)));
+            }
             io.start_tunnel();
             // Boxed: every connection would otherwise reserve memory for a tunnel.
             Box::pin(tunnel::on_connection(&downstream, io, early_data, *plan)).await;
@@ -215,4 +254,5 @@ async fn serve_http1(downstream: Rc<Downstream>, io: GuardedIo<Stream>) {
             }
         }
     }
+    None
 }

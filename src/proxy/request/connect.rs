@@ -1,7 +1,7 @@
 //! CONNECT: opens a tunnel to a service. It needs a route with this method to a TCP service; otherwise the reply is
 //! 405. On HTTP/1.1 the connection closes after such a reply, because what follows is not a request; on HTTP/2 only the
 //! stream ends. Extended CONNECT for WebSockets is an upgrade (proxy/message/upgrade.rs); any other extended CONNECT is
-//! handled here.
+//! handled here. With `mesh.route_by_name`, a tunnel to a name of the mesh ends in this sidecar and carries requests.
 
 use std::{rc::Rc, sync::Arc};
 
@@ -10,6 +10,7 @@ use http::{Method, Response, StatusCode, Version, header, request::Parts};
 
 use super::{
     authorize,
+    by_name::Named,
     record::RequestRecord,
     rejection::{self, Rejection},
     reply::{self, Reason},
@@ -49,6 +50,7 @@ pub(crate) async fn serve(
     let found = validate(head).and_then(|()| find_destination(&downstream, head, snapshot).ok_or(NO_ROUTE));
     let (route, Destination { cluster, metrics, .. }) = match found {
         Ok(found) => found,
+        Err(_) if carries_requests(&downstream, head, snapshot) => return accept_requests(snapshot, record),
         Err(refused) => {
             record.set_metrics(snapshot.unrouted.for_direction(downstream.side));
             downstream.worker.listener_metrics(downstream.side).record_rejection(refused.reason);
@@ -68,26 +70,55 @@ pub(crate) async fn serve(
         Ok(connected) => connected,
         Err(failed) => return reply::error_response(&with_close(failure_reason(failed)), record),
     };
-    if head.version != Version::HTTP_2 {
-        // Data sent before the tunnel is open is a smuggling risk, since two readers could interpret it differently.
-        // Not on HTTP/2, where all data on the stream belongs to the tunnel.
-        if record.active.has_early_data() {
-            downstream.worker.listener_metrics(downstream.side).record_rejection("early_data");
-            return reply::error_response(
-                &Reason::rejected(StatusCode::BAD_REQUEST.as_u16(), "early_data"),
-                record,
-            );
-        }
-        if !record.active.grant_upgrade() {
-            return reply::error_response(&with_close(Reason::from(&ProxyError::bad_upgrade())), record);
-        }
+    if head.version != Version::HTTP_2
+        && let Err(reason) = grant(&record)
+    {
+        return reply::error_response(&reason, record);
     }
     record.status = StatusCode::OK.as_u16();
     record.head_sent_at = Some(clock::now());
     let line = downstream.worker.pools.for_endpoint(admission.endpoint(), cluster).lifeline();
     let upstream = TunnelUpstream::Dialed(Tethered::new(stream, line));
-    let plan = TunnelPlan { upstream, admission: Some(admission), record, is_websocket: false };
+    let plan =
+        TunnelPlan { upstream: Some(upstream), admission: Some(admission), record, is_websocket: false };
     Response::new(ResponseBody::Tunnel(Box::new(plan)))
+}
+
+/// Whether the client takes this sidecar for its HTTP proxy, and calls a service by name. Clients of gRPC and WebSocket
+/// then ask for a tunnel even without TLS.
+fn carries_requests(downstream: &Downstream, head: &Parts, snapshot: &MeshSnapshot) -> bool {
+    head.version != Version::HTTP_2
+        && downstream.intercepted.is_none()
+        && head.uri.host().is_some_and(|host| Named::find(snapshot, downstream, host).is_in_mesh())
+}
+
+/// Opens a tunnel whose requests are routed like all others, so that it permits nothing more than a new connection.
+fn accept_requests(snapshot: &MeshSnapshot, mut record: Box<RequestRecord>) -> Response<ResponseBody> {
+    record.set_metrics(&snapshot.unrouted.outbound);
+    if let Err(reason) = grant(&record) {
+        return reply::error_response(&reason, record);
+    }
+    record.status = StatusCode::OK.as_u16();
+    record.head_sent_at = Some(clock::now());
+    // Its requests have records of their own.
+    record.on_tunnel_end(0, 0);
+    let plan = TunnelPlan { upstream: None, admission: None, record, is_websocket: false };
+    Response::new(ResponseBody::Tunnel(Box::new(plan)))
+}
+
+/// Turns an HTTP/1 connection into a tunnel.
+fn grant(record: &RequestRecord) -> Result<(), Reason> {
+    // Data sent before the tunnel is open is a smuggling risk, since two readers could interpret it differently.
+    // Not on HTTP/2, where all data on the stream belongs to the tunnel.
+    if record.active.has_early_data() {
+        record.downstream.worker.listener_metrics(record.downstream.side).record_rejection("early_data");
+        return Err(Reason::rejected(StatusCode::BAD_REQUEST.as_u16(), "early_data"));
+    }
+    if record.active.grant_upgrade() {
+        Ok(())
+    } else {
+        Err(with_close(Reason::from(&ProxyError::bad_upgrade())))
+    }
 }
 
 /// Reply if no CONNECT route matches.

@@ -7,7 +7,9 @@ use http::{Method, Request, Response, Version, header, request::Parts};
 use http_body::Body as _;
 
 use super::{
-    ambiguous_path, authorize, called_port,
+    ambiguous_path, authorize,
+    by_name::{self, Named},
+    called_port,
     client_request::{ClientRequest, view},
     connect, discovery, ext_authz,
     forward::forward,
@@ -161,10 +163,20 @@ async fn admit(
         return Err(jwt::reject(&snapshot, refusal));
     }
     sample_request(&snapshot, request);
-    let Some(route) = find_route(&snapshot, request) else {
-        return Err(unrouted(&snapshot, Reason::no_route(), request));
-    };
     let find = |snapshot: &MeshSnapshot| find_route(snapshot, request);
+    let route = match find(&snapshot) {
+        Some(route) => route,
+        None => {
+            let host = view(&request.head, &request.info).host;
+            match Box::pin(by_name::wait(&request.record.downstream, host, find)).await {
+                Ok((newer, route)) => {
+                    snapshot = newer;
+                    route
+                }
+                Err(reason) => return Err(unrouted(&snapshot, reason, request)),
+            }
+        }
+    };
     let (snapshot, mut route) = discovery::wait(&request.record.downstream, snapshot, route, find).await;
     if request.info.has_ambiguous_path {
         route = route_again(&snapshot, request)?;
@@ -225,7 +237,13 @@ fn find_route(snapshot: &MeshSnapshot, request: &ClientRequest) -> Option<Arc<Ro
     let is_routed = downstream.intercepted.as_ref().is_none_or(Intercepted::is_routed);
     let found = is_routed.then(|| snapshot.table.find(&view(&request.head, &request.info))).flatten();
     let found = found.and_then(|index| snapshot.routes.get(index)).map(Arc::clone);
-    found.or_else(|| downstream.intercepted.as_ref()?.route(snapshot))
+    found.or_else(|| {
+        let named = Named::find(snapshot, downstream, view(&request.head, &request.info).host);
+        if named.is_in_mesh() {
+            return snapshot.routes.get(named.service()?.route?).map(Arc::clone);
+        }
+        downstream.intercepted.as_ref()?.route(snapshot)
+    })
 }
 
 /// Counts a request that is about to be routed with `snapshot`, and stores it if it is sampled.
@@ -237,6 +255,8 @@ fn sample_request(snapshot: &MeshSnapshot, request: &ClientRequest) {
         let is_passthrough = intercepted.is_some()
             && snapshot.passthrough.as_ref().is_some_and(|passthrough| passthrough.outbound.allowed);
         let view = view(&request.head, &request.info);
-        worker.recorder.record(&view, is_passthrough, &snapshot.table, &mut worker.rng.borrow_mut());
+        let named = Named::find(snapshot, &request.record.downstream, view.host).service();
+        let named = named.map(|named| Arc::clone(&named.service));
+        worker.recorder.record(&view, is_passthrough, named, &snapshot.table, &mut worker.rng.borrow_mut());
     }
 }

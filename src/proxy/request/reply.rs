@@ -20,6 +20,10 @@ use outrigger_types::{Flag, GrpcStatus};
 pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 pub(super) const GRPC_PUSHBACK: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");
 
+/// Details of a 404 with `mesh.route_by_name`.
+pub(super) const UNKNOWN_SERVICE: &str = "unknown_service";
+pub(super) const OUTSIDE_MESH: &str = "outside_mesh";
+
 /// Why the proxy replies itself.
 pub(crate) struct Reason {
     pub(crate) status: StatusCode,
@@ -192,6 +196,11 @@ fn http_error(reason: &Reason, record: &RequestRecord) -> Response<Option<Bytes>
         reason.status.canonical_reason().unwrap_or("error"),
         reason.flag.as_str()
     );
+    text.push_str(match reason.details {
+        Some(UNKNOWN_SERVICE) => "no HTTP service of the mesh has this name; `outrigger members` lists the services\n",
+        Some(OUTSIDE_MESH) => "a service of the mesh is called as NAME or NAME.mesh; add other hosts to NO_PROXY, or write a route\n",
+        _ => "",
+    });
     if let Some(id) = record.request_id().and_then(|id| std::str::from_utf8(id).ok()) {
         text.push_str("request id: ");
         text.push_str(id);
@@ -221,7 +230,7 @@ fn grpc_error(reason: &Reason) -> Response<Option<Bytes>> {
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(GRPC_STATUS, HeaderValue::from_static(grpc_status(reason.status)));
     let message = match reason.details {
-        Some(HTTP2_UNSUPPORTED) => HTTP2_UNSUPPORTED,
+        Some(details @ (HTTP2_UNSUPPORTED | UNKNOWN_SERVICE | OUTSIDE_MESH)) => details,
         _ => reason.flag.as_str(),
     };
     headers.insert(GRPC_MESSAGE, HeaderValue::from_static(message));

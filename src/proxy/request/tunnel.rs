@@ -22,7 +22,8 @@ use outrigger_types::Flag;
 
 /// What is needed to turn a connection into a tunnel.
 pub(crate) struct TunnelPlan {
-    pub(crate) upstream: TunnelUpstream,
+    /// `None` if the tunnel ends here: the listener serves its bytes like a new connection.
+    pub(crate) upstream: Option<TunnelUpstream>,
     pub(crate) admission: Option<Admission>,
     pub(crate) record: Box<RequestRecord>,
     /// Whether the tunnel carries WebSocket frames.
@@ -54,7 +55,7 @@ async fn run<C: TunnelIo>(
     plan: TunnelPlan,
     expired: impl Future<Output = ()>,
 ) {
-    let TunnelPlan { upstream, admission, mut record, is_websocket } = plan;
+    let TunnelPlan { upstream: Some(upstream), admission, mut record, is_websocket } = plan else { return };
     let permit = record.permit.take();
     let forbidden = permit::wait_until_denied(downstream, permit.as_ref());
     let tunnel =

@@ -117,17 +117,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
             if self.state.read_state.get() != ReadState::Open {
                 return Poll::Ready(Ok(Detected::Closed));
             }
-            let mut space = [0u8; DETECT_READ_SIZE];
-            let mut buffer = ReadBuf::new(&mut space);
-            ready!(self.poll_socket(cx, &mut buffer))?;
-            if buffer.filled().is_empty() {
-                if !self.buffered.is_empty() {
-                    self.state.truncated.set(true);
+            // The inside of a tunnel may start with bytes that were read before.
+            if self.buffered.is_empty() || matches!(sniff(&self.buffered), Sniff::Undecided) {
+                let mut space = [0u8; DETECT_READ_SIZE];
+                let mut buffer = ReadBuf::new(&mut space);
+                ready!(self.poll_socket(cx, &mut buffer))?;
+                if buffer.filled().is_empty() {
+                    if !self.buffered.is_empty() {
+                        self.state.truncated.set(true);
+                    }
+                    return Poll::Ready(Ok(Detected::Closed));
                 }
-                return Poll::Ready(Ok(Detected::Closed));
+                self.state.record_read();
+                self.buffered.extend_from_slice(buffer.filled());
             }
-            self.state.record_read();
-            self.buffered.extend_from_slice(buffer.filled());
             match sniff(&self.buffered) {
                 Sniff::Undecided => {}
                 Sniff::Http1 => {
@@ -150,6 +153,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
     /// the guard back from the codec, whose own read buffer comes before these bytes.
     pub fn start_tunnel(&mut self) {
         self.pass_raw(Phase::Tunnel);
+    }
+
+    /// Guards the inside of a tunnel like a new connection that starts with `received`. Call [`detect`](Self::detect)
+    /// next.
+    pub(crate) fn restart(&mut self, state: Rc<ConnState>, received: Vec<u8>) {
+        (self.state, self.scanner) = (state, RequestScanner::default());
+        (self.buffered, self.validated, self.delivered) = (received, 0, 0);
     }
 
     /// Returns the bytes that were received but not read yet.

@@ -1,0 +1,184 @@
+//! Routes to services that are called by their name (`mesh.route_by_name`). Until its first request a service is only
+//! an entry in a table: it has no endpoints, health checks or metrics here, and no part in the status.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use rustc_hash::{FxHashMap, FxHashSet};
+use tokio::{sync::mpsc, time::sleep_until};
+
+use super::{ByNameParams, DirectoryParams};
+use outrigger_membership::{AppProtocol, MembershipView};
+use outrigger_policy::route::{Action, Rewrite, RouteParams, Target};
+use outrigger_rt::clock;
+use outrigger_snapshot::{
+    ClusterParams, MeshSnapshot, NamedService, Protocol, RouteAction, ServiceNames, SnapshotCell,
+};
+use outrigger_types::{Mono, Tags};
+
+/// Name of the route to a service that is called by its name. No written route has a colon in its name.
+pub fn named_route(service: &str) -> String {
+    format!("mesh:{service}")
+}
+
+/// The services that can be called by their name, and those that are.
+#[derive(Debug)]
+pub(super) struct Names {
+    /// The configuration as it was received; `None` without `mesh.route_by_name`.
+    configured: Option<DirectoryParams>,
+    /// HTTP services that a member has proved.
+    announced: BTreeSet<Arc<str>>,
+    called: BTreeMap<Arc<str>, Called>,
+    /// What requests read.
+    pub(super) table: Option<Arc<ServiceNames>>,
+    wanted: mpsc::Receiver<Arc<str>>,
+    sender: mpsc::Sender<Arc<str>>,
+    next_sweep: Mono,
+}
+
+/// A service that was called. Its parameters stay the same in memory, so that it is not rebuilt for the next one.
+#[derive(Debug)]
+struct Called {
+    route: Arc<RouteParams>,
+    /// Used if the configuration does not have the service.
+    service: Arc<ClusterParams>,
+    /// Number of its requests at the last sweep.
+    hits: Option<u64>,
+}
+
+impl Names {
+    pub(super) fn new() -> Self {
+        let (sender, wanted) = mpsc::channel(QUEUE_CAPACITY);
+        let (announced, called) = (BTreeSet::new(), BTreeMap::new());
+        let next_sweep = clock::now().after(SWEEP_INTERVAL);
+        Self { configured: None, announced, called, table: None, wanted, sender, next_sweep }
+    }
+
+    /// Takes a new configuration, and returns what to build.
+    pub(super) fn configure(&mut self, params: DirectoryParams) -> DirectoryParams {
+        let before = self.configured.take().and_then(|before| before.by_name);
+        let Some(by_name) = &params.by_name else {
+            self.called.clear();
+            self.table = None;
+            return params;
+        };
+        if !before.is_some_and(|before| Arc::ptr_eq(&before, by_name)) {
+            self.called.iter_mut().for_each(|(name, called)| *called = Called::new(name, by_name));
+        }
+        self.configured = Some(params.clone());
+        self.update_table();
+        self.with_called(params)
+    }
+
+    /// Takes the services of the members. Returns whether the table has changed.
+    pub(super) fn learn(&mut self, view: &MembershipView) -> bool {
+        if self.configured.is_none() {
+            return false;
+        }
+        let services = view.members.iter().filter_map(|member| {
+            let facts = member.facts.as_ref().filter(|facts| facts.speaks != AppProtocol::Tcp)?;
+            // A name stays known while its only member restarts.
+            let is_proved = member.is_identified
+                || view.own == Some(member.id)
+                || self.announced.contains(&facts.service);
+            is_proved.then(|| Arc::clone(&facts.service))
+        });
+        let announced: BTreeSet<Arc<str>> = services.collect();
+        let has_changed = announced != self.announced;
+        if has_changed {
+            self.announced = announced;
+            self.update_table();
+        }
+        has_changed
+    }
+
+    /// Waits until other services are called than before, and returns what to build. Cancel-safe.
+    pub(super) async fn changed(&mut self, cell: &SnapshotCell) -> DirectoryParams {
+        loop {
+            let (before, mut wanted) = (self.called.len(), Vec::new());
+            tokio::select! {
+                _ = self.wanted.recv_many(&mut wanted, QUEUE_CAPACITY) => self.call(wanted),
+                () = sleep_until(clock::instant(self.next_sweep)), if before > 0 => self.sweep(&cell.load()),
+            }
+            if let Some(params) = self.configured.as_ref().filter(|_| self.called.len() != before).cloned() {
+                self.update_table();
+                return self.with_called(params);
+            }
+        }
+    }
+
+    fn call(&mut self, services: Vec<Arc<str>>) {
+        let Some(by_name) = self.configured.as_ref().and_then(|params| params.by_name.as_ref()) else {
+            return;
+        };
+        for service in services {
+            self.called.entry(service).or_insert_with_key(|service| Called::new(service, by_name));
+        }
+    }
+
+    /// Forgets the services that have neither instances nor requests, so that the status does not miss them for ever.
+    fn sweep(&mut self, snapshot: &MeshSnapshot) {
+        self.next_sweep = clock::now().after(SWEEP_INTERVAL);
+        let routes: FxHashMap<_, _> = snapshot.routes.iter().map(|route| (&route.name, route)).collect();
+        self.called.retain(|_, called| {
+            let Some(route) = routes.get(&called.route.name) else { return true };
+            let RouteAction::Forward(forward) = &route.action else { return true };
+            let hits = route.hits.load(Relaxed);
+            called.hits.replace(hits) != Some(hits)
+                || forward.destinations.iter().any(|one| !one.cluster.endpoints.is_empty())
+        });
+    }
+
+    /// Adds the called services with their routes, and removes those that only a shared policy or canary names.
+    fn with_called(&self, mut params: DirectoryParams) -> DirectoryParams {
+        params.routes.extend(self.called.values().map(|called| Arc::clone(&called.route)));
+        let mut needed: FxHashSet<&Arc<str>> =
+            params.by_name.iter().flat_map(|by_name| &by_name.in_file).collect();
+        needed.extend(params.routes.iter().flat_map(|route| super::reuse::services(route)));
+        // A new version may itself have a canary.
+        while params.canaries.iter().any(|one| needed.contains(&one.service) && needed.insert(&one.to)) {}
+        params.clusters.retain(|cluster| needed.remove(&cluster.name));
+        let without_settings = self.called.iter().filter(|(name, _)| needed.contains(name));
+        params.clusters.extend(without_settings.map(|(_, called)| Arc::clone(&called.service)));
+        params
+    }
+
+    fn update_table(&mut self) {
+        let Some(params) = &self.configured else { return };
+        let mut known: BTreeMap<&Arc<str>, Option<usize>> =
+            self.announced.iter().map(|name| (name, None)).collect();
+        known.extend(params.clusters.iter().map(|cluster| (&cluster.name, None)));
+        // A service that a canary has replaced may have no members left.
+        known.extend(params.canaries.iter().map(|canary| (&canary.service, None)));
+        known.extend(self.called.keys().zip((params.routes.len()..).map(Some)));
+        for cluster in params.clusters.iter().filter(|cluster| cluster.protocol == Protocol::Tcp) {
+            known.remove(&cluster.name);
+        }
+        // Of names that differ only in case the last one stays, which is the one in lower case.
+        let services = known.into_iter().map(|(service, route)| {
+            (service.to_ascii_lowercase().into(), NamedService { service: Arc::clone(service), route })
+        });
+        let (routes, wanted) = (self.called.len(), self.sender.clone());
+        self.table = Some(Arc::new(ServiceNames { services: services.collect(), routes, wanted }));
+    }
+}
+
+impl Called {
+    fn new(name: &Arc<str>, by_name: &ByNameParams) -> Self {
+        let targets = vec![Target { service: Arc::clone(name), subset: Tags::default(), weight: 1 }];
+        let action = Action::Forward { targets, rewrite: Rewrite::default() };
+        Self {
+            route: Arc::new(RouteParams { name: named_route(name).into(), action, ..by_name.route.clone() }),
+            service: Arc::new(ClusterParams { name: Arc::clone(name), ..by_name.service.clone() }),
+            hits: None,
+        }
+    }
+}
+
+/// Most requests for a route that wait for the directory. Further ones are dropped, and repeated by their senders.
+const QUEUE_CAPACITY: usize = 256;
+/// Longer than the pauses of a client that still needs a service.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);

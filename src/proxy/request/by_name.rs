@@ -1,0 +1,103 @@
+//! Requests without a route whose host names a service (`mesh.route_by_name`): which hosts are such names, and the wait
+//! for a service that was not called or not known before.
+
+use std::{sync::Arc, time::Duration};
+
+use super::reply::{OUTSIDE_MESH, Reason, UNKNOWN_SERVICE};
+use crate::{context::Downstream, message::error::ProxyError};
+use outrigger_policy::route::normalise_host;
+use outrigger_rt::clock;
+use outrigger_snapshot::{MeshSnapshot, NamedService, Route, ServiceNames};
+use outrigger_types::Direction;
+
+/// What a host means.
+pub(super) enum Named<'s> {
+    /// Nothing: this client cannot call services by name.
+    Disabled,
+    /// Something outside the mesh.
+    Outside,
+    /// A service that is not known.
+    Unknown,
+    /// This service.
+    Service(&'s ServiceNames, &'s NamedService),
+}
+
+impl<'s> Named<'s> {
+    /// Looks up `host`, which has no port.
+    pub(super) fn find(snapshot: &'s MeshSnapshot, downstream: &Downstream, host: &str) -> Self {
+        let Some(names) = snapshot.names.as_deref().filter(|_| is_application(downstream)) else {
+            return Self::Disabled;
+        };
+        let host = normalise_host(host);
+        // A redirected client has found its host in DNS. If that is `intranet`, no member may take the name over.
+        let is_short = || {
+            downstream.intercepted.is_none()
+                && !host.contains(['.', '['])
+                && !matches!(&*host, "" | "localhost")
+        };
+        match host.strip_suffix(DOMAIN).or_else(|| is_short().then_some(&*host)) {
+            Some(name) => names.services.get(name).map_or(Self::Unknown, |found| Self::Service(names, found)),
+            None => Self::Outside,
+        }
+    }
+
+    /// Whether the host is a name of the mesh, so that the request must not leave it.
+    pub(super) fn is_in_mesh(&self) -> bool {
+        matches!(self, Self::Unknown | Self::Service(..))
+    }
+
+    pub(super) fn service(&self) -> Option<&'s NamedService> {
+        if let Self::Service(_, found) = self { Some(found) } else { None }
+    }
+}
+
+/// Whether the client runs beside this sidecar. One from elsewhere, as at an edge, reaches only what routes expose.
+fn is_application(downstream: &Downstream) -> bool {
+    downstream.side == Direction::Outbound
+        && match &downstream.intercepted {
+            Some(intercepted) => intercepted.is_routed(),
+            None => downstream.peer.ip().to_canonical().is_loopback(),
+        }
+}
+
+/// Waits for a snapshot in which `find` has a route for a request to `host`. Cancel-safe.
+///
+/// # Errors
+/// The reply, if there is none in time; at once if the host is no name of the mesh.
+pub(super) async fn wait(
+    downstream: &Downstream,
+    host: &str,
+    find: impl Fn(&MeshSnapshot) -> Option<Arc<Route>>,
+) -> Result<(Arc<MeshSnapshot>, Arc<Route>), Reason> {
+    let (started, mut pause) = (clock::now(), FIRST_PAUSE);
+    let not_found = |details| Reason { details: Some(details), ..Reason::no_route() };
+    loop {
+        let (snapshot, waited) = (downstream.worker.snapshot.load(), clock::now().since(started));
+        if let Some(route) = find(&snapshot) {
+            return Ok((snapshot, route));
+        }
+        match Named::find(&snapshot, downstream, host) {
+            Named::Disabled => return Err(Reason::no_route()),
+            Named::Outside => return Err(not_found(OUTSIDE_MESH)),
+            Named::Unknown if waited >= GOSSIP_TIMEOUT => return Err(not_found(UNKNOWN_SERVICE)),
+            Named::Unknown => {}
+            Named::Service(..) if waited >= BUILD_TIMEOUT => {
+                return Err(Reason::from(&ProxyError::no_endpoint()));
+            }
+            // If the queue is full, the next turn asks again.
+            Named::Service(names, found) => drop(names.wanted.try_send(Arc::clone(&found.service))),
+        }
+        drop(snapshot);
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(MAX_PAUSE);
+    }
+}
+
+const DOMAIN: &str = ".mesh";
+/// Time for the first instance of a service to become known here after it is ready.
+const GOSSIP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The directory builds a route at once, unless a reload keeps it waiting for DNS for a few seconds.
+const BUILD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pauses between looks at the snapshot.
+const FIRST_PAUSE: Duration = Duration::from_millis(1);
+const MAX_PAUSE: Duration = Duration::from_millis(50);
