@@ -445,7 +445,7 @@ intentions: # who may call this service: requests and connections on the inbound
 #   node: web-1 # name of this node, unique in the mesh. Default: the host name; example.     restart
 #   cluster: default # name of the mesh; members with different names do not join each other.     restart
 #   bind: "0.0.0.0:7946" # UDP for gossip, TCP for large messages.     restart
-#   advertise: 10.0.0.9:7946 # address for other members. Default: the local address of the route to the first of `join`; example.     restart
+#   advertise: 10.0.0.9:7946 # address for other members. Default: the local address of the route to a seed, or the only one; example.     restart
 #   # Address of `listeners.inbound` for other members. Default: the advertised address with the port of the listener; example.     restart
 #   advertise_endpoint: 10.0.0.9:15006
 #   # Members to join, retried until one responds: `ip:port`, `name:port` or SRV records. The first member needs none.
@@ -453,7 +453,7 @@ intentions: # who may call this service: requests and connections on the inbound
 #   join: ["10.0.0.1:7946", "seed.internal:7946", "dns+srv:_mesh._tcp.internal"]
 #   gossip_key: ${file:/etc/outrigger/gossip.key} # required: 64 hexadecimal digits from `outrigger keyring generate`.     restart
 #   profile: lan # failure detection timeouts for: lan (one data center) | wan (several sites) | local (one machine).     restart
-#   # Directory for the identity of this node and the keyring; `none`: join as a new member after each start. Without this
+#   # Directory for the identity of this node, the keyring and some members; `none`: join as a new member after each start. Without this
 #   # key there is a warning; example.     restart
 #   data_dir: /var/lib/outrigger/mesh
 #   weight: 1 # relative to the other instances of `service`, 1 to 1000
@@ -469,7 +469,7 @@ intentions: # who may call this service: requests and connections on the inbound
 #   encryption_key: ${file:/etc/outrigger/store.key}
 #   # Previous keys; `none`: data from before encryption was enabled. Default: none; example.     restart
 #   older_encryption_keys: [none]
-#   bootstrap_expect: 3 # number of servers that bootstrap a new store: 1, 3 or 5.     restart
+#   bootstrap_expect: 3 # number of servers that bootstrap a new store: 1, 3 or 5; 0: this server only joins one.     restart
 #   # Services (`web`, `batch-*`) or identities (`spiffe://...`) that may write, in addition to the servers. Needs `mtls`.
 #   # Default: every member of the mesh; example.     restart
 #   allow: [web, "batch-*"]

@@ -15,8 +15,8 @@ use anyhow::{Context as _, Result};
 use outrigger::{
     config::{self, ProcessEnvironment},
     store::{
-        Backend, Keyspaces, Level, OwnershipRules, Params, Peer, PeerState, Readable as _, ServiceParams,
-        Store, StoreKeys, StoreMode, StoreService, Timing,
+        Backend, Keyspaces, Level, OwnershipRules, Params, Peer, PeerState, Readable as _, Seeds,
+        ServiceParams, Store, StoreKeys, StoreMode, StoreService, Timing,
         core::{autopilot::Thresholds, key::Key},
     },
     types::Mono,
@@ -279,8 +279,7 @@ async fn client(known: Vec<Peer>) -> Result<Store> {
         id: NEXT.fetch_add(1, Relaxed),
         node: "bench".into(),
         cluster: "default".into(),
-        seeds: Vec::new(),
-        is_seed: false,
+        seeds: Seeds::default().fixed(),
         mesh: None,
         peers,
         promise_dir: None,
@@ -301,8 +300,12 @@ pub(crate) async fn within(directory: &Directory) -> Result<(Vec<Store>, usize)>
             id,
             node: format!("node-{id}").into(),
             cluster: "default".into(),
-            seeds: addresses.to_vec(),
-            is_seed: true,
+            seeds: Seeds {
+                addresses: addresses.iter().copied().collect(),
+                includes_self: true,
+                ..Seeds::default()
+            }
+            .fixed(),
             mesh: None,
             peers: known.clone(),
             promise_dir: None,

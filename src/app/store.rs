@@ -1,6 +1,6 @@
 //! The sidecar's part in the store: connects the store with the membership, and announces this sidecar's role.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use tokio::{sync::watch, time::sleep};
 
@@ -8,7 +8,7 @@ use super::startup::RunError;
 use outrigger_config::Config;
 use outrigger_identity::MeshTls;
 use outrigger_membership::{
-    Handle, Member, MemberId, MemberState, Membership, MembershipView, Seed, StoreRole,
+    Handle, Member, MemberId, MemberState, Membership, MembershipView, StoreRole, VotingSeeds,
 };
 use outrigger_net::advertised_address;
 use outrigger_peer::rpc::VerifiedNodes;
@@ -18,14 +18,17 @@ use outrigger_process::{
 };
 use outrigger_rt::Phase;
 use outrigger_store::{
-    Agreement, Backend, EtcdService, Peer, PeerKeyspaces, PeerState, Quorum, QuorumStatus, ServiceParams,
-    Store, StoreMode, StoreService,
+    Agreement, Backend, EtcdService, Peer, PeerKeyspaces, PeerState, Quorum, QuorumStatus, Seeds,
+    ServiceParams, Store, StoreMode, StoreService,
 };
 use outrigger_telemetry::metrics::{QuorumMetrics, QuorumStats, Registry};
 use outrigger_types::Feature;
 
 /// Interval at which the disk of the leaderless keyspaces is checked.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval at which the names of seeds are resolved while there is no store.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Facts about the store that this sidecar announces in the mesh.
 pub(super) struct StoreFacts {
@@ -61,18 +64,11 @@ pub(super) async fn open(
     }
     let (Some(membership), Some(gossip)) = (membership, &bundle.mesh) else { return Ok(None) };
     let (peers, peers_rx) = watch::channel(Arc::new(Vec::new()));
-    let joined = gossip.join.iter().filter_map(|seed| match seed {
-        Seed::Address(address) => Some(*address),
-        Seed::Name { .. } | Seed::Service { .. } => None,
-    });
-    let mut seeds: Vec<SocketAddr> = joined.collect();
-    if gossip.join.is_empty() {
-        // The first member of a mesh, which the others use as their seed.
-        seeds.push(membership.address());
-    }
+    let voting = membership.voting_seeds();
+    let written = Seeds { knew_servers: voting.knew_servers, ..Seeds::new(voting.written(), voting.own) };
+    let (seeds, seeds_rx) = watch::channel(written);
     let service = StoreService::open(ServiceParams {
-        seeds: seeds.clone(),
-        is_seed: seeds.contains(&membership.address()),
+        seeds: seeds_rx,
         id: membership.id().0,
         node: Arc::clone(&gossip.node),
         cluster: Arc::clone(&gossip.cluster),
@@ -99,6 +95,8 @@ pub(super) async fn open(
         view: membership.view(),
         members: membership.handle(),
         seeds,
+        voting,
+        store_id: service.store_id(),
         peers,
         verified: service.verified_nodes(),
         agreement: Agreement::new(params.keyspaces),
@@ -175,7 +173,9 @@ fn quorum_numbers(status: &QuorumStatus) -> QuorumStats {
 pub(super) struct PeerSync {
     view: Members,
     members: Handle,
-    seeds: Vec<SocketAddr>,
+    seeds: watch::Sender<Seeds>,
+    voting: VotingSeeds,
+    store_id: watch::Receiver<Option<u64>>,
     peers: watch::Sender<Arc<Vec<Peer>>>,
     verified: Arc<VerifiedNodes>,
     agreement: Agreement,
@@ -186,6 +186,8 @@ impl PeerSync {
     /// Updates the store whenever the members or their authenticated services change, and reports members with other
     /// keyspaces in the metrics.
     async fn run(mut self) {
+        let mut resolving = pin!(resolve_seeds(&self.voting, self.store_id.clone(), Duration::ZERO));
+        let mut has_new_seeds = false;
         loop {
             let view = Arc::clone(&self.view.borrow_and_update());
             self.verified.extend(authenticated(&view).filter_map(|member| {
@@ -196,17 +198,34 @@ impl PeerSync {
                 self.agreement.compare(authenticated(&view).filter_map(|member| announced_keyspaces(member))),
             );
             let peers: Vec<Peer> =
-                authenticated(&view).filter_map(|member| peer(member, &self.seeds)).collect();
+                authenticated(&view).filter_map(|member| peer(member, &self.seeds.borrow())).collect();
             self.peers.send_if_modified(|last| {
                 let before = std::mem::replace(last, Arc::new(peers));
-                before != *last
+                std::mem::take(&mut has_new_seeds) || before != *last
             });
             tokio::select! {
                 changed = self.view.changed() => if changed.is_err() { return },
+                seeds = &mut resolving => {
+                    // No await until the peers are sent, which must mark the same nodes as seeds.
+                    has_new_seeds = self.seeds.send_replace(seeds.clone()) != seeds;
+                    resolving.set(resolve_seeds(&self.voting, self.store_id.clone(), RESOLVE_INTERVAL));
+                }
                 unverified = self.verified.wait_for_unverified() => self.members.request_handshakes(unverified.into_iter().map(MemberId)),
             }
         }
     }
+}
+
+/// Resolves the seeds after `pause`, but not while this node belongs to a store.
+async fn resolve_seeds(
+    voting: &VotingSeeds,
+    mut store_id: watch::Receiver<Option<u64>>,
+    pause: Duration,
+) -> Seeds {
+    sleep(pause).await;
+    // Fails only when the process stops.
+    let _ = store_id.wait_for(Option::is_none).await;
+    Seeds { knew_servers: voting.knew_servers, ..Seeds::new(voting.resolve().await, voting.own) }
 }
 
 /// Authenticated members, and this sidecar.
@@ -222,7 +241,7 @@ fn announced_keyspaces(member: &Member) -> Option<PeerKeyspaces<'_>> {
     Some(PeerKeyspaces { id: member.id.0, name: &facts.node, digest })
 }
 
-fn peer(member: &Member, seeds: &[SocketAddr]) -> Option<Peer> {
+fn peer(member: &Member, seeds: &Seeds) -> Option<Peer> {
     let facts = member.facts.as_ref()?;
     let role = facts.store?;
     Some(Peer {
@@ -230,7 +249,7 @@ fn peer(member: &Member, seeds: &[SocketAddr]) -> Option<Peer> {
         name: Arc::clone(&facts.node),
         address: role.address,
         is_server: role.is_server,
-        is_seed: seeds.contains(&member.address),
+        is_seed: seeds.addresses.contains(&member.address),
         store: role.founded,
         state: match member.state {
             MemberState::Alive => PeerState::Alive,

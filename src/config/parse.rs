@@ -142,8 +142,7 @@ pub(super) fn bundle(
     let workers = fields.value("workers", &process::WORKERS, None, report);
     let inherited: Inherited = process::inherited(&fields, &mtls, report);
     let local = services::local(&fields, &inherited, report);
-    let mut bound = Vec::new();
-    let mut forwards = Vec::new();
+    let (mut bound, mut forwards) = (Vec::new(), Vec::new());
     let mut listeners = listeners::read(&fields, &mut bound, &mut forwards, report);
     listeners.mtls = mtls.listener.clone();
     let admin = admin::read(&fields, &mut bound, report);

@@ -1,5 +1,5 @@
-//! The data directory of a member, which stores its ID, its generation and its keyring across restarts. Only one
-//! process can use a directory at a time.
+//! The data directory of a member, which stores its ID, its generation, its keyring and some members across restarts.
+//! Only one process can use a directory at a time.
 
 use std::{
     error::Error as _,
@@ -16,6 +16,7 @@ use super::{
         encryption::{Keyring, MAX_KEYS},
         packet::MAX_GENERATION,
     },
+    remembered::Remembered,
 };
 use outrigger_identity::{
     FileError,
@@ -25,6 +26,7 @@ use outrigger_identity::{
 
 const LOCK_FILE: &str = "lock";
 const NODE_FILE: &str = "node";
+const MEMBERS_FILE: &str = "members";
 const KEYRING_FILE: &str = "keyring";
 
 /// The data directory cannot be used; nothing in it has changed.
@@ -159,6 +161,27 @@ impl DataDir {
             keyring.install(key);
         }
         Ok(keyring)
+    }
+
+    /// Returns the stored members; none if they cannot be read, because the seeds usually suffice. Blocks.
+    pub(super) fn load_members(&self) -> Remembered {
+        let Some(dir) = &self.0 else { return Remembered::default() };
+        let path = dir.directory.join(MEMBERS_FILE);
+        let error = match read(&path).map(|text| text.as_deref().map(serde_json::from_str)) {
+            Ok(None) => return Remembered::default(),
+            Ok(Some(Ok(members))) => return members,
+            Ok(Some(Err(error))) => error.to_string(),
+            Err(error) => error.to_string(),
+        };
+        tracing::warn!(path = %path.display(), error, "cannot read the remembered members; using only the seeds");
+        Remembered::default()
+    }
+
+    /// Stores the members; one call at a time. Blocks.
+    pub(super) fn persist_members(&self, members: &Remembered) -> Result<(), DataDirError> {
+        let Some(dir) = &self.0 else { return Ok(()) };
+        let _guard = dir.stored_generation.lock().unwrap_or_else(PoisonError::into_inner);
+        replace(&dir.directory.join(MEMBERS_FILE), &format!("{}\n", serde_json::json!(members)))
     }
 
     /// Stores the keyring; returns whether there is a data directory. Blocks.

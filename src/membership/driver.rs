@@ -29,14 +29,15 @@ use super::{
     },
     data_dir::{DataDir, NodeGeneration},
     event_log::EventLog,
-    sockets::{Sockets, advertise_address},
+    remembered::Remembered,
+    seeds::{Lookup, VotingSeeds},
+    sockets::{Sockets, guess_address},
 };
 use outrigger_identity::{MeshTls, RandomError, random_bytes};
 use outrigger_net::{BindError, Stream};
 use outrigger_rt::{DrainWatch, Phase, clock, random};
 use outrigger_telemetry::metrics::{GossipDrop, GossipKind, GossipMetrics, GossipSide, Registry};
 use outrigger_types::Mono;
-pub use peer_sync::Lookup;
 use peer_sync::{PeerSync, TaskResult};
 use requests::{SessionOutcome, serve_session};
 
@@ -67,6 +68,11 @@ pub enum StartError {
     /// There is no address that other members could reach.
     #[error("no address of this machine is reachable by other members: set `mesh.advertise`")]
     NoAddress,
+    /// Nothing tells which address other members reach.
+    #[error(
+        "this machine has the addresses {0:?} and no route to a seed: set `mesh.advertise` to one, with the port"
+    )]
+    SeveralAddresses(Vec<IpAddr>),
     /// The operating system provides no random numbers.
     #[error(transparent)]
     Random(#[from] RandomError),
@@ -91,6 +97,7 @@ pub struct Membership {
     data_dir: Arc<DataDir>,
     node: NodeGeneration,
     keyring: Keyring,
+    remembered: Remembered,
     sockets: Sockets,
     address: SocketAddr,
     connector: MemberConnector,
@@ -122,9 +129,10 @@ impl Membership {
             let data_dir = DataDir::open(directory.as_deref())?;
             let node = data_dir.load_node(fresh, started)?;
             let keyring = data_dir.load_keyring(&key)?;
-            Ok::<_, DataDirError>((data_dir, node, keyring))
+            let remembered = data_dir.load_members();
+            Ok::<_, DataDirError>((data_dir, node, keyring, remembered))
         });
-        let (data_dir, node, keyring) = opened.await.map_err(|_| StartError::ShuttingDown)??;
+        let (data_dir, node, keyring, remembered) = opened.await.map_err(|_| StartError::ShuttingDown)??;
         if keyring.find(GossipKeyId::of(&params.key)).is_none() {
             tracing::warn!(
                 configured = %GossipKeyId::of(&params.key),
@@ -133,12 +141,12 @@ impl Membership {
             );
         }
         let sockets = Sockets::bind(params.bind)?;
-        let seed_address = params.join.iter().find_map(|seed| match seed {
-            super::Seed::Address(address) => Some(*address),
-            super::Seed::Name { .. } | super::Seed::Service { .. } => None,
-        });
-        let address = params.advertise.or_else(|| advertise_address(sockets.local, seed_address));
-        let address = address.ok_or(StartError::NoAddress)?;
+        let address = match params.advertise {
+            Some(address) => address,
+            None => guess_address(sockets.local, &params.join, &lookup).await.map_err(|own| {
+                if own.is_empty() { StartError::NoAddress } else { StartError::SeveralAddresses(own) }
+            })?,
+        };
         let client_tls =
             mesh.as_ref().map(|mesh| mesh.any_member()).transpose().map_err(|_| StartError::Tls)?;
         let connector = MemberConnector { cluster: Arc::clone(&params.cluster), mesh, client_tls };
@@ -146,6 +154,7 @@ impl Membership {
         let (keys, keys_rx) = watch::channel(Arc::new(Vec::new()));
         let (commands_tx, commands) = mpsc::channel(QUEUE_CAPACITY);
         Ok(Self {
+            remembered: remembered.for_seeds(&params.join),
             params,
             data_dir: Arc::new(data_dir),
             node,
@@ -183,6 +192,14 @@ impl Membership {
         self.address
     }
 
+    /// The seeds that vote on the first start of the store.
+    pub fn voting_seeds(&self) -> VotingSeeds {
+        let mut seeds =
+            VotingSeeds::new(&self.params.join, Arc::clone(&self.lookup), self.sockets.local, self.address);
+        seeds.knew_servers = !self.remembered.servers.is_empty();
+        seeds
+    }
+
     /// Runs until the process stops, then leaves the mesh. Publishes the facts in `local_facts`, except for the key IDs.
     pub async fn run(self, local_facts: watch::Receiver<Facts>, drain: DrainWatch) {
         let now = clock::now();
@@ -217,6 +234,8 @@ impl Membership {
             opener: Opener::new(&self.params.cluster),
             keyring: self.keyring,
             data_dir: self.data_dir,
+            remembered: self.remembered,
+            remembered_revision: Some(0),
             udp: self.sockets.udp,
             journal: EventLog::new(self.metrics, self.node.id),
             connector: self.connector,
@@ -246,6 +265,9 @@ struct Driver {
     opener: Opener,
     keyring: Keyring,
     data_dir: Arc<DataDir>,
+    remembered: Remembered,
+    /// The revision of the view that `remembered` has seen; `None` while it is being written.
+    remembered_revision: Option<u64>,
     udp: UdpSocket,
     journal: EventLog,
     connector: MemberConnector,
@@ -438,8 +460,26 @@ impl Driver {
     fn tick(&mut self) {
         self.ticks = self.ticks.wrapping_add(1);
         self.dirty |= self.ticks.is_multiple_of(REFRESH_TICKS);
+        self.remember_members();
         self.start_handshakes();
         self.start_due_tasks();
+    }
+
+    /// Stores the members for the next start, if they have changed.
+    fn remember_members(&mut self) {
+        let view = Arc::clone(&self.view.borrow());
+        let Some(revision) = &mut self.remembered_revision else { return };
+        if std::mem::replace(revision, view.revision) == view.revision || !self.remembered.update(&view) {
+            return;
+        }
+        self.remembered_revision = None;
+        let (data_dir, members) = (Arc::clone(&self.data_dir), self.remembered.clone());
+        self.peer_sync.tasks.spawn_blocking(move || {
+            if let Err(error) = data_dir.persist_members(&members) {
+                tracing::warn!(%error, "cannot write the members to mesh.data_dir; the next start may need a seed");
+            }
+            TaskResult::Remembered
+        });
     }
 
     /// Leaves the mesh. Sends several leave messages to different members.

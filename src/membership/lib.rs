@@ -12,6 +12,8 @@ mod event_log;
 mod handle;
 mod keyring_command;
 mod params;
+mod remembered;
+mod seeds;
 mod sockets;
 
 pub use self::{
@@ -20,10 +22,11 @@ pub use self::{
         view::{Member, MemberId, MemberState, MembershipView, Routable},
     },
     data_dir::{DataDirError, stored_id},
-    driver::{Lookup, Membership, StartError},
+    driver::{Membership, StartError},
     handle::{Handle, KeyringRequest},
     keyring_command::{
         GossipKeyId, GossipKeyIdError, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport,
     },
     params::{GossipKey, GossipKeyError, Params, Profile, Seed},
+    seeds::{Lookup, VotingSeeds},
 };

@@ -1,6 +1,6 @@
 //! Configuration of the membership.
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc};
 
 use data_encoding::HEXLOWER;
 
@@ -15,8 +15,8 @@ pub struct Params {
     pub cluster: Arc<str>,
     /// Listening address: UDP for gossip, TCP for larger messages.
     pub bind: SocketAddr,
-    /// Gossip address for other members. `None`: the source address for the first seed, or the first address of a
-    /// network interface.
+    /// Gossip address for other members. `None`: the source address for the first seed, or that of the default
+    /// route, or the only address of the machine.
     pub advertise: Option<SocketAddr>,
     /// Address of the inbound listener for other members. `None`: the advertised IP address with the port of the
     /// listener.
@@ -50,6 +50,27 @@ pub enum Seed {
         /// The full name, `_service._proto.name`.
         name: Arc<str>,
     },
+}
+
+impl Seed {
+    /// Its address, unless it is a name.
+    pub fn address(&self) -> Option<SocketAddr> {
+        match self {
+            Self::Address(address) => Some(*address),
+            Self::Name { .. } | Self::Service { .. } => None,
+        }
+    }
+}
+
+/// As in the configuration.
+impl fmt::Display for Seed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Address(address) => address.fmt(f),
+            Self::Name { name, port } => write!(f, "{name}:{port}"),
+            Self::Service { name } => write!(f, "dns+srv:{name}"),
+        }
+    }
 }
 
 text_enum! {

@@ -2,11 +2,12 @@
 
 use std::{
     io,
-    net::{SocketAddr, UdpSocket as StdUdp},
+    net::{IpAddr, SocketAddr, UdpSocket as StdUdp},
 };
 
 use tokio::net::{TcpListener, UdpSocket};
 
+use super::{Lookup, Seed, seeds::resolve_names};
 use outrigger_net::{self as net, BindError};
 
 /// Number of attempts with other ports, if the port that the system chose for UDP is in use for TCP.
@@ -43,11 +44,34 @@ impl Sockets {
     }
 }
 
+/// Returns the address under which others reach a member that listens at `local`: [`advertise_address`], or the only
+/// address of the machine, or the one that leads to a name among `seeds`.
+///
+/// # Errors
+/// The addresses that it might be: none, or several.
+pub(super) async fn guess_address(
+    local: SocketAddr,
+    seeds: &[Seed],
+    lookup: &Lookup,
+) -> Result<SocketAddr, Vec<IpAddr>> {
+    if let Some(address) = advertise_address(local, seeds.iter().find_map(Seed::address)) {
+        return Ok(address);
+    }
+    let mut own = net::local_addresses();
+    own.retain(|ip| ip.is_ipv4() == local.is_ipv4());
+    if let [only] = own[..] {
+        return Ok(SocketAddr::new(only, local.port()));
+    }
+    let named = resolve_names(seeds, lookup).await.into_iter().flatten();
+    let mut sources = seeds.iter().filter_map(Seed::address).chain(named).filter_map(net::source_towards);
+    sources.find(|ip| own.contains(ip)).map(|ip| SocketAddr::new(ip, local.port())).ok_or(own)
+}
+
 /// Returns the address under which others reach a member that listens at `local`. If it listens on all addresses, this
 /// is the source address for packets to `towards`, or else the source address of the default route. `None` if this
 /// machine has no such address of the right IP version: `0.0.0.0` does not receive IPv6 packets, and `[::]` no IPv4
 /// connections.
-pub(super) fn advertise_address(local: SocketAddr, towards: Option<SocketAddr>) -> Option<SocketAddr> {
+fn advertise_address(local: SocketAddr, towards: Option<SocketAddr>) -> Option<SocketAddr> {
     if !local.ip().is_unspecified() {
         return Some(local);
     }
@@ -58,7 +82,7 @@ pub(super) fn advertise_address(local: SocketAddr, towards: Option<SocketAddr>) 
 
 #[cfg(test)]
 mod tests {
-    use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+    use std::net::{Ipv4Addr, Ipv6Addr};
 
     use super::*;
 

@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use super::{
-    EmbeddedStore, Peer, PeerState, Peers, StoreId,
+    EmbeddedStore, Peer, PeerState, Peers, Seeds, StoreId,
     backend::StorageBackend,
     bootstrap_file::BootstrapFile,
     embedded::StoreInner,
@@ -21,7 +21,6 @@ use outrigger_peer::rpc::{Lane, RpcTarget};
 use outrigger_rt::{clock, random};
 use outrigger_store_core::bootstrap::{
     Bootstrap, Config, DiskState, Expect, Input, LivePeer, LocalNode, Message, Output, Promise, Proposal,
-    SeedList,
 };
 use outrigger_types::Mono;
 
@@ -46,8 +45,7 @@ pub(super) struct BootstrapRunner {
     pub(super) messages: mpsc::Receiver<InboundMessage>,
     pub(super) founded: watch::Sender<Option<u64>>,
     pub(super) state_file: BootstrapFile,
-    pub(super) seeds: SeedList,
-    pub(super) is_seed: bool,
+    pub(super) seeds: watch::Receiver<Seeds>,
     pub(super) expect: usize,
     /// An agreed store that is not started yet.
     pub(super) agreed: Option<Proposal>,
@@ -78,8 +76,7 @@ impl BootstrapRunner {
         let disk_state =
             DiskState { promise: self.state_file.state.promise.clone(), store: self.state_file.state.store };
         let Some(expect) = Expect::from_count(self.expect) else { return BootstrapExit::Stopped };
-        let config = Config { expect, settle_time: SETTLE_TIME, seeds: self.seeds };
-        let me = LocalNode { node: own_id, eligible: self.store.inner.node.is_some(), is_seed: self.is_seed };
+        let (config, me) = self.setup(expect);
         let mut machine = Bootstrap::new(me, config, disk_state, random::seeded(own_id), clock::now());
         let mut calls = JoinSet::new();
         self.update_peers(&mut machine, own_id);
@@ -87,6 +84,8 @@ impl BootstrapRunner {
             if let Err(error) = self.execute_pending(&mut machine, &mut calls).await {
                 return BootstrapExit::Disk(error);
             }
+            *self.store.obstacle() =
+                machine.obstacle().map(|obstacle| self.seeds.borrow().explain(obstacle, self.expect));
             if let Some(store) = self.needs_readmission {
                 return BootstrapExit::NeedsReadmission(store);
             }
@@ -94,7 +93,11 @@ impl BootstrapRunner {
             tokio::select! {
                 Some(_) = calls.join_next(), if !calls.is_empty() => {}
                 changed = self.peers.changed() => match changed {
-                    Ok(()) => self.update_peers(&mut machine, own_id),
+                    Ok(()) => {
+                        let (config, me) = self.setup(expect);
+                        machine.reconfigure(config, me);
+                        self.update_peers(&mut machine, own_id);
+                    }
                     Err(_) => return BootstrapExit::Stopped,
                 },
                 received = self.messages.recv() => match received {
@@ -106,6 +109,14 @@ impl BootstrapRunner {
                 }
             }
         }
+    }
+
+    /// Returns the parameters of the protocol with the current seeds.
+    fn setup(&self, expect: Expect) -> (Config, LocalNode) {
+        let (seeds, inner) = (self.seeds.borrow(), &self.store.inner);
+        let Seeds { quorum, includes_self: is_seed, knew_servers, .. } = *seeds;
+        let config = Config { expect, settle_time: SETTLE_TIME, seeds: seeds.list(), quorum, knew_servers };
+        (config, LocalNode { node: inner.own_id, eligible: inner.node.is_some(), is_seed })
     }
 
     /// Executes all pending actions.
@@ -169,7 +180,7 @@ impl BootstrapRunner {
                 // One of the stores was bootstrapped separately. This node joins none of them by itself.
                 tracing::error!(
                     stores = ?stores.iter().map(|store| format_id(store.0)).collect::<Vec<_>>(),
-                    "members of the mesh belong to different stores; one was bootstrapped separately: remove its servers and empty their store.data_dir"
+                    "members of the mesh belong to different stores; one was bootstrapped separately: `outrigger status` names their members and the remedy"
                 );
             }
         }

@@ -87,6 +87,8 @@ pub(super) struct ServerHints {
     trust_error: Mutex<Option<RpcError>>,
     /// The last warnings of the leader.
     pub(super) warnings: Mutex<Warnings>,
+    /// Why this server neither has a store nor starts one.
+    obstacle: Mutex<Option<String>>,
 }
 
 impl fmt::Debug for EmbeddedStore {

@@ -38,6 +38,7 @@ mod records;
 mod recover;
 mod replica_metrics;
 mod resealing;
+mod seeds;
 mod service;
 mod status;
 mod traits;
@@ -73,6 +74,7 @@ pub use quorum::{
 };
 pub use raft::MAX_SNAPSHOT;
 pub use recover::{DiskOwner, NewEpoch, Position, RecordedMember, inspect, recover};
+pub use seeds::Seeds;
 pub use service::{ServiceParams, StartError, StoreService};
 pub use status::{QuotaUse, Replica, StoreStatus, VoterShortage, Warnings};
 pub use traits::{

@@ -22,8 +22,8 @@ use self::{
     rpc_handler::RpcHandler,
 };
 use super::{
-    DiskUnavailable, EmbeddedStore, Kv, OpId, OwnershipRules, Params, Peers, Quorum, Request, Role, Store,
-    StoreMode,
+    DiskUnavailable, EmbeddedStore, Kv, OpId, OwnershipRules, Params, Peers, Quorum, Request, Role, Seeds,
+    Store, StoreMode,
     bootstrap_runner::InboundMessage,
     commit_freshness,
     embedded::{Admission, HistoryStore, ServerHints, StoreInner},
@@ -40,7 +40,7 @@ use outrigger_identity::MeshTls;
 use outrigger_net::BindError;
 use outrigger_peer::rpc::{Caller, LocalNode, RpcServer, VerifiedNodes};
 use outrigger_rt::{DrainWatch, Phase, Tasks};
-use outrigger_store_core::{autopilot::VoterTarget, bootstrap::SeedList};
+use outrigger_store_core::autopilot::VoterTarget;
 use outrigger_telemetry::metrics::Registry;
 use outrigger_types::{Live, OperatorKey};
 
@@ -69,10 +69,8 @@ pub struct ServiceParams {
     pub node: Arc<str>,
     /// Name of the mesh.
     pub cluster: Arc<str>,
-    /// The addresses for joining the mesh, the same on all nodes. The first node, which has none, uses its own address.
-    pub seeds: Vec<SocketAddr>,
-    /// Whether this node has one of these addresses.
-    pub is_seed: bool,
+    /// The seeds of the mesh, the same on all nodes. Read whenever `peers` is sent, which marks the same nodes.
+    pub seeds: watch::Receiver<Seeds>,
     /// TLS identity of this node; `None` without mTLS.
     pub mesh: Option<Arc<MeshTls>>,
     /// All nodes, including this one.
@@ -110,7 +108,7 @@ impl StoreService {
     /// # Errors
     /// See [`StartError`]. Nothing stays open.
     pub async fn open(params: ServiceParams) -> Result<Self, StartError> {
-        let ServiceParams { id, node: name, cluster, seeds, is_seed, mesh, peers, promise_dir, .. } = params;
+        let ServiceParams { id, node: name, cluster, seeds, mesh, peers, promise_dir, .. } = params;
         let ServiceParams { store: params, concerns, operator, .. } = params;
         let anyone = mesh.as_ref().map(|mesh| mesh.any_member()).transpose().map_err(|_| StartError::Tls)?;
         let (own, verified_nodes) = (LocalNode { cluster, node: id }, Arc::new(VerifiedNodes::default()));
@@ -156,8 +154,7 @@ impl StoreService {
             location,
             timing: params.timing,
             keyspaces: params.keyspaces,
-            seeds: seed_list(seeds),
-            is_seed,
+            seeds,
             expect: params.bootstrap_expect,
             founded,
             inbox: Arc::clone(&inbox),
@@ -240,17 +237,6 @@ impl StoreService {
         }
         // Stops the remaining tasks.
         drop(tasks);
-    }
-}
-
-/// Returns the same value on all nodes with the same seeds, in any order.
-fn seed_list(mut seeds: Vec<SocketAddr>) -> SeedList {
-    seeds.sort_unstable();
-    seeds.dedup();
-    let text: Vec<String> = seeds.iter().map(ToString::to_string).collect();
-    SeedList {
-        count: u32::try_from(seeds.len()).unwrap_or(u32::MAX),
-        digest: xxhash_rust::xxh64::xxh64(text.join(",").as_bytes(), 0),
     }
 }
 

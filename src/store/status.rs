@@ -54,6 +54,8 @@ pub struct StoreStatus {
     pub failure: Option<String>,
     /// Why its disk and its replica are unavailable at the moment; the node retries by itself.
     pub away: Option<DiskUnavailable>,
+    /// Why this server neither has a store nor starts one.
+    pub obstacle: Option<String>,
     /// The quotas that its state uses; empty on a node without a replica.
     pub quotas: Vec<QuotaUse>,
     /// What the leader last warned about.
@@ -109,7 +111,7 @@ impl QuotaUse {
 pub struct VoterShortage {
     /// Number of voters that the mesh does not consider gone.
     pub present: usize,
-    /// `store.bootstrap_expect` of the leader.
+    /// `store.bootstrap_expect` of the leader, or three if the store grows from one server.
     pub expected: usize,
     /// Names of the servers whose service may not keep a replica.
     pub excluded: Vec<String>,
@@ -122,7 +124,7 @@ pub struct Replica {
     pub id: String,
     /// Its name.
     pub node: String,
-    /// Its address when it was added.
+    /// Its address in the mesh, or the one that it was added with if it is unknown there.
     pub address: SocketAddr,
     /// Its zone, if configured.
     pub zone: Option<String>,

@@ -82,11 +82,11 @@ impl Voters {
         let servers = || peers.iter().filter(|peer| peer.is_server && peer.state != PeerState::Gone);
         let present = status.voter_ids().filter(|id| servers().any(|peer| peer.id == *id)).count();
         let excluded = servers().filter(|peer| !self.permissions.permits(peer.id, &self.node));
-        (present < self.expected).then(|| VoterShortage {
-            present,
-            expected: self.expected,
-            excluded: excluded.map(|peer| peer.name.as_ref().to_owned()).collect(),
-        })
+        let excluded: Vec<String> = excluded.map(|peer| peer.name.as_ref().to_owned()).collect();
+        // A store that one server has started is meant to have three voters once others have come.
+        let grows = status.voters.len() > 1 || !excluded.is_empty();
+        let expected = if grows { self.expected.max(3) } else { self.expected };
+        (present < expected).then_some(VoterShortage { present, expected, excluded })
     }
 
     fn cluster_state(&mut self, status: &ReplicaStatus, now: Mono) -> ClusterState {

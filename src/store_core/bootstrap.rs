@@ -21,6 +21,9 @@
 //! that resumes after others have passed it still needs votes for its own ballot, and the nodes that promised to a
 //! later one refuse. Nothing is ever decided by promises alone. Time decides only which attempt proceeds.
 //!
+//! **Names as seeds.** A name with one address is one seed, also while it has none. If a name has several, the list
+//! can grow and shrink. Then all seeds must agree, so two attempts meet if their lists have any node in common.
+//!
 //! **Assumptions.** All nodes have the same seeds configured ([`SeedList`] is compared), at most one node at a time
 //! counts for each seed, and no seed loses its disk before the store is bootstrapped. If all members that were voted
 //! for are permanently lost before any of them starts the store, it is lost like a store that lost all its voters.
@@ -37,7 +40,7 @@ use std::{
 
 use acceptor::Acceptor;
 use attempt::{Attempt, Promised, RESEND_INTERVAL};
-pub use exchange::{Config, DiskState, Expect, Input, LivePeer, LocalNode, Output};
+pub use exchange::{Config, DiskState, Expect, Input, LivePeer, LocalNode, Obstacle, Output, SeedQuorum};
 pub use message::{
     Accepted, Ballot, BallotRejection, Members, MembersError, Message, Promise, Proposal, SeedList, StoreId,
 };
@@ -57,6 +60,8 @@ pub struct Bootstrap {
     /// Id of the store that this node belongs to.
     store: Option<StoreId>,
     has_conflict: bool,
+    /// Whether a node with other seeds was met since the own ones last changed.
+    has_met_other_seeds: bool,
     acceptor: Acceptor,
     /// The promise on disk, or being written.
     persisted: Promise,
@@ -87,6 +92,7 @@ impl Bootstrap {
             peers: Vec::new(),
             store: disk_state.store,
             has_conflict: false,
+            has_met_other_seeds: false,
             persisted: disk_state.promise.clone(),
             acceptor: Acceptor::new(disk_state.promise),
             pending_reply: None,
@@ -104,6 +110,21 @@ impl Bootstrap {
     /// Returns the store that this node belongs to: restored from disk, bootstrapped or joined.
     pub fn store(&self) -> Option<StoreId> {
         self.store
+    }
+
+    /// Takes the seeds as their names resolve now. [`Input::Peers`] must follow, with the same nodes marked as seeds.
+    pub fn reconfigure(&mut self, config: Config, me: LocalNode) {
+        if (config.seeds, config.quorum) != (self.config.seeds, self.config.quorum) {
+            self.abandon();
+            self.has_met_other_seeds = false;
+        }
+        (self.config, self.me) = (config, me);
+    }
+
+    /// Returns what keeps this node from a store; `None` if it has one, is no server, or only needs time.
+    pub fn obstacle(&self) -> Option<Obstacle> {
+        let obstacle = self.missing().or(self.has_met_other_seeds.then_some(Obstacle::OtherSeeds));
+        obstacle.filter(|_| self.store.is_none() && self.me.eligible && !self.has_conflict)
     }
 
     /// Handles an event. Call [`Self::poll`] afterwards.
@@ -148,7 +169,9 @@ impl Bootstrap {
             return Some(attempt.resend_at.min(attempt.deadline));
         }
         let settled = self.peers.iter().map(|peer| peer.since).chain([self.started]);
-        let due = settled.map(|since| since.after(self.config.settle_time)).chain([self.backoff_until]);
+        let due = settled.map(|since| since.after(self.config.settle_time));
+        let due =
+            due.flat_map(|settled| [settled, settled.after(TAKEOVER_DELAY)]).chain([self.backoff_until]);
         due.filter(|due| *due > self.now).min()
     }
 
@@ -166,6 +189,7 @@ impl Bootstrap {
         // Only the latest epoch of a store counts; nodes with an earlier one have fallen behind.
         let latest = stores.chunk_by(|one, next| one.is_same_store(*next)).filter_map(|epochs| epochs.last());
         let stores: Vec<StoreId> = latest.copied().collect();
+        self.has_conflict &= stores.len() > 1;
         match stores[..] {
             [] => {}
             [store] => self.join(store),
@@ -266,7 +290,8 @@ impl Bootstrap {
             BallotRejection::Bound(promised) if promised.round <= MAX_ROUND => {
                 self.round = self.round.max(promised.round);
             }
-            BallotRejection::Bound(_) | BallotRejection::OtherSeeds | BallotRejection::Ineligible => {}
+            BallotRejection::OtherSeeds => self.has_met_other_seeds = true,
+            BallotRejection::Bound(_) | BallotRejection::Ineligible => {}
         }
         let seeds = self.seeds();
         if self.attempt_of(ballot).is_some_and(|attempt| attempt.refused(from, &seeds)) {
@@ -288,32 +313,46 @@ impl Bootstrap {
         let proposal = Proposal { members, store: StoreId::fresh(self.rng.u64(..)) };
         self.round = self.round.max(self.acceptor.promise.ballot.round) + 1;
         let ballot = Ballot { round: self.round, proposer: self.me.node };
-        self.attempt = Some(Attempt::new(ballot, proposal, self.config.seeds, self.now));
+        self.attempt = Some(Attempt::new(ballot, proposal, self.config, self.now));
         self.broadcast();
     }
 
     /// Returns the members to propose, if this node has to propose.
     fn members(&self) -> Option<Members> {
-        if !self.me.eligible {
+        if !self.me.eligible || self.missing().is_some() {
             return None;
         }
         if self.is_alone() {
             return Members::try_from(vec![self.me.node]).ok();
         }
         // With more living seeds than configured ones, majorities need not overlap.
-        let seeds = self.seeds().len();
-        let limits = self.config.seeds.majority()..=self.config.seeds.count as usize;
-        let is_settled = |since: Mono| self.now >= since.after(self.config.settle_time);
-        if !limits.contains(&seeds) || !is_settled(self.started) {
+        if self.seeds().len() > self.config.seeds.count as usize {
             return None;
         }
-        let settled = self.peers.iter().filter(|peer| peer.eligible && is_settled(peer.since));
-        let nodes: BTreeSet<u64> = settled.map(|peer| peer.node).chain([self.me.node]).collect();
-        let expect = self.config.expect.count();
-        if nodes.first() != Some(&self.me.node) || nodes.len() < expect {
-            return None;
+        let (expect, me) = (self.config.expect.count(), self.me.node);
+        let known_for = |time: Duration| {
+            let settled =
+                self.peers.iter().filter(|peer| peer.eligible && self.now >= peer.since.after(time));
+            let others: BTreeSet<u64> = settled.map(|peer| peer.node).collect();
+            (self.now >= self.started.after(time) && others.len() + 1 >= expect).then_some(others)
+        };
+        let as_lowest =
+            known_for(self.config.settle_time).filter(|others| others.iter().all(|other| *other > me));
+        let others = as_lowest.or_else(|| known_for(self.config.settle_time + TAKEOVER_DELAY))?;
+        let nodes: BTreeSet<u64> = std::iter::once(me).chain(others).take(expect).collect();
+        Members::try_from(Vec::from_iter(nodes)).ok()
+    }
+
+    /// Returns what this node lacks for a proposal, other than time.
+    fn missing(&self) -> Option<Obstacle> {
+        let servers = 1 + self.peers.iter().filter(|peer| peer.eligible).count();
+        let (present, needed) = (self.seeds().len(), self.config.needed_seeds());
+        match self.config.expect {
+            Expect::Never => Some(Obstacle::OnlyJoins),
+            Expect::One if self.config.knew_servers && servers == 1 => Some(Obstacle::KnewServers),
+            _ if present < needed => Some(Obstacle::Seeds { present, needed }),
+            expect => (servers < expect.count()).then_some(Obstacle::Servers(servers)),
         }
-        Members::try_from(nodes.into_iter().take(expect).collect::<Vec<_>>()).ok()
     }
 
     /// Returns whether this node may decide alone.
@@ -383,6 +422,10 @@ impl Bootstrap {
 /// Correct nodes never reach this round. Limits the damage of a faulty node, which could otherwise exhaust the round
 /// numbers.
 const MAX_ROUND: u64 = 1 << 40;
+
+/// The server with the lowest id may expect more servers, or only join. After this time, longer than two attempts, the
+/// others propose as well.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(10);
 
 /// Pause between two attempts of one node: several times the duration of an attempt.
 const BACKOFF_MS: std::ops::Range<u64> = 200..2_000;

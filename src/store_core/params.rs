@@ -19,7 +19,7 @@ pub struct Params {
     /// Directory for the log of a server, or for the last known state of a sidecar with etcd. `None` stores nothing, so
     /// that each start is a new server.
     pub data_dir: Option<PathBuf>,
-    /// Number of servers that bootstrap a store: 1, 3 or 5.
+    /// Number of servers that bootstrap a store: 1, 3 or 5; 0 only joins one.
     pub bootstrap_expect: usize,
     /// Timeouts between voters.
     pub timing: Timing,

@@ -12,7 +12,8 @@ use outrigger::{
         bodies,
         core::{
             bootstrap::{
-                Bootstrap, Config, DiskState, Expect, Input, LivePeer, LocalNode, Output, SeedList, StoreId,
+                Bootstrap, Config, DiskState, Expect, Input, LivePeer, LocalNode, Output, SeedList,
+                SeedQuorum, StoreId,
             },
             command::{Command, Request},
             key::Revision,
@@ -118,7 +119,13 @@ pub(crate) fn store_founding(input: &[u8]) {
     let me = LocalNode { node: 1, eligible: true, is_seed: true };
     let seeds = SeedList { count: 3, digest: 7 };
     let expect = Expect::from_count(3).expect("3 is a valid voter count");
-    let config = Config { expect, settle_time: Duration::from_millis(1), seeds };
+    let config = Config {
+        expect,
+        settle_time: Duration::from_millis(1),
+        seeds,
+        quorum: SeedQuorum::Majority,
+        knew_servers: false,
+    };
     let mut now = Mono::ZERO.after(Duration::from_secs(1));
     let mut machine = Bootstrap::new(me, config, DiskState::default(), fastrand::Rng::with_seed(1), now);
     let other = |node| LivePeer { node, eligible: true, founded: None, since: Mono::ZERO, is_seed: true };

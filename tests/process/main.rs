@@ -132,6 +132,7 @@ mod retry_policy;
 #[cfg(test)]
 mod rollouts;
 #[cfg(test)]
+mod route_by_name;
 mod routing;
 #[cfg(test)]
 mod scoped_entries;
@@ -155,6 +156,7 @@ mod store_disk_loss;
 mod store_quotas;
 #[cfg(test)]
 mod store_servers;
+mod store_start;
 #[cfg(test)]
 mod tcp;
 #[cfg(test)]

@@ -87,7 +87,7 @@ pub struct StoreReplica {
     pub id: String,
     /// Its name.
     pub node: String,
-    /// Its address when it was added.
+    /// Its current address, or the one that it was added with if the mesh does not know it.
     pub address: String,
     /// Its zone, if configured.
     pub zone: Option<String>,

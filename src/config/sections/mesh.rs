@@ -122,17 +122,8 @@ pub(crate) fn show(params: &Params, by_name: Option<&ByNameParams>) -> Value {
     shown.into()
 }
 
-const JOIN: OptionalList<Seed> = OptionalList(
-    "addresses of members",
-    Plain {
-        read: seed,
-        show: |seed| match seed {
-            Seed::Address(address) => address.to_string().into(),
-            Seed::Name { name, port } => format!("{name}:{port}").into(),
-            Seed::Service { name } => format!("{SRV}{name}").into(),
-        },
-    },
-);
+const JOIN: OptionalList<Seed> =
+    OptionalList("addresses of members", Plain { read: seed, show: |seed| seed.to_string().into() });
 
 /// Returns the host name, if it is valid as a node name.
 fn host_name(fields: &Fields<'_>, environment: &dyn Environment, report: &mut Report) -> Option<Arc<str>> {

@@ -302,14 +302,14 @@ fn older_key(node: &Node, report: &mut Report) -> Option<Option<StoreKey>> {
 /// An odd number of servers that vote.
 const VOTERS: Plain<usize> = Plain {
     read: |node, report| {
-        let count = value::number(node, 1..=5, report)?;
-        if count % 2 != 0 {
+        let count = value::number(node, 0..=5, report)?;
+        if count == 0 || count % 2 != 0 {
             return Some(count);
         }
         let message = format!("{count} voters tolerate no more failures than {}", count - 1);
         error(codes::MALFORMED, node.span, message)
-            .label("expected 1, 3 or 5")
-            .help("3 tolerate the failure of one, 5 of two; 1 is for development")
+            .label("expected 0, 1, 3 or 5")
+            .help("3 tolerate the failure of one, 5 of two; 1 starts alone and grows; 0 only joins a store")
             .fail(report)
     },
     show: |count| (*count).into(),

@@ -6,7 +6,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     future::Future,
     net::SocketAddr,
-    pin::Pin,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -15,7 +14,7 @@ use tokio::{sync::oneshot, task::JoinSet, time::timeout};
 
 use super::Driver;
 use crate::{
-    KeyringError, KeyringReport, MemberId, MemberState, Params, Seed,
+    KeyringError, KeyringReport, Lookup, MemberId, MemberState, Params, Seed,
     connection::{CallError, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest},
     core::{encryption::Keyring, packet::FullState, tuning::Tuning},
     event_log,
@@ -35,7 +34,7 @@ const GAP_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const VERIFY_BACKOFF: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(30) };
 /// Minimum interval between connections to a member that does not know this node.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval of connections to the servers of the store while all of them are dead. Starts with the first value and
+/// Interval of connections to the servers of the store while none of them responds. Starts with the first value and
 /// grows to an eighth of the time since they died, up to the second.
 const MIN_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(15);
@@ -45,10 +44,6 @@ const MAX_VERIFICATIONS: usize = 8;
 const MAX_SEED_ADDRESSES: usize = 16;
 /// Maximum number of connections in one round, for all seeds together.
 const MAX_ROUND_CONNECTIONS: usize = 64;
-
-/// Resolves the addresses of a seed; the error is the complete reason.
-pub type Lookup =
-    Arc<dyn Fn(Seed) -> Pin<Box<dyn Future<Output = Result<Vec<SocketAddr>, String>> + Send>> + Send + Sync>;
 
 /// Result of a background task.
 pub(super) enum TaskResult {
@@ -64,6 +59,8 @@ pub(super) enum TaskResult {
         responses: Vec<PeerResponse>,
         reply: oneshot::Sender<Result<KeyringReport, KeyringError>>,
     },
+    /// The members were written to the data directory.
+    Remembered,
     /// No result.
     Nothing,
 }
@@ -88,7 +85,11 @@ pub(super) struct Round {
     contacted: BTreeSet<SocketAddr>,
     /// Number of pending connections and look-ups.
     pending: usize,
+    /// Number of pending look-ups.
+    lookups: usize,
     succeeded: bool,
+    /// Whether a seed is, or may be, another node than this one.
+    has_other_seed: bool,
     /// Metrics result of the last failure.
     result: JoinResult,
     failures: Vec<String>,
@@ -196,7 +197,11 @@ impl Driver {
                 && self.machine.has_missing_facts();
             let mut lost: Vec<SocketAddr> =
                 if needs_join { self.machine.roster.dead_addresses().collect() } else { Vec::new() };
-            if needs_join && sync.join.at <= now && !(sync.seeds.is_empty() && lost.is_empty()) {
+            if needs_join && !sync.has_synced {
+                lost.extend(self.remembered.addresses());
+            }
+            let has_contacts = !sync.seeds.is_empty() || !lost.is_empty();
+            if needs_join && sync.join.at <= now && has_contacts {
                 // A random selection, since some may have been gone for hours.
                 sync.rng.shuffle(&mut lost);
                 lost.truncate(MAX_SEED_ADDRESSES);
@@ -249,7 +254,7 @@ impl Driver {
     }
 
     /// Connects to members that do not know this node, which happens when all members that had verified it were
-    /// restarted at once; and to the servers of the store if all of them are dead.
+    /// restarted at once; and to the servers of the store if none of them responds.
     pub(super) fn start_handshakes(&mut self) {
         let now = clock::now();
         self.peer_sync.last_handshake.retain(|_, at| now.since(*at) < HANDSHAKE_INTERVAL);
@@ -272,17 +277,35 @@ impl Driver {
         self.reconnect_servers(now);
     }
 
-    /// Restarted servers only know each other. A node without another source of information has to contact them itself.
+    /// Restarted servers may only know each other, and have new addresses. So while no server responds, a node contacts
+    /// them and the seeds itself.
     fn reconnect_servers(&mut self, now: Mono) {
-        let is_lost = self.machine.servers().all(|server| server.state == MemberState::Dead);
-        let lost_at = self.machine.servers().map(|server| server.since).max();
+        let is_lost = self.machine.servers().all(|server| server.state != MemberState::Alive);
+        // Before the first exchange, the attempts to join contact the same addresses.
+        let since_start =
+            (self.peer_sync.has_synced && !self.remembered.servers.is_empty()).then_some(Mono::ZERO);
+        let lost_at = self.machine.servers().map(|server| server.since).max().or(since_start);
         let Some(lost_at) = lost_at.filter(|_| is_lost) else { return };
         let delay = (now.since(lost_at) / 8).clamp(MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY);
-        if self.peer_sync.round.is_none() && now.since(self.peer_sync.last_reconnect) >= delay {
-            self.peer_sync.last_reconnect = now;
-            let servers = self.machine.servers().map(|server| Seed::Address(server.address)).collect();
-            self.start_round(Purpose::Seeds, servers);
+        if now.since(self.peer_sync.last_reconnect) < delay {
+            return;
         }
+        let mut seeds = self.peer_sync.seeds.clone();
+        let dead = self
+            .machine
+            .servers()
+            .filter(|server| server.state == MemberState::Dead)
+            .map(|server| server.address);
+        seeds.extend(
+            self.remembered.servers.iter().map(|server| server.address).chain(dead).map(Seed::Address),
+        );
+        match &self.peer_sync.round {
+            None => self.start_round(Purpose::Seeds, seeds),
+            // A round waits for seconds for addresses that are gone; new ones must not wait with it.
+            Some(round) if round.lookups == 0 => self.contact(seeds),
+            Some(_) => return,
+        }
+        self.peer_sync.last_reconnect = now;
     }
 
     fn start_round(&mut self, purpose: Purpose, seeds: Vec<Seed>) {
@@ -300,17 +323,32 @@ impl Driver {
             full_state: Arc::new(SyncRequest::Everything(info, state)),
             contacted,
             pending: 0,
+            lookups: 0,
             succeeded: false,
+            has_other_seed: self
+                .peer_sync
+                .seeds
+                .iter()
+                .filter_map(Seed::address)
+                .any(|seed| seed != self.peer_sync.own),
             result: JoinResult::Unresolved,
             failures: Vec::new(),
         });
+        self.contact(seeds);
+    }
+
+    /// Adds `seeds` to the current round.
+    fn contact(&mut self, seeds: Vec<Seed>) {
         for seed in seeds {
             match seed {
                 Seed::Address(address) => self.start_push_pull(address),
                 named => {
                     let found = (self.peer_sync.lookup)(named);
                     self.peer_sync.tasks.spawn(async move { TaskResult::Resolved(found.await) });
-                    self.peer_sync.round.iter_mut().for_each(|round| round.pending += 1);
+                    if let Some(round) = &mut self.peer_sync.round {
+                        round.pending += 1;
+                        round.lookups += 1;
+                    }
                 }
             }
         }
@@ -338,6 +376,7 @@ impl Driver {
     pub(super) fn on_task_done(&mut self, result: TaskResult) {
         match result {
             TaskResult::Nothing => {}
+            TaskResult::Remembered => self.remembered_revision = Some(0),
             TaskResult::Handshake { id, outcome } => self.on_handshake(id, *outcome),
             TaskResult::Resolved(found) => self.resolved(found),
             TaskResult::PushPull(outcome) => self.on_push_pull(*outcome),
@@ -376,6 +415,10 @@ impl Driver {
     }
 
     fn resolved(&mut self, resolved: Result<Vec<SocketAddr>, String>) {
+        if let Some(round) = &mut self.peer_sync.round {
+            round.lookups = round.lookups.saturating_sub(1);
+            round.has_other_seed |= resolved.as_deref() != Ok(&[self.peer_sync.own]);
+        }
         match resolved {
             Ok(addresses) => addresses
                 .into_iter()
@@ -440,7 +483,7 @@ impl Driver {
 
     /// Ends the round when nothing is pending.
     fn finish_round_if_done(&mut self) {
-        let Some(Round { purpose, succeeded, result, mut failures, .. }) =
+        let Some(Round { purpose, succeeded, has_other_seed, result, mut failures, .. }) =
             self.peer_sync.round.take_if(|round| round.pending == 0)
         else {
             return;
@@ -458,6 +501,10 @@ impl Driver {
         let delay = JOIN_BACKOFF.jittered(sync.join.failures, 0.75..1.25, sync.rng.f64());
         sync.join.at = clock::now().after(delay);
         sync.join.failures = sync.join.failures.saturating_add(1);
+        // The first member of a mesh has no problem if those that it remembers are gone.
+        if !has_other_seed && !sync.has_synced && result != JoinResult::Conflict {
+            failures.clear();
+        }
         // No failure: the only seed is this node itself, which therefore is the first member.
         let problem = failures.join("; ");
         if !problem.is_empty() && sync.join_problem.as_deref() != Some(&problem) {

@@ -28,7 +28,7 @@ const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/li
                             shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 40] = [
+pub(super) static ALL: [Kind; 42] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
@@ -86,6 +86,14 @@ pub(super) static ALL: [Kind; 40] = [
         .remedy("compare `join`, `cluster` and the gossip key in `mesh` with a sidecar that has joined"),
     self_logged("mesh-cut-off", Error, &[Outbound, Shared], Once(shared::mesh_cut_off))
         .remedy("check this machine's network and firewall (UDP and TCP on the port of `mesh.bind`)"),
+    self_logged("store-split", Error, &[Shared], Once(shared::store_split)).remedy(
+        "keep one store; stop all members of the others, move their `store.data_dir` and `mesh.data_dir/founding` \
+         away, and start them with `store.bootstrap_expect: 0`",
+    ),
+    condition("store-not-started", Warning, &[Shared], Once(shared::store_not_started)).remedy(
+        "start the missing servers and seeds; all need the same `mesh.join`, which must lead to the \
+         addresses that they advertise",
+    ),
     self_logged("store-no-quorum", Error, &[Shared], Once(shared::store_no_quorum)).remedy(
         "restart the other servers; if most are lost permanently, recover from one disk with \
          `outrigger raft recover`",

@@ -4,9 +4,9 @@ use std::sync::{MutexGuard, PoisonError};
 
 use super::{EmbeddedStore, StoreInner};
 use crate::{
-    Role, StoreId,
+    Peers, Role, StoreId,
     metrics::OlderKeys,
-    millis,
+    millis, peers,
     protocol::format_id,
     raft::{ReplicaStatus, Voter},
     status::{QuotaUse, Replica, StoreStatus, Warnings},
@@ -22,6 +22,10 @@ impl EmbeddedStore {
         warnings
     }
 
+    pub(crate) fn obstacle(&self) -> MutexGuard<'_, Option<String>> {
+        self.inner.hints.obstacle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(crate) fn last_warnings(&self) -> MutexGuard<'_, Warnings> {
         self.inner.hints.warnings.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -30,7 +34,7 @@ impl EmbeddedStore {
 impl StoreStatus {
     /// Returns the status of this node.
     pub(super) fn of(embedded: &EmbeddedStore) -> Self {
-        let StoreInner { own_id: own, node, founded, fence, meters, .. } = &*embedded.inner;
+        let StoreInner { own_id: own, node, founded, fence, meters, peers, .. } = &*embedded.inner;
         let (store, away) = (*founded.borrow(), meters.disk_problem());
         let mut result = Self {
             id: format_id(*own),
@@ -38,6 +42,7 @@ impl StoreStatus {
             store: store.map(format_id),
             epoch: store.map(|store| StoreId(store).epoch()),
             warnings: embedded.warnings(),
+            obstacle: embedded.obstacle().clone(),
             ..Self::default()
         };
         if let Some(node) = node {
@@ -60,8 +65,8 @@ impl StoreStatus {
                 age_ms: node.age().map(millis),
                 needs_older_keys: meters.older_keys().map(|keys| keys == OlderKeys::Needed),
                 is_changing: status.is_changing,
-                voters: status.voters.iter().map(|one| replica(&status, one)).collect(),
-                standbys: status.learners.iter().map(|one| replica(&status, one)).collect(),
+                voters: status.voters.iter().map(|one| replica(&status, peers, one)).collect(),
+                standbys: status.learners.iter().map(|one| replica(&status, peers, one)).collect(),
                 // A replica that stopped with its disk will start again.
                 failure: node.failure().filter(|_| away.is_none()),
                 ..result
@@ -79,12 +84,12 @@ impl StoreStatus {
     }
 }
 
-fn replica(status: &ReplicaStatus, (id, voter): &(u64, Voter)) -> Replica {
+fn replica(status: &ReplicaStatus, peers: &Peers, (id, voter): &(u64, Voter)) -> Replica {
     let (follower, lag) = status.follower(*id);
     Replica {
         id: format_id(*id),
         node: voter.name.clone(),
-        address: voter.address,
+        address: peers::address(peers, *id).unwrap_or(voter.address),
         zone: (!voter.zone.is_empty()).then(|| voter.zone.clone()),
         lag: (status.role == Role::Leader).then_some(lag),
         heard_ms: follower.since_ack.map(millis),

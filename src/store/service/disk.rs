@@ -11,7 +11,7 @@ use tokio::{
 
 use super::{Inbox, SHUTDOWN_TIMEOUT};
 use crate::{
-    DiskProblem, DiskUnavailable, EmbeddedStore, Keyspaces, Timing,
+    DiskProblem, DiskUnavailable, EmbeddedStore, Keyspaces, Seeds, Timing,
     backend::StorageBackend,
     bootstrap_file::BootstrapFile,
     bootstrap_runner::{self, BootstrapExit, BootstrapRunner},
@@ -25,7 +25,6 @@ use crate::{
     resealing,
 };
 use outrigger_rt::{Tasks, clock};
-use outrigger_store_core::bootstrap::SeedList;
 use outrigger_types::{Backoff, Mono};
 
 /// Pause before the disk is opened again.
@@ -51,8 +50,7 @@ pub(super) struct DiskManager {
     pub(super) location: FileLocation,
     pub(super) timing: Timing,
     pub(super) keyspaces: Keyspaces,
-    pub(super) seeds: SeedList,
-    pub(super) is_seed: bool,
+    pub(super) seeds: watch::Receiver<Seeds>,
     pub(super) expect: usize,
     pub(super) founded: watch::Sender<Option<u64>>,
     pub(super) inbox: Inbox,
@@ -133,8 +131,7 @@ impl DiskManager {
             messages: receiver,
             founded: self.founded.clone(),
             state_file,
-            seeds: self.seeds,
-            is_seed: self.is_seed,
+            seeds: self.seeds.clone(),
             expect: self.expect,
             agreed: None,
             backend,

@@ -5,7 +5,10 @@ use std::{
     time::Duration,
 };
 
-use super::message::{Accepted, Ballot, Message, Proposal, SeedList};
+use super::{
+    exchange::{Config, SeedQuorum},
+    message::{Accepted, Ballot, Message, Proposal},
+};
 use outrigger_types::Mono;
 
 /// Interval for repeating unanswered messages: a few round trips and writes to a slow disk.
@@ -18,7 +21,7 @@ pub(super) struct Attempt {
     pub(super) ballot: Ballot,
     /// The proposal of this attempt, unless it has to adopt an earlier one.
     own: Proposal,
-    seeds: SeedList,
+    config: Config,
     promised: BTreeMap<u64, Promised>,
     /// The proposal that is voted on; `None` while promises are being collected.
     chosen: Option<Proposal>,
@@ -37,11 +40,11 @@ pub(super) struct Promised {
 }
 
 impl Attempt {
-    pub(super) fn new(ballot: Ballot, own: Proposal, seeds: SeedList, now: Mono) -> Self {
+    pub(super) fn new(ballot: Ballot, own: Proposal, config: Config, now: Mono) -> Self {
         Self {
             ballot,
             own,
-            seeds,
+            config,
             promised: BTreeMap::new(),
             chosen: None,
             confirmed: BTreeSet::new(),
@@ -60,7 +63,7 @@ impl Attempt {
         self.deadline = now.after(ATTEMPT_TIMEOUT);
         let seeds = self.promised.values().filter(|promised| promised.is_seed).count();
         let has_members = self.own.members.nodes().iter().all(|member| self.promised.contains_key(member));
-        if !has_members || seeds < self.seeds.majority() {
+        if !has_members || seeds < self.config.needed_seeds() {
             return false;
         }
         self.chosen = Some(self.choose_proposal());
@@ -75,8 +78,10 @@ impl Attempt {
         let without_vote =
             self.promised.values().filter(|promised| promised.is_seed && promised.accepted.is_none()).count();
         let last_vote = self.promised.values().filter_map(|promised| promised.accepted.as_ref());
-        let enough = (self.seeds.count as usize).max(1) - self.seeds.majority() + 1;
+        let enough = (self.config.seeds.count as usize).max(1) - self.config.needed_seeds() + 1;
         match last_vote.max_by_key(|accepted| accepted.ballot) {
+            // The earlier attempt may have had a shorter list, so seeds without a vote prove nothing.
+            Some(accepted) if self.config.quorum == SeedQuorum::All => accepted.proposal.clone(),
             Some(accepted) if without_vote < enough => accepted.proposal.clone(),
             Some(_) | None => self.own.clone(),
         }
@@ -85,11 +90,11 @@ impl Attempt {
     /// Records the vote of a seed. Returns the proposal if this vote decides it.
     pub(super) fn confirmed(&mut self, from: u64, now: Mono) -> Option<&Proposal> {
         let chosen = self.chosen.as_ref()?;
-        let was_decided = self.confirmed.len() >= self.seeds.majority();
+        let was_decided = self.confirmed.len() >= self.config.needed_seeds();
         if self.confirmed.insert(from) {
             self.deadline = now.after(ATTEMPT_TIMEOUT);
         }
-        let is_decided = self.confirmed.len() >= self.seeds.majority();
+        let is_decided = self.confirmed.len() >= self.config.needed_seeds();
         (is_decided && !was_decided).then_some(chosen)
     }
 
@@ -105,7 +110,7 @@ impl Attempt {
         self.refused.insert(from);
         let remaining = seeds.difference(&self.refused).count();
         let misses_member = self.chosen.is_none() && self.own.members.contains(from);
-        misses_member || remaining < self.seeds.majority()
+        misses_member || remaining < self.config.needed_seeds()
     }
 
     /// Returns all nodes that may know about this attempt.
@@ -118,7 +123,7 @@ impl Attempt {
         let me = self.ballot.proposer;
         let Some(proposal) = &self.chosen else {
             let members = self.own.members.clone();
-            let message = Message::Propose { ballot: self.ballot, seeds: self.seeds, members };
+            let message = Message::Propose { ballot: self.ballot, seeds: self.config.seeds, members };
             // Ask this node first, and others once its own promise is on disk: even after a restart, it never uses a
             // ballot twice.
             if !self.promised.contains_key(&me) {
@@ -128,10 +133,11 @@ impl Attempt {
                 self.participants(seeds).into_iter().filter(|node| !self.promised.contains_key(node));
             return (message, remaining.collect());
         };
-        if self.confirmed.len() >= self.seeds.majority() {
+        if self.confirmed.len() >= self.config.needed_seeds() {
             return (Message::Decided(proposal.clone()), proposal.members.nodes().to_vec());
         }
-        let message = Message::Confirm { ballot: self.ballot, seeds: self.seeds, proposal: proposal.clone() };
+        let message =
+            Message::Confirm { ballot: self.ballot, seeds: self.config.seeds, proposal: proposal.clone() };
         (message, seeds.difference(&self.confirmed).copied().collect())
     }
 }

@@ -8,7 +8,9 @@ use outrigger_types::Mono;
 /// Number of nodes that bootstrap a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expect {
-    /// One node, for development: it is its own majority.
+    /// This node proposes no store.
+    Never = 0,
+    /// One node, which is its own majority.
     One = 1,
     /// Three nodes, one of which may fail.
     Three = 3,
@@ -25,6 +27,50 @@ pub struct Config {
     pub settle_time: Duration,
     /// The configured seeds. Without seeds, only [`Expect::One`] can bootstrap a store.
     pub seeds: SeedList,
+    /// How many of them must agree.
+    pub quorum: SeedQuorum,
+    /// Whether this node has known other servers, which may still have a store: it proposes none until it meets one.
+    pub knew_servers: bool,
+}
+
+/// How many seeds must agree.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SeedQuorum {
+    /// Most of them: their number is configured.
+    #[default]
+    Majority,
+    /// All of them: DNS decides their number, and majorities of a shorter and a longer list need not overlap.
+    All,
+}
+
+/// Why a server neither has a store nor starts one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// It only joins a store.
+    OnlyJoins,
+    /// See [`Config::knew_servers`].
+    KnewServers,
+    /// Too few seeds are members.
+    Seeds {
+        /// Number of those that are.
+        present: usize,
+        /// Number of those that must be.
+        needed: usize,
+    },
+    /// Only this many servers are members.
+    Servers(usize),
+    /// A node has refused because it has other seeds.
+    OtherSeeds,
+}
+
+impl Config {
+    /// Returns the number of seeds that must agree.
+    pub(super) fn needed_seeds(&self) -> usize {
+        match self.quorum {
+            SeedQuorum::Majority => self.seeds.majority(),
+            SeedQuorum::All => (self.seeds.count as usize).max(1),
+        }
+    }
 }
 
 /// This node.
@@ -103,14 +149,14 @@ pub enum Output {
     Start(Proposal),
     /// The store of this node continues in this later epoch: the log on this node is obsolete.
     Superseded(StoreId),
-    /// The mesh has nodes of two stores. No automatic action follows. Emitted once.
+    /// The mesh has nodes of two stores. No automatic action follows. Emitted once while it lasts.
     Conflict(Vec<StoreId>),
 }
 
 impl Expect {
-    /// Returns the value for a configured number: 1, 3 or 5.
+    /// Returns the value for a configured number: 0, 1, 3 or 5.
     pub fn from_count(count: usize) -> Option<Self> {
-        [Self::One, Self::Three, Self::Five].into_iter().find(|expect| expect.count() == count)
+        [Self::Never, Self::One, Self::Three, Self::Five].into_iter().find(|expect| expect.count() == count)
     }
 
     /// Returns the number of nodes.

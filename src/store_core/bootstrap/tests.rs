@@ -12,7 +12,7 @@ fn at(millis: u64) -> Mono {
 }
 
 fn config(expect: Expect, seeds: SeedList) -> Config {
-    Config { expect, settle_time: 2 * SECOND, seeds }
+    Config { expect, settle_time: 2 * SECOND, seeds, quorum: SeedQuorum::Majority, knew_servers: false }
 }
 
 fn node(node: u64, is_seed: bool, kept: DiskState) -> Bootstrap {
@@ -423,4 +423,66 @@ fn a_member_list_has_one_three_or_five_sorted_distinct_nodes() {
     assert!(postcard::from_bytes::<Members>(&bytes).is_err());
     assert_eq!(Expect::from_count(2), None);
     assert_eq!(Expect::from_count(5).map(Expect::count), Some(5));
+}
+
+/// Node 9, a seed, among `peers`.
+fn ninth(config: Config, peers: &[LivePeer]) -> Bootstrap {
+    let me = LocalNode { node: 9, eligible: true, is_seed: true };
+    let mut nine = Bootstrap::new(me, config, DiskState::default(), fastrand::Rng::with_seed(9), Mono::ZERO);
+    nine.handle(Input::Peers(peers.to_vec()), at(0));
+    nine
+}
+
+#[test]
+fn waiting_starts_no_store_and_the_obstacle_is_named() {
+    let (alone, three) = (config(Expect::One, SEEDS), SeedList { count: 3, digest: 7 });
+    let cases = [
+        (config(Expect::Never, SEEDS), vec![known(10), known(11)], Obstacle::OnlyJoins),
+        (Config { knew_servers: true, ..alone }, vec![], Obstacle::KnewServers),
+        (config(Expect::Three, SEEDS), vec![known(10)], Obstacle::Servers(2)),
+        (config(Expect::One, three), vec![], Obstacle::Seeds { present: 1, needed: 2 }),
+        (
+            Config { seeds: three, quorum: SeedQuorum::All, ..alone },
+            vec![known(2)],
+            Obstacle::Seeds { present: 2, needed: 3 },
+        ),
+    ];
+    for (config, peers, obstacle) in cases {
+        let mut nine = ninth(config, &peers);
+        nine.advance(at(86_400_000));
+        assert_eq!((outputs(&mut nine), nine.obstacle()), (vec![], Some(obstacle)));
+        nine.handle(Input::Peers(vec![LivePeer { founded: Some(StoreId(9)), ..known(4) }]), at(86_400_000));
+        assert_eq!((outputs(&mut nine), nine.obstacle()), (vec![Output::Join(StoreId(9))], None));
+    }
+}
+
+#[test]
+fn a_server_proposes_if_those_with_lower_ids_do_not() {
+    let mut nine = ninth(config(Expect::Three, SEEDS), &[known(3), known(4), known(5)]);
+    nine.advance(at(2_000));
+    assert_eq!((outputs(&mut nine), nine.next_deadline()), (vec![], Some(at(12_000))));
+    nine.advance(at(12_000));
+    nine.handle(Input::Persisted(1), at(12_000));
+    assert_eq!(outputs(&mut nine).iter().filter(|output| is_propose_to(output, &[3, 4])).count(), 2);
+}
+
+#[test]
+fn a_vote_from_the_time_when_a_name_had_fewer_addresses_is_adopted() {
+    let grown = Config { quorum: SeedQuorum::All, ..config(Expect::One, SeedList { count: 3, digest: 7 }) };
+    let mut nine = ninth(grown, &[10, 11].map(|node| LivePeer { is_seed: true, ..known(node) }));
+    nine.advance(at(2_000));
+    nine.handle(Input::Persisted(1), at(2_000));
+    receive(&mut nine, 10, promised(ballot(1, 9)), at(2_000));
+    let earlier = Proposal { members: members(&[5]), store: StoreId(5 << 16) };
+    let accepted = Some(Accepted { ballot: ballot(1, 5), proposal: earlier.clone() });
+    let sent = answer(&mut nine, 11, Message::Promised { ballot: ballot(1, 9), accepted }, at(2_000));
+    assert!(matches!(&sent, Some(Message::Confirm { proposal, .. }) if *proposal == earlier), "{sent:?}");
+}
+
+#[test]
+fn a_node_joins_the_store_that_is_left_after_a_conflict() {
+    let both = [4, 5].map(|node| LivePeer { founded: Some(StoreId(node << 16)), ..known(node) });
+    let mut nine = ninth(config(Expect::Three, SEEDS), &both);
+    nine.handle(Input::Peers(both[..1].to_vec()), at(10));
+    assert_eq!(nine.store(), Some(StoreId(4 << 16)));
 }

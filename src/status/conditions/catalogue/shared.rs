@@ -1,6 +1,7 @@
 //! Problems with the mesh, the store and the shared configuration.
 
 use std::{
+    collections::BTreeMap,
     ops::Range,
     time::{Duration, SystemTime},
 };
@@ -9,11 +10,17 @@ use super::{finding, finding_for};
 use crate::conditions::{ConditionInput, Finding};
 use outrigger_membership::{Handle, MemberState};
 use outrigger_process::records::{RecordState, SharedRecord};
-use outrigger_store::{DiskProblem, Quorum, QuorumStatus, QuotaUse, Replicated as _, Store, StoreStatus};
+use outrigger_store::{
+    DiskProblem, Quorum, QuorumStatus, QuotaUse, Replicated as _, Store, StoreStatus,
+    core::bootstrap::StoreId,
+};
 
 /// Used percentage of the space for leaderless keyspaces from which it counts as low, and as full.
 pub(super) const LOW_PERCENT: usize = 80;
 pub(super) const FULL_PERCENT: usize = 99;
+
+/// Most members that are named for each store.
+const MAX_LISTED: usize = 10;
 
 /// How long no server of the store may respond before it counts as unreachable. An election is shorter.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(15);
@@ -50,6 +57,34 @@ pub(super) fn store_no_quorum(input: &ConditionInput<'_>) -> Option<Finding> {
         ),
     };
     Some(Finding { since: contact_age.map(|contact_age| ago(input, contact_age)), ..finding(text) })
+}
+
+pub(super) fn store_not_started(input: &ConditionInput<'_>) -> Option<Finding> {
+    let obstacle = input.store_status.as_ref()?.obstacle.as_ref()?;
+    Some(finding(format!("this server has no store and starts none: {obstacle}")))
+}
+
+pub(super) fn store_split(input: &ConditionInput<'_>) -> Option<Finding> {
+    let view = input.parts.membership.as_ref().filter(|_| input.store_status.is_some())?.view();
+    let proved = view.members.iter().filter(|member| member.is_identified || view.own == Some(member.id));
+    let mut stores: BTreeMap<StoreId, Vec<&str>> = BTreeMap::new();
+    for facts in proved.filter(|member| member.state.is_live()).filter_map(|member| member.facts.as_ref()) {
+        let Some(store) = facts.store.and_then(|role| role.founded).map(StoreId) else { continue };
+        let in_any_epoch = stores.keys().copied().find(|known| known.is_same_store(store));
+        stores.entry(in_any_epoch.unwrap_or(store)).or_default().push(&facts.node);
+    }
+    let count = Some(stores.len()).filter(|count| *count > 1)?;
+    let describe = |(store, mut nodes): (StoreId, Vec<&str>)| {
+        nodes.sort_unstable();
+        let more = nodes.split_off(nodes.len().min(MAX_LISTED)).len();
+        let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+        format!("{:016x} ({}{more})", store.0, nodes.join(", "))
+    };
+    let stores: Vec<String> = stores.into_iter().map(describe).collect();
+    Some(finding(format!(
+        "the mesh has {count} stores, whose rules and routes may differ: {}",
+        stores.join(", ")
+    )))
 }
 
 pub(super) fn store_stopped(input: &ConditionInput<'_>) -> Option<Finding> {

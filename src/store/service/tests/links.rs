@@ -131,8 +131,12 @@ impl Far {
                 id: id as u64 + 1,
                 node: "node".into(),
                 cluster: "tests".into(),
-                seeds: vec![([10, 0, 0, 1], 7946).into()],
-                is_seed: id == 0,
+                seeds: crate::Seeds {
+                    addresses: [([10, 0, 0, 1], 7946).into()].into(),
+                    includes_self: id == 0,
+                    ..crate::Seeds::default()
+                }
+                .fixed(),
                 mesh: None,
                 peers: known,
                 promise_dir: None,

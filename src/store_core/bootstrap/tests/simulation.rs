@@ -79,6 +79,8 @@ impl Mesh {
             expect,
             settle_time: Duration::from_secs(2),
             seeds: SeedList { count: seeds as u32, digest: 7 },
+            quorum: SeedQuorum::Majority,
+            knew_servers: false,
         };
         let mut mesh = Self {
             now: Mono::ZERO,

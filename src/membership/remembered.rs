@@ -1,0 +1,102 @@
+//! The members through which a node joins again after a restart, should its seeds be gone. Chooses them; `data_dir`
+//! stores them.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::{MemberState, MembershipView, Seed};
+
+/// Some other members of the mesh.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Remembered {
+    /// The seeds with which they were found, sorted.
+    join: Vec<String>,
+    /// Servers that had a store.
+    pub(super) servers: Vec<Contact>,
+    others: Vec<Contact>,
+}
+
+/// A member and its gossip address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Contact {
+    id: u64,
+    pub(super) address: SocketAddr,
+}
+
+impl Remembered {
+    /// Forgets all members if the seeds have changed: a node that is moved to another mesh must not merge the two.
+    pub(super) fn for_seeds(self, seeds: &[Seed]) -> Self {
+        let mut join: Vec<String> = seeds.iter().map(Seed::to_string).collect();
+        join.sort_unstable();
+        if join == self.join { self } else { Self { join, ..Self::default() } }
+    }
+
+    /// Returns their addresses, servers first.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.servers.iter().chain(&self.others).map(|contact| contact.address)
+    }
+
+    /// Takes the members of `view` that are alive and have proved their identity. Returns whether anything changed.
+    pub(super) fn update(&mut self, view: &MembershipView) -> bool {
+        let (mut servers, mut others) = (Vec::new(), Vec::new());
+        for member in view
+            .members
+            .iter()
+            .filter(|one| one.state == MemberState::Alive && one.is_identified && view.own != Some(one.id))
+        {
+            let role = member.facts.as_ref().and_then(|facts| facts.store);
+            let has_store = role.is_some_and(|role| role.is_server && role.founded.is_some());
+            let kind = if has_store { &mut servers } else { &mut others };
+            kind.push(Contact { id: member.id.0, address: member.address });
+        }
+        refill(&mut self.servers, &servers) | refill(&mut self.others, &others)
+    }
+}
+
+/// Adds members of `alive` to `kept`. One that is gone stays until its place is needed, since the whole mesh may be
+/// shutting down; one that is alive stays, so that the file is seldom written. Returns whether any was added.
+fn refill(kept: &mut Vec<Contact>, alive: &[Contact]) -> bool {
+    let mut has_changed = false;
+    for new in alive {
+        if kept.contains(new) {
+            continue;
+        }
+        kept.retain(|old| old.id != new.id);
+        if kept.len() >= MAX_PER_KIND {
+            let Some(gone) = kept.iter().position(|old| !alive.contains(old)) else { break };
+            kept.remove(gone);
+        }
+        kept.push(*new);
+        has_changed = true;
+    }
+    has_changed
+}
+
+/// More than the five voters and two standbys of the largest store.
+const MAX_PER_KIND: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn contacts(ids: impl IntoIterator<Item = u8>) -> Vec<Contact> {
+        ids.into_iter().map(|id| Contact { id: id.into(), address: ([10, 0, 0, id], 7946).into() }).collect()
+    }
+
+    #[test]
+    fn a_member_is_forgotten_only_if_it_is_gone_and_its_place_is_needed() {
+        let mut kept = Vec::new();
+        assert!(refill(&mut kept, &contacts(1..100)));
+        assert!(!refill(&mut kept, &contacts(0..100)) && !refill(&mut kept, &[]));
+        assert!(refill(&mut kept, &contacts([1, 50])));
+        assert_eq!(kept, contacts([1, 3, 4, 5, 6, 7, 8, 50]));
+    }
+
+    #[test]
+    fn other_seeds_end_the_memory() {
+        let remembered = Remembered { servers: contacts([1]), ..Remembered::default() }.for_seeds(&[]);
+        assert_eq!(remembered.addresses().count(), 1);
+        assert_eq!(remembered.for_seeds(&[Seed::Service { name: "other".into() }]).addresses().count(), 0);
+    }
+}
