@@ -375,11 +375,13 @@ mtls:
   # Or from the built-in CA, which also renews them: see docs/operations/certificates.md.     restart
   # ca:
   #   mode: builtin
-  #   servers: ["10.0.0.1:15012"] # addresses of the CA, tried in order. Or `authority`, on the sidecar that runs the CA:
+  #   servers: ["10.0.0.1:15012"] # addresses or names of the CA, tried after those known by gossip. Or, where it runs:
   #   # authority:
   #   #   dir: /var/lib/outrigger/ca # created by `outrigger ca init`
   #   #   key_file: /var/lib/outrigger/ca.key # default: next to `dir`
   #   #   address: "0.0.0.0:15012"
+  #   #   advertise: mesh.internal:15012 # the address that `outrigger invite` prints; default: that of this machine
+  #   #   replicated: false # true: servers from `outrigger invite --server` sign as well; needs `store.mode: server`
   #   token_file: /etc/outrigger/join.token # other users must not be able to change it; required for the first certificate
   #   dir: /var/lib/outrigger/identity # for the certificate, key, roots and revocation lists
   #   leaf_ttl: 24h # at least 1m; with `authority`, also the maximum for other sidecars

@@ -12,7 +12,7 @@ use super::{
     startup::RunError,
     store::{self, OpenedStore, StoreFacts},
 };
-use outrigger_certificates::TRUST_TAG;
+use outrigger_certificates::{Announcement, TRUST_TAG};
 use outrigger_config::Config;
 use outrigger_directory::dns::Resolver;
 use outrigger_identity::MeshTls;
@@ -62,8 +62,8 @@ pub(super) struct FactSources {
     pub(super) store: Option<StoreFacts>,
     pub(super) state: Arc<ProcessState>,
     pub(super) cell: SnapshotCell,
-    /// The trust bundle, if this sidecar holds the certificate authority.
-    pub(super) trust: Option<Arc<MeshTls>>,
+    /// Only if this sidecar holds the certificate authority.
+    pub(super) trust: Option<Announcement>,
 }
 
 /// Starts gossip, and the task that announces facts about this sidecar.
@@ -125,7 +125,7 @@ impl FactSources {
     fn facts(&self, gossip: SocketAddr, second_address: Option<&str>, load: u8) -> Facts {
         let bundle = self.state.running().bundle;
         let local = &bundle.directory.local;
-        let trust = self.trust.as_ref().map(|mesh| mesh.trust_fingerprint());
+        let trust = self.trust.as_ref().map(|authority| authority.tag(gossip, bundle.mesh.as_ref()));
         let mesh = bundle.mesh.as_ref();
         // The other features concern the store.
         let features =

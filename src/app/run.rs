@@ -162,12 +162,14 @@ pub(super) async fn start(
         let claim_manager = ClaimManager { store, members: members.clone() };
         process.spawn_until(Phase::Stopped, "idempotency keys", claim_manager.run(claim_requests));
     }
-    let trust = tls.clone().filter(|_| authority.is_some());
+    let trust = authority.as_ref().zip(tls.clone()).map(|(hosted, tls)| hosted.announcement(tls));
     if let (Some(members), Some(tls)) = (members.clone(), tls) {
         let following = certificates::follow_trust(members, tls, renewal.clone());
         process.spawn_until(Phase::Stopped, "trust notifications", following);
     }
-    certificates::start_backup(authority, store.as_ref(), process);
+    if let Some(hosted) = authority {
+        hosted.start(store.as_ref(), membership.as_ref().map(Membership::handle), process);
+    }
     let (inbound, facts_cell, facts_state) = (plane.inbound, Arc::clone(&cell), Arc::clone(&state));
     let sources =
         FactSources { inbound, store: store_facts.flatten(), state: facts_state, cell: facts_cell, trust };

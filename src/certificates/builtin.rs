@@ -4,18 +4,21 @@
 
 use std::{
     error::Error,
+    net::SocketAddr,
     sync::Arc,
     time::{Duration, SystemTime},
 };
 
-use super::{CertificateReporter, MaintenanceRequest, NoCertificate, Renewed, Requests};
+use super::{CertificateReporter, MaintenanceRequest, NoCertificate, Renewed, Requests, hosted::Hosted};
 use outrigger_identity::{
     Builtin, CertificateDir, IdentityParams, Material, MeshTls, PemFiles,
-    ca::{CaError, JoinToken, NodeName, TokenId, Version},
+    ca::{Authority, CaError, JoinToken, NodeName, TokenId, Version},
 };
 use outrigger_peer::{
     CaService, CertificateRequest, CertificateSource, Credential, MeshPhase, ServiceError, ServiceParams,
-    SourceError, backoff, fetch_interval, is_due, renew_at,
+    backoff, fetch_interval, is_due,
+    joining::{LOOKUP_TIMEOUT, resolve},
+    renew_at,
 };
 use outrigger_process::state::Process;
 use outrigger_rt::{DrainWatch, Phase, clock, random};
@@ -24,23 +27,18 @@ use outrigger_types::{EndpointAddress, Live, Mono, TrustDomain, error_chain};
 
 /// Interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// For names of servers while gossip knows others: broken DNS must not delay a revocation.
+const SPARE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval at which a sidecar without a mesh fetches the trust bundle, because it gets no notification.
 const STANDALONE_FETCH_INTERVAL: Duration = Duration::from_secs(4);
 /// File with the host name.
 const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
 
-/// Returns where this sidecar requests certificates. Starts the authority's service if this sidecar holds the
-/// authority.
-pub(super) async fn source(
-    config: &Builtin,
-    process: &mut Process,
-) -> Result<CertificateSource, NoCertificate> {
-    let remote = || {
-        CertificateSource::Remote(config.servers.iter().map(|server| EndpointAddress::Tcp(*server)).collect())
-    };
-    let Some(place) = &config.authority else { return Ok(remote()) };
+/// Starts the authority's service if this sidecar holds the authority.
+pub(super) async fn host(config: &Builtin, process: &mut Process) -> Result<Option<Hosted>, NoCertificate> {
+    let Some(place) = &config.authority else { return Ok(None) };
     let params = ServiceParams { location: place.clone(), leaf_ttl: config.leaf_ttl };
-    let service = match CaService::start(params, &process.registry).await {
+    let (service, orders) = match CaService::start(params, &process.registry).await {
         Ok(service) => service,
         Err(error @ ServiceError::Authority(CaError::Superseded { .. })) => {
             // The certificate on disk stays valid until it expires, so the mesh does not lose this sidecar.
@@ -50,23 +48,27 @@ pub(super) async fn source(
                  and remove `mtls.ca.authority`"
             );
             CaCopyMetrics::resolve(&process.registry).set_superseded();
-            return Ok(remote());
+            return Ok(None);
         }
         Err(error) => {
             let message = format!("the certificate authority cannot be started: {}", error_chain(&error));
             return Err(NoCertificate(message));
         }
     };
-    let authority = service.authority();
+    let hosted =
+        Hosted { authority: service.authority(), location: place.clone(), bound: service.address(), orders };
     process.tasks.spawn("authority", service.run(process.drain.watch()));
-    Ok(CertificateSource::Local(authority))
+    Ok(Some(hosted))
 }
 
 /// Obtains certificates.
 pub(super) struct CertificateFetcher {
     params: IdentityParams,
     config: Builtin,
-    source: CertificateSource,
+    /// The authority on this machine.
+    local: Option<Arc<Authority>>,
+    /// Servers of the authority that gossip knows.
+    announced: Vec<SocketAddr>,
     dir: CertificateDir,
     reporter: CertificateReporter,
     rng: fastrand::Rng,
@@ -81,14 +83,24 @@ impl CertificateFetcher {
     pub(super) fn new(
         params: IdentityParams,
         config: Builtin,
-        source: CertificateSource,
+        local: Option<Arc<Authority>>,
         reporter: CertificateReporter,
         is_in_mesh: bool,
     ) -> Self {
         let max_fetch_interval = if is_in_mesh { Duration::MAX } else { STANDALONE_FETCH_INTERVAL };
         let dir = CertificateDir::new(&config.dir);
         let rng = random::seeded(u64::MAX - 4);
-        Self { params, config, source, dir, reporter, rng, rejected_token: None, max_fetch_interval }
+        Self {
+            params,
+            config,
+            local,
+            announced: Vec::new(),
+            dir,
+            reporter,
+            rng,
+            rejected_token: None,
+            max_fetch_interval,
+        }
     }
 
     /// Starts with the certificate on disk, or else waits for one, without a time limit.
@@ -137,6 +149,7 @@ impl CertificateFetcher {
             renew_at,
             is_root_old: false,
             next_fetch: Mono::ZERO,
+            has_fetch_failed: false,
             authority_version: None,
             failures: 0,
             next_retry: Mono::ZERO,
@@ -183,16 +196,18 @@ impl CertificateFetcher {
             node: self.config.node.clone().or_else(host_name),
             ttl: self.config.leaf_ttl,
         };
-        if matches!(self.source, CertificateSource::Local(_)) {
-            return self
-                .request_certificate(Credential::Nothing, &request)
+        let source = self.source().await?;
+        if self.local.is_some() {
+            return source
+                .certificate(Credential::Nothing, &request)
                 .await
+                .map(|issued| issued.files)
                 .map_err(|error| error.to_string());
         }
         let mut refusal = None;
         if let Some(material) = material {
-            match self.request_certificate(Credential::Member(material), &request).await {
-                Ok(files) => return Ok(files),
+            match source.certificate(Credential::Member(material), &request).await {
+                Ok(issued) => return Ok(issued.files),
                 // The authority may have forgotten this sidecar, or have a root that is unknown here.
                 Err(error) if error.is_refused() => refusal = Some(error.to_string()),
                 Err(error) => return Err(error.to_string()),
@@ -206,8 +221,8 @@ impl CertificateFetcher {
             }
             Err(error) => return Err(refusal.unwrap_or(error)),
         };
-        match self.request_certificate(Credential::Token(&token), &request).await {
-            Ok(files) => Ok(files),
+        match source.certificate(Credential::Token(&token), &request).await {
+            Ok(issued) => Ok(issued.files),
             Err(error) => {
                 self.rejected_token = error.is_refused().then(|| token.id());
                 Err(error.to_string())
@@ -215,18 +230,34 @@ impl CertificateFetcher {
         }
     }
 
-    async fn request_certificate(
-        &self,
-        proof: Credential<'_>,
-        request: &CertificateRequest,
-    ) -> Result<PemFiles, SourceError> {
-        self.source.certificate(proof, request).await.map(|obtained| obtained.files)
+    /// Where to ask now: the servers that gossip knows to be alive, in random order, then the configured ones.
+    async fn source(&mut self) -> Result<CertificateSource, String> {
+        if let Some(authority) = &self.local {
+            return Ok(CertificateSource::Local(Arc::clone(authority)));
+        }
+        let mut addresses = self.announced.clone();
+        self.rng.shuffle(&mut addresses);
+        let timeout = if addresses.is_empty() { LOOKUP_TIMEOUT } else { SPARE_LOOKUP_TIMEOUT };
+        let mut problem = None;
+        for server in &self.config.servers {
+            let mut found =
+                resolve(server, timeout).await.map_err(|error| problem = Some(error)).unwrap_or_default();
+            found.retain(|address| !addresses.contains(address));
+            addresses.extend(found);
+        }
+        match problem {
+            Some(problem) if addresses.is_empty() => Err(problem),
+            _ => Ok(CertificateSource::Remote(addresses.into_iter().map(EndpointAddress::Tcp).collect())),
+        }
     }
 
     async fn token(&self) -> Result<JoinToken, String> {
         let config = self.config.clone();
         let token = read_blocking(move || config.token()).await?;
-        token.ok_or_else(|| "no join token; set `token_file`".to_owned())
+        token.ok_or_else(|| {
+            "no join token; run the line of `outrigger invite` on this machine, or set `token_file`"
+                .to_owned()
+        })
     }
 }
 
@@ -252,6 +283,7 @@ pub(super) struct CertificateRenewal {
     /// Whether the authority signs with another root by now.
     is_root_old: bool,
     next_fetch: Mono,
+    has_fetch_failed: bool,
     /// Last known version of the authority on this machine.
     authority_version: Option<Version>,
     failures: u32,
@@ -269,7 +301,12 @@ impl CertificateRenewal {
                 () = tokio::time::sleep(CHECK_INTERVAL) => None,
             };
             self.fetcher.reporter.warn_if_expiring(&self.mesh, clock::wall());
-            if request.is_some() || clock::now() >= self.next_fetch || self.authority_changed().await {
+            let mut is_asked = request.is_some();
+            if let Some(MaintenanceRequest::Servers(servers)) = &request {
+                self.fetcher.announced.clone_from(servers);
+                (is_asked, self.next_retry) = (self.has_fetch_failed, Mono::ZERO);
+            }
+            if is_asked || clock::now() >= self.next_fetch || self.authority_changed().await {
                 self.update_trust().await;
             }
             self.update_federated_roots().await;
@@ -289,7 +326,7 @@ impl CertificateRenewal {
 
     /// Whether the authority on this machine has changed since the last check.
     async fn authority_changed(&mut self) -> bool {
-        let CertificateSource::Local(authority) = &self.fetcher.source else { return false };
+        let Some(authority) = &self.fetcher.local else { return false };
         let authority = Arc::clone(authority);
         let version = outrigger_rt::spawn_blocking(move || authority.version().ok()).await.ok().flatten();
         let has_changed = version.is_some() && version != self.authority_version;
@@ -313,11 +350,23 @@ impl CertificateRenewal {
     async fn update_trust(&mut self) {
         let material = self.mesh.material();
         let facts = &material.leaf.info;
-        let bundle = match self.fetcher.source.bundle(&material, &self.current.roots).await {
+        let fetched = match self.fetcher.source().await {
+            Ok(source) => {
+                source.bundle(&material, &self.current.roots).await.map_err(|error| error.to_string())
+            }
+            Err(problem) => Err(problem),
+        };
+        if std::mem::replace(&mut self.has_fetch_failed, fetched.is_err())
+            && fetched.is_ok()
+            && self.failures == 0
+        {
+            self.fetcher.reporter.problem.clear();
+        }
+        let bundle = match fetched {
             Ok(bundle) => bundle,
             Err(error) => {
                 self.next_fetch = clock::now().after(fetch_interval(MeshPhase::Trust, facts));
-                self.log_problem(&error.to_string());
+                self.log_problem(&error);
                 return;
             }
         };

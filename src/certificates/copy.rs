@@ -4,7 +4,8 @@
 use std::{sync::Arc, time::Duration};
 
 use outrigger_identity::ca::{Authority, COPY_KEY, CaError, NextCopy, Version};
-use outrigger_rt::clock;
+use outrigger_process::state::Process;
+use outrigger_rt::{Phase, clock};
 use outrigger_store::{AUTHORITY_AUTHOR, Level, Readable as _, Store, StoreError, Transactional as _};
 use outrigger_store_core::{
     command::{Lifetime, MAX_VALUE, Transaction},
@@ -28,8 +29,25 @@ const MAX_ATTEMPTS: u32 = 4;
 /// Time without a copy before a problem is logged. A store may still be in its bootstrap or have no leader.
 const LOG_DELAY: Duration = Duration::from_secs(15);
 
+/// Starts the task that keeps a copy of `authority` in the store, if there is one.
+pub(super) fn start(authority: Arc<Authority>, store: Option<&Store>, process: &mut Process) {
+    let Some(store) = store else {
+        if authority.has_copies() {
+            tracing::error!(
+                "the certificate authority has a copy in the store, but `store` is not configured: this sidecar cannot \
+                 announce that it runs the authority, nor detect a second one"
+            );
+        }
+        return;
+    };
+    let metrics = CaCopyMetrics::resolve(&process.registry);
+    if let Some(backup) = AuthorityBackup::new(authority, store, metrics) {
+        process.spawn_until(Phase::Stopped, "backup of the authority", backup.run());
+    }
+}
+
 /// Writes copies of an authority.
-pub(super) struct AuthorityBackup {
+struct AuthorityBackup {
     authority: Arc<Authority>,
     store: Store,
     metrics: CaCopyMetrics,
@@ -72,7 +90,7 @@ enum BackupError {
 
 impl AuthorityBackup {
     /// Returns `None` only if [`COPY_KEY`] is not a valid key.
-    pub(super) fn new(authority: Arc<Authority>, store: &Store, metrics: CaCopyMetrics) -> Option<Self> {
+    fn new(authority: Arc<Authority>, store: &Store, metrics: CaCopyMetrics) -> Option<Self> {
         Some(Self {
             authority,
             store: store.on_behalf_of(AUTHORITY_AUTHOR),
@@ -86,7 +104,7 @@ impl AuthorityBackup {
     }
 
     /// Runs until another directory holds the authority.
-    pub(super) async fn run(mut self) {
+    async fn run(mut self) {
         let mut failures = 0_u32;
         loop {
             match self.update_if_due().await {

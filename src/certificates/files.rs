@@ -89,7 +89,7 @@ impl FileWatcher {
             match request {
                 // The caller may have gone.
                 Some(MaintenanceRequest::Renew(reply)) => drop(reply.send(self.apply_now(read))),
-                Some(MaintenanceRequest::UpdateTrust) | None => match read {
+                Some(MaintenanceRequest::UpdateTrust | MaintenanceRequest::Servers(_)) | None => match read {
                     Ok(files) => self.apply_if_stable(files),
                     Err(problem) => self.log_problem(&problem),
                 },

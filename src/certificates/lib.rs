@@ -1,17 +1,21 @@
 //! The sidecar's own certificates: their sources, metrics and renewal. The sources are `files` (written by others),
-//! `agent` (SPIFFE) and `builtin` (the built-in certificate authority); `copy` keeps a copy of the authority in the
-//! store. The holder of the authority announces changes of the trust bundle in the mesh, and all sidecars fetch it at
-//! once. A revocation takes effect within moments instead of at the next regular fetch.
+//! `agent` (SPIFFE) and `builtin` (the built-in certificate authority).
+//! `hosted` runs that authority in this sidecar, with a `copy` in the store or as a `replica`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
 
 mod agent;
+mod announcement;
 mod builtin;
 mod copy;
 pub mod files;
+mod hosted;
 pub mod identity;
+mod replica;
+mod welcome;
 
 use std::{
+    net::SocketAddr,
     path::PathBuf,
     sync::Arc,
     time::{Duration, SystemTime},
@@ -20,13 +24,10 @@ use std::{
 use tokio::sync::{mpsc, oneshot};
 
 use crate::identity::{Identity, LastProblem};
-use outrigger_identity::{CertificateInfo, IdentityParams, IdentitySource, Material, MeshTls, ca::Authority};
-use outrigger_membership::{MemberState, MembershipView};
-use outrigger_peer::{CertificateSource, backoff};
-use outrigger_process::{Members, state::Process};
-use outrigger_rt::{Phase, random};
-use outrigger_store::Store;
-use outrigger_telemetry::metrics::{CaCopyMetrics, CertificateMetrics};
+use outrigger_identity::{CertificateInfo, IdentityParams, IdentitySource, Material, MeshTls};
+use outrigger_peer::backoff;
+use outrigger_process::state::Process;
+use outrigger_telemetry::metrics::CertificateMetrics;
 use outrigger_types::Live;
 
 /// Share of a certificate's lifetime that is left when a missing renewal is logged. This one applies if the sidecar
@@ -42,10 +43,11 @@ const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Most pending renewal requests.
 const MAX_PENDING_REQUESTS: usize = 4;
 
+pub use self::{
+    announcement::{Announcement, follow_trust},
+    hosted::Hosted,
+};
 pub use outrigger_types::TRUST_TAG;
-
-/// Longest random delay before a fetch, so that not all sidecars ask at the same moment.
-const MAX_FETCH_JITTER: Duration = Duration::from_millis(500);
 
 /// Why the sidecar could not obtain its first certificate.
 #[derive(Debug, thiserror::Error)]
@@ -77,6 +79,8 @@ enum MaintenanceRequest {
     Renew(oneshot::Sender<Result<Renewed, String>>),
     /// Fetch the trust bundle.
     UpdateTrust,
+    /// Gossip knows these servers of the authority now.
+    Servers(Vec<SocketAddr>),
 }
 
 type Requests = mpsc::Receiver<MaintenanceRequest>;
@@ -99,11 +103,10 @@ impl RenewHandle {
         outcome.await.unwrap_or_else(|_| Err("the sidecar is shutting down".to_owned()))
     }
 
-    /// Triggers a fetch of the trust bundle.
-    async fn request_trust_update(&self) {
+    async fn send(&self, request: MaintenanceRequest) {
         if let Some(sender) = &self.0 {
             // Fails only at shutdown.
-            let _ = sender.send(MaintenanceRequest::UpdateTrust).await;
+            let _ = sender.send(request).await;
         }
     }
 }
@@ -116,7 +119,7 @@ pub struct Started {
     /// Asks for new certificates.
     pub renewal: RenewHandle,
     /// The certificate authority, if this sidecar holds it.
-    pub authority: Option<Arc<Authority>>,
+    pub authority: Option<Hosted>,
 }
 
 /// Obtains the first certificates, without a time limit, and starts the task that maintains them. `waiting` describes
@@ -155,12 +158,10 @@ pub async fn start(
             mesh
         }
         IdentitySource::Builtin(builtin_params) => {
-            let source = builtin::source(&builtin_params, process).await?;
-            if let CertificateSource::Local(local) = &source {
-                authority = Some(Arc::clone(local));
-            }
+            authority = builtin::host(&builtin_params, process).await?;
+            let local = authority.as_ref().map(|hosted| Arc::clone(&hosted.authority));
             let renewer =
-                builtin::CertificateFetcher::new(params, builtin_params, source, reporter, is_in_mesh)
+                builtin::CertificateFetcher::new(params, builtin_params, local, reporter, is_in_mesh)
                     .start(waiting)
                     .await?;
             let mesh = Arc::clone(&renewer.mesh);
@@ -171,24 +172,6 @@ pub async fn start(
     tracing::info!(identity = %mesh.own(), "certificates loaded");
     let (identity, renewal) = (Identity { mesh, problem }, RenewHandle(Some(sender)));
     Ok(Started { identity: Some(identity), renewal, authority })
-}
-
-/// Starts the task that keeps a copy of `authority` in the store, if there are both.
-pub fn start_backup(authority: Option<Arc<Authority>>, store: Option<&Store>, process: &mut Process) {
-    let Some(authority) = authority else { return };
-    let Some(store) = store else {
-        if authority.has_copies() {
-            tracing::error!(
-                "the certificate authority has a copy in the store, but `store` is not configured: this sidecar cannot \
-                 announce that it runs the authority, nor detect a second one"
-            );
-        }
-        return;
-    };
-    let metrics = CaCopyMetrics::resolve(&process.registry);
-    if let Some(backup) = copy::AuthorityBackup::new(authority, store, metrics) {
-        process.spawn_until(Phase::Stopped, "backup of the authority", backup.run());
-    }
 }
 
 /// Reports the state of the certificates in metrics, status and log.
@@ -266,33 +249,4 @@ impl CertificateReporter {
             tracing::warn!(left, "the certificate is about to expire and was not renewed");
         }
     }
-}
-
-/// Watches the mark that the holder of the authority announces, and triggers a fetch by `renewal` whenever it differs
-/// from the one of `mesh`.
-pub async fn follow_trust(mut members: Members, mesh: Arc<MeshTls>, renewal: RenewHandle) {
-    let mut rng = random::seeded(u64::MAX - 5);
-    let mut last_announced = None;
-    loop {
-        let announced = announced_trust_mark(&members.borrow_and_update());
-        if announced.is_some()
-            && announced != last_announced
-            && announced.as_ref() != Some(&mesh.trust_fingerprint())
-        {
-            last_announced = announced;
-            tokio::time::sleep(MAX_FETCH_JITTER.mul_f64(rng.f64())).await;
-            renewal.request_trust_update().await;
-        }
-        if members.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-/// The mark announced by the holder of the authority. A false announcement by another member only causes a fetch.
-fn announced_trust_mark(view: &MembershipView) -> Option<String> {
-    let alive =
-        view.members.iter().filter(|member| member.state == MemberState::Alive && member.is_confirmed);
-    let mut tags = alive.filter_map(|member| member.facts.as_ref()?.tags.get(TRUST_TAG).map(str::to_owned));
-    tags.next()
 }

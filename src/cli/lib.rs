@@ -40,6 +40,12 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
+    /// Found a mesh, with this machine as its first server
+    Init(outrigger_join::InitArgs),
+    /// Print the command with which another machine joins the mesh
+    Invite(outrigger_join::InviteArgs),
+    /// Join a mesh with a token from `outrigger invite`
+    Join(outrigger_join::JoinArgs),
     /// Run the sidecar
     Run(run::RunArgs),
     /// Validate a configuration file
@@ -130,6 +136,9 @@ pub fn main() -> ExitCode {
 
 fn run_verb(verb: Verb) -> Result<(), Failure> {
     match verb {
+        Verb::Init(args) => outrigger_join::init(&args),
+        Verb::Invite(args) => outrigger_join::invite(&args),
+        Verb::Join(args) => outrigger_join::join(&args),
         Verb::Run(args) => run::run(&args),
         Verb::Check(args) => check::check(&args),
         Verb::Status(args) => status::status(&args),

@@ -13,9 +13,13 @@ use outrigger_console::{exit, failure::Failure};
                         Exit codes: 0 clean shutdown, 1 startup failed, 2 usage error, 3 invalid configuration."
 )]
 pub(super) struct RunArgs {
-    /// Configuration file
-    #[arg(short, long, value_name = "FILE", default_value = "/etc/outrigger/outrigger.yaml")]
-    config: PathBuf,
+    /// Configuration file. Default: /etc/outrigger/outrigger.yaml. Without one, the variables OUTRIGGER_INIT=true or
+    /// OUTRIGGER_JOIN set this machine up first; `outrigger init --help` and `outrigger join --help` name the others
+    #[arg(short, long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// The --dir of `init` or `join`. Default: the variable OUTRIGGER_DIR
+    #[arg(long, value_name = "DIR", conflicts_with = "config")]
+    dir: Option<PathBuf>,
     /// Number of data-plane threads; overrides the configuration. Default: one per core
     #[arg(long, value_name = "N", env = "OUTRIGGER_WORKERS", value_parser = clap::value_parser!(u16).range(1..=256))]
     workers: Option<u16>,
@@ -27,7 +31,10 @@ pub(super) struct RunArgs {
 /// Runs the sidecar until a signal arrives.
 pub(super) fn run(args: &RunArgs) -> Result<(), Failure> {
     let params = RunParams {
-        config: args.config.clone(),
+        config: args
+            .config
+            .clone()
+            .map_or_else(|| outrigger_join::configuration_file(args.dir.as_deref()), Ok)?,
         workers: args.workers.map(usize::from),
         log_level: args.log_level.clone(),
     };
@@ -35,7 +42,7 @@ pub(super) fn run(args: &RunArgs) -> Result<(), Failure> {
         if let RunError::Invalid(findings) = &error {
             let text = format!(
                 "{findings}\nerror: {} is invalid; the sidecar was not started",
-                args.config.display()
+                params.config.display()
             );
             return Failure { code: exit::INVALID, text };
         }
@@ -49,7 +56,7 @@ pub(super) fn run(args: &RunArgs) -> Result<(), Failure> {
             cause = source.source();
         }
         let hint = matches!(error, RunError::Unreadable { .. })
-            .then_some("set the file with --config FILE; config/minimal.yaml is a starting point");
+            .then_some("`outrigger init` or `outrigger join` writes the file; name another with --config FILE or --dir DIR");
         Failure::failed(text).with_hint(hint)
     })
 }

@@ -120,7 +120,7 @@ pub(super) fn strip_url(text: &str) -> &str {
 }
 
 /// Returns the address with `localhost` replaced by 127.0.0.1.
-fn normalize_address(text: &str) -> Cow<'_, str> {
+pub(super) fn normalize_address(text: &str) -> Cow<'_, str> {
     let address = strip_url(text);
     match address.strip_prefix("localhost:") {
         Some(port) => Cow::Owned(format!("127.0.0.1:{port}")),

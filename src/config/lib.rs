@@ -20,6 +20,7 @@ mod effective;
 mod environment;
 mod fields;
 pub mod form;
+mod inherited;
 mod keys;
 mod lint;
 mod lookalikes;
@@ -52,6 +53,7 @@ pub use diff::Diff;
 pub use effective::{effective_json, effective_yaml};
 pub use environment::{Environment, ProcessEnvironment};
 pub use form::is_name;
+pub use inherited::common_settings;
 pub use overlay::{
     Base, CombinedConfig, Document, KnownServices, MAX_RECORD_BYTES, MAX_RECORDS, Record, RecordKind,
     RecordStatus, SharedFile, Succession, UnknownNames, findings_of, is_policy, is_version_of,

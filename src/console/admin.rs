@@ -20,6 +20,7 @@ use self::exchange::{AdminRequest, exchange};
 use super::{
     exit,
     failure::Failure,
+    layout::Layout,
     output::{Output, note},
     secrets,
 };
@@ -289,12 +290,12 @@ impl AdminArgs {
         let token = explicit.map(read_token).transpose()?;
         let deadline = clock::now().after(self.timeout);
         let mut result = exchange(&addr, request, token.as_deref(), deadline, max_bytes);
-        // The default token is only sent after a 401 or 403, and only to this machine.
-        let default_file = || default_token_file().filter(|file| addr.is_local() && file.exists());
-        if explicit.is_none()
-            && result.as_ref().is_ok_and(|response| matches!(response.status().as_u16(), 401 | 403))
-            && let Some(file) = default_file()
-        {
+        // Default tokens are only sent after a 401 or 403, and only to this machine.
+        let defaults = default_token_file().into_iter().chain([Layout::find(None).operator_token()]);
+        for file in defaults.filter(|file| explicit.is_none() && addr.is_local() && file.exists()) {
+            if !result.as_ref().is_ok_and(|response| matches!(response.status().as_u16(), 401 | 403)) {
+                break;
+            }
             match read_token(&file) {
                 Ok(token) => result = exchange(&addr, request, Some(&token), deadline, max_bytes),
                 // The command still fails with the original 401 or 403.

@@ -7,14 +7,14 @@ pub const USAGE: u8 = 2;
 /// The configuration or the input is invalid.
 pub const INVALID: u8 = 3;
 /// The sidecar cannot be reached.
-pub(crate) const UNREACHABLE: u8 = 4;
+pub const UNREACHABLE: u8 = 4;
 /// The requested object does not exist.
 pub const NOT_FOUND: u8 = 5;
 /// Access was denied.
-pub(crate) const DENIED: u8 = 6;
+pub const DENIED: u8 = 6;
 /// Not possible in the current state.
 pub const CONFLICT: u8 = 7;
 /// Timeout; the operation may have been executed.
-pub(crate) const TIMED_OUT: u8 = 8;
+pub const TIMED_OUT: u8 = 8;
 /// The sidecar is not healthy.
 pub const UNHEALTHY: u8 = 9;

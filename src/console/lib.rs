@@ -8,5 +8,6 @@ pub mod columns;
 pub mod exit;
 pub mod failure;
 pub mod input;
+pub mod layout;
 pub mod output;
 pub mod secrets;

@@ -18,6 +18,7 @@ mod mesh;
 mod names;
 mod params;
 mod refusal;
+mod server_address;
 mod sessions;
 mod stamp;
 #[cfg(test)]
@@ -40,6 +41,7 @@ pub use mesh::{
 pub use params::{Builtin, HostedAuthority, IdentityFiles, IdentityParams, IdentitySource, TokenFileError};
 pub use refusal::{TlsRefusal, certificate_refusal_by_peer, refusal_by_peer, with_identity_reason};
 pub use rustls::Error as TlsSetupError;
+pub use server_address::{ServerAddress, ServerAddressError};
 pub use verify::no_name;
 // For code that stores the certificates of peers without parsing them.
 pub use rustls::pki_types::CertificateDer;

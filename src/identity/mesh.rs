@@ -509,7 +509,16 @@ impl AuthorityClientTls {
     /// # Errors
     /// If the TLS library rejects its configuration, which would be a bug in this program.
     pub fn joining(domain: &TrustDomain, pins: &[Fingerprint]) -> Result<Self, rustls::Error> {
-        let verifier = ServerVerifier::Authority(domain.clone(), pins.to_vec());
+        let verifier = ServerVerifier::Authority(Some(domain.clone()), pins.to_vec());
+        Ok(Self::from_config(client_builder(TlsVersion::V13, verifier)?.with_no_client_auth()))
+    }
+
+    /// Like [`AuthorityClientTls::joining`], for a client that does not know the trust domain yet.
+    ///
+    /// # Errors
+    /// As [`AuthorityClientTls::joining`].
+    pub fn pinned(pins: &[Fingerprint]) -> Result<Self, rustls::Error> {
+        let verifier = ServerVerifier::Authority(None, pins.to_vec());
         Ok(Self::from_config(client_builder(TlsVersion::V13, verifier)?.with_no_client_auth()))
     }
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{
-    PemFiles, PemPart, TlsVersion,
+    PemFiles, PemPart, ServerAddress, TlsVersion,
     bounded_file::{FileError, Readers, read},
     ca::{JoinToken, NodeName, TokenError},
 };
@@ -59,7 +59,7 @@ pub struct Builtin {
     /// The authority that this sidecar hosts, if any.
     pub authority: Option<HostedAuthority>,
     /// Addresses of the authority, tried in this order. Empty if this sidecar hosts it.
-    pub servers: Vec<SocketAddr>,
+    pub servers: Vec<ServerAddress>,
     /// File with a join token, for the first certificate.
     pub token_file: Option<PathBuf>,
     /// Lifetime of the certificate. If this sidecar hosts the authority, also the maximum lifetime for others.
@@ -107,6 +107,10 @@ pub struct HostedAuthority {
     pub key_file: PathBuf,
     /// Address on which it serves requests for certificates.
     pub address: SocketAddr,
+    /// Address in invitations; `None` for that of the machine.
+    pub advertise: Option<ServerAddress>,
+    /// Whether other servers of the store sign as well.
+    pub is_replicated: bool,
 }
 
 /// Certificate files that are managed externally. They are checked for changes regularly.

@@ -18,7 +18,7 @@ use rustls::{
 };
 
 use super::{
-    Material,
+    CertificateInfo, Material,
     ca::Fingerprint,
     crypto::provider,
     refusal::to_tls,
@@ -98,8 +98,9 @@ pub(super) enum ServerVerifier {
     Member(Arc<Live<Material>>),
     /// The workload with this identity, which may be in a federated trust domain.
     Workload(Arc<Live<Material>>, SpiffeId),
-    /// The certificate authority of this trust domain, if its chain contains a root with one of these fingerprints.
-    Authority(TrustDomain, Vec<Fingerprint>),
+    /// The certificate authority, if its chain contains a root with one of these fingerprints. Without a trust domain, the
+    /// one that this root has signed counts.
+    Authority(Option<TrustDomain>, Vec<Fingerprint>),
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -122,8 +123,15 @@ impl ServerCertVerifier for ServerVerifier {
                 let unknown = || Error::InvalidCertificate(Tls::UnknownIssuer);
                 let is_pinned = |root: &&CertificateDer<'_>| pins.contains(&Fingerprint::of(root));
                 let root = intermediates.iter().find(is_pinned).ok_or_else(unknown)?;
+                let claimed = || CertificateInfo::read(end_entity).ok()?.id.trust_domain().parse().ok();
+                let domain = domain.clone().or_else(claimed).ok_or_else(unknown)?;
                 let trust = Trust::new(domain.clone(), vec![root.clone().into_owned()], &[]);
-                trust.map_err(|_| unknown())?.check_chain(end_entity, &[], now, Purpose::Server)
+                let verified =
+                    trust.map_err(|_| unknown())?.check_chain(end_entity, &[], now, Purpose::Server);
+                if verified.as_ref().is_ok_and(|presented| presented.id != domain.authority()) {
+                    return Err(Error::InvalidCertificate(Tls::NotValidForName));
+                }
+                verified
             }
         };
         let presented = verified.map_err(|error| to_tls(&error))?.id;
@@ -135,9 +143,6 @@ impl ServerCertVerifier for ServerVerifier {
                         .unwrap_or_else(|_| no_name()),
                     presented: vec![presented.to_string()],
                 }))
-            }
-            Self::Authority(domain, _) if presented != domain.authority() => {
-                Err(Error::InvalidCertificate(Tls::NotValidForName))
             }
             Self::Member(_) | Self::Workload(..) | Self::Authority(..) => Ok(ServerCertVerified::assertion()),
         }

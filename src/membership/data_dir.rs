@@ -151,11 +151,8 @@ impl DataDir {
     /// Returns the stored keyring, which overrides the configuration, or a new one with the key `configured`. Blocks.
     pub(super) fn load_keyring(&self, configured: &GossipKey) -> Result<Keyring, DataDirError> {
         let Some(dir) = &self.0 else { return Ok(Keyring::new(configured.clone())) };
-        let path = dir.directory.join(KEYRING_FILE);
-        let Some(text) = read(&path)? else { return Ok(Keyring::new(configured.clone())) };
-        let keys: Option<Vec<GossipKey>> = text.lines().map(|line| GossipKey::parse(line).ok()).collect();
-        let keys = keys.filter(|keys| keys.len() <= MAX_KEYS).unwrap_or_default();
-        let [first, rest @ ..] = &keys[..] else { return Err(DataDirError::Damaged(path)) };
+        let keys = stored_keys(&dir.directory)?.unwrap_or_default();
+        let [first, rest @ ..] = &keys[..] else { return Ok(Keyring::new(configured.clone())) };
         let mut keyring = Keyring::new(first.clone());
         for key in rest {
             keyring.install(key);
@@ -187,10 +184,32 @@ impl DataDir {
     /// Stores the keyring; returns whether there is a data directory. Blocks.
     pub(super) fn persist_keyring(&self, keyring: &Keyring) -> Result<bool, DataDirError> {
         let Some(dir) = &self.0 else { return Ok(false) };
-        let text: String = keyring.keys().map(|(_, key)| format!("{}\n", key.expose())).collect();
         let _guard = dir.stored_generation.lock().unwrap_or_else(PoisonError::into_inner);
-        replace(&dir.directory.join(KEYRING_FILE), &text).map(|()| true)
+        store_keys(&dir.directory, keyring.keys().map(|(_, key)| key)).map(|()| true)
     }
+}
+
+/// Returns the keyring in `directory`, if any, the primary key first. Blocks; changes nothing.
+///
+/// # Errors
+/// The file cannot be read, or is damaged.
+pub fn stored_keys(directory: &Path) -> Result<Option<Vec<GossipKey>>, DataDirError> {
+    let path = directory.join(KEYRING_FILE);
+    let Some(text) = read(&path)? else { return Ok(None) };
+    let keys: Option<Vec<GossipKey>> = text.lines().map(|line| GossipKey::parse(line).ok()).collect();
+    keys.filter(|keys| (1..=MAX_KEYS).contains(&keys.len())).map(Some).ok_or(DataDirError::Damaged(path))
+}
+
+/// Replaces the keyring in `directory`; the first key is the primary one. Blocks.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn store_keys<'k>(
+    directory: &Path,
+    keys: impl IntoIterator<Item = &'k GossipKey>,
+) -> Result<(), DataDirError> {
+    let text: String = keys.into_iter().map(|key| format!("{}\n", key.expose())).collect();
+    replace(&directory.join(KEYRING_FILE), &text)
 }
 
 /// Returns the ID stored in `directory`, if any. Blocks; changes nothing.

@@ -21,7 +21,7 @@ pub use self::{
         fact::{AppProtocol, Facts, Health, StoreRole},
         view::{Member, MemberId, MemberState, MembershipView, Routable},
     },
-    data_dir::{DataDirError, stored_id},
+    data_dir::{DataDirError, store_keys, stored_id, stored_keys},
     driver::{Membership, StartError},
     handle::{Handle, KeyringRequest},
     keyring_command::{

@@ -6,6 +6,7 @@
 
 mod agent;
 pub mod collector;
+pub mod joining;
 mod protocol;
 pub mod rpc;
 mod schedule;
@@ -17,7 +18,7 @@ pub use agent::{AgentError, Identities, Updates};
 pub use outrigger_client::grpc;
 pub use outrigger_identity::ca::{Phase as MeshPhase, Published as Bundle};
 pub use schedule::{backoff, fetch_interval, is_due, renew_at, validity_period};
-pub use server::{CaService, ServiceError, ServiceParams};
+pub use server::{CaService, Decision, NotAdmitted, Orders, ServiceError, ServiceParams};
 pub use source::{
     CaClientError, CertificateRequest, CertificateSource, Credential, IssuedCertificate, SourceError,
 };

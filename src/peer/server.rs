@@ -2,6 +2,8 @@
 //! by the command line. `server/handlers.rs` handles the requests.
 
 mod handlers;
+mod orders;
+mod sources;
 
 use std::{
     net::SocketAddr,
@@ -13,11 +15,16 @@ use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::Semaphore,
+    sync::{Notify, Semaphore, watch},
     task::JoinSet,
     time::timeout,
 };
 
+pub use self::orders::{Decision, NotAdmitted, Orders};
+use self::{
+    orders::OrderSender,
+    sources::{Source, Sources},
+};
 use super::{
     schedule::{is_due, renew_at},
     token_bucket::TokenBucket,
@@ -29,7 +36,7 @@ use outrigger_identity::{
 use outrigger_net::{self as net, BindError, Stream, tls};
 use outrigger_rt::{DrainWatch, Phase, clock};
 use outrigger_telemetry::metrics::{CaMetrics, CaRequest, CaResult, Registry};
-use outrigger_types::Live;
+use outrigger_types::{Live, Mono};
 
 /// Maximum number of connections. Each has one request.
 const MAX_CONNECTIONS: usize = 64;
@@ -48,8 +55,8 @@ const BURST: u32 = 40;
 const MAX_HEAD: usize = 16 * 1024;
 /// Interval at which the state on disk is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of checks after which the state is read although it has not changed, because revocation lists expire.
-const CHECKS_PER_READ: u32 = 60;
+/// Interval at which the state is read although it has not changed, because revocation lists expire.
+const READ_INTERVAL: Duration = Duration::from_secs(60);
 /// Pause before accepting again when the process is out of descriptors or memory.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -94,6 +101,12 @@ struct CaServerState {
     authority: Arc<Authority>,
     tls: AuthorityTls,
     published: Live<Published>,
+    /// When the last finished check of the directory began.
+    checked: watch::Sender<Mono>,
+    /// Asks for a check of the directory now.
+    check: Notify,
+    is_replicated: bool,
+    orders: OrderSender,
     leaf_ttl: Duration,
     queue: Arc<Semaphore>,
     signer: Arc<Semaphore>,
@@ -102,19 +115,35 @@ struct CaServerState {
     metrics: CaMetrics,
 }
 
+impl CaServerState {
+    /// Waits until `published` has what is in the directory now.
+    async fn catch_up(&self) {
+        let (now, mut checked) = (clock::now(), self.checked.subscribe());
+        self.check.notify_one();
+        // Cannot fail: `self` has the sender.
+        let _ = checked.wait_for(|began| *began >= now).await;
+    }
+}
+
 impl CaService {
-    /// Opens the authority, signs its own certificate, and binds its address.
+    /// Opens the authority, signs its own certificate, and binds its address. The caller carries out the orders.
     ///
     /// # Errors
     /// See [`ServiceError`]; no socket stays open.
-    pub async fn start(params: ServiceParams, registry: &Arc<Registry>) -> Result<Self, ServiceError> {
+    pub async fn start(
+        params: ServiceParams,
+        registry: &Arc<Registry>,
+    ) -> Result<(Self, Orders), ServiceError> {
         let ServiceParams { location, leaf_ttl } = params;
-        let HostedAuthority { dir, key_file, address } = location;
+        let HostedAuthority { dir, key_file, address, is_replicated, advertise: _ } = location;
         let opened = outrigger_rt::spawn_blocking(move || {
             if Authority::is_absent(&dir) {
                 return Err(ServiceError::from(CaError::Absent(dir)));
             }
             let authority = Authority::open(&dir, &MasterKey::read(&key_file)?)?;
+            if authority.replica_note().is_some() != is_replicated {
+                authority.write_replica_note(is_replicated.then(Default::default).as_ref())?;
+            }
             let (certificate, material, published) = ServerCertificate::issue(&authority, clock::wall())?;
             Ok((Arc::new(authority), certificate, material, published))
         });
@@ -123,7 +152,12 @@ impl CaService {
         let socket = net::bind(address, 1)?.into_iter().next().ok_or(ServiceError::ShuttingDown)?;
         let listener = TcpListener::from_std(socket).map_err(|_| ServiceError::ShuttingDown)?;
         let now = clock::now();
+        let (sender, orders) = OrderSender::new(MAX_CONNECTIONS);
         let shared = CaServerState {
+            checked: watch::Sender::new(Mono::ZERO),
+            check: Notify::new(),
+            is_replicated,
+            orders: sender,
             authority,
             tls: AuthorityTls::new(material)?,
             published: Live::new(Arc::new(published)),
@@ -134,7 +168,12 @@ impl CaService {
             renewals: Mutex::new(TokenBucket::new(RATE_PER_SECOND, BURST, now)),
             metrics: CaMetrics::resolve(registry),
         };
-        Ok(Self { shared: Arc::new(shared), listener, certificate })
+        Ok((Self { shared: Arc::new(shared), listener, certificate }, orders))
+    }
+
+    /// The bound address.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.listener.local_addr().ok()
     }
 
     /// Returns the authority, for the sidecar that hosts it.
@@ -156,26 +195,31 @@ impl CaService {
 }
 
 async fn accept(shared: Arc<CaServerState>, listener: TcpListener) {
-    let mut connections = JoinSet::new();
+    let (mut connections, mut sources) = (JoinSet::new(), Sources::default());
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             Some(_) = connections.join_next() => continue,
         };
         match accepted {
-            // Closed without a response, since a handshake would cost the resources that the limit protects.
-            Ok(_) if connections.len() >= MAX_CONNECTIONS => {
-                shared.metrics.record_request(CaRequest::Connect, CaResult::Overflow);
-            }
-            Ok((stream, peer)) => {
-                connections.spawn(handle_connection(Arc::clone(&shared), stream, peer));
-            }
+            Ok((stream, peer)) => match sources.connect(peer.ip(), clock::now()) {
+                Some(source) if connections.len() < MAX_CONNECTIONS => {
+                    connections.spawn(handle_connection(Arc::clone(&shared), stream, peer, source));
+                }
+                // Closed without a response, since a handshake would cost the resources that the limit protects.
+                Some(_) | None => shared.metrics.record_request(CaRequest::Connect, CaResult::Overflow),
+            },
             Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
         }
     }
 }
 
-async fn handle_connection(shared: Arc<CaServerState>, stream: TcpStream, peer: SocketAddr) {
+async fn handle_connection(
+    shared: Arc<CaServerState>,
+    stream: TcpStream,
+    peer: SocketAddr,
+    source: Arc<Source>,
+) {
     // A failure only costs latency.
     let _ = stream.set_nodelay(true);
     let accepted = tls::accept_joiner(Stream::Tcp(stream), &shared.tls, HANDSHAKE_TIMEOUT).await;
@@ -187,7 +231,7 @@ async fn handle_connection(shared: Arc<CaServerState>, stream: TcpStream, peer: 
             return;
         }
     };
-    let service = service_fn(|request| handlers::handle(&shared, caller.as_ref(), peer, request));
+    let service = service_fn(|request| handlers::handle(&shared, caller.as_ref(), peer, &source, request));
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(REQUEST_TIMEOUT)
@@ -205,12 +249,15 @@ async fn handle_connection(shared: Arc<CaServerState>, stream: TcpStream, peer: 
 async fn watch_state(shared: Arc<CaServerState>, certificate: ServerCertificate) {
     let mut certificate = Arc::new(certificate);
     let mut last_version = None;
-    let mut checks: u32 = 0;
+    let mut next_read = Mono::ZERO;
     let mut problem = None;
     loop {
         let (authority, current) = (Arc::clone(&shared.authority), Arc::clone(&certificate));
-        let is_due = checks.is_multiple_of(CHECKS_PER_READ);
-        checks = checks.wrapping_add(1);
+        let began = clock::now();
+        let is_due = began >= next_read;
+        if is_due {
+            next_read = began.after(READ_INTERVAL);
+        }
         let checked = outrigger_rt::spawn_blocking(move || {
             let now = clock::wall();
             // The state of a superseded authority does not change, so this must be checked separately.
@@ -254,7 +301,9 @@ async fn watch_state(shared: Arc<CaServerState>, certificate: ServerCertificate)
             }
             Err(_) => return,
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        shared.checked.send_replace(began);
+        // Either is a reason to check.
+        let _ = timeout(CHECK_INTERVAL, shared.check.notified()).await;
     }
 }
 

@@ -13,7 +13,7 @@ use super::{
 };
 use outrigger_client::http1::{self, BodyLimit, Limits};
 use outrigger_identity::{
-    Alpn, AuthorityClientTls, CertificateInfo, Material, PemFiles,
+    Alpn, AuthorityClientTls, CertificateInfo, Material, PemFiles, TlsRefusal,
     ca::{
         Authority, CaError, CertificateSpec, Fingerprint, JoinToken, KeyRequest, NodeName, Presented,
         PrivateKeyPem,
@@ -250,7 +250,11 @@ async fn request_one(
     let failed = |error: &dyn std::error::Error| unreachable(with_cause(error));
     let stream = net::dial(server, CONNECT_TIMEOUT).await.map_err(|error| failed(&error))?;
     let secured = tls::connect(stream, TlsTarget::Authority(call), Alpn::Http1, CONNECT_TIMEOUT).await;
-    let stream = secured.map_err(|error| refused(format!("TLS: {error}")))?;
+    let stream = secured.map_err(|error| match error.reason {
+        // A busy authority closes connections; that says nothing about our token.
+        TlsRefusal::Closed | TlsRefusal::Timeout => unreachable(format!("TLS: {error}")),
+        _ => refused(format!("TLS: {error}")),
+    })?;
     let request = Request::builder().method(method).uri(target).header(HOST, "outrigger-ca");
     let request = request.body(body.clone()).map_err(|error| failed(&error))?;
     let response = http1::send_once(stream, request, LIMITS).await.map_err(|error| {
@@ -264,6 +268,9 @@ async fn request_one(
         StatusCode::FORBIDDEN => {
             Err(refused("request rejected; see the log of the certificate authority".to_owned()))
         }
+        StatusCode::SERVICE_UNAVAILABLE => Err(unreachable(
+            "it cannot answer now (503); see `outrigger status` and the log there".to_owned(),
+        )),
         other => Err(unreachable(format!("HTTP status {other}"))),
     }
 }

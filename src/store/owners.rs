@@ -15,6 +15,7 @@ use super::{
     protocol::StoreReply,
     raft::{LeadershipCheck, Node},
     records::{OPERATOR_TOKEN_HINT, RecordAccess, Requester},
+    writers::is_recorded,
 };
 use outrigger_identity::ca::COPY_KEY;
 use outrigger_peer::rpc::{Call, VerifiedNodes};
@@ -134,7 +135,12 @@ impl Owners {
             node.read_barrier(LeadershipCheck::ReadIndex).await?;
             node.wait_until_applied().await?;
         }
-        if writer.is_operator {
+        // The authority of a server writes its records and admits servers. Such a sidecar can become the leader anyway.
+        let is_server = || {
+            node.has_replica(writer.node)
+                || writer.caller.and_then(SpiffeId::service).is_some_and(|service| is_recorded(service, node))
+        };
+        if writer.is_operator || (is_by_authority(command) && is_server()) {
             return Ok(turn);
         }
         let requester = self.requester(writer, &command.author);
@@ -220,8 +226,7 @@ impl Owners {
 
     fn refusal(&self, kv: &Kv, command: &Command, writer: WriteClient<'_>) -> Option<String> {
         let service = writer.caller.and_then(SpiffeId::service);
-        let is_authority =
-            command.author.split_once(" via ").is_some_and(|(client, _)| client == AUTHORITY_AUTHOR);
+        let is_authority = is_by_authority(command);
         self.touched(kv, &command.request).into_iter().find_map(|(key, EntryScope { subject, is_access })| {
             if (!is_access && self.operator.is_none()) || (is_authority && key == COPY_KEY) {
                 return None;
@@ -309,6 +314,10 @@ impl Owners {
             }
         }
     }
+}
+
+fn is_by_authority(command: &Command) -> bool {
+    command.author.split_once(" via ").is_some_and(|(client, _)| client == AUTHORITY_AUTHOR)
 }
 
 /// Key prefix of the tombstones of permanently removed nodes.

@@ -21,7 +21,7 @@ use outrigger_types::{Mono, SpiffeId};
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Key prefix of the services that have kept a replica beside another service.
-const SERVICES_PREFIX: &str = "outrigger/servers/";
+pub const SERVICES_PREFIX: &str = "outrigger/servers/";
 
 /// All clients with permission to write.
 #[derive(Debug)]
@@ -130,6 +130,6 @@ fn service_key(service: &str) -> Option<Key> {
     Key::new(&format!("{SERVICES_PREFIX}{service}")).ok()
 }
 
-fn is_recorded(service: &str, node: &Node) -> bool {
+pub(super) fn is_recorded(service: &str, node: &Node) -> bool {
     service_key(service).is_some_and(|key| node.state().read(|kv| kv.get(&key).is_some()))
 }

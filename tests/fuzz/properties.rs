@@ -53,7 +53,7 @@ pub(crate) use self::{
 pub(crate) type Property = (&'static str, fn(&[u8]));
 
 /// All properties.
-pub(crate) const ALL: [Property; 30] = [
+pub(crate) const ALL: [Property; 31] = [
     ("h1_head", h1_head),
     ("h1_chunked", h1_chunked),
     ("h1_guard", h1_guard),
@@ -72,6 +72,7 @@ pub(crate) const ALL: [Property; 30] = [
     ("shared_file", shared_file),
     ("jwt", jwt),
     ("grpc_response", grpc_response),
+    ("invitation", invitation),
     ("idempotency", idempotency),
     ("gossip_envelope", gossip_envelope),
     ("gossip_packet", gossip_packet),
@@ -382,6 +383,18 @@ fn decoded(path: &str) -> String {
         }
     }
     String::from_utf8_lossy(&text).into_owned()
+}
+
+/// The parts of a line from `outrigger invite` read back as they are printed.
+pub(crate) fn invitation(input: &[u8]) {
+    use outrigger::identity::{ServerAddress, ca::JoinToken};
+    let text = String::from_utf8_lossy(input);
+    if let Ok(token) = text.parse::<JoinToken>() {
+        assert_eq!(token.reveal(), text.to_ascii_lowercase());
+    }
+    if let Ok(server) = text.parse::<ServerAddress>() {
+        assert_eq!(server.to_string().parse(), Ok(server));
+    }
 }
 
 /// Bytes from a gRPC server: messages are taken in order and within their limit, and a status is safe for logs.

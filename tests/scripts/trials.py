@@ -43,6 +43,7 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.OTHERS, "messages"),
         Trial(Lane.OTHERS, "prometheus"),
         Trial(Lane.CLUSTERS, "transparent"),
+        Trial(Lane.CLUSTERS, "joining first_mesh bad_input"),
         Trial(Lane.OTHERS, "troubles --quick http2_callers large_heads"),
         Trial(Lane.OTHERS, "troubles --quick --proxy outrigger:mtls paused_downloads unread_uploads watches "
                            "giving_up_on_stopped_callee"),
@@ -69,6 +70,7 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.OTHERS, "network"),
         Trial(Lane.OTHERS, "rotation"),
         Trial(Lane.CLUSTERS, "identity"),
+        Trial(Lane.CLUSTERS, "joining --timed"),
         quick(Lane.CLUSTERS, "membership"),
         quick(Lane.CLUSTERS, "faults"),
         quick(Lane.CLUSTERS, "steps"),

@@ -16,6 +16,7 @@ use outrigger_console::{
     exit,
     failure::{Failure, context},
     input::read_file_or_stdin,
+    layout::Layout,
     output::print_text,
 };
 use outrigger_identity::{
@@ -71,7 +72,7 @@ pub(super) enum CaCommand {
 #[derive(clap::Args, Debug)]
 pub(super) struct CaLocation {
     /// Directory of the CA
-    #[arg(long, value_name = "DIR", default_value = "/var/lib/outrigger/ca")]
+    #[arg(long, value_name = "DIR", default_value_os_t = Layout::find(None).authority())]
     dir: PathBuf,
     /// File with the key that encrypts the directory
     #[arg(long, value_name = "FILE")]
@@ -177,7 +178,14 @@ pub(super) fn ca(command: &CaCommand) -> Result<(), Failure> {
         CaCommand::Restore(args) => restore::restore(args)?,
     };
     print_text(&text);
-    Ok(())
+    match command {
+        CaCommand::Revoke(RevokeArgs { place, .. })
+        | CaCommand::Rotate(rotate::RotateArgs { place, yes: true, .. })
+        | CaCommand::Token(token::TokenCommand::Rm { place, .. }) => {
+            outrigger_join::confirm_replication(&place.open()?)
+        }
+        _ => Ok(()),
+    }
 }
 
 fn init(args: &InitArgs) -> Result<String, Failure> {

@@ -9,10 +9,10 @@ use outrigger_rt::{self as rt};
 #[derive(clap::Args, Debug)]
 pub(crate) struct RotateArgs {
     #[command(flatten)]
-    place: CaLocation,
+    pub(super) place: CaLocation,
     /// Perform the next step of the rotation instead of only showing it
     #[arg(long)]
-    yes: bool,
+    pub(super) yes: bool,
     /// Perform the step even if some certificates or sidecars are not ready for it
     #[arg(long)]
     force: bool,

@@ -96,21 +96,16 @@ struct JoinToken {
 }
 
 fn list(tokens: &[Token], output: Output, now: Stamp) -> String {
-    let state = |token: &Token| match token.spent_at {
-        Some(_) => "used",
-        None if token.is_usable(now) => "usable",
-        None => "expired",
-    };
     let item = |token: &Token| JoinToken {
         id: token.id.to_string(),
         identity: token.identity.as_str().to_owned(),
-        state: state(token),
+        state: token.state(now),
         created_at: token.created_at.to_string(),
         expires_at: token.expires_at.to_string(),
         used_at: token.spent_at.map(|at| at.to_string()),
     };
     let line = |token: &Token| {
-        format!("{} {:<7} {} until {}\n", token.id, state(token), token.identity, token.expires_at)
+        format!("{} {:<7} {} until {}\n", token.id, token.state(now), token.identity, token.expires_at)
     };
     let document = JoinTokenList { items: tokens.iter().map(item).collect() }.to_json();
     output.format(&document, |_| tokens.iter().map(line).collect())

@@ -1,11 +1,13 @@
 //! `mtls`: identities and certificates of the mesh.
 
-use std::{net::SocketAddr, path::PathBuf, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
 use serde_json::{Value, json};
 
 use crate::{
-    codec::{ADDRESS, Codec, Count, FILE, List, OptionalList, PORT, Plain, WAIT, Words, at_least, text},
+    codec::{
+        ADDRESS, Codec, Count, FILE, FLAG, List, OptionalList, PORT, Plain, WAIT, Words, at_least, text,
+    },
     codes, defaults,
     environment::Environment,
     fields::{AllowMissing, Fields, each, list, named_entries},
@@ -18,7 +20,8 @@ use crate::{
     value,
 };
 use outrigger_identity::{
-    Builtin, HostedAuthority, IdentityFiles, IdentityParams, IdentitySource, TlsVersion, ca::NodeName,
+    Builtin, HostedAuthority, IdentityFiles, IdentityParams, IdentitySource, ServerAddress, TlsVersion,
+    ca::NodeName,
 };
 use outrigger_snapshot::listeners::{MtlsMode, MtlsParams};
 use outrigger_types::{ServicePath, TrustDomain};
@@ -63,6 +66,11 @@ impl Mtls {
         domain == self.domain.as_str()
             || self.federated.iter().any(|(other, _)| other.as_str() == domain)
             || self.source.as_ref().is_none_or(|(_, source)| matches!(source, IdentitySource::Agent(_)))
+    }
+
+    /// Returns whether this sidecar has a replica of the authority.
+    pub(crate) fn has_replica(&self) -> bool {
+        matches!(&self.source, Some((_, IdentitySource::Builtin(Builtin { authority: Some(hosted), .. }))) if hosted.is_replicated)
     }
 
     /// Returns the identity settings for the sidecar of `service`; `None` without mTLS.
@@ -312,14 +320,24 @@ fn builtin(fields: &Fields<'_>, report: &mut Report) -> Option<IdentitySource> {
     Some(IdentitySource::Builtin(builtin))
 }
 
-fn servers(node: &Node, report: &mut Report) -> Option<Vec<SocketAddr>> {
+fn servers(node: &Node, report: &mut Report) -> Option<Vec<ServerAddress>> {
     if list(node, "addresses", report)?.is_empty() {
         return error(codes::MISSING_KEY, node.span, "`servers` is empty")
             .label("needs at least one address")
             .help("for example `servers: [\"10.0.0.1:15012\"]`")
             .fail(report);
     }
-    each(node, "addresses", report, form::listen_address)
+    each(node, "addresses", report, server)
+}
+
+fn server(node: &Node, report: &mut Report) -> Option<ServerAddress> {
+    let scalar = value::text_scalar(node, "an address", "10.0.0.1:15012", report)?;
+    form::normalize_address(&scalar.text).parse().ok().or_else(|| {
+        form::malformed(node, scalar, "the address of a server")
+            .label("expected `ip:port` or `name:port`")
+            .help("for example `10.0.0.1:15012` or `ca.internal:15012`")
+            .fail(report)
+    })
 }
 
 fn node_name(node: &Node, report: &mut Report) -> Option<NodeName> {
@@ -336,6 +354,8 @@ keys! {
         "dir" => dir: PATH; aliases ["directory"],
         "key_file" => key_file: PATH; aliases ["key"],
         "address" => address: ADDRESS; aliases ["listen", "port"],
+        "advertise" => advertise: text(server),
+        "replicated" => is_replicated: FLAG,
     }
     check |authority, fields, _| {
         if fields.get("key_file").is_none() {
@@ -352,6 +372,8 @@ fn authority(node: &Node, report: &mut Report) -> Option<HostedAuthority> {
         dir: defaults::AUTHORITY_DIR.into(),
         key_file: PathBuf::new(),
         address: defaults::AUTHORITY,
+        advertise: None,
+        is_replicated: false,
     };
     AUTHORITY.read(node, &default, report)
 }

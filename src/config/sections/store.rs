@@ -197,6 +197,19 @@ pub(crate) fn check(
     mtls: &Mtls,
     report: &mut Report,
 ) {
+    let is_no_server =
+        |store: &Params| store.mode != StoreMode::Server || matches!(store.backend, Backend::Etcd(_));
+    if mtls.has_replica() && store.map_or(root.get("store").is_none(), is_no_server) {
+        error(
+            codes::CHOICE,
+            root.span_of("mtls"),
+            "a replicated authority needs a server of the embedded store",
+        )
+        .label("`ca.authority.replicated` is set")
+        .help("add `store: { mode: server, data_dir: /var/lib/outrigger/store }`")
+        .of_mapping()
+        .add_to(report);
+    }
     let (Some(store), Some(section)) = (store, root.get("store")) else { return };
     // The votes of a server belong to its identity: it must not lose only one of them.
     let is_half_persistent = mesh.is_some_and(|mesh| mesh.data_dir.is_some() != store.data_dir.is_some());

@@ -7,6 +7,7 @@
 //! | `root-N.key` | the private key of root N, encrypted |
 //! | `root-N.pem`, `bundle.pem`, `crl.pem` | exported copies from the state; never read back |
 //! | `copy.state` | which copy of the authority was last stored elsewhere (`copy.rs`) |
+//! | `replica.state` | in a replica: what has reached the store, and where the others are (`replica.rs`) |
 //! | `lock` | locked by the process that makes a change |
 //!
 //! A key is written before the state that needs it, and removed after the state that does not. Exported copies are
@@ -275,7 +276,8 @@ fn has_content(path: &Path, content: &str) -> bool {
 /// Whether a file name belongs to an authority, or to an attempt to create one.
 fn is_ca_file(name: &str) -> bool {
     let name = name.strip_prefix('.').and_then(|name| name.strip_suffix(".draft")).unwrap_or(name);
-    [STATE, files::NOTE, "lock", "bundle.pem", "crl.pem"].contains(&name) || root_generation(name).is_some()
+    [STATE, files::NOTE, files::REPLICA_NOTE, "lock", "bundle.pem", "crl.pem"].contains(&name)
+        || root_generation(name).is_some()
 }
 
 /// The generation of the root that a file belongs to.

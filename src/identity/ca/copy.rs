@@ -327,7 +327,7 @@ fn compact(state: &CaState, now: Stamp) -> CaState {
     compacted
 }
 
-fn digest(state: &CaState) -> Result<String, CaError> {
+pub(super) fn digest(state: &CaState) -> Result<String, CaError> {
     let body =
         serde_json::to_vec(state).map_err(|source| file_error("write", &copy_path(), source.into()))?;
     Ok(HEXLOWER.encode(&sha256(&body)))

@@ -1,6 +1,6 @@
 //! Certificate revocation lists (RFC 5280 §5): their content, and when to create new ones.
 
-use std::time::Duration;
+use std::{collections::HashSet, time::Duration};
 
 use rcgen::{
     CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair, RevocationReason, RevokedCertParams,
@@ -33,9 +33,10 @@ pub(super) fn renew_if_due(
     let revoked: Vec<Serial> = listed.iter().map(|leaf| leaf.serial).collect();
     let old = &state.crl;
     let ttl = Duration::from_secs(state.crl_ttl_s);
-    // A wrong clock may have created a list in the future.
-    let is_fresh = old.made_at <= now && now < old.made_at.plus(ttl / 2);
-    if is_fresh && old.roots == roots && old.revoked == revoked {
+    // A wrong clock may have created a list in the future. Those of other replicas may be a little ahead.
+    let is_fresh = old.made_at <= now.plus(SKEW) && now < old.made_at.plus(ttl / 2);
+    let known: HashSet<&Serial> = old.revoked.iter().collect();
+    if is_fresh && old.roots == roots && revoked.iter().all(|serial| known.contains(serial)) {
         return Ok(None);
     }
     // The number is the time in seconds, so that a restored backup does not reuse numbers. It always increases, even if

@@ -41,11 +41,21 @@ impl KeyRequest {
     /// # Errors
     /// [`CaError::Generate`], which does not depend on external input.
     pub fn new(identity: &SpiffeId) -> Result<Self, CaError> {
+        Self::naming(Some(identity))
+    }
+
+    /// Like [`KeyRequest::new`]; with `None`, the authority chooses the identity.
+    ///
+    /// # Errors
+    /// As [`KeyRequest::new`].
+    pub fn naming(identity: Option<&SpiffeId>) -> Result<Self, CaError> {
         let failed = |source| CaError::Generate { what: "a request", source };
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
-        params.subject_alt_names = vec![SanType::URI(identity.as_str().try_into().map_err(failed)?)];
+        if let Some(identity) = identity {
+            params.subject_alt_names = vec![SanType::URI(identity.as_str().try_into().map_err(failed)?)];
+        }
         let request = params.serialize_request(&key).and_then(|request| request.pem()).map_err(failed)?;
         Ok(Self { key: PrivateKeyPem(key.serialize_pem()), request })
     }

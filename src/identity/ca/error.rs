@@ -204,7 +204,7 @@ pub enum RenewalError {
     TooMany,
 }
 
-/// Reason why a join token was rejected. The client only learns that its request was rejected.
+/// Reason why a join token was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The text is not a join token.
@@ -219,4 +219,13 @@ pub enum TokenError {
     /// The token was used before.
     #[error("it has already been used")]
     Spent,
+    /// The token was revoked.
+    #[error("it was revoked")]
+    Revoked,
+    /// The token gives only a certificate.
+    #[error("it is from `outrigger ca token create`, and gives only a certificate")]
+    NoInvitation,
+    /// The client expects another service than that of the token.
+    #[error("it is for another service")]
+    OtherService,
 }

@@ -242,6 +242,8 @@ const GROUP_READ: u32 = 0o040;
 
 /// The file with the note about the last copy; see `copy`.
 pub(super) const NOTE: &str = "copy.state";
+/// The file that marks a replica; see `replica`.
+pub(super) const REPLICA_NOTE: &str = "replica.state";
 
 #[cfg(test)]
 mod tests {

@@ -1,4 +1,4 @@
-//! Issues certificates to services: ordered by an operator, for a join token, or as a renewal over the network. Their
+//! Issues certificates to services: ordered by an operator, or as a renewal over the network. Their
 //! content does not depend on the signing request, except for the key.
 
 use std::{
@@ -19,7 +19,6 @@ use super::{
     files::{self, Mode},
     root::SKEW,
     state::{CaState, Leaf},
-    token::{JoinToken, redeem},
 };
 use crate::{
     CertificateInfo, inspect,
@@ -110,32 +109,6 @@ impl Authority {
         self.sign_and_record(now, |state| self.make_leaf(state, key, spec, now))
     }
 
-    /// Signs the key of `request` for the token's identity, and marks the token as used. A rejected request, such as
-    /// one for another identity, does not use up the token. `node` and `ttl` are as in a [`CertificateSpec`].
-    ///
-    /// # Errors
-    /// [`CaError::Token`], and as [`Authority::sign`].
-    pub fn join(
-        &self,
-        request: &str,
-        token: &JoinToken,
-        node: Option<NodeName>,
-        ttl: Option<Duration>,
-        now: SystemTime,
-    ) -> Result<Signed, CaError> {
-        let now = Stamp::from(now);
-        // Checked before the lock is taken, so that invalid requests do not delay others.
-        csr::public_key(request, None).map_err(CaError::Request)?;
-        self.sign_and_record(now, |state| {
-            let identity = redeem(state, token, now).map_err(CaError::Token)?;
-            let key = csr::public_key(request, Some(&identity)).map_err(CaError::Request)?;
-            let spec = CertificateSpec { identity, node, ttl };
-            let (leaf, certificate) = self.make_leaf(state, &key, &spec, now)?;
-            // Not seen in use yet: the response may be lost.
-            Ok((Leaf { unconfirmed: true, ..leaf }, certificate))
-        })
-    }
-
     /// Renews a certificate: signs the key of `request` for the identity and the instance of `presented`.
     ///
     /// # Errors
@@ -166,8 +139,9 @@ impl Authority {
             // instance still needs the old root.
             let spec = CertificateSpec { identity: leaf.identity.clone(), node: leaf.node.clone(), ttl };
             let (leaf, certificate) = self.make_leaf(state, &key, &spec, now)?;
+            let renews = self.replica_note().map(|_| presented.serial);
             // Not seen in use yet: the response may be lost.
-            Ok((Leaf { unconfirmed: true, ..leaf }, certificate))
+            Ok((Leaf { unconfirmed: true, renews, ..leaf }, certificate))
         })
     }
 
@@ -210,7 +184,7 @@ impl Authority {
     }
 
     /// Signs a certificate. Returns its record and the certificate in PEM.
-    fn make_leaf(
+    pub(super) fn make_leaf(
         &self,
         state: &CaState,
         key: &impl PublicKeyData,
@@ -239,6 +213,8 @@ impl Authority {
             issued_at: now,
             not_after: now.plus(ttl).min(root.not_after),
             revoked: None,
+            claim: None,
+            renews: None,
         };
         let failed = |source| CaError::Generate { what: "a certificate", source };
         let certificate = params(&leaf).map_err(failed)?;
@@ -314,6 +290,6 @@ const MAX_COMMON_NAME: usize = 64;
 
 /// Maximum number of unexpired certificates of one instance. A healthy instance has two; one that renews in a loop must
 /// not use up the authority's capacity.
-const MAX_LIVE_PER_INSTANCE: usize = 32;
+pub(super) const MAX_LIVE_PER_INSTANCE: usize = 32;
 
 const CERTIFICATE: &str = "tls.crt";

@@ -2,6 +2,7 @@
 //! the command line and by the service that signs for peers, one at a time. A sidecar's own certificate files are read
 //! elsewhere.
 
+mod admission;
 mod authority;
 mod copy;
 mod crl;
@@ -9,6 +10,7 @@ mod csr;
 mod error;
 mod files;
 mod issue;
+mod replica;
 mod revoke;
 mod root;
 mod rotate;
@@ -21,16 +23,18 @@ pub use super::{
     names::{CopyNumber, Fingerprint, KeyId, NameError, NodeName, Serial, TokenId},
     stamp::Stamp,
 };
+pub use admission::{Admitted, Candidate, NewMember};
 pub use authority::{Authority, Params};
 pub use copy::{COPY_KEY, CopyStatus, NextCopy, Restored};
 pub use csr::{KeyRequest, PrivateKeyPem};
 pub use error::{CaError, RenewalError, RequestError, TokenError};
 pub use files::{Existing, check_destination, write_secret};
 pub use issue::{CertificateSpec, Issued, Presented, Signed, check_output, write_public};
+pub use replica::{Merged, RECORDS_PREFIX, Record, ReplicaNote};
 pub use root::SKEW;
 pub use rotate::{Force, Rotation, RotationStep};
 pub use seal::MasterKey;
-pub use state::{Leaf, Phase, Reason, ReasonError, Revocation, Token};
+pub use state::{Invitation, Leaf, Phase, Reason, ReasonError, Revocation, Token};
 pub use status::{CaStatus, Published, RootStatus, Version};
 pub use token::JoinToken;
 

@@ -64,13 +64,18 @@ impl MasterKey {
         Self::from_hex(&text, &path.display().to_string())
     }
 
+    /// Returns the key as text, for another replica of the authority. Never display it.
+    pub fn reveal(&self) -> String {
+        HEXLOWER.encode(&self.0)
+    }
+
     /// Writes the key to a new file that only its owner can read. Creates missing directories.
     ///
     /// # Errors
     /// [`CaError::File`], also if the file exists: overwriting a key would make its data unreadable.
     pub fn write(&self, path: &Path) -> Result<(), CaError> {
         files::make_directory(files::parent(path))?;
-        files::write_secret(path, format!("{}\n", HEXLOWER.encode(&self.0)).as_bytes(), files::Existing::Keep)
+        files::write_secret(path, format!("{}\n", self.reveal()).as_bytes(), files::Existing::Keep)
             .map_err(|source| files::file_error("create", path, source))
     }
 }

@@ -81,6 +81,12 @@ pub struct Leaf {
     /// When and why it was revoked, if it was.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub revoked: Option<Revocation>,
+    /// Hash of the attempt to join that it was signed for.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub(super) claim: Option<Fingerprint>,
+    /// The certificate that it renews. Only replicas record it.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub(super) renews: Option<Serial>,
 }
 
 impl Leaf {
@@ -150,9 +156,27 @@ pub struct Token {
     pub created_at: Stamp,
     /// When it expires.
     pub expires_at: Stamp,
-    /// When it was used, if it was.
+    /// When it was used up, if it was.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub spent_at: Option<Stamp>,
+    /// When it was revoked, if it was.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub revoked_at: Option<Stamp>,
+    /// `None` if it gives one certificate and nothing else.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub invitation: Option<Invitation>,
+}
+
+/// The terms of a token that makes its bearers members of the mesh.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Invitation {
+    /// How many may join with it.
+    pub uses: u32,
+    /// How many have.
+    pub used: u32,
+    /// Whether they get a replica of the store and of the authority.
+    pub is_server: bool,
 }
 
 text_enum! {

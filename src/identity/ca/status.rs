@@ -144,7 +144,7 @@ impl Authority {
             crl_next_update: state.crl.next_update,
             crl_entries: state.crl.revoked.len(),
             usable_tokens: state.tokens.iter().filter(|token| token.is_usable(now)).count(),
-            copy: self.copy_status(&state)?,
+            copy: self.copy_status(&state)?.filter(|_| self.replica_note().is_none()),
             stale_exports: self.stale_exports(&state),
             leaves: state.leaves.into_iter().filter(|leaf| leaf.not_after > now).collect(),
             trust_domain: state.trust_domain,

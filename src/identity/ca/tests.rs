@@ -1,6 +1,7 @@
 //! Tests of the authority at fixed times, each in a directory of its own.
 
 mod copies;
+mod replicas;
 
 use std::{
     collections::HashSet,

@@ -1,6 +1,6 @@
-//! Join tokens, with which a client without a certificate gets its first one (`issue.rs`). Each is for one service, for
-//! one use, and expires. It contains the fingerprints of the trusted roots, so that the client can authenticate the
-//! authority.
+//! Join tokens, with which a client without a certificate gets its first one (`admission.rs`). Each is for one service
+//! and a number of uses, and expires. It contains the fingerprints of the trusted roots, so that the client can
+//! authenticate the authority.
 
 use std::{
     fmt,
@@ -15,7 +15,7 @@ use super::{
     Stamp,
     authority::{Authority, MINUTE, check_lifetime},
     error::{CaError, TokenError},
-    state::{CaState, Token},
+    state::{Invitation, Token},
 };
 use crate::{
     names::{Fingerprint, TokenId, from_hex},
@@ -71,9 +71,28 @@ impl fmt::Debug for JoinToken {
 }
 
 impl Token {
-    /// Whether the token is neither used nor expired.
+    /// Whether the token is not used up, revoked or expired.
     pub fn is_usable(&self, now: Stamp) -> bool {
-        self.spent_at.is_none() && self.expires_at > now
+        self.spent_at.is_none() && self.revoked_at.is_none() && self.expires_at > now
+    }
+
+    /// Its state in a word.
+    pub fn state(&self, now: Stamp) -> &'static str {
+        match (self.revoked_at, self.spent_at) {
+            (Some(_), _) => "revoked",
+            (None, Some(_)) => "used",
+            (None, None) if self.is_usable(now) => "usable",
+            (None, None) => "expired",
+        }
+    }
+
+    pub(super) fn count_use(&mut self, now: Stamp) {
+        if let Some(invitation) = &mut self.invitation {
+            invitation.used = invitation.used.saturating_add(1);
+        }
+        if self.invitation.is_none_or(|invitation| invitation.used >= invitation.uses) {
+            self.spent_at = Some(now);
+        }
     }
 }
 
@@ -89,8 +108,32 @@ impl Authority {
         ttl: Duration,
         now: SystemTime,
     ) -> Result<(JoinToken, Token), CaError> {
-        let now = Stamp::from(now);
         check_lifetime("join token", ttl, MINUTE, MAX_TTL)?;
+        self.add_token(identity, None, ttl, now.into())
+    }
+
+    /// Creates a token that makes its bearers members of the mesh.
+    ///
+    /// # Errors
+    /// As [`Authority::create_token`], but `ttl` may be up to a year.
+    pub fn invite(
+        &self,
+        identity: &SpiffeId,
+        invitation: Invitation,
+        ttl: Duration,
+        now: SystemTime,
+    ) -> Result<(JoinToken, Token), CaError> {
+        check_lifetime("join token", ttl, MINUTE, MAX_INVITATION_TTL)?;
+        self.add_token(identity, Some(invitation), ttl, now.into())
+    }
+
+    fn add_token(
+        &self,
+        identity: &SpiffeId,
+        invitation: Option<Invitation>,
+        ttl: Duration,
+        now: Stamp,
+    ) -> Result<(JoinToken, Token), CaError> {
         let (created, _) = self.update(now, |state| {
             if !identity.belongs_to(&state.trust_domain) {
                 let (identity, trust_domain) = (identity.to_string(), state.trust_domain.to_string());
@@ -106,6 +149,8 @@ impl Authority {
                 created_at: now,
                 expires_at: now.plus(ttl),
                 spent_at: None,
+                revoked_at: None,
+                invitation,
             };
             state.tokens.push(token.clone());
             Ok((bearer, token))
@@ -121,39 +166,38 @@ impl Authority {
         Ok(self.state()?.tokens)
     }
 
-    /// Removes a token. Returns whether it existed.
+    /// Makes a token unusable. Returns whether it existed.
     ///
     /// # Errors
     /// As [`Authority::open`].
     pub fn remove_token(&self, id: TokenId, now: SystemTime) -> Result<bool, CaError> {
         let (existed, _) = self.update(Stamp::from(now), |state| {
-            let count = state.tokens.len();
-            state.tokens.retain(|token| token.id != id);
-            Ok(state.tokens.len() < count)
+            let Some(token) = state.tokens.iter_mut().find(|token| token.id == id) else { return Ok(false) };
+            // Its bearers are told the reason, and other replicas must not bring it back.
+            if token.invitation.is_some() || self.replica_note().is_some() {
+                token.revoked_at.get_or_insert(now.into());
+            } else {
+                state.tokens.retain(|token| token.id != id);
+            }
+            Ok(true)
         })?;
         Ok(existed)
     }
 }
 
-/// Marks a token as used and returns its identity.
-pub(super) fn redeem(state: &mut CaState, bearer: &JoinToken, now: Stamp) -> Result<SpiffeId, TokenError> {
-    let token = state.tokens.iter_mut().find(|token| token.id == bearer.id).ok_or(TokenError::Unknown)?;
-    // Check the secret first, so that clients without it learn nothing about the token's state.
+/// Finds the record of a token. Clients without its secret learn nothing about its state.
+pub(super) fn authenticate<'t>(
+    tokens: &'t mut [Token],
+    bearer: &JoinToken,
+) -> Result<&'t mut Token, TokenError> {
+    let token = tokens.iter_mut().find(|token| token.id == bearer.id).ok_or(TokenError::Unknown)?;
     let is_bearer = verify_slices_are_equal(&Fingerprint::of(&bearer.secret).0, &token.hash.0).is_ok();
-    if !is_bearer {
-        return Err(TokenError::Unknown);
-    }
-    if token.spent_at.is_some() {
-        return Err(TokenError::Spent);
-    }
-    if !token.is_usable(now) {
-        return Err(TokenError::Expired);
-    }
-    token.spent_at = Some(now);
-    Ok(token.identity.clone())
+    if is_bearer { Ok(token) } else { Err(TokenError::Unknown) }
 }
 
 const PREFIX: &str = "ort1";
 /// Maximum number of trusted roots at a time.
 const MAX_PINS: usize = 2;
 const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
+/// A year: the launch template of an autoscaling group is not changed every month.
+const MAX_INVITATION_TTL: Duration = Duration::from_secs(31_557_600);

@@ -1,5 +1,7 @@
 //! Handles one request to the certificate authority and decides who gets a certificate. A rejected client only learns
-//! that it was rejected; the reason is in the log and in the metrics.
+//! that it was rejected; the reason is in the log and in the metrics. New members are the exception.
+
+mod join;
 
 use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -7,35 +9,48 @@ use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::body::Incoming;
-use serde::Serialize;
+use serde::{Serialize, de::DeserializeOwned};
 
-use super::CaServerState;
+use super::{CaServerState, orders::NotAdmitted, sources::Source};
 use crate::{
     MeshPhase,
-    protocol::{BUNDLE_PATH, CERTIFICATES_PATH, IN_USE_PARAM, MAX_REQUEST, SigningRequest, SigningResponse},
+    joining::Explanation,
+    protocol::{
+        BUNDLE_PATH, CERTIFICATES_PATH, IN_USE_PARAM, JOIN_PATH, MAX_REQUEST, SigningRequest, SigningResponse,
+    },
+    schedule::validity_period,
     with_cause,
 };
 use outrigger_identity::{
     CertificateInfo,
-    ca::{CaError, Fingerprint, JoinToken, Presented, Signed},
+    ca::{CaError, Candidate, Fingerprint, JoinToken, NodeName, Presented, Signed},
 };
 use outrigger_rt::clock;
 use outrigger_telemetry::metrics::{CaRequest, CaResult};
 
 /// Minimum lifetime that an authority signs.
 const MIN_TTL: Duration = Duration::from_secs(60);
+/// A replica without the store may not know of a revocation. It renews a certificate only when this part of the lifetime
+/// is left: by then its holder has long tried the other replicas.
+const URGENT_SHARE: f64 = 0.15;
 
 /// Reason why a request was rejected.
 struct CaRejection {
     status: StatusCode,
     result: CaResult,
-    /// Only for the local log.
+    /// For the local log, and for new members.
     reason: String,
+    /// The remedy for a new member.
+    hint: String,
 }
 
 impl CaRejection {
     fn new(status: StatusCode, result: CaResult, reason: impl Into<String>) -> Self {
-        Self { status, result, reason: reason.into() }
+        Self { status, result, reason: reason.into(), hint: String::new() }
+    }
+
+    fn unavailable(reason: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, CaResult::Failed, reason)
     }
 
     /// Converts an error with its cause.
@@ -46,7 +61,20 @@ impl CaRejection {
             CaError::Request(_) => (StatusCode::FORBIDDEN, CaResult::Csr),
             _ => (StatusCode::SERVICE_UNAVAILABLE, CaResult::Failed),
         };
-        Self::new(status, result, with_cause(error))
+        let hint = if let CaError::Token(error) = error { join::hint(*error) } else { "" };
+        Self { hint: hint.to_owned(), ..Self::new(status, result, with_cause(error)) }
+    }
+}
+
+impl From<NotAdmitted> for CaRejection {
+    fn from(reason: NotAdmitted) -> Self {
+        match reason {
+            NotAdmitted::Authority(error) => Self::from_error(&error),
+            NotAdmitted::Unsupported(Explanation { error, hint }) => {
+                Self { hint, ..Self::new(StatusCode::CONFLICT, CaResult::Failed, error) }
+            }
+            NotAdmitted::Later(reason) => Self::unavailable(reason),
+        }
     }
 }
 
@@ -55,12 +83,22 @@ pub(super) async fn handle(
     shared: &Arc<CaServerState>,
     caller: Option<&CertificateInfo>,
     peer: SocketAddr,
+    source: &Source,
     request: Request<Incoming>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let mut kind = CaRequest::Other;
     let outcome = match (&method, path.as_str()) {
-        (&Method::POST, CERTIFICATES_PATH) => handle_certificate(shared, caller, request, &mut kind).await,
+        (&Method::POST, CERTIFICATES_PATH) => {
+            handle_certificate(shared, caller, source, request, &mut kind).await
+        }
+        (&Method::POST, JOIN_PATH) => {
+            kind = CaRequest::Join;
+            match limit_rate(shared, None, source) {
+                Ok(()) => join::handle(shared, request).await,
+                Err(rejection) => Err(rejection),
+            }
+        }
         (&Method::GET, BUNDLE_PATH) => {
             kind = CaRequest::Bundle;
             handle_bundle(shared, caller, request.uri().query()).await
@@ -73,10 +111,11 @@ pub(super) async fn handle(
             shared.metrics.record_request(kind, CaResult::Ok);
             respond(StatusCode::OK, body)
         }
-        Err(CaRejection { status, result, reason }) => {
+        Err(CaRejection { status, result, reason, hint }) => {
             shared.metrics.record_request(kind, result);
             tracing::warn!(%peer, caller, result = result.as_str(), reason, "certificate authority rejected a request");
-            respond(status, Bytes::from_static(b"{}"))
+            let explained = (path == JOIN_PATH).then(|| json(&Explanation { error: reason, hint }).ok());
+            respond(status, explained.flatten().unwrap_or(Bytes::from_static(b"{}")))
         }
     };
     Ok(response)
@@ -96,9 +135,7 @@ fn respond(status: StatusCode, body: Bytes) -> Response<Full<Bytes>> {
 
 fn json(value: &impl Serialize) -> Result<Bytes, CaRejection> {
     let written = serde_json::to_vec(value).map(Bytes::from);
-    written.map_err(|error| {
-        CaRejection::new(StatusCode::SERVICE_UNAVAILABLE, CaResult::Failed, error.to_string())
-    })
+    written.map_err(|error| CaRejection::unavailable(error.to_string()))
 }
 
 /// Authorization of a request for a certificate.
@@ -111,24 +148,65 @@ enum CertificateAuthorization {
 async fn handle_certificate(
     shared: &Arc<CaServerState>,
     caller: Option<&CertificateInfo>,
+    source: &Source,
     request: Request<Incoming>,
     kind: &mut CaRequest,
 ) -> Result<Bytes, CaRejection> {
     // Before the body is read, a client with a certificate counts as a renewal for the rate limits.
     *kind = if caller.is_some() { CaRequest::Renew } else { CaRequest::Join };
-    let bucket = if caller.is_some() { &shared.renewals } else { &shared.joins };
-    let is_allowed = bucket.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take(clock::now());
-    if !is_allowed {
-        let reason = "too many requests per second";
-        return Err(CaRejection::new(StatusCode::TOO_MANY_REQUESTS, CaResult::Overflow, reason));
-    }
-    let signing_request = read_request(request).await?;
+    limit_rate(shared, caller, source)?;
+    let signing_request: SigningRequest = read_request(request).await?;
     let authorization = authorize(&signing_request, caller)?;
-    *kind = match authorization {
-        CertificateAuthorization::Token(_) => CaRequest::Join,
-        CertificateAuthorization::Certificate(_) => CaRequest::Renew,
+    let node = signing_request.node.as_deref().map(parse_node).transpose()?;
+    let requested = signing_request.ttl_seconds.map_or(shared.leaf_ttl, Duration::from_secs);
+    let (request, ttl) = (signing_request.csr, Some(requested.min(shared.leaf_ttl).max(MIN_TTL)));
+    let signed = match authorization {
+        CertificateAuthorization::Token(token) => {
+            *kind = CaRequest::Join;
+            shared.orders.decide(Candidate { request, token, node, ttl, member: None }).await?.0
+        }
+        CertificateAuthorization::Certificate(presented) => {
+            let is_urgent = caller.is_some_and(is_about_to_expire);
+            // Before, to learn of revocations; after, so that the other replicas will renew the new certificate.
+            let sync = async || match shared.orders.sync().await {
+                Err(reason) if !is_urgent => Err(CaRejection::unavailable(reason)),
+                result => Ok(result.is_ok()),
+            };
+            let has_store = shared.is_replicated && sync().await?;
+            let signed = renew(shared, request, presented, ttl).await?;
+            if has_store {
+                sync().await?;
+            }
+            signed
+        }
     };
-    json(&SigningResponse::from(sign(shared, signing_request, authorization).await?))
+    log_signed(&signed);
+    json(&SigningResponse::from(signed))
+}
+
+fn limit_rate(
+    shared: &CaServerState,
+    caller: Option<&CertificateInfo>,
+    source: &Source,
+) -> Result<(), CaRejection> {
+    let (now, bucket) = (clock::now(), if caller.is_some() { &shared.renewals } else { &shared.joins });
+    if (caller.is_some() || source.take(now))
+        && bucket.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take(now)
+    {
+        return Ok(());
+    }
+    Err(CaRejection::new(StatusCode::TOO_MANY_REQUESTS, CaResult::Overflow, "too many requests per second"))
+}
+
+fn is_about_to_expire(certificate: &CertificateInfo) -> bool {
+    let (from, lifetime) = validity_period(certificate);
+    clock::wall() >= from + lifetime.mul_f64(1.0 - URGENT_SHARE)
+}
+
+fn parse_node(text: &str) -> Result<NodeName, CaRejection> {
+    text.parse().map_err(|error| {
+        CaRejection::new(StatusCode::BAD_REQUEST, CaResult::Malformed, format!("invalid node: {error}"))
+    })
 }
 
 fn authorize(
@@ -149,7 +227,7 @@ fn authorize(
         .ok_or_else(|| refused("the certificate's serial number is not from this authority"))
 }
 
-async fn read_request(request: Request<Incoming>) -> Result<SigningRequest, CaRejection> {
+async fn read_request<T: DeserializeOwned>(request: Request<Incoming>) -> Result<T, CaRejection> {
     let malformed = |reason: String| CaRejection::new(StatusCode::BAD_REQUEST, CaResult::Malformed, reason);
     let body = Limited::new(request.into_body(), MAX_REQUEST).collect().await;
     let body = match body {
@@ -165,41 +243,28 @@ async fn read_request(request: Request<Incoming>) -> Result<SigningRequest, CaRe
     read.map_err(|error: serde_json::Error| malformed(format!("invalid request at byte {}", error.column())))
 }
 
-/// Signs a certificate when it is the request's turn. If the client disconnects, signing continues.
-async fn sign(
-    shared: &Arc<CaServerState>,
-    signing_request: SigningRequest,
-    authorization: CertificateAuthorization,
+/// Renews a certificate when it is the request's turn. If the client disconnects, signing continues.
+async fn renew(
+    shared: &CaServerState,
+    request: String,
+    presented: Presented,
+    ttl: Option<Duration>,
 ) -> Result<Signed, CaRejection> {
-    let node = signing_request.node.as_deref().map(str::parse).transpose().map_err(|error| {
-        CaRejection::new(StatusCode::BAD_REQUEST, CaResult::Malformed, format!("invalid node: {error}"))
-    })?;
     let busy = |_| CaRejection::new(StatusCode::SERVICE_UNAVAILABLE, CaResult::Overflow, "the queue is full");
     let queue_permit = Arc::clone(&shared.queue).try_acquire_owned().map_err(busy)?;
-    let shutting_down = || {
-        CaRejection::new(StatusCode::SERVICE_UNAVAILABLE, CaResult::Failed, "the process is shutting down")
-    };
+    let shutting_down = || CaRejection::unavailable("the process is shutting down");
     let signer_permit = Arc::clone(&shared.signer).acquire_owned().await.map_err(|_| shutting_down())?;
-    let requested = signing_request.ttl_seconds.map_or(shared.leaf_ttl, Duration::from_secs);
-    let ttl = Some(requested.min(shared.leaf_ttl).max(MIN_TTL));
     let authority = Arc::clone(&shared.authority);
     let signing = outrigger_rt::spawn_blocking(move || {
         let _permits = (queue_permit, signer_permit);
-        match authorization {
-            CertificateAuthorization::Token(token) => {
-                authority.join(&signing_request.csr, &token, node, ttl, clock::wall())
-            }
-            CertificateAuthorization::Certificate(presented) => {
-                authority.renew(&signing_request.csr, &presented, ttl, clock::wall())
-            }
-        }
+        authority.renew(&request, &presented, ttl, clock::wall())
     });
-    let signed =
-        signing.await.map_err(|_| shutting_down())?.map_err(|error| CaRejection::from_error(&error))?;
-    let leaf = &signed.leaf;
+    signing.await.map_err(|_| shutting_down())?.map_err(|error| CaRejection::from_error(&error))
+}
+
+fn log_signed(Signed { leaf, .. }: &Signed) {
     let node = leaf.node.as_ref().map_or("-", |node| node.as_str());
     tracing::info!(identity = %leaf.identity, node, serial = %leaf.serial, until = %leaf.not_after, "certificate signed");
-    Ok(signed)
 }
 
 async fn handle_bundle(
@@ -210,6 +275,11 @@ async fn handle_bundle(
     let caller = caller.ok_or_else(|| {
         CaRejection::new(StatusCode::FORBIDDEN, CaResult::Certificate, "no certificate was presented")
     })?;
+    if shared.is_replicated {
+        // Otherwise a member could get older lists than it has from another replica.
+        shared.orders.sync().await.map_err(CaRejection::unavailable)?;
+    }
+    shared.catch_up().await;
     let published = shared.published.load();
     let in_use = query.and_then(|query| query.strip_prefix(IN_USE_PARAM)).map(str::parse::<Fingerprint>);
     let newest = Fingerprint::of(published.bundle.as_bytes());

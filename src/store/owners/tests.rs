@@ -142,6 +142,7 @@ fn own_keys_are_closed_to_members_unless_a_rule_opens_them() {
         (user, put(COPY_KEY, "x"), [true, false, false]),
         (user, Operation::Delete(Key::new(COPY_KEY).unwrap()), [true, false, false]),
         (authority, put(COPY_KEY, "x"), [true, true, true]),
+        (authority, put("outrigger/ca/roots", "x"), [true, false, false]),
         (authority, put("outrigger/tombstones/2", "x"), [false, false, false]),
         (user, put(LIMITS_KEY, "{}"), [true, true, false]),
         (user, put(QUOTAS_KEY, "{}"), [true, true, false]),

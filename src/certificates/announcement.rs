@@ -1,0 +1,83 @@
+//! What a server of the authority announces in the mesh, and what members do about it: they learn where the servers are,
+//! and fetch a changed trust bundle at once. A false announcement only causes a fetch or a failed handshake.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use super::{MaintenanceRequest, RenewHandle};
+use outrigger_identity::MeshTls;
+use outrigger_membership::{MemberState, MembershipView, Params};
+use outrigger_process::Members;
+use outrigger_rt::random;
+use outrigger_types::TRUST_TAG;
+
+/// The source of a server's tag.
+pub struct Announcement {
+    pub(super) mesh: Arc<MeshTls>,
+    pub(super) bound: Option<SocketAddr>,
+}
+
+impl Announcement {
+    /// The value of [`TRUST_TAG`] for the member at `gossip`: the mark of the trust bundle, then `:PORT` if the authority
+    /// can be reached at the same IP address. Earlier releases take all of it for a mark.
+    pub fn tag(&self, gossip: SocketAddr, params: Option<&Params>) -> String {
+        let mark = self.mesh.trust_fingerprint();
+        let has_mapped_ports = params.is_some_and(|params| ![0, gossip.port()].contains(&params.bind.port()));
+        let is_reachable = |bound: &SocketAddr| bound.ip().is_unspecified() || bound.ip() == gossip.ip();
+        match self.bound.filter(|bound| is_reachable(bound) && !has_mapped_ports) {
+            Some(bound) => format!("{mark}:{}", bound.port()),
+            None => mark,
+        }
+    }
+}
+
+/// Tells `renewal` where the servers are, and when one of them has another trust bundle than `mesh`.
+pub async fn follow_trust(mut members: Members, mesh: Arc<MeshTls>, renewal: RenewHandle) {
+    let mut rng = random::seeded(u64::MAX - 5);
+    let mut last = Vec::new();
+    loop {
+        let current = announced(&members.borrow_and_update());
+        if current != last {
+            renewal
+                .send(MaintenanceRequest::Servers(current.iter().filter_map(|(_, at)| *at).collect()))
+                .await;
+            let own = mesh.trust_fingerprint();
+            if current.iter().any(|server| server.0 != own && !last.contains(server)) {
+                tokio::time::sleep(MAX_FETCH_JITTER.mul_f64(rng.f64())).await;
+                renewal.send(MaintenanceRequest::UpdateTrust).await;
+            }
+            last = current;
+        }
+        if members.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Addresses of the running servers of the authority; that of this sidecar first.
+pub(super) fn servers(view: &MembershipView) -> Vec<SocketAddr> {
+    announced(view).into_iter().filter_map(|(_, address)| address).collect()
+}
+
+/// Mark and address of each server.
+fn announced(view: &MembershipView) -> Vec<(String, Option<SocketAddr>)> {
+    let mut found = Vec::new();
+    for member in &view.members {
+        let is_own = view.own == Some(member.id);
+        let is_usable = member.state == MemberState::Alive && (is_own || member.is_identified);
+        let Some(tag) =
+            member.facts.as_ref().filter(|_| is_usable).and_then(|facts| facts.tags.get(TRUST_TAG))
+        else {
+            continue;
+        };
+        let (mark, port) = tag.split_once(':').unwrap_or((tag, ""));
+        let address = port.parse().ok().map(|port| SocketAddr::new(member.address.ip(), port));
+        found.insert(if is_own { 0 } else { found.len() }, (mark.to_owned(), address));
+    }
+    found.truncate(MAX_SERVERS);
+    found
+}
+
+/// Longest random delay before a fetch, so that not all sidecars ask at the same moment.
+const MAX_FETCH_JITTER: Duration = Duration::from_millis(500);
+/// As many as keep a replica of the store.
+const MAX_SERVERS: usize = 7;

@@ -1,0 +1,159 @@
+//! The authority in a running sidecar: carries out the orders of its service one at a time, and keeps a replica current.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use super::{
+    announcement::{self, Announcement},
+    copy,
+    replica::{Replica, with_authority},
+    welcome::MeshParts,
+};
+use outrigger_identity::{
+    HostedAuthority, MeshTls,
+    ca::{Authority, Candidate, MasterKey, ReplicaNote},
+};
+use outrigger_membership::Handle;
+use outrigger_peer::{Decision, Orders, joining::AuthorityParts};
+use outrigger_process::state::{Process, ProcessState};
+use outrigger_rt::{Phase, clock};
+use outrigger_store::Store;
+use outrigger_telemetry::metrics::CaCopyMetrics;
+use outrigger_types::Mono;
+
+/// An authority whose service listens. Candidates wait until [`Hosted::start`].
+pub struct Hosted {
+    pub(super) authority: Arc<Authority>,
+    pub(super) location: HostedAuthority,
+    pub(super) bound: Option<SocketAddr>,
+    pub(super) orders: Orders,
+}
+
+impl Hosted {
+    /// What this sidecar, whose certificates are `mesh`, announces.
+    pub fn announcement(&self, mesh: Arc<MeshTls>) -> Announcement {
+        Announcement { mesh, bound: self.bound }
+    }
+
+    /// Starts its tasks.
+    pub fn start(self, store: Option<&Store>, members: Option<Handle>, process: &mut Process) {
+        let Self { authority, location, bound: _, orders } = self;
+        let replica =
+            store.filter(|_| location.is_replicated).map(|store| Replica::new(Arc::clone(&authority), store));
+        if replica.is_none() {
+            copy::start(Arc::clone(&authority), store, process);
+        }
+        let task = AuthorityTask {
+            metrics: replica.as_ref().map(|_| CaCopyMetrics::resolve(&process.registry)),
+            state: Arc::clone(&process.state),
+            authority,
+            location,
+            replica,
+            members,
+            note: None,
+            last_synced: clock::now(),
+            has_warned: false,
+        };
+        process.spawn_until(Phase::Stopped, "orders of the authority", task.run(orders));
+    }
+}
+
+struct AuthorityTask {
+    authority: Arc<Authority>,
+    location: HostedAuthority,
+    replica: Option<Replica>,
+    members: Option<Handle>,
+    state: Arc<ProcessState>,
+    metrics: Option<CaCopyMetrics>,
+    /// As last written.
+    note: Option<ReplicaNote>,
+    last_synced: Mono,
+    has_warned: bool,
+}
+
+impl AuthorityTask {
+    async fn run(mut self, Orders { mut syncs, mut candidates }: Orders) {
+        let mut next_sync = Mono::ZERO;
+        loop {
+            let mut replies = Vec::new();
+            tokio::select! {
+                Some((candidate, reply)) = candidates.recv() => {
+                    // A client that has gone must not use up its token.
+                    if !reply.is_closed() {
+                        drop(reply.send(self.decide(candidate).await));
+                    }
+                    continue;
+                }
+                // One exchange serves all who wait.
+                1.. = syncs.recv_many(&mut replies, usize::MAX) => {}
+                () = tokio::time::sleep_until(clock::instant(next_sync)), if self.replica.is_some() => {}
+                else => return,
+            }
+            let result = self.sync().await;
+            replies.into_iter().for_each(|reply| drop(reply.send(result.clone())));
+            next_sync = clock::now().after(SYNC_INTERVAL);
+        }
+    }
+
+    async fn decide(&mut self, candidate: Candidate) -> Decision {
+        // First, so that a failure costs no use of the token.
+        let mesh = match candidate.member {
+            Some(_) => Some(MeshParts::collect(self.state.running().bundle, self.members.as_ref()).await?),
+            None => None,
+        };
+        let admitted = match &mut self.replica {
+            Some(replica) => replica.admit(&candidate).await?,
+            None => {
+                with_authority(&self.authority, move |authority| authority.admit(&candidate, clock::wall()))
+                    .await?
+            }
+        };
+        let mut parts = None;
+        if let Some(replica) = self.replica.as_ref().filter(|_| admitted.is_server) {
+            let file = self.location.key_file.clone();
+            let key = with_authority(&self.authority, move |_| MasterKey::read(&file)).await?;
+            parts = Some(AuthorityParts { key: key.reveal(), records: replica.records() });
+        }
+        let welcome = mesh.map(|mesh| mesh.welcome(&admitted.signed, parts));
+        Ok((admitted.signed, welcome))
+    }
+
+    async fn sync(&mut self) -> Result<(), String> {
+        let (Some(replica), Some(metrics)) = (&mut self.replica, &self.metrics) else { return Ok(()) };
+        let result = replica.sync().await.map_err(|error| error.to_string());
+        let now = clock::now();
+        match &result {
+            Ok(()) => {
+                self.last_synced = now;
+                if std::mem::take(&mut self.has_warned) {
+                    tracing::info!("the certificate authority agrees with the store again");
+                }
+            }
+            Err(problem) => {
+                metrics.record_copy(false);
+                if now.since(self.last_synced) > LOG_DELAY && !std::mem::replace(&mut self.has_warned, true) {
+                    tracing::warn!(
+                        problem,
+                        "the certificate authority cannot use the store: this server admits nobody, and renews only \
+                         certificates that are about to expire"
+                    );
+                }
+            }
+        }
+        metrics.set_lag(now.since(self.last_synced));
+        let servers =
+            self.members.as_ref().map(|members| announcement::servers(&members.view())).unwrap_or_default();
+        let note = Some(ReplicaNote { stored: replica.stored.clone(), servers });
+        if note != self.note {
+            let writing =
+                move |authority: &Authority| authority.write_replica_note(note.as_ref()).map(|()| note);
+            // After a failure it is written again, and meanwhile commands report their changes as unconfirmed.
+            self.note = with_authority(&self.authority, writing).await.unwrap_or(None);
+        }
+        result
+    }
+}
+
+/// Commands change the directory, and wait until that has reached the store.
+const SYNC_INTERVAL: Duration = Duration::from_millis(500);
+/// A store may still be starting, or have no leader.
+const LOG_DELAY: Duration = Duration::from_secs(15);

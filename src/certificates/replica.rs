@@ -1,0 +1,208 @@
+//! Keeps the directory of a replicated authority equal to the records in the store. `identity::ca` defines the records and
+//! how they merge.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+
+use outrigger_identity::ca::{Admitted, Authority, CaError, Candidate, RECORDS_PREFIX, Record, Version};
+use outrigger_peer::NotAdmitted;
+use outrigger_rt::clock;
+use outrigger_store::{
+    AUTHORITY_AUTHOR, Level, Readable as _, SERVICES_PREFIX, Scan, Store, StoreError, Transactional as _,
+};
+use outrigger_store_core::{
+    command::{Lifetime, Operation, Transaction},
+    key::{Key, KeyError, Revision},
+    outcome::CommandResult,
+};
+use outrigger_types::{Mono, error_chain};
+
+/// This server's replica.
+pub(super) struct Replica {
+    authority: Arc<Authority>,
+    store: Store,
+    /// The records as of `revision`, the oldest first.
+    records: Arc<Vec<Record>>,
+    /// Revision of [`GUARD`] that `records` belong to.
+    revision: Revision,
+    next_scan: Mono,
+    /// Version of the directory that equals `records`.
+    merged: Option<Version>,
+    /// Identifies the last state that has reached the store.
+    pub(super) stored: String,
+}
+
+/// Why the directory and the store may differ.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SyncError {
+    #[error("{}", error_chain(.0))]
+    Authority(#[from] CaError),
+    #[error("the store of the mesh is not available: {0}")]
+    Store(#[from] StoreError),
+    #[error("the store of the mesh did not respond in time; `outrigger raft status` on a server tells why")]
+    TimedOut,
+    #[error("invalid key of a record: {0}")]
+    Key(#[from] KeyError),
+    #[error("other servers keep changing the certificate authority")]
+    Contended,
+    #[error("the process is shutting down")]
+    ShuttingDown,
+}
+
+impl From<SyncError> for NotAdmitted {
+    fn from(error: SyncError) -> Self {
+        match error {
+            SyncError::Authority(error) => Self::Authority(error),
+            other => Self::Later(other.to_string()),
+        }
+    }
+}
+
+impl Replica {
+    pub(super) fn new(authority: Arc<Authority>, store: &Store) -> Self {
+        Self {
+            stored: authority.replica_note().unwrap_or_default().stored,
+            authority,
+            store: store.on_behalf_of(AUTHORITY_AUTHOR),
+            records: Arc::default(),
+            revision: Revision(0),
+            next_scan: Mono::ZERO,
+            merged: None,
+        }
+    }
+
+    /// The records as of the last [`Replica::sync`].
+    pub(super) fn records(&self) -> Vec<Record> {
+        self.records.to_vec()
+    }
+
+    /// Afterwards the directory and the store each have what the other had before. Without changes it costs one read.
+    pub(super) async fn sync(&mut self) -> Result<(), SyncError> {
+        for _ in 0..MAX_ATTEMPTS {
+            self.read().await?;
+            let (records, last) = (Arc::clone(&self.records), self.merged);
+            let merging = with_authority(&self.authority, move |authority| {
+                // Read first, so that a later change leads to another merge.
+                let version = Some(authority.version()?);
+                Ok((
+                    version,
+                    (version != last).then(|| authority.merge(&records, clock::wall())).transpose()?,
+                ))
+            });
+            let (version, Some(merged)) = merging.await? else { return Ok(()) };
+            let removals = merged.remove.iter().map(|name| Ok(Operation::Delete(record_key(name)?)));
+            let operations = merged.put.into_iter().map(put_record).chain(removals);
+            let operations = operations.collect::<Result<Vec<_>, KeyError>>()?;
+            if self.write(&operations).await? {
+                (self.merged, self.stored) = (version, merged.digest);
+                return Ok(());
+            }
+        }
+        Err(SyncError::Contended)
+    }
+
+    /// Admits a candidate in one transaction. For a server, that also permits its service to keep a replica of the store.
+    pub(super) async fn admit(&mut self, candidate: &Candidate) -> Result<Admitted, SyncError> {
+        for _ in 0..MAX_ATTEMPTS {
+            self.sync().await?;
+            let candidate = candidate.clone();
+            let (admitted, records) = with_authority(&self.authority, move |authority| {
+                authority.propose(&candidate, clock::wall())
+            })
+            .await?;
+            let mut operations = records.into_iter().map(put_record).collect::<Result<Vec<_>, _>>()?;
+            if let Some(service) = admitted.signed.leaf.identity.service().filter(|_| admitted.is_server) {
+                operations.push(put(Key::new(&format!("{SERVICES_PREFIX}{service}"))?, Bytes::new()));
+            }
+            if self.write(&operations).await? {
+                self.sync().await?;
+                return Ok(admitted);
+            }
+        }
+        Err(SyncError::Contended)
+    }
+
+    /// Reads the records if they have changed. A change during the scan is seen by the next call, or fails the next write.
+    async fn read(&mut self) -> Result<(), SyncError> {
+        let guard = in_time(self.store.get(&record_key(GUARD)?, Level::Strong)).await?;
+        let revision = guard.map_or(Revision(0), |guard| guard.modified);
+        if revision == self.revision && clock::now() < self.next_scan {
+            return Ok(());
+        }
+        let mut scan = Scan { prefix: RECORDS_PREFIX.to_owned(), after: None, limit: PAGE };
+        let mut entries = Vec::new();
+        loop {
+            let page = in_time(self.store.scan(&scan, Level::AtLeast(revision))).await?;
+            entries.extend(page.entries);
+            scan.after = page.next;
+            if scan.after.is_none() {
+                break;
+            }
+        }
+        entries.sort_by_key(|(_, found)| found.created);
+        let records = entries.iter().filter_map(|(key, found)| {
+            let name = key.as_str().strip_prefix(RECORDS_PREFIX).filter(|name| *name != GUARD)?;
+            Some(Record { name: name.to_owned(), text: String::from_utf8_lossy(&found.value).into_owned() })
+        });
+        self.records = Arc::new(records.collect());
+        (self.revision, self.merged, self.next_scan) = (revision, None, clock::now().after(SCAN_INTERVAL));
+        Ok(())
+    }
+
+    /// Returns false if another server has written since the last read.
+    async fn write(&mut self, operations: &[Operation]) -> Result<bool, SyncError> {
+        let guard = record_key(GUARD)?;
+        for batch in operations.chunks(BATCH) {
+            self.next_scan = Mono::ZERO;
+            let then = [batch, &[put(guard.clone(), Bytes::new())]].concat();
+            let transaction =
+                Transaction { then, ..Transaction::default() }.if_modified_at(guard.clone(), self.revision);
+            let outcome = in_time(self.store.transact(Store::next_op()?, transaction)).await?;
+            if !matches!(outcome.result, CommandResult::Transacted { held: true, .. }) {
+                return Ok(false);
+            }
+            self.revision = outcome.revision;
+        }
+        Ok(true)
+    }
+}
+
+/// Runs `work`, which uses files, on the blocking pool.
+pub(super) async fn with_authority<T: Send + 'static>(
+    authority: &Arc<Authority>,
+    work: impl FnOnce(&Authority) -> Result<T, CaError> + Send + 'static,
+) -> Result<T, SyncError> {
+    let authority = Arc::clone(authority);
+    Ok(outrigger_rt::spawn_blocking(move || work(&authority))
+        .await
+        .map_err(|_| SyncError::ShuttingDown)??)
+}
+
+async fn in_time<T>(call: impl Future<Output = Result<T, StoreError>>) -> Result<T, SyncError> {
+    Ok(tokio::time::timeout(STORE_TIMEOUT, call).await.map_err(|_| SyncError::TimedOut)??)
+}
+
+fn record_key(name: &str) -> Result<Key, KeyError> {
+    Key::new(&format!("{RECORDS_PREFIX}{name}"))
+}
+
+fn put_record(record: Record) -> Result<Operation, KeyError> {
+    Ok(put(record_key(&record.name)?, record.text.into()))
+}
+
+fn put(key: Key, value: Bytes) -> Operation {
+    Operation::Put { key, value, stay: Lifetime::Forever }
+}
+
+/// Each write of records changes this key, and requires that it was unchanged.
+const GUARD: &str = "changed";
+/// In each round one of the competing servers succeeds.
+const MAX_ATTEMPTS: u32 = 16;
+/// Longer than an election, and short enough that a client gets its answer after two of them.
+const STORE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Finds records that have expired, or that somebody has removed by hand.
+const SCAN_INTERVAL: Duration = Duration::from_secs(60);
+const PAGE: usize = 1000;
+/// Fits into one transaction.
+const BATCH: usize = 100;

@@ -1,0 +1,154 @@
+//! Decides whether the bearer of a token gets its first certificate, and under which name.
+
+use std::time::{Duration, SystemTime};
+
+use super::{
+    Stamp,
+    authority::Authority,
+    csr,
+    error::{CaError, TokenError},
+    issue::{CertificateSpec, MAX_LIVE_PER_INSTANCE, Signed},
+    replica::Record,
+    state::{CaState, Leaf},
+    token::{JoinToken, authenticate},
+};
+use crate::names::{Fingerprint, NodeName};
+
+/// A client with a token.
+#[derive(Clone, Debug)]
+pub struct Candidate {
+    /// Its certificate signing request in PEM.
+    pub request: String,
+    /// Its token.
+    pub token: JoinToken,
+    /// The name of its instance.
+    pub node: Option<NodeName>,
+    /// As in a [`CertificateSpec`].
+    pub ttl: Option<Duration>,
+    /// `None` if it only wants a certificate.
+    pub member: Option<NewMember>,
+}
+
+/// A candidate that also wants the secrets of the mesh, which only an invitation gives.
+#[derive(Clone, Debug)]
+pub struct NewMember {
+    /// A secret that is the same when it tries again, which then costs no further use of the token.
+    pub attempt: String,
+    /// The service that it expects to become.
+    pub service: Option<String>,
+    /// Whether it takes another name if an instance has the one that it asks for.
+    pub may_rename: bool,
+}
+
+/// An accepted candidate.
+#[derive(Debug)]
+pub struct Admitted {
+    /// Its certificate.
+    pub signed: Signed,
+    /// Whether it was invited as a server.
+    pub is_server: bool,
+}
+
+impl Authority {
+    /// Like [`Authority::admit`], for a candidate that only wants a certificate.
+    ///
+    /// # Errors
+    /// As [`Authority::admit`].
+    pub fn join(
+        &self,
+        request: &str,
+        token: &JoinToken,
+        node: Option<NodeName>,
+        ttl: Option<Duration>,
+        now: SystemTime,
+    ) -> Result<Signed, CaError> {
+        let candidate =
+            Candidate { request: request.to_owned(), token: token.clone(), node, ttl, member: None };
+        self.admit(&candidate, now).map(|admitted| admitted.signed)
+    }
+
+    /// Signs the candidate's key for the token's identity, and counts the use. A rejected request, such as one for
+    /// another identity, does not count.
+    ///
+    /// # Errors
+    /// [`CaError::Token`], and as [`Authority::sign`].
+    pub fn admit(&self, candidate: &Candidate, now: SystemTime) -> Result<Admitted, CaError> {
+        // Checked before the lock is taken, so that invalid requests do not delay others.
+        csr::public_key(&candidate.request, None).map_err(CaError::Request)?;
+        let (mut admitted, state) =
+            self.update(now.into(), |state| self.decide(state, candidate, now.into()))?;
+        admitted.signed.crl = state.crl.pem;
+        Ok(admitted)
+    }
+
+    /// Like [`Authority::admit`], but changes nothing. The certificate may be handed out once the returned records are in
+    /// the store, so that replicas never grant the same use twice.
+    ///
+    /// # Errors
+    /// As [`Authority::admit`].
+    pub fn propose(
+        &self,
+        candidate: &Candidate,
+        now: SystemTime,
+    ) -> Result<(Admitted, Vec<Record>), CaError> {
+        let mut state = self.state()?;
+        let admitted = self.decide(&mut state, candidate, now.into())?;
+        let token = authenticate(&mut state.tokens, &candidate.token).map_err(CaError::Token)?;
+        let records = vec![self.token_record(token)?, self.leaf_record(&admitted.signed.leaf)?];
+        Ok((admitted, records))
+    }
+
+    fn decide(&self, state: &mut CaState, candidate: &Candidate, now: Stamp) -> Result<Admitted, CaError> {
+        let token = authenticate(&mut state.tokens, &candidate.token).map_err(CaError::Token)?;
+        let member = candidate.member.as_ref();
+        let claim =
+            member.map(|member| Fingerprint::of(format!("{} {}", token.id, member.attempt).as_bytes()));
+        let earlier: Vec<&Leaf> =
+            state.leaves.iter().filter(|leaf| claim.is_some() && leaf.claim == claim).collect();
+        // Once the first certificate is revoked or has expired, the attempt is over.
+        let is_repeated = (1..MAX_LIVE_PER_INSTANCE).contains(&earlier.len())
+            && earlier.iter().all(|leaf| leaf.is_live(now));
+        let expected = member.and_then(|member| member.service.as_deref());
+        let refusal = match () {
+            () if token.revoked_at.is_some() => Some(TokenError::Revoked),
+            () if token.spent_at.is_some() && !is_repeated => Some(TokenError::Spent),
+            () if token.expires_at <= now => Some(TokenError::Expired),
+            () if member.is_some() && token.invitation.is_none() => Some(TokenError::NoInvitation),
+            () if expected.is_some() && expected != token.identity.service() => {
+                Some(TokenError::OtherService)
+            }
+            () => None,
+        };
+        refusal.map_or(Ok(()), |refusal| Err(CaError::Token(refusal)))?;
+        if !is_repeated {
+            token.count_use(now);
+        }
+        let (identity, invitation) = (token.identity.clone(), token.invitation);
+        let node = match (earlier.first(), &candidate.node) {
+            (Some(first), _) if is_repeated => first.node.clone(),
+            (_, Some(node)) if member.is_some_and(|member| member.may_rename) => {
+                free_name(&state.leaves, node)
+            }
+            (_, node) => node.clone(),
+        };
+        let key = csr::public_key(&candidate.request, Some(&identity)).map_err(CaError::Request)?;
+        let spec = CertificateSpec { identity, node, ttl: candidate.ttl };
+        let (leaf, certificate) = self.make_leaf(state, &key, &spec, now)?;
+        // Not seen in use yet: the response may be lost.
+        let leaf = Leaf { unconfirmed: true, claim, ..leaf };
+        state.leaves.push(leaf.clone());
+        Ok(Admitted {
+            signed: Signed { leaf, certificate, bundle: state.bundle(), crl: state.crl.pem.clone() },
+            is_server: member.is_some() && invitation.is_some_and(|invitation| invitation.is_server),
+        })
+    }
+}
+
+/// Returns the first of `wanted`, `wanted-2`, … that no recorded certificate has. Machines from one image often share
+/// their host name.
+fn free_name(leaves: &[Leaf], wanted: &NodeName) -> Option<NodeName> {
+    let taken: std::collections::HashSet<&NodeName> =
+        leaves.iter().filter_map(|leaf| leaf.node.as_ref()).collect();
+    let numbered = (2_u32..).map_while(|number| format!("{wanted}-{number}").parse().ok());
+    std::iter::once(wanted.clone()).chain(numbered).find(|name| !taken.contains(name))
+}

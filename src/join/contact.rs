@@ -1,0 +1,139 @@
+//! Asks the servers in turn until one has decided, and explains a failure.
+
+use std::{net::SocketAddr, time::Duration};
+
+use tokio::signal::unix::{SignalKind, signal};
+
+use outrigger_console::{exit, failure::Failure};
+use outrigger_identity::{
+    ServerAddress, TlsRefusal,
+    ca::{Fingerprint, Stamp},
+};
+use outrigger_peer::joining::{self, Explanation, JoinError, JoinRequest, LOOKUP_TIMEOUT, Welcome};
+use outrigger_rt::{clock, random};
+use outrigger_types::Backoff;
+
+/// A request with its servers.
+pub(super) struct Contact<'a> {
+    pub(super) servers: &'a [ServerAddress],
+    pub(super) pins: &'a [Fingerprint],
+    pub(super) request: JoinRequest,
+    /// No further round begins after this time.
+    pub(super) patience: Duration,
+    /// Set once a server may have counted the request.
+    pub(super) may_be_counted: &'a mut bool,
+}
+
+impl Contact<'_> {
+    pub(super) fn run(mut self) -> Result<Welcome, Failure> {
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::failed)?;
+        let result = runtime.block_on(async {
+            // The first process of a container ignores signals that it does not handle.
+            let mut terminate = signal(SignalKind::terminate()).map_err(Failure::failed)?;
+            let mut interrupt = signal(SignalKind::interrupt()).map_err(Failure::failed)?;
+            tokio::select! {
+                result = self.rounds() => return result,
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+            }
+            Err(Failure::failed("interrupted before this machine has joined").with_hint(REPEAT))
+        });
+        // A lookup may still hang.
+        runtime.shutdown_background();
+        result
+    }
+
+    async fn rounds(&mut self) -> Result<Welcome, Failure> {
+        let (deadline, mut rng) = (clock::now().after(self.patience), random::seeded(0));
+        let mut round = 0;
+        loop {
+            let mut failures = Vec::new();
+            for server in self.servers {
+                let addresses = joining::resolve(server, LOOKUP_TIMEOUT).await.unwrap_or_else(|error| {
+                    failures.push((server, JoinError::Unreachable(error)));
+                    Vec::new()
+                });
+                for address in addresses {
+                    match self.ask(address).await {
+                        Ok(welcome) => return Ok(welcome),
+                        Err(error @ JoinError::Rejected(_)) => return Err(explain(&[(server, error)])),
+                        Err(error) => failures.push((server, error)),
+                    }
+                }
+            }
+            if clock::now() >= deadline || !failures.iter().any(|(_, error)| may_pass(error)) {
+                return Err(explain(&failures));
+            }
+            tokio::time::sleep(BACKOFF.jittered(round, Backoff::FULL_JITTER, rng.f64())).await;
+            round = round.saturating_add(1);
+        }
+    }
+
+    async fn ask(&mut self, server: SocketAddr) -> Result<Welcome, JoinError> {
+        self.request.time = Stamp::from(clock::wall()).unix();
+        // Set before the wait, which a signal may end.
+        let before = std::mem::replace(self.may_be_counted, true);
+        let result = joining::request(server, self.pins, &self.request).await;
+        *self.may_be_counted = before || matches!(result, Ok(_) | Err(JoinError::Undecided(_)));
+        result
+    }
+}
+
+/// Whether waiting may help: the server may be starting, or busy.
+fn may_pass(error: &JoinError) -> bool {
+    matches!(
+        error,
+        JoinError::Unreachable(_)
+            | JoinError::Undecided(_)
+            | JoinError::Tls(TlsRefusal::Closed | TlsRefusal::Timeout)
+    )
+}
+
+/// Names what happened at each server. Exit code and hint are those of the one that came furthest.
+fn explain(failures: &[(&ServerAddress, JoinError)]) -> Failure {
+    let described: Vec<_> = failures.iter().map(|(server, error)| (server, describe(error))).collect();
+    let mut lines: Vec<_> =
+        described.iter().map(|(server, (_, cause, _))| format!("{server}: {cause}")).collect();
+    lines.dedup();
+    let furthest = described.iter().map(|(_, (code, _, hint))| (*code, *hint)).max();
+    let (code, hint) = furthest.unwrap_or((exit::UNREACHABLE, ""));
+    Failure::new(code, format!("cannot join at {}", lines.join("\n       nor at ")))
+        .with_hint(Some(hint).filter(|hint| !hint.is_empty()))
+}
+
+/// Exit code, cause and hint.
+fn describe(error: &JoinError) -> (u8, String, &str) {
+    match error {
+        JoinError::Rejected(Explanation { error, hint }) => (exit::DENIED, error.clone(), hint),
+        JoinError::Undecided(cause) => (exit::TIMED_OUT, cause.clone(), REPEAT),
+        JoinError::Unreachable(cause) => (
+            exit::UNREACHABLE,
+            cause.clone(),
+            "check that the address is the one that `outrigger invite` printed, that the sidecar runs there, and that \
+             no firewall blocks this TCP port",
+        ),
+        JoinError::Tls(TlsRefusal::UnknownIssuer) => (
+            exit::DENIED,
+            "the token is for another mesh, or this is not the port for joining; it was not sent".to_owned(),
+            "use the address and the token of one line from `outrigger invite`. A token from before a rotation of the \
+             root no longer works",
+        ),
+        JoinError::Tls(TlsRefusal::Expired | TlsRefusal::NotYetValid) => (
+            exit::DENIED,
+            format!(
+                "its certificate is not valid by the clock of this machine, which shows {}",
+                Stamp::from(clock::wall())
+            ),
+            "correct the wrong clock (`timedatectl set-ntp true`), and try again with the same token",
+        ),
+        JoinError::Tls(reason) => (
+            exit::UNREACHABLE,
+            format!("this is not the port for joining a mesh (TLS: {reason})"),
+            "use the address that `outrigger invite` printed; the port is usually 15012",
+        ),
+    }
+}
+
+const REPEAT: &str = "run the same command again; that costs no further use of the token";
+const BACKOFF: Backoff = Backoff { first: Duration::from_millis(200), max: Duration::from_secs(2) };

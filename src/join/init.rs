@@ -1,0 +1,94 @@
+//! `outrigger init`: makes this machine the first member of a new mesh.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::{
+    SERVER_SERVICE,
+    file::{AUTHORITY_KEY, ConfigFile, GOSSIP_KEY},
+    machine::{self, Machine},
+    setup::{Origin, Setup, new_secret, write_line},
+};
+use outrigger_console::{exit, failure::Failure, output::print_text};
+use outrigger_identity::ca::{Authority, Existing, MasterKey, Params, ReplicaNote};
+use outrigger_peer::joining::{Role, Settings};
+use outrigger_rt::clock;
+use outrigger_types::{OperatorKey, TrustDomain};
+
+/// Found a mesh, with this machine as its first server
+#[derive(clap::Args, Debug)]
+#[command(
+    after_help = "Creates the certificate authority, the gossip key, the operator token and outrigger.yaml. Run it\n\
+                        once for a mesh: all other machines use `outrigger join`. It overwrites nothing.\n\n\
+                        Exit codes: 0 success, 1 failed, 2 usage error, 3 invalid options, 7 files exist already.\n\n\
+                        Examples:\n  \
+                        outrigger init --service shop --app 127.0.0.1:8080\n  \
+                        outrigger init --address mesh-1.internal"
+)]
+pub struct InitArgs {
+    /// Name of the application's service; required with --app. Default: mesh-server
+    #[arg(long, value_name = "NAME", env = "OUTRIGGER_SERVICE", value_parser = machine::name)]
+    pub(super) service: Option<String>,
+    #[command(flatten)]
+    pub(super) machine: Machine,
+    /// Trust domain of the mesh, as in spiffe://NAME/service/web
+    #[arg(long, value_name = "NAME", env = "OUTRIGGER_TRUST_DOMAIN", default_value_t = TrustDomain::default())]
+    trust_domain: TrustDomain,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// Nothing was written.
+pub fn init(args: &InitArgs) -> Result<(), Failure> {
+    let Settings { service, node, .. } = found(args, Origin::Command)?;
+    let layout = args.machine.layout();
+    let dir = args.machine.dir.as_ref().map(|dir| format!(" --dir {}", dir.display())).unwrap_or_default();
+    print_text(&format!(
+        "founded a mesh; this machine is `{node}`, of the service `{service}`\n  \
+         configuration   {}\n  \
+         operator token  {} (keep a copy elsewhere)\n\
+         start it:       {}\n\
+         add a machine:  outrigger invite SERVICE{dir}\n",
+        layout.file().display(),
+        layout.operator_token().display(),
+        args.machine.start_command(),
+    ));
+    Ok(())
+}
+
+/// Writes the files of the first member.
+pub(super) fn found(args: &InitArgs, origin: Origin) -> Result<Settings, Failure> {
+    let InitArgs { service, machine, trust_domain } = args;
+    if service.is_none() && machine.app.is_some() {
+        return Err(Failure::new(exit::USAGE, "the application has no name")
+            .with_hint("name its service with --service NAME or OUTRIGGER_SERVICE"));
+    }
+    let layout = machine.layout();
+    let mut setup = Setup::begin(layout.clone())?;
+    let ip = machine.advertised_ip(None)?;
+    setup.start_writing()?;
+    let key = MasterKey::random()?;
+    key.write(&layout.state.join(AUTHORITY_KEY))?;
+    let params =
+        Params { trust_domain: trust_domain.clone(), leaf_ttl: DAY, root_ttl: 3650 * DAY, crl_ttl: 7 * DAY };
+    let authority = Authority::init(&layout.authority(), &key, &params, clock::wall())?;
+    authority.write_replica_note(Some(&ReplicaNote::default()))?;
+    write_line(&layout.config.join(GOSSIP_KEY), &new_secret()?, Existing::Keep)?;
+    let operator = new_secret()?;
+    write_line(&layout.operator_token(), &operator, Existing::Keep)?;
+    let settings = Settings {
+        service: service.as_deref().unwrap_or(SERVER_SERVICE).to_owned(),
+        node: machine.node_name(),
+        trust_domain: trust_domain.to_string(),
+        seeds: Vec::new(),
+        servers: Vec::new(),
+        operator_key: OperatorKey::from_token(&operator).map(|key| key.to_string()),
+        role: Role::Founder,
+        encrypts_store: false,
+        common: BTreeMap::new(),
+    };
+    setup.finish(&ConfigFile { settings: &settings, machine, layout: &layout, ip }, origin)?;
+    Ok(settings)
+}
+
+const DAY: Duration = Duration::from_secs(24 * 3600);

@@ -1,0 +1,246 @@
+//! `outrigger invite`: creates, lists and revokes invitations, in the authority's directory on this server.
+
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
+
+use serde::Serialize;
+
+use super::{
+    SERVER_SERVICE,
+    machine::{self, usable_addresses},
+    setup::{read_configuration, write_line},
+};
+use outrigger_api::Document;
+use outrigger_config::Config;
+use outrigger_console::{
+    columns::format_columns,
+    exit,
+    failure::Failure,
+    layout::{DIR_VARIABLE, Layout},
+    output::{Output, note, print_text},
+};
+use outrigger_identity::{
+    Builtin, HostedAuthority, IdentitySource,
+    ca::{Authority, Existing, Invitation, JoinToken, MasterKey, Token, TokenId},
+};
+use outrigger_rt::clock;
+
+/// Print the command with which another machine joins the mesh
+#[derive(clap::Args, Debug)]
+#[command(
+    after_help = "Run it on any server of the mesh. Whoever has the token can become an instance of the service;\n\
+                        with --server, of every service. The token cannot be shown again.\n\n\
+                        Exit codes: 0 success, 1 failed, 2 usage error, 5 not found, 7 this is not a server, 8 revoked\n\
+                        here, but the other servers do not know yet.\n\n\
+                        Examples:\n  \
+                        outrigger invite web\n  \
+                        outrigger invite web --uses 500 --ttl 90d --out web.token\n  \
+                        outrigger invite --server\n  \
+                        outrigger invite --list\n  \
+                        outrigger invite --revoke 5f1c0a9e7b3d2c48"
+)]
+pub struct InviteArgs {
+    /// The service that the machine becomes an instance of. Default with --server: mesh-server
+    #[arg(required_unless_present_any = ["server", "list", "revoke"], value_parser = machine::name)]
+    service: Option<String>,
+    /// The machine also becomes a server, with a replica of the store and of the certificate authority
+    #[arg(long)]
+    server: bool,
+    /// Number of machines that can join with the token
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    uses: u32,
+    /// Lifetime of the token: 1m to 1y
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
+    ttl: Duration,
+    /// Write the token to this file, which only its owner can read; replaces an earlier token there
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
+    /// List the invitations
+    #[arg(long, conflicts_with_all = ["service", "server", "uses", "ttl", "out", "revoke"])]
+    list: bool,
+    /// Output format of --list
+    #[arg(short, long, value_enum, default_value_t = Output::Text, conflicts_with_all = ["service", "server", "revoke"])]
+    output: Output,
+    /// Revoke the invitation with this ID. Machines that have joined with it stay members
+    #[arg(long, value_name = "ID", conflicts_with_all = ["service", "server", "uses", "ttl", "out"])]
+    revoke: Option<String>,
+    /// The --dir of `init` or `join` on this machine
+    #[arg(long, value_name = "DIR", env = DIR_VARIABLE)]
+    dir: Option<PathBuf>,
+    /// Configuration file of this server, if it is elsewhere
+    #[arg(short, long, value_name = "FILE")]
+    config: Option<PathBuf>,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// See its help.
+pub fn invite(args: &InviteArgs) -> Result<(), Failure> {
+    let config =
+        read_configuration(&args.config.clone().unwrap_or_else(|| Layout::find(args.dir.as_deref()).file()))?;
+    let source = config.identity.as_ref().map(|identity| &identity.source);
+    let Some(IdentitySource::Builtin(Builtin { authority: Some(hosted), .. })) = source else {
+        return Err(Failure::new(exit::CONFLICT, "this machine does not have the certificate authority")
+            .with_hint("run this on a server: the machine of `outrigger init`, or one that was invited with --server"));
+    };
+    let authority = Authority::open(&hosted.dir, &MasterKey::read(&hosted.key_file)?)?;
+    match &args.revoke {
+        Some(id) => revoke(&authority, id),
+        None if args.list => list(&authority, args.output),
+        None => create(args, &config, hosted, &authority),
+    }
+}
+
+/// Waits until the changes in the directory of a replicated authority have reached the store.
+///
+/// # Errors
+/// They have not after some seconds.
+pub fn confirm_replication(authority: &Authority) -> Result<(), Failure> {
+    let deadline = clock::now().after(REPLICATION_TIMEOUT);
+    while authority.is_ahead_of_store()? {
+        if clock::now() >= deadline {
+            return Err(Failure::new(
+                exit::TIMED_OUT,
+                "the change is saved here, but the mesh does not know it yet",
+            )
+            .with_hint(
+                "it follows when this sidecar runs and the store has a quorum: see `outrigger status`",
+            ));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+fn create(
+    args: &InviteArgs,
+    config: &Config,
+    hosted: &HostedAuthority,
+    authority: &Authority,
+) -> Result<(), Failure> {
+    if args.server && !hosted.is_replicated {
+        return Err(Failure::new(exit::CONFLICT, "the certificate authority of this mesh is not replicated")
+            .with_hint("set `mtls.ca.authority.replicated: true` here, and restart the sidecar"));
+    }
+    let is_other = |file: &&PathBuf| {
+        std::fs::read(file).is_ok_and(|text| !text.is_empty() && !text.starts_with(b"ort1."))
+    };
+    if let Some(file) = args.out.as_ref().filter(|file| file.is_file()).filter(is_other) {
+        return Err(Failure::new(
+            exit::CONFLICT,
+            format!("{} exists and is not a token; choose another file", file.display()),
+        ));
+    }
+    let servers = servers(config, hosted, authority)?.join(",");
+    // Brackets are a pattern for a shell.
+    let servers = if servers.contains('[') { format!("'{servers}'") } else { servers };
+    let service = args.service.as_deref().unwrap_or(SERVER_SERVICE);
+    let identity = authority.trust_domain().service(service).map_err(Failure::failed)?;
+    let invitation = Invitation { uses: args.uses, used: 0, is_server: args.server };
+    let (bearer, Token { id, expires_at, .. }) =
+        authority.invite(&identity, invitation, args.ttl, clock::wall())?;
+    let token = match &args.out {
+        Some(file) => {
+            // The token is lost then. The first error is reported.
+            let withdraw = |_: &Failure| drop(authority.remove_token(id, clock::wall()));
+            write_line(file, &bearer.reveal(), Existing::Replace).inspect_err(withdraw)?;
+            format!("--token-file {}", file.display())
+        }
+        None => format!("--token {}", bearer.reveal()),
+    };
+    let (kind, plural) =
+        (if args.server { "server" } else { "instance" }, if args.uses == 1 { "" } else { "s" });
+    let app = if args.service.is_some() { ", and add --app with the address of its application" } else { "" };
+    note(format!("invitation {id}: {} {kind}{plural} of `{service}`, until {expires_at}", args.uses));
+    note(format!("run this on the other machine{app}:"));
+    print_text(&format!("outrigger join {servers} {token}\n"));
+    Ok(())
+}
+
+/// This server first, since it knows the token first; then the others, so that the line outlasts this machine.
+fn servers(config: &Config, hosted: &HostedAuthority, authority: &Authority) -> Result<Vec<String>, Failure> {
+    let mesh = config.mesh.as_ref().ok_or_else(|| {
+        Failure::new(exit::CONFLICT, "this sidecar has no `mesh` to join")
+            .with_hint("`outrigger ca token create` makes a token for a certificate alone")
+    })?;
+    let only = Some(usable_addresses()).filter(|own| own.len() == 1).and_then(|own| own.first().copied());
+    let configured = [Some(hosted.address), mesh.advertise, Some(mesh.bind)].into_iter().flatten();
+    let ip = configured.map(|address| address.ip()).find(|ip| !ip.is_unspecified()).or(only);
+    let own = ip.map(|ip| SocketAddr::new(ip, hosted.address.port()));
+    let others =
+        authority.replica_note().unwrap_or_default().servers.into_iter().filter(|other| Some(*other) != own);
+    let first = hosted.advertise.clone().or(own.map(Into::into));
+    let servers: Vec<String> =
+        first.into_iter().chain(others.map(Into::into)).map(|server| server.to_string()).collect();
+    if servers.is_empty() {
+        return Err(Failure::failed("cannot tell at which address others reach this machine")
+            .with_hint("set `mtls.ca.authority.advertise`"));
+    }
+    Ok(servers)
+}
+
+/// `text` may also be the whole token.
+fn revoke(authority: &Authority, text: &str) -> Result<(), Failure> {
+    let id = text.parse::<TokenId>().ok().or_else(|| text.parse::<JoinToken>().ok().map(|token| token.id()));
+    let unknown = || {
+        Failure::new(exit::NOT_FOUND, "no such invitation").with_hint("`outrigger invite --list` has the IDs")
+    };
+    let id = id.ok_or_else(unknown)?;
+    if !authority.remove_token(id, clock::wall())? {
+        return Err(unknown());
+    }
+    confirm_replication(authority)?;
+    print_text(&format!("revoked {id}\n"));
+    Ok(())
+}
+
+/// Output of `invite --list -o json`.
+#[derive(Serialize)]
+struct InvitationList {
+    items: Vec<InvitationItem>,
+}
+
+impl Document for InvitationList {
+    const KIND: Option<&'static str> = Some("InvitationList");
+}
+
+#[derive(Serialize)]
+struct InvitationItem {
+    id: String,
+    service: String,
+    server: bool,
+    state: &'static str,
+    uses: u32,
+    used: u32,
+    created_at: String,
+    expires_at: String,
+}
+
+fn list(authority: &Authority, output: Output) -> Result<(), Failure> {
+    let item = |token: &Token| {
+        let Invitation { uses, used, is_server } = token.invitation?;
+        Some(InvitationItem {
+            id: token.id.to_string(),
+            service: token.identity.service()?.to_owned(),
+            server: is_server,
+            state: token.state(clock::wall().into()),
+            uses,
+            used,
+            created_at: token.created_at.to_string(),
+            expires_at: token.expires_at.to_string(),
+        })
+    };
+    let list = InvitationList { items: authority.tokens()?.iter().filter_map(item).collect() };
+    let rows = list.items.iter().map(|item| {
+        let (server, used) =
+            (if item.server { "yes" } else { "no" }, format!("{} of {}", item.used, item.uses));
+        [&*item.id, &item.service, server, item.state, &used, &item.expires_at].map(str::to_owned)
+    });
+    let table = format_columns(["ID", "SERVICE", "SERVER", "STATE", "USED", "UNTIL"], rows);
+    output.print(&list.to_json(), |_| table);
+    Ok(())
+}
+
+/// Covers an election.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);

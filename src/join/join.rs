@@ -1,0 +1,216 @@
+//! `outrigger join`: makes this machine a member with the token of an invitation, or gives a member whose certificate has
+//! expired a new one.
+
+use std::{net::SocketAddr, time::Duration};
+
+use super::{
+    contact::Contact,
+    file::{AUTHORITY_KEY, ConfigFile, GOSSIP_KEY, IDENTITY, MESH, STORE_KEY},
+    machine::{self, Machine},
+    setup::{Origin, Setup, in_the_way, new_secret, read_configuration, write_line},
+    token::TokenArgs,
+};
+use outrigger_config::Config;
+use outrigger_console::{exit, failure::Failure, output::print_text};
+use outrigger_identity::{
+    Builtin, CertificateDir, IdentitySource, Material, PemFiles, ServerAddress,
+    ca::{Authority, Existing, KeyRequest, MasterKey, make_directory},
+};
+use outrigger_membership::{GossipKey, store_keys};
+use outrigger_peer::joining::{JoinRequest, Role, Settings, Welcome};
+use outrigger_rt::clock;
+use outrigger_types::error_chain;
+
+/// Join a mesh with a token from `outrigger invite`
+#[derive(clap::Args, Debug)]
+#[command(
+    after_help = "Writes outrigger.yaml, the certificate and the keys of the mesh: all or nothing, and over no\n\
+                        existing file. On a member whose certificate has expired, it only replaces that and the keyring.\n\n\
+                        Exit codes: 0 success, 1 failed, 2 usage error, 3 damaged token, 4 no server can be reached,\n\
+                        6 rejected, 7 files exist already, 8 the servers cannot decide now.\n\n\
+                        Examples:\n  \
+                        outrigger join 10.0.0.1:15012 --token ort1.… --app 127.0.0.1:8080\n  \
+                        outrigger join mesh.internal --token-file /run/secrets/web.token --app 127.0.0.1:8080"
+)]
+pub struct JoinArgs {
+    /// Servers of the mesh: HOST[:PORT], separated by commas
+    #[arg(value_name = "ADDRESS", env = "OUTRIGGER_JOIN")]
+    servers: String,
+    #[command(flatten)]
+    token: TokenArgs,
+    #[command(flatten)]
+    pub(super) machine: Machine,
+    /// Fail if the token is for another service than this
+    #[arg(long, value_name = "NAME", env = "OUTRIGGER_SERVICE", value_parser = machine::name)]
+    pub(super) service: Option<String>,
+    /// How long to keep trying while no server decides. Default: 10s; for `outrigger run`, 2m
+    #[arg(long, value_name = "TIME", env = "OUTRIGGER_JOIN_TIMEOUT", value_parser = humantime::parse_duration)]
+    pub(super) timeout: Option<Duration>,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// Nothing was written.
+pub fn join(args: &JoinArgs) -> Result<(), Failure> {
+    let (layout, start) = (args.machine.layout(), args.machine.start_command());
+    let file = layout.file();
+    if file.exists() {
+        let config = read_configuration(&file).map_err(|_| in_the_way(&file, &layout))?;
+        if !rejoin_if_needed(args, &config)? {
+            return Err(in_the_way(&file, &layout));
+        }
+        print_text(&format!(
+            "joined again with a new certificate; {} is unchanged\nrestart the sidecar\n",
+            file.display()
+        ));
+        return Ok(());
+    }
+    let Settings { service, node, role, .. } = become_member(args, Origin::Command)?;
+    let role = match (role, &args.machine.app) {
+        (Role::Server, _) => ", and a server",
+        (_, None) => "; without --app it only calls others",
+        (_, Some(_)) => "",
+    };
+    print_text(&format!(
+        "joined the mesh; this machine is `{node}`, of the service `{service}`{role}\n  \
+         configuration   {}\n\
+         start it:       {start}\n",
+        file.display(),
+    ));
+    Ok(())
+}
+
+/// Writes the files of a new member.
+pub(super) fn become_member(args: &JoinArgs, origin: Origin) -> Result<Settings, Failure> {
+    let (machine, layout) = (&args.machine, args.machine.layout());
+    let mut setup = Setup::begin(layout.clone())?;
+    let applicant = Applicant {
+        node: machine.node.clone(),
+        service: args.service.clone(),
+        attempt: setup.attempt.clone(),
+    };
+    let Answer { welcome, identity, keys } = args.apply(applicant, &mut setup.may_be_counted)?;
+    let Welcome { mut settings, authority, .. } = welcome;
+    let ip = machine.advertised_ip(first_seed(&settings))?;
+    args.add_given_servers(&mut settings)?;
+    setup.start_writing()?;
+    CertificateDir::new(&layout.state.join(IDENTITY)).write(&identity)?;
+    let primary = keys.first().ok_or_else(|| Failure::failed("the server has sent no gossip key"))?;
+    write_line(&layout.config.join(GOSSIP_KEY), primary.expose(), Existing::Keep)?;
+    if keys.len() > 1 {
+        write_keyring(&layout.state.join(MESH), &keys)?;
+    }
+    if settings.encrypts_store {
+        write_line(&layout.config.join(STORE_KEY), &new_secret()?, Existing::Keep)?;
+    }
+    if let Some(parts) = authority {
+        let key = MasterKey::from_hex(&parts.key, "the response of the server")?;
+        key.write(&layout.state.join(AUTHORITY_KEY))?;
+        Authority::replicate(&layout.authority(), &key, &parts.records, clock::wall())?;
+    }
+    setup.finish(&ConfigFile { settings: &settings, machine, layout: &layout, ip }, origin)?;
+    Ok(settings)
+}
+
+/// Replaces the certificate and the keyring of a member that cannot renew, because it has no valid certificate. Returns
+/// whether it was one.
+pub(super) fn rejoin_if_needed(args: &JoinArgs, config: &Config) -> Result<bool, Failure> {
+    let (Some(params), Some(mesh)) = (&config.identity, &config.mesh) else { return Ok(false) };
+    let IdentitySource::Builtin(Builtin { dir, authority: None, .. }) = &params.source else {
+        return Ok(false);
+    };
+    let dir = CertificateDir::new(dir);
+    let is_valid =
+        |files: &PemFiles| Material::read(files, &params.domain, &params.own, clock::wall()).is_ok();
+    if dir.read().is_ok_and(|files| files.as_ref().is_some_and(is_valid)) {
+        return Ok(false);
+    }
+    let service = params.own.service().map(str::to_owned);
+    let applicant = Applicant { node: Some(mesh.node.to_string()), service, attempt: new_secret()? };
+    let Answer { welcome, identity, keys } = args.apply(applicant, &mut false)?;
+    let operator_key = config.admin.access.operator.map(|key| key.to_string());
+    if welcome.settings.operator_key != operator_key || !is_valid(&identity) {
+        let error = "this machine is set up for another mesh: its `admin.operator_token` or `mtls.trust_domain` differs";
+        return Err(Failure::new(exit::CONFLICT, error)
+            .with_hint("to move it, remove its files and join with a new token"));
+    }
+    if let Some(data_dir) = &mesh.data_dir {
+        write_keyring(data_dir, &keys)?;
+    }
+    dir.write(&identity)?;
+    Ok(true)
+}
+
+/// The first seed that is an address.
+pub(super) fn first_seed(settings: &Settings) -> Option<SocketAddr> {
+    settings.seeds.iter().find_map(|seed| seed.parse().ok())
+}
+
+/// Who asks.
+struct Applicant {
+    /// `None` for the host name, or one like it.
+    node: Option<String>,
+    service: Option<String>,
+    attempt: String,
+}
+
+struct Answer {
+    welcome: Welcome,
+    identity: PemFiles,
+    keys: Vec<GossipKey>,
+}
+
+impl JoinArgs {
+    fn apply(&self, applicant: Applicant, may_be_counted: &mut bool) -> Result<Answer, Failure> {
+        let (servers, token) = (self.servers()?, self.token.read()?);
+        let KeyRequest { key, request: csr } = KeyRequest::naming(None)?;
+        let Applicant { node, service, attempt } = applicant;
+        let (may_rename, node) = (node.is_none(), node.unwrap_or_else(|| self.machine.node_name()));
+        let request = JoinRequest { token: token.reveal(), csr, node, may_rename, service, attempt, time: 0 };
+        let patience = self.timeout.unwrap_or(PATIENCE);
+        let welcome =
+            Contact { servers: &servers, pins: token.pins(), request, patience, may_be_counted }.run()?;
+        let identity = PemFiles {
+            chain: welcome.certificate.clone().into_bytes(),
+            key: key.reveal().as_bytes().to_vec(),
+            roots: welcome.bundle.clone().into_bytes(),
+            crls: welcome.crl.clone().into_bytes(),
+            federated: Vec::new(),
+        };
+        let keys = welcome.gossip_keys.iter().map(|key| GossipKey::parse(key)).collect::<Result<_, _>>();
+        Ok(Answer { identity, keys: keys.map_err(Failure::failed)?, welcome })
+    }
+
+    /// Not parsed by clap, whose error would print a token that was put in their place.
+    fn servers(&self) -> Result<Vec<ServerAddress>, Failure> {
+        self.servers.split(',').map(|text| text.trim().parse()).collect::<Result<_, _>>().map_err(|error| {
+            Failure::new(exit::USAGE, format!("invalid address of a server: {error}"))
+                .with_hint("run the line that `outrigger invite` printed")
+        })
+    }
+
+    /// Puts the servers of the command first, and their names among the seeds: a name outlasts the addresses behind it.
+    pub(super) fn add_given_servers(&self, settings: &mut Settings) -> Result<(), Failure> {
+        let gossip_port = first_seed(settings).map(|seed| seed.port());
+        let prepend = |list: &mut Vec<String>, server: &ServerAddress| {
+            list.retain(|known| *known != server.to_string());
+            list.insert(0, server.to_string());
+        };
+        for server in self.servers()?.iter().rev() {
+            prepend(&mut settings.servers, server);
+            if let (None, Some(port)) = (server.ip(), gossip_port) {
+                prepend(&mut settings.seeds, &server.with_port(port));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn write_keyring(data_dir: &std::path::Path, keys: &[GossipKey]) -> Result<(), Failure> {
+    make_directory(data_dir)?;
+    store_keys(data_dir, keys).map_err(|error| Failure::failed(error_chain(&error)))
+}
+
+/// Covers the start of a server, and an election.
+const PATIENCE: Duration = Duration::from_secs(10);

@@ -1,0 +1,22 @@
+//! How a machine becomes a member: `outrigger init`, `invite` and `join`, and the same from variables at the start of a
+//! container. The side of the server is in `certificates`.
+
+mod contact;
+mod file;
+mod init;
+mod invite;
+mod join;
+mod machine;
+mod setup;
+mod token;
+mod variables;
+
+pub use self::{
+    init::{InitArgs, init},
+    invite::{InviteArgs, confirm_replication, invite},
+    join::{JoinArgs, join},
+    variables::configuration_file,
+};
+
+/// The service of a server that stands beside no application.
+const SERVER_SERVICE: &str = "mesh-server";

@@ -1,0 +1,114 @@
+//! What `init` and `join` are told about this machine, and what they find out themselves.
+
+use std::{
+    net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _},
+    path::PathBuf,
+};
+
+use outrigger_config::is_name;
+use outrigger_console::{
+    exit,
+    failure::Failure,
+    layout::{DIR_VARIABLE, Layout},
+};
+use outrigger_identity::ServerAddress;
+use outrigger_net::{local_addresses, source_towards};
+use outrigger_types::{EndpointAddress, TrustDomain};
+
+/// The options that `init` and `join` share.
+#[derive(clap::Args, Clone, Debug)]
+pub(super) struct Machine {
+    /// Where the application listens: IP:PORT or unix:/PATH. Without it, this sidecar only calls others
+    #[arg(long, value_name = "ADDRESS", env = "OUTRIGGER_APP", value_parser = application)]
+    pub(super) app: Option<EndpointAddress>,
+    /// IP address or DNS name at which other machines reach this one. Default: guessed
+    #[arg(long, value_name = "HOST", env = "OUTRIGGER_ADDRESS", value_parser = host)]
+    pub(super) address: Option<ServerAddress>,
+    /// Name of this member. Default: the host name, with a number if that is taken
+    #[arg(long, value_name = "NAME", env = "OUTRIGGER_NODE", value_parser = name)]
+    pub(super) node: Option<String>,
+    /// Keep all files below this directory, instead of /etc/outrigger and /var/lib/outrigger
+    #[arg(long, value_name = "DIR", env = DIR_VARIABLE)]
+    pub(super) dir: Option<PathBuf>,
+    /// Add this to all ports of the sidecar: 100, 200, … for further sidecars on one machine
+    #[arg(long, value_name = "N", env = "OUTRIGGER_PORT_OFFSET", default_value_t = 0,
+          value_parser = clap::value_parser!(u16).range(..=50_000))]
+    pub(super) port_offset: u16,
+}
+
+impl Machine {
+    pub(super) fn layout(&self) -> Layout {
+        self.dir.as_deref().map_or_else(Layout::system, Layout::below)
+    }
+
+    /// The name that this machine asks for.
+    pub(super) fn node_name(&self) -> String {
+        self.node.clone().unwrap_or_else(|| {
+            let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+            let short: String = host.trim().chars().take_while(|c| *c != '.').take(MAX_HOST_NAME).collect();
+            name(&short).unwrap_or_else(|_| "node".to_owned())
+        })
+    }
+
+    /// The IP address for the configuration; `None` if the sidecar finds it at each start, so that it may change. Of
+    /// several, that on the way to `seed` is taken.
+    pub(super) fn advertised_ip(&self, seed: Option<SocketAddr>) -> Result<Option<IpAddr>, Failure> {
+        if let Some(ip) = self.address.as_ref().and_then(ServerAddress::ip) {
+            return Ok(Some(ip));
+        }
+        let own = usable_addresses();
+        let used = seed.and_then(source_towards);
+        match own[..] {
+            [] => return Ok(Some(Ipv4Addr::LOCALHOST.into())),
+            [only] if only.is_ipv4() && used.is_none_or(|used| used == only) => return Ok(None),
+            [only] => return Ok(used.or(Some(only))),
+            _ => {}
+        }
+        let named = self.address.iter().flat_map(|name| (name.host(), 0).to_socket_addrs()).flatten();
+        let chosen = named.map(|address| address.ip()).find(|ip| own.contains(ip)).or(used);
+        chosen.map(Some).ok_or_else(|| {
+            let listed: Vec<String> = own.iter().map(ToString::to_string).collect();
+            Failure::new(exit::USAGE, format!("this machine has several addresses: {}", listed.join(", ")))
+                .with_hint("choose the one that other machines reach, with --address IP or OUTRIGGER_ADDRESS")
+        })
+    }
+
+    /// The command that starts the sidecar.
+    pub(super) fn start_command(&self) -> String {
+        match &self.dir {
+            Some(dir) => format!("outrigger run --dir {}", dir.display()),
+            None => "systemctl enable --now outrigger    (or: outrigger run)".to_owned(),
+        }
+    }
+}
+
+/// The addresses at which others may reach this machine: those of IPv4, if it has any.
+pub(super) fn usable_addresses() -> Vec<IpAddr> {
+    let (v4, v6): (Vec<_>, Vec<_>) = local_addresses().into_iter().partition(IpAddr::is_ipv4);
+    if v4.is_empty() { v6 } else { v4 }
+}
+
+/// Parses the name of a service or a member.
+pub(super) fn name(text: &str) -> Result<String, &'static str> {
+    let is_valid = is_name(text, "") && TrustDomain::default().service(text).is_ok();
+    is_valid.then(|| text.to_owned()).ok_or("a name has 1 to 64 letters, digits, `.`, `-` and `_`")
+}
+
+fn application(text: &str) -> Result<EndpointAddress, &'static str> {
+    let text = text.strip_prefix("http://").map_or(text, |rest| rest.trim_end_matches('/'));
+    let port = text.strip_prefix("localhost:").or_else(|| text.strip_prefix(':')).unwrap_or(text).parse();
+    match port {
+        Ok(port @ 1..) => Ok(EndpointAddress::Tcp(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port))),
+        _ => text.parse().map_err(|_| "expected IP:PORT or unix:/PATH, for example 127.0.0.1:8080"),
+    }
+}
+
+fn host(text: &str) -> Result<ServerAddress, &'static str> {
+    let is_host = |address: &ServerAddress| {
+        address.port == ServerAddress::DEFAULT_PORT && address.ip().is_none_or(|ip| !ip.is_unspecified())
+    };
+    text.parse().ok().filter(is_host).ok_or("expected one IP address or DNS name, without a port")
+}
+
+/// Leaves room for a number in the name of a member.
+const MAX_HOST_NAME: usize = 56;

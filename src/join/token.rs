@@ -1,0 +1,73 @@
+//! Reads the token of `join` from an option, a variable or a file. No message repeats it.
+
+use std::path::PathBuf;
+
+use outrigger_console::{
+    exit,
+    failure::{Failure, context},
+    secrets,
+};
+use outrigger_identity::ca::JoinToken;
+use outrigger_types::Secret;
+
+/// Where the token is.
+#[derive(clap::Args, Debug)]
+pub(super) struct TokenArgs {
+    /// The token from `outrigger invite`. Other users of this machine can see it while the command runs
+    #[arg(long, env = "OUTRIGGER_JOIN_TOKEN", hide_env_values = true, value_parser = secret)]
+    token: Option<Secret>,
+    /// File with the token, or with the whole line of `outrigger invite`
+    #[arg(long, value_name = "FILE", env = "OUTRIGGER_JOIN_TOKEN_FILE")]
+    token_file: Option<PathBuf>,
+}
+
+impl TokenArgs {
+    pub(super) fn read(&self) -> Result<JoinToken, Failure> {
+        match (self.token.as_ref().filter(|token| !token.expose().is_empty()), &self.token_file) {
+            (Some(token), None) => parse(token.expose()),
+            (None, Some(file)) => {
+                parse(&secrets::read(file, MAX_FILE).map_err(context(format!("cannot read {}", file.display())))?)
+            }
+            (Some(_), Some(_)) | (None, None) => Err(Failure::new(exit::USAGE, "exactly one token is needed").with_hint(
+                "pass that of `outrigger invite` in --token, --token-file, OUTRIGGER_JOIN_TOKEN or OUTRIGGER_JOIN_TOKEN_FILE",
+            )),
+        }
+    }
+}
+
+fn secret(text: &str) -> Result<Secret, std::convert::Infallible> {
+    Ok(Secret::new(text))
+}
+
+/// Ignores the line breaks and quotes that terminals, mail and files of variables add.
+fn parse(text: &str) -> Result<JoinToken, Failure> {
+    let text = text.rsplit_once("--token").map_or(text, |(_, token)| token);
+    let text = text.replace(|c: char| c.is_whitespace() || "\"'".contains(c), "");
+    text.parse().map_err(|_| {
+        let error = format!("the token is cut off or damaged: it has {} characters", text.chars().count());
+        Failure::new(exit::INVALID, error)
+            .with_hint("copy it again: it starts with `ort1.`, and has at least 151")
+    })
+}
+
+const MAX_FILE: u64 = 4096;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_read_as_people_paste_it_and_no_part_of_it_passes() {
+        let token = format!("ort1.{}.{}.{}", "1a".repeat(8), "2b".repeat(32), "3c".repeat(32));
+        assert_eq!(token.len(), 151);
+        let wrapped = format!("{}\r\n  {}\r\n", &token[..80], &token[80..]);
+        for text in
+            [wrapped, format!("\"{token}\""), format!("outrigger join 10.0.0.1:15012 --token {token}\n")]
+        {
+            assert_eq!(parse(&text).unwrap().reveal(), token);
+        }
+        for length in 0..token.len() {
+            assert!(!parse(&token[..length]).unwrap_err().text.contains("2b2b"));
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! What `outrigger join` sends to a server of the certificate authority and gets back, and its side of the exchange.
+
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+
+use bytes::Bytes;
+use http::{Request, StatusCode, header::HOST};
+use serde::{Deserialize, Serialize};
+
+use super::protocol::JOIN_PATH;
+use outrigger_client::http1::{self, BodyLimit, Limits};
+use outrigger_identity::{
+    Alpn, AuthorityClientTls, ServerAddress, TlsRefusal,
+    ca::{Fingerprint, Record},
+};
+use outrigger_net::{
+    self as net,
+    tls::{self, TlsTarget},
+};
+use outrigger_types::{EndpointAddress, error_chain};
+
+/// A request to become a member. It has secrets, and so no `Debug`.
+#[derive(Serialize, Deserialize)]
+pub struct JoinRequest {
+    /// The invitation.
+    pub token: String,
+    /// Certificate signing request in PEM.
+    pub csr: String,
+    /// The name that the member wants.
+    pub node: String,
+    /// Whether it takes another name if that one is in use.
+    pub may_rename: bool,
+    /// The service that it expects to become.
+    pub service: Option<String>,
+    /// A secret that is the same when the request is repeated.
+    pub attempt: String,
+    /// Its clock, in seconds since 1970.
+    pub time: u64,
+}
+
+/// Everything that a new member needs. It has secrets, and so no `Debug`.
+#[derive(Serialize, Deserialize)]
+pub struct Welcome {
+    /// Its certificate in PEM.
+    pub certificate: String,
+    /// The trusted roots in PEM.
+    pub bundle: String,
+    /// The revocation lists in PEM.
+    pub crl: String,
+    /// The gossip keys, the one that encrypts first.
+    pub gossip_keys: Vec<String>,
+    /// What goes into its configuration.
+    pub settings: Settings,
+    /// Only for a server.
+    pub authority: Option<AuthorityParts>,
+}
+
+/// The settings that a member gets from its mesh. None is secret.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Settings {
+    /// `service.name`.
+    pub service: String,
+    /// `mesh.node`.
+    pub node: String,
+    /// `mtls.trust_domain`.
+    pub trust_domain: String,
+    /// `mesh.join`; the first is the server that has answered.
+    pub seeds: Vec<String>,
+    /// `mtls.ca.servers`.
+    pub servers: Vec<String>,
+    /// `admin.operator_token`.
+    pub operator_key: Option<String>,
+    /// Its part in the store.
+    pub role: Role,
+    /// Whether it encrypts the files of the store, with a key of its own.
+    pub encrypts_store: bool,
+    /// Further keys that must be the same on all members, by their JSON pointers in the configuration.
+    pub common: BTreeMap<String, serde_json::Value>,
+}
+
+/// The part of a member in the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Role {
+    /// The server that starts the store.
+    Founder,
+    /// A later server.
+    Server,
+    /// It uses the servers.
+    Client,
+    /// The mesh has no store.
+    WithoutStore,
+}
+
+/// What a server makes its replica of the authority from.
+#[derive(Serialize, Deserialize)]
+pub struct AuthorityParts {
+    /// The master key in hexadecimal digits.
+    pub key: String,
+    /// The state.
+    pub records: Vec<Record>,
+}
+
+/// Why a server did not accept a request.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Explanation {
+    /// The cause.
+    pub error: String,
+    /// The remedy; may be empty.
+    pub hint: String,
+}
+
+/// Why a request did not lead to a [`Welcome`].
+#[derive(Debug)]
+pub enum JoinError {
+    /// There was no connection.
+    Unreachable(String),
+    /// The handshake failed; the token was not sent.
+    Tls(TlsRefusal),
+    /// The server cannot decide now, or its answer was lost.
+    Undecided(String),
+    /// The server said no.
+    Rejected(Explanation),
+}
+
+/// Sends `request` to `server`, if one of the roots in `pins` has signed its certificate. Cancel-safe: dropping the
+/// future closes the connection, but the request may still be processed.
+///
+/// # Errors
+/// See [`JoinError`].
+pub async fn request(
+    server: SocketAddr,
+    pins: &[Fingerprint],
+    request: &JoinRequest,
+) -> Result<Welcome, JoinError> {
+    let undecided = |error: &(dyn std::error::Error + 'static)| JoinError::Undecided(error_chain(error));
+    let call = AuthorityClientTls::pinned(pins).map_err(|error| undecided(&error))?;
+    let stream = net::dial(&EndpointAddress::Tcp(server), CONNECT_TIMEOUT).await;
+    let stream = stream.map_err(|error| JoinError::Unreachable(error_chain(&error)))?;
+    let stream = tls::connect(stream, TlsTarget::Authority(&call), Alpn::Http1, CONNECT_TIMEOUT).await;
+    let stream = stream.map_err(|error| JoinError::Tls(error.reason))?;
+    let body = Bytes::from(serde_json::to_vec(request).map_err(|error| undecided(&error))?);
+    let request = Request::post(JOIN_PATH).header(HOST, "outrigger-ca").body(body);
+    let response = http1::send_once(stream, request.map_err(|error| undecided(&error))?, LIMITS).await;
+    let response = response.map_err(|error| undecided(&error))?;
+    let explanation = || serde_json::from_slice::<Explanation>(response.body()).unwrap_or_default();
+    match response.status() {
+        // The parser's message could contain a secret.
+        StatusCode::OK => serde_json::from_slice(response.body())
+            .map_err(|_| JoinError::Undecided("its response is invalid".to_owned())),
+        StatusCode::NOT_FOUND => Err(JoinError::Rejected(Explanation {
+            error: "it runs a release without invitations".to_owned(),
+            hint: "upgrade and restart its sidecar".to_owned(),
+        })),
+        StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
+            Err(JoinError::Undecided(explanation().error))
+        }
+        _ => Err(JoinError::Rejected(explanation())),
+    }
+}
+
+/// Returns the addresses of `server`, by the resolver of the system.
+///
+/// # Errors
+/// Why there are none after `timeout`.
+pub async fn resolve(server: &ServerAddress, timeout: Duration) -> Result<Vec<SocketAddr>, String> {
+    let found = tokio::time::timeout(timeout, tokio::net::lookup_host((server.host(), server.port))).await;
+    let found = found.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let found = found.map_err(|error| format!("cannot resolve {}: {error}", server.host()))?;
+    Ok(found.take(MAX_ADDRESSES).collect())
+}
+
+/// The system's resolver asks its second name server only after 5 s (resolv.conf(5)).
+pub const LOOKUP_TIMEOUT: Duration = Duration::from_secs(7);
+/// Most addresses that are tried for a name.
+const MAX_ADDRESSES: usize = 16;
+/// For the connection, and for the handshake. Allows one lost packet; then the next server is tried.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
+/// A server gets a record of each certificate.
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(15), body: BodyLimit::Whole(64 * 1024 * 1024) };
