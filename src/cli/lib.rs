@@ -7,6 +7,7 @@ mod cert;
 mod check;
 mod check_shared;
 mod demo;
+mod describe;
 mod keyring;
 mod kv;
 mod members;
@@ -18,7 +19,7 @@ mod token;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 
 use outrigger_changes::commands::{apply, canary, intentions, policies, ratelimits, rollout, routes, state};
 use outrigger_console::{
@@ -102,6 +103,12 @@ enum Verb {
     /// Create the operator token, and show its public key
     #[command(subcommand)]
     Token(token::TokenCommand),
+    /// Print the script that completes commands in a shell
+    Completions(describe::CompletionsArgs),
+    /// Write a man page for each command
+    Man(describe::ManArgs),
+    /// Print the JSON Schema of the configuration file, for editors
+    Schema,
     /// Run a demo mesh with real processes on this machine
     Demo(demo::DemoArgs),
     /// Run the application of the demo
@@ -159,6 +166,9 @@ fn run_verb(verb: Verb) -> Result<(), Failure> {
         Verb::Ca(args) => ca::ca(&args),
         Verb::Cert(args) => cert::cert(&args),
         Verb::Token(args) => token::token(&args),
+        Verb::Completions(args) => describe::completions(&args, &Cli::command()),
+        Verb::Man(args) => describe::man(&args, Cli::command()),
+        Verb::Schema => describe::schema(),
         Verb::Demo(args) => demo::demo(&args),
         Verb::DemoApp(args) => demo::application(args),
     }

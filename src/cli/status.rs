@@ -5,12 +5,12 @@ use std::time::Duration;
 use outrigger_api::{
     Received,
     sidecar::{
-        Answers, Condition, IdentityStatus, KeyspaceUsage, RunningStatus, ServiceCalls, Status, StoreSummary,
-        WaitingStatus,
+        Answers, Condition, HealthReport, IdentityStatus, KeyspaceUsage, RunningStatus, ServiceCalls, Status,
+        StoreSummary, WaitingStatus,
     },
 };
 use outrigger_console::{
-    admin::{AdminArgs, printable},
+    admin::{AdminArgs, AdminError, printable},
     columns::{cell, format_columns, optional_cell, or_dash},
     exit,
     failure::{Failure, ensure},
@@ -30,7 +30,7 @@ pub(super) struct StatusArgs {
     /// For probes: exit with 9 if the sidecar is not ready and with 0 if it is, regardless of other problems
     #[arg(long)]
     fail: bool,
-    /// Print nothing
+    /// Print nothing. With --fail, asks only /readyz, which needs no token
     #[arg(short, long)]
     quiet: bool,
     /// Output format
@@ -41,6 +41,13 @@ pub(super) struct StatusArgs {
 /// Prints the status.
 pub(super) fn status(args: &StatusArgs) -> Result<(), Failure> {
     let quiet = |failure: Failure| if args.quiet { Failure::silent(failure.code) } else { failure };
+    if args.fail && args.quiet {
+        return match args.admin.get::<HealthReport>("/readyz") {
+            Ok(report) => ensure(report.ok, exit::UNHEALTHY),
+            Err(AdminError::Rejected(503, _)) => Err(Failure::silent(exit::UNHEALTHY)),
+            Err(error) => Err(quiet(error.into())),
+        };
+    }
     let status: Received<Status> = args.admin.get("/v1/status").map_err(|error| quiet(error.into()))?;
     if !args.quiet {
         args.output.print(&status, |status| text(status));

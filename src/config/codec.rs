@@ -222,7 +222,7 @@ impl<V, C: Codec<Option<V>>> Codec<Option<V>> for OrNone<C> {
                 .note(value::CONVERTED_SWITCH)
                 .fail(report);
         }
-        if is_off(node) { Some(None) } else { self.0.read(node, default, report) }
+        if is_off(node, report) { Some(None) } else { self.0.read(node, default, report) }
     }
 
     fn show(&self, value: &Option<V>) -> Value {
@@ -234,6 +234,6 @@ const OFF: &str = "none";
 
 /// Returns whether the value disables the section. `none` is the documented value, because other YAML parsers read an
 /// unquoted `off` as a boolean.
-pub(super) fn is_off(node: &Node) -> bool {
-    node.is(OFF) || node.is("off")
+pub(super) fn is_off(node: &Node, report: &mut Report) -> bool {
+    value::is_word(node, OFF, report) || value::is_word(node, "off", report)
 }

@@ -84,7 +84,7 @@ pub(super) fn reject_substitutions(root: &mut Node, report: &mut Report) {
 }
 
 /// Environment without variables and files.
-struct EmptyEnvironment;
+pub(super) struct EmptyEnvironment;
 
 impl Environment for EmptyEnvironment {
     fn variable(&self, _: &str) -> Option<String> {

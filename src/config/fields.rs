@@ -5,6 +5,7 @@ use super::{
     diagnostic::shorten,
     report::{Finding, Report, Severity, error, warning},
     schema::Section,
+    shape::Shape,
     span::Span,
     suggest::closest,
     tree::{Content, Entry, Kind, Node},
@@ -23,6 +24,7 @@ pub(super) struct Fields<'n> {
 impl<'n> Fields<'n> {
     /// Opens a mapping and reports all keys that are not in the schema.
     pub(super) fn open(node: &'n Node, section: &'n Section, report: &mut Report) -> Option<Self> {
+        report.accepts(node, || [Shape::Mapping(section.known)]);
         let Content::Map(entries) = &node.content else {
             let message = format!("`{}` is a mapping of keys to values", section.name);
             let finding = error(codes::WRONG_TYPE, node.span, message)
@@ -185,6 +187,7 @@ pub(super) enum AllowMissing {
 
 /// Returns the items of a list.
 pub(super) fn list<'n>(node: &'n Node, what: &str, report: &mut Report) -> Option<&'n [Node]> {
+    report.accepts(node, || [Shape::List]);
     match &node.content {
         Content::List(items) => Some(items),
         Content::Scalar(_) | Content::Map(_) => {
@@ -198,6 +201,7 @@ pub(super) fn list<'n>(node: &'n Node, what: &str, report: &mut Report) -> Optio
 
 /// Returns the entries of a mapping with user-defined keys.
 pub(super) fn named_entries<'n>(node: &'n Node, what: &str, report: &mut Report) -> Option<&'n [Entry]> {
+    report.accepts(node, || [Shape::Named]);
     match &node.content {
         Content::Map(entries) => Some(entries),
         Content::Scalar(_) | Content::List(_) => {

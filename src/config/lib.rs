@@ -21,6 +21,7 @@ mod environment;
 mod fields;
 pub mod form;
 mod inherited;
+mod json_schema;
 mod keys;
 mod lint;
 mod lookalikes;
@@ -28,12 +29,14 @@ mod mask;
 mod overlay;
 mod parse;
 mod patterns;
+mod ports_only;
 mod precedence;
 mod redact;
 mod report;
 mod reuse;
 mod schema;
 mod sections;
+mod shape;
 mod show;
 mod source;
 mod span;
@@ -54,12 +57,14 @@ pub use effective::{effective_json, effective_yaml};
 pub use environment::{Environment, ProcessEnvironment};
 pub use form::is_name;
 pub use inherited::common_settings;
+pub use json_schema::json_schema;
 pub use overlay::{
     Base, CombinedConfig, Document, KnownServices, MAX_RECORD_BYTES, MAX_RECORDS, Record, RecordKind,
     RecordStatus, SharedFile, Succession, UnknownNames, findings_of, is_policy, is_version_of,
     parse_document, parse_rules, shared_yaml,
 };
 pub use parse::{load, parse};
+pub use ports_only::load_ports;
 pub use precedence::{masked_targets, precedence, routes_in_order};
 pub use report::Severity;
 pub use sections::otel_variables::span_batches;

@@ -79,17 +79,7 @@ pub(super) struct ParsedFile {
 
 /// Like [`parse`], but keeps the tree.
 pub(super) fn read(file: &str, text: &str, environment: &dyn Environment) -> Result<ParsedFile, Findings> {
-    // A byte order mark is not part of the text; columns count from after it.
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let mut report = Report::default();
-    if text.len() > source::MAX_BYTES {
-        let message = format!("the file is larger than {} MiB", source::MAX_BYTES / 1024 / 1024);
-        error(codes::UNREADABLE, Span::default(), message).add_to(&mut report);
-        return Err(Findings::new(file, "", None, report));
-    }
-    let Some(mut root) = yaml::read(text, &mut report) else {
-        return Err(Findings::new(file, text, None, report));
-    };
+    let (text, mut root, mut report) = tree(file, text)?;
     lint::yaml_words(&root, &mut report);
     lookalikes::warn(&root, &mut report);
     let masked = environment::substitute(&mut root, environment, &mut report);
@@ -105,6 +95,22 @@ pub(super) fn read(file: &str, text: &str, environment: &dyn Environment) -> Res
         Some(bundle) if !failed => Ok(ParsedFile { root, bundle, findings }),
         _ => Err(findings),
     }
+}
+
+/// Reads the YAML. Returns the text that positions refer to, its tree, and the findings so far.
+pub(super) fn tree<'t>(file: &str, text: &'t str) -> Result<(&'t str, Node, Report), Findings> {
+    // A byte order mark is not part of the text; columns count from after it.
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let mut report = Report::default();
+    if text.len() > source::MAX_BYTES {
+        let message = format!("the file is larger than {} MiB", source::MAX_BYTES / 1024 / 1024);
+        error(codes::UNREADABLE, Span::default(), message).add_to(&mut report);
+        return Err(Findings::new(file, "", None, report));
+    }
+    let Some(root) = yaml::read(text, &mut report) else {
+        return Err(Findings::new(file, text, None, report));
+    };
+    Ok((text, root, report))
 }
 
 keys! {

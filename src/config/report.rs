@@ -2,8 +2,9 @@
 
 use super::{
     codes::{self, Code},
+    shape::Shape,
     span::Span,
-    tree::Subject,
+    tree::{Node, Subject},
 };
 
 /// Maximum number of findings to keep; the rest is only counted. Otherwise a file of another type could use too much
@@ -17,6 +18,9 @@ pub(super) struct Report {
     dropped: usize,
     failed: bool,
     unsubstituted: Vec<Span>,
+    /// The value whose shapes are collected in `accepted`, for the JSON Schema.
+    listens_at: Option<Span>,
+    accepted: Vec<Shape>,
 }
 
 /// A finding with byte ranges, before lines and columns are known.
@@ -119,6 +123,33 @@ fn finding(code: Code, severity: Severity, span: Span, message: String) -> Findi
 }
 
 impl Report {
+    /// Creates a report that also collects what readers accept at `span`.
+    pub(super) fn listening_at(span: Span) -> Self {
+        Self { listens_at: Some(span), ..Self::default() }
+    }
+
+    /// Says what the caller accepts at `node`. Each reader that looks at the content of a node itself calls this first.
+    pub(super) fn accepts<S: IntoIterator<Item = Shape>>(&mut self, node: &Node, shapes: impl FnOnce() -> S) {
+        if self.listens_at == Some(node.span) {
+            for shape in shapes() {
+                if !self.accepted.contains(&shape) {
+                    self.accepted.push(shape);
+                }
+            }
+        }
+    }
+
+    /// Returns what readers accept at the span of [`Report::listening_at`].
+    pub(super) fn into_accepted(self) -> Vec<Shape> {
+        self.accepted
+    }
+
+    /// Forgets the findings that `keep` rejects.
+    pub(super) fn retain(&mut self, keep: impl Fn(&Finding) -> bool) {
+        self.findings.retain(keep);
+        self.failed &= self.dropped > 0 || self.findings.iter().any(|one| one.severity == Severity::Error);
+    }
+
     /// Adds the finding that `describe` returns, which is only called if the finding will be kept. Computing a
     /// suggestion for each of a million keys would take minutes.
     pub(super) fn add_with(&mut self, severity: Severity, describe: impl FnOnce() -> Finding) {

@@ -9,6 +9,7 @@ use super::{
     codes,
     diagnostic::shorten,
     report::{Finding, Report, error},
+    shape::Shape,
     suggest::closest,
     tree::{Content, Kind, Node, Scalar},
     yaml,
@@ -58,6 +59,11 @@ pub(super) fn text_scalar<'n>(
     example: &str,
     report: &mut Report,
 ) -> Option<&'n Scalar> {
+    report.accepts(node, || [Shape::text(what, example)]);
+    require_text(node, what, example, report)
+}
+
+fn require_text<'n>(node: &'n Node, what: &str, example: &str, report: &mut Report) -> Option<&'n Scalar> {
     let scalar = scalar(node, what, example, report)?;
     if scalar.kind == Kind::Text {
         return Some(scalar);
@@ -76,12 +82,20 @@ pub(super) fn text_scalar<'n>(
     .fail(report)
 }
 
+/// Returns a key or a password as it is written, also if YAML reads its digits as a number. Reports no error, so that
+/// no message shows it.
+pub(super) fn secret<'n>(node: &'n Node, report: &mut Report) -> Option<&'n str> {
+    report.accepts(node, || [Shape::text("a secret, best as `${file:/path}`", "secret")]);
+    node.scalar().map(|scalar| scalar.text.as_str())
+}
+
 /// Reads an integer within `range`, which must fit into `N`.
 pub(super) fn number<N: TryFrom<u32>>(
     node: &Node,
     range: RangeInclusive<u32>,
     report: &mut Report,
 ) -> Option<N> {
+    report.accepts(node, || [Shape::Number(range.clone())]);
     let example = range.start().max(&1).to_string();
     let scalar = scalar(node, "a number", &example, report)?;
     let value = match kind(scalar) {
@@ -112,6 +126,7 @@ pub(super) fn number<N: TryFrom<u32>>(
 
 /// Reads `true` or `false`.
 pub(super) fn flag(node: &Node, report: &mut Report) -> Option<bool> {
+    report.accepts(node, || [Shape::Flag]);
     let scalar = scalar(node, "`true` or `false`", "true", report)?;
     match kind(scalar) {
         Kind::Bool(value) => Some(value),
@@ -134,6 +149,7 @@ pub(super) fn word<T: Clone>(
     reserved: &[&'static str],
     report: &mut Report,
 ) -> Option<T> {
+    report.accepts(node, || words.iter().map(|(name, _)| Shape::Word(name)));
     let names: Vec<&str> = words.iter().map(|(name, _)| *name).collect();
     let choice = format!("one of: {}", names.join(", "));
     let example = names.first().copied().unwrap_or_default();
@@ -141,7 +157,7 @@ pub(super) fn word<T: Clone>(
         let finding = expected(node, "a word", example).help(choice.clone());
         return finding.suggest(word_for_switch(is_on, &names)).note(CONVERTED_SWITCH).fail(report);
     }
-    let scalar = text_scalar(node, "a word", example, report)?;
+    let scalar = require_text(node, "a word", example, report)?;
     if let Some((_, value)) = words.iter().find(|(name, _)| *name == scalar.text) {
         return Some(value.clone());
     }
@@ -162,6 +178,12 @@ pub(super) fn word<T: Clone>(
         .fail(report)
 }
 
+/// Returns whether the value is `word`, which the caller accepts beside other values.
+pub(super) fn is_word(node: &Node, word: &'static str, report: &mut Report) -> bool {
+    report.accepts(node, || [Shape::Word(word)]);
+    node.is(word)
+}
+
 /// Returns the one of `names` that means on or off.
 fn word_for_switch<'w>(is_on: bool, names: &[&'w str]) -> Option<&'w str> {
     let meanings: &[&str] = if is_on { &["on", "enabled"] } else { &["off", "none", "disabled", "never"] };
@@ -175,6 +197,7 @@ pub(super) fn word_for<T: PartialEq>(value: &T, words: &[(&'static str, T)]) -> 
 
 /// Reads a duration of zero or more.
 pub(super) fn duration(node: &Node, report: &mut Report) -> Option<Duration> {
+    report.accepts(node, || [Shape::text("a duration, such as `30s`", "30s")]);
     let scalar = scalar(node, "a duration", "30s", report)?;
     match kind(scalar) {
         Kind::Unsigned(_) | Kind::Number(_) => {
@@ -244,6 +267,7 @@ pub(super) fn show_duration(value: Duration) -> String {
 
 /// Reads a number of bytes within `range`.
 pub(super) fn size(node: &Node, range: RangeInclusive<u64>, report: &mut Report) -> Option<u64> {
+    report.accepts(node, || [Shape::text("a size, such as `64KiB`", "64KiB")]);
     let scalar = scalar(node, "a size", "64KiB", report)?;
     match kind(scalar) {
         Kind::Unsigned(_) | Kind::Number(_) => {
@@ -314,6 +338,7 @@ pub(super) fn show_size(bytes: u64) -> String {
 
 /// Reads a percentage such as `5%` or `0.5%`; returns a fraction from 0 to 1.
 pub(super) fn share(node: &Node, report: &mut Report) -> Option<f64> {
+    report.accepts(node, || [Shape::text("a share, such as `5%`", "5%")]);
     let scalar = scalar(node, "a share", "5%", report)?;
     let percent = scalar.text.strip_suffix('%').filter(|number| {
         number.starts_with(|c: char| c.is_ascii_digit())

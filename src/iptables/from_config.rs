@@ -130,14 +130,13 @@ fn read(file: &Path) -> Result<Config, Failure> {
         .read()
         .map_err(context(format!("cannot read {name}")))
         .map_err(|failure| failure.with_hint("pass the configuration file of the sidecar, or remove -c"))?;
-    let (bundle, _) = config::load(&text, &ProcessEnvironment).map_err(|findings| Failure {
+    config::load_ports(&text, &ProcessEnvironment).map_err(|findings| Failure {
         code: exit::INVALID,
         text: format!(
             "{}error: {name} is invalid\nhint: `outrigger check` explains each finding",
             findings.render_text(Style::Plain)
         ),
-    })?;
-    Ok(bundle)
+    })
 }
 
 /// Returns the local ports to redirect: only the port of the application, unless other ports must be closed (strict

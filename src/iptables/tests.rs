@@ -219,3 +219,35 @@ fn inbound_tcp_dns_bypasses_a_strict_sidecar_unless_other_ports_are_closed() {
         "port 53 must be redirected if --inbound-ports lists it"
     );
 }
+
+const ONLY_FOR_THE_SIDECAR: &str = r#"
+mesh: { node: "${env:OUTRIGGER_UNSET}", advertise: "${env:OUTRIGGER_UNSET}:7946", gossip_key: "${file:/none}" }
+store: { mode: server, encryption_key: "${file:/none}", bootstrap_expect: "${env:OUTRIGGER_UNSET}" }
+admin: { address: 127.0.0.1:19000, token: "${file:/none}" }
+"#;
+
+#[test]
+fn the_rules_need_neither_the_secrets_nor_the_variables_of_the_sidecar() {
+    let mtls = "{ ca: { mode: spiffe }, open_ports: [9100] }";
+    let tcp = |name: &str| {
+        format!("listeners: {{ tcp: [{{ name: '{name}', address: 127.0.0.1:15432, service: '{name}' }}] }}")
+    };
+    let plain =
+        "\nadmin: { address: 127.0.0.1:19000 }\nservices: { db: { protocol: tcp, endpoints: [10.0.0.1:1] } }";
+    let expected = with_mtls(mtls, &(tcp("db") + plain), "").0.unwrap();
+    assert!(["19000", "15432", "9100"].iter().all(|port| expected.contains(port)), "{expected}");
+    assert_eq!(with_mtls(mtls, &(tcp("${env:OUTRIGGER_UNSET}") + ONLY_FOR_THE_SIDECAR), "").0, Ok(expected));
+}
+
+#[test]
+fn a_mistake_that_could_change_the_rules_is_an_error_also_beside_unread_secrets() {
+    for (listeners, message) in [
+        ("{ inbound: { address: '${env:OUTRIGGER_UNSET}' } }", "`OUTRIGGER_UNSET` is not set"),
+        ("{ inbound: { address: nowhere } }", "not an address"),
+        ("{ inbound: { adress: '0.0.0.0:1' } }", "unknown key"),
+        ("{ inbound: 5 }", "is a mapping"),
+    ] {
+        let error = with_config(&format!("listeners: {listeners}{ONLY_FOR_THE_SIDECAR}"), "").0.unwrap_err();
+        assert!(error.starts_with("3: ") && error.contains(message), "{error}");
+    }
+}

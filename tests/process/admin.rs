@@ -125,6 +125,7 @@ async fn the_cli_is_authorized_only_with_the_configured_token() {
         Sidecar::start(json!({ "admin": { "token": format!("${{file:{}}}", right.display()) } })).await;
     let admin_addr = format!("http://{}", sidecar.admin());
 
+    assert_eq!(cli(&["status", "--fail", "-q", "-a", &admin_addr]).0, Some(0), "a probe has no token");
     assert_eq!(cli(&["status", "--fail", "-a", &admin_addr, "--token-file", path_str(&right)]).0, Some(0));
     let output = Command::new(binary_path())
         .args(["status", "--fail", "-o", "json"])

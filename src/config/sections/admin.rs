@@ -39,7 +39,11 @@ const TOKEN: Plain<Secret> = Plain { read: token, show: |token| token.expose().i
 /// An address, or `none`.
 const METRICS_ADDRESS: Plain<Option<SocketAddr>> = Plain {
     read: |node, report| {
-        if node.is("none") { Some(None) } else { form::listen_address(node, report).map(Some) }
+        if value::is_word(node, "none", report) {
+            Some(None)
+        } else {
+            form::listen_address(node, report).map(Some)
+        }
     },
     show: |address| address.map_or_else(|| "none".to_owned(), |address| address.to_string()).into(),
 };

@@ -125,9 +125,10 @@ fn prefix(node: &Node, report: &mut Report) -> Option<Arc<str>> {
 /// Returns `None` if there was an error.
 fn login(fields: &Fields<'_>, report: &mut Report) -> Option<Option<EtcdLogin>> {
     let (user, password) = (fields.get("username"), fields.get("password"));
-    let (user, password) = match (user, password) {
+    let name = user.and_then(|user| value::text(user, report));
+    let password = match (user, password) {
         (None, None) => return Some(None),
-        (Some(user), Some(password)) => (user, password),
+        (Some(_), Some(password)) => password,
         (Some(given), None) | (None, Some(given)) => {
             return error(codes::MISSING_KEY, given.span, "`username` and `password` must be set together")
                 .label("one of them is missing")
@@ -135,10 +136,8 @@ fn login(fields: &Fields<'_>, report: &mut Report) -> Option<Option<EtcdLogin>> 
                 .fail(report);
         }
     };
-    let user = value::text(user, report)?.into();
-    // YAML may read it as a number.
-    let Some(text) = password.scalar().map(|scalar| &scalar.text).filter(|text| !text.trim().is_empty())
-    else {
+    let user = name?.into();
+    let Some(text) = value::secret(password, report).filter(|text| !text.trim().is_empty()) else {
         return error(codes::MALFORMED, password.span, "invalid password")
             .label("expected text")
             .help("use a file, such as `${file:/etc/outrigger/etcd.password}`")
@@ -177,12 +176,10 @@ fn tls(fields: &Fields<'_>, endpoints: Option<&[Arc<str>]>, report: &mut Report)
     }
     let fields = Fields::open(node, &ETCD_TLS, report)?;
     let ca = fields.required("ca", "ca: /etc/outrigger/etcd-ca.pem", report, PATH.read);
+    let [cert, key] = ["cert", "key"].map(|key| fields.optional(key, report, PATH.read));
     let client_cert = match (fields.get("cert"), fields.get("key")) {
         (None, None) => None,
-        (Some(cert), Some(key)) => {
-            let (cert, key) = ((PATH.read)(cert, report), (PATH.read)(key, report));
-            Some(EtcdCertificate { cert: cert?, key: key? })
-        }
+        (Some(_), Some(_)) => Some(EtcdCertificate { cert: cert?, key: key? }),
         (Some(given), None) | (None, Some(given)) => {
             return error(codes::MISSING_KEY, given.span, "`cert` and `key` must be set together")
                 .label("one of them is missing")

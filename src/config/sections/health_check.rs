@@ -12,6 +12,7 @@ use crate::{
     form,
     keys::keys,
     report::{Report, error},
+    shape::Shape,
     show::{headers, put},
     tree::{Entry, Kind, Node},
     value::{self, show_duration},
@@ -134,6 +135,7 @@ fn statuses(node: &Node, report: &mut Report) -> Option<Vec<StatusRange>> {
 
 /// Reads a status such as `404`, or a range such as `"200-299"`.
 fn status_range(node: &Node, report: &mut Report) -> Option<StatusRange> {
+    report.accepts(node, || [Shape::Number(200..=599), Shape::text("a range of statuses", "200-299")]);
     if let Some(scalar) = node.scalar() {
         let range = match scalar.kind {
             Kind::Unsigned(_) | Kind::Text => {

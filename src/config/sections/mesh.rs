@@ -191,8 +191,7 @@ fn gossip_key(fields: &Fields<'_>, report: &mut Report) -> Option<GossipKey> {
             .of_mapping()
             .fail(report);
     };
-    // Reads the text, because YAML may read the digits as a number.
-    let key = node.scalar().and_then(|scalar| GossipKey::parse(&scalar.text).ok());
+    let key = value::secret(node, report).and_then(|text| GossipKey::parse(text).ok());
     key.or_else(|| {
         error(codes::MALFORMED, node.span, "`gossip_key` is invalid")
             .label("expected 64 hexadecimal digits")

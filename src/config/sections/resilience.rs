@@ -127,7 +127,7 @@ struct RateOrNone;
 
 impl Codec<BreakerParams> for RateOrNone {
     fn read(&self, node: &Node, default: &BreakerParams, report: &mut Report) -> Option<BreakerParams> {
-        if is_off(node) {
+        if is_off(node, report) {
             return Some(BreakerParams { error_rate: None, ..*default });
         }
         let mut default = *default;

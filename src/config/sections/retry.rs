@@ -10,6 +10,7 @@ use crate::{
     fields::list,
     keys::{OptionalMapping, keys},
     report::{Report, error},
+    shape::Shape,
     suggest::closest,
     tree::{Kind, Node},
     value,
@@ -93,7 +94,7 @@ pub(crate) fn check_per_try(
 }
 
 fn non_idempotent(node: &Node, report: &mut Report) -> Option<NonIdempotent> {
-    if node.is(WITH_KEY) {
+    if value::is_word(node, WITH_KEY, report) {
         return Some(NonIdempotent::WithKey);
     }
     value::flag(node, report)
@@ -109,6 +110,9 @@ fn retry_on(node: &Node, report: &mut Report) -> Option<RetryOn> {
 }
 
 fn condition(node: &Node, set: &mut RetryOn, report: &mut Report) {
+    report.accepts(node, || {
+        RetryCondition::WORDS.iter().map(|(name, _)| Shape::Word(name)).chain([Shape::Number(400..=599)])
+    });
     let Some(scalar) = node.scalar() else {
         error(codes::WRONG_TYPE, node.span, "expected a word or a status")
             .label("neither a word nor a status")

@@ -368,7 +368,7 @@ fn writer(node: &Node, report: &mut Report) -> Option<Writer> {
 
 /// Reads a key from its text, because YAML may read the digits as a number.
 fn key(node: &Node, report: &mut Report) -> Option<StoreKey> {
-    node.scalar().and_then(|scalar| StoreKey::parse(&scalar.text)).or_else(|| {
+    value::secret(node, report).and_then(StoreKey::parse).or_else(|| {
         error(codes::MALFORMED, node.span, "invalid encryption key")
             .label("expected 64 hexadecimal digits")
             .help(

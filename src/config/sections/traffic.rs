@@ -14,6 +14,7 @@ use crate::{
     form,
     keys::{OptionalMapping, all, keys},
     report::{Report, error},
+    shape::Shape,
     tree::{Content, Node},
     value,
 };
@@ -36,6 +37,7 @@ const TTL: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duratio
 /// `rate_limit`: one limit or a list. The limits have no names yet.
 pub(super) const RATE_LIMITS: Plain<Vec<RateLimitParams>> = Plain {
     read: |node, report| {
+        report.accepts(node, || [Shape::List]);
         let items = match &node.content {
             Content::List(items) => items.as_slice(),
             Content::Map(_) | Content::Scalar(_) => std::slice::from_ref(node),
@@ -283,7 +285,7 @@ pub(super) const CONNECTION_RATE: Plain<Option<RateLimitParams>> = Plain {
 };
 
 fn connection_rate(node: &Node, report: &mut Report) -> Option<Option<RateLimitParams>> {
-    if node.is("none") {
+    if value::is_word(node, "none", report) {
         return Some(None);
     }
     let rate = rate(node, report)?;
