@@ -14,7 +14,9 @@ fn no_example_opens_an_address_that_it_does_not_show() {
     while let Some(path) = paths.pop() {
         if path.is_dir() {
             paths.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
-        } else if path.extension().is_some_and(|extension| extension == "yaml") {
+        } else if path.extension().is_some_and(|extension| extension == "yaml")
+            && !path.ends_with("compose.yaml")
+        {
             let text = fs::read_to_string(&path).unwrap();
             let (config, warnings) = config::parse("example", &text, &Hostname("web-1")).unwrap();
             assert!(warnings.is_empty(), "{}: {}", path.display(), warnings.render_text(Style::Plain));

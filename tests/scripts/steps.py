@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the documented steps on machines without Outrigger: install as a service, create an authority, join it, renew
+"""Runs the documented steps on machines without Outrigger: install from an archive, create an authority, join it, renew
 certificates with a timer, back up and restore, update, remove. Each machine is an overlay over the file system of this
 one, in its own namespaces, where tests/scripts/unit.py replaces systemctl. Needs root; does not change this machine."""
 
@@ -38,7 +38,7 @@ def section(page, title):
 
 
 class Machine:
-    """A machine with the tools of this one, but without Outrigger, except for the built repository."""
+    """A machine with the tools of this one, but without Outrigger, except for the files of its archive."""
 
     def __init__(self, address, name, post):
         self.binaries = binary("OUTRIGGER_BIN", "outrigger"), binary("ECHO_APP_BIN", "examples/echo_app")
@@ -71,9 +71,9 @@ class Machine:
             mount -t tmpfs tmpfs {root}/run; mount -t tmpfs -o mode=1777 tmpfs {root}/tmp
             rm -rf {root}/etc/outrigger {root}/var/lib/outrigger {root}/var/log/outrigger {root}/usr/bin/outrigger {home}
             sed -i '/^outrigger:/d' {root}/etc/passwd {root}/etc/group {root}/etc/shadow
-            mkdir -p {home}/target/release {root}/run/post
+            mkdir -p {home} {root}/run/post
             mount --bind {self.post} {root}/run/post
-            cp {self.binaries[0]} {home}/target/release/outrigger
+            cp {self.binaries[0]} {home}/outrigger
             cp {self.binaries[1]} {root}/usr/local/bin/echo_app
             cp -r {ROOT}/config {ROOT}/examples {home}
             install -m 0755 {ROOT}/tests/scripts/unit.py {root}/usr/local/bin/systemctl
@@ -149,7 +149,7 @@ def wire(one, other):
 def install(machine):
     # The application is running before.
     machine.run("echo_app --listen 127.0.0.1:8080 > /dev/null &")
-    for _, language, text in section("install.md", "As a service"):
+    for _, language, text in section("install.md", "From an archive"):
         machine.follow(language, text)
     check(machine.user() == str(USER), f"the sidecar runs as user {USER}")
     redirected = machine.run("outrigger iptables print")
@@ -223,14 +223,14 @@ def check_socket(machine):
 
 def check_update(machine):
     before = machine.run("cat /run/units/outrigger.service.pid")
-    for _, language, text in section("install.md", "Update"):
+    for _, language, text in section("install.md", "Update")[1:]:
         machine.follow(language, text)
     check(machine.run("cat /run/units/outrigger.service.pid") != before, "a new process is running after the update")
 
 
 def check_removal(machine):
     machine.run("systemctl disable --now outrigger-certificate.timer")
-    for _, language, text in section("install.md", "Remove"):
+    for _, language, text in section("install.md", "Remove")[1:]:
         machine.follow(language, text)
     left = machine.run("find /etc /usr/bin /var/lib /var/log -name '*outrigger*'; "
                        "getent passwd outrigger || true; getent group outrigger || true; pgrep -x outrigger || true")

@@ -98,6 +98,13 @@ PARTS: dict[str, list[Trial]] = {
         quick(Lane.OTHERS, "captured"),
         Trial(Lane.OTHERS, "capture_rules"),
     ],
+    "packages": [
+        Trial(Lane.OTHERS, "config_schema"),
+        Trial(Lane.OTHERS, "package_files"),
+        Trial(Lane.CLUSTERS, "package_image"),
+        Trial(Lane.CLUSTERS, "package_compose"),
+        Trial(Lane.ALONE, "package_systemd"),
+    ],
     "upgrade": [
         quick(Lane.CLUSTERS, "upgrade"),
         Trial(Lane.CLUSTERS, "admin_json"),
@@ -119,9 +126,9 @@ PARTS: dict[str, list[Trial]] = {
 
 # Programs in this folder that are in no part, with the reason.
 NOT_TRIALS = {
-    "container.sh": "downloads a Debian system and needs buildah and 4 GB; run it before a release",
     "flaky_app.py": "an application for trials",
     "fuzz.sh": "the part `fuzz` of .ci/full runs it",
+    "packages.py": "builds the packages for their trials",
     "releases.py": "builds earlier releases for trials",
     "run.py": "runs the trials",
     "text_order.py": "writes build/text.order; an old order only costs memory",
