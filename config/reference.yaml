@@ -559,5 +559,5 @@ overload: # protection against overload of the process; does not affect the admi
   stop_accepting: 99 # memory, descriptors: leave new connections in the queue of the kernel
 
 shutdown: # after SIGTERM; a second signal exits immediately
-  grace: 5s # readiness fails, but requests are still accepted
+  grace: 5s # longest wait for callers to turn away; readiness fails, but requests are still accepted
   drain_timeout: 30s # then the listeners close, and open requests have this time to finish

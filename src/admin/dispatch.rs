@@ -104,6 +104,7 @@ async fn route(
             let store = author::store_for(context, caller, &request).await;
             raft::snapshot(store, parse_only_flag(request.uri().query(), "stale")?).await
         }
+        Handler::Drain => drain(backend, request).await,
         Handler::Reload => reload(backend, request).await,
         Handler::Renew => renew(backend, request).await,
         Handler::LogLevel if guard::is_change(request.method()) => set_log_level(backend, request).await,
@@ -191,6 +192,13 @@ async fn reload(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Resul
     let report = detached("reload", Arc::clone(backend).reload(mode)).await?;
     let changed = serde_json::to_string(&report.changed).unwrap_or_default();
     Ok(response::with_detail(response::document(&report), format!("changed: {changed}")))
+}
+
+async fn drain(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
+    let (backend, cancels) = (Arc::clone(backend), request.method() == http::Method::DELETE);
+    read_body(request).await?;
+    let report = if cancels { backend.cancel_drain() } else { backend.drain() };
+    Ok(response::document(&report.await?))
 }
 
 async fn renew(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Result<AdminResponse, Problem> {

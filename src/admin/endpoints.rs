@@ -34,6 +34,7 @@ pub(super) enum Handler {
     RaftMembers,
     RaftCommand(Verb),
     Snapshot,
+    Drain,
     Reload,
     Renew,
     LogLevel,
@@ -48,7 +49,7 @@ impl Handler {
 }
 
 /// Path, handler, methods, purpose.
-pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 41] = [
+pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 42] = [
     ("/", Index, READ, "list of all paths"),
     ("/livez", Live, READ, "liveness probe; ?verbose"),
     ("/readyz", Ready, READ, "readiness probe; ?verbose"),
@@ -187,6 +188,7 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 41] = [
         "GET",
         "backup of the whole store as a file; ?stale: from this server's replica",
     ),
+    ("/v1/drain", Drain, "POST, DELETE", "POST sends callers to other instances, DELETE brings them back"),
     ("/v1/reload", Reload, "POST", "reload the configuration; ?dry_run"),
     ("/v1/certificates/renew", Renew, "POST", "renew the certificates, or reload their files"),
     ("/v1/log", LogLevel, "GET, HEAD, PUT", "log level; PUT {\"level\": \"debug\"}"),

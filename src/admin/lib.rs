@@ -44,8 +44,8 @@ pub use self::{
     timeouts::STORE_TIMEOUT,
 };
 use outrigger_api::sidecar::{
-    Certificates, ConditionName, EffectiveConfig, GossipKeyList, HealthCheck, KeyringReport, MemberList,
-    ReloadReport, Renewal, ServiceList, Status,
+    Certificates, ConditionName, DrainReport, EffectiveConfig, GossipKeyList, HealthCheck, KeyringReport,
+    MemberList, ReloadReport, Renewal, ServiceList, Status,
 };
 pub use outrigger_api::{
     API,
@@ -137,6 +137,10 @@ pub trait Backend: SharedBackend + Send + Sync + 'static {
     fn reload(self: Arc<Self>, mode: ReloadMode) -> ReportFuture<ReloadReport>;
     /// Renews the certificates, or reads their files. Continues if the client disconnects.
     fn renew(self: Arc<Self>) -> ReportFuture<Renewal>;
+    /// Asks callers to use other instances, and waits for that. It stays so if the client disconnects.
+    fn drain(self: Arc<Self>) -> ReportFuture<DrainReport>;
+    /// Takes requests again after [`Backend::drain`], as soon as the application listens.
+    fn cancel_drain(self: Arc<Self>) -> ReportFuture<DrainReport>;
     /// The log level.
     fn log_level(&self) -> String;
     /// Changes the log level.

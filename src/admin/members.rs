@@ -133,7 +133,7 @@ mod tests {
             members,
             health_score: 2,
             is_isolated: true,
-            join_problem: None,
+            ..MembershipView::default()
         }
     }
 

@@ -157,6 +157,14 @@ impl Backend for Fake {
         Box::pin(async { Ok(Renewal { serial: "4a".into(), ..Renewal::default() }) })
     }
 
+    fn drain(self: Arc<Self>) -> ReportFuture<DrainReport> {
+        Box::pin(async move { Ok(DrainReport { draining: true, ..DrainReport::default() }) })
+    }
+
+    fn cancel_drain(self: Arc<Self>) -> ReportFuture<DrainReport> {
+        Box::pin(async move { Ok(DrainReport::default()) })
+    }
+
     fn log_level(&self) -> String {
         self.level.lock().unwrap().clone()
     }

@@ -9,8 +9,8 @@ use tokio::sync::watch;
 
 use outrigger_admin::{Backend, Problem, ReloadMode, ReportFuture};
 use outrigger_api::sidecar::{
-    Certificates, ConditionName, EffectiveConfig, GossipKeyList, HealthCheck, KeyringReport, MemberList,
-    ReloadReport, Renewal, ServiceList, Status,
+    Certificates, ConditionName, DrainReport, EffectiveConfig, GossipKeyList, HealthCheck, KeyringReport,
+    MemberList, ReloadReport, Renewal, ServiceList, Status,
 };
 use outrigger_config::{self as config};
 use outrigger_membership::KeyringCommand;
@@ -94,6 +94,14 @@ impl Backend for WaitingBackend {
     }
 
     fn renew(self: Arc<Self>) -> ReportFuture<Renewal> {
+        Box::pin(async move { Err(self.unavailable()) })
+    }
+
+    fn drain(self: Arc<Self>) -> ReportFuture<DrainReport> {
+        Box::pin(async move { Err(self.unavailable()) })
+    }
+
+    fn cancel_drain(self: Arc<Self>) -> ReportFuture<DrainReport> {
         Box::pin(async move { Err(self.unavailable()) })
     }
 

@@ -11,13 +11,14 @@ use outrigger_admin::{self as admin, Backend, Problem, ReloadMode, ReportFuture}
 use outrigger_api::{
     rfc3339,
     sidecar::{
-        Certificates, ConditionName, EffectiveConfig, GossipKeyList, HealthCheck, KeyringReport, MemberList,
-        ReloadReport, Renewal, ServiceList, Status,
+        Certificates, ConditionName, DrainReport, EffectiveConfig, GossipKeyList, HealthCheck, KeyringReport,
+        MemberList, ReloadReport, Renewal, ServiceList, Status,
     },
 };
 use outrigger_certificates::RenewHandle;
 use outrigger_changes::leader::Observations;
 use outrigger_config::{self as config};
+use outrigger_lifecycle::{DrainError, Lifecycle};
 use outrigger_membership::{self as membership, KeyringCommand, MembershipView};
 use outrigger_process::reload::ReloadHandle;
 use outrigger_rt::clock;
@@ -38,6 +39,7 @@ pub(crate) struct AppBackend {
     pub(super) reload: ReloadHandle,
     pub(super) log: Arc<LogHandle>,
     pub(super) renewal: RenewHandle,
+    pub(super) lifecycle: Arc<Lifecycle>,
     pub(super) parts: Arc<Parts>,
     pub(super) observations: Arc<Observations>,
     pub(super) conditions: Arc<Conditions>,
@@ -132,6 +134,14 @@ impl Backend for AppBackend {
         })
     }
 
+    fn drain(self: Arc<Self>) -> ReportFuture<DrainReport> {
+        Box::pin(async move { self.lifecycle.drain().await.map_err(conflict) })
+    }
+
+    fn cancel_drain(self: Arc<Self>) -> ReportFuture<DrainReport> {
+        Box::pin(async move { self.lifecycle.cancel_drain().await.map_err(conflict) })
+    }
+
     fn log_level(&self) -> String {
         self.log.level()
     }
@@ -139,6 +149,10 @@ impl Backend for AppBackend {
     fn set_log_level(&self, level: &str) -> Result<(), String> {
         self.log.set(level).map_err(|error| error.to_string())
     }
+}
+
+fn conflict(error: DrainError) -> Problem {
+    Problem::new(StatusCode::CONFLICT, error.to_string())
 }
 
 impl AppBackend {

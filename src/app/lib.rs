@@ -10,14 +10,12 @@ mod edge;
 pub mod files;
 mod mesh;
 mod overload;
-mod readiness;
 mod reload;
 mod rpc_methods;
 mod run;
-mod signals;
 mod spans;
 mod startup;
 mod store;
 
-pub use run::run;
+pub use run::{run, run_with_command};
 pub use startup::{RunError, RunParams};

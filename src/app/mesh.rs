@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::watch, time::sleep};
+use tokio::{sync::watch, time::timeout};
 
 use super::{
     startup::RunError,
@@ -151,7 +151,8 @@ impl FactSources {
             (None, _) | (_, None) => Health::Unchecked,
         };
         // Without an address while clients are rejected, so that no requests are sent here.
-        let inbound = self.inbound.filter(|_| self.state.opening.is_open());
+        let inbound =
+            self.inbound.filter(|_| self.state.opening.is_open() && !self.state.running().awaits_application);
         let advertised = inbound.map(|bound| advertised_address(bound, gossip));
         Facts {
             node: mesh.map_or_else(|| Arc::from("-"), |mesh| Arc::clone(&mesh.node)),
@@ -170,7 +171,7 @@ impl FactSources {
             weight: mesh.map_or(1, |mesh| mesh.weight),
             tags,
             health,
-            is_draining: self.state.drain.phase() > Phase::Running,
+            is_draining: self.state.is_draining(),
             load,
             version: env!("CARGO_PKG_VERSION").into(),
             store: self.store.as_ref().map(StoreFacts::current_role),
@@ -192,7 +193,7 @@ impl FactSources {
     ) {
         let (mut load, mut load_updated) = (0, Mono::ZERO);
         loop {
-            sleep(UPDATE_INTERVAL).await;
+            let _ = timeout(UPDATE_INTERVAL, self.state.facts_changed.notified()).await;
             let now = clock::now();
             if now.since(load_updated) >= LOAD_UPDATE_INTERVAL {
                 (load, load_updated) = (self.load(), now);

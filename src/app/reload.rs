@@ -65,7 +65,7 @@ impl Reloader {
         loop {
             let params = self.state.running().bundle.reload.clone();
             tokio::select! {
-                () = drain.reached(Phase::Grace) => return,
+                () = drain.reached(Phase::Draining) => return,
                 request = requests.recv() => {
                     let Some(request) = request else { return };
                     // The caller may have gone; the result is also in the log and in the state.

@@ -1,6 +1,6 @@
 //! `outrigger run`: starts the sidecar from its configuration, and shuts it down in a defined order.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{collections::HashSet, ffi::OsString, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 
@@ -11,11 +11,9 @@ use super::{
     config_file::LoadedFile,
     edge,
     mesh::{self, FactSources},
-    overload, readiness,
+    overload,
     reload::Reloader,
-    rpc_methods,
-    signals::{Signals, notify, shut_down},
-    spans,
+    rpc_methods, spans,
     startup::{RunError, RunParams},
     store::{self, OpenedStore},
 };
@@ -30,22 +28,25 @@ use outrigger_config::Config;
 use outrigger_directory::{Directory, Publisher, dns::Resolver};
 use outrigger_idempotency::ClaimManager;
 use outrigger_identity::{IdentitySource, MeshTls, edge::EdgeTls};
+use outrigger_lifecycle::{self as lifecycle, Application, Launch, Lifecycle, MeshLink, Signals};
 use outrigger_membership::Membership;
+use outrigger_net::KeptSockets;
 use outrigger_process::{
     Members,
     records::SharedRecords,
     reload::ReloadHandle,
     state::{Process, ProcessState},
 };
-use outrigger_proxy::{DataPlane, PlaneParams, RunClaims, health, jwks};
+use outrigger_proxy::{DataPlane, PlaneParams, RunClaims, TcpListeners, health, jwks};
 use outrigger_rt::{Drain, Phase, ReservedThread, Spawner, Tasks, clock, raise_descriptor_limit, random};
-use outrigger_snapshot::SnapshotCell;
+use outrigger_snapshot::{SnapshotCell, listeners::ListenersParams};
 use outrigger_status::conditions::{Conditions, Parts};
 use outrigger_store::Store;
 use outrigger_telemetry::{
     access_log::{AccessLog, AccessLogOwner},
     log::{self, LogHandle},
     metrics::{ConfigMetrics, Registry, ReloadOutcome, ReloadTrigger, SharedMetrics},
+    spans::SpanQueue,
 };
 use outrigger_types::Live;
 
@@ -57,8 +58,18 @@ const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// # Errors
 /// See [`RunError`]; only before the sidecar serves.
 pub fn run(params: &RunParams) -> Result<(), RunError> {
+    run_with_command(params, &[]).map(drop)
+}
+
+/// As [`run`], and runs `command` as the application, unless it is empty. Returns the exit code.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_with_command(params: &RunParams, command: &[OsString]) -> Result<u8, RunError> {
     raise_descriptor_limit();
+    let launch = Launch::from_environment();
     let loaded = LoadedFile::read(params)?;
+    let application = Application::new(command, &loaded.base.substituted_secrets());
     let bundle = loaded.override_with_command_line(loaded.base.bundle().clone());
     let log = log::init(&bundle.telemetry.log).map_err(RunError::start("cannot start the log"))?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -74,7 +85,7 @@ pub fn run(params: &RunParams) -> Result<(), RunError> {
     let reserved = reserved.map_err(RunError::start("cannot start the thread of the mesh"))?;
     let result = runtime.block_on(async {
         let mesh_thread = reserved.as_ref().map_or_else(Spawner::current, ReservedThread::spawner);
-        Box::pin(serve(loaded, Arc::new(log), mesh_thread)).await
+        Box::pin(serve(loaded, Arc::new(log), mesh_thread, launch, application)).await
     });
     // Blocked lookups and file reads must not keep the process alive.
     if let Some(reserved) = reserved {
@@ -85,7 +96,13 @@ pub fn run(params: &RunParams) -> Result<(), RunError> {
 }
 
 /// `mesh_thread` is the thread for the mesh, if there is one.
-async fn serve(file: LoadedFile, log: Arc<LogHandle>, mesh_thread: Spawner) -> Result<(), RunError> {
+async fn serve(
+    file: LoadedFile,
+    log: Arc<LogHandle>,
+    mesh_thread: Spawner,
+    launch: Launch,
+    application: Option<Application>,
+) -> Result<u8, RunError> {
     // First, so that a signal during the start does not kill the process half-way.
     let mut signals = Signals::listen().map_err(RunError::start("cannot listen to signals"))?;
     let (first, has_copy) = shared::load_local_copy(file.base.bundle());
@@ -105,57 +122,55 @@ async fn serve(file: LoadedFile, log: Arc<LogHandle>, mesh_thread: Spawner) -> R
     };
     let Some(started) = started else {
         process.drain.advance(Phase::Stopped);
-        return finish(process.tasks, access_owner).await;
+        finish(process.tasks, access_owner).await;
+        return Ok(application.as_ref().map_or(0, Application::exit_code));
     };
     // A large configuration must not stay in memory after its replacement.
     drop(bundle);
     let shared = (first, has_copy);
-    let starting = start(file, shared, log, access_log, admin_sockets, started, &mut process);
-    let (plane, reload, admin_open) = Box::pin(starting).await?;
-    signals.until_shutdown_signal(&reload, &access_owner).await;
-    shut_down(signals, &process.drain, &process.state, plane).await;
+    let kept = launch.prepare(&process.state, application.as_ref());
+    let starting = start(file, shared, log, access_log, (admin_sockets, kept), started, &mut process);
+    let Serving { plane, reload, lifecycle, admin_open } = Box::pin(starting).await?;
+    let stop = signals.until_shutdown_signal(&reload, &access_owner, &process.state);
+    let application = Box::pin(lifecycle.serve(application, stop)).await;
+    let code = Box::pin(lifecycle.shut_down(signals, &process.drain, plane, application)).await;
     // The admin API stays available during the drain.
     drop(admin_open);
-    finish(process.tasks, access_owner).await
+    finish(process.tasks, access_owner).await;
+    Ok(code)
+}
+
+/// A started sidecar.
+struct Serving {
+    plane: DataPlane,
+    reload: ReloadHandle,
+    lifecycle: Arc<Lifecycle>,
+    /// The admin API ends when this is dropped.
+    admin_open: watch::Sender<bool>,
 }
 
 /// Starts everything that needs the certificates. `shared` has the last known shared configuration, and whether there
-/// is a local copy of it. The admin API ends when the returned sender is dropped.
-pub(super) async fn start(
+/// is a local copy of it.
+async fn start(
     file: LoadedFile,
     shared: (Arc<SharedRecords>, bool),
     log: Arc<LogHandle>,
     access_log: AccessLog,
-    admin_sockets: AdminSockets,
+    (admin_sockets, kept): (AdminSockets, Arc<KeptSockets>),
     Started { identity, renewal, authority }: Started,
     process: &mut Process,
-) -> Result<(DataPlane, ReloadHandle, watch::Sender<bool>), RunError> {
+) -> Result<Serving, RunError> {
     let (state, registry) = (Arc::clone(&process.state), Arc::clone(&process.registry));
     let bundle = state.running().bundle;
     let tls = identity.as_ref().map(|identity| Arc::clone(&identity.mesh));
-    let (cell, publisher, membership, store) = start_control(&bundle, tls.clone(), process).await?;
+    let (cell, publisher, mut membership, store) = start_control(&bundle, tls.clone(), process).await?;
     let members = membership.as_ref().map(Membership::view);
-    let limits = Arc::new(Live::new(Arc::new(bundle.listeners.clone())));
+    let link = membership.as_mut().map(|one| MeshLink::start(one, &publisher.applied_view, &cell, process));
     let (queue, spans, exporter) = spans::create(&bundle, &registry);
     let span_export = exporter.problem();
     process.tasks.spawn("spans", exporter.run(process.drain.watch()));
     let (claims, claim_requests) = RunClaims::new();
-    let plane = DataPlane::start(PlaneParams {
-        spans: queue,
-        claims,
-        gate: Arc::clone(&state.opening),
-        recent: Arc::clone(&state.recent),
-        edge: start_edge(&bundle, process)?,
-        pressure: overload::start(&cell, workers(&bundle), process),
-        workers: workers(&bundle),
-        listeners: Arc::clone(&limits),
-        snapshot: Arc::clone(&cell),
-        drain: process.drain.watch(),
-        access_log: access_log.clone(),
-        registry: Arc::clone(&registry),
-        mesh: tls.clone(),
-    });
-    let (plane, tcp) = plane.map_err(RunError::start("cannot start the data plane"))?;
+    let (plane, tcp, limits) = start_plane(&cell, tls.clone(), &access_log, queue, claims, &kept, process)?;
     let failed_lookups = publisher.failed_lookups.clone();
     let (store, store_facts) = store.map(|store| store::start(store, process)).unzip();
     if let Some(store) = store.clone() {
@@ -191,23 +206,71 @@ pub(super) async fn start(
     };
     let (reload, requests) = ReloadHandle::new();
     process.tasks.spawn("reload", reloader.run(requests, process.drain.watch()));
+    let lifecycle = Arc::new(Lifecycle {
+        state: Arc::clone(&state),
+        cell: Arc::clone(&cell),
+        mesh: link,
+        store: store.clone(),
+        has_saved_rules: shared.1,
+        kept,
+    });
     let observations = Arc::default();
     if let Some(store) = store.clone() {
-        follow_store(store, shared, &reload, &observations, members.clone(), process);
+        follow_store(store, shared, &reload, &observations, members, process);
     }
-    let ready = readiness::report(Arc::clone(&state), Arc::clone(&cell), members);
     let parts =
         Parts { state: Arc::clone(&state), cell, identity, membership, store, failed_lookups, span_export };
     let parts = Arc::new(parts);
     let conditions = Conditions::start(Arc::clone(&parts), process);
-    let backend =
-        AppBackend { registry, reload: reload.clone(), log, renewal, parts, observations, conditions };
+    let backend = AppBackend {
+        registry,
+        reload: reload.clone(),
+        log,
+        renewal,
+        lifecycle: Arc::clone(&lifecycle),
+        parts,
+        observations,
+        conditions,
+    };
     let backend: Arc<dyn admin::Backend> = Arc::new(backend);
     let (admin_open, admin_shutdown) = watch::channel(false);
     admin_sockets.serve(&backend, &bundle.admin.access, &admin_shutdown, process)?;
     announce(&state, &plane);
-    process.spawn_until(Phase::Draining, "readiness", ready);
-    Ok((plane, reload, admin_open))
+    Ok(Serving { plane, reload, lifecycle, admin_open })
+}
+
+/// Binds the listeners and starts the workers. Also returns what a reload changes in them.
+fn start_plane(
+    cell: &SnapshotCell,
+    mesh: Option<Arc<MeshTls>>,
+    access_log: &AccessLog,
+    spans: SpanQueue,
+    claims: RunClaims,
+    kept: &Arc<KeptSockets>,
+    process: &mut Process,
+) -> Result<(DataPlane, TcpListeners, Arc<Live<ListenersParams>>), RunError> {
+    let state = Arc::clone(&process.state);
+    let bundle = state.running().bundle;
+    let limits = Arc::new(Live::new(Arc::new(bundle.listeners.clone())));
+    let plane = DataPlane::start(PlaneParams {
+        spans,
+        claims,
+        gate: Arc::clone(&state.opening),
+        clients: Arc::clone(&state.clients),
+        kept: Arc::clone(kept),
+        recent: Arc::clone(&state.recent),
+        edge: start_edge(&bundle, process)?,
+        pressure: overload::start(cell, workers(&bundle), process),
+        workers: workers(&bundle),
+        listeners: Arc::clone(&limits),
+        snapshot: Arc::clone(cell),
+        drain: process.drain.watch(),
+        access_log: access_log.clone(),
+        registry: Arc::clone(&process.registry),
+        mesh,
+    });
+    let (plane, tcp) = plane.map_err(RunError::start("cannot start the data plane"))?;
+    Ok((plane, tcp, limits))
 }
 
 /// Starts the tasks that follow the shared configuration in `store`, and that advance canaries and rollouts.
@@ -219,7 +282,7 @@ fn follow_store(
     members: Option<Members>,
     process: &mut Process,
 ) {
-    if let (Some(embedded), Some(members)) = (store.embedded(), members.clone()) {
+    if let (Some(embedded), Some(members)) = (store.embedded(), members) {
         let (state, registry) = (Arc::clone(&process.state), Arc::clone(&process.registry));
         let leader =
             Leader { store: store.clone(), members, registry, state, observations: Arc::clone(observations) };
@@ -227,7 +290,7 @@ fn follow_store(
         process.spawn_until(Phase::Stopped, "canaries", canary::CanaryDriver::new(leader.clone()).run());
         process.spawn_until(Phase::Stopped, "rollouts", rollout::RolloutDriver::new(leader).run());
     }
-    shared::start(store, reload.clone(), shared, members, process);
+    shared::start(store, reload.clone(), shared, process);
 }
 
 /// Records the initial configuration in the metrics.
@@ -257,13 +320,12 @@ fn announce(state: &ProcessState, plane: &DataPlane) {
 }
 
 /// Stops the remaining tasks after the data plane.
-async fn finish(tasks: Tasks, access_log: AccessLogOwner) -> Result<(), RunError> {
+async fn finish(tasks: Tasks, access_log: AccessLogOwner) {
     tasks.join_all(TASK_STOP_TIMEOUT).await;
     if !access_log.stop(TASK_STOP_TIMEOUT) {
         tracing::warn!("access log not completely written before the exit");
     }
     tracing::info!("shutdown complete");
-    Ok(())
 }
 
 /// Obtains the certificates and starts their maintenance. Meanwhile the admin API reports what the sidecar waits for.
@@ -286,8 +348,7 @@ async fn start_identity(
         sockets.try_clone()?.serve(&backend, &bundle.admin.access, &shutdown, process)?;
     }
     let started = certificates::start(params, bundle.mesh.is_some(), &reason, process);
-    let started =
-        readiness::with_start_notifications(&reason, readiness::NOTIFY_INTERVAL, started, notify).await;
+    let started = lifecycle::extend_start(|| reason.load().to_string(), Box::pin(started)).await;
     drop(open);
     started.map_err(RunError::start("cannot obtain a certificate"))
 }

@@ -8,6 +8,7 @@ mod check;
 mod check_shared;
 mod demo;
 mod describe;
+mod drain;
 mod keyring;
 mod kv;
 mod members;
@@ -54,6 +55,8 @@ enum Verb {
     Check(check::CheckArgs),
     /// Show the status of a running sidecar
     Status(status::StatusArgs),
+    /// Send callers to other instances, before the application stops
+    Drain(drain::DrainArgs),
     /// List mesh members
     Members(members::MembersArgs),
     /// Show and manage the replicated store
@@ -149,6 +152,7 @@ fn run_verb(verb: Verb) -> Result<(), Failure> {
         Verb::Run(args) => run::run(&args),
         Verb::Check(args) => check::check(&args),
         Verb::Status(args) => status::status(&args),
+        Verb::Drain(args) => drain::drain(&args),
         Verb::Members(args) => members::members(&args),
         Verb::Raft(args) => raft::raft(&args),
         Verb::Keyring(args) => keyring::keyring(&args),

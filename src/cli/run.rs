@@ -1,16 +1,20 @@
 //! `outrigger run`: runs the sidecar.
 
-use std::{error::Error as _, path::PathBuf};
+use std::{error::Error as _, ffi::OsString, path::PathBuf};
 
 use outrigger_app::{self as app, RunError, RunParams};
-use outrigger_console::{exit, failure::Failure};
+use outrigger_console::{
+    exit,
+    failure::{Failure, ensure},
+};
 
 /// Run the sidecar
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Signals: SIGHUP reloads the configuration, SIGUSR1 reopens the access log, SIGTERM and SIGINT\n\
                         drain connections and exit; a second SIGTERM or SIGINT exits immediately.\n\n\
-                        Exit codes: 0 clean shutdown, 1 startup failed, 2 usage error, 3 invalid configuration."
+                        Exit codes: 0 clean shutdown, 1 startup failed, 2 usage error, 3 invalid configuration; with a\n\
+                        COMMAND, its exit code."
 )]
 pub(super) struct RunArgs {
     /// Configuration file. Default: /etc/outrigger/outrigger.yaml. Without one, the variables OUTRIGGER_INIT=true or
@@ -26,6 +30,9 @@ pub(super) struct RunArgs {
     /// Log level, such as `debug` or `info,outrigger::proxy=debug`; overrides the configuration
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<String>,
+    /// The application: started when the mesh can be used, and stopped after the drain
+    #[arg(last = true)]
+    command: Vec<OsString>,
 }
 
 /// Runs the sidecar until a signal arrives.
@@ -38,7 +45,7 @@ pub(super) fn run(args: &RunArgs) -> Result<(), Failure> {
         workers: args.workers.map(usize::from),
         log_level: args.log_level.clone(),
     };
-    app::run(&params).map_err(|error| {
+    let code = app::run_with_command(&params, &args.command).map_err(|error| {
         if let RunError::Invalid(findings) = &error {
             let text = format!(
                 "{findings}\nerror: {} is invalid; the sidecar was not started",
@@ -58,5 +65,6 @@ pub(super) fn run(args: &RunArgs) -> Result<(), Failure> {
         let hint = matches!(error, RunError::Unreadable { .. })
             .then_some("`outrigger init` or `outrigger join` writes the file; name another with --config FILE or --dir DIR");
         Failure::failed(text).with_hint(hint)
-    })
+    })?;
+    ensure(code == 0, code)
 }

@@ -53,6 +53,18 @@ pub(super) fn substituted(node: &Node) -> Vec<(Span, &str)> {
         .collect()
 }
 
+/// Returns the substituted values in `node` that are keys, tokens or passwords.
+pub(super) fn substituted_secrets(node: &Node) -> Vec<&str> {
+    let of_entries = node.entries().iter().flat_map(|entry| {
+        if SECRET_KEYS.contains(&&*entry.key) {
+            substituted(&entry.value).into_iter().map(|(_, text)| text).collect()
+        } else {
+            substituted_secrets(&entry.value)
+        }
+    });
+    of_entries.chain(node.items().iter().flat_map(substituted_secrets)).collect()
+}
+
 /// Makes the texts of a finding safe to print: without control characters, and without the `substituted` values at the
 /// positions that it is about.
 pub(super) fn finding(mut finding: Finding, substituted: &[(Span, &str)]) -> Finding {

@@ -66,6 +66,11 @@ impl Discovery {
         self.views.is_some() && (self.view.members.len() <= 1 || self.view.members.iter().any(is_new))
     }
 
+    /// Revision of the view that the endpoints are from.
+    pub(super) fn revision(&self) -> u64 {
+        self.view.revision
+    }
+
     /// Waits for a new view; never returns without a mesh. Cancel-safe: yes.
     pub(super) async fn changed(&mut self) {
         if let Some(views) = &mut self.views {

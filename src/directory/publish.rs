@@ -58,6 +58,8 @@ pub struct Publisher {
     changes: mpsc::Sender<Change>,
     /// Generation of the last published snapshot.
     pub published: watch::Receiver<u64>,
+    /// Revision of the view of the members that requests follow.
+    pub applied_view: watch::Receiver<u64>,
     /// Names that cannot be resolved at present.
     pub failed_lookups: FailedLookups,
 }
@@ -101,6 +103,7 @@ pub struct Directory {
     changes: mpsc::Receiver<Change>,
     sender: mpsc::Sender<Change>,
     published: watch::Sender<u64>,
+    applied_view: watch::Sender<u64>,
 }
 
 impl Directory {
@@ -141,8 +144,13 @@ impl Directory {
         let cell: SnapshotCell = Arc::new(Live::new(Arc::new(snapshot)));
         let (sender, changes) = mpsc::channel(QUEUE_CAPACITY);
         let (published, watch) = watch::channel(1);
-        let publisher =
-            Publisher { changes: sender.clone(), published: watch, failed_lookups: failed_lookups.clone() };
+        let applied_view = watch::Sender::new(0);
+        let publisher = Publisher {
+            changes: sender.clone(),
+            published: watch,
+            applied_view: applied_view.subscribe(),
+            failed_lookups: failed_lookups.clone(),
+        };
         let metrics = ConfigMetrics::resolve(&registry);
         let mut directory = Self {
             params,
@@ -164,6 +172,7 @@ impl Directory {
             changes,
             sender,
             published,
+            applied_view,
         };
         directory.reconcile_lookups();
         directory.log_overbroad_rules();
@@ -173,6 +182,7 @@ impl Directory {
     /// Applies changes until the process stops.
     pub async fn run(mut self, mut drain: DrainWatch) {
         loop {
+            self.applied_view.send_replace(self.discovery.revision());
             let change = tokio::select! {
                 () = drain.reached(Phase::Stopped) => return,
                 () = self.discovery.changed() => {

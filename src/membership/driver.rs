@@ -2,6 +2,7 @@
 //! `connection.rs` has the TCP connections, and `peer_sync.rs` decides when to connect to which member.
 
 mod key_rotation;
+mod notices;
 mod peer_sync;
 mod requests;
 
@@ -20,7 +21,7 @@ use tokio::{
 
 use super::{
     DataDirError, Facts, GossipKeyId, GossipKeyUsage, Handle, KeyringRequest, MemberId, MembershipView,
-    Params,
+    Notifier, Params, ReceivedNotice,
     connection::{MemberConnector, SessionLimiter, SyncRequest},
     core::{
         encryption::{Keyring, MAX_SEALED, Opener, Sealer},
@@ -33,6 +34,7 @@ use super::{
     seeds::{Lookup, VotingSeeds},
     sockets::{Sockets, guess_address},
 };
+use notices::Notices;
 use outrigger_identity::{MeshTls, RandomError, random_bytes};
 use outrigger_net::{BindError, Stream};
 use outrigger_rt::{DrainWatch, Phase, clock, random};
@@ -108,6 +110,7 @@ pub struct Membership {
     keys: watch::Sender<Arc<Vec<GossipKeyUsage>>>,
     commands: mpsc::Receiver<KeyringRequest>,
     handle: Handle,
+    notices: Notices,
 }
 
 impl Membership {
@@ -169,12 +172,22 @@ impl Membership {
             keys,
             commands,
             handle: Handle::new(view_rx, keys_rx, commands_tx),
+            // Closed until `Self::notices` is called.
+            notices: Notices::new(mpsc::channel(1).1, mpsc::channel(1).0),
         })
     }
 
     /// Returns the handle for other parts of the process.
     pub fn handle(&self) -> Handle {
         self.handle.clone()
+    }
+
+    /// Opens the channels for notices: to other members, and from them.
+    pub fn notices(&mut self) -> (Notifier, mpsc::Receiver<ReceivedNotice>) {
+        let (notifier, outgoing) = mpsc::channel(QUEUE_CAPACITY);
+        let (sender, received) = mpsc::channel(QUEUE_CAPACITY);
+        self.notices = Notices::new(outgoing, sender);
+        (Notifier(notifier), received)
     }
 
     /// Returns the view of the mesh, with later changes.
@@ -244,7 +257,7 @@ impl Membership {
             limiter: SessionLimiter::default(),
             requests_tx,
             local_facts,
-            draining: false,
+            notices: self.notices,
             facts_closed: false,
             view: self.view,
             keys: self.keys,
@@ -276,7 +289,7 @@ struct Driver {
     limiter: SessionLimiter,
     requests_tx: mpsc::Sender<InboundRequest>,
     local_facts: watch::Receiver<Facts>,
-    draining: bool,
+    notices: Notices,
     /// The facts of this node will not change any more.
     facts_closed: bool,
     view: watch::Sender<Arc<MembershipView>>,
@@ -299,7 +312,6 @@ impl Driver {
         mut drain: DrainWatch,
     ) {
         let mut buffer = vec![0; MAX_SEALED + 1];
-        let mut grace = drain.clone();
         loop {
             if self.flush() {
                 self.start_due_tasks();
@@ -309,10 +321,6 @@ impl Driver {
             let due = self.machine.next_deadline().into_iter().chain(publish_at).min();
             tokio::select! {
                 () = drain.reached(Phase::Stopped) => break,
-                () = grace.reached(Phase::Grace), if !self.draining => {
-                    self.draining = true;
-                    self.publish_facts();
-                }
                 _ = self.udp.readable() => self.read_packets(&mut buffer),
                 () = sleep_until(clock::instant(due.unwrap_or(Mono::ZERO))), if due.is_some() => {}
                 accepted = tcp.accept(), if self.accept_after <= clock::now() => match accepted {
@@ -320,11 +328,8 @@ impl Driver {
                     // Probably out of file descriptors; an immediate retry would busy-loop.
                     Err(_) => self.accept_after = clock::now().after(TICK),
                 },
-                Some(inbound) = requests.recv() => {
-                    let response = self.handle_request(inbound.request, inbound.service.as_deref());
-                    // The client may have disconnected.
-                    let _ = inbound.reply.send(response.unwrap_or_else(|rejection| *rejection));
-                }
+                Some(inbound) = requests.recv() => self.respond(inbound),
+                Some(request) = self.notices.outgoing.recv() => self.send_notice(request),
                 Some(joined) = self.sessions.join_next() => if let Ok(outcome) = joined {
                     self.record_session(outcome);
                 },
@@ -346,6 +351,8 @@ impl Driver {
                 self.machine.advance(clock::now());
             }
         }
+        // Members that connect now need not wait for the exit.
+        drop((tcp, requests));
         self.leave(&mut buffer).await;
     }
 
@@ -420,6 +427,8 @@ impl Driver {
     fn publish(&mut self) {
         let mut view = self.machine.view(clock::now());
         view.join_problem = self.peer_sync.join_problem.clone();
+        view.join_state = self.join_state();
+        view.restarting = self.notices.update_restarting(&view, clock::now());
         let usage = key_rotation::key_usage(&self.keyring, &view);
         if **self.keys.borrow() != usage {
             self.keys.send_replace(Arc::new(usage));
@@ -435,8 +444,7 @@ impl Driver {
     /// Publishes the current facts of this node.
     fn publish_facts(&mut self) {
         let facts = self.local_facts.borrow_and_update().clone();
-        let is_draining = facts.is_draining || self.draining;
-        let facts = Facts { keys: key_ids(&self.keyring), is_draining, ..facts };
+        let facts = Facts { keys: key_ids(&self.keyring), ..facts };
         self.machine.set_facts(facts, unix_micros(clock::wall()));
         self.dirty = true;
     }

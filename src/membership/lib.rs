@@ -11,6 +11,7 @@ mod driver;
 mod event_log;
 mod handle;
 mod keyring_command;
+mod notices;
 mod params;
 mod remembered;
 mod seeds;
@@ -19,7 +20,8 @@ mod sockets;
 pub use self::{
     core::{
         fact::{AppProtocol, Facts, Health, StoreRole},
-        view::{Member, MemberId, MemberState, MembershipView, Routable},
+        message::{Notice, Usage},
+        view::{JoinState, Member, MemberId, MemberState, MembershipView, Routable},
     },
     data_dir::{DataDirError, store_keys, stored_id, stored_keys},
     driver::{Membership, StartError},
@@ -27,6 +29,7 @@ pub use self::{
     keyring_command::{
         GossipKeyId, GossipKeyIdError, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport,
     },
+    notices::{Notifier, Receipt, ReceivedNotice},
     params::{GossipKey, GossipKeyError, Params, Profile, Seed},
     seeds::{Lookup, VotingSeeds},
 };

@@ -62,19 +62,26 @@ impl TcpAcceptor {
         }
     }
 
+    /// Returns the sockets, with the connections that wait in their queues.
+    pub fn into_sockets(self) -> impl Iterator<Item = std::net::TcpListener> {
+        [Some(self.listener), self.secondary]
+            .into_iter()
+            .flatten()
+            .filter_map(|socket| socket.into_std().ok())
+    }
+
     /// Returns the connections that the kernel has already completed; then the socket closes. Asks the kernel itself,
     /// because the runtime may not know all of them yet.
     pub fn drain_backlog(self) -> Vec<(TcpStream, SocketAddr)> {
         let mut pending = Vec::new();
-        for listener in [Some(self.listener), self.secondary].into_iter().flatten() {
-            accept_pending(listener, &mut pending);
+        for listener in self.into_sockets() {
+            accept_pending(&listener, &mut pending);
         }
         pending
     }
 }
 
-fn accept_pending(listener: TcpListener, pending: &mut Vec<(TcpStream, SocketAddr)>) {
-    let Ok(listener) = listener.into_std() else { return };
+fn accept_pending(listener: &std::net::TcpListener, pending: &mut Vec<(TcpStream, SocketAddr)>) {
     loop {
         match listener.accept() {
             Ok((stream, peer)) => {

@@ -5,6 +5,7 @@
 mod accept;
 mod dial;
 mod keepalive;
+mod kept;
 mod listen;
 mod local_ip;
 mod original;
@@ -17,6 +18,7 @@ mod unix;
 
 pub use accept::TcpAcceptor;
 pub use dial::{DialError, dial, dial_as_remote, dial_from_ports, dial_happy_eyeballs};
+pub use kept::KeptSockets;
 pub use listen::{BindError, bind, bind_other_family, bind_overlapping, probe};
 pub use local_ip::{
     advertised_address, default_route_source, is_local_ip, local_addresses, routable_address, source_towards,

@@ -58,16 +58,23 @@ pub fn probe(address: SocketAddr) -> Result<(), BindError> {
 /// # Errors
 /// As [`bind`].
 pub fn bind_other_family(address: SocketAddr, count: usize) -> Result<Vec<std::net::TcpListener>, BindError> {
+    in_other_family(address, |other| {
+        probe_family(other, Families::V6Only).and_then(|()| bind_shared(other, count, Families::V6Only))
+    })
+}
+
+/// Calls `bind` with the equivalent of `address` in the other IP version, if there is one.
+pub(super) fn in_other_family(
+    address: SocketAddr,
+    bind: impl FnOnce(SocketAddr) -> Result<Vec<std::net::TcpListener>, BindError>,
+) -> Result<Vec<std::net::TcpListener>, BindError> {
     let other = match address.ip() {
         IpAddr::V4(Ipv4Addr::LOCALHOST) => IpAddr::V6(Ipv6Addr::LOCALHOST),
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         IpAddr::V6(Ipv6Addr::LOCALHOST) => IpAddr::V4(Ipv4Addr::LOCALHOST),
         _ => return Ok(Vec::new()),
     };
-    let other = SocketAddr::new(other, address.port());
-    let bound =
-        probe_family(other, Families::V6Only).and_then(|()| bind_shared(other, count, Families::V6Only));
-    match bound {
+    match bind(SocketAddr::new(other, address.port())) {
         Err(error) if is_family_unsupported(&error.source) => Ok(Vec::new()),
         bound => bound,
     }
@@ -79,19 +86,19 @@ fn is_family_unsupported(error: &std::io::Error) -> bool {
 
 /// IP versions that a socket bound to `::` accepts.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Families {
+pub(super) enum Families {
     /// The kernel's default; on Linux both.
     KernelDefault,
     /// Only IPv6, beside another socket for IPv4.
     V6Only,
 }
 
-fn probe_family(address: SocketAddr, families: Families) -> Result<(), BindError> {
+pub(super) fn probe_family(address: SocketAddr, families: Families) -> Result<(), BindError> {
     // Without this probe, two sidecars of one user would silently share a port, as SO_REUSEPORT allows.
     bind_one(address, false, families).map(drop).map_err(|source| BindError { address, source })
 }
 
-fn bind_shared(
+pub(super) fn bind_shared(
     address: SocketAddr,
     count: usize,
     families: Families,

@@ -7,12 +7,12 @@ use std::{
     time::SystemTime,
 };
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::records::SharedView;
 use outrigger_config::Config;
 use outrigger_rt::{Drain, DrainWatch, Phase, Spawner, Tasks, clock};
-use outrigger_snapshot::{StartupGate, recent_requests::RecentRequests};
+use outrigger_snapshot::{Clients, StartupGate, recent_requests::RecentRequests};
 use outrigger_store_core::key::Revision;
 use outrigger_telemetry::metrics::Registry;
 use outrigger_types::Mono;
@@ -62,6 +62,10 @@ pub struct ProcessState {
     pub drain: DrainWatch,
     /// Whether clients are accepted.
     pub opening: Arc<StartupGate>,
+    /// The clients of the listeners.
+    pub clients: Arc<Clients>,
+    /// Makes the sidecar announce its facts in the mesh now, not at the next interval.
+    pub facts_changed: Notify,
     /// A sample of the application's recent requests.
     pub recent: Arc<RecentRequests>,
     running: Mutex<Running>,
@@ -80,8 +84,14 @@ pub struct Running {
     pub loaded: SystemTime,
     /// Generation of the snapshot.
     pub generation: u64,
-    /// Whether all sockets are bound, and the services of the routes were found or the wait for them is over.
-    pub ready: bool,
+    /// What the start waits for; `None` from the moment the sidecar is ready.
+    pub awaited: Option<String>,
+    /// Whether the application is a command of this process that has not begun to listen.
+    pub awaits_application: bool,
+    /// Whether the previous process has handed over its listeners.
+    pub has_inherited_sockets: bool,
+    /// Since when callers are asked to use other instances.
+    pub draining_since: Option<Mono>,
     /// Whether every request is rejected, because the process is out of memory or a worker is stuck.
     pub overloaded: bool,
     /// Bound address of the inbound listener.
@@ -122,7 +132,10 @@ impl ProcessState {
             hash,
             loaded: wall,
             generation: 0,
-            ready: false,
+            awaited: Some("the listeners".to_owned()),
+            awaits_application: false,
+            has_inherited_sockets: false,
+            draining_since: None,
             overloaded: false,
             inbound: None,
             outbound: None,
@@ -137,6 +150,8 @@ impl ProcessState {
             started_mono: clock::now(),
             drain,
             opening: Arc::new(StartupGate::new(waits)),
+            clients: Arc::default(),
+            facts_changed: Notify::new(),
             recent: Arc::default(),
             running: Mutex::new(running),
             served: watch::Sender::new(revision),
@@ -168,13 +183,18 @@ impl ProcessState {
         self.served.subscribe()
     }
 
+    /// Whether callers are asked to use other instances.
+    pub fn is_draining(&self) -> bool {
+        self.drain.phase() > Phase::Running || self.lock().draining_since.is_some()
+    }
+
     /// Why the process is not ready; `None` if it is.
     pub fn not_ready_reason(&self) -> Option<&'static str> {
-        if self.drain.phase() > Phase::Running {
+        if self.is_draining() {
             return Some("draining");
         }
         let running = self.lock();
-        match (running.ready, running.overloaded) {
+        match (running.awaited.is_none(), running.overloaded) {
             (false, _) => Some("starting"),
             (true, true) => Some("overloaded"),
             (true, false) => None,

@@ -62,6 +62,8 @@ pub(crate) struct Worker {
     pub(crate) spans: RefCell<SpanWriter>,
     pub(crate) claims: RunClaims,
     pub(crate) drain: DrainWatch,
+    pub(crate) clients: Arc<outrigger_snapshot::Clients>,
+    pub(crate) kept: Arc<outrigger_net::KeptSockets>,
     pub(crate) pressure: Arc<Pressure>,
     /// Metrics of the inbound and of the outbound listener.
     pub(crate) listener_metrics: [Arc<ListenerMetrics>; 2],

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 /// Time limits of the shutdown after SIGTERM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShutdownParams {
-    /// Grace period: readiness fails, but all requests are served, so that load balancers can remove the sidecar.
+    /// Grace period: the longest wait for callers to turn away. Readiness fails, but all requests are served.
     pub grace: Duration,
     /// Drain deadline: listeners are closed, and requests in flight have this long to finish.
     pub drain_timeout: Duration,

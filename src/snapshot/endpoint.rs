@@ -252,6 +252,11 @@ impl EndpointLive {
         self.warming_since.store(now.as_nanos().max(1), Relaxed);
     }
 
+    /// Number of attempts that have ended, with any outcome.
+    pub fn finished(&self) -> u64 {
+        self.outcomes.iter().map(|count| count.load(Relaxed)).sum()
+    }
+
     pub(super) fn begin_request(&self) {
         self.in_flight.fetch_add(1, Relaxed);
     }

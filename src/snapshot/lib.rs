@@ -5,6 +5,7 @@
 
 mod adaptive;
 mod admission;
+mod clients;
 mod cluster;
 mod cluster_live;
 mod consecutive_failures;
@@ -25,6 +26,7 @@ mod upstream_tls;
 
 pub use adaptive::{AdaptiveLimiter, AdaptiveLive, ConcurrencySlot};
 pub use admission::Admission;
+pub use clients::{Clients, OpenConnection};
 pub use cluster::{Cluster, LoadChanges, Selections, Version, VersionSplit, Versions};
 pub use cluster_live::{ActiveRequest, ActiveRetry, ClusterLive};
 pub use endpoint::{Endpoint, EndpointId, EndpointLive, HealthResult, ReportedHealth};

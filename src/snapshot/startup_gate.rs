@@ -2,7 +2,7 @@
 
 use std::{
     sync::atomic::{
-        AtomicU8,
+        AtomicBool,
         Ordering::{Acquire, Release},
     },
     time::Duration,
@@ -14,7 +14,7 @@ use outrigger_types::Mono;
 /// Closed at the start if there are rules to wait for; open from the moment they are applied.
 #[derive(Debug)]
 pub struct StartupGate {
-    state: AtomicU8,
+    is_open: AtomicBool,
     /// Time until which callers wait instead of being rejected.
     hold_deadline: Mono,
 }
@@ -24,34 +24,20 @@ pub struct StartupGate {
 const HOLD_TIMEOUT: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-const OPEN: u8 = 0;
-/// No member has reported any rules so far.
-const UNDECIDED: u8 = 1;
-/// There are rules, or it is still unknown whether there are.
-const AWAITED: u8 = 2;
-
 impl StartupGate {
     /// Creates it closed if `waits` is set.
     pub fn new(waits: bool) -> Self {
-        Self {
-            state: AtomicU8::new(if waits { AWAITED } else { OPEN }),
-            hold_deadline: clock::now().after(HOLD_TIMEOUT),
-        }
+        Self { is_open: AtomicBool::new(!waits), hold_deadline: clock::now().after(HOLD_TIMEOUT) }
     }
 
     /// Admits callers from now on.
     pub fn open(&self) {
-        self.state.store(OPEN, Release);
-    }
-
-    /// Sets whether any rules are known to exist. Callers have to wait in both cases.
-    pub fn set_rules_expected(&self, has_rules: bool) {
-        self.state.store(if has_rules { AWAITED } else { UNDECIDED }, Release);
+        self.is_open.store(true, Release);
     }
 
     /// Whether callers are admitted.
     pub fn is_open(&self) -> bool {
-        self.state.load(Acquire) == OPEN
+        self.is_open.load(Acquire)
     }
 
     /// Waits until callers are admitted, or until the maximum wait is over.
@@ -59,11 +45,5 @@ impl StartupGate {
         while !self.is_open() && clock::now() < self.hold_deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-    }
-
-    /// Whether the sidecar counts as not ready until the rules arrive. This is only the case if rules are known to
-    /// exist: otherwise members could wait for each other's readiness before any of them learns of rules.
-    pub fn is_awaited(&self) -> bool {
-        self.state.load(Acquire) == AWAITED
     }
 }

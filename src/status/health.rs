@@ -15,6 +15,8 @@ pub fn readiness(parts: &Parts) -> Vec<HealthCheck> {
     let not_ready = parts.state.not_ready_reason();
     let mut checks =
         vec![check("serving", not_ready.map_or(Ok("listeners are bound and a snapshot is live"), Err))];
+    let awaited = parts.state.running().awaited;
+    checks.extend(awaited.iter().map(|what| check("start", Err(&format!("waiting for {what}")))));
     let snapshot = parts.cell.load();
     let missing = services_without_endpoints(&snapshot);
     if !missing.is_empty() {
@@ -27,7 +29,7 @@ pub fn readiness(parts: &Parts) -> Vec<HealthCheck> {
     }
     if !parts.state.opening.is_open() {
         let detail = "rejecting clients until the authorization rules are read from the store";
-        checks.push(check("rules", if parts.state.opening.is_awaited() { Err(detail) } else { Ok(detail) }));
+        checks.push(check("rules", if awaited.is_some() { Err(detail) } else { Ok(detail) }));
     }
     checks
 }

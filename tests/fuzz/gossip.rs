@@ -213,7 +213,9 @@ pub(crate) fn gossip_message(input: &[u8]) {
             machine.merge(state, card.seen.id, now);
             card
         }
-        Ok(SyncRequest::Hello(card) | SyncRequest::Compare { card, .. }) => card,
+        Ok(SyncRequest::Hello(card) | SyncRequest::Notice(card, _) | SyncRequest::Compare { card, .. }) => {
+            card
+        }
         Ok(SyncRequest::Everything(..) | SyncRequest::Keyring(_)) | Err(_) => return,
     };
     machine.record_verified(&from.seen, from.record, now);

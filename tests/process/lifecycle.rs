@@ -45,8 +45,13 @@ async fn until_not_ready(sidecar: &Sidecar) {
 #[tokio::test]
 async fn during_the_grace_period_the_sidecar_serves_but_is_not_ready() {
     let app = App::with_body("served").await;
-    let config = with(api(&[app.endpoint()]), json!({ "shutdown": { "grace": "60s" } }));
+    let config = with(
+        api(&[app.endpoint()]),
+        json!({ "service": { "address": app.endpoint() }, "shutdown": { "grace": "60s" } }),
+    );
     let mut sidecar = Sidecar::start(config).await;
+    // A caller that cannot confirm the drain.
+    assert_eq!(get(sidecar.inbound(), "h", "/").await.text(), "served");
     assert_eq!(sidecar.admin_get("/readyz").await.status, 200);
     sidecar.signal("TERM");
     until_not_ready(&sidecar).await;

@@ -52,6 +52,8 @@ mod default_settings;
 #[cfg(test)]
 mod demo;
 #[cfg(test)]
+mod drain;
+#[cfg(test)]
 mod edge_tls;
 #[cfg(test)]
 mod etcd;
@@ -118,6 +120,8 @@ mod protocols;
 #[cfg(test)]
 mod quorum;
 #[cfg(test)]
+mod readiness;
+#[cfg(test)]
 mod reauthorization;
 #[cfg(test)]
 mod released;
@@ -134,6 +138,8 @@ mod rollouts;
 #[cfg(test)]
 mod route_by_name;
 mod routing;
+#[cfg(test)]
+mod run_command;
 #[cfg(test)]
 mod scoped_entries;
 #[cfg(test)]

@@ -43,25 +43,25 @@ fn mesh(node: &str, join: &[&str]) -> Value {
 }
 
 /// Configuration of an instance of `api` with the application `app`.
-fn api(node: &str, join: &[&str], app: &App) -> Value {
+pub(crate) fn api(node: &str, join: &[&str], app: &App) -> Value {
     let service = json!({ "name": "api", "address": app.endpoint(), "protocol": "http1" });
     with(mesh(node, join), json!({ "service": service }))
 }
 
 /// Configuration of a client of `api`, which only knows the service name.
-fn web(join: &[&str]) -> Value {
+pub(crate) fn web(join: &[&str]) -> Value {
     let routes = json!([{ "name": "all", "service": "api" }]);
     with(mesh("web-1", join), json!({ "service": { "name": "web" }, "routes": routes }))
 }
 
 /// Adds mutual TLS with the certificates in `folder` to `config`.
-fn secured(config: Value, folder: &CertDir) -> Value {
+pub(crate) fn secured(config: Value, folder: &CertDir) -> Value {
     let service = config["service"]["name"].as_str().expect("the config has service.name").to_owned();
     mtls_config(&service, folder, "strict", config)
 }
 
 /// Returns its gossip address.
-async fn gossip_address(sidecar: &Sidecar) -> String {
+pub(crate) async fn gossip_address(sidecar: &Sidecar) -> String {
     // The thread of the mesh may publish its first list after the sidecar is ready.
     eventually("the member list has the sidecar's own address", async || {
         let members = sidecar.admin_json("/v1/members").await;
@@ -106,7 +106,7 @@ async fn until_endpoints(sidecar: &Sidecar, count: usize) {
 }
 
 /// Returns the instances that respond to some requests through `sidecar`, which must all succeed.
-async fn responders(sidecar: &Sidecar) -> Vec<String> {
+pub(crate) async fn responders(sidecar: &Sidecar) -> Vec<String> {
     let mut client = Client::connect(sidecar.outbound()).await;
     let mut names = Vec::new();
     for _ in 0..20 {
@@ -277,7 +277,7 @@ async fn a_node_with_another_gossip_key_or_cluster_name_cannot_join() {
         ("seal", "wrong-mesh", json!({ "mesh": { "cluster": "elsewhere" } })),
     ];
     for (reason, node, overrides) in others {
-        let stranger = Sidecar::start(with(mesh(node, &[&seed]), overrides)).await;
+        let stranger = Sidecar::start_unready(with(mesh(node, &[&seed]), overrides)).await;
         stranger.until_metric(JOINS, &["result=\"refused\""], 1.0).await;
         instance.until_metric(DROPPED, &[&format!("reason=\"{reason}\"")], 1.0).await;
         let logged = eventually("the stranger logs that it cannot join", async || {
@@ -300,7 +300,7 @@ async fn a_name_that_is_taken_is_refused_and_both_say_so() {
     let seed = gossip_address(&first).await;
     let caller = Sidecar::start(web(&[&seed])).await;
     until_endpoints(&caller, 1).await;
-    let second = Sidecar::start(api("one", &[&seed], &second_app)).await;
+    let second = Sidecar::start_unready(api("one", &[&seed], &second_app)).await;
     second.until_metric(JOINS, &["result=\"conflict\""], 1.0).await;
     let logged = lines(&second, "node name is already in use in the mesh (mesh.node)");
     let error = logged[0]["error"].as_str().expect("a reason");
@@ -315,9 +315,11 @@ async fn a_name_that_is_taken_is_refused_and_both_say_so() {
 #[tokio::test]
 async fn a_draining_member_gets_no_new_requests_and_then_leaves() {
     let mut trio = Trio::start(json!({ "shutdown": { "grace": "60s" } })).await;
+    // A caller that cannot confirm keeps it in its grace period.
+    assert_eq!(crate::support::get(trio.one.inbound(), "api", "/").await.text(), "one");
     trio.one.signal("TERM");
     let member = until(&trio.web, "one", |one| one["draining"] == true).await;
-    assert_eq!((&member["state"], &member["routable"]), (&json!("alive"), &json!("no")));
+    assert_eq!((&member["state"], &member["routable"]), (&json!("alive"), &json!("last_resort")));
     until_endpoints(&trio.web, 1).await;
     let before = trio.apps[0].requests().len();
     assert_eq!(responders(&trio.web).await, ["two"]);

@@ -104,7 +104,7 @@ async fn a_sidecar_can_be_configured_to_serve_before_the_rules_are_known() {
     });
     let config =
         json!({ "service": { "address": app.endpoint() }, "mesh": mesh, "store": { "bind": "127.0.0.1:0" } });
-    let closed = Sidecar::start(config.clone()).await;
+    let closed = Sidecar::start_unready(config.clone()).await;
     let refused = crate::support::get(closed.inbound(), "shop", "/").await;
     assert_eq!(
         (refused.status, refused.flag()),
@@ -113,7 +113,7 @@ async fn a_sidecar_can_be_configured_to_serve_before_the_rules_are_known() {
     );
     let verbose = closed.admin_get("/readyz?verbose").await.text();
     assert!(verbose.contains("rejecting clients until"), "{verbose}");
-    let open = Sidecar::start(with(config, json!({ "store": { "wait_for_rules": false } }))).await;
+    let open = Sidecar::start_unready(with(config, json!({ "store": { "wait_for_rules": false } }))).await;
     assert_eq!(crate::support::get(open.inbound(), "shop", "/").await.text(), "hello");
 }
 

@@ -73,6 +73,7 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.CLUSTERS, "joining --timed"),
         quick(Lane.CLUSTERS, "membership"),
         quick(Lane.CLUSTERS, "faults"),
+        Trial(Lane.CLUSTERS, "restarts rolling only"),
         quick(Lane.CLUSTERS, "steps"),
         Trial(Lane.ALONE, "votes"),
         Trial(Lane.ALONE, "fifty --settle 0 --seconds 2", "fifty"),
@@ -109,6 +110,7 @@ PARTS: dict[str, list[Trial]] = {
         quick(Lane.CLUSTERS, "upgrade"),
         Trial(Lane.CLUSTERS, "admin_json"),
         Trial(Lane.CLUSTERS, "keys releases"),
+        Trial(Lane.CLUSTERS, "restarts last_release"),
         quick(Lane.CLUSTERS, "troubles last_release"),
     ],
     "week": [

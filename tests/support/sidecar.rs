@@ -74,6 +74,18 @@ impl Sidecar {
         Self::launch_with(config, |binary| Command::new(binary))
     }
 
+    /// Like [`Sidecar::launch`], with environment variables and `command` as its application.
+    pub(crate) fn launch_with_command(config: Value, variables: &[(&str, &str)], command: &[&str]) -> Self {
+        let set: String = variables.iter().map(|(name, value)| format!("{name}='{value}' ")).collect();
+        let words: String =
+            command.iter().map(|word| format!(" '{}'", word.replace('\'', r"'\''"))).collect();
+        Self::launch_with(config, |binary| {
+            let mut shell = Command::new("sh");
+            shell.args(["-c", &format!("{set}exec \"$0\" \"$@\" --{words}"), binary]);
+            shell
+        })
+    }
+
     async fn start_with(config: Value, command: impl Fn(&str) -> Command) -> Self {
         let mut sidecar = Self::launch_with(config, command);
         sidecar.until_ready().await;
@@ -106,6 +118,23 @@ impl Sidecar {
             (ready.status == 200).then_some(())
         })
         .await;
+        self.read_addresses().await;
+    }
+
+    /// Starts a sidecar that cannot become ready, and waits until its listeners are open.
+    pub(crate) async fn start_unready(config: Value) -> Self {
+        let mut sidecar = Self::launch(config);
+        eventually("the listeners are open", async || {
+            tokio::net::TcpStream::connect(sidecar.admin).await.ok()?;
+            sidecar.read_addresses().await;
+            sidecar.outbound
+        })
+        .await;
+        assert_eq!(sidecar.admin_get("/readyz").await.status, 503);
+        sidecar
+    }
+
+    async fn read_addresses(&mut self) {
         let status = self.status().await;
         let address = |side: &str| status["listeners"][side].as_str().and_then(|text| text.parse().ok());
         self.inbound = address("inbound");

@@ -27,6 +27,9 @@ fn sidecar() -> Vec<Operation> {
             .takes::<KeyringChange>()
             .returns::<KeyringReport>(),
         post("/v1/reload", "Reload the configuration").parameters(&[DRY_RUN]).returns::<ReloadReport>(),
+        post("/v1/drain", "Ask callers to use other instances, and wait until they do")
+            .returns::<DrainReport>(),
+        delete("/v1/drain", "Take requests again once the application listens").returns::<DrainReport>(),
         get("/v1/log", "Read the log level").returns::<LogLevel>(),
         put("/v1/log", "Set the log level").takes::<LogChange>().returns::<LogLevel>(),
     ]

@@ -3,6 +3,7 @@
 mod certificates;
 mod conditions;
 mod config;
+mod drain;
 mod health;
 mod index;
 mod keyring;
@@ -15,6 +16,7 @@ pub use self::{
     certificates::{Certificates, IdentityStatus, Renewal, RenewalProblem},
     conditions::{Answers, Condition, ConditionName},
     config::{ConfigHash, ConfigStatus, EffectiveConfig, LogChange, LogLevel, ReloadAttempt, ReloadReport},
+    drain::DrainReport,
     health::{HealthCheck, HealthReport},
     index::{Index, IndexEntry},
     keyring::{GossipKeyItem, GossipKeyList, KeyringChange, KeyringFailure, KeyringReport},

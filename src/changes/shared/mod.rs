@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use self::{client_admission::ClientAdmission, store_to_workers::Follower};
+use self::{client_admission::SavedRules, store_to_workers::Follower};
 pub use self::{
     neighbours::{instances, known_services, sidecars_without},
     sidecar_status::{STATUS_METHOD, handle_rpc as handle_status_rpc, query_all as query_sidecars},
@@ -28,7 +28,7 @@ pub use self::{
     vote::{VOTE_METHOD, Voter},
 };
 use outrigger_config::Config;
-use outrigger_process::{Members, records::SharedRecords, reload::ReloadHandle, state::Process};
+use outrigger_process::{records::SharedRecords, reload::ReloadHandle, state::Process};
 use outrigger_rt::Phase;
 use outrigger_store::Store;
 use outrigger_telemetry::metrics::SharedMetrics;
@@ -40,13 +40,11 @@ pub fn load_local_copy(bundle: &Config) -> (Arc<SharedRecords>, bool) {
 }
 
 /// Starts the tasks that follow `store` and pass its records to the reloader, until shutdown. `first` has the records
-/// that are already applied, and `has_copy` tells whether they come from a local copy, which may be empty. `members` is
-/// `None` without a mesh.
+/// that are already applied, and `has_copy` tells whether they come from a local copy, which may be empty.
 pub fn start(
     store: Store,
     reload: ReloadHandle,
     (first, has_copy): (Arc<SharedRecords>, bool),
-    members: Option<Members>,
     process: &mut Process,
 ) {
     let bundle = process.state.running().bundle;
@@ -63,16 +61,13 @@ pub fn start(
     let age = store_to_workers::report_staleness(store.clone(), SharedMetrics::resolve(&process.registry));
     process.spawn_until(Phase::Stopped, "age of the shared configuration", age);
     let (applied_tx, rules_applied) = watch::channel(false);
-    let checked = store.clone();
-    let admission = ClientAdmission {
-        opening: Arc::clone(&process.state.opening),
-        rules_applied,
-        members,
-        has_copy,
-        has_seeds: bundle.mesh.as_ref().is_some_and(|mesh| !mesh.join.is_empty()),
-        is_without_disk: Box::new(move || checked.status().is_some_and(|status| status.away.is_some())),
+    let saved = match (has_copy, process.state.running().has_inherited_sockets) {
+        (false, _) => SavedRules::None,
+        (true, false) => SavedRules::Old,
+        (true, true) => SavedRules::Recent,
     };
-    process.spawn_until(Phase::Stopped, "client admission", admission.run());
+    let admission = client_admission::run(Arc::clone(&process.state.opening), rules_applied, saved);
+    process.spawn_until(Phase::Stopped, "client admission", admission);
     let follower = Follower::new(store, reload, (Arc::clone(bundle.node()), first), persist_tx, applied_tx);
     // Requests are served during the drain, so updates continue until then.
     process.spawn_until(Phase::Stopped, "shared configuration", follower.run());

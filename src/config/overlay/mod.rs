@@ -185,6 +185,11 @@ impl RecordStatus {
 }
 
 impl Base {
+    /// The keys, tokens and passwords that the file takes from variables or other files.
+    pub fn substituted_secrets(&self) -> Vec<&str> {
+        super::redact::substituted_secrets(self.root())
+    }
+
     /// Reads a configuration like [`load`](super::load).
     ///
     /// # Errors

@@ -34,8 +34,8 @@ pub struct DiscoveredEndpoints {
 /// Derives endpoints from the members in `view` that have an instance of one of `clusters`. This node is included: it
 /// calls itself like any other.
 ///
-/// Members that are not routable or are draining are excluded. Members of last resort are used only if a service has no
-/// others.
+/// Members that are not routable are excluded. Members of last resort, such as those that drain or restart, are used
+/// only if a service has no others.
 pub fn discover_endpoints<C: Borrow<ClusterParams>>(
     clusters: &[C],
     view: &MembershipView,
@@ -46,7 +46,7 @@ pub fn discover_endpoints<C: Borrow<ClusterParams>>(
         .filter(|cluster: &&ClusterParams| cluster.source == EndpointSource::Mesh)
         .map(|cluster| (&*cluster.name, Vec::new()))
         .collect();
-    for candidate in view.members.iter().filter_map(|member| Candidate::new(member)) {
+    for candidate in view.members.iter().chain(&view.restarting).filter_map(|member| Candidate::new(member)) {
         if let Some(of_service) = candidates.get_mut(&*candidate.facts.service) {
             of_service.push(candidate);
         }
@@ -110,7 +110,8 @@ pub(crate) fn sidecars(view: &MembershipView) -> Vec<(SocketAddr, Arc<str>)> {
         let service = Arc::clone(&facts.service);
         Some([Some(endpoint), alt_address].into_iter().flatten().map(move |at| (at, Arc::clone(&service))))
     };
-    let mut found: Vec<_> = view.members.iter().filter_map(secured).flatten().collect();
+    let mut found: Vec<_> =
+        view.members.iter().chain(&view.restarting).filter_map(secured).flatten().collect();
     found.sort();
     found.dedup();
     found
@@ -170,8 +171,7 @@ struct Candidate<'a> {
 
 impl<'a> Candidate<'a> {
     fn new(member: &'a Member) -> Option<Self> {
-        let takes_requests = |facts: &&Facts| member.routable != Routable::No && !facts.is_draining;
-        let facts = member.facts.as_deref().filter(takes_requests)?;
+        let facts = member.facts.as_deref().filter(|_| member.routable != Routable::No)?;
         let address = EndpointAddress::Tcp(facts.endpoint?);
         Some(Self { member, facts, address })
     }

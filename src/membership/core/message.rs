@@ -34,6 +34,28 @@ pub enum SyncRequest {
     Everything(MemberInfo, FullState),
     /// Changes the keyring.
     Keyring(KeyChange),
+    /// Asks for a confirmation that the server's requests follow this description. Unknown to releases up to 0.2.
+    Notice(MemberInfo, Notice),
+}
+
+/// Occasion of a notice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Notice {
+    /// The member has begun or ceased to take requests.
+    Change,
+    /// Its process ends, but its listeners stay open for the next one.
+    Restart,
+}
+
+/// Whether a member sends requests to another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Usage {
+    /// It does not.
+    Unused,
+    /// It may: it has the endpoints of the service from its configuration or from DNS.
+    Configured,
+    /// It does, because of the other's facts.
+    Discovered,
 }
 
 /// A change of the keyring.
@@ -67,6 +89,8 @@ pub enum SyncReply {
     },
     /// Rejected for the given reason.
     Refused(String),
+    /// The response to a notice.
+    Confirmed(Usage),
 }
 
 /// Encodes a message.

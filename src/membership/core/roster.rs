@@ -260,12 +260,11 @@ impl Roster {
 
     fn routable(&self, id: MemberId, status: &MemberStatus, now: Mono) -> Routable {
         let Some(record) = self.records.get(&id) else { return Routable::No };
-        if record.facts.endpoint.is_none()
-            || record.facts.is_draining
-            || record.has_left
-            || !self.is_confirmed(id)
-        {
+        if record.facts.endpoint.is_none() || record.has_left || !self.is_confirmed(id) {
             return Routable::No;
+        }
+        if record.facts.is_draining {
+            return if status.state.is_live() { Routable::LastResort } else { Routable::No };
         }
         match status.state {
             MemberState::Alive => {
@@ -290,8 +289,11 @@ impl Roster {
         round_trips: &BTreeMap<MemberId, Duration>,
         now: Mono,
     ) -> MembershipView {
-        let takes_requests = record.facts.endpoint.is_some() && !record.facts.is_draining;
-        let own_routable = if takes_requests { Routable::Yes } else { Routable::No };
+        let own_routable = match record.facts.endpoint.filter(|_| !record.has_left) {
+            None => Routable::No,
+            Some(_) if record.facts.is_draining => Routable::LastResort,
+            Some(_) => Routable::Yes,
+        };
         let member = |id: MemberId, status: &MemberStatus, facts: Option<Arc<Facts>>, routable| {
             let accusers = accusers(id).into_iter().flatten().collect();
             Arc::new(Member {

@@ -59,9 +59,10 @@ pub enum Routable {
     Yes,
     /// Fewer than others: it is suspected, or often returns from the dead.
     Reduced,
-    /// Only if its service has no other endpoint: most members were lost at once, so this node is probably cut off.
+    /// Only if its service has no other endpoint: it is draining, or most members were lost at once, so that this node
+    /// is probably cut off.
     LastResort,
-    /// None: it accepts none, is shutting down or gone, or has not proved its identity.
+    /// None: it accepts none, is gone, or has not proved its identity.
     No,
 }
 
@@ -94,6 +95,22 @@ pub struct Member {
     pub round_trip: Option<Duration>,
 }
 
+/// How far a node has come with joining its mesh.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum JoinState {
+    /// The first attempt is under way.
+    #[default]
+    Trying,
+    /// No seed has responded.
+    Unanswered,
+    /// A seed rejects it.
+    Rejected,
+    /// It is alone, and others will come to it: it has no seeds, or is one of them.
+    First,
+    /// It has exchanged its state with another member. Final.
+    Joined,
+}
+
 /// All known members, including this node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MembershipView {
@@ -110,9 +127,18 @@ pub struct MembershipView {
     pub is_isolated: bool,
     /// Reason why this node cannot join its mesh, while that is the case.
     pub join_problem: Option<Arc<str>>,
+    /// Whether this node has joined.
+    pub join_state: JoinState,
+    /// Members whose listeners stay open while they restart, as they were before.
+    pub restarting: Vec<Arc<Member>>,
 }
 
 impl MembershipView {
+    /// The member with this ID.
+    pub fn member(&self, id: MemberId) -> Option<&Arc<Member>> {
+        self.members.binary_search_by_key(&id, |member| member.id).ok().map(|index| &self.members[index])
+    }
+
     /// Number of members in `state`.
     pub fn count(&self, state: MemberState) -> usize {
         self.members.iter().filter(|member| member.state == state).count()

@@ -14,7 +14,7 @@ use tokio::{sync::oneshot, task::JoinSet, time::timeout};
 
 use super::Driver;
 use crate::{
-    KeyringError, KeyringReport, Lookup, MemberId, MemberState, Params, Seed,
+    JoinState, KeyringError, KeyringReport, Lookup, MemberId, MemberState, Params, Seed,
     connection::{CallError, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest},
     core::{encryption::Keyring, packet::FullState, tuning::Tuning},
     event_log,
@@ -130,6 +130,9 @@ pub(super) struct PeerSync {
     /// A full state exchange with another member has taken place.
     pub(super) has_synced: bool,
     has_joined: bool,
+    /// Result of the last failed attempt to join.
+    last_join: Option<JoinResult>,
+    is_own_seed: bool,
     next_gap_check: Mono,
     had_gaps: bool,
     /// Members that do not know this node.
@@ -167,6 +170,8 @@ impl PeerSync {
             join_problem: None,
             has_synced: false,
             has_joined: false,
+            last_join: None,
+            is_own_seed: params.join.is_empty() || params.join.iter().any(|seed| seed.address() == Some(own)),
             next_gap_check: now.after(GAP_CHECK_INTERVAL),
             had_gaps: false,
             pending_handshakes,
@@ -225,6 +230,21 @@ impl Driver {
             }
         }
         self.verify_members(now);
+    }
+
+    pub(super) fn join_state(&self) -> JoinState {
+        let sync = &self.peer_sync;
+        match sync.last_join {
+            _ if sync.has_synced => JoinState::Joined,
+            None if !sync.seeds.is_empty() || self.remembered.addresses().next().is_some() => {
+                JoinState::Trying
+            }
+            Some(JoinResult::Refused | JoinResult::Conflict) if sync.join_problem.is_some() => {
+                JoinState::Rejected
+            }
+            _ if sync.is_own_seed => JoinState::First,
+            _ => JoinState::Unanswered,
+        }
     }
 
     fn verify_members(&mut self, now: Mono) {
@@ -415,6 +435,8 @@ impl Driver {
     }
 
     fn resolved(&mut self, resolved: Result<Vec<SocketAddr>, String>) {
+        self.peer_sync.is_own_seed |=
+            resolved.as_ref().is_ok_and(|found| found.contains(&self.peer_sync.own));
         if let Some(round) = &mut self.peer_sync.round {
             round.lookups = round.lookups.saturating_sub(1);
             round.has_other_seed |= resolved.as_deref() != Ok(&[self.peer_sync.own]);
@@ -498,6 +520,7 @@ impl Driver {
         }
         self.journal.metrics.record_join(result);
         let sync = &mut self.peer_sync;
+        self.dirty |= sync.last_join.replace(result) != Some(result);
         let delay = JOIN_BACKOFF.jittered(sync.join.failures, 0.75..1.25, sync.rng.f64());
         sync.join.at = clock::now().after(delay);
         sync.join.failures = sync.join.failures.saturating_add(1);

@@ -27,14 +27,27 @@ pub(super) struct SessionOutcome {
 }
 
 impl Driver {
+    /// Responds to a request: at once, or to a notice when it is applied.
+    pub(super) fn respond(&mut self, InboundRequest { request, service, reply }: InboundRequest) {
+        let notice = match &request {
+            SyncRequest::Notice(info, notice) => Some((info.clone(), *notice)),
+            _ => None,
+        };
+        match (self.handle_request(request, service.as_deref()), notice) {
+            (Ok(_), Some((info, notice))) => self.receive_notice(info, notice, reply),
+            // The client may have disconnected.
+            (response, _) => drop(reply.send(response.unwrap_or_else(|rejection| *rejection))),
+        }
+    }
+
     /// Handles a request. Also a rejection is a response.
-    pub(super) fn handle_request(
+    fn handle_request(
         &mut self,
         request: SyncRequest,
         service: Option<&str>,
     ) -> Result<SyncReply, Box<SyncReply>> {
         match request {
-            SyncRequest::Hello(info) => self.admit_member(info, service)?,
+            SyncRequest::Hello(info) | SyncRequest::Notice(info, _) => self.admit_member(info, service)?,
             SyncRequest::Compare { card: info, digest, .. } => {
                 self.admit_member(info, service)?;
                 let is_same = digest == self.machine.digest();

@@ -73,18 +73,20 @@ struct Watched {
     limits: TimeLimits,
     side: Direction,
     permission: Option<ConnectionPermission>,
+    round: u32,
 }
 
 impl Sweeper {
-    /// Watches a connection until it closes. It is closed if `permission` is no longer valid.
+    /// Watches a connection until it closes. It is closed if `permission` is no longer valid, or when `round` is over.
     pub(crate) fn watch(
         &self,
         state: &Rc<ConnState>,
         limits: &ListenersParams,
         side: Direction,
         permission: Option<ConnectionPermission>,
+        round: u32,
     ) {
-        let watched = Watched { state: Rc::downgrade(state), limits: limits.into(), side, permission };
+        let watched = Watched { state: Rc::downgrade(state), limits: limits.into(), side, permission, round };
         self.connections.borrow_mut().push(watched);
     }
 
@@ -124,6 +126,7 @@ impl Sweeper {
         let check =
             |permission: &ConnectionPermission| permission.check(mesh_tls, allows_plaintext, wall, now);
         self.flows.sweep(now);
+        let round = worker.clients.round();
         self.opaque.borrow_mut().retain(|(abort, permission)| {
             let Some(abort) = abort.upgrade() else { return false };
             if check(permission) == Disposition::Abort {
@@ -134,8 +137,8 @@ impl Sweeper {
         self.connections.borrow_mut().retain(|watched| {
             let Some(state) = watched.state.upgrade() else { return false };
             match watched.permission.as_ref().map_or(Disposition::Keep, check) {
-                Disposition::Keep => {}
-                Disposition::Drain => state.request_graceful(),
+                Disposition::Keep if watched.round == round => {}
+                Disposition::Keep | Disposition::Drain => state.request_graceful(),
                 Disposition::Abort => state.abort(),
             }
             if let Some(expired) = state.sweep(now, &watched.limits) {

@@ -39,8 +39,14 @@ use outrigger_snapshot::listeners::ListenersParams;
 use outrigger_telemetry::metrics::{ConnectionProtocol, ListenerOutcome};
 use outrigger_types::{Direction, Flag};
 
-/// Serves one accepted connection until it closes.
-pub(crate) async fn serve(worker: Rc<Worker>, mut stream: TcpStream, peer: SocketAddr, side: Direction) {
+/// Serves one connection until it closes. It was accepted in `round` of [`outrigger_snapshot::Clients`].
+pub(crate) async fn serve(
+    worker: Rc<Worker>,
+    mut stream: TcpStream,
+    peer: SocketAddr,
+    side: Direction,
+    round: u32,
+) {
     let limits = worker.limits.load();
     let metrics = worker.listener_metrics(side);
     let mut origin = Origin { source: peer, destination: None };
@@ -63,6 +69,7 @@ pub(crate) async fn serve(worker: Rc<Worker>, mut stream: TcpStream, peer: Socke
             InterceptAction::Http(destination) => intercepted = destination,
             InterceptAction::Detect => detects_protocol = true,
             InterceptAction::Raw(plan) => {
+                record_caller(&worker, side, socket_peer, None);
                 let http_stream = Box::pin(passthrough::run(&worker, &limits, stream, &plan)).await;
                 let Some(http_stream) = http_stream else { return };
                 (stream, intercepted) = (http_stream, Some(plan.intercepted));
@@ -84,8 +91,9 @@ pub(crate) async fn serve(worker: Rc<Worker>, mut stream: TcpStream, peer: Socke
     };
     if client.only_probes {
         // Never forwarded as bytes.
-        return serve_http(worker, limits, side, peer, client, intercepted).await;
+        return serve_http(worker, limits, side, peer, client, intercepted, round).await;
     }
+    record_caller(&worker, side, socket_peer, Some(&client));
     if let (Some(Alpn::Tunnel), Some(caller)) = (client.alpn, &client.caller) {
         // Boxed, as above.
         let http_stream =
@@ -118,7 +126,20 @@ pub(crate) async fn serve(worker: Rc<Worker>, mut stream: TcpStream, peer: Socke
             None => return,
         }
     }
-    serve_http(worker, limits, side, peer, client, intercepted).await;
+    serve_http(worker, limits, side, peer, client, intercepted, round).await;
+}
+
+/// Records who calls the application, so that a shutdown knows whom to wait for.
+fn record_caller(worker: &Worker, side: Direction, peer: SocketAddr, client: Option<&Identified>) {
+    if side == Direction::Outbound {
+        return;
+    }
+    // The destination of a forwarded connection was not chosen by the caller's sidecar.
+    let routed = client.filter(|client| client.alpn != Some(Alpn::Tunnel));
+    match routed.and_then(|client| client.caller.as_ref()) {
+        Some(caller) => worker.clients.record_identified(peer.ip(), caller.name()),
+        None => worker.clients.record_anonymous(),
+    }
 }
 
 /// Serves an HTTP connection until it closes.
@@ -129,6 +150,7 @@ async fn serve_http(
     peer: SocketAddr,
     client: Identified,
     intercepted: Option<Intercepted>,
+    round: u32,
 ) {
     let Identified { stream, caller, only_probes, .. } = client;
     // Without TCP_NODELAY the last small segment of a response waits for the client's delayed ACK.
@@ -138,7 +160,7 @@ async fn serve_http(
     }
     let needs_recheck = side == Direction::Inbound && worker.mesh_tls.is_some() && !only_probes;
     let permission = needs_recheck.then(|| ConnectionPermission::new(caller.clone(), peer.ip()));
-    let state = watched_state(&worker, &limits, side, permission);
+    let state = watched_state(&worker, &limits, side, permission, round);
     let source = match &caller {
         Some(caller) => caller.label.clone(),
         None => worker.anonymous_label(side).clone(),
@@ -173,7 +195,7 @@ async fn serve_http(
             // Boxed, so that an HTTP/1 connection does not include its size.
             return Box::pin(http2_server::serve(downstream, io)).await;
         }
-        let Some(inside) = serve_http1(downstream, io).await else { return };
+        let Some(inside) = serve_http1(downstream, io, round).await else { return };
         (downstream, io) = *inside;
     }
 }
@@ -184,17 +206,18 @@ fn watched_state(
     limits: &Arc<ListenersParams>,
     side: Direction,
     permission: Option<ConnectionPermission>,
+    round: u32,
 ) -> Rc<ConnState> {
     let state = ConnState::new(Rc::clone(&worker.clock));
     if worker.is_draining(side) {
         state.request_graceful();
     }
-    worker.sweeper.watch(&state, limits, side, permission);
+    worker.sweeper.watch(&state, limits, side, permission, round);
     state
 }
 
 /// Returns the inside of a tunnel that the application has opened to the outbound listener, as a new connection.
-fn inside_tunnel(outer: &Downstream) -> Rc<Downstream> {
+fn inside_tunnel(outer: &Downstream, round: u32) -> Rc<Downstream> {
     Rc::new(Downstream {
         worker: Rc::clone(&outer.worker),
         side: outer.side,
@@ -203,7 +226,7 @@ fn inside_tunnel(outer: &Downstream) -> Rc<Downstream> {
         source: outer.source.clone(),
         only_probes: false,
         decisions: CachedAuthzMetrics::default(),
-        state: watched_state(&outer.worker, &outer.limits, outer.side, None),
+        state: watched_state(&outer.worker, &outer.limits, outer.side, None, round),
         limits: Arc::clone(&outer.limits),
         timer: SpareTimer::default(),
         intercepted: None,
@@ -220,6 +243,7 @@ fn negotiated(stream: &Stream) -> Option<Alpn> {
 async fn serve_http1(
     downstream: Rc<Downstream>,
     io: GuardedIo<Stream>,
+    round: u32,
 ) -> Option<Box<(Rc<Downstream>, GuardedIo<Stream>)>> {
     // Set by the request that turns the connection into a tunnel.
     let tunnel: Cell<Option<Box<TunnelPlan>>> = Cell::new(None);
@@ -233,7 +257,7 @@ async fn serve_http1(
             let early_data =
                 if leftover.is_empty() { received } else { [&received[..], &leftover].concat().into() };
             if plan.upstream.is_none() {
-                let inside = inside_tunnel(&downstream);
+                let inside = inside_tunnel(&downstream, round);
                 io.restart(Rc::clone(&inside.state), early_data.to_vec());
                 return Some(Box::new((inside, io)));
             }

@@ -11,7 +11,7 @@ use super::{
     tcp::TcpListener,
     worker::{self, ListenerKind, ListenerSocket, Shared},
 };
-use outrigger_net::{self as net, BindError};
+use outrigger_net::{self as net, BindError, KeptSockets};
 use outrigger_snapshot::listeners::{ListenersParams, TcpListenerParams};
 use outrigger_telemetry::metrics::{CallerLabel, ListenerMetrics, Registry, TcpMetrics};
 use outrigger_types::{Direction, Live};
@@ -57,11 +57,13 @@ impl DataPlane {
         let (listeners, registry) = (params.listeners.load(), Arc::clone(&params.registry));
         let mut sockets_by_worker: Vec<Vec<ListenerSocket>> =
             (0..params.workers).map(|_| Vec::new()).collect();
-        let inbound = bind_http(&listeners, Direction::Inbound, &mut sockets_by_worker)?;
-        let outbound = bind_http(&listeners, Direction::Outbound, &mut sockets_by_worker)?;
-        let (mut tcp, updates) = TcpListeners::new(params.workers, &registry);
+        let inbound = bind_http(&listeners, Direction::Inbound, &params.kept, &mut sockets_by_worker)?;
+        let outbound = bind_http(&listeners, Direction::Outbound, &params.kept, &mut sockets_by_worker)?;
+        let (mut tcp, updates) = TcpListeners::new(&params);
         let initial =
             tcp.prepare(&listeners.tcp).map_err(|source| StartError::Bind { side: "tcp", source })?;
+        // Those of listeners or workers that no longer exist.
+        drop(params.kept.take_all());
         let application = Arc::clone(&params.snapshot.peek().inbound.cluster.params.name);
         // Clients outside of the mesh have no identity.
         let is_edge = listeners.trusted_hops(Direction::Outbound).is_some();
@@ -98,17 +100,18 @@ impl DataPlane {
 fn bind_http(
     listeners: &ListenersParams,
     side: Direction,
+    kept: &KeptSockets,
     sockets_by_worker: &mut [Vec<ListenerSocket>],
 ) -> Result<Option<SocketAddr>, StartError> {
     let Some(listener) = listeners.listener(side) else { return Ok(None) };
     let bind_error = |source| StartError::Bind { side: side.as_str(), source };
-    let sockets = net::bind(listener.address, sockets_by_worker.len()).map_err(bind_error)?;
+    let sockets = kept.bind(listener.address, sockets_by_worker.len()).map_err(bind_error)?;
     let address = sockets.first().and_then(|socket| socket.local_addr().ok());
     let never_removed = watch::Sender::new(false);
     let kind = ListenerKind::Http(side);
     let mut new = ListenerSocket::for_workers(sockets, &kind, listener.balance_connections, &never_removed);
     if let Some(address) = address.filter(|_| listeners.transparent) {
-        let twins = net::bind_other_family(address, sockets_by_worker.len()).map_err(bind_error)?;
+        let twins = kept.bind_other_family(address, sockets_by_worker.len()).map_err(bind_error)?;
         new.iter_mut().zip(twins).for_each(|(socket, twin)| socket.other_family = Some(twin));
     }
     sockets_by_worker.iter_mut().zip(new).for_each(|(sockets, socket)| sockets.push(socket));
@@ -119,6 +122,7 @@ fn bind_http(
 #[derive(Debug)]
 pub struct TcpListeners {
     registry: Arc<Registry>,
+    kept: Arc<KeptSockets>,
     /// Channels to the workers for new listeners.
     workers: Vec<mpsc::Sender<Vec<ListenerSocket>>>,
     open: Vec<Listener>,
@@ -145,9 +149,10 @@ enum Step {
 
 impl TcpListeners {
     /// Creates it without listeners. `workers` are the channels for new ones.
-    fn new(workers: usize, registry: &Arc<Registry>) -> (Self, Vec<mpsc::Receiver<Vec<ListenerSocket>>>) {
-        let (workers, updates) = (0..workers).map(|_| mpsc::channel(QUEUE_CAPACITY)).unzip();
-        (Self { registry: Arc::clone(registry), workers, open: Vec::new() }, updates)
+    fn new(params: &PlaneParams) -> (Self, Vec<mpsc::Receiver<Vec<ListenerSocket>>>) {
+        let (workers, updates) = (0..params.workers).map(|_| mpsc::channel(QUEUE_CAPACITY)).unzip();
+        let (registry, kept) = (Arc::clone(&params.registry), Arc::clone(&params.kept));
+        (Self { registry, kept, workers, open: Vec::new() }, updates)
     }
 
     /// Returns the actual address of each listener by name.
@@ -221,7 +226,7 @@ impl TcpListeners {
         let count = self.workers.len();
         let sockets = match self.overlaps_removed(params.address, desired) {
             true => net::bind_overlapping(params.address, count)?,
-            false => net::bind(params.address, count)?,
+            false => self.kept.bind(params.address, count)?,
         };
         let address = sockets.first().and_then(|socket| socket.local_addr().ok()).unwrap_or(params.address);
         let handler = Arc::new(Live::new(handler));

@@ -38,10 +38,10 @@ use crate::{
     upstream::pool::Pools,
 };
 use outrigger_identity::{MeshTls, edge::EdgeTls};
-use outrigger_net::{SockDiag, TcpAcceptor};
+use outrigger_net::{KeptSockets, SockDiag, TcpAcceptor};
 use outrigger_rt::{DrainWatch, Phase, clock, random};
 use outrigger_snapshot::{
-    SnapshotCell, StartupGate, listeners::ListenersParams, recent_requests::RecentRequests,
+    Clients, SnapshotCell, StartupGate, listeners::ListenersParams, recent_requests::RecentRequests,
 };
 use outrigger_telemetry::{
     access_log::AccessLog,
@@ -88,6 +88,10 @@ pub struct PlaneParams {
     pub edge: Option<Arc<EdgeTls>>,
     /// Whether callers are admitted.
     pub gate: Arc<StartupGate>,
+    /// What start and shutdown need to know about clients.
+    pub clients: Arc<Clients>,
+    /// Listening sockets of the previous process, and for the next.
+    pub kept: Arc<KeptSockets>,
     /// Recent requests of the application.
     pub recent: Arc<RecentRequests>,
 }
@@ -144,6 +148,8 @@ fn build_worker(index: usize, shared: Shared) -> Worker {
         spans: RefCell::new(params.spans.writer()),
         claims: params.claims,
         drain: params.drain,
+        clients: params.clients,
+        kept: params.kept,
         pressure: params.pressure,
         listener_metrics,
         inbound_tcp,
@@ -209,17 +215,18 @@ async fn run(
 async fn drain_outbound(worker: &Worker, inbound: &[Arc<Load>], outbound: &[Arc<Load>]) {
     let mut drain = worker.drain.clone();
     let in_use = |loads: &[Arc<Load>]| loads.iter().any(|load| load.is_in_use());
-    let is_transparent = worker.limits.peek().transparent;
+    // With kept sockets, its connections wait for the next process.
+    let needs_time = worker.limits.peek().transparent && !worker.kept.has_keeper;
     let (mut last_inbound, mut last_activity) = (clock::now(), clock::now());
     while drain.phase() < Phase::Stopped {
         let now = clock::now();
-        if in_use(inbound) {
+        if in_use(inbound) || worker.clients.has_child.load(Relaxed) {
             last_inbound = now;
         } else {
             worker.close_outbound();
             let is_over = now.since(last_inbound) >= OUTBOUND_GRACE_PERIOD
                 || now.since(last_activity) >= DRAIN_IDLE_TIMEOUT;
-            if is_over || !is_transparent {
+            if is_over || !needs_time {
                 return;
             }
         }
@@ -389,7 +396,7 @@ impl WorkerListeners {
             }
         };
         let context = Rc::clone(&self.context);
-        let accept_loop = AcceptLoop { context, kind: socket.kind.clone(), load: Arc::clone(&load) };
+        let accept_loop = AcceptLoop { context, side, kind: socket.kind.clone(), load: Arc::clone(&load) };
         let task = tokio::task::spawn_local(accept_loop.run(socket, shutdown));
         self.running.push(RunningListener { side, load, task });
     }
@@ -419,6 +426,8 @@ impl WorkerListeners {
 
 /// One listener in one worker.
 struct AcceptLoop {
+    /// The side with which it closes.
+    side: Direction,
     context: Rc<ListenerContext>,
     kind: ListenerKind,
     load: Arc<Load>,
@@ -434,8 +443,13 @@ impl AcceptLoop {
             Err(error) => return tracing::error!(%error, "worker cannot accept on a listener"),
         };
         let mut shutdown = pin!(shutdown);
+        let worker = &self.context.worker;
+        let direction = match self.kind {
+            ListenerKind::Http(side) => side,
+            ListenerKind::Tcp(_) => Direction::Outbound,
+        };
         loop {
-            let is_suspended = self.context.worker.pressure.stops_accepting();
+            let is_suspended = worker.pressure.stops_accepting() || worker.clients.is_held(direction);
             tokio::select! {
                 () = &mut shutdown => break,
                 () = tokio::time::sleep(SUSPEND_POLL_INTERVAL), if is_suspended => {}
@@ -443,9 +457,13 @@ impl AcceptLoop {
                 Some((stream, peer)) = socket.handover_rx.recv() => self.serve_handover(stream, peer),
             }
         }
-        // Connections that the kernel has already completed would be reset when the socket closes.
-        for (stream, peer) in acceptor.drain_backlog() {
-            self.serve(stream, peer);
+        if worker.kept.has_keeper && !*socket.removed.borrow() {
+            worker.kept.keep(acceptor.into_sockets());
+        } else {
+            // Connections that the kernel has already completed would be reset when the socket closes.
+            for (stream, peer) in acceptor.drain_backlog() {
+                self.serve(stream, peer);
+            }
         }
         socket.handover_rx.close();
         while let Ok((stream, peer)) = socket.handover_rx.try_recv() {
@@ -487,14 +505,21 @@ impl AcceptLoop {
     )]
     fn serve(&self, stream: TcpStream, peer: SocketAddr) {
         let worker = Rc::clone(&self.context.worker);
+        let open = worker.clients.enter(self.side);
+        let is_application = self.side == Direction::Outbound
+            && (peer.ip().to_canonical().is_loopback() || worker.limits.peek().transparent);
+        // Clients of the inbound listener are recorded after their handshake.
+        if !is_application && !matches!(self.kind, ListenerKind::Http(Direction::Inbound)) {
+            worker.clients.record_anonymous();
+        }
         match &self.kind {
             &ListenerKind::Http(side) => {
                 let Some(guards) = self.try_acquire(worker.limits.peek().max_connections) else {
                     return reject::refuse(&worker, stream, side);
                 };
                 tokio::task::spawn_local(async move {
-                    let _guards = guards;
-                    connection::serve(worker, stream, peer, side).await;
+                    let (round, _guards) = (open.round, (guards, open));
+                    connection::serve(worker, stream, peer, side, round).await;
                 });
             }
             ListenerKind::Tcp(listener) => {
@@ -503,7 +528,7 @@ impl AcceptLoop {
                     return listener.refuse(stream);
                 };
                 tokio::task::spawn_local(async move {
-                    let _guards = guards;
+                    let _guards = (guards, open);
                     listener.serve(worker, stream, peer).await;
                 });
             }

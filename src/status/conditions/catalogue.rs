@@ -28,7 +28,7 @@ const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/li
                             shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 42] = [
+pub(super) static ALL: [Kind; 44] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
@@ -41,6 +41,10 @@ pub(super) static ALL: [Kind; 42] = [
         .remedy("check what the application waits for, or increase the timeouts of its clients"),
     self_logged("overloaded", Error, &[Inbound, Outbound], Once(process::overloaded))
         .remedy("give the sidecar more memory or CPU, or reduce its load; `overload` has the limits"),
+    self_logged("starting", Warning, &[], Once(process::starting))
+        .remedy("if this lasts, fix the reported cause; the sidecar then becomes ready by itself"),
+    self_logged("drained", Warning, &[Inbound], Once(process::drained))
+        .remedy("when the application runs again, run `outrigger drain --cancel`"),
     self_logged("rules-awaited", Error, &[Inbound], Once(application::rules_awaited))
         .remedy("restore the store; clients are accepted once its rules are read"),
     self_logged(

@@ -5,13 +5,14 @@ use std::borrow::Cow;
 
 /// Prefixes of module paths, and the targets that they stand for. The first match counts. Code that moves to another
 /// crate keeps its released target by a row here.
-const TARGETS: [(&str, &str); 9] = [
+const TARGETS: [(&str, &str); 10] = [
     ("outrigger_certificates", "outrigger::app::certificates"),
     ("outrigger_changes::http", "outrigger::admin"),
     ("outrigger_changes::leader", "outrigger::app"),
     ("outrigger_changes::shared", "outrigger::app::shared"),
     ("outrigger_demo", "outrigger::app::demo"),
     ("outrigger_idempotency", "outrigger::app::idempotency"),
+    ("outrigger_lifecycle", "outrigger::app"),
     ("outrigger_process", "outrigger::app"),
     ("outrigger_status", "outrigger::app"),
     ("outrigger_", "outrigger::"),

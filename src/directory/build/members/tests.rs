@@ -117,8 +117,8 @@ fn a_routable_member_of_the_service_is_an_endpoint() {
     for routable in [Yes, Reduced, LastResort] {
         assert_eq!(one(routable, &|facts| facts.service = "web".into()), [""; 0]);
         assert_eq!(one(routable, &|facts| facts.endpoint = None), [""; 0]);
-        assert_eq!(one(routable, &|facts| facts.is_draining = true), [""; 0]);
     }
+    assert_eq!(one(LastResort, &|facts| facts.is_draining = true), ["1"]);
     assert_eq!(one(Yes, &|facts| facts.health = Health::Unhealthy), ["1u"]);
     assert_eq!(one(Reduced, &|facts| facts.health = Health::Unhealthy), ["1us"]);
     assert_eq!(one(Yes, &|facts| facts.health = Health::Healthy), ["1"]);

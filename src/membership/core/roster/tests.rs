@@ -43,11 +43,12 @@ fn routable(roster: &Roster, id: u64, now: Mono) -> Routable {
 
 #[test]
 fn routability_follows_member_state_and_facts() {
-    let cases: [(&str, MemberState, RosterChange<FactRecord>, Routable); 6] = [
+    let cases: [(&str, MemberState, RosterChange<FactRecord>, Routable); 7] = [
         ("alive", MemberState::Alive, |_| {}, Routable::Yes),
         ("suspect", MemberState::Suspect, |_| {}, Routable::Reduced),
         ("dead", MemberState::Dead, |_| {}, Routable::No),
-        ("draining", MemberState::Alive, |record| record.facts.is_draining = true, Routable::No),
+        ("draining", MemberState::Alive, |record| record.facts.is_draining = true, Routable::LastResort),
+        ("killed while draining", MemberState::Dead, |record| record.facts.is_draining = true, Routable::No),
         ("taking none", MemberState::Alive, |record| record.facts.endpoint = None, Routable::No),
         ("leaving", MemberState::Alive, |record| record.has_left = true, Routable::No),
     ];

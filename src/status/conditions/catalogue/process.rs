@@ -5,6 +5,7 @@ use crate::conditions::{ConditionInput, Finding, disk::DiskSpace};
 use outrigger_api::rfc3339;
 use outrigger_identity::CertificateStatus;
 use outrigger_peer::validity_period;
+use outrigger_rt::Phase;
 
 /// Share of a certificate's lifetime that is left when a missing renewal is reported: one part in this many.
 const EXPIRY_WARN_DIVISOR: u32 = 5;
@@ -14,6 +15,15 @@ const MAX_ERROR_LINES: usize = 12;
 pub(super) fn overloaded(input: &ConditionInput<'_>) -> Option<Finding> {
     let text = "all requests are rejected: the sidecar is out of memory, or a worker is stuck";
     input.running.overloaded.then(|| finding(text))
+}
+
+pub(super) fn starting(input: &ConditionInput<'_>) -> Option<Finding> {
+    Some(finding(format!("the sidecar is not ready: it waits for {}", input.running.awaited.as_ref()?)))
+}
+
+pub(super) fn drained(input: &ConditionInput<'_>) -> Option<Finding> {
+    input.running.draining_since.filter(|_| input.parts.state.drain.phase() == Phase::Running)?;
+    Some(finding("`outrigger drain` has asked callers to use other instances"))
 }
 
 /// Disks whose free space is judged like this.

@@ -1,0 +1,128 @@
+//! The order of a shutdown: callers turn away, the inbound listener closes, the application stops, the outbound listener
+//! closes.
+
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+
+use sd_notify::NotifyState;
+use tokio::time::timeout;
+
+use crate::{Lifecycle, application::Application, signals::Signals, systemd, wait::within};
+use outrigger_membership::Notice;
+use outrigger_proxy::DataPlane;
+use outrigger_rt::{Drain, Phase, ShutdownParams, clock};
+use outrigger_store::{Role, Store};
+use outrigger_types::{Direction, Mono};
+
+impl Lifecycle {
+    /// Shuts down gracefully; a further signal skips all waits. Returns the exit code of the process.
+    pub async fn shut_down(
+        &self,
+        mut signals: Signals,
+        drain: &Drain,
+        plane: DataPlane,
+        mut application: Option<Application>,
+    ) -> u8 {
+        let ShutdownParams { grace, drain_timeout } = self.state.running().bundle.shutdown;
+        tracing::info!(?grace, ?drain_timeout, "shutting down");
+        systemd::notify(&[NotifyState::Stopping]);
+        let clients = &self.state.clients;
+        clients.has_child.store(application.is_some(), Relaxed);
+        drain.advance(Phase::Grace);
+        let mut workers = outrigger_rt::spawn_blocking(move || plane.join());
+        let graceful = async {
+            let mut deadline = self.leave_service(application.as_mut()).await;
+            drain.advance(Phase::Draining);
+            if let Some(application) = &mut application {
+                within(deadline.since(clock::now()), || clients.open(Direction::Inbound) == 0).await;
+                application.stop(drain_timeout).await;
+                clients.has_child.store(false, Relaxed);
+                deadline = clock::now().after(SHORT_DRAIN);
+            }
+            if timeout(deadline.since(clock::now()), &mut workers).await.is_err() {
+                tracing::warn!("drain timeout reached; closing the remaining connections");
+            }
+        };
+        tokio::select! {
+            () = graceful => {}
+            () = signals.recv_stop() => tracing::warn!("second signal received; exiting immediately"),
+        }
+        drain.advance(Phase::Stopped);
+        if !workers.is_finished() {
+            // Each worker logs its closed requests before it ends. A worker that hangs is not waited for.
+            let _ = timeout(WORKER_EXIT_TIMEOUT, workers).await;
+        }
+        systemd::store(&self.kept.take_all());
+        application.as_ref().map_or(0, Application::exit_code)
+    }
+
+    /// Serves until the listeners can close. Returns the deadline for the requests that are in progress then.
+    async fn leave_service(&self, application: Option<&mut Application>) -> Mono {
+        let ShutdownParams { grace, drain_timeout } = self.state.running().bundle.shutdown;
+        let (callers_deadline, grace_end) = (self.begin_drain(), clock::now().after(grace));
+        // Callers have to learn of a restart even without a grace period.
+        let (notice, limit) =
+            if self.kept.has_keeper { (Notice::Restart, Duration::MAX) } else { (Notice::Change, grace) };
+        let receipts = timeout(limit, self.announce_drain(notice)).await.unwrap_or_default();
+        let callers = async {
+            let report = self.wait_for_callers(receipts, notice, callers_deadline).await;
+            tracing::info!(
+                unconfirmed = ?report.unconfirmed, last_resort_of = ?report.last_resort_of,
+                anonymous_callers = report.anonymous_callers, "wait for callers is over"
+            );
+        };
+        if let Some(application) = application {
+            // Without the application there is nothing to serve.
+            tokio::select! {
+                () = callers => {}
+                () = application.ended() => {}
+            }
+        } else {
+            callers.await;
+            within(grace_end.since(clock::now()), || !self.is_application_calling()).await;
+        }
+        within(grace_end.since(clock::now()), || !self.has_store_duty()).await;
+        let deadline = clock::now().after(drain_timeout);
+        if !self.kept.has_keeper {
+            return deadline;
+        }
+        self.outlast_long_requests(deadline).await;
+        deadline.max(clock::now().after(SHORT_DRAIN))
+    }
+
+    /// An application that got its own signal may need other services to finish.
+    fn is_application_calling(&self) -> bool {
+        let clients = &self.state.clients;
+        clients.open(Direction::Outbound) > 0
+            || clients.last_outbound_close().is_some_and(|at| clock::now().since(at) < APPLICATION_PAUSE)
+    }
+
+    /// Whether this server leads or votes, and another could. The store relieves a draining server by itself.
+    fn has_store_duty(&self) -> bool {
+        self.store.as_ref().and_then(Store::status).is_some_and(|status| {
+            let is_replaceable =
+                !status.standbys.is_empty() && status.voters.iter().any(|one| one.id == status.id);
+            status.voters.len() > 1 && (status.role == Role::Leader || is_replaceable)
+        })
+    }
+
+    /// Once the listeners are handed over, new connections wait until this process has ended. So it goes on accepting
+    /// them until all that were open at one moment have closed within a short time.
+    async fn outlast_long_requests(&self, deadline: Mono) {
+        let clients = &self.state.clients;
+        loop {
+            let started = clock::now();
+            clients.start_round();
+            let have_closed = within(deadline.since(started), || !clients.has_older()).await;
+            if !have_closed || clock::now().since(started) <= SHORT_DRAIN {
+                return;
+            }
+        }
+    }
+}
+
+/// Enough for idle connections, which close after a second, and well below the connect timeout of callers.
+const SHORT_DRAIN: Duration = Duration::from_secs(2);
+/// An application that has had no connection for this long counts as finished.
+const APPLICATION_PAUSE: Duration = Duration::from_secs(1);
+/// Time limit for the workers after all connections are closed.
+const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(1);

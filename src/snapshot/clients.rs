@@ -1,0 +1,127 @@
+//! The clients of the listeners, as far as start and shutdown depend on them. Workers write once per connection.
+
+use std::{
+    collections::BTreeSet,
+    net::IpAddr,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use outrigger_rt::clock;
+use outrigger_types::{Direction, Mono};
+
+/// Shared by the workers and the control plane. Clients of an edge listener count as inbound.
+#[derive(Debug, Default)]
+pub struct Clients {
+    /// Whether the application is a child of this process and runs. It can call others for that long.
+    pub has_child: AtomicBool,
+    is_held: [AtomicBool; 2],
+    round: AtomicU32,
+    /// Open connections by side, and by whether their round is odd.
+    open: [[AtomicU32; 2]; 2],
+    /// In nanoseconds; 0 for never.
+    last_outbound_close: AtomicU64,
+    has_anonymous: AtomicBool,
+    identified: Mutex<BTreeSet<(IpAddr, String)>>,
+}
+
+/// Counts a connection until it is dropped.
+#[derive(Debug)]
+pub struct OpenConnection {
+    clients: Arc<Clients>,
+    side: Direction,
+    /// The round in which it was accepted.
+    pub round: u32,
+}
+
+impl Clients {
+    /// Leaves connections on `side` in the kernel's queue until [`Self::release`]. Only before the workers start.
+    pub fn hold(&self, side: Direction) {
+        self.is_held[side as usize].store(true, Relaxed);
+    }
+
+    /// Lets the workers accept connections on `side`.
+    pub fn release(&self, side: Direction) {
+        self.is_held[side as usize].store(false, Relaxed);
+    }
+
+    /// Whether connections on `side` have to wait.
+    pub fn is_held(&self, side: Direction) -> bool {
+        self.is_held[side as usize].load(Relaxed)
+    }
+
+    /// Counts an accepted connection.
+    pub fn enter(self: &Arc<Self>, side: Direction) -> OpenConnection {
+        let round = self.round();
+        self.counter(side, round).fetch_add(1, Relaxed);
+        OpenConnection { clients: Arc::clone(self), side, round }
+    }
+
+    /// Number of open connections on `side`.
+    pub fn open(&self, side: Direction) -> u32 {
+        self.open[side as usize].iter().map(|count| count.load(Relaxed)).sum()
+    }
+
+    /// When the application last closed a connection.
+    pub fn last_outbound_close(&self) -> Option<Mono> {
+        Some(Mono::from_nanos(self.last_outbound_close.load(Relaxed))).filter(|at| *at > Mono::ZERO)
+    }
+
+    /// The current round. HTTP connections of earlier rounds close after their requests.
+    pub fn round(&self) -> u32 {
+        self.round.load(Relaxed)
+    }
+
+    /// Starts a round. The connections of the one before the current must have closed.
+    pub fn start_round(&self) {
+        self.round.fetch_add(1, Relaxed);
+    }
+
+    /// Whether a connection of the previous round is open.
+    pub fn has_older(&self) -> bool {
+        Direction::ALL.into_iter().any(|side| self.counter(side, self.round() + 1).load(Relaxed) > 0)
+    }
+
+    /// Records a caller that cannot be matched with a member of the mesh.
+    pub fn record_anonymous(&self) {
+        self.has_anonymous.store(true, Relaxed);
+    }
+
+    /// Whether there ever was such a caller.
+    pub fn has_anonymous(&self) -> bool {
+        self.has_anonymous.load(Relaxed)
+    }
+
+    /// Records a caller with a certificate for `service`.
+    pub fn record_identified(&self, address: IpAddr, service: &str) {
+        let mut identified = self.identified.lock().unwrap_or_else(PoisonError::into_inner);
+        if identified.len() < MAX_IDENTIFIED {
+            identified.insert((address.to_canonical(), service.to_owned()));
+        } else {
+            self.record_anonymous();
+        }
+    }
+
+    /// Addresses and services of all such callers since the start.
+    pub fn identified(&self) -> BTreeSet<(IpAddr, String)> {
+        self.identified.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn counter(&self, side: Direction, round: u32) -> &AtomicU32 {
+        &self.open[side as usize][round as usize % 2]
+    }
+}
+
+impl Drop for OpenConnection {
+    fn drop(&mut self) {
+        if self.side == Direction::Outbound {
+            self.clients.last_outbound_close.store(clock::now().as_nanos(), Relaxed);
+        }
+        self.clients.counter(self.side, self.round).fetch_sub(1, Relaxed);
+    }
+}
+
+/// Further callers count as anonymous, which only costs the grace period at shutdown.
+const MAX_IDENTIFIED: usize = 1024;
