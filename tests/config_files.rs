@@ -366,7 +366,7 @@ fn the_built_in_ca_is_configured_as_either_local_or_remote() {
     let cases = [
         ("node: web-1", "OR114 3:13"),
         ("servers: []", "OR106 3:39"),
-        ("servers: ['ca:15012']", "OR112 3:40"),
+        ("servers: ['ca:https']", "OR112 3:40"),
         ("servers: ['10.0.0.1:1'], authority: {}", "OR114 3:30"),
         ("authority: { file: /x }", "OR104 3:43"),
         ("authority: {}, token_file: /t", "OR304 3:57"),

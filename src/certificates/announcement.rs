@@ -5,9 +5,10 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use super::{MaintenanceRequest, RenewHandle};
 use outrigger_identity::MeshTls;
-use outrigger_membership::{MemberState, MembershipView, Params};
+use outrigger_membership::{MemberId, MemberState, MembershipView, Params};
 use outrigger_process::Members;
 use outrigger_rt::random;
+use outrigger_store::Store;
 use outrigger_types::TRUST_TAG;
 
 /// The source of a server's tag.
@@ -35,7 +36,7 @@ pub async fn follow_trust(mut members: Members, mesh: Arc<MeshTls>, renewal: Ren
     let mut rng = random::seeded(u64::MAX - 5);
     let mut last = Vec::new();
     loop {
-        let current = announced(&members.borrow_and_update());
+        let current = announced(&members.borrow_and_update(), |_| true);
         if current != last {
             renewal
                 .send(MaintenanceRequest::Servers(current.iter().filter_map(|(_, at)| *at).collect()))
@@ -53,13 +54,20 @@ pub async fn follow_trust(mut members: Members, mesh: Arc<MeshTls>, renewal: Ren
     }
 }
 
-/// Addresses of the running servers of the authority; that of this sidecar first.
-pub(super) fn servers(view: &MembershipView) -> Vec<SocketAddr> {
-    announced(view).into_iter().filter_map(|(_, address)| address).collect()
+/// Addresses of this server, and of those with a replica of `store`: any member can announce that it is one.
+pub(super) fn servers(view: &MembershipView, store: Option<&Store>) -> Vec<SocketAddr> {
+    let status = store.and_then(Store::status).unwrap_or_default();
+    let has_replica = |id: MemberId| {
+        status.voters.iter().chain(&status.standbys).any(|replica| replica.id == id.to_string())
+    };
+    announced(view, |id| view.own == Some(id) || has_replica(id))
+        .into_iter()
+        .filter_map(|(_, address)| address)
+        .collect()
 }
 
-/// Mark and address of each server.
-fn announced(view: &MembershipView) -> Vec<(String, Option<SocketAddr>)> {
+/// Mark and address of each server that `counts`, this one first.
+fn announced(view: &MembershipView, counts: impl Fn(MemberId) -> bool) -> Vec<(String, Option<SocketAddr>)> {
     let mut found = Vec::new();
     for member in &view.members {
         let is_own = view.own == Some(member.id);
@@ -71,13 +79,12 @@ fn announced(view: &MembershipView) -> Vec<(String, Option<SocketAddr>)> {
         };
         let (mark, port) = tag.split_once(':').unwrap_or((tag, ""));
         let address = port.parse().ok().map(|port| SocketAddr::new(member.address.ip(), port));
-        found.insert(if is_own { 0 } else { found.len() }, (mark.to_owned(), address));
+        if counts(member.id) {
+            found.insert(if is_own { 0 } else { found.len() }, (mark.to_owned(), address));
+        }
     }
-    found.truncate(MAX_SERVERS);
     found
 }
 
 /// Longest random delay before a fetch, so that not all sidecars ask at the same moment.
 const MAX_FETCH_JITTER: Duration = Duration::from_millis(500);
-/// As many as keep a replica of the store.
-const MAX_SERVERS: usize = 7;

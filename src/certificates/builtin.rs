@@ -15,8 +15,8 @@ use outrigger_identity::{
     ca::{Authority, CaError, JoinToken, NodeName, TokenId, Version},
 };
 use outrigger_peer::{
-    CaService, CertificateRequest, CertificateSource, Credential, MeshPhase, ServiceError, ServiceParams,
-    backoff, fetch_interval, is_due,
+    CaService, CertificateRequest, CertificateSource, Credential, IssuedCertificate, MeshPhase, ServiceError,
+    ServiceParams, backoff, fetch_interval, is_due,
     joining::{LOOKUP_TIMEOUT, resolve},
     renew_at,
 };
@@ -27,6 +27,8 @@ use outrigger_types::{EndpointAddress, Live, Mono, TrustDomain, error_chain};
 
 /// Interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Most announced servers that one attempt tries: false ones must not keep it from the configured ones for long.
+const MAX_ANNOUNCED: usize = 3;
 /// For names of servers while gossip knows others: broken DNS must not delay a revocation.
 const SPARE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval at which a sidecar without a mesh fetches the trust bundle, because it gets no notification.
@@ -118,7 +120,7 @@ impl CertificateFetcher {
                 Ok(None) => String::new(),
                 Err(problem) => format!(" (cannot use the certificate on disk: {problem})"),
             };
-            let obtained = self.obtain(None).await.map(with_others);
+            let obtained = self.obtain(None).await.map(|issued| with_others(issued.files));
             match obtained.and_then(|files| Ok((self.parse_material(&files)?, files))) {
                 Ok((material, files)) => {
                     self.persist(&files).await;
@@ -189,7 +191,7 @@ impl CertificateFetcher {
     }
 
     /// Requests a certificate, authenticated by the current one or else by a join token.
-    async fn obtain(&mut self, material: Option<&Arc<Material>>) -> Result<PemFiles, String> {
+    async fn obtain(&mut self, material: Option<&Arc<Material>>) -> Result<IssuedCertificate, String> {
         let request = CertificateRequest {
             domain: self.params.domain.clone(),
             own: self.params.own.clone(),
@@ -201,13 +203,12 @@ impl CertificateFetcher {
             return source
                 .certificate(Credential::Nothing, &request)
                 .await
-                .map(|issued| issued.files)
                 .map_err(|error| error.to_string());
         }
         let mut refusal = None;
         if let Some(material) = material {
             match source.certificate(Credential::Member(material), &request).await {
-                Ok(issued) => return Ok(issued.files),
+                Ok(issued) => return Ok(issued),
                 // The authority may have forgotten this sidecar, or have a root that is unknown here.
                 Err(error) if error.is_refused() => refusal = Some(error.to_string()),
                 Err(error) => return Err(error.to_string()),
@@ -222,7 +223,7 @@ impl CertificateFetcher {
             Err(error) => return Err(refusal.unwrap_or(error)),
         };
         match source.certificate(Credential::Token(&token), &request).await {
-            Ok(issued) => Ok(issued.files),
+            Ok(issued) => Ok(issued),
             Err(error) => {
                 self.rejected_token = error.is_refused().then(|| token.id());
                 Err(error.to_string())
@@ -237,6 +238,7 @@ impl CertificateFetcher {
         }
         let mut addresses = self.announced.clone();
         self.rng.shuffle(&mut addresses);
+        addresses.truncate(MAX_ANNOUNCED);
         let timeout = if addresses.is_empty() { LOOKUP_TIMEOUT } else { SPARE_LOOKUP_TIMEOUT };
         let mut problem = None;
         for server in &self.config.servers {
@@ -391,7 +393,17 @@ impl CertificateRenewal {
     async fn renew(&mut self) -> Result<Renewed, String> {
         let material = self.mesh.material();
         let renewed = match self.fetcher.obtain(Some(&material)).await {
-            Ok(files) => self.apply(PemFiles { federated: self.current.federated.clone(), ..files }).await,
+            Ok(IssuedCertificate { files: PemFiles { chain, key, roots, crls, .. }, is_stale }) => {
+                let with_own_trust = PemFiles { chain, key, ..self.current.clone() };
+                // Old lists would let revoked certificates in again.
+                let keeps_trust = is_stale && self.fetcher.parse_material(&with_own_trust).is_ok();
+                self.apply(if keeps_trust {
+                    with_own_trust
+                } else {
+                    PemFiles { roots, crls, ..with_own_trust }
+                })
+                .await
+            }
             Err(problem) => Err(problem),
         };
         if let Err(problem) = renewed {

@@ -113,8 +113,13 @@ impl AuthorityTask {
             let key = with_authority(&self.authority, move |_| MasterKey::read(&file)).await?;
             parts = Some(AuthorityParts { key: key.reveal(), records: replica.records() });
         }
-        let welcome = mesh.map(|mesh| mesh.welcome(&admitted.signed, parts));
+        let welcome = mesh.map(|mesh| mesh.welcome(&admitted.signed, &self.servers(), parts));
         Ok((admitted.signed, welcome))
+    }
+
+    fn servers(&self) -> Vec<SocketAddr> {
+        let store = self.replica.as_ref().map(|replica| &replica.store);
+        self.members.as_ref().map(|members| announcement::servers(&members.view(), store)).unwrap_or_default()
     }
 
     async fn sync(&mut self) -> Result<(), String> {
@@ -140,9 +145,7 @@ impl AuthorityTask {
             }
         }
         metrics.set_lag(now.since(self.last_synced));
-        let servers =
-            self.members.as_ref().map(|members| announcement::servers(&members.view())).unwrap_or_default();
-        let note = Some(ReplicaNote { stored: replica.stored.clone(), servers });
+        let note = Some(ReplicaNote { stored: replica.stored.clone(), servers: self.servers() });
         if note != self.note {
             let writing =
                 move |authority: &Authority| authority.write_replica_note(note.as_ref()).map(|()| note);

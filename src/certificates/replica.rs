@@ -21,12 +21,13 @@ use outrigger_types::{Mono, error_chain};
 /// This server's replica.
 pub(super) struct Replica {
     authority: Arc<Authority>,
-    store: Store,
+    pub(super) store: Store,
     /// The records as of `revision`, the oldest first.
     records: Arc<Vec<Record>>,
     /// Revision of [`GUARD`] that `records` belong to.
     revision: Revision,
     next_scan: Mono,
+    next_removal: Mono,
     /// Version of the directory that equals `records`.
     merged: Option<Version>,
     /// Identifies the last state that has reached the store.
@@ -68,6 +69,7 @@ impl Replica {
             records: Arc::default(),
             revision: Revision(0),
             next_scan: Mono::ZERO,
+            next_removal: Mono::ZERO,
             merged: None,
         }
     }
@@ -90,7 +92,13 @@ impl Replica {
                     (version != last).then(|| authority.merge(&records, clock::wall())).transpose()?,
                 ))
             });
-            let (version, Some(merged)) = merging.await? else { return Ok(()) };
+            let (version, Some(mut merged)) = merging.await? else { return Ok(()) };
+            // Seldom: if this clock is hours ahead, the other servers put the records back.
+            if clock::now() < self.next_removal {
+                merged.remove.clear();
+            } else {
+                self.next_removal = clock::now().after(SCAN_INTERVAL);
+            }
             let removals = merged.remove.iter().map(|name| Ok(Operation::Delete(record_key(name)?)));
             let operations = merged.put.into_iter().map(put_record).chain(removals);
             let operations = operations.collect::<Result<Vec<_>, KeyError>>()?;

@@ -1,8 +1,7 @@
 //! What a new member gets besides its certificate: the keys, seeds and settings of this sidecar's mesh.
 
-use std::sync::Arc;
+use std::{net::SocketAddr, sync::Arc};
 
-use super::announcement;
 use outrigger_config::{Config, common_settings};
 use outrigger_identity::ca::Signed;
 use outrigger_membership::{GossipKey, GossipKeyId, Handle, MemberState, MembershipView, stored_keys};
@@ -51,7 +50,12 @@ impl MeshParts {
     }
 
     /// With `authority`, the new member becomes a server.
-    pub(super) fn welcome(self, signed: &Signed, authority: Option<AuthorityParts>) -> Welcome {
+    pub(super) fn welcome(
+        self,
+        signed: &Signed,
+        servers: &[SocketAddr],
+        authority: Option<AuthorityParts>,
+    ) -> Welcome {
         let Self { config, view, keys } = self;
         let Signed { leaf, certificate, bundle, crl } = signed.clone();
         let role = match (&config.store, &authority) {
@@ -68,7 +72,7 @@ impl MeshParts {
             node: leaf.node.map(|node| node.to_string()).unwrap_or_default(),
             trust_domain: leaf.identity.trust_domain().to_owned(),
             seeds: seeds(&view),
-            servers: announcement::servers(&view).iter().map(ToString::to_string).collect(),
+            servers: servers.iter().map(ToString::to_string).collect(),
             operator_key: config.admin.access.operator.map(|key| key.to_string()),
             role,
             encrypts_store: role == Role::Server

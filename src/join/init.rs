@@ -76,6 +76,8 @@ pub(super) fn found(args: &InitArgs, origin: Origin) -> Result<Settings, Failure
     write_line(&layout.config.join(GOSSIP_KEY), &new_secret()?, Existing::Keep)?;
     let operator = new_secret()?;
     write_line(&layout.operator_token(), &operator, Existing::Keep)?;
+    // It stays with the user of this command, since the sidecar need not read it. A file system may have no owners.
+    let _ = std::os::unix::fs::lchown(layout.operator_token(), outrigger_rt::uid(), None);
     let settings = Settings {
         service: service.as_deref().unwrap_or(SERVER_SERVICE).to_owned(),
         node: machine.node_name(),

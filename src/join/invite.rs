@@ -148,6 +148,9 @@ fn create(
         }
         None => format!("--token {}", bearer.reveal()),
     };
+    if servers.contains(',') && confirm_replication(authority).is_err() {
+        note("warning: the other servers do not know this invitation yet; `outrigger status` tells why");
+    }
     let (kind, plural) =
         (if args.server { "server" } else { "instance" }, if args.uses == 1 { "" } else { "s" });
     let app = if args.service.is_some() { ", and add --app with the address of its application" } else { "" };

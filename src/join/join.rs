@@ -11,7 +11,7 @@ use super::{
     token::TokenArgs,
 };
 use outrigger_config::Config;
-use outrigger_console::{exit, failure::Failure, output::print_text};
+use outrigger_console::{exit, failure::Failure, output::print_text, secrets};
 use outrigger_identity::{
     Builtin, CertificateDir, IdentitySource, Material, PemFiles, ServerAddress,
     ca::{Authority, Existing, KeyRequest, MasterKey, make_directory},
@@ -120,17 +120,24 @@ pub(super) fn rejoin_if_needed(args: &JoinArgs, config: &Config) -> Result<bool,
     let IdentitySource::Builtin(Builtin { dir, authority: None, .. }) = &params.source else {
         return Ok(false);
     };
-    let dir = CertificateDir::new(dir);
+    let (marker, dir) = (dir.with_extension("attempt"), CertificateDir::new(dir));
     let is_valid =
         |files: &PemFiles| Material::read(files, &params.domain, &params.own, clock::wall()).is_ok();
-    if dir.read().is_ok_and(|files| files.as_ref().is_some_and(is_valid)) {
+    let stored = dir.read().ok().flatten();
+    if stored.as_ref().is_some_and(is_valid) {
         return Ok(false);
     }
+    // Kept until the end, so that a container that fails here at each start takes only one use of its token.
+    let attempt = secrets::read(&marker, MAX_ATTEMPT).or_else(|_| new_secret())?.trim().to_owned();
+    write_line(&marker, &attempt, Existing::Replace)?;
     let service = params.own.service().map(str::to_owned);
-    let applicant = Applicant { node: Some(mesh.node.to_string()), service, attempt: new_secret()? };
+    let applicant = Applicant { node: Some(mesh.node.to_string()), service, attempt };
     let Answer { welcome, identity, keys } = args.apply(applicant, &mut false)?;
     let operator_key = config.admin.access.operator.map(|key| key.to_string());
-    if welcome.settings.operator_key != operator_key || !is_valid(&identity) {
+    // Either may have been replaced while this machine was off.
+    let is_same_mesh = stored.is_some_and(|stored| stored.roots == identity.roots)
+        || welcome.settings.operator_key == operator_key;
+    if !is_same_mesh || !is_valid(&identity) {
         let error = "this machine is set up for another mesh: its `admin.operator_token` or `mtls.trust_domain` differs";
         return Err(Failure::new(exit::CONFLICT, error)
             .with_hint("to move it, remove its files and join with a new token"));
@@ -139,6 +146,8 @@ pub(super) fn rejoin_if_needed(args: &JoinArgs, config: &Config) -> Result<bool,
         write_keyring(data_dir, &keys)?;
     }
     dir.write(&identity)?;
+    // A marker that stays does no harm.
+    let _ = std::fs::remove_file(marker);
     Ok(true)
 }
 
@@ -214,3 +223,4 @@ fn write_keyring(data_dir: &std::path::Path, keys: &[GossipKey]) -> Result<(), F
 
 /// Covers the start of a server, and an election.
 const PATIENCE: Duration = Duration::from_secs(10);
+const MAX_ATTEMPT: u64 = 128;

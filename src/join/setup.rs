@@ -16,7 +16,7 @@ use super::file::{AUTHORITY_KEY, ConfigFile, GOSSIP_KEY, IDENTITY, MESH, STORE, 
 use outrigger_config::{Config, FileSource, ProcessEnvironment, Style};
 use outrigger_console::{exit, failure::Failure, layout::Layout};
 use outrigger_identity::{
-    ca::{CaError, Existing, make_directory, write_secret},
+    ca::{CaError, Existing, NO_FOLLOW, make_directory, write_secret},
     random_bytes,
 };
 
@@ -86,6 +86,7 @@ impl Setup {
             .append(true)
             .create(true)
             .mode(0o600)
+            .custom_flags(NO_FOLLOW)
             .open(&path)
             .map_err(failed)?;
         marker.try_lock().map_err(|_| {
@@ -96,7 +97,9 @@ impl Setup {
         marker.read_to_string(&mut earlier).map_err(failed)?;
         let attempt =
             earlier.get(..SECRET_LENGTH).map_or_else(new_secret, |attempt| Ok(attempt.to_owned()))?;
-        let has_run = layout.file().exists() || layout.state.join(MESH).join("lock").exists();
+        let has_run = [layout.file(), layout.state.join(STORE), layout.state.join(MESH).join("lock")]
+            .iter()
+            .any(|path| path.exists());
         let is_writing = earlier.ends_with(WRITING) && !has_run;
         let mut setup =
             Self { layout, attempt, may_be_counted: !earlier.is_empty(), marker, is_writing, created };

@@ -41,11 +41,14 @@ pub(super) struct SigningResponse {
     pub(super) certificate: String,
     pub(super) bundle: String,
     pub(super) crl: String,
+    /// From a replica without the store, whose roots and lists may be old.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_stale: bool,
 }
 
 impl From<Signed> for SigningResponse {
     fn from(signed: Signed) -> Self {
         let Signed { leaf: _, certificate, bundle, crl } = signed;
-        Self { certificate, bundle, crl }
+        Self { certificate, bundle, crl, is_stale: false }
     }
 }

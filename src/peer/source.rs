@@ -70,6 +70,8 @@ pub struct CertificateRequest {
 pub struct IssuedCertificate {
     /// The PEM data.
     pub files: PemFiles,
+    /// Whether its roots and revocation lists may be older than those in use.
+    pub is_stale: bool,
 }
 
 /// Reason why no certificate was obtained.
@@ -169,6 +171,7 @@ impl CertificateSource {
 
 fn into_issued(response: SigningResponse, key: &PrivateKeyPem) -> IssuedCertificate {
     IssuedCertificate {
+        is_stale: response.is_stale,
         files: PemFiles {
             chain: response.certificate.into_bytes(),
             key: key.reveal().as_bytes().to_vec(),

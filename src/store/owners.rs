@@ -15,9 +15,9 @@ use super::{
     protocol::StoreReply,
     raft::{LeadershipCheck, Node},
     records::{OPERATOR_TOKEN_HINT, RecordAccess, Requester},
-    writers::is_recorded,
+    writers::{SERVICES_PREFIX, is_recorded},
 };
-use outrigger_identity::ca::COPY_KEY;
+use outrigger_identity::ca::{self, COPY_KEY};
 use outrigger_peer::rpc::{Call, VerifiedNodes};
 use outrigger_rt::clock;
 use outrigger_store_core::{
@@ -140,7 +140,9 @@ impl Owners {
             node.has_replica(writer.node)
                 || writer.caller.and_then(SpiffeId::service).is_some_and(|service| is_recorded(service, node))
         };
-        if writer.is_operator || (is_by_authority(command) && is_server()) {
+        if writer.is_operator
+            || (is_by_authority(command) && writes_only_for_authority(command) && is_server())
+        {
             return Ok(turn);
         }
         let requester = self.requester(writer, &command.author);
@@ -314,6 +316,17 @@ impl Owners {
             }
         }
     }
+}
+
+fn writes_only_for_authority(command: &Command) -> bool {
+    let Request::Transact(Transaction { then, otherwise, .. }) = &command.request else { return false };
+    then.iter().chain(otherwise).all(|operation| match operation {
+        Operation::Put { key, .. } => {
+            [ca::RECORDS_PREFIX, SERVICES_PREFIX].iter().any(|prefix| key.as_str().starts_with(prefix))
+        }
+        Operation::Delete(key) => key.as_str().starts_with(ca::RECORDS_PREFIX),
+        Operation::Get(_) | Operation::DeletePrefix(_) => false,
+    })
 }
 
 fn is_by_authority(command: &Command) -> bool {

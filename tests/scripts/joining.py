@@ -158,7 +158,6 @@ def twenty(*machines: Machine) -> None:
     servers, others = machines[:3], machines[3:]
     three_servers(*servers)
     token = servers[0].run("outrigger invite web --uses 20").split()[-1]
-    wait_for(lambda: len(servers[2].document("invite --list")["items"]) == 3, "all servers know the token", LIMIT)
     lines = [f"outrigger join {servers[at % 3].address} --token {token} --app {APP}" for at in range(len(others))]
     with ThreadPoolExecutor(len(others)) as pool:
         results = list(pool.map(Machine.tries, others, lines))

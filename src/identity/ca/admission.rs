@@ -105,14 +105,15 @@ impl Authority {
             member.map(|member| Fingerprint::of(format!("{} {}", token.id, member.attempt).as_bytes()));
         let earlier: Vec<&Leaf> =
             state.leaves.iter().filter(|leaf| claim.is_some() && leaf.claim == claim).collect();
-        // Once the first certificate is revoked or has expired, the attempt is over.
+        // Once the first certificate is revoked, renewed or has expired, the attempt is over.
         let is_repeated = (1..MAX_LIVE_PER_INSTANCE).contains(&earlier.len())
-            && earlier.iter().all(|leaf| leaf.is_live(now));
+            && earlier.iter().all(|leaf| leaf.is_live(now) && leaf.renews.is_none());
         let expected = member.and_then(|member| member.service.as_deref());
         let refusal = match () {
             () if token.revoked_at.is_some() => Some(TokenError::Revoked),
             () if token.spent_at.is_some() && !is_repeated => Some(TokenError::Spent),
             () if token.expires_at <= now => Some(TokenError::Expired),
+            () if token.newest_root < state.signing => Some(TokenError::OldRoot),
             () if member.is_some() && token.invitation.is_none() => Some(TokenError::NoInvitation),
             () if expected.is_some() && expected != token.identity.service() => {
                 Some(TokenError::OtherService)

@@ -222,6 +222,9 @@ pub enum TokenError {
     /// The token was revoked.
     #[error("it was revoked")]
     Revoked,
+    /// The token names only a root that no longer signs.
+    #[error("it is from before a rotation of the root")]
+    OldRoot,
     /// The token gives only a certificate.
     #[error("it is from `outrigger ca token create`, and gives only a certificate")]
     NoInvitation,

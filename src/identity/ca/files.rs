@@ -184,8 +184,10 @@ pub fn inherit_owner(file: &File, replaced: Option<&Path>, directory: &Path) {
 pub fn make_directory(path: &Path) -> Result<(), CaError> {
     let missing: Vec<&Path> = path.ancestors().take_while(|ancestor| !ancestor.exists()).collect();
     for directory in missing.into_iter().rev().filter(|ancestor| !ancestor.as_os_str().is_empty()) {
-        if let Ok(created) =
-            DirBuilder::new().mode(0o700).create(directory).and_then(|()| File::open(directory))
+        if let Ok(created) = DirBuilder::new()
+            .mode(0o700)
+            .create(directory)
+            .and_then(|()| OpenOptions::new().read(true).custom_flags(NO_FOLLOW).open(directory))
         {
             inherit_owner(&created, None, parent(directory));
         }
@@ -217,6 +219,7 @@ impl Lock {
             .create(true)
             .truncate(false)
             .mode(0o600)
+            .custom_flags(NO_FOLLOW)
             .open(&path)
             .map_err(|source| file_error("open", &path, source))?;
         inherit_owner(&file, None, directory);
@@ -235,6 +238,8 @@ pub(crate) fn file_error(action: &'static str, path: &Path, source: io::Error) -
     CaError::File { action, path: PathBuf::from(path), source }
 }
 
+/// Flag for opening a file as root in the sidecar's directory, where a link may lead to any file of the machine.
+pub const NO_FOLLOW: i32 = rustix::fs::OFlags::NOFOLLOW.bits().cast_signed();
 /// A change takes milliseconds; after ten seconds the other process is assumed to hang.
 const LOCK_ATTEMPTS: u32 = 400;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(25);
@@ -281,6 +286,19 @@ mod tests {
         {
             assert_eq!(found(&home.join(name)), (SIDECAR, SIDECAR, mode), "{name}");
         }
+        fs::remove_dir_all(home).unwrap();
+    }
+
+    #[test]
+    fn a_link_in_place_of_the_lock_gives_the_sidecar_no_file_of_root() {
+        if !outrigger_testkit::has(outrigger_testkit::Need::Root) {
+            return;
+        }
+        let home = folder("link", SIDECAR);
+        fs::write(home.join("of-root"), "").unwrap();
+        std::os::unix::fs::symlink("of-root", home.join("lock")).unwrap();
+        assert!(Lock::acquire(&home).is_err());
+        assert_eq!(found(&home.join("of-root")).0, 0);
         fs::remove_dir_all(home).unwrap();
     }
 

@@ -131,7 +131,11 @@ impl Authority {
             if !leaf.is_live(now) {
                 return Err(CaError::Renewal(RenewalError::Expired));
             }
-            let live = |other: &&Leaf| other.is_live(now) && other.instance() == leaf.instance();
+            // Others may have joined under the same name, such as earlier starts of a container.
+            let claim = leaf.claim;
+            let live = |other: &&Leaf| {
+                other.is_live(now) && other.instance() == leaf.instance() && other.claim == claim
+            };
             if state.leaves.iter().filter(live).count() >= MAX_LIVE_PER_INSTANCE {
                 return Err(CaError::Renewal(RenewalError::TooMany));
             }
@@ -139,9 +143,9 @@ impl Authority {
             // instance still needs the old root.
             let spec = CertificateSpec { identity: leaf.identity.clone(), node: leaf.node.clone(), ttl };
             let (leaf, certificate) = self.make_leaf(state, &key, &spec, now)?;
-            let renews = self.replica_note().map(|_| presented.serial);
+            let renews = (claim.is_some() || self.replica_note().is_some()).then_some(presented.serial);
             // Not seen in use yet: the response may be lost.
-            Ok((Leaf { unconfirmed: true, renews, ..leaf }, certificate))
+            Ok((Leaf { unconfirmed: true, claim, renews, ..leaf }, certificate))
         })
     }
 

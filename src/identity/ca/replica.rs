@@ -21,7 +21,7 @@ use super::{
     error::CaError,
     files::{self, Mode, REPLICA_NOTE, file_error},
     seal::{Keys, MasterKey},
-    state::{CRL_RETENTION, CaState, Crl, Leaf, Token},
+    state::{CRL_RETENTION, CaState, Crl, Leaf, Reason, Token},
 };
 
 /// Prefix of the records in the store of a mesh.
@@ -154,7 +154,7 @@ impl Authority {
         // With the same lists everywhere, a member that asks another replica sees no change.
         let crl = if state.crl.pem.len() <= MAX_SHARED_CRL { state.crl.clone() } else { Crl::default() };
         let state = CaState { leaves: Vec::new(), tokens: Vec::new(), crl, ..state.clone() };
-        self.encode("roots".to_owned(), &Part::Roots(Roots { state, keys }))
+        self.encode(ROOTS.to_owned(), &Part::Roots(Roots { state, keys }))
     }
 
     fn encode(&self, name: String, part: &Part) -> Result<Record, CaError> {
@@ -187,7 +187,7 @@ impl Authority {
             }
         }
         state.leaves.sort_by_key(|leaf| leaf.issued_at);
-        revoke_late_renewals(&mut state.leaves);
+        revoke_renewals(&mut state.leaves);
         Ok(())
     }
 
@@ -241,6 +241,8 @@ fn decode(keys: &Keys, records: &[Record]) -> Result<Vec<Part>, CaError> {
         match keys.verify(MAGIC, text.as_bytes(), &Path::new(RECORDS_PREFIX).join(name)) {
             Ok(body) => parts.push(serde_json::from_slice(body).map_err(unreadable)?),
             Err(CaError::Damaged { .. }) => {}
+            // Only the roots say whose store this is.
+            Err(CaError::WrongKey { .. }) if name != ROOTS => {}
             Err(error) => return Err(error),
         }
     }
@@ -261,15 +263,20 @@ fn merge_token(own: &mut Token, stored: &Token) {
     }
 }
 
-/// Revokes what a replica has renewed because it did not know of a revocation. `leaves` are sorted by age.
-fn revoke_late_renewals(leaves: &mut [Leaf]) {
-    let mut revoked: HashMap<_, _> =
-        leaves.iter().filter_map(|leaf| Some((leaf.serial, leaf.revoked?))).collect();
-    for leaf in leaves.iter_mut().filter(|leaf| leaf.revoked.is_none()) {
-        let of_renewed = leaf.renews.and_then(|serial| revoked.get(&serial).copied());
-        if let Some(revocation) = of_renewed.filter(|revocation| revocation.at < leaf.issued_at) {
-            leaf.revoked = Some(revocation);
-            revoked.insert(leaf.serial, revocation);
+/// Revokes the renewals of revoked certificates: one replica may have renewed what another revoked. Clocks cannot tell
+/// which came first.
+fn revoke_renewals(leaves: &mut [Leaf]) {
+    loop {
+        let revoked = leaves.iter().filter_map(|leaf| Some((leaf.serial, leaf.revoked?)));
+        let revoked: HashMap<_, _> =
+            revoked.filter(|(_, revocation)| revocation.reason != Reason::Superseded).collect();
+        let mut has_changed = false;
+        for leaf in leaves.iter_mut().filter(|leaf| leaf.revoked.is_none()) {
+            leaf.revoked = leaf.renews.and_then(|serial| revoked.get(&serial).copied());
+            has_changed |= leaf.revoked.is_some();
+        }
+        if !has_changed {
+            return;
         }
     }
 }
@@ -278,6 +285,7 @@ fn unreadable(reason: impl std::fmt::Display) -> CaError {
     CaError::OtherVersion { what: format!("a record below {RECORDS_PREFIX}"), reason: reason.to_string() }
 }
 
+const ROOTS: &str = "roots";
 const MAGIC: &str = "outrigger-ca-record 1 hmac-sha256";
 /// Longer than clocks differ, or one replica would write what another removes.
 const REMOVAL_DELAY: Duration = Duration::from_secs(3600);

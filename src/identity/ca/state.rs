@@ -81,10 +81,10 @@ pub struct Leaf {
     /// When and why it was revoked, if it was.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub revoked: Option<Revocation>,
-    /// Hash of the attempt to join that it was signed for.
+    /// Hash of the attempt to join that it goes back to.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(super) claim: Option<Fingerprint>,
-    /// The certificate that it renews. Only replicas record it.
+    /// The certificate that it renews. Not recorded while release 0.2 can read the state.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(super) renews: Option<Serial>,
 }

@@ -160,6 +160,7 @@ async fn handle_certificate(
     let node = signing_request.node.as_deref().map(parse_node).transpose()?;
     let requested = signing_request.ttl_seconds.map_or(shared.leaf_ttl, Duration::from_secs);
     let (request, ttl) = (signing_request.csr, Some(requested.min(shared.leaf_ttl).max(MIN_TTL)));
+    let mut is_stale = false;
     let signed = match authorization {
         CertificateAuthorization::Token(token) => {
             *kind = CaRequest::Join;
@@ -174,6 +175,7 @@ async fn handle_certificate(
             };
             let has_store = shared.is_replicated && sync().await?;
             let signed = renew(shared, request, presented, ttl).await?;
+            is_stale = shared.is_replicated && !has_store;
             if has_store {
                 sync().await?;
             }
@@ -181,7 +183,7 @@ async fn handle_certificate(
         }
     };
     log_signed(&signed);
-    json(&SigningResponse::from(signed))
+    json(&SigningResponse { is_stale, ..signed.into() })
 }
 
 fn limit_rate(

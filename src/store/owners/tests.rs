@@ -159,3 +159,10 @@ fn own_keys_are_closed_to_members_unless_a_rule_opens_them() {
         assert_eq!(results, expected, "{command:?}");
     }
 }
+
+#[test]
+fn the_authority_of_a_server_writes_only_its_own_keys() {
+    let is_allowed = |key| writes_only_for_authority(&by("authority via node/a", &one(put(key, ""))));
+    assert!(is_allowed("outrigger/ca/roots") && is_allowed("outrigger/servers/web"));
+    assert!(!is_allowed("intentions/a") && !is_allowed("outrigger/tombstones/1"));
+}

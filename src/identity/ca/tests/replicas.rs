@@ -144,7 +144,7 @@ fn a_renewal_by_a_replica_that_missed_the_revocation_is_revoked_as_well() {
     let (_dirs, replicas, mut shared) = pair();
     let first = replicas[0].issue(&spec("web", "a"), start()).unwrap().signed;
     shared.settle(&replicas, start());
-    replicas[0].revoke(first.leaf.serial, Reason::KeyCompromise, start()).unwrap();
+    replicas[0].revoke(first.leaf.serial, Reason::KeyCompromise, start() + HOUR).unwrap();
     let presented =
         Presented::of(&crate::CertificateInfo::read(&certificate(&first.certificate)).unwrap()).unwrap();
     let later = start() + HOUR;
@@ -157,12 +157,14 @@ fn a_renewal_by_a_replica_that_missed_the_revocation_is_revoked_as_well() {
 #[test]
 fn two_rotations_at_once_become_one_that_any_replica_continues() {
     let (dirs, replicas, mut shared) = pair();
+    let token = invite(&replicas[0], 1);
     replicas[1].rotate(Force::No, start()).unwrap();
     for (at, step) in [(0, RotationStep::Trust), (1, RotationStep::Reissue), (0, RotationStep::Drop)] {
         assert_eq!(replicas[at].rotate(Force::No, start()).unwrap().step, step);
         shared.settle(&replicas, start());
     }
     assert_eq!(replicas[1].issue(&spec("web", "a"), start()).unwrap().signed.leaf.root, 2);
+    assert_eq!(refusal(&replicas[1], &candidate(&token, "a"), start()), TokenError::OldRoot);
     assert!(!dirs[1].file("root-1.key").exists());
 }
 
@@ -178,4 +180,20 @@ fn expired_records_leave_the_store_and_those_of_another_authority_are_not_touche
     let dir = CaDirectory::new();
     let foreign = Authority::init(&dir.0, &MasterKey::random().unwrap(), &params(), start()).unwrap();
     assert!(matches!(foreign.merge(&shared.0, start()), Err(CaError::WrongKey { .. })));
+}
+
+#[test]
+fn many_joins_under_one_name_stop_no_renewal() {
+    let dir = CaDirectory::new();
+    let authority = dir.init();
+    let token = invite(&authority, 40);
+    let join = |number: u32| {
+        let member = Some(NewMember { attempt: number.to_string(), service: None, may_rename: false });
+        authority.admit(&Candidate { member, ..candidate(&token, "") }, start()).unwrap().signed
+    };
+    let all: Vec<Signed> = (0..40).map(join).collect();
+    let presented =
+        Presented::of(&crate::CertificateInfo::read(&certificate(&all[0].certificate)).unwrap()).unwrap();
+    let renewed = authority.renew(&KeyRequest::naming(None).unwrap().request, &presented, None, start());
+    assert_eq!(renewed.unwrap().leaf.node, all[39].leaf.node);
 }

@@ -40,7 +40,7 @@ pub(super) fn hint(error: TokenError) -> &'static str {
         TokenError::Expired => {
             "get a new one with `outrigger invite SERVICE` on a server; `--ttl` sets its lifetime"
         }
-        TokenError::Revoked | TokenError::NoInvitation | TokenError::OtherService => {
+        TokenError::Revoked | TokenError::OldRoot | TokenError::NoInvitation | TokenError::OtherService => {
             "get one for the service of this machine with `outrigger invite SERVICE` on a server"
         }
     }
