@@ -150,7 +150,7 @@ async fn shared_entries_apply_and_only_called_services_are_built() {
     caller.until("shop", "shop-v2").await;
     let routes = json!({ "closed": { "match": { "hosts": ["shop"] }, "direct_response": { "status": 200, "body": "closed" } } });
     let effect = caller.apply(&json!({ "policies": policies, "routes": routes }));
-    assert!(!effect.contains("no route"), "{effect}");
+    assert!(effect.contains("100 % of recent requests to shop"), "{effect}");
     caller.until("shop", "closed").await;
 }
 

@@ -96,6 +96,20 @@ impl Mesh {
     }
 }
 
+fn route(name: &str, service: &str) -> Arc<RouteParams> {
+    let targets = vec![Target { service: service.into(), subset: Tags::default(), weight: 1 }];
+    Arc::new(RouteParams {
+        name: name.into(),
+        matcher: RouteMatch::default(),
+        action: Action::Forward { targets, rewrite: Rewrite::default() },
+        timeout: None,
+        retry: RetryParams::none(),
+        request_headers: HeaderEdits::default(),
+        response_headers: HeaderEdits::default(),
+        traffic: TrafficParams::default(),
+    })
+}
+
 fn usual(port: u16) -> Member {
     member(u64::from(port), Routable::Yes, facts("api", port))
 }
@@ -137,19 +151,6 @@ async fn a_snapshot_is_published_only_when_endpoints_change() {
 #[tokio::test]
 async fn unchanged_clusters_and_routes_are_reused_in_the_next_snapshot() {
     let mut mesh = Mesh::start(of_mesh("api"), vec![usual(1)]).await;
-    let route = |name: &str, service: &str| {
-        let targets = vec![Target { service: service.into(), subset: Tags::default(), weight: 1 }];
-        Arc::new(RouteParams {
-            name: name.into(),
-            matcher: RouteMatch::default(),
-            action: Action::Forward { targets, rewrite: Rewrite::default() },
-            timeout: None,
-            retry: RetryParams::none(),
-            request_headers: HeaderEdits::default(),
-            response_headers: HeaderEdits::default(),
-            traffic: TrafficParams::default(),
-        })
-    };
     let params = &mut mesh.directory.params;
     params.clusters.push(Arc::new(of_mesh("web")));
     params.routes = vec![route("to-api", "api"), route("to-web", "web"), route("changes", "web")];
@@ -446,4 +447,34 @@ async fn an_affinity_cookie_follows_its_member_and_one_by_address_stays_valid() 
     let find = |session| mesh.cluster().find_session(SelectionId::ALL, session, Mono::ZERO);
     assert_eq!(mesh.addresses(), ["10.0.0.1:2", "10.0.0.1:9"]);
     assert_eq!((find(cookie), find(SessionId::of("10.0.0.1:2"))), (Some(1), Some(0)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn of_many_proved_names_only_called_ones_are_built_until_they_are_gone_and_unused() {
+    let instance = |port: u16| member(port.into(), Routable::Yes, facts(&format!("S{port}"), port));
+    let unproved = Member { is_identified: false, ..member(2000, Routable::No, facts("claimed", 2000)) };
+    let mut mesh = Mesh::start(of_mesh("api"), (1..=1000).map(instance).chain([unproved]).collect()).await;
+    let by_name = crate::ByNameParams {
+        route: RouteParams::clone(&route("", "")),
+        service: of_mesh(""),
+        in_file: Vec::new(),
+    };
+    let configured = DirectoryParams { by_name: Some(Arc::new(by_name)), ..params(vec![of_mesh("S9")]) };
+    mesh.directory.params = mesh.directory.names.configure(configured);
+    mesh.directory.refresh_members();
+    let names = mesh.cell.load().names.clone().unwrap();
+    assert_eq!((names.services.len(), mesh.cell.load().clusters.len()), (1000, 0));
+    let next_routes = async |mesh: &mut Mesh| {
+        mesh.directory.params = mesh.directory.names.changed(&mesh.cell).await;
+        mesh.directory.discover();
+        mesh.directory.publish();
+        mesh.cell.load().routes.iter().map(|route| route.name.to_string()).collect::<Vec<_>>()
+    };
+    for name in ["s1", "s2"] {
+        names.wanted.try_send(Arc::clone(&names.services[name].service)).unwrap();
+    }
+    assert_eq!(next_routes(&mut mesh).await, ["mesh:S1", "mesh:S2"]);
+    mesh.now_has(vec![instance(2)]);
+    assert_eq!(next_routes(&mut mesh).await, ["mesh:S2"]);
+    assert_eq!(mesh.addresses(), ["10.0.0.1:2"]);
 }
