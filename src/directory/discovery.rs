@@ -10,6 +10,7 @@ use super::{
     DirectoryParams,
     build::members::{
         DiscoveredEndpoints, FailedInstances, Mismatch, discover_endpoints, failed_instances, sidecars,
+        vacancies,
     },
     inputs::Instances,
 };
@@ -44,6 +45,8 @@ pub(super) struct Discovery {
     /// Inbound listeners of the sidecars of the mesh, with their services; empty if no connections are redirected to
     /// this one.
     pub(super) sidecars: Vec<(SocketAddr, Arc<str>)>,
+    /// Those of members that have gone or are not proved yet.
+    pub(super) vacancies: Vec<(Mono, SocketAddr)>,
     /// Addresses of failed instances as of the last snapshot. Empty for the first snapshot: this process has not seen
     /// any of its endpoints fail.
     failed: FailedInstances,
@@ -103,10 +106,13 @@ impl Discovery {
         }
         self.instances = instances;
         let sidecars = if params.passthrough.is_some() { sidecars(&self.view) } else { Vec::new() };
+        let vacancies =
+            if params.passthrough.is_some() { vacancies(&self.view, &sidecars) } else { Vec::new() };
         if sidecars != self.sidecars
+            || vacancies != self.vacancies
             || (params.passthrough.is_some() && was_awaiting != self.awaits_members())
         {
-            self.sidecars = sidecars;
+            (self.sidecars, self.vacancies) = (sidecars, vacancies);
             change = ViewChange::Endpoints;
         }
         change

@@ -23,6 +23,8 @@ pub struct Inputs<'a> {
     pub members: &'a FxHashMap<Arc<str>, Instances>,
     /// Inbound listeners of sidecars that use mutual TLS, with their services.
     pub sidecars: &'a [(SocketAddr, Arc<str>)],
+    /// Inbound listeners of other members that use mutual TLS, with the time of their last change; the latest last.
+    pub vacancies: &'a [(Mono, SocketAddr)],
     /// Whether gossip may still discover more members.
     pub awaits_members: bool,
     /// Tracing of requests.

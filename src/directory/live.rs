@@ -1,7 +1,7 @@
 //! Live state of endpoints and services, kept by identity from snapshot to snapshot.
 
 use std::{
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, atomic::AtomicU64},
 };
 
@@ -16,10 +16,10 @@ use outrigger_identity::{
 use outrigger_policy::limit::{LimitKey, Period, RateLimitParams};
 use outrigger_snapshot::{
     AdaptiveLive, Cluster, ClusterLive, ClusterParams, EndpointLive, KeyStore, Sidecar, SidecarLive,
-    Sidecars, UpstreamTls, UpstreamTlsParams,
+    Sidecars, UpstreamTls, UpstreamTlsParams, Vacancy,
 };
 use outrigger_telemetry::metrics::Registry;
-use outrigger_types::{Direction, EndpointAddress, Mono, SpiffeId, error_chain};
+use outrigger_types::{Direction, EndpointAddress, Live, Mono, SpiffeId, error_chain};
 
 /// Whether it is the local application, and the name. The same service may also be called through the outbound
 /// listener, with separate state.
@@ -43,6 +43,8 @@ pub struct LiveTable {
     externals: FxHashMap<Arc<str>, UpstreamTls>,
     issuers: FxHashMap<Arc<str>, Arc<IssuerKeys>>,
     sidecars: FxHashMap<(SocketAddr, Arc<str>), Arc<SidecarLive>>,
+    occupants: FxHashMap<SocketAddr, Arc<Live<PeerTls>>>,
+    vacancies: FxHashMap<IpAddr, Arc<Vacancy>>,
     /// Parts of the last snapshot, for reuse.
     pub(super) last: SnapshotCache,
     /// Includes the cache of verified tokens.
@@ -112,26 +114,38 @@ impl LiveTable {
         }
         let Some(mesh) = inputs.mesh else { return known };
         known.is_discovering = inputs.awaits_members;
-        let mut add = |address: SocketAddr, service: &Arc<str>, tls: Arc<PeerTls>, live: &mut Self| {
-            let live = live.sidecars.entry((address, Arc::clone(service))).or_default();
-            let live = Arc::clone(live);
-            let sidecar = Arc::new(Sidecar { address, service: Arc::clone(service), tls, live });
-            known.add(address.ip(), &sidecar);
-        };
+        for &(since, address) in inputs.vacancies {
+            let kept = self.vacancies.get(&address.ip()).filter(|kept| kept.since == since).cloned();
+            let new = || Arc::new(Vacancy { address, since, is_given_up: false.into() });
+            known.vacancies.insert(address.ip(), kept.unwrap_or_else(new));
+        }
+        self.vacancies.clone_from(&known.vacancies);
+        let mut add =
+            |address: SocketAddr, service: &Arc<str>, tls: Arc<PeerTls>, occupant, live: &mut Self| {
+                let live = live.sidecars.entry((address, Arc::clone(service))).or_default();
+                let live = Arc::clone(live);
+                let sidecar =
+                    Arc::new(Sidecar { address, service: Arc::clone(service), tls, occupant, live });
+                known.add(address.ip(), &sidecar);
+            };
         // Members first: their own data is newer than the configuration.
         for (address, service) in inputs.sidecars {
             if let UpstreamTls::Mesh(tls) = self.peer(service, mesh) {
-                add(*address, service, tls, self);
+                let occupant =
+                    self.occupants.entry(*address).or_insert_with(|| Arc::new(Live::new(Arc::clone(&tls))));
+                drop(occupant.swap(Arc::clone(&tls)));
+                add(*address, service, tls, Some(Arc::clone(occupant)), self);
             }
         }
         for cluster in clusters {
             let UpstreamTls::Mesh(tls) = &cluster.tls else { continue };
             for endpoint in &cluster.endpoints {
                 if let EndpointAddress::Tcp(address) = endpoint.address {
-                    add(address, &cluster.params.name, Arc::clone(tls), self);
+                    add(address, &cluster.params.name, Arc::clone(tls), None, self);
                 }
             }
         }
+        self.occupants.retain(|_, occupant| Arc::strong_count(occupant) > 1);
         self.sidecars.retain(|_, live| Arc::strong_count(live) > 1);
         known
     }

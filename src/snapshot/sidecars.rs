@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, SocketAddr},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -13,7 +13,7 @@ use std::{
 use rustc_hash::FxHashMap;
 
 use outrigger_identity::PeerTls;
-use outrigger_types::Mono;
+use outrigger_types::{Live, Mono};
 
 /// How long the response of a sidecar is valid. It may be replaced by another version, or get another application.
 const RESPONSE_TTL: Duration = Duration::from_secs(60);
@@ -31,8 +31,21 @@ pub struct Sidecar {
     pub service: Arc<str>,
     /// Its mTLS.
     pub tls: Arc<PeerTls>,
+    /// The mTLS of the member that has its address now, also after this snapshot; `None` for a configured endpoint.
+    pub occupant: Option<Arc<Live<PeerTls>>>,
     /// Its last response.
     pub live: Arc<SidecarLive>,
+}
+
+/// The inbound listener of a member that has gone, or has not proved its identity yet. Another may soon be known there.
+#[derive(Debug)]
+pub struct Vacancy {
+    /// Its address.
+    pub address: SocketAddr,
+    /// When the member came or went.
+    pub since: Mono,
+    /// Set when a connection has waited in vain; outlives snapshots.
+    pub is_given_up: AtomicBool,
 }
 
 /// Which redirected connections a sidecar accepts for its machine.
@@ -147,6 +160,8 @@ fn millis(at: Mono) -> u64 {
 pub struct Sidecars {
     by_machine: FxHashMap<IpAddr, Vec<Arc<Sidecar>>>,
     plain: FxHashMap<IpAddr, Vec<u16>>,
+    /// Machines without a usable sidecar that had a member, or are getting one.
+    pub vacancies: FxHashMap<IpAddr, Arc<Vacancy>>,
     /// Whether gossip may still discover more of them.
     pub is_discovering: bool,
 }

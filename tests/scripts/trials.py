@@ -98,6 +98,7 @@ PARTS: dict[str, list[Trial]] = {
     "capture": [
         quick(Lane.OTHERS, "captured"),
         Trial(Lane.OTHERS, "capture_rules"),
+        Trial(Lane.CLUSTERS, "addresses"),
     ],
     "packages": [
         Trial(Lane.OTHERS, "config_schema"),

@@ -27,8 +27,8 @@ def handle(connection):
             connection.send(message)
 
 
-def check_messages(address):
-    with connect(f"ws://{address}/chat", proxy=None) as connection:
+def check_messages(address: str, proxy: str | None = None) -> None:
+    with connect(f"ws://{address}/chat", proxy=proxy) as connection:
         for message in ("hello", "ü", b"\0\1\2", BIG):
             connection.send(message)
             check(connection.recv(ANSWER_WITHIN_SECONDS) == message, f"a message of {len(message)} comes back")
@@ -38,7 +38,7 @@ def check_messages(address):
         answers = [int(connection.recv(ANSWER_WITHIN_SECONDS)) for _ in range(1000)]
         check(answers == list(range(1000)), "1000 messages come back in order")
     check(connection.close_code == 1000, "the closing handshake of the client works")
-    with connect(f"ws://{address}/greet", proxy=None) as connection:
+    with connect(f"ws://{address}/greet", proxy=proxy) as connection:
         check(connection.recv(ANSWER_WITHIN_SECONDS) == "welcome", "the server can send first")
         connection.send("close")
         try:

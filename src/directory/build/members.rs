@@ -7,7 +7,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use crate::inputs::Instances;
 use outrigger_membership::{Facts, Health, Member, MemberId, MemberState, MembershipView, Routable};
 use outrigger_snapshot::{ClusterParams, EndpointParams, EndpointSource, ReportedHealth, UpstreamTlsParams};
-use outrigger_types::{ALT_ADDRESS, EndpointAddress, Feature};
+use outrigger_types::{ALT_ADDRESS, EndpointAddress, Feature, Mono};
 
 /// A member that is no endpoint of its service, because only one of the two uses mutual TLS.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -107,13 +107,34 @@ pub(crate) fn sidecars(view: &MembershipView) -> Vec<(SocketAddr, Arc<str>)> {
         let endpoint = facts.endpoint.filter(|_| is_reachable)?;
         let alt_address = facts.tags.get(ALT_ADDRESS).and_then(|address| address.parse().ok());
         let alt_address = alt_address.map(|ip| SocketAddr::new(ip, endpoint.port()));
-        let service = Arc::clone(&facts.service);
-        Some([Some(endpoint), alt_address].into_iter().flatten().map(move |at| (at, Arc::clone(&service))))
+        let (service, age) = (Arc::clone(&facts.service), (member.state, Reverse(member.since)));
+        Some(
+            [Some(endpoint), alt_address]
+                .into_iter()
+                .flatten()
+                .map(move |at| (at, age, Arc::clone(&service))),
+        )
     };
     let mut found: Vec<_> =
         view.members.iter().chain(&view.restarting).filter_map(secured).flatten().collect();
     found.sort();
-    found.dedup();
+    // A member that was killed seems alive for some seconds after another has got its address.
+    found.dedup_by_key(|(at, ..)| *at);
+    found.into_iter().map(|(at, _, service)| (at, service)).collect()
+}
+
+/// Inbound listeners of the members that use mutual TLS and are not among `sidecars`, after the time of their last
+/// change of state. Sorted.
+pub(crate) fn vacancies(
+    view: &MembershipView,
+    sidecars: &[(SocketAddr, Arc<str>)],
+) -> Vec<(Mono, SocketAddr)> {
+    let listener = |member: &Arc<Member>| {
+        Some((member.since, member.facts.as_deref().filter(|facts| facts.secured)?.endpoint?))
+    };
+    let mut found: Vec<_> = view.members.iter().filter_map(listener).collect();
+    found.retain(|(_, address)| sidecars.binary_search_by_key(address, |(at, _)| *at).is_err());
+    found.sort_unstable();
     found
 }
 

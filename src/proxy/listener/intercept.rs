@@ -7,7 +7,7 @@ use std::{
     io,
     net::SocketAddr,
     rc::Rc,
-    sync::{Arc, Once},
+    sync::{Arc, Once, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -22,7 +22,7 @@ use crate::{
     },
     stream::passthrough::{self, DEFAULT_HTTP_PORT, FirstBytes, PassthroughPlan},
     upstream::sidecar_tunnel::{
-        self, ForwardedConnection,
+        self, ForwardedConnection, NEW_MEMBER_POLL_INTERVAL, NEW_MEMBER_TIMEOUT,
         wire::{self, ForwardRequest, ForwardResult},
     },
 };
@@ -38,7 +38,10 @@ use outrigger_types::{BYPASS_SOURCE_PORTS, Direction, EndpointAddress, Mono};
 const SSH_PORT: u16 = 22;
 /// Maximum wait after the start for the other members of the mesh; seeds respond within a second.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
-const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long after a member came or went connections to its address look for a sidecar that is not known yet.
+const VACANCY_TIME: Duration = Duration::from_secs(60);
+/// Timeout of that look, which a firewall may leave unanswered.
+const VACANCY_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Clients that speak first send data immediately. After this time, a destination without a sidecar is connected,
 /// although the client may still send HTTP.
 const EARLY_CONNECT_DELAY: Duration = Duration::from_millis(10);
@@ -69,6 +72,7 @@ pub(crate) async fn admit(
     };
     if side == Direction::Outbound {
         wait_for_members(worker).await;
+        wait_for_new_member(worker, destination).await;
     }
     let snapshot = worker.snapshot.load();
     let Some(passthrough) = &snapshot.passthrough else { return InterceptAction::Http(None) };
@@ -94,7 +98,33 @@ async fn wait_for_members(worker: &Worker) {
     let are_awaited =
         || worker.snapshot.peek().passthrough.as_ref().is_some_and(|known| known.sidecars.is_discovering);
     while are_awaited() && clock::now().since(Mono::ZERO) < MEMBERS_TIMEOUT {
-        tokio::time::sleep(MEMBERS_POLL_INTERVAL).await;
+        tokio::time::sleep(NEW_MEMBER_POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until the sidecar of `destination` is known, if one listens where a member has just come or gone. Addresses of
+/// containers are reused at once, and the connection would be sent in plaintext.
+async fn wait_for_new_member(worker: &Worker, destination: SocketAddr) {
+    let ip = destination.ip();
+    let find = || {
+        let snapshot = worker.snapshot.load();
+        let known = &snapshot.passthrough.as_ref()?.sidecars;
+        known.vacancies.get(&ip).filter(|_| known.at(ip).is_empty()).cloned()
+    };
+    // Wrong firewall rules lead the look itself back here.
+    let Some(vacancy) = find().filter(|vacancy| vacancy.address != destination) else { return };
+    let started = clock::now();
+    if started.since(vacancy.since) >= VACANCY_TIME
+        || vacancy.is_given_up.load(Relaxed)
+        || net::dial(&EndpointAddress::Tcp(vacancy.address), VACANCY_PROBE_TIMEOUT).await.is_err()
+    {
+        return;
+    }
+    while find().is_some() {
+        if clock::now().since(started) >= NEW_MEMBER_TIMEOUT {
+            return vacancy.is_given_up.store(true, Relaxed);
+        }
+        tokio::time::sleep(NEW_MEMBER_POLL_INTERVAL).await;
     }
 }
 

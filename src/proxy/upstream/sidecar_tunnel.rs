@@ -8,6 +8,7 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use outrigger_identity::TlsRefusal;
 use outrigger_net::{
     self as net, DialError, Stream,
     proxy_protocol::Addresses,
@@ -28,6 +29,10 @@ const PRESENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a query: longer than three round trips around the world. Kept short, because a routed request may be
 /// waiting for it.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum wait until a member that already listens is known here, and the interval of looking.
+pub(crate) const NEW_MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const NEW_MEMBER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Result of forwarding through a sidecar.
 pub(crate) enum ForwardOutcome {
@@ -91,7 +96,15 @@ pub(crate) async fn connect(
                 continue;
             }
             let request = ForwardRequest::Connect { addresses, is_http };
-            match send_request(sidecar, request, handshakes, limit).await {
+            let mut sent = send_request(sidecar, request, handshakes, limit).await;
+            // A sidecar rejects the server name of another service before it shows its certificate.
+            if let Err(ForwardError::Tls(error)) = &sent
+                && matches!(error.reason, TlsRefusal::WrongService | TlsRefusal::RefusedByPeer)
+                && let Some(successor) = successor(sidecar).await
+            {
+                sent = send_request(&successor, request, handshakes, limit).await;
+            }
+            match sent {
                 Ok(Some((stream, ForwardResponse { result: ForwardResult::Accepted, .. }))) => {
                     return Ok(ForwardOutcome::Connected(stream));
                 }
@@ -104,6 +117,26 @@ pub(crate) async fn connect(
         last_error.map_or(Ok(ForwardOutcome::Bypass), Err)
     };
     tokio::time::timeout(limit, attempts).await.map_err(|_| DialError::TimedOut(limit))?
+}
+
+/// Waits until a member of another service has proved that it has the address of `sidecar` now. The client has called
+/// the address, not the service.
+async fn successor(sidecar: &Sidecar) -> Option<Sidecar> {
+    let occupant = sidecar.occupant.as_ref()?;
+    let replaced = async {
+        while Arc::ptr_eq(&occupant.load(), &sidecar.tls) {
+            tokio::time::sleep(NEW_MEMBER_POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(NEW_MEMBER_TIMEOUT, replaced).await.ok()?;
+    let service = format!("successor of {}", sidecar.service).into();
+    Some(Sidecar {
+        address: sidecar.address,
+        service,
+        tls: occupant.load(),
+        occupant: None,
+        live: Arc::default(),
+    })
 }
 
 /// Returns what the sidecars of a machine accept: the answer of the first that accepts anything. `None` if it is

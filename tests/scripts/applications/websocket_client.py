@@ -1,4 +1,5 @@
-"""The client of websocket.py: talks to the server at the address given as argument, and prints its checks."""
+"""The client of websocket.py: talks to the server at the address given as argument, and prints its checks. A second
+argument is an HTTP proxy."""
 
 import sys
 from pathlib import Path
@@ -8,4 +9,4 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from websocket import check_messages
 
 if __name__ == "__main__":
-    check_messages(sys.argv[1])
+    check_messages(sys.argv[1], *sys.argv[2:])
