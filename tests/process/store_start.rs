@@ -33,11 +33,14 @@ fn machines<const N: usize>() -> [Machine; N] {
 impl Machine {
     async fn start(&self, join: &[&str], expect: usize) -> Sidecar {
         let config = with(node(&self.name, join, &self.gossip, Some(&self.disk)), fast_timeouts());
-        Sidecar::start(with(
-            config,
-            json!({ "store": { "bootstrap_expect": expect, "wait_for_rules": false } }),
-        ))
-        .await
+        let sidecar = Sidecar::launch(with(config, json!({ "store": { "bootstrap_expect": expect } })));
+        // It may be ready only when other servers have come.
+        eventually("the admin API has the store", async || {
+            tokio::net::TcpStream::connect(sidecar.admin()).await.ok()?;
+            (sidecar.admin_get("/v1/raft").await.status == 200).then_some(())
+        })
+        .await;
+        sidecar
     }
 
     async fn until_remembers(&self, server: &Self) {
