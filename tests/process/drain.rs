@@ -7,8 +7,8 @@ use crate::{
     support::{
         App, Client, Sidecar,
         authority::{Authority, CertDir},
-        get,
-        sidecar::{run, with},
+        eventually, get,
+        sidecar::{free_address, run, with},
         wait_until,
     },
 };
@@ -23,7 +23,7 @@ fn drain(sidecar: &Sidecar, flags: &[&str]) -> (Option<i32>, Value) {
 async fn callers_follow_a_start_a_drain_its_cancellation_and_a_stop_at_once() {
     let authority = Authority::new("mesh");
     let [of_web, of_api] = ["web", "api"].map(|service| CertDir::for_service(&authority, service));
-    let in_turn = json!({ "defaults": { "load_balancer": "round_robin" } });
+    let in_turn = json!({ "defaults": { "load_balancer": { "policy": "round_robin" } } });
     let caller = Sidecar::start(secured(with(web(&[]), in_turn), &of_web)).await;
     let seed = gossip_address(&caller).await;
     let apps = [App::with_body("one").await, App::with_body("two").await];
@@ -44,6 +44,22 @@ async fn callers_follow_a_start_a_drain_its_cancellation_and_a_stop_at_once() {
     let (code, report) = drain(&two, &[]);
     assert_eq!((code, &report["last_resort_of"]), (Some(7), &json!(["web-1"])));
     assert_eq!(responders(&caller).await, ["two"]);
+}
+
+#[tokio::test]
+async fn no_post_fails_at_a_ready_sidecar_whose_application_does_not_listen_yet() {
+    let (app, caller) = (App::with_body("one").await, Sidecar::start(web(&[])).await);
+    let seed = gossip_address(&caller).await;
+    let _one = Sidecar::start(api("one", &[&seed], &app)).await;
+    let late = json!({ "service": { "address": free_address().to_string() } });
+    let two = Sidecar::start(with(api("two", &[&seed], &app), late)).await;
+    let mut client = Client::connect(caller.outbound()).await;
+    eventually("the instance without an application was tried", async || {
+        client.send("POST / HTTP/1.1\r\nhost: api\r\ncontent-length: 2\r\n\r\nab").await;
+        assert_eq!(client.response().await.text(), "one");
+        two.access_log().pop()
+    })
+    .await;
 }
 
 #[tokio::test]

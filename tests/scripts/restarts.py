@@ -4,11 +4,15 @@ fail. Arguments select scenarios:
 
 rolling       all sidecars and applications of a mesh, three times
 only          the only instance of a service, also during a long request; the service manager keeps its sockets
+first_process the sidecar as process 1, with a command that leaves an orphan; needs root
 last_release  the instances of a service whose caller runs the last release"""
 
 import collections
 import contextlib
 import http.client
+import json
+import os
+import subprocess
 import sys
 import tempfile
 import threading
@@ -19,7 +23,7 @@ from pathlib import Path
 
 import releases
 from restarts_members import PATIENCE_SECONDS, Member, outrigger
-from sidecar import check, end
+from sidecar import base_config, binary, check, end, free_ports, not_tried
 
 
 def call(connection: http.client.HTTPConnection, method: str, path: str, keep: str = "close") -> str:
@@ -92,16 +96,21 @@ def only(root: Path) -> None:
             slow = pool.submit(call, connect(front), "POST", "/delay/14000")
             shop.restart()
             check(slow.result() == shop.name, "the long request succeeds", slow.result())
-        with Member(root, "front-2", front) as other:
-            other.start()
+        with Member(root, "edge-1", front, keeps_sockets=True) as edge:
+            edge.use_written_route()
+            edge.config["listeners"]["outbound"]["trusted_hops"] = 1
+            edge.start()
             end(front.sidecar)
-            with load("restart while seed and store are down", other, shop):
-                shop.restart()
+            for member in (shop, edge):
+                with load(f"restart of {member.name} while seed and store are down", edge, shop):
+                    member.restart()
 
 
 def last_release(root: Path) -> None:
     with (Member(root, "shop-1", None) as first, Member(root, "shop-2", first, wraps=True) as second,
-          Member(root, "front-1", first, program=releases.last_release()) as front):
+          Member(root, "front-1", first) as front):
+        front.program = releases.last_release()
+        front.use_written_route()
         for member in (first, second, front):
             member.start()
         first.replace_application()
@@ -112,8 +121,23 @@ def last_release(root: Path) -> None:
             second.restart()
 
 
+def first_process(root: Path) -> None:
+    if os.geteuid() != 0:
+        not_tried("root", "the sidecar as process 1 of a namespace")
+        return
+    # The entry of a process stays in /proc until it is reaped. Then the command stops the sidecar, which stops the command.
+    script = ("trap 'exit 5' TERM; orphan=$(sleep 0.1 >/dev/null & echo $!); while [ -e /proc/$orphan ]; do sleep 0.1; done; "
+              "kill $PPID; while [ $PPID = 1 ]; do sleep 0.1; done")
+    path = root / "outrigger.yaml"
+    path.write_text(json.dumps(base_config(f"127.0.0.1:{free_ports(1)[0]}")), encoding="utf-8")
+    done = subprocess.run(["unshare", "--pid", "--kill-child", "--mount-proc", binary("OUTRIGGER_BIN", "outrigger"), "run",
+                           "--config", path, "--", "sh", "-c", script],
+                          stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=PATIENCE_SECONDS, check=False)
+    check(done.returncode == 5, "process 1 reaps an orphan, passes SIGTERM on, and exits with the command's code", done.stderr)
+
+
 def main() -> None:
-    scenarios = {scenario.__name__: scenario for scenario in (rolling, only, last_release)}
+    scenarios = {scenario.__name__: scenario for scenario in (rolling, only, first_process, last_release)}
     for name in sys.argv[1:] or scenarios:
         with tempfile.TemporaryDirectory(prefix="outrigger-") as directory:
             outrigger("ca", "init", "--dir", Path(directory) / "ca", "--trust-domain", "mesh.local")

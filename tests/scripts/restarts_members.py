@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from sidecar import binary, check, end, free_ports
 
@@ -34,12 +34,11 @@ def outrigger(*arguments: str | Path) -> str:
 
 
 class Member:
-    """`name` is SERVICE-NUMBER. The member without a `seed` is the only server of the store. `program` is an earlier release."""
+    """`name` is SERVICE-NUMBER. The member without a `seed` is the only server of the store."""
 
-    def __init__(self, root: Path, name: str, seed: "Member | None", wraps: bool = False, keeps_sockets: bool = False,
-                 program: Path | None = None) -> None:
+    def __init__(self, root: Path, name: str, seed: "Member | None", wraps: bool = False, keeps_sockets: bool = False) -> None:
         self.name, self.wraps, self.keeps_sockets = name, wraps, keeps_sockets
-        self.program = program or binary("OUTRIGGER_BIN", "outrigger")
+        self.program = binary("OUTRIGGER_BIN", "outrigger")
         self.directory = root / name
         self.directory.mkdir()
         addresses = [f"127.0.0.1:{port}" for port in free_ports(6)]
@@ -54,7 +53,7 @@ class Member:
         service, tls = name.split("-")[0], self.directory / "tls"
         outrigger("ca", "issue", service, "--dir", root / "ca", "--node", name, "--out", tls)
         server = {} if seed else {"mode": "server", "bootstrap_expect": 1, "data_dir": self.directory / "store"}
-        config: dict[str, Any] = {
+        self.config: dict[str, Any] = {
             "version": 1,
             "service": {"name": service, "address": app},
             "workers": 2,
@@ -62,18 +61,13 @@ class Member:
             "mtls": {"ca": {"cert_file": tls / "tls.crt", "key_file": tls / "tls.key", "ca_file": tls / "ca.crt"}},
             "intentions": {"rules": [{"source": "*", "action": "allow"}]},
             "mesh": {"node": name, "bind": self.gossip, "join": [seed.gossip] if seed else [], "gossip_key": "5a" * 32,
-                     "data_dir": self.directory / "mesh"},
+                     "data_dir": self.directory / "mesh", "route_by_name": True},
             "store": {"bind": store, **server},
             "admin": {"address": self.admin, "metrics_address": "none"},
             "telemetry": {"access_log": {"only": "errors"}},
         }
-        if program:
-            config["routes"] = [{"service": "shop"}]
-        else:
-            config["mesh"]["route_by_name"] = True
-        (self.directory / "outrigger.yaml").write_text(json.dumps(config, default=str), encoding="utf-8")
 
-    def __enter__(self) -> "Member":
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
@@ -84,11 +78,16 @@ class Member:
             child.send_signal(signal.SIGINT)
             end(child)
 
+    def use_written_route(self) -> None:
+        del self.config["mesh"]["route_by_name"]
+        self.config["routes"] = [{"service": "shop"}]
+
     def log(self) -> str:
         return (self.directory / "log").read_text(encoding="utf-8")
 
     def start(self) -> None:
         """Starts the sidecar, and returns when it reports that it is ready."""
+        (self.directory / "outrigger.yaml").write_text(json.dumps(self.config, default=str), encoding="utf-8")
         variables = {"NOTIFY_SOCKET": str(self.directory / "notify"), "FDSTORE": "64" if self.keeps_sockets else "0"}
         command = [sys.executable, "-c", PASS_SOCKETS, json.dumps(self.stored), self.program, "run", "--config",
                    self.directory / "outrigger.yaml", *(["--", *self.command] if self.wraps else [])]

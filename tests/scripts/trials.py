@@ -73,7 +73,7 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.CLUSTERS, "joining --timed"),
         quick(Lane.CLUSTERS, "membership"),
         quick(Lane.CLUSTERS, "faults"),
-        Trial(Lane.CLUSTERS, "restarts rolling only"),
+        Trial(Lane.CLUSTERS, "restarts rolling only first_process"),
         quick(Lane.CLUSTERS, "steps"),
         Trial(Lane.ALONE, "votes"),
         Trial(Lane.ALONE, "fifty --settle 0 --seconds 2", "fifty"),

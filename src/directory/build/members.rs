@@ -63,8 +63,12 @@ pub fn discover_endpoints<C: Borrow<ClusterParams>>(
             }
             tls_matches
         });
-        if found.iter().any(|candidate| candidate.member.routable != Routable::LastResort) {
-            found.retain(|candidate| candidate.member.routable != Routable::LastResort);
+        let is_regular = |candidate: &Candidate<'_>| candidate.member.routable != Routable::LastResort;
+        if found.iter().any(is_regular) {
+            // A draining member still works, so it is better than those that fail their health checks.
+            let has_healthy =
+                found.iter().any(|one| is_regular(one) && one.facts.health != Health::Unhealthy);
+            found.retain(|one| is_regular(one) || (one.facts.is_draining && !has_healthy));
         }
         // Of several members at one address, use the best routable one; among equals, the latest generation.
         found.sort_by_key(|candidate| {

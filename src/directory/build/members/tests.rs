@@ -127,6 +127,14 @@ fn a_routable_member_of_the_service_is_an_endpoint() {
 }
 
 #[test]
+fn a_draining_member_gives_way_only_to_a_healthy_one() {
+    let draining = || member(1, Routable::LastResort, Facts { is_draining: true, ..facts("api", 1) });
+    let other = |health| member(2, Routable::Yes, Facts { health, ..facts("api", 2) });
+    assert_eq!(api(vec![draining(), other(Health::Unchecked)]), ["2"]);
+    assert_eq!(api(vec![draining(), other(Health::Unhealthy)]), ["1", "2u"]);
+}
+
+#[test]
 fn the_local_node_is_an_endpoint_of_its_own_service() {
     assert_eq!(api(vec![member(0, Routable::Yes, facts("api", 1))]), ["1"]);
 }
