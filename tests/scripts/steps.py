@@ -81,7 +81,7 @@ class Machine:
             chmod 0755 {root}/usr/local/bin/scp
             hostname {self.name}
             ip link set lo up
-            export HOME=/root PATH={PATH} UNIT_HURRY=1
+            export HOME=/root PATH={PATH}
             exec chroot {root} bash -e
         """
 

@@ -120,10 +120,6 @@ class Unit:
         if pid is None:
             return
         os.kill(pid, signal.SIGTERM)
-        if os.environ.get("UNIT_HURRY"):
-            # Tests wait for the grace period only once; a second signal skips it.
-            time.sleep(0.1)
-            os.kill(pid, signal.SIGTERM)
         deadline = time.monotonic() + float(self.get("TimeoutStopSec", "90"))
         while self.pid() and time.monotonic() < deadline:
             time.sleep(0.02)
