@@ -182,7 +182,7 @@ def check_by_hand(machine):
                 check(True, "the sidecar uses the certificate that the timer's service wrote")
             else:
                 machine.follow(language, text)
-    machine.run("systemd-analyze verify /etc/systemd/system/outrigger*")
+    machine.run("systemd-analyze verify --man=no /etc/systemd/system/outrigger*")
 
 
 def serial(machine):
