@@ -193,10 +193,15 @@ impl JoinArgs {
 
     /// Not parsed by clap, whose error would print a token that was put in their place.
     fn servers(&self) -> Result<Vec<ServerAddress>, Failure> {
-        self.servers.split(',').map(|text| text.trim().parse()).collect::<Result<_, _>>().map_err(|error| {
-            Failure::new(exit::USAGE, format!("invalid address of a server: {error}"))
-                .with_hint("run the line that `outrigger invite` printed")
-        })
+        self.servers
+            .trim_matches('\'')
+            .split(',')
+            .map(|text| text.trim().parse())
+            .collect::<Result<_, _>>()
+            .map_err(|error| {
+                Failure::new(exit::USAGE, format!("invalid address of a server: {error}"))
+                    .with_hint("run the line that `outrigger invite` printed")
+            })
     }
 
     /// Puts the servers of the command first, and their names among the seeds: a name outlasts the addresses behind it.

@@ -218,7 +218,7 @@ pub(super) fn in_the_way(path: &Path, layout: &Layout) -> Failure {
     };
     let hint = format!(
         "if this machine is set up already, start its sidecar. For a second sidecar use --dir and --port-offset. To begin \
-         anew, stop the sidecar and empty {dirs}"
+         anew, stop the sidecar and empty {dirs}; on the only server, that deletes the mesh"
     );
     Failure::new(exit::CONFLICT, format!("{} already exists; nothing was changed", path.display()))
         .with_hint(&*hint)

@@ -25,6 +25,9 @@ impl TokenArgs {
     pub(super) fn read(&self) -> Result<JoinToken, Failure> {
         match (self.token.as_ref().filter(|token| !token.expose().is_empty()), &self.token_file) {
             (Some(token), None) => parse(token.expose()),
+            (None, Some(file)) if file.to_string_lossy().starts_with("ort1.") && !file.exists() => {
+                Err(Failure::new(exit::USAGE, "a token stands in place of its file").with_hint("pass it in --token or OUTRIGGER_JOIN_TOKEN"))
+            }
             (None, Some(file)) => {
                 parse(&secrets::read(file, MAX_FILE).map_err(context(format!("cannot read {}", file.display())))?)
             }
@@ -45,8 +48,9 @@ fn parse(text: &str) -> Result<JoinToken, Failure> {
     let text = text.replace(|c: char| c.is_whitespace() || "\"'".contains(c), "");
     text.parse().map_err(|_| {
         let error = format!("the token is cut off or damaged: it has {} characters", text.chars().count());
-        Failure::new(exit::INVALID, error)
-            .with_hint("copy it again: it starts with `ort1.`, and has at least 151")
+        Failure::new(exit::INVALID, error).with_hint(
+            "copy it again: it starts with `ort1.`, and has 151 (216 during a rotation of the root)",
+        )
     })
 }
 

@@ -5,7 +5,7 @@ use std::{
     error::Error as _,
     fs::{self, File, OpenOptions},
     io,
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError},
 };
@@ -21,7 +21,7 @@ use super::{
 use outrigger_identity::{
     FileError,
     bounded_file::{self, Readers},
-    ca::replace_private,
+    ca::{NO_FOLLOW, create_private_directory, inherit_owner, replace_private},
 };
 
 const LOCK_FILE: &str = "lock";
@@ -80,9 +80,16 @@ impl DataDir {
             let path = path.to_owned();
             move |source| DataDirError::File { path, source }
         };
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(failed(directory))?;
+        create_private_directory(directory).map_err(failed(directory))?;
         let path = directory.join(LOCK_FILE);
-        let lock = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
+        let lock = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .custom_flags(NO_FOLLOW)
+            .open(&path);
+        let lock = lock.inspect(|lock| inherit_owner(lock, None, directory));
         // On a read-only disk, an existing file can still be locked.
         let lock = lock.or_else(|error| File::open(&path).map_err(|_| error)).map_err(failed(&path))?;
         match lock.try_lock() {

@@ -3,7 +3,6 @@
 
 use std::{
     fs, io,
-    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
@@ -136,7 +135,7 @@ impl FileLocation {
         readmitted: Option<&ReadmittedState>,
     ) -> Result<Files, DiskUnavailable> {
         if let Some(directory) = &self.directory {
-            let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
+            let created = outrigger_identity::ca::create_private_directory(directory);
             created.map_err(|error| backend::with_path(directory, &error))?;
         }
         let mut state_file = BootstrapFile::open(self.promise_dir.as_deref(), self.node)?;

@@ -35,6 +35,7 @@ def follow(page: str, machines: dict[str, Machine]) -> str:
 
 def first_mesh(a: Machine, b: Machine, c: Machine) -> None:
     a.start_application()
+    a.run("install -d -o 1337 -g 1337 /etc/outrigger /var/lib/outrigger")
     started = time.monotonic()
     output = follow("docs/first-mesh.md", {"a": a, "b": b})
     seconds = time.monotonic() - started
@@ -49,6 +50,9 @@ def first_mesh(a: Machine, b: Machine, c: Machine) -> None:
     check(c.tries("outrigger invite shop").returncode == 7, "or invite anybody")
     check(c.host.ask(f"{a.address}:15006", "/")[0] == 400, "plaintext is rejected")
     a.run("outrigger intentions allow batch --to web")
+    a.kill()
+    of_root = a.run("find /etc/outrigger /var/lib/outrigger ! -type l ! -name '*.draft' -uid 0")
+    check(of_root == "/etc/outrigger/operator.token", "after a run as root, the package's user has its files", of_root)
 
 
 def one_machine(a: Machine) -> None:
@@ -66,6 +70,7 @@ def bad_input(a: Machine, b: Machine, other: Machine) -> None:
     a.set_up(SHOP)
     line = a.run("outrigger invite web")
     token = line.split()[-1]
+    b.fails(line.replace("--token", "--token-file"), 2, "in place of its file")
     b.fails(line[:-9], 3, "cut off")
     b.fails(line.replace(token.split(".")[2], "0" * 64), 6, "it is unknown")
     b.fails(other.run("outrigger invite web").replace("10.77.0.99", a.address), 6, "another mesh")

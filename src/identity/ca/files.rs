@@ -182,6 +182,11 @@ pub fn inherit_owner(file: &File, replaced: Option<&Path>, directory: &Path) {
 
 /// Creates a directory that only its owner can enter, with its missing parents.
 pub fn make_directory(path: &Path) -> Result<(), CaError> {
+    create_private_directory(path).map_err(|source| file_error("create", path, source))
+}
+
+/// Like [`make_directory`], with the kernel's error.
+pub fn create_private_directory(path: &Path) -> io::Result<()> {
     let missing: Vec<&Path> = path.ancestors().take_while(|ancestor| !ancestor.exists()).collect();
     for directory in missing.into_iter().rev().filter(|ancestor| !ancestor.as_os_str().is_empty()) {
         if let Ok(created) = DirBuilder::new()
@@ -193,8 +198,7 @@ pub fn make_directory(path: &Path) -> Result<(), CaError> {
         }
     }
     // Reports the error, if there was one.
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    created.map_err(|source| file_error("create", path, source))
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 /// Lists the names in a directory.

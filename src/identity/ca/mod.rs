@@ -39,7 +39,9 @@ pub use status::{CaStatus, Published, RootStatus, Version};
 pub use token::JoinToken;
 
 pub(crate) use files::{Mode, file_error, names as names_in, write};
-pub use files::{NO_FOLLOW, inherit_owner, make_directory, remove_if_exists, replace_private};
+pub use files::{
+    NO_FOLLOW, create_private_directory, inherit_owner, make_directory, remove_if_exists, replace_private,
+};
 
 #[cfg(test)]
 mod tests;
