@@ -104,6 +104,14 @@ impl Config {
     pub fn node(&self) -> &std::sync::Arc<str> {
         self.mesh.as_ref().map_or(&self.directory.local.name, |mesh| &mesh.node)
     }
+
+    /// Returns where this sidecar's certificate authority listens, if it has one.
+    pub fn authority_address(&self) -> Option<std::net::SocketAddr> {
+        match &self.identity.as_ref()?.source {
+            outrigger_identity::IdentitySource::Builtin(builtin) => Some(builtin.authority.as_ref()?.address),
+            _ => None,
+        }
+    }
 }
 
 /// Detection of changes to the file. SIGHUP and the admin API always work.

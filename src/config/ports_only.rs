@@ -11,7 +11,7 @@ use super::{
 };
 
 /// The keys that the rules depend on. Items of a list have the path of the list.
-const PORT_KEYS: [&str; 12] = [
+const PORT_KEYS: [&str; 15] = [
     "/service/address",
     "/listeners/transparent",
     "/listeners/inbound/enabled",
@@ -24,6 +24,9 @@ const PORT_KEYS: [&str; 12] = [
     "/mtls/open_ports",
     "/admin/address",
     "/admin/metrics_address",
+    "/mesh/bind",
+    "/store/bind",
+    "/mtls/ca/authority/address",
 ];
 
 /// Like [`load`](super::load), but substitutes only in the keys that say which ports are used and who may reach them.
@@ -62,7 +65,11 @@ impl Values {
             Content::Scalar(_) if PORT_KEYS.contains(&path) => self.used.push(node.span),
             Content::Scalar(scalar) if scalar.text.contains("${") => {
                 // A valid and unique name, so that a service or listener with a substituted one keeps its address.
-                scalar.text = format!("unknown-{}", self.left_out.len());
+                // Without a valid gossip key there would be no mesh, and so none of its ports.
+                scalar.text = match path {
+                    "/mesh/gossip_key" => "f0".repeat(32),
+                    _ => format!("unknown-{}", self.left_out.len()),
+                };
                 self.left_out.push(node.span);
             }
             Content::Scalar(_) => {}

@@ -183,20 +183,26 @@ fn apply_config(
     let inbound = port(inbound, "inbound", reached_inbound, "\"0.0.0.0:15006\"")?;
     desired.outbound = port(outbound, "outbound", reached_outbound, "127.0.0.1:15001")?;
     desired.inbound = inbound.and_then(|port| desired.inbound.take().map(|(_, ports)| (port, ports)));
-    let admin = match &bundle.admin.address {
-        EndpointAddress::Tcp(address) => Some(address.port()),
-        EndpointAddress::Unix(_) => None,
-    };
-    let own_ports = [inbound, desired.outbound, admin];
-    let metrics = bundle.admin.metrics_address.map(|address| address.port());
-    let tcp = listeners.tcp.iter().map(|listener| listener.address.port());
-    let own_ports = own_ports.into_iter().chain([metrics]).flatten().chain(tcp).filter(|port| *port != 0);
+    let tcp = listeners.tcp.iter().map(|listener| listener.address);
+    let others = control_addresses(bundle).chain(tcp).map(|address| address.port());
+    let own_ports = inbound.into_iter().chain(desired.outbound).chain(others).filter(|port| *port != 0);
     desired.own_ports = desired.own_ports.with(own_ports.map(|port| port..=port));
     if let EndpointAddress::Tcp(address) = &bundle.directory.local.address {
         desired.app_port = Some(address.port());
         desired.application = non_loopback(*address);
     }
     Ok(())
+}
+
+/// Returns where the sidecar listens for operators and for other sidecars.
+fn control_addresses(bundle: &Config) -> impl Iterator<Item = SocketAddr> {
+    let admin = match &bundle.admin.address {
+        EndpointAddress::Tcp(address) => Some(*address),
+        EndpointAddress::Unix(_) => None,
+    };
+    let gossip = bundle.mesh.as_ref().map(|mesh| mesh.bind);
+    let store = bundle.store.as_ref().filter(|_| gossip.is_some()).map(|store| store.bind);
+    [admin, bundle.admin.metrics_address, gossip, store, bundle.authority_address()].into_iter().flatten()
 }
 
 const fn family(address: SocketAddr) -> Family {

@@ -89,6 +89,15 @@ fn listener_ports_come_from_the_configuration_and_are_not_redirected() {
 }
 
 #[test]
+fn the_ports_of_gossip_store_and_authority_are_not_redirected() {
+    let mtls = "{ ca: { mode: builtin, dir: /d, authority: { dir: /ca, address: \"0.0.0.0:11\" } } }";
+    let sections = "listeners: { transparent: true }\nstore: { mode: client, bind: \"0.0.0.0:9\" }\n\
+                    mesh: { bind: \"0.0.0.0:7\", gossip_key: \"${UNSET_GOSSIP_KEY}\" }";
+    let text = with_mtls(mtls, sections, "--no-ipv6").0.unwrap();
+    assert!(text.contains("--dports 7,9,11,22,"), "{text}");
+}
+
+#[test]
 fn with_passthrough_only_the_application_port_is_redirected_by_default() {
     let inbound = |line: &str, passthrough: bool| {
         let listener = format!("inbound: {{ address: \"0.0.0.0:15006\", passthrough: {passthrough} }}");
