@@ -1,6 +1,7 @@
 //! Builds snapshots. Pure: the same inputs give the same snapshot, without I/O, waiting or tasks.
 
 pub(super) mod canary;
+pub(super) mod demand;
 pub(super) mod members;
 
 use std::sync::Arc;

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 
 use super::{
     DirectoryParams,
+    build::demand::Demand,
     build::members::{
         DiscoveredEndpoints, FailedInstances, Mismatch, discover_endpoints, failed_instances, sidecars,
         vacancies,
@@ -92,7 +93,9 @@ impl Discovery {
         if let Some(views) = &mut self.views {
             self.view = Arc::clone(&views.borrow_and_update());
         }
-        let DiscoveredEndpoints { instances, mismatches } = discover_endpoints(&params.clusters, &self.view);
+        let demand = Demand { routes: &params.routes, versions: Some(&params.versions) };
+        let DiscoveredEndpoints { instances, mismatches } =
+            discover_endpoints(&params.clusters, &demand, &self.view);
         self.log_mismatches(mismatches);
         let mut change = if instances == self.instances { ViewChange::Nothing } else { ViewChange::Health };
         for (service, found) in &instances {

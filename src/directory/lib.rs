@@ -16,6 +16,7 @@ pub(crate) mod reuse;
 
 pub use build::{
     NO_ROUTE, build,
+    demand::Demand,
     members::{DiscoveredEndpoints, Mismatch, discover_endpoints},
 };
 pub use failed_lookups::{FailedLookup, FailedLookups};

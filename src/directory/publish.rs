@@ -482,4 +482,4 @@ fn labels(params: &DirectoryParams) -> LiveLabels {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -4,10 +4,11 @@ use std::{borrow::Borrow, cmp::Reverse, net::SocketAddr, sync::Arc};
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
+use super::demand::Demand;
 use crate::inputs::Instances;
 use outrigger_membership::{Facts, Health, Member, MemberId, MemberState, MembershipView, Routable};
 use outrigger_snapshot::{ClusterParams, EndpointParams, EndpointSource, ReportedHealth, UpstreamTlsParams};
-use outrigger_types::{ALT_ADDRESS, EndpointAddress, Feature, Mono};
+use outrigger_types::{ALT_ADDRESS, EndpointAddress, Feature, Mono, Tags};
 
 /// A member that is no endpoint of its service, because only one of the two uses mutual TLS.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -35,9 +36,10 @@ pub struct DiscoveredEndpoints {
 /// calls itself like any other.
 ///
 /// Members that are not routable are excluded. Members of last resort, such as those that drain or restart, are used
-/// only if a service has no others.
+/// only if a service has no others. A draining member also stays while nobody can take over its part of `demand`.
 pub fn discover_endpoints<C: Borrow<ClusterParams>>(
     clusters: &[C],
+    demand: &Demand<'_>,
     view: &MembershipView,
 ) -> DiscoveredEndpoints {
     let mut candidates: FxHashMap<&str, Vec<Candidate<'_>>> = clusters
@@ -66,9 +68,12 @@ pub fn discover_endpoints<C: Borrow<ClusterParams>>(
         let is_regular = |candidate: &Candidate<'_>| candidate.member.routable != Routable::LastResort;
         if found.iter().any(is_regular) {
             // A draining member still works, so it is better than those that fail their health checks.
-            let has_healthy =
-                found.iter().any(|one| is_regular(one) && one.facts.health != Health::Unhealthy);
-            found.retain(|one| is_regular(one) || (one.facts.is_draining && !has_healthy));
+            let healthy = found.iter().filter(|one| is_regular(one) && one.facts.health != Health::Unhealthy);
+            let healthy: Vec<&Tags> = healthy.map(|one| &one.facts.tags).collect();
+            found.retain(|one| {
+                is_regular(one)
+                    || (one.facts.is_draining && !demand.is_met(cluster, &one.facts.tags, &healthy))
+            });
         }
         // Of several members at one address, use the best routable one; among equals, the latest generation.
         found.sort_by_key(|candidate| {

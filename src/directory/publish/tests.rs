@@ -96,7 +96,7 @@ impl Mesh {
     }
 }
 
-fn route(name: &str, service: &str) -> Arc<RouteParams> {
+pub(crate) fn route(name: &str, service: &str) -> Arc<RouteParams> {
     let targets = vec![Target { service: service.into(), subset: Tags::default(), weight: 1 }];
     Arc::new(RouteParams {
         name: name.into(),

@@ -8,9 +8,14 @@ use outrigger_identity::{
     external::{ExternalTlsParams, Roots},
 };
 use outrigger_membership::AppProtocol;
-use outrigger_policy::{balance::BalanceParams, locality::ZoneParams, retry::BudgetParams};
-use outrigger_snapshot::{Limits, Protocol, SubsetFallback};
-use outrigger_types::{Mono, Tags};
+use outrigger_policy::{
+    balance::BalanceParams,
+    locality::ZoneParams,
+    retry::BudgetParams,
+    route::{Action, Rewrite, RouteParams, Target},
+};
+use outrigger_snapshot::{Limits, Protocol, SubsetFallback, VersionSplit};
+use outrigger_types::{Mono, Tags, VersionTags};
 
 fn cluster(name: &str, source: EndpointSource, tls: UpstreamTlsParams) -> ClusterParams {
     let second = std::time::Duration::from_secs(1);
@@ -90,7 +95,7 @@ pub(crate) fn view(members: Vec<Member>) -> MembershipView {
 
 /// Ports of the endpoints of `api`, with a letter for the reported health of each: `u`nhealthy, `s`uspected.
 fn api(members: Vec<Member>) -> Vec<String> {
-    let gathered = discover_endpoints(&[of_mesh("api")], &view(members));
+    let gathered = discover_endpoints(&[of_mesh("api")], &Demand::default(), &view(members));
     let Instances { endpoints, reported_health: standings } = &gathered.instances["api"];
     let format_endpoint = |(endpoint, health): (&EndpointParams, &ReportedHealth)| {
         let address = endpoint.address.to_string();
@@ -132,6 +137,52 @@ fn a_draining_member_gives_way_only_to_a_healthy_one() {
     let other = |health| member(2, Routable::Yes, Facts { health, ..facts("api", 2) });
     assert_eq!(api(vec![draining(), other(Health::Unchecked)]), ["2"]);
     assert_eq!(api(vec![draining(), other(Health::Unhealthy)]), ["1", "2u"]);
+}
+
+/// Whether a draining `v1` stays an endpoint beside a healthy instance of the version `other`.
+fn is_v1_kept(service: ClusterParams, demand: &Demand<'_>, other: &str) -> bool {
+    let draining = Facts { is_draining: true, tags: version("v1"), ..facts("api", 1) };
+    let other = Facts { tags: version(other), ..facts("api", 2) };
+    let view = view(vec![member(1, Routable::LastResort, draining), member(2, Routable::Yes, other)]);
+    discover_endpoints(&[service], demand, &view).instances["api"].endpoints.len() == 2
+}
+
+fn version(name: &str) -> Tags {
+    Tags::new([("version".to_owned(), name.to_owned())])
+}
+
+#[test]
+fn a_draining_member_stays_while_it_is_the_last_of_a_subset_that_gets_requests() {
+    let routes = |weight| {
+        let targets = vec![Target { service: "api".into(), subset: version("v1"), weight }];
+        let action = Action::Forward { targets, rewrite: Rewrite::default() };
+        [Arc::new(RouteParams { action, ..(*crate::publish::tests::route("r", "api")).clone() })]
+    };
+    let (used, unused) = (routes(1), routes(0));
+    let demand = Demand { routes: &used, versions: None };
+    assert!(is_v1_kept(of_mesh("api"), &demand, "v2"));
+    assert!(!is_v1_kept(of_mesh("api"), &demand, "v1"));
+    assert!(!is_v1_kept(
+        ClusterParams { subset_fallback: SubsetFallback::Any, ..of_mesh("api") },
+        &demand,
+        "v2"
+    ));
+    assert!(!is_v1_kept(of_mesh("api"), &Demand { routes: &unused, versions: None }, "v2"));
+}
+
+#[test]
+fn a_draining_member_does_not_give_way_to_a_version_that_was_rolled_back() {
+    let tags = VersionTags { to: Some(version("v3")), from: Tags::default(), without: vec![version("v2")] };
+    let is_kept = |percent, other| {
+        let split = VersionSplit { tags: tags.clone(), percent, step: "step".into() };
+        is_v1_kept(
+            of_mesh("api"),
+            &Demand { routes: &[], versions: Some(&[("api".into(), split)].into()) },
+            other,
+        )
+    };
+    assert!(is_kept(10, "v2") && is_kept(0, "v3"));
+    assert!(!is_kept(10, "v3") && !is_kept(0, "v1"));
 }
 
 #[test]
@@ -177,6 +228,7 @@ fn an_endpoint_has_the_weight_and_tags_that_its_member_announces() {
     let tags = Tags::new([("zone".to_owned(), "eu-1".to_owned())]);
     let gathered = discover_endpoints(
         &[of_mesh("api")],
+        &Demand::default(),
         &view(vec![
             member(1, Routable::Yes, Facts { weight: 7, tags: tags.clone(), ..facts("api", 1) }),
             member(2, Routable::Yes, Facts { weight: 0, ..facts("api", 2) }),
@@ -205,7 +257,11 @@ fn a_member_with_a_tls_mismatch_is_excluded_and_reported() {
     ] {
         let facts = Facts { secured, ..facts("api", 1) };
         let view = view(vec![member(1, Routable::Yes, facts)]);
-        let gathered = discover_endpoints(&[cluster("api", EndpointSource::Mesh, tls.clone())], &view);
+        let gathered = discover_endpoints(
+            &[cluster("api", EndpointSource::Mesh, tls.clone())],
+            &Demand::default(),
+            &view,
+        );
         assert_eq!(gathered.instances["api"].endpoints.len(), usize::from(fits), "{tls:?} {secured}");
         let mismatches =
             gathered.mismatches.iter().map(|one| (one.member, one.is_secured)).collect::<Vec<_>>();
@@ -217,7 +273,7 @@ fn a_member_with_a_tls_mismatch_is_excluded_and_reported() {
 fn only_mesh_services_get_endpoints_from_members() {
     let listed = cluster("listed", EndpointSource::Static(Vec::new()), UpstreamTlsParams::Disabled);
     let view = view(vec![member(1, Routable::Yes, facts("listed", 1))]);
-    let gathered = discover_endpoints(&[listed, of_mesh("api")], &view);
+    let gathered = discover_endpoints(&[listed, of_mesh("api")], &Demand::default(), &view);
     assert_eq!(gathered.instances.keys().map(|name| &**name).collect::<Vec<_>>(), ["api"]);
     assert_eq!(gathered.instances["api"], Instances::default());
 }
@@ -229,7 +285,11 @@ fn dead(port: u16) -> Member {
 /// Addresses of failed instances of `api`, given the previous result `before` and these members.
 fn fell(members: Vec<Member>, before: &FailedInstances) -> FailedInstances {
     let view = view(members);
-    failed_instances(&view, &discover_endpoints(&[of_mesh("api")], &view).instances, before)
+    failed_instances(
+        &view,
+        &discover_endpoints(&[of_mesh("api")], &Demand::default(), &view).instances,
+        before,
+    )
 }
 
 /// The same as text, for `api`.
@@ -295,7 +355,7 @@ fn a_last_resort_member_does_not_count_as_failed_while_in_use() {
 fn reported_health_is_looked_up_by_endpoint_address() {
     let unwell = Facts { health: Health::Unhealthy, ..facts("api", 2) };
     let view = view(vec![member(1, Routable::Reduced, facts("api", 1)), member(2, Routable::Yes, unwell)]);
-    let instances = &discover_endpoints(&[of_mesh("api")], &view).instances["api"];
+    let instances = &discover_endpoints(&[of_mesh("api")], &Demand::default(), &view).instances["api"];
     let of = |text: &str| instances.health(&text.parse().unwrap());
     assert_eq!(of("10.0.0.1:1"), ReportedHealth { is_unhealthy: false, is_suspected: true, is_dead: false });
     assert_eq!(of("10.0.0.1:2"), ReportedHealth { is_unhealthy: true, is_suspected: false, is_dead: false });

@@ -1,0 +1,37 @@
+//! Which instances of a service the requests of this sidecar need, and so who can take over from one that drains.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use outrigger_policy::route::RouteParams;
+use outrigger_snapshot::{ClusterParams, SubsetFallback, VersionSplit};
+use outrigger_types::Tags;
+
+/// What selects among the instances of services. The default selects nothing.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Demand<'a> {
+    /// The routes, with their subsets.
+    pub routes: &'a [Arc<RouteParams>],
+    /// The canaries by tags, by service.
+    pub versions: Option<&'a BTreeMap<Arc<str>, VersionSplit>>,
+}
+
+impl Demand<'_> {
+    /// Whether the instances with the tags `others` can take all requests of the one with the tags `leaving`.
+    pub(super) fn is_met(&self, service: &ClusterParams, leaving: &Tags, others: &[&Tags]) -> bool {
+        let split = self.versions.and_then(|versions| versions.get(&service.name));
+        // A version that has just been rolled back is still the new one, with no share.
+        let is_rolled_back = |tags: &Tags| {
+            split.is_some_and(|split| match split.tags.is_new(tags) {
+                true => split.percent == 0,
+                false => !split.tags.may_replace_old(tags),
+            })
+        };
+        let targets = self.routes.iter().flat_map(|route| route.targets());
+        let mut subsets = targets
+            .filter(|target| target.service == service.name && target.weight > 0)
+            .map(|target| &target.subset)
+            .filter(|subset| service.subset_fallback == SubsetFallback::None && leaving.contains_all(subset));
+        others.iter().any(|other| !is_rolled_back(other) || is_rolled_back(leaving))
+            && subsets.all(|subset| others.iter().any(|other| other.contains_all(subset)))
+    }
+}
