@@ -196,7 +196,7 @@ pub(super) fn bundle(
     for service in &services.valid {
         check_endpoints(service, &bound, report);
     }
-    let by_name = mesh::by_name(&fields, &inherited, &services, report);
+    let by_name = mesh::by_name(&fields, &inherited, &services, &routes, report);
     let (local, _) = local?;
     Some(Config {
         workers,

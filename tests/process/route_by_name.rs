@@ -77,7 +77,13 @@ async fn each_spelling_of_a_name_reaches_its_service_unless_a_route_matches() {
         assert_eq!(caller.text(host, "/own").await, "route", "{host}");
     }
     assert!(app.requests().iter().all(|request| request.target() == "/"));
-    caller.web.edit(json!({ "mesh": { "route_by_name": false } }));
+    let routes = caller.run(&["routes", "ls"]);
+    let row = routes.lines().find(|line| line.starts_with("mesh:shop")).expect("a row for the name");
+    assert_eq!(row.split_whitespace().collect::<Vec<_>>(), ["mesh:shop", "mesh", "shop", "any", "shop", "8"]);
+    caller.web.edit(json!({ "routes": [{ "name": "all", "direct_response": { "status": 404 } }] }));
+    assert_eq!(caller.web.reload().await.0, 200);
+    assert!(caller.web.log().contains("the route `all` matches every request"), "{}", caller.web.log());
+    caller.web.edit(json!({ "routes": [], "mesh": { "route_by_name": false } }));
     assert_eq!(caller.web.reload().await.0, 200);
     caller.until("shop", "404").await;
 }

@@ -12,7 +12,7 @@ use crate::{Document, findings::ConfigFindings};
 pub struct ListedEntry {
     /// Name of the entry.
     pub name: String,
-    /// `file` or `store`.
+    /// `file` or `store`; `mesh` for the route to a service that is called by its name.
     pub from: String,
     /// Revision of the entry, if it is from the store.
     #[serde(skip_serializing_if = "Option::is_none")]

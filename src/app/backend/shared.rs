@@ -13,14 +13,15 @@ use outrigger_admin::{
 };
 use outrigger_api::shared::{
     DryRunReport, IntentionList, ListedEntry, PolicyList, RateLimitList, RequestFilter, RouteItem,
-    RouteItemAction, RouteList, SidecarList, SidecarTraffic, StepProgress,
+    RouteItemAction, RouteList, RouteTarget, SidecarList, SidecarTraffic, StepProgress,
 };
 use outrigger_changes::{
     leader::{health, touched::TrafficSurvey},
     shared::{self, Voter},
 };
 use outrigger_config::{self as config, Config, Findings, Record, RecordKind, Style};
-use outrigger_snapshot::RouteAction;
+use outrigger_directory::named_route;
+use outrigger_snapshot::{MeshSnapshot, RouteAction};
 use outrigger_status::authz_dry_run::{RequestEvaluator, parse_dry_run};
 use outrigger_types::{Feature, Secret, Tags, UnknownNames};
 
@@ -42,7 +43,7 @@ impl SharedBackend for AppBackend {
             })
         });
         RouteList {
-            items: items.collect(),
+            items: items.chain(routes_by_name(&snapshot)).collect(),
             elsewhere: Some(shared::routes_elsewhere(&shared)),
             status: Some(shared::list_status(&shared, RecordKind::Route)),
         }
@@ -178,6 +179,29 @@ impl SharedBackend for AppBackend {
             Ok(all.into_iter().map(|(node, health)| (node.to_string(), health.into_minute())).collect())
         })
     }
+}
+
+/// Describes the routes to the services that can be called by their name, also those that nobody has called yet.
+fn routes_by_name(snapshot: &MeshSnapshot) -> Vec<RouteItem> {
+    let services: BTreeMap<_, _> = snapshot.names.iter().flat_map(|names| &names.services).collect();
+    let items = services.into_iter().map(|(host, named)| {
+        let route = named.route.and_then(|index| snapshot.routes.get(index));
+        let target = RouteTarget { service: named.service.to_string(), weight: 1, subset: BTreeMap::new() };
+        RouteItem {
+            entry: ListedEntry {
+                name: named_route(&named.service),
+                from: "mesh".to_owned(),
+                ..ListedEntry::default()
+            },
+            host: if host.contains('.') { format!("{host}.mesh") } else { host.to_string() },
+            path: "any".to_owned(),
+            conditions: String::new(),
+            action: RouteItemAction { forward: Some(vec![target]), ..RouteItemAction::default() },
+            timeout_seconds: route.and_then(|route| route.timeout).map(|timeout| timeout.as_secs_f64()),
+            hits: route.map_or(0, |route| route.hits.load(Relaxed)),
+        }
+    });
+    items.collect()
 }
 
 /// Describes the action of the route at `index` of `bundle`.

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::{
     listeners::BindAddress,
     mtls::PATH,
-    routes,
+    routes::{self, Routes},
     services::{self, MAX_WEIGHT, Services},
 };
 use crate::{
@@ -28,6 +28,7 @@ use crate::{
 };
 use outrigger_directory::ByNameParams;
 use outrigger_membership::{GossipKey, Params, Profile, Seed};
+use outrigger_policy::route::RouteMatch;
 
 /// File with the host name.
 pub(crate) const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
@@ -99,11 +100,16 @@ pub(crate) fn by_name(
     root: &Fields<'_>,
     inherited: &Inherited,
     services: &Services,
+    routes: &Routes,
     report: &mut Report,
 ) -> Option<Arc<ByNameParams>> {
     // `read` reports the errors of the section itself.
     let fields = Fields::open(root.get("mesh")?, MESH.section, &mut Report::default())?;
     fields.value("route_by_name", &FLAG, false, report).then(|| {
+        if let Some(route) = routes.params.iter().find(|route| route.matcher == RouteMatch::default()) {
+            let reason = format!("because the route `{}` matches every request", route.name);
+            fields.warn_ignored("route_by_name", &reason, "give that route `match: { hosts: […] }`", report);
+        }
         Arc::new(ByNameParams {
             route: routes::default_route(inherited),
             service: services::default_service(inherited),
