@@ -100,6 +100,12 @@ impl AuthorityTask {
             Some(_) => Some(MeshParts::collect(self.state.running().bundle, self.members.as_ref()).await?),
             None => None,
         };
+        if let Some(refusal) = mesh.as_ref().and_then(|mesh| mesh.name_in_use(&candidate)) {
+            // Only a valid token learns about members.
+            with_authority(&self.authority, move |authority| authority.propose(&candidate, clock::wall()))
+                .await?;
+            return Err(refusal);
+        }
         let admitted = match &mut self.replica {
             Some(replica) => replica.admit(&candidate).await?,
             None => {

@@ -58,6 +58,7 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
 
 /// Writes the files of the first member.
 pub(super) fn found(args: &InitArgs, origin: Origin) -> Result<Settings, Failure> {
+    args.machine.check_address(&[])?;
     let InitArgs { service, machine, trust_domain } = args;
     if service.is_none() && machine.app.is_some() {
         return Err(Failure::new(exit::USAGE, "the application has no name")

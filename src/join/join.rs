@@ -14,7 +14,7 @@ use outrigger_config::Config;
 use outrigger_console::{exit, failure::Failure, output::print_text, secrets};
 use outrigger_identity::{
     Builtin, CertificateDir, IdentitySource, Material, PemFiles, ServerAddress,
-    ca::{Authority, Existing, KeyRequest, MasterKey, make_directory},
+    ca::{Authority, Existing, KeyRequest, MasterKey, NameClash, make_directory},
 };
 use outrigger_membership::{GossipKey, store_keys};
 use outrigger_peer::joining::{JoinRequest, Role, Settings, Welcome};
@@ -84,9 +84,16 @@ pub fn join(args: &JoinArgs) -> Result<(), Failure> {
 /// Writes the files of a new member.
 pub(super) fn become_member(args: &JoinArgs, origin: Origin) -> Result<Settings, Failure> {
     let (machine, layout) = (&args.machine, args.machine.layout());
+    machine.check_address(&args.servers()?)?;
     let mut setup = Setup::begin(layout.clone())?;
     let applicant = Applicant {
-        node: machine.node.clone(),
+        node: machine.node_name(),
+        if_name_is_taken: match (&machine.node, origin) {
+            (None, _) => NameClash::Rename,
+            (Some(_), Origin::Command) => NameClash::Refuse,
+            // A container without a volume, whose last run may still seem alive.
+            (Some(_), Origin::Variables) => NameClash::Keep,
+        },
         service: args.service.clone(),
         attempt: setup.attempt.clone(),
     };
@@ -131,7 +138,8 @@ pub(super) fn rejoin_if_needed(args: &JoinArgs, config: &Config) -> Result<bool,
     let attempt = secrets::read(&marker, MAX_ATTEMPT).or_else(|_| new_secret())?.trim().to_owned();
     write_line(&marker, &attempt, Existing::Replace)?;
     let service = params.own.service().map(str::to_owned);
-    let applicant = Applicant { node: Some(mesh.node.to_string()), service, attempt };
+    let applicant =
+        Applicant { node: mesh.node.to_string(), if_name_is_taken: NameClash::Keep, service, attempt };
     let Answer { welcome, identity, keys } = args.apply(applicant, &mut false)?;
     let operator_key = config.admin.access.operator.map(|key| key.to_string());
     // Either may have been replaced while this machine was off.
@@ -158,8 +166,8 @@ pub(super) fn first_seed(settings: &Settings) -> Option<SocketAddr> {
 
 /// Who asks.
 struct Applicant {
-    /// `None` for the host name, or one like it.
-    node: Option<String>,
+    node: String,
+    if_name_is_taken: NameClash,
     service: Option<String>,
     attempt: String,
 }
@@ -174,9 +182,9 @@ impl JoinArgs {
     fn apply(&self, applicant: Applicant, may_be_counted: &mut bool) -> Result<Answer, Failure> {
         let (servers, token) = (self.servers()?, self.token.read()?);
         let KeyRequest { key, request: csr } = KeyRequest::naming(None)?;
-        let Applicant { node, service, attempt } = applicant;
-        let (may_rename, node) = (node.is_none(), node.unwrap_or_else(|| self.machine.node_name()));
-        let request = JoinRequest { token: token.reveal(), csr, node, may_rename, service, attempt, time: 0 };
+        let Applicant { node, if_name_is_taken, service, attempt } = applicant;
+        let request =
+            JoinRequest { token: token.reveal(), csr, node, if_name_is_taken, service, attempt, time: 0 };
         let patience = self.timeout.unwrap_or(PATIENCE);
         let welcome =
             Contact { servers: &servers, pins: token.pins(), request, patience, may_be_counted }.run()?;

@@ -10,9 +10,10 @@ use outrigger_console::{
     exit,
     failure::Failure,
     layout::{DIR_VARIABLE, Layout},
+    output::note_text,
 };
 use outrigger_identity::ServerAddress;
-use outrigger_net::{local_addresses, source_towards};
+use outrigger_net::{is_local_ip, local_addresses, source_towards};
 use outrigger_types::{EndpointAddress, TrustDomain};
 
 /// The options that `init` and `join` share.
@@ -50,6 +51,23 @@ impl Machine {
         })
     }
 
+    /// Warns if `--address` is no address of this machine, which only works behind NAT, and rejects that of one of
+    /// `servers`.
+    pub(super) fn check_address(&self, servers: &[ServerAddress]) -> Result<(), Failure> {
+        let given = self.address.as_ref().and_then(ServerAddress::ip);
+        let Some(ip) = given.filter(|ip| !ip.is_loopback() && !is_local_ip(*ip)) else { return Ok(()) };
+        let problem =
+            format!("{ip} is no address of this machine, which has {}", listed(&usable_addresses()));
+        if self.port_offset == 0 && servers.iter().any(|server| server.ip() == Some(ip)) {
+            return Err(Failure::new(exit::USAGE, format!("{problem}; it is that of a server"))
+                .with_hint("--address is where others reach this machine; leave it out to have it guessed"));
+        }
+        note_text(&format!(
+            "warning: {problem}\n  help: others must reach its ports there, as through NAT; otherwise correct `mesh.advertise`\n"
+        ));
+        Ok(())
+    }
+
     /// The IP address for the configuration; `None` if the sidecar finds it at each start, so that it may change. Of
     /// several, that on the way to `seed` is taken.
     pub(super) fn advertised_ip(&self, seed: Option<SocketAddr>) -> Result<Option<IpAddr>, Failure> {
@@ -67,8 +85,7 @@ impl Machine {
         let named = self.address.iter().flat_map(|name| (name.host(), 0).to_socket_addrs()).flatten();
         let chosen = named.map(|address| address.ip()).find(|ip| own.contains(ip)).or(used);
         chosen.map(Some).ok_or_else(|| {
-            let listed: Vec<String> = own.iter().map(ToString::to_string).collect();
-            Failure::new(exit::USAGE, format!("this machine has several addresses: {}", listed.join(", ")))
+            Failure::new(exit::USAGE, format!("this machine has several addresses: {}", listed(&own)))
                 .with_hint("choose the one that other machines reach, with --address IP or OUTRIGGER_ADDRESS")
         })
     }
@@ -86,6 +103,11 @@ impl Machine {
 pub(super) fn usable_addresses() -> Vec<IpAddr> {
     let (v4, v6): (Vec<_>, Vec<_>) = local_addresses().into_iter().partition(IpAddr::is_ipv4);
     if v4.is_empty() { v6 } else { v4 }
+}
+
+fn listed(addresses: &[IpAddr]) -> String {
+    let texts: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+    if texts.is_empty() { "only loopback".to_owned() } else { texts.join(", ") }
 }
 
 /// Parses the name of a service or a member.

@@ -10,6 +10,7 @@ use super::protocol::JOIN_PATH;
 use outrigger_client::http1::{self, BodyLimit, Limits};
 use outrigger_identity::{
     Alpn, AuthorityClientTls, ServerAddress, TlsRefusal,
+    ca::NameClash,
     ca::{Fingerprint, Record},
 };
 use outrigger_net::{
@@ -27,8 +28,8 @@ pub struct JoinRequest {
     pub csr: String,
     /// The name that the member wants.
     pub node: String,
-    /// Whether it takes another name if that one is in use.
-    pub may_rename: bool,
+    /// What happens if that one is in use.
+    pub if_name_is_taken: NameClash,
     /// The service that it expects to become.
     pub service: Option<String>,
     /// A secret that is the same when the request is repeated.

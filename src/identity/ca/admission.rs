@@ -36,8 +36,20 @@ pub struct NewMember {
     pub attempt: String,
     /// The service that it expects to become.
     pub service: Option<String>,
-    /// Whether it takes another name if an instance has the one that it asks for.
-    pub may_rename: bool,
+    /// What happens if another instance has the name that it asks for.
+    pub if_name_is_taken: NameClash,
+}
+
+/// What a new member wants if its name is in use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NameClash {
+    /// A name like it.
+    Rename,
+    /// An error. The authority does not know which members are alive, so its host checks this.
+    Refuse,
+    /// The name: the other is this member before a restart.
+    Keep,
 }
 
 /// An accepted candidate.
@@ -127,7 +139,7 @@ impl Authority {
         let (identity, invitation) = (token.identity.clone(), token.invitation);
         let node = match (earlier.first(), &candidate.node) {
             (Some(first), _) if is_repeated => first.node.clone(),
-            (_, Some(node)) if member.is_some_and(|member| member.may_rename) => {
+            (_, Some(node)) if member.is_some_and(|member| member.if_name_is_taken == NameClash::Rename) => {
                 free_name(&state.leaves, node)
             }
             (_, node) => node.clone(),

@@ -23,7 +23,7 @@ pub use super::{
     names::{CopyNumber, Fingerprint, KeyId, NameError, NodeName, Serial, TokenId},
     stamp::Stamp,
 };
-pub use admission::{Admitted, Candidate, NewMember};
+pub use admission::{Admitted, Candidate, NameClash, NewMember};
 pub use authority::{Authority, Params};
 pub use copy::{COPY_KEY, CopyStatus, NextCopy, Restored};
 pub use csr::{KeyRequest, PrivateKeyPem};

@@ -54,7 +54,11 @@ fn candidate(token: &JoinToken, attempt: &str) -> Candidate {
         token: token.clone(),
         node: Some("host".parse().unwrap()),
         ttl: None,
-        member: Some(NewMember { attempt: attempt.to_owned(), service: None, may_rename: true }),
+        member: Some(NewMember {
+            attempt: attempt.to_owned(),
+            service: None,
+            if_name_is_taken: crate::ca::NameClash::Rename,
+        }),
     }
 }
 
@@ -188,7 +192,11 @@ fn many_joins_under_one_name_stop_no_renewal() {
     let authority = dir.init();
     let token = invite(&authority, 40);
     let join = |number: u32| {
-        let member = Some(NewMember { attempt: number.to_string(), service: None, may_rename: false });
+        let member = Some(NewMember {
+            attempt: number.to_string(),
+            service: None,
+            if_name_is_taken: crate::ca::NameClash::Keep,
+        });
         authority.admit(&Candidate { member, ..candidate(&token, "") }, start()).unwrap().signed
     };
     let all: Vec<Signed> = (0..40).map(join).collect();

@@ -13,7 +13,8 @@ use outrigger_rt::clock;
 use outrigger_telemetry::metrics::CaResult;
 
 pub(super) async fn handle(shared: &CaServerState, request: Request<Incoming>) -> Result<Bytes, CaRejection> {
-    let JoinRequest { token, csr, node, may_rename, service, attempt, time } = read_request(request).await?;
+    let JoinRequest { token, csr, node, if_name_is_taken, service, attempt, time } =
+        read_request(request).await?;
     let token = token.parse().map_err(|error| CaRejection::from_error(&CaError::Token(error)))?;
     check_clock(time)?;
     let candidate = Candidate {
@@ -21,7 +22,7 @@ pub(super) async fn handle(shared: &CaServerState, request: Request<Incoming>) -
         token,
         node: Some(parse_node(&node)?),
         ttl: Some(shared.leaf_ttl),
-        member: Some(NewMember { attempt, service, may_rename }),
+        member: Some(NewMember { attempt, service, if_name_is_taken }),
     };
     let (signed, welcome) = shared.orders.decide(candidate).await?;
     log_signed(&signed);
