@@ -1,6 +1,6 @@
 //! The sidecar's part in the store: connects the store with the membership, and announces this sidecar's role.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use tokio::{sync::watch, time::sleep};
 
@@ -65,8 +65,7 @@ pub(super) async fn open(
     let (Some(membership), Some(gossip)) = (membership, &bundle.mesh) else { return Ok(None) };
     let (peers, peers_rx) = watch::channel(Arc::new(Vec::new()));
     let voting = membership.voting_seeds();
-    let written = Seeds { knew_servers: voting.knew_servers, ..Seeds::new(voting.written(), voting.own) };
-    let (seeds, seeds_rx) = watch::channel(written);
+    let (seeds, seeds_rx) = watch::channel(store_seeds(&voting, voting.written()));
     let service = StoreService::open(ServiceParams {
         seeds: seeds_rx,
         id: membership.id().0,
@@ -225,7 +224,12 @@ async fn resolve_seeds(
     sleep(pause).await;
     // Fails only when the process stops.
     let _ = store_id.wait_for(Option::is_none).await;
-    Seeds { knew_servers: voting.knew_servers, ..Seeds::new(voting.resolve().await, voting.own) }
+    store_seeds(voting, voting.resolve().await)
+}
+
+fn store_seeds(voting: &VotingSeeds, resolved: Vec<(String, BTreeSet<SocketAddr>)>) -> Seeds {
+    let VotingSeeds { own, knew_servers, knew_store, .. } = *voting;
+    Seeds { knew_servers, knew_store, ..Seeds::new(resolved, own) }
 }
 
 /// Authenticated members, and this sidecar.

@@ -14,6 +14,7 @@ use outrigger_config::{
 use outrigger_console::{
     exit,
     failure::{Failure, ensure},
+    layout::Layout,
     output::Output,
 };
 use outrigger_types::sanitise_char;
@@ -32,7 +33,7 @@ use outrigger_types::sanitise_char;
 )]
 pub(super) struct CheckArgs {
     /// File to check, or directory with shared entries; `-` reads standard input
-    #[arg(default_value = "/etc/outrigger/outrigger.yaml")]
+    #[arg(default_value_os_t = Layout::find(None).file())]
     file: PathBuf,
     /// Format of the findings and of --print
     #[arg(short, long, value_enum, default_value_t = Output::Text)]

@@ -210,6 +210,7 @@ impl Membership {
         let mut seeds =
             VotingSeeds::new(&self.params.join, Arc::clone(&self.lookup), self.sockets.local, self.address);
         seeds.knew_servers = !self.remembered.servers.is_empty();
+        seeds.knew_store = self.remembered.knows_store();
         seeds
     }
 

@@ -15,6 +15,9 @@ pub(super) struct Remembered {
     /// Servers that had a store.
     pub(super) servers: Vec<Contact>,
     others: Vec<Contact>,
+    /// Whether this member belonged to a store.
+    #[serde(default)]
+    had_store: bool,
 }
 
 /// A member and its gossip address.
@@ -37,6 +40,11 @@ impl Remembered {
         self.servers.iter().chain(&self.others).map(|contact| contact.address)
     }
 
+    /// Whether the mesh had a store. Without this, its only server would start a second one after it lost the first.
+    pub(super) fn knows_store(&self) -> bool {
+        self.had_store || !self.servers.is_empty()
+    }
+
     /// Takes the members of `view` that are alive and have proved their identity. Returns whether anything changed.
     pub(super) fn update(&mut self, view: &MembershipView) -> bool {
         let (mut servers, mut others) = (Vec::new(), Vec::new());
@@ -50,7 +58,10 @@ impl Remembered {
             let kind = if has_store { &mut servers } else { &mut others };
             kind.push(Contact { id: member.id.0, address: member.address });
         }
-        refill(&mut self.servers, &servers) | refill(&mut self.others, &others)
+        let own = view.own.and_then(|id| view.member(id)).and_then(|own| own.facts.as_ref()?.store);
+        let has_new_store = !self.had_store && own.is_some_and(|role| role.founded.is_some());
+        self.had_store |= has_new_store;
+        refill(&mut self.servers, &servers) | refill(&mut self.others, &others) | has_new_store
     }
 }
 

@@ -22,6 +22,8 @@ pub struct VotingSeeds {
     pub own: SocketAddr,
     /// Whether this member remembers other servers of a store from before its start.
     pub knew_servers: bool,
+    /// Whether it remembers a store, also one that only it kept.
+    pub knew_store: bool,
 }
 
 impl VotingSeeds {
@@ -31,7 +33,7 @@ impl VotingSeeds {
         if seeds.iter().any(|seed| seed.address().is_some()) {
             seeds.retain(|seed| seed.address().is_some());
         }
-        Self { seeds, lookup, bound, own, knew_servers: false }
+        Self { seeds, lookup, bound, own, knew_servers: false, knew_store: false }
     }
 
     /// Returns each seed with the addresses that are known without DNS.

@@ -129,6 +129,11 @@ impl Archive {
             kv,
         })
     }
+
+    /// Returns whether `restored` continues the store of this snapshot. It does not if the disk had another store.
+    pub fn is_continued_by(&self, restored: &NewEpoch) -> bool {
+        u64::from_str_radix(&restored.store, 16).is_ok_and(|id| self.number.is_same_store(StoreId(id)))
+    }
 }
 
 /// A snapshot file that was just taken.
@@ -212,6 +217,7 @@ pub fn restore(
     }
     let latest = own_store.filter(|own_store| !own_store.is_before(archive.number)).unwrap_or(archive.number);
     let replaced = found.as_ref().map(|(_, replica)| replica);
+    files::create_quorum_file_if_missing(directory, &files::keys(keys), identity.id)?;
     start_next_epoch(directory, keys, identity, latest, (&archive.kv, archive.place), replaced)
 }
 

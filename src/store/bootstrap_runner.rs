@@ -114,8 +114,8 @@ impl BootstrapRunner {
     /// Returns the parameters of the protocol with the current seeds.
     fn setup(&self, expect: Expect) -> (Config, LocalNode) {
         let (seeds, inner) = (self.seeds.borrow(), &self.store.inner);
-        let Seeds { quorum, includes_self: is_seed, knew_servers, .. } = *seeds;
-        let config = Config { expect, settle_time: SETTLE_TIME, seeds: seeds.list(), quorum, knew_servers };
+        let Seeds { quorum, includes_self: is_seed, knew_store, .. } = *seeds;
+        let config = Config { expect, settle_time: SETTLE_TIME, seeds: seeds.list(), quorum, knew_store };
         (config, LocalNode { node: inner.own_id, eligible: inner.node.is_some(), is_seed })
     }
 

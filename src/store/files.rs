@@ -348,6 +348,16 @@ fn claim_records(records: &Arc<SealedDisk>, label: &Label) -> io::Result<()> {
     if found.as_ref() == Some(&updated) { Ok(()) } else { updated.write(records) }
 }
 
+/// Gives the only voter `id` of a restored store an empty file for the leaderless tier, which snapshots do not contain.
+/// Its start would otherwise report the file as lost. Blocks.
+pub(super) fn create_quorum_file_if_missing(directory: &Path, keys: &Keys, id: u64) -> io::Result<()> {
+    let path = directory.join(quorum::FILE);
+    if is_nonempty_file(&path) {
+        return Ok(());
+    }
+    replace_file(&path, keys, None, |fresh| quorum::init_as_returning(fresh, vec![id])).map(drop)
+}
+
 /// Opens a log, or creates an empty one. Blocks.
 pub(super) fn open_log(path: &Path, keys: Keys) -> io::Result<Arc<dyn StorageBackend>> {
     Ok(Arc::new(Sealed::new(Disk::open(path)?, keys)))

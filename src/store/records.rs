@@ -178,6 +178,6 @@ fn denial(subject: &str) -> String {
 pub(super) type Successor = fn(&str, &[u8]) -> Option<String>;
 
 /// Description of the operator token in errors.
-pub(super) const OPERATOR_TOKEN_HINT: &str = "the operator token (`admin.operator_token`; pass it with `--token-file`, or create one with `outrigger token new`)";
+pub(super) const OPERATOR_TOKEN_HINT: &str = "the operator token (`admin.operator_token`; pass it with `--token-file`: `outrigger init` wrote it to operator.token on the first server)";
 /// Canaries may form a cycle. No chain is longer than the number of shared entries.
 const MAX_VERSIONS: usize = 1000;

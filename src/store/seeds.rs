@@ -20,6 +20,8 @@ pub struct Seeds {
     pub includes_self: bool,
     /// Whether this node remembers other servers of a store from before its start.
     pub knew_servers: bool,
+    /// Whether it remembers a store, also one that only it kept.
+    pub knew_store: bool,
 }
 
 impl Seeds {
@@ -56,11 +58,10 @@ impl Seeds {
         let seeds = self.texts().join(", ");
         match obstacle {
             Obstacle::OnlyJoins => "no member has one, and `store.bootstrap_expect` is 0".to_owned(),
-            Obstacle::KnewServers => {
-                "it waits for the other servers of its former store; if all are lost, delete \
-                                      `members` in `mesh.data_dir` and restart it"
-                    .to_owned()
-            }
+            Obstacle::KnewStore => "it has lost the log of its former store. Start the other servers; without any, stop it \
+                 and run `outrigger raft snapshot restore`. For a new, empty store, stop it and delete `members` in \
+                 `mesh.data_dir`"
+                .to_owned(),
             Obstacle::Seeds { present, needed } => {
                 format!("{needed} of the seeds must be members with `store`, and {present} are: {seeds}")
             }

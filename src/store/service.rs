@@ -109,6 +109,7 @@ impl StoreService {
     /// See [`StartError`]. Nothing stays open.
     pub async fn open(params: ServiceParams) -> Result<Self, StartError> {
         let ServiceParams { id, node: name, cluster, seeds, mesh, peers, promise_dir, .. } = params;
+        let knew_servers = seeds.borrow().knew_servers;
         let ServiceParams { store: params, concerns, operator, .. } = params;
         let anyone = mesh.as_ref().map(|mesh| mesh.any_member()).transpose().map_err(|_| StartError::Tls)?;
         let (own, verified_nodes) = (LocalNode { cluster, node: id }, Arc::new(VerifiedNodes::default()));
@@ -167,6 +168,7 @@ impl StoreService {
             permissions: permissions.clone(),
             target: if params.bootstrap_expect == 5 { VoterTarget::Five } else { VoterTarget::Auto },
             expected: params.bootstrap_expect,
+            knew_servers,
             thresholds: params.thresholds,
             leader_since: None,
             stable_since: BTreeMap::new(),

@@ -37,6 +37,8 @@ pub(super) struct Voters {
     pub(super) target: VoterTarget,
     /// With fewer voters, the status warns.
     pub(super) expected: usize,
+    /// Whether this node remembers other servers from before its start.
+    pub(super) knew_servers: bool,
     pub(super) thresholds: Thresholds,
     /// When this node became the leader; `None` if it is not.
     pub(super) leader_since: Option<Mono>,
@@ -83,8 +85,10 @@ impl Voters {
         let present = status.voter_ids().filter(|id| servers().any(|peer| peer.id == *id)).count();
         let excluded = servers().filter(|peer| !self.permissions.permits(peer.id, &self.node));
         let excluded: Vec<String> = excluded.map(|peer| peer.name.as_ref().to_owned()).collect();
-        // A store that one server has started is meant to have three voters once others have come.
-        let grows = status.voters.len() > 1 || !excluded.is_empty();
+        // A store that one server has started is meant to have three voters once others have come,
+        // also after it was recovered without them.
+        let is_recovered = self.store.inner.fence.replica().is_some_and(|store| store.epoch() > 0);
+        let grows = status.voters.len() > 1 || !excluded.is_empty() || (is_recovered && self.knew_servers);
         let expected = if grows { self.expected.max(3) } else { self.expected };
         (present < expected).then_some(VoterShortage { present, expected, excluded })
     }

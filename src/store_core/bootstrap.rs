@@ -349,7 +349,7 @@ impl Bootstrap {
         let (present, needed) = (self.seeds().len(), self.config.needed_seeds());
         match self.config.expect {
             Expect::Never => Some(Obstacle::OnlyJoins),
-            Expect::One if self.config.knew_servers && servers == 1 => Some(Obstacle::KnewServers),
+            Expect::One if self.config.knew_store && servers == 1 => Some(Obstacle::KnewStore),
             _ if present < needed => Some(Obstacle::Seeds { present, needed }),
             expect => (servers < expect.count()).then_some(Obstacle::Servers(servers)),
         }

@@ -124,7 +124,7 @@ pub(crate) fn store_founding(input: &[u8]) {
         settle_time: Duration::from_millis(1),
         seeds,
         quorum: SeedQuorum::Majority,
-        knew_servers: false,
+        knew_store: false,
     };
     let mut now = Mono::ZERO.after(Duration::from_secs(1));
     let mut machine = Bootstrap::new(me, config, DiskState::default(), fastrand::Rng::with_seed(1), now);

@@ -75,6 +75,9 @@ def bad_input(a: Machine, b: Machine, other: Machine) -> None:
     b.fails(line.replace(token.split(".")[2], "0" * 64), 6, "it is unknown")
     b.fails(other.run("outrigger invite web").replace("10.77.0.99", a.address), 6, "another mesh")
     b.fails(f"{line} --service shop", 6, "another service")
+    b.fails(f"{line} --node {a.document('members')['items'][0]['node']}", 6, "has the name")
+    b.fails(f"{line} --address {a.address}", 2, "it is that of a server")
+    check("no address of this machine" in other.tries("outrigger init --dir nat --address 10.77.0.98").stderr, "a foreign address")
     b.fails(f"{line.replace(':15012', ':15013')} --timeout 0s", 4, "refused")
     b.fails(f"{line.replace(':15012', ':15020')} --timeout 0s", 4, "not the port for joining")
     b.fails(f"{line.replace(a.address, 'nowhere.test')} --timeout 0s", 4, "cannot resolve")
@@ -143,8 +146,43 @@ def variables(a: Machine, b: Machine) -> None:
     b.start_application()
     a.until("outrigger intentions allow shop --to web")
     wait_for(lambda: a.call("web") == 200, "changed variables apply", LIMIT)
-    b.run("outrigger cert renew")
+    b.run("outrigger cert renew && outrigger check")
     check(not (b.etc / "outrigger").exists(), "nothing is written below /etc")
+
+
+def restored(a: Machine, b: Machine) -> None:
+    """The only server comes back from a backup, and is started before its store is restored."""
+    a.start_application()
+    a.set_up(SHOP)
+    a.until("outrigger intentions allow web --to shop")
+    wait_for(lambda: a.tries("grep 'had_store.:true' /var/lib/outrigger/mesh/members").returncode == 0, "it remembers", LIMIT)
+    a.run("tar -C / --exclude=var/lib/outrigger/store -czf backup.tar.gz etc/outrigger var/lib/outrigger")
+    b.set_up(a.run("outrigger invite web"))
+    a.run("outrigger raft snapshot save store.snapshot")
+    first = a.document("raft status")["store"]
+    for machine in (a, b):
+        machine.kill()
+    a.run("rm -r /etc/outrigger /var/lib/outrigger && tar -C / -xzf backup.tar.gz")
+    a.start()
+    wait_for(lambda: "raft snapshot restore" in a.tries("outrigger status").stdout, "it names the remedy", LIMIT)
+    check(not a.document("raft status").get("store"), "and founds no second store")
+    a.kill()
+    a.run("outrigger raft snapshot restore --accept-data-loss store.snapshot")
+    for machine in (a, b):
+        machine.start()
+    wait_for(lambda: b.call("shop") == 200, "the rule is back", LIMIT)
+    check(a.document("raft status")["store"] == f"{int(first, 16) + 1:016x}", "in the next epoch of the same store")
+    check("quorum.redb" not in a.log.read_text(), "no file is reported as lost")
+    a.until("outrigger status --fail")
+
+
+def recovered(s1: Machine, s2: Machine, s3: Machine) -> None:
+    three_servers(s1, s2, s3)
+    for server in (s1, s2, s3):
+        server.kill()
+    s2.run("outrigger raft recover --accept-data-loss")
+    s2.start()
+    wait_for(lambda: "only 1 of 3 voters" in s2.tries("outrigger status").stdout, "a recovered server misses the others", LIMIT)
 
 
 def three_servers(*servers: Machine) -> None:
@@ -256,6 +294,7 @@ def check_logs(machines: list[Machine]) -> None:
 # With the number of machines.
 CASES: dict[Callable[..., None], int] = {
     first_mesh: 3, bad_input: 3, one_machine: 1, clocks: 2, killed: 2, variables: 2, twenty: 25, production: 7, no_quorum: 5,
+    restored: 2, recovered: 3,
 }
 
 

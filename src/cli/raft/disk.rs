@@ -10,6 +10,7 @@ use outrigger_console::{
     columns::{format_columns, or_dash},
     exit,
     failure::{Failure, context},
+    layout::Layout,
     output::{Output, note_text},
     secrets,
 };
@@ -19,7 +20,7 @@ use outrigger_store::{NewEpoch, Position, StoreKey, StoreKeys};
 #[derive(clap::Args, Debug)]
 pub(crate) struct InspectArgs {
     /// Configuration file of the server
-    #[arg(short, long, value_name = "FILE", default_value = "/etc/outrigger/outrigger.yaml")]
+    #[arg(short, long, value_name = "FILE", default_value_os_t = Layout::find(None).file())]
     config: PathBuf,
     /// Data directory (`store.data_dir`) or a copy of it, instead of a configuration file
     #[arg(long, value_name = "DIR", conflicts_with = "config")]
@@ -47,7 +48,7 @@ pub(crate) struct InspectArgs {
 )]
 pub(crate) struct RecoverArgs {
     /// Configuration file of the server
-    #[arg(short, long, value_name = "FILE", default_value = "/etc/outrigger/outrigger.yaml")]
+    #[arg(short, long, value_name = "FILE", default_value_os_t = Layout::find(None).file())]
     config: PathBuf,
     /// Accept that entries that only the other servers had are lost
     #[arg(long)]

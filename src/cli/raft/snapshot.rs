@@ -15,6 +15,7 @@ use outrigger_console::{
     exit,
     failure::{Failure, context},
     input::read_bounded,
+    layout::Layout,
     output::{Output, note_text, print_text},
 };
 use outrigger_store::{Archive, MAX_SNAPSHOT as MAX_FILE};
@@ -53,7 +54,7 @@ pub(crate) struct SaveArgs {
 #[derive(clap::Args, Debug)]
 pub(crate) struct RestoreArgs {
     /// Configuration file of the server whose disk is restored
-    #[arg(short, long, value_name = "FILE", default_value = "/etc/outrigger/outrigger.yaml")]
+    #[arg(short, long, value_name = "FILE", default_value_os_t = Layout::find(None).file())]
     config: PathBuf,
     /// Accept the loss of all writes since the snapshot; required if the disk has a log
     #[arg(long)]
@@ -103,7 +104,14 @@ fn restore(args: &RestoreArgs) -> Result<(), Failure> {
         return Err(Failure::new(exit::CONFLICT, error)
             .with_hint("stop all clients that write, then repeat the command with --accept-data-loss"));
     }
-    args.output.print(&disk.restore(&archive)?, format_recovered);
+    let restored = disk.restore(&archive)?;
+    args.output.print(&restored, format_recovered);
+    if !archive.is_continued_by(&restored) {
+        note_text(
+            "warning: this disk had another store, whose ID is kept; members of the snapshot's store will not follow it\n  \
+             help: for those members, move `store.data_dir` away and restore again\n",
+        );
+    }
     Ok(())
 }
 

@@ -87,7 +87,8 @@ pub(super) static ALL: [Kind; 44] = [
     self_logged("name-unresolved", Warning, &[Outbound], Service(service::name_unresolved))
         .remedy("correct the name or the DNS server; until then the last known addresses are used"),
     self_logged("mesh-not-joined", Error, &[Outbound, Shared], Once(shared::mesh_not_joined))
-        .remedy("compare `join`, `cluster` and the gossip key in `mesh` with a sidecar that has joined"),
+        .remedy("change `mesh.node` if the name is taken; otherwise compare `join`, `cluster` and the gossip key in `mesh` \
+         with a sidecar that has joined, and check that others reach this one at `mesh.advertise`"),
     self_logged("mesh-cut-off", Error, &[Outbound, Shared], Once(shared::mesh_cut_off))
         .remedy("check this machine's network and firewall (UDP and TCP on the port of `mesh.bind`)"),
     self_logged("store-split", Error, &[Shared], Once(shared::store_split)).remedy(
@@ -112,8 +113,8 @@ pub(super) static ALL: [Kind; 44] = [
          other servers",
         ),
     self_logged("store-log-lost", Error, &[Shared], Once(|input| without_disk(input, &LOG_LOST))).remedy(
-        "keep most other servers running, so that this one can rejoin; without them, restore the \
-         file from a backup",
+        "keep most other servers running, so that this one can rejoin; without them, stop it and run \
+         `outrigger raft snapshot restore`, or restore the file from a backup",
     ),
     self_logged(
         "store-disk-unusable",
@@ -127,8 +128,8 @@ pub(super) static ALL: [Kind; 44] = [
          then the last known configuration is used",
     ),
     condition("store-few-voters", Warning, &[Shared], Once(shared::store_few_voters)).remedy(
-        "start the missing servers; to admit one of another service, add that service to `store.servers` \
-         on all servers",
+        "start the missing servers, or add some with `outrigger invite --server`; for one that is not admitted, \
+         add its service to `store.servers` on all servers",
     ),
     condition("store-quota-full", Error, &[Shared], Each(|input| quotas(input, QuotaUse::is_full)))
         .remedy(QUOTA_REMEDY),

@@ -33,10 +33,19 @@ async fn a_restored_store_has_the_archived_data_and_no_later_writes() {
     std::fs::remove_dir_all(&fresh.0).unwrap();
     assert!(!has_log(&fresh.0).unwrap());
     let renewed = restore(&fresh.0, &keys, WHOSE, &archive).unwrap();
+    assert!(archive.is_continued_by(&renewed) && fresh.0.join(crate::quorum::FILE).exists());
     assert_eq!((renewed.epoch, renewed.kept), (1, None));
     let server = Server::start(&fresh, &keys).await;
     assert!(server.has("b").await);
     server.end().await;
+
+    // A disk with another store keeps its ID, which the members of that store know.
+    let foreign = Folder::new("restored-foreign");
+    let server = Server::start(&foreign, &keys).await;
+    server.put("x").await;
+    server.end().await;
+    inspected(&foreign, &keys).await;
+    assert!(!archive.is_continued_by(&restore(&foreign.0, &keys, WHOSE, &archive).unwrap()));
 }
 
 #[test]

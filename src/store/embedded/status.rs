@@ -67,8 +67,8 @@ impl StoreStatus {
                 is_changing: status.is_changing,
                 voters: status.voters.iter().map(|one| replica(&status, peers, one)).collect(),
                 standbys: status.learners.iter().map(|one| replica(&status, peers, one)).collect(),
-                // A replica that stopped with its disk will start again.
-                failure: node.failure().filter(|_| away.is_none()),
+                // A replica that stopped with its disk, or to be readmitted, will start again.
+                failure: node.failure().filter(|_| away.is_none() && !node.is_shut_down()),
                 ..result
             };
         }

@@ -14,7 +14,7 @@ use std::{
 use openraft::{
     Instant as _, LinearizerOption, Raft, RaftMetrics, ReadPolicy, ServerState,
     async_runtime::WatchReceiver as _,
-    errors::{ClientWriteError, LinearizableReadError, RaftError},
+    errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError},
     storage::RaftLogReader as _,
 };
 
@@ -416,6 +416,11 @@ impl Node {
     /// Returns the error that has stopped it; `None` if it is running or never ran.
     pub(crate) fn failure(&self) -> Option<String> {
         self.with_metrics(|metrics| metrics.running_state.as_ref().err().map(ToString::to_string)).flatten()
+    }
+
+    /// Returns whether the replica has ended by [`Self::shut_down`].
+    pub(crate) fn is_shut_down(&self) -> bool {
+        self.with_metrics(|metrics| matches!(metrics.running_state, Err(Fatal::Stopped))) == Some(true)
     }
 }
 

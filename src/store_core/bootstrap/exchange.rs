@@ -29,8 +29,8 @@ pub struct Config {
     pub seeds: SeedList,
     /// How many of them must agree.
     pub quorum: SeedQuorum,
-    /// Whether this node has known other servers, which may still have a store: it proposes none until it meets one.
-    pub knew_servers: bool,
+    /// Whether this node has known a store, which others may still use: it proposes none until it meets another server.
+    pub knew_store: bool,
 }
 
 /// How many seeds must agree.
@@ -48,8 +48,8 @@ pub enum SeedQuorum {
 pub enum Obstacle {
     /// It only joins a store.
     OnlyJoins,
-    /// See [`Config::knew_servers`].
-    KnewServers,
+    /// See [`Config::knew_store`].
+    KnewStore,
     /// Too few seeds are members.
     Seeds {
         /// Number of those that are.

@@ -12,7 +12,7 @@ fn at(millis: u64) -> Mono {
 }
 
 fn config(expect: Expect, seeds: SeedList) -> Config {
-    Config { expect, settle_time: 2 * SECOND, seeds, quorum: SeedQuorum::Majority, knew_servers: false }
+    Config { expect, settle_time: 2 * SECOND, seeds, quorum: SeedQuorum::Majority, knew_store: false }
 }
 
 fn node(node: u64, is_seed: bool, kept: DiskState) -> Bootstrap {
@@ -438,7 +438,7 @@ fn waiting_starts_no_store_and_the_obstacle_is_named() {
     let (alone, three) = (config(Expect::One, SEEDS), SeedList { count: 3, digest: 7 });
     let cases = [
         (config(Expect::Never, SEEDS), vec![known(10), known(11)], Obstacle::OnlyJoins),
-        (Config { knew_servers: true, ..alone }, vec![], Obstacle::KnewServers),
+        (Config { knew_store: true, ..alone }, vec![], Obstacle::KnewStore),
         (config(Expect::Three, SEEDS), vec![known(10)], Obstacle::Servers(2)),
         (config(Expect::One, three), vec![], Obstacle::Seeds { present: 1, needed: 2 }),
         (

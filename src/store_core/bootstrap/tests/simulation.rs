@@ -80,7 +80,7 @@ impl Mesh {
             settle_time: Duration::from_secs(2),
             seeds: SeedList { count: seeds as u32, digest: 7 },
             quorum: SeedQuorum::Majority,
-            knew_servers: false,
+            knew_store: false,
         };
         let mut mesh = Self {
             now: Mono::ZERO,
