@@ -215,6 +215,9 @@ async fn a_collector_that_is_away_slow_or_refusing_costs_spans_and_no_request() 
         let variables = [FAST_EXPORT, ("OTEL_BSP_MAX_QUEUE_SIZE", "64"), timeout];
         let sidecar = Sidecar::start_with_environment(with(api(&[app.endpoint()]), export), &variables).await;
         assert_still_serves(&sidecar, reason).await;
+        if timeout == short_timeout {
+            assert!(sidecar.log().contains("no response within 300ms"), "{}", sidecar.log());
+        }
     }
 }
 

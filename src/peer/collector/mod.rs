@@ -160,9 +160,10 @@ impl Exporter {
             let limit = target.collector.timeout.min(deadline.since(clock::now()));
             let was_open = self.connection.as_ref().is_some_and(|connection| connection.is_for(&target));
             let sent = timeout(limit, self.send(&target, spans)).await;
-            let rejection = match sent
-                .unwrap_or_else(|_| Err(ExportRejection::retryable(format!("no response within {limit:?}"))))
-            {
+            // Not `limit`, which differs each time, so that the same problem would be logged again and again.
+            let configured = target.collector.timeout.min(self.batches.timeout);
+            let timed_out = |_| Err(ExportRejection::retryable(format!("no response within {configured:?}")));
+            let rejection = match sent.unwrap_or_else(timed_out) {
                 Ok(response) => return self.record_delivery(&target, spans.len(), &response),
                 Err(rejection) => rejection,
             };
