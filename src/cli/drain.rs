@@ -45,7 +45,10 @@ fn text(report: &DrainReport) -> String {
     let mut text = if !report.draining {
         "serving: callers use this instance\n".to_owned()
     } else if !report.last_resort_of.is_empty() {
-        format!("still called by {}: start another instance of the service\n", names(&report.last_resort_of))
+        format!(
+            "still called by {}: start another instance of the service, of this version if routes or a canary choose by tags\n",
+            names(&report.last_resort_of)
+        )
     } else if report.timed_out {
         "requests are still in progress after `shutdown.drain_timeout`\n".to_owned()
     } else {

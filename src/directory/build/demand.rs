@@ -19,11 +19,10 @@ impl Demand<'_> {
     /// Whether the instances with the tags `others` can take all requests of the one with the tags `leaving`.
     pub(super) fn is_met(&self, service: &ClusterParams, leaving: &Tags, others: &[&Tags]) -> bool {
         let split = self.versions.and_then(|versions| versions.get(&service.name));
-        // A version that has just been rolled back is still the new one, with no share.
-        let is_rolled_back = |tags: &Tags| {
-            split.is_some_and(|split| match split.tags.is_new(tags) {
-                true => split.percent == 0,
-                false => !split.tags.may_replace_old(tags),
+        // Neither a version on trial nor one that was rolled back may get the requests of another.
+        let is_trusted = |tags: &Tags| {
+            split.is_none_or(|split| {
+                split.tags.may_replace_old(tags) || (split.tags.is_new(tags) && split.percent == 100)
             })
         };
         let targets = self.routes.iter().flat_map(|route| route.targets());
@@ -31,7 +30,7 @@ impl Demand<'_> {
             .filter(|target| target.service == service.name && target.weight > 0)
             .map(|target| &target.subset)
             .filter(|subset| service.subset_fallback == SubsetFallback::None && leaving.contains_all(subset));
-        others.iter().any(|other| !is_rolled_back(other) || is_rolled_back(leaving))
+        others.iter().any(|other| is_trusted(other) || !is_trusted(leaving))
             && subsets.all(|subset| others.iter().any(|other| other.contains_all(subset)))
     }
 }

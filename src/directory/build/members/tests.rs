@@ -171,7 +171,7 @@ fn a_draining_member_stays_while_it_is_the_last_of_a_subset_that_gets_requests()
 }
 
 #[test]
-fn a_draining_member_does_not_give_way_to_a_version_that_was_rolled_back() {
+fn a_draining_member_does_not_give_way_to_a_version_on_trial_or_rolled_back() {
     let tags = VersionTags { to: Some(version("v3")), from: Tags::default(), without: vec![version("v2")] };
     let is_kept = |percent, other| {
         let split = VersionSplit { tags: tags.clone(), percent, step: "step".into() };
@@ -181,8 +181,8 @@ fn a_draining_member_does_not_give_way_to_a_version_that_was_rolled_back() {
             other,
         )
     };
-    assert!(is_kept(10, "v2") && is_kept(0, "v3"));
-    assert!(!is_kept(10, "v3") && !is_kept(0, "v1"));
+    assert!(is_kept(10, "v2") && is_kept(0, "v3") && is_kept(10, "v3"));
+    assert!(!is_kept(100, "v3") && !is_kept(0, "v1"));
 }
 
 #[test]
