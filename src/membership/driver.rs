@@ -20,8 +20,8 @@ use tokio::{
 };
 
 use super::{
-    DataDirError, Facts, GossipKeyId, GossipKeyUsage, Handle, KeyringRequest, MemberId, MembershipView,
-    Notifier, Params, ReceivedNotice,
+    DataDirError, Facts, GossipKeyId, GossipKeyUsage, Handle, JoinState, KeyringRequest, MemberId,
+    MembershipView, Notifier, Params, ReceivedNotice,
     connection::{MemberConnector, SessionLimiter, SyncRequest},
     core::{
         encryption::{Keyring, MAX_SEALED, Opener, Sealer},
@@ -36,7 +36,7 @@ use super::{
 };
 use notices::Notices;
 use outrigger_identity::{MeshTls, RandomError, random_bytes};
-use outrigger_net::{BindError, Stream};
+use outrigger_net::{BindError, Stream, is_local_ip};
 use outrigger_rt::{DrainWatch, Phase, clock, random};
 use outrigger_telemetry::metrics::{GossipDrop, GossipKind, GossipMetrics, GossipSide, Registry};
 use outrigger_types::Mono;
@@ -267,6 +267,7 @@ impl Membership {
             persisted_generation: self.node.generation,
             published_at: Mono::ZERO,
             accept_after: Mono::ZERO,
+            unreached: Some(self.address).filter(|own| !own.ip().is_loopback() && !is_local_ip(own.ip())),
         };
         driver.run(self.sockets.tcp, requests, self.commands, ticks, drain).await;
     }
@@ -301,6 +302,9 @@ struct Driver {
     persisted_generation: u64,
     published_at: Mono,
     accept_after: Mono,
+    /// The advertised address, if this machine does not have it and no member has reached it yet. It may be a mistake,
+    /// which exchanges that this node begins do not reveal.
+    unreached: Option<SocketAddr>,
 }
 
 impl Driver {
@@ -369,6 +373,7 @@ impl Driver {
             self.journal.metrics.record_message(GossipKind::Udp, GossipSide::Received, length);
             match self.opener.open(&buffer[..length], &self.keyring) {
                 Ok((sender, packet)) => {
+                    self.dirty |= self.unreached.take().is_some();
                     if self.machine.receive(sender, &packet, clock::now()).is_err() {
                         self.journal.metrics.record_drop(GossipDrop::Decode);
                     }
@@ -429,6 +434,12 @@ impl Driver {
         let mut view = self.machine.view(clock::now());
         view.join_problem = self.peer_sync.join_problem.clone();
         view.join_state = self.join_state();
+        if let Some(own) = self.unreached.filter(|_| view.join_state == JoinState::Joined) {
+            let problem = format!(
+                "no member has reached it at {own}, which is no address of this machine (mesh.advertise)"
+            );
+            (view.join_state, view.join_problem) = (JoinState::Trying, Some(problem.into()));
+        }
         view.restarting = self.notices.update_restarting(&view, clock::now());
         let usage = key_rotation::key_usage(&self.keyring, &view);
         if **self.keys.borrow() != usage {

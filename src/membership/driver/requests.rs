@@ -29,6 +29,7 @@ pub(super) struct SessionOutcome {
 impl Driver {
     /// Responds to a request: at once, or to a notice when it is applied.
     pub(super) fn respond(&mut self, InboundRequest { request, service, reply }: InboundRequest) {
+        self.dirty |= self.unreached.take().is_some();
         let notice = match &request {
             SyncRequest::Notice(info, notice) => Some((info.clone(), *notice)),
             _ => None,

@@ -8,7 +8,7 @@ use std::{
 
 use super::{finding, finding_for};
 use crate::conditions::{ConditionInput, Finding};
-use outrigger_membership::{Handle, MemberState};
+use outrigger_membership::{Handle, JoinState, MemberState};
 use outrigger_process::records::{RecordState, SharedRecord};
 use outrigger_store::{
     DiskProblem, Quorum, QuorumStatus, QuotaUse, Replicated as _, Store, StoreStatus,
@@ -27,7 +27,8 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(15);
 
 pub(super) fn mesh_not_joined(input: &ConditionInput<'_>) -> Option<Finding> {
     let members = input.parts.membership.as_ref().map(Handle::view)?;
-    let problem = members.join_problem.as_ref().filter(|_| members.count(MemberState::Alive) <= 1)?;
+    let is_outside = members.count(MemberState::Alive) <= 1 || members.join_state == JoinState::Trying;
+    let problem = members.join_problem.as_ref().filter(|_| is_outside)?;
     Some(finding(format!("this sidecar cannot join its mesh: {problem}")))
 }
 
