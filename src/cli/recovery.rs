@@ -113,6 +113,11 @@ impl Disk {
         else {
             return Err(DiskError::NoServer);
         };
+        // A sidecar that cannot use its log has closed it, so the log's own lock is not enough.
+        if membership::is_in_use(&mesh_dir) {
+            let source = io::Error::new(io::ErrorKind::ResourceBusy, "its sidecar is running");
+            return Err(DiskError::Log { directory, source });
+        }
         let id = membership::stored_id(&mesh_dir)?.ok_or(DiskError::NoNodeId(mesh_dir))?;
         let (cluster, node, is_plaintext) = (mesh.cluster, mesh.node, bundle.identity.is_none());
         Ok(Self { directory, keys: store.keys, cluster, node, id: id.0, is_plaintext })
@@ -139,12 +144,15 @@ impl Disk {
         store::recover(&self.directory, &self.keys, self.owner()).map_err(|source| self.log_error(source))
     }
 
-    /// Whether it has a log, which a restored snapshot would replace. Blocks.
+    /// Whether it has a log with entries, which a restored snapshot would replace. Blocks.
     ///
     /// # Errors
     /// [`DiskError::Log`].
     pub fn has_log(&self) -> Result<bool, DiskError> {
-        store::has_log(&self.directory).map_err(|source| self.log_error(source))
+        let exists = store::has_log(&self.directory).map_err(|source| self.log_error(source))?;
+        // A start without a store leaves an empty one.
+        Ok(exists
+            && !self.position().is_ok_and(|position| position.store.is_none() && position.last_index == 0))
     }
 
     /// Restores the store from `archive`. Blocks.
@@ -200,6 +208,9 @@ pub fn position(directory: &Path, keys: &StoreKeys) -> Result<Position, DiskErro
 }
 
 async fn probe_voter(caller: &Caller, voter: &RecordedMember, is_plaintext: bool) -> VoterProbe {
+    if voter.address.port() == 0 {
+        return VoterProbe::Unidentified("its address is not on this disk".to_owned());
+    }
     if let Err(error) = net::dial(&EndpointAddress::Tcp(voter.address), PROBE_TIMEOUT).await {
         return VoterProbe::Unreachable(with_cause(&error));
     }

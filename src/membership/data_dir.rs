@@ -219,6 +219,12 @@ pub fn store_keys<'k>(
     replace(&directory.join(KEYRING_FILE), &text)
 }
 
+/// Returns whether a sidecar is running with `directory`. Blocks.
+pub fn is_in_use(directory: &Path) -> bool {
+    let lock = File::open(directory.join(LOCK_FILE));
+    lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)))
+}
+
 /// Returns the ID stored in `directory`, if any. Blocks; changes nothing.
 ///
 /// # Errors

@@ -23,7 +23,7 @@ pub use self::{
         message::{Notice, Usage},
         view::{JoinState, Member, MemberId, MemberState, MembershipView, Routable},
     },
-    data_dir::{DataDirError, store_keys, stored_id, stored_keys},
+    data_dir::{DataDirError, is_in_use, store_keys, stored_id, stored_keys},
     driver::{Membership, StartError},
     handle::{Handle, KeyringRequest},
     keyring_command::{

@@ -63,7 +63,7 @@ pub struct RecordedMember {
     pub id: String,
     /// Its name.
     pub node: String,
-    /// Its address when it was added.
+    /// Its address, as last recorded by a leader.
     pub address: SocketAddr,
     /// The id as a number.
     #[serde(skip)]

@@ -75,7 +75,24 @@ impl Voters {
             let cluster_state = self.cluster_state(&status, now);
             if let Some(step) = decide(&cluster_state, now) {
                 self.execute_step(step, now).await;
+            } else if !status.is_changing && self.node.has_quorum() == Some(true) {
+                self.record_moved_member(&status).await;
             }
+        }
+    }
+
+    /// Writes the current address of one replica into the log, where `outrigger raft recover` looks for it. A restored
+    /// server has none there.
+    async fn record_moved_member(&self, status: &ReplicaStatus) {
+        let peers = Arc::clone(&self.store.inner.peers.borrow());
+        let has_moved = |peer: &&Peer| {
+            status.members().any(|(id, known)| *id == peer.id && known.address != peer.address)
+        };
+        let Some(peer) = peers.iter().filter(|peer| peer.state == PeerState::Alive).find(has_moved) else {
+            return;
+        };
+        if let Err(error) = self.node.update_member(peer.id, voter(peer)).await {
+            tracing::debug!(error, "cannot record the address of a server; retrying");
         }
     }
 

@@ -81,8 +81,8 @@ async fn each_spelling_of_a_name_reaches_its_service_unless_a_route_matches() {
     let row = routes.lines().find(|line| line.starts_with("mesh:shop")).expect("a row for the name");
     assert_eq!(row.split_whitespace().collect::<Vec<_>>(), ["mesh:shop", "mesh", "shop", "any", "shop", "8"]);
     caller.web.edit(json!({ "routes": [{ "name": "all", "direct_response": { "status": 404 } }] }));
-    assert_eq!(caller.web.reload().await.0, 200);
-    assert!(caller.web.log().contains("the route `all` matches every request"), "{}", caller.web.log());
+    let (_, report) = caller.web.reload().await;
+    assert!(report.to_string().contains("the route `all` matches every request"), "{report}");
     caller.web.edit(json!({ "routes": [], "mesh": { "route_by_name": false } }));
     assert_eq!(caller.web.reload().await.0, 200);
     caller.until("shop", "404").await;

@@ -166,14 +166,32 @@ def restored(a: Machine, b: Machine) -> None:
     a.start()
     wait_for(lambda: "raft snapshot restore" in a.tries("outrigger status").stdout, "it names the remedy", LIMIT)
     check(not a.document("raft status").get("store"), "and founds no second store")
-    a.kill()
-    a.run("outrigger raft snapshot restore --accept-data-loss store.snapshot")
+    b.start()
+    wait_for(lambda: "has no log" in a.tries("outrigger status").stdout, "it knows of the store from its client", LIMIT)
+    check(a.tries("outrigger raft snapshot restore store.snapshot").returncode == 7, "a running sidecar is not restored")
+    for machine in (a, b):
+        machine.kill()
+    a.run("outrigger raft snapshot restore store.snapshot")
     for machine in (a, b):
         machine.start()
     wait_for(lambda: b.call("shop") == 200, "the rule is back", LIMIT)
     check(a.document("raft status")["store"] == f"{int(first, 16) + 1:016x}", "in the next epoch of the same store")
     check("quorum.redb" not in a.log.read_text(), "no file is reported as lost")
     a.until("outrigger status --fail")
+    # The leader checks its members once a second.
+    time.sleep(3)
+    a.kill()
+    check(a.document("raft inspect")["voters"][0]["address"] == f"{a.address}:7947", "`raft recover` can find it")
+
+
+def wrong_address(a: Machine, b: Machine) -> None:
+    a.set_up(SHOP)
+    b.run(f"{a.run('outrigger invite web')} --address 10.77.0.99")
+    b.start()
+    wait_for(lambda: "no member has reached it" in b.tries("outrigger status").stdout, "status names the address", LIMIT)
+    check(not b.is_ready(), "a member that nobody reaches is not ready")
+    b.host.add_address("10.77.0.99")
+    b.until_ready()
 
 
 def recovered(s1: Machine, s2: Machine, s3: Machine) -> None:
@@ -294,7 +312,7 @@ def check_logs(machines: list[Machine]) -> None:
 # With the number of machines.
 CASES: dict[Callable[..., None], int] = {
     first_mesh: 3, bad_input: 3, one_machine: 1, clocks: 2, killed: 2, variables: 2, twenty: 25, production: 7, no_quorum: 5,
-    restored: 2, recovered: 3,
+    restored: 2, recovered: 3, wrong_address: 2,
 }
 
 

@@ -158,11 +158,14 @@ fn text(position: &Position) -> String {
 }
 
 pub(super) fn format_recovered(renewed: &NewEpoch) -> String {
-    let kept = or_dash(renewed.kept.as_deref().map(Path::display));
+    let kept = renewed
+        .kept
+        .as_ref()
+        .map(|log| format!("the old log is kept: {}\n", log.display()))
+        .unwrap_or_default();
     format!(
         "store {} recovered in epoch {}, at revision {}, with {} keys\n\
-         the old log is kept: {kept}\n\
-         next: start this sidecar. On each other server: if its disk is new or empty, start it; if it has its old data, start \
+         {kept}next: start this sidecar. On each other server: if its disk is new or empty, start it; if it has its old data, start \
          it, and start it again when its log asks for it\n",
         renewed.store, renewed.epoch, renewed.revision, renewed.keys
     )

@@ -351,6 +351,12 @@ impl Node {
         stringify_error(self.raft().ok_or_else(not_running)?.change_membership(voters, true).await)
     }
 
+    /// Records another address or name for a voter or learner.
+    pub(crate) async fn update_member(&self, id: u64, node: Voter) -> Result<(), String> {
+        let change = openraft::ChangeMembers::SetNodes([(id, node)].into());
+        stringify_error(self.raft().ok_or_else(not_running)?.change_membership(change, true).await)
+    }
+
     pub(crate) async fn remove_learner(&self, id: u64) -> Result<(), String> {
         let change = openraft::ChangeMembers::RemoveNodes([id].into());
         stringify_error(self.raft().ok_or_else(not_running)?.change_membership(change, false).await)

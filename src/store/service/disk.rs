@@ -164,7 +164,9 @@ impl DiskManager {
     /// Runs `opened`, and reopens the disk after each failure. Never returns.
     pub(super) async fn supervise(self, opened: Result<OpenedDisk, DiskUnavailable>) {
         let meters = &self.store.inner.meters;
-        let (mut next, mut retries, mut log_state) = (opened, 0, DiskLogState::default());
+        let mut log_state =
+            DiskLogState { is_new: !self.seeds.borrow().knew_store, ..DiskLogState::default() };
+        let (mut next, mut retries) = (opened, 0);
         loop {
             let problem = match next {
                 Ok(opened) => {
@@ -225,9 +227,8 @@ impl DiskManager {
             problem = self.wait_for_replica_failure() => problem,
         };
         // Report the failure before cleaning up.
-        meters.set_disk_problem(
-            Some(problem.clone()).filter(|problem| problem.trouble != DiskProblem::Joining),
-        );
+        let is_expected = problem.trouble == DiskProblem::Joining && !self.seeds.borrow().knew_store;
+        meters.set_disk_problem(Some(problem.clone()).filter(|_| !is_expected));
         quorum.set_server(None);
         self.inbox.swap(None.into());
         if let Some(node) = node {
@@ -319,6 +320,8 @@ async fn back_off(retries: u32) -> u32 {
 struct DiskLogState {
     last: Option<DiskUnavailable>,
     join_attempts: u32,
+    /// Whether this node never had a store, so that it is normal to have no log.
+    is_new: bool,
 }
 
 impl DiskLogState {
@@ -326,7 +329,7 @@ impl DiskLogState {
     fn report_status(&mut self, meters: &StoreMeters, problem: Option<&DiskUnavailable>) {
         let is_joining = problem.is_some_and(|problem| problem.trouble == DiskProblem::Joining);
         self.join_attempts = if is_joining { self.join_attempts + 1 } else { 0 };
-        let problem = problem.filter(|_| !is_joining || self.join_attempts > QUIET_ATTEMPTS);
+        let problem = problem.filter(|_| !is_joining || !self.is_new || self.join_attempts > QUIET_ATTEMPTS);
         meters.set_disk_problem(problem.cloned());
         if self.last.as_ref() == problem {
             return;
