@@ -13,8 +13,9 @@ use tokio::{
 use super::DemoError;
 use outrigger_rt::clock;
 
-/// Timeout for the start of a child process.
-pub(super) const START_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for the start of a child process. A sidecar is ready only when the store is, which takes many seconds on a
+/// busy machine.
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval at which a starting child process is checked.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
