@@ -190,8 +190,14 @@ def partition(cluster):
     majority has declared the others dead. Then the same again with `force`."""
     apply(cluster, cluster.leader(), "whole")
     few, most = sides(cluster)
-    # To the minority, the others are dead.
-    check_undecided(cut_while_voting(cluster, few, most, "cut-off"), REFUSED_SECONDS + UNDECIDED_SECONDS, "isolated during the vote")
+    answer = cut_while_voting(cluster, few, most, "cut-off")
+    # An isolated member probes slowly. Whether it suspects a silent voter before the vote ends depends on the order of
+    # its probes.
+    if answer[0] == 409:
+        check_refused(answer, {node.name for node in most}, "isolated during the vote")
+    else:
+        check_undecided(answer, REFUSED_SECONDS + UNDECIDED_SECONDS, "isolated during the vote")
+    cluster.until(lambda: {few[0].view()[node.name] for node in most} == {"dead"}, "to the minority, the others are dead", BACK_SECONDS)
     check_undecided(ask(few[0], "without-quorum"), UNDECIDED_SECONDS, "asked again")
     check(all(served(node) == {"whole"} for node in cluster.nodes.values()), "no sidecar uses any part of it")
     go_on(cluster, few, most)
