@@ -186,12 +186,12 @@ async fn retries_carry_their_attempt_number_and_are_not_retried_by_the_next_hop(
     sidecar.until_metric("outrigger_retries_denied_total", &["reason=\"attempts\""], 1.0).await;
 }
 
-/// Repeats `request`, which must get "well" each time. No fixed number will do: on a busy machine a request to the
-/// healthy endpoint is hedged too, and its hedge takes the turn of the hanging one.
-async fn until_a_hedge_wins(sidecar: &Sidecar, request: &str) {
-    eventually(&format!("a hedge wins for {request:?}"), async || {
-        assert_eq!(send(sidecar.outbound(), request).await.text(), "well");
-        (sidecar.metric("outrigger_hedges_total", &["outcome=\"won\""]).await >= 1.0).then_some(())
+/// Repeats `request`, which must get "well" each time, until `count` hedges have won. No fixed number of requests will
+/// do: on a busy machine one to the healthy endpoint is hedged too, and its hedge takes the turn of the hanging one.
+async fn until_hedges_win(sidecar: &Sidecar, request: &str, count: f64) {
+    eventually(&format!("{count} hedges win for {request:?}"), async || {
+        assert_eq!(send(sidecar.outbound(), request).await.text(), "well", "{request:?}");
+        (sidecar.metric("outrigger_hedges_total", &["outcome=\"won\""]).await >= count).then_some(())
     })
     .await;
 }
@@ -206,7 +206,7 @@ async fn a_hedge_answers_for_a_slow_endpoint_and_the_slow_attempt_is_cancelled()
     let healthy = App::with_body("well").await;
     let retry = json!({ "hedge": { "percentile": 90, "min_delay": "20ms" } });
     let sidecar = Sidecar::start(retry_config(&[&hanging, &healthy], &retry)).await;
-    until_a_hedge_wins(&sidecar, "GET / HTTP/1.1\r\nhost: h\r\n\r\n").await;
+    until_hedges_win(&sidecar, "GET / HTTP/1.1\r\nhost: h\r\n\r\n", 4.0).await;
     wait_until("the slow attempt is cancelled", || hanging.open() == 0).await;
     // Requests that cannot be repeated are not hedged: the slow endpoint keeps them until the client disconnects.
     let posts = |app: &App| app.requests().iter().filter(|request| request.target() == "/post").count();
@@ -231,7 +231,7 @@ async fn a_post_is_hedged_where_it_may_be_retried() {
         let retry = json!({ "hedge": { "min_delay": "20ms" }, "retry_non_idempotent": setting });
         let sidecar = Sidecar::start(retry_config(&[&hanging, &healthy], &retry)).await;
         let post = format!("POST / HTTP/1.1\r\nhost: h\r\n{key}content-length: 0\r\n\r\n");
-        until_a_hedge_wins(&sidecar, &post).await;
+        until_hedges_win(&sidecar, &post, 2.0).await;
     }
 }
 

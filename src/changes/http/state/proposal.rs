@@ -106,6 +106,10 @@ impl Proposal {
         }
         let objections = collect_objections(document.votes());
         if may_object && !objections.is_empty() {
+            // If this sidecar has lost the quorum during the vote, that is the cause, not those that it cannot reach.
+            if document.votes().iter().all(|vote| vote.vote != "no") {
+                plan.rehearse(store, (extra.as_ref(), &bundle), None).await?;
+            }
             return Ok(rejection(&objections, document.votes()));
         }
         if mode.is_dry_run {
