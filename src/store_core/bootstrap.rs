@@ -1,10 +1,10 @@
 //! Bootstraps the store of a mesh, without an operator and never twice. Pure: the caller sends the messages, writes to
 //! disk, starts the store, and reports the results.
 //!
-//! **Rounds.** Among enough eligible nodes, the one with the lowest id *proposes*: it asks all intended members and all
-//! seeds for a *promise*. With promises of all members and of a majority of the configured seeds, it asks the seeds to
-//! *confirm*, which is a vote. With the votes of a majority of the seeds, it bootstraps the store. Each node writes
-//! promises and votes to disk before it sends them.
+//! **Rounds.** Among enough eligible nodes, the one with the lowest id *proposes*, and after a delay any other: it asks
+//! all intended members and all seeds for a *promise*. With promises of all members and of a majority of the configured
+//! seeds, it asks the seeds to *confirm*, which is a vote. With the votes of a majority of the seeds, it bootstraps the
+//! store. Each node writes promises and votes to disk before it sends them.
 //!
 //! **Why there are never two stores.** This is Paxos for one value, with the seeds as acceptors; other members only
 //! promise. Attempts are ordered by their [`Ballot`], and a node that has promised to one never votes in an earlier

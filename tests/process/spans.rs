@@ -200,7 +200,11 @@ async fn assert_still_serves(sidecar: &Sidecar, reason: &str) {
 #[ignore = "full level: takes more than ten seconds"]
 async fn a_collector_that_is_away_slow_or_refusing_costs_spans_and_no_request() {
     let app = App::with_body("hello").await;
-    let hangs = App::script(|_connection: Connection| std::future::pending()).await;
+    let hangs = App::script(|connection: Connection| async move {
+        let _open = connection;
+        std::future::pending().await
+    })
+    .await;
     let refuses =
         App::responding(|_| b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n".to_vec()).await;
     let (short_timeout, long_timeout) =

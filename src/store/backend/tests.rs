@@ -367,7 +367,7 @@ fn an_encrypted_record_hides_its_plaintext_and_differs_on_each_write() {
     assert_ne!(inner.get(Table::Log, b"k").unwrap().unwrap(), first);
     assert!(!first.windows(8).any(|part| value.windows(8).any(|other| part == other)));
     assert!(
-        !format!("{sealed:?}").contains("1, 1, 1"),
+        !format!("{sealed:?}").contains(&format!("{:?}", [1_u8; KEY_LENGTH])),
         "the Debug output must not contain an encryption key"
     );
 }

@@ -75,7 +75,7 @@ impl Kv {
     ///   extends a lease and does not count as a change.
     /// - The time is that of the command, or of an earlier one if that was later. It advances whatever the result of
     ///   the command is.
-    /// - If the [`OpId`](super::key::OpId) of a transaction, grant or revocation was applied within the last
+    /// - If the [`OpId`] of a transaction, grant or revocation was applied within the last
     ///   [`RESPONSE_TTL_MS`] of log time, the command changes nothing and returns its first response, without the results
     ///   of reads if that response was larger than [`MAX_RESPONSE_SIZE`]. The last 100,000 responses are remembered, up to 64
     ///   MiB in total. [`Request::KeepAlive`] and [`Request::Expire`] may be repeated.

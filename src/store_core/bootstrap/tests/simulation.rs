@@ -339,7 +339,7 @@ impl Mesh {
         let seeds: BTreeSet<u64> =
             self.nodes.iter().filter(|node| node.me.is_seed).map(|node| node.me.node).collect();
         let is_promised = self.promises.iter().any(|(ballot, by)| {
-            ballot.proposer == proposal.members.nodes()[0]
+            proposal.members.contains(ballot.proposer)
                 && proposal.members.nodes().iter().all(|member| by.contains(member))
                 && by.intersection(&seeds).count() >= self.config.seeds.majority()
         });
