@@ -202,7 +202,7 @@ async fn a_collector_that_is_away_slow_or_refusing_costs_spans_and_no_request() 
     let app = App::with_body("hello").await;
     let hangs = App::script(|connection: Connection| async move {
         let _open = connection;
-        std::future::pending().await
+        std::future::pending::<()>().await;
     })
     .await;
     let refuses =
