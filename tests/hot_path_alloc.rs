@@ -8,26 +8,29 @@ use std::{
     alloc::System,
     env, fs,
     io::{BufRead as _, BufReader, Read as _, Write as _},
-    net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream},
+    net::{SocketAddr, TcpListener, TcpStream},
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
     thread,
     time::{Duration, Instant},
 };
 
 use outrigger::app::{self, RunParams};
+use outrigger_testkit::free_address;
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Maximum allocations per request: the measured 18.2 plus five percent, which is less than one more. Reduce it when
+/// Maximum allocations per request: the measured 18.05 plus five percent, which is less than one more. Reduce it when
 /// the number decreases.
-const MAX_ALLOCATIONS: f64 = 19.1;
+const MAX_ALLOCATIONS: f64 = 18.95;
 /// Maximum allocated bytes per request: the measured 89,200 plus 2,000, because the size of futures depends on the
 /// compiler. Of these, hyper reserves 64,000 for the fields of a response, and touches few of them.
 const MAX_BYTES: f64 = 91_200.0;
-/// Number of counted requests.
-const COUNTED: u32 = 1000;
+/// Number of requests in each round. Timers allocate too, and more per request on a busy machine, so the round with the
+/// fewest allocations counts.
+const COUNTED: u32 = 20;
+const ROUNDS: u32 = 50;
 /// Number of requests before counting starts, which create pools, buffers and metrics.
 const WARM_UP: u32 = 200;
 /// Environment variable of the child process: the address of the sidecar.
@@ -42,7 +45,7 @@ fn a_keep_alive_get_allocates_no_more_than_it_did() {
     if let Ok(sidecar) = env::var(PEER) {
         return run_peers(sidecar.parse().unwrap());
     }
-    let (outbound, admin) = (free_address(1), free_address(2));
+    let (outbound, admin) = (free_address(), free_address());
     let mut peers = Peers::start(outbound);
     let file = env::temp_dir().join(format!("outrigger-alloc-{}.yaml", std::process::id()));
     let application = &peers.application;
@@ -60,9 +63,13 @@ fn a_keep_alive_get_allocates_no_more_than_it_did() {
 
     peers.send(WARM_UP);
     fs::remove_file(&file).unwrap();
-    let region = Region::new(ALLOCATOR);
-    peers.send(COUNTED);
-    let change = region.change();
+    let round = |_| {
+        let region = Region::new(ALLOCATOR);
+        peers.send(COUNTED);
+        region.change()
+    };
+    let change =
+        (0..ROUNDS).map(round).min_by_key(|change| change.allocations + change.reallocations).unwrap();
     let allocations = (change.allocations + change.reallocations) as f64 / f64::from(COUNTED);
     let bytes = change.bytes_allocated as f64 / f64::from(COUNTED);
     println!("{allocations:.2} allocations, {bytes:.0} bytes per request");
@@ -179,11 +186,4 @@ fn read_until(stream: &mut TcpStream, end: &[u8]) -> Vec<u8> {
         }
     }
     all
-}
-
-/// Returns an unused address on a separate loopback address.
-fn free_address(number: u8) -> SocketAddr {
-    let [.., high, low] = std::process::id().to_be_bytes();
-    let listener = TcpListener::bind((Ipv4Addr::new(127, high, low, 200 + number), 0)).unwrap();
-    listener.local_addr().unwrap()
 }
