@@ -11,7 +11,7 @@ RUN command -v make >/dev/null \
     || (apt-get update && apt-get install --yes --no-install-recommends make && rm -rf /var/lib/apt/lists/*)
 WORKDIR /build
 COPY . .
-RUN cargo build --profile dist ${CARGO_FLAGS} --package outrigger --target-dir /build/target \
+RUN cargo build --profile dist ${CARGO_FLAGS} --package outrigger --features kubernetes --target-dir /build/target \
     && install -D -m 0755 target/dist/outrigger /out/bin/outrigger
 
 FROM ${RUNTIME_IMAGE}

@@ -11,13 +11,15 @@ from typing import Any
 from urllib.parse import quote
 
 ROOT = Path(__file__).resolve().parents[1]
+# What a release has beside the default features. The Dockerfile and pgo.sh repeat it.
+FEATURES = "--features=kubernetes"
 LICENCE_FILE = re.compile(r"(licen[cs]e|copying|notice)([-_].*|\.md|\.txt)?", re.IGNORECASE)
 
 Json = dict[str, Any]
 
 
 def cargo(*arguments: str) -> str:
-    return subprocess.check_output(["cargo", *arguments, "--locked"], cwd=ROOT, text=True)
+    return subprocess.check_output(["cargo", *arguments, "--locked", FEATURES], cwd=ROOT, text=True)
 
 
 def crates(target: str) -> list[Json]:

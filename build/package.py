@@ -65,7 +65,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--out", type=Path, default=TARGET / "packages", metavar="DIR", help="default: target/packages")
     parser.add_argument("--profile", default="dist", help="Cargo's profile; default: %(default)s")
     for name in CPUS:
-        parser.add_argument(f"--{name}", type=Path, metavar="BINARY", help="a binary that was built from this commit")
+        parser.add_argument(f"--{name}", type=Path, metavar="BINARY", help=f"a binary of this commit, with {materials.FEATURES}")
     parser.add_argument("--native", action="store_true", help="only for this machine's architecture")
     parser.add_argument("--no-image", action="store_true", help="leave out the container image")
     parser.add_argument("--base-image", metavar="NAME", help="a Debian image instead of the one in the Dockerfile")
@@ -87,7 +87,8 @@ def compile_for(architecture: str, profile: str) -> Path:
     target = triple(architecture)
     if architecture != NATIVE:
         os.environ.setdefault(f"CARGO_TARGET_{target.upper().replace('-', '_')}_LINKER", linker(architecture))
-    run("cargo", "build", "--locked", "--package=outrigger", "--profile", profile, "--target", target, "--target-dir", TARGET)
+    run("cargo", "build", "--locked", "--package=outrigger", materials.FEATURES, "--profile", profile, "--target", target,
+        "--target-dir", TARGET)
     return TARGET / target / ("debug" if profile == "dev" else profile) / "outrigger"
 
 
@@ -107,7 +108,7 @@ class Release:
         self.share = {f"share/man/man1/{name}.gz": gzip.compress(page, mtime=0) for name, page in read(work / "man").items()}
         self.share |= {f"share/{path}": run(native_binary, "completions", shell) for shell, path in COMPLETIONS.items()}
         self.share["share/outrigger/schema.json"] = run(native_binary, "schema")
-        names = run("git", "ls-files", "README.md", "CHANGELOG.md", "config", "docs", "examples").decode().splitlines()
+        names = run("git", "ls-files", "README.md", "CHANGELOG.md", "config", "deploy", "docs", "examples").decode().splitlines()
         self.manual = {name: (ROOT / name).read_bytes() for name in names}
 
     def add(self, architecture: str, binary: Path) -> None:

@@ -31,7 +31,7 @@ build() {
     local flags
     read -ra flags <<<"${RUSTFLAGS:-}"
     CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && flags+=("$1") && echo "${flags[*]}") \
-        cargo build --locked --profile pgo --bin outrigger --target "$host" --target-dir "$work"
+        cargo build --locked --profile pgo --bin outrigger --features kubernetes --target "$host" --target-dir "$work"
 }
 
 app=${ECHO_APP_BIN:-$target/debug/examples/echo_app}

@@ -11,6 +11,9 @@ version: 1 # required; the only supported value
 service: # required: the local application of this sidecar
   name: web # required, example; a label of metrics: 1 to 64 of a-z A-Z 0-9 . _ -     restart
   address: 127.0.0.1:8080 # required, example; address of the application: `ip:port` or `unix:/absolute/path`
+  # true, with `listeners.transparent`: every port of this machine is the application's, as in a pod. Callers name the port,
+  # and `address` is not called
+  all_ports: false
   # Protocol of the application: auto (http2 for gRPC, else http1) | http1 | http2 (without TLS, prior knowledge) |
   # tcp (any protocol: connections are forwarded as a byte stream)
   protocol: auto
@@ -126,8 +129,8 @@ defaults: # inherited by all routes and services that do not set these keys
   slow_start: 0s # see `services`
   zones: { mode: none } # see `services`
 
-# Precedence: the most specific host, then exact path, regular expression, longest prefix, most conditions, and order in
-# this file. `outrigger check --routes FILE` prints the order. Without a matching route: reply 404.
+# Precedence: the most specific host, then exact path, regular expression, longest prefix, `match.precedence`, most
+# conditions, and order in this file. `outrigger check --routes FILE` prints the order. No matching route: reply 404.
 # `path_prefix: /` is a prefix, too: it wins over routes without a path. `check` warns about a route that another hides.
 routes: # default: none
   - name: api # default: `<service>-<position in the list>`; a label of metrics, so it should be stable
@@ -142,6 +145,7 @@ routes: # default: none
         - { name: x-debug, present: false }
       query: # like headers; only the first parameter with this name counts
         - { name: version, exact: "2" }
+      precedence: 0 # 0 to 65535; among routes whose host and path are equally specific, the highest wins
     service: api # one of service | split | redirect | direct_response
     subset: { version: v1 } # only endpoints with all of these tags. Default: all endpoints; example
     rewrite: # changes to the forwarded request; default: none
@@ -155,7 +159,7 @@ routes: # default: none
       # gRPC: cancelled, deadline-exceeded, resource-exhausted, internal, unavailable.
       retry_on: [connect-failure, refused-stream, reset-before-request, reset]
       per_try_timeout: 0s # timeout for the response headers of one attempt; 0s: only the timeout of the whole request
-      backoff: { base: 25ms, max: 250ms } # before retry N: a random wait below (2^N - 1) x base, at most max
+      backoff: { min: 0s, base: 25ms, max: 250ms } # before retry N: min, plus a random wait below (2^N - 1) x base and below max
       max_body: 64KiB # requests with a larger body are not retried (0B to 16MiB)
       # true: also retry POST and PATCH, even if they may have been processed; with_key: only those with an `Idempotency-Key`,
       # for services that run each key once
@@ -184,11 +188,18 @@ routes: # default: none
     fault: # default: none. Fault injection for tests
       delay: 200ms # example; delay before forwarding; default: none
       abort: 503 # example; reply with this status, 400 to 599; default: none
-      percent: 1 # percentage of affected requests, 0 to 100. Default: 100
+      percent: 1 # percentage of affected requests, 0 to 100, such as 0.5. Default: 100
       headers: false # true: clients can request faults with x-outrigger-fault-delay (ms) and x-outrigger-fault-abort (status)
-    mirror: # default: none. Sends a copy of the requests to another service and ignores its responses
+    mirror: # default: none. One mirror, or a list of up to 16. Sends copies of requests to another service, and ignores its responses
       service: payments # example
-      percent: 5 # percentage of requests, 0 to 100. Default: 100. Bodies larger than 64KiB are not copied
+      percent: 5 # percentage of requests, 0 to 100, such as 0.5. Default: 100. Bodies larger than 64KiB are not copied
+    cors: # default: none. The sidecar answers preflights, and replaces the `Access-Control-*` headers of responses
+      allow_origins: ["https://shop.example", "https://*.shop.example:8443"] # required, example; "*": all
+      allow_methods: [PUT, DELETE] # example; default: none, which leaves GET, HEAD and POST; ["*"]: all
+      allow_headers: [authorization, content-type] # example; request headers that pages may set; default: none; ["*"]: all
+      expose_headers: [x-request-id] # example; response headers that pages may read; default: none; ["*"]: all
+      allow_credentials: false # true: pages may read responses to requests with cookies
+      max_age: 5s # how long a browser keeps the response to a preflight
     headers: # applied in this order: remove, set, add. Hop-by-hop and framing headers cannot be changed
       request: { remove: [x-debug], set: { x-env: prod }, add: { x-hop: web } }
       response: { remove: [server], set: { x-frame-options: deny }, add: { x-via: web } }
@@ -197,7 +208,9 @@ routes: # default: none
     match: { path: /checkout } # exact match of the whole path
     split: # by weight, 0 to 1000, relative to the sum
       - { service: api, subset: { version: v1 }, weight: 90 }
-      - { service: payments, weight: 10 }
+      - service: payments
+        weight: 10
+        headers: { request: { set: { x-canary: "1" } } } # default: none. Like `headers` of the route, and after them; not for mirrors
     sticky: { header: x-user } # keeps a user on the same service; keys: see `hash_on`. Default: random
     rewrite: { path: /v2/checkout }
 
@@ -383,6 +396,7 @@ mtls:
   #   #   advertise: mesh.internal:15012 # the address that `outrigger invite` prints; default: that of this machine
   #   #   replicated: false # true: servers from `outrigger invite --server` sign as well; needs `store.mode: server`
   #   token_file: /etc/outrigger/join.token # other users must not be able to change it; required for the first certificate
+  #   pod_volume: /var/run/outrigger # in Kubernetes, in place of `token_file`: has the `token` of the pod, and `roots.pem`
   #   dir: /var/lib/outrigger/identity # for the certificate, key, roots and revocation lists
   #   leaf_ttl: 24h # at least 1m; with `authority`, also the maximum for other sidecars
   #   node: web-1 # identifies the instance of the service; default: the host name
@@ -460,6 +474,9 @@ intentions: # who may call this service: requests and connections on the inbound
 #   data_dir: /var/lib/outrigger/mesh
 #   weight: 1 # relative to the other instances of `service`, 1 to 1000
 #   route_by_name: false # whether a local request without a route reaches the service that its host names: `shop`, `shop.mesh`
+#   # With `route_by_name`: the Kubernetes namespace of this pod, in which `api` is looked up first. The sidecar is then ready
+#   # only when it knows the cluster's Services. Default: none; example.     restart
+#   # namespace: prod
 
 # store: # default: none. Replicated store for the shared data of the mesh; needs `mesh`, except for `backend: etcd`
 #   backend: embedded # embedded (in the sidecars) | etcd (external; only `data_dir` and `etcd` have an effect).     restart
@@ -561,3 +578,7 @@ overload: # protection against overload of the process; does not affect the admi
 shutdown: # after SIGTERM; a second signal exits immediately
   grace: 5s # longest wait for callers to turn away; readiness fails, but requests are still accepted
   drain_timeout: 30s # then the listeners close, and open requests have this time to finish
+
+# kubernetes: # default: none. Only on servers in a cluster: they admit its pods, and follow its Services and routes.     restart
+#   namespace: outrigger # required: the namespace of the servers; example.     restart
+#   account: outrigger # required: their ServiceAccount. Each pod that has it becomes a server; example.     restart

@@ -6,11 +6,14 @@
 
 pub use outrigger_cli as cli;
 pub use outrigger_directory as directory;
+pub use outrigger_gateway as gateway;
 pub use outrigger_idempotency as idempotency;
 pub use outrigger_identity as identity;
+pub use outrigger_inject as inject;
 pub use outrigger_membership as membership;
 pub use outrigger_net as net;
 pub use outrigger_peer as peer;
+pub use outrigger_probes as probes;
 pub use outrigger_proxy as proxy;
 pub use outrigger_rt as rt;
 pub use outrigger_snapshot as snapshot;

@@ -233,7 +233,7 @@ error[OR104]: unknown key `timeOut`
   |                                                ^^^^^^^ not a key of `service`
   |
   = help: did you mean `timeout`?
-  = note: keys of `service`: name, address, protocol, tags, health_check, timeout, max_request_size, rate_limit, concurrency, idempotency
+  = note: keys of `service`: name, address, all_ports, protocol, tags, health_check, timeout, max_request_size, rate_limit, concurrency, idempotency
 
 error[OR108]: `30` has no unit
  --> outrigger.yaml:3:30
@@ -463,6 +463,9 @@ fn every_error_in_a_route_policy_has_its_code_and_position() {
         ("routes: [{ service: api, fault: { percent: 1 } }]", "OR114 5:33"),
         ("routes: [{ service: api, fault: { abort: 200 } }]", "OR111 5:42"),
         ("routes: [{ service: api, mirror: { service: shadow } }]", "OR201 5:45"),
+        ("routes: [{ service: api, mirror: [{ service: api }, { service: x }] }]", "OR201 5:64"),
+        ("routes: [{ service: api, mirror: { service: api, percent: 100.5 } }]", "OR111 5:59"),
+        ("routes: [{ service: api, cors: {} }]", "OR106 5:32"),
         ("routes: [{ service: api, sticky: { header: x-user } }]", "OR114 5:34"),
         ("routes: [{ direct_response: { status: 200 }, mirror: { service: api } }]", "OR114 5:54"),
         ("routes: [{ service: api, subset: {} }]", "OR106 5:34"),

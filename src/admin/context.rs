@@ -12,6 +12,7 @@ use super::{
     response::{AdminResponse, json},
     token_auth::TokenAuthenticator,
 };
+use outrigger_probes::Probes;
 use outrigger_rt::run_blocking;
 use outrigger_telemetry::metrics::AdminMetrics;
 
@@ -22,6 +23,7 @@ pub(super) struct Context {
     pub(super) scope: Scope,
     pub(super) hosts: Vec<String>,
     pub(super) auth: TokenAuthenticator,
+    pub(super) probes: Arc<Probes>,
     pub(super) metrics: AdminMetrics,
     /// Limits large responses to one at a time.
     pub(super) dump_permits: Semaphore,

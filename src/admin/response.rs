@@ -108,6 +108,11 @@ impl Problem {
         &self.document.detail
     }
 
+    /// All that the response says.
+    pub fn document(&self) -> &ProblemDocument {
+        &self.document
+    }
+
     /// Returns the problem document as a response.
     pub fn to_response(&self) -> AdminResponse {
         let json = self.document.to_json();

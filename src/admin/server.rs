@@ -1,8 +1,10 @@
 //! Accepts connections of the admin API, and closes them at shutdown.
 
-use std::{convert::Infallible, io, pin::pin, sync::Arc, time::Duration};
+use std::{io, pin::pin, sync::Arc, time::Duration};
 
-use hyper::{server::conn::http1, service::service_fn};
+use http::Request;
+use http_body_util::Full;
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
     net::{TcpListener, UnixListener},
@@ -13,10 +15,11 @@ use tokio::{
 
 use super::{
     Backend, Scope, caller::Caller, changes::ChangeHandler, context::Context, dispatch,
-    token_auth::TokenAuthenticator,
+    response::AdminResponse, token_auth::TokenAuthenticator,
 };
 use outrigger_api::params::Access;
 use outrigger_net::{SocketFile, Stream};
+use outrigger_probes::{NoResponse, Probes};
 use outrigger_telemetry::metrics::AdminMetrics;
 
 /// Most connections at the same time. People and scrapers need only a few; more is a mistake or an attack.
@@ -57,6 +60,8 @@ pub struct ServeParams {
     pub scope: Scope,
     /// Required tokens and allowed hosts.
     pub access: Access,
+    /// The probes of the pod, which [`Scope::MetricsOnly`] runs for the kubelet.
+    pub probes: Arc<Probes>,
     /// Request counters.
     pub metrics: AdminMetrics,
 }
@@ -76,13 +81,23 @@ pub(super) async fn serve_with_head_timeout(
     mut drain: watch::Receiver<bool>,
     head_timeout: Duration,
 ) {
-    let ServeParams { backend, changes, scope, access: Access { token, hosts, operator }, metrics } = config;
+    let ServeParams { backend, changes, scope, access: Access { token, hosts, operator }, probes, metrics } =
+        config;
     // A Unix socket has its file mode, and metrics need no token.
     let needs_token = scope == Scope::Full && matches!(listener, Listener::Tcp(_));
     let auth = TokenAuthenticator::new(token.filter(|_| needs_token), operator);
     let dump_permits = Semaphore::new(1);
-    let context =
-        Arc::new(Context { backend, changes, scope, hosts, auth, metrics, dump_permits, head_timeout });
+    let context = Arc::new(Context {
+        backend,
+        changes,
+        scope,
+        hosts,
+        auth,
+        probes,
+        metrics,
+        dump_permits,
+        head_timeout,
+    });
     let mut connections = JoinSet::new();
     let mut accept_failing = false;
     let draining = drain.clone();
@@ -94,7 +109,7 @@ pub(super) async fn serve_with_head_timeout(
             Some(_) = connections.join_next() => continue,
         };
         match accepted {
-            Ok((stream, _)) if connections.len() >= MAX_CONNECTIONS => refuse(&stream),
+            Ok((stream, caller)) if connections.len() >= limit(&context, &caller) => refuse(&stream),
             Ok((stream, caller)) => {
                 accept_failing = false;
                 connections.spawn(connection(stream, caller, Arc::clone(&context), draining.clone()));
@@ -112,6 +127,14 @@ pub(super) async fn serve_with_head_timeout(
     }
     drop(listener);
     while connections.join_next().await.is_some() {}
+}
+
+/// The kubelet restarts an application whose probe is refused, so others cannot take all of its connections.
+fn limit(context: &Context, caller: &Caller) -> usize {
+    match caller {
+        Caller::Tcp { peer, .. } if context.probes.kubelet.is_at(peer.ip()) => 2 * MAX_CONNECTIONS,
+        Caller::Tcp { .. } | Caller::Unix { .. } => MAX_CONNECTIONS,
+    }
 }
 
 impl Listener {
@@ -160,9 +183,7 @@ async fn drained(drain: &mut watch::Receiver<bool>) {
 }
 
 async fn connection(stream: Stream, caller: Caller, context: Arc<Context>, mut drain: watch::Receiver<bool>) {
-    let service = service_fn(|request| async {
-        Ok::<_, Infallible>(dispatch::handle(&context, &caller, request).await)
-    });
+    let service = service_fn(|request| respond(&context, &caller, request));
     let conn = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(context.head_timeout)
@@ -177,4 +198,20 @@ async fn connection(stream: Stream, caller: Caller, context: Arc<Context>, mut d
     }
     conn.as_mut().graceful_shutdown();
     let _ = timeout(DRAIN_TIMEOUT, conn).await;
+}
+
+/// An error closes the connection.
+async fn respond(
+    context: &Context,
+    caller: &Caller,
+    request: Request<Incoming>,
+) -> Result<AdminResponse, NoResponse> {
+    let (head, body) = request.into_parts();
+    let head = Request::from_parts(head, ());
+    if let (Scope::MetricsOnly, Caller::Tcp { peer, local }) = (context.scope, caller)
+        && let Some(response) = context.probes.respond(&head, peer.ip(), local.ip()).await
+    {
+        return Ok(response?.map(Full::from));
+    }
+    Ok(dispatch::handle(context, caller, head.map(|()| body)).await)
 }

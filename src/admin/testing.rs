@@ -231,6 +231,7 @@ async fn listen(changes: ChangeHandler, access: Access, scope: Scope, head_timeo
         changes,
         scope,
         access,
+        probes: Arc::default(),
         metrics: AdminMetrics::resolve(&registry),
     };
     let server =

@@ -250,6 +250,7 @@ async fn a_unix_socket_needs_no_token_and_is_removed_when_its_server_stops() {
         backend: Arc::<Fake>::clone(&backend),
         scope: Scope::Full,
         access: Access { token: Some(Secret::new(TOKEN)), ..Access::default() },
+        probes: Arc::default(),
         metrics: AdminMetrics::resolve(&Registry::new(100, 1)),
     };
     let (drain, draining) = watch::channel(false);

@@ -13,6 +13,7 @@ use outrigger_admin::{self as admin, Listener, Scope, ServeParams};
 use outrigger_api::params::Access;
 use outrigger_config::Config;
 use outrigger_net::{self as net, SocketFile};
+use outrigger_probes::{self as probes, Kubelet, Probes};
 use outrigger_process::state::Process;
 use outrigger_telemetry::metrics::AdminMetrics;
 use outrigger_types::EndpointAddress;
@@ -27,10 +28,16 @@ enum AdminSocket {
 pub(super) struct AdminSockets {
     admin: AdminSocket,
     metrics: Option<std::net::TcpListener>,
+    probes: Arc<Probes>,
 }
 
 impl AdminSockets {
     pub(super) fn bind(bundle: &Config) -> Result<Self, RunError> {
+        let variable = |name| std::env::var(name).unwrap_or_default();
+        let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
+        let kubelet = Kubelet::new(&variable(probes::NODE_VARIABLE), &routes);
+        let probes = Probes::parse(&variable(probes::VARIABLE), kubelet);
+        let probes = Arc::new(probes.map_err(RunError::start("OUTRIGGER_PROBES is invalid"))?);
         let bind_one =
             |address| net::bind(address, 1).map(|mut sockets| sockets.remove(0)).map_err(bind_error);
         let admin = match &bundle.admin.address {
@@ -40,7 +47,7 @@ impl AdminSockets {
                 AdminSocket::Unix(socket, Arc::new(socket_file))
             }
         };
-        Ok(Self { admin, metrics: bundle.admin.metrics_address.map(bind_one).transpose()? })
+        Ok(Self { admin, metrics: bundle.admin.metrics_address.map(bind_one).transpose()?, probes })
     }
 
     /// Duplicates the sockets.
@@ -52,7 +59,11 @@ impl AdminSockets {
             }
         };
         let metrics = self.metrics.as_ref().map(std::net::TcpListener::try_clone);
-        Ok(Self { admin, metrics: metrics.transpose().map_err(bind_error)? })
+        Ok(Self {
+            admin,
+            metrics: metrics.transpose().map_err(bind_error)?,
+            probes: Arc::clone(&self.probes),
+        })
     }
 
     /// Serves until the sender of `shutdown` is dropped.
@@ -78,6 +89,7 @@ impl AdminSockets {
                 backend: Arc::clone(backend),
                 scope,
                 access: access.clone(),
+                probes: Arc::clone(&self.probes),
                 metrics: AdminMetrics::resolve(&process.registry),
             };
             process.tasks.spawn("admin", admin::serve(listener, serving, shutdown.clone()));

@@ -8,6 +8,7 @@ mod backend;
 mod config_file;
 mod edge;
 pub mod files;
+mod kubernetes;
 mod mesh;
 mod overload;
 mod reload;

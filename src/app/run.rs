@@ -10,6 +10,7 @@ use super::{
     backend::AppBackend,
     config_file::LoadedFile,
     edge,
+    kubernetes::{self, Kubernetes},
     mesh::{self, FactSources},
     overload,
     reload::Reloader,
@@ -162,6 +163,7 @@ async fn start(
 ) -> Result<Serving, RunError> {
     let (state, registry) = (Arc::clone(&process.state), Arc::clone(&process.registry));
     let bundle = state.running().bundle;
+    let kubernetes = Kubernetes::open(&bundle)?;
     let tls = identity.as_ref().map(|identity| Arc::clone(&identity.mesh));
     let (cell, publisher, mut membership, store) = start_control(&bundle, tls.clone(), process).await?;
     let members = membership.as_ref().map(Membership::view);
@@ -177,14 +179,9 @@ async fn start(
         let claim_manager = ClaimManager { store, members: members.clone() };
         process.spawn_until(Phase::Stopped, "idempotency keys", claim_manager.run(claim_requests));
     }
-    let trust = authority.as_ref().zip(tls.clone()).map(|(hosted, tls)| hosted.announcement(tls));
-    if let (Some(members), Some(tls)) = (members.clone(), tls) {
-        let following = certificates::follow_trust(members, tls, renewal.clone());
-        process.spawn_until(Phase::Stopped, "trust notifications", following);
-    }
-    if let Some(hosted) = authority {
-        hosted.start(store.as_ref(), membership.as_ref().map(Membership::handle), process);
-    }
+    kubernetes::follow_services(store.as_ref(), &publisher, process);
+    let mesh = (membership.as_ref(), store.as_ref());
+    let trust = share_trust(authority, tls, &renewal, mesh, kubernetes.reviewer(), process);
     let (inbound, facts_cell, facts_state) = (plane.inbound, Arc::clone(&cell), Arc::clone(&state));
     let sources =
         FactSources { inbound, store: store_facts.flatten(), state: facts_state, cell: facts_cell, trust };
@@ -233,10 +230,31 @@ async fn start(
         conditions,
     };
     let backend: Arc<dyn admin::Backend> = Arc::new(backend);
+    kubernetes.start(&backend, process);
     let (admin_open, admin_shutdown) = watch::channel(false);
     admin_sockets.serve(&backend, &bundle.admin.access, &admin_shutdown, process)?;
     announce(&state, &plane);
     Ok(Serving { plane, reload, lifecycle, admin_open })
+}
+
+/// Follows the roots that the mesh announces, and starts the authority if this sidecar hosts one. Returns its announcement.
+fn share_trust(
+    authority: Option<certificates::Hosted>,
+    tls: Option<Arc<MeshTls>>,
+    renewal: &certificates::RenewHandle,
+    (membership, store): (Option<&Membership>, Option<&Store>),
+    reviewer: Option<Arc<dyn certificates::TokenReviewer>>,
+    process: &mut Process,
+) -> Option<certificates::Announcement> {
+    let trust = authority.as_ref().zip(tls.clone()).map(|(hosted, tls)| hosted.announcement(tls));
+    if let (Some(members), Some(tls)) = (membership.map(Membership::view), tls) {
+        let following = certificates::follow_trust(members, tls, renewal.clone());
+        process.spawn_until(Phase::Stopped, "trust notifications", following);
+    }
+    if let Some(hosted) = authority {
+        hosted.start(store, membership.map(Membership::handle), reviewer, process);
+    }
+    trust
 }
 
 /// Binds the listeners and starts the workers. Also returns what a reload changes in them.

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, net::SocketAddr, pin::pin, sync::Arc, time::Dur
 use tokio::{sync::watch, time::sleep};
 
 use super::startup::RunError;
+use outrigger_changes::{KUBERNETES_OWNERSHIP_RULES, OWNERSHIP_RULES};
 use outrigger_config::Config;
 use outrigger_identity::MeshTls;
 use outrigger_membership::{
@@ -75,7 +76,7 @@ pub(super) async fn open(
         peers: peers_rx,
         promise_dir: gossip.data_dir.clone(),
         store: params.clone(),
-        concerns: outrigger_changes::OWNERSHIP_RULES,
+        concerns: if bundle.kubernetes.is_some() { KUBERNETES_OWNERSHIP_RULES } else { OWNERSHIP_RULES },
         operator: bundle.admin.access.operator,
     })
     .await

@@ -11,7 +11,7 @@ use std::{
 
 use super::{CertificateReporter, MaintenanceRequest, NoCertificate, Renewed, Requests, hosted::Hosted};
 use outrigger_identity::{
-    Builtin, CertificateDir, IdentityParams, Material, MeshTls, PemFiles,
+    Builtin, CertificateDir, IdentityParams, Material, MeshTls, PemFiles, PodVolume,
     ca::{Authority, CaError, JoinToken, NodeName, TokenId, Version},
 };
 use outrigger_peer::{
@@ -190,7 +190,7 @@ impl CertificateFetcher {
         }
     }
 
-    /// Requests a certificate, authenticated by the current one or else by a join token.
+    /// Requests a certificate, authenticated by the current one or else by a token.
     async fn obtain(&mut self, material: Option<&Arc<Material>>) -> Result<IssuedCertificate, String> {
         let request = CertificateRequest {
             domain: self.params.domain.clone(),
@@ -213,6 +213,12 @@ impl CertificateFetcher {
                 Err(error) if error.is_refused() => refusal = Some(error.to_string()),
                 Err(error) => return Err(error.to_string()),
             }
+        }
+        if let Some(volume) = self.config.pod_volume.clone().map(PodVolume) {
+            let (token, pins) =
+                read_blocking(move || volume.token().and_then(|token| Ok((token, volume.pins()?)))).await?;
+            let credential = Credential::Pod { token: &token, pins: &pins.unwrap_or_default() };
+            return source.certificate(credential, &request).await.map_err(|error| error.to_string());
         }
         let token = match self.token().await {
             Ok(token) if self.rejected_token != Some(token.id()) => token,

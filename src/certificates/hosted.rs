@@ -2,23 +2,28 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use tokio::sync::oneshot;
+
 use super::{
     announcement::{self, Announcement},
     copy,
-    replica::{Replica, with_authority},
+    replica::{BATCH, Replica, with_authority},
     welcome::MeshParts,
 };
+use outrigger_config::KubernetesParams;
 use outrigger_identity::{
     HostedAuthority, MeshTls,
     ca::{Authority, Candidate, MasterKey, ReplicaNote},
 };
 use outrigger_membership::Handle;
-use outrigger_peer::{Decision, Orders, joining::AuthorityParts};
+use outrigger_peer::{
+    Decision, NotAdmitted, Orders, PodAdmission, PodOrder, TokenReviewer, joining::AuthorityParts,
+};
 use outrigger_process::state::{Process, ProcessState};
 use outrigger_rt::{Phase, clock};
 use outrigger_store::Store;
 use outrigger_telemetry::metrics::CaCopyMetrics;
-use outrigger_types::Mono;
+use outrigger_types::{Mono, error_chain};
 
 /// An authority whose service listens. Candidates wait until [`Hosted::start`].
 pub struct Hosted {
@@ -34,9 +39,19 @@ impl Hosted {
         Announcement { mesh, bound: self.bound }
     }
 
-    /// Starts its tasks.
-    pub fn start(self, store: Option<&Store>, members: Option<Handle>, process: &mut Process) {
+    /// Starts its tasks. Without a `reviewer`, it admits no pods.
+    pub fn start(
+        self,
+        store: Option<&Store>,
+        members: Option<Handle>,
+        reviewer: Option<Arc<dyn TokenReviewer>>,
+        process: &mut Process,
+    ) {
         let Self { authority, location, bound: _, orders } = self;
+        if let Some((reviewer, params)) = reviewer.zip(process.state.running().bundle.kubernetes.clone()) {
+            let KubernetesParams { namespace, account } = params;
+            orders.pod_admission.get_or_init(|| PodAdmission { reviewer, namespace, account });
+        }
         let replica =
             store.filter(|_| location.is_replicated).map(|store| Replica::new(Arc::clone(&authority), store));
         if replica.is_none() {
@@ -51,6 +66,7 @@ impl Hosted {
             members,
             note: None,
             last_synced: clock::now(),
+            problem: None,
             has_warned: false,
         };
         process.spawn_until(Phase::Stopped, "orders of the authority", task.run(orders));
@@ -67,14 +83,16 @@ struct AuthorityTask {
     /// As last written.
     note: Option<ReplicaNote>,
     last_synced: Mono,
+    /// Why the last exchange with the store has failed.
+    problem: Option<String>,
     has_warned: bool,
 }
 
 impl AuthorityTask {
-    async fn run(mut self, Orders { mut syncs, mut candidates }: Orders) {
+    async fn run(mut self, Orders { mut syncs, mut candidates, mut pods, .. }: Orders) {
         let mut next_sync = Mono::ZERO;
         loop {
-            let mut replies = Vec::new();
+            let (mut replies, mut batch) = (Vec::new(), Vec::new());
             tokio::select! {
                 Some((candidate, reply)) = candidates.recv() => {
                     // A client that has gone must not use up its token.
@@ -83,12 +101,18 @@ impl AuthorityTask {
                     }
                     continue;
                 }
+                // Leaves room in the transaction for the permission of a server.
+                1.. = pods.recv_many(&mut batch, BATCH - 1) => {
+                    self.answer_pods(batch).await;
+                    continue;
+                }
                 // One exchange serves all who wait.
                 1.. = syncs.recv_many(&mut replies, usize::MAX) => {}
                 () = tokio::time::sleep_until(clock::instant(next_sync)), if self.replica.is_some() => {}
                 else => return,
             }
             let result = self.sync().await;
+            self.problem = result.clone().err();
             replies.into_iter().for_each(|reply| drop(reply.send(result.clone())));
             next_sync = clock::now().after(SYNC_INTERVAL);
         }
@@ -113,14 +137,54 @@ impl AuthorityTask {
                     .await?
             }
         };
-        let mut parts = None;
-        if let Some(replica) = self.replica.as_ref().filter(|_| admitted.is_server) {
-            let file = self.location.key_file.clone();
-            let key = with_authority(&self.authority, move |_| MasterKey::read(&file)).await?;
-            parts = Some(AuthorityParts { key: key.reveal(), records: replica.records() });
-        }
+        let parts = if admitted.is_server { self.parts().await? } else { None };
         let welcome = mesh.map(|mesh| mesh.welcome(&admitted.signed, &self.servers(), parts));
         Ok((admitted.signed, welcome))
+    }
+
+    async fn answer_pods(&mut self, batch: Vec<(PodOrder, oneshot::Sender<Decision>)>) {
+        let (pods, replies): (Vec<_>, Vec<_>) =
+            batch.into_iter().filter(|(_, reply)| !reply.is_closed()).unzip();
+        let decisions = self.admit_pods(&pods).await.unwrap_or_else(|refusal| {
+            let why = match refusal {
+                NotAdmitted::Authority(error) => error_chain(&error),
+                NotAdmitted::Unsupported(explanation) => explanation.error,
+                NotAdmitted::Later(why) => why,
+            };
+            pods.iter().map(|_| Err(NotAdmitted::Later(why.clone()))).collect()
+        });
+        replies.into_iter().zip(decisions).for_each(|(reply, decision)| drop(reply.send(decision)));
+    }
+
+    async fn admit_pods(&mut self, pods: &[PodOrder]) -> Result<Vec<Decision>, NotAdmitted> {
+        // At once: another server may have the store, and renewals must not wait behind pods that time out.
+        if let Some(problem) = &self.problem {
+            return Err(NotAdmitted::Later(problem.clone()));
+        }
+        let mesh = MeshParts::collect(self.state.running().bundle, self.members.as_ref()).await?;
+        let replica =
+            self.replica.as_mut().ok_or_else(|| NotAdmitted::Later("it has no store".to_owned()))?;
+        let candidates: Vec<_> = pods.iter().map(|pod| pod.candidate.clone()).collect();
+        let server =
+            pods.iter().find(|pod| pod.is_server).and_then(|pod| pod.candidate.spec.identity.service());
+        let results = replica.admit_pods(&candidates, server).await?;
+        let (servers, mut decisions) = (self.servers(), Vec::new());
+        for (pod, result) in pods.iter().zip(results) {
+            let parts = if pod.is_server { self.parts().await? } else { None };
+            decisions.push(result.map_err(NotAdmitted::Authority).map(|signed| {
+                let welcome = mesh.welcome(&signed, &servers, parts);
+                (signed, Some(welcome))
+            }));
+        }
+        Ok(decisions)
+    }
+
+    /// What a new server makes its replica from; `None` if this authority has no replicas.
+    async fn parts(&self) -> Result<Option<AuthorityParts>, NotAdmitted> {
+        let Some(replica) = &self.replica else { return Ok(None) };
+        let file = self.location.key_file.clone();
+        let key = with_authority(&self.authority, move |_| MasterKey::read(&file)).await?;
+        Ok(Some(AuthorityParts { key: key.reveal(), records: replica.records() }))
     }
 
     fn servers(&self) -> Vec<SocketAddr> {

@@ -47,6 +47,7 @@ pub use self::{
     announcement::{Announcement, follow_trust},
     hosted::Hosted,
 };
+pub use outrigger_peer::{PodIdentity, ReviewError, TokenReviewer};
 pub use outrigger_types::TRUST_TAG;
 
 /// Why the sidecar could not obtain its first certificate.

@@ -5,7 +5,9 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
-use outrigger_identity::ca::{Admitted, Authority, CaError, Candidate, RECORDS_PREFIX, Record, Version};
+use outrigger_identity::ca::{
+    Admitted, Authority, CaError, Candidate, PodCandidate, RECORDS_PREFIX, Record, Signed, Version,
+};
 use outrigger_peer::NotAdmitted;
 use outrigger_rt::clock;
 use outrigger_store::{
@@ -28,6 +30,8 @@ pub(super) struct Replica {
     revision: Revision,
     next_scan: Mono,
     next_removal: Mono,
+    /// When to change [`GUARD`], so that all replicas read the records of new pods.
+    next_notice: Option<Mono>,
     /// Version of the directory that equals `records`.
     merged: Option<Version>,
     /// Identifies the last state that has reached the store.
@@ -70,6 +74,7 @@ impl Replica {
             revision: Revision(0),
             next_scan: Mono::ZERO,
             next_removal: Mono::ZERO,
+            next_notice: None,
             merged: None,
         }
     }
@@ -81,6 +86,12 @@ impl Replica {
 
     /// Afterwards the directory and the store each have what the other had before. Without changes it costs one read.
     pub(super) async fn sync(&mut self) -> Result<(), SyncError> {
+        if self.next_notice.is_some_and(|due| due <= clock::now()) {
+            let notice =
+                Transaction { then: vec![put(record_key(GUARD)?, Bytes::new())], ..Transaction::default() };
+            in_time(self.store.transact(Store::next_op()?, notice)).await?;
+            self.next_notice = None;
+        }
         for _ in 0..MAX_ATTEMPTS {
             self.read().await?;
             let (records, last) = (Arc::clone(&self.records), self.merged);
@@ -121,12 +132,49 @@ impl Replica {
             .await?;
             let mut operations = records.into_iter().map(put_record).collect::<Result<Vec<_>, _>>()?;
             if let Some(service) = admitted.signed.leaf.identity.service().filter(|_| admitted.is_server) {
-                operations.push(put(Key::new(&format!("{SERVICES_PREFIX}{service}"))?, Bytes::new()));
+                operations.push(permit_server(service)?);
             }
             if self.write(&operations).await? {
                 self.sync().await?;
                 return Ok(admitted);
             }
+        }
+        Err(SyncError::Contended)
+    }
+
+    /// Admits pods in one transaction, and returns the result for each. `server` is the service of the servers, if one of
+    /// them is among the pods.
+    ///
+    /// The transaction requires that [`GUARD`] is unchanged, so the roots and lists are current. But it does not change it:
+    /// servers that admit pods do not compete, and no pod waits until its record is merged.
+    pub(super) async fn admit_pods(
+        &mut self,
+        pods: &[PodCandidate],
+        server: Option<&str>,
+    ) -> Result<Vec<Result<Signed, CaError>>, SyncError> {
+        for attempt in 0..MAX_ATTEMPTS {
+            if attempt > 0 || self.merged.is_none() {
+                self.sync().await?;
+            }
+            let pods = pods.to_vec();
+            let proposals = with_authority(&self.authority, move |authority| {
+                authority.propose_pods(&pods, clock::wall())
+            })
+            .await?;
+            let records = proposals.iter().flatten().map(|(_, record)| put_record(record.clone()));
+            let mut then = records.collect::<Result<Vec<_>, _>>()?;
+            if !then.is_empty() {
+                then.extend(server.map(permit_server).transpose()?);
+                if self.transact_if_current(then).await?.is_none() {
+                    continue;
+                }
+                self.next_notice.get_or_insert(clock::now().after(NOTICE_DELAY));
+            }
+            if server.is_some() {
+                // It gets the records, which lack what this replica has written last.
+                self.sync().await?;
+            }
+            return Ok(proposals.into_iter().map(|proposal| proposal.map(|(signed, _)| signed)).collect());
         }
         Err(SyncError::Contended)
     }
@@ -164,15 +212,18 @@ impl Replica {
         for batch in operations.chunks(BATCH) {
             self.next_scan = Mono::ZERO;
             let then = [batch, &[put(guard.clone(), Bytes::new())]].concat();
-            let transaction =
-                Transaction { then, ..Transaction::default() }.if_modified_at(guard.clone(), self.revision);
-            let outcome = in_time(self.store.transact(Store::next_op()?, transaction)).await?;
-            if !matches!(outcome.result, CommandResult::Transacted { held: true, .. }) {
-                return Ok(false);
-            }
-            self.revision = outcome.revision;
+            let Some(revision) = self.transact_if_current(then).await? else { return Ok(false) };
+            self.revision = revision;
         }
         Ok(true)
+    }
+
+    /// Returns the revision of the write; `None` if [`GUARD`] has changed since the last read.
+    async fn transact_if_current(&self, then: Vec<Operation>) -> Result<Option<Revision>, SyncError> {
+        let transaction =
+            Transaction { then, ..Transaction::default() }.if_modified_at(record_key(GUARD)?, self.revision);
+        let outcome = in_time(self.store.transact(Store::next_op()?, transaction)).await?;
+        Ok(matches!(outcome.result, CommandResult::Transacted { held: true, .. }).then_some(outcome.revision))
     }
 }
 
@@ -199,11 +250,15 @@ fn put_record(record: Record) -> Result<Operation, KeyError> {
     Ok(put(record_key(&record.name)?, record.text.into()))
 }
 
+fn permit_server(service: &str) -> Result<Operation, KeyError> {
+    Ok(put(Key::new(&format!("{SERVICES_PREFIX}{service}"))?, Bytes::new()))
+}
+
 fn put(key: Key, value: Bytes) -> Operation {
     Operation::Put { key, value, stay: Lifetime::Forever }
 }
 
-/// Each write of records changes this key, and requires that it was unchanged.
+/// Each write of records requires that this key is unchanged, and changes it; for pods, after [`NOTICE_DELAY`].
 const GUARD: &str = "changed";
 /// In each round one of the competing servers succeeds.
 const MAX_ATTEMPTS: u32 = 16;
@@ -211,6 +266,8 @@ const MAX_ATTEMPTS: u32 = 16;
 const STORE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Finds records that have expired, or that somebody has removed by hand.
 const SCAN_INTERVAL: Duration = Duration::from_secs(60);
+/// One merge serves all pods of this time. Until then their certificates can be neither renewed nor revoked.
+const NOTICE_DELAY: Duration = Duration::from_secs(3);
 const PAGE: usize = 1000;
 /// Fits into one transaction.
-const BATCH: usize = 100;
+pub(super) const BATCH: usize = 100;

@@ -67,7 +67,7 @@ impl MeshParts {
 
     /// With `authority`, the new member becomes a server.
     pub(super) fn welcome(
-        self,
+        &self,
         signed: &Signed,
         servers: &[SocketAddr],
         authority: Option<AuthorityParts>,
@@ -79,7 +79,7 @@ impl MeshParts {
             (Some(_), None) => Role::Client,
             (Some(_), Some(_)) => Role::Server,
         };
-        let mut common = common_settings(&config);
+        let mut common = common_settings(config);
         if role != Role::Server {
             common.retain(|pointer, _| !pointer.starts_with("/store/") || pointer == "/store/keyspaces");
         }
@@ -87,7 +87,7 @@ impl MeshParts {
             service: leaf.identity.service().unwrap_or_default().to_owned(),
             node: leaf.node.map(|node| node.to_string()).unwrap_or_default(),
             trust_domain: leaf.identity.trust_domain().to_owned(),
-            seeds: seeds(&view),
+            seeds: seeds(view),
             servers: servers.iter().map(ToString::to_string).collect(),
             operator_key: config.admin.access.operator.map(|key| key.to_string()),
             role,

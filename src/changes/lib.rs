@@ -17,7 +17,7 @@ mod stored;
 pub use self::{
     http::{
         canary::ROLLOUTS,
-        state::{APPLIED_PREFIX, BUNDLE_KEY, NUMBERS_KEY},
+        state::{APPLIED_PREFIX, BUNDLE_KEY, NUMBERS_KEY, Vetoes, apply_owned},
     },
-    ownership::OWNERSHIP_RULES,
+    ownership::{KUBERNETES_OWNERSHIP_RULES, OWNERSHIP_RULES},
 };

@@ -19,6 +19,16 @@ pub const OWNERSHIP_RULES: OwnershipRules = OwnershipRules {
     successor,
 };
 
+/// The rules of a mesh with pods. Whoever can start a pod is a member there, so entries about the names of the cluster,
+/// and the lists of owners, are left to the servers and the operator.
+pub const KUBERNETES_OWNERSHIP_RULES: OwnershipRules = OwnershipRules {
+    classify: scope_with_namespaces,
+    nested_writes: |key, value| {
+        if key.starts_with(APPLIED_PREFIX) { None } else { nested_writes(key, value) }
+    },
+    ..OWNERSHIP_RULES
+};
+
 /// Key prefixes of entries with a long history. The last one is for notes about changes, which every sidecar may write.
 const HISTORY_PREFIXES: [&str; 7] = [
     RecordKind::Intention.prefix(),
@@ -76,6 +86,15 @@ fn scope_of(key: &str, value: &[u8]) -> EntryScope {
     }
 }
 
+/// Names of the cluster have a dot. Their end is a namespace or a port, though it may look like a version: a canary from
+/// `api.team1` to `api.team2` would bring the rules of one namespace into another.
+fn scope_with_namespaces(key: &str, value: &[u8]) -> EntryScope {
+    let scope = scope_of(key, value);
+    let is_of_cluster = matches!(&scope.subject, Subject::Service(name) if name.contains('.'))
+        || successor(key, value).is_some_and(|to| is_name(&to, "") && to.contains('.'));
+    if is_of_cluster { EntryScope { subject: Subject::MultipleServices, ..scope } } else { scope }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -101,6 +120,25 @@ mod tests {
         assert_eq!(nested_writes(BUNDLE_KEY, b"{}"), Some(Vec::new()));
         assert_eq!(nested_writes(crate::NUMBERS_KEY, b"{}"), None);
         assert_eq!(successor("canaries/pay", br#"{"to": "pay-v2"}"#).as_deref(), Some("pay-v2"));
+    }
+
+    #[test]
+    fn in_kubernetes_no_member_owns_an_entry_about_a_name_of_the_cluster() {
+        let rules = KUBERNETES_OWNERSHIP_RULES;
+        for (key, text, owner) in [
+            ("routes/a", "{ service: api.prod_80 }", None),
+            ("policies/api.prod_80", "{ slow_start: 5s }", None),
+            ("intentions/a", "{ source: x, action: allow, destination: api.prod }", None),
+            ("canaries/api.team1", "{ to: api.team2, percent: 5 }", None),
+            ("canaries/api", "{ to: api.v2, percent: 5 }", None),
+            ("canaries/api", "{ to: version=1.2, percent: 5 }", Some("api")),
+            ("intentions/a", "{ source: web.prod, action: allow, destination: api }", Some("api")),
+        ] {
+            let expected = owner.map_or(Subject::MultipleServices, |name| Subject::Service(name.to_owned()));
+            assert_eq!((rules.classify)(key, text.as_bytes()).subject, expected, "{key}: {text}");
+        }
+        assert_eq!((rules.nested_writes)("outrigger/applied/team", b"[]"), None);
+        assert_eq!((rules.nested_writes)(BUNDLE_KEY, b"{}"), Some(Vec::new()));
     }
 
     #[test]

@@ -97,6 +97,8 @@ enum Verb {
     /// Redirect the connections of an unmodified application through the sidecar
     #[command(subcommand)]
     Iptables(iptables::IptablesCommand),
+    /// Add the sidecar to the workloads in Kubernetes manifests
+    Inject(outrigger_inject::InjectArgs),
     /// Manage the certificate authority (CA) of the mesh
     #[command(subcommand)]
     Ca(ca::CaCommand),
@@ -167,6 +169,7 @@ fn run_verb(verb: Verb) -> Result<(), Failure> {
         Verb::State(args) => state::state(&args),
         Verb::Idempotency(args) => idempotency::run(&args),
         Verb::Iptables(args) => iptables::iptables(&args),
+        Verb::Inject(args) => outrigger_inject::inject(&args),
         Verb::Ca(args) => ca::ca(&args),
         Verb::Cert(args) => cert::cert(&args),
         Verb::Token(args) => token::token(&args),

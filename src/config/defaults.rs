@@ -17,6 +17,7 @@ use outrigger_policy::{
     locality::ZoneParams,
     outlier::{ConsecutiveParams, FailurePercentageParams, OutlierParams, SuccessRateParams},
     overload::OverloadParams,
+    percent::Percent,
     retry::{Backoff, BudgetParams, HedgeParams, NonIdempotent, RetryOn, RetryParams},
 };
 use outrigger_rt::ShutdownParams;
@@ -143,7 +144,8 @@ pub(super) const IDEMPOTENCY: IdempotencyParams = IdempotencyParams {
     credentials: Vec::new(),
     other_credentials: OtherCredentials::Run,
 };
-pub(super) const FAULT: FaultParams = FaultParams { delay: None, abort: None, percent: 100, headers: false };
+pub(super) const FAULT: FaultParams =
+    FaultParams { delay: None, abort: None, percent: Percent::ALL, headers: false };
 /// Consecutive failures as in linkerd2-proxy; 50 % of at least 20 requests as in Hystrix.
 pub(super) const CIRCUIT_BREAKER: BreakerParams = BreakerParams {
     errors: CountedErrors::Gateway,
@@ -234,7 +236,11 @@ impl Inherited {
                 attempts: 2,
                 retry_on: RetryOn::builtin(),
                 per_try_timeout: None,
-                backoff: Backoff { base: Duration::from_millis(25), max: Duration::from_millis(250) },
+                backoff: Backoff {
+                    min: Duration::ZERO,
+                    base: Duration::from_millis(25),
+                    max: Duration::from_millis(250),
+                },
                 max_body: MAX_RETRY_BODY,
                 retry_non_idempotent: NonIdempotent::Never,
                 hedge: None,

@@ -11,10 +11,11 @@ use outrigger_policy::route::RouteParams;
 use outrigger_snapshot::ClusterParams;
 
 /// Keys that are only read at startup.
-const RESTART_KEYS: [&str; 17] = [
+const RESTART_KEYS: [&str; 18] = [
     "workers",
     "mesh",
     "store",
+    "kubernetes",
     "mtls.trust_domain",
     "mtls.service_paths",
     "mtls.federates_with",
@@ -80,6 +81,7 @@ impl Config {
             (running, _) => running.clone(),
         };
         self.store.clone_from(&running.store);
+        self.kubernetes.clone_from(&running.kubernetes);
         self.listeners.mtls.max_handshakes = running.listeners.mtls.max_handshakes;
         self.listeners.inbound.clone_from(&running.listeners.inbound);
         self.listeners.outbound.clone_from(&running.listeners.outbound);

@@ -8,7 +8,9 @@ use super::{
     mask, parse,
     sections::{
         admin::ADMIN,
-        intentions, listeners, mesh, mtls,
+        intentions,
+        kubernetes::KUBERNETES,
+        listeners, mesh, mtls,
         process::{RELOAD, SHUTDOWN},
         routes,
         services::{self, SERVICE},
@@ -53,6 +55,7 @@ pub(super) fn document(bundle: &Config) -> Value {
         identity,
         mesh,
         store,
+        kubernetes,
         listeners,
         directory,
         admin,
@@ -100,6 +103,7 @@ pub(super) fn document(bundle: &Config) -> Value {
         "workers": workers,
         "mesh": mesh.as_ref().map(|mesh| mesh::show(mesh, by_name.as_deref())),
         "store": store.as_ref().map(store::show),
+        "kubernetes": kubernetes.as_ref().map(|params| KUBERNETES.show(params)),
         "intentions": intentions::show(rules, jwt.as_ref(), ext_authz.as_ref()),
     }))
 }

@@ -38,6 +38,9 @@ fn describe(place: Place<'_>) -> Value {
             Shape::Number(range) => {
                 forms.push(json!({ "type": "integer", "minimum": range.start(), "maximum": range.end() }));
             }
+            Shape::Decimal(range) => {
+                forms.push(json!({ "type": "number", "minimum": range.start(), "maximum": range.end() }));
+            }
             Shape::Text { what, .. } => forms.push(json!({ "type": "string", "description": what })),
             Shape::List => {
                 let items = describe(&|item| place(node(Content::List(vec![item]))));
@@ -58,7 +61,10 @@ fn describe(place: Place<'_>) -> Value {
     if !words.is_empty() {
         forms.push(json!({ "enum": words }));
     }
-    if shapes.iter().any(|shape| matches!(shape, Shape::Word(_) | Shape::Flag | Shape::Number(_))) {
+    if shapes
+        .iter()
+        .any(|shape| matches!(shape, Shape::Word(_) | Shape::Flag | Shape::Number(_) | Shape::Decimal(_)))
+    {
         forms.push(json!({ "$ref": "#/definitions/substitution" }));
     }
     if forms.len() > 1 { json!({ "anyOf": forms }) } else { forms.pop().unwrap_or(Value::Bool(true)) }
@@ -101,7 +107,9 @@ fn example(shape: &Shape) -> Node {
         Shape::Mapping(_) | Shape::Named => Content::Map(Vec::new()),
         Shape::List => Content::List(Vec::new()),
         Shape::Flag => scalar("true", Kind::Bool(true)),
-        Shape::Number(range) => scalar(&range.start().to_string(), Kind::Unsigned((*range.start()).into())),
+        Shape::Number(range) | Shape::Decimal(range) => {
+            scalar(&range.start().to_string(), Kind::Unsigned((*range.start()).into()))
+        }
         Shape::Word(word) => scalar(word, Kind::Text),
         Shape::Text { example, .. } => scalar(example, Kind::Text),
     })

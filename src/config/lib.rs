@@ -81,6 +81,8 @@ pub struct Config {
     pub mesh: Option<outrigger_membership::Params>,
     /// Store settings; `None` if the sidecar does not use the store.
     pub store: Option<outrigger_store_core::params::Params>,
+    /// Set on a server that admits the pods of its cluster.
+    pub kubernetes: Option<KubernetesParams>,
     /// Listeners.
     pub listeners: outrigger_snapshot::listeners::ListenersParams,
     /// Routes and services.
@@ -112,6 +114,15 @@ impl Config {
             _ => None,
         }
     }
+}
+
+/// The ServiceAccount of the servers in Kubernetes. Its pods, and no others, become servers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KubernetesParams {
+    /// Its namespace.
+    pub namespace: std::sync::Arc<str>,
+    /// Its name.
+    pub account: std::sync::Arc<str>,
 }
 
 /// Detection of changes to the file. SIGHUP and the admin API always work.

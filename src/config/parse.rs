@@ -12,7 +12,7 @@ use super::{
     lint, lookalikes,
     report::{Report, error},
     sections::{
-        admin, ext_authz, intentions, jwt,
+        admin, ext_authz, intentions, jwt, kubernetes,
         listeners::{self, BindAddress},
         mesh, mtls, process, routes,
         services::{self, Discovery},
@@ -126,6 +126,7 @@ keys! {
         "intentions"; aliases ["rbac", "authorization"],
         "mesh"; aliases ["gossip", "membership", "serf"],
         "store",
+        "kubernetes",
         "admin",
         "telemetry"; aliases ["logging"],
         "reload",
@@ -155,6 +156,7 @@ pub(super) fn bundle(
     let mesh = mesh::read(&fields, listeners.inbound.is_some(), environment, &mut bound, report);
     let store = store::read(&fields, mesh.as_ref(), &mut bound, report);
     store::check(&fields, mesh.as_ref(), store.as_ref(), &mtls, report);
+    let kubernetes = kubernetes::read(&fields, &mtls, report);
     let replaces = store.as_ref().map(|_| Vec::new());
     // This also applies if the section has errors, to avoid follow-up errors.
     let discovery = fields.get("mesh").map_or(Discovery::None, |_| Discovery::Mesh);
@@ -193,9 +195,7 @@ pub(super) fn bundle(
         check_needs_http(local, &fields, report);
         check_loop(&local.address, *span, &bound, report);
     }
-    for service in &services.valid {
-        check_endpoints(service, &bound, report);
-    }
+    services.valid.iter().for_each(|service| check_endpoints(service, &bound, report));
     let by_name = mesh::by_name(&fields, &inherited, &services, &routes, report);
     let (local, _) = local?;
     Some(Config {
@@ -203,6 +203,7 @@ pub(super) fn bundle(
         identity: mtls.identity(&local.name),
         mesh,
         store,
+        kubernetes,
         directory: DirectoryParams {
             local,
             intentions: rules,

@@ -48,7 +48,7 @@ pub fn masked_targets(bundle: &Config, index: usize, targets: &[Target]) -> Vec<
             written.iter().enumerate().any(|(at, one)| read(one) == Some(value) && is_substituted(at));
         if is_secret { MASK.to_owned() } else { value.to_owned() }
     };
-    let describe = |Target { service, subset, weight }: &Target| {
+    let describe = |Target { service, subset, weight, headers: _ }: &Target| {
         let tag = |(name, value): (&str, &str)| {
             let key = format!("subset/{}", name.replace('/', "~1"));
             (name.to_owned(), shown(value, &key, &|one| one.subset.get(name)))

@@ -22,13 +22,13 @@ mod tests {
     use crate::{
         parse,
         sections::{
-            admin, ext_authz, health_check, http_edits, intentions, jwt, listeners, load_balancer, mesh,
-            mtls, process, resilience, retry, route_match, routes, services, store, telemetry, traffic,
-            upstream_tls,
+            admin, cors, ext_authz, health_check, http_edits, intentions, jwt, kubernetes, listeners,
+            load_balancer, mesh, mtls, process, resilience, retry, route_match, routes, services, store,
+            telemetry, traffic, upstream_tls,
         },
     };
 
-    fn all() -> [&'static Section; 63] {
+    fn all() -> [&'static Section; 66] {
         [
             &parse::ROOT,
             services::SERVICE.section,
@@ -49,6 +49,8 @@ mod tests {
             &routes::REWRITE,
             http_edits::HEADERS.section,
             http_edits::HEADER_EDITS.section,
+            http_edits::TARGET_HEADERS.section,
+            cors::CORS.section,
             services::CLUSTER.section,
             services::ENDPOINT.section,
             &load_balancer::LOAD_BALANCER,
@@ -93,6 +95,7 @@ mod tests {
             mesh::MESH.section,
             store::STORE.section,
             store::KEYSPACE.section,
+            kubernetes::KUBERNETES.section,
         ]
     }
 

@@ -12,6 +12,8 @@ pub(super) enum Shape {
     List,
     Flag,
     Number(RangeInclusive<u32>),
+    /// A number that need not be whole.
+    Decimal(RangeInclusive<u32>),
     Word(&'static str),
     /// Text; `what` is its name in messages, such as "a duration".
     Text {

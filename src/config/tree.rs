@@ -98,6 +98,14 @@ impl Node {
         }
     }
 
+    /// Returns the items of a list, or else the value itself.
+    pub(super) fn one_or_more(&self) -> &[Self] {
+        match &self.content {
+            Content::List(items) => items,
+            Content::Map(_) | Content::Scalar(_) => std::slice::from_ref(self),
+        }
+    }
+
     /// Returns the entries, if this is a mapping.
     pub(super) fn entries(&self) -> &[Entry] {
         match &self.content {

@@ -14,6 +14,7 @@ use super::{
     tree::{Content, Kind, Node, Scalar},
     yaml,
 };
+use outrigger_policy::percent::Percent;
 
 /// Maximum duration: a year. Longer values are mistakes.
 pub(super) const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -122,6 +123,22 @@ pub(super) fn number<N: TryFrom<u32>>(
         format!("{value} is not a whole number from {} to {}", range.start(), range.end())
     };
     error(codes::OUT_OF_RANGE, node.span, message).label("out of range").fail(report)
+}
+
+/// Reads a number from 0 to 100, which need not be whole.
+pub(super) fn percent(node: &Node, report: &mut Report) -> Option<Percent> {
+    report.accepts(node, || [Shape::Decimal(0..=100)]);
+    let scalar = scalar(node, "a number", "5", report)?;
+    let number = match kind(scalar) {
+        Kind::Unsigned(number) => number as f64,
+        Kind::Number(number) => number,
+        Kind::Null | Kind::Bool(_) | Kind::Text => return expected(node, "a number", "5").fail(report),
+    };
+    Percent::new(number).or_else(|| {
+        error(codes::OUT_OF_RANGE, node.span, format!("{} is not a number from 0 to 100", shown(scalar)))
+            .label("out of range")
+            .fail(report)
+    })
 }
 
 /// Reads `true` or `false`.

@@ -3,6 +3,7 @@
 pub(super) mod canary;
 pub(super) mod demand;
 pub(super) mod members;
+pub(super) mod pods;
 
 use std::sync::Arc;
 
@@ -23,12 +24,12 @@ use outrigger_policy::{
 use outrigger_snapshot::{
     AdaptiveLimiter, Cluster, ClusterParams, Destination, Endpoint, EndpointParams, EndpointSource, ExtAuthz,
     FailureProtection, Fault, Forward, InboundApp, MeshSnapshot, Mirror, Passthrough, PassthroughParams,
-    PassthroughSide, RateLimiter, Route, RouteAction, SelectionId, Selections, Traffic, Unrouted,
+    PassthroughSide, Pods, RateLimiter, Route, RouteAction, SelectionId, Selections, Traffic, Unrouted,
     UpstreamTls, UpstreamTlsParams,
 };
 use outrigger_telemetry::metrics::{
     ClusterMetrics, ConcurrencyMetrics, ExtAuthzMetrics, FaultMetrics, HttpMetrics, MirrorMetrics,
-    PassthroughMetrics, RateLimitMetrics, Registry,
+    PassthroughMetrics, RateLimitMetrics, Registry, TcpMetrics,
 };
 use outrigger_types::{Direction, EndpointAddress, Mono, Tags};
 
@@ -76,6 +77,7 @@ pub fn build(
         generation,
         table: live.last.table(&route_params[..written]),
         names: inputs.names.cloned(),
+        kubernetes: inputs.kubernetes.cloned(),
         retired: canary::retired(inputs.params, &routes),
         routes,
         clusters,
@@ -133,8 +135,12 @@ impl Builder<'_> {
         let is_same_zone = cached.zone.as_deref() == self.inputs.params.local.tags.zone();
         let split = cached.versions.as_ref().map(|versions| &versions.split);
         let is_same_split = split == self.inputs.params.versions.get(&params.name);
-        (is_same_zone && is_same_split && reuse::is_unchanged(&cached, found.as_deref(), subsets))
-            .then_some(cached)
+        let is_same_kind = matches!(cached.tls, UpstreamTls::Pods(_)) == self.is_service_port(params);
+        (is_same_zone
+            && is_same_split
+            && is_same_kind
+            && reuse::is_unchanged(&cached, found.as_deref(), subsets))
+        .then_some(cached)
     }
 
     /// The endpoints of a service, each address once. Sorted by address, but members for `jump_hash` by node name.
@@ -205,7 +211,7 @@ impl Builder<'_> {
         let mut cluster = Cluster {
             versions: None,
             selections: Selections::new(params, subsets, &endpoints, self.inputs.seed),
-            tls: self.tls(params),
+            tls: self.pods(params, &endpoints).unwrap_or_else(|| self.tls(params)),
             params: Arc::clone(params),
             endpoints,
             zone: self.inputs.params.local.tags.zone().map(Arc::from),
@@ -218,6 +224,32 @@ impl Builder<'_> {
         }
         cluster.update_shares(self.inputs.discovered_at.unwrap_or(Mono::ZERO));
         cluster
+    }
+
+    fn is_service_port(&self, params: &ClusterParams) -> bool {
+        let port = self.inputs.kubernetes.and_then(|services| services.named(&params.name));
+        params.source == EndpointSource::Mesh && port.is_some()
+    }
+
+    /// TLS to `endpoints`, if they are the pods of a Kubernetes Service.
+    fn pods(&mut self, params: &ClusterParams, endpoints: &[Arc<Endpoint>]) -> Option<UpstreamTls> {
+        if !self.is_service_port(params) {
+            return None;
+        }
+        let mut sidecars = FxHashMap::default();
+        for endpoint in endpoints {
+            let identity = endpoint.tags.get(pods::IDENTITY_TAG);
+            let (EndpointAddress::Tcp(address), Some(identity)) = (&endpoint.address, identity) else {
+                continue;
+            };
+            match self.inputs.mesh.and_then(|mesh| self.live.pod(address.ip(), identity, mesh)) {
+                Some(sidecar) => drop(sidecars.insert(address.ip(), sidecar)),
+                // Never fall back to plaintext.
+                None => return Some(UpstreamTls::Unusable),
+            }
+        }
+        let tcp = TcpMetrics::resolve(self.registry, Direction::Outbound, &params.name);
+        Some(UpstreamTls::Pods(Arc::new(Pods { sidecars, own_key: self.inputs.seed, tcp })))
     }
 
     /// TLS to the endpoints of a service.
@@ -287,7 +319,7 @@ impl Builder<'_> {
         params: &TrafficParams,
         clusters: &[Arc<Cluster>],
     ) -> Traffic {
-        let TrafficParams { limits, fault, mirror, sticky, max_request_bytes, idempotency } = params;
+        let TrafficParams { limits, fault, mirrors, cors, sticky, max_request_bytes, idempotency } = params;
         let limits = limits.iter().map(|limit| {
             let metrics = RateLimitMetrics::resolve(self.registry, &limit.name);
             let hasher = KeyHasher::new(self.inputs.seed);
@@ -299,14 +331,15 @@ impl Builder<'_> {
             metrics: FaultMetrics::resolve(self.registry, route),
         });
         // Validation rejects unknown services.
-        let mirror = mirror.as_ref().and_then(|mirror| {
+        let mirrors = mirrors.iter().filter_map(|mirror| {
             let cluster = find(clusters, &mirror.service)?;
             let metrics = MirrorMetrics::resolve(self.registry, &mirror.service);
             Some(Mirror { cluster: Arc::clone(cluster), percent: mirror.percent, metrics })
         });
         let (sticky, max_request_bytes, idempotency) =
             (sticky.clone(), *max_request_bytes, idempotency.clone());
-        Traffic { limits, fault, mirror, sticky, max_request_bytes, idempotency }
+        let (mirrors, cors) = (mirrors.collect(), cors.clone().map(Box::new));
+        Traffic { limits, fault, mirrors, cors, sticky, max_request_bytes, idempotency }
     }
 
     fn passthrough(&mut self, params: &PassthroughParams, clusters: &[Arc<Cluster>]) -> Passthrough {
@@ -338,7 +371,12 @@ impl Builder<'_> {
             name,
             path: PathPattern::Any,
             action: RouteAction::Forward(Forward {
-                shares: vec![Target { service: Arc::clone(&local.name), subset: Tags::default(), weight: 1 }],
+                shares: vec![Target {
+                    service: Arc::clone(&local.name),
+                    subset: Tags::default(),
+                    weight: 1,
+                    headers: None,
+                }],
                 destinations: vec![Destination {
                     cluster: Arc::clone(&cluster),
                     selection: SelectionId::ALL,
@@ -368,7 +406,8 @@ impl Builder<'_> {
             let metrics = ExtAuthzMetrics::resolve(self.registry);
             Some(ExtAuthz { params: params.clone(), cluster: Arc::clone(cluster), metrics })
         });
-        InboundApp { route, cluster, jwt, ext_authz, concurrency, authz, replaces: replaces.clone() }
+        let (has_all_ports, replaces) = (local.all_ports, replaces.clone());
+        InboundApp { route, cluster, has_all_ports, jwt, ext_authz, concurrency, authz, replaces }
     }
 }
 

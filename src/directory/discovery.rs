@@ -13,11 +13,12 @@ use super::{
         DiscoveredEndpoints, FailedInstances, Mismatch, discover_endpoints, failed_instances, sidecars,
         vacancies,
     },
+    build::pods::discover_pods,
     inputs::Instances,
 };
 use outrigger_membership::{Member, MemberState, MembershipView};
 use outrigger_rt::clock;
-use outrigger_snapshot::{Cluster, MeshSnapshot, ReportedHealth};
+use outrigger_snapshot::{Cluster, KubernetesServices, MeshSnapshot, ReportedHealth};
 use outrigger_types::Mono;
 
 /// Shortest time between two snapshots caused by members. A thousand members that join one by one would otherwise cause
@@ -41,6 +42,9 @@ pub(super) struct Discovery {
     /// `None` without a mesh, or after its updates ended. The last view stays in use.
     views: Option<watch::Receiver<Arc<MembershipView>>>,
     pub(super) view: Arc<MembershipView>,
+    /// The latest Services of Kubernetes, and those that `instances` follow; `None` until the store was read.
+    pub(super) latest_services: watch::Sender<Option<Arc<KubernetesServices>>>,
+    pub(super) services: Option<Arc<KubernetesServices>>,
     /// The instances of each service that is discovered in the mesh.
     pub(super) instances: FxHashMap<Arc<str>, Instances>,
     /// Inbound listeners of the sidecars of the mesh, with their services; empty if no connections are redirected to
@@ -75,11 +79,16 @@ impl Discovery {
         self.view.revision
     }
 
-    /// Waits for a new view; never returns without a mesh. Cancel-safe: yes.
+    /// Waits for a new view or new Services; never returns without a mesh. Cancel-safe: yes.
     pub(super) async fn changed(&mut self) {
         if let Some(views) = &mut self.views {
             tokio::time::sleep_until(clock::instant(self.not_before)).await;
-            if views.changed().await.is_ok() {
+            let mut services = self.latest_services.subscribe();
+            let is_open = tokio::select! {
+                changed = views.changed() => changed.is_ok(),
+                _ = services.wait_for(|latest| !is_same(latest.as_ref(), self.services.as_ref())) => true,
+            };
+            if is_open {
                 return;
             }
             self.views = None;
@@ -94,8 +103,12 @@ impl Discovery {
             self.view = Arc::clone(&views.borrow_and_update());
         }
         let demand = Demand { routes: &params.routes, versions: Some(&params.versions) };
-        let DiscoveredEndpoints { instances, mismatches } =
+        let DiscoveredEndpoints { mut instances, mismatches } =
             discover_endpoints(&params.clusters, &demand, &self.view);
+        let before = std::mem::replace(&mut self.services, self.latest_services.borrow().clone());
+        if let Some(services) = &self.services {
+            instances.extend(discover_pods(&params.clusters, services, &self.view));
+        }
         self.log_mismatches(mismatches);
         let mut change = if instances == self.instances { ViewChange::Nothing } else { ViewChange::Health };
         for (service, found) in &instances {
@@ -111,6 +124,9 @@ impl Discovery {
         let sidecars = if params.passthrough.is_some() { sidecars(&self.view) } else { Vec::new() };
         let vacancies =
             if params.passthrough.is_some() { vacancies(&self.view, &sidecars) } else { Vec::new() };
+        if !is_same(before.as_ref(), self.services.as_ref()) {
+            change = ViewChange::Endpoints;
+        }
         if sidecars != self.sidecars
             || vacancies != self.vacancies
             || (params.passthrough.is_some() && was_awaiting != self.awaits_members())
@@ -170,6 +186,10 @@ impl Discovery {
         }
         self.logged_mismatches = mismatches.into_iter().collect();
     }
+}
+
+fn is_same(one: Option<&Arc<KubernetesServices>>, other: Option<&Arc<KubernetesServices>>) -> bool {
+    one.map(Arc::as_ptr) == other.map(Arc::as_ptr)
 }
 
 fn log_health_change(cluster: &Cluster, endpoint: &str, before: ReportedHealth, now: ReportedHealth) {

@@ -6,7 +6,7 @@ use rustc_hash::FxHashMap;
 
 use super::DirectoryParams;
 use outrigger_identity::MeshTls;
-use outrigger_snapshot::{EndpointParams, ReportedHealth, ServiceNames};
+use outrigger_snapshot::{EndpointParams, KubernetesServices, ReportedHealth, ServiceNames};
 use outrigger_telemetry::trace::TraceParams;
 use outrigger_types::{EndpointAddress, Mono};
 
@@ -17,6 +17,8 @@ pub struct Inputs<'a> {
     pub params: &'a DirectoryParams,
     /// Services that can be called by their name.
     pub names: Option<&'a Arc<ServiceNames>>,
+    /// The Services of Kubernetes; `None` until the store was read.
+    pub kubernetes: Option<&'a Arc<KubernetesServices>>,
     /// Endpoints from DNS, by service.
     pub resolved: &'a FxHashMap<Arc<str>, Vec<EndpointParams>>,
     /// Endpoints from the mesh, by service.

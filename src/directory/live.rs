@@ -19,7 +19,7 @@ use outrigger_snapshot::{
     Sidecars, UpstreamTls, UpstreamTlsParams, Vacancy,
 };
 use outrigger_telemetry::metrics::Registry;
-use outrigger_types::{Direction, EndpointAddress, Live, Mono, SpiffeId, error_chain};
+use outrigger_types::{Direction, EndpointAddress, Live, Mono, SpiffeId, error_chain, kubernetes};
 
 /// Whether it is the local application, and the name. The same service may also be called through the outbound
 /// listener, with separate state.
@@ -102,6 +102,14 @@ impl LiveTable {
         self.workloads.entry(id.clone()).or_insert_with(create).clone()
     }
 
+    /// The sidecar of the pod at `ip`, which has to prove the service `identity`; `None` if that is no valid name.
+    pub(super) fn pod(&mut self, ip: IpAddr, identity: &str, mesh: &MeshTls) -> Option<Arc<Sidecar>> {
+        let (address, service) = (SocketAddr::new(ip, kubernetes::INBOUND_PORT), Arc::from(identity));
+        let UpstreamTls::Mesh(tls) = self.peer(&service, mesh) else { return None };
+        let live = Arc::clone(self.sidecars.entry((address, Arc::clone(&service))).or_default());
+        Some(Arc::new(Sidecar { address, service, tls, occupant: None, live }))
+    }
+
     /// The sidecars of other machines: members of the mesh, and configured endpoints that use its TLS.
     pub(super) fn sidecars(&mut self, inputs: &Inputs<'_>, clusters: &[Arc<Cluster>]) -> Sidecars {
         let mut known = Sidecars::default();
@@ -145,8 +153,17 @@ impl LiveTable {
                 }
             }
         }
+        // Clients call these pods by their addresses, and may do so before gossip has brought them.
+        let services =
+            inputs.kubernetes.iter().flat_map(|services| services.by_name()).map(|(_, service)| service);
+        for pod in services.filter(|service| service.cluster_ips.is_empty()).flat_map(|service| &service.pods)
+        {
+            if let Some(sidecar) = pod.identity.as_ref().and_then(|identity| self.pod(pod.ip, identity, mesh))
+            {
+                known.add(pod.ip, &sidecar);
+            }
+        }
         self.occupants.retain(|_, occupant| Arc::strong_count(occupant) > 1);
-        self.sidecars.retain(|_, live| Arc::strong_count(live) > 1);
         known
     }
 
@@ -207,6 +224,7 @@ impl LiveTable {
             }
             keep
         });
+        self.sidecars.retain(|_, live| Arc::strong_count(live) > 1);
         self.limits.retain(|_, store| Arc::strong_count(store) > 1);
         self.hits.retain(|_, hits| Arc::strong_count(hits) > 1);
         self.clusters.retain(|_, live| Arc::strong_count(live) > 1);

@@ -12,10 +12,14 @@ use tokio::{sync::mpsc, time::sleep_until};
 
 use super::{ByNameParams, DirectoryParams};
 use outrigger_membership::{AppProtocol, MembershipView};
-use outrigger_policy::route::{Action, Rewrite, RouteParams, Target};
+use outrigger_policy::{
+    balance::{BalanceParams, HashOn, Hashing},
+    route::{Action, Rewrite, RouteParams, Target},
+};
 use outrigger_rt::clock;
 use outrigger_snapshot::{
-    ClusterParams, MeshSnapshot, NamedService, Protocol, RouteAction, ServiceNames, SnapshotCell,
+    ClusterParams, KubernetesServices, MeshSnapshot, NamedService, Protocol, RouteAction, ServiceNames,
+    SnapshotCell,
 };
 use outrigger_types::{Mono, Tags};
 
@@ -31,7 +35,11 @@ pub(super) struct Names {
     configured: Option<DirectoryParams>,
     /// HTTP services that a member has proved.
     announced: BTreeSet<Arc<str>>,
+    /// Each of their ports is a service.
+    kubernetes: Arc<KubernetesServices>,
     called: BTreeMap<Arc<str>, Called>,
+    /// Whether one of `called` has other settings than those that were built.
+    has_new_settings: bool,
     /// What requests read.
     pub(super) table: Option<Arc<ServiceNames>>,
     wanted: mpsc::Receiver<Arc<str>>,
@@ -54,7 +62,17 @@ impl Names {
         let (sender, wanted) = mpsc::channel(QUEUE_CAPACITY);
         let (announced, called) = (BTreeSet::new(), BTreeMap::new());
         let next_sweep = clock::now().after(SWEEP_INTERVAL);
-        Self { configured: None, announced, called, table: None, wanted, sender, next_sweep }
+        Self {
+            configured: None,
+            announced,
+            kubernetes: Arc::default(),
+            called,
+            has_new_settings: false,
+            table: None,
+            wanted,
+            sender,
+            next_sweep,
+        }
     }
 
     /// Takes a new configuration, and returns what to build.
@@ -66,15 +84,21 @@ impl Names {
             return params;
         };
         if !before.is_some_and(|before| Arc::ptr_eq(&before, by_name)) {
-            self.called.iter_mut().for_each(|(name, called)| *called = Called::new(name, by_name));
+            self.called
+                .iter_mut()
+                .for_each(|(name, called)| *called = Called::new(name, by_name, &self.kubernetes));
         }
         self.configured = Some(params.clone());
         self.update_table();
         self.with_called(params)
     }
 
-    /// Takes the services of the members. Returns whether the table has changed.
-    pub(super) fn learn(&mut self, view: &MembershipView) -> bool {
+    /// Takes the services of the members and of Kubernetes. Returns whether the table has changed.
+    pub(super) fn learn(
+        &mut self,
+        view: &MembershipView,
+        kubernetes: Option<&Arc<KubernetesServices>>,
+    ) -> bool {
         if self.configured.is_none() {
             return false;
         }
@@ -87,7 +111,19 @@ impl Names {
             is_proved.then(|| Arc::clone(&facts.service))
         });
         let announced: BTreeSet<Arc<str>> = services.collect();
-        let has_changed = announced != self.announced;
+        let mut has_changed = announced != self.announced;
+        if let Some(new) = kubernetes.filter(|new| !Arc::ptr_eq(new, &self.kubernetes)) {
+            let old = std::mem::replace(&mut self.kubernetes, Arc::clone(new));
+            has_changed |= old.port_names().len() != new.port_names().len()
+                || old.port_names().any(|name| new.named(name).is_none());
+            if let Some(by_name) = self.configured.as_ref().and_then(|params| params.by_name.as_ref()) {
+                for (name, called) in
+                    self.called.iter_mut().filter(|(name, _)| is_sticky(&old, name) != is_sticky(new, name))
+                {
+                    (*called, self.has_new_settings) = (Called::new(name, by_name, new), true);
+                }
+            }
+        }
         if has_changed {
             self.announced = announced;
             self.update_table();
@@ -95,8 +131,13 @@ impl Names {
         has_changed
     }
 
-    /// Waits until other services are called than before, and returns what to build. Cancel-safe.
+    /// Waits until other services are called than before, or one has new settings, and returns what to build. Cancel-safe.
     pub(super) async fn changed(&mut self, cell: &SnapshotCell) -> DirectoryParams {
+        if std::mem::take(&mut self.has_new_settings)
+            && let Some(params) = self.configured.clone()
+        {
+            return self.with_called(params);
+        }
         loop {
             let (before, mut wanted) = (self.called.len(), Vec::new());
             tokio::select! {
@@ -115,7 +156,9 @@ impl Names {
             return;
         };
         for service in services {
-            self.called.entry(service).or_insert_with_key(|service| Called::new(service, by_name));
+            self.called
+                .entry(service)
+                .or_insert_with_key(|service| Called::new(service, by_name, &self.kubernetes));
         }
     }
 
@@ -149,7 +192,7 @@ impl Names {
     fn update_table(&mut self) {
         let Some(params) = &self.configured else { return };
         let mut known: BTreeMap<&Arc<str>, Option<usize>> =
-            self.announced.iter().map(|name| (name, None)).collect();
+            self.announced.iter().chain(self.kubernetes.port_names()).map(|name| (name, None)).collect();
         known.extend(params.clusters.iter().map(|cluster| (&cluster.name, None)));
         // A service that a canary has replaced may have no members left.
         known.extend(params.canaries.iter().map(|canary| (&canary.service, None)));
@@ -162,20 +205,31 @@ impl Names {
             (service.to_ascii_lowercase().into(), NamedService { service: Arc::clone(service), route })
         });
         let (routes, wanted) = (self.called.len(), self.sender.clone());
-        self.table = Some(Arc::new(ServiceNames { services: services.collect(), routes, wanted }));
+        let namespace = params.by_name.as_ref().and_then(|by_name| by_name.namespace.clone());
+        self.table = Some(Arc::new(ServiceNames { services: services.collect(), namespace, routes, wanted }));
     }
 }
 
 impl Called {
-    fn new(name: &Arc<str>, by_name: &ByNameParams) -> Self {
-        let targets = vec![Target { service: Arc::clone(name), subset: Tags::default(), weight: 1 }];
+    fn new(name: &Arc<str>, by_name: &ByNameParams, kubernetes: &KubernetesServices) -> Self {
+        let mut service = ClusterParams { name: Arc::clone(name), ..by_name.service.clone() };
+        if is_sticky(kubernetes, name) {
+            service.balance =
+                BalanceParams::RingHash(Hashing { hash_on: HashOn::SourceAddress, max_load_percent: None });
+        }
+        let targets =
+            vec![Target { service: Arc::clone(name), subset: Tags::default(), weight: 1, headers: None }];
         let action = Action::Forward { targets, rewrite: Rewrite::default() };
         Self {
             route: Arc::new(RouteParams { name: named_route(name).into(), action, ..by_name.route.clone() }),
-            service: Arc::new(ClusterParams { name: Arc::clone(name), ..by_name.service.clone() }),
+            service: Arc::new(service),
             hits: None,
         }
     }
+}
+
+fn is_sticky(kubernetes: &KubernetesServices, name: &str) -> bool {
+    kubernetes.named(name).is_some_and(|port| port.service.is_sticky)
 }
 
 /// Most requests for a route that wait for the directory. Further ones are dropped, and repeated by their senders.

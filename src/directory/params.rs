@@ -56,6 +56,8 @@ pub struct ByNameParams {
     pub service: ClusterParams,
     /// The services of the file, which are built even if nothing calls them.
     pub in_file: Vec<Arc<str>>,
+    /// The Kubernetes namespace of this sidecar, in which names without one are looked up.
+    pub namespace: Option<Arc<str>>,
 }
 
 /// Share of the requests for a service that goes to its new version.
@@ -76,6 +78,8 @@ pub struct LocalServiceParams {
     pub name: Arc<str>,
     /// Address of the application.
     pub address: EndpointAddress,
+    /// Whether every port of this machine is the application's, in place of `address`.
+    pub all_ports: bool,
     /// Its tags. The tag `zone` is the zone of this sidecar.
     pub tags: Tags,
     /// Protocol of the application.
@@ -105,7 +109,11 @@ impl LocalServiceParams {
             attempts: 1,
             retry_on: RetryOn::unprocessed(),
             per_try_timeout: None,
-            backoff: Backoff { base: Duration::from_millis(25), max: Duration::from_millis(250) },
+            backoff: Backoff {
+                min: Duration::ZERO,
+                base: Duration::from_millis(25),
+                max: Duration::from_millis(250),
+            },
             max_body: 64 * 1024,
             retry_non_idempotent: NonIdempotent::Never,
             hedge: None,

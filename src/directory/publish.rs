@@ -22,7 +22,7 @@ use outrigger_identity::MeshTls;
 use outrigger_membership::MembershipView;
 use outrigger_policy::{authz::overbroad_denials, route::Action};
 use outrigger_rt::{DrainWatch, Phase, clock, run_blocking};
-use outrigger_snapshot::{ClusterParams, EndpointParams, EndpointSource, SnapshotCell};
+use outrigger_snapshot::{ClusterParams, EndpointParams, EndpointSource, KubernetesServices, SnapshotCell};
 use outrigger_telemetry::{
     metrics::{ConfigMetrics, DnsMetrics, DnsResult, LiveLabels, Registry, RouteLabels},
     trace::TraceParams,
@@ -60,6 +60,8 @@ pub struct Publisher {
     pub published: watch::Receiver<u64>,
     /// Revision of the view of the members that requests follow.
     pub applied_view: watch::Receiver<u64>,
+    /// Takes the Services of Kubernetes.
+    pub kubernetes: watch::Sender<Option<Arc<KubernetesServices>>>,
     /// Names that cannot be resolved at present.
     pub failed_lookups: FailedLookups,
 }
@@ -124,12 +126,13 @@ impl Directory {
         let resolved = initial_lookup(&params.clusters, &FxHashMap::default(), &resolver).await;
         // After DNS, so that the first snapshot has all members that are known by then.
         let discovery = Discovery::new(members, &params);
-        names.learn(&discovery.view);
+        names.learn(&discovery.view, None);
         let mut live = LiveTable::default();
         live.read_external(&params.clusters);
         let inputs = Inputs {
             params: &params,
             names: names.table.as_ref(),
+            kubernetes: None,
             resolved: &resolved,
             members: &discovery.instances,
             sidecars: &discovery.sidecars,
@@ -150,6 +153,7 @@ impl Directory {
             changes: sender.clone(),
             published: watch,
             applied_view: applied_view.subscribe(),
+            kubernetes: discovery.latest_services.clone(),
             failed_lookups: failed_lookups.clone(),
         };
         let metrics = ConfigMetrics::resolve(&registry);
@@ -251,7 +255,8 @@ impl Directory {
     /// Takes endpoints and names from the latest view of the members.
     fn discover(&mut self) -> ViewChange {
         let change = self.discovery.refresh(&self.params);
-        if self.names.learn(&self.discovery.view) { ViewChange::Endpoints } else { change }
+        let has_new_names = self.names.learn(&self.discovery.view, self.discovery.services.as_ref());
+        if has_new_names { ViewChange::Endpoints } else { change }
     }
 
     fn refresh_members(&mut self) {
@@ -272,6 +277,7 @@ impl Directory {
         let inputs = Inputs {
             params: &self.params,
             names: self.names.table.as_ref(),
+            kubernetes: self.discovery.services.as_ref(),
             resolved: &self.resolved,
             members: &self.discovery.instances,
             sidecars: &self.discovery.sidecars,

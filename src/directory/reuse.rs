@@ -66,7 +66,7 @@ pub(super) fn services(route: &RouteParams) -> impl Iterator<Item = &Arc<str>> {
         .targets()
         .iter()
         .map(|target| &target.service)
-        .chain(route.traffic.mirror.iter().map(|mirror| &mirror.service))
+        .chain(route.traffic.mirrors.iter().map(|mirror| &mirror.service))
 }
 
 /// Whether `cluster` has exactly the endpoints `found`, in the same order, and exactly the `subsets`.

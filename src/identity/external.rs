@@ -1,6 +1,7 @@
 //! TLS to services outside of the mesh: trusted roots, client certificate, oldest TLS version. Only creates
 //! configurations. `mesh.rs` has the TLS within the mesh.
 
+mod unverified;
 mod verifier;
 
 use std::{

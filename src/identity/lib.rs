@@ -17,6 +17,7 @@ mod material;
 mod mesh;
 mod names;
 mod params;
+mod pod_volume;
 mod refusal;
 mod server_address;
 mod sessions;
@@ -39,6 +40,7 @@ pub use mesh::{
     PeerTls, TlsVersion,
 };
 pub use params::{Builtin, HostedAuthority, IdentityFiles, IdentityParams, IdentitySource, TokenFileError};
+pub use pod_volume::{PodVolume, PodVolumeError, root_pins};
 pub use refusal::{TlsRefusal, certificate_refusal_by_peer, refusal_by_peer, with_identity_reason};
 pub use rustls::Error as TlsSetupError;
 pub use server_address::{ServerAddress, ServerAddressError};

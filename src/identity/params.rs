@@ -62,6 +62,8 @@ pub struct Builtin {
     pub servers: Vec<ServerAddress>,
     /// File with a join token, for the first certificate.
     pub token_file: Option<PathBuf>,
+    /// Directory of a [`PodVolume`](super::PodVolume), for a new certificate if the current one cannot be renewed.
+    pub pod_volume: Option<PathBuf>,
     /// Lifetime of the certificate. If this sidecar hosts the authority, also the maximum lifetime for others.
     pub leaf_ttl: Duration,
     /// Name of this instance of the service; `None` for the host name.

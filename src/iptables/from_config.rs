@@ -37,6 +37,7 @@ pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Resu
         own_ports: Ports::new(OWN_PORTS),
         skip_inbound: args.skip_inbound.clone().unwrap_or_default(),
         skip_outbound: args.skip_outbound.clone().unwrap_or_default(),
+        redirects_ssh: args.redirect_ssh,
         skip_inbound_networks: args.skip_inbound_networks.clone(),
         skip_networks: args.skip_networks.clone(),
         ..RedirectRules::default()

@@ -97,6 +97,9 @@ pub struct RuleArgs {
     /// Remote ports to exclude
     #[arg(long, value_name = "PORTS")]
     skip_outbound: Option<Ports>,
+    /// Also redirect port 22, as in a pod. On a machine, SSH then depends on the sidecar
+    #[arg(long)]
+    redirect_ssh: bool,
     /// Destination networks to exclude, such as `10.8.0.0/16,2001:db8::/32`
     #[arg(long, value_name = "NETWORKS", value_delimiter = ',')]
     skip_networks: Vec<Network>,

@@ -40,6 +40,8 @@ pub(super) struct RedirectRules {
     pub(super) skip_inbound: Ports,
     /// Excluded remote ports.
     pub(super) skip_outbound: Ports,
+    /// Whether port 22 is treated like any other.
+    pub(super) redirects_ssh: bool,
     /// Excluded source networks of inbound connections.
     pub(super) skip_inbound_networks: Vec<Network>,
     /// Excluded destination networks of outbound connections.
@@ -128,6 +130,10 @@ impl RedirectRules {
         }
     }
 
+    fn skipped_ssh(&self) -> Option<RangeInclusive<u16>> {
+        (!self.redirects_ssh).then_some(SSH..=SSH)
+    }
+
     fn inbound_rules(&self) -> Vec<Rule> {
         let Some((to, ports)) = &self.inbound else { return Vec::new() };
         let mut rules = Vec::new();
@@ -137,7 +143,7 @@ impl RedirectRules {
             let comment = "the inbound listener has no address of this IP version";
             rules.push(return_rule(comment, vec![RuleMatch::Version(family)]));
         }
-        let skipped = self.skip_inbound.with(self.own_ports.0.iter().cloned()).with([SSH..=SSH]);
+        let skipped = self.skip_inbound.with(self.own_ports.0.iter().cloned()).with(self.skipped_ssh());
         rules.push(return_rule("own ports, SSH, --skip-inbound", vec![RuleMatch::Ports(skipped)]));
         for network in &self.skip_inbound_networks {
             rules.push(return_rule("excluded source networks", vec![RuleMatch::From(*network)]));
@@ -192,8 +198,11 @@ impl RedirectRules {
             rules.push(return_rule("excluded destination networks", vec![RuleMatch::To(*network)]));
         }
         // DNS queries precede every other connection.
-        let skipped =
-            self.skip_outbound.with(self.own_ports.0.iter().cloned()).with([SSH..=SSH, DNS_PORT..=DNS_PORT]);
+        let skipped = self
+            .skip_outbound
+            .with(self.own_ports.0.iter().cloned())
+            .with(self.skipped_ssh())
+            .with([DNS_PORT..=DNS_PORT]);
         rules.push(return_rule("own ports, SSH, DNS, --skip-outbound", vec![RuleMatch::Ports(skipped)]));
         let comment = "redirect to the outbound listener";
         rules.push(Rule { conditions: Vec::new(), verdict: RuleAction::Redirect(to), comment });
@@ -362,6 +371,7 @@ impl RedirectRules {
             own_ports: Ports::new(OWN_PORTS),
             skip_inbound: Ports::default(),
             skip_outbound: Ports::default(),
+            redirects_ssh: false,
             skip_inbound_networks: Vec::new(),
             skip_networks: Vec::new(),
             app_port: None,

@@ -26,22 +26,7 @@ pub(super) struct Contact<'a> {
 
 impl Contact<'_> {
     pub(super) fn run(mut self) -> Result<Welcome, Failure> {
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::failed)?;
-        let result = runtime.block_on(async {
-            // The first process of a container ignores signals that it does not handle.
-            let mut terminate = signal(SignalKind::terminate()).map_err(Failure::failed)?;
-            let mut interrupt = signal(SignalKind::interrupt()).map_err(Failure::failed)?;
-            tokio::select! {
-                result = self.rounds() => return result,
-                _ = terminate.recv() => {}
-                _ = interrupt.recv() => {}
-            }
-            Err(Failure::failed("interrupted before this machine has joined").with_hint(REPEAT))
-        });
-        // A lookup may still hang.
-        runtime.shutdown_background();
-        result
+        until_signal(Some(REPEAT), self.rounds())
     }
 
     async fn rounds(&mut self) -> Result<Welcome, Failure> {
@@ -78,6 +63,29 @@ impl Contact<'_> {
         *self.may_be_counted = before || matches!(result, Ok(_) | Err(JoinError::Undecided(_)));
         result
     }
+}
+
+/// Runs `joining` to its end, or fails with `hint` at SIGTERM or SIGINT.
+pub(super) fn until_signal<T>(
+    hint: Option<&str>,
+    joining: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::failed)?;
+    let result = runtime.block_on(async {
+        // The first process of a container ignores signals that it does not handle.
+        let mut terminate = signal(SignalKind::terminate()).map_err(Failure::failed)?;
+        let mut interrupt = signal(SignalKind::interrupt()).map_err(Failure::failed)?;
+        tokio::select! {
+            result = joining => return result,
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        Err(Failure::failed("interrupted before this machine has joined").with_hint(hint))
+    });
+    // A lookup may still hang.
+    runtime.shutdown_background();
+    result
 }
 
 /// Whether waiting may help: the server may be starting, or busy.

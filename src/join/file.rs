@@ -8,10 +8,11 @@ use std::{
 
 use serde_json::Value;
 
-use super::machine::Machine;
+use super::machine::{Machine, PodRole, PodSettings};
 use outrigger_console::layout::Layout;
 use outrigger_identity::ServerAddress;
 use outrigger_peer::joining::{Role, Settings};
+use outrigger_types::kubernetes::INBOUND_PORT;
 
 /// Names in [`Layout::config`].
 pub(super) const GOSSIP_KEY: &str = "gossip.key";
@@ -21,6 +22,9 @@ pub(super) const IDENTITY: &str = "identity";
 pub(super) const MESH: &str = "mesh";
 pub(super) const STORE: &str = "store";
 pub(super) const AUTHORITY_KEY: &str = "ca.key";
+
+/// Without an offset.
+pub(super) const GOSSIP_PORT: u16 = 7946;
 
 /// All that decides the text.
 pub(super) struct ConfigFile<'a> {
@@ -35,25 +39,31 @@ impl ConfigFile<'_> {
     /// `heading` is its first comment.
     pub(super) fn text(&self, heading: &str) -> String {
         let first = vec![format!("# {heading}"), "version: 1".to_owned()];
-        let rules = vec![
-            "intentions:".to_owned(),
-            format!(
-                "  rules: [] # nobody may call until: outrigger intentions allow CALLER --to {}",
-                self.settings.service
-            ),
+        let sections = [
+            first,
+            self.service(),
+            self.rules(),
+            self.mesh(),
+            self.store(),
+            self.kubernetes(),
+            self.mtls(),
+            self.admin(),
         ];
-        let sections = [first, self.service(), rules, self.mesh(), self.store(), self.mtls(), self.admin()];
         let sections = sections.iter().filter(|lines| !lines.is_empty()).map(|lines| lines.join("\n") + "\n");
         sections.collect::<Vec<_>>().join("\n")
     }
 
     fn service(&self) -> Vec<String> {
         let (application, inbound) = match &self.machine.app {
+            _ if self.sidecar_pod().is_some() => (
+                "  address: \"127.0.0.1:8080\" # unused with `all_ports`\n  all_ports: true".to_owned(),
+                format!("  transparent: true\n  inbound: {{ address: {} }}", self.public(INBOUND_PORT)),
+            ),
             Some(app) => (
                 format!("  address: {} # the application", quote(app)),
                 format!(
                     "  inbound: {{ address: {} }} # calls from the mesh, with mutual TLS",
-                    self.public(15006)
+                    self.public(INBOUND_PORT)
                 ),
             ),
             None => (
@@ -74,18 +84,40 @@ impl ConfigFile<'_> {
         ]
     }
 
+    fn rules(&self) -> Vec<String> {
+        let service = &self.settings.service;
+        let rules = match self.sidecar_pod() {
+            Some(_) => {
+                format!("  rules: [{{ name: own-account, source: {}, action: allow }}]", quote(service))
+            }
+            None => format!(
+                "  rules: [] # nobody may call until: outrigger intentions allow CALLER --to {service}"
+            ),
+        };
+        vec!["intentions:".to_owned(), rules]
+    }
+
+    fn kubernetes(&self) -> Vec<String> {
+        let Some(PodSettings { namespace, role: PodRole::Server { account, .. }, .. }) = &self.machine.pod
+        else {
+            return Vec::new();
+        };
+        vec![format!("kubernetes: {{ namespace: {}, account: {} }}", quote(namespace), quote(account))]
+    }
+
     fn mesh(&self) -> Vec<String> {
         let Settings { node, seeds, .. } = self.settings;
         let mut lines = vec![
             "mesh:".to_owned(),
             format!("  node: {}", quote(node)),
-            format!("  bind: {} # gossip, UDP and TCP", self.public(7946)),
+            format!("  bind: {} # gossip, UDP and TCP", self.public(GOSSIP_PORT)),
         ];
         lines.extend(
-            self.ip.map(|ip| format!("  advertise: {}", quote(SocketAddr::new(ip, self.port(7946))))),
+            self.ip.map(|ip| format!("  advertise: {}", quote(SocketAddr::new(ip, self.port(GOSSIP_PORT))))),
         );
         lines.extend((!seeds.is_empty()).then(|| format!("  join: {}", list(seeds))));
         lines.push("  route_by_name: true # http://NAME/ reaches the service NAME".to_owned());
+        lines.extend(self.sidecar_pod().map(|pod| format!("  namespace: {}", quote(&pod.namespace))));
         lines.push(format!("  gossip_key: {}", content_of(&self.layout.config.join(GOSSIP_KEY))));
         lines.push(format!("  data_dir: {}", self.state(MESH)));
         lines.extend(self.common("/mesh/", "  "));
@@ -121,6 +153,11 @@ impl ConfigFile<'_> {
             format!("    node: {}", quote(node)),
             format!("    dir: {}", self.state(IDENTITY)),
         ];
+        let role = self.machine.pod.as_ref().map(|pod| &pod.role);
+        if let Some(PodRole::Sidecar { mtls, volume }) = role {
+            lines.insert(1, format!("  mode: {mtls}"));
+            lines.push(format!("    pod_volume: {}", quote(volume.display())));
+        }
         lines.extend(self.common("/mtls/ca/", "    "));
         if self.is_server() {
             lines.push("    authority:\n      replicated: true # every server signs".to_owned());
@@ -129,7 +166,12 @@ impl ConfigFile<'_> {
                 "      address: {} # for `outrigger join`",
                 self.public(ServerAddress::DEFAULT_PORT)
             ));
-            let name = self.machine.address.as_ref().filter(|address| address.ip().is_none());
+            let name = match role {
+                Some(PodRole::Server { name, .. }) => name.as_ref(),
+                Some(PodRole::Sidecar { .. }) | None => {
+                    self.machine.address.as_ref().filter(|address| address.ip().is_none())
+                }
+            };
             let port = self.port(ServerAddress::DEFAULT_PORT);
             lines.extend(name.map(|name| format!("      advertise: {}", quote(name.with_port(port)))));
         } else {
@@ -139,14 +181,23 @@ impl ConfigFile<'_> {
     }
 
     fn admin(&self) -> Vec<String> {
+        let address = self.machine.pod.as_ref().and_then(|pod| pod.admin.clone());
         let mut lines = vec![
             "admin:".to_owned(),
-            format!("  address: \"127.0.0.1:{}\"", self.port(15000)),
+            format!(
+                "  address: {}",
+                quote(address.unwrap_or_else(|| format!("127.0.0.1:{}", self.port(15000))))
+            ),
             format!("  metrics_address: {} # /metrics, /livez, /readyz", self.public(15020)),
         ];
         let key = self.settings.operator_key.as_ref();
         lines.extend(key.map(|key| format!("  operator_token: {} # its public half", quote(key))));
         lines
+    }
+
+    /// The pod, if this is the sidecar of its application.
+    fn sidecar_pod(&self) -> Option<&PodSettings> {
+        self.machine.pod.as_ref().filter(|pod| matches!(pod.role, PodRole::Sidecar { .. }))
     }
 
     fn is_server(&self) -> bool {

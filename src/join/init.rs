@@ -32,7 +32,7 @@ pub struct InitArgs {
     pub(super) machine: Machine,
     /// Trust domain of the mesh, as in spiffe://NAME/service/web
     #[arg(long, value_name = "NAME", env = "OUTRIGGER_TRUST_DOMAIN", default_value_t = TrustDomain::default())]
-    trust_domain: TrustDomain,
+    pub(super) trust_domain: TrustDomain,
 }
 
 /// Runs the command.

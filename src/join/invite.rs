@@ -172,9 +172,17 @@ fn servers(config: &Config, hosted: &HostedAuthority, authority: &Authority) -> 
     let own = ip.map(|ip| SocketAddr::new(ip, hosted.address.port()));
     let others =
         authority.replica_note().unwrap_or_default().servers.into_iter().filter(|other| Some(*other) != own);
-    let first = hosted.advertise.clone().or(own.map(Into::into));
-    let servers: Vec<String> =
-        first.into_iter().chain(others.map(Into::into)).map(|server| server.to_string()).collect();
+    // Outside of a cluster, the name of its servers may not resolve. Where it does, it outlasts their addresses.
+    let (first, last) = match config.kubernetes {
+        Some(_) => (own.map(Into::into), hosted.advertise.clone()),
+        None => (hosted.advertise.clone().or(own.map(Into::into)), None),
+    };
+    let servers: Vec<String> = first
+        .into_iter()
+        .chain(others.map(Into::into))
+        .chain(last)
+        .map(|server| server.to_string())
+        .collect();
     if servers.is_empty() {
         return Err(Failure::failed("cannot tell at which address others reach this machine")
             .with_hint("set `mtls.ca.authority.advertise`"));

@@ -14,7 +14,7 @@ use outrigger_config::Config;
 use outrigger_console::{exit, failure::Failure, output::print_text, secrets};
 use outrigger_identity::{
     Builtin, CertificateDir, IdentitySource, Material, PemFiles, ServerAddress,
-    ca::{Authority, Existing, KeyRequest, MasterKey, NameClash, make_directory},
+    ca::{Authority, Existing, KeyRequest, MasterKey, NameClash, PrivateKeyPem, make_directory},
 };
 use outrigger_membership::{GossipKey, store_keys};
 use outrigger_peer::joining::{JoinRequest, Role, Settings, Welcome};
@@ -83,9 +83,9 @@ pub fn join(args: &JoinArgs) -> Result<(), Failure> {
 
 /// Writes the files of a new member.
 pub(super) fn become_member(args: &JoinArgs, origin: Origin) -> Result<Settings, Failure> {
-    let (machine, layout) = (&args.machine, args.machine.layout());
+    let machine = &args.machine;
     machine.check_address(&args.servers()?)?;
-    let mut setup = Setup::begin(layout.clone())?;
+    let mut setup = Setup::begin(machine.layout())?;
     let applicant = Applicant {
         node: machine.node_name(),
         if_name_is_taken: match (&machine.node, origin) {
@@ -97,10 +97,20 @@ pub(super) fn become_member(args: &JoinArgs, origin: Origin) -> Result<Settings,
         service: args.service.clone(),
         attempt: setup.attempt.clone(),
     };
-    let Answer { welcome, identity, keys } = args.apply(applicant, &mut setup.may_be_counted)?;
-    let Welcome { mut settings, authority, .. } = welcome;
-    let ip = machine.advertised_ip(first_seed(&settings))?;
-    args.add_given_servers(&mut settings)?;
+    let mut answer = args.apply(applicant, &mut setup.may_be_counted)?;
+    args.add_given_servers(&mut answer.welcome.settings)?;
+    install(setup, answer, machine, origin)
+}
+
+/// Writes what a server has sent.
+pub(super) fn install(
+    mut setup: Setup,
+    answer: Answer,
+    machine: &Machine,
+    origin: Origin,
+) -> Result<Settings, Failure> {
+    let Answer { welcome: Welcome { settings, authority, .. }, identity, keys } = answer;
+    let (layout, ip) = (machine.layout(), machine.advertised_ip(first_seed(&settings))?);
     setup.start_writing()?;
     CertificateDir::new(&layout.state.join(IDENTITY)).write(&identity)?;
     let primary = keys.first().ok_or_else(|| Failure::failed("the server has sent no gossip key"))?;
@@ -172,10 +182,25 @@ struct Applicant {
     attempt: String,
 }
 
-struct Answer {
-    welcome: Welcome,
-    identity: PemFiles,
-    keys: Vec<GossipKey>,
+/// What a server has sent, with the private key.
+pub(super) struct Answer {
+    pub(super) welcome: Welcome,
+    pub(super) identity: PemFiles,
+    pub(super) keys: Vec<GossipKey>,
+}
+
+impl Answer {
+    pub(super) fn new(welcome: Welcome, key: &PrivateKeyPem) -> Result<Self, Failure> {
+        let identity = PemFiles {
+            chain: welcome.certificate.clone().into_bytes(),
+            key: key.reveal().as_bytes().to_vec(),
+            roots: welcome.bundle.clone().into_bytes(),
+            crls: welcome.crl.clone().into_bytes(),
+            federated: Vec::new(),
+        };
+        let keys = welcome.gossip_keys.iter().map(|key| GossipKey::parse(key)).collect::<Result<_, _>>();
+        Ok(Self { identity, keys: keys.map_err(Failure::failed)?, welcome })
+    }
 }
 
 impl JoinArgs {
@@ -188,28 +213,12 @@ impl JoinArgs {
         let patience = self.timeout.unwrap_or(PATIENCE);
         let welcome =
             Contact { servers: &servers, pins: token.pins(), request, patience, may_be_counted }.run()?;
-        let identity = PemFiles {
-            chain: welcome.certificate.clone().into_bytes(),
-            key: key.reveal().as_bytes().to_vec(),
-            roots: welcome.bundle.clone().into_bytes(),
-            crls: welcome.crl.clone().into_bytes(),
-            federated: Vec::new(),
-        };
-        let keys = welcome.gossip_keys.iter().map(|key| GossipKey::parse(key)).collect::<Result<_, _>>();
-        Ok(Answer { identity, keys: keys.map_err(Failure::failed)?, welcome })
+        Answer::new(welcome, &key)
     }
 
     /// Not parsed by clap, whose error would print a token that was put in their place.
     fn servers(&self) -> Result<Vec<ServerAddress>, Failure> {
-        self.servers
-            .trim_matches('\'')
-            .split(',')
-            .map(|text| text.trim().parse())
-            .collect::<Result<_, _>>()
-            .map_err(|error| {
-                Failure::new(exit::USAGE, format!("invalid address of a server: {error}"))
-                    .with_hint("run the line that `outrigger invite` printed")
-            })
+        parse_servers(&self.servers)
     }
 
     /// Puts the servers of the command first, and their names among the seeds: a name outlasts the addresses behind it.
@@ -229,7 +238,17 @@ impl JoinArgs {
     }
 }
 
-fn write_keyring(data_dir: &std::path::Path, keys: &[GossipKey]) -> Result<(), Failure> {
+/// Parses addresses that are separated by commas.
+pub(super) fn parse_servers(list: &str) -> Result<Vec<ServerAddress>, Failure> {
+    list.trim_matches('\'').split(',').map(|text| text.trim().parse()).collect::<Result<_, _>>().map_err(
+        |error| {
+            Failure::new(exit::USAGE, format!("invalid address of a server: {error}"))
+                .with_hint("run the line that `outrigger invite` printed")
+        },
+    )
+}
+
+pub(super) fn write_keyring(data_dir: &std::path::Path, keys: &[GossipKey]) -> Result<(), Failure> {
     make_directory(data_dir)?;
     store_keys(data_dir, keys).map_err(|error| Failure::failed(error_chain(&error)))
 }

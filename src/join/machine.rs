@@ -35,6 +35,27 @@ pub(super) struct Machine {
     #[arg(long, value_name = "N", env = "OUTRIGGER_PORT_OFFSET", default_value_t = 0,
           value_parser = clap::value_parser!(u16).range(..=50_000))]
     pub(super) port_offset: u16,
+    /// `None` outside of Kubernetes.
+    #[arg(skip)]
+    pub(super) pod: Option<PodSettings>,
+}
+
+/// What the variables of a pod add to its configuration.
+#[derive(Clone, Debug)]
+pub(super) struct PodSettings {
+    pub(super) namespace: String,
+    /// `admin.address`.
+    pub(super) admin: Option<String>,
+    pub(super) role: PodRole,
+}
+
+/// What a pod is for.
+#[derive(Clone, Debug)]
+pub(super) enum PodRole {
+    /// An application, with `mtls.mode` and `mtls.ca.pod_volume`.
+    Sidecar { mtls: String, volume: PathBuf },
+    /// A server, with the ServiceAccount and the DNS name of all servers.
+    Server { account: String, name: Option<ServerAddress> },
 }
 
 impl Machine {

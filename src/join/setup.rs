@@ -19,6 +19,7 @@ use outrigger_identity::{
     ca::{CaError, Existing, NO_FOLLOW, make_directory, write_secret},
     random_bytes,
 };
+use outrigger_peer::joining::Settings;
 
 /// Name of the settings from which a sidecar without a file of its own writes one at each start.
 pub(super) const SETTINGS: &str = "member.json";
@@ -127,8 +128,7 @@ impl Setup {
     /// Checks the configuration and writes it.
     pub(super) fn finish(mut self, file: &ConfigFile<'_>, origin: Origin) -> Result<(), Failure> {
         if origin == Origin::Variables {
-            let settings = serde_json::to_string_pretty(file.settings).map_err(Failure::failed)?;
-            write_line(&self.layout.state.join(SETTINGS), &settings, Existing::Keep)?;
+            write_settings(&self.layout, file.settings, Existing::Keep)?;
         }
         write_configuration(file, origin, Existing::Keep)?;
         (self.is_writing, self.may_be_counted) = (false, false);
@@ -185,6 +185,16 @@ pub(super) fn write_configuration(
         )
     })?;
     write_line(&path, text.trim_end(), existing)
+}
+
+/// Writes [`SETTINGS`].
+pub(super) fn write_settings(
+    layout: &Layout,
+    settings: &Settings,
+    existing: Existing,
+) -> Result<(), Failure> {
+    let text = serde_json::to_string_pretty(settings).map_err(Failure::failed)?;
+    write_line(&layout.state.join(SETTINGS), &text, existing)
 }
 
 /// Reads the configuration of a member.

@@ -1,11 +1,14 @@
 //! `outrigger run` without a file: does `init` or `join` with the values of variables at the first start, and writes the
 //! configuration anew at each later one.
 
+mod kubernetes;
+
 use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
 
+use self::kubernetes::Pod;
 use super::{
     file::ConfigFile,
     init::{InitArgs, found},
@@ -18,7 +21,7 @@ use outrigger_console::{
     failure::{Failure, context},
     layout::Layout,
 };
-use outrigger_identity::ca::Existing;
+use outrigger_identity::{PodVolume, ca::Existing};
 use outrigger_peer::joining::Settings;
 
 /// Returns the configuration file for `run` without `--config`. If there is none of the user, and variables ask for it, the
@@ -30,6 +33,12 @@ pub fn configuration_file(dir: Option<&Path>) -> Result<PathBuf, Failure> {
     let mut layout = Layout::find(dir);
     let is_set_up = layout.file().exists();
     if is_set_up && (layout == Layout::system() || !layout.state.join(SETTINGS).exists()) {
+        return Ok(layout.file());
+    }
+    let given = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    if given(kubernetes::KIND).is_some() {
+        let layout = if layout == Layout::system() { Layout::container() } else { layout };
+        Pod::new(from_variables(&layout)?, PodVolume(POD_VOLUME.into()), &given)?.prepare()?;
         return Ok(layout.file());
     }
     let variable = |name| std::env::var(name).unwrap_or_default().trim().to_ascii_lowercase();
@@ -110,5 +119,7 @@ fn rewrite(settings: &Settings, machine: &Machine) -> Result<(), Failure> {
     write_configuration(&file, Origin::Variables, Existing::Replace)
 }
 
+/// Where a pod has its token and the roots.
+const POD_VOLUME: &str = "/var/run/outrigger";
 /// The servers may be starting at the same time.
 const PATIENCE: Duration = Duration::from_secs(120);

@@ -61,6 +61,8 @@ impl Lifecycle {
         self.waits_for("the authorization rules of the store");
         let since = clock::now();
         until(|| self.state.opening.is_open() || self.precedes_store(clock::now().since(since))).await;
+        self.waits_for("the Services of Kubernetes, which the store has");
+        until(|| !self.cell.load().awaits_kubernetes()).await;
         if let Some(mesh) = self.mesh.as_ref().filter(|mesh| mesh.view().join_state == JoinState::Joined) {
             self.waits_for("the endpoints of other services");
             within(DISCOVERY_TIMEOUT, || self.knows_endpoints(mesh)).await;
@@ -106,10 +108,11 @@ impl Lifecycle {
         silent.filter_map(|member| Some(member.facts.as_ref()?.node.to_string())).collect()
     }
 
-    /// Waits until the application listens and does not fail its health check, if there is an inbound listener.
+    /// Waits until the application listens and does not fail its health check, if there is an inbound listener and
+    /// one port to look at.
     pub(crate) async fn until_application_listens(&self) {
         let kernel = SockDiag::new().ok();
-        while self.state.running().inbound.is_some() {
+        while self.state.running().inbound.is_some() && !self.cell.load().inbound.has_all_ports {
             let Some(endpoint) = self.cell.load().inbound.cluster.endpoints.first().cloned() else { return };
             // Some applications log an empty connection as an error, so the kernel is asked first.
             let is_seen = matches!((&endpoint.address, &kernel), (EndpointAddress::Tcp(address), Some(kernel))

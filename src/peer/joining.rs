@@ -1,4 +1,4 @@
-//! What `outrigger join` sends to a server of the certificate authority and gets back, and its side of the exchange.
+//! What `outrigger join` or a pod sends to a server of the certificate authority and gets back, and its side of the exchange.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::{Request, StatusCode, header::HOST};
 use serde::{Deserialize, Serialize};
 
-use super::protocol::JOIN_PATH;
+use super::protocol::{JOIN_PATH, PODS_PATH};
 use outrigger_client::http1::{self, BodyLimit, Limits};
 use outrigger_identity::{
     Alpn, AuthorityClientTls, ServerAddress, TlsRefusal,
@@ -34,6 +34,19 @@ pub struct JoinRequest {
     pub service: Option<String>,
     /// A secret that is the same when the request is repeated.
     pub attempt: String,
+    /// Its clock, in seconds since 1970.
+    pub time: u64,
+}
+
+/// The request of a pod. Its names follow from its token. It has a secret, and so no `Debug`.
+#[derive(Serialize, Deserialize)]
+pub struct PodRequest {
+    /// The projected token of its ServiceAccount.
+    pub token: String,
+    /// Certificate signing request in PEM.
+    pub csr: String,
+    /// Whether it is to become a server.
+    pub is_server: bool,
     /// Its clock, in seconds since 1970.
     pub time: u64,
 }
@@ -134,25 +147,53 @@ pub async fn request(
     pins: &[Fingerprint],
     request: &JoinRequest,
 ) -> Result<Welcome, JoinError> {
+    send(server, pins, JOIN_PATH, request, CONNECT_TIMEOUT).await?.ok_or_else(|| {
+        JoinError::Rejected(Explanation {
+            error: "it runs a release without invitations".to_owned(),
+            hint: "upgrade and restart its sidecar".to_owned(),
+        })
+    })
+}
+
+/// Like [`request`], for a pod. `connect_timeout` is for the TCP connection.
+///
+/// # Errors
+/// See [`JoinError`].
+pub async fn request_as_pod(
+    server: SocketAddr,
+    pins: &[Fingerprint],
+    request: &PodRequest,
+    connect_timeout: Duration,
+) -> Result<Welcome, JoinError> {
+    let welcome = send(server, pins, PODS_PATH, request, connect_timeout).await?;
+    welcome.ok_or_else(|| JoinError::Undecided("it runs a release that admits no pods".to_owned()))
+}
+
+/// `None` if the server does not know `path`.
+async fn send(
+    server: SocketAddr,
+    pins: &[Fingerprint],
+    path: &str,
+    request: &impl Serialize,
+    connect_timeout: Duration,
+) -> Result<Option<Welcome>, JoinError> {
     let undecided = |error: &(dyn std::error::Error + 'static)| JoinError::Undecided(error_chain(error));
     let call = AuthorityClientTls::pinned(pins).map_err(|error| undecided(&error))?;
-    let stream = net::dial(&EndpointAddress::Tcp(server), CONNECT_TIMEOUT).await;
+    let stream = net::dial(&EndpointAddress::Tcp(server), connect_timeout).await;
     let stream = stream.map_err(|error| JoinError::Unreachable(error_chain(&error)))?;
     let stream = tls::connect(stream, TlsTarget::Authority(&call), Alpn::Http1, CONNECT_TIMEOUT).await;
     let stream = stream.map_err(|error| JoinError::Tls(error.reason))?;
     let body = Bytes::from(serde_json::to_vec(request).map_err(|error| undecided(&error))?);
-    let request = Request::post(JOIN_PATH).header(HOST, "outrigger-ca").body(body);
+    let request = Request::post(path).header(HOST, "outrigger-ca").body(body);
     let response = http1::send_once(stream, request.map_err(|error| undecided(&error))?, LIMITS).await;
     let response = response.map_err(|error| undecided(&error))?;
     let explanation = || serde_json::from_slice::<Explanation>(response.body()).unwrap_or_default();
     match response.status() {
         // The parser's message could contain a secret.
         StatusCode::OK => serde_json::from_slice(response.body())
+            .map(Some)
             .map_err(|_| JoinError::Undecided("its response is invalid".to_owned())),
-        StatusCode::NOT_FOUND => Err(JoinError::Rejected(Explanation {
-            error: "it runs a release without invitations".to_owned(),
-            hint: "upgrade and restart its sidecar".to_owned(),
-        })),
+        StatusCode::NOT_FOUND => Ok(None),
         StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
             Err(JoinError::Undecided(explanation().error))
         }
@@ -176,6 +217,6 @@ pub const LOOKUP_TIMEOUT: Duration = Duration::from_secs(7);
 /// Most addresses that are tried for a name.
 const MAX_ADDRESSES: usize = 16;
 /// For the connection, and for the handshake. Allows one lost packet; then the next server is tried.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
+pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 /// A server gets a record of each certificate.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(15), body: BodyLimit::Whole(64 * 1024 * 1024) };

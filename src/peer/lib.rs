@@ -8,6 +8,7 @@ mod agent;
 pub mod collector;
 pub mod joining;
 mod protocol;
+mod review;
 pub mod rpc;
 mod schedule;
 mod server;
@@ -17,8 +18,9 @@ mod token_bucket;
 pub use agent::{AgentError, Identities, Updates};
 pub use outrigger_client::grpc;
 pub use outrigger_identity::ca::{Phase as MeshPhase, Published as Bundle};
+pub use review::{PodAdmission, PodIdentity, ReviewError, TokenReviewer};
 pub use schedule::{backoff, fetch_interval, is_due, renew_at, validity_period};
-pub use server::{CaService, Decision, NotAdmitted, Orders, ServiceError, ServiceParams};
+pub use server::{CaService, Decision, NotAdmitted, Orders, PodOrder, ServiceError, ServiceParams};
 pub use source::{
     CaClientError, CertificateRequest, CertificateSource, Credential, IssuedCertificate, SourceError,
 };

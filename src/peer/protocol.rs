@@ -1,4 +1,4 @@
-//! The protocol of the certificate authority: three paths, JSON in HTTP/1.1 over TLS 1.3. Shared by client and server.
+//! The protocol of the certificate authority: four paths, JSON in HTTP/1.1 over TLS 1.3. Shared by client and server.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,6 +8,8 @@ use outrigger_identity::ca::Signed;
 pub(super) const CERTIFICATES_PATH: &str = "/v1/certificates";
 /// POST: become a member; see `joining`.
 pub(super) const JOIN_PATH: &str = "/v1/join";
+/// POST: become a member as a pod of Kubernetes; see `joining`.
+pub(super) const PODS_PATH: &str = "/v1/pods";
 /// GET: the trust bundle. The query can name the bundle that the client uses.
 pub(super) const BUNDLE_PATH: &str = "/v1/bundle";
 /// Query parameter: SHA-256 of the bundle in use, in hexadecimal digits.

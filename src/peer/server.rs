@@ -20,7 +20,7 @@ use tokio::{
     time::timeout,
 };
 
-pub use self::orders::{Decision, NotAdmitted, Orders};
+pub use self::orders::{Decision, NotAdmitted, Orders, PodOrder};
 use self::{
     orders::OrderSender,
     sources::{Source, Sources},
@@ -51,6 +51,11 @@ const QUEUE_CAPACITY: usize = 32;
 /// have a limit of their own, so that unknown clients cannot use it up.
 const RATE_PER_SECOND: u32 = 20;
 const BURST: u32 = 40;
+/// Maximum number of pods that wait for the API server or the store. The other connections stay free for renewals.
+const MAX_OPEN_PODS: usize = MAX_CONNECTIONS / 2;
+/// Rate limit and burst for token reviews, each a request to the API server. Three servers admit 450 pods at once.
+const REVIEWS_PER_SECOND: u32 = 50;
+const REVIEW_BURST: u32 = 150;
 /// Maximum size of a request head.
 const MAX_HEAD: usize = 16 * 1024;
 /// Interval at which the state on disk is checked.
@@ -112,6 +117,8 @@ struct CaServerState {
     signer: Arc<Semaphore>,
     joins: Mutex<TokenBucket>,
     renewals: Mutex<TokenBucket>,
+    reviews: Mutex<TokenBucket>,
+    open_pods: Semaphore,
     metrics: CaMetrics,
 }
 
@@ -166,6 +173,8 @@ impl CaService {
             signer: Arc::new(Semaphore::new(1)),
             joins: Mutex::new(TokenBucket::new(RATE_PER_SECOND, BURST, now)),
             renewals: Mutex::new(TokenBucket::new(RATE_PER_SECOND, BURST, now)),
+            reviews: Mutex::new(TokenBucket::new(REVIEWS_PER_SECOND, REVIEW_BURST, now)),
+            open_pods: Semaphore::new(MAX_OPEN_PODS),
             metrics: CaMetrics::resolve(registry),
         };
         Ok((Self { shared: Arc::new(shared), listener, certificate }, orders))

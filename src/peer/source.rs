@@ -8,7 +8,11 @@ use http::{Method, Request, StatusCode, header::HOST};
 
 use super::{
     Bundle,
-    protocol::{BUNDLE_PATH, CERTIFICATES_PATH, IN_USE_PARAM, MAX_RESPONSE, SigningRequest, SigningResponse},
+    joining::PodRequest,
+    protocol::{
+        BUNDLE_PATH, CERTIFICATES_PATH, IN_USE_PARAM, MAX_RESPONSE, PODS_PATH, SigningRequest,
+        SigningResponse,
+    },
     with_cause,
 };
 use outrigger_client::http1::{self, BodyLimit, Limits};
@@ -16,7 +20,7 @@ use outrigger_identity::{
     Alpn, AuthorityClientTls, CertificateInfo, Material, PemFiles, TlsRefusal,
     ca::{
         Authority, CaError, CertificateSpec, Fingerprint, JoinToken, KeyRequest, NodeName, Presented,
-        PrivateKeyPem,
+        PrivateKeyPem, Stamp,
     },
     refusal_by_peer,
 };
@@ -25,7 +29,7 @@ use outrigger_net::{
     tls::{self, TlsTarget},
 };
 use outrigger_rt::clock;
-use outrigger_types::{EndpointAddress, SpiffeId, TrustDomain};
+use outrigger_types::{EndpointAddress, Secret, SpiffeId, TrustDomain};
 
 /// Limits of one request to one address. The time is much longer than a healthy authority needs.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(15), body: BodyLimit::Whole(MAX_RESPONSE) };
@@ -46,6 +50,13 @@ pub enum CertificateSource {
 pub enum Credential<'a> {
     /// A join token, for the first certificate.
     Token(&'a JoinToken),
+    /// The ServiceAccount of a pod.
+    Pod {
+        /// Its projected token.
+        token: &'a Secret,
+        /// The roots of the servers that may get it.
+        pins: &'a [Fingerprint],
+    },
     /// The current certificate.
     Member(&'a Arc<Material>),
     /// None, for the local authority.
@@ -129,21 +140,28 @@ impl CertificateSource {
             Self::Remote(servers) => servers,
         };
         let KeyRequest { key, request } = KeyRequest::new(&spec.own).map_err(SourceError::Local)?;
-        let (call, token) = match credential {
-            Credential::Token(token) => {
-                (AuthorityClientTls::joining(&spec.domain, token.pins())?, Some(token.reveal()))
+        let signing_request = |csr, token| {
+            let (node, ttl_seconds) = (spec.node.as_ref().map(ToString::to_string), Some(spec.ttl.as_secs()));
+            (CERTIFICATES_PATH, serde_json::to_vec(&SigningRequest { csr, node, token, ttl_seconds }))
+        };
+        let (call, (path, body)) = match credential {
+            Credential::Token(token) => (
+                AuthorityClientTls::joining(&spec.domain, token.pins())?,
+                signing_request(request, Some(token.reveal())),
+            ),
+            Credential::Pod { token, pins } => {
+                // The welcome in the response has the fields of a `SigningResponse`.
+                let (token, time) = (token.expose().to_owned(), Stamp::from(clock::wall()).unix());
+                let body = serde_json::to_vec(&PodRequest { token, csr: request, is_server: false, time });
+                (AuthorityClientTls::joining(&spec.domain, pins)?, (PODS_PATH, body))
             }
-            Credential::Member(material) => (AuthorityClientTls::member(material)?, None),
+            Credential::Member(material) => {
+                (AuthorityClientTls::member(material)?, signing_request(request, None))
+            }
             Credential::Nothing => return Err(SourceError::NoCredential),
         };
-        let signing_request = SigningRequest {
-            csr: request,
-            node: spec.node.as_ref().map(ToString::to_string),
-            token,
-            ttl_seconds: Some(spec.ttl.as_secs()),
-        };
-        let body = Bytes::from(serde_json::to_vec(&signing_request).map_err(SourceError::InvalidResponse)?);
-        let response = request_any(servers, &call, &Method::POST, CERTIFICATES_PATH, &body).await?;
+        let body = Bytes::from(body.map_err(SourceError::InvalidResponse)?);
+        let response = request_any(servers, &call, &Method::POST, path, &body).await?;
         let response: SigningResponse =
             serde_json::from_slice(&response).map_err(SourceError::InvalidResponse)?;
         Ok(into_issued(response, &key))

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use http::StatusCode;
 
+use crate::percent::Percent;
+
 /// Fault injection settings of a route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultParams {
@@ -11,8 +13,8 @@ pub struct FaultParams {
     pub delay: Option<Duration>,
     /// Status of the reply that is sent instead of forwarding the request.
     pub abort: Option<StatusCode>,
-    /// Percentage of requests that `delay` and `abort` apply to, 0 to 100.
-    pub percent: u8,
+    /// Percentage of requests that `delay` and `abort` apply to.
+    pub percent: Percent,
     /// Whether clients may request a fault in a header. Such faults ignore `percent`.
     pub headers: bool,
 }
@@ -30,10 +32,10 @@ pub struct Fault {
 pub const MAX_REQUESTED_DELAY: Duration = Duration::from_secs(60);
 
 impl FaultParams {
-    /// Returns the fault for a request. `roll` must be uniform from 0 to 99. A fault requested by the client takes
-    /// precedence, if the route permits it.
-    pub fn decide(&self, requested: Fault, roll: u8) -> Fault {
-        let hit = roll < self.percent;
+    /// Returns the fault for a request. `roll` must be uniform below [`Percent::ROLLS`]. A fault requested by the
+    /// client takes precedence, if the route permits it.
+    pub fn decide(&self, requested: Fault, roll: u32) -> Fault {
+        let hit = self.percent.includes(roll);
         let requested = if self.headers { requested } else { Fault::default() };
         Fault {
             delay: requested.delay.or(self.delay.filter(|_| hit)),
@@ -63,16 +65,21 @@ mod tests {
 
     #[test]
     fn the_fault_is_injected_for_the_configured_percentage_of_rolls() {
-        let params = FaultParams { delay: DELAY, abort: ABORT, percent: 7, headers: false };
-        let met = (0..100).filter(|roll| params.decide(Fault::default(), *roll).abort == ABORT).count();
+        let params =
+            FaultParams { delay: DELAY, abort: ABORT, percent: Percent::new(7.0).unwrap(), headers: false };
+        let met = (0..Percent::ROLLS)
+            .step_by(10_000)
+            .filter(|roll| params.decide(Fault::default(), *roll).abort == ABORT)
+            .count();
         assert_eq!(met, 7);
-        assert_eq!(params.decide(Fault::default(), 7), Fault::default());
+        assert_eq!(params.decide(Fault::default(), 70_000), Fault::default());
     }
 
     #[test]
     fn a_fault_header_is_honored_only_if_enabled() {
         let requested = Fault { delay: None, abort: Some(StatusCode::BAD_GATEWAY) };
-        let closed = FaultParams { delay: DELAY, abort: None, percent: 0, headers: false };
+        let closed =
+            FaultParams { delay: DELAY, abort: None, percent: Percent::new(0.0).unwrap(), headers: false };
         assert_eq!(closed.decide(requested, 0), Fault::default());
         let open = FaultParams { headers: true, ..closed };
         assert_eq!(open.decide(requested, 99), Fault { delay: None, abort: Some(StatusCode::BAD_GATEWAY) });

@@ -1,9 +1,12 @@
-//! Optional traffic features of a route: rate limits, fault injection, mirroring, sticky splits. Parameters only; the
-//! decisions are in files of their own.
+//! Optional traffic features of a route: rate limits, fault injection, mirroring, CORS, sticky splits. Parameters
+//! only; the decisions are in files of their own.
 
 use std::sync::Arc;
 
-use super::{balance::HashOn, fault::FaultParams, idempotency::IdempotencyParams, limit::RateLimitParams};
+use super::{
+    balance::HashOn, cors::CorsParams, fault::FaultParams, idempotency::IdempotencyParams,
+    limit::RateLimitParams, percent::Percent,
+};
 
 /// Optional features of a route. The default has none and costs a request nothing.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -12,8 +15,10 @@ pub struct TrafficParams {
     pub limits: Vec<RateLimitParams>,
     /// Fault injection.
     pub fault: Option<FaultParams>,
-    /// Mirroring.
-    pub mirror: Option<MirrorParams>,
+    /// Services that get copies; each is selected for itself.
+    pub mirrors: Vec<MirrorParams>,
+    /// What pages of other origins may do; `None` leaves that to the service.
+    pub cors: Option<CorsParams>,
     /// The part of a request that selects the service in a weighted split; `None`, or a request without it, selects at
     /// random.
     pub sticky: Option<HashOn>,
@@ -28,6 +33,6 @@ pub struct TrafficParams {
 pub struct MirrorParams {
     /// Name of the service.
     pub service: Arc<str>,
-    /// Percentage of requests that are copied, 0 to 100.
-    pub percent: u8,
+    /// Percentage of requests that are copied.
+    pub percent: Percent,
 }

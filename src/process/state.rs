@@ -106,6 +106,8 @@ pub struct Running {
     pub unreadable: Option<(SystemTime, String)>,
     /// Changed keys of the file that require a restart.
     pub pending_restart: Vec<String>,
+    /// Why this server cannot follow its Kubernetes cluster.
+    pub kubernetes_problems: Vec<String>,
     /// The shared configuration.
     pub shared: Arc<SharedView>,
 }
@@ -143,6 +145,7 @@ impl ProcessState {
             last_reload: None,
             unreadable: None,
             pending_restart: Vec::new(),
+            kubernetes_problems: Vec::new(),
             shared: Arc::new(shared),
         };
         Self {

@@ -4,7 +4,10 @@
 
 mod versions;
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 pub use self::versions::{Version, VersionSplit, Versions};
 use super::{
@@ -13,7 +16,7 @@ use super::{
 };
 use outrigger_policy::{affinity::SessionId, balance::Candidate as _};
 use outrigger_telemetry::metrics::ClusterMetrics;
-use outrigger_types::{EndpointState, Mono, Tags};
+use outrigger_types::{EndpointAddress, EndpointState, Mono, Tags};
 
 /// Most endpoints that are skipped because another thread took their last probe slot since the pick.
 const MAX_PROBE_RACES: usize = 4;
@@ -21,6 +24,26 @@ const MAX_PROBE_RACES: usize = 4;
 const MAX_TRIED: usize = outrigger_policy::retry::MAX_ATTEMPTS;
 
 impl Cluster {
+    /// The local application at `address` in place of its own. Both count into the same live state.
+    #[must_use]
+    pub fn at(&self, address: SocketAddr) -> Self {
+        let moved = |endpoint: &Arc<Endpoint>| {
+            let (label, address) = (address.to_string().into(), EndpointAddress::Tcp(address));
+            Arc::new(Endpoint { address, label, ..Endpoint::clone(endpoint) })
+        };
+        let endpoints: Vec<_> = self.endpoints.iter().map(moved).collect();
+        Self {
+            params: Arc::clone(&self.params),
+            selections: Selections::new(&self.params, &[], &endpoints, 0),
+            endpoints,
+            versions: None,
+            tls: self.tls.clone(),
+            zone: None,
+            live: Arc::clone(&self.live),
+            metrics: Arc::clone(&self.metrics),
+        }
+    }
+
     /// Counts a request as in flight until the guard is dropped. Returns `None`, without counting, if the limit is
     /// reached.
     #[must_use]

@@ -316,7 +316,7 @@ pub struct HealthResult {
 }
 
 /// One endpoint in a snapshot.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Endpoint {
     /// Its address.
     pub address: EndpointAddress,

@@ -4,7 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use http::HeaderName;
 
-use super::{AdaptiveLimiter, Cluster, Passthrough, Protocol, ServiceNames, StatusRange, route::Route};
+use super::{
+    AdaptiveLimiter, Cluster, KubernetesServices, Passthrough, Protocol, ServiceNames, StatusRange,
+    route::Route,
+};
 use outrigger_identity::jwt::Verifier;
 use outrigger_policy::{
     authz::{Action, EnforcementMode, Policy},
@@ -30,6 +33,8 @@ pub struct MeshSnapshot {
     pub routes: Vec<Arc<Route>>,
     /// Services for requests that `table` has no route for; `None` without `mesh.route_by_name`.
     pub names: Option<Arc<ServiceNames>>,
+    /// The Services of Kubernetes; `None` until the store was read.
+    pub kubernetes: Option<Arc<KubernetesServices>>,
     /// Services, sorted by name.
     pub clusters: Vec<Arc<Cluster>>,
     /// Services that get no requests because of a canary: replaced by another one, or rolled back. Sorted.
@@ -70,6 +75,9 @@ pub struct InboundApp {
     pub route: Arc<Route>,
     /// The application as a service with one endpoint.
     pub cluster: Arc<Cluster>,
+    /// Whether every port of this machine is the application's. Then a client names the port, and the address of that
+    /// endpoint is never called.
+    pub has_all_ports: bool,
     /// Verifies JWTs of end users; `None` disables that.
     pub jwt: Option<Arc<Verifier>>,
     /// External authorization of requests; `None` disables it.
@@ -108,6 +116,19 @@ impl InboundApp {
 }
 
 impl MeshSnapshot {
+    /// The service `name`.
+    #[must_use]
+    pub fn cluster(&self, name: &str) -> Option<&Arc<Cluster>> {
+        let at = self.clusters.binary_search_by(|cluster| (*cluster.params.name).cmp(name)).ok()?;
+        self.clusters.get(at)
+    }
+
+    /// Whether this is the sidecar of a pod, and does not know the Services of its cluster yet.
+    #[must_use]
+    pub fn awaits_kubernetes(&self) -> bool {
+        self.kubernetes.is_none() && self.names.as_ref().is_some_and(|names| names.namespace.is_some())
+    }
+
     /// The services that are not [retired](Self::retired).
     pub fn clusters_in_use(&self) -> impl Iterator<Item = &Arc<Cluster>> {
         self.clusters.iter().filter(|cluster| self.retired.binary_search(&cluster.params.name).is_err())

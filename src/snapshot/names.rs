@@ -11,6 +11,8 @@ use tokio::sync::mpsc;
 pub struct ServiceNames {
     /// By their names in lower case.
     pub services: FxHashMap<Box<str>, NamedService>,
+    /// The Kubernetes namespace of this sidecar.
+    pub namespace: Option<Arc<str>>,
     /// Number of their routes, which are the last ones of the snapshot.
     pub routes: usize,
     /// Takes the services whose routes are needed. If it is full, the caller asks again.

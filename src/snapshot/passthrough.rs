@@ -108,7 +108,7 @@ impl Passthrough {
             name: Arc::clone(&name),
             path: PathPattern::Any,
             action: RouteAction::Forward(Forward {
-                shares: vec![Target { service: name, subset: Tags::default(), weight: 1 }],
+                shares: vec![Target { service: name, subset: Tags::default(), weight: 1, headers: None }],
                 destinations: vec![Destination {
                     fallback: None,
                     cluster: Arc::new(cluster),

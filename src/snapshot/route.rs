@@ -13,8 +13,10 @@ use http::HeaderName;
 use super::{Cluster, RateLimiter, SelectionId};
 use outrigger_policy::{
     balance::HashOn,
+    cors::CorsParams,
     fault::FaultParams,
     idempotency::IdempotencyParams,
+    percent::Percent,
     retry::RetryParams,
     route::{DirectResponse, HeaderEdits, PathPattern, Redirect, Rewrite, Target},
 };
@@ -109,7 +111,9 @@ pub struct Traffic {
     /// Injected faults.
     pub fault: Option<Fault>,
     /// Targets of mirrored requests.
-    pub mirror: Option<Mirror>,
+    pub mirrors: Box<[Mirror]>,
+    /// What pages of other origins may do.
+    pub cors: Option<Box<CorsParams>>,
     /// Key of a request that chooses among the services of a split.
     pub sticky: Option<HashOn>,
     /// Largest request body in bytes; zero means no limit.
@@ -140,8 +144,8 @@ pub struct Fault {
 pub struct Mirror {
     /// The service.
     pub cluster: Arc<Cluster>,
-    /// Share of the requests that are mirrored, 0 to 100.
-    pub percent: u8,
+    /// Share of the requests that are mirrored.
+    pub percent: Percent,
     /// Counters.
     pub metrics: Arc<MirrorMetrics>,
 }

@@ -1,9 +1,13 @@
 //! How the endpoints of a service are authenticated.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::Arc,
+};
 
-use super::Sidecar;
+use super::{Pods, Sidecar};
 use outrigger_identity::{PeerTls, external::ExternalTls};
+use outrigger_types::EndpointAddress;
 
 /// TLS to the endpoints of a service.
 #[derive(Clone, Debug, Default)]
@@ -17,6 +21,8 @@ pub enum UpstreamTls {
     External(Arc<ExternalTls>),
     /// Mutual TLS with the sidecar on the destination machine of a redirected connection.
     Onward(Arc<Onward>),
+    /// Mutual TLS with the sidecar of each pod of a Kubernetes Service.
+    Pods(Arc<Pods>),
     /// TLS is configured but cannot be used: no connections are made.
     Unusable,
 }
@@ -30,6 +36,11 @@ pub struct Onward {
     pub client: SocketAddr,
     /// Original destination.
     pub destination: SocketAddr,
+}
+
+impl Onward {
+    /// The client of a pooled connection: the other sidecar takes the address that the connection comes from.
+    pub const THIS_MACHINE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 }
 
 /// Identifies the TLS settings of a connection. A connection with another mark takes no new requests.
@@ -50,7 +61,7 @@ impl UpstreamTls {
     pub fn scheme(&self) -> http::uri::Scheme {
         match self {
             // The client sent plaintext, and so does the destination.
-            Self::None | Self::Onward(_) | Self::Unusable => http::uri::Scheme::HTTP,
+            Self::None | Self::Onward(_) | Self::Pods(_) | Self::Unusable => http::uri::Scheme::HTTP,
             Self::Mesh(_) | Self::External(_) => http::uri::Scheme::HTTPS,
         }
     }
@@ -64,7 +75,22 @@ impl UpstreamTls {
             Self::Onward(onward) => {
                 onward.sidecars.first().map_or(TlsEpoch::Unusable, |first| TlsEpoch::Mesh(first.tls.epoch()))
             }
+            Self::Pods(pods) => {
+                pods.sidecars.values().next().map_or(TlsEpoch::Plain, |any| TlsEpoch::Mesh(any.tls.epoch()))
+            }
             Self::Unusable => TlsEpoch::Unusable,
+        }
+    }
+
+    /// The way through the sidecars in front of `endpoint`, if it is the address of an application that has some.
+    pub fn onward(&self, endpoint: &EndpointAddress) -> Option<Arc<Onward>> {
+        match (self, endpoint) {
+            (Self::Onward(onward), _) => Some(Arc::clone(onward)),
+            (Self::Pods(pods), &EndpointAddress::Tcp(destination)) => {
+                let sidecars = vec![Arc::clone(pods.sidecars.get(&destination.ip())?)];
+                Some(Arc::new(Onward { sidecars, client: Onward::THIS_MACHINE, destination }))
+            }
+            _ => None,
         }
     }
 }

@@ -101,7 +101,9 @@ fn parse(level: &str) -> Result<EnvFilter, LogError> {
     }
     // This crate logs every message it receives at a high level. It has to be enabled by name.
     let quiet = if level.contains(RAFT_TARGET) { String::new() } else { format!(",{RAFT_TARGET}=error") };
-    let directives = format!("{level},{AUDIT}=info{quiet}");
+    // These log each failed attempt; the crate `kubernetes` reports each cause once.
+    let kube = if level.contains("kube_") { "" } else { ",kube_client=off,kube_runtime=off" };
+    let directives = format!("{level},{AUDIT}=info{quiet}{kube}");
     EnvFilter::builder().parse(targets::translate(&directives)).map_err(|_| invalid())
 }
 

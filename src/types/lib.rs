@@ -12,6 +12,7 @@ mod flag;
 mod grpc;
 mod idempotency_key;
 mod identity;
+pub mod kubernetes;
 mod live;
 mod operator;
 mod priority;

@@ -267,7 +267,7 @@ pub(crate) fn named_paths(document: &str, text: &str, exists: impl Fn(&Path) -> 
 
 /// A path below one of our top folders, or a file at the top.
 fn is_repo_path(name: &str) -> bool {
-    let top = ["src/", "tests/", "benches/", "examples/", "docs/", "config/", ".ci/"];
+    let top = ["src/", "tests/", "benches/", "examples/", "docs/", "config/", "deploy/", ".ci/"];
     let at_top = !name.contains('/') && [".md", ".toml"].iter().any(|end| name.ends_with(end));
     at_top || top.iter().any(|folder| name.starts_with(folder))
 }
@@ -286,6 +286,7 @@ pub(crate) const LAYERS: &[(&str, &[&str])] = &[
 const PURE: &[&str] = &[
     "src/types/",
     "src/policy/",
+    "src/gateway/",
     "src/membership/core/",
     "src/store_core/",
     "src/changes/core/",
@@ -335,6 +336,7 @@ const EXTERNAL_CRATES: &[(&str, &[&str])] = &[
     ("jsonwebtoken", &["src/identity/jwt/"]),
     ("foca", &["src/membership/core/machine"]),
     ("openraft", &["src/store/raft/"]),
+    ("kube", &["src/kubernetes/client.rs"]),
     ("redb", &["src/store/backend/"]),
 ];
 

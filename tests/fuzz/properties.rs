@@ -14,14 +14,14 @@ use std::{io, path::Path, time::Duration};
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use outrigger::{
-    config,
+    config, gateway,
     idempotency::{credentials::User, record::Record},
     identity::jwt::{KeySet, Token},
     net::proxy_protocol::{self, MAX_HEADER, Parsed},
     policy::{
         affinity::{AffinityParams, SessionId},
         balance::{HashOn, hash_key},
-        deadline, fault,
+        cors, deadline, fault,
         retry::{self, MAX_RETRY_AFTER},
         route::RequestView,
     },
@@ -53,7 +53,7 @@ pub(crate) use self::{
 pub(crate) type Property = (&'static str, fn(&[u8]));
 
 /// All properties.
-pub(crate) const ALL: [Property; 31] = [
+pub(crate) const ALL: [Property; 33] = [
     ("h1_head", h1_head),
     ("h1_chunked", h1_chunked),
     ("h1_guard", h1_guard),
@@ -70,6 +70,8 @@ pub(crate) const ALL: [Property; 31] = [
     ("fields", fields),
     ("configuration", configuration),
     ("shared_file", shared_file),
+    ("gateway", gateway),
+    ("manifest", manifest),
     ("jwt", jwt),
     ("grpc_response", grpc_response),
     ("invitation", invitation),
@@ -397,6 +399,19 @@ pub(crate) fn invitation(input: &[u8]) {
     }
 }
 
+/// What `outrigger inject` prints passes it again unchanged.
+pub(crate) fn manifest(input: &[u8]) {
+    use clap::{Args as _, FromArgMatches as _};
+    use outrigger::inject::InjectArgs;
+    let matches = InjectArgs::augment_args(clap::Command::new("inject")).get_matches_from(["inject"]);
+    let args = InjectArgs::from_arg_matches(&matches).expect("all options have defaults");
+    let filter = |input: &[u8]| args.filter("input", input).ok().map(|filtered| filtered.documents.concat());
+    // Without the first byte-order mark, these could look like another encoding.
+    if let Some(once) = filter(input).filter(|once| !once.contains(['\u{feff}', '\0'])) {
+        assert_eq!(filter(once.as_bytes()).as_ref(), Some(&once));
+    }
+}
+
 /// Bytes from a gRPC server: messages are taken in order and within their limit, and a status is safe for logs.
 pub(crate) fn grpc_response(input: &[u8]) {
     use outrigger::peer::grpc::{PREFIX_LEN, Status, fill_prefix, take_message};
@@ -465,6 +480,24 @@ pub(crate) fn fields(value: &[u8]) {
     assert!(
         fault::parse_abort(value).is_none_or(|status| status.is_client_error() || status.is_server_error())
     );
+    if let Ok(origin) = HeaderValue::from_bytes(value) {
+        let own = origin.to_str().ok().and_then(cors::OriginPattern::parse);
+        let is_origin = own.is_some() && !value.contains(&b'*');
+        let params = cors::CorsParams {
+            allow_origins: own.into_iter().chain(cors::OriginPattern::parse("https://*.a.example")).collect(),
+            allow_methods: cors::Names::None,
+            allow_headers: cors::Names::None,
+            expose_headers: cors::Names::None,
+            allow_credentials: false,
+            max_age: Duration::ZERO,
+        };
+        let allowed = params.allowed_origin(&HeaderMap::from_iter([(http::header::ORIGIN, origin)]));
+        assert_eq!(
+            allowed.is_some(),
+            is_origin || value == b"*",
+            "an origin matches itself, and nothing else matches"
+        );
+    }
     let priority = Priority::parse(value);
     assert_eq!(Priority::parse(priority.as_str().as_bytes()), priority);
     if let Ok(text) = std::str::from_utf8(value)
@@ -554,6 +587,36 @@ pub(crate) fn shared_file(bytes: &[u8]) {
     let lines = bytes.split(|byte| *byte == b'\n').count();
     assert!(findings.items().iter().all(|finding| (1..=lines).contains(&finding.line)), "{findings:?}");
     assert!(!findings.render_text(config::Style::Plain).is_empty());
+}
+
+/// Translates the rules of a route of the Gateway API, and a file in a ConfigMap.
+pub(crate) fn gateway(input: &[u8]) {
+    let ports = vec![gateway::Port { name: String::new(), number: 80, is_opaque: false }];
+    let services =
+        [(("prod".to_owned(), "api".to_owned()), gateway::Service { is_headless: false, ports })].into();
+    let objects = ["HTTPRoute", "GRPCRoute"].map(|kind| {
+        serde_json::json!({
+            "kind": kind,
+            "metadata": { "namespace": "prod", "name": "a" },
+            "spec": {
+                "parentRefs": [{ "group": "", "kind": "Service", "name": "api" }],
+                "rules": serde_json::from_slice::<serde_json::Value>(input).ok(),
+            },
+            "data": { "a.yaml": String::from_utf8_lossy(input) },
+        })
+    });
+    let routes = objects.iter().flat_map(|route| gateway::translate([route], &services).groups.into_values());
+    let rules = gateway::rules(&objects[..1], &services, "mesh", &std::collections::BTreeMap::new())
+        .into_iter()
+        .flat_map(|rules| rules.entries);
+    for (key, text) in routes.chain(rules).flatten() {
+        let record = config::Record::from_key(&key, text.into()).expect("the key of an entry");
+        let entry = record.to_json().expect("valid YAML");
+        let subject =
+            entry["destination"].as_str().or(entry["match"]["hosts"][0].as_str()).unwrap_or(&record.name);
+        assert!(subject.contains(".prod") || subject.contains("_."), "{key}: {entry}");
+        assert!(config::findings_of(&[record]).iter().all(|findings| findings.errors == 0), "{key}: {entry}");
+    }
 }
 
 /// Parses a token before its signature is verified, and a key set as received from a server.

@@ -86,6 +86,8 @@ mod idempotency_scope;
 #[cfg(test)]
 mod identities;
 #[cfg(test)]
+mod inject;
+#[cfg(test)]
 mod intentions;
 #[cfg(test)]
 mod interim;
@@ -137,6 +139,8 @@ mod retry_policy;
 mod rollouts;
 #[cfg(test)]
 mod route_by_name;
+#[cfg(test)]
+mod route_filters;
 mod routing;
 #[cfg(test)]
 mod run_command;

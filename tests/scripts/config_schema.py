@@ -46,7 +46,7 @@ def main() -> None:
     Draft7Validator.check_schema(schema)
     validator, load = Draft7Validator(schema), YAML(typ="safe").load
     for path in sorted(path for folder in ("config", "examples", "tests/fixtures") for path in (ROOT / folder).rglob("*.yaml")):
-        if "service" in (config := load(path)):
+        if "kubernetes" not in path.relative_to(ROOT).parts and "service" in (config := load(path)):
             errors = [f"{error.json_path}: {error.message}" for error in validator.iter_errors(config)]
             check(not errors, f"{path.relative_to(ROOT)} is valid", errors)
     check(validator.is_valid(load(SUBSTITUTED)), "a number, a word, a flag and a duration may be substituted")

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from sidecar import binary
-from trials import NOT_TRIALS, PARTS, Lane
+from trials import NOT_TRIALS, PARTS, Lane, Trial
 
 FOLDER = Path(__file__).resolve().parent
 RESULTS = {0: "ok", 77: "skipped"}
@@ -67,11 +67,12 @@ class Runner:
 
     def run_lane(self, lane: Lane) -> list[Outcome]:
         trials = [(part, trial) for part in self.parts for trial in PARTS[part] if trial.lane is lane]
-        return [self.run(part, trial.command(self.is_long)) for part, trial in trials if not self.is_stopped]
+        return [self.run(part, trial) for part, trial in trials if not self.is_stopped]
 
-    def run(self, part: str, command: str) -> Outcome:
+    def run(self, part: str, trial: Trial) -> Outcome:
+        command = trial.command(self.is_long)
         name, *arguments = command.split()
-        limit = LONG_LIMIT_SECONDS if self.is_long else SHORT_LIMIT_SECONDS
+        limit = max(trial.limit_seconds, LONG_LIMIT_SECONDS if self.is_long else SHORT_LIMIT_SECONDS)
         limited = ["timeout", "--verbose", "--kill-after=10", str(limit), sys.executable, "-u", f"{name}.py", *arguments]
         started = time.monotonic()
         with tempfile.TemporaryFile("w+", encoding="utf-8", errors="replace") as output:

@@ -19,6 +19,8 @@ class Trial:
     lane: Lane
     short: str
     long: str = ""
+    # For a trial whose short form takes longer than run.py allows by default.
+    limit_seconds: int = 0
 
     def command(self, is_long: bool) -> str:
         return self.long if is_long and self.long else self.short
@@ -107,6 +109,9 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.CLUSTERS, "package_compose"),
         Trial(Lane.ALONE, "package_systemd"),
     ],
+    "kubernetes": [
+        Trial(Lane.ALONE, "kubernetes", limit_seconds=2400),
+    ],
     "upgrade": [
         quick(Lane.CLUSTERS, "upgrade"),
         Trial(Lane.CLUSTERS, "admin_json"),
@@ -131,6 +136,8 @@ PARTS: dict[str, list[Trial]] = {
 NOT_TRIALS = {
     "flaky_app.py": "an application for trials",
     "fuzz.sh": "the part `fuzz` of .ci/full runs it",
+    "kubernetes_app.py": "an application for trials",
+    "kubernetes_cluster.py": "a cluster for trials",
     "packages.py": "builds the packages for their trials",
     "releases.py": "builds earlier releases for trials",
     "run.py": "runs the trials",

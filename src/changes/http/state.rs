@@ -24,8 +24,10 @@ use http::{Request, StatusCode};
 use hyper::body::Incoming;
 
 pub use self::{
+    apply::apply_owned,
     bundle::{BUNDLE_KEY, NUMBERS_KEY},
     ownership::APPLIED_PREFIX,
+    proposal::Vetoes,
 };
 use super::canary::ROLLOUTS;
 use outrigger_admin::{

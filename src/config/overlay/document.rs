@@ -2,11 +2,11 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{Record, RecordKind, field_of, only::ONLY, record};
+use super::{Record, RecordKind, field_of, only::ONLY, record, source_map::SourceMap, tree_edit::text_entry};
 use crate::{
     Findings,
     report::Report,
-    tree::{Content, Kind, Node, Scalar},
+    tree::{Content, Entry, Kind, Node, Scalar},
     yaml,
 };
 
@@ -42,6 +42,21 @@ impl Record {
         let (node, mut values) = (self.node().filter(|node| !node.entries().is_empty())?, Vec::new());
         flatten(node, "", &mut values);
         Some(values)
+    }
+
+    /// Returns the text as JSON; `None` if it is not valid YAML.
+    pub fn to_json(&self) -> Option<Value> {
+        self.node().map(json)
+    }
+
+    /// Returns the record with `text` as the value of `key`; the same record unless it is a valid mapping.
+    #[must_use]
+    pub fn with_field(&self, key: &str, text: &str) -> Self {
+        let Some(Node { span, content: Content::Map(entries) }) = self.node() else { return self.clone() };
+        let others = entries.iter().filter(|entry| entry.key != key).cloned();
+        let content = Content::Map(others.chain([text_entry(key, text, *span)]).collect());
+        let entry = Entry { key: String::new(), key_span: *span, value: Node { span: *span, content } };
+        Self::new(self.kind, self.name.clone(), SourceMap::write(&entry).0.into())
     }
 
     /// Returns the sidecars that the record is limited to; `None` if it is for all sidecars, or invalid.

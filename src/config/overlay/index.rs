@@ -130,7 +130,7 @@ pub(super) fn count_uses(route: &RouteParams, uses: &mut FxHashMap<Arc<str>, Use
         let uses = uses.entry(Arc::clone(&target.service)).or_default();
         if is_connect { uses.tunnels += 1 } else { uses.requests += 1 }
     }
-    if let Some(mirror) = &route.traffic.mirror {
+    for mirror in &route.traffic.mirrors {
         uses.entry(Arc::clone(&mirror.service)).or_default().requests += 1;
     }
 }

@@ -210,7 +210,9 @@ const DESTINATION: &str = "destination";
 pub(super) fn routes_to(route: &Node, service: &str) -> bool {
     let is_target = |node: &Node| node.get("service").is_some_and(|name| name.is(service));
     let split = route.get("split").is_some_and(|split| split.items().iter().any(is_target));
-    split || is_target(route) || route.get("mirror").is_some_and(is_target)
+    split
+        || is_target(route)
+        || route.get("mirror").is_some_and(|mirror| mirror.one_or_more().iter().any(is_target))
 }
 
 impl Candidate {

@@ -22,7 +22,7 @@ use crate::{
     yaml,
 };
 use outrigger_snapshot::{ClusterParams, EndpointSource, SubsetFallback};
-use outrigger_types::Tags;
+use outrigger_types::{Tags, kubernetes::is_port_name};
 
 /// Services and members of the mesh that records may refer to.
 #[derive(Clone, Debug, Default)]
@@ -115,7 +115,8 @@ impl Base {
         if let Some(instances) = known_services.present.get(name) {
             return self.check_subset((others, after), reference, instances);
         }
-        if self.has_endpoints(name) {
+        // The Services of Kubernetes are not members.
+        if self.has_endpoints(name) || is_port_name(name) {
             return None;
         }
         let known = known_services.present.keys().map(|known| &**known).chain(self.services_with_endpoints());
@@ -254,7 +255,8 @@ fn references<'n>(record: &'n Record, node: &'n Node) -> Vec<ServiceReference<'n
             };
             let split = node.get("split").map_or(&[][..], Node::items);
             let shares = split.iter().map(|share| (share, has_weight(share)));
-            let mirrors = node.get("mirror").map(|mirror| (mirror, false));
+            let mirrors =
+                node.get("mirror").into_iter().flat_map(Node::one_or_more).map(|mirror| (mirror, false));
             let to_reference = |(node, is_called): (&'n Node, bool)| {
                 let reference = reference_at(node, "service")?;
                 Some(ServiceReference { subset: node.get("subset"), is_called, ..reference })
@@ -393,6 +395,7 @@ routes: [{ name: old, service: named }]
             ),
             ("routes/a", "{ service: shop, mirror: { service: new } }", "warning", "service `new`"),
             ("routes/a", "{ service: shop, mirror: { service: shpo } }", "error", "did you mean `shop`?"),
+            ("routes/a", "{ service: shop, mirror: [{ service: shpo }] }", "error", "`shpo`"),
             // The service is already referenced, or had members before.
             ("routes/a", "service: asleep", "warning", "service `asleep`"),
             ("routes/a", "service: planned", "warning", "service `planned`"),

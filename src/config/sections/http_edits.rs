@@ -1,4 +1,4 @@
-//! `headers` of a route: headers to set, add and remove.
+//! `headers` of a route, or of an item of its `split`: headers to set, add and remove.
 
 use http::{HeaderName, HeaderValue, header};
 use serde_json::Value;
@@ -14,7 +14,7 @@ use crate::{
     span::Span,
     tree::Node,
 };
-use outrigger_policy::route::{HeaderEdits, RouteParams};
+use outrigger_policy::route::{HeaderEdits, RouteParams, TargetHeaders};
 
 keys! {
     static HEADERS: RouteParams = "headers", "request: { remove: [x-debug] }" {
@@ -22,6 +22,13 @@ keys! {
         "response" => response_headers: HEADER_EDITS,
     }
     rest { .. }
+}
+
+keys! {
+    static TARGET_HEADERS: TargetHeaders = "headers", "request: { set: { x-version: v2 } }" {
+        "request" => request: HEADER_EDITS,
+        "response" => response: HEADER_EDITS,
+    }
 }
 
 keys! {

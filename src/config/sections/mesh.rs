@@ -52,6 +52,7 @@ keys! {
         "data_dir"; aliases ["dir"],
         "weight" => weight: Count(1..=MAX_WEIGHT),
         "route_by_name",
+        "namespace",
     }
     rest { node: _, key: _, data_dir: _ }
 }
@@ -105,7 +106,17 @@ pub(crate) fn by_name(
 ) -> Option<Arc<ByNameParams>> {
     // `read` reports the errors of the section itself.
     let fields = Fields::open(root.get("mesh")?, MESH.section, &mut Report::default())?;
-    fields.value("route_by_name", &FLAG, false, report).then(|| {
+    let is_enabled = fields.value("route_by_name", &FLAG, false, report);
+    if !is_enabled {
+        fields.warn_ignored(
+            "namespace",
+            "without `route_by_name: true`",
+            "Services are not looked up",
+            report,
+        );
+    }
+    let namespace = fields.get("namespace").and_then(|node| form::name(node, "namespace", "", report));
+    is_enabled.then(|| {
         if let Some(route) = routes.params.iter().find(|route| route.matcher == RouteMatch::default()) {
             let reason = format!("because the route `{}` matches every request", route.name);
             fields.warn_ignored("route_by_name", &reason, "give that route `match: { hosts: […] }`", report);
@@ -114,6 +125,7 @@ pub(crate) fn by_name(
             route: routes::default_route(inherited),
             service: services::default_service(inherited),
             in_file: services.valid.iter().map(|service| Arc::clone(&service.params.name)).collect(),
+            namespace,
         })
     })
 }
@@ -125,6 +137,9 @@ pub(crate) fn show(params: &Params, by_name: Option<&ByNameParams>) -> Value {
     shown.insert("gossip_key".into(), params.key.expose().into());
     shown.insert("data_dir".into(), params.data_dir.as_ref().map_or_else(|| NO_DIR.into(), PATH.show));
     shown.insert("route_by_name".into(), by_name.is_some().into());
+    if let Some(namespace) = by_name.and_then(|by_name| by_name.namespace.as_deref()) {
+        shown.insert("namespace".into(), namespace.into());
+    }
     shown.into()
 }
 

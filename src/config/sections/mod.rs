@@ -1,12 +1,14 @@
 //! One file per section of the configuration. Each reads its mapping into the params of the corresponding module.
 
 pub(super) mod admin;
+pub(super) mod cors;
 pub(super) mod etcd;
 pub(super) mod ext_authz;
 pub(super) mod health_check;
 pub(super) mod http_edits;
 pub(super) mod intentions;
 pub(super) mod jwt;
+pub(super) mod kubernetes;
 pub(super) mod listeners;
 pub(super) mod load_balancer;
 pub(super) mod mesh;

@@ -38,9 +38,11 @@ type ReadSource = fn(&Fields<'_>, &dyn Environment, &mut Report) -> Option<Ident
 /// Values of `ca.mode`, with the keys that only apply to them.
 const CA_MODES: [(&str, &[&str], ReadSource); 3] = [
     ("files", &["cert_file", "key_file", "ca_file", "crl_file"], |fields, _, report| files(fields, report)),
-    ("builtin", &["authority", "servers", "token_file", "dir", "leaf_ttl", "node"], |fields, _, report| {
-        builtin(fields, report)
-    }),
+    (
+        "builtin",
+        &["authority", "servers", "token_file", "pod_volume", "dir", "leaf_ttl", "node"],
+        |fields, _, report| builtin(fields, report),
+    ),
     ("spiffe", &["socket"], agent),
 ];
 
@@ -251,6 +253,7 @@ keys! {
         "authority",
         "servers"; aliases ["address"],
         "token_file" => token_file: PATH; aliases ["join_token", "token"],
+        "pod_volume" => pod_volume: PATH,
         "dir" => dir: PATH; aliases ["directory"],
         "leaf_ttl" => leaf_ttl: at_least(Duration::from_secs(60)); aliases ["ttl"],
         "node" => node: text(node_name),
@@ -303,6 +306,7 @@ fn builtin(fields: &Fields<'_>, report: &mut Report) -> Option<IdentitySource> {
         authority: None,
         servers: Vec::new(),
         token_file: None,
+        pod_volume: None,
         leaf_ttl: defaults::LEAF_TTL,
         node: None,
     };
@@ -312,7 +316,8 @@ fn builtin(fields: &Fields<'_>, report: &mut Report) -> Option<IdentitySource> {
     if key == "authority" {
         let label = "the sidecar that runs the CA needs no token";
         fields.warn_ignored("token_file", "with `authority`", label, report);
-        builtin.token_file = None;
+        fields.warn_ignored("pod_volume", "with `authority`", label, report);
+        (builtin.token_file, builtin.pod_volume) = (None, None);
         builtin.authority = Some(authority?);
     } else {
         builtin.servers = servers?;

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use http::StatusCode;
+use serde_json::Value;
 
 use crate::{
-    codec::{Count, LIMIT, Plain, Size, WAIT},
+    codec::{Count, DURATION, LIMIT, Plain, Size, WAIT},
     codes, defaults,
     fields::list,
     keys::{OptionalMapping, keys},
@@ -40,6 +41,7 @@ keys! {
 
 keys! {
     static BACKOFF: Backoff = "backoff", "base: 25ms, max: 250ms" {
+        "min" => min: FIXED_WAIT,
         "base" => base: WAIT; aliases ["base_interval", "initial"],
         "max" => max (>= base): WAIT; aliases ["max_interval"],
     }
@@ -64,6 +66,11 @@ keys! {
         "min_per_second" => min_per_second: Count(0..=MAX_PER_SECOND); aliases ["min_retries_per_second"],
     }
 }
+
+const FIXED_WAIT: Plain<Duration> = Plain {
+    read: DURATION.read,
+    show: |wait| if wait.is_zero() { Value::Null } else { (DURATION.show)(wait) },
+};
 
 const CONDITIONS: Plain<RetryOn> = Plain { read: retry_on, show: |conditions| conditions.names().into() };
 

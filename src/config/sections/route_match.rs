@@ -26,6 +26,7 @@ keys! {
         "methods" => methods: METHODS; aliases ["method"],
         "headers" => headers: HEADERS,
         "query" => query: OptionalList("conditions", QUERY); aliases ["query_params", "query_parameters"],
+        "precedence" => precedence: PRECEDENCE; aliases ["priority"],
     }
     rest { path: _ }
     check |matcher, fields, report| {
@@ -53,6 +54,11 @@ pub(super) const HEADERS: OptionalList<HeaderMatch> = OptionalList(
     "conditions",
     Plain { read: header, show: |header| show_condition(header.name.as_str(), &header.value) },
 );
+
+const PRECEDENCE: Plain<u16> = Plain {
+    read: |node, report| value::number(node, 0..=u16::MAX.into(), report),
+    show: |precedence| if *precedence == 0 { Value::Null } else { json!(precedence) },
+};
 
 const QUERY: Plain<QueryMatch> =
     Plain { read: query, show: |query| show_condition(&query.name, &query.value) };

@@ -11,7 +11,8 @@ use http::{Method, StatusCode};
 use serde_json::{Map, Value, json};
 
 use super::{
-    http_edits::HEADERS,
+    cors::CORS_SECTION,
+    http_edits::{HEADERS, TARGET_HEADERS},
     load_balancer::{HASH_KEY, SUBSET},
     retry::{self, RETRY},
     route_match::MATCHER,
@@ -35,7 +36,7 @@ use crate::{
 use outrigger_policy::{
     route::{
         Action, DirectResponse, HeaderEdits, PathPattern, PathRewrite, Redirect, Rewrite, RouteMatch,
-        RouteParams, Target,
+        RouteParams, Target, TargetHeaders,
     },
     traffic::{MirrorParams, TrafficParams},
 };
@@ -111,7 +112,8 @@ keys! {
         "headers" in all: HEADERS,
         "rate_limit",
         "fault" in all.traffic.fault: FAULTS,
-        "mirror",
+        "mirror"; aliases ["mirrors"],
+        "cors" in all.traffic.cors: CORS_SECTION,
         "sticky" in all.traffic.sticky: HASH_KEY,
         "subset",
         "max_request_size" in all.traffic.max_request_bytes: MAX_REQUEST;
@@ -141,12 +143,11 @@ fn route(
         reference.is_connect = route.matcher.methods == [Method::CONNECT];
     }
     check_unused(&fields, report);
-    route.traffic.mirror = fields.optional("mirror", report, traffic::mirror).and_then(|(node, percent)| {
-        let reference = Reference::read(node, report)?;
-        let service = reference.service.clone();
+    for (node, percent) in fields.or("mirror", Vec::new(), report, traffic::mirrors) {
+        let Some(reference) = Reference::read(node, report) else { continue };
+        route.traffic.mirrors.push(MirrorParams { service: reference.service.clone(), percent });
         references.push(reference);
-        Some(MirrorParams { service, percent })
-    });
+    }
     route.action = action?;
     if route.name.is_empty() {
         route.name = default_name(&route.action, number);
@@ -176,13 +177,11 @@ pub(crate) fn default_route(inherited: &Inherited) -> RouteParams {
 pub(crate) fn show(route: &RouteParams) -> Value {
     let mut fields = ROUTE.to_map(route);
     put(&mut fields, "rate_limit", RATE_LIMITS.show(&route.traffic.limits));
-    if let Some(MirrorParams { service, percent }) = &route.traffic.mirror {
-        put(&mut fields, "mirror", json!({ "service": &**service, "percent": percent }));
-    }
+    put(&mut fields, "mirror", traffic::show_mirrors(&route.traffic.mirrors));
     match &route.action {
         Action::Forward { targets, rewrite: Rewrite { path, host } } => {
             match targets.as_slice() {
-                [Target { service, subset, weight: 1 }] => {
+                [Target { service, subset, weight: 1, headers: None }] => {
                     put(&mut fields, "service", &**service);
                     put(&mut fields, "subset", SUBSET.show(subset));
                 }
@@ -209,8 +208,11 @@ pub(crate) fn show(route: &RouteParams) -> Value {
     Value::Object(fields)
 }
 
-fn show_target(Target { service, subset, weight }: &Target) -> Value {
-    without_nulls(json!({ "service": &**service, "weight": weight, "subset": SUBSET.show(subset) }))
+fn show_target(Target { service, subset, weight, headers }: &Target) -> Value {
+    let headers = headers.as_deref().map(|headers| TARGET_HEADERS.show(headers));
+    without_nulls(
+        json!({ "service": &**service, "weight": weight, "subset": SUBSET.show(subset), "headers": headers }),
+    )
 }
 
 fn put_path(fields: &mut Map<String, Value>, path: Option<&PathRewrite>) {
@@ -285,6 +287,7 @@ keys! {
         "service"; aliases ["cluster", "name", "backend"],
         "subset",
         "weight"; aliases ["percent"],
+        "headers",
     }
 }
 
@@ -297,7 +300,10 @@ fn split(node: &Node, references: &mut Vec<Reference>, report: &mut Report) -> O
             value::number(node, 0..=MAX_WEIGHT, report)
         });
         let node = fields.require("service", "service: api", report);
-        targets.extend(node.and_then(|node| target(node, &fields, weight.unwrap_or(1), references, report)));
+        let target = node.and_then(|node| target(node, &fields, weight.unwrap_or(1), references, report));
+        let headers = fields.value("headers", &TARGET_HEADERS, TargetHeaders::default(), report);
+        let headers = (headers != TargetHeaders::default()).then(|| Arc::new(headers));
+        targets.extend(target.map(|target| Target { headers, ..target }));
     }
     if targets.iter().all(|target| target.weight == 0) && targets.len() == items.len() {
         return error(codes::NO_WEIGHT, node.span, "no service of the split would receive requests")
@@ -328,7 +334,7 @@ fn target(
     let subset = fields.value("subset", &SUBSET, Tags::default(), report);
     let service = reference.service.clone();
     references.push(Reference { subset: subset.clone(), ..reference });
-    Some(Target { service, subset, weight })
+    Some(Target { service, subset, weight, headers: None })
 }
 
 fn read_rewrite(node: Option<&Node>, has_prefix: bool, report: &mut Report) -> Rewrite {
@@ -538,7 +544,12 @@ mod tests {
     #[test]
     fn an_unnamed_route_is_named_after_its_service_and_index() {
         let action = |service: &str| Action::Forward {
-            targets: vec![Target { service: service.into(), subset: Tags::default(), weight: 1 }],
+            targets: vec![Target {
+                service: service.into(),
+                subset: Tags::default(),
+                weight: 1,
+                headers: None,
+            }],
             rewrite: Rewrite::default(),
         };
         assert_eq!(&*default_name(&action("api"), 3), "api-3");

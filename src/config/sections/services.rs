@@ -18,7 +18,7 @@ use super::{
     upstream_tls::{self, UPSTREAM},
 };
 use crate::{
-    codec::{Codec, Count, DURATION, LIMIT, OrZero, Plain, WAIT, Words, text},
+    codec::{Codec, Count, DURATION, FLAG, LIMIT, OrZero, Plain, WAIT, Words, text},
     codes,
     defaults::{self, Inherited},
     fields::{AllowMissing, Fields, list, named_entries},
@@ -395,6 +395,7 @@ keys! {
         "name" => name: text(form::service_name); needs "web"; aliases ["id"],
         "address" => address: text(form::endpoint_address); needs "127.0.0.1:8080";
             aliases ["upstream", "app", "port"],
+        "all_ports" => all_ports: FLAG,
         "protocol" => protocol: Words(&PROTOCOLS),
         "tags" => tags: TAGS,
         "health_check" => health_check: LOCAL_CHECKS,
@@ -417,6 +418,7 @@ pub(crate) fn local(
     let default = LocalServiceParams {
         name: "".into(),
         address: NO_ADDRESS,
+        all_ports: false,
         tags: Tags::default(),
         protocol: Protocol::Auto,
         timeout: inherited.timeout,

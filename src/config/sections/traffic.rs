@@ -24,11 +24,15 @@ use outrigger_policy::{
     idempotency::{Credential, IdempotencyParams, KeyScope, OtherCredentials, WhenUnknown, WithoutStore},
     limit::{LimitKey, Period, Rate, RateLimitParams},
     overload::{Action, OverloadParams},
+    percent::Percent,
+    traffic::MirrorParams,
 };
 
 const MAX_RATE: u32 = 1_000_000_000;
 const MAX_BURST: u32 = 1_000_000_000;
 const MAX_KEYS: u32 = 10_000_000;
+/// As many as a rule of the Gateway API can have.
+const MAX_MIRRORS: usize = 16;
 /// Must fit into one value of the store, with its headers and encoded as text.
 const MAX_RESPONSE: u32 = 256 * 1024;
 /// Limits of a lease in the store.
@@ -38,11 +42,7 @@ const TTL: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duratio
 pub(super) const RATE_LIMITS: Plain<Vec<RateLimitParams>> = Plain {
     read: |node, report| {
         report.accepts(node, || [Shape::List]);
-        let items = match &node.content {
-            Content::List(items) => items.as_slice(),
-            Content::Map(_) | Content::Scalar(_) => std::slice::from_ref(node),
-        };
-        Some(items.iter().filter_map(|item| rate_limit(item, report)).collect())
+        Some(node.one_or_more().iter().filter_map(|item| rate_limit(item, report)).collect())
     },
     show: |limits| match limits.as_slice() {
         [] => Value::Null,
@@ -132,6 +132,14 @@ fn key(node: &Node, report: &mut Report) -> Option<LimitKey> {
 pub(super) const MAX_REQUEST: Plain<u64> =
     Plain { read: LARGE_SIZE.read, show: |max| if *max == 0 { Value::Null } else { LARGE_SIZE.show(max) } };
 
+const PERCENT: Plain<Percent> = Plain {
+    read: value::percent,
+    show: |percent| match percent.get() {
+        whole if whole.fract() == 0.0 => json!(whole as u8),
+        percent => json!(percent),
+    },
+};
+
 /// `fault`; nothing is inherited.
 pub(crate) const FAULTS: OptionalMapping<FaultParams> = OptionalMapping(&FAULT, |_| defaults::FAULT);
 
@@ -140,7 +148,7 @@ keys! {
         "delay" => delay: Optional(WAIT); aliases ["fixed_delay"],
         "abort" => abort: Optional(Plain { read: abort, show: |status| status.as_u16().into() });
             aliases ["http_status", "status"],
-        "percent" => percent: Count(0..=100); aliases ["percentage"],
+        "percent" => percent: PERCENT; aliases ["percentage"],
         "headers" => headers: FLAG,
     }
     check |params, fields, report| {
@@ -162,11 +170,30 @@ keys! {
     }
 }
 
-/// Reads `mirror`; returns the node of the service, which the caller reads.
-pub(super) fn mirror<'n>(node: &'n Node, report: &mut Report) -> Option<(&'n Node, u8)> {
-    let fields = Fields::open(node, &MIRROR, report)?;
-    let percent = fields.value("percent", &Count(0..=100), 100, report);
-    Some((fields.require("service", "service: api-shadow", report)?, percent))
+/// Reads `mirror`: one or a list. Returns the nodes of the services, which the caller reads.
+pub(super) fn mirrors<'n>(node: &'n Node, report: &mut Report) -> Option<Vec<(&'n Node, Percent)>> {
+    report.accepts(node, || [Shape::List]);
+    if node.items().len() > MAX_MIRRORS {
+        return error(codes::OUT_OF_RANGE, node.span, format!("more than {MAX_MIRRORS} mirrors"))
+            .label("too many")
+            .fail(report);
+    }
+    let mirror = |node: &'n Node| {
+        let fields = Fields::open(node, &MIRROR, report)?;
+        let percent = fields.value("percent", &PERCENT, Percent::ALL, report);
+        Some((fields.require("service", "service: api-shadow", report)?, percent))
+    };
+    Some(node.one_or_more().iter().filter_map(mirror).collect())
+}
+
+/// Formats `mirror` as in the file.
+pub(super) fn show_mirrors(mirrors: &[MirrorParams]) -> Value {
+    let show = |MirrorParams { service, percent }: &MirrorParams| json!({ "service": &**service, "percent": (PERCENT.show)(percent) });
+    match mirrors {
+        [] => Value::Null,
+        [mirror] => show(mirror),
+        mirrors => mirrors.iter().map(show).collect(),
+    }
 }
 
 /// `idempotency`; nothing is inherited.

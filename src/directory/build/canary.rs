@@ -42,7 +42,12 @@ pub(crate) fn shares(targets: &[Target], canaries: &[CanaryShare]) -> Vec<Share>
             shares.push(share);
             seen.push(Arc::clone(to));
             share = Share {
-                target: Target { service: Arc::clone(to), subset: Tags::default(), weight },
+                target: Target {
+                    service: Arc::clone(to),
+                    subset: Tags::default(),
+                    weight,
+                    headers: target.headers.clone(),
+                },
                 fallback,
             };
         }
@@ -68,7 +73,7 @@ pub(super) fn retired(params: &DirectoryParams, routes: &[Arc<Route>]) -> Vec<Ar
                 retired.remove(&share.service);
             }
         }
-        if let Some(mirror) = &route.traffic.mirror {
+        for mirror in &route.traffic.mirrors {
             retired.remove(&mirror.cluster.params.name);
         }
     }
@@ -117,6 +122,7 @@ mod tests {
             service: (*service).into(),
             subset: Tags::default(),
             weight: *weight,
+            headers: None,
         };
         let targets: Vec<Target> = targets.iter().map(target).collect();
         let shares = shares(&targets, canaries).into_iter();
@@ -152,7 +158,7 @@ mod tests {
     #[test]
     fn a_target_with_a_subset_is_not_split_by_a_canary() {
         let subset = Tags::new([("version".to_owned(), "v1".to_owned())]);
-        let target = Target { service: "shop".into(), subset, weight: 1 };
+        let target = Target { service: "shop".into(), subset, weight: 1, headers: None };
         let shares = shares(std::slice::from_ref(&target), &[canary("shop", "shop-v2", 50)]);
         assert_eq!(shares, [Share { target, fallback: None }]);
     }

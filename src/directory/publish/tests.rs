@@ -29,6 +29,7 @@ fn params(clusters: Vec<ClusterParams>) -> DirectoryParams {
         local: LocalServiceParams {
             name: "web".into(),
             address: "127.0.0.1:1".parse().unwrap(),
+            all_ports: false,
             tags: Tags::default(),
             protocol: Protocol::Auto,
             timeout: None,
@@ -97,7 +98,7 @@ impl Mesh {
 }
 
 pub(crate) fn route(name: &str, service: &str) -> Arc<RouteParams> {
-    let targets = vec![Target { service: service.into(), subset: Tags::default(), weight: 1 }];
+    let targets = vec![Target { service: service.into(), subset: Tags::default(), weight: 1, headers: None }];
     Arc::new(RouteParams {
         name: name.into(),
         matcher: RouteMatch::default(),
@@ -171,7 +172,7 @@ async fn unchanged_clusters_and_routes_are_reused_in_the_next_snapshot() {
     // So do tags that a route selects by.
     let mut subset_route = RouteParams::clone(&route("changes", "web"));
     let version = Tags::new([("version".to_owned(), "2".to_owned())]);
-    let targets = vec![Target { service: "web".into(), subset: version, weight: 1 }];
+    let targets = vec![Target { service: "web".into(), subset: version, weight: 1, headers: None }];
     subset_route.action = Action::Forward { targets, rewrite: Rewrite::default() };
     mesh.directory.params.routes[2] = Arc::new(subset_route);
     mesh.directory.publish();
@@ -458,6 +459,7 @@ async fn of_many_proved_names_only_called_ones_are_built_until_they_are_gone_and
         route: RouteParams::clone(&route("", "")),
         service: of_mesh(""),
         in_file: Vec::new(),
+        namespace: None,
     };
     let configured = DirectoryParams { by_name: Some(Arc::new(by_name)), ..params(vec![of_mesh("S9")]) };
     mesh.directory.params = mesh.directory.names.configure(configured);

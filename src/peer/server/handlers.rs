@@ -2,6 +2,7 @@
 //! that it was rejected; the reason is in the log and in the metrics. New members are the exception.
 
 mod join;
+mod pod;
 
 use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -16,7 +17,8 @@ use crate::{
     MeshPhase,
     joining::Explanation,
     protocol::{
-        BUNDLE_PATH, CERTIFICATES_PATH, IN_USE_PARAM, JOIN_PATH, MAX_REQUEST, SigningRequest, SigningResponse,
+        BUNDLE_PATH, CERTIFICATES_PATH, IN_USE_PARAM, JOIN_PATH, MAX_REQUEST, PODS_PATH, SigningRequest,
+        SigningResponse,
     },
     schedule::validity_period,
     with_cause,
@@ -99,6 +101,10 @@ pub(super) async fn handle(
                 Err(rejection) => Err(rejection),
             }
         }
+        (&Method::POST, PODS_PATH) => {
+            kind = CaRequest::Join;
+            pod::handle(shared, source, request).await
+        }
         (&Method::GET, BUNDLE_PATH) => {
             kind = CaRequest::Bundle;
             handle_bundle(shared, caller, request.uri().query()).await
@@ -114,7 +120,9 @@ pub(super) async fn handle(
         Err(CaRejection { status, result, reason, hint }) => {
             shared.metrics.record_request(kind, result);
             tracing::warn!(%peer, caller, result = result.as_str(), reason, "certificate authority rejected a request");
-            let explained = (path == JOIN_PATH).then(|| json(&Explanation { error: reason, hint }).ok());
+            let explained = [JOIN_PATH, PODS_PATH]
+                .contains(&&*path)
+                .then(|| json(&Explanation { error: reason, hint }).ok());
             respond(status, explained.flatten().unwrap_or(Bytes::from_static(b"{}")))
         }
     };

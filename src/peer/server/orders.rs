@@ -1,19 +1,37 @@
 //! What the service of the authority asks of the rest of its sidecar, which has the store and knows the mesh.
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use tokio::sync::{mpsc, oneshot};
 
-use crate::joining::{Explanation, Welcome};
-use outrigger_identity::ca::{CaError, Candidate, Signed};
+use crate::{
+    joining::{Explanation, Welcome},
+    review::PodAdmission,
+};
+use outrigger_identity::ca::{CaError, Candidate, PodCandidate, Signed};
 
-/// The receiving ends. Members and candidates have a queue each, so that candidates cannot crowd out renewals. While one
+/// The receiving ends. Members, candidates and pods have a queue each, so that candidates cannot crowd out renewals. While one
 /// is full, its clients are told to try again.
 pub struct Orders {
     /// Exchange changes with the store.
     pub syncs: mpsc::Receiver<oneshot::Sender<Result<(), String>>>,
     /// Decide about a candidate.
     pub candidates: mpsc::Receiver<(Candidate, oneshot::Sender<Decision>)>,
+    /// Admit a pod.
+    pub pods: mpsc::Receiver<(PodOrder, oneshot::Sender<Decision>)>,
+    /// Until this is set, pods are told to try again.
+    pub pod_admission: Arc<OnceLock<PodAdmission>>,
+}
+
+/// A pod that is to become a member.
+pub struct PodOrder {
+    /// Its request, with the names from the review of its token.
+    pub candidate: PodCandidate,
+    /// Whether it has the account of the servers.
+    pub is_server: bool,
 }
 
 /// The certificate of a candidate, and the rest if it is a new member.
@@ -34,15 +52,33 @@ pub enum NotAdmitted {
 pub(super) struct OrderSender {
     syncs: mpsc::Sender<oneshot::Sender<Result<(), String>>>,
     candidates: mpsc::Sender<(Candidate, oneshot::Sender<Decision>)>,
+    pods: mpsc::Sender<(PodOrder, oneshot::Sender<Decision>)>,
+    pod_admission: Arc<OnceLock<PodAdmission>>,
 }
 
 impl OrderSender {
     pub(super) fn new(capacity: usize) -> (Self, Orders) {
         let (syncs, candidates) = (mpsc::channel(capacity), mpsc::channel(capacity));
+        let (pods, pod_admission) = (mpsc::channel(capacity), Arc::default());
         (
-            Self { syncs: syncs.0, candidates: candidates.0 },
-            Orders { syncs: syncs.1, candidates: candidates.1 },
+            Self {
+                syncs: syncs.0,
+                candidates: candidates.0,
+                pods: pods.0,
+                pod_admission: Arc::clone(&pod_admission),
+            },
+            Orders { syncs: syncs.1, candidates: candidates.1, pods: pods.1, pod_admission },
         )
+    }
+
+    pub(super) fn pod_admission(&self) -> Option<&PodAdmission> {
+        self.pod_admission.get()
+    }
+
+    pub(super) async fn admit_pod(&self, pod: PodOrder) -> Decision {
+        let (reply, answer) = oneshot::channel();
+        drop(self.pods.try_send((pod, reply)));
+        wait(answer).await.map_err(NotAdmitted::Later)?
     }
 
     pub(super) async fn sync(&self) -> Result<(), String> {

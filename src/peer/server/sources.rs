@@ -14,7 +14,10 @@ use outrigger_types::Mono;
 pub(super) struct Sources(HashMap<IpAddr, Arc<Source>>);
 
 /// One address. Each of its connections holds a reference.
-pub(super) struct Source(Mutex<TokenBucket>);
+pub(super) struct Source {
+    requests: Mutex<TokenBucket>,
+    reviews: Mutex<TokenBucket>,
+}
 
 impl Sources {
     /// Counts a connection until the result is dropped; `None` if the address has too many.
@@ -22,7 +25,12 @@ impl Sources {
         if self.0.len() >= MAX_SOURCES {
             self.0.retain(|_, source| Arc::strong_count(source) > 1);
         }
-        let new = || Arc::new(Source(Mutex::new(TokenBucket::new(RATE_PER_SECOND, BURST, now))));
+        let new = || {
+            Arc::new(Source {
+                requests: Mutex::new(TokenBucket::new(RATE_PER_SECOND, BURST, now)),
+                reviews: Mutex::new(TokenBucket::new(REVIEWS_PER_SECOND, REVIEW_BURST, now)),
+            })
+        };
         let source = self.0.entry(address).or_insert_with(new);
         (Arc::strong_count(source) <= MAX_CONNECTIONS).then(|| Arc::clone(source))
     }
@@ -31,7 +39,12 @@ impl Sources {
 impl Source {
     /// Counts a request without a certificate; returns whether it is allowed.
     pub(super) fn take(&self, now: Mono) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take(now)
+        self.requests.lock().unwrap_or_else(PoisonError::into_inner).take(now)
+    }
+
+    /// Counts the review of a pod's token; returns whether it is allowed.
+    pub(super) fn take_review(&self, now: Mono) -> bool {
+        self.reviews.lock().unwrap_or_else(PoisonError::into_inner).take(now)
     }
 }
 
@@ -40,6 +53,9 @@ const MAX_CONNECTIONS: usize = 32;
 /// A quarter of the rate for all. The burst is for many instances behind one address.
 const RATE_PER_SECOND: u32 = 5;
 const BURST: u32 = 25;
+/// Each pod has an address of its own, and needs one review.
+const REVIEWS_PER_SECOND: u32 = 1;
+const REVIEW_BURST: u32 = 10;
 /// Beyond this, addresses without a connection are forgotten.
 const MAX_SOURCES: usize = 4096;
 

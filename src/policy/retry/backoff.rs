@@ -8,9 +8,11 @@ use crate::deadline::{MAX_DIGITS, parse_digits};
 pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
 
 /// Exponential back-off with full jitter ("Exponential Backoff And Jitter", AWS Architecture Blog, 2015), in
-/// Envoy's form: before retry N a uniform wait below `min(max, (2^N − 1) × base)`.
+/// Envoy's form: before retry N a uniform wait below `min(max, (2^N − 1) × base)`, after a fixed one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
+    /// Fixed part of every wait, in addition to the bounds below.
+    pub min: Duration,
     /// Upper bound of the first wait.
     pub base: Duration,
     /// Upper bound of every wait.
@@ -24,7 +26,7 @@ impl Backoff {
         // Envoy's bound is one `base` below that of plain doubling.
         let doubling = outrigger_types::Backoff { first: self.base, max: self.max.saturating_add(self.base) };
         let bound = doubling.delay(retry).saturating_sub(self.base);
-        bound.mul_f64(rng.f64())
+        self.min.saturating_add(bound.mul_f64(rng.f64()))
     }
 }
 
@@ -50,7 +52,8 @@ mod tests {
 
     #[test]
     fn waits_are_below_the_bound_and_use_all_of_it() {
-        let backoff = Backoff { base: Duration::from_millis(25), max: Duration::from_millis(250) };
+        let backoff =
+            Backoff { min: Duration::ZERO, base: Duration::from_millis(25), max: Duration::from_millis(250) };
         for (retry, bound) in [(1, 25), (2, 75), (3, 175), (4, 250), (5, 250), (40, 250)] {
             let mut rng = fastrand::Rng::with_seed(7);
             let waits: Vec<Duration> = (0..1000).map(|_| backoff.delay(retry, &mut rng)).collect();
@@ -59,6 +62,14 @@ mod tests {
             assert!(waits.iter().any(|wait| *wait > bound.mul_f64(0.98)), "retry {retry}");
             assert!(waits.iter().any(|wait| *wait < bound.mul_f64(0.02)), "retry {retry}");
         }
+    }
+
+    #[test]
+    fn no_wait_is_shorter_than_the_minimum() {
+        let (min, base, mut rng) =
+            (Duration::from_secs(1), Duration::from_millis(25), fastrand::Rng::with_seed(7));
+        let backoff = Backoff { min, base, max: base };
+        assert!((1..100).all(|retry| (min..min + base).contains(&backoff.delay(retry, &mut rng))));
     }
 
     #[test]

@@ -99,7 +99,7 @@ impl RetryParams {
             attempts: 0,
             retry_on: RetryOn::default(),
             per_try_timeout: None,
-            backoff: Backoff { base: Duration::ZERO, max: Duration::ZERO },
+            backoff: Backoff { min: Duration::ZERO, base: Duration::ZERO, max: Duration::ZERO },
             max_body: 0,
             retry_non_idempotent: NonIdempotent::Never,
             hedge: None,

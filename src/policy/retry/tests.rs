@@ -17,7 +17,11 @@ fn params(conditions: &[&str]) -> RetryParams {
         attempts: 2,
         retry_on,
         per_try_timeout: None,
-        backoff: Backoff { base: Duration::from_millis(25), max: Duration::from_millis(250) },
+        backoff: Backoff {
+            min: Duration::ZERO,
+            base: Duration::from_millis(25),
+            max: Duration::from_millis(250),
+        },
         max_body: 65_536,
         retry_non_idempotent: NonIdempotent::Never,
         hedge: None,

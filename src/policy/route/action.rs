@@ -249,7 +249,7 @@ mod tests {
     #[test]
     fn targets_are_picked_in_proportion_to_their_weights() {
         let targets: Vec<Target> = [0, 3, 0, 1]
-            .map(|weight| Target { service: Arc::from("s"), subset: Tags::default(), weight })
+            .map(|weight| Target { service: Arc::from("s"), subset: Tags::default(), weight, headers: None })
             .into();
         assert_eq!(targets.iter().map(|target| target.weight).sum::<u32>(), 4);
         let picks: Vec<usize> = (0..4).map(|roll| pick_target(&targets, roll)).collect();

@@ -83,6 +83,8 @@ pub struct RouteMatch {
     pub headers: Vec<HeaderMatch>,
     /// All of these query parameters.
     pub query: Vec<QueryMatch>,
+    /// Among routes whose host and path are equally specific, the highest wins, whatever their other conditions are.
+    pub precedence: u16,
 }
 
 /// Pattern for the host in `Host` or `:authority`, without its port and without regard to case.
@@ -165,6 +167,17 @@ pub struct Target {
     pub subset: Tags,
     /// Weight relative to the other targets of the route, 0 to 1000.
     pub weight: u32,
+    /// Edits of the messages to and from this target.
+    pub headers: Option<Arc<TargetHeaders>>,
+}
+
+/// Header edits of one target. They follow those of its route.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TargetHeaders {
+    /// Edits of the request; mirrors do not get them.
+    pub request: HeaderEdits,
+    /// Edits of the response.
+    pub response: HeaderEdits,
 }
 
 /// Rewrites of the request target. Both may be set.
@@ -210,7 +223,7 @@ pub struct DirectResponse {
 }
 
 /// Edits of message headers, applied in the order remove, set, add.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeaderEdits {
     /// Fields to remove.
     pub remove: Vec<HeaderName>,

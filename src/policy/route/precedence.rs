@@ -67,8 +67,9 @@ pub(super) fn rows(order: &[RankedRoute], routes: &[Arc<RouteParams>]) -> Vec<Pr
 
 /// Sort key of hosts: kind, longest suffix, name.
 type HostRank = (u8, Reverse<usize>, String);
-/// Sort key of routes: kind of path, longest prefix, path text, most headers, most query parameters, methods given.
-type RankBelowHost = (u8, Reverse<usize>, String, Reverse<usize>, Reverse<usize>, bool);
+/// Sort key of routes: kind of path, longest prefix, path text, `precedence`, most headers, most query parameters,
+/// methods given.
+type RankBelowHost = (u8, Reverse<usize>, String, Reverse<u16>, Reverse<usize>, Reverse<usize>, bool);
 
 fn host_rank(host: Option<&HostPattern>) -> HostRank {
     match host {
@@ -90,7 +91,15 @@ pub(super) fn rank_below_host(matcher: &RouteMatch) -> RankBelowHost {
         PathPattern::Any => (3, 0, String::new()),
     };
     let (headers, query) = (matcher.headers.len(), matcher.query.len());
-    (class, Reverse(length), text, Reverse(headers), Reverse(query), matcher.methods.is_empty())
+    (
+        class,
+        Reverse(length),
+        text,
+        Reverse(matcher.precedence),
+        Reverse(headers),
+        Reverse(query),
+        matcher.methods.is_empty(),
+    )
 }
 
 fn describe_host(host: Option<&HostPattern>) -> String {

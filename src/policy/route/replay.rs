@@ -126,6 +126,7 @@ mod tests {
             service: (*service).into(),
             subset: Tags::default(),
             weight: *weight,
+            headers: None,
         };
         let targets: Vec<Target> = targets.iter().map(target).collect();
         let action = if targets.is_empty() {

@@ -17,15 +17,15 @@ use crate::request::RequestView;
 
 /// The compiled routes.
 ///
-/// A lookup returns the matching route with the highest precedence. Precedence compares, in this order (the Gateway
-/// API's rules, preceded by the host and followed by file order):
+/// A lookup returns the matching route with the highest precedence. Precedence compares, in this order:
 ///
 /// 1. host: exact before the longest suffix before any;
 /// 2. path: exact before regex before the longest prefix before any;
-/// 3. more header conditions;
-/// 4. more query conditions;
-/// 5. methods given before none given;
-/// 6. earlier in the file.
+/// 3. the higher `precedence`;
+/// 4. more header conditions;
+/// 5. more query conditions;
+/// 6. methods given before none given;
+/// 7. earlier in the file.
 ///
 /// If no route of the exact host matches a request, the routes for suffixes and then those for any host are tried.
 #[derive(Debug, Default)]
@@ -100,6 +100,11 @@ impl RouteTable {
     /// conditions on repeated fields.
     pub fn find(&self, request: &RequestView<'_>) -> Option<usize> {
         self.candidates(&normalise_host(request.host)).find_map(|routes| self.find_in_host(routes, request))
+    }
+
+    /// Whether a route names exactly `host`, which is in lower case.
+    pub fn has_host(&self, host: &str) -> bool {
+        self.exact.contains_key(host)
     }
 
     /// Whether the path of `request` matters: another path might select another route, or its route rewrites the path.

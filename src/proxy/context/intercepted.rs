@@ -8,7 +8,7 @@ use std::{
 
 use rustc_hash::FxHashSet;
 
-use outrigger_snapshot::{EndpointLive, MeshSnapshot, Route};
+use outrigger_snapshot::{Cluster, EndpointLive, MeshSnapshot, Route};
 
 /// Maximum number of destinations that each worker remembers.
 const MAX_SERVER_FIRST: usize = 4096;
@@ -32,6 +32,8 @@ pub(crate) struct Intercepted {
     /// The route that was last compared with the port, and whether it applies.
     compared: RefCell<Option<(Arc<str>, bool)>>,
     route: OnceCell<(Arc<Route>, Arc<EndpointLive>)>,
+    /// The local application of the last request, and the same at `destination`.
+    application: RefCell<Option<(Arc<Cluster>, Arc<Cluster>)>>,
 }
 
 impl Intercepted {
@@ -42,7 +44,16 @@ impl Intercepted {
             port: Cell::new(port),
             compared: RefCell::default(),
             route: OnceCell::new(),
+            application: RefCell::default(),
         }
+    }
+
+    /// Returns the local `application` at the port that this inbound connection is for.
+    pub(crate) fn application(&self, application: &Arc<Cluster>) -> Arc<Cluster> {
+        let mut known = self.application.borrow_mut();
+        known.take_if(|(whole, _)| !Arc::ptr_eq(whole, application));
+        let at_port = || (Arc::clone(application), Arc::new(application.at(self.destination)));
+        Arc::clone(&known.get_or_insert_with(at_port).1)
     }
 
     /// Whether requests are routed by their host.

@@ -67,7 +67,11 @@ pub(crate) async fn serve(
         // Boxed, so that the future of every connection does not include its size.
         match Box::pin(intercept::admit(&worker, &limits, &stream, socket_peer, side)).await {
             InterceptAction::Http(destination) => intercepted = destination,
-            InterceptAction::Detect => detects_protocol = true,
+            InterceptAction::Detect(called) => (detects_protocol, intercepted) = (true, called),
+            InterceptAction::Service(plan) => {
+                let Some(http_stream) = Box::pin(plan.serve(&worker, &limits, stream)).await else { return };
+                (stream, intercepted) = (http_stream, Some(plan.intercepted));
+            }
             InterceptAction::Raw(plan) => {
                 record_caller(&worker, side, socket_peer, None);
                 let http_stream = Box::pin(passthrough::run(&worker, &limits, stream, &plan)).await;
@@ -98,8 +102,8 @@ pub(crate) async fn serve(
         // Boxed, as above.
         let http_stream =
             Box::pin(intercept::accept_forwarded(&worker, &limits, client.stream, peer, caller)).await;
-        let Some(http_stream) = http_stream else { return };
-        (client.stream, client.alpn) = (http_stream, Some(Alpn::Http1));
+        let Some((http_stream, called)) = http_stream else { return };
+        (client.stream, client.alpn, intercepted) = (http_stream, Some(Alpn::Http1), called);
     }
     let mut is_silent = false;
     match (client.alpn, &client.stream) {
@@ -119,7 +123,8 @@ pub(crate) async fn serve(
         (Some(Alpn::Http1 | Alpn::Http2 | Alpn::Tunnel) | None, _) => {}
     }
     if is_opaque {
-        let arrival = InboundArrival { origin, is_silent, forwarded: None };
+        let called = intercepted.as_ref().map(|intercepted| intercepted.destination);
+        let arrival = InboundArrival { origin, called, is_silent, forwarded: None };
         // Boxed, so that the future of every HTTP connection does not include its size.
         match Box::pin(serve_inbound(&worker, client.stream, client.caller.clone(), arrival)).await {
             Some(http_stream) => client.stream = http_stream,

@@ -13,7 +13,10 @@ use std::{
 
 use tokio::{io::AsyncReadExt, net::TcpStream};
 
-use super::tcp::{self, InboundArrival};
+use super::{
+    service_connection::{self, Carried, ServiceConnection},
+    tcp::{self, InboundArrival},
+};
 use crate::{
     context::{
         Origin, Worker,
@@ -29,7 +32,8 @@ use crate::{
 use outrigger_net::{self as net, Stream};
 use outrigger_rt::{self as rt, clock};
 use outrigger_snapshot::{
-    AcceptedPorts, MeshSnapshot, Passthrough, PassthroughSide, Protocol, Sidecars, listeners::ListenersParams,
+    AcceptedPorts, MeshSnapshot, Onward, Passthrough, PassthroughSide, Protocol, Sidecars,
+    listeners::ListenersParams,
 };
 use outrigger_telemetry::metrics::PassthroughResult;
 use outrigger_types::{BYPASS_SOURCE_PORTS, Direction, EndpointAddress, Mono};
@@ -50,8 +54,11 @@ const EARLY_CONNECT_DELAY: Duration = Duration::from_millis(10);
 pub(crate) enum InterceptAction {
     /// Serve it with the listener's protocol; `None` if it was not redirected, or is for the local application.
     Http(Option<Intercepted>),
-    /// For the local application, whose protocol is not configured and has to be detected.
-    Detect,
+    /// For the local application, whose protocol is not configured and has to be detected. With the called port,
+    /// if the application has all of them.
+    Detect(Option<Intercepted>),
+    /// Forward it as bytes to a pod of the Kubernetes Service that it is for.
+    Service(ServiceConnection),
     /// Forward it as bytes to its original destination.
     Raw(PassthroughPlan),
     /// Close it: the original destination is not permitted.
@@ -71,6 +78,10 @@ pub(crate) async fn admit(
         return InterceptAction::Http(None);
     };
     if side == Direction::Outbound {
+        if !service_connection::until_services_are_known(worker).await {
+            tracing::debug!(%destination, "redirected connection rejected: the Services of Kubernetes are not known");
+            return InterceptAction::Refused;
+        }
         wait_for_members(worker).await;
         wait_for_new_member(worker, destination).await;
     }
@@ -157,13 +168,19 @@ fn admit_inbound(
     }
     let application = &snapshot.inbound.cluster;
     let Some(endpoint) = application.endpoints.first() else { return InterceptAction::Http(None) };
-    if is_application(&endpoint.address, destination) {
-        // An application with a configured protocol must not be reachable without the checks of that protocol.
-        let is_undeclared = application.params.protocol == Protocol::Auto;
-        return if is_undeclared { InterceptAction::Detect } else { InterceptAction::Http(None) };
-    }
     // The client has no certificate. Programs on the same machine can reach the port anyway.
     let is_open = limits.mtls.is_open(destination.port()) || client.ip() == destination.ip();
+    let has_all_ports = snapshot.inbound.has_all_ports;
+    let is_for_application = match has_all_ports {
+        true => !(is_open && limits.mtls.is_strict()),
+        false => is_application(&endpoint.address, destination),
+    };
+    if is_for_application {
+        let called = has_all_ports.then(|| Intercepted::new(destination, client, CalledPort::Other));
+        // An application with a configured protocol must not be reachable without the checks of that protocol.
+        let is_undeclared = application.params.protocol == Protocol::Auto;
+        return if is_undeclared { InterceptAction::Detect(called) } else { InterceptAction::Http(called) };
+    }
     if !passthrough.inbound.allowed || !is_open {
         return InterceptAction::Refused;
     }
@@ -179,6 +196,11 @@ async fn admit_outbound(
     client: SocketAddr,
 ) -> InterceptAction {
     let Some(passthrough) = &snapshot.passthrough else { return InterceptAction::Http(None) };
+    match service_connection::admit(worker, limits, snapshot, stream, destination, client).await {
+        Some(Carried::Http(intercepted)) => return InterceptAction::Http(Some(intercepted)),
+        Some(Carried::Bytes(connection)) => return InterceptAction::Service(connection),
+        None => {}
+    }
     let PassthroughSide { allowed, metrics } = &passthrough.outbound;
     let sidecars = passthrough.sidecars.at(destination.ip());
     let accepted_ports = match sidecars {
@@ -186,7 +208,11 @@ async fn admit_outbound(
         _ if destination.port() == DEFAULT_HTTP_PORT => None,
         sidecars => sidecar_tunnel::query_accepted_ports(worker.pools.handshakes(), sidecars).await,
     };
-    let port = called_port(&passthrough.sidecars, accepted_ports, destination);
+    let is_cluster_ip = snapshot.kubernetes.as_ref().is_some_and(|all| all.at(destination).is_some());
+    let port = match is_cluster_ip {
+        true => CalledPort::Service,
+        false => called_port(&passthrough.sidecars, accepted_ports, destination),
+    };
     let raw = |is_silent| {
         if !allowed {
             return InterceptAction::Refused;
@@ -293,15 +319,15 @@ pub(crate) fn is_application(application: &EndpointAddress, destination: SocketA
     }
 }
 
-/// Receives a forwarded connection from `caller`. Returns it if it carries HTTP requests for the application; all
-/// others are served here until they close.
+/// Receives a forwarded connection from `caller`. Returns it if it carries HTTP requests for the application, with
+/// the called port if that has all of them. All others are served here until they close.
 pub(crate) async fn accept_forwarded(
     worker: &Rc<Worker>,
     limits: &ListenersParams,
     mut stream: Stream,
     peer: SocketAddr,
     caller: &Rc<Caller>,
-) -> Option<Stream> {
+) -> Option<(Stream, Option<Intercepted>)> {
     let request = match tokio::time::timeout(limits.header_timeout, read_forward_request(&mut stream)).await {
         Ok(Ok(request)) => request,
         Ok(Err(error)) => {
@@ -313,25 +339,33 @@ pub(crate) async fn accept_forwarded(
     };
     let snapshot = worker.snapshot.load();
     let forwarded = ForwardedConnection { peer, accepted_ports: own_accepted_ports(limits, &snapshot) };
-    let ForwardRequest::Connect { addresses, is_http } = request else {
+    let ForwardRequest::Connect { mut addresses, is_http } = request else {
         let _ = forwarded.reply(&mut stream, ForwardResult::Bypass).await;
         return None;
     };
-    let destination = net::canonical(addresses.destination);
+    if net::canonical(addresses.source) == Onward::THIS_MACHINE {
+        addresses.source = peer;
+    }
+    let (destination, has_all_ports) =
+        (net::canonical(addresses.destination), snapshot.inbound.has_all_ports);
     // Ports that only listen on loopback are closed to other machines.
-    let is_reserved = destination.port() == SSH_PORT || limits.is_own_port(destination.port());
+    let is_reserved =
+        (destination.port() == SSH_PORT && !has_all_ports) || limits.is_own_port(destination.port());
     let is_local = !is_reserved && net::is_local_ip(destination.ip());
     let cluster = &snapshot.inbound.cluster;
     let result = match (snapshot.passthrough.as_ref().filter(|_| is_local), cluster.endpoints.first()) {
-        (Some(_), Some(application)) if is_application(&application.address, destination) => {
-            let protocol = cluster.params.protocol;
+        (Some(_), Some(application))
+            if has_all_ports || is_application(&application.address, destination) =>
+        {
+            let (protocol, called) = (cluster.params.protocol, has_all_ports.then_some(destination));
             if is_http && protocol != Protocol::Tcp {
-                return forwarded.reply(&mut stream, ForwardResult::Accepted).await.ok().map(|()| stream);
+                forwarded.reply(&mut stream, ForwardResult::Accepted).await.ok()?;
+                return Some((stream, called.map(|at| Intercepted::new(at, peer, CalledPort::Other))));
             }
             if !matches!(protocol, Protocol::Http1 | Protocol::Http2) {
                 drop(snapshot);
                 let origin = Origin { source: addresses.source, destination: Some(addresses.destination) };
-                let arrival = InboundArrival { origin, is_silent: false, forwarded: Some(forwarded) };
+                let arrival = InboundArrival { origin, called, is_silent: false, forwarded: Some(forwarded) };
                 tcp::serve_inbound(worker, stream, Some(Rc::clone(caller)), arrival).await;
                 return None;
             }
@@ -369,8 +403,8 @@ fn own_accepted_ports(limits: &ListenersParams, snapshot: &MeshSnapshot) -> Acce
         return AcceptedPorts::Nothing;
     };
     let application = match &endpoint.address {
-        EndpointAddress::Tcp(address) => Some(address.port()),
-        EndpointAddress::Unix(_) => None,
+        EndpointAddress::Tcp(address) if !snapshot.inbound.has_all_ports => Some(address.port()),
+        EndpointAddress::Tcp(_) | EndpointAddress::Unix(_) => None,
     };
     AcceptedPorts::Ports { application, other_ports: accepts_other_ports(limits) }
 }

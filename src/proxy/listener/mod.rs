@@ -6,6 +6,7 @@ pub(super) mod http2_server;
 pub(super) mod intercept;
 pub(super) mod proxy_header;
 pub(super) mod reject;
+pub(super) mod service_connection;
 pub(super) mod tcp;
 pub(super) mod tls;
 pub(super) mod worker;

@@ -129,15 +129,15 @@ async fn read_hello(stream: &mut TcpStream, early_data: &mut Vec<u8>) -> Result<
 
 /// Returns the service of this name if it is a TCP service: a reload changes services slightly before listeners.
 fn find_service(snapshot: &MeshSnapshot, name: &str) -> Option<Arc<Cluster>> {
-    let index = snapshot.clusters.binary_search_by(|cluster| (*cluster.params.name).cmp(name)).ok()?;
-    let cluster = &snapshot.clusters[index];
-    (cluster.params.protocol == Protocol::Tcp).then(|| Arc::clone(cluster))
+    snapshot.cluster(name).filter(|cluster| cluster.params.protocol == Protocol::Tcp).cloned()
 }
 
 /// Origin of a connection to the application.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct InboundArrival {
     pub(crate) origin: Origin,
+    /// The port of this machine that the client has called, if the application has all of them.
+    pub(crate) called: Option<SocketAddr>,
     /// As in [`Arrival`].
     pub(crate) is_silent: bool,
     /// As in [`Arrival`].
@@ -157,7 +157,7 @@ pub(crate) async fn serve_inbound(
     caller: Option<Rc<Caller>>,
     arrival: InboundArrival,
 ) -> Option<Stream> {
-    let InboundArrival { origin, mut is_silent, forwarded } = arrival;
+    let InboundArrival { origin, called, mut is_silent, forwarded } = arrival;
     let caller_id = caller.as_deref().map(|caller| &caller.id);
     let is_http_only = worker.snapshot.peek().inbound.allows_only_http(caller_id);
     // Silence is no reason to refuse a client that may send requests: it may have opened the connection for later.
@@ -200,9 +200,12 @@ pub(crate) async fn serve_inbound(
         session::refuse(worker, arrival, &worker.inbound_tcp, TcpResult::Denied);
         return None;
     }
-    let cluster = Arc::clone(&application.cluster);
+    let cluster = match application.has_all_ports {
+        true => called.map(|address| Arc::new(application.cluster.at(address))),
+        false => Some(Arc::clone(&application.cluster)),
+    };
     drop(snapshot);
-    session::serve(worker, arrival, stream, Some(cluster), &worker.inbound_tcp).await
+    session::serve(worker, arrival, stream, cluster, &worker.inbound_tcp).await
 }
 
 /// Waits for the first bytes of a silent client; `None` if it stays idle, or until clients are asked to close.

@@ -11,14 +11,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::HeaderName;
+use http::{HeaderName, Version};
 use http_body::{Body, Frame, SizeHint};
 
 use super::{
     client_body::ClientBody,
     error::{BoxError, causes},
     headers,
-    incoming::PolledFrame,
+    incoming::{Incoming, PolledFrame},
     stall_watchdog::Flow,
     waker::WakerSlot,
 };
@@ -317,10 +317,40 @@ impl Replay {
 pub(crate) struct Tap(Replay);
 
 impl Tap {
-    /// Returns the body from its beginning; `None` if it is incomplete or not fully buffered. Copies for attempts can
-    /// no longer be read.
+    /// Returns the body from its beginning, independent of all other copies; `None` if it is incomplete or not fully
+    /// buffered.
     pub(crate) fn replay(self) -> Option<Replay> {
-        self.0.upload.ended_at.get()?;
-        self.0.is_replayable().then(|| self.0.for_attempt())
+        self.0.upload.ended_at.get().filter(|_| self.0.is_replayable())?;
+        let source = Source {
+            incoming: ClientBody::new(Incoming::Empty, Version::HTTP_11),
+            buffered: self.0.source.borrow().buffered.clone(),
+            remaining: 0,
+            overflowed: false,
+            attempt: 0,
+        };
+        Some(Replay { source: Rc::new(RefCell::new(source)), next: 0, attempt: 0, ..self.0 })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::BodyExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn taps_of_one_body_are_read_independently() {
+        let client =
+            ClientBody::new(Incoming::Buffered(Some(Bytes::from_static(b"hello"))), Version::HTTP_11);
+        let (RequestBody::Replayable(original), _) = RequestBody::new(client, true, 5) else {
+            panic!("not buffered")
+        };
+        let read = async |replay| RequestBody::Replayable(replay).collect().await.unwrap().to_bytes();
+        assert!(original.tap().replay().is_none(), "the body has not been received");
+        assert_eq!(read(original.for_attempt()).await, "hello");
+        let copies = [original.tap(), original.tap()].map(|tap| tap.replay().unwrap());
+        for copy in copies.each_ref().map(Replay::for_attempt) {
+            assert_eq!(read(copy).await, "hello");
+        }
     }
 }

@@ -3,7 +3,7 @@
 
 use http::request::Parts;
 
-use super::client_request::view;
+use super::by_name::routed_view;
 use crate::{
     context::{Downstream, intercepted::Intercepted},
     message::{
@@ -43,7 +43,7 @@ fn is_read(snapshot: &MeshSnapshot, downstream: &Downstream, head: &Parts, info:
         }
         Direction::Outbound => {
             downstream.intercepted.as_ref().is_none_or(Intercepted::is_routed)
-                && snapshot.table.reads_path(&view(head, info))
+                && snapshot.table.reads_path(&routed_view(snapshot, downstream, head, info))
         }
     }
 }

@@ -1,13 +1,21 @@
 //! Requests without a route whose host names a service (`mesh.route_by_name`): which hosts are such names, and the wait
-//! for a service that was not called or not known before.
+//! for a service that was not called or not known before. A port of a Kubernetes Service is such a service, too.
 
 use std::{sync::Arc, time::Duration};
 
-use super::reply::{OUTSIDE_MESH, Reason, UNKNOWN_SERVICE};
-use crate::{context::Downstream, message::error::ProxyError};
-use outrigger_policy::route::normalise_host;
+use http::request::Parts;
+
+use super::{
+    client_request::{authority, view},
+    reply::{OUTSIDE_MESH, Reason, UNKNOWN_SERVICE},
+};
+use crate::{
+    context::Downstream,
+    message::{error::ProxyError, headers::RequestInfo},
+};
+use outrigger_policy::route::{RequestView, host_without_port, normalise_host};
 use outrigger_rt::clock;
-use outrigger_snapshot::{MeshSnapshot, NamedService, Route, ServiceNames};
+use outrigger_snapshot::{MeshSnapshot, NamedService, Route, ServiceNames, ServicePort};
 use outrigger_types::Direction;
 
 /// What a host means.
@@ -23,12 +31,19 @@ pub(super) enum Named<'s> {
 }
 
 impl<'s> Named<'s> {
-    /// Looks up `host`, which has no port.
-    pub(super) fn find(snapshot: &'s MeshSnapshot, downstream: &Downstream, host: &str) -> Self {
+    /// Looks up the host and port of a request.
+    pub(super) fn find(snapshot: &'s MeshSnapshot, downstream: &Downstream, authority: &str) -> Self {
         let Some(names) = snapshot.names.as_deref().filter(|_| is_application(downstream)) else {
             return Self::Disabled;
         };
-        let host = normalise_host(host);
+        let named =
+            |name: &str| names.services.get(name).map_or(Self::Unknown, |found| Self::Service(names, found));
+        // The cluster carries redirected requests to pods without a sidecar as it would without this one.
+        let is_ours = |port: &ServicePort<'_>| port.service.is_meshed || downstream.intercepted.is_none();
+        if let Some(port) = service_port(snapshot, downstream, authority).filter(is_ours) {
+            return named(port.name);
+        }
+        let host = normalise_host(host_without_port(authority));
         // A redirected client has found its host in DNS. If that is `intranet`, no member may take the name over.
         let is_short = || {
             downstream.intercepted.is_none()
@@ -36,7 +51,7 @@ impl<'s> Named<'s> {
                 && !matches!(&*host, "" | "localhost")
         };
         match host.strip_suffix(DOMAIN).or_else(|| is_short().then_some(&*host)) {
-            Some(name) => names.services.get(name).map_or(Self::Unknown, |found| Self::Service(names, found)),
+            Some(name) => named(name),
             None => Self::Outside,
         }
     }
@@ -51,6 +66,42 @@ impl<'s> Named<'s> {
     }
 }
 
+/// The parts of a request that routes read. If routes name the port of a Kubernetes Service that it is for, that name
+/// replaces its host.
+pub(super) fn routed_view<'a>(
+    snapshot: &'a MeshSnapshot,
+    downstream: &Downstream,
+    head: &'a Parts,
+    info: &'a RequestInfo,
+) -> RequestView<'a> {
+    let mut view = view(head, info);
+    if snapshot.kubernetes.as_ref().is_some_and(|services| !services.is_empty())
+        && let Some(port) = service_port(snapshot, downstream, authority(info))
+        && snapshot.table.has_host(port.name)
+    {
+        view.host = port.name;
+    }
+    view
+}
+
+/// The port of a Kubernetes Service that a request is for. A redirected client has chosen it by its ClusterIP, whatever
+/// its `authority` says.
+fn service_port<'s>(
+    snapshot: &'s MeshSnapshot,
+    downstream: &Downstream,
+    authority: &str,
+) -> Option<ServicePort<'s>> {
+    let services =
+        snapshot.kubernetes.as_deref().filter(|all| !all.is_empty() && is_application(downstream))?;
+    if let Some(intercepted) = &downstream.intercepted {
+        return services.at(intercepted.destination);
+    }
+    let host = host_without_port(authority);
+    let port = authority[host.len()..].strip_prefix(':').filter(|port| !port.is_empty());
+    let namespace = snapshot.names.as_ref()?.namespace.as_deref();
+    services.resolve(&normalise_host(host), port.map(str::parse).transpose().ok()?, namespace)
+}
+
 /// Whether the client runs beside this sidecar. One from elsewhere, as at an edge, reaches only what routes expose.
 fn is_application(downstream: &Downstream) -> bool {
     downstream.side == Direction::Outbound
@@ -60,13 +111,13 @@ fn is_application(downstream: &Downstream) -> bool {
         }
 }
 
-/// Waits for a snapshot in which `find` has a route for a request to `host`. Cancel-safe.
+/// Waits for a snapshot in which `find` has a route for a request to `authority`. Cancel-safe.
 ///
 /// # Errors
 /// The reply, if there is none in time; at once if the host is no name of the mesh.
 pub(super) async fn wait(
     downstream: &Downstream,
-    host: &str,
+    authority: &str,
     find: impl Fn(&MeshSnapshot) -> Option<Arc<Route>>,
 ) -> Result<(Arc<MeshSnapshot>, Arc<Route>), Reason> {
     let (started, mut pause) = (clock::now(), FIRST_PAUSE);
@@ -76,7 +127,7 @@ pub(super) async fn wait(
         if let Some(route) = find(&snapshot) {
             return Ok((snapshot, route));
         }
-        match Named::find(&snapshot, downstream, host) {
+        match Named::find(&snapshot, downstream, authority) {
             Named::Disabled => return Err(Reason::no_route()),
             Named::Outside => return Err(not_found(OUTSIDE_MESH)),
             Named::Unknown if waited >= GOSSIP_TIMEOUT => return Err(not_found(UNKNOWN_SERVICE)),

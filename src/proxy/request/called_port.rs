@@ -52,7 +52,9 @@ async fn may_have_port(worker: &Worker, sidecars: &Sidecars, service: &Cluster, 
     }
     match service.tls {
         UpstreamTls::None => return false,
-        UpstreamTls::External(_) | UpstreamTls::Onward(_) | UpstreamTls::Unusable => return true,
+        UpstreamTls::External(_) | UpstreamTls::Onward(_) | UpstreamTls::Pods(_) | UpstreamTls::Unusable => {
+            return true;
+        }
         UpstreamTls::Mesh(_) => {}
     }
     let usable = service.endpoints.iter().filter(|endpoint| endpoint.is_usable());

@@ -14,10 +14,15 @@ pub(super) struct ClientRequest {
     pub(super) record: Box<RequestRecord>,
 }
 
+/// The host of the request, with its port if it has one.
+pub(super) fn authority(info: &RequestInfo) -> &str {
+    info.authority.to_str().unwrap_or_default()
+}
+
 /// The parts of the request that routes and hashes read.
 pub(super) fn view<'a>(head: &'a Parts, info: &'a RequestInfo) -> RequestView<'a> {
     RequestView {
-        host: route::host_without_port(info.authority.to_str().unwrap_or_default()),
+        host: route::host_without_port(authority(info)),
         path: head.uri.path(),
         query: head.uri.query(),
         method: &head.method,

@@ -89,7 +89,7 @@ pub(crate) async fn serve(
 fn carries_requests(downstream: &Downstream, head: &Parts, snapshot: &MeshSnapshot) -> bool {
     head.version != Version::HTTP_2
         && downstream.intercepted.is_none()
-        && head.uri.host().is_some_and(|host| Named::find(snapshot, downstream, host).is_in_mesh())
+        && head.uri.authority().is_some_and(|to| Named::find(snapshot, downstream, to.as_str()).is_in_mesh())
 }
 
 /// Opens a tunnel whose requests are routed like all others, so that it permits nothing more than a new connection.

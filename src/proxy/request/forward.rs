@@ -19,6 +19,7 @@ use crate::{
     context::Downstream,
     message::{
         body::{RequestBody, Upload, UploadFault},
+        client_body::ClientBody,
         deadline::{Deadline, Timeouts},
         error::ProxyError,
         headers,
@@ -35,12 +36,14 @@ use outrigger_policy::{
     affinity::SessionId,
     balance::{HashOn, hash_key},
     retry::NonIdempotent,
-    route::{self, pick_target},
+    route::{self, TargetHeaders, pick_target},
 };
 use outrigger_rt::clock;
-use outrigger_snapshot::{Cluster, Destination, Forward, Route, RouteAction, listeners::message::HeaderCase};
+use outrigger_snapshot::{
+    Cluster, Destination, Forward, Route, RouteAction, UpstreamTls, listeners::message::HeaderCase,
+};
 use outrigger_telemetry::metrics::LimitKind;
-use outrigger_types::idempotency_key;
+use outrigger_types::{Direction, idempotency_key};
 
 /// Sends a request to the service of its route, or answers it as the route is configured.
 pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Response<ResponseBody> {
@@ -53,15 +56,17 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
     let hash = |hash_on: &HashOn| hash_key(hash_on, &view(&head, &info), downstream.peer.ip());
     let chosen = canary::available_or_previous(forward, pick_destination(&downstream, route, forward, hash));
     let destination @ Destination { cluster, metrics, .. } = &forward.destinations[chosen];
+    let called = downstream.intercepted.as_ref().filter(|_| downstream.side == Direction::Inbound);
+    let at_port = called.map(|called| called.application(cluster));
+    let cluster = at_port.as_ref().unwrap_or(cluster);
     record.set_route(route, Some(&cluster.params.name));
     record.set_metrics(metrics);
     record.service_permit = cluster.try_begin_request();
     if record.service_permit.is_none() {
-        cluster.metrics.record_rejection(LimitKind::Requests);
-        return mark_not_run(reply::error_response(&Reason::from(&ProxyError::overflow()), record));
+        return overflow_response(cluster, record);
     }
 
-    let key = cluster.params.balance.hashing().and_then(|hashing| hash(&hashing.hash_on));
+    let key = endpoint_key(cluster, downstream.peer.ip(), hash);
     let sticky = cluster.versions.as_ref().and(route.traffic.sticky.as_ref()).and_then(hash);
     let mut authority = info.authority;
     if let Err(error) = rewrite(forward, route, &mut head, &mut authority) {
@@ -75,10 +80,8 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
     // An HTTP/2 endpoint, or the sidecar of an endpoint, can signal that it did not process a request that it has
     // received. Then it can be retried whatever its method.
     let may_retry = route.retry.attempts > 0;
-    let mirrored = info.upgrade.is_none() && mirror::should_mirror(&downstream, route);
-    let max_buffered = route.retry.max_body.max(if mirrored { mirror::MAX_BODY } else { 0 });
-    let (body, upload) = RequestBody::new(body, may_retry || mirrored, max_buffered);
-    record.upload = upload.inspect(|upload| restrict_upload(upload, route));
+    let mirrors = mirror::select(&downstream, route, info.upgrade.as_deref());
+    let body = wrap_body(body, route, &mirrors, &mut record);
     strip_extensions(&mut head.extensions, http1.header_case);
     let mut outgoing = UpstreamRequest {
         client: downstream.single_client(head.version),
@@ -99,11 +102,13 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
         head,
     };
     record.on_forward(cluster.tls.scheme(), &outgoing);
-    let mirror_request = mirrored.then(|| mirror::begin(route, &outgoing, &record)).flatten();
+    let copies = mirror::begin(route, mirrors, &outgoing, &record);
+    // After the copies were made: these fields may be secrets for this service.
+    let edits = forward.shares[chosen].headers.as_deref();
+    edits.inspect(|edits| edits.request.apply(&mut outgoing.head.headers));
     let mut deadline = build_deadline(route, &outgoing, &record);
     cluster.live.budget().deposit(record.started);
-    let session =
-        cluster.params.affinity.as_ref().and_then(|one| one.requested_session(&outgoing.head.headers));
+    let session = requested_session(cluster, &outgoing.head);
     let selection = canary::select(destination, sticky.or(key), session, &mut record);
     let mut retries = RetryLoop {
         downstream: &downstream,
@@ -120,9 +125,9 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
         RequestInProgress { outgoing: &mut outgoing, deadline: &mut deadline, record: &mut record };
     let result = canary::run(&mut retries, (route, forward, chosen), &mut in_progress).await;
     let Some(result) = result else { return reply::error_response(&Reason::denied("intentions"), record) };
-    mirror_request.into_iter().for_each(mirror::MirrorRequest::send);
+    copies.into_iter().for_each(mirror::MirrorRequest::send);
     match result.map(|upstream| with_affinity_cookie(retries.cluster, session, upstream)) {
-        Ok(upstream) => into_response(route, *upstream, &outgoing, deadline, record),
+        Ok(upstream) => into_response((route, edits), *upstream, &outgoing, deadline, record),
         Err(error) => failure_response(route, &error, record),
     }
 }
@@ -132,10 +137,23 @@ fn runs_once(route: &Route, head: &Parts) -> bool {
     route.traffic.idempotency.is_some() && matches!(idempotency_key(&head.headers), Ok(Some(_)))
 }
 
-/// Applies the size limit and the reserved fields of a route to a request body.
-fn restrict_upload(upload: &Upload, route: &Route) {
-    upload.limit_bytes(route.traffic.max_request_bytes);
-    upload.reserve_trailers(&route.reserved_headers);
+/// Returns the body to send, with the size limit and the reserved fields of its route. It is buffered if retries or `mirrors`
+/// need it.
+fn wrap_body(body: ClientBody, route: &Route, mirrors: &[usize], record: &mut RequestRecord) -> RequestBody {
+    let is_mirrored = !mirrors.is_empty();
+    let max_buffered = route.retry.max_body.max(if is_mirrored { mirror::MAX_BODY } else { 0 });
+    let (body, upload) = RequestBody::new(body, route.retry.attempts > 0 || is_mirrored, max_buffered);
+    record.upload = upload.inspect(|upload| {
+        upload.limit_bytes(route.traffic.max_request_bytes);
+        upload.reserve_trailers(&route.reserved_headers);
+    });
+    body
+}
+
+/// Rejects a request to a service that has too many.
+fn overflow_response(cluster: &Cluster, record: Box<RequestRecord>) -> Response<ResponseBody> {
+    cluster.metrics.record_rejection(LimitKind::Requests);
+    mark_not_run(reply::error_response(&Reason::from(&ProxyError::overflow()), record))
 }
 
 /// Marks a reply of the proxy: the application did not receive the request.
@@ -159,6 +177,11 @@ fn strip_extensions(extensions: &mut Extensions, header_case: HeaderCase) {
     }
 }
 
+/// Returns the endpoint that the affinity cookie of a request names.
+fn requested_session(cluster: &Cluster, head: &Parts) -> Option<SessionId> {
+    cluster.params.affinity.as_ref()?.requested_session(&head.headers)
+}
+
 /// Sets the affinity cookie if the client does not have it yet.
 fn with_affinity_cookie(
     cluster: &Cluster,
@@ -174,6 +197,18 @@ fn with_affinity_cookie(
         upstream.response.headers_mut().append(header::SET_COOKIE, field);
     }
     upstream
+}
+
+/// The key of a request for a balancer that hashes.
+fn endpoint_key(
+    cluster: &Cluster,
+    client: std::net::IpAddr,
+    hash: impl FnOnce(&HashOn) -> Option<u64>,
+) -> Option<u64> {
+    match (&cluster.params.balance.hashing()?.hash_on, &cluster.tls) {
+        (HashOn::SourceAddress, UpstreamTls::Pods(pods)) if client.is_loopback() => Some(pods.own_key),
+        (hash_on, _) => hash(hash_on),
+    }
 }
 
 /// Returns the target of a weighted split: at random, or by the sticky key, which `hash` turns into a number.
@@ -257,7 +292,7 @@ fn build_deadline(route: &Route, outgoing: &UpstreamRequest, record: &RequestRec
 
 /// Converts the endpoint's response into the one for the client.
 fn into_response(
-    route: &Route,
+    (route, edits): (&Route, Option<&TargetHeaders>),
     upstream: UpstreamResponse,
     outgoing: &UpstreamRequest,
     deadline: Deadline,
@@ -268,6 +303,7 @@ fn into_response(
     let switching = head.status == StatusCode::SWITCHING_PROTOCOLS;
     headers::clean_response(&mut head, switching);
     route.response_headers.apply(&mut head.headers);
+    edits.inspect(|edits| edits.response.apply(&mut head.headers));
     record.capture_response_headers(&head.headers);
     record.head_sent_at = Some(clock::now());
     let upgrade = outgoing.upgrade.as_deref();

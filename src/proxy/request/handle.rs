@@ -8,10 +8,10 @@ use http_body::Body as _;
 
 use super::{
     ambiguous_path, authorize,
-    by_name::{self, Named},
+    by_name::{self, Named, routed_view},
     called_port,
-    client_request::{ClientRequest, view},
-    connect, discovery, ext_authz,
+    client_request::{ClientRequest, authority},
+    connect, cors, discovery, ext_authz,
     forward::forward,
     forwarded, idempotency, jwt, limits, probe,
     record::RequestRecord,
@@ -89,8 +89,11 @@ pub(crate) async fn serve(downstream: Rc<Downstream>, request: Request<Incoming>
     }
     let route = match admit(snapshot, &mut request).await {
         Ok(route) => route,
-        Err(rejection) => return rejection.into_response(request.record),
+        Err(rejection) => return rejection.with_cors(&request.head.headers).into_response(request.record),
     };
+    if let Some(params) = &route.traffic.cors {
+        return Box::pin(cors::serve(&route, params, request)).await;
+    }
     match idempotency::params_for(&route, &request) {
         None => forward(&route, request).await,
         Some(params) => Box::pin(idempotency::serve(route, request, params)).await,
@@ -167,8 +170,7 @@ async fn admit(
     let route = match find(&snapshot) {
         Some(route) => route,
         None => {
-            let host = view(&request.head, &request.info).host;
-            match Box::pin(by_name::wait(&request.record.downstream, host, find)).await {
+            match Box::pin(by_name::wait(&request.record.downstream, authority(&request.info), find)).await {
                 Ok((newer, route)) => {
                     snapshot = newer;
                     route
@@ -232,13 +234,15 @@ fn identify(snapshot: &MeshSnapshot, head: &mut Parts, info: &RequestInfo, recor
 fn find_route(snapshot: &MeshSnapshot, request: &ClientRequest) -> Option<Arc<Route>> {
     let downstream = &request.record.downstream;
     if downstream.side == Direction::Inbound {
-        return Some(Arc::clone(&snapshot.inbound.route));
+        let has_port = !snapshot.inbound.has_all_ports || downstream.intercepted.is_some();
+        return has_port.then(|| Arc::clone(&snapshot.inbound.route));
     }
     let is_routed = downstream.intercepted.as_ref().is_none_or(Intercepted::is_routed);
-    let found = is_routed.then(|| snapshot.table.find(&view(&request.head, &request.info))).flatten();
+    let view = || routed_view(snapshot, downstream, &request.head, &request.info);
+    let found = is_routed.then(|| snapshot.table.find(&view())).flatten();
     let found = found.and_then(|index| snapshot.routes.get(index)).map(Arc::clone);
     found.or_else(|| {
-        let named = Named::find(snapshot, downstream, view(&request.head, &request.info).host);
+        let named = Named::find(snapshot, downstream, authority(&request.info));
         if named.is_in_mesh() {
             return snapshot.routes.get(named.service()?.route?).map(Arc::clone);
         }
@@ -254,8 +258,8 @@ fn sample_request(snapshot: &MeshSnapshot, request: &ClientRequest) {
     if is_routed && worker.recorder.should_sample(request.record.started) {
         let is_passthrough = intercepted.is_some()
             && snapshot.passthrough.as_ref().is_some_and(|passthrough| passthrough.outbound.allowed);
-        let view = view(&request.head, &request.info);
-        let named = Named::find(snapshot, &request.record.downstream, view.host).service();
+        let view = routed_view(snapshot, &request.record.downstream, &request.head, &request.info);
+        let named = Named::find(snapshot, &request.record.downstream, authority(&request.info)).service();
         let named = named.map(|named| Arc::clone(&named.service));
         worker.recorder.record(&view, is_passthrough, named, &snapshot.table, &mut worker.rng.borrow_mut());
     }

@@ -10,7 +10,7 @@ use crate::{
     context::pressure::Admitted,
     message::{body::UploadFault, hints},
 };
-use outrigger_policy::limit::RateLimitParams;
+use outrigger_policy::{cors::is_preflight, limit::RateLimitParams, percent::Percent};
 use outrigger_rt::clock;
 use outrigger_snapshot::{Fault, Limited, MeshSnapshot, Route};
 use outrigger_types::{Direction, Flag};
@@ -41,6 +41,10 @@ pub(super) fn admit(snapshot: &MeshSnapshot, request: &ClientRequest) -> Result<
 /// disconnected, ends the delay.
 pub(super) async fn check(route: &Arc<Route>, request: &ClientRequest) -> Result<(), Box<Rejection>> {
     let headers = &request.head.headers;
+    // No service gets it, and a browser would hide the reason for its rejection from the page.
+    if route.traffic.cors.is_some() && is_preflight(&request.head.method, headers) {
+        return Ok(());
+    }
     if exceeds_content_length(headers, route.traffic.max_request_bytes) {
         return Err(Rejection::for_route(route, Reason::bad_body(UploadFault::TooLarge)));
     }
@@ -86,7 +90,7 @@ fn whole_seconds(time: Duration) -> u64 {
 /// Applies the fault, because the route is configured so, or because the client asked for it and may: delays the
 /// request, then lets it continue or returns the error to reply with.
 async fn inject(route: &Route, fault: &Fault, request: &ClientRequest) -> Result<(), Reason> {
-    let roll = request.record.downstream.worker.rng.borrow_mut().u8(0..100);
+    let roll = request.record.downstream.worker.rng.borrow_mut().u32(0..Percent::ROLLS);
     let decision = fault.params.decide(request.info.requested_fault, roll);
     if let Some(delay) = decision.delay {
         fault.metrics.record_delay();

@@ -1,4 +1,4 @@
-//! Mirroring: sends copies of requests to a second service, in separate tasks with limits on number and time. A copy
+//! Mirroring: sends copies of requests to other services, in separate tasks with limits on number and time. A copy
 //! with a body is sent after the attempts of the original request. Responses to copies are discarded, and errors only
 //! appear in the metrics.
 
@@ -14,13 +14,14 @@ use crate::{
         body::{RequestBody, Tap},
         deadline::{Deadline, SpareTimer, Timeouts},
         incoming::Incoming,
+        upgrade::Upgrade,
     },
     upstream::{
         attempt::{self, Lease, UpstreamRequest},
         pool::ConnectionOptions,
     },
 };
-use outrigger_policy::classify::Outcome;
+use outrigger_policy::{classify::Outcome, percent::Percent};
 use outrigger_rt::clock;
 use outrigger_snapshot::{Mirror, Route, SelectionId};
 use outrigger_telemetry::metrics::MirrorOutcome;
@@ -37,46 +38,53 @@ thread_local! {
     static IN_FLIGHT: Rc<()> = Rc::new(());
 }
 
-/// Whether this request is selected for mirroring. Upgrade requests cannot be mirrored.
-pub(super) fn should_mirror(downstream: &Downstream, route: &Route) -> bool {
-    let Some(mirror) = &route.traffic.mirror else { return false };
-    downstream.worker.rng.borrow_mut().u8(0..100) < mirror.percent
+/// Returns the indices of the mirrors that get a copy of this request. Upgrade requests cannot be mirrored.
+pub(super) fn select(downstream: &Downstream, route: &Route, upgrade: Option<&Upgrade>) -> Vec<usize> {
+    let mirrors = &route.traffic.mirrors;
+    if mirrors.is_empty() || upgrade.is_some() {
+        return Vec::new();
+    }
+    let rng = &mut *downstream.worker.rng.borrow_mut();
+    (0..mirrors.len()).filter(|index| mirrors[*index].percent.includes(rng.u32(0..Percent::ROLLS))).collect()
 }
 
 /// A mirrored request that waits for the original's body.
 pub(super) struct MirrorRequest {
     route: Arc<Route>,
+    /// Index in the mirrors of `route`.
+    index: usize,
     worker: Rc<Worker>,
     outgoing: UpstreamRequest,
     tap: Option<Tap>,
 }
 
-/// Prepares a copy of `original` before its first attempt. Without a body it is sent immediately; otherwise the caller
-/// sends it after the attempts of the original, when the body has been received.
+/// Prepares copies of `original` for the `selected` mirrors, before its first attempt. Without a body they are sent
+/// immediately; otherwise the caller sends them after the attempts of the original, when the body has been received.
 pub(super) fn begin(
     route: &Arc<Route>,
+    selected: Vec<usize>,
     original: &UpstreamRequest,
     record: &RequestRecord,
-) -> Option<Box<MirrorRequest>> {
-    let tap = match &original.body {
-        Some(RequestBody::Replayable(replay)) => Some(replay.tap()),
-        Some(RequestBody::Empty) => None,
-        // The body is not buffered, so it cannot be copied.
-        Some(RequestBody::Streaming(..)) | None => return None,
-    };
-    let mut outgoing = original.fork();
-    outgoing.may_retry = false;
-    outgoing.connection.max_idle = ConnectionOptions::SAFE_IDLE;
-    outgoing.attempt = 1;
-    outgoing.authority = shadow_host(&original.authority);
-    outgoing.trace = record.next_hop();
-    let worker = Rc::clone(&record.downstream.worker);
-    let copy = Box::new(MirrorRequest { route: Arc::clone(route), worker, outgoing, tap });
-    if copy.tap.is_some() {
-        return Some(copy);
+) -> Vec<MirrorRequest> {
+    let mut waiting = Vec::new();
+    for index in selected {
+        let tap = match &original.body {
+            Some(RequestBody::Replayable(replay)) => Some(replay.tap()),
+            Some(RequestBody::Empty) => None,
+            // The body is not buffered, so it cannot be copied.
+            Some(RequestBody::Streaming(..)) | None => break,
+        };
+        let mut outgoing = original.fork();
+        outgoing.may_retry = false;
+        outgoing.connection.max_idle = ConnectionOptions::SAFE_IDLE;
+        outgoing.attempt = 1;
+        outgoing.authority = shadow_host(&original.authority);
+        outgoing.trace = record.next_hop();
+        let worker = Rc::clone(&record.downstream.worker);
+        let copy = MirrorRequest { route: Arc::clone(route), index, worker, outgoing, tap };
+        if copy.tap.is_some() { waiting.push(copy) } else { copy.send() }
     }
-    copy.send();
-    None
+    waiting
 }
 
 impl MirrorRequest {
@@ -85,8 +93,8 @@ impl MirrorRequest {
         clippy::disallowed_methods,
         reason = "mirrored requests on the worker's runtime, bounded in number and time"
     )]
-    pub(super) fn send(mut self: Box<Self>) {
-        let Some(mirror) = &self.route.traffic.mirror else { return };
+    pub(super) fn send(mut self) {
+        let mirror = &self.route.traffic.mirrors[self.index];
         if let Some(tap) = self.tap.take() {
             match tap.replay() {
                 Some(replay) => self.outgoing.body = Some(RequestBody::Replayable(replay)),
@@ -101,13 +109,12 @@ impl MirrorRequest {
         tokio::task::spawn_local(async move {
             let _permit = permit;
             let route = Arc::clone(&self.route);
-            if let Some(mirror) = &route.traffic.mirror {
-                mirror.metrics.record_outcome(self.run(mirror).await);
-            }
+            let mirror = &route.traffic.mirrors[self.index];
+            mirror.metrics.record_outcome(self.run(mirror).await);
         });
     }
 
-    async fn run(mut self: Box<Self>, mirror: &Mirror) -> MirrorOutcome {
+    async fn run(&mut self, mirror: &Mirror) -> MirrorOutcome {
         let cluster = &mirror.cluster;
         let started = clock::now();
         let Some(_active) = cluster.try_begin_request() else { return MirrorOutcome::Overflow };

@@ -8,6 +8,7 @@ mod called_port;
 pub(super) mod canary;
 mod client_request;
 pub(super) mod connect;
+mod cors;
 pub(super) mod direct_response;
 pub(super) mod discovery;
 pub(super) mod ext_authz;

@@ -18,7 +18,8 @@ pub(super) async fn serve(snapshot: &MeshSnapshot, mut request: ClientRequest) -
     let route = &snapshot.inbound.route;
     let ClientRequest { head, info, record, .. } = &mut request;
     let downstream = &record.downstream;
-    let is_forwarded = matches!(route.action, RouteAction::Forward(_));
+    let has_port = !snapshot.inbound.has_all_ports || downstream.intercepted.is_some();
+    let is_forwarded = has_port && matches!(route.action, RouteAction::Forward(_));
     if is_forwarded && info.upgrade.is_none() && is_probe(head, &downstream.limits.mtls.probes) {
         // Headers that only sidecars may set, from a client without a verified identity.
         headers::remove_lookalikes(&mut head.headers, &route.reserved_headers);

@@ -48,6 +48,15 @@ impl Rejection {
         self
     }
 
+    /// Lets the origin of the `request` read the reply, if its route says so.
+    pub(super) fn with_cors(mut self: Box<Self>, request: &HeaderMap) -> Box<Self> {
+        let Self { route, fields, .. } = &mut *self;
+        if let Some(cors) = route.as_ref().and_then(|route| route.traffic.cors.as_ref()) {
+            cors.mark(cors.allowed_origin(request), fields);
+        }
+        self
+    }
+
     /// Returns the reply.
     pub(super) fn into_response(self, mut record: Box<RequestRecord>) -> Response<ResponseBody> {
         if let Some(route) = &self.route {

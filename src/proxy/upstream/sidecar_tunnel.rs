@@ -34,6 +34,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const NEW_MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const NEW_MEMBER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The reason of a connection that failed because the other sidecar lets this caller send only HTTP requests.
+pub(crate) const HTTP_ONLY: &str = "http_only";
+
 /// Result of forwarding through a sidecar.
 pub(crate) enum ForwardOutcome {
     /// Connected to the destination.

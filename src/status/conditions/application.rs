@@ -13,7 +13,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Returns why the application refuses connections; `None` if nothing indicates that. `kernel` knows who listens, if it
 /// can be asked.
 pub(super) async fn refusal_reason(kernel: Option<&SockDiag>, inbound: &InboundApp) -> Option<String> {
-    let endpoint = inbound.cluster.endpoints.first()?;
+    let endpoint = inbound.cluster.endpoints.first().filter(|_| !inbound.has_all_ports)?;
     if !needs_probe(kernel, endpoint) {
         return None;
     }

@@ -28,7 +28,7 @@ const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/li
                             shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 44] = [
+pub(super) static ALL: [Kind; 45] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
@@ -156,6 +156,8 @@ pub(super) static ALL: [Kind; 44] = [
         "correct the file (`outrigger check` shows the errors); until then the previous \
          configuration is used",
     ),
+    self_logged("kubernetes-failing", Warning, &[Shared], Once(process::kubernetes_failing))
+        .remedy("check the API server and the ClusterRole `outrigger`; running pods use what they know"),
     self_logged("restart-awaited", Note, &[], Once(process::restart_awaited))
         .remedy("restart the sidecar at a convenient time"),
     self_logged("span-export-failing", Note, &[], Once(process::span_export_failing))

@@ -132,11 +132,14 @@ fn own_keys_are_closed_to_members_unless_a_rule_opens_them() {
     let web: SpiffeId = "spiffe://mesh.local/service/web".parse().unwrap();
     let kv = state(&[("outrigger/tombstones/1", ""), (COPY_KEY, "copy")]);
     let (user, authority) = ("user/authority via node/a", "authority via node/a");
+    let table = format!("{}prod/api", outrigger_types::kubernetes::SERVICES_PREFIX);
     // Expected results: without identities and token, with identities, and with a token that the client lacks.
     for (author, operation, expected) in [
         (user, put("outrigger/tombstones/2", "x"), [false, false, false]),
         (user, Operation::DeletePrefix("out".to_owned()), [false, false, false]),
         (user, put("outrigger/servers/web", ""), [true, false, false]),
+        (user, put(&table, "{}"), [true, false, false]),
+        (authority, put(&table, "{}"), [true, false, false]),
         (user, put("outrigger/of-a-later-release", ""), [true, false, false]),
         (user, put("later/x", "outrigger/tombstones/2=x"), [true, false, false]),
         (user, put(COPY_KEY, "x"), [true, false, false]),

@@ -11,11 +11,12 @@ use super::{
     Entries, Moment, bundle, entries,
     ownership::EntryOwnership,
     plan::Plan,
-    proposal::{self, ApplyMode, Proposal},
+    proposal::{self, ApplyMode, Proposal, Vetoes},
     resolve,
     rollout::{self, RolloutDecision, RolloutsByKey},
+    with_timeout,
 };
-use outrigger_admin::{Backend, Problem, response::AdminResponse};
+use outrigger_admin::{Backend, Problem, UnknownNames, response::AdminResponse};
 use outrigger_api::shared::{ApplyRequest, ChangeNote, SharedChange};
 use outrigger_store::Store;
 use outrigger_store_core::{
@@ -36,6 +37,23 @@ pub(super) async fn handle(
         body.owner.as_ref().map_or_else(|| "files".to_owned(), |owner| format!("files of {owner}"))
     };
     proposal::handle(backend, store, request, EXPECTED, describe, |body| propose(backend, store, body)).await
+}
+
+/// Makes `entries` those of `owner`, like `outrigger apply`, but they may name services that have no member yet.
+///
+/// # Errors
+/// As the admin API reports them. Nothing has changed, except perhaps after a timeout.
+pub async fn apply_owned(
+    backend: &Arc<dyn Backend>,
+    store: &Store,
+    owner: String,
+    entries: BTreeMap<String, String>,
+    vetoes: Vetoes,
+) -> Result<(), Problem> {
+    let request = ApplyRequest { entries, owner: Some(owner), ..ApplyRequest::default() };
+    let mut proposal = with_timeout(propose(backend, store, request)).await?;
+    (proposal.mode.unknown_names, proposal.mode.vetoes) = (UnknownNames::Accepted, vetoes);
+    proposal.execute(backend, store).await?.0.map(drop)
 }
 
 /// Determines the differences and conflicts.
@@ -99,7 +117,12 @@ async fn propose(
     let message = bundle::validate_message(request.message.as_ref())?;
     let bundle =
         ChangeNote { order: "apply".to_owned(), owner: request.owner, message, ..ChangeNote::default() };
-    let mode = ApplyMode { is_dry_run: request.dry_run, is_forced: request.force };
+    let mode = ApplyMode {
+        is_dry_run: request.dry_run,
+        is_forced: request.force,
+        unknown_names: UnknownNames::Refused,
+        vetoes: Vetoes::RejectionOrSilence,
+    };
     Ok(Proposal { plan, extra, conflicts, bundle, document, start, mode })
 }
 

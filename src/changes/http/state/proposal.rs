@@ -23,8 +23,8 @@ use outrigger_api::shared::{ChangeNote, SharedChange, SharedRevert, Vote};
 use outrigger_store::Store;
 use outrigger_store_core::key::Key;
 
-/// A response, and the result for the audit log: keys and nodes, but no text of an entry.
-type AuditedResponse = (AdminResponse, String);
+/// A response or a rejection, and the result for the audit log: keys and nodes, but no text of an entry.
+type AuditedResponse = (Result<AdminResponse, Problem>, String);
 
 /// Parses a command, carries out what `propose` makes of it, and describes it with `describe` for the audit log.
 /// `expected` describes the body in errors.
@@ -41,10 +41,9 @@ pub(super) async fn handle<O: DeserializeOwned, F: Future<Output = Result<Propos
     }
     let command: O = parse(&read_escaped_body(request).await?, expected)?;
     let description = describe(&command);
-    let result = match with_timeout(propose(command)).await {
-        Ok(proposal) => proposal.execute(backend, store).await,
-        Err(problem) => Err(problem),
-    };
+    let result = async { with_timeout(propose(command)).await?.execute(backend, store).await }.await;
+    let result =
+        result.map(|(response, outcome)| (response.unwrap_or_else(|problem| problem.to_response()), outcome));
     Ok(response::with_outcome(&description, result))
 }
 
@@ -70,28 +69,51 @@ pub(super) struct ApplyMode {
     pub(super) is_dry_run: bool,
     /// Write despite objections, conflicts and unknown names.
     pub(super) is_forced: bool,
+    /// Whether a change that is not forced may name services without a member.
+    pub(super) unknown_names: UnknownNames,
+    /// What stops a change that is not forced.
+    pub(super) vetoes: Vetoes,
+}
+
+/// What stops a change. A conflict with another writer does, except for [`Vetoes::None`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Vetoes {
+    /// A sidecar rejects it, or is alive and does not respond.
+    RejectionOrSilence,
+    /// A sidecar rejects it.
+    Rejection,
+    /// No vote does.
+    Conflict,
+    /// Nothing does.
+    None,
 }
 
 impl Proposal {
-    async fn execute(self, backend: &Arc<dyn Backend>, store: &Store) -> Result<AuditedResponse, Problem> {
+    pub(super) async fn execute(
+        self,
+        backend: &Arc<dyn Backend>,
+        store: &Store,
+    ) -> Result<AuditedResponse, Problem> {
         let Self { plan, extra, conflicts, mut bundle, mut document, start, mode } = self;
-        let (unknown, silence) = match mode.is_forced {
-            true => (UnknownNames::Accepted, Silence::Report),
-            false => (UnknownNames::Refused, Silence::AwaitVerdict),
+        let (unknown, vetoes) = match mode.is_forced {
+            true => (UnknownNames::Accepted, Vetoes::None),
+            false => (mode.unknown_names, mode.vetoes),
         };
+        let silence =
+            if vetoes == Vetoes::RejectionOrSilence { Silence::AwaitVerdict } else { Silence::Report };
         let (entries, changed) = plan.result_entries();
         // The error quotes entries, but the audit log contains only keys.
         match Arc::clone(backend).check_all_shared(entries.clone(), changed.clone(), unknown).await {
             Ok(warnings) => (document.warnings, document.findings) = (warnings.text, warnings.findings),
-            Err(problem) => return Ok((problem.to_response(), "rejected by this sidecar".to_owned())),
+            Err(problem) => return Ok((Err(problem), "rejected by this sidecar".to_owned())),
         }
         if plan.keys.is_empty() && extra.is_none() {
-            return Ok((respond(document, &bundle), "no changes".to_owned()));
+            return Ok((Ok(respond(document, &bundle)), "no changes".to_owned()));
         }
         // Also before a real change: it then fails for the same reason as its dry run, and before all sidecars work.
         let rollout = start.as_ref().map(PreparedRollout::write).transpose()?;
         plan.rehearse(store, (extra.as_ref(), &bundle), rollout).await?;
-        let may_object = !mode.is_dry_run && !mode.is_forced;
+        let may_object = !mode.is_dry_run && vetoes != Vetoes::None;
         if may_object && !conflicts.is_empty() {
             return Err(conflict_problem(&conflicts));
         }
@@ -104,7 +126,7 @@ impl Proposal {
             sidecars.push((own_node, is_concerned));
             document.poll = Some(poll);
         }
-        let objections = collect_objections(document.votes());
+        let objections = collect_objections(document.votes(), vetoes);
         if may_object && !objections.is_empty() {
             // If this sidecar has lost the quorum during the vote, that is the cause, not those that it cannot reach.
             if document.votes().iter().all(|vote| vote.vote != "no") {
@@ -113,7 +135,7 @@ impl Proposal {
             return Ok(rejection(&objections, document.votes()));
         }
         if mode.is_dry_run {
-            return Ok((respond(document, &bundle), "tried".to_owned()));
+            return Ok((Ok(respond(document, &bundle)), "tried".to_owned()));
         }
         bundle.votes = count_votes(document.votes());
         (bundle.entries, bundle.forced) = (plan.keys.len(), mode.is_forced);
@@ -124,7 +146,7 @@ impl Proposal {
             None => (plan.commit(backend, store, &mut document, (extra, &bundle)).await?, ""),
         };
         let keys = abridged(plan.keys.iter().map(Key::to_string).collect(), ", ");
-        Ok((respond(document, &bundle), format!("{prefix}revision {revision}: {keys}")))
+        Ok((Ok(respond(document, &bundle)), format!("{prefix}revision {revision}: {keys}")))
     }
 }
 
@@ -164,12 +186,17 @@ struct Objection {
     reason: String,
 }
 
-fn collect_objections(votes: &[Vote]) -> Vec<Objection> {
+fn collect_objections(votes: &[Vote], vetoes: Vetoes) -> Vec<Objection> {
     let objection = |vote: &Vote| Objection {
         node: vote.node.clone(),
         reason: vote.reason.as_deref().unwrap_or("no reason given").trim().to_owned(),
     };
-    votes.iter().filter(|vote| vote.is_against()).map(objection).collect()
+    let is_veto = |vote: &&Vote| match vetoes {
+        Vetoes::RejectionOrSilence => vote.is_against(),
+        Vetoes::Rejection => vote.vote == "no",
+        Vetoes::Conflict | Vetoes::None => false,
+    };
+    votes.iter().filter(is_veto).map(objection).collect()
 }
 
 /// Rejects the change. The reasons quote entries, so they are in the response but not in the audit log.
@@ -178,7 +205,7 @@ fn rejection(objections: &[Objection], votes: &[Vote]) -> AuditedResponse {
     let reasons: Vec<String> = objections.iter().map(|one| format!("{}: {}", one.node, one.reason)).collect();
     let nodes: Vec<&str> = objections.iter().map(|one| &*one.node).collect();
     let problem = Problem::conflict(format!("{summary}: {}", reasons.join("; ")));
-    (problem.with_votes(votes.to_vec()).to_response(), format!("{summary}: {}", nodes.join(", ")))
+    (Err(problem.with_votes(votes.to_vec())), format!("{summary}: {}", nodes.join(", ")))
 }
 
 #[cfg(test)]
@@ -199,9 +226,11 @@ mod tests {
             { "node": "d", "vote": "untold" },
         ]);
         let votes: Vec<Vote> = parsed(&votes);
-        let against = collect_objections(&votes);
+        assert_eq!([Vetoes::Rejection, Vetoes::None].map(|by| collect_objections(&votes, by).len()), [1, 0]);
+        let against = collect_objections(&votes, Vetoes::RejectionOrSilence);
         assert_eq!(against.iter().map(|one| &*one.node).collect::<Vec<_>>(), ["b", "c"]);
-        let (handle, logged) = rejection(&against, &votes);
+        let (rejected, logged) = rejection(&against, &votes);
+        let handle = rejected.unwrap_err().to_response();
         assert_eq!(handle.status(), StatusCode::CONFLICT);
         let document = &handle.extensions().get::<Detail>().unwrap().0;
         assert!(document.ends_with("reject it: b: OR201: no `x`; c: no answer in time"), "{document}");

@@ -9,10 +9,10 @@ use hyper::body::Incoming;
 use super::{
     Entries, Moment, bundle, entries, history,
     plan::Plan,
-    proposal::{self, ApplyMode, Proposal},
+    proposal::{self, ApplyMode, Proposal, Vetoes},
     resolve,
 };
-use outrigger_admin::{Backend, Problem, response::AdminResponse};
+use outrigger_admin::{Backend, Problem, UnknownNames, response::AdminResponse};
 use outrigger_api::shared::{ChangeNote, RevertRequest};
 use outrigger_store::Store;
 use outrigger_store_core::key::{Key, Revision};
@@ -36,7 +36,12 @@ async fn propose(store: &Store, request: RevertRequest) -> Result<Proposal, Prob
     let plan = plan(store, &request).await?;
     let (document, to) = (plan.to_document(), Some(plan.target.revision.0));
     let bundle = ChangeNote { order: "revert".to_owned(), message, to, ..ChangeNote::default() };
-    let mode = ApplyMode { is_dry_run: request.dry_run, is_forced: request.force };
+    let mode = ApplyMode {
+        is_dry_run: request.dry_run,
+        is_forced: request.force,
+        unknown_names: UnknownNames::Refused,
+        vetoes: Vetoes::RejectionOrSilence,
+    };
     Ok(Proposal { plan, extra: None, conflicts: Vec::new(), bundle, document, start: None, mode })
 }
 

@@ -154,7 +154,7 @@ fn version(name: &str) -> Tags {
 #[test]
 fn a_draining_member_stays_while_it_is_the_last_of_a_subset_that_gets_requests() {
     let routes = |weight| {
-        let targets = vec![Target { service: "api".into(), subset: version("v1"), weight }];
+        let targets = vec![Target { service: "api".into(), subset: version("v1"), weight, headers: None }];
         let action = Action::Forward { targets, rewrite: Rewrite::default() };
         [Arc::new(RouteParams { action, ..(*crate::publish::tests::route("r", "api")).clone() })]
     };

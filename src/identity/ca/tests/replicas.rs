@@ -205,3 +205,25 @@ fn many_joins_under_one_name_stop_no_renewal() {
     let renewed = authority.renew(&KeyRequest::naming(None).unwrap().request, &presented, None, start());
     assert_eq!(renewed.unwrap().leaf.node, all[39].leaf.node);
 }
+
+#[test]
+fn the_token_of_a_pod_gives_a_limited_number_of_certificates_and_no_other_identity() {
+    let (_dirs, replicas, mut shared) = pair();
+    let request = KeyRequest::naming(None).unwrap().request;
+    let pod = |token: &[u8]| PodCandidate {
+        request: request.clone(),
+        spec: spec("web", "db-0"),
+        token: Fingerprint::of(token),
+    };
+    let proposals = replicas[0].propose_pods(&vec![pod(b"old"); 40], start()).unwrap();
+    let records: Vec<_> = proposals.into_iter().flatten().map(|(_, record)| record).collect();
+    assert_eq!(records.len(), 32);
+    shared.put(&records);
+    shared.settle(&replicas, start());
+    let greedy = PodCandidate { request: KeyRequest::new(&identity("pay")).unwrap().request, ..pod(b"new") };
+    let later = replicas[1].propose_pods(&[pod(b"old"), greedy, pod(b"new")], start()).unwrap();
+    assert!(matches!(
+        later[..],
+        [Err(CaError::Full { .. }), Err(CaError::Request(RequestError::Identity)), Ok(_)]
+    ));
+}

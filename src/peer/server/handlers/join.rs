@@ -47,7 +47,7 @@ pub(super) fn hint(error: TokenError) -> &'static str {
     }
 }
 
-fn check_clock(theirs: u64) -> Result<(), CaRejection> {
+pub(super) fn check_clock(theirs: u64) -> Result<(), CaRejection> {
     let ours = Stamp::from(clock::wall());
     let difference = ours.unix().abs_diff(theirs);
     if difference <= MAX_CLOCK_DIFFERENCE.as_secs() {

@@ -173,6 +173,16 @@ fn a_condition_that_fails_passes_the_request_to_the_next_path() {
 }
 
 #[test]
+fn a_higher_precedence_wins_over_more_conditions_but_not_over_a_longer_path() {
+    let table = compile(&[
+        RouteMatch { methods: vec![Method::GET], ..on(&[], prefix("/a")) },
+        RouteMatch { precedence: 1, ..on(&[], prefix("/a")) },
+        on(&[], prefix("/a/b")),
+    ]);
+    assert_eq!([find(&table, "h", "/a"), find(&table, "h", "/a/b")], [Some(1), Some(2)]);
+}
+
+#[test]
 fn precedence_lists_each_route_under_each_of_its_hosts() {
     let table = compile(&[
         on(&[], prefix("/")),
@@ -317,7 +327,7 @@ fn random_match(rng: &mut fastrand::Rng) -> RouteMatch {
             regex(texts[rng.usize(0..texts.len())])
         }
     };
-    let mut matcher = RouteMatch { hosts, path, ..RouteMatch::default() };
+    let mut matcher = RouteMatch { hosts, path, precedence: rng.u16(0..2), ..RouteMatch::default() };
     if rng.bool() {
         matcher.methods.push([Method::GET, Method::POST][rng.usize(0..2)].clone());
     }

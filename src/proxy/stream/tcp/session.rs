@@ -14,7 +14,7 @@ use crate::{
     message::lifeline::Tethered,
     upstream::{
         gauge::GaugeGuard,
-        sidecar_tunnel::{ForwardResult, ForwardedConnection},
+        sidecar_tunnel::{ForwardResult, ForwardedConnection, HTTP_ONLY},
     },
 };
 use outrigger_identity::Alpn;
@@ -186,6 +186,9 @@ async fn forward(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResu
         Ok(connected) => connected,
         Err(ConnectFailure { result, reason }) => {
             (record.result, record.reason) = (Some(result), reason);
+            if is_later_request(worker, &arrival, client, reason).await {
+                return None;
+            }
             if let Some(forwarded) = &arrival.forwarded {
                 let _ = forwarded.reply(client, ForwardResult::Refused).await;
             }
@@ -200,7 +203,12 @@ async fn forward(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResu
     }
     if let (true, Stream::Tcp(silent)) = (arrival.is_silent, &*client) {
         match wait_for_first_bytes(worker, &arrival, silent, endpoint.stream).await {
-            Ok(Some(greeting)) => record.down.prepend(&greeting),
+            Ok(Some(greeting)) => {
+                if let (Direction::Outbound, Some(called)) = (arrival.direction, arrival.origin.destination) {
+                    worker.server_first.record(called, !greeting.is_empty());
+                }
+                record.down.prepend(&greeting);
+            }
             Ok(None) => return None,
             Err(error) => {
                 tracing::debug!(%error, service = %cluster.params.name, "upstream connection failed");
@@ -240,6 +248,25 @@ async fn forward(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResu
     };
     endpoint.is_orderly = is_orderly(result);
     Some(result)
+}
+
+/// Whether a silent application, whose connection has failed for `reason`, goes on to send HTTP. Some clients open
+/// connections for later, and their requests may be allowed or have routes.
+async fn is_later_request(worker: &Worker, arrival: &Arrival<'_>, client: &Stream, reason: &str) -> bool {
+    let (Stream::Tcp(client), Direction::Outbound, true) = (client, arrival.direction, arrival.is_silent)
+    else {
+        return false;
+    };
+    if reason != HTTP_ONLY && arrival.origin.destination.is_none_or(|called| called.port() != 80) {
+        return false;
+    }
+    let limits = worker.limits.load();
+    tokio::select! {
+        detected = detect(client, Some(limits.idle_timeout), limits.header_timeout) => {
+            detected == DetectedProtocol::Http
+        }
+        () = worker.wait_for_drain(Direction::Outbound) => false,
+    }
 }
 
 /// Waits for the first data. Returns what the endpoint has sent, or `None` if the client uses HTTP.
@@ -360,6 +387,9 @@ pub(crate) async fn connect(
             Ok(stream) => {
                 admission.record_outcome(Outcome::Success, None, clock::now());
                 return Ok((stream, admission));
+            }
+            Err(error) if error.reason == HTTP_ONLY => {
+                return Err(ConnectFailure { result: TcpResult::UpstreamConnect, reason: HTTP_ONLY });
             }
             Err(error) => {
                 tracing::debug!(service = %cluster.params.name, endpoint = %endpoint.label, %error, "cannot connect to endpoint");

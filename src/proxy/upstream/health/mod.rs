@@ -97,6 +97,10 @@ pub async fn check_once(
     upstream_tls: &UpstreamTls,
     timeout: Duration,
 ) -> Result<(), CheckFailure> {
+    // Pods have the probes of their cluster.
+    if let UpstreamTls::Pods(_) = upstream_tls {
+        return Ok(());
+    }
     let mut stage = Stage::Connecting;
     let check = async {
         let stream = match address {
@@ -115,7 +119,9 @@ pub async fn check_once(
             UpstreamTls::Mesh(peer) => Some(TlsTarget::Peer(peer)),
             UpstreamTls::External(external) => Some(TlsTarget::External(external)),
             // `Onward` endpoints have no health checks.
-            UpstreamTls::Onward(_) | UpstreamTls::Unusable => return Err(CheckFailure::NoIdentity),
+            UpstreamTls::Onward(_) | UpstreamTls::Pods(_) | UpstreamTls::Unusable => {
+                return Err(CheckFailure::NoIdentity);
+            }
         };
         let stream = match target {
             None => stream,

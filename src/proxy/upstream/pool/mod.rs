@@ -15,7 +15,7 @@ use std::{
 use rustc_hash::FxHashMap;
 use tokio::io::AsyncWriteExt;
 
-use super::sidecar_tunnel::{self, ForwardOutcome};
+use super::sidecar_tunnel::{self, ForwardError, ForwardOutcome, ForwardResult, HTTP_ONLY};
 use crate::message::{error::ProxyError, http1::Settings, lifeline::Lifeline, stall_watchdog::StallWatchdog};
 use outrigger_identity::{Alpn, TlsRefusal};
 use outrigger_net::{
@@ -23,9 +23,9 @@ use outrigger_net::{
     tls::{self, TlsTarget},
 };
 use outrigger_rt::clock;
-use outrigger_snapshot::{Cluster, Endpoint, EndpointId, EndpointSource, TlsEpoch, UpstreamTls};
+use outrigger_snapshot::{Cluster, Endpoint, EndpointId, EndpointSource, Onward, TlsEpoch, UpstreamTls};
 use outrigger_telemetry::metrics::{ClusterMetrics, ConnectResult, Registry, TlsMetrics};
-use outrigger_types::{Direction, Mono};
+use outrigger_types::{Direction, EndpointAddress, Mono};
 
 pub(crate) use h1::{H1Lease, TunnelParts};
 pub(crate) use h2::H2Lease;
@@ -60,7 +60,8 @@ const PRESENT_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// All upstream connections of one worker.
 pub(crate) struct Pools {
-    endpoints: RefCell<FxHashMap<EndpointId, Rc<EndpointPool>>>,
+    /// With the port for a local application, which may have many, and 0 for all others.
+    endpoints: RefCell<FxHashMap<(EndpointId, u16), Rc<EndpointPool>>>,
     workers: u32,
     flows: Rc<StallWatchdog>,
     handshakes: Arc<TlsMetrics>,
@@ -82,7 +83,12 @@ impl Pools {
 
     /// Returns the pool of `endpoint`; creates it on first use.
     pub(crate) fn for_endpoint(&self, endpoint: &Arc<Endpoint>, cluster: &Cluster) -> Rc<EndpointPool> {
-        let id = endpoint.live.id();
+        let id = match &endpoint.address {
+            EndpointAddress::Tcp(address) if endpoint.serves_external_clients => {
+                (endpoint.live.id(), address.port())
+            }
+            EndpointAddress::Tcp(_) | EndpointAddress::Unix(_) => (endpoint.live.id(), 0),
+        };
         if let Some(pool) = self.endpoints.borrow().get(&id) {
             // Updates the endpoint's configuration from this snapshot.
             if !Arc::ptr_eq(&pool.endpoint.borrow(), endpoint) {
@@ -104,8 +110,10 @@ impl Pools {
     )]
     pub(crate) fn sweep(&self, now: Mono) {
         let mut presents = 0;
-        self.endpoints.borrow_mut().retain(|_, pool| {
+        self.endpoints.borrow_mut().retain(|(_, port), pool| {
             let is_retired = pool.is_retired();
+            // Clients choose the port, so its pool does not stay for ever.
+            let is_unused = *port != 0 && Rc::strong_count(pool) == 1;
             if presents < MAX_PRESENTS_PER_SWEEP && pool.must_present_certificate(now) {
                 presents += 1;
                 tokio::task::spawn_local(Rc::clone(pool).present_certificate(now));
@@ -114,7 +122,9 @@ impl Pools {
             pool.h1.sweep(now, idle_timeout, pool.epoch());
             h2::sweep(pool, now, idle_timeout);
             let is_empty = pool.h1.is_empty() && pool.h2.is_empty() && !pool.has_mtls_in_flight();
-            !(is_retired && is_empty && pool.lifelines.as_ref().is_none_or(vanished::Lifelines::is_empty))
+            !((is_retired || is_unused)
+                && is_empty
+                && pool.lifelines.as_ref().is_none_or(vanished::Lifelines::is_empty))
         });
     }
 
@@ -183,8 +193,7 @@ impl EndpointPool {
 
     /// Whether there are requests in progress at an endpoint that verifies our certificate.
     fn has_mtls_in_flight(&self) -> bool {
-        matches!(&*self.tls.borrow(), UpstreamTls::Mesh(_) | UpstreamTls::Onward(_))
-            && self.endpoint.borrow().live.in_flight() > 0
+        matches!(self.epoch(), TlsEpoch::Mesh(_)) && self.endpoint.borrow().live.in_flight() > 0
     }
 
     /// Presents the current certificate at each address of the endpoint, which stores it together with the address that
@@ -192,15 +201,13 @@ impl EndpointPool {
     async fn present_certificate(self: Rc<Self>, now: Mono) {
         self.next_present_at.set(now.after(PRESENT_RETRY_DELAY));
         let (epoch, tls) = (self.epoch(), self.tls.borrow().clone());
-        let peer = match tls {
-            UpstreamTls::Mesh(peer) => peer,
-            UpstreamTls::Onward(onward) => {
-                sidecar_tunnel::present_certificate(&onward.sidecars, &self.handshakes).await;
-                return self.presented_epoch.set(epoch);
-            }
-            UpstreamTls::None | UpstreamTls::External(_) | UpstreamTls::Unusable => return,
-        };
         let endpoint = Arc::clone(&self.endpoint.borrow());
+        let UpstreamTls::Mesh(peer) = tls else {
+            if let Some(onward) = tls.onward(&endpoint.address) {
+                sidecar_tunnel::present_certificate(&onward.sidecars, &self.handshakes).await;
+            }
+            return self.presented_epoch.set(epoch);
+        };
         let mut proven = false;
         for address in std::iter::once(&endpoint.address).chain(&endpoint.alternate) {
             if let Ok(stream) = dial(address, PRESENT_TIMEOUT).await {
@@ -261,21 +268,19 @@ impl EndpointPool {
         limit: Duration,
         header: &[u8],
     ) -> Result<Stream, ProxyError> {
+        let endpoint = Arc::clone(&self.endpoint.borrow());
+        if let Some(onward) = cluster.tls.onward(&endpoint.address)
+            && let Some(stream) = Box::pin(self.dial_onward(&onward, &endpoint, alpn, limit)).await?
+        {
+            return send_header(header, stream, limit).await.map_err(ProxyError::dial);
+        }
         let target = match &cluster.tls {
-            UpstreamTls::None => None,
+            UpstreamTls::None | UpstreamTls::Onward(_) | UpstreamTls::Pods(_) => None,
             UpstreamTls::Mesh(peer) => Some(TlsTarget::Peer(peer)),
             UpstreamTls::External(external) => Some(TlsTarget::External(external)),
-            UpstreamTls::Onward(onward) => {
-                let reached = sidecar_tunnel::connect(onward, true, &self.handshakes, limit).await;
-                match reached.map_err(|error| ProxyError::dial(error.into_dial()))? {
-                    ForwardOutcome::Connected(stream) => return Ok(stream),
-                    ForwardOutcome::Bypass => None,
-                }
-            }
             UpstreamTls::Unusable => return Err(ProxyError::no_identity()),
         };
         let started = clock::now();
-        let endpoint = Arc::clone(&self.endpoint.borrow());
         let is_inside_tls = matches!(cluster.tls, UpstreamTls::Mesh(_));
         let (before_tls, inside_tls): (&[u8], &[u8]) =
             if is_inside_tls { (b"", header) } else { (header, b"") };
@@ -330,6 +335,40 @@ impl EndpointPool {
         })?;
         send_header(inside_tls, stream, limit).await.map_err(ProxyError::dial)
     }
+
+    /// Connects through the sidecar in front of `endpoint`; `None` if that says to connect directly.
+    async fn dial_onward(
+        &self,
+        onward: &Onward,
+        endpoint: &Endpoint,
+        alpn: Alpn,
+        limit: Duration,
+    ) -> Result<Option<Stream>, ProxyError> {
+        let started = clock::now();
+        let reached = sidecar_tunnel::connect(onward, alpn != Alpn::Bytes, &self.handshakes, limit).await;
+        let (result, dialed) = match reached {
+            Ok(ForwardOutcome::Bypass) => return Ok(None),
+            Ok(ForwardOutcome::Connected(stream)) => (ConnectResult::Ok, Ok(Some(stream))),
+            // No fault of the endpoint.
+            Err(refused @ ForwardError::Refused(ForwardResult::HttpOnly)) => {
+                let mut error = ProxyError::dial(refused.into_dial());
+                error.reason = HTTP_ONLY;
+                return Err(error);
+            }
+            Err(ForwardError::Tls(error)) => (ConnectResult::Tls, Err(ProxyError::tls(error))),
+            Err(error) => match error.into_dial() {
+                error @ DialError::Refused(_) => (ConnectResult::Refused, Err(ProxyError::dial(error))),
+                error @ DialError::TimedOut(_) => (ConnectResult::Timeout, Err(ProxyError::dial(error))),
+            },
+        };
+        self.metrics.record_connect(result, clock::now().since(started));
+        if dialed.is_ok() {
+            endpoint.live.on_connected();
+        } else {
+            endpoint.live.on_connect_failure();
+        }
+        dialed
+    }
 }
 
 /// When the certificate expires with which a sidecar has proved its service on a connection. From then on, the connection
@@ -339,7 +378,7 @@ struct PeerExpiry(Option<Mono>);
 
 impl PeerExpiry {
     fn of(stream: &Stream, cluster: &Cluster) -> Self {
-        let is_sidecar = matches!(cluster.tls, UpstreamTls::Mesh(_) | UpstreamTls::Onward(_));
+        let is_sidecar = matches!(cluster.tls.epoch(), TlsEpoch::Mesh(_));
         let not_after = is_sidecar.then(|| tls::peer_expiry(stream)).flatten();
         Self(not_after.map(|at| clock::now().after(at.duration_since(clock::wall()).unwrap_or_default())))
     }

@@ -53,6 +53,11 @@ fn first_lines(error: &str) -> String {
     lines.join("\n")
 }
 
+pub(super) fn kubernetes_failing(input: &ConditionInput<'_>) -> Option<Finding> {
+    let problems = &input.running.kubernetes_problems;
+    (!problems.is_empty()).then(|| finding(problems.join("\n")))
+}
+
 pub(super) fn restart_awaited(input: &ConditionInput<'_>) -> Option<Finding> {
     let keys = &input.running.pending_restart;
     (!keys.is_empty()).then(|| finding(format!("these changed keys require a restart: {}", keys.join(", "))))

@@ -1,0 +1,8 @@
+apiVersion: v2
+name: outrigger
+description: The servers of an Outrigger mesh, and the injection of its sidecars
+type: application
+version: 0.2.0
+appVersion: "0.2.0"
+# Native sidecars, and `sleep` in a preStop hook.
+kubeVersion: ">=1.30.0-0"

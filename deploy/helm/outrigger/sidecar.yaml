@@ -1,0 +1,78 @@
+# What every injected pod gets. templates/injection.yaml reads this file, and `outrigger inject` is compiled with it. Both
+# add the image, OUTRIGGER_JOIN, and what follows from the probes and annotations of the pod.
+# Quote strings that begin with a digit or a dash: `inject` also writes JSON.
+
+# Absent without capture.
+rules:
+  name: outrigger-rules
+  args: [iptables, apply, "--redirect-ssh"]
+  resources:
+    requests: { cpu: "10m", memory: "32Mi" }
+  securityContext:
+    runAsUser: 0
+    runAsGroup: 0
+    runAsNonRoot: false
+    allowPrivilegeEscalation: false
+    capabilities: { add: [NET_ADMIN, NET_RAW], drop: [ALL] }
+    seccompProfile: { type: RuntimeDefault }
+  terminationMessagePolicy: FallbackToLogsOnError
+
+sidecar:
+  name: outrigger
+  args: [run]
+  # A native sidecar: later containers wait for its startupProbe, and it is stopped when they have ended.
+  restartPolicy: Always
+  env:
+    - { name: OUTRIGGER_KUBERNETES, value: pod }
+    - { name: OUTRIGGER_POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+    - { name: OUTRIGGER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+    - { name: OUTRIGGER_ADDRESS, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+    - { name: OUTRIGGER_NODE_ADDRESS, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
+    # The application shares the loopback addresses, but not this volume.
+    - { name: OUTRIGGER_ADMIN, value: "unix:/var/lib/outrigger/admin.sock" }
+    # The default is one for each core of the node.
+    - { name: OUTRIGGER_WORKERS, value: "2" }
+  ports:
+    - { name: mesh-metrics, containerPort: 15020 }
+  # Each period delays the pod. A restart does not help while the servers are away, so the sidecar gets ten minutes.
+  startupProbe:
+    httpGet: { path: /readyz, port: 15020 }
+    periodSeconds: 1
+    timeoutSeconds: 3
+    failureThreshold: 600
+  readinessProbe:
+    httpGet: { path: /readyz, port: 15020 }
+    periodSeconds: 1
+    timeoutSeconds: 3
+    failureThreshold: 5
+  # Runs when the pod is deleted; SIGTERM only comes after the application has ended.
+  lifecycle:
+    preStop:
+      exec: { command: [/usr/bin/outrigger, drain] }
+  resources:
+    requests: { cpu: "10m", memory: "32Mi" }
+  securityContext:
+    runAsUser: 1337
+    runAsGroup: 1337
+    runAsNonRoot: true
+    readOnlyRootFilesystem: true
+    allowPrivilegeEscalation: false
+    capabilities: { drop: [ALL] }
+    seccompProfile: { type: RuntimeDefault }
+  terminationMessagePolicy: FallbackToLogsOnError
+  volumeMounts:
+    - { name: outrigger-state, mountPath: /var/lib/outrigger }
+    - { name: outrigger-identity, mountPath: /var/run/outrigger, readOnly: true }
+
+volumes:
+  - name: outrigger-state
+    emptyDir: {}
+  - name: outrigger-identity
+    projected:
+      # 0444: the files belong to root unless the pod has an fsGroup. Only the sidecar mounts them.
+      defaultMode: 292
+      sources:
+        - serviceAccountToken: { path: token, audience: outrigger, expirationSeconds: 3600 }
+        - configMap:
+            name: outrigger-roots
+            items: [{ key: roots.pem, path: roots.pem }]

@@ -1,0 +1,27 @@
+# For servers and sidecars. The defaults name the image of a release, loaded on each node.
+image:
+  repository: outrigger
+  tag: latest
+  pullPolicy: IfNotPresent
+
+# Part of every identity. It is fixed at the first start.
+trustDomain: mesh.local
+
+# The volume of each server. It holds the store and the key of the certificate authority.
+storage:
+  size: 1Gi
+  # Empty: the cluster's default.
+  className: ""
+
+sidecar:
+  # Added to the requests in sidecar.yaml, for both injected containers. A ResourceQuota may need limits.
+  resources: {}
+
+servers:
+  resources:
+    requests: { cpu: 100m, memory: 128Mi }
+  # For pulling the image of the servers; pods with sidecars use their own.
+  imagePullSecrets: []
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""

@@ -1,0 +1,173 @@
+//! Adds the sidecar to one pod, or replaces the one that it has. deploy/helm/outrigger/templates/injection.yaml must
+//! give the same pod.
+
+use crate::{
+    handlers,
+    node::Node,
+    problems::{self, MTLS, SKIPPED_PORTS},
+};
+use outrigger_probes::{Probe, VARIABLE as PROBES};
+
+pub(crate) struct Params<'a> {
+    pub(crate) image: &'a str,
+    pub(crate) pull_policy: &'a str,
+    pub(crate) join: String,
+    pub(crate) capture: Capture,
+    /// The content of sidecar.yaml.
+    pub(crate) added: Node,
+}
+
+/// Whether the firewall of the pod redirects its connections.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Capture {
+    On,
+    Off,
+}
+
+/// Returns why `pod` cannot be injected; it is of no use then.
+pub(crate) fn inject(pod: &mut Node, params: &Params<'_>) -> Vec<String> {
+    let is_server = pod["spec"]["containers"].items().iter().any(|container| role(container) == "server");
+    if is_server || pod["metadata"]["labels"]["outrigger.dev/inject"].as_str() == "disabled" {
+        return Vec::new();
+    }
+    let mut problems = problems::of_structure(pod);
+    let Ok(old) = take_sidecar(pod.entry("spec"), params) else {
+        return vec![format!("the {PROBES} of its sidecar is invalid: inject the original manifest")];
+    };
+    problems.extend(problems::of_any_pod(pod, &params.added));
+    let annotations = pod["metadata"]["annotations"].clone();
+    let mut sidecar = container("sidecar", params);
+    let variables = sidecar.entry("env").list();
+    variables.push(Node::pair("OUTRIGGER_JOIN", &params.join));
+    if !annotations[MTLS].is_null() {
+        variables.push(Node::pair(MTLS_VARIABLE, annotations[MTLS].as_str()));
+    }
+    let mut added = Vec::new();
+    if params.capture == Capture::On {
+        problems.extend(problems::of_capture(pod));
+        let probes = handlers::redirect(pod.entry("spec"));
+        if !probes.is_empty() {
+            // The kubelet would expand `$(NAME)` and `$$`.
+            let list = serde_json::to_string(&probes).unwrap_or_default().replace('$', "\\u0024");
+            variables.push(Node::pair(PROBES, &list));
+        }
+        added.push(rules(&annotations, params));
+    } else {
+        each_container(pod.entry("spec"), |container| {
+            if !container["env"].named(PROXY.0).is_null() {
+                return;
+            }
+            container.entry("env").list().push(Node::pair(PROXY.0, PROXY.1));
+            if [NO_PROXY.0, "NO_PROXY"].iter().all(|name| container["env"].named(name).is_null()) {
+                container.entry("env").list().push(Node::pair(NO_PROXY.0, NO_PROXY.1));
+            }
+        });
+    }
+    added.push(sidecar);
+    added.iter_mut().for_each(|new| keep_additions(new, &old));
+    *pod.entry("metadata").entry("labels").entry("outrigger.dev/sidecar") = Node::text("true");
+    let spec = pod.entry("spec");
+    outlast_drain(spec);
+    spec.entry("initContainers").list().splice(..0, added);
+    spec.entry("volumes").list().splice(..0, params.added["volumes"].items().iter().cloned());
+    problems
+}
+
+fn role(container: &Node) -> &str {
+    container["env"].named("OUTRIGGER_KUBERNETES")["value"].as_str()
+}
+
+/// Removes what an earlier injection has added, and returns the list of its containers.
+fn take_sidecar(spec: &mut Node, params: &Params<'_>) -> Result<Node, serde_json::Error> {
+    let added = &params.added;
+    let sidecar = spec["initContainers"].named(added["sidecar"]["name"].as_str());
+    if role(sidecar) != "pod" {
+        return Ok(Node::NULL);
+    }
+    let probes: Vec<Probe> = match sidecar["env"].named(PROBES)["value"].as_str() {
+        "" => Vec::new(),
+        list => serde_json::from_str(list)?,
+    };
+    let had_capture = !spec["initContainers"].named(added["rules"]["name"].as_str()).is_null();
+    let is_ours = |one: &mut Node| ["rules", "sidecar"].iter().any(|key| added[key]["name"] == one["name"]);
+    let old = spec.entry("initContainers").list().extract_if(.., is_ours).collect();
+    spec.entry("volumes").list().retain(|volume| added["volumes"].named(volume["name"].as_str()).is_null());
+    handlers::restore(spec, &probes);
+    if !had_capture && params.capture == Capture::On {
+        each_container(spec, |container| {
+            let variables = container.entry("env").list();
+            variables.retain(|variable| {
+                ![PROXY, NO_PROXY].contains(&(variable["name"].as_str(), variable["value"].as_str()))
+            });
+            if variables.is_empty() {
+                container.remove("env");
+            }
+        });
+    }
+    Ok(Node::List(old))
+}
+
+fn each_container(spec: &mut Node, change: impl Fn(&mut Node)) {
+    for list in ["initContainers", "containers"] {
+        spec.items_mut(list).iter_mut().for_each(&change);
+    }
+}
+
+fn container(key: &str, params: &Params<'_>) -> Node {
+    let mut container = Node::map([
+        ("name", Node::NULL),
+        ("image", Node::text(params.image)),
+        ("imagePullPolicy", Node::text(params.pull_policy)),
+    ]);
+    for (key, value) in params.added[key].entries() {
+        *container.entry(key.as_str()) = value.clone();
+    }
+    container
+}
+
+fn rules(annotations: &Node, params: &Params<'_>) -> Node {
+    let mut rules = container("rules", params);
+    for (key, option) in SKIPPED_PORTS.into_iter().filter(|(key, _)| !annotations[key].is_null()) {
+        let ports = annotations[key].as_str().replace(' ', "");
+        rules.entry("args").list().push(Node::text(format!("{option}={ports}")));
+    }
+    rules
+}
+
+/// Keeps what the user has given the same container in the list `old`: resources, and further fields, variables and mounts.
+fn keep_additions(new: &mut Node, old: &Node) {
+    for (key, value) in old.named(new["name"].as_str()).entries() {
+        match key.as_str() {
+            key if key == "resources" || new[key].is_null() => *new.entry(key) = value.clone(),
+            key @ ("env" | "volumeMounts") => {
+                let is_addition =
+                    |name| ![MTLS_VARIABLE, PROBES].contains(&name) && new[key].named(name).is_null();
+                let additions = value.items().iter().filter(|item| is_addition(item["name"].as_str()));
+                let additions: Vec<Node> = additions.cloned().collect();
+                new.entry(key).list().extend(additions);
+            }
+            _ => {}
+        }
+    }
+}
+
+/// The kubelet runs all `preStop` hooks at once. A container without one would get SIGTERM before callers have turned away.
+fn outlast_drain(spec: &mut Node) {
+    // Half of the pod's time stays for the application.
+    let seconds =
+        spec["terminationGracePeriodSeconds"].as_number().map_or(PAUSE, |all: u64| PAUSE.min(all / 2));
+    for container in spec.items_mut("containers") {
+        if seconds > 0 && container["lifecycle"]["preStop"].is_null() {
+            *container.entry("lifecycle").entry("preStop") =
+                Node::map([("sleep", Node::map([("seconds", Node::number(seconds))]))]);
+        }
+    }
+}
+
+/// The default of `shutdown.grace`, the longest wait of a drain for its callers, in seconds.
+const PAUSE: u64 = 5;
+const MTLS_VARIABLE: &str = "OUTRIGGER_MTLS";
+/// The variable that leads to the outbound listener without capture.
+const PROXY: (&str, &str) = ("http_proxy", "http://127.0.0.1:15001");
+/// What the sidecar would not forward: the pod itself, and metadata services.
+const NO_PROXY: (&str, &str) = ("no_proxy", "localhost,127.0.0.1,::1,169.254.169.254");

@@ -1,0 +1,90 @@
+//! Why a pod cannot be injected, each with its remedy. The admission policy of the chart has the same checks.
+
+use crate::node::Node;
+
+/// Annotations with ports that bypass the sidecar, and their options of `outrigger iptables`.
+pub(crate) const SKIPPED_PORTS: [(&str, &str); 2] =
+    [("outrigger.dev/skip-inbound", "--skip-inbound"), ("outrigger.dev/skip-outbound", "--skip-outbound")];
+pub(crate) const MTLS: &str = "outrigger.dev/mtls";
+
+/// Whether the lists and maps that injection extends have their types. It would replace anything else.
+pub(crate) fn of_structure(pod: &Node) -> Vec<String> {
+    let (metadata, spec) = (&pod["metadata"], &pod["spec"]);
+    let mut maps = vec![("metadata", metadata), ("labels", &metadata["labels"])];
+    let mut lists = ["containers", "initContainers", "volumes"].map(|key| (key, &spec[key])).to_vec();
+    for container in containers(pod) {
+        maps.extend([("container", container), ("lifecycle", &container["lifecycle"])]);
+        lists.push(("env", &container["env"]));
+    }
+    let maps = maps.into_iter().filter(|(_, node)| !node.is_null() && !matches!(node, Node::Map(_)));
+    let lists = lists.into_iter().filter(|(_, node)| !node.is_null() && !matches!(node, Node::List(_)));
+    let maps = maps.map(|(key, _)| format!("`{key}` is no map: correct its indentation"));
+    maps.chain(lists.map(|(key, _)| format!("`{key}` is no list: begin each item with `- `"))).collect()
+}
+
+/// For a pod without a sidecar. `added` has the containers and volumes that it would get.
+pub(crate) fn of_any_pod(pod: &Node, added: &Node) -> Vec<String> {
+    let (spec, annotations, mut problems) = (&pod["spec"], &pod["metadata"]["annotations"], Vec::new());
+    if spec["hostNetwork"].is_true() {
+        problems.push(format!("the pod uses the network of its node: remove `hostNetwork`, or {OPT_OUT}"));
+    }
+    if spec["os"]["name"].as_str() == "windows" {
+        problems.push(format!("the sidecar does not run on Windows: {OPT_OUT}"));
+    }
+    for container in containers(pod) {
+        let name = container["name"].as_str();
+        if ["rules", "sidecar"].iter().any(|key| added[key]["name"].as_str() == name) {
+            problems.push(format!("the sidecar needs the name of container `{name}`: rename the container"));
+        }
+        let mut ports =
+            container["ports"].items().iter().filter_map(|port| port["containerPort"].as_number::<u16>());
+        // No connection to these is redirected, even if the sidecar does not listen there.
+        if let Some(port) = ports.find(|port| matches!(port, 7946..=7947 | 15000..=15020)) {
+            problems.push(format!(
+                "container `{name}` has a port of the sidecar, {port}: choose one that is not 7946, 7947 or 15000-15020"
+            ));
+        }
+    }
+    for name in added["volumes"].items().iter().map(|volume| volume["name"].as_str()) {
+        if !spec["volumes"].named(name).is_null() {
+            problems.push(format!("the sidecar needs the name of volume `{name}`: rename the volume"));
+        }
+    }
+    for (key, _) in SKIPPED_PORTS {
+        if !annotations[key].is_null() && !annotations[key].as_str().replace(' ', "").split(',').all(is_range)
+        {
+            problems.push(format!(
+                "the annotation `{key}` is invalid: write ports and ranges, such as \"5432,9000-9010\""
+            ));
+        }
+    }
+    if !annotations[MTLS].is_null() && !matches!(annotations[MTLS].as_str(), "strict" | "permissive") {
+        problems.push(format!("the annotation `{MTLS}` is invalid: write `strict` or `permissive`"));
+    }
+    problems
+}
+
+/// The firewall recognises the sidecar by its user.
+pub(crate) fn of_capture(pod: &Node) -> Vec<String> {
+    let user = |owner: &Node| owner["securityContext"]["runAsUser"].as_number::<u32>();
+    let clashing = containers(pod).filter(|container| user(container).or(user(&pod["spec"])) == Some(1337));
+    let problem = |container: &Node| {
+        let name = container["name"].as_str();
+        format!(
+            "container `{name}` runs as user 1337, whose connections bypass the sidecar: choose another `runAsUser`"
+        )
+    };
+    clashing.map(problem).collect()
+}
+
+fn containers(pod: &Node) -> impl Iterator<Item = &Node> {
+    pod["spec"]["initContainers"].items().iter().chain(pod["spec"]["containers"].items())
+}
+
+fn is_range(text: &str) -> bool {
+    let port = |text: &str| text.parse::<u16>().ok().filter(|port| *port > 0 && !text.starts_with('+'));
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    port(first).zip(port(last)).is_some_and(|(first, last)| first <= last)
+}
+
+const OPT_OUT: &str = "give the pod the label `outrigger.dev/inject: disabled`";

@@ -1,0 +1,32 @@
+//! Connects the mesh with a Kubernetes cluster. Every server reviews the tokens of pods. The leader of the store also
+//! keeps the table of Services, the ConfigMaps with the roots, and the entries for routes and rules. All other sidecars only
+//! read the table from the store.
+//!
+//! Only `client` needs the feature of that name; the rest works with any [`ApiServer`].
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
+
+mod api_server;
+#[cfg(feature = "client")]
+mod client;
+mod cluster;
+mod entries;
+mod objects;
+mod problems;
+mod review;
+mod roots;
+mod server;
+mod services;
+mod stored;
+mod table;
+#[cfg(test)]
+mod testing;
+
+#[cfg(feature = "client")]
+pub use self::client::{ConnectError, in_cluster};
+pub use self::{
+    api_server::{Action, ApiError, ApiServer, Kind, Selector, WatchEvent},
+    cluster::Cluster,
+    server::Server,
+    services::follow_services,
+};

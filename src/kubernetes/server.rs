@@ -1,0 +1,70 @@
+//! Runs the watches while this server leads the store, and shows their problems in its status.
+
+use std::{sync::Arc, time::Duration};
+
+use crate::{cluster::Cluster, entries, roots, table};
+use outrigger_admin::Backend;
+use outrigger_process::state::ProcessState;
+use outrigger_rt::{Tasks, clock};
+use outrigger_store::{Replicated as _, Role, Store};
+
+/// A server of the mesh in a cluster.
+pub struct Server {
+    /// The cluster.
+    pub cluster: Cluster,
+    /// The namespace of the servers.
+    pub namespace: Arc<str>,
+    /// The replicated store.
+    pub store: Store,
+    /// The running sidecar, which has the roots and collects votes.
+    pub backend: Arc<dyn Backend>,
+    /// The state of the process.
+    pub state: Arc<ProcessState>,
+}
+
+impl Server {
+    /// Never returns. Dropping it ends the watches.
+    pub async fn run(self) {
+        let (mut tasks, mut shown) = (None, Vec::new());
+        loop {
+            let is_leader = self.store.role() == Role::Leader;
+            if is_leader != tasks.is_some() {
+                tracing::info!(is_leader, "the server that leads the store watches the Kubernetes cluster");
+                tasks = is_leader.then(|| self.lead());
+            }
+            let problems = self.cluster.problems.current(clock::now());
+            if problems != shown {
+                if problems.is_empty() {
+                    tracing::info!("no more problems with the Kubernetes cluster");
+                }
+                self.state.update(|running| running.kubernetes_problems.clone_from(&problems));
+                shown = problems;
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    fn lead(&self) -> Tasks {
+        // The store grants this only to its leader, so one that was deposed unawares changes nothing.
+        let store = self.store.as_internal().on_behalf_of(AUTHOR);
+        let mut tasks = Tasks::default();
+        let mesh = (Arc::clone(&self.backend), store.clone());
+        tasks.spawn(
+            "routes and rules",
+            entries::keep(self.cluster.clone(), Arc::clone(&self.namespace), mesh),
+        );
+        tasks.spawn("table of Services", table::keep(self.cluster.clone(), store));
+        let backend = Arc::clone(&self.backend);
+        let roots = move || backend.certificates().ok().map(|own| own.roots_pem);
+        tasks.spawn(
+            "roots in namespaces",
+            roots::keep(self.cluster.clone(), Arc::clone(&self.namespace), roots),
+        );
+        tasks
+    }
+}
+
+/// A new leader begins to watch within this time.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The author of changes in the history of the store.
+const AUTHOR: &str = "kubernetes";

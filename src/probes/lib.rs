@@ -1,0 +1,112 @@
+//! Runs the probes and HTTP hooks of a pod for the kubelet, whose own connections would be redirected and only tell
+//! whether the sidecar listens. `inject` points them here; `admin` serves them on the metrics listener.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
+
+mod connection;
+mod grpc;
+mod http_get;
+mod kubelet;
+mod location;
+mod probe;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use http::{Method, Request, Response, StatusCode, header};
+
+use self::connection::ProbeError;
+pub use self::{
+    kubelet::{Kubelet, NODE_VARIABLE},
+    probe::{HOOK_TIMEOUT_SECONDS, PATH_PREFIX, Probe, Protocol, VARIABLE},
+};
+
+/// The probes of this pod.
+#[derive(Debug, Default)]
+pub struct Probes {
+    /// Each with whether its last run failed.
+    all: Vec<(Probe, AtomicBool)>,
+    /// Only it may run a hook.
+    pub kubelet: Kubelet,
+}
+
+/// The application did not respond to a hook. The kubelet takes any response for a success, so it must get none.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("the application did not respond to the hook")]
+pub struct NoResponse;
+
+impl Probes {
+    /// Parses the value of [`VARIABLE`], which may be empty.
+    ///
+    /// # Errors
+    /// If it is no list of [`Probe`]s in JSON.
+    pub fn parse(text: &str, kubelet: Kubelet) -> Result<Self, serde_json::Error> {
+        let probes: Vec<Probe> = if text.is_empty() { Vec::new() } else { serde_json::from_str(text)? };
+        Ok(Self { all: probes.into_iter().map(|probe| (probe, AtomicBool::new(false))).collect(), kubelet })
+    }
+
+    /// Runs the probe that `request` names against `own`, the address at which the request arrived. `None` if it names
+    /// none. Any `peer` may ask for a probe, so the application gets nothing of the request but the version of the kubelet,
+    /// and the response has nothing of the application but its status. Cancel-safe: dropping the future ends the probe.
+    pub async fn respond(
+        &self,
+        request: &Request<()>,
+        peer: IpAddr,
+        own: IpAddr,
+    ) -> Option<Result<Response<String>, NoResponse>> {
+        if request
+            .headers()
+            .get(header::USER_AGENT)
+            .is_some_and(|agent| agent.as_bytes().starts_with(b"kube-probe/"))
+        {
+            self.kubelet.record_probe(peer);
+        }
+        let name =
+            request.uri().path().strip_prefix(PATH_PREFIX).filter(|_| request.method() == Method::GET)?;
+        let (probe, was_failing) = self.all.iter().find(|(probe, _)| probe.name == name)?;
+        if probe.is_hook() && !self.kubelet.is_at(peer) {
+            tracing::debug!(hook = name, %peer, "only the kubelet may run a hook");
+            return Some(Err(NoResponse));
+        }
+        let result = run(probe, SocketAddr::new(own.to_canonical(), probe.port), user_agent(request)).await;
+        match (&result, was_failing.swap(result.is_err(), Relaxed)) {
+            (Err(error), false) => tracing::info!(probe = name, %error, "the application fails a probe"),
+            (Ok(()), true) => tracing::info!(probe = name, "the application passes a probe again"),
+            (Err(_), true) | (Ok(()), false) => {}
+        }
+        let (status, text) = match result {
+            Ok(()) => (StatusCode::OK, "passed\n"),
+            Err(ProbeError::Status(status)) if status.as_u16() >= 400 => (status, FAILED),
+            Err(_) if probe.is_hook() => return Some(Err(NoResponse)),
+            Err(_) => (StatusCode::SERVICE_UNAVAILABLE, FAILED),
+        };
+        let mut response = Response::new(text.to_owned());
+        *response.status_mut() = status;
+        Some(Ok(response))
+    }
+}
+
+async fn run(probe: &Probe, address: SocketAddr, user_agent: &str) -> Result<(), ProbeError> {
+    let running = async {
+        match probe.protocol {
+            Protocol::Http | Protocol::Https => Box::pin(http_get::check(probe, address, user_agent)).await,
+            Protocol::Tcp => connection::open(address, probe.timeout()).await.map(drop),
+            Protocol::Grpc => Box::pin(grpc::check(probe, address, user_agent)).await,
+        }
+    };
+    tokio::time::timeout(probe.timeout(), running).await.unwrap_or(Err(ProbeError::TimedOut(probe.timeout())))
+}
+
+/// Applications recognise probes by it, as in `kube-probe/1.34`.
+fn user_agent(request: &Request<()>) -> &str {
+    let is_version = |text: &str| text.len() <= 8 && text.chars().all(|c| matches!(c, '0'..='9' | '.' | '+'));
+    let is_kubelet = |agent: &&str| matches!(agent.split_once('/'), Some(("kube-probe" | "kube-lifecycle", version)) if is_version(version));
+    let agent = request.headers().get(header::USER_AGENT).and_then(|agent| agent.to_str().ok());
+    agent.filter(is_kubelet).unwrap_or("kube-probe/1.0")
+}
+
+const FAILED: &str = "failed; the log of the sidecar has the cause\n";

@@ -1,0 +1,182 @@
+//! The Services of a Kubernetes cluster, by their names and addresses. `directory` builds the endpoints of a port when it
+//! is first called.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+use rustc_hash::FxHashMap;
+
+use super::Sidecar;
+use outrigger_telemetry::metrics::TcpMetrics;
+use outrigger_types::kubernetes::{Service, port_name};
+
+/// A Service with its names.
+#[derive(Debug)]
+pub struct KubernetesService {
+    /// `NAME.NAMESPACE`.
+    name: Arc<str>,
+    /// The service of the mesh for each of its ports.
+    port_names: Vec<Arc<str>>,
+    /// What the store has.
+    pub entry: Service,
+}
+
+impl KubernetesService {
+    /// Names the Service `name` of `namespace`.
+    #[must_use]
+    pub fn new(namespace: &str, name: &str, entry: Service) -> Self {
+        let port_names = entry.ports.iter().map(|port| port_name(name, namespace, port.number).into());
+        Self { name: format!("{name}.{namespace}").into(), port_names: port_names.collect(), entry }
+    }
+
+    fn port(&self, number: u16) -> Option<ServicePort<'_>> {
+        let index = self.entry.ports.iter().position(|port| port.number == number)?;
+        Some(self.port_at(index))
+    }
+
+    fn port_at(&self, index: usize) -> ServicePort<'_> {
+        ServicePort { name: &self.port_names[index], service: &self.entry, index }
+    }
+}
+
+/// One port of a Service.
+#[derive(Clone, Copy, Debug)]
+pub struct ServicePort<'a> {
+    /// Its service in the mesh, and the host of its routes.
+    pub name: &'a Arc<str>,
+    /// The Service.
+    pub service: &'a Service,
+    /// Its place among the ports of `service`.
+    pub index: usize,
+}
+
+/// All Services.
+#[derive(Debug, Default)]
+pub struct KubernetesServices {
+    by_name: FxHashMap<Arc<str>, Arc<KubernetesService>>,
+    by_ip: FxHashMap<IpAddr, Arc<KubernetesService>>,
+    by_port_name: FxHashMap<Arc<str>, (Arc<KubernetesService>, usize)>,
+}
+
+impl KubernetesServices {
+    /// Indexes `services`.
+    pub fn new<'a>(services: impl IntoIterator<Item = &'a Arc<KubernetesService>>) -> Self {
+        let mut all = Self::default();
+        for service in services {
+            all.by_name.insert(Arc::clone(&service.name), Arc::clone(service));
+            all.by_ip.extend(service.entry.cluster_ips.iter().map(|ip| (*ip, Arc::clone(service))));
+            let ports = service.port_names.iter().zip(0..);
+            all.by_port_name.extend(ports.map(|(name, at)| (Arc::clone(name), (Arc::clone(service), at))));
+        }
+        all
+    }
+
+    /// Whether there is none, as outside of Kubernetes.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.by_name.is_empty()
+    }
+
+    /// All Services with their `NAME.NAMESPACE`, in any order.
+    pub fn by_name(&self) -> impl Iterator<Item = (&str, &Service)> {
+        self.by_name.iter().map(|(name, service)| (&**name, &service.entry))
+    }
+
+    /// The names of all ports, in any order.
+    pub fn port_names(&self) -> impl ExactSizeIterator<Item = &Arc<str>> {
+        self.by_port_name.keys()
+    }
+
+    /// The port that is the service `name` of the mesh.
+    #[must_use]
+    pub fn named(&self, name: &str) -> Option<ServicePort<'_>> {
+        self.by_port_name.get(name).map(|(service, index)| service.port_at(*index))
+    }
+
+    /// The port at `address`, whose IP address is a ClusterIP.
+    #[must_use]
+    pub fn at(&self, address: SocketAddr) -> Option<ServicePort<'_>> {
+        self.by_ip.get(&address.ip())?.port(address.port())
+    }
+
+    /// The port that a URL names. `host` is in lower case: a ClusterIP, `NAME` in `namespace`, or `NAME.NAMESPACE`, which
+    /// `.mesh`, `.svc` or `.svc.cluster.local` may follow. A URL without `port` means 80, or the only one.
+    #[must_use]
+    pub fn resolve(&self, host: &str, port: Option<u16>, namespace: Option<&str>) -> Option<ServicePort<'_>> {
+        let service = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+            Ok(ip) => self.by_ip.get(&ip),
+            Err(_) => match host.match_indices('.').nth(1).map(|(at, _)| host.split_at(at)) {
+                Some((name, ".mesh" | ".svc" | ".svc.cluster.local")) => self.by_name.get(name),
+                Some(_) => None,
+                None if host.contains('.') => self.by_name.get(host),
+                None => self.by_name.get(&*format!("{host}.{}", namespace?)),
+            },
+        }?;
+        let only = || (port.is_none() && service.port_names.len() == 1).then(|| service.port_at(0));
+        service.port(port.unwrap_or(HTTP_PORT)).or_else(only)
+    }
+}
+
+/// The way to the endpoints of a Service's port. They are the addresses of the applications; connections go through their
+/// sidecars.
+#[derive(Debug)]
+pub struct Pods {
+    /// The sidecars, by the address of their pod. A pod without one is called in plaintext.
+    pub sidecars: FxHashMap<IpAddr, Arc<Sidecar>>,
+    /// Stands for the address of a client on loopback, which would be the same at every sidecar.
+    pub own_key: u64,
+    /// Metrics of the connections that are not HTTP.
+    pub tcp: Arc<TcpMetrics>,
+}
+
+const HTTP_PORT: u16 = 80;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use outrigger_types::kubernetes::Port;
+
+    fn services() -> KubernetesServices {
+        let service = |namespace, name, ip: &str, ports: &[u16]| {
+            let ports = ports.iter().map(|&number| Port { number, is_opaque: false }).collect();
+            let entry = Service { cluster_ips: vec![ip.parse().unwrap()], ports, ..Service::default() };
+            Arc::new(KubernetesService::new(namespace, name, entry))
+        };
+        KubernetesServices::new(&[
+            service("prod", "api", "10.96.0.1", &[9090, 80]),
+            service("test", "api", "fd00::1", &[8080]),
+        ])
+    }
+
+    #[test]
+    fn a_url_names_a_port_as_it_does_in_the_cluster() {
+        let services = services();
+        for (host, port, namespace, expected) in [
+            ("api", None, Some("prod"), Some("api.prod_80")),
+            ("api", Some(9090), Some("prod"), Some("api.prod_9090")),
+            ("api", None, Some("test"), Some("api.test_8080")),
+            ("api", Some(80), Some("test"), None),
+            ("api", None, None, None),
+            ("api.prod", None, Some("test"), Some("api.prod_80")),
+            ("api.prod.svc", None, None, Some("api.prod_80")),
+            ("api.prod.mesh", None, None, Some("api.prod_80")),
+            ("api.prod.svc.cluster.local", Some(9090), None, Some("api.prod_9090")),
+            ("api.prod.example.com", None, Some("prod"), None),
+            ("api.prod.svc.other.example", None, Some("prod"), None),
+            ("10.96.0.1", None, None, Some("api.prod_80")),
+            ("[fd00::1]", Some(8080), None, Some("api.test_8080")),
+        ] {
+            let found = services.resolve(host, port, namespace).map(|port| &**port.name);
+            assert_eq!(found, expected, "{host}:{port:?} from {namespace:?}");
+        }
+    }
+
+    #[test]
+    fn a_cluster_ip_has_only_the_ports_of_its_service() {
+        let services = services();
+        let at = |address: &str| services.at(address.parse().unwrap()).map(|port| port.index);
+        assert_eq!([at("10.96.0.1:80"), at("10.96.0.1:81"), at("10.96.0.2:80")], [Some(1), None, None]);
+    }
+}

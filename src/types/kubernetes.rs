@@ -1,0 +1,130 @@
+//! The names that accounts, pods and Services of Kubernetes have in the mesh, and the table of Services in the store. The
+//! crate `kubernetes` writes the table, `directory` reads it.
+
+use std::net::IpAddr;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use data_encoding::HEXLOWER;
+use serde::{Deserialize, Serialize};
+
+/// Prefix of the table in the store; `NAMESPACE/NAME` follows, and the value is a [`Service`] in JSON.
+pub const SERVICES_PREFIX: &str = "outrigger/kubernetes/services/";
+/// The inbound listener of the sidecar of every pod.
+pub const INBOUND_PORT: u16 = 15006;
+
+/// A Service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Service {
+    /// Its ClusterIPs; none if it is headless.
+    pub cluster_ips: Vec<IpAddr>,
+    /// Its TCP ports.
+    pub ports: Vec<Port>,
+    /// Whether it selects a pod with a sidecar, even one that has no address yet. Connections to other Services are left
+    /// to the cluster, unless a route applies.
+    pub is_meshed: bool,
+    /// Whether a client keeps its pod (`sessionAffinity: ClientIP`).
+    pub is_sticky: bool,
+    /// Its endpoints, also those that are not ready.
+    pub pods: Vec<Pod>,
+}
+
+/// A port of a [`Service`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Port {
+    /// Its number at the ClusterIP.
+    pub number: u16,
+    /// Whether `appProtocol` says that it does not carry plaintext HTTP, so that its connections are forwarded as bytes.
+    pub is_opaque: bool,
+}
+
+/// An address behind a [`Service`]; it need not be that of a pod.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pod {
+    /// Its address. A pod with both IP versions is listed once.
+    pub ip: IpAddr,
+    /// Its port for each of [`Service::ports`], in that order; 0 if it has none.
+    pub ports: Vec<u16>,
+    /// Whether it takes requests.
+    pub state: PodState,
+    /// The service in the certificate of its sidecar ([`account_name`]); `None` if it has no sidecar.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub identity: Option<String>,
+}
+
+/// The conditions of an endpoint in an EndpointSlice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PodState {
+    /// It takes requests.
+    Ready,
+    /// It is being deleted and still serves: it takes requests only if no pod is ready.
+    Terminating,
+    /// It takes none.
+    #[serde(other)]
+    NotReady,
+}
+
+/// The service in the certificates of the pods of a ServiceAccount: `ACCOUNT.NAMESPACE`.
+#[must_use]
+pub fn account_name(account: &str, namespace: &str) -> String {
+    fit(account, namespace, "")
+}
+
+/// The name of a pod as a member: `POD.NAMESPACE`.
+#[must_use]
+pub fn node_name(pod: &str, namespace: &str) -> String {
+    fit(pod, namespace, "")
+}
+
+/// The service of the mesh that leads to one port of a Service: `NAME.NAMESPACE_PORT`. Routes for that port have it as their
+/// host. No name in Kubernetes has a `_`, so no account has this name.
+#[must_use]
+pub fn port_name(service: &str, namespace: &str, port: u16) -> String {
+    fit(service, namespace, &format!("_{port}"))
+}
+
+/// Whether `name` has the form of a [`port_name`].
+#[must_use]
+pub fn is_port_name(name: &str) -> bool {
+    name.rsplit_once('_').is_some_and(|(rest, port)| rest.contains('.') && port.parse::<u16>().is_ok())
+}
+
+/// `NAME.NAMESPACE` and `suffix`. If that is too long, its end is replaced with `_` and a hash, which nobody can match from
+/// another namespace.
+fn fit(name: &str, namespace: &str, suffix: &str) -> String {
+    let whole = format!("{name}.{namespace}");
+    if whole.len() + suffix.len() <= MAX_NAME {
+        return whole + suffix;
+    }
+    let hash = HEXLOWER.encode(&digest(&SHA256, whole.as_bytes()).as_ref()[..HASH_BYTES]);
+    let start: String = whole.chars().take(MAX_NAME - suffix.len() - hash.len() - 2).collect();
+    format!("{start}_.{hash}{suffix}")
+}
+
+/// Longest name of a service or a member.
+const MAX_NAME: usize = 64;
+const HASH_BYTES: usize = 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_have_their_namespace() {
+        assert_eq!(account_name("web", "prod"), "web.prod");
+        assert_eq!(port_name("api", "prod", 80), "api.prod_80");
+        assert!(is_port_name("api.prod_80"));
+        assert!(!is_port_name("api_80") && !is_port_name("api.prod") && !is_port_name("api.prod_70000"));
+    }
+
+    #[test]
+    fn long_names_are_shortened_and_stay_apart() {
+        let long = "a".repeat(63);
+        let (one, other) = (port_name(&long, "prod", 8080), port_name(&long, "test", 8080));
+        assert_eq!((one.len(), other.len()), (MAX_NAME, MAX_NAME));
+        assert_ne!(one, other);
+        assert!(is_port_name(&one) && !is_port_name(&account_name(&long, "prod")));
+    }
+}

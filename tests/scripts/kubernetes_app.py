@@ -1,0 +1,168 @@
+#!/usr/bin/python3
+"""The application in the pods of kubernetes.py. It knows nothing of a mesh.
+
+    app serve              HTTP on 8080 and 8081, a greeting on 2525, gRPC's health service on 9090. Responses name the pod.
+                           The file /tmp/no-http, /tmp/no-tcp or /tmp/no-grpc makes that kind of probe fail
+    app call URL TIMES [HEADER=VALUE…]    prints how often each response came, as JSON. URL may be tcp://HOST:PORT
+    app load URL           the same for GET and POST, on new and on kept connections, until /tmp/stop exists"""
+
+import collections
+import contextlib
+import http.client
+import http.server
+import itertools
+import json
+import os
+import signal
+import socket
+import socketserver
+import sys
+import threading
+import time
+from urllib.parse import urlsplit
+
+NAME = f"{os.environ.get('NAME')}/{socket.gethostname()}"
+# In every request and response, so that a capture of the network shows plaintext.
+MARK = "plain-to-see"
+DATA, HEADERS, SETTINGS, PING = 0, 1, 4, 6
+END_STREAM, ACK, END_HEADERS = 1, 1, 4
+
+
+def fails(kind: str) -> bool:
+    return os.path.exists(f"/tmp/no-{kind}")
+
+
+class Server(socketserver.ThreadingTCPServer):
+    allow_reuse_address = daemon_threads = True
+    request_queue_size = 128
+
+    def handle_error(self, *_: object) -> None:
+        """Probes close their connections at any point."""
+
+
+class Http(http.server.BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def do_GET(self) -> None:
+        self.rfile.read(int(self.headers.get("content-length", 0)))
+        body = b"" if self.path == "/ready" else f"{NAME} {self.connection.getsockname()[1]} {MARK}".encode()
+        self.send_response(503 if self.path == "/ready" and fails("http") else 200)
+        self.send_header("content-length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    do_POST = do_GET
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+class Greeting(socketserver.StreamRequestHandler):
+    def handle(self) -> None:
+        self.wfile.write(f"{NAME} 2525 ".encode())
+        self.wfile.write(self.rfile.readline())
+
+
+class Health(socketserver.StreamRequestHandler):
+    """As much of HTTP/2 as it takes to give every call the response of grpc.health.v1.Health/Check."""
+
+    def handle(self) -> None:
+        self.rfile.read(24)
+        self.send(SETTINGS, 0, bytes(4))
+        while len(head := self.rfile.read(9)) == 9:
+            kind, flags, stream, payload = head[3], head[4], head[5:], self.rfile.read(int.from_bytes(head[:3]))
+            if kind in (SETTINGS, PING) and not flags & ACK:
+                self.send(kind, ACK, stream, payload if kind == PING else b"")
+            elif kind in (DATA, HEADERS) and flags & END_STREAM:
+                fields = field(":status", "200") + field("content-type", "application/grpc") + field("x-pod", NAME)
+                self.send(HEADERS, END_HEADERS, stream, fields)
+                self.send(DATA, 0, stream, bytes([0, 0, 0, 0, 2, 8, 2 if fails("grpc") else 1]))
+                self.send(HEADERS, END_HEADERS | END_STREAM, stream, field("grpc-status", "0"))
+
+    def send(self, kind: int, flags: int, stream: bytes, payload: bytes = b"") -> None:
+        self.wfile.write(len(payload).to_bytes(3) + bytes([kind, flags]) + stream + payload)
+
+
+def field(name: str, value: str) -> bytes:
+    return bytes([0, len(name)]) + name.encode() + bytes([len(value)]) + value.encode()
+
+
+def listen(port: int, handler: type[socketserver.BaseRequestHandler]) -> Server:
+    server = Server(("", port), handler)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    return server
+
+
+def serve() -> None:
+    # Ends at once, as many applications do.
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+    listen(8080, Http)
+    listen(8081, Http)
+    listen(9090, Health)
+    while True:
+        with listen(2525, Greeting) as greeting:
+            while not fails("tcp"):
+                time.sleep(0.5)
+            greeting.shutdown()
+        while fails("tcp"):
+            time.sleep(0.5)
+
+
+class Client:
+    def __init__(self, url: str) -> None:
+        self.url = urlsplit(url)
+        proxy = os.environ.get("http_proxy")
+        self.target = url if proxy else self.url.path or "/"
+        self.connection = http.client.HTTPConnection(urlsplit(proxy or url).netloc, timeout=10)
+
+    def ask(self, method: str, headers: dict[str, str]) -> str:
+        try:
+            if self.url.scheme == "tcp":
+                return self.greet()
+            self.connection.request(method, self.target, MARK if method == "POST" else None, {"x-mark": MARK} | headers)
+            response = self.connection.getresponse()
+            return f"{response.status} {response.read().decode().strip()}"
+        except (OSError, http.client.HTTPException) as error:
+            self.connection.close()
+            return f"error {error!r}"
+
+    def greet(self) -> str:
+        with socket.create_connection((self.url.hostname, self.url.port or 0), timeout=10) as connection:
+            if not (greeting := connection.recv(200)):
+                return "closed"
+            connection.sendall(f"{MARK}\n".encode())
+            return f"200 {(greeting + connection.makefile('rb').readline()).decode().strip()}"
+
+
+def call(url: str, times: str, *headers: str) -> list[str]:
+    client = Client(url)
+    return [client.ask("GET", dict(header.split("=", 1) for header in headers)) for _ in range(int(times))]
+
+
+def load(url: str) -> list[str]:
+    responses = []
+
+    def repeat(method: str, keeps: bool) -> None:
+        client = Client(url)
+        while not os.path.exists("/tmp/stop"):
+            response = client.ask(method, {})
+            responses.append(response if response.startswith("200") else f"{response} ({method}, {time.strftime('%X')})")
+            if not keeps:
+                client.connection.close()
+            time.sleep(0.05)
+
+    with contextlib.suppress(FileNotFoundError):
+        os.remove("/tmp/stop")
+    threads = [threading.Thread(target=repeat, args=kind) for kind in itertools.product(("GET", "POST"), (True, False))]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    return responses
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "serve":
+        serve()
+    print(json.dumps(collections.Counter(call(*sys.argv[2:]) if sys.argv[1] == "call" else load(sys.argv[2]))))
