@@ -20,10 +20,13 @@ pub(crate) fn fit(name: String) -> String {
 /// Returns the index of a record that every sidecar would reject, and the cause.
 pub(crate) fn first_invalid(records: &[Record]) -> Option<(usize, String)> {
     findings_of(records).into_iter().find_map(|findings| {
-        let error = findings.items.into_iter().find(|item| item.severity == "error")?;
-        let label = error.label.map_or_else(String::new, |label| format!(" ({label})"));
+        // A misspelt key is both missing and unknown.
+        let errors = findings.items.into_iter().filter(|item| item.severity == "error").take(3);
+        let causes: Vec<String> = errors
+            .map(|error| error.message + &error.label.map_or_else(String::new, |label| format!(" ({label})")))
+            .collect();
         let index = records.iter().position(|record| record.key() == findings.file).unwrap_or_default();
-        Some((index, format!("{}{label}", error.message)))
+        (!causes.is_empty()).then(|| (index, causes.join("; ")))
     })
 }
 

@@ -26,6 +26,25 @@ pub struct Rules {
     pub entries: Result<Entries, String>,
 }
 
+impl Rules {
+    /// What its author may not expect: a `source` without a namespace matches no pod.
+    #[must_use]
+    pub fn remark(&self) -> Option<String> {
+        let rules =
+            self.entries.iter().flatten().filter(|(key, _)| key.starts_with(RecordKind::Intention.prefix()));
+        let source = |(_, text): (&String, &String)| {
+            let rule = Record::new(RecordKind::Intention, "".into(), text.clone().into());
+            Some(rule.to_json()?["source"].as_str()?.to_owned())
+        };
+        let is_machine = |source: &String| !source.contains(['.', '/', '*']) && source != "anonymous";
+        let source = rules.filter_map(source).find(is_machine)?;
+        Some(format!(
+            "`source: {source}` matches only machines outside the cluster; for pods write `{source}.{}`",
+            self.namespace
+        ))
+    }
+}
+
 /// Translates ConfigMaps, each of whose values is a file for `outrigger apply`; returns them oldest first. Only those in
 /// `servers_namespace` may affect other namespaces.
 ///

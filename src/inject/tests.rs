@@ -178,6 +178,7 @@ fn probes_and_hooks_of_the_pod_go_to_the_sidecar() {
             "iptables",
             "apply",
             "--redirect-ssh",
+            "--redirect-dns",
             "--skip-inbound=9090,9100-9110",
             "--skip-outbound=5432"
         ])

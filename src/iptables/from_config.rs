@@ -38,6 +38,7 @@ pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Resu
         skip_inbound: args.skip_inbound.clone().unwrap_or_default(),
         skip_outbound: args.skip_outbound.clone().unwrap_or_default(),
         redirects_ssh: args.redirect_ssh,
+        redirects_dns: args.redirect_dns,
         skip_inbound_networks: args.skip_inbound_networks.clone(),
         skip_networks: args.skip_networks.clone(),
         ..RedirectRules::default()
@@ -156,8 +157,8 @@ fn ports_to_serve(bundle: &Config, closes_others: bool) -> InboundPorts {
 /// Returns whether a local DNS server must stay reachable without the sidecar. DNS queries of mesh members are not
 /// redirected at their source, so they arrive like those of other clients.
 fn has_open_dns(bundle: &Config) -> bool {
-    let is_application =
-        matches!(&bundle.directory.local.address, EndpointAddress::Tcp(to) if to.port() == DNS_PORT);
+    let is_application = bundle.directory.local.all_ports
+        || matches!(&bundle.directory.local.address, EndpointAddress::Tcp(to) if to.port() == DNS_PORT);
     bundle.listeners.inbound.as_ref().is_some_and(|listener| listener.passthrough) && !is_application
 }
 

@@ -100,6 +100,9 @@ pub struct RuleArgs {
     /// Also redirect port 22, as in a pod. On a machine, SSH then depends on the sidecar
     #[arg(long)]
     redirect_ssh: bool,
+    /// Also redirect outbound TCP to port 53, as in a pod
+    #[arg(long)]
+    redirect_dns: bool,
     /// Destination networks to exclude, such as `10.8.0.0/16,2001:db8::/32`
     #[arg(long, value_name = "NETWORKS", value_delimiter = ',')]
     skip_networks: Vec<Network>,

@@ -42,6 +42,8 @@ pub(super) struct RedirectRules {
     pub(super) skip_outbound: Ports,
     /// Whether port 22 is treated like any other.
     pub(super) redirects_ssh: bool,
+    /// Whether outbound connections to port 53 are treated like any other.
+    pub(super) redirects_dns: bool,
     /// Excluded source networks of inbound connections.
     pub(super) skip_inbound_networks: Vec<Network>,
     /// Excluded destination networks of outbound connections.
@@ -202,7 +204,7 @@ impl RedirectRules {
             .skip_outbound
             .with(self.own_ports.0.iter().cloned())
             .with(self.skipped_ssh())
-            .with([DNS_PORT..=DNS_PORT]);
+            .with((!self.redirects_dns).then_some(DNS_PORT..=DNS_PORT));
         rules.push(return_rule("own ports, SSH, DNS, --skip-outbound", vec![RuleMatch::Ports(skipped)]));
         let comment = "redirect to the outbound listener";
         rules.push(Rule { conditions: Vec::new(), verdict: RuleAction::Redirect(to), comment });
@@ -372,6 +374,7 @@ impl RedirectRules {
             skip_inbound: Ports::default(),
             skip_outbound: Ports::default(),
             redirects_ssh: false,
+            redirects_dns: false,
             skip_inbound_networks: Vec::new(),
             skip_networks: Vec::new(),
             app_port: None,

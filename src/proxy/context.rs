@@ -4,6 +4,7 @@ pub(super) mod authz_state;
 pub(super) mod intercepted;
 pub(super) mod log_throttle;
 pub(super) mod pressure;
+pub(super) mod resolved;
 pub(super) mod run_claims;
 pub(super) mod security;
 pub(super) mod sweeper;
@@ -165,6 +166,7 @@ pub(crate) struct Downstream {
     pub(crate) timer: SpareTimer,
     /// Original destination of a redirected connection.
     pub(crate) intercepted: Option<Intercepted>,
+    pub(crate) resolved: resolved::ResolvedHosts,
 }
 
 impl Downstream {

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::Sidecar;
 use outrigger_telemetry::metrics::TcpMetrics;
@@ -29,6 +29,13 @@ impl KubernetesService {
     pub fn new(namespace: &str, name: &str, entry: Service) -> Self {
         let port_names = entry.ports.iter().map(|port| port_name(name, namespace, port.number).into());
         Self { name: format!("{name}.{namespace}").into(), port_names: port_names.collect(), entry }
+    }
+
+    fn opaque_ports(&self) -> impl Iterator<Item = SocketAddr> {
+        let declared = self.entry.ports.iter().enumerate().filter(|(_, port)| port.is_opaque);
+        declared.flat_map(move |(at, _)| {
+            self.entry.pods.iter().filter_map(move |pod| Some(SocketAddr::new(pod.ip, *pod.ports.get(at)?)))
+        })
     }
 
     fn port(&self, number: u16) -> Option<ServicePort<'_>> {
@@ -58,6 +65,8 @@ pub struct KubernetesServices {
     by_name: FxHashMap<Arc<str>, Arc<KubernetesService>>,
     by_ip: FxHashMap<IpAddr, Arc<KubernetesService>>,
     by_port_name: FxHashMap<Arc<str>, (Arc<KubernetesService>, usize)>,
+    /// By namespace: the ports of pods that its Services declare as not HTTP.
+    opaque: FxHashMap<Box<str>, FxHashSet<SocketAddr>>,
 }
 
 impl KubernetesServices {
@@ -69,6 +78,10 @@ impl KubernetesServices {
             all.by_ip.extend(service.entry.cluster_ips.iter().map(|ip| (*ip, Arc::clone(service))));
             let ports = service.port_names.iter().zip(0..);
             all.by_port_name.extend(ports.map(|(name, at)| (Arc::clone(name), (Arc::clone(service), at))));
+            let mut opaque = service.opaque_ports().peekable();
+            if let (Some(_), Some((_, namespace))) = (opaque.peek(), service.name.rsplit_once('.')) {
+                all.opaque.entry(namespace.into()).or_default().extend(opaque);
+            }
         }
         all
     }
@@ -99,6 +112,13 @@ impl KubernetesServices {
     #[must_use]
     pub fn at(&self, address: SocketAddr) -> Option<ServicePort<'_>> {
         self.by_ip.get(&address.ip())?.port(address.port())
+    }
+
+    /// Whether a Service declares `port` of a pod in `namespace` as not HTTP. Those of other namespaces have no say, because
+    /// that turns off the checks of requests.
+    #[must_use]
+    pub fn is_opaque(&self, namespace: &str, port: SocketAddr) -> bool {
+        self.opaque.get(namespace).is_some_and(|ports| ports.contains(&port))
     }
 
     /// The port that a URL names. `host` is in lower case: a ClusterIP, `NAME` in `namespace`, or `NAME.NAMESPACE`, which
@@ -136,7 +156,7 @@ const HTTP_PORT: u16 = 80;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outrigger_types::kubernetes::Port;
+    use outrigger_types::kubernetes::{Pod, PodState, Port};
 
     fn services() -> KubernetesServices {
         let service = |namespace, name, ip: &str, ports: &[u16]| {
@@ -171,6 +191,24 @@ mod tests {
             let found = services.resolve(host, port, namespace).map(|port| &**port.name);
             assert_eq!(found, expected, "{host}:{port:?} from {namespace:?}");
         }
+    }
+
+    #[test]
+    fn only_its_own_namespace_declares_a_port_of_a_pod_as_not_http() {
+        let ports =
+            [(80, false), (6379, true)].map(|(number, is_opaque)| Port { number, is_opaque }).to_vec();
+        let pod = Pod {
+            ip: [10, 0, 0, 1].into(),
+            ports: vec![8080, 7000],
+            state: PodState::NotReady,
+            identity: None,
+        };
+        let entry = Service { ports, pods: vec![pod], ..Service::default() };
+        let services = KubernetesServices::new(&[Arc::new(KubernetesService::new("prod", "db", entry))]);
+        let is_opaque = |namespace, port: &str| services.is_opaque(namespace, port.parse().unwrap());
+        assert!(is_opaque("prod", "10.0.0.1:7000"));
+        assert!(!is_opaque("test", "10.0.0.1:7000"));
+        assert!(!is_opaque("prod", "10.0.0.1:8080") && !is_opaque("prod", "10.0.0.2:7000"));
     }
 
     #[test]

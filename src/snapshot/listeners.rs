@@ -83,10 +83,10 @@ impl MtlsParams {
     }
 
     /// Whether clients without a certificate may connect to `port` of this machine, which is not the application's.
-    /// This includes name servers: other sidecars do not handle DNS queries, and over UDP a name server responds to
-    /// everyone anyway.
-    pub fn is_open(&self, port: u16) -> bool {
-        !self.is_strict() || port == DNS_PORT || self.open_ports.contains(&port)
+    /// This includes name servers, except in a pod: other sidecars do not handle DNS queries, and over UDP a name server
+    /// responds to everyone anyway.
+    pub fn is_open(&self, port: u16, is_pod: bool) -> bool {
+        !self.is_strict() || (port == DNS_PORT && !is_pod) || self.open_ports.contains(&port)
     }
 }
 

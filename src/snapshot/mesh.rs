@@ -1,6 +1,6 @@
 //! The snapshot, and the cell that holds the current one.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use http::HeaderName;
 
@@ -116,6 +116,13 @@ impl InboundApp {
 }
 
 impl MeshSnapshot {
+    /// Whether a Service says that `port` of this pod does not carry HTTP.
+    #[must_use]
+    pub fn is_opaque_port(&self, port: SocketAddr) -> bool {
+        let namespace = self.names.as_ref().and_then(|names| names.namespace.as_deref());
+        self.kubernetes.as_ref().zip(namespace).is_some_and(|(all, namespace)| all.is_opaque(namespace, port))
+    }
+
     /// The service `name`.
     #[must_use]
     pub fn cluster(&self, name: &str) -> Option<&Arc<Cluster>> {

@@ -69,6 +69,40 @@ def services() -> None:
     check(not seen, "none of this was in plaintext", seen[:3])
 
 
+def other_protocols() -> None:
+    shop()
+    root = {"runAsUser": 0, "capabilities": {"add": ["NET_BIND_SERVICE"]}}
+    ports = [{"name": "dns", "port": 53}, {"name": "cache", "port": 6379, "appProtocol": "tcp"}]
+    names = [{"name": "NAME", "value": "raw"}, {"name": "GREETING_PORT", "value": "53"}]
+    apply("prod", pod("raw", "api", securityContext=root, env=names), service("raw", ports=ports))
+    ready("prod", "raw")
+    expect("prod/web", "echo://raw:6379/GET%20foo", "200", "with `appProtocol: tcp`, a line may begin like HTTP")
+    expect("prod/other", "echo://raw:6379/GET%20foo", "closed|error ConnectionReset", "  but the rules apply", 2)
+    address = ready("prod", "api", 2)[0]["status"]["podIP"]
+    expect("prod/web", f"echo://{address}:6379/PING", "200", "without it, other lines pass")
+    expect("prod/web", f"echo://{address}:6379/GET%20foo", "closed|error ConnectionReset", "  and that one is cut", 2)
+    with site.plaintext() as seen:
+        expect("prod/web", "tcp://raw:53", r"200 raw/", "port 53 is in the mesh", 3)
+    check(not seen, "  not in plaintext", seen[:3])
+    expect("plain/plain", "tcp://raw.prod:53", "closed|error", "  and closed to pods without a sidecar", 1)
+    kubectl("delete -n prod pod/raw service/raw --wait=false")
+
+
+def permissive() -> None:
+    shop()
+    one = pod("open", "other")
+    one["metadata"]["annotations"] = {"outrigger.dev/mtls": "permissive"}
+    apply("prod", one)
+    address = ready("prod", "open")[0]["status"]["podIP"]
+    calls = {"HTTP": f"http://{address}:8080/", "a server that speaks first": f"tcp://{address}:2525",
+             "TLS of the application": f"echo://{address}:6379/%16%03%01"}
+    expect("plain/plain", calls["TLS of the application"], "closed|error ConnectionReset", "`anonymous` needs a rule", 2)
+    apply("prod", allow("anonymous", "other.prod"))
+    for what, url in calls.items():
+        expect("plain/plain", url, "200", f"a permissive pod serves a caller without a sidecar: {what}", 3)
+    kubectl("delete -n prod pod/open configmap/anonymous-to-other.prod --wait=false")
+
+
 def affinity() -> None:
     shop()
     for value, reached in (("ClientIP", 1), ("None", 2)):
@@ -161,9 +195,17 @@ def without_capture() -> None:
     own = execute("locked/web", "curl", "-sS", "http://localhost:8080/")
     check(own.startswith("web/"), "  and itself", own)
     expect("prod/web", "http://web.locked/", "200 web/", "others call it")
+    address = ready("plain")[0]["status"]["podIP"]
+    expect("locked/web", f"http://{address}:8080/", "200 plain/", "it reaches a host that is no Service")
+    tunnelled = execute("locked/web", "curl", "-sS", "--proxytunnel", f"http://{address}:8080/")
+    check(tunnelled.startswith("plain/"), "  also by CONNECT", tunnelled)
+    expect("locked/web", "http://nowhere.invalid/", "502", "  and gets 502 for an unknown one", 1)
+    expect("locked/web", "http://127.0.0.1:15001/", "404", "  and no loop", 1)
     with site.plaintext() as seen:
         call("locked/web", "http://api.prod/")
         call("prod/web", "http://web.locked/")
+        expect("locked/web", "http://api.prod.svc.cluster.local./", "200 api/", "any name of a ClusterIP works")
+        expect("locked/web", f"http://{ready('prod', 'api', 2)[0]['status']['podIP']}:8080/", "200 api/", "so does a pod's address")
     check(not seen, "  not in plaintext", seen)
     kubectl("delete namespace locked --wait=false")
 
@@ -483,9 +525,9 @@ def explained(case: cases.Case) -> cases.Case:
 
 
 CASES = list(map(explained, (
-    three_commands, without_policy, services, affinity, callers, probes, hooks, not_ready, namespaces, without_capture, filter_and_policy,
-    rolling_updates, job, broken_sidecar, routes, tokens, machine, start_of_a_pod, watches, servers_restart, outage,
-    thousand_services, uninstall)))
+    three_commands, without_policy, services, other_protocols, permissive, affinity, callers, probes, hooks, not_ready,
+    namespaces, without_capture, filter_and_policy, rolling_updates, job, broken_sidecar, routes, tokens, machine,
+    start_of_a_pod, watches, servers_restart, outage, thousand_services, uninstall)))
 
 
 @contextlib.contextmanager

@@ -1,9 +1,11 @@
 #!/usr/bin/python3
 """The application in the pods of kubernetes.py. It knows nothing of a mesh.
 
-    app serve              HTTP on 8080 and 8081, a greeting on 2525, gRPC's health service on 9090. Responses name the pod.
-                           The file /tmp/no-http, /tmp/no-tcp or /tmp/no-grpc makes that kind of probe fail
-    app call URL TIMES [HEADER=VALUE…]    prints how often each response came, as JSON. URL may be tcp://HOST:PORT
+    app serve              HTTP on 8080 and 8081, a greeting on 2525 and $GREETING_PORT, an echo on 6379, gRPC's health service
+                           on 9090. Responses name the pod. The file /tmp/no-http, /tmp/no-tcp or /tmp/no-grpc makes that kind of
+                           probe fail
+    app call URL TIMES [HEADER=VALUE…]    prints how often each response came, as JSON. URL may be tcp://HOST:PORT, or
+                           echo://HOST:PORT/LINE
     app load URL           the same for GET and POST, on new and on kept connections, until /tmp/stop exists"""
 
 import collections
@@ -19,7 +21,7 @@ import socketserver
 import sys
 import threading
 import time
-from urllib.parse import urlsplit
+from urllib.parse import unquote_to_bytes, urlsplit
 
 NAME = f"{os.environ.get('NAME')}/{socket.gethostname()}"
 # In every request and response, so that a capture of the network shows plaintext.
@@ -64,6 +66,11 @@ class Greeting(socketserver.StreamRequestHandler):
         self.wfile.write(self.rfile.readline())
 
 
+class Echo(socketserver.StreamRequestHandler):
+    def handle(self) -> None:
+        self.wfile.write(self.rfile.readline())
+
+
 class Health(socketserver.StreamRequestHandler):
     """As much of HTTP/2 as it takes to give every call the response of grpc.health.v1.Health/Check."""
 
@@ -99,7 +106,10 @@ def serve() -> None:
     signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
     listen(8080, Http)
     listen(8081, Http)
+    listen(6379, Echo)
     listen(9090, Health)
+    if port := os.environ.get("GREETING_PORT"):
+        listen(int(port), Greeting)
     while True:
         with listen(2525, Greeting) as greeting:
             while not fails("tcp"):
@@ -120,12 +130,19 @@ class Client:
         try:
             if self.url.scheme == "tcp":
                 return self.greet()
+            if self.url.scheme == "echo":
+                return self.echo(unquote_to_bytes(self.url.path[1:]) + b"\r\n")
             self.connection.request(method, self.target, MARK if method == "POST" else None, {"x-mark": MARK} | headers)
             response = self.connection.getresponse()
             return f"{response.status} {response.read().decode().strip()}"
         except (OSError, http.client.HTTPException) as error:
             self.connection.close()
             return f"error {error!r}"
+
+    def echo(self, line: bytes) -> str:
+        with socket.create_connection((self.url.hostname, self.url.port or 0), timeout=10) as connection:
+            connection.sendall(line)
+            return "200 echo" if connection.makefile("rb").readline() == line else "closed"
 
     def greet(self) -> str:
         with socket.create_connection((self.url.hostname, self.url.port or 0), timeout=10) as connection:

@@ -5,7 +5,7 @@
 # Absent without capture.
 rules:
   name: outrigger-rules
-  args: [iptables, apply, "--redirect-ssh"]
+  args: [iptables, apply, "--redirect-ssh", "--redirect-dns"]
   resources:
     requests: { cpu: "10m", memory: "32Mi" }
   securityContext:

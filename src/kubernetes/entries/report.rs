@@ -16,7 +16,7 @@ pub(super) struct Reporter {
     cluster: Cluster,
     /// The translation and the verdicts of the last report, and when it is repeated.
     reported: Option<(u64, Verdicts, Mono)>,
-    /// By owner: the cause in the last event about a rejected ConfigMap, and its time.
+    /// By owner: the last warning about a ConfigMap, and its time.
     warned: BTreeMap<String, (String, Mono)>,
 }
 
@@ -74,36 +74,39 @@ impl Reporter {
             };
             let verdict =
                 rules.entries.as_ref().err().map(Err).or(verdicts.get(&rules.owner).map(Result::as_ref));
-            let is_shown = |cause: &String| {
-                let last = self.warned.get(&rules.owner);
-                last.is_some_and(|(shown, at)| shown == cause && clock::now().since(*at) < REPEAT_INTERVAL)
+            let (reason, message) = match verdict {
+                Some(Err(cause)) => ("Rejected", Some(format!("it changes nothing: {cause}"))),
+                Some(Ok(())) => ("Applied", rules.remark().map(|remark| format!("{IN_USE}, but {remark}"))),
+                None => continue,
             };
-            let event = match verdict {
-                Some(Err(cause)) if !is_shown(cause) => {
+            let is_known = match (&message, self.warned.get(&rules.owner)) {
+                (Some(message), Some((shown, at))) => {
+                    shown == message && (reason == "Applied" || clock::now().since(*at) < REPEAT_INTERVAL)
+                }
+                (message, last) => message.is_none() && last.is_none(),
+            };
+            if is_known {
+                continue;
+            }
+            let event = match &message {
+                Some(message) => {
                     tracing::warn!(
                         namespace = rules.namespace,
                         name = rules.name,
-                        "a ConfigMap with rules is rejected; its events say why"
+                        reason,
+                        "a ConfigMap with rules has a problem; its events name it"
                     );
-                    event(
-                        config_map,
-                        "Warning",
-                        "Rejected",
-                        &format!("its earlier entries stay in use: {cause}"),
-                    )
+                    event(config_map, "Warning", reason, message)
                 }
-                Some(Ok(())) if self.warned.contains_key(&rules.owner) => {
-                    event(config_map, "Normal", "Applied", "its entries are in use")
-                }
-                Some(_) | None => continue,
+                None => event(config_map, "Normal", reason, IN_USE),
             };
             let path = format!("/api/v1/namespaces/{}/events", rules.namespace);
             if !send(&self.cluster, path, Action::Create(event)).await {
                 return false;
             }
-            match verdict {
-                Some(Err(cause)) => self.warned.insert(rules.owner.clone(), (cause.clone(), clock::now())),
-                Some(Ok(())) | None => self.warned.remove(&rules.owner),
+            match message {
+                Some(message) => self.warned.insert(rules.owner.clone(), (message, clock::now())),
+                None => self.warned.remove(&rules.owner),
             };
         }
         true
@@ -145,6 +148,7 @@ fn event(config_map: &Value, kind: &str, reason: &str, message: &str) -> Value {
     })
 }
 
+const IN_USE: &str = "its entries are in use";
 /// The API server keeps an event for an hour.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(20 * 60);
 const RETRY_DELAY: Duration = Duration::from_secs(5);

@@ -121,6 +121,17 @@ async fn a_config_map_with_an_error_keeps_its_entries_and_gets_one_event() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_source_without_a_namespace_applies_and_gets_a_warning() {
+    let (api, mesh) = start(&[]);
+    api.put(rules(&ALLOW.replace("web.prod", "web")));
+    mesh.until(&[RULES]).await;
+    let (_, event) = api.writes(1).await.remove(0);
+    assert!(event["type"] == "Warning" && text(&event["message"]).ends_with("write `web.prod`"), "{event}");
+    api.put(rules(ALLOW));
+    assert_eq!(api.writes(1).await[0].1["type"], "Normal");
+}
+
+#[tokio::test(start_paused = true)]
 async fn nothing_is_removed_while_the_api_server_is_away() {
     let (api, mesh) = start(&[ROUTES, RULES]);
     api.fail(Some(refused(503)));

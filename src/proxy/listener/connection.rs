@@ -15,7 +15,7 @@ use super::{
 use crate::{
     context::{
         Downstream, Origin, Worker, authz_state::CachedAuthzMetrics, intercepted::Intercepted,
-        sweeper::ConnectionPermission,
+        resolved::ResolvedHosts, sweeper::ConnectionPermission,
     },
     message::{
         deadline::SpareTimer,
@@ -49,16 +49,14 @@ pub(crate) async fn serve(
 ) {
     let limits = worker.limits.load();
     let metrics = worker.listener_metrics(side);
-    let mut origin = Origin { source: peer, destination: None };
-    if limits.requires_proxy_header(side) {
-        match Box::pin(proxy_header::read(&mut stream, peer, limits.header_timeout)).await {
-            Ok(found) => origin = found,
-            Err(_) => {
-                metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
-                return metrics.record_rejection("proxy_protocol");
-            }
-        }
-    }
+    let origin = match limits.requires_proxy_header(side) {
+        true => Box::pin(proxy_header::read(&mut stream, peer, limits.header_timeout)).await,
+        false => Ok(Origin { source: peer, destination: None }),
+    };
+    let Ok(origin) = origin else {
+        metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
+        return metrics.record_rejection("proxy_protocol");
+    };
     let (socket_peer, peer) = (peer, origin.source);
     let mut is_opaque = is_opaque(side, &worker.snapshot.peek());
     let mut intercepted = None;
@@ -89,8 +87,11 @@ pub(crate) async fn serve(
         // Boxed, as above.
         Box::pin(worker.authz.gate.wait_until_open()).await;
     }
+    let called = intercepted.as_ref().filter(|_| side == Direction::Inbound).map(|called| called.destination);
+    is_opaque |= called.is_some_and(|called| worker.snapshot.peek().is_opaque_port(called));
     // Boxed, as above.
-    let Some(mut client) = boxed(|| tls::identify(&worker, &limits, side, stream, peer)).await else {
+    let identified = boxed(|| tls::identify(&worker, &limits, side, stream, peer, called.is_some()));
+    let Some(mut client) = identified.await else {
         return metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
     };
     if client.only_probes {
@@ -182,6 +183,7 @@ async fn serve_http(
         limits: Arc::clone(&limits),
         timer: SpareTimer::default(),
         intercepted,
+        resolved: ResolvedHosts::default(),
     });
     let mut io = GuardedIo::on_socket(stream, state, Rc::new((&*limits).into()));
     let metrics = worker.listener_metrics(side);
@@ -235,6 +237,7 @@ fn inside_tunnel(outer: &Downstream, round: u32) -> Rc<Downstream> {
         limits: Arc::clone(&outer.limits),
         timer: SpareTimer::default(),
         intercepted: None,
+        resolved: ResolvedHosts::default(),
     })
 }
 

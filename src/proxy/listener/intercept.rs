@@ -169,8 +169,8 @@ fn admit_inbound(
     let application = &snapshot.inbound.cluster;
     let Some(endpoint) = application.endpoints.first() else { return InterceptAction::Http(None) };
     // The client has no certificate. Programs on the same machine can reach the port anyway.
-    let is_open = limits.mtls.is_open(destination.port()) || client.ip() == destination.ip();
     let has_all_ports = snapshot.inbound.has_all_ports;
+    let is_open = limits.mtls.is_open(destination.port(), has_all_ports) || client.ip() == destination.ip();
     let is_for_application = match has_all_ports {
         true => !(is_open && limits.mtls.is_strict()),
         false => is_application(&endpoint.address, destination),

@@ -159,7 +159,8 @@ pub(crate) async fn serve_inbound(
 ) -> Option<Stream> {
     let InboundArrival { origin, called, mut is_silent, forwarded } = arrival;
     let caller_id = caller.as_deref().map(|caller| &caller.id);
-    let is_http_only = worker.snapshot.peek().inbound.allows_only_http(caller_id);
+    let is_opaque_port = called.is_some_and(|called| worker.snapshot.peek().is_opaque_port(called));
+    let is_http_only = !is_opaque_port && worker.snapshot.peek().inbound.allows_only_http(caller_id);
     // Silence is no reason to refuse a client that may send requests: it may have opened the connection for later.
     if let (true, Stream::Tcp(silent)) = (is_silent && is_http_only, &stream) {
         if wait_for_protocol(worker, silent).await? == DetectedProtocol::Http {
@@ -171,7 +172,7 @@ pub(crate) async fn serve_inbound(
     let application = &snapshot.inbound;
     // If the application's protocol is not configured, it may be HTTP, and requests must not bypass the HTTP
     // checks.
-    let may_be_http = application.cluster.params.protocol != Protocol::Tcp;
+    let may_be_http = application.cluster.params.protocol != Protocol::Tcp && !is_opaque_port;
     let abort = Rc::<Notify>::default();
     if worker.mesh_tls.is_some() {
         let peer = forwarded.map_or(origin.source, |forwarded| forwarded.peer);

@@ -37,19 +37,24 @@ impl Identified {
 }
 
 /// Verifies the client's identity where required; `None` if the connection was rejected. Cancel-safe: dropping the
-/// future closes the connection.
+/// future closes the connection. `is_for_pod` says that it was redirected from a port of a pod.
 pub(super) async fn identify(
     worker: &Worker,
     limits: &ListenersParams,
     side: Direction,
     stream: TcpStream,
     peer: SocketAddr,
+    is_for_pod: bool,
 ) -> Option<Identified> {
     // Boxed, so that the future of every connection does not include the size of a handshake.
     if let Some(edge) = worker.edge.as_ref().filter(|_| side == Direction::Outbound) {
         return Box::pin(terminate(edge, limits, stream, peer)).await.map(Identified::anonymous);
     }
     match worker.mesh_tls_for(limits, side) {
+        // Sidecars call the listener itself. If this client speaks TLS, or waits for a greeting, it means the application.
+        Some(security) if is_for_pod && !limits.mtls.is_strict() => {
+            Some(accept_plaintext(security, stream, peer))
+        }
         Some(security) => Box::pin(authenticate(worker, security, limits, stream, peer)).await,
         None => Some(Identified::anonymous(Stream::Tcp(stream))),
     }
@@ -85,9 +90,7 @@ async fn authenticate(
         }
     };
     if !limits.mtls.is_strict() {
-        security.metrics.record_plaintext_accepted();
-        security.log_plaintext_client(peer);
-        return Some(Identified::anonymous(Stream::Tcp(stream)));
+        return Some(accept_plaintext(security, stream, peer));
     }
     let is_http = first.is_ascii_uppercase();
     if is_http && !limits.mtls.probes.is_empty() {
@@ -99,6 +102,12 @@ async fn authenticate(
         Box::pin(reject::reply_tls_required(worker, stream, peer)).await;
     }
     None
+}
+
+fn accept_plaintext(security: &MeshTlsAcceptor, stream: TcpStream, peer: SocketAddr) -> Identified {
+    security.metrics.record_plaintext_accepted();
+    security.log_plaintext_client(peer);
+    Identified::anonymous(Stream::Tcp(stream))
 }
 
 /// Performs a mutual TLS handshake.

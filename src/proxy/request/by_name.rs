@@ -99,7 +99,8 @@ fn service_port<'s>(
     let host = host_without_port(authority);
     let port = authority[host.len()..].strip_prefix(':').filter(|port| !port.is_empty());
     let namespace = snapshot.names.as_ref()?.namespace.as_deref();
-    services.resolve(&normalise_host(host), port.map(str::parse).transpose().ok()?, namespace)
+    let named = services.resolve(&normalise_host(host), port.map(str::parse).transpose().ok()?, namespace);
+    named.or_else(|| services.at(downstream.resolved.address(authority)?))
 }
 
 /// Whether the client runs beside this sidecar. One from elsewhere, as at an edge, reaches only what routes expose.
@@ -144,7 +145,7 @@ pub(super) async fn wait(
     }
 }
 
-const DOMAIN: &str = ".mesh";
+pub(super) const DOMAIN: &str = ".mesh";
 /// Time for the first instance of a service to become known here after it is ready.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The directory builds a route at once, unless a reload keeps it waiting for DNS for a few seconds.

@@ -2,6 +2,7 @@
 //! 405. On HTTP/1.1 the connection closes after such a reply, because what follows is not a request; on HTTP/2 only the
 //! stream ends. Extended CONNECT for WebSockets is an upgrade (proxy/message/upgrade.rs); any other extended CONNECT is
 //! handled here. With `mesh.route_by_name`, a tunnel to a name of the mesh ends in this sidecar and carries requests.
+//! A pod also gets tunnels to hosts outside of the mesh (`outside`).
 
 use std::{rc::Rc, sync::Arc};
 
@@ -11,6 +12,7 @@ use http::{Method, Response, StatusCode, Version, header, request::Parts};
 use super::{
     authorize,
     by_name::Named,
+    outside,
     record::RequestRecord,
     rejection::{self, Rejection},
     reply::{self, Reason},
@@ -47,7 +49,22 @@ pub(crate) async fn serve(
     if let Err(reason) = authorize::check_tunnel(snapshot, &mut record) {
         return Rejection::for_route(&snapshot.inbound.route, with_close(reason)).into_response(record);
     }
-    let found = validate(head).and_then(|()| find_destination(&downstream, head, snapshot).ok_or(NO_ROUTE));
+    let mut found =
+        validate(head).and_then(|()| find_destination(&downstream, head, snapshot).ok_or(NO_ROUTE));
+    let passthrough;
+    if let (Ok(()), Err(_), Some(to)) = (validate(head), &found, head.uri.authority()) {
+        if let Err(reason) = Box::pin(outside::resolve(snapshot, &downstream, to.as_str())).await {
+            record.set_metrics(&snapshot.unrouted.outbound);
+            return reply::error_response(&with_close(reason), record);
+        }
+        let is_service = Named::find(snapshot, &downstream, to.as_str()).service().is_some();
+        passthrough = downstream.resolved.route(to.as_str(), snapshot).filter(|_| !is_service);
+        if let Some(route) = &passthrough
+            && let RouteAction::Forward(forward) = &route.action
+        {
+            found = forward.destinations.first().map(|only| (route, only)).ok_or(NO_ROUTE);
+        }
+    }
     let (route, Destination { cluster, metrics, .. }) = match found {
         Ok(found) => found,
         Err(_) if carries_requests(&downstream, head, snapshot) => return accept_requests(snapshot, record),

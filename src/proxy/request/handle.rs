@@ -13,7 +13,7 @@ use super::{
     client_request::{ClientRequest, authority},
     connect, cors, discovery, ext_authz,
     forward::forward,
-    forwarded, idempotency, jwt, limits, probe,
+    forwarded, idempotency, jwt, limits, outside, probe,
     record::RequestRecord,
     rejection::{self, Rejection},
     reply::Reason,
@@ -166,11 +166,17 @@ async fn admit(
         return Err(jwt::reject(&snapshot, refusal));
     }
     sample_request(&snapshot, request);
+    request.record.downstream.resolved.expire(request.record.started);
     let find = |snapshot: &MeshSnapshot| find_route(snapshot, request);
     let route = match find(&snapshot) {
         Some(route) => route,
         None => {
-            match Box::pin(by_name::wait(&request.record.downstream, authority(&request.info), find)).await {
+            let (downstream, authority) = (&request.record.downstream, authority(&request.info));
+            let found = Box::pin(async {
+                outside::resolve(&snapshot, downstream, authority).await?;
+                by_name::wait(downstream, authority, find).await
+            });
+            match found.await {
                 Ok((newer, route)) => {
                     snapshot = newer;
                     route
@@ -243,10 +249,12 @@ fn find_route(snapshot: &MeshSnapshot, request: &ClientRequest) -> Option<Arc<Ro
     let found = found.and_then(|index| snapshot.routes.get(index)).map(Arc::clone);
     found.or_else(|| {
         let named = Named::find(snapshot, downstream, authority(&request.info));
-        if named.is_in_mesh() {
-            return snapshot.routes.get(named.service()?.route?).map(Arc::clone);
+        match (named.service(), &downstream.intercepted) {
+            (Some(service), _) => snapshot.routes.get(service.route?).map(Arc::clone),
+            (None, Some(_)) if named.is_in_mesh() => None,
+            (None, Some(intercepted)) => intercepted.route(snapshot),
+            (None, None) => downstream.resolved.route(authority(&request.info), snapshot),
         }
-        downstream.intercepted.as_ref()?.route(snapshot)
     })
 }
 

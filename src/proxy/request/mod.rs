@@ -20,6 +20,7 @@ pub(super) mod idempotency;
 pub(super) mod jwt;
 pub(super) mod limits;
 pub(super) mod mirror;
+mod outside;
 mod permit;
 pub(super) mod probe;
 pub(super) mod record;

@@ -57,7 +57,11 @@ fn strict_mtls_exempts_only_dns_and_the_configured_open_ports() {
         probes: Vec::new(),
         open_ports: vec![9100],
     };
-    assert!(strict.is_open(9100) && strict.is_open(53));
-    assert!(!strict.is_open(5432));
-    assert!(MtlsParams { mode: MtlsMode::Permissive, ..strict }.is_open(5432));
+    assert!(strict.is_open(9100, false) && strict.is_open(53, false));
+    assert!(
+        strict.is_open(9100, true) && !strict.is_open(53, true),
+        "in a pod, DNS is a port of the application"
+    );
+    assert!(!strict.is_open(5432, false));
+    assert!(MtlsParams { mode: MtlsMode::Permissive, ..strict }.is_open(5432, false));
 }

@@ -5,7 +5,7 @@ use crate::{
     conditions::{ConditionInput, Finding},
     endpoint_state::state_reason,
 };
-use outrigger_snapshot::{Cluster, Endpoint, EndpointSource};
+use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, ServicePort};
 use outrigger_types::EndpointState;
 
 /// Most endpoints that one line names.
@@ -17,12 +17,17 @@ pub(super) fn unknown(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<F
     let reason = match (&cluster.params.source, failed) {
         _ if !cluster.endpoints.is_empty() => return None,
         (EndpointSource::Static(_), _) => return None,
+        _ if kubernetes_port(input, cluster).is_some() => return None,
         (_, Some(failed)) => failed.error.as_str(),
         (EndpointSource::Mesh, None) => "no member of the mesh provides it",
         (_, None) => "its DNS name has no addresses",
     };
     let since = failed.map(|failed| failed.since);
     Some(Finding { since, ..finding_for(name, format!("`{name}` has no endpoints: {reason}")) })
+}
+
+fn kubernetes_port<'a>(input: &'a ConditionInput<'_>, cluster: &Cluster) -> Option<ServicePort<'a>> {
+    input.snapshot.kubernetes.as_ref()?.named(&cluster.params.name)
 }
 
 /// Why an endpoint gets no requests at present; `None` if it does.
@@ -62,6 +67,12 @@ fn unavailable_summary(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<
 
 pub(super) fn down(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
     let (name, total) = (&cluster.params.name, cluster.endpoints.len());
+    if let (0, Some(port)) = (total, kubernetes_port(input, cluster)) {
+        let pods = port.service.pods.len();
+        let text =
+            format!("`{name}` has no ready pod, of {pods} with an address: see `kubectl describe service`");
+        return Some(finding_for(name, text));
+    }
     let text = match unavailable_summary(input, cluster)? {
         (1, summary) if total == 1 => format!("the only endpoint of `{name}` is unavailable: {summary}"),
         (count, summary) if count == total => {
