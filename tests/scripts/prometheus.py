@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
-"""promtool must accept the metrics, and a real Prometheus must scrape them (both are in Debian's package `prometheus`)."""
+"""promtool must accept the metrics and the rules in deploy/prometheus, and a real Prometheus must scrape the metrics (both
+are in Debian's package `prometheus`). monitoring.py runs the rules and the dashboard against a mesh."""
 
 import json
+import re
 import subprocess
 import tempfile
 import time
@@ -10,7 +12,8 @@ import urllib.parse
 import urllib.request
 from pathlib import Path
 
-from sidecar import Sidecar, ask, base_config, check, echo_app, end, free_ports, need_tools, wait_for
+from monitoring_files import CASES, RULES
+from sidecar import ROOT, Sidecar, ask, base_config, check, echo_app, end, free_ports, need_tools, wait_for
 
 REQUESTS = 25
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
@@ -20,6 +23,24 @@ def check_promtool(sidecar):
     done = subprocess.run(["promtool", "check", "metrics"], input=sidecar.metrics(), capture_output=True, text=True,
                           check=False)
     check(done.returncode == 0 and not done.stderr.strip(), f"promtool reports no problems {done.stdout}{done.stderr}")
+
+
+def check_rules() -> None:
+    for command in (["check", "rules", "--lint-fatal", str(RULES)], ["test", "rules", str(CASES)]):
+        done = subprocess.run(["promtool", *command], capture_output=True, text=True, check=False)
+        check(done.returncode == 0, f"promtool {command[0]} rules", done.stdout + done.stderr)
+
+
+def check_alerts_are_complete() -> None:
+    alerts = re.findall(r"- alert: (\w+)\n(.*?)(?=- alert: |\Z)", RULES.read_text(encoding="utf-8"), re.DOTALL)
+    page = (ROOT / "docs/troubleshooting.md").read_text(encoding="utf-8")
+    sections = set(re.findall(r"^### (Outrigger\w+)$", page, re.MULTILINE))
+    names = {name for name, _ in alerts}
+    check(names and names == sections, "docs/troubleshooting.md has one section for each alert", names ^ sections)
+    cases = re.findall(r"alertname: (\w+),?\s+eval_time: \w+,?\s+exp_alerts:\s+(-|\[\])", CASES.read_text(encoding="utf-8"))
+    for name, rule in alerts:
+        check(f"runbook: docs/troubleshooting.md#{name.lower()}\n" in rule, f"{name} names its section")
+        check((name, "-") in cases and (name, "[]") in cases, f"{name} has a case that fires and one that does not")
 
 
 def exemplars(address, trace):
@@ -76,6 +97,8 @@ def traced(config):
 
 def main():
     need_tools("promtool", "prometheus")
+    check_rules()
+    check_alerts_are_complete()
     with echo_app() as app, Sidecar(traced(base_config(app))) as sidecar, tempfile.TemporaryDirectory() as directory:
         for number in range(REQUESTS):
             check(ask(sidecar.outbound, "/")[0] == 200, f"request {number + 1}")

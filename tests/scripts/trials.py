@@ -96,6 +96,7 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.OTHERS, "token_issuers"),
         Trial(Lane.OTHERS, "system_files"),
         Trial(Lane.CLUSTERS, "etcd_behaviour"),
+        Trial(Lane.CLUSTERS, "monitoring"),
     ],
     "capture": [
         quick(Lane.OTHERS, "captured"),

@@ -1,0 +1,451 @@
+# Cases for `promtool test rules rules.test.yaml`. Samples are a minute apart: `0+60x20` is a counter that grows by one a second.
+# Each alert has a case that fires, and a near one with `exp_alerts: []`.
+rule_files: [rules.yaml]
+evaluation_interval: 1m
+tests:
+  - name: failures are one alert for each caller and service
+    interval: 1m
+    input_series:
+      - series: 'outrigger_http_requests_total{instance="web-1",direction="outbound",source="web",service="api",status="200"}'
+        values: 0+540x20
+      - series: 'outrigger_http_requests_total{instance="web-1",direction="outbound",source="web",service="api",status="503"}'
+        values: 0+60x20
+      - series: 'outrigger_http_requests_total{instance="web-2",direction="outbound",source="web",service="api",status="200"}'
+        values: 0+540x20
+      - series: 'outrigger_http_requests_total{instance="web-2",direction="outbound",source="web",service="api",status="500"}'
+        values: 0+60x20
+      - series: 'outrigger_http_requests_total{instance="api-1",direction="inbound",source="web",service="api",status="500"}'
+        values: 0+600x20
+      - series: 'outrigger_http_requests_total{instance="api-1",direction="inbound",source="unknown",service="api",status="500"}'
+        values: 0+60x20
+    alert_rule_test:
+      - { alertname: OutriggerRequestsFail, eval_time: 4m, exp_alerts: [] }
+      - alertname: OutriggerRequestsFail
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: critical, source: web, service: api }
+            exp_annotations:
+              summary: "10% of the requests from web to api fail"
+              runbook: docs/troubleshooting.md#outriggerrequestsfail
+          - exp_labels: { severity: critical, source: unknown, service: api }
+            exp_annotations:
+              summary: "100% of the requests from unknown to api fail"
+              runbook: docs/troubleshooting.md#outriggerrequestsfail
+
+  - name: four percent, one failure a minute, client errors and a short burst are no failure
+    interval: 1m
+    input_series:
+      - series: 'outrigger_http_requests_total{instance="web-1",direction="outbound",source="web",service="api",status="200"}'
+        values: 0+576x20
+      - series: 'outrigger_http_requests_total{instance="web-1",direction="outbound",source="web",service="api",status="503"}'
+        values: 0+24x20
+      - series: 'outrigger_http_requests_total{instance="web-1",direction="outbound",source="web",service="rare",status="503"}'
+        values: 0+1x20
+      - series: 'outrigger_http_requests_total{instance="web-1",direction="outbound",source="web",service="files",status="404"}'
+        values: 0+600x20
+      - series: 'outrigger_http_requests_total{instance="web-1",direction="outbound",source="web",service="burst",status="503"}'
+        values: 0x9 900x10
+    alert_rule_test:
+      - { alertname: OutriggerRequestsFail, eval_time: 14m, exp_alerts: [] }
+      - { alertname: OutriggerRequestsFail, eval_time: 15m, exp_alerts: [] }
+
+  - name: gRPC calls fail
+    interval: 1m
+    input_series:
+      - series: 'outrigger_grpc_calls_total{instance="web-1",direction="outbound",service="api",grpc_status="0"}'
+        values: 0+540x20
+      - series: 'outrigger_grpc_calls_total{instance="web-1",direction="outbound",service="api",grpc_status="14"}'
+        values: 0+60x20
+    alert_rule_test:
+      - alertname: OutriggerGrpcCallsFail
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: critical, service: api }
+            exp_annotations:
+              summary: "10% of the gRPC calls to api fail"
+              runbook: docs/troubleshooting.md#outriggergrpccallsfail
+
+  - name: NOT_FOUND, four percent and one failure a minute are no failure of gRPC
+    interval: 1m
+    input_series:
+      - series: 'outrigger_grpc_calls_total{instance="web-1",direction="outbound",service="api",grpc_status="0"}'
+        values: 0+500x20
+      - series: 'outrigger_grpc_calls_total{instance="web-1",direction="outbound",service="api",grpc_status="5"}'
+        values: 0+76x20
+      - series: 'outrigger_grpc_calls_total{instance="web-1",direction="outbound",service="api",grpc_status="14"}'
+        values: 0+24x20
+      - series: 'outrigger_grpc_calls_total{instance="web-1",direction="outbound",service="rare",grpc_status="14"}'
+        values: 0+1x20
+    alert_rule_test:
+      - { alertname: OutriggerGrpcCallsFail, eval_time: 15m, exp_alerts: [] }
+
+  - name: a fifth of the requests is slow
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_config_info{instance="web-1",service="web"}', values: 1x30 }
+      - series: 'outrigger_http_time_to_first_byte_seconds_bucket{instance="web-1",direction="outbound",service="api",le="2.5"}'
+        values: 0+80x20
+      - series: 'outrigger_http_time_to_first_byte_seconds_bucket{instance="web-1",direction="outbound",service="api",le="5"}'
+        values: 0+100x20
+      - series: 'outrigger_http_time_to_first_byte_seconds_bucket{instance="web-1",direction="outbound",service="api",le="+Inf"}'
+        values: 0+100x20
+    alert_rule_test:
+      - { alertname: OutriggerRequestsSlow, eval_time: 8m, exp_alerts: [] }
+      - alertname: OutriggerRequestsSlow
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: critical, source: web, service: api }
+            exp_annotations:
+              summary: "A tenth of the requests from web to api wait more than 2.5 s"
+              runbook: docs/troubleshooting.md#outriggerrequestsslow
+
+  - name: nine percent, or all of a few requests, are slow
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_config_info{instance="web-1",service="web"}', values: 1x30 }
+      - series: 'outrigger_http_time_to_first_byte_seconds_bucket{instance="web-1",direction="outbound",service="api",le="2.5"}'
+        values: 0+91x20
+      - series: 'outrigger_http_time_to_first_byte_seconds_bucket{instance="web-1",direction="outbound",service="api",le="5"}'
+        values: 0+100x20
+      - series: 'outrigger_http_time_to_first_byte_seconds_bucket{instance="web-1",direction="outbound",service="api",le="+Inf"}'
+        values: 0+100x20
+      - series: 'outrigger_http_time_to_first_byte_seconds_bucket{instance="web-1",direction="outbound",service="rare",le="2.5"}'
+        values: 0+0x20
+      - series: 'outrigger_http_time_to_first_byte_seconds_bucket{instance="web-1",direction="outbound",service="rare",le="5"}'
+        values: 0+19x20
+      - series: 'outrigger_http_time_to_first_byte_seconds_bucket{instance="web-1",direction="outbound",service="rare",le="+Inf"}'
+        values: 0+19x20
+    alert_rule_test:
+      - { alertname: OutriggerRequestsSlow, eval_time: 20m, exp_alerts: [] }
+
+  - name: denials of two instances are one alert
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_config_info{instance="api-1",service="api"}', values: 1x30 }
+      - { series: 'outrigger_config_info{instance="api-2",service="api"}', values: 1x30 }
+      - series: 'outrigger_authz_decisions_total{instance="api-1",source="web",action="deny",reason="default"}'
+        values: 0+2x20
+      - series: 'outrigger_authz_decisions_total{instance="api-2",source="web",action="deny",reason="default"}'
+        values: 0+2x20
+    alert_rule_test:
+      - alertname: OutriggerRequestsDenied
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, source: web, service: api }
+            exp_annotations:
+              summary: "The rules of api deny calls from web"
+              runbook: docs/troubleshooting.md#outriggerrequestsdenied
+
+  - name: a few denials, audit mode and tokens of end users are not reported
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_config_info{instance="api-1",service="api"}', values: 1x30 }
+      - series: 'outrigger_authz_decisions_total{instance="api-1",source="web",action="deny",reason="default"}'
+        values: 0+1x20
+      - series: 'outrigger_authz_decisions_total{instance="api-1",source="web",action="audit_deny",reason="default"}'
+        values: 0+60x20
+      - { series: 'outrigger_authz_decisions_total{instance="api-1",source="web",action="deny",reason="token"}', values: 0+60x20 }
+    alert_rule_test:
+      - { alertname: OutriggerRequestsDenied, eval_time: 15m, exp_alerts: [] }
+
+  - name: no caller has an endpoint, whatever the service's own sidecar sees
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_config_info{instance="api-1",service="api"}', values: 1x30 }
+      - { series: 'outrigger_endpoints{instance="api-1",service="api",state="healthy"}', values: 1x20 }
+      - { series: 'outrigger_endpoints{instance="web-1",service="api",state="healthy"}', values: 0x20 }
+      - { series: 'outrigger_endpoints{instance="web-2",service="api",state="healthy"}', values: 0x20 }
+      - series: 'outrigger_http_requests_total{instance="web-1",direction="outbound",source="web",service="api",status="503"}'
+        values: 0+1x20
+      - { series: 'outrigger_endpoints{instance="web-1",service="db",state="healthy"}', values: 0x20 }
+      - { series: 'outrigger_tcp_connections_total{instance="web-1",direction="outbound",service="db"}', values: 0+1x20 }
+    alert_rule_test:
+      - alertname: OutriggerServiceDown
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: critical, service: api }
+            exp_annotations:
+              summary: "No caller has a usable endpoint of api"
+              runbook: docs/troubleshooting.md#outriggerservicedown
+          - exp_labels: { severity: critical, service: db }
+            exp_annotations:
+              summary: "No caller has a usable endpoint of db"
+              runbook: docs/troubleshooting.md#outriggerservicedown
+
+  - name: a service is not down if one caller reaches it, or nobody calls it
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_endpoints{instance="web-1",service="api",state="healthy"}', values: 0x20 }
+      - { series: 'outrigger_endpoints{instance="web-2",service="api",state="healthy"}', values: 1x20 }
+      - series: 'outrigger_http_requests_total{instance="web-1",direction="outbound",source="web",service="api",status="503"}'
+        values: 0+1x20
+      - { series: 'outrigger_endpoints{instance="web-1",service="idle",state="healthy"}', values: 0x20 }
+      - series: 'outrigger_http_requests_total{instance="web-1",direction="outbound",source="web",service="idle",status="200"}'
+        values: 7x20
+    alert_rule_test:
+      - { alertname: OutriggerServiceDown, eval_time: 10m, exp_alerts: [] }
+
+  - name: a healthy endpoint refuses all connections; other services have new or open ones
+    interval: 1m
+    input_series:
+      - series: 'outrigger_endpoints{instance="web-1",service="db",state="healthy"}'
+        values: 1x10
+      - series: 'outrigger_tcp_connections_total{instance="web-1",service="db",direction="outbound"}'
+        values: 0+9x10
+      - series: 'outrigger_upstream_connects_total{instance="web-1",service="db",result="refused"}'
+        values: 0+3x10
+      - series: 'outrigger_upstream_connects_total{instance="web-1",service="db",result="ok"}'
+        values: 5x10
+      - series: 'outrigger_endpoints{instance="web-1",service="cache",state="healthy"}'
+        values: 1x10
+      - series: 'outrigger_tcp_connections_total{instance="web-1",service="cache",direction="outbound"}'
+        values: 0+9x10
+      - series: 'outrigger_upstream_connects_total{instance="web-1",service="cache",result="refused"}'
+        values: 0+3x10
+      - series: 'outrigger_upstream_connects_total{instance="web-1",service="cache",result="ok"}'
+        values: 0+6x10
+      - series: 'outrigger_endpoints{instance="web-1",service="queue",state="healthy"}'
+        values: 1x10
+      - series: 'outrigger_tcp_connections_total{instance="web-1",service="queue",direction="outbound"}'
+        values: 0+9x10
+      - series: 'outrigger_upstream_connects_total{instance="web-1",service="queue",result="refused"}'
+        values: 0+3x10
+      - series: 'outrigger_upstream_connections{instance="web-1",service="queue",state="idle"}'
+        values: 2x10
+    alert_rule_test:
+      - alertname: OutriggerServiceDown
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: critical, service: db }
+            exp_annotations:
+              summary: "No caller has a usable endpoint of db"
+              runbook: docs/troubleshooting.md#outriggerservicedown
+
+  - name: two sidecars are down
+    interval: 1m
+    input_series:
+      - { series: 'up{job="outrigger",instance="a"}', values: 1x4 0x15 }
+      - { series: 'up{job="outrigger",instance="b"}', values: 1x4 0x15 }
+      - { series: 'up{job="outrigger",instance="c"}', values: 1x20 }
+    alert_rule_test:
+      - { alertname: OutriggerSidecarsDown, eval_time: 8m, exp_alerts: [] }
+      - alertname: OutriggerSidecarsDown
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations:
+              summary: "Sidecars that have not responded for five minutes: 2"
+              runbook: docs/troubleshooting.md#outriggersidecarsdown
+
+  - name: a rolling restart, a new sidecar, a removed one and other jobs are not down
+    interval: 1m
+    input_series:
+      - { series: 'up{job="outrigger",instance="a"}', values: 1 0x3 1x10 }
+      - { series: 'up{job="outrigger",instance="b"}', values: 1x4 0x3 1x10 }
+      - { series: 'up{job="outrigger",instance="c"}', values: 1x8 0x3 1x10 }
+      - { series: 'up{job="outrigger",instance="new"}', values: _x9 0x3 }
+      - { series: 'up{job="outrigger",instance="removed"}', values: 1x4 0x3 stale }
+      - { series: 'up{job="node",instance="d"}', values: 0x20 }
+    alert_rule_test:
+      - { alertname: OutriggerSidecarsDown, eval_time: 11m, exp_alerts: [] }
+
+  - name: an error of two sidecars is one alert
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_condition{instance="a",condition="disk-full",severity="error"}', values: 0x4 1x10 }
+      - { series: 'outrigger_condition{instance="b",condition="disk-full",severity="error"}', values: 0x4 2x10 }
+      - { series: 'outrigger_condition{instance="c",condition="disk-full",severity="error"}', values: 0x15 }
+    alert_rule_test:
+      - { alertname: OutriggerSidecarError, eval_time: 6m, exp_alerts: [] }
+      - alertname: OutriggerSidecarError
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: { severity: critical, condition: disk-full }
+            exp_annotations:
+              summary: "Sidecars with the condition disk-full: 2"
+              runbook: docs/troubleshooting.md#outriggersidecarerror
+
+  - name: short errors, warnings, and errors with another alert wake nobody
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_condition{instance="a",condition="rules-awaited",severity="error"}', values: 0x5 1 1 0x5 }
+      - { series: 'outrigger_condition{instance="new",condition="rules-awaited",severity="error"}', values: _x8 1 1 }
+      - { series: 'outrigger_condition{instance="a",condition="disk-low",severity="warning"}', values: 1x15 }
+      - { series: 'outrigger_condition{instance="a",condition="service-down",severity="error"}', values: 1x15 }
+      - { series: 'outrigger_condition{instance="a",condition="application-unreachable",severity="error"}', values: 1x15 }
+    alert_rule_test:
+      - { alertname: OutriggerSidecarError, eval_time: 8m, exp_alerts: [] }
+
+  - name: lasting warnings, and one sidecar without the store
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_condition{instance="a",condition="disk-low",severity="warning"}', values: 1x20 }
+      - { series: 'outrigger_condition{instance="b",condition="disk-low",severity="warning"}', values: 1x20 }
+      - { series: 'outrigger_condition{instance="a",condition="store-unreachable",severity="error"}', values: 1x20 }
+      - { series: 'outrigger_store_staleness_seconds{instance="a"}', values: 0+60x20 }
+      - { series: 'outrigger_store_staleness_seconds{instance="b"}', values: 1x20 }
+      - { series: 'outrigger_store_staleness_seconds{instance="c"}', values: 1x20 }
+    alert_rule_test:
+      - { alertname: OutriggerSidecarWarning, eval_time: 14m, exp_alerts: [] }
+      - alertname: OutriggerSidecarWarning
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: { severity: warning, condition: disk-low }
+            exp_annotations:
+              summary: "Sidecars with the condition disk-low: 2"
+              runbook: docs/troubleshooting.md#outriggersidecarwarning
+          - exp_labels: { severity: warning, condition: store-unreachable }
+            exp_annotations:
+              summary: "Sidecars with the condition store-unreachable: 1"
+              runbook: docs/troubleshooting.md#outriggersidecarwarning
+      - { alertname: OutriggerStoreDown, eval_time: 16m, exp_alerts: [] }
+
+  - name: a store without a quorum is one alert, also when a sidecar restarts; a drain is none
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_condition{instance="a",condition="store-no-quorum",severity="error"}', values: 1x20 }
+      - { series: 'outrigger_condition{instance="b",condition="store-unreachable",severity="error"}', values: 1x20 }
+      - { series: 'outrigger_condition{instance="c",condition="drained",severity="warning"}', values: 1x20 }
+      - { series: 'outrigger_store_staleness_seconds{instance="a"}', values: 0+60x20 }
+      - { series: 'outrigger_store_staleness_seconds{instance="b"}', values: 0+60x20 }
+      - { series: 'outrigger_store_staleness_seconds{instance="c"}', values: 0+60x19 5 }
+    alert_rule_test:
+      - alertname: OutriggerStoreDown
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations:
+              summary: "The store has no leader with a quorum, or most sidecars cannot reach it"
+              runbook: docs/troubleshooting.md#outriggerstoredown
+      - { alertname: OutriggerSidecarWarning, eval_time: 20m, exp_alerts: [] }
+
+  - name: a rejected file is reported until it is corrected
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_config_last_reload_successful{instance="a"}', values: 0x12 1x5 }
+      - { series: 'outrigger_config_last_reload_successful{instance="b"}', values: 0x12 1x5 }
+      - { series: 'outrigger_config_last_reload_successful{instance="c"}', values: 1x18 }
+    alert_rule_test:
+      - { alertname: OutriggerReloadFailed, eval_time: 9m, exp_alerts: [] }
+      - alertname: OutriggerReloadFailed
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "Sidecars that reject their configuration file: 2"
+              runbook: docs/troubleshooting.md#outriggerreloadfailed
+      - { alertname: OutriggerReloadFailed, eval_time: 14m, exp_alerts: [] }
+
+  - name: three hours of a day are left, six days of a year, and 20 days of a root
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_tls_certificate_expiry_timestamp_seconds{instance="a",kind="leaf"}', values: 10800x20 }
+      - { series: 'outrigger_tls_certificate_lifetime_seconds{instance="a",kind="leaf"}', values: 86400x20 }
+      - { series: 'outrigger_tls_certificate_expiry_timestamp_seconds{instance="b",kind="leaf"}', values: 518400x20 }
+      - { series: 'outrigger_tls_certificate_lifetime_seconds{instance="b",kind="leaf"}', values: 31536000x20 }
+      - { series: 'outrigger_tls_certificate_expiry_timestamp_seconds{instance="a",kind="ca"}', values: 1728900x20 }
+      - { series: 'outrigger_tls_certificate_lifetime_seconds{instance="a",kind="ca"}', values: 315360000x20 }
+      - { series: 'outrigger_tls_certificate_expiry_timestamp_seconds{instance="b",kind="ca"}', values: 1728900x20 }
+      - { series: 'outrigger_tls_certificate_lifetime_seconds{instance="b",kind="ca"}', values: 315360000x20 }
+    alert_rule_test:
+      - alertname: OutriggerCertificatesExpire
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations:
+              summary: "Sidecars whose certificate is about to expire: 2"
+              runbook: docs/troubleshooting.md#outriggercertificatesexpire
+      - alertname: OutriggerRootExpires
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "A root certificate expires in 20d 0h 0m 0s"
+              runbook: docs/troubleshooting.md#outriggerrootexpires
+
+  - name: a fifth of a day is left, eight days of a year, 31 days of a root, and half of a short root
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_tls_certificate_expiry_timestamp_seconds{instance="a",kind="leaf"}', values: 17280x20 }
+      - { series: 'outrigger_tls_certificate_lifetime_seconds{instance="a",kind="leaf"}', values: 86400x20 }
+      - { series: 'outrigger_tls_certificate_expiry_timestamp_seconds{instance="b",kind="leaf"}', values: 691200x20 }
+      - { series: 'outrigger_tls_certificate_lifetime_seconds{instance="b",kind="leaf"}', values: 31536000x20 }
+      - { series: 'outrigger_tls_certificate_expiry_timestamp_seconds{instance="a",kind="ca"}', values: 2678400x20 }
+      - { series: 'outrigger_tls_certificate_lifetime_seconds{instance="a",kind="ca"}', values: 315360000x20 }
+      - { series: 'outrigger_tls_certificate_expiry_timestamp_seconds{instance="b",kind="ca"}', values: 43200x20 }
+      - { series: 'outrigger_tls_certificate_lifetime_seconds{instance="b",kind="ca"}', values: 86400x20 }
+    alert_rule_test:
+      - { alertname: OutriggerCertificatesExpire, eval_time: 15m, exp_alerts: [] }
+      - { alertname: OutriggerRootExpires, eval_time: 15m, exp_alerts: [] }
+
+  - name: the copy of the authority falls behind, and catches up
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_ca_copy_behind_seconds{instance="a"}', values: 0+60x14 50x15 }
+      - { series: 'outrigger_ca_superseded{instance="a"}', values: 0x30 }
+    alert_rule_test:
+      - alertname: OutriggerAuthorityAtRisk
+        eval_time: 14m
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "The copy of the certificate authority is out of date, or another authority has taken over"
+              runbook: docs/troubleshooting.md#outriggerauthorityatrisk
+      - { alertname: OutriggerAuthorityAtRisk, eval_time: 28m, exp_alerts: [] }
+
+  - name: another authority has taken over
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_ca_superseded{instance="a"}', values: 1x15 }
+    alert_rule_test:
+      - alertname: OutriggerAuthorityAtRisk
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "The copy of the certificate authority is out of date, or another authority has taken over"
+              runbook: docs/troubleshooting.md#outriggerauthorityatrisk
+
+  - name: two groups do not see each other
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_gossip_members{instance="a",state="alive"}', values: 4x15 }
+      - { series: 'outrigger_gossip_members{instance="b",state="alive"}', values: 2x15 }
+    alert_rule_test:
+      - alertname: OutriggerMeshSplit
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "Sidecars disagree on the number of members, by 2"
+              runbook: docs/troubleshooting.md#outriggermeshsplit
+
+  - name: all see that members have left, one of them late
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_gossip_members{instance="a",state="alive"}', values: 6 4x15 }
+      - { series: 'outrigger_gossip_members{instance="b",state="alive"}', values: 6x2 4x15 }
+    alert_rule_test:
+      - { alertname: OutriggerMeshSplit, eval_time: 11m, exp_alerts: [] }
+
+  - name: the leader changes every minute
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_raft_leader_changes_total{instance="a"}', values: 0+1x30 }
+      - { series: 'outrigger_raft_leader_changes_total{instance="b"}', values: 0+1x30 }
+    alert_rule_test:
+      - alertname: OutriggerStoreUnstable
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "The leader of the store keeps changing"
+              runbook: docs/troubleshooting.md#outriggerstoreunstable
+
+  - name: the leader changes in a rolling restart
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_raft_leader_changes_total{instance="a"}', values: 0+1x5 5x25 }
+    alert_rule_test:
+      - { alertname: OutriggerStoreUnstable, eval_time: 10m, exp_alerts: [] }
+      - { alertname: OutriggerStoreUnstable, eval_time: 20m, exp_alerts: [] }

@@ -1,0 +1,220 @@
+# Recording rules and alerts for one mesh. docs/operations/metrics.md says how to load them; rules.test.yaml has their cases.
+#
+# `critical` should wake somebody, `warning` can wait for the morning. No alert has the label `instance`: one cause is one
+# alert, however many sidecars see it.
+groups:
+  - name: outrigger-requests
+    rules:
+      # The service of each sidecar, for metrics that do not name it. `topk` keeps joins valid while it changes.
+      - record: instance_service:outrigger_config:info
+        expr: topk by (instance) (1, group by (instance, service) (outrigger_config_info))
+
+      # As the caller sees them, after retries. Callers without an identity are counted by the sidecar that they call.
+      - record: source_service_status:outrigger_http_requests:rate5m
+        expr: |
+          sum by (source, service, status) (
+            rate(outrigger_http_requests_total{direction="outbound"}[5m])
+            or rate(outrigger_http_requests_total{direction="inbound",source="unknown"}[5m])
+          )
+
+      - record: service_grpc_status:outrigger_grpc_calls:rate5m
+        expr: sum by (service, grpc_status) (rate(outrigger_grpc_calls_total{direction="outbound"}[5m]))
+
+      # Time to the first byte, so that downloads and streams do not count as slow.
+      - record: source_service_le:outrigger_http_time_to_first_byte_seconds_bucket:rate5m
+        expr: |
+          sum by (source, service, le) (
+            rate(outrigger_http_time_to_first_byte_seconds_bucket{direction="outbound"}[5m])
+            * on (instance) group_left (source)
+              label_replace(instance_service:outrigger_config:info, "source", "$1", "service", "(.*)")
+          )
+
+      # The minimum counts keep alerts quiet at low traffic. `for` is not shorter than the window, which one burst fills.
+      - alert: OutriggerRequestsFail
+        expr: |
+          (sum by (source, service) (source_service_status:outrigger_http_requests:rate5m{status=~"5.."}) >= 10 / 300)
+            / sum by (source, service) (source_service_status:outrigger_http_requests:rate5m) > 0.05
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests from {{ $labels.source }} to {{ $labels.service }} fail"
+          runbook: docs/troubleshooting.md#outriggerrequestsfail
+
+      # A failed gRPC call has the HTTP status 200. These are UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, DATA_LOSS.
+      - alert: OutriggerGrpcCallsFail
+        expr: |
+          (sum by (service) (service_grpc_status:outrigger_grpc_calls:rate5m{grpc_status=~"2|4|13|14|15"}) >= 10 / 300)
+            / sum by (service) (service_grpc_status:outrigger_grpc_calls:rate5m) > 0.05
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the gRPC calls to {{ $labels.service }} fail"
+          runbook: docs/troubleshooting.md#outriggergrpccallsfail
+
+      - alert: OutriggerRequestsSlow
+        expr: |
+          histogram_quantile(0.9, source_service_le:outrigger_http_time_to_first_byte_seconds_bucket:rate5m) > 2.5
+            and on (source, service)
+              source_service_le:outrigger_http_time_to_first_byte_seconds_bucket:rate5m{le="+Inf"} >= 100 / 300
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "A tenth of the requests from {{ $labels.source }} to {{ $labels.service }} wait more than 2.5 s"
+          runbook: docs/troubleshooting.md#outriggerrequestsslow
+
+      # Decisions include TCP connections. Tokens and ext_authz are about end users, who are denied every day.
+      - alert: OutriggerRequestsDenied
+        expr: |
+          sum by (source, service) (
+            increase(outrigger_authz_decisions_total{action="deny",reason=~"intention|default|no_identity"}[5m])
+            * on (instance) group_left (service) instance_service:outrigger_config:info
+          ) >= 10
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The rules of {{ $labels.service }} deny calls from {{ $labels.source }}"
+          runbook: docs/troubleshooting.md#outriggerrequestsdenied
+
+      # A sidecar lists its own application as a service; only callers count.
+      - record: service_result:outrigger_upstream_connects:rate2m
+        expr: |
+          sum by (service, result) (
+            rate(outrigger_upstream_connects_total[2m]) unless on (instance, service) instance_service:outrigger_config:info
+          )
+
+      # Circuit breakers leave a last endpoint "healthy", so failed connections count as well. A service that nobody calls
+      # may be off.
+      - alert: OutriggerServiceDown
+        expr: |
+          (
+            max by (service) (
+              outrigger_endpoints{state="healthy"} unless on (instance, service) instance_service:outrigger_config:info
+            ) == 0
+            or sum by (service) (service_result:outrigger_upstream_connects:rate2m{result!="ok"}) > 0
+              unless on (service) service_result:outrigger_upstream_connects:rate2m{result="ok"} > 0
+              unless on (service) (
+                outrigger_upstream_connections > 0 unless on (instance, service) instance_service:outrigger_config:info
+              )
+          )
+          and on (service) (
+            source_service_status:outrigger_http_requests:rate5m > 0
+            or rate(outrigger_tcp_connections_total{direction="outbound"}[5m]) > 0
+          )
+        for: 3m
+        labels: { severity: critical }
+        annotations:
+          summary: "No caller has a usable endpoint of {{ $labels.service }}"
+          runbook: docs/troubleshooting.md#outriggerservicedown
+
+  - name: outrigger-sidecars
+    rules:
+      # The median, because one sidecar may be cut off, and a new one counts from its start.
+      - record: mesh:outrigger_store_staleness_seconds:median
+        expr: quantile(0.5, outrigger_store_staleness_seconds)
+
+      # The same sidecar must be down all the time: in a rolling restart, there is always one.
+      - alert: OutriggerSidecarsDown
+        expr: count(max_over_time(up{job="outrigger"}[5m]) == 0 and up offset 5m and up)
+        labels: { severity: critical }
+        annotations:
+          summary: "Sidecars that have not responded for five minutes: {{ $value }}"
+          runbook: docs/troubleshooting.md#outriggersidecarsdown
+
+      # Left out: what OutriggerServiceDown, OutriggerStoreDown and OutriggerSidecarWarning report.
+      - alert: OutriggerSidecarError
+        expr: |
+          count by (condition) (
+            min_over_time(outrigger_condition{
+              severity="error",
+              condition!~"service-down|service-unknown|store-no-quorum|store-unreachable",
+              condition!~"application-unreachable|application-unhealthy"
+            }[2m]) > 0
+            and outrigger_condition offset 2m and outrigger_condition
+          )
+        labels: { severity: critical }
+        annotations:
+          summary: "Sidecars with the condition {{ $labels.condition }}: {{ $value }}"
+          runbook: docs/troubleshooting.md#outriggersidecarerror
+
+      - alert: OutriggerSidecarWarning
+        expr: |
+          count by (condition) (
+            outrigger_condition{condition=~"application-unreachable|application-unhealthy|name-unresolved"} > 0
+            or outrigger_condition{condition=~"disk-low|keyspaces-low|store-quota-low|store-few-voters|store-not-started"} > 0
+            or outrigger_condition{condition=~"shared-left-out|token-keys-stale|kubernetes-failing"} > 0
+            or (
+              outrigger_condition{condition=~"store-no-quorum|store-unreachable"} > 0
+              unless on () mesh:outrigger_store_staleness_seconds:median > 30
+            )
+          )
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Sidecars with the condition {{ $labels.condition }}: {{ $value }}"
+          runbook: docs/troubleshooting.md#outriggersidecarwarning
+
+      - alert: OutriggerReloadFailed
+        expr: count(outrigger_config_last_reload_successful == 0)
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Sidecars that reject their configuration file: {{ $value }}"
+          runbook: docs/troubleshooting.md#outriggerreloadfailed
+
+      # Renewal is due when a fifth is left. A sixth is four hours of the default lifetime.
+      - alert: OutriggerCertificatesExpire
+        expr: |
+          count(
+            outrigger_tls_certificate_expiry_timestamp_seconds{kind="leaf"} - time()
+              < clamp_max(outrigger_tls_certificate_lifetime_seconds{kind="leaf"} / 6, 7 * 86400)
+          )
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Sidecars whose certificate is about to expire: {{ $value }}"
+          runbook: docs/troubleshooting.md#outriggercertificatesexpire
+
+      - alert: OutriggerRootExpires
+        expr: |
+          min(
+            outrigger_tls_certificate_expiry_timestamp_seconds{kind="ca"} - time()
+              < clamp_max(outrigger_tls_certificate_lifetime_seconds{kind="ca"} / 10, 30 * 86400)
+          )
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A root certificate expires in {{ $value | humanizeDuration }}"
+          runbook: docs/troubleshooting.md#outriggerrootexpires
+
+      - alert: OutriggerAuthorityAtRisk
+        expr: count(outrigger_ca_copy_behind_seconds > 60 or outrigger_ca_superseded == 1)
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The copy of the certificate authority is out of date, or another authority has taken over
+          runbook: docs/troubleshooting.md#outriggerauthorityatrisk
+
+      - alert: OutriggerMeshSplit
+        expr: max(outrigger_gossip_members{state="alive"}) - min(outrigger_gossip_members{state="alive"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Sidecars disagree on the number of members, by {{ $value }}"
+          runbook: docs/troubleshooting.md#outriggermeshsplit
+
+      - alert: OutriggerStoreDown
+        expr: mesh:outrigger_store_staleness_seconds:median > 30
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The store has no leader with a quorum, or most sidecars cannot reach it
+          runbook: docs/troubleshooting.md#outriggerstoredown
+
+      # `for` is longer than the window, so that one rolling restart of the servers does not count.
+      - alert: OutriggerStoreUnstable
+        expr: max(increase(outrigger_raft_leader_changes_total[10m])) > 3
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The leader of the store keeps changing
+          runbook: docs/troubleshooting.md#outriggerstoreunstable
