@@ -127,7 +127,7 @@ groups:
             min_over_time(outrigger_condition{
               severity="error",
               condition!~"service-down|service-unknown|store-no-quorum|store-unreachable",
-              condition!~"application-unreachable|application-unhealthy"
+              condition!~"application-unreachable|application-unhealthy|pod-not-ready"
             }[2m]) > 0
             and outrigger_condition offset 2m and outrigger_condition
           )
@@ -139,7 +139,7 @@ groups:
       - alert: OutriggerSidecarWarning
         expr: |
           count by (condition) (
-            outrigger_condition{condition=~"application-unreachable|application-unhealthy|name-unresolved"} > 0
+            outrigger_condition{condition=~"application-unreachable|application-unhealthy|pod-not-ready|name-unresolved"} > 0
             or outrigger_condition{condition=~"disk-low|keyspaces-low|store-quota-low|store-few-voters|store-not-started"} > 0
             or outrigger_condition{condition=~"shared-left-out|token-keys-stale|kubernetes-failing"} > 0
             or (

@@ -75,8 +75,9 @@ def other_protocols() -> None:
     ports = [{"name": "dns", "port": 53}, {"name": "cache", "port": 6379, "appProtocol": "tcp"}]
     names = [{"name": "NAME", "value": "raw"}, {"name": "GREETING_PORT", "value": "53"}]
     apply("prod", pod("raw", "api", securityContext=root, env=names), service("raw", ports=ports))
-    ready("prod", "raw")
+    address = ready("prod", "raw")[0]["status"]["podIP"]
     expect("prod/web", "echo://raw:6379/GET%20foo", "200", "with `appProtocol: tcp`, a line may begin like HTTP")
+    expect("prod/web", f"echo://{address}:6379/GET%20/%20HTTP/1.1", "200", "  or be HTTP, also at the pod's address")
     expect("prod/other", "echo://raw:6379/GET%20foo", "closed|error ConnectionReset", "  but the rules apply", 2)
     address = ready("prod", "api", 2)[0]["status"]["podIP"]
     expect("prod/web", f"echo://{address}:6379/PING", "200", "without it, other lines pass")
@@ -168,6 +169,8 @@ def not_ready() -> None:
     execute(f"prod/{sick}", "touch", "/tmp/no-http")
     try:
         expect("prod/web", "http://api/", f"200 api/{healthy}", "a pod that is not ready gets no requests", 100)
+        status = ("kubectl", "exec", "-n", "prod", sick, "-c", "outrigger", "--", "outrigger", "status")
+        check(until(lambda: "for not ready" in attempt(*status).stdout, "its status changes", 30), "  and its status says so")
     finally:
         execute(f"prod/{sick}", "rm", "/tmp/no-http")
     check(until(lambda: len(call("prod/web", "http://api/", 40)) == 2, "both respond"), "  until it is ready again")
@@ -189,7 +192,7 @@ def without_capture() -> None:
     shop()
     namespace("locked", "without-capture", "restricted")
     apply("locked", pod("web", "web"), service("web"), allow("web.prod", "web.locked"))
-    apply("prod", allow("web.locked", "api.prod"))
+    apply("prod", allow("web.locked", "api.prod"), service("api-pods", "api", clusterIP="None"))
     check(ready("locked")[0]["spec"].get("initContainers"), "a `restricted` namespace admits a pod without capture")
     expect("locked/web", "http://api.prod/", "200 api/", "it calls others")
     own = execute("locked/web", "curl", "-sS", "http://localhost:8080/")
@@ -206,6 +209,11 @@ def without_capture() -> None:
         call("prod/web", "http://web.locked/")
         expect("locked/web", "http://api.prod.svc.cluster.local./", "200 api/", "any name of a ClusterIP works")
         expect("locked/web", f"http://{ready('prod', 'api', 2)[0]['status']['podIP']}:8080/", "200 api/", "so does a pod's address")
+        expect("locked/web", "tcp://api.prod:25", "200 api/", "CONNECT to a Service carries a greeting", 3)
+        expect("locked/web", "echo://api-pods.prod:6379/%16%03%01", "200", "  and TLS", 3)
+        for host in ("api.prod", "api-pods.prod:8080"):
+            tunnelled = execute("locked/web", "curl", "-sS", "--proxytunnel", f"http://{host}/")
+            check(tunnelled.startswith("api/"), f"  and HTTP, to {host}", tunnelled)
     check(not seen, "  not in plaintext", seen)
     kubectl("delete namespace locked --wait=false")
 

@@ -139,13 +139,23 @@ class Client:
             self.connection.close()
             return f"error {error!r}"
 
+    def connect(self) -> socket.socket:
+        if not (proxy := os.environ.get("http_proxy")):
+            return socket.create_connection((self.url.hostname, self.url.port or 0), timeout=10)
+        tunnel = socket.create_connection((urlsplit(proxy).hostname, urlsplit(proxy).port or 0), timeout=10)
+        tunnel.sendall(f"CONNECT {self.url.netloc} HTTP/1.1\r\nhost: {self.url.netloc}\r\n\r\n".encode())
+        with tunnel.makefile("rb", buffering=0) as head:
+            while head.readline().strip():
+                pass
+        return tunnel
+
     def echo(self, line: bytes) -> str:
-        with socket.create_connection((self.url.hostname, self.url.port or 0), timeout=10) as connection:
+        with self.connect() as connection:
             connection.sendall(line)
             return "200 echo" if connection.makefile("rb").readline() == line else "closed"
 
     def greet(self) -> str:
-        with socket.create_connection((self.url.hostname, self.url.port or 0), timeout=10) as connection:
+        with self.connect() as connection:
             if not (greeting := connection.recv(200)):
                 return "closed"
             connection.sendall(f"{MARK}\n".encode())

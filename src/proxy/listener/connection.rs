@@ -1,7 +1,7 @@
 //! One client connection, from accept to close: detects the protocol, serves its requests, and
 //! runs the tunnel if a request opened one.
 
-use std::{cell::Cell, net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::Cell, net::SocketAddr, os::fd::AsFd as _, rc::Rc, sync::Arc, time::Duration};
 
 use tokio::{io::AsyncWriteExt, net::TcpStream};
 
@@ -63,25 +63,13 @@ pub(crate) async fn serve(
     let mut detects_protocol = limits.detects_protocol(side);
     if limits.transparent {
         // Boxed, so that the future of every connection does not include its size.
-        match Box::pin(intercept::admit(&worker, &limits, &stream, socket_peer, side)).await {
-            InterceptAction::Http(destination) => intercepted = destination,
-            InterceptAction::Detect(called) => (detects_protocol, intercepted) = (true, called),
-            InterceptAction::Service(plan) => {
-                let Some(http_stream) = Box::pin(plan.serve(&worker, &limits, stream)).await else { return };
-                (stream, intercepted) = (http_stream, Some(plan.intercepted));
-            }
-            InterceptAction::Raw(plan) => {
-                record_caller(&worker, side, socket_peer, None);
-                let http_stream = Box::pin(passthrough::run(&worker, &limits, stream, &plan)).await;
-                let Some(http_stream) = http_stream else { return };
-                (stream, intercepted) = (http_stream, Some(plan.intercepted));
-            }
-            InterceptAction::Refused => {
-                // Reset, as a closed port would do. If that fails, the connection is already gone.
-                let _ = Stream::Tcp(stream).reset_on_close();
-                return;
-            }
+        let action = Box::pin(intercept::admit(&worker, &limits, &stream, socket_peer, side)).await;
+        detects_protocol |= matches!(action, InterceptAction::Detect(_));
+        if matches!(action, InterceptAction::Raw(_)) {
+            record_caller(&worker, side, socket_peer, None);
         }
+        let Some(left) = Box::pin(forward_bytes(&worker, &limits, stream, action)).await else { return };
+        (stream, intercepted) = left;
     }
     if side == Direction::Inbound && worker.authz.is_awaiting_rules(&worker.snapshot.peek().inbound.authz) {
         // Boxed, as above.
@@ -133,6 +121,54 @@ pub(crate) async fn serve(
         }
     }
     serve_http(worker, limits, side, peer, client, intercepted, round).await;
+}
+
+/// Serves a redirected connection until it closes, if `action` is to forward or close it. Returns it, with its destination,
+/// if it is left to the listener.
+async fn forward_bytes(
+    worker: &Rc<Worker>,
+    limits: &ListenersParams,
+    stream: TcpStream,
+    action: InterceptAction,
+) -> Option<(TcpStream, Option<Intercepted>)> {
+    // Boxed, so that no connection has the size of both.
+    match action {
+        InterceptAction::Http(called) | InterceptAction::Detect(called) => Some((stream, called)),
+        InterceptAction::Service(plan) => {
+            let stream = Box::pin(plan.serve(worker, limits, stream)).await?;
+            Some((stream, Some(plan.intercepted)))
+        }
+        InterceptAction::Raw(plan) => {
+            let stream = Box::pin(passthrough::run(worker, limits, stream, &plan)).await?;
+            Some((stream, Some(plan.intercepted)))
+        }
+        InterceptAction::Refused => {
+            // Reset, as a closed port would do. If that fails, the connection is already gone.
+            let _ = Stream::Tcp(stream).reset_on_close();
+            None
+        }
+    }
+}
+
+/// Serves the tunnel that `io` has become as if it were a redirected connection to `destination`.
+async fn serve_as_redirected(
+    outer: Rc<Downstream>,
+    io: GuardedIo<Stream>,
+    destination: SocketAddr,
+    round: u32,
+) {
+    let (worker, limits, peer, side) =
+        (Rc::clone(&outer.worker), Arc::clone(&outer.limits), outer.peer, outer.side);
+    // The guard does not give up its socket.
+    let copy =
+        io.get_ref().tcp().map(|socket| TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into()));
+    let Some(Ok(stream)) = copy else { return tracing::debug!(%peer, "no descriptor is left for a tunnel") };
+    outer.state.ends_by_close.set(false);
+    drop((io, outer));
+    let action = intercept::admit_to(&worker, &limits, &stream, peer, side, destination).await;
+    let Some((stream, called)) = forward_bytes(&worker, &limits, stream, action).await else { return };
+    let client = Identified::anonymous(Stream::Tcp(stream));
+    Box::pin(serve_http(worker, limits, side, peer, client, called, round)).await;
 }
 
 /// Records who calls the application, so that a shutdown knows whom to wait for.
@@ -264,6 +300,12 @@ async fn serve_http1(
             let leftover = io.take_leftover();
             let early_data =
                 if leftover.is_empty() { received } else { [&received[..], &leftover].concat().into() };
+            let is_plain = early_data.is_empty() && matches!(io.get_ref(), Stream::Tcp(_));
+            if let Some(destination) = plan.destination.filter(|_| is_plain) {
+                drop(plan);
+                Box::pin(serve_as_redirected(Rc::clone(&downstream), io, destination, round)).await;
+                return None;
+            }
             if plan.upstream.is_none() {
                 let inside = inside_tunnel(&downstream, round);
                 io.restart(Rc::clone(&inside.state), early_data.to_vec());

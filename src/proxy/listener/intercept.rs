@@ -32,7 +32,7 @@ use crate::{
 use outrigger_net::{self as net, Stream};
 use outrigger_rt::{self as rt, clock};
 use outrigger_snapshot::{
-    AcceptedPorts, MeshSnapshot, Onward, Passthrough, PassthroughSide, Protocol, Sidecars,
+    AcceptedPorts, MeshSnapshot, Onward, Passthrough, PassthroughSide, Protocol, Sidecar, Sidecars,
     listeners::ListenersParams,
 };
 use outrigger_telemetry::metrics::PassthroughResult;
@@ -77,6 +77,18 @@ pub(crate) async fn admit(
     let Some(destination) = original_destination(limits, stream, peer, side) else {
         return InterceptAction::Http(None);
     };
+    admit_to(worker, limits, stream, peer, side, destination).await
+}
+
+/// Like [`admit`], for a connection whose `destination` is known.
+pub(super) async fn admit_to(
+    worker: &Worker,
+    limits: &ListenersParams,
+    stream: &TcpStream,
+    peer: SocketAddr,
+    side: Direction,
+    destination: SocketAddr,
+) -> InterceptAction {
     if side == Direction::Outbound {
         if !service_connection::until_services_are_known(worker).await {
             tracing::debug!(%destination, "redirected connection rejected: the Services of Kubernetes are not known");
@@ -229,6 +241,9 @@ async fn admit_outbound(
     if port == CalledPort::Other && *allowed && matches!(accepted_ports, Some(AcceptedPorts::Ports { .. })) {
         return raw(false);
     }
+    if *allowed && is_declared_opaque(snapshot, sidecars, destination) {
+        return raw(false);
+    }
     // Connected immediately, because the client waits for the server's greeting.
     if *allowed && worker.server_first.contains(destination) {
         return raw(true);
@@ -255,6 +270,14 @@ async fn admit_outbound(
         return InterceptAction::Http(Some(intercepted));
     }
     raw(first_bytes == FirstBytes::Silence)
+}
+
+/// Whether a Service of Kubernetes says that `destination`, its ClusterIP or a pod with one of `sidecars`, has no HTTP.
+fn is_declared_opaque(snapshot: &MeshSnapshot, sidecars: &[Arc<Sidecar>], destination: SocketAddr) -> bool {
+    let Some(services) = &snapshot.kubernetes else { return false };
+    let mut namespaces = sidecars.iter().filter_map(|sidecar| Some(sidecar.service.rsplit_once('.')?.1));
+    services.at(destination).is_some_and(|port| port.service.ports[port.index].is_opaque)
+        || namespaces.any(|namespace| services.is_opaque(namespace, destination))
 }
 
 /// Classifies the port of `destination`. `accepted_ports` is what the sidecar of that machine accepts, if it is known.

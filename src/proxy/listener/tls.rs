@@ -31,7 +31,7 @@ pub(super) struct Identified {
 }
 
 impl Identified {
-    fn anonymous(stream: Stream) -> Self {
+    pub(super) fn anonymous(stream: Stream) -> Self {
         Self { stream, caller: None, alpn: None, only_probes: false }
     }
 }

@@ -2,9 +2,9 @@
 //! 405. On HTTP/1.1 the connection closes after such a reply, because what follows is not a request; on HTTP/2 only the
 //! stream ends. Extended CONNECT for WebSockets is an upgrade (proxy/message/upgrade.rs); any other extended CONNECT is
 //! handled here. With `mesh.route_by_name`, a tunnel to a name of the mesh ends in this sidecar and carries requests.
-//! A pod also gets tunnels to hosts outside of the mesh (`outside`).
+//! A tunnel of a pod ends here, too, and is served like a redirected connection to its host.
 
-use std::{rc::Rc, sync::Arc};
+use std::{net::SocketAddr, rc::Rc, sync::Arc};
 
 use h2::ext;
 use http::{Method, Response, StatusCode, Version, header, request::Parts};
@@ -49,25 +49,22 @@ pub(crate) async fn serve(
     if let Err(reason) = authorize::check_tunnel(snapshot, &mut record) {
         return Rejection::for_route(&snapshot.inbound.route, with_close(reason)).into_response(record);
     }
-    let mut found =
-        validate(head).and_then(|()| find_destination(&downstream, head, snapshot).ok_or(NO_ROUTE));
-    let passthrough;
-    if let (Ok(()), Err(_), Some(to)) = (validate(head), &found, head.uri.authority()) {
-        if let Err(reason) = Box::pin(outside::resolve(snapshot, &downstream, to.as_str())).await {
-            record.set_metrics(&snapshot.unrouted.outbound);
-            return reply::error_response(&with_close(reason), record);
-        }
-        let is_service = Named::find(snapshot, &downstream, to.as_str()).service().is_some();
-        passthrough = downstream.resolved.route(to.as_str(), snapshot).filter(|_| !is_service);
-        if let Some(route) = &passthrough
-            && let RouteAction::Forward(forward) = &route.action
-        {
-            found = forward.destinations.first().map(|only| (route, only)).ok_or(NO_ROUTE);
+    let found = validate(head).and_then(|()| find_destination(&downstream, head, snapshot).ok_or(NO_ROUTE));
+    if let (Err(_), Some(to), false) = (&found, head.uri.authority(), head.version == Version::HTTP_2) {
+        match outside::tunnel_destination(snapshot, &downstream, to.as_str()).await {
+            Ok(None) => {}
+            Ok(destination) => return accept_here(snapshot, record, destination),
+            Err(reason) => {
+                record.set_metrics(&snapshot.unrouted.outbound);
+                return reply::error_response(&with_close(reason), record);
+            }
         }
     }
     let (route, Destination { cluster, metrics, .. }) = match found {
         Ok(found) => found,
-        Err(_) if carries_requests(&downstream, head, snapshot) => return accept_requests(snapshot, record),
+        Err(_) if carries_requests(&downstream, head, snapshot) => {
+            return accept_here(snapshot, record, None);
+        }
         Err(refused) => {
             record.set_metrics(snapshot.unrouted.for_direction(downstream.side));
             downstream.worker.listener_metrics(downstream.side).record_rejection(refused.reason);
@@ -96,8 +93,13 @@ pub(crate) async fn serve(
     record.head_sent_at = Some(clock::now());
     let line = downstream.worker.pools.for_endpoint(admission.endpoint(), cluster).lifeline();
     let upstream = TunnelUpstream::Dialed(Tethered::new(stream, line));
-    let plan =
-        TunnelPlan { upstream: Some(upstream), admission: Some(admission), record, is_websocket: false };
+    let plan = TunnelPlan {
+        upstream: Some(upstream),
+        destination: None,
+        admission: Some(admission),
+        record,
+        is_websocket: false,
+    };
     Response::new(ResponseBody::Tunnel(Box::new(plan)))
 }
 
@@ -109,8 +111,12 @@ fn carries_requests(downstream: &Downstream, head: &Parts, snapshot: &MeshSnapsh
         && head.uri.authority().is_some_and(|to| Named::find(snapshot, downstream, to.as_str()).is_in_mesh())
 }
 
-/// Opens a tunnel whose requests are routed like all others, so that it permits nothing more than a new connection.
-fn accept_requests(snapshot: &MeshSnapshot, mut record: Box<RequestRecord>) -> Response<ResponseBody> {
+/// Opens a tunnel that is served like a new connection, so that it permits nothing more than that.
+fn accept_here(
+    snapshot: &MeshSnapshot,
+    mut record: Box<RequestRecord>,
+    destination: Option<SocketAddr>,
+) -> Response<ResponseBody> {
     record.set_metrics(&snapshot.unrouted.outbound);
     if let Err(reason) = grant(&record) {
         return reply::error_response(&reason, record);
@@ -119,7 +125,7 @@ fn accept_requests(snapshot: &MeshSnapshot, mut record: Box<RequestRecord>) -> R
     record.head_sent_at = Some(clock::now());
     // Its requests have records of their own.
     record.on_tunnel_end(0, 0);
-    let plan = TunnelPlan { upstream: None, admission: None, record, is_websocket: false };
+    let plan = TunnelPlan { upstream: None, destination, admission: None, record, is_websocket: false };
     Response::new(ResponseBody::Tunnel(Box::new(plan)))
 }
 

@@ -1,5 +1,5 @@
-//! Requests of a pod to its HTTP proxy for hosts that the mesh does not know. Injection has set `http_proxy`, not the user,
-//! so they go where the client would have connected.
+//! Looks up the hosts that a pod asks its HTTP proxy for. Injection has set `http_proxy`, not the user, so what the mesh
+//! does not know goes where the client would have connected.
 
 use std::{
     net::{Ipv6Addr, SocketAddr},
@@ -13,68 +13,91 @@ use super::{
     by_name::{DOMAIN, Named},
     reply::Reason,
 };
-use crate::{
-    context::{
-        Downstream,
-        intercepted::{CalledPort, Intercepted},
-    },
-    stream::passthrough::DEFAULT_HTTP_PORT,
-};
+use crate::{context::Downstream, stream::passthrough::DEFAULT_HTTP_PORT};
 use outrigger_net as net;
 use outrigger_policy::route::{host_without_port, normalise_host};
 use outrigger_rt::clock;
 use outrigger_snapshot::MeshSnapshot;
-use outrigger_types::Flag;
+use outrigger_types::{Flag, kubernetes::is_port_name};
 
-/// Adds the address of `authority` to [`Downstream::resolved`], if it is such a host. Cancel-safe.
+/// Adds the address of `authority` to [`Downstream::resolved`], if the client is a pod and the host no service of the mesh.
+/// Cancel-safe.
 ///
 /// # Errors
-/// The reply, if DNS does not know it and it cannot be a service of the mesh.
+/// The reply, if DNS does not know the host and it cannot become a service.
 pub(super) async fn resolve(
     snapshot: &MeshSnapshot,
     downstream: &Downstream,
     authority: &str,
 ) -> Result<(), Reason> {
-    let is_pod = snapshot.names.as_ref().is_some_and(|names| names.namespace.is_some());
-    let may_pass = snapshot.passthrough.as_ref().is_some_and(|passthrough| passthrough.outbound.allowed);
-    // Without the Services, a request for a pod of the mesh would leave in plaintext.
-    if !is_pod || !may_pass || downstream.intercepted.is_some() || snapshot.awaits_kubernetes() {
-        return Ok(());
-    }
-    let host = host_without_port(authority);
-    let may_be_service = match Named::find(snapshot, downstream, authority) {
-        Named::Outside => false,
-        Named::Unknown if !normalise_host(host).ends_with(DOMAIN) => true,
-        Named::Unknown | Named::Disabled | Named::Service(..) => return Ok(()),
-    };
-    let port = authority[host.len()..].strip_prefix(':').filter(|port| !port.is_empty());
-    let Ok(port) = port.map_or(Ok(DEFAULT_HTTP_PORT), str::parse) else { return Ok(()) };
-    match lookup(host, port).await {
-        // That would be a loop.
-        Ok(address) if downstream.limits.is_own_port(port) && is_this_machine(address) => {}
-        Ok(address) => {
-            let connection = Intercepted::new(address, downstream.peer, CalledPort::Other);
-            downstream.resolved.insert(authority, connection, clock::now());
-        }
-        Err(_) if may_be_service => {}
-        Err(reason) => return Err(reason),
+    let named = Named::find(snapshot, downstream, authority);
+    if named.service().is_none() {
+        let found = addresses(snapshot, downstream, authority, &named).await?;
+        downstream.resolved.insert(authority, &found, downstream.peer, clock::now());
     }
     Ok(())
 }
 
-/// The first address, in the order of the system. Most applications do not listen on `::1`.
-async fn lookup(host: &str, port: u16) -> Result<SocketAddr, Reason> {
-    let failure = |status, kind| Reason::new(status, Flag::UpstreamConnect, kind, UNKNOWN_HOST);
-    let found = timeout(LOOKUP_TIMEOUT, lookup_host((host.trim_matches(['[', ']']), port))).await;
-    let found = found.map_err(|_| failure(StatusCode::GATEWAY_TIMEOUT, "dns_timeout"))?;
-    let first = found.ok().and_then(|all| all.min_by_key(|address| address.ip() == Ipv6Addr::LOCALHOST));
-    first.map(net::canonical).ok_or_else(|| failure(StatusCode::BAD_GATEWAY, "dns_error"))
+/// The address of a tunnel to `authority`, which may also be a Service of Kubernetes. Otherwise like [`resolve`].
+pub(super) async fn tunnel_destination(
+    snapshot: &MeshSnapshot,
+    downstream: &Downstream,
+    authority: &str,
+) -> Result<Option<SocketAddr>, Reason> {
+    let named = Named::find(snapshot, downstream, authority);
+    if named.service().is_some_and(|found| !is_port_name(&found.service)) {
+        return Ok(None);
+    }
+    Ok(addresses(snapshot, downstream, authority, &named).await?.first().copied())
+}
+
+/// In the order of the system; none if DNS has no say.
+async fn addresses(
+    snapshot: &MeshSnapshot,
+    downstream: &Downstream,
+    authority: &str,
+    named: &Named<'_>,
+) -> Result<Vec<SocketAddr>, Reason> {
+    let is_pod = snapshot.names.as_ref().is_some_and(|names| names.namespace.is_some());
+    let may_pass = snapshot.passthrough.as_ref().is_some_and(|passthrough| passthrough.outbound.allowed);
+    let is_proxy = downstream.intercepted.is_none() && !matches!(named, Named::Disabled);
+    let host = host_without_port(authority);
+    // Without the Services, a request for a pod of the mesh would leave in plaintext.
+    if !(is_pod && may_pass && is_proxy)
+        || snapshot.awaits_kubernetes()
+        || normalise_host(host).ends_with(DOMAIN)
+    {
+        return Ok(Vec::new());
+    }
+    let port = authority[host.len()..].strip_prefix(':').filter(|port| !port.is_empty());
+    let Ok(port) = port.map_or(Ok(DEFAULT_HTTP_PORT), str::parse) else { return Ok(Vec::new()) };
+    let last = downstream.resolved.last_address(authority);
+    let limit = if last.is_some() { REFRESH_TIMEOUT } else { LOOKUP_TIMEOUT };
+    let failure = |status, kind| Err(Reason::new(status, Flag::UpstreamConnect, kind, "unknown_host"));
+    let mut found: Vec<_> = match timeout(limit, lookup_host((host.trim_matches(['[', ']']), port))).await {
+        Ok(Ok(all)) => all.map(net::canonical).collect(),
+        // DNS is down. Without the proxy, the client would still have its connection.
+        Err(_) if last.is_some() => last.into_iter().collect(),
+        Ok(Err(error)) if last.is_some() && error.to_string().ends_with(EAI_AGAIN) => {
+            last.into_iter().collect()
+        }
+        _ if named.is_in_mesh() => Vec::new(),
+        Ok(Err(_)) => return failure(StatusCode::BAD_GATEWAY, "dns_error"),
+        Err(_) => return failure(StatusCode::GATEWAY_TIMEOUT, "dns_timeout"),
+    };
+    // A listener of this sidecar would be a loop.
+    found.retain(|address| !(downstream.limits.is_own_port(port) && is_this_machine(*address)));
+    // Most applications do not listen there.
+    found.sort_by_key(|address| address.ip() == Ipv6Addr::LOCALHOST);
+    Ok(found)
 }
 
 fn is_this_machine(address: SocketAddr) -> bool {
     address.ip().is_loopback() || address.ip().is_unspecified() || net::is_local_ip(address.ip())
 }
 
-const UNKNOWN_HOST: &str = "unknown_host";
 /// The system's resolver tries twice, for 5 s each.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(11);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The standard library keeps only the text of this error of `getaddrinfo`.
+const EAI_AGAIN: &str = "Temporary failure in name resolution";

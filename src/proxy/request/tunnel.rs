@@ -2,6 +2,7 @@
 
 use std::{
     future::{pending, poll_fn},
+    net::SocketAddr,
     rc::Rc,
 };
 
@@ -24,6 +25,8 @@ use outrigger_types::Flag;
 pub(crate) struct TunnelPlan {
     /// `None` if the tunnel ends here: the listener serves its bytes like a new connection.
     pub(crate) upstream: Option<TunnelUpstream>,
+    /// Without `upstream`: the address that such a connection is for, as if it had been redirected.
+    pub(crate) destination: Option<SocketAddr>,
     pub(crate) admission: Option<Admission>,
     pub(crate) record: Box<RequestRecord>,
     /// Whether the tunnel carries WebSocket frames.
@@ -55,7 +58,9 @@ async fn run<C: TunnelIo>(
     plan: TunnelPlan,
     expired: impl Future<Output = ()>,
 ) {
-    let TunnelPlan { upstream: Some(upstream), admission, mut record, is_websocket } = plan else { return };
+    let TunnelPlan { upstream: Some(upstream), admission, mut record, is_websocket, .. } = plan else {
+        return;
+    };
     let permit = record.permit.take();
     let forbidden = permit::wait_until_denied(downstream, permit.as_ref());
     let tunnel =

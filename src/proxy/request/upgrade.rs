@@ -48,7 +48,12 @@ pub(crate) fn grant(
         return reply::error_response(&failure_reason("unasked"), record);
     }
     let upstream = TunnelUpstream::Switched(pending, lease);
-    let plan =
-        TunnelPlan { upstream: Some(upstream), admission, record, is_websocket: upgrade.key.is_some() };
+    let plan = TunnelPlan {
+        upstream: Some(upstream),
+        destination: None,
+        admission,
+        record,
+        is_websocket: upgrade.key.is_some(),
+    };
     Response::from_parts(head, ResponseBody::Tunnel(Box::new(plan)))
 }

@@ -28,11 +28,14 @@ const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/li
                             shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 45] = [
+pub(super) static ALL: [Kind; 46] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
         .remedy("check the application's log; `service.health_check` defines the check"),
+    // The kubelet has events about it, and every pod starts this way.
+    self_logged("pod-not-ready", Error, &[Inbound], Once(application::pod_not_ready))
+        .remedy("`kubectl describe pod` shows the probe that fails"),
     condition("application-failing", Warning, &[Inbound], Once(application::failing))
         .remedy("check the application's log"),
     condition("application-slow", Warning, &[Inbound], Once(application::slow))
@@ -75,7 +78,7 @@ pub(super) static ALL: [Kind; 45] = [
     condition("service-unknown", Error, &[Outbound], Service(service::unknown))
         .remedy("start the service, or correct its name; `outrigger members` lists the members"),
     condition("service-down", Error, &[Outbound], Service(service::down))
-        .remedy("check the sidecars and applications at these addresses"),
+        .remedy("check the sidecars and applications of the service"),
     condition("endpoints-out", Warning, &[Outbound], Service(service::endpoints_out)).remedy(
         "check the sidecars and applications at these addresses; the other endpoints get their \
          requests",

@@ -6,6 +6,7 @@ use super::{finding, finding_for, format_duration};
 use crate::conditions::{ConditionInput, Finding};
 use outrigger_identity::jwt::{Issuer, Verifier};
 use outrigger_snapshot::Endpoint;
+use outrigger_types::kubernetes::PodState;
 
 /// The application, if there is an inbound listener.
 fn application<'a>(input: &ConditionInput<'a>) -> Option<&'a Arc<Endpoint>> {
@@ -21,6 +22,23 @@ fn reachable<'a>(input: &ConditionInput<'a>) -> Option<&'a Arc<Endpoint>> {
 pub(super) fn unreachable(input: &ConditionInput<'_>) -> Option<Finding> {
     let (application, reason) = application(input).zip(input.history.application_error.as_ref())?;
     Some(finding(format!("the application refuses connections at {}: {reason}", application.label)))
+}
+
+/// Whether the Services that select this pod send it nothing.
+fn is_unready_pod(input: &ConditionInput<'_>) -> bool {
+    let Some(services) = input.snapshot.kubernetes.as_ref().filter(|_| input.snapshot.inbound.has_all_ports)
+    else {
+        return false;
+    };
+    let Some(own) = input.running.bundle.mesh.as_ref().and_then(|mesh| mesh.advertise) else { return false };
+    let pods = services.by_name().flat_map(|(_, service)| &service.pods);
+    input.running.awaited.is_none()
+        && pods.filter(|pod| pod.ip == own.ip()).any(|pod| pod.state == PodState::NotReady)
+}
+
+pub(super) fn pod_not_ready(input: &ConditionInput<'_>) -> Option<Finding> {
+    is_unready_pod(input)
+        .then(|| finding("Kubernetes takes this pod for not ready, so its Services send it nothing"))
 }
 
 pub(super) fn unhealthy(input: &ConditionInput<'_>) -> Option<Finding> {
