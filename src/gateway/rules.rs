@@ -24,25 +24,8 @@ pub struct Rules {
     /// The entries, or why the ConfigMap is refused. Then what it has applied before must stay: a typo must not remove a
     /// rule that denies.
     pub entries: Result<Entries, String>,
-}
-
-impl Rules {
-    /// What its author may not expect: a `source` without a namespace matches no pod.
-    #[must_use]
-    pub fn remark(&self) -> Option<String> {
-        let rules =
-            self.entries.iter().flatten().filter(|(key, _)| key.starts_with(RecordKind::Intention.prefix()));
-        let source = |(_, text): (&String, &String)| {
-            let rule = Record::new(RecordKind::Intention, "".into(), text.clone().into());
-            Some(rule.to_json()?["source"].as_str()?.to_owned())
-        };
-        let is_machine = |source: &String| !source.contains(['.', '/', '*']) && source != "anonymous";
-        let source = rules.filter_map(source).find(is_machine)?;
-        Some(format!(
-            "`source: {source}` matches only machines outside the cluster; for pods write `{source}.{}`",
-            self.namespace
-        ))
-    }
+    /// What its author may not expect of the entries.
+    pub remark: Option<String>,
 }
 
 /// Translates ConfigMaps, each of whose values is a file for `outrigger apply`; returns them oldest first. Only those in
@@ -81,9 +64,25 @@ pub fn rules<'a>(
             Ok(entries)
         });
         let owner = owner(Metadata::of(object));
-        by_age.insert(age, Rules { namespace: namespace.to_owned(), name: name.to_owned(), owner, entries });
+        let remark = entries.as_ref().ok().and_then(|entries| remark(entries, namespace));
+        let (namespace, name) = (namespace.to_owned(), name.to_owned());
+        by_age.insert(age, Rules { namespace, name, owner, entries, remark });
     }
     by_age.into_values().collect()
+}
+
+/// Names a `source` without a namespace, which matches no pod.
+fn remark(entries: &Entries, namespace: &str) -> Option<String> {
+    let rules = entries.iter().filter(|(key, _)| key.starts_with(RecordKind::Intention.prefix()));
+    let source = |(_, text): (&String, &String)| {
+        let rule = Record::new(RecordKind::Intention, "".into(), text.clone().into());
+        Some(rule.to_json()?["source"].as_str()?.to_owned())
+    };
+    let is_machine = |source: &String| !source.contains(['.', '/', '*']) && source != "anonymous";
+    let source = rules.filter_map(source).find(is_machine)?;
+    Some(format!(
+        "`source: {source}` matches only machines outside the cluster; for pods write `{source}.{namespace}`"
+    ))
 }
 
 fn owner(Metadata { namespace, name, .. }: Metadata<'_>) -> String {

@@ -69,6 +69,14 @@ def services() -> None:
     check(not seen, "none of this was in plaintext", seen[:3])
 
 
+def status_of(name: str) -> str:
+    return attempt("kubectl", "exec", "-n", "prod", name, "-c", "outrigger", "--", "outrigger", "status").stdout
+
+
+def status_says(name: str, text: str, what: str) -> None:
+    check(until(lambda: text in status_of(name), what, 30), what)
+
+
 def other_protocols() -> None:
     shop()
     root = {"runAsUser": 0, "capabilities": {"add": ["NET_BIND_SERVICE"]}}
@@ -85,7 +93,9 @@ def other_protocols() -> None:
     with site.plaintext() as seen:
         expect("prod/web", "tcp://raw:53", r"200 raw/", "port 53 is in the mesh", 3)
     check(not seen, "  not in plaintext", seen[:3])
-    expect("plain/plain", "tcp://raw.prod:53", "closed|error", "  and closed to pods without a sidecar", 1)
+    expect("plain/plain", "tcp://raw.prod:53", "closed|error (ConnectionReset|Timeout)", "  and closed to pods without a sidecar", 1)
+    execute("prod/raw", "touch", "/tmp/no-http")
+    status_says("web", "`raw.prod_53` has no ready pod", "a caller's status names a Service without a ready pod")
     kubectl("delete -n prod pod/raw service/raw --wait=false")
 
 
@@ -165,13 +175,20 @@ def hooks() -> None:
 
 def not_ready() -> None:
     shop()
-    sick, healthy = map(name_of, ready("prod", "api", 2))
+    both = ready("prod", "api", 2)
+    sick, healthy = map(name_of, both)
+    claim = thing("EndpointSlice", "claim", "discovery.k8s.io/v1", {"kubernetes.io/service-name": "claim"}, addressType="IPv4",
+                  ports=[{"name": "port-80", "port": 8080}],
+                  endpoints=[{"addresses": [both[1]["status"]["podIP"]], "conditions": {"ready": False}}])
+    apply("plain", service("claim", selector=None), claim)
     execute(f"prod/{sick}", "touch", "/tmp/no-http")
     try:
         expect("prod/web", "http://api/", f"200 api/{healthy}", "a pod that is not ready gets no requests", 100)
-        status = ("kubectl", "exec", "-n", "prod", sick, "-c", "outrigger", "--", "outrigger", "status")
-        check(until(lambda: "for not ready" in attempt(*status).stdout, "its status changes", 30), "  and its status says so")
+        status_says(sick, "for not ready", "  and its status says so")
+        other = status_of(healthy)
+        check(other and "for not ready" not in other, "  which another namespace cannot say of a pod", other)
     finally:
+        kubectl("delete -n plain service/claim endpointslice/claim")
         execute(f"prod/{sick}", "rm", "/tmp/no-http")
     check(until(lambda: len(call("prod/web", "http://api/", 40)) == 2, "both respond"), "  until it is ready again")
 

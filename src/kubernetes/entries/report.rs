@@ -76,7 +76,9 @@ impl Reporter {
                 rules.entries.as_ref().err().map(Err).or(verdicts.get(&rules.owner).map(Result::as_ref));
             let (reason, message) = match verdict {
                 Some(Err(cause)) => ("Rejected", Some(format!("it changes nothing: {cause}"))),
-                Some(Ok(())) => ("Applied", rules.remark().map(|remark| format!("{IN_USE}, but {remark}"))),
+                Some(Ok(())) => {
+                    ("Applied", rules.remark.as_ref().map(|remark| format!("{IN_USE}, but {remark}")))
+                }
                 None => continue,
             };
             let is_known = match (&message, self.warned.get(&rules.owner)) {

@@ -24,20 +24,14 @@ pub(super) fn unreachable(input: &ConditionInput<'_>) -> Option<Finding> {
     Some(finding(format!("the application refuses connections at {}: {reason}", application.label)))
 }
 
-/// Whether the Services that select this pod send it nothing.
-fn is_unready_pod(input: &ConditionInput<'_>) -> bool {
-    let Some(services) = input.snapshot.kubernetes.as_ref().filter(|_| input.snapshot.inbound.has_all_ports)
-    else {
-        return false;
-    };
-    let Some(own) = input.running.bundle.mesh.as_ref().and_then(|mesh| mesh.advertise) else { return false };
-    let pods = services.by_name().flat_map(|(_, service)| &service.pods);
-    input.running.awaited.is_none()
-        && pods.filter(|pod| pod.ip == own.ip()).any(|pod| pod.state == PodState::NotReady)
-}
-
+/// Only Services of the pod's namespace count: any other could list its address.
 pub(super) fn pod_not_ready(input: &ConditionInput<'_>) -> Option<Finding> {
-    is_unready_pod(input)
+    let namespace = input.snapshot.names.as_ref()?.namespace.as_deref()?;
+    let own = input.running.bundle.mesh.as_ref()?.advertise?.ip();
+    let services = input.snapshot.kubernetes.as_ref()?.by_name();
+    let local = services.filter(|(name, _)| name.rsplit_once('.').is_some_and(|(_, of)| of == namespace));
+    let mut pods = local.flat_map(|(_, service)| &service.pods);
+    (input.running.awaited.is_none() && pods.any(|pod| pod.ip == own && pod.state == PodState::NotReady))
         .then(|| finding("Kubernetes takes this pod for not ready, so its Services send it nothing"))
 }
 
