@@ -15,6 +15,9 @@ pub const ALT_ADDRESS: &str = "outrigger.also_at";
 /// Tag with which the sidecar that holds the certificate authority announces the hash of its trust bundle.
 pub const TRUST_TAG: &str = "outrigger.trust";
 
+/// Tag with which a sidecar announces why its certificate is not valid, while that is so.
+pub const CERTIFICATE_TAG: &str = "outrigger.cert";
+
 impl Tags {
     /// Sorts the tags by name. Of several with the same name, the last is kept.
     pub fn new(pairs: impl IntoIterator<Item = (String, String)>) -> Self {
