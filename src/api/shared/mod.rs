@@ -25,7 +25,7 @@ pub use self::{
     intentions::{IntentionEnforcement, IntentionItem, IntentionList},
     note::{ChangeNote, ChangeNumbers, RolloutNote, VoteCounts},
     policies::{AppliedPolicy, PolicyItem, PolicyList},
-    rate_limits::{RateLimitItem, RateLimitKey, RateLimitList},
+    rate_limits::{RateLimitItem, RateLimitKey, RateLimitList, RateLimitShare},
     rollouts::{PassedRing, RequestFigures, RolloutItem, RolloutList, RolloutRequest, RolloutStart},
     routes::{RouteElsewhere, RouteItem, RouteItemAction, RouteList, RouteTarget},
     sidecars::{LeftOutEntry, SidecarList, SidecarStanding},

@@ -38,11 +38,28 @@ pub struct RateLimitItem {
     /// What is counted separately.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<RateLimitKey>,
+    /// `instance`: each instance counts for itself; `mesh`: the rate holds for all instances together.
+    pub scope: Option<String>,
+    /// The part of a limit with the scope `mesh` that this instance lets through.
+    pub share: Option<RateLimitShare>,
     /// The limited services.
     pub destination: String,
     /// Its other keys, as in the effective configuration.
     #[serde(flatten)]
     pub settings: Map<String, Value>,
+}
+
+/// The part of a rate limit that one instance holds. Of a limit with a key, it is that of the instance's busiest key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct RateLimitShare {
+    /// From 0 to 1.
+    pub fraction: f64,
+    /// That fraction of the rate, in requests per second.
+    pub per_second: f64,
+    /// Number of instances that divide the limit, including this one.
+    pub instances: u32,
 }
 
 /// What a rate limit counts separately.

@@ -106,6 +106,8 @@ pub fn rate_limits(bundle: &Config, view: &SharedView) -> RateLimitList {
         entry,
         rate: record.record.field("rate"),
         key: None,
+        scope: record.record.field("scope").or_else(|| Some("instance".to_owned())),
+        share: None,
         destination: destination(Some(record), bundle),
         settings: Map::new(),
     });
