@@ -67,7 +67,7 @@ pub(super) struct FactSources {
 }
 
 /// Starts gossip, and the task that announces facts about this sidecar.
-pub(super) fn start(membership: Membership, sources: FactSources, process: &mut Process) -> Handle {
+pub(super) fn start(mut membership: Membership, sources: FactSources, process: &mut Process) -> Handle {
     let (handle, gossip) = (membership.handle(), membership.address());
     let tags = &sources.state.running().bundle.directory.local.tags;
     let second_address = sources.second_address(gossip);
@@ -83,6 +83,7 @@ pub(super) fn start(membership: Membership, sources: FactSources, process: &mut 
         "facts for the mesh",
         sources.publish_updates(gossip, second_address, sender),
     );
+    process.spawn_until(Phase::Stopped, "queries of members", membership.query_server().run());
     let running = membership.run(facts, process.drain.watch());
     process.tasks.spawn_on(&process.mesh_thread, "membership", running);
     handle

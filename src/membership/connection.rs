@@ -7,7 +7,7 @@ use std::{
     io,
     net::{IpAddr, Ipv6Addr, SocketAddr},
     sync::{Arc, Mutex, PoisonError},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use serde::{Serialize, de::DeserializeOwned};
@@ -21,11 +21,12 @@ use super::core::{
     encryption::{Direction, DropReason, Keyring, StreamPosition, open_message, seal_message},
     message,
 };
-use outrigger_identity::{Alpn, AnyMemberTls, MeshTls, random_bytes};
+use outrigger_identity::{Alpn, AnyMemberTls, CertificateInfo, MeshTls, TlsRefusal, random_bytes};
 use outrigger_net::{self as net, Stream, tls};
+use outrigger_rt::clock;
 use outrigger_types::EndpointAddress;
 
-/// Time limit of a connection. It carries at most some megabytes, within one mesh.
+/// Time limit of a connection, unless it is kept for queries. It carries at most some megabytes, within one mesh.
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for connecting, and for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -49,8 +50,8 @@ pub(super) const MAX_REQUESTS: u8 = 2;
 pub(super) enum CallError {
     #[error("cannot connect: {0}")]
     Unreachable(String),
-    #[error("TLS: {0}")]
-    Tls(String),
+    #[error("TLS: {1}")]
+    Tls(TlsRefusal, String),
     #[error("timed out after {SESSION_TIMEOUT:?}")]
     TimedOut,
     #[error("connection lost: {0}")]
@@ -121,7 +122,7 @@ fn origin(address: IpAddr) -> IpAddr {
 }
 
 /// Maximum size of message `number` in one direction.
-fn max_message_size(number: u8) -> u32 {
+fn max_message_size(number: u64) -> u32 {
     if number == 0 { MAX_FIRST_MESSAGE } else { MAX_MESSAGE }
 }
 
@@ -140,7 +141,9 @@ pub(super) struct Session {
     salt: [[u8; 16]; 2],
     cluster: Arc<str>,
     /// Numbers of messages in each direction, by [`Direction`].
-    counts: [u8; 2],
+    counts: [u64; 2],
+    /// The version of this node's TLS material before the handshake, and the expiry of the peer's certificate.
+    proof: Option<(u64, SystemTime)>,
     /// The service that the peer has proved; `None` without mTLS.
     pub(super) service: Option<Arc<str>>,
     /// Bytes sent and received.
@@ -153,16 +156,18 @@ impl MemberConnector {
         let plain = net::dial(&EndpointAddress::Tcp(address), CONNECT_TIMEOUT)
             .await
             .map_err(|error| CallError::Unreachable(with_cause(&error)))?;
-        let (stream, service) = match &self.client_tls {
+        let epoch = self.epoch();
+        let (stream, peer) = match &self.client_tls {
             None => (plain, None),
             Some(client_tls) => {
                 let connected =
                     tls::connect_any_member(plain, client_tls, Alpn::Bytes, CONNECT_TIMEOUT).await;
-                let (stream, facts) = connected.map_err(|error| CallError::Tls(error.to_string()))?;
-                (stream, facts.id.service().map(Arc::from))
+                let (stream, facts) =
+                    connected.map_err(|error| CallError::Tls(error.reason, error.to_string()))?;
+                (stream, Some(facts))
             }
         };
-        let mut session = Session::new(stream, Arc::clone(&self.cluster), service);
+        let mut session = Session::new(stream, Arc::clone(&self.cluster), peer.as_ref(), epoch);
         let own = session.send_random().await?;
         let mut peer_random = [0; 16];
         session.stream.read_exact(&mut peer_random).await?;
@@ -172,18 +177,19 @@ impl MemberConnector {
 
     /// Accepts a connection. Cancel-safe as [`MemberConnector::connect`].
     pub(super) async fn accept(&self, stream: Stream) -> Result<Session, CallError> {
-        let (stream, service) = match &self.mesh {
+        let epoch = self.epoch();
+        let (stream, peer) = match &self.mesh {
             None => (stream, None),
             Some(mesh) => {
                 let accepted = tls::accept(stream, mesh.members(), CONNECT_TIMEOUT).await;
-                let accepted = accepted.map_err(|error| CallError::Tls(error.to_string()))?;
+                let accepted = accepted.map_err(|error| CallError::Tls(error.reason, error.to_string()))?;
                 if accepted.alpn != Some(Alpn::Bytes) {
                     return Err(CallError::Protocol);
                 }
-                (accepted.stream, accepted.caller.id.service().map(Arc::from))
+                (accepted.stream, Some(accepted.caller))
             }
         };
-        let mut session = Session::new(stream, Arc::clone(&self.cluster), service);
+        let mut session = Session::new(stream, Arc::clone(&self.cluster), peer.as_ref(), epoch);
         let mut peer_random = [0; 16];
         timeout(CONNECT_TIMEOUT, session.stream.read_exact(&mut peer_random))
             .await
@@ -192,11 +198,23 @@ impl MemberConnector {
         session.salt = [peer_random, own];
         Ok(session)
     }
+
+    /// Whether the handshake of `session` still holds: the peer's certificate has not expired, and this node has the same
+    /// certificate, roots and revocation lists.
+    pub(super) fn is_current(&self, session: &Session) -> bool {
+        session.proof.is_none_or(|(epoch, expiry)| epoch == self.epoch() && clock::wall() <= expiry)
+    }
+
+    fn epoch(&self) -> u64 {
+        self.client_tls.as_ref().map_or(0, AnyMemberTls::epoch)
+    }
 }
 
 impl Session {
-    fn new(stream: Stream, cluster: Arc<str>, service: Option<Arc<str>>) -> Self {
-        Self { stream, salt: [[0; 16]; 2], cluster, counts: [0; 2], service, bytes: (0, 0) }
+    fn new(stream: Stream, cluster: Arc<str>, peer: Option<&CertificateInfo>, epoch: u64) -> Self {
+        let service = peer.and_then(|peer| peer.id.service()).map(Arc::from);
+        let proof = peer.map(|peer| (epoch, peer.not_after));
+        Self { stream, salt: [[0; 16]; 2], cluster, counts: [0; 2], proof, service, bytes: (0, 0) }
     }
 
     /// Sends the random bytes of this side, and returns them.
@@ -231,7 +249,12 @@ impl Session {
         self.send(reply, Direction::Response, keyring).await
     }
 
-    async fn send<T: Serialize>(
+    /// Waits until the peer closes the connection or sends out of turn; it is useless then. Cancel-safe.
+    pub(super) async fn interrupted(&mut self) {
+        let _ = self.stream.read(&mut [0]).await;
+    }
+
+    pub(super) async fn send<T: Serialize>(
         &mut self,
         message: &T,
         direction: Direction,
@@ -257,14 +280,19 @@ impl Session {
         direction: Direction,
         keyring: &Keyring,
     ) -> Result<Option<T>, CallError> {
-        let number = self.counts[direction as usize];
+        let sealed = self.read_frame(max_message_size(self.counts[direction as usize]) as usize).await?;
+        sealed.map(|sealed| self.open(sealed, direction, keyring)).transpose()
+    }
+
+    /// Reads an encrypted message of at most `max_size` bytes; `None` after the last one.
+    pub(super) async fn read_frame(&mut self, max_size: usize) -> Result<Option<Vec<u8>>, CallError> {
         let mut length = [0; 4];
         match self.stream.read_exact(&mut length).await {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
             read => read?,
         };
         let length = u32::from_be_bytes(length);
-        if length > max_message_size(number) {
+        if length as usize > max_size {
             return Err(CallError::Decrypt(DropReason::Size));
         }
         // Reads without allocating the announced length in advance.
@@ -274,13 +302,24 @@ impl Session {
             return Err(CallError::Io(io::ErrorKind::UnexpectedEof.into()));
         }
         self.bytes.1 += read + 4;
+        Ok(Some(sealed))
+    }
+
+    /// Decrypts and decodes the message that was read last.
+    pub(super) fn open<T: DeserializeOwned>(
+        &mut self,
+        sealed: Vec<u8>,
+        direction: Direction,
+        keyring: &Keyring,
+    ) -> Result<T, CallError> {
+        let number = self.counts[direction as usize];
         let position =
             StreamPosition { salt: self.salt.as_flattened(), direction, number, cluster: &self.cluster };
         let message = open_message(&sealed, position, keyring).map_err(CallError::Decrypt)?;
         self.counts[direction as usize] += 1;
         // Both buffers are large, and decoding may need as much memory again.
         drop(sealed);
-        message::decode(&message).map(Some).map_err(|_| CallError::Protocol)
+        message::decode(&message).map_err(|_| CallError::Protocol)
     }
 }
 
@@ -290,6 +329,23 @@ mod tests {
 
     use super::*;
     use crate::GossipKey;
+
+    impl Session {
+        pub(crate) fn local_address(&self) -> SocketAddr {
+            let Stream::Tcp(stream) = &self.stream else { panic!("not plain TCP") };
+            stream.local_addr().unwrap()
+        }
+    }
+
+    #[test]
+    fn no_two_messages_of_a_long_connection_have_the_same_key() {
+        let sealed = [0, 1, 255, 256, 257, 1 << 32].map(|number| {
+            let position =
+                StreamPosition { salt: &[0; 32], direction: Direction::Request, number, cluster: "a" };
+            seal_message(b"same", position, &ring())
+        });
+        assert_eq!(std::collections::BTreeSet::from(sealed).len(), 6);
+    }
 
     fn line() -> MemberConnector {
         MemberConnector { cluster: "mesh".into(), mesh: None, client_tls: None }

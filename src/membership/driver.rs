@@ -22,7 +22,7 @@ use tokio::{
 use super::{
     DataDirError, Facts, GossipKeyId, GossipKeyUsage, Handle, JoinState, KeyringRequest, MemberId,
     MembershipView, Notifier, Params, ReceivedNotice,
-    connection::{MemberConnector, SessionLimiter, SyncRequest},
+    connection::{MemberConnector, MemberInfo, SessionLimiter, SyncRequest},
     core::{
         encryption::{Keyring, MAX_SEALED, Opener, Sealer},
         machine::{Event, Machine, Output, Setup},
@@ -30,6 +30,7 @@ use super::{
     },
     data_dir::{DataDir, NodeGeneration},
     event_log::EventLog,
+    queries::{DriverState, Handover, Queries, QueryServer},
     remembered::Remembered,
     seeds::{Lookup, VotingSeeds},
     sockets::{Sockets, guess_address},
@@ -93,6 +94,14 @@ struct InboundRequest {
     reply: oneshot::Sender<super::connection::SyncReply>,
 }
 
+/// The driver's part in queries.
+struct QueryLink {
+    keyring: watch::Sender<Keyring>,
+    own: watch::Sender<Option<MemberInfo>>,
+    /// While it is full, connections wait. Closed until [`Membership::query_server`] is called.
+    admitted: mpsc::Sender<Handover>,
+}
+
 /// A member with open sockets that is not running yet.
 pub struct Membership {
     params: Params,
@@ -111,6 +120,7 @@ pub struct Membership {
     commands: mpsc::Receiver<KeyringRequest>,
     handle: Handle,
     notices: Notices,
+    queries: QueryLink,
 }
 
 impl Membership {
@@ -156,6 +166,18 @@ impl Membership {
         let (view, view_rx) = watch::channel(Arc::new(MembershipView::default()));
         let (keys, keys_rx) = watch::channel(Arc::new(Vec::new()));
         let (commands_tx, commands) = mpsc::channel(QUEUE_CAPACITY);
+        let queries = QueryLink {
+            keyring: watch::Sender::new(keyring.clone()),
+            own: watch::Sender::new(None),
+            admitted: mpsc::channel(1).0,
+        };
+        let state = DriverState {
+            view: view.subscribe(),
+            keyring: queries.keyring.subscribe(),
+            own: queries.own.subscribe(),
+        };
+        let mut handle = Handle::new(view_rx, keys_rx, commands_tx);
+        handle.queries = Queries::new(connector.clone(), state);
         Ok(Self {
             remembered: remembered.for_seeds(&params.join),
             params,
@@ -171,7 +193,8 @@ impl Membership {
             view,
             keys,
             commands,
-            handle: Handle::new(view_rx, keys_rx, commands_tx),
+            handle,
+            queries,
             // Closed until `Self::notices` is called.
             notices: Notices::new(mpsc::channel(1).1, mpsc::channel(1).0),
         })
@@ -188,6 +211,14 @@ impl Membership {
         let (sender, received) = mpsc::channel(QUEUE_CAPACITY);
         self.notices = Notices::new(outgoing, sender);
         (Notifier(notifier), received)
+    }
+
+    /// Returns the server for queries; without it they are refused. Run it on another thread than [`Self::run`], so that
+    /// queries cannot delay heartbeats.
+    pub fn query_server(&mut self) -> QueryServer {
+        let (sender, admitted) = mpsc::channel(QUEUE_CAPACITY);
+        self.queries.admitted = sender;
+        QueryServer { queries: self.handle.queries(), admitted }
     }
 
     /// Returns the view of the mesh, with later changes.
@@ -259,6 +290,7 @@ impl Membership {
             requests_tx,
             local_facts,
             notices: self.notices,
+            queries: self.queries,
             facts_closed: false,
             view: self.view,
             keys: self.keys,
@@ -292,6 +324,7 @@ struct Driver {
     requests_tx: mpsc::Sender<InboundRequest>,
     local_facts: watch::Receiver<Facts>,
     notices: Notices,
+    queries: QueryLink,
     /// The facts of this node will not change any more.
     facts_closed: bool,
     view: watch::Sender<Arc<MembershipView>>,
@@ -450,6 +483,7 @@ impl Driver {
             view.revision += 1;
             self.view.send_replace(Arc::new(view));
         }
+        self.queries.own.send_replace(Some(self.machine.own_info()));
         self.journal.update_metrics(&self.view.borrow());
     }
 
@@ -471,9 +505,10 @@ impl Driver {
         let _ = stream.set_nodelay(true);
         let (connector, keyring, requests_tx) =
             (self.connector.clone(), self.keyring.clone(), self.requests_tx.clone());
+        let queries = self.queries.admitted.clone();
         self.sessions.spawn(async move {
             let _permit = permit;
-            serve_session(connector, Stream::Tcp(stream), keyring, requests_tx).await
+            serve_session(connector, Stream::Tcp(stream), keyring, requests_tx, queries).await
         });
     }
 

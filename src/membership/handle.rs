@@ -8,7 +8,7 @@ use std::{
 
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::{GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport, MemberId, MembershipView};
+use super::{GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport, MemberId, MembershipView, Queries};
 
 /// A keyring command, and the channel for its result. If the receiver is dropped, the command is still executed.
 pub type KeyringRequest = (KeyringCommand, oneshot::Sender<Result<KeyringReport, KeyringError>>);
@@ -21,6 +21,7 @@ pub struct Handle {
     commands: mpsc::Sender<KeyringRequest>,
     /// Members to which this node must prove its identity.
     pub(super) pending_handshakes: Arc<Mutex<BTreeSet<MemberId>>>,
+    pub(super) queries: Queries,
 }
 
 impl Handle {
@@ -30,7 +31,12 @@ impl Handle {
         keys: watch::Receiver<Arc<Vec<GossipKeyUsage>>>,
         commands: mpsc::Sender<KeyringRequest>,
     ) -> Self {
-        Self { view, keys, commands, pending_handshakes: Arc::default() }
+        Self { view, keys, commands, pending_handshakes: Arc::default(), queries: Queries::default() }
+    }
+
+    /// Returns the interface for queries between members.
+    pub fn queries(&self) -> Queries {
+        self.queries.clone()
     }
 
     /// Returns the latest view of the mesh.

@@ -13,6 +13,7 @@ mod handle;
 mod keyring_command;
 mod notices;
 mod params;
+mod queries;
 mod remembered;
 mod seeds;
 mod sockets;
@@ -31,5 +32,6 @@ pub use self::{
     },
     notices::{Notifier, Receipt, ReceivedNotice},
     params::{GossipKey, GossipKeyError, Params, Profile, Seed},
+    queries::{MAX_ANSWER, MAX_QUERY, Queries, Query, QueryError, QueryServer},
     seeds::{Lookup, VotingSeeds},
 };

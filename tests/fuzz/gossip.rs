@@ -216,7 +216,13 @@ pub(crate) fn gossip_message(input: &[u8]) {
         Ok(SyncRequest::Hello(card) | SyncRequest::Notice(card, _) | SyncRequest::Compare { card, .. }) => {
             card
         }
-        Ok(SyncRequest::Everything(..) | SyncRequest::Keyring(_)) | Err(_) => return,
+        Ok(
+            SyncRequest::Everything(..)
+            | SyncRequest::Keyring(_)
+            | SyncRequest::OpenQueries
+            | SyncRequest::Query { .. },
+        )
+        | Err(_) => return,
     };
     machine.record_verified(&from.seen, from.record, now);
     for _ in 0..STEPS {

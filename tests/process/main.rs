@@ -120,6 +120,8 @@ mod observability;
 #[cfg(test)]
 mod protocols;
 #[cfg(test)]
+mod queries;
+#[cfg(test)]
 mod quorum;
 #[cfg(test)]
 mod readiness;

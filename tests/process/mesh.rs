@@ -17,7 +17,7 @@ use crate::{
     mtls::{lines, mtls_config},
     support::{
         App, Client, Sidecar,
-        authority::{Authority, CertDir},
+        authority::{Authority, CertDir, Credentials},
         eventually,
         sidecar::{Directory, run, with},
         wait_until, within,
@@ -187,7 +187,7 @@ async fn with_mtls_members_confirm_their_identities_and_serve() {
 }
 
 /// Facts of an instance of `service`; only the address of `app` is real.
-fn facts(service: &str, app: &App) -> Facts {
+pub(crate) fn facts(service: &str, app: &App) -> Facts {
     Facts {
         node: "liar".into(),
         service: service.into(),
@@ -207,32 +207,44 @@ fn facts(service: &str, app: &App) -> Facts {
 
 /// A member of `batch` that can publish any facts; a sidecar only publishes what its certificate permits.
 async fn member_of_batch(join: &str, authority: &Authority) -> Membership {
-    let credentials = authority.service("batch");
+    let material = material("batch", &authority.service("batch"), authority, &[]);
+    bind_member("liar", &[join], Some(Arc::new(MeshTls::new(material, TlsVersion::V13).expect("TLS")))).await
+}
+
+pub(crate) fn material(
+    service: &str,
+    credentials: &Credentials,
+    authority: &Authority,
+    revoked: &[u64],
+) -> Material {
     let files = PemFiles {
-        chain: credentials.chain.into_bytes(),
-        key: credentials.key.into_bytes(),
+        chain: credentials.chain.clone().into_bytes(),
+        key: credentials.key.clone().into_bytes(),
         roots: authority.root().into_bytes(),
-        crls: Vec::new(),
+        crls: authority.revoke(revoked).into_bytes(),
         federated: Vec::new(),
     };
     let domain = TrustDomain::default();
-    let own = domain.service("batch").expect("a name");
-    let material = Material::read(&files, &domain, &own, SystemTime::now()).expect("valid certificate files");
-    let mesh = MeshTls::new(material, TlsVersion::V13).expect("TLS");
+    let own = domain.service(service).expect("a name");
+    Material::read(&files, &domain, &own, SystemTime::now()).expect("valid certificate files")
+}
+
+/// A member in this process.
+pub(crate) async fn bind_member(node: &str, join: &[&str], mesh: Option<Arc<MeshTls>>) -> Membership {
     let params = Params {
-        node: "liar".into(),
+        node: node.into(),
         cluster: "default".into(),
         bind: ([127, 0, 0, 1], 0).into(),
         advertise: None,
         advertise_endpoint: None,
-        join: vec![Seed::Address(join.parse().expect("an address"))],
+        join: join.iter().map(|seed| Seed::Address(seed.parse().expect("an address"))).collect(),
         key: GossipKey::parse(KEY).expect("a key"),
         profile: Profile::Local,
         data_dir: None,
         weight: 1,
     };
     let lookup: Lookup = Arc::new(|_| Box::pin(async { Err("there are no names".to_owned()) }));
-    let bound = Membership::bind(params, Some(Arc::new(mesh)), &Registry::new(100, 1), lookup).await;
+    let bound = Membership::bind(params, mesh, &Registry::new(100, 1), lookup).await;
     bound.expect("loopback")
 }
 

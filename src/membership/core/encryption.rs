@@ -344,7 +344,7 @@ pub struct StreamPosition<'a> {
     /// The direction.
     pub direction: Direction,
     /// The number of the message in its direction.
-    pub number: u8,
+    pub number: u64,
     /// Name of the mesh.
     pub cluster: &'a str,
 }
@@ -355,7 +355,10 @@ impl StreamPosition<'_> {
             Direction::Request => b"question",
             Direction::Response => b"answer",
         };
-        derive_key(master, &[direction, &[self.number], self.salt])
+        // Releases up to 0.2 count in one byte.
+        let number = self.number.to_be_bytes();
+        let number = if self.number <= u8::MAX.into() { &number[7..] } else { &number[..] };
+        derive_key(master, &[direction, number, self.salt])
     }
 }
 

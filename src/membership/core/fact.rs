@@ -154,10 +154,10 @@ pub fn encode_load(requests: u64) -> u8 {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    pub(in crate::core) fn facts(node: &str) -> Facts {
+    pub(crate) fn facts(node: &str) -> Facts {
         Facts {
             node: node.into(),
             service: "api".into(),

@@ -1,8 +1,9 @@
-//! Messages between members on TCP connections, apart from gossip: identity, full state, changes of the keyring.
+//! Messages between members on TCP connections, apart from gossip: identity, full state, changes of the keyring, queries.
 //! `connection.rs` encrypts and transfers them.
 
 use std::net::SocketAddr;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::packet::{FactRecord, FullState, MalformedPacket, MemberDigest};
@@ -36,6 +37,15 @@ pub enum SyncRequest {
     Keyring(KeyChange),
     /// Asks for a confirmation that the server's requests follow this description. Unknown to releases up to 0.2.
     Notice(MemberInfo, Notice),
+    /// After `Hello`: keeps the connection for queries. Unknown to releases up to 0.2.
+    OpenQueries,
+    /// A query on such a connection.
+    Query {
+        /// Selects the subscriber.
+        topic: String,
+        /// Only the subscriber knows its format.
+        body: Bytes,
+    },
 }
 
 /// Occasion of a notice.
@@ -91,6 +101,8 @@ pub enum SyncReply {
     Refused(String),
     /// The response to a notice.
     Confirmed(Usage),
+    /// The response to a query.
+    Answer(Bytes),
 }
 
 /// Encodes a message.

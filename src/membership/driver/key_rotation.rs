@@ -138,6 +138,7 @@ impl Driver {
             );
         }
         let (primary, keys) = (keyring.primary(), keyring.keys().count());
+        self.queries.keyring.send_replace(keyring.clone());
         self.keyring = keyring;
         tracing::info!(%primary, keys, "gossip keyring changed");
         self.publish_facts();

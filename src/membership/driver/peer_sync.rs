@@ -488,7 +488,7 @@ impl Driver {
         let Some(round) = &mut self.peer_sync.round else { return };
         round.result = match error {
             CallError::NameTaken(_) => JoinResult::Conflict,
-            CallError::Refused(_) | CallError::Decrypt(_) | CallError::Tls(_) | CallError::Closed => {
+            CallError::Refused(_) | CallError::Decrypt(_) | CallError::Tls(..) | CallError::Closed => {
                 JoinResult::Refused
             }
             _ if round.result == JoinResult::Unresolved => JoinResult::Unreachable,
@@ -580,7 +580,7 @@ fn push_pull_result(error: &CallError) -> PushPullResult {
     match error {
         CallError::Unreachable(_) | CallError::Io(_) => PushPullResult::Unreachable,
         CallError::TimedOut => PushPullResult::Timeout,
-        CallError::Refused(_) | CallError::NameTaken(_) | CallError::Tls(_) | CallError::Closed => {
+        CallError::Refused(_) | CallError::NameTaken(_) | CallError::Tls(..) | CallError::Closed => {
             PushPullResult::Refused
         }
         CallError::Decrypt(_) | CallError::Protocol => PushPullResult::Malformed,

@@ -12,6 +12,7 @@ use crate::{
         CallError, MAX_REQUESTS, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest,
     },
     core::encryption::{DropReason, Keyring},
+    queries::Handover,
 };
 use outrigger_net::Stream;
 use outrigger_rt::clock;
@@ -66,6 +67,9 @@ impl Driver {
                 self.dirty = true;
                 return Ok(SyncReply::Everything(self.machine.own_info(), local));
             }
+            SyncRequest::OpenQueries | SyncRequest::Query { .. } => {
+                return Ok(SyncReply::Refused("the connection is not open for queries".to_owned()));
+            }
             SyncRequest::Keyring(change) => {
                 self.apply_key_change(change)
                     .map_err(|error| Box::new(SyncReply::Refused(error.to_string())))?;
@@ -112,26 +116,37 @@ impl Driver {
     }
 }
 
-/// Handles the requests of one connection within its time limit.
+/// Handles the requests of one connection within its time limit, or passes it on to `queries`.
 pub(super) async fn serve_session(
     connector: MemberConnector,
     stream: Stream,
     keyring: Keyring,
     requests: mpsc::Sender<InboundRequest>,
+    queries: mpsc::Sender<Handover>,
 ) -> SessionOutcome {
     let mut outcome = SessionOutcome::default();
     let serving = async {
         let mut session = connector.accept(stream).await?;
+        let mut admitted = None;
         for _ in 0..MAX_REQUESTS {
             let request = session.recv_request(&keyring).await;
             outcome.bytes = session.bytes;
             let Some(request) = request? else { break };
+            if request == SyncRequest::OpenQueries
+                && let Some(member) = admitted.take()
+                && let Ok(handover) = queries.reserve().await
+            {
+                handover.send((session, member));
+                break;
+            }
+            let member = if let SyncRequest::Hello(member) = &request { Some(member.clone()) } else { None };
             let (reply, reply_rx) = oneshot::channel();
             let inbound = InboundRequest { request, service: session.service.clone(), reply };
             if requests.send(inbound).await.is_err() {
                 break;
             }
             let Ok(response) = reply_rx.await else { break };
+            admitted = member.filter(|_| matches!(response, SyncReply::Hello(_)));
             session.reply(&response, &keyring).await?;
             outcome.bytes = session.bytes;
         }

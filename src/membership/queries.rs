@@ -1,0 +1,136 @@
+//! Queries between members: a question on a topic, and its answer, on kept connections to the gossip port. This is the
+//! interface; `pool.rs` has the outgoing connections and `server.rs` the incoming ones. Neither runs on the thread of
+//! the gossip, which only admits new connections.
+
+mod budget;
+mod pool;
+mod server;
+mod topics;
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time::timeout,
+};
+
+pub(super) use self::server::Handover;
+pub use self::server::QueryServer;
+use self::{pool::Pool, topics::Topics};
+use super::{
+    MemberId, MembershipView,
+    connection::{MemberConnector, MemberInfo},
+    core::encryption::Keyring,
+};
+use outrigger_identity::TlsRefusal;
+
+/// Maximum size of the body of a query.
+pub const MAX_QUERY: usize = 256 * 1024;
+/// Maximum size of an answer.
+pub const MAX_ANSWER: usize = 1024 * 1024;
+
+/// Asks other members, and receives their queries; clones are cheap. The default reaches nobody.
+#[derive(Clone, Debug, Default)]
+pub struct Queries {
+    pool: Option<Arc<Pool>>,
+    topics: Topics,
+}
+
+/// A query of a member. Dropping it refuses it.
+#[derive(Debug)]
+pub struct Query {
+    /// The ID under which the member was admitted. Certificates name no members, so grant rights by `service`.
+    pub from: MemberId,
+    /// Its service: proved by its certificate, or without mTLS by no more than the gossip key.
+    pub service: Arc<str>,
+    /// At most [`MAX_QUERY`] bytes.
+    pub body: Vec<u8>,
+    reply: oneshot::Sender<Result<Vec<u8>, String>>,
+}
+
+/// Reason why a query has no answer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum QueryError {
+    /// The member runs release 0.2 or older.
+    #[error("it runs an older release")]
+    Unsupported,
+    /// This node rejects the certificate of the member.
+    #[error("its certificate is rejected: {0}")]
+    Certificate(TlsRefusal),
+    /// The member rejects this node or the query. The text may come from the member.
+    #[error("refused: {0}")]
+    Refused(String),
+    /// The time limit has passed.
+    #[error("no answer in time")]
+    TimedOut,
+    /// There is no connection to the member.
+    #[error("{0}")]
+    Unreachable(String),
+}
+
+/// What connections need from the driver. The senders are dropped when this node has left.
+#[derive(Clone, Debug)]
+pub(super) struct DriverState {
+    pub(super) view: watch::Receiver<Arc<MembershipView>>,
+    pub(super) keyring: watch::Receiver<Keyring>,
+    /// `None` until the driver runs.
+    pub(super) own: watch::Receiver<Option<MemberInfo>>,
+}
+
+impl Queries {
+    pub(super) fn new(connector: MemberConnector, driver: DriverState) -> Self {
+        Self { pool: Some(Arc::new(Pool::new(connector, driver))), topics: Topics::default() }
+    }
+
+    /// Asks `member`, which may be any in the view, also this node. Takes at most `limit`. Four queries per member and
+    /// topic run at a time; others wait. If a kept connection breaks, the query is sent again, so it may arrive twice.
+    /// Cancel-safe: the connection is closed.
+    ///
+    /// # Errors
+    /// See [`QueryError`]. A `body` above [`MAX_QUERY`] is refused, and so is a topic without a subscriber.
+    pub async fn ask(
+        &self,
+        member: MemberId,
+        topic: &'static str,
+        body: Vec<u8>,
+        limit: Duration,
+    ) -> Result<Vec<u8>, QueryError> {
+        if body.len() > MAX_QUERY {
+            return Err(QueryError::Refused(format!("the query is larger than {MAX_QUERY} bytes")));
+        }
+        let pool = self.pool.as_ref().ok_or_else(not_a_member)?;
+        let asking = async {
+            let (own, service) = pool.identity().await?;
+            if member == own {
+                return self.topics.deliver(topic, own, service, body).await.map_err(QueryError::Refused);
+            }
+            pool.ask(member, topic, body).await
+        };
+        timeout(limit, asking).await.unwrap_or(Err(QueryError::TimedOut))
+    }
+
+    /// Returns the queries on `topic`, in place of an earlier subscriber. While the channel is full, they wait.
+    pub fn subscribe(&self, topic: &'static str) -> mpsc::Receiver<Query> {
+        self.topics.subscribe(topic)
+    }
+}
+
+impl Query {
+    /// Answers the query, or refuses it with a reason. An answer above [`MAX_ANSWER`] becomes a refusal.
+    pub fn answer(self, answer: Result<Vec<u8>, String>) {
+        // The member may have given up.
+        let _ = self.reply.send(answer);
+    }
+}
+
+fn not_a_member() -> QueryError {
+    QueryError::Unreachable("this sidecar does not take part in the mesh".to_owned())
+}
+
+/// Time after which the asking side closes an unused connection.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Room in a message for the topic and the encryption.
+const ENVELOPE: usize = 1024;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,46 @@
+//! Brings queries to the subscribers of their topics.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use tokio::sync::{mpsc, oneshot};
+
+use super::{MAX_ANSWER, Query};
+use crate::MemberId;
+
+/// The subscriber of each topic.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Topics(Arc<Mutex<BTreeMap<&'static str, mpsc::Sender<Query>>>>);
+
+impl Topics {
+    pub(super) fn subscribe(&self, topic: &'static str) -> mpsc::Receiver<Query> {
+        let (sender, queries) = mpsc::channel(QUEUE_CAPACITY);
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(topic, sender);
+        queries
+    }
+
+    /// Waits for the subscriber's answer, without a time limit. Cancel-safe.
+    pub(super) async fn deliver(
+        &self,
+        topic: &str,
+        from: MemberId,
+        service: Arc<str>,
+        body: Vec<u8>,
+    ) -> Result<Vec<u8>, String> {
+        let subscriber = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(topic).cloned();
+        let subscriber = subscriber.ok_or("it does not answer such queries")?;
+        let (reply, answer) = oneshot::channel();
+        // A failure drops `reply`.
+        let _ = subscriber.send(Query { from, service, body, reply }).await;
+        let answer = answer.await.map_err(|_| "it dropped the query")?;
+        if answer.as_ref().map_or_else(String::len, Vec::len) > MAX_ANSWER {
+            return Err(format!("the answer is larger than {MAX_ANSWER} bytes"));
+        }
+        answer
+    }
+}
+
+/// Queued queries per topic. Further ones wait in their connections, in the order of arrival.
+const QUEUE_CAPACITY: usize = 16;
