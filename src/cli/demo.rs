@@ -1,19 +1,24 @@
 //! `outrigger demo`, and the hidden `outrigger demo-app` that it starts.
 
-use std::{io, net::SocketAddr, time::Duration};
+use std::{
+    io::{self, IsTerminal as _},
+    net::SocketAddr,
+    time::Duration,
+};
 
-use http::HeaderValue;
+use http::{HeaderValue, Uri};
 
 use outrigger_console::{
     exit,
     failure::{Failure, ensure},
+    output::note_text,
 };
-use outrigger_demo::{self as demo, ApplicationParams, DemoParams, DemoResult, Scenario};
+use outrigger_demo::{self as demo, ApplicationParams, DemoParams, DemoResult, NextService, Scenario};
 
 /// Run a demo mesh with real processes on this machine
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Starts instances of a small application, each behind its own sidecar, and two client sidecars.\n\
+    after_help = "Starts an edge and three services that call each other, web, cart and pay, with their sidecars.\n\
                   The sidecars find each other by gossip, and three of them bootstrap a store. The demo sends a\n\
                   steady load and counts failed requests. It uses free ports on loopback and leaves nothing behind.\n\n\
                   Scenarios:\n  \
@@ -23,8 +28,7 @@ use outrigger_demo::{self as demo, ApplicationParams, DemoParams, DemoResult, Sc
                   canary    try a change that one sidecar rejects, promote a second version step by step while the\n            \
                   leader of the store is killed, and roll back a version that fails; prints a verdict\n            \
                   within a minute\n\n\
-                  Prints the commands to do the same by hand: list members, add an instance, shift traffic, kill\n\
-                  the leader.\n\n\
+                  Prints the address of the dashboard, the file with the operator token, and commands to try.\n\n\
                   Signals: SIGINT and SIGTERM end the demo; the summary is printed.\n\n\
                   Exit codes: 0 no request failed and the scenario succeeded, 1 requests or the scenario failed, or\n\
                   the demo could not continue, 2 usage error."
@@ -39,6 +43,9 @@ pub(super) struct DemoArgs {
     /// Keep the configurations and logs of the processes; always kept after a failure
     #[arg(long)]
     keep_logs: bool,
+    /// Also print all processes, more commands to try, all events, and the figures of each second
+    #[arg(short, long)]
+    verbose: bool,
 }
 
 /// Scenario on the command line.
@@ -58,6 +65,12 @@ pub(super) struct DemoAppArgs {
     /// Name of this instance
     #[arg(long, default_value = "app")]
     name: HeaderValue,
+    /// URL to call for each request
+    #[arg(long, requires = "sidecar")]
+    next: Option<Uri>,
+    /// Outbound listener of the sidecar
+    #[arg(long, requires = "next")]
+    sidecar: Option<SocketAddr>,
 }
 
 /// Runs the demo.
@@ -70,13 +83,19 @@ pub(super) fn demo(args: &DemoArgs) -> Result<(), Failure> {
         },
         length: args.seconds.map(|seconds| Duration::from_secs(seconds.into())),
         keep_logs: args.keep_logs,
+        verbose: args.verbose,
     };
+    if io::stdout().is_terminal() {
+        // The first line replaces it.
+        note_text("starting the mesh ...\r");
+    }
     let verdict = demo::demo(&params, &mut io::stdout()).map_err(Failure::failed)?;
     ensure(verdict == DemoResult::Clean, exit::FAILED)
 }
 
 /// Runs the application until its standard input is closed.
 pub(super) fn application(args: DemoAppArgs) -> Result<(), Failure> {
-    let params = ApplicationParams { listen: args.listen, name: args.name };
+    let next = args.next.zip(args.sidecar).map(|(url, sidecar)| NextService { url, sidecar });
+    let params = ApplicationParams { listen: args.listen, name: args.name, next };
     demo::application(params, &mut io::stdout()).map_err(Failure::failed)
 }

@@ -1,24 +1,25 @@
-//! The application of the demo: replies with its name, and can be switched to failing or slow responses, while its
-//! health check always passes. A separate process, started by the demo as `outrigger demo-app`.
+//! The application of the demo: calls the next service, if there is one, and replies with its name. It can be switched
+//! to failing or slow responses, while its health check always passes. The demo starts it as `outrigger demo-app`.
 
 use std::{
     convert::Infallible,
     io::{Read as _, Write},
     net::SocketAddr,
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicU8, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header, request::Parts};
 use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use tokio::{net::TcpListener, task::JoinSet, time::sleep};
 
+use super::client::{CALLER, DemoConnection, INSTANCE};
 use outrigger_types::text_enum;
 
 /// Printed when the application listens, before its address.
@@ -45,25 +46,91 @@ struct Application {
     name: HeaderValue,
     /// Index in [`AppBehaviour::ALL`].
     behaviour: AtomicU8,
+    next: Option<NextService>,
+    /// Connections to the sidecar; at most as many as there were concurrent requests.
+    idle: Mutex<Vec<DemoConnection>>,
 }
 
 impl Application {
+    fn new(name: HeaderValue, next: Option<NextService>) -> Self {
+        Self { name, behaviour: AtomicU8::new(0), next, idle: Mutex::default() }
+    }
+
     fn behaviour(&self) -> AppBehaviour {
         AppBehaviour::ALL[usize::from(self.behaviour.load(Relaxed)) % AppBehaviour::ALL.len()]
     }
 
-    async fn handle(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
-        if method == Method::PUT
-            && let Some(behaviour) = AppBehaviour::parse(path)
-        {
+    async fn handle(&self, head: &Parts) -> Response<Full<Bytes>> {
+        let path = head.uri.path();
+        if let Some(behaviour) = AppBehaviour::parse(path).filter(|_| head.method == Method::PUT) {
             self.behaviour.store(behaviour as u8, Relaxed);
+            return self.respond(StatusCode::OK, "done\n".to_owned());
         }
-        if path == "/" && self.behaviour() == AppBehaviour::Slow {
-            sleep(SLOW_DELAY).await;
+        if path == "/healthz" {
+            return self.respond(StatusCode::OK, "healthy\n".to_owned());
         }
-        build_response(path, self.behaviour(), &self.name)
+        match self.behaviour() {
+            AppBehaviour::Healthy => {}
+            AppBehaviour::Slow => sleep(SLOW_DELAY).await,
+            AppBehaviour::Failing => {
+                return self.respond(StatusCode::SERVICE_UNAVAILABLE, "the bank is unavailable\n".to_owned());
+            }
+        }
+        let greeting = format!("Hello from {}\n", String::from_utf8_lossy(self.name.as_bytes()));
+        match &self.next {
+            Some(next) => self.call(next, &head.headers, greeting).await,
+            None => self.respond(StatusCode::OK, greeting),
+        }
+    }
+
+    /// Calls the next service once, and appends its response to `greeting`. Retries are left to the sidecar.
+    async fn call(
+        &self,
+        next: &NextService,
+        received: &HeaderMap,
+        greeting: String,
+    ) -> Response<Full<Bytes>> {
+        let service = next.url.host().unwrap_or_default();
+        let mut request = Request::get(next.url.path()).header(header::HOST, service);
+        for (name, value) in received.iter().filter(|(name, _)| PASSED_ON.contains(&name.as_str())) {
+            request = request.header(name, value);
+        }
+        let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut connection = idle().pop().unwrap_or_else(|| DemoConnection::new(next.sidecar));
+        let failed = |text| self.respond(StatusCode::INTERNAL_SERVER_ERROR, text);
+        let answer = match connection.send(request, CALL_TIMEOUT).await {
+            Ok(answer) => answer,
+            Err(error) => return failed(format!("cannot call {service}: {error}\n")),
+        };
+        idle().push(connection);
+        let text = String::from_utf8_lossy(&answer.body);
+        let mut response = match answer.status {
+            200 => self.respond(StatusCode::OK, greeting + &text),
+            status => failed(format!("{status} from {service}: {text}")),
+        };
+        let value = |name: Option<String>| HeaderValue::try_from(name?).ok();
+        if let Some(instance) = value(answer.instance) {
+            response.headers_mut().insert(INSTANCE, instance);
+            response.headers_mut().insert(CALLER, value(answer.caller).unwrap_or_else(|| self.name.clone()));
+        }
+        response
+    }
+
+    fn respond(&self, status: StatusCode, text: String) -> Response<Full<Bytes>> {
+        let mut response = Response::new(Full::new(Bytes::from(text)));
+        *response.status_mut() = status;
+        let headers = response.headers_mut();
+        headers.insert(INSTANCE, self.name.clone());
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+        response
     }
 }
+
+/// Headers that connect the hops of a request.
+const PASSED_ON: [&str; 3] = ["x-request-id", "traceparent", "tracestate"];
+
+/// Timeout of a call to the next service; as long as the load waits.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Delay before accepting again when the process is out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -73,8 +140,19 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub struct ApplicationParams {
     /// Address to listen on; with port 0 the kernel chooses the port.
     pub listen: SocketAddr,
-    /// Sent in `x-instance` with every response.
+    /// Name of this instance.
     pub name: HeaderValue,
+    /// What it calls for each request; `None` at the end of the chain.
+    pub next: Option<NextService>,
+}
+
+/// The service that an application calls.
+#[derive(Clone, Debug)]
+pub struct NextService {
+    /// Its name and a path, such as `http://pay/charges`.
+    pub url: Uri,
+    /// Outbound listener of the application's sidecar.
+    pub sidecar: SocketAddr,
 }
 
 /// Serves until standard input is closed, so that it ends with its parent process, however that dies. Prints its
@@ -87,8 +165,7 @@ pub fn application(params: ApplicationParams, out: &mut dyn Write) -> std::io::R
     let listener = runtime.block_on(TcpListener::bind(params.listen))?;
     writeln!(out, "{LISTENING}{}", listener.local_addr()?)?;
     out.flush()?;
-    let serving = runtime
-        .spawn(serve(listener, Arc::new(Application { name: params.name, behaviour: AtomicU8::new(0) })));
+    let serving = runtime.spawn(serve(listener, Arc::new(Application::new(params.name, params.next))));
     let mut ignored = [0; 64];
     while matches!(std::io::stdin().read(&mut ignored), Ok(1..)) {}
     serving.abort();
@@ -110,7 +187,7 @@ async fn serve(listener: TcpListener, application: Arc<Application>) {
         connections.spawn(async move {
             let application = &application;
             let service = service_fn(|request: Request<Incoming>| async move {
-                Ok::<_, Infallible>(application.handle(request.method(), request.uri().path()).await)
+                Ok::<_, Infallible>(application.handle(&request.into_parts().0).await)
             });
             // Connection errors are caused by the client.
             let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
@@ -118,47 +195,47 @@ async fn serve(listener: TcpListener, application: Arc<Application>) {
     }
 }
 
-fn build_response(path: &str, behaviour: AppBehaviour, name: &HeaderValue) -> Response<Full<Bytes>> {
-    let (status, text) = match path {
-        "/" if behaviour == AppBehaviour::Failing => {
-            (StatusCode::SERVICE_UNAVAILABLE, "A dependency of this application is unavailable.\n".to_owned())
-        }
-        "/" => {
-            let name = String::from_utf8_lossy(name.as_bytes());
-            (
-                StatusCode::OK,
-                format!("Hello from {name}, one of several instances, each with its own sidecar.\n"),
-            )
-        }
-        "/healthz" => (StatusCode::OK, "healthy\n".to_owned()),
-        _ if path == behaviour.as_str() => (StatusCode::OK, "done\n".to_owned()),
-        _ => (StatusCode::NOT_FOUND, "Not found. Available paths: / and /healthz.\n".to_owned()),
-    };
-    let mut response = Response::new(Full::new(Bytes::from(text)));
-    *response.status_mut() = status;
-    let headers = response.headers_mut();
-    headers.insert("x-instance", name.clone());
-    headers.insert(http::header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-    response
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_failing_application_still_passes_its_health_check() {
-        let name = HeaderValue::from_static("api-1");
-        assert_eq!(build_response("/", AppBehaviour::Failing, &name).status(), 503);
-        assert_eq!(build_response("/healthz", AppBehaviour::Failing, &name).status(), 200);
+    #[tokio::test]
+    async fn a_failing_application_still_passes_its_health_check() {
+        let application = Application::new(HeaderValue::from_static("pay-1"), None);
+        for (method, path, status) in
+            [("GET", "/", 200), ("PUT", "/mood/failing", 200), ("GET", "/", 503), ("GET", "/healthz", 200)]
+        {
+            let (head, ()) = Request::builder().method(method).uri(path).body(()).unwrap().into_parts();
+            let response = application.handle(&head).await;
+            assert_eq!(
+                (response.status().as_u16(), &response.headers()[INSTANCE]),
+                (status, &application.name)
+            );
+        }
     }
 
-    #[test]
-    fn every_answer_names_its_instance() {
-        let name = HeaderValue::from_static("api-1");
-        for (path, status) in [("/", 200), ("/healthz", 200), ("/else", 404)] {
-            let response = build_response(path, AppBehaviour::Healthy, &name);
-            assert_eq!((response.status().as_u16(), &response.headers()["x-instance"]), (status, &name));
-        }
+    #[tokio::test]
+    async fn the_next_service_gets_the_ids_of_the_request_and_no_other_header() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let next = NextService {
+            url: Uri::from_static("http://pay/charges"),
+            sidecar: listener.local_addr().unwrap(),
+        };
+        tokio::spawn(async move {
+            let service = service_fn(|request: Request<Incoming>| async move {
+                let names = ["host", "x-request-id", "traceparent", "cookie"];
+                let values = names
+                    .map(|name| request.headers().get(name).map_or("-", |value| value.to_str().unwrap()));
+                Response::builder().header(INSTANCE, values.join(" ")).body(Full::<Bytes>::default())
+            });
+            let stream = TokioIo::new(listener.accept().await.unwrap().0);
+            http1::Builder::new().serve_connection(stream, service).await
+        });
+        let request =
+            Request::get("/").header("x-request-id", "a").header("traceparent", "b").header("cookie", "c");
+        let (head, ()) = request.body(()).unwrap().into_parts();
+        let response = Application::new(HeaderValue::from_static("cart-1"), Some(next)).handle(&head).await;
+        assert_eq!(response.headers()[INSTANCE], "pay a b -");
+        assert_eq!(response.headers()[CALLER], "cart-1");
     }
 }

@@ -4,12 +4,17 @@
 use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
-use http::{Request, header};
+use http::{Request, header, request::Builder};
 use serde::de::DeserializeOwned;
 
 use outrigger_client::http1::{BodyLimit, Connection, HttpError, Limits};
 use outrigger_net::DialError;
 use outrigger_types::{EndpointAddress, error_chain};
+
+/// Response header: the instance at the end of the chain.
+pub(super) const INSTANCE: &str = "x-instance";
+/// Response header: the instance that called it.
+pub(super) const CALLER: &str = "x-caller";
 
 const MAX_BODY: BodyLimit = BodyLimit::Whole(1024 * 1024);
 
@@ -31,6 +36,8 @@ pub(super) struct FullResponse {
     pub(super) status: u16,
     /// Value of `x-instance`, if present.
     pub(super) instance: Option<String>,
+    /// Value of `x-caller`, if present.
+    pub(super) caller: Option<String>,
     /// The whole body.
     pub(super) body: Vec<u8>,
 }
@@ -70,6 +77,15 @@ impl DemoConnection {
     ) -> Result<FullResponse, ClientError> {
         let request =
             Request::builder().method(method).uri(path).header(header::HOST, self.address.to_string());
+        self.send(request, limit).await
+    }
+
+    /// Like [`DemoConnection::get`], with any head.
+    pub(super) async fn send(
+        &mut self,
+        request: Builder,
+        limit: Duration,
+    ) -> Result<FullResponse, ClientError> {
         let mut connection = match self.idle.take().filter(Connection::is_open) {
             Some(connection) => connection,
             None => {
@@ -81,8 +97,13 @@ impl DemoConnection {
         let limits = Limits { timeout: limit, body: MAX_BODY };
         let response = Box::pin(connection.send(request.body(Bytes::new())?, limits)).await?;
         self.idle = Some(connection);
-        let instance =
-            response.headers().get("x-instance").and_then(|value| value.to_str().ok()).map(str::to_owned);
-        Ok(FullResponse { status: response.status().as_u16(), instance, body: response.into_body().into() })
+        let [instance, caller] =
+            [INSTANCE, CALLER].map(|name| Some(response.headers().get(name)?.to_str().ok()?.to_owned()));
+        Ok(FullResponse {
+            status: response.status().as_u16(),
+            instance,
+            caller,
+            body: response.into_body().into(),
+        })
     }
 }

@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::{
     DemoError,
     client::DemoConnection,
+    fleet::Operator,
     process::own_command,
     sidecar::{NEW_VERSION, OLD_VERSION, ROUTE, SERVICE},
     store::{fetch_json, shared_route_revision},
@@ -37,16 +38,16 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a sidecar is queried.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Runs `outrigger` with the arguments `args` against the admin API at `admin`, and retries until `parse` finds the
+/// Runs `outrigger` with the arguments `args` as `operator`, and retries until `parse` finds the
 /// expected result. The command must be safe to repeat. Returns the last error after a timeout.
 pub(super) async fn run<T>(
     args: &[&OsStr],
-    admin: SocketAddr,
+    operator: Operator<'_>,
     parse: impl Fn(&Output) -> Option<T>,
 ) -> Result<T, String> {
     let started = clock::now();
     loop {
-        let error = match run_once(args, admin).await {
+        let error = match run_once(args, operator).await {
             Ok(output) => match parse(&output) {
                 Some(found) => return Ok(found),
                 None => {
@@ -64,10 +65,11 @@ pub(super) async fn run<T>(
     }
 }
 
-async fn run_once(args: &[&OsStr], admin: SocketAddr) -> Result<Output, String> {
+async fn run_once(args: &[&OsStr], operator: Operator<'_>) -> Result<Output, String> {
     let spawn_error = |error: io::Error| format!("cannot run {}: {error}", command_name(args));
     let mut command = own_command().map_err(spawn_error)?;
-    command.args(args).arg("--admin").arg(format!("http://{admin}"));
+    command.args(args).arg("--admin").arg(format!("http://{}", operator.admin));
+    command.arg("--token-file").arg(operator.token_file);
     let running = command.stdin(Stdio::null()).output();
     let output = timeout(COMMAND_TIMEOUT, running).await;
     output
@@ -90,8 +92,6 @@ fn command_name(args: &[&OsStr]) -> String {
 /// The route is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Shifted {
-    /// Its revision.
-    pub(super) revision: u64,
     /// Number of sidecars that apply it.
     pub(super) sidecars: usize,
     /// Time from the successful write until the last of them applied it.
@@ -107,22 +107,23 @@ fn route() -> String {
     let rest = 100 - PERCENT;
     format!(
         "name: {ROUTE} # instead of the route of that name in the files\n\
+         match: {{ hosts: [{SERVICE}] }}\n\
          split:\n\
          - {{ service: {SERVICE}, subset: {{ version: {OLD_VERSION} }}, weight: {rest} }}\n\
          - {{ service: {SERVICE}, subset: {{ version: {NEW_VERSION} }}, weight: {PERCENT} }}\n"
     )
 }
 
-/// Runs `outrigger routes put` with `file` against the sidecar at `admin`, and waits until all `sidecars` apply the
+/// Runs `outrigger routes put` with `file` as `operator`, and waits until all `sidecars` apply the
 /// route. Returns an error after a timeout.
 pub(super) async fn shift(
     file: &Path,
-    admin: SocketAddr,
+    operator: Operator<'_>,
     sidecars: Vec<(&'static str, SocketAddr)>,
 ) -> Result<Shifted, String> {
     let args = ["routes", "put", "-o", "json", "--wait", "0s", "-f"].map(OsStr::new);
     // Safe to repeat.
-    let revision = run(&[&args[..], &[file.as_os_str()]].concat(), admin, |output| {
+    let revision = run(&[&args[..], &[file.as_os_str()]].concat(), operator, |output| {
         let written: SharedEntry = serde_json::from_slice(&output.stdout).ok()?;
         output.status.success().then_some(written.revision)
     })
@@ -140,7 +141,7 @@ pub(super) async fn shift(
         }
         let after = clock::now().since(written);
         if missing.is_empty() {
-            return Ok(Shifted { revision, sidecars: count, after });
+            return Ok(Shifted { sidecars: count, after });
         }
         if after > APPLY_TIMEOUT {
             let names: Vec<_> = missing.into_iter().map(|(name, _)| name).collect();
@@ -161,7 +162,7 @@ mod tests {
         let named = |args: &[&str]| command_name(&args.iter().map(OsStr::new).collect::<Vec<_>>());
         assert_eq!(named(&["routes", "put", "-f", "canary.yaml"]), "`outrigger routes put`");
         assert_eq!(named(&["apply", "-f", "change.yaml"]), "`outrigger apply`");
-        assert_eq!(named(&["canary", "start", "api", "--to", "version=v2"]), "`outrigger canary start`");
+        assert_eq!(named(&["canary", "start", "pay", "--to", "version=v2"]), "`outrigger canary start`");
     }
 
     #[test]

@@ -1,8 +1,9 @@
-//! All processes of the demo: four instances of the application with their sidecars, the sidecars of two clients, and
-//! an application whose sidecar is started by hand.
+//! All processes of the demo: the edge, the instances of `web`, `cart` and `pay` with their sidecars, and an application
+//! whose sidecar is started by hand.
 
 use std::{ffi::OsStr, fs, net::SocketAddr, path::Path, time::Duration};
 
+use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
 use super::{
@@ -12,17 +13,23 @@ use super::{
     process::{POLL_INTERVAL, Process, START_TIMEOUT},
     rotation::MeshObservation,
     schedule::Schedule,
-    sidecar::{NEW_VERSION, OLD_VERSION, Ports, Role, SERVICE, Sidecar, SidecarSettings},
+    sidecar::{NEW_VERSION, OLD_VERSION, Ports, Role, Sidecar, SidecarSettings},
     workspace::Workspace,
 };
 use outrigger_rt::clock;
 use outrigger_types::Mono;
 
-/// The instances, in order. The second one is killed; the first and the third have failures, too.
-pub(super) const NAMES: [&str; 5] = ["api-1", "api-2", "api-3", "api-v2", "api-4"];
+/// The instances of `pay`, in order. The second one is killed; the first and the third have failures, too.
+pub(super) const NAMES: [&str; 5] = ["pay-1", "pay-2", "pay-3", "pay-v2", "pay-4"];
 
-/// The sidecars of the clients.
-pub(super) const CLIENTS: [&str; 2] = ["client-1", "client-2"];
+/// The sidecar at the edge.
+pub(super) const EDGE: &str = "edge";
+
+/// The instance of `web`.
+const WEB: &str = "web-1";
+
+/// The instances of `cart`, which call `pay`.
+pub(super) const CARTS: [&str; 2] = ["cart-1", "cart-2"];
 
 /// Number of store servers: the sidecars of the first instances.
 pub(super) const SERVERS: usize = 3;
@@ -52,13 +59,21 @@ const BEHAVIOUR_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Fleet<'a> {
     /// In the order of [`NAMES`].
     pub(super) instances: Vec<Instance>,
-    /// The sidecars of the clients, in the order of [`CLIENTS`].
-    pub(super) clients: Vec<Sidecar>,
+    pub(super) edge: Sidecar,
+    /// The instance of `web`, then those in [`CARTS`].
+    pub(super) callers: Vec<Caller>,
     /// When the last sidecar was ready.
     pub(super) started: Mono,
     /// Time from then until all members knew each other.
     pub(super) converged_after: Duration,
     pub(super) settings: SidecarSettings<'a>,
+}
+
+/// Where commands are sent, and with which token.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Operator<'a> {
+    pub(super) admin: SocketAddr,
+    pub(super) token_file: &'a Path,
 }
 
 /// A process that exited unexpectedly.
@@ -69,7 +84,17 @@ pub(super) enum UnexpectedExit {
     Fault(DemoError),
 }
 
-/// One instance of the application.
+/// An instance of `web` or `cart`. The demo never stops it.
+#[derive(Debug)]
+pub(super) struct Caller {
+    pub(super) name: &'static str,
+    pub(super) application: Process,
+    /// Address of the application.
+    pub(super) address: SocketAddr,
+    pub(super) sidecar: Sidecar,
+}
+
+/// One instance of `pay`.
 #[derive(Debug)]
 pub(super) struct Instance {
     /// Addresses of its sidecar, also while that is not running.
@@ -96,24 +121,31 @@ impl<'a> Fleet<'a> {
         let mut settings = SidecarSettings::new(workspace, schedule.check_interval, scenario)?;
         let first = Instance::start(0, None, &settings).await?;
         settings.join = Some(first.ports.gossip);
-        // In the canary scenario the route has no subset, so that a canary can divide its requests.
-        let version = (scenario != Scenario::Canary).then_some(OLD_VERSION);
-        let client = |name| Sidecar::start(name, Role::Client { version }, None, &settings);
-        let (second, third, other, one, two, spare) = tokio::try_join!(
-            Instance::start(1, None, &settings),
-            Instance::start(2, None, &settings),
-            Instance::start(OTHER, None, &settings),
-            client(CLIENTS[0]),
-            client(CLIENTS[1]),
-            Instance::start(SPARE, None, &settings),
+        let (others, web, carts, edge) = tokio::try_join!(
+            try_join_all((1..NAMES.len()).map(|index| Instance::start(index, None, &settings))),
+            Caller::start(WEB, Role::Web, "http://cart/checkout", &settings),
+            try_join_all(CARTS.map(|name| Caller::start(name, Role::Cart, "http://pay/charges", &settings))),
+            Ports::free().or_others(async |ports| Sidecar::start(EDGE, Role::Edge, ports, &settings).await),
         )?;
-        let (instances, clients) = (vec![first, second, third, other, spare], vec![one, two]);
+        let instances: Vec<_> = [first].into_iter().chain(others).collect();
         let started = clock::now();
-        let all = instances[..SPARE].iter().map(|instance| (instance.ports.admin, false));
-        let all = all.chain(clients.iter().map(|client| (client.ports.admin, true)));
-        wait_for_convergence(all.collect(), SPARE, &clients[0].process.log).await?;
-        let converged_after = clock::now().since(started);
-        Ok(Self { instances, clients, started, converged_after, settings })
+        let mut calls = vec![(edge.ports.admin, &[WEB][..]), (web.sidecar.ports.admin, &CARTS[..])];
+        calls.extend(carts.iter().map(|cart| (cart.sidecar.ports.admin, &NAMES[..SPARE])));
+        calls.extend(instances[..SPARE].iter().map(|instance| (instance.ports.admin, &[][..])));
+        wait_for_convergence(&calls, &edge.process.log).await?;
+        let (callers, converged_after) =
+            ([web].into_iter().chain(carts).collect(), clock::now().since(started));
+        Ok(Self { instances, edge, callers, started, converged_after, settings })
+    }
+
+    /// Access to the mesh through the edge.
+    pub(super) fn operator(&self) -> Operator<'_> {
+        Operator { admin: self.edge.ports.admin, token_file: &self.settings.token_file }
+    }
+
+    /// Addresses of the sidecars in [`CARTS`].
+    pub(super) fn carts(&self) -> impl Iterator<Item = Ports> {
+        self.callers[1..].iter().map(|cart| cart.sidecar.ports)
     }
 
     /// Admin APIs of the store servers.
@@ -125,8 +157,8 @@ impl<'a> Fleet<'a> {
     pub(super) fn sidecars(&self) -> Vec<(&'static str, SocketAddr)> {
         let running = (0..self.instances.len()).filter(|index| self.sidecar(*index).is_some());
         let instances = running.map(|index| (NAMES[index], self.instances[index].ports.admin));
-        let clients = CLIENTS.into_iter().zip(&self.clients);
-        instances.chain(clients.map(|(name, client)| (name, client.ports.admin))).collect()
+        let callers = self.callers.iter().map(|caller| (caller.name, caller.sidecar.ports.admin));
+        instances.chain(callers).chain([(EDGE, self.edge.ports.admin)]).collect()
     }
 
     /// The sidecar of an instance, if it is running.
@@ -134,30 +166,25 @@ impl<'a> Fleet<'a> {
         self.instances.get(instance)?.running.as_ref()?.sidecar.as_ref()
     }
 
-    /// Kills all processes of the victim, like a failure of its machine. Returns a description of them.
-    pub(super) async fn kill(&mut self) -> Result<String, DemoError> {
+    /// Kills all processes of the victim, like a failure of its machine.
+    pub(super) async fn kill(&mut self) -> Result<(), DemoError> {
         let Some(InstanceProcesses { application, sidecar, .. }) = self.instances[VICTIM].running.take()
         else {
-            return Ok("nothing: it is already dead".to_owned());
+            return Ok(());
         };
-        let mut killed = format!("application {}", application.pid);
         // The sidecar first: one that outlived its application would report that, which is a different and slower
         // failure than the one to demonstrate.
         if let Some(sidecar) = sidecar {
-            killed = format!("sidecar {} and {killed}", sidecar.pid);
             sidecar.kill().await.map_err(DemoError::Kill)?;
         }
-        application.kill().await.map_err(DemoError::Kill)?;
-        Ok(killed)
+        application.kill().await.map_err(DemoError::Kill)
     }
 
-    /// Kills only the sidecar of an instance. Returns its process ID; `None` if it was dead.
-    pub(super) async fn kill_sidecar(&mut self, instance: usize) -> Result<Option<u32>, DemoError> {
+    /// Kills only the sidecar of an instance.
+    pub(super) async fn kill_sidecar(&mut self, instance: usize) -> Result<(), DemoError> {
         let running = self.instances.get_mut(instance).and_then(|instance| instance.running.as_mut());
-        let Some(sidecar) = running.and_then(|running| running.sidecar.take()) else { return Ok(None) };
-        let pid = sidecar.pid;
-        sidecar.kill().await.map_err(DemoError::Kill)?;
-        Ok(Some(pid))
+        let Some(sidecar) = running.and_then(|running| running.sidecar.take()) else { return Ok(()) };
+        sidecar.kill().await.map_err(DemoError::Kill)
     }
 
     /// Restarts the victim, on new ports if the old ones were taken meanwhile. It joins the mesh like the first time.
@@ -165,7 +192,7 @@ impl<'a> Fleet<'a> {
     pub(super) async fn restore(&mut self) -> Result<bool, DemoError> {
         let before = self.instances[VICTIM].ports;
         let restored = Instance::start(VICTIM, Some(before), &self.settings).await?;
-        let moved = restored.ports.traffic != before.traffic;
+        let moved = restored.ports.inbound != before.inbound;
         self.instances[VICTIM] = restored;
         Ok(moved)
     }
@@ -196,7 +223,7 @@ impl<'a> Fleet<'a> {
 
     /// Returns the first process that exited unexpectedly. A sidecar that was killed by hand is returned once.
     pub(super) fn unexpected_exit(&mut self) -> Option<UnexpectedExit> {
-        let Self { instances, clients, .. } = self;
+        let Self { instances, edge, callers, .. } = self;
         for (index, instance) in instances.iter_mut().enumerate() {
             let Some(running) = &mut instance.running else { continue };
             if running.sidecar.as_mut().is_some_and(Process::was_stopped) {
@@ -207,21 +234,47 @@ impl<'a> Fleet<'a> {
         let instances = instances.iter_mut().filter_map(|instance| instance.running.as_mut());
         let processes =
             instances.flat_map(|running| [Some(&mut running.application), running.sidecar.as_mut()]);
-        let clients = clients.iter_mut().map(|client| Some(&mut client.process));
-        processes.chain(clients).flatten().find_map(Process::exit_error).map(UnexpectedExit::Fault)
+        let callers =
+            callers.iter_mut().flat_map(|caller| [&mut caller.application, &mut caller.sidecar.process]);
+        processes
+            .flatten()
+            .chain(callers)
+            .chain([&mut edge.process])
+            .find_map(Process::exit_error)
+            .map(UnexpectedExit::Fault)
     }
 
     /// Stops all processes and waits for them.
     pub(super) async fn shutdown(self) -> Result<(), DemoError> {
         let instances = self.instances.into_iter().filter_map(|instance| instance.running);
         let processes = instances.flat_map(|running| [running.sidecar, Some(running.application)]).flatten();
-        let clients = self.clients.into_iter().map(|client| client.process);
+        let callers =
+            self.callers.into_iter().flat_map(|caller| [caller.sidecar.process, caller.application]);
         let mut outcome = Ok(());
-        for process in clients.chain(processes) {
+        for process in [self.edge.process].into_iter().chain(callers).chain(processes) {
             // Continue after an error, so that the other processes are stopped, too.
             outcome = outcome.and(process.kill().await.map_err(DemoError::Kill));
         }
         outcome
+    }
+}
+
+impl Caller {
+    /// Starts an application that calls the URL `next`, and its sidecar.
+    async fn start(
+        name: &'static str,
+        role: fn(SocketAddr) -> Role,
+        next: &str,
+        settings: &SidecarSettings<'_>,
+    ) -> Result<Self, DemoError> {
+        // Each needs the address of the other, so both start again if a port is taken.
+        let start = async |ports: Ports| {
+            let options = ["--next", next, "--sidecar", &ports.outbound.to_string()];
+            let (application, address) = start_application(name, &options, settings.workspace).await?;
+            let sidecar = Sidecar::start(name, role(address), ports, settings).await?;
+            Ok(Self { name, application, address, sidecar })
+        };
+        Ports::free().or_others(start).await
     }
 }
 
@@ -233,14 +286,15 @@ impl Instance {
         settings: &SidecarSettings<'_>,
     ) -> Result<Self, DemoError> {
         let name = NAMES[index];
-        let (application, address) = start_application(name, settings.workspace).await?;
+        let (application, address) = start_application(name, &[], settings.workspace).await?;
         let role = role(index, address, settings.scenario);
         let (ports, sidecar) = if index == SPARE {
             let ports = Ports::free();
             settings.prepare(name, role, &ports)?;
             (ports, None)
         } else {
-            let sidecar = Sidecar::start(name, role, ports, settings).await?;
+            let start = async |ports| Sidecar::start(name, role, ports, settings).await;
+            let sidecar = ports.unwrap_or_else(Ports::free).or_others(start).await?;
             (sidecar.ports, Some(sidecar.process))
         };
         Ok(Self { ports, running: Some(InstanceProcesses { application, address, sidecar }) })
@@ -249,24 +303,20 @@ impl Instance {
 
 /// Role of the sidecar of an instance, whose application listens at `application`.
 fn role(index: usize, application: SocketAddr, scenario: Scenario) -> Role {
-    let (service, version) = (SERVICE, if index == OTHER { NEW_VERSION } else { OLD_VERSION });
+    let version = if index == OTHER { NEW_VERSION } else { OLD_VERSION };
     let has_own_rule = index == REJECTING && scenario == Scenario::Canary;
-    Role::Instance { application, service, version, has_own_rule, is_server: index < SERVERS }
+    Role::Pay { application, version, has_own_rule, is_server: index < SERVERS }
 }
 
-/// Waits until each of the sidecars with these admin APIs knows all of them, and those of the clients have `callable`
-/// healthy endpoints. `log` is the log of one of them.
-async fn wait_for_convergence(
-    admins: Vec<(SocketAddr, bool)>,
-    callable: usize,
-    log: &Path,
-) -> Result<(), DemoError> {
-    let (started, members) = (clock::now(), admins.len());
-    let waiting = admins.into_iter().map(|(admin, is_client)| (DemoConnection::new(admin), is_client));
-    let mut waiting: Vec<_> = waiting.collect();
-    while let Some((admin, is_client)) = waiting.last_mut() {
+/// Waits until each of the sidecars with these admin APIs knows all of them, and can call the instances beside it. `log`
+/// is the log of one of them.
+async fn wait_for_convergence(calls: &[(SocketAddr, &[&str])], log: &Path) -> Result<(), DemoError> {
+    let started = clock::now();
+    let mut waiting: Vec<_> =
+        calls.iter().map(|(admin, called)| (DemoConnection::new(*admin), called)).collect();
+    while let Some((admin, called)) = waiting.last_mut() {
         let observation = MeshObservation::fetch(admin).await.unwrap_or_default();
-        if observation.alive() == members && (!*is_client || observation.in_rotation() == callable) {
+        if observation.alive() == calls.len() && called.iter().all(|node| observation.is_in_rotation(node)) {
             waiting.pop();
             continue;
         }
@@ -280,8 +330,13 @@ async fn wait_for_convergence(
 }
 
 /// Starts an application on a port that the kernel chooses. The port is read from its log.
-async fn start_application(name: &str, workspace: &Workspace) -> Result<(Process, SocketAddr), DemoError> {
-    let arguments = ["demo-app", "--listen", "127.0.0.1:0", "--name", name].map(OsStr::new);
+async fn start_application(
+    name: &str,
+    options: &[&str],
+    workspace: &Workspace,
+) -> Result<(Process, SocketAddr), DemoError> {
+    let arguments = ["demo-app", "--listen", "127.0.0.1:0", "--name", name];
+    let arguments: Vec<_> = arguments.iter().chain(options).map(OsStr::new).collect();
     let log = workspace.log(&format!("{name}-application")).map_err(DemoError::Workspace)?;
     let what = format!("the application of {name}");
     let mut process = Process::start(what.clone(), &arguments, log)?;

@@ -1,8 +1,8 @@
-//! `outrigger demo`: the features of a mesh on one machine, with real processes. A load runs through the sidecars of
-//! two clients to instances behind their own sidecars, with mutual TLS. The sidecars discover each other by gossip, and
-//! three of them are servers of a store. One instance is killed and restarted, one fails for a while, one is slow for a
-//! while, and no request may fail. Other scenarios shift a tenth of the traffic to another version while the store
-//! loses most of its servers, or run a canary for a good and a bad version.
+//! `outrigger demo`: the features of a mesh on one machine, with real processes. A load runs through an edge and the
+//! services `web`, `cart` and `pay`, with mutual TLS. The sidecars discover each other by gossip, and three of them are
+//! servers of a store. One instance of `pay` is killed and restarted, one fails for a while, one is slow for a while,
+//! and no request may fail. Other scenarios shift a tenth of the traffic to another version while the store loses most
+//! of its servers, or run a canary for a good and a bad version.
 //!
 //! The processes run this binary. `fleet` owns them, `load` sends requests, `tally` counts, `rotation` and `store`
 //! query the sidecars for members, endpoints and the leader, `plan` has the scenarios with steps (`store_scenario` for
@@ -13,6 +13,7 @@
 mod application;
 mod client;
 mod commands;
+mod faults;
 mod fleet;
 mod introduction;
 mod load;
@@ -44,7 +45,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use self::{fleet::Fleet, runner::DemoRunner, schedule::Schedule, workspace::Workspace};
 
 pub use self::{
-    application::{ApplicationParams, application},
+    application::{ApplicationParams, NextService, application},
     process::isolate,
 };
 
@@ -58,6 +59,8 @@ pub struct DemoParams {
     pub length: Option<Duration>,
     /// Keeps configurations and logs.
     pub keep_logs: bool,
+    /// Also prints all processes, more commands, all events, and the figures of each second.
+    pub verbose: bool,
 }
 
 /// Failures that the demo causes.
@@ -151,7 +154,7 @@ pub fn demo(params: &DemoParams, out: &mut dyn Write) -> Result<DemoResult, Demo
             workspace.keep = true;
         }
         if workspace.keep {
-            writeln!(out, "\nconfigurations and logs are kept in {}", workspace.path.display())?;
+            writeln!(out, "configurations and logs are kept in {}", workspace.path.display())?;
         }
         outcome
     })
@@ -164,19 +167,14 @@ async fn run_scenario(
     out: &mut dyn Write,
 ) -> Result<DemoResult, DemoError> {
     let schedule = Schedule::new(params.scenario, params.length);
-    writeln!(
-        out,
-        "starting four instances of an application, one of another version, each with its own sidecar, and the sidecars\n\
-         of two clients, with mutual TLS between them; each only knows the address of the first one"
-    )?;
     let fleet = tokio::select! {
-        fleet = Fleet::start(workspace, &schedule) => fleet?,
+        fleet = Box::pin(Fleet::start(workspace, &schedule)) => fleet?,
         () = signals.recv() => {
             writeln!(out, "stopped before all processes had started")?;
             return Ok(DemoResult::Clean);
         }
     };
-    DemoRunner::new(fleet, &schedule, out).run(signals).await
+    DemoRunner::new(fleet, &schedule, params, out).run(signals).await
 }
 
 /// Signals that stop the demo.

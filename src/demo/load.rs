@@ -2,22 +2,29 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use http::{Request, header};
 use tokio::{
     sync::{mpsc, watch},
     time::{MissedTickBehavior, interval_at},
 };
 
 use super::{
+    Scenario,
     client::{ClientError, DemoConnection, FullResponse},
+    fleet::{CARTS, Fleet},
+    sidecar::SERVICE,
     tally::{LoadFailure, Sample},
 };
 use outrigger_rt::{Tasks, clock};
 
-/// Number of connections, each with one request at a time. They are distributed evenly over the sidecars.
-pub(super) const CONNECTIONS: u32 = 8;
+/// Connections to each sidecar, each with one request at a time.
+const CONNECTIONS: u32 = 4;
 
-/// Requests per second of all connections together.
-pub(super) const RATE: u32 = 300;
+/// Requests per second through the whole chain. Each passes six listeners, which is slow without optimisation.
+pub(super) const EDGE_RATE: u32 = if cfg!(debug_assertions) { 30 } else { 100 };
+
+/// Further requests per second at the sidecar of each cart, in the scenarios that measure shares.
+const CART_RATE: u32 = 120;
 
 /// Timeout of a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,17 +41,24 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Starts to send to `targets`, the same rate to each. Each request yields a sample.
-    pub(super) fn start(targets: &[SocketAddr]) -> (Self, mpsc::Receiver<Sample>) {
+    /// Starts to send. Each request yields a sample.
+    pub(super) fn start(fleet: &Fleet<'_>) -> (Self, mpsc::Receiver<Sample>) {
         let (report, samples) = mpsc::channel(QUEUE_CAPACITY);
         let (stop_tx, stop_rx) = watch::channel(());
         let mut tasks = Tasks::default();
-        let period = Duration::from_secs(1) * CONNECTIONS / RATE;
-        let senders = targets.iter().copied().enumerate().cycle();
-        for (index, sender) in (0..CONNECTIONS).zip(senders) {
-            // Connections start at different times, for a steady load without bursts.
-            let delay = period * index / CONNECTIONS;
-            tasks.spawn("load", send(sender, period, delay, report.clone(), stop_rx.clone()));
+        let mut targets = vec![((None, fleet.edge.ports.outbound), EDGE_RATE)];
+        if fleet.settings.scenario != Scenario::Failures {
+            targets.extend(
+                fleet.carts().enumerate().map(|(cart, ports)| ((Some(cart), ports.outbound), CART_RATE)),
+            );
+        }
+        for (target, rate) in targets {
+            let period = Duration::from_secs(1) * CONNECTIONS / rate;
+            for index in 0..CONNECTIONS {
+                // Connections start at different times, for a steady load without bursts.
+                let delay = period * index / CONNECTIONS;
+                tasks.spawn("load", send(target, period, delay, report.clone(), stop_rx.clone()));
+            }
         }
         (Self { tasks, stop_tx }, samples)
     }
@@ -56,14 +70,16 @@ impl Load {
     }
 }
 
+/// `target` is the outbound listener of `cart`, or of the edge.
 async fn send(
-    (sender, target): (usize, SocketAddr),
+    (cart, target): (Option<usize>, SocketAddr),
     period: Duration,
     delay: Duration,
     report: mpsc::Sender<Sample>,
     mut stop_rx: watch::Receiver<()>,
 ) {
     let mut connection = DemoConnection::new(target);
+    let (host, path) = if cart.is_some() { (SERVICE, "/charges") } else { ("shop", "/") };
     let mut ticks = interval_at(clock::instant(clock::now()) + delay, period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -73,8 +89,11 @@ async fn send(
             _ = ticks.tick() => {}
         }
         let started = clock::now();
-        let response = connection.get("/", REQUEST_TIMEOUT).await;
+        let response = connection.send(Request::get(path).header(header::HOST, host), REQUEST_TIMEOUT).await;
         let latency = clock::now().since(started);
+        let caller = response.as_ref().ok().and_then(|response| response.caller.as_deref());
+        // A request without a cart has failed, and failures are not counted by cart.
+        let sender = CARTS.iter().position(|cart| Some(*cart) == caller).or(cart).unwrap_or_default();
         let sample = Sample { sender, started, latency, outcome: classify(response) };
         if report.send(sample).await.is_err() {
             return;
@@ -87,7 +106,7 @@ fn classify(response: Result<FullResponse, ClientError>) -> Result<String, LoadF
     let (reason, instance) = match response {
         Ok(FullResponse { status: 200, instance: Some(name), .. }) => return Ok(name),
         Ok(FullResponse { status: 200, .. }) => ("the response has no x-instance header".to_owned(), None),
-        Ok(FullResponse { status, body, instance }) => {
+        Ok(FullResponse { status, body, instance, .. }) => {
             (format!("status {status}: {}", String::from_utf8_lossy(&body).trim_end()), instance)
         }
         Err(error) => (error.to_string(), None),
@@ -105,14 +124,15 @@ mod tests {
             classify(Ok(FullResponse {
                 status,
                 instance: instance.map(str::to_owned),
+                caller: None,
                 body: b"why\n".to_vec(),
             }))
         };
-        assert_eq!(response(200, Some("api-1")), Ok("api-1".to_owned()));
+        assert_eq!(response(200, Some("pay-1")), Ok("pay-1".to_owned()));
         assert!(response(200, None).is_err());
         let failure =
-            LoadFailure { reason: "status 503: why".to_owned(), instance: Some("api-1".to_owned()) };
-        assert_eq!(response(503, Some("api-1")), Err(failure));
+            LoadFailure { reason: "status 503: why".to_owned(), instance: Some("pay-1".to_owned()) };
+        assert_eq!(response(503, Some("pay-1")), Err(failure));
         assert!(classify(Err(outrigger_client::http1::HttpError::TooLong(3).into())).is_err());
     }
 }

@@ -26,12 +26,11 @@ pub(super) enum Plan {
 }
 
 impl Plan {
-    /// Creates the plan of a scenario; `None` for one that follows the schedule. `started` is when the last sidecar was
-    /// ready.
-    pub(super) fn of(scenario: Scenario, started: Mono, now: Mono) -> Option<Self> {
+    /// Creates the plan of a scenario; `None` for one that follows the schedule.
+    pub(super) fn of(scenario: Scenario, now: Mono) -> Option<Self> {
         match scenario {
             Scenario::Failures => None,
-            Scenario::Store => Some(Self::Store(StoreScenario::new(started, now))),
+            Scenario::Store => Some(Self::Store(StoreScenario::new(now))),
             Scenario::Canary => Some(Self::Canary(Rollout::new(now))),
         }
     }
@@ -60,16 +59,17 @@ impl Plan {
         match self {
             Self::Store(scenario) => {
                 let file = commands::prepare_shift(fleet.settings.workspace)?;
-                let outcome = commands::shift(&file, fleet.clients[0].ports.admin, fleet.sidecars()).await;
+                let outcome = commands::shift(&file, fleet.operator(), fleet.sidecars()).await;
                 let message = match &outcome {
-                    Ok(Shifted { revision, .. }) => {
+                    Ok(Shifted { sidecars, after }) => {
+                        let after = after.as_millis();
                         format!(
-                            "`outrigger routes put` sent {PERCENT} % of the traffic to {NEW_VERSION}: revision {revision}"
+                            "`outrigger routes put` sends {PERCENT} % to {NEW_VERSION}; applied by all {sidecars} sidecars after {after} ms"
                         )
                     }
                     Err(error) => format!("cannot shift the traffic: {error}"),
                 };
-                scenario.record_shift(outcome, clock::now());
+                scenario.record_shift(outcome.map(drop), clock::now());
                 Ok(Some(message))
             }
             Self::Canary(rollout) => {
@@ -86,18 +86,18 @@ impl Plan {
     }
 
     /// Records that the sidecar of this instance was killed at `at`.
-    pub(super) fn killed(&mut self, instance: usize, pid: u32, at: Mono) {
+    pub(super) fn killed(&mut self, instance: usize, at: Mono) {
         match self {
-            Self::Store(scenario) => scenario.record_kill(instance, pid, at),
-            Self::Canary(rollout) => rollout.record_kill(instance, pid, at),
+            Self::Store(scenario) => scenario.record_kill(instance, at),
+            Self::Canary(rollout) => rollout.record_kill(instance, at),
         }
     }
 
-    /// Describes the results.
-    pub(super) fn report(&self) -> String {
+    /// The closing table.
+    pub(super) fn table(&self) -> String {
         match self {
-            Self::Store(scenario) => format!("the store, step by step\n\n{}", scenario.report()),
-            Self::Canary(rollout) => format!("the canaries, step by step\n\n{}", rollout.report()),
+            Self::Store(scenario) => scenario.table(),
+            Self::Canary(rollout) => rollout.table(),
         }
     }
 
@@ -116,8 +116,7 @@ impl Plan {
                 "no request failed while the traffic was shifted and two store servers were killed"
             }
             Self::Canary(_) => {
-                "a change that one sidecar rejects had no effect, a good version was promoted although the leader was killed, and a \
-                 bad one was rolled back; no request failed except for the expected errors of the bad version"
+                "a good version was promoted although the leader was killed, and a bad one was rolled back"
             }
         }
     }

@@ -7,7 +7,7 @@ use super::{
     application::AppBehaviour,
     client::DemoConnection,
     commands::{self, stderr_text},
-    fleet::{Fleet, NAMES, OTHER, REJECTING},
+    fleet::{Fleet, NAMES, OTHER, Operator, REJECTING},
     rollout::{ReleaseAction, STEPS},
     sidecar::{NEW_VERSION, OWN_RULE, ROUTE, SERVICE},
     store::{fetch_json, shared_route_revision},
@@ -19,27 +19,29 @@ pub(super) async fn perform(
     action: ReleaseAction,
     fleet: &Fleet<'_>,
 ) -> Result<Result<String, String>, DemoError> {
-    let admin = fleet.clients[0].ports.admin;
+    let operator = fleet.operator();
     Ok(match action {
         ReleaseAction::Change => {
             let file =
                 fleet.settings.workspace.write("change.yaml", &change()).map_err(DemoError::Workspace)?;
-            // Only the sidecars of a service may change its authorization rules.
-            let admin = fleet.instances[0].ports.admin;
-            match commands::run(&[OsStr::new("apply"), OsStr::new("-f"), file.as_os_str()], admin, rejection)
-                .await
+            match commands::run(
+                &[OsStr::new("apply"), OsStr::new("-f"), file.as_os_str()],
+                operator,
+                rejection,
+            )
+            .await
             {
                 Ok(reason) => check_not_applied(fleet).await.map(|()| reason),
                 Err(reason) => Err(reason),
             }
         }
-        ReleaseAction::Start => start(&STEPS.map(|step| format!("{step}%")).join(","), admin).await,
-        ReleaseAction::Clear => clear(admin).await,
+        ReleaseAction::Start => start(&STEPS.map(|step| format!("{step}%")).join(","), operator).await,
+        ReleaseAction::Clear => clear(operator).await,
         ReleaseAction::StartBad => {
             // In this order, because without a canary the instance gets its full share.
-            let started = start("5%,100%", admin).await;
+            let started = start("5%,100%", operator).await;
             fleet.set_behaviour(OTHER, AppBehaviour::Failing).await?;
-            started.map(|description| format!("{} responds with errors; {description}", NAMES[OTHER]))
+            started.map(|description| format!("{} now fails; {description}", NAMES[OTHER]))
         }
     })
 }
@@ -49,9 +51,9 @@ pub(super) async fn perform(
 fn change() -> String {
     format!(
         "routes:\n  \
-           {ROUTE}: {{ service: {SERVICE}, subset: {{ version: {NEW_VERSION} }} }}\n\
+           {ROUTE}: {{ match: {{ hosts: [{SERVICE}] }}, service: {SERVICE}, subset: {{ version: {NEW_VERSION} }} }}\n\
          intentions:\n  \
-           {OWN_RULE}: {{ source: client, action: allow, destination: {SERVICE} }}\n"
+           {OWN_RULE}: {{ source: cart, action: allow, destination: {SERVICE} }}\n"
     )
 }
 
@@ -65,8 +67,7 @@ fn rejection(output: &Output) -> Option<String> {
     let reason = reason.split_once("]: ").map_or(reason, |(_, reason)| reason);
     let is_expected = output.status.code() == Some(CONFLICT) && reason.contains(OWN_RULE);
     let node = NAMES[REJECTING];
-    let message =
-        || format!("`outrigger apply` of two entries was rejected by {node} ({reason}) and changed nothing");
+    let message = || format!("{node} rejects `outrigger apply`, so no sidecar gets it: {reason}");
     is_expected.then(message)
 }
 
@@ -94,7 +95,7 @@ async fn fetch_routes(admin: SocketAddr) -> Option<RouteList> {
     None
 }
 
-async fn start(steps: &str, admin: SocketAddr) -> Result<String, String> {
+async fn start(steps: &str, operator: Operator<'_>) -> Result<String, String> {
     let to = format!("version={NEW_VERSION}");
     let args = [
         "canary",
@@ -114,14 +115,14 @@ async fn start(steps: &str, admin: SocketAddr) -> Result<String, String> {
     ];
     // A conflict means that an earlier attempt has started the canary, but its response was lost.
     let is_started = |output: &Output| matches!(output.status.code(), Some(0 | CONFLICT)).then_some(());
-    commands::run(&args.map(OsStr::new), admin, is_started).await?;
-    Ok(format!("`outrigger canary start` sends the first requests to {to}; the steps are {steps}"))
+    commands::run(&args.map(OsStr::new), operator, is_started).await?;
+    Ok(format!("`outrigger canary start {SERVICE} --to {to} --steps {steps}`"))
 }
 
-async fn clear(admin: SocketAddr) -> Result<String, String> {
+async fn clear(operator: Operator<'_>) -> Result<String, String> {
     let is_done = |output: &Output| matches!(output.status.code(), Some(0 | NOT_FOUND)).then_some(());
-    commands::run(&["canary", "abort", SERVICE].map(OsStr::new), admin, is_done).await?;
-    commands::run(&["canary", "rm", "--force", SERVICE].map(OsStr::new), admin, is_done).await?;
+    commands::run(&["canary", "abort", SERVICE].map(OsStr::new), operator, is_done).await?;
+    commands::run(&["canary", "rm", "--force", SERVICE].map(OsStr::new), operator, is_done).await?;
     Ok(format!("`outrigger canary abort` and `rm` returned the requests to all instances of {SERVICE}"))
 }
 
@@ -148,14 +149,12 @@ mod tests {
 
     #[test]
     fn only_the_expected_rule_name_conflict_is_shown_as_the_rejection() {
-        let reason = "error: the sidecar rejected the request (409): not all would take it: api-3: error[OR250]: a rule is called `clients`, too  --> intentions/clients:1:1\n";
+        let reason = "error: the sidecar rejected the request (409): not all would take it: pay-3: error[OR250]: a rule is called `carts`, too  --> intentions/carts:1:1\n";
         assert_eq!(
             rejection(&stderr(CONFLICT, reason)).as_deref(),
-            Some(
-                "`outrigger apply` of two entries was rejected by api-3 (a rule is called `clients`, too) and changed nothing"
-            )
+            Some("pay-3 rejects `outrigger apply`, so no sidecar gets it: a rule is called `carts`, too")
         );
-        let late = "error: the sidecar rejected the request (409): not all would take it: api-3: no answer in time\n";
+        let late = "error: the sidecar rejected the request (409): not all would take it: pay-3: no answer in time\n";
         assert_eq!(rejection(&stderr(CONFLICT, late)), None);
         assert_eq!(rejection(&stderr(0, "applied at revision 1")), None);
     }
@@ -164,6 +163,6 @@ mod tests {
     fn the_change_consists_of_one_intention_and_one_route() {
         let records = config::parse_document("change.yaml", &change()).unwrap().records;
         let keys: Vec<_> = records.iter().map(config::Record::key).collect();
-        assert_eq!(keys, ["intentions/clients", "routes/api"]);
+        assert_eq!(keys, ["intentions/carts", "routes/pay"]);
     }
 }

@@ -2,8 +2,6 @@
 //! is killed, and a bad canary that is rolled back. Pure: decides on the next action from the counts and the observed
 //! state, and checks the results.
 
-use std::fmt::Write as _;
-
 use super::{
     fleet::{NAMES, OTHER, SERVERS},
     stages::{Bounds, NextAction, STEP_TIMEOUT, Stages},
@@ -56,26 +54,20 @@ enum RolloutStep {
 pub(super) struct Rollout {
     step: RolloutStep,
     since: Mono,
-    /// When the current canary was started.
-    canary_started: Mono,
     /// Since when the new version fails on purpose.
     failing_since: Option<Mono>,
     stages: Stages,
-    rejection: Option<String>,
     /// Observed shares of the new version, in order.
     shares: Vec<u64>,
     killed: Option<KilledLeader>,
-    /// Seconds from the start of the good version until it was promoted.
-    promoted: Option<f64>,
-    /// Why the bad version was rolled back, and the seconds since its start.
-    rolled_back: Option<(String, f64)>,
+    is_promoted: bool,
     faults: Vec<String>,
 }
 
 impl Rollout {
     /// Creates the scenario.
     pub(super) fn new(now: Mono) -> Self {
-        Self { since: now, canary_started: now, ..Self::default() }
+        Self { since: now, ..Self::default() }
     }
 
     /// Counts a request, handled by the instance with that index, or by none. Returns whether it is an expected error
@@ -94,7 +86,7 @@ impl Rollout {
     /// The next action, given the state of the store.
     pub(super) fn next(&mut self, store: &StoreState, now: Mono) -> Option<NextAction> {
         if let Some(killed) = &mut self.killed {
-            killed.observe(store, false, now);
+            killed.observe(store, false);
         }
         let (leader, has_enough) = (store.leader_index(), self.stages.has_responses(STAGE_REQUESTS));
         let action = match self.step {
@@ -156,8 +148,7 @@ impl Rollout {
         };
         self.enter(next, now);
         match outcome {
-            Ok(rejection) if action == ReleaseAction::Change => {
-                self.rejection = Some(rejection);
+            Ok(_) if action == ReleaseAction::Change => {
                 self.stages.open("change rejected", ONE_OF_FOUR, now);
             }
             Ok(_) => {}
@@ -166,8 +157,8 @@ impl Rollout {
     }
 
     /// Records that the sidecar of this instance was killed at `at`.
-    pub(super) fn record_kill(&mut self, instance: usize, pid: u32, at: Mono) {
-        self.killed = Some(KilledLeader::new(instance, pid, at));
+    pub(super) fn record_kill(&mut self, instance: usize, at: Mono) {
+        self.killed = Some(KilledLeader::new(instance));
         self.enter(RolloutStep::Advancing, at);
     }
 
@@ -177,36 +168,20 @@ impl Rollout {
         if self.step != RolloutStep::Done {
             faults.push("the scenario is incomplete".to_owned());
         }
-        if self.promoted.is_some() && self.shares != STEPS {
+        if self.is_promoted && self.shares != STEPS {
             faults
                 .push(format!("the canary had the steps {} instead of each one once", shares(&self.shares)));
         }
-        if self.promoted.is_some() && !self.killed.as_ref().is_some_and(KilledLeader::is_settled) {
+        if self.is_promoted && !self.killed.as_ref().is_some_and(KilledLeader::is_settled) {
             faults.push("the leader did not change during the canary".to_owned());
         }
         faults.extend(self.stages.faults());
         faults
     }
 
-    /// Describes the results.
-    pub(super) fn report(&self) -> String {
-        let (mut text, other) = (String::new(), NAMES[OTHER]);
-        // Writing to a string cannot fail.
-        if let Some(rejection) = &self.rejection {
-            let _ = writeln!(text, "  change     {rejection}");
-        }
-        if let Some(killed) = &self.killed {
-            let continued = if killed.is_settled() { " and continued the canary" } else { "" };
-            let _ = writeln!(text, "  killed     {killed}{continued}");
-        }
-        if let Some(after) = self.promoted {
-            let shares = shares(&self.shares);
-            let _ = writeln!(text, "  promoted   {other}, {after:.1} s after its start: {shares}");
-        }
-        if let Some((reason, after)) = &self.rolled_back {
-            let _ = writeln!(text, "  reverted   a bad {other}, {after:.1} s after its start: {reason}");
-        }
-        text + "\n" + &self.stages.table()
+    /// The closing table.
+    pub(super) fn table(&self) -> String {
+        self.stages.table()
     }
 
     /// Records the progress of the good version.
@@ -218,7 +193,7 @@ impl Rollout {
         match &*canary.state {
             "running" => {}
             "promoted" => {
-                self.promoted = Some(now.since(self.canary_started).as_secs_f64());
+                self.is_promoted = true;
                 self.enter(RolloutStep::Promoted, now);
                 self.stages.open("promoted", ALMOST_ALL, now);
             }
@@ -234,8 +209,6 @@ impl Rollout {
         match &*canary.state {
             "running" => {}
             "rolled_back" => {
-                let reason = canary.reason.clone().unwrap_or_default();
-                self.rolled_back = Some((reason, now.since(self.canary_started).as_secs_f64()));
                 self.enter(RolloutStep::RolledBack, now);
                 self.stages.open("rolled back", ALMOST_NONE, now);
             }
@@ -246,7 +219,6 @@ impl Rollout {
     fn act(&mut self, action: ReleaseAction, now: Mono) -> NextAction {
         self.step = RolloutStep::Acting(action);
         self.stages.close(now);
-        self.canary_started = now;
         if action == ReleaseAction::StartBad {
             self.failing_since = Some(now);
         }

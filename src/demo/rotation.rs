@@ -118,12 +118,10 @@ impl MeshObservation {
         self.members.iter().filter(|member| member.state == ListedState::Alive).count()
     }
 
-    /// Number of members in rotation.
-    pub(super) fn in_rotation(&self) -> usize {
-        self.members
-            .iter()
-            .filter(|member| self.endpoint(member).is_some_and(ObservedEndpoint::is_healthy))
-            .count()
+    /// Whether the member with this name gets requests.
+    pub(super) fn is_in_rotation(&self, node: &str) -> bool {
+        let named = self.members.iter().filter(|member| member.node == node);
+        named.filter_map(|member| self.endpoint(member)).any(ObservedEndpoint::is_healthy)
     }
 
     fn endpoint(&self, member: &Member) -> Option<&ObservedEndpoint> {
@@ -207,10 +205,10 @@ mod tests {
 
     fn observation(state: &str, generation: u64, endpoints: &Value) -> MeshObservation {
         let members = json!({ "items": [
-            { "node": "api-2", "state": state, "endpoint": "127.0.0.1:2", "generation": generation, "accusers": ["client"] },
+            { "node": "pay-2", "state": state, "endpoint": "127.0.0.1:2", "generation": generation, "accusers": ["client"] },
             { "node": null, "state": "alive", "endpoint": null, "generation": 1, "accusers": [] },
         ] });
-        let services = json!({ "items": [{ "name": "api", "endpoints": endpoints }] });
+        let services = json!({ "items": [{ "name": "pay", "endpoints": endpoints }] });
         MeshObservation::parse(from_value(members).unwrap(), from_value(services).unwrap())
     }
 
@@ -227,7 +225,10 @@ mod tests {
     fn the_local_application_does_not_count_as_a_member_in_rotation() {
         let endpoint = |port: u16| json!({ "address": format!("127.0.0.1:{port}"), "state": "healthy" });
         let observation = |ports: [u16; 2]| observation("alive", 1, &ports.map(endpoint).into());
-        assert_eq!((observation([2, 9]).in_rotation(), observation([8, 9]).in_rotation()), (1, 0));
+        assert_eq!(
+            (observation([2, 9]).is_in_rotation("pay-2"), observation([8, 9]).is_in_rotation("pay-2")),
+            (true, false)
+        );
         assert_eq!(observation([2, 9]).alive(), 1);
     }
 
@@ -256,7 +257,7 @@ mod tests {
         let mut rotation = Rotation::default();
         observe(&mut rotation, "alive", 1, "open");
         let events = rotation.observe(&observation("dead", 1, &json!([])));
-        assert_eq!(events, [("api-2".to_owned(), MemberEvent::Died)]);
+        assert_eq!(events, [("pay-2".to_owned(), MemberEvent::Died)]);
         assert_eq!(
             observe(&mut rotation, "alive", 2, "healthy"),
             [MemberEvent::Joined, MemberEvent::InRotation]

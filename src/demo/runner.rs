@@ -8,17 +8,18 @@ use tokio::{
 };
 
 use super::{
-    DemoError, DemoResult, StopSignals,
+    DemoError, DemoParams, DemoResult, StopSignals,
     application::{AppBehaviour, SLOW_DELAY},
-    fleet::{CLIENTS, FAILING, Fleet, NAMES, SLOW, SPARE, UnexpectedExit, VICTIM},
-    introduction::{self, binary},
+    faults::Faults,
+    fleet::{CARTS, FAILING, Fleet, NAMES, SLOW, SPARE, UnexpectedExit, VICTIM},
+    introduction,
     load::Load,
     plan::Plan,
-    report::{self, DemoEvent},
+    report,
     rotation::{self, MemberEvent, MeshObservation, Rotation},
     schedule::{Schedule, ScheduledAction},
     stages::NextAction,
-    store::{self, StoreState},
+    store::{self, StoreEvent, StoreState},
     tally::{Sample, Tally},
 };
 use outrigger_rt::{Tasks, clock};
@@ -53,34 +54,46 @@ pub(super) struct DemoRunner<'a> {
     plan: Option<Plan>,
     total: Tally,
     second: Tally,
-    events: Vec<DemoEvent>,
+    faults: Faults,
+    is_verbose: bool,
+    /// Whether changes of the leader are of interest: in a scenario with steps, or once the user has killed a sidecar.
+    shows_leader: bool,
 }
 
 impl<'a> DemoRunner<'a> {
     /// Creates the demo; all processes of `fleet` are running.
-    pub(super) fn new(fleet: Fleet<'a>, schedule: &Schedule, out: &'a mut dyn Write) -> Self {
+    pub(super) fn new(
+        fleet: Fleet<'a>,
+        schedule: &Schedule,
+        params: &DemoParams,
+        out: &'a mut dyn Write,
+    ) -> Self {
+        let plan = Plan::of(params.scenario, clock::now());
         Self {
             rotation: None,
             killed: [None; NAMES.len()],
             servers: watch::Sender::new(fleet.servers()),
             store: StoreState::default(),
-            plan: Plan::of(fleet.settings.scenario, fleet.started, clock::now()),
+            shows_leader: plan.is_some(),
+            plan,
             fleet,
             scheduled: schedule.actions().into(),
             out,
             started: clock::now(),
-            total: Tally::new(CLIENTS.len(), NAMES.len()),
-            second: Tally::new(CLIENTS.len(), NAMES.len()),
-            events: Vec::new(),
+            total: Tally::new(CARTS.len(), NAMES.len()),
+            second: Tally::new(CARTS.len(), NAMES.len()),
+            faults: Faults::new(),
+            is_verbose: params.verbose,
         }
     }
 
     /// Runs to the end, stops all processes and prints the table.
     pub(super) async fn run(mut self, signals: &mut StopSignals) -> Result<DemoResult, DemoError> {
         introduction::write(&self.fleet, self.out)?;
-        let clients: Vec<_> = self.fleet.clients.iter().map(|client| client.ports).collect();
-        let admins: Vec<_> = clients.iter().map(|ports| ports.admin).collect();
-        let targets: Vec<_> = clients.iter().map(|ports| ports.traffic).collect();
+        if self.is_verbose {
+            introduction::write_details(&self.fleet, self.out)?;
+        }
+        let admins: Vec<_> = self.fleet.carts().map(|ports| ports.admin).collect();
         let (reports, mut observations) = mpsc::channel(QUEUE_CAPACITY);
         let (store_reports, mut store_states) = mpsc::channel(QUEUE_CAPACITY);
         let mut watchers = Tasks::default();
@@ -90,7 +103,7 @@ impl<'a> DemoRunner<'a> {
             store::poll_state(self.servers.subscribe(), admins, self.fleet.settings.scenario, store_reports),
         );
         self.started = clock::now();
-        let (load, mut samples) = Load::start(&targets);
+        let (load, mut samples) = Load::start(&self.fleet);
 
         if let Err(error) = self.event_loop(signals, &mut samples, &mut observations, &mut store_states).await
         {
@@ -106,16 +119,13 @@ impl<'a> DemoRunner<'a> {
         }
         watchers.join_all(WATCHER_STOP_TIMEOUT).await;
         self.fleet.shutdown().await?;
-        write!(self.out, "\n{}", report::table(length, &self.total, &self.events))?;
-        let faults = match &self.plan {
-            Some(plan) => {
-                write!(self.out, "\n{}\n", plan.report())?;
-                plan.faults()
-            }
-            None => Vec::new(),
+        let (table, faults) = match &self.plan {
+            Some(plan) => (plan.table(), plan.faults()),
+            None => (report::table(self.faults.periods(), &self.total), Vec::new()),
         };
+        writeln!(self.out, "\n{table}{}", report::summary(length, &self.total))?;
         for fault in &faults {
-            writeln!(self.out, "UNEXPECTED: {fault}")?;
+            writeln!(self.out, "{}", report::wrap("UNEXPECTED:", fault))?;
         }
         if let Some(plan) = self.plan.as_ref().filter(|_| faults.is_empty() && self.total.failures == 0) {
             writeln!(self.out, "passed: {}", plan.success_summary())?;
@@ -158,7 +168,7 @@ impl<'a> DemoRunner<'a> {
                 Some(sample) = samples.recv() => self.count(sample)?,
                 Some(observation) = observations.recv() => self.update(&observation)?,
                 Some(state) = store_states.recv() => self.on_store_state(state)?,
-                _ = seconds.tick() => self.report_second()?,
+                _ = seconds.tick(), if self.is_verbose => self.report_second()?,
                 _ = process_checks.tick() => self.check_processes()?,
             }
             let action = self.plan.as_mut().and_then(|plan| plan.next(&self.store, clock::now()));
@@ -180,20 +190,18 @@ impl<'a> DemoRunner<'a> {
             NextAction::Act => {
                 let Some(plan) = &mut self.plan else { return Ok(true) };
                 if let Some(message) = plan.act(&self.fleet).await? {
-                    self.record_event(message)?;
+                    self.print_event(&message)?;
                 }
             }
             NextAction::Kill(instance) => {
                 let at = clock::now();
-                let pid = self.fleet.kill_sidecar(instance).await?.unwrap_or_default();
+                self.fleet.kill_sidecar(instance).await?;
                 self.killed[instance] = Some(at);
                 if let Some(plan) = &mut self.plan {
-                    plan.killed(instance, pid, at);
+                    plan.killed(instance, at);
                 }
                 let name = NAMES[instance];
-                self.record_event(format!(
-                    "killed the sidecar of {name}, the leader of the store (kill -9 {pid})"
-                ))?;
+                self.print_event(&format!("killed the sidecar of {name}, the leader of the store"))?;
             }
             NextAction::End => return Ok(true),
         }
@@ -213,9 +221,11 @@ impl<'a> DemoRunner<'a> {
                 });
                 self.killed[instance] = Some(clock::now());
                 let name = NAMES[instance];
-                let (binary, workspace) = (binary()?, &self.fleet.settings.workspace.path);
-                let run = format!("{} run --config {}/{name}.yaml", binary.display(), workspace.display());
-                self.record_event(format!("the sidecar of {name} was killed; {run} restarts it"))
+                self.faults.begin(instance, "is dead", clock::now());
+                self.shows_leader = true;
+                let file =
+                    introduction::quoted(&self.fleet.settings.workspace.path.join(format!("{name}.yaml")));
+                self.print_event(&format!("{name} was killed; restart: outrigger run --config {file}"))
             }
         }
     }
@@ -224,17 +234,19 @@ impl<'a> DemoRunner<'a> {
         match act {
             ScheduledAction::Kill => {
                 self.killed[VICTIM] = Some(clock::now());
-                let killed = self.fleet.kill().await?;
-                self.record_event(format!("killed {} (kill -9 of {killed})", NAMES[VICTIM]))
+                self.fleet.kill().await?;
+                self.faults.begin(VICTIM, "is dead", clock::now());
+                self.print_event(&format!("killed {}, application and sidecar, with SIGKILL", NAMES[VICTIM]))
             }
             ScheduledAction::Restore => {
                 let moved = self.fleet.restore().await?;
-                let address = self.fleet.instances[VICTIM].ports.traffic;
+                let address = self.fleet.instances[VICTIM].ports.inbound;
                 self.killed[VICTIM] = None;
+                self.faults.end(VICTIM, clock::now());
                 self.servers.send_replace(self.fleet.servers());
                 let suffix =
                     if moved { format!(", now at {address}: its port was taken") } else { String::new() };
-                self.record_event(format!("restarted {}{suffix}", NAMES[VICTIM]))
+                self.print_event(&format!("restarted {}{suffix}", NAMES[VICTIM]))
             }
             ScheduledAction::Fail => {
                 let description = "responds to every request with 503, but passes its health check";
@@ -261,7 +273,12 @@ impl<'a> DemoRunner<'a> {
         description: &str,
     ) -> Result<(), DemoError> {
         self.fleet.set_behaviour(instance, to).await?;
-        self.record_event(format!("{} {description}", NAMES[instance]))
+        match to {
+            AppBehaviour::Healthy => self.faults.end(instance, clock::now()),
+            AppBehaviour::Failing => self.faults.begin(instance, "fails", clock::now()),
+            AppBehaviour::Slow => self.faults.begin(instance, "is slow", clock::now()),
+        }
+        self.print_event(&format!("{} {description}", NAMES[instance]))
     }
 
     fn count(&mut self, sample: Sample) -> Result<(), DemoError> {
@@ -270,13 +287,14 @@ impl<'a> DemoRunner<'a> {
             Err(_) => None,
         };
         if instance == Some(SPARE) && self.total.responses(SPARE) == 0 {
-            self.record_event(format!("{} handled its first request", NAMES[SPARE]))?;
+            self.print_event(&format!("{} handled its first request", NAMES[SPARE]))?;
         }
         if self.plan.as_mut().is_some_and(|plan| plan.count(&sample, instance)) {
             self.total.count_error();
             self.second.count_error();
             return Ok(());
         }
+        self.faults.count(&sample, instance);
         let Sample { sender, latency, outcome, .. } = sample;
         self.total.count(sender, instance, latency);
         self.second.count(sender, instance, latency);
@@ -285,7 +303,7 @@ impl<'a> DemoRunner<'a> {
                 |failure| failure.reason,
                 |name| format!("response from an unknown instance: {name}"),
             );
-            self.record_event(format!("FAILED: {reason}"))?;
+            self.print_event(&format!("FAILED: {reason}"))?;
         }
         Ok(())
     }
@@ -297,22 +315,36 @@ impl<'a> DemoRunner<'a> {
         };
         for (node, event) in rotation.observe(update) {
             let instance = NAMES.iter().position(|name| *name == node);
-            if let Some(instance) = instance.filter(|_| event == MemberEvent::Joined) {
-                self.killed[instance] = None;
+            if let Some(instance) = instance.filter(|_| event == MemberEvent::Joined)
+                && self.killed[instance].take().is_some()
+            {
+                self.faults.end(instance, clock::now());
             }
             let killed = instance.and_then(|instance| self.killed[instance]);
             let since_killed = killed.map(|at| clock::now().since(at));
-            self.record_event(report::turn(&node, &event, since_killed))?;
+            if self.is_verbose || instance.is_some_and(|instance| self.faults.select(instance, &event)) {
+                self.print_event(&report::turn(&node, &event, since_killed))?;
+            }
         }
         Ok(())
     }
 
     fn on_store_state(&mut self, state: StoreState) -> Result<(), DemoError> {
         for event in state.events_since(&self.store) {
+            let is_shown = match event {
+                StoreEvent::Bootstrapped(_) => false,
+                StoreEvent::LeaderElected(_) | StoreEvent::Leaderless => self.shows_leader,
+                // A scenario reports its own change of the route.
+                StoreEvent::Route(..) => self.plan.is_none(),
+                StoreEvent::Canary(_) => true,
+            };
+            if !is_shown && !self.is_verbose {
+                continue;
+            }
             let since_started = clock::now().since(self.fleet.started);
             let leader = state.leader_index().and_then(|instance| self.fleet.sidecar(instance));
-            let pid = leader.map(|sidecar| sidecar.pid);
-            self.record_event(report::store_event(&event, since_started, pid))?;
+            let pid = leader.filter(|_| self.plan.is_none()).map(|sidecar| sidecar.pid);
+            self.print_event(&report::store_event(&event, since_started, pid))?;
         }
         self.store = state;
         Ok(())
@@ -325,15 +357,13 @@ impl<'a> DemoRunner<'a> {
             self.total.failures,
             self.store.leader.as_ref().map(|leader| &*leader.node),
         );
-        self.second = Tally::new(CLIENTS.len(), NAMES.len());
+        self.second = Tally::new(CARTS.len(), NAMES.len());
         Ok(writeln!(self.out, "{line}")?)
     }
 
-    fn record_event(&mut self, description: String) -> Result<(), DemoError> {
-        let event = DemoEvent { at: self.elapsed(), description };
-        writeln!(self.out, "{}", event.line())?;
-        self.events.push(event);
-        Ok(())
+    fn print_event(&mut self, description: &str) -> Result<(), DemoError> {
+        let line = report::event_line(self.elapsed(), description);
+        Ok(writeln!(self.out, "{line}")?)
     }
 
     fn elapsed(&self) -> Duration {

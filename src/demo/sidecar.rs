@@ -24,7 +24,7 @@ use outrigger_identity::{
 };
 use outrigger_net::{self as net};
 use outrigger_rt::{clock, random};
-use outrigger_types::TrustDomain;
+use outrigger_types::{OperatorKey, TrustDomain};
 
 /// Attempts with other ports if the chosen ones are taken.
 const ATTEMPTS: usize = 8;
@@ -36,8 +36,10 @@ const PORTS: std::ops::Range<u16> = 20_000..30_000;
 /// The addresses of one sidecar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Ports {
-    /// Its only traffic listener.
-    pub(super) traffic: SocketAddr,
+    /// Inbound listener, if it has one.
+    pub(super) inbound: SocketAddr,
+    /// Outbound listener, if it has one.
+    pub(super) outbound: SocketAddr,
     /// Admin API.
     pub(super) admin: SocketAddr,
     /// Gossip.
@@ -65,7 +67,21 @@ impl Ports {
             allocated.push(found);
             found
         };
-        Self { traffic: free(), admin: free(), gossip: free(), store: free() }
+        Self { inbound: free(), outbound: free(), admin: free(), gossip: free(), store: free() }
+    }
+
+    /// Calls `start` with these addresses, then with others as long as ports are taken.
+    pub(super) async fn or_others<T>(
+        mut self,
+        start: impl AsyncFn(Self) -> Result<T, DemoError>,
+    ) -> Result<T, DemoError> {
+        for _ in 1..ATTEMPTS {
+            match start(self).await {
+                Err(error) if error.is_port_clash() => self = Self::free(),
+                other => return other,
+            }
+        }
+        start(self).await
     }
 }
 
@@ -73,11 +89,11 @@ fn loopback(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
-/// Name of the service.
-pub(super) const SERVICE: &str = "api";
+/// The service at the end of the chain, to which everything happens.
+pub(super) const SERVICE: &str = "pay";
 
-/// Name of the route in the configuration file of each client. A route in the store with the same name replaces it.
-pub(super) const ROUTE: &str = "api";
+/// Name of the route in the configuration file of each cart. A route in the store with the same name replaces it.
+pub(super) const ROUTE: &str = "pay";
 
 /// Version that the file routes to, and the other one.
 pub(super) const OLD_VERSION: &str = "v1";
@@ -85,17 +101,21 @@ pub(super) const OLD_VERSION: &str = "v1";
 pub(super) const NEW_VERSION: &str = "v2";
 
 /// Name of a rule in the file of one instance. No shared rule of its service may have the same name.
-pub(super) const OWN_RULE: &str = "clients";
+pub(super) const OWN_RULE: &str = "carts";
 
 /// Role of a sidecar.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Role {
-    /// It serves an application.
-    Instance {
+    /// It takes the requests of the load, and has no application.
+    Edge,
+    /// It serves the application of `web` at this address.
+    Web(SocketAddr),
+    /// It serves an application of `cart` at this address.
+    Cart(SocketAddr),
+    /// It serves an application of `pay`.
+    Pay {
         /// Address of the application.
         application: SocketAddr,
-        /// Its service.
-        service: &'static str,
         /// Its version.
         version: &'static str,
         /// Whether its authorization rule is named [`OWN_RULE`].
@@ -103,26 +123,23 @@ pub(super) enum Role {
         /// Whether the sidecar is a store server.
         is_server: bool,
     },
-    /// It sends the requests of the load.
-    Client {
-        /// Routes only to this version, if set. Such a route has no canaries.
-        version: Option<&'static str>,
-    },
 }
 
 impl Role {
     /// Its service.
     pub(super) fn service(self) -> &'static str {
         match self {
-            Self::Instance { service, .. } => service,
-            Self::Client { .. } => "client",
+            Self::Edge => "edge",
+            Self::Web(_) => "web",
+            Self::Cart(_) => "cart",
+            Self::Pay { .. } => SERVICE,
         }
     }
 
     /// The `store` section for a sidecar with the data directory `data_dir`.
     fn store(self, bind: SocketAddr, data_dir: &Path) -> String {
         match self {
-            Self::Instance { is_server: true, .. } => {
+            Self::Pay { is_server: true, .. } => {
                 let data_dir = data_dir.display();
                 // All processes share one machine, perhaps with others, so longer timeouts prevent false elections.
                 format!(
@@ -134,48 +151,76 @@ impl Role {
                        election_timeout: 1s\n"
                 )
             }
-            Self::Instance { .. } | Self::Client { .. } => {
+            Self::Edge | Self::Web(_) | Self::Cart(_) | Self::Pay { .. } => {
                 format!("store: {{ mode: client, bind: \"{bind}\" }}\n")
             }
         }
     }
 
-    fn sections(self, traffic: SocketAddr, check_interval: Duration) -> String {
+    /// The sections about its application, and who may call it.
+    fn inbound(self, check_interval: Duration) -> String {
         let name = self.service();
-        match self {
-            Self::Instance { application, version, has_own_rule, .. } => {
-                let rule_name = if has_own_rule { format!("name: {OWN_RULE}, ") } else { String::new() };
-                let (interval, timeout) = (check_interval.as_millis(), check_interval.as_millis() * 4 / 5);
-                format!(
-                    "service:\n  \
-                       name: {name}\n  \
-                       address: {application}\n  \
-                       protocol: http1\n  \
-                       tags: {{ version: {version} }}\n  \
-                       health_check: {{ path: /healthz, interval: {interval}ms, timeout: {timeout}ms, unhealthy_threshold: 2 }}\n\
-                     intentions: {{ rules: [{{ {rule_name}source: client, action: allow }}] }}\n\
-                     listeners:\n  \
-                       inbound: {{ address: {traffic} }}\n  \
-                       outbound: {{ enabled: false }}\n"
-                )
-            }
-            Self::Client { version } => {
-                let subset = version.map(|version| format!("    subset: {{ version: {version} }}\n"));
-                format!(
+        let (application, version, caller, rule) = match self {
+            Self::Edge => {
+                return format!(
                     "service: {{ name: {name}, address: 127.0.0.1:9 }} # takes no requests, so nothing is there\n\
-                     intentions: {{ default_action: deny }}\n\
-                     listeners:\n  \
-                       inbound: {{ enabled: false }}\n  \
-                       outbound: {{ address: {traffic} }}\n\
-                     defaults:\n  \
+                     intentions: {{ default_action: deny }}\n"
+                );
+            }
+            Self::Web(application) => (application, OLD_VERSION, "edge", "from-edge"),
+            Self::Cart(application) => (application, OLD_VERSION, "web", "from-web"),
+            Self::Pay { application, version, has_own_rule, .. } => {
+                (application, version, "cart", if has_own_rule { OWN_RULE } else { "from-cart" })
+            }
+        };
+        // Only `pay` is made to fail. For the others, a pause of a busy machine must not count as a failure.
+        let check_interval = if name == SERVICE { check_interval } else { Duration::from_secs(5) };
+        let (interval, timeout) = (check_interval.as_millis(), check_interval.as_millis() * 4 / 5);
+        format!(
+            "service:\n  \
+               name: {name}\n  \
+               address: {application}\n  \
+               protocol: http1\n  \
+               tags: {{ version: {version} }}\n  \
+               health_check: {{ path: /healthz, interval: {interval}ms, timeout: {timeout}ms, unhealthy_threshold: 2 }}\n\
+             intentions:\n  \
+               default_action: deny\n  \
+               rules: [{{ name: {rule}, source: {caller}, action: allow }}]\n"
+        )
+    }
+
+    /// The sections about what it calls. They have no addresses: endpoints are discovered in the mesh.
+    fn outbound(self, scenario: Scenario) -> String {
+        match self {
+            Self::Edge => "routes: [{ name: web, service: web }]\n".to_owned(),
+            Self::Web(_) => "routes: [{ name: cart, match: { hosts: [cart] }, service: cart }]\n".to_owned(),
+            Self::Cart(_) => {
+                // A canary does not divide the requests of a route with a subset.
+                let subset = (scenario != Scenario::Canary)
+                    .then(|| format!("    subset: {{ version: {OLD_VERSION} }}\n"));
+                format!(
+                    "defaults:\n  \
                        retry: {{ attempts: 2, retry_on: [connect-failure, refused-stream, reset, gateway-error] }}\n\
                      routes:\n  \
-                       - name: {ROUTE} # no addresses: its endpoints are discovered in the mesh\n    \
+                       - name: {ROUTE}\n    \
+                         match: {{ hosts: [{SERVICE}] }}\n    \
                          service: {SERVICE}\n{}",
                     subset.unwrap_or_default()
                 )
             }
+            Self::Pay { .. } => String::new(),
         }
+    }
+
+    fn listeners(self, ports: &Ports) -> String {
+        let [inbound, outbound] =
+            [ports.inbound, ports.outbound].map(|address| format!("address: {address}"));
+        let (inbound, outbound) = match self {
+            Self::Edge => ("enabled: false", &*outbound),
+            Self::Web(_) | Self::Cart(_) => (&*inbound, &*outbound),
+            Self::Pay { .. } => (&*inbound, "enabled: false"),
+        };
+        format!("listeners:\n  inbound: {{ {inbound} }}\n  outbound: {{ {outbound} }}\n")
     }
 }
 
@@ -187,6 +232,10 @@ pub(super) struct SidecarSettings<'a> {
     authority: Authority,
     /// File with the gossip key.
     gossip_key: PathBuf,
+    /// File with the operator token.
+    pub(super) token_file: PathBuf,
+    /// Public half of that token.
+    operator: OperatorKey,
     /// Gossip address of the first sidecar, which is the only seed; `None` before it is started.
     pub(super) join: Option<SocketAddr>,
     /// Interval of their health checks.
@@ -199,7 +248,7 @@ pub(super) struct SidecarSettings<'a> {
 const LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 impl<'a> SidecarSettings<'a> {
-    /// Creates the authority and the gossip key in the workspace, which only this user can read.
+    /// Creates the authority, the gossip key and the operator token in the workspace, which only this user can read.
     pub(super) fn new(
         workspace: &'a Workspace,
         check_interval: Duration,
@@ -214,10 +263,24 @@ impl<'a> SidecarSettings<'a> {
         let master = MasterKey::random().map_err(setup_error)?;
         let authority = Authority::init(&workspace.path.join("ca"), &master, &params, clock::wall());
         let authority = authority.map_err(setup_error)?;
-        let key_bytes: [u8; 32] = identity::random_bytes().map_err(setup_error)?;
-        let gossip_key = workspace.write_secret("gossip.key", &(HEXLOWER.encode(&key_bytes) + "\n"));
-        let gossip_key = gossip_key.map_err(DemoError::Workspace)?;
-        Ok(Self { workspace, authority, gossip_key, join: None, check_interval, scenario })
+        let secret = |name| {
+            let text = HEXLOWER.encode(&identity::random_bytes::<32>().map_err(setup_error)?);
+            let file = workspace.write_secret(name, &format!("{text}\n")).map_err(DemoError::Workspace)?;
+            Ok::<_, DemoError>((file, text))
+        };
+        let ((gossip_key, _), (token_file, token)) = (secret("gossip.key")?, secret("operator.token")?);
+        let operator =
+            OperatorKey::from_token(&token).ok_or_else(|| setup_error("invalid operator token"))?;
+        Ok(Self {
+            workspace,
+            authority,
+            gossip_key,
+            token_file,
+            operator,
+            join: None,
+            check_interval,
+            scenario,
+        })
     }
 
     /// Writes a certificate for the instance `node` of `service`, with its private key and trusted roots. Returns their
@@ -243,8 +306,9 @@ impl<'a> SidecarSettings<'a> {
     }
 
     fn configuration(&self, name: &str, role: Role, ports: &Ports, certificates: &Path) -> String {
-        let Ports { traffic, admin, gossip, store } = *ports;
-        let (own, data_dir) = (role.sections(traffic, self.check_interval), self.workspace.path.join(name));
+        let Ports { admin, gossip, store, .. } = *ports;
+        let own = role.inbound(self.check_interval) + &role.listeners(ports) + &role.outbound(self.scenario);
+        let (operator, data_dir) = (&self.operator, self.workspace.path.join(name));
         let store = role.store(store, &data_dir.join("store"));
         let join = self.join.map_or_else(String::new, |first| format!("  join: [\"{first}\"]\n"));
         let (key, data_dir, directory) =
@@ -267,7 +331,7 @@ impl<'a> SidecarSettings<'a> {
                  ca_file: {directory}/ca.crt\n    \
                  crl_file: {directory}/crl.pem\n\
              workers: 1\n\
-             admin: {{ address: {admin}, metrics_address: none }}\n\
+             admin: {{ address: {admin}, metrics_address: none, operator_token: \"{operator}\" }}\n\
              telemetry: {{ log: {{ format: text }} }}\n\
              reload: {{ interval: 200ms }}\n\
              shutdown: {{ grace: 0s }}\n"
@@ -275,7 +339,7 @@ impl<'a> SidecarSettings<'a> {
     }
 }
 
-fn setup_error(error: impl std::error::Error) -> DemoError {
+fn setup_error(error: impl std::fmt::Display) -> DemoError {
     DemoError::Workspace(io::Error::other(error.to_string()))
 }
 
@@ -289,25 +353,8 @@ pub(super) struct Sidecar {
 }
 
 impl Sidecar {
-    /// Starts a sidecar and waits until it is ready. Tries the `preferred` addresses first, if given, then others as
-    /// long as ports are taken.
+    /// Starts a sidecar and waits until it is ready.
     pub(super) async fn start(
-        name: &str,
-        role: Role,
-        preferred: Option<Ports>,
-        settings: &SidecarSettings<'_>,
-    ) -> Result<Self, DemoError> {
-        let mut ports = preferred.unwrap_or_else(Ports::free);
-        for _ in 1..ATTEMPTS {
-            match Self::start_at(name, role, ports, settings).await {
-                Err(error) if error.is_port_clash() => ports = Ports::free(),
-                other => return other,
-            }
-        }
-        Self::start_at(name, role, ports, settings).await
-    }
-
-    async fn start_at(
         name: &str,
         role: Role,
         ports: Ports,
@@ -327,8 +374,8 @@ impl Sidecar {
 /// have taken a port at the last moment.
 async fn is_ready(admin: &mut DemoConnection, ports: &Ports) -> bool {
     let Some(Status::Running(status)) = admin.json("/v1/status", START_TIMEOUT).await else { return false };
-    let traffic = Some(ports.traffic.to_string());
-    let is_same_process = status.listeners.inbound == traffic || status.listeners.outbound == traffic;
+    let is_same_process = status.listeners.inbound == Some(ports.inbound.to_string())
+        || status.listeners.outbound == Some(ports.outbound.to_string());
     is_same_process && status.state == "ready"
 }
 
@@ -346,9 +393,10 @@ mod tests {
         let settings =
             SidecarSettings::new(&workspace, Duration::from_millis(300), Scenario::Failures).unwrap();
         let settings = SidecarSettings { join, ..settings };
-        let [traffic, admin, gossip, store] = [20_001, 20_002, 20_003, 20_004].map(loopback);
-        let ports = Ports { traffic, admin, gossip, store };
-        let text = std::fs::read(settings.prepare("api-1", role, &ports).unwrap()).unwrap();
+        let [inbound, outbound, admin, gossip, store] =
+            [20_000, 20_001, 20_002, 20_003, 20_004].map(loopback);
+        let ports = Ports { inbound, outbound, admin, gossip, store };
+        let text = std::fs::read(settings.prepare("pay-1", role, &ports).unwrap()).unwrap();
         let source = Text::read("demo.yaml", text.as_slice()).unwrap();
         let (bundle, findings) = config::load(&source, &ProcessEnvironment).unwrap();
         assert!(findings.is_empty(), "{}", findings.render_text(config::Style::Plain));
@@ -356,11 +404,8 @@ mod tests {
     }
 
     fn instance(is_server: bool) -> Role {
-        let (application, service, version) = (loopback(8080), SERVICE, OLD_VERSION);
-        Role::Instance { application, service, version, has_own_rule: is_server, is_server }
+        Role::Pay { application: loopback(8080), version: OLD_VERSION, has_own_rule: is_server, is_server }
     }
-
-    const CLIENT: Role = Role::Client { version: Some(OLD_VERSION) };
 
     #[test]
     fn the_configuration_of_an_instance_is_without_findings() {
@@ -368,7 +413,7 @@ mod tests {
         assert_eq!((bundle.workers, bundle.admin.address), (Some(1), EndpointAddress::Tcp(loopback(20_002))));
         assert_eq!(bundle.admin.metrics_address, None);
         let mesh = bundle.mesh.unwrap();
-        assert_eq!((&*mesh.node, mesh.bind, mesh.join), ("api-1", loopback(20_003), Vec::new()));
+        assert_eq!((&*mesh.node, mesh.bind, mesh.join), ("pay-1", loopback(20_003), Vec::new()));
         let store = bundle.store.unwrap();
         assert_eq!(
             (store.mode, store.bind, store.bootstrap_expect),
@@ -378,24 +423,26 @@ mod tests {
 
     #[test]
     fn a_sidecar_that_is_not_a_store_server_is_a_store_client() {
-        let modes = [instance(false), CLIENT].map(|role| load(role, None).store.unwrap().mode);
-        assert_eq!(modes, [StoreMode::Client, StoreMode::Client]);
+        let modes = [instance(false), Role::Edge, Role::Web(loopback(8080))]
+            .map(|role| load(role, None).store.unwrap().mode);
+        assert_eq!(modes, [StoreMode::Client; 3]);
     }
 
     #[test]
-    fn the_client_configuration_has_one_seed_and_no_static_endpoints() {
-        let bundle = load(CLIENT, Some(loopback(20_009)));
+    fn the_cart_configuration_has_one_seed_and_no_static_endpoints() {
+        let bundle = load(Role::Cart(loopback(8080)), Some(loopback(20_009)));
         assert_eq!(bundle.mesh.unwrap().join, [Seed::Address(loopback(20_009))]);
         let services: Vec<_> =
             bundle.directory.clusters.iter().map(|one| (&*one.name, &one.source)).collect();
-        assert_eq!(services, [("api", &EndpointSource::Mesh)]);
+        assert_eq!(services, [("pay", &EndpointSource::Mesh)]);
     }
 
     #[test]
     fn ports_are_never_allocated_twice() {
         let directory = std::iter::repeat_with(Ports::free).take(200);
-        let directory =
-            directory.flat_map(|Ports { traffic, admin, gossip, store }| [traffic, admin, gossip, store]);
+        let directory = directory.flat_map(|Ports { inbound, outbound, admin, gossip, store }| {
+            [inbound, outbound, admin, gossip, store]
+        });
         let mut ports: Vec<u16> = directory.map(|address| address.port()).collect();
         ports.sort_unstable();
         assert!(ports.windows(2).all(|pair| pair[0] < pair[1]), "{ports:?}");

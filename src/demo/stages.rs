@@ -3,7 +3,7 @@
 use std::{fmt::Write as _, time::Duration};
 
 use super::{
-    fleet::{CLIENTS, NAMES, OTHER},
+    fleet::{CARTS, NAMES, OTHER},
     tally::{Sample, Tally},
 };
 use outrigger_types::Mono;
@@ -32,7 +32,7 @@ pub(super) struct Stages(Vec<Stage>);
 impl Stages {
     /// Starts the next stage.
     pub(super) fn open(&mut self, name: &'static str, bounds: Bounds, started: Mono) {
-        let tally = Tally::new(CLIENTS.len(), NAMES.len());
+        let tally = Tally::new(CARTS.len(), NAMES.len());
         self.0.push(Stage { name, started, ended: None, tally, bounds });
     }
 
@@ -56,21 +56,19 @@ impl Stages {
     /// Whether each sidecar has received this many responses in the last stage.
     pub(super) fn has_responses(&self, responses: u64) -> bool {
         let last = self.0.last().map(|stage| &stage.tally);
-        last.is_some_and(|tally| {
-            (0..CLIENTS.len()).all(|sender| tally.share(sender, OTHER).whole >= responses)
-        })
+        last.is_some_and(|tally| (0..CARTS.len()).all(|sender| tally.share(sender, OTHER).whole >= responses))
     }
 
     /// Shares of the other version outside of their bounds.
     pub(super) fn faults(&self) -> Vec<String> {
         let mut faults = Vec::new();
         for Stage { name, tally, bounds, .. } in &self.0 {
-            for (sender, client) in CLIENTS.iter().enumerate() {
+            for (sender, cart) in CARTS.iter().enumerate() {
                 let share = tally.share(sender, OTHER).per_mille();
                 if share < bounds.0 || share > bounds.1 {
                     let (low, high) = (percent(bounds.0), percent(bounds.1));
                     faults.push(format!(
-                        "{name}: {} of the requests through {client} went to {}, not {low} to {high}",
+                        "{name}: {} of the requests through {cart} went to {}, not {low} to {high}",
                         percent(share),
                         NAMES[OTHER],
                     ));
@@ -84,13 +82,13 @@ impl Stages {
     pub(super) fn table(&self) -> String {
         let mut text = format!("  {:<18}", "share of v2");
         // Writing to a string cannot fail.
-        for client in CLIENTS {
-            let _ = write!(text, "  {client:>16}");
+        for cart in CARTS {
+            let _ = write!(text, "  {cart:>16}");
         }
         text.push_str("  requests  failed\n");
         for Stage { name, tally, .. } in &self.0 {
             let _ = write!(text, "  {name:<18}");
-            for sender in 0..CLIENTS.len() {
+            for sender in 0..CARTS.len() {
                 let share = tally.share(sender, OTHER);
                 let cell = format!("{} of {}", percent(share.per_mille()), share.whole);
                 let _ = write!(text, "  {cell:>16}");

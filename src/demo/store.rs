@@ -1,7 +1,7 @@
-//! Observes the store through the admin APIs of the sidecars: its servers, its leader, the routes of the clients, and
+//! Observes the store through the admin APIs of the sidecars: its servers, its leader, the routes of the carts, and
 //! the canary.
 
-use std::{fmt, net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use serde::de::DeserializeOwned;
 use tokio::{
@@ -19,7 +19,6 @@ use outrigger_api::{
     shared::{CanaryList, RouteList},
     store::StoreStatus,
 };
-use outrigger_types::Mono;
 
 /// Interval of the queries.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -38,7 +37,7 @@ pub(super) struct StoreState {
     pub(super) voters: Vec<String>,
     /// The leader with its term, if it has a majority.
     pub(super) leader: Option<Leader>,
-    /// Revision of each client's route; `None` if it is the one of its file.
+    /// Revision of each cart's route; `None` if it is the one of its file.
     pub(super) routes: Vec<Option<u64>>,
     /// The canary of the service, if there is one.
     pub(super) canary: Option<Canary>,
@@ -73,7 +72,7 @@ pub(super) enum StoreEvent {
     LeaderElected(Leader),
     /// It has no leader.
     Leaderless,
-    /// The client with this index uses the route of the store with this revision, or the one of its file.
+    /// The cart with this index uses the route of the store with this revision, or the one of its file.
     Route(usize, Option<u64>),
     /// The canary was started or has changed.
     Canary(Canary),
@@ -83,10 +82,7 @@ pub(super) enum StoreEvent {
 #[derive(Debug)]
 pub(super) struct KilledLeader {
     instance: usize,
-    pid: u32,
-    at: Mono,
-    /// The next leader, or `None` if there is none, and the time until then.
-    successor: Option<(Option<String>, Duration)>,
+    is_settled: bool,
 }
 
 impl StoreState {
@@ -101,9 +97,9 @@ impl StoreState {
             (_, Some(leader)) => events.push(StoreEvent::LeaderElected(leader.clone())),
             (_, None) => events.push(StoreEvent::Leaderless),
         }
-        for (client, revision) in self.routes.iter().enumerate() {
-            if before.routes.get(client).copied().flatten() != *revision {
-                events.push(StoreEvent::Route(client, *revision));
+        for (cart, revision) in self.routes.iter().enumerate() {
+            if before.routes.get(cart).copied().flatten() != *revision {
+                events.push(StoreEvent::Route(cart, *revision));
             }
         }
         events.extend(self.canary.clone().filter(|_| before.canary != self.canary).map(StoreEvent::Canary));
@@ -127,9 +123,9 @@ impl StoreState {
         let newest = statuses.iter().filter(has_store).max_by_key(|status| status.term);
         let voters = newest.map(voters).filter(|voters| !voters.is_empty());
         let leader = statuses.iter().filter_map(leader).max_by_key(|leader| leader.term);
-        let known = |client: usize| before.routes.get(client).copied().flatten();
-        let route = |(client, list): (usize, &Option<RouteList>)| {
-            list.as_ref().map_or(known(client), shared_route_revision)
+        let known = |cart: usize| before.routes.get(cart).copied().flatten();
+        let route = |(cart, list): (usize, &Option<RouteList>)| {
+            list.as_ref().map_or(known(cart), shared_route_revision)
         };
         Self {
             voters: voters.unwrap_or_else(|| before.voters.clone()),
@@ -148,40 +144,23 @@ impl Canary {
 }
 
 impl KilledLeader {
-    /// Records that the sidecar of this instance was killed at `at`.
-    pub(super) fn new(instance: usize, pid: u32, at: Mono) -> Self {
-        Self { instance, pid, at, successor: None }
+    /// Records that the sidecar of this instance was killed.
+    pub(super) fn new(instance: usize) -> Self {
+        Self { instance, is_settled: false }
     }
 
-    /// Records the next leader. After the loss of the majority (`is_last`) there is none.
-    pub(super) fn observe(&mut self, store: &StoreState, is_last: bool, now: Mono) {
-        let leader = store.leader.as_ref().map(|leader| leader.node.clone());
-        let is_next = match &leader {
-            Some(leader) => *leader != NAMES[self.instance],
+    /// Looks for the next leader. After the loss of the majority (`is_last`) there is none.
+    pub(super) fn observe(&mut self, store: &StoreState, is_last: bool) {
+        self.is_settled |= match &store.leader {
+            Some(leader) => leader.node != NAMES[self.instance],
             // No leader is only final after the second server was killed; before, an election follows.
             None => is_last,
         };
-        if self.successor.is_none() && is_next {
-            self.successor = Some((leader, now.since(self.at)));
-        }
     }
 
     /// Whether the next leader is known.
     pub(super) fn is_settled(&self) -> bool {
-        self.successor.is_some()
-    }
-}
-
-impl fmt::Display for KilledLeader {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the sidecar of {}, the leader (pid {})", NAMES[self.instance], self.pid)?;
-        match &self.successor {
-            Some((Some(successor), after)) => {
-                write!(f, ": {successor} was elected {:.1} s later", after.as_secs_f64())
-            }
-            Some((None, _)) => f.write_str(": no leader, since one of three is no majority"),
-            None => Ok(()),
-        }
+        self.is_settled
     }
 }
 
@@ -212,16 +191,16 @@ pub(super) async fn fetch_json<T: DeserializeOwned>(admin: &mut DemoConnection, 
     admin.json(path, QUERY_TIMEOUT).await
 }
 
-/// Queries `servers` and `clients` regularly and sends the state, until the receiver is dropped. Canaries are only
+/// Queries `servers` and `carts` regularly and sends the state, until the receiver is dropped. Canaries are only
 /// queried in their scenario.
 pub(super) async fn poll_state(
     mut servers: watch::Receiver<Vec<SocketAddr>>,
-    clients: Vec<SocketAddr>,
+    carts: Vec<SocketAddr>,
     scenario: Scenario,
     report: mpsc::Sender<StoreState>,
 ) {
     let connect = |all: &[SocketAddr]| all.iter().copied().map(DemoConnection::new).collect::<Vec<_>>();
-    let (mut server_connections, mut clients) = (connect(&servers.borrow_and_update()), connect(&clients));
+    let (mut server_connections, mut carts) = (connect(&servers.borrow_and_update()), connect(&carts));
     let mut ticks = interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last = StoreState::default();
@@ -234,12 +213,12 @@ pub(super) async fn poll_state(
         for server in &mut server_connections {
             statuses.extend(fetch_json::<StoreStatus>(server, "/v1/raft").await);
         }
-        let mut routes = Vec::with_capacity(clients.len());
-        for client in &mut clients {
-            routes.push(fetch_json(client, "/v1/routes").await);
+        let mut routes = Vec::with_capacity(carts.len());
+        for cart in &mut carts {
+            routes.push(fetch_json(cart, "/v1/routes").await);
         }
-        let canaries = match clients.first_mut().filter(|_| scenario == Scenario::Canary) {
-            Some(client) => fetch_json(client, "/v1/canaries").await,
+        let canaries = match carts.first_mut().filter(|_| scenario == Scenario::Canary) {
+            Some(cart) => fetch_json(cart, "/v1/canaries").await,
             None => None,
         };
         last = StoreState::parse(&statuses, &routes, canaries.as_ref(), &last);
@@ -256,7 +235,7 @@ mod tests {
     use super::*;
 
     fn raft_status(id: &str, role: &str, term: u64, quorum_heard_ms: Option<u64>) -> StoreStatus {
-        let voters = ["b", "a"].map(|id| json!({ "id": id, "node": format!("api-{id}") }));
+        let voters = ["b", "a"].map(|id| json!({ "id": id, "node": format!("pay-{id}") }));
         let status = json!({ "id": id, "role": role, "store": "17", "term": term, "quorum_heard_ms": quorum_heard_ms, "voters": voters });
         from_value(status).unwrap()
     }
@@ -276,8 +255,8 @@ mod tests {
     fn of_two_claimed_leaders_the_higher_term_wins() {
         let both = [raft_status("a", "leader", 2, Some(900)), raft_status("b", "leader", 3, Some(4))];
         let found = store_state(&both);
-        assert_eq!(found.leader, Some(Leader { node: "api-b".to_owned(), term: 3 }));
-        assert_eq!(found.voters, ["api-a", "api-b"]);
+        assert_eq!(found.leader, Some(Leader { node: "pay-b".to_owned(), term: 3 }));
+        assert_eq!(found.voters, ["pay-a", "pay-b"]);
     }
 
     #[test]
@@ -291,16 +270,16 @@ mod tests {
 
     #[test]
     fn each_change_is_reported_once_and_a_missing_reply_is_not_a_route_change() {
-        let route = json!({ "items": [{ "name": "api", "from": "store", "revision": 7 }] });
+        let route = json!({ "items": [{ "name": "pay", "from": "store", "revision": 7 }] });
         let first = StoreState::parse(
             &[raft_status("a", "leader", 1, Some(1))],
-            &[route, json!({ "items": [{ "name": "api", "from": "file" }] })]
+            &[route, json!({ "items": [{ "name": "pay", "from": "file" }] })]
                 .map(|list| Some(from_value(list).unwrap())),
             None,
             &StoreState::default(),
         );
-        let leads = StoreEvent::LeaderElected(Leader { node: "api-a".to_owned(), term: 1 });
-        let founded = StoreEvent::Bootstrapped(vec!["api-a".to_owned(), "api-b".to_owned()]);
+        let leads = StoreEvent::LeaderElected(Leader { node: "pay-a".to_owned(), term: 1 });
+        let founded = StoreEvent::Bootstrapped(vec!["pay-a".to_owned(), "pay-b".to_owned()]);
         assert_eq!(
             first.events_since(&StoreState::default()),
             [founded, leads, StoreEvent::Route(0, Some(7))]

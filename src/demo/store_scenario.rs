@@ -1,10 +1,7 @@
 //! The scenario `store`: the store is bootstrapped, a tenth of the traffic is shifted, the leader is killed, and then
 //! the next leader. Pure: decides on the next action from the counts and the observed state, and checks the results.
 
-use std::fmt::Write as _;
-
 use super::{
-    commands::{PERCENT, Shifted},
     fleet::SERVERS,
     stages::{Bounds, NextAction, STEP_TIMEOUT, Stages},
     store::{KilledLeader, StoreState},
@@ -37,20 +34,15 @@ enum StoreStep {
 pub(super) struct StoreScenario {
     step: StoreStep,
     since: Mono,
-    /// When the last sidecar was ready.
-    started: Mono,
     stages: Stages,
-    /// The voters, and the seconds from when the last sidecar was ready until they had bootstrapped the store.
-    bootstrapped: Option<(Vec<String>, f64)>,
-    shifted: Option<Shifted>,
     killed: Vec<KilledLeader>,
     faults: Vec<String>,
 }
 
 impl StoreScenario {
     /// Creates the scenario.
-    pub(super) fn new(started: Mono, now: Mono) -> Self {
-        Self { since: now, started, ..Self::default() }
+    pub(super) fn new(now: Mono) -> Self {
+        Self { since: now, ..Self::default() }
     }
 
     /// Counts a request, handled by the instance with that index, or by none.
@@ -62,12 +54,11 @@ impl StoreScenario {
     pub(super) fn next(&mut self, store: &StoreState, now: Mono) -> Option<NextAction> {
         let is_last = self.killed.len() > 1;
         if let Some(killed) = self.killed.last_mut() {
-            killed.observe(store, is_last, now);
+            killed.observe(store, is_last);
         }
         let leader = store.leader_index();
         match self.step {
             StoreStep::Bootstrapping if store.voters.len() == SERVERS && leader.is_some() => {
-                self.bootstrapped = Some((store.voters.clone(), now.since(self.started).as_secs_f64()));
                 self.enter(StoreStep::BeforeShift, now);
                 self.stages.open("initial routes", ALMOST_NONE, now);
                 None
@@ -101,19 +92,16 @@ impl StoreScenario {
     }
 
     /// Records the result of the shift.
-    pub(super) fn record_shift(&mut self, outcome: Result<Shifted, String>, now: Mono) {
-        match outcome {
-            Ok(shifted) => self.shifted = Some(shifted),
-            Err(error) => self.faults.push(error),
-        }
+    pub(super) fn record_shift(&mut self, outcome: Result<(), String>, now: Mono) {
+        self.faults.extend(outcome.err());
         self.enter(StoreStep::AfterShift, now);
         self.stages.open("shifted", SHIFTED, now);
     }
 
     /// Records that the sidecar of this instance was killed at `at`.
-    pub(super) fn record_kill(&mut self, instance: usize, pid: u32, at: Mono) {
+    pub(super) fn record_kill(&mut self, instance: usize, at: Mono) {
         let is_first = self.killed.is_empty();
-        self.killed.push(KilledLeader::new(instance, pid, at));
+        self.killed.push(KilledLeader::new(instance));
         self.enter(if is_first { StoreStep::WithoutLeader } else { StoreStep::WithoutMajority }, at);
         self.stages.open(if is_first { "leader killed" } else { "two servers killed" }, SHIFTED, at);
     }
@@ -128,26 +116,9 @@ impl StoreScenario {
         faults
     }
 
-    /// Describes the results.
-    pub(super) fn report(&self) -> String {
-        let mut text = String::new();
-        // Writing to a string cannot fail.
-        if let Some((voters, after)) = &self.bootstrapped {
-            let voters = voters.join(", ");
-            let _ = writeln!(text, "  created  by {voters}, {after:.1} s after the last sidecar had started");
-        }
-        if let Some(Shifted { revision, sidecars, after }) = self.shifted {
-            let _ = writeln!(
-                text,
-                "  shifted  {PERCENT} % by `outrigger routes put`: revision {revision}, applied by all {sidecars} \
-                 sidecars {} ms after it was written",
-                after.as_millis()
-            );
-        }
-        for killed in &self.killed {
-            let _ = writeln!(text, "  killed   {killed}");
-        }
-        text + "\n" + &self.stages.table()
+    /// The closing table.
+    pub(super) fn table(&self) -> String {
+        self.stages.table()
     }
 
     /// Whether the leader after the last kill is known.
@@ -182,7 +153,7 @@ mod tests {
 
     use super::{
         super::{
-            fleet::{CLIENTS, NAMES, OTHER},
+            fleet::{CARTS, NAMES, OTHER},
             store::Leader,
         },
         *,
@@ -203,7 +174,7 @@ mod tests {
     /// Sends `count` requests through each sidecar, of which every `nth` goes to the other version.
     fn send(walk: &mut StoreScenario, count: u64, nth: Option<u64>, began: Mono) {
         for number in 0..count {
-            for sender in 0..CLIENTS.len() {
+            for sender in 0..CARTS.len() {
                 let is_other = nth.is_some_and(|nth| number % nth == 0);
                 let latency = Duration::from_millis(1);
                 let sample = Sample { sender, started: began, latency, outcome: Ok(String::new()) };
@@ -214,33 +185,30 @@ mod tests {
 
     /// Up to the shifted traffic, of which every `nth` request goes to the other version.
     fn up_to_shift(nth: Option<u64>) -> StoreScenario {
-        let mut walk = StoreScenario::new(at(0), at(100));
+        let mut walk = StoreScenario::new(at(100));
         assert_eq!(walk.next(&StoreState::default(), at(200)), None);
-        assert_eq!(walk.next(&led_by(Some("api-2")), at(2_200)), None);
+        assert_eq!(walk.next(&led_by(Some("pay-2")), at(2_200)), None);
         send(&mut walk, STAGE_REQUESTS - 1, None, at(2_300));
-        assert_eq!(walk.next(&led_by(Some("api-2")), at(2_400)), None);
+        assert_eq!(walk.next(&led_by(Some("pay-2")), at(2_400)), None);
         send(&mut walk, 1, None, at(2_300));
-        assert_eq!(walk.next(&led_by(Some("api-2")), at(5_000)), Some(NextAction::Act));
-        assert_eq!(walk.next(&led_by(Some("api-2")), at(5_001)), None);
-        walk.record_shift(
-            Ok(Shifted { revision: 4, sidecars: 6, after: Duration::from_millis(12) }),
-            at(5_100),
-        );
+        assert_eq!(walk.next(&led_by(Some("pay-2")), at(5_000)), Some(NextAction::Act));
+        assert_eq!(walk.next(&led_by(Some("pay-2")), at(5_001)), None);
+        walk.record_shift(Ok(()), at(5_100));
         send(&mut walk, SHIFTED_STAGE_REQUESTS, nth, at(5_100));
         walk
     }
 
     fn to_the_end(mut walk: StoreScenario) -> StoreScenario {
-        assert_eq!(walk.next(&led_by(Some("api-2")), at(9_000)), Some(NextAction::Kill(1)));
-        walk.record_kill(1, 42, at(9_000));
+        assert_eq!(walk.next(&led_by(Some("pay-2")), at(9_000)), Some(NextAction::Kill(1)));
+        walk.record_kill(1, at(9_000));
         send(&mut walk, STAGE_REQUESTS, Some(10), at(9_100));
         // The failure is not detected yet.
-        assert_eq!(walk.next(&led_by(Some("api-2")), at(9_100)), None);
+        assert_eq!(walk.next(&led_by(Some("pay-2")), at(9_100)), None);
         assert_eq!(walk.next(&led_by(None), at(9_200)), None);
-        assert_eq!(walk.next(&led_by(Some("api-1")), at(9_600)), Some(NextAction::Kill(0)));
-        walk.record_kill(0, 43, at(9_700));
+        assert_eq!(walk.next(&led_by(Some("pay-1")), at(9_600)), Some(NextAction::Kill(0)));
+        walk.record_kill(0, at(9_700));
         send(&mut walk, STAGE_REQUESTS, Some(10), at(9_700));
-        assert_eq!(walk.next(&led_by(Some("api-1")), at(9_800)), None);
+        assert_eq!(walk.next(&led_by(Some("pay-1")), at(9_800)), None);
         assert_eq!(walk.next(&led_by(None), at(9_900)), Some(NextAction::End));
         walk
     }
@@ -250,25 +218,20 @@ mod tests {
         let walk = to_the_end(up_to_shift(Some(10)));
         assert_eq!(walk.faults(), [] as [String; 0]);
         let expected = "  \
-  created  by api-1, api-2, api-3, 2.2 s after the last sidecar had started
-  shifted  10 % by `outrigger routes put`: revision 4, applied by all 6 sidecars 12 ms after it was written
-  killed   the sidecar of api-2, the leader (pid 42): api-1 was elected 0.6 s later
-  killed   the sidecar of api-1, the leader (pid 43): no leader, since one of three is no majority
-
-  share of v2                 client-1          client-2  requests  failed
+  share of v2                   cart-1            cart-2  requests  failed
   initial routes          0.0 % of 800      0.0 % of 800      1600       0
   shifted               10.0 % of 1000    10.0 % of 1000      2000       0
   leader killed          10.0 % of 800     10.0 % of 800      1600       0
   two servers killed     10.0 % of 800     10.0 % of 800      1600       0
 ";
-        assert_eq!(walk.report(), expected);
+        assert_eq!(walk.table(), expected);
     }
 
     #[test]
     fn a_share_that_is_not_near_a_tenth_is_a_fault() {
         for nth in [None, Some(25), Some(5)] {
             let faults = to_the_end(up_to_shift(nth)).faults();
-            assert_eq!(faults.len(), CLIENTS.len(), "{faults:?}");
+            assert_eq!(faults.len(), CARTS.len(), "{faults:?}");
             assert!(faults[0].starts_with("shifted: "), "{faults:?}");
         }
     }
@@ -284,7 +247,7 @@ mod tests {
 
     #[test]
     fn a_stalled_or_failed_step_ends_the_scenario_with_a_fault() {
-        let mut walk = StoreScenario::new(at(0), at(0));
+        let mut walk = StoreScenario::new(at(0));
         assert_eq!(walk.next(&StoreState::default(), at(60_000)), None);
         assert_eq!(walk.next(&StoreState::default(), at(60_001)), Some(NextAction::End));
         assert_eq!(walk.faults(), ["no progress for 60s", "the scenario is incomplete"]);

@@ -7,7 +7,7 @@ use outrigger_types::Mono;
 /// Result of one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Sample {
-    /// Index of the sidecar that it was sent through.
+    /// Index of the cart that it went through.
     pub(super) sender: usize,
     /// When it was sent.
     pub(super) started: Mono,

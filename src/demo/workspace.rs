@@ -101,8 +101,8 @@ mod tests {
     #[test]
     fn each_process_has_a_log_of_its_own() {
         let workspace = Workspace::create().unwrap();
-        let (first, _) = workspace.log("api-1").unwrap();
-        let (second, _) = workspace.log("api-1").unwrap();
+        let (first, _) = workspace.log("pay-1").unwrap();
+        let (second, _) = workspace.log("pay-1").unwrap();
         assert_ne!(first, second);
     }
 

@@ -20,13 +20,15 @@ use crate::support::{
 /// Polling interval.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Names of all possible members.
-const NODES: [&str; 7] = ["api-1", "api-2", "api-3", "api-4", "api-v2", "client-1", "client-2"];
+const NODES: [&str; 9] = ["cart-1", "cart-2", "edge", "pay-1", "pay-2", "pay-3", "pay-4", "pay-v2", "web-1"];
 
 /// A running demo. Dropping it ends the demo if it has not ended before.
 struct Demo {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
     output: String,
+    /// Its processes at the start.
+    children: Vec<u32>,
 }
 
 impl Demo {
@@ -39,7 +41,12 @@ impl Demo {
             .env("OTEL_EXPORTER_OTLP_ENDPOINT", "no address");
         let mut child = command.arg("demo").args(arguments).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        Self { child, lines, output: String::new() }
+        let mut demo = Self { child, lines, output: String::new(), children: Vec::new() };
+        // All processes have started before the first line.
+        demo.read_until("dashboard  http://");
+        demo.children = children(demo.child.id());
+        demo.children.iter().copied().for_each(assert_isolated);
+        demo
     }
 
     /// Reads until a line contains `text`. Cannot hang, because the demo ends by itself or is ended.
@@ -56,11 +63,18 @@ impl Demo {
         let line = self.lines.next()?.unwrap();
         self.output.push_str(&line);
         self.output.push('\n');
-        // All processes have started when the load begins.
-        if line.starts_with("load: ") {
-            children(&self.output).into_iter().for_each(assert_isolated);
-        }
         Some(line)
+    }
+
+    /// The directory of its files.
+    fn files(&self) -> PathBuf {
+        Path::new(word_after(&self.output, "token  ").unwrap()).parent().unwrap().to_owned()
+    }
+
+    /// Runs a command in a shell that is prepared as the demo says.
+    fn run(&self, command: &str) -> Output {
+        let script = format!(". {} {command}", word_after(&self.output, "try        . ").unwrap());
+        Command::new("sh").args(["-c", &script]).output().unwrap()
     }
 
     fn signal(&self, name: &str) {
@@ -76,11 +90,11 @@ impl Demo {
         let heading = self.output.lines().find(|line| line.contains(" requests, "));
         let heading = heading.unwrap_or_else(|| panic!("no table in:\n{}", self.output));
         assert!(heading.contains(" requests, 0 failed"), "{}", self.output);
-        let children = children(&self.output);
-        assert_eq!(children.len(), 11, "{}", self.output);
-        let alive: Vec<_> = children.into_iter().filter(|pid| is_demo_process(*pid)).collect();
+        // The demo may already have killed an instance.
+        assert!(self.children.len() >= 14, "{:?}", self.children);
+        let alive: Vec<_> = self.children.iter().filter(|pid| is_demo_process(**pid)).collect();
         assert!(alive.is_empty(), "processes {alive:?} are still running:\n{}", self.output);
-        let files = word_after(&self.output, "  files    ").map(PathBuf::from).unwrap();
+        let files = self.files();
         assert!(!files.exists(), "{} was not removed", files.display());
         std::mem::take(&mut self.output)
     }
@@ -113,12 +127,16 @@ impl Drop for Demo {
     }
 }
 
-/// Returns the process IDs that the demo prints.
-fn children(output: &str) -> Vec<u32> {
-    // Later output repeats some of them.
-    let introduction = output.split("\nload: ").next().unwrap();
-    let pids = introduction.split("(pid ").skip(1);
-    pids.map(|rest| rest.split(')').next().unwrap().parse().unwrap()).collect()
+/// Returns the processes that the main thread of `pid` has started.
+fn children(pid: u32) -> Vec<u32> {
+    let list = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
+    list.split_whitespace().map(|pid| pid.parse().unwrap()).collect()
+}
+
+/// Checks the width of the output, as if the temporary directory were `/tmp`.
+fn assert_fits(output: &str) {
+    let output = output.replace(std::env::temp_dir().to_str().unwrap(), "/tmp");
+    assert!(output.lines().all(|line| line.chars().count() <= 100), "{output}");
 }
 
 /// Checks that a process of the demo has not inherited the variables that [`Demo::start`] sets.
@@ -177,17 +195,13 @@ fn until_members(admins: &[String], dead: &[&str]) {
 }
 
 #[test]
-#[ignore = "full level: a demo with eleven processes"]
+#[ignore = "full level: a demo with sixteen processes"]
 fn a_manually_started_instance_gets_traffic_and_all_members_discover_each_other() {
     // Enough time on a busy machine: no instance is killed before the new one is known, or restarted before all have
     // noticed.
-    let mut demo = Demo::start(&["--seconds", "100"]);
+    let mut demo = Demo::start(&["--verbose", "--seconds", "100"]);
     demo.read_until("load:");
-    let configurations: Vec<_> = NODES
-        .map(|name| {
-            PathBuf::from(word_after(&demo.output, "  files    ").unwrap()).join(format!("{name}.yaml"))
-        })
-        .into();
+    let configurations: Vec<_> = NODES.map(|name| demo.files().join(format!("{name}.yaml"))).into();
     for file in configurations {
         let text = std::fs::read_to_string(&file).unwrap();
         assert!(!text.contains("endpoints:"), "{}:\n{text}", file.display());
@@ -204,12 +218,12 @@ fn a_manually_started_instance_gets_traffic_and_all_members_discover_each_other(
     assert_eq!(admins.len(), NODES.len(), "{}", demo.output);
 
     let added = ManualSidecar::start(word_after(&demo.output, "run --config ").unwrap());
-    demo.read_until("api-4 handled its first request");
+    demo.read_until("pay-4 handled its first request");
     until_members(&admins, &[]);
 
-    demo.read_until("api-2 was declared dead");
-    admins.remove(1);
-    until_members(&admins, &["api-2"]);
+    demo.read_until("pay-2 was declared dead");
+    admins.remove(5);
+    until_members(&admins, &["pay-2"]);
 
     drop(added);
     demo.signal("INT");
@@ -219,21 +233,22 @@ fn a_manually_started_instance_gets_traffic_and_all_members_discover_each_other(
 #[test]
 fn instances_die_fail_and_slow_down_without_a_failed_request() {
     let output = Demo::start(&["--seconds", "6"]).assert_clean_exit();
-    let (_, events) = output.split_once(" requests, 0 failed").unwrap();
+    assert!(output.lines().next().unwrap().ends_with("/ui") && output.lines().count() <= 24, "{output}");
+    assert_fits(&output);
     for event in
-        ["killed api-2", "restarted api-2", "api-1 responds to every request with 503", "api-3 delays"]
+        ["killed pay-2", "restarted pay-2", "pay-1 responds to every request with 503", "pay-3 delays"]
     {
-        assert!(events.contains(event), "{event}: {output}");
+        assert_eq!(output.matches(event).count(), 1, "{event}: {output}");
     }
 }
 
 #[test]
-#[ignore = "full level: a demo with eleven processes"]
+#[ignore = "full level: a demo with sixteen processes"]
 fn an_instance_whose_port_was_taken_returns_elsewhere() {
-    let mut demo = Demo::start(&["--seconds", "8"]);
-    let instance = demo.read_until("api-2    application at");
+    let mut demo = Demo::start(&["--verbose", "--seconds", "8"]);
+    let instance = demo.read_until("pay-2    sidecar at");
     let address: SocketAddr = word_after(&instance, "sidecar at ").unwrap().parse().unwrap();
-    demo.read_until("killed api-2");
+    demo.read_until("killed pay-2");
     let port_blocker = TcpListener::bind(address).unwrap();
     // It closes all connections. A silent server would rightly cause timeouts for its clients.
     std::thread::spawn(move || port_blocker.incoming().for_each(drop));
@@ -242,9 +257,9 @@ fn an_instance_whose_port_was_taken_returns_elsewhere() {
 }
 
 #[test]
-#[ignore = "full level: a demo with eleven processes"]
+#[ignore = "full level: a demo with sixteen processes"]
 fn sigint_ends_the_demo_with_its_summary_table() {
-    let mut demo = Demo::start(&[]);
+    let mut demo = Demo::start(&["--verbose"]);
     demo.read_until("req/s");
     demo.signal("INT");
     demo.assert_clean_exit();
@@ -266,14 +281,13 @@ fn step(output: &str, name: &str) -> ([f64; 2], u64, u64) {
 }
 
 #[test]
-#[ignore = "full level: a demo with eleven processes"]
+#[ignore = "full level: a demo with sixteen processes"]
 fn a_traffic_shift_and_the_loss_of_two_of_three_store_servers_fail_no_request() {
-    let mut demo = Demo::start(&["--scenario", "store", "--seconds", "240"]);
-    demo.read_until("the store was bootstrapped");
-    let output = demo.assert_clean_exit();
-    assert!(output.contains("created  by api-1, api-2, api-3, "), "{output}");
-    assert!(output.contains("applied by all 6 sidecars "), "{output}");
-    assert!(output.contains("no leader, since one of three is no majority"), "{output}");
+    let output = Demo::start(&["--scenario", "store", "--seconds", "240"]).assert_clean_exit();
+    assert_fits(&output);
+    assert_eq!(output.matches("killed the sidecar of").count(), 2, "{output}");
+    assert!(output.contains("applied by all 8 sidecars "), "{output}");
+    assert!(output.contains("the store has no leader"), "{output}");
     let (shares, requests, failed) = step(&output, "initial routes");
     assert!(shares.iter().all(|share| *share < 0.6) && requests >= 1600 && failed == 0, "{output}");
     let (shares, requests, failed) = step(&output, "shifted");
@@ -288,15 +302,16 @@ fn a_traffic_shift_and_the_loss_of_two_of_three_store_servers_fail_no_request() 
 }
 
 #[test]
-#[ignore = "full level: a demo with eleven processes"]
+#[ignore = "full level: a demo with sixteen processes"]
 fn a_good_canary_is_promoted_despite_leader_loss_and_a_bad_one_is_rolled_back() {
     let output = Demo::start(&["--scenario", "canary", "--seconds", "240"]).assert_clean_exit();
+    assert_fits(&output);
     for expected in [
-        "  change     `outrigger apply` of two entries was rejected by api-3 ",
-        " s later and continued the canary",
-        ": 10 %, 50 %, 100 %",
-        "  reverted   a bad api-v2, ",
-        " expected errors from api-v2",
+        "pay-3 rejects `outrigger apply`",
+        "killed the sidecar of",
+        "the canary is promoted",
+        "the canary is rolled back",
+        " expected errors from pay-v2",
         "passed: ",
     ] {
         assert!(output.contains(expected), "no `{expected}` in:\n{output}");
@@ -304,9 +319,9 @@ fn a_good_canary_is_promoted_despite_leader_loss_and_a_bad_one_is_rolled_back() 
 }
 
 #[test]
-#[ignore = "full level: a demo with eleven processes"]
+#[ignore = "full level: a demo with sixteen processes"]
 fn the_commands_that_the_demo_prints_work_when_run_manually() {
-    let mut demo = Demo::start(&["--seconds", "600"]);
+    let mut demo = Demo::start(&["--verbose", "--seconds", "600"]);
     demo.read_until("load:");
     let printed_command = |text: &str| {
         let line = demo.output.lines().find(|line| line.contains(text));
@@ -317,14 +332,14 @@ fn the_commands_that_the_demo_prints_work_when_run_manually() {
     demo.read_until(" leads the store, term");
     // Repeats the command, because a newly elected leader may be replaced again.
     let started = Instant::now();
-    while !run(&shift).status.success() {
+    while !demo.run(&shift).status.success() {
         assert!(started.elapsed() < LIMIT, "{shift}");
         sleep(PAUSE);
     }
-    let stdout = String::from_utf8(run(&status).stdout).unwrap();
-    assert!(stdout.contains("NODE") && stdout.contains("api-3"), "{stdout}\n{}", demo.output);
-    for client in ["client-1", "client-2"] {
-        let message = format!("{client} uses the route `api` of the store");
+    let stdout = String::from_utf8(demo.run(&status).stdout).unwrap();
+    assert!(stdout.contains("NODE") && stdout.contains("pay-3"), "{stdout}\n{}", demo.output);
+    for client in ["cart-1", "cart-2"] {
+        let message = format!("{client} uses the route `pay` of the store");
         if !demo.output.contains(&message) {
             demo.read_until(&message);
         }
@@ -333,7 +348,7 @@ fn the_commands_that_the_demo_prints_work_when_run_manually() {
         let leader_line = demo.output.lines().rfind(|line| line.contains(" leads the store, term")).unwrap();
         let (kill, before) =
             (format!("kill -9 {}", word_after(leader_line, "kill -9 ").unwrap()), demo.output.len());
-        assert!(run(&kill).status.success());
+        assert!(demo.run(&kill).status.success());
         // In any order, because the store, the mesh and the demo detect it independently.
         for message in [" was killed; ", next, "was declared dead"] {
             if !demo.output[before..].contains(message) {
@@ -343,9 +358,4 @@ fn the_commands_that_the_demo_prints_work_when_run_manually() {
     }
     demo.signal("INT");
     demo.assert_clean_exit();
-}
-
-/// Runs a command that the demo has printed.
-fn run(command: &str) -> Output {
-    Command::new("sh").args(["-c", command]).output().unwrap()
 }

@@ -21,7 +21,9 @@ from sidecar import ask, binary, check, end, need_packages, wait_for
 DEMO_SECONDS = 7200
 READY_SECONDS = 120
 # Some fields exist only on the leader, so it is the same sidecar in each demo.
-LEADER = "api-2"
+LEADER = "pay-2"
+# The services have other names in the demo of 0.2.
+OLD_NAMES = {"pay": "api", "cart": "client"}
 OPENAPI = "/v1/openapi.json"
 READS = ["/", "/livez", "/livez?verbose", "/readyz", "/readyz?verbose", "/v1/status", "/v1/config", "/v1/services",
          "/v1/routes", "/v1/intentions", "/v1/policies", "/v1/ratelimits", "/v1/state", "/v1/state/diff", "/v1/state/log",
@@ -31,7 +33,7 @@ READS = ["/", "/livez", "/livez?verbose", "/readyz", "/readyz?verbose", "/v1/sta
 OTHER_FORMATS = ["/metrics", "/v1/raft/snapshot"]
 # What happened to the demo by chance decides whether these are null, or have items.
 BY_CHANCE = re.compile(r"\.(conditions|accusers|reason|since|round_trip_seconds|waits|effect|calls|failure)\b")
-ROUTE = "{ match: { path_prefix: /%s }, split: [{ service: api, weight: 9 }, { service: api, subset: { version: v2 }, weight: 1 }] }"
+ROUTE = "{ match: { path_prefix: /%s }, split: [{ service: pay, weight: 9 }, { service: pay, subset: { version: v2 }, weight: 1 }] }"
 
 
 @dataclass(frozen=True)
@@ -46,13 +48,23 @@ class Exchange:
 class Session:
     """Records the exchanges with the sidecars of one demo, by a name that is the same in each demo."""
 
-    def __init__(self, addresses: dict[str, str]) -> None:
-        self.addresses = addresses
+    def __init__(self, introduction: str) -> None:
+        self.addresses = dict(re.findall(r"^  (\S+) .* its admin API at (\S+)$", introduction, re.MULTILINE))
+        self.names = {} if LEADER in self.addresses else OLD_NAMES
+        self.headers = {"X-Outrigger": "1"}
+        if token := re.search(r"^token +(.*)", introduction, re.MULTILINE):
+            self.headers["Authorization"] = f"Bearer {Path(token[1]).read_text(encoding='utf-8').strip()}"
         self.exchanges: dict[str, Exchange] = {}
 
-    def send(self, method: str, path: str, body: Any = None, node: str = "api-1", expect: int = 200) -> Any:
+    def ask(self, node: str, path: str, method: str = "GET", body: str | None = None) -> tuple[int, str]:
+        def renamed(text: str) -> str:
+            return re.sub(r"\w+", lambda word: self.names.get(word[0], word[0]), text)
+
+        return ask(self.addresses[renamed(node)], renamed(path), method, self.headers, body and renamed(body))
+
+    def send(self, method: str, path: str, body: Any = None, node: str = "pay-1", expect: int = 200) -> Any:
         text = body if body is None or isinstance(body, str) else json.dumps(body)
-        status, answer = ask(self.addresses[node], path, method, {"X-Outrigger": "1"}, text)
+        status, answer = self.ask(node, path, method, text)
         check(status == expect, f"{node} answers {method} {path} with {expect}", f"{status} {answer}")
         response = None if path in OTHER_FORMATS else json.loads(answer)
         name = f"{len(self.exchanges)} {method} {re.sub(r'[0-9]{2,}|(?<=[=/])[0-9]+', 'N', path)}"
@@ -60,17 +72,17 @@ class Session:
         return response
 
     def peek(self, node: str, path: str) -> Any:
-        status, answer = ask(self.addresses[node], path)
+        status, answer = self.ask(node, path)
         return json.loads(answer) if status == 200 else {}
 
     def make_leader(self) -> bool:
         status = self.peek(LEADER, "/v1/raft")
         if status.get("role") != "leader":
-            ask(self.addresses[LEADER], "/v1/raft/transfer-leader", "POST", {"X-Outrigger": "1"}, json.dumps({"node": LEADER}))
+            self.ask(LEADER, "/v1/raft/transfer-leader", "POST", json.dumps({"node": LEADER}))
         return status.get("role") == "leader" and len(status["voters"]) == 3
 
     def read_all(self) -> None:
-        for node in (LEADER, "client-1"):
+        for node in (LEADER, "cart-1"):
             for path in READS:
                 self.send("GET", path, node=node)
 
@@ -78,14 +90,14 @@ class Session:
 @contextlib.contextmanager
 def demo(program: Path) -> Iterator[Session]:
     with tempfile.NamedTemporaryFile("w+", encoding="utf-8") as output:
-        child = subprocess.Popen([program, "demo", "--seconds", str(DEMO_SECONDS)], stdout=output, stderr=output)
+        verbose = [] if program == last_release() else ["--verbose"]
+        child = subprocess.Popen([program, "demo", *verbose, "--seconds", str(DEMO_SECONDS)], stdout=output, stderr=output)
         try:
             read = Path(output.name).read_text
             wait_for(lambda: "leads the store" in read(), "the demo has a store", READY_SECONDS)
-            addresses = dict(re.findall(r"^  (\S+) .* its admin API at (\S+)$", read(), re.MULTILINE))
-            session = Session(addresses)
+            session = Session(read())
             wait_for(session.make_leader, f"{LEADER} leads three voters", READY_SECONDS)
-            wait_for(lambda: session.peek("client-1", "/v1/kv?prefix=trial/"), "the client reads the store", READY_SECONDS)
+            wait_for(lambda: session.peek("cart-1", "/v1/kv?prefix=trial/"), "the client reads the store", READY_SECONDS)
             yield session
         finally:
             end(child, seconds=READY_SECONDS)
@@ -113,33 +125,33 @@ def change_mesh(session: Session) -> None:
     send = session.send
     before = send("PUT", "/v1/routes/one", ROUTE % "one")["revision"]
     send("PUT", "/v1/routes/moved", "{ match: { path_prefix: /moved }, redirect: { path: /one } }")
-    send("PUT", "/v1/routes/bad", "{ servce: api }", expect=422)
+    send("PUT", "/v1/routes/bad", "{ servce: pay }", expect=422)
     send("PUT", "/v1/routes/one?if_revision=0", ROUTE % "one", expect=409)
-    send("PUT", "/v1/kv", {"key": "routes/invalid", "value": "{ servce: api }"})
-    send("PUT", "/v1/intentions/guest", "{ source: guest, action: deny, destination: api }")
-    send("PUT", "/v1/policies/api", "{ slow_start: 5s }")
-    send("PUT", "/v1/ratelimits/api", "{ rate: 100000/s, destination: api }")
-    send("POST", "/v1/intentions", {"from": "guest", "to": "api", "method": "GET", "path": "/"})
+    send("PUT", "/v1/kv", {"key": "routes/invalid", "value": "{ servce: pay }"})
+    send("PUT", "/v1/intentions/guest", "{ source: guest, action: deny, destination: pay }")
+    send("PUT", "/v1/policies/pay", "{ slow_start: 5s }")
+    send("PUT", "/v1/ratelimits/pay", "{ rate: 100000/s, destination: pay }")
+    send("POST", "/v1/intentions", {"from": "guest", "to": "pay", "method": "GET", "path": "/"})
     for dry_run in (True, False):
         send("POST", "/v1/state/apply", {"entries": {"routes/two": ROUTE % "two"}, "owner": "trial", "dry_run": dry_run})
     send("POST", "/v1/state/apply", {"entries": {"routes/two": ROUTE % "other"}, "owner": "another"}, expect=409)
     send("POST", "/v1/state/revert", {"revision": before, "only": ["routes/two"], "message": "back"})
     rollout = {"name": "slow", "every": "1h"}
     # The policy touches requests, so that the rollout has figures.
-    entries = {"routes/three": ROUTE % "three", "policies/api": "{ slow_start: 6s }"}
+    entries = {"routes/three": ROUTE % "three", "policies/pay": "{ slow_start: 6s }"}
     send("POST", "/v1/state/apply", {"entries": entries, "rollout": rollout})
-    send("PUT", "/v1/canaries/api", {"to": "client", "every": "1h"})
-    for node, path in itertools.product((LEADER, "client-1"), ("/v1/canaries", "/v1/rollouts")):
+    send("PUT", "/v1/canaries/pay", {"to": "cart", "every": "1h"})
+    for node, path in itertools.product((LEADER, "cart-1"), ("/v1/canaries", "/v1/rollouts")):
         wait_for(lambda: session.peek(node, path)["items"][0]["progress"], f"{path} has progress", READY_SECONDS)
     send("GET", "/v1/state/sidecars?key=routes/one&wait=20s")
 
 
 def clean_up(session: Session) -> None:
-    for path in ("/v1/canaries/api", "/v1/rollouts/slow"):
+    for path in ("/v1/canaries/pay", "/v1/rollouts/slow"):
         session.send("POST", path, {"action": "pause"})
         session.send("POST", path, {"action": "abort"})
         session.send("DELETE", path)
-    for path in ("routes/one", "intentions/guest", "policies/api", "ratelimits/api"):
+    for path in ("routes/one", "intentions/guest", "policies/pay", "ratelimits/pay"):
         session.send("DELETE", f"/v1/{path}")
     session.send("DELETE", "/v1/routes/none", expect=404)
 
@@ -173,7 +185,7 @@ def record(program: Path) -> tuple[dict[str, Exchange], Any]:
         if program != last_release():
             for method in ("POST", "DELETE"):
                 session.send(method, "/v1/drain")
-        return session.exchanges, session.peek("api-1", OPENAPI)
+        return session.exchanges, session.peek("pay-1", OPENAPI)
 
 
 def shape(value: Any, path: str = "") -> set[str]:

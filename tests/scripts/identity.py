@@ -15,9 +15,9 @@ from transparent import Namespace
 
 DEMO_SECONDS = 8
 # Parts of the requests and responses of the demo.
-PLAINTEXT = [b"GET / HTTP/1.1", b"x-instance", b"Hello from api-"]
+PLAINTEXT = [b" HTTP/1.1", b"x-instance", b"Hello from pay-"]
 # Parts of the gossip messages of its members.
-NAMES = [b"api-1", b"api-2", b"api-3", b"api-v2", b"client", b"0.1.0"]
+NAMES = [b"pay-1", b"pay-2", b"pay-3", b"pay-v2", b"cart-1", b"0.1.0"]
 
 
 class Capture:
@@ -81,7 +81,7 @@ def the_wire_of_the_demo_holds_no_plaintext():
 
 def capture_the_demo():
     capture = Capture()
-    command = [binary("OUTRIGGER_BIN", "outrigger"), "demo", "--seconds", str(DEMO_SECONDS)]
+    command = [binary("OUTRIGGER_BIN", "outrigger"), "demo", "--verbose", "--seconds", str(DEMO_SECONDS)]
     demo = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     try:
         intro = []
@@ -90,14 +90,14 @@ def capture_the_demo():
             if line.startswith("load:"):
                 break
         intro = "".join(intro)
-        instances = [int(port) for port in re.findall(r"application at \S+ \(pid \d+\), sidecar at 127\.0\.0\.1:(\d+)", intro)]
-        client = int(re.search(r"client-1 +sidecar at 127\.0\.0\.1:(\d+)", intro)[1])
-        files = re.search(r"--cert (\S+) --key (\S+)", intro)
+        instances = [int(port) for port in re.findall(r"pay-\w+ +sidecar at 127\.0\.0\.1:(\d+)", intro)]
+        client = int(re.search(r"edge +sidecar at 127\.0\.0\.1:(\d+)", intro)[1])
+        files = re.search(r"allowed +cd (\S+)", intro)
         gossip = re.search(r"by the seed 127\.0\.0\.1:(\d+)", intro)
         check(len(instances) == 4 and files and gossip, "the demo prints the addresses of its sidecars", intro)
         code, status, said = curl(f"https://127.0.0.1:{instances[0]}/")
         check(code != 0 and status == "000", "curl without a certificate is rejected", said)
-        code, status, said = curl("--cert", files[1], "--key", files[2], f"https://127.0.0.1:{instances[0]}/")
+        code, status, said = curl("--cert", f"{files[1]}/tls.crt", "--key", f"{files[1]}/tls.key", f"https://127.0.0.1:{instances[0]}/")
         check((code, status) == (0, "200"), "curl with the client's certificate gets a response", said)
         rest = demo.stdout.read()
         check(demo.wait(30) == 0 and " 0 failed" in rest, "the demo has no failed requests", rest)

@@ -106,7 +106,7 @@ def scraping(demo: Demo, directory: Path) -> Iterator[Prometheus]:
 
 def write_to_the_store(demo: Demo, prometheus: Prometheus) -> None:
     """Runs the demo's command that shifts traffic. Without a write, there is no time of the store's disk to show."""
-    command = shlex.split(demo.said(r"^  shift +(.*)")[0])
+    command = ["sh", "-c", f". {shlex.quote(str(demo.file('env')))}; {demo.said(r'^  shift +(.*)')[0]}"]
     wait_for(lambda: subprocess.run(command, capture_output=True, check=False).returncode == 0, "a route is stored",
              WITHIN_SECONDS)
     wait_for(lambda: prometheus.history("rate(outrigger_raft_fsync_duration_seconds_count[10s]) > 0"),
@@ -114,13 +114,13 @@ def write_to_the_store(demo: Demo, prometheus: Prometheus) -> None:
 
 
 def call_without_right(demo: Demo) -> None:
-    """Calls api-1 without TLS, and as `api`, which its rules do not allow."""
-    ask(demo.listener("api-1"), "/")
-    context = ssl.create_default_context(cafile=demo.file("certificates/api-1/ca.crt"))
+    """Calls pay-1 without TLS, and as `pay`, which its rules do not allow."""
+    ask(demo.listener("pay-1"), "/")
+    context = ssl.create_default_context(cafile=demo.file("certificates/pay-1/ca.crt"))
     # The certificate has a SPIFFE ID, and no address.
     context.check_hostname = False
-    context.load_cert_chain(demo.file("certificates/api-2/tls.crt"), demo.file("certificates/api-2/tls.key"))
-    with contextlib.closing(http.client.HTTPSConnection(demo.listener("api-1"), context=context, timeout=10)) as connection:
+    context.load_cert_chain(demo.file("certificates/pay-2/tls.crt"), demo.file("certificates/pay-2/tls.key"))
+    with contextlib.closing(http.client.HTTPSConnection(demo.listener("pay-1"), context=context, timeout=10)) as connection:
         connection.request("GET", "/")
         connection.getresponse().read()
 
@@ -134,13 +134,14 @@ def repeat_until(prometheus: Prometheus, alerts: set[str], action: Callable[[], 
 
 
 def break_the_mesh(demo: Demo, prometheus: Prometheus) -> None:
-    demo.file("client-2.yaml").write_text("version: none\n", encoding="utf-8")
+    demo.file("cart-2.yaml").write_text("version: none\n", encoding="utf-8")
     repeat_until(prometheus, {"OutriggerRequestsDenied", "OutriggerReloadFailed"}, lambda: call_without_right(demo))
     # The whole service stops, and with it all servers of the store.
-    for node in ("api-1", "api-2", "api-3", "api-v2"):
+    for node in ("pay-1", "pay-2", "pay-3", "pay-v2"):
         os.kill(sidecar_pid(demo, node), signal.SIGTERM)
-    grpc = {"content-type": "application/grpc"}
-    repeat_until(prometheus, RAISED, lambda: ask(demo.listener("client-1"), "/shop.Api/Get", "POST", grpc, b""))
+    grpc = {"content-type": "application/grpc", "host": "pay"}
+    outbound = re.findall(r"outbound: { address: (\S+)", demo.file("cart-1.yaml").read_text(encoding="utf-8"))[0]
+    repeat_until(prometheus, RAISED, lambda: ask(outbound, "/shop.Api/Get", "POST", grpc, b""))
 
 
 def sidecar_pid(demo: Demo, node: str) -> int:
@@ -200,7 +201,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         demo = Demo(directory / "demo.log")
-        with running([str(binary("OUTRIGGER_BIN", "outrigger")), "demo"], demo.output):
+        with running([str(binary("OUTRIGGER_BIN", "outrigger")), "demo", "--verbose"], demo.output):
             demo.wait_until_said("^load: ")
             with scraping(demo, directory) as prometheus:
                 demo.wait_until_said("responds quickly again")

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{
-    super::{fleet::CLIENTS, store::Leader, tally::LoadFailure},
+    super::{fleet::CARTS, store::Leader, tally::LoadFailure},
     *,
 };
 
@@ -28,7 +28,7 @@ fn store_state(leader: Option<&str>, canary: Option<(u64, &str)>) -> StoreState 
 
 /// Sends enough requests through each sidecar, all to one instance.
 fn send(rollout: &mut Rollout, instance: usize, began: Mono) {
-    for sender in (0..CLIENTS.len()).cycle().take(CLIENTS.len() * 300) {
+    for sender in (0..CARTS.len()).cycle().take(CARTS.len() * 300) {
         let outcome = Ok(NAMES[instance].to_owned());
         let sample = Sample { sender, started: began, latency: Duration::from_millis(1), outcome };
         assert!(!rollout.count(&sample, Some(instance)));
@@ -45,12 +45,12 @@ fn error_of(instance: Option<usize>, began: Mono) -> Sample {
 fn up_to_start() -> Rollout {
     let mut rollout = Rollout::new(at(0));
     assert_eq!(rollout.next(&StoreState::default(), at(100)), None);
-    assert_eq!(rollout.next(&store_state(Some("api-2"), None), at(1_000)), Some(NextAction::Act));
+    assert_eq!(rollout.next(&store_state(Some("pay-2"), None), at(1_000)), Some(NextAction::Act));
     assert_eq!(rollout.current_action(), Some(ReleaseAction::Change));
-    rollout.record_result(Ok("refused by api-3: it has that".to_owned()), at(1_100));
-    assert_eq!(rollout.next(&store_state(Some("api-2"), None), at(1_200)), None);
+    rollout.record_result(Ok("refused by pay-3: it has that".to_owned()), at(1_100));
+    assert_eq!(rollout.next(&store_state(Some("pay-2"), None), at(1_200)), None);
     [0, 1, 2, OTHER].into_iter().for_each(|instance| send(&mut rollout, instance, at(1_200)));
-    assert_eq!(rollout.next(&store_state(Some("api-2"), None), at(3_000)), Some(NextAction::Act));
+    assert_eq!(rollout.next(&store_state(Some("pay-2"), None), at(3_000)), Some(NextAction::Act));
     assert_eq!(rollout.current_action(), Some(ReleaseAction::Start));
     rollout.record_result(Ok("started".to_owned()), at(3_100));
     rollout
@@ -59,25 +59,25 @@ fn up_to_start() -> Rollout {
 /// Up to the first requests of the bad version.
 fn up_to_bad() -> Rollout {
     let mut rollout = up_to_start();
-    assert_eq!(rollout.next(&store_state(Some("api-2"), Some((10, "running"))), at(3_200)), None);
+    assert_eq!(rollout.next(&store_state(Some("pay-2"), Some((10, "running"))), at(3_200)), None);
     // Without a leader, there is none to kill.
     assert_eq!(rollout.next(&store_state(None, Some((50, "running"))), at(6_000)), None);
     assert_eq!(
-        rollout.next(&store_state(Some("api-2"), Some((50, "running"))), at(6_200)),
+        rollout.next(&store_state(Some("pay-2"), Some((50, "running"))), at(6_200)),
         Some(NextAction::Kill(1))
     );
-    rollout.record_kill(1, 42, at(6_300));
-    assert_eq!(rollout.next(&store_state(Some("api-1"), Some((50, "running"))), at(8_300)), None);
-    assert_eq!(rollout.next(&store_state(Some("api-1"), Some((100, "running"))), at(11_000)), None);
-    assert_eq!(rollout.next(&store_state(Some("api-1"), Some((100, "promoted"))), at(14_000)), None);
+    rollout.record_kill(1, at(6_300));
+    assert_eq!(rollout.next(&store_state(Some("pay-1"), Some((50, "running"))), at(8_300)), None);
+    assert_eq!(rollout.next(&store_state(Some("pay-1"), Some((100, "running"))), at(11_000)), None);
+    assert_eq!(rollout.next(&store_state(Some("pay-1"), Some((100, "promoted"))), at(14_000)), None);
     send(&mut rollout, OTHER, at(14_000));
-    let promoted = store_state(Some("api-1"), Some((100, "promoted")));
+    let promoted = store_state(Some("pay-1"), Some((100, "promoted")));
     assert_eq!(rollout.next(&promoted, at(15_000)), Some(NextAction::Act));
     assert_eq!(rollout.current_action(), Some(ReleaseAction::Clear));
     rollout.record_result(Ok("gone".to_owned()), at(15_100));
     // The last observation is from before that.
     assert_eq!(rollout.next(&promoted, at(15_100)), None);
-    assert_eq!(rollout.next(&store_state(Some("api-1"), None), at(15_300)), Some(NextAction::Act));
+    assert_eq!(rollout.next(&store_state(Some("pay-1"), None), at(15_300)), Some(NextAction::Act));
     assert_eq!(rollout.current_action(), Some(ReleaseAction::StartBad));
     rollout.record_result(Ok("started".to_owned()), at(15_500));
     rollout
@@ -86,23 +86,18 @@ fn up_to_bad() -> Rollout {
 #[test]
 fn the_scenario_rejects_a_change_promotes_despite_failover_and_rolls_back_a_bad_version() {
     let mut rollout = up_to_bad();
-    let back = store_state(Some("api-1"), Some((0, "rolled_back")));
+    let back = store_state(Some("pay-1"), Some((0, "rolled_back")));
     assert_eq!(rollout.next(&back, at(17_300)), None);
     send(&mut rollout, 0, at(17_300));
     assert_eq!(rollout.next(&back, at(19_000)), Some(NextAction::End));
     assert_eq!(rollout.faults(), [] as [String; 0]);
     let expected = "  \
-  change     refused by api-3: it has that
-  killed     the sidecar of api-2, the leader (pid 42): api-1 was elected 2.0 s later and continued the canary
-  promoted   api-v2, 11.0 s after its start: 10 %, 50 %, 100 %
-  reverted   a bad api-v2, 2.0 s after its start: at 5 %: it fails
-
-  share of v2                 client-1          client-2  requests  failed
+  share of v2                   cart-1            cart-2  requests  failed
   change rejected       25.0 % of 1200    25.0 % of 1200      2400       0
   promoted              100.0 % of 300    100.0 % of 300       600       0
   rolled back             0.0 % of 300      0.0 % of 300       600       0
 ";
-    assert_eq!(rollout.report(), expected);
+    assert_eq!(rollout.table(), expected);
 }
 
 #[test]
@@ -123,7 +118,7 @@ fn only_the_bad_version_may_answer_with_errors_and_only_while_it_is_bad() {
 #[test]
 fn a_bad_version_that_gets_requests_after_rollback_is_a_fault() {
     let mut rollout = up_to_bad();
-    rollout.next(&store_state(Some("api-1"), Some((0, "rolled_back"))), at(17_300));
+    rollout.next(&store_state(Some("pay-1"), Some((0, "rolled_back"))), at(17_300));
     send(&mut rollout, 0, at(17_300));
     for _ in 0..10 {
         rollout.count(&error_of(Some(OTHER), at(17_400)), None);
@@ -133,7 +128,7 @@ fn a_bad_version_that_gets_requests_after_rollback_is_a_fault() {
 
 #[test]
 fn an_unexpected_outcome_ends_the_scenario_with_a_fault() {
-    let leads = Some("api-2");
+    let leads = Some("pay-2");
     let mut good_goes_back = up_to_start();
     let back = store_state(leads, Some((0, "rolled_back")));
     assert_eq!(good_goes_back.next(&back, at(4_000)), None);
@@ -163,7 +158,7 @@ fn an_unexpected_outcome_ends_the_scenario_with_a_fault() {
 fn a_promotion_without_a_leader_change_or_with_a_skipped_step_is_a_fault() {
     let mut rollout = up_to_start();
     rollout.next(&store_state(None, Some((10, "running"))), at(3_200));
-    rollout.next(&store_state(Some("api-2"), Some((100, "promoted"))), at(9_000));
+    rollout.next(&store_state(Some("pay-2"), Some((100, "promoted"))), at(9_000));
     let faults = rollout.faults();
     assert!(
         faults.contains(&"the canary had the steps 10 %, 100 % instead of each one once".to_owned()),
