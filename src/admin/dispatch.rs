@@ -70,7 +70,7 @@ async fn route(
     let name = path_param(pattern, request.uri().path()).unwrap_or_default().to_owned();
     match handler {
         Handler::Index => Ok(response::document(&index(context.scope))),
-        Handler::Live => Ok(response::health(backend.liveness(), is_verbose(&request)?)),
+        Handler::Live => liveness(context, &request),
         Handler::Ready => Ok(response::readiness(&**backend, is_verbose(&request)?)),
         Handler::Metrics => metrics(backend, response::prefers_openmetrics(request.headers())).await,
         Handler::OpenApi => Ok(response::content("application/json", outrigger_api::OPENAPI)),
@@ -110,6 +110,14 @@ async fn route(
         Handler::LogLevel if guard::is_change(request.method()) => set_log_level(backend, request).await,
         Handler::LogLevel => Ok(response::document(&LogLevel { level: backend.log_level() })),
     }
+}
+
+fn liveness(context: &Context, request: &Request<Incoming>) -> Result<AdminResponse, Problem> {
+    let response = response::health(context.backend.liveness(), is_verbose(request)?);
+    Ok(match context.scope {
+        Scope::Full => context.auth.announce(response, context.backend.store().as_ref()),
+        Scope::MetricsOnly => response,
+    })
 }
 
 /// Handles requests that read or write the store.

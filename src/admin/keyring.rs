@@ -6,7 +6,7 @@ use http::StatusCode;
 use super::Problem;
 use outrigger_api::sidecar::{GossipKeyItem, GossipKeyList, KeyringChange, KeyringFailure, KeyringReport};
 use outrigger_membership::{
-    self as membership, GossipKey, GossipKeyId, GossipKeyUsage, KeyringCommand, KeyringError,
+    self as membership, GossipKey, GossipKeyId, GossipKeyUsage, KeyringCommand, KeyringError, MembershipView,
 };
 
 /// Lists the keys, and how many members have each.
@@ -31,7 +31,21 @@ pub fn keyring_report(mark: GossipKeyId, report: &membership::KeyringReport) -> 
         mark: mark.to_string(),
         done: report.done.iter().map(ToString::to_string).collect(),
         failed: failed.collect(),
+        missed: Vec::new(),
     }
+}
+
+/// Names the members that need `command`, but do not get it because they are dead or have left.
+pub fn missed_by(command: &KeyringCommand, view: &MembershipView) -> Vec<String> {
+    let mark = command_mark(command).0;
+    let gone = view.members.iter().filter(|member| !member.state.is_live() && !view.is_replaced(member));
+    let missed = gone.filter_map(|member| member.facts.as_ref()).filter(|facts| match command {
+        KeyringCommand::Install(_) | KeyringCommand::Use(_) => !facts.keys.contains(&mark),
+        KeyringCommand::Remove(_) => facts.keys.first() == Some(&mark),
+    });
+    let mut names: Vec<String> = missed.map(|facts| facts.node.to_string()).collect();
+    names.sort_unstable();
+    names
 }
 
 /// The mark of the key in a command.
@@ -60,7 +74,7 @@ impl From<KeyringError> for Problem {
 pub(super) fn parse_command(body: &[u8]) -> Result<KeyringCommand, Problem> {
     // Without the error of the parser, which would quote the body, and that may contain a key.
     let parsed = serde_json::from_slice(body).map_err(|_| {
-        let detail = "expected one of {\"install\": \"64 hexadecimal digits\"}, {\"use\": \"mark\"} and {\"remove\": \"mark\"}";
+        let detail = "expected one of {\"install\": \"64 hexadecimal digits\"}, {\"use\": \"fingerprint\"} and {\"remove\": \"fingerprint\"}";
         Problem::bad_request(detail)
     })?;
     Ok(match parsed {

@@ -36,7 +36,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 
 pub use self::{
-    keyring::{command_mark, key_list, keyring_report},
+    keyring::{command_mark, key_list, keyring_report, missed_by},
     members::{member_list, member_summary},
     response::Problem,
     server::{Listener, ServeParams, serve},

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use outrigger_api::sidecar::{MemberCounts, MemberList, MeshMember};
 use outrigger_membership::{Health, Member, MemberId, MemberState, MembershipView, Routable};
-use outrigger_types::Mono;
+use outrigger_types::{CERTIFICATE_TAG, Mono};
 
 /// All members, sorted by name; those without a known name come last.
 pub fn member_list(view: &MembershipView, now: Mono) -> MemberList {
@@ -36,6 +36,7 @@ fn member(member: &Member, names: &BTreeMap<MemberId, &str>, now: Mono) -> MeshM
     let accuser = |id: &MemberId| names.get(id).map_or_else(|| id.to_string(), |name| (*name).to_owned());
     let facts = member.facts.as_deref();
     let tag = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
+    let certificate_problem = facts.and_then(|facts| facts.tags.get(CERTIFICATE_TAG));
     MeshMember {
         id: member.id.to_string(),
         address: member.address.to_string(),
@@ -44,7 +45,8 @@ fn member(member: &Member, names: &BTreeMap<MemberId, &str>, now: Mono) -> MeshM
         incarnation: member.incarnation,
         generation: member.generation,
         confirmed: member.is_confirmed,
-        routable: routable(member.routable).to_owned(),
+        // No handshake with it succeeds.
+        routable: routable(certificate_problem.map_or(member.routable, |_| Routable::No)).to_owned(),
         accusers: member.accusers.iter().map(accuser).collect(),
         round_trip_seconds: member.round_trip.map(|took| took.as_secs_f64()),
         node: facts.map(|facts| facts.node.to_string()),
@@ -55,6 +57,7 @@ fn member(member: &Member, names: &BTreeMap<MemberId, &str>, now: Mono) -> MeshM
         tags: facts.map(|facts| facts.tags.iter().map(tag).collect()),
         weight: facts.map(|facts| facts.weight),
         health: facts.map(|facts| health(facts.health).to_owned()),
+        certificate_problem: certificate_problem.map(str::to_owned),
         draining: facts.map(|facts| facts.is_draining),
         load: facts.map(|facts| facts.load),
     }
@@ -167,6 +170,7 @@ mod tests {
             "tags": { "version": "v2", "zone": "a" },
             "weight": 3,
             "health": "healthy",
+            "certificate_problem": null,
             "draining": true,
             "load": 4,
         });
@@ -195,5 +199,19 @@ mod tests {
             json!(document),
             json!({ "alive": 2, "suspect": 0, "dead": 1, "left": 0, "isolated": true })
         );
+    }
+
+    #[test]
+    fn a_keyring_command_names_the_absent_members_that_it_locks_out() {
+        use outrigger_membership::{
+            GossipKeyId,
+            KeyringCommand::{Remove, Use},
+        };
+        let dead = |id, node| Member { state: MemberState::Dead, ..named(id, node) };
+        let view = view(vec![named(1, "replaced"), dead(2, "replaced"), dead(3, "pay-2")]);
+        let (old, new) = (GossipKeyId(1), GossipKeyId(2));
+        let missed = [Use(new), Remove(old), Use(old), Remove(new)]
+            .map(|command| crate::missed_by(&command, &view).concat());
+        assert_eq!(missed, ["pay-2", "pay-2", "", ""]);
     }
 }

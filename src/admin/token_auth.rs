@@ -13,6 +13,7 @@ use http::{
 
 use super::{Problem, caller::Caller, response::AdminResponse};
 use outrigger_rt::clock;
+use outrigger_store::Store;
 use outrigger_types::{Mono, OperatorKey, Secret, text_enum};
 
 /// Delay between two replies to requests without a valid token, for all clients together. Five guesses per second are
@@ -71,6 +72,18 @@ impl TokenAuthenticator {
     /// Whether this listener requires a token.
     pub(super) fn requires_token(&self) -> bool {
         self.token.is_some()
+    }
+
+    /// Adds which requests a token may matter for (RFC 9110 §11.6.1), so that a command need not find out by a
+    /// rejection, which is logged. The servers of a store may know an operator's token although this sidecar does not.
+    pub(super) fn announce(&self, mut response: AdminResponse, store: Option<&Store>) -> AdminResponse {
+        let challenge = match (&self.token, &self.operator, store) {
+            (Some(_), ..) => "Bearer realm=\"outrigger\", scope=\"all\"",
+            (None, None, None) => return response,
+            (None, ..) => "Bearer realm=\"outrigger\", scope=\"changes\"",
+        };
+        response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
+        response
     }
 
     /// Authenticates a request.

@@ -96,8 +96,9 @@ impl Backend for AppBackend {
     fn keyring_command(self: Arc<Self>, command: KeyringCommand) -> ReportFuture<KeyringReport> {
         Box::pin(async move {
             let mark = admin::command_mark(&command);
+            let missed = admin::missed_by(&command, &self.membership()?.view());
             let report = self.membership()?.keyring(command).await?;
-            Ok(admin::keyring_report(mark, &report))
+            Ok(KeyringReport { missed, ..admin::keyring_report(mark, &report) })
         })
     }
 

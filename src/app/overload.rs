@@ -61,8 +61,9 @@ async fn sample(
         if actions != before {
             let overloaded = actions.contains(Action::RefuseRequests);
             state.update(|running| running.overloaded = overloaded);
-            let [memory, descriptors, lag] = used;
-            tracing::warn!(?memory, ?descriptors, ?lag, was = ?before, now = ?actions, "overload protection changed its active actions");
+            let [memory, descriptors, lag] =
+                used.map(|share| share.map(|share| format!("{:.0} %", share * 100.0)));
+            tracing::warn!(memory, descriptors, lag, was = ?before, now = ?actions, "overload protection changed its active actions");
             before = actions;
         }
         count = count.wrapping_add(1);

@@ -11,6 +11,7 @@ pub mod http;
 mod json;
 pub mod leader;
 mod ownership;
+mod refusal;
 pub mod shared;
 mod stored;
 

@@ -9,6 +9,7 @@ use outrigger_console::{
     exit,
     failure::{Failure, context},
 };
+use outrigger_types::counted;
 
 /// The findings in the files with shared entries at one path.
 pub(super) struct SharedFindings {
@@ -34,7 +35,7 @@ impl SharedFindings {
     pub(super) fn render_text(&self, style: Style) -> String {
         match (&*self.by_file, self.entries) {
             ([], 1) => format!("{}: ok, 1 shared entry\n", self.path),
-            ([], count) => format!("{}: ok, {count} shared entries\n", self.path),
+            ([], count) => format!("{}: ok, {}\n", self.path, counted(count, "shared entry")),
             (all, _) => all.iter().map(|findings| findings.render_text(style)).collect(),
         }
     }

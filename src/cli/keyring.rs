@@ -11,7 +11,7 @@ use outrigger_api::{
 };
 use outrigger_console::{
     admin::{AdminArgs, QueryArgs},
-    columns::{cell, format_columns, words},
+    columns::{cell, format_columns, wrap},
     exit,
     failure::{Failure, context, ensure},
     input::{prompted_stdin, read_bounded},
@@ -20,13 +20,14 @@ use outrigger_console::{
 };
 use outrigger_identity::{self as identity};
 use outrigger_membership::{GossipKey, GossipKeyId};
+use outrigger_types::counted;
 
 /// List and rotate the keys that encrypt gossip
 #[derive(clap::Subcommand, Debug)]
 #[command(
     after_help = "Rotate the gossip key in three steps: `install` the new key on all members, `use` it, and `rm`\n\
-                  the old key. Traffic and membership are not affected. A key is identified by its mark, as shown\n\
-                  by `keyring ls`.\n\n\
+                  the old key. Traffic and membership are not affected. A key is identified by its fingerprint,\n\
+                  as shown by `keyring ls`.\n\n\
                   Exit codes: 0 all members succeeded, 1 at least one member failed, 2 usage error, 4 cannot\n\
                   reach the sidecar, 5 no such key, or no mesh, 6 access denied, 7 not possible in the current\n\
                   state.\n\n\
@@ -37,7 +38,7 @@ use outrigger_membership::{GossipKey, GossipKeyId};
                   outrigger keyring rm 5e6f7a8b"
 )]
 pub(super) enum KeyringCommand {
-    /// List the gossip keys by mark (fingerprint), with the number of members that have them and that encrypt with them
+    /// List the gossip keys by fingerprint, with the number of members that have them and that encrypt with them
     Ls(QueryArgs),
     /// Generate a gossip key and print it or write it to a file
     Generate(SecretOutput),
@@ -65,7 +66,8 @@ pub(super) struct InstallArgs {
 pub(super) struct MarkArgs {
     #[command(flatten)]
     asked: QueryArgs,
-    /// Mark (fingerprint) of the key, as shown by `keyring ls`
+    /// Fingerprint of the key, as shown by `keyring ls`
+    #[arg(value_name = "FINGERPRINT")]
     mark: GossipKeyId,
 }
 
@@ -130,20 +132,34 @@ fn format_table(keys: &GossipKeyList) -> String {
         let primary = if key.primary { "primary" } else { "-" };
         [cell(&key.mark), primary.to_owned(), of_all(key.holders), of_all(key.sealers)]
     };
-    format_columns(["MARK", "LOCAL", "INSTALLED", "PRIMARY"], keys.items.iter().map(row))
+    format_columns(["FINGERPRINT", "LOCAL", "INSTALLED", "PRIMARY"], keys.items.iter().map(row))
 }
 
-fn format_report(KeyringReport { mark, done, failed }: &KeyringReport, change: &KeyringChange) -> String {
+fn format_report(
+    KeyringReport { mark, done, failed, missed }: &KeyringReport,
+    change: &KeyringChange,
+) -> String {
     let mark = cell(mark);
-    let count = format!("{} of {} members", done.len(), done.len() + failed.len());
+    let count = format!("{} of {}", done.len(), counted(done.len() + failed.len() + missed.len(), "member"));
     let mut text = match change {
         KeyringChange::Install(_) => format!("installed {mark} on {count}\n"),
         KeyringChange::Use(_) => format!("{count} encrypt with {mark}\n"),
         KeyringChange::Remove(_) => format!("removed {mark} from {count}\n"),
     };
-    text.push_str(&format!("done    {}\n", words(done.iter().map(cell))));
+    let names = |nodes: &[String]| nodes.iter().map(cell).collect::<Vec<_>>().join(", ");
+    text.push_str(&wrap("done    ", &names(done)));
     for failure in failed {
         text.push_str(&format!("FAILED  {}: {}\n", cell(&failure.node), cell(&failure.reason)));
+    }
+    if !missed.is_empty() {
+        let effect = match change {
+            KeyringChange::Install(_) => "install the key again after a return, before you use it",
+            KeyringChange::Use(_) | KeyringChange::Remove(_) => {
+                "locked out; before a restart there, put the current key into `mesh.gossip_key` and delete \
+                 `keyring` in `mesh.data_dir`"
+            }
+        };
+        text.push_str(&wrap("MISSED  ", &format!("{} (dead or left): {effect}", names(missed))));
     }
     text
 }
@@ -166,9 +182,9 @@ mod tests {
             { "mark": "5e6f7a8b", "primary": false, "holders": 12, "sealers": 1, "members": 12 },
         ] });
         let expected = "\
-MARK      LOCAL    INSTALLED  PRIMARY
-1a2b3c4d  primary  5 of 5     4 of 5
-5e6f7a8b  -        12 of 12   1 of 12
+FINGERPRINT  LOCAL    INSTALLED  PRIMARY
+1a2b3c4d     primary  5 of 5     4 of 5
+5e6f7a8b     -        12 of 12   1 of 12
 ";
         assert_eq!(format_table(&from_value(keys).unwrap()), expected);
     }
@@ -182,13 +198,13 @@ MARK      LOCAL    INSTALLED  PRIMARY
         }))
         .unwrap();
         let expected =
-            "installed 1a2b3c4d on 2 of 3 members\ndone    api-1,web-1\nFAILED  web-2: no answer\n";
+            "installed 1a2b3c4d on 2 of 3 members\ndone    api-1, web-1\nFAILED  web-2: no answer\n";
         assert_eq!(format_report(&report, &KeyringChange::Install(String::new())), expected);
         assert_eq!(report.failed.len(), 1);
         report.failed.clear();
         assert_eq!(
             format_report(&report, &KeyringChange::Use(String::new())),
-            "2 of 2 members encrypt with 1a2b3c4d\ndone    api-1,web-1\n"
+            "2 of 2 members encrypt with 1a2b3c4d\ndone    api-1, web-1\n"
         );
         assert!(
             format_report(&report, &KeyringChange::Remove(String::new()))
@@ -211,5 +227,16 @@ MARK      LOCAL    INSTALLED  PRIMARY
         assert!(parsed(&["use", &key]).is_err(), "`use` must reject a key in place of a key ID");
         assert!(parsed(&["install", "--file", "new.key"]).is_ok());
         assert!(parsed(&["rm", "1a2b3c4d"]).is_ok());
+    }
+
+    #[test]
+    fn a_member_that_is_locked_out_is_counted_and_named() {
+        let report =
+            from_value(json!({ "mark": "1a2b3c4d", "done": ["web-1"], "missed": ["pay-2"] })).unwrap();
+        let text = format_report(&report, &KeyringChange::Use(String::new()));
+        assert!(
+            text.starts_with("1 of 2 members") && text.contains("pay-2 (dead or left): locked out"),
+            "{text}"
+        );
     }
 }

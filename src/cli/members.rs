@@ -14,7 +14,7 @@ use outrigger_api::{
 };
 use outrigger_console::{
     admin::{AdminArgs, AdminError, printable},
-    columns::{cell, format_columns, optional_cell, or_dash, words},
+    columns::{cell, format_columns, optional_cell, or_dash, state_cell, words},
     failure::Failure,
     output::print_text,
 };
@@ -94,6 +94,11 @@ fn parse_filter(text: &str) -> Result<MemberFilter, String> {
 /// Returns whether the member is alive and shutting down.
 fn is_draining(item: &MeshMember) -> bool {
     item.draining == Some(true) && item.state == MemberState::Alive.as_str()
+}
+
+/// Why no request reaches a member that still answers probes, which need no certificate.
+fn certificate_problem(item: &MeshMember) -> Option<&str> {
+    item.certificate_problem.as_deref().filter(|_| item.state == MemberState::Alive.as_str())
 }
 
 /// Prints the members, once or repeatedly.
@@ -183,15 +188,18 @@ const COLUMNS: [Column; 14] = [
     ("NODE", |item| cell(item.node.as_ref().unwrap_or(&item.id))),
     ("SERVICE", |item| optional_cell(item.service.as_deref())),
     ("ADDRESS", |item| cell(&item.address)),
-    ("STATE", |item| cell(if is_draining(item) { DRAINING } else { &item.state })),
+    ("STATE", |item| match certificate_problem(item) {
+        Some(problem) => format!("certificate-{}", state_cell(problem)),
+        None => cell(if is_draining(item) { DRAINING } else { &item.state }),
+    }),
     ("SINCE", |item| format_age(item.since_seconds as u64)),
     ("ZONE", |item| optional_cell(item.zone.as_deref())),
     ("VERSION", |item| optional_cell(item.version.as_deref())),
     ("ENDPOINT", |item| optional_cell(item.endpoint.as_deref())),
     ("INCARNATION", |item| item.incarnation.to_string()),
     ("RTT", |item| or_dash(item.round_trip_seconds.map(|took| format!("{:.1}ms", took * 1e3)))),
-    ("ROUTABLE", |item| cell(&item.routable).replace('_', "-")),
-    ("ACCUSED-BY", |item| words(item.accusers.iter().map(cell))),
+    ("ROUTABLE", |item| state_cell(&item.routable)),
+    ("SUSPECTED-BY", |item| words(item.accusers.iter().map(cell))),
     ("TAGS", |item| {
         let tags = item.tags.iter().flatten();
         words(tags.map(|(name, value)| printable(&format!("{name}={}", cell(value)))))
@@ -271,7 +279,7 @@ web-10            web      [fd00::2]:7946  suspect  0s     -     0.1.0
             output.lines().map(|line| line.split("  VERSION").last().unwrap_or_default()).collect();
         assert_eq!(
             ends[0],
-            "  ENDPOINT        INCARNATION  RTT    ROUTABLE     ACCUSED-BY              TAGS               HEALTH"
+            "  ENDPOINT        INCARNATION  RTT    ROUTABLE     SUSPECTED-BY            TAGS               HEALTH"
         );
         let end = |at: usize, from: &str| {
             let line: &str = ends[at];

@@ -29,6 +29,7 @@ use tokio::{
 use super::excerpt;
 use outrigger_net::Stream;
 use outrigger_rt::Spawner;
+use outrigger_types::short_duration;
 
 /// Length of the message prefix: a flag and the message length.
 pub const PREFIX_LEN: usize = 5;
@@ -190,7 +191,7 @@ impl Channel {
             }
         };
         let Some(limit) = self.timeout else { return call.await };
-        let message = format!("no response within {limit:?}");
+        let message = format!("no response within {}", short_duration(limit));
         let late = Status { code: DEADLINE_EXCEEDED, message, retry_after: None };
         timeout(limit, call).await.unwrap_or(Err(CallError::Refused(late)))
     }

@@ -10,7 +10,7 @@ use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
 
 use outrigger_net::Stream;
-use outrigger_types::error_chain;
+use outrigger_types::{error_chain, short_duration};
 
 /// A connection for one request after the other. It has no task: it only works during [`Connection::send`], and dropping
 /// it closes it.
@@ -55,7 +55,7 @@ pub enum HttpError {
     #[error("the response is longer than {0} bytes")]
     TooLong(usize),
     /// The time limit has passed.
-    #[error("timed out after {0:?}")]
+    #[error("timed out after {}", short_duration(*.0))]
     TimedOut(Duration),
 }
 

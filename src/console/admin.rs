@@ -26,7 +26,7 @@ use super::{
 };
 use outrigger_api::{Received, sidecar::ProblemDocument};
 use outrigger_rt::clock;
-use outrigger_types::sanitise_char;
+use outrigger_types::{Mono, sanitise_char};
 
 /// Default path of the admin socket.
 const DEFAULT_SOCKET: &str = "/run/outrigger/admin.sock";
@@ -285,14 +285,20 @@ impl AdminArgs {
         max_bytes: u64,
     ) -> Result<(AdminAddress, Response<Bytes>), AdminError> {
         let addr = self.admin.clone().unwrap_or_else(default_address);
-        // The default token is not sent unless the sidecar requires one.
         let explicit = self.token_file.as_deref().filter(|file| !file.as_os_str().is_empty());
-        let token = explicit.map(read_token).transpose()?;
+        let mut token = explicit.map(read_token).transpose()?;
         let deadline = clock::now().after(self.timeout);
-        let mut result = exchange(&addr, request, token.as_deref(), deadline, max_bytes);
-        // Default tokens are only sent after a 401 or 403, and only to this machine.
+        // Default tokens are only sent to this machine, and only if the sidecar asks for one.
         let defaults = default_token_file().into_iter().chain([Layout::find(None).operator_token()]);
-        for file in defaults.filter(|file| explicit.is_none() && addr.is_local() && file.exists()) {
+        let mut defaults =
+            defaults.filter(|file| explicit.is_none() && addr.is_local() && file.exists()).peekable();
+        if let Some(Ok(first)) = defaults.peek().map(|file| read_token(file))
+            && wants_token(&addr, request.method, deadline)?
+        {
+            token = defaults.next().map(|_| first);
+        }
+        let mut result = exchange(&addr, request, token.as_deref(), deadline, max_bytes);
+        for file in defaults {
             if !result.as_ref().is_ok_and(|response| matches!(response.status().as_u16(), 401 | 403)) {
                 break;
             }
@@ -304,6 +310,20 @@ impl AdminArgs {
         }
         Ok((addr, result?))
     }
+}
+
+/// Whether the sidecar announces that a request with `method` may need a token. Trying without one would leave a
+/// rejection in its log, and in that of the store's leader. Release 0.2 announces nothing.
+fn wants_token(addr: &AdminAddress, method: &str, deadline: Mono) -> Result<bool, AdminError> {
+    let probe = AdminRequest { method: "GET", path: "/livez", body: String::new(), idempotency_key: None };
+    let response = exchange(addr, &probe, None, deadline, MAX_RESPONSE)?;
+    let challenge =
+        response.headers().get(http::header::WWW_AUTHENTICATE).and_then(|value| value.to_str().ok());
+    Ok(match challenge.and_then(|text| text.strip_prefix("Bearer realm=\"outrigger\", scope=")) {
+        Some("\"all\"") => true,
+        Some("\"changes\"") => method != "GET",
+        _ => false,
+    })
 }
 
 fn default_address() -> AdminAddress {

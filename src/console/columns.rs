@@ -17,7 +17,38 @@ pub fn format_columns<const N: usize>(
     lines.iter().map(line).collect()
 }
 
-/// Formats a table below a title; empty without rows.
+/// Like [`format_columns`], for a last column of free text. A text that would make its row too wide goes below it.
+pub fn format_explained<const N: usize>(
+    heading: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    let rows: Vec<[String; N]> = rows.into_iter().collect();
+    let table = format_columns(heading, rows.clone());
+    let texts = [""].into_iter().chain(rows.iter().filter_map(|row| Some(row.last()?.trim_end())));
+    let fit = |(line, text): (&str, &str)| match line.strip_suffix(text) {
+        Some(start) if line.chars().count() > MAX_WIDTH => {
+            format!("{}\n{}", start.trim_end(), wrap("  ", text))
+        }
+        _ => format!("{line}\n"),
+    };
+    table.lines().zip(texts.chain(std::iter::repeat(""))).map(fit).collect()
+}
+
+/// Breaks `text` into lines between words. The first line starts with `label`, the others with as many spaces.
+pub fn wrap(label: &str, text: &str) -> String {
+    let indent = label.chars().count();
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + word.chars().count() < MAX_WIDTH => line.extend([" ", word]),
+            Some(_) => lines.push(format!("{:indent$}{word}", "")),
+            None => lines.push(format!("{label}{word}")),
+        }
+    }
+    lines.into_iter().map(|line| line + "\n").collect()
+}
+
+/// Formats a table with a last column of free text below a title; empty without rows.
 pub fn section<const N: usize>(
     title: &str,
     heading: [&str; N],
@@ -27,7 +58,7 @@ pub fn section<const N: usize>(
     if rows.peek().is_none() {
         String::new()
     } else {
-        format!("\n{title}:\n{}", format_columns(heading, rows))
+        format!("\n{title}:\n{}", format_explained(heading, rows))
     }
 }
 
@@ -42,6 +73,19 @@ pub fn optional_cell(text: Option<impl AsRef<str>>) -> String {
     text.map_or_else(|| cell(""), cell)
 }
 
+/// Returns the common word for a state of the admin API, whose values cannot change.
+pub fn state_cell(state: &str) -> String {
+    cell(match state {
+        "elsewhere" => "not-applicable",
+        "quarantined" => "rejected",
+        "silent" => "no-response",
+        "thinned" => "reduced",
+        "untold" => "older-version",
+        other => other,
+    })
+    .replace('_', "-")
+}
+
 /// Returns `-` for a missing value.
 pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
@@ -52,6 +96,9 @@ pub fn words(words: impl Iterator<Item = String>) -> String {
     let words: Vec<String> = words.collect();
     if words.is_empty() { "-".to_owned() } else { words.join(",") }
 }
+
+/// Fits a terminal on a laptop.
+const MAX_WIDTH: usize = 120;
 
 #[cfg(test)]
 mod tests {
@@ -68,5 +115,17 @@ mod tests {
     fn control_characters_in_a_response_are_not_printed() {
         assert_eq!(cell("a\u{1b}[2Jb"), "a [2Jb");
         assert_eq!((optional_cell(None::<&str>), cell("")), ("-".to_owned(), "-".to_owned()));
+    }
+
+    #[test]
+    fn a_long_explanation_goes_below_its_row_and_loses_no_word() {
+        let rows = [["a".to_owned(), "größe ".repeat(50)], ["b".to_owned(), "short".to_owned()]];
+        let table = format_explained(["NAME", "WHY"], rows);
+        assert!(
+            table.starts_with("NAME  WHY\na\n  größe größe") && table.ends_with("größe\nb     short\n"),
+            "{table}"
+        );
+        assert!(table.lines().all(|line| line.chars().count() <= MAX_WIDTH), "{table}");
+        assert_eq!(table.matches("größe").count(), 50);
     }
 }

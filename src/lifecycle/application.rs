@@ -14,6 +14,8 @@ use tokio::{
     time::timeout,
 };
 
+use outrigger_types::short_duration;
+
 /// The command. It is killed if this is dropped while it runs.
 pub struct Application {
     command: Command,
@@ -90,7 +92,7 @@ impl Application {
     pub(crate) async fn stop(&mut self, limit: Duration) {
         self.signal(Signal::TERM);
         if timeout(limit, self.ended()).await.is_err() {
-            tracing::warn!(?limit, "application did not end after SIGTERM; killing it");
+            tracing::warn!(limit = %short_duration(limit), "application did not end after SIGTERM; killing it");
             self.signal(Signal::KILL);
         }
     }

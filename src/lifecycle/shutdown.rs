@@ -11,7 +11,7 @@ use outrigger_membership::Notice;
 use outrigger_proxy::DataPlane;
 use outrigger_rt::{Drain, Phase, ShutdownParams, clock};
 use outrigger_store::{Role, Store};
-use outrigger_types::{Direction, Mono};
+use outrigger_types::{Direction, Mono, short_duration};
 
 impl Lifecycle {
     /// Shuts down gracefully; a further signal skips all waits. Returns the exit code of the process.
@@ -23,7 +23,7 @@ impl Lifecycle {
         mut application: Option<Application>,
     ) -> u8 {
         let ShutdownParams { grace, drain_timeout } = self.state.running().bundle.shutdown;
-        tracing::info!(?grace, ?drain_timeout, "shutting down");
+        tracing::info!(grace = %short_duration(grace), drain_timeout = %short_duration(drain_timeout), "shutting down");
         systemd::notify(&[NotifyState::Stopping]);
         let clients = &self.state.clients;
         clients.has_child.store(application.is_some(), Relaxed);

@@ -24,7 +24,7 @@ use super::core::{
 use outrigger_identity::{Alpn, AnyMemberTls, CertificateInfo, MeshTls, TlsRefusal, random_bytes};
 use outrigger_net::{self as net, Stream, tls};
 use outrigger_rt::clock;
-use outrigger_types::EndpointAddress;
+use outrigger_types::{EndpointAddress, short_duration};
 
 /// Time limit of a connection, unless it is kept for queries. It carries at most some megabytes, within one mesh.
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,8 +52,8 @@ pub(super) enum CallError {
     Unreachable(String),
     #[error("TLS: {1}")]
     Tls(TlsRefusal, String),
-    #[error("timed out after {SESSION_TIMEOUT:?}")]
-    TimedOut,
+    #[error("timed out after {}", short_duration(*.0))]
+    TimedOut(Duration),
     #[error("connection lost: {0}")]
     Io(#[from] io::Error),
     #[error("{0}")]
@@ -193,7 +193,7 @@ impl MemberConnector {
         let mut peer_random = [0; 16];
         timeout(CONNECT_TIMEOUT, session.stream.read_exact(&mut peer_random))
             .await
-            .map_err(|_| CallError::TimedOut)??;
+            .map_err(|_| CallError::TimedOut(CONNECT_TIMEOUT))??;
         let own = session.send_random().await?;
         session.salt = [peer_random, own];
         Ok(session)

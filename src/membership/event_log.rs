@@ -14,6 +14,7 @@ use super::{
     },
 };
 use outrigger_telemetry::metrics::{GossipDrop, GossipMetrics, MemberCounts};
+use outrigger_types::short_duration;
 
 /// Logs and counts the events of one member.
 #[derive(Debug)]
@@ -58,7 +59,7 @@ impl EventLog {
             }
             Event::Lagged(lag) => {
                 tracing::warn!(
-                    ?lag,
+                    lag = %short_duration(*lag),
                     "this node was paused; allowing other members more time to answer probes"
                 );
             }

@@ -16,7 +16,7 @@ impl fmt::Display for GossipKeyId {
 
 /// The text is not a key ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a key mark has 8 hexadecimal digits; `outrigger keyring ls` lists the existing ones")]
+#[error("the fingerprint of a key has 8 hexadecimal digits; `outrigger keyring ls` lists the existing ones")]
 pub struct GossipKeyIdError;
 
 impl std::str::FromStr for GossipKeyId {

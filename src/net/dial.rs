@@ -16,7 +16,7 @@ use super::{
     Stream, keepalive,
     local_ip::{is_local_ip, routable_address},
 };
-use outrigger_types::{BYPASS_SOURCE_PORTS, EndpointAddress};
+use outrigger_types::{BYPASS_SOURCE_PORTS, EndpointAddress, short_duration};
 
 /// Time before the second address of a name is tried as well (RFC 8305 §5, "Connection Attempt Delay").
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -30,7 +30,7 @@ pub enum DialError {
     #[error("connection failed")]
     Refused(#[source] io::Error),
     /// No response within the limit.
-    #[error("connection timed out after {0:?}")]
+    #[error("connection timed out after {}", short_duration(*.0))]
     TimedOut(Duration),
 }
 

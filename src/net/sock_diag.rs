@@ -24,6 +24,7 @@ const STATE_OFFSET: usize = HEADER_LEN + 1;
 const UID_OFFSET: usize = HEADER_LEN + 64;
 /// State of a listening socket: the requested connection no longer exists.
 const LISTENING: u8 = 10;
+const ESTABLISHED: u8 = 1;
 
 /// A netlink socket for such requests; one per thread.
 #[derive(Debug)]
@@ -47,6 +48,13 @@ impl SockDiag {
         let mut response = [0; 512];
         let length = self.query(source, destination, &mut response)?;
         parse_uid(&response[..length])
+    }
+
+    /// Like [`Self::owner_uid`], but `None` once the connection is closing: the kernel may then report root instead.
+    pub fn connected_uid(&self, source: SocketAddr, destination: SocketAddr) -> Option<u32> {
+        let mut response = [0; 512];
+        let length = self.query(source, destination, &mut response)?;
+        parse_uid(&response[..length]).filter(|_| response[STATE_OFFSET] == ESTABLISHED)
     }
 
     /// Whether a program listens at `address`, a local address. `None` if the kernel does not respond. Opens no

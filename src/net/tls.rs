@@ -15,6 +15,7 @@ use outrigger_identity::{
     PeerTls, TlsRefusal, edge::EdgeTls, external::ExternalTls,
 };
 use outrigger_rt::clock;
+use outrigger_types::short_duration;
 
 /// The handshake failed; the connection is closed.
 #[derive(Debug, thiserror::Error)]
@@ -49,7 +50,7 @@ async fn with_timeout<S>(
     match tokio::time::timeout(timeout, handshake).await {
         Ok(done) => done.map_err(TlsError::new),
         Err(_) => {
-            let text = format!("handshake timed out after {timeout:?}");
+            let text = format!("handshake timed out after {}", short_duration(timeout));
             Err(TlsError {
                 reason: TlsRefusal::Timeout,
                 source: io::Error::new(io::ErrorKind::TimedOut, text),

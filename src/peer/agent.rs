@@ -14,7 +14,7 @@ use outrigger_client::{
 };
 use outrigger_identity::PemFiles;
 use outrigger_net::{self as net};
-use outrigger_types::{EndpointAddress, SpiffeId, TrustDomain};
+use outrigger_types::{EndpointAddress, SpiffeId, TrustDomain, short_duration};
 
 const FETCH_SVID_PATH: &str = "/SpiffeWorkloadAPI/FetchX509SVID";
 /// Required header, which a browser cannot be tricked into sending; an agent rejects calls without it (Workload
@@ -147,7 +147,9 @@ impl Updates {
             let end = (MAX_MESSAGE, RequestEnd::AfterMessage);
             Ok(Self(channel.stream(FETCH_SVID_PATH, &headers, framed(&()), end).await?))
         };
-        let timed_out = |_| Err(AgentError::Unreachable(format!("no response within {RESPONSE_TIMEOUT:?}")));
+        let timed_out = |_| {
+            Err(AgentError::Unreachable(format!("no response within {}", short_duration(RESPONSE_TIMEOUT))))
+        };
         timeout(RESPONSE_TIMEOUT, opening).await.unwrap_or_else(timed_out)
     }
 

@@ -7,7 +7,7 @@ use http::StatusCode;
 use outrigger_client::{grpc::CallError, http1::HttpError};
 use outrigger_identity::external::ExternalTlsError;
 use outrigger_net::{self as net, DialError, Stream, tls::TlsError};
-use outrigger_types::{BYPASS_SOURCE_PORTS, error_chain};
+use outrigger_types::{BYPASS_SOURCE_PORTS, error_chain, short_duration};
 
 /// Why a probe failed. The message includes the cause, and is only for the log.
 #[derive(Debug, thiserror::Error)]
@@ -32,7 +32,7 @@ pub(crate) enum ProbeError {
     Grpc(#[from] CallError),
     #[error("gRPC health status {0} instead of SERVING")]
     NotServing(i32),
-    #[error("timed out after {0:?}")]
+    #[error("timed out after {}", short_duration(*.0))]
     TimedOut(Duration),
 }
 

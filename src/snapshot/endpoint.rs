@@ -23,7 +23,7 @@ use outrigger_policy::{
     slow_start,
 };
 use outrigger_telemetry::metrics::ClusterMetrics;
-use outrigger_types::{Circuit, EjectionCause, EndpointAddress, EndpointState, Mono, Tags};
+use outrigger_types::{Circuit, EjectionCause, EndpointAddress, EndpointState, Mono, Tags, short_duration};
 
 /// Identifies one endpoint of one service for the lifetime of the process; survives reloads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -401,7 +401,7 @@ impl Endpoint {
             Transition::Opened { cause, until } => {
                 self.metrics.record_circuit_change(Circuit::Open);
                 let (reason, open_for) = (cause.as_str(), until.since(now));
-                tracing::warn!(%service, %endpoint, reason, ?open_for, "circuit breaker opened; the endpoint is failing");
+                tracing::warn!(%service, %endpoint, reason, open_for = %short_duration(open_for), "circuit breaker opened; the endpoint is failing");
             }
         }
     }

@@ -127,7 +127,8 @@ impl Selection {
     /// Share of the traffic that goes to lower priorities than the first, 0 to 1.
     pub fn failover(&self) -> f64 {
         let first = self.groups.first().map_or(0, |group| group.priority);
-        self.groups.iter().filter(|group| group.priority > first).map(Group::share).sum()
+        // Not `sum`, which gives -0 without terms.
+        self.groups.iter().filter(|group| group.priority > first).fold(0.0, |sum, group| sum + group.share())
     }
 
     /// All its endpoints.

@@ -123,8 +123,9 @@ impl EmbeddedStore {
     ) -> Result<CommandOutcome, MembershipError> {
         let mut done = Vec::new();
         for step in steps(order, &self.membership(node))? {
+            let description = voters::describe_step(node, &self.inner.peers, step);
             self.step_with_retries(node, step).await.map_err(MembershipError::Failed)?;
-            done.push(voters::describe_step(step));
+            done.push(description);
         }
         tracing::warn!(?order, ?done, "store members changed by an operator");
         Ok(CommandOutcome { steps: done })
@@ -222,7 +223,8 @@ impl EmbeddedStore {
             MembershipStep::TransferLeadership(to)
                 if !voters::has_stepped_down(node, TRANSFER_TIMEOUT).await =>
             {
-                Err(format!("{} did not become the leader in time", format_id(to)))
+                let name = voters::node_name(&node.status(), &self.inner.peers.borrow(), to);
+                Err(format!("{name} did not become the leader in time"))
             }
             _ => Ok(()),
         }

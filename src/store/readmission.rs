@@ -179,7 +179,8 @@ async fn remove_member(node: &Node, status: &ReplicaStatus, id: u64) -> Result<(
         // It was just added and has never received any entry.
         return Ok(());
     }
-    tracing::warn!(node = %format_id(id), "server lost its log; removing it from the store until it rejoins");
+    let name = voters::node_name(status, &[], id);
+    tracing::warn!(node = %format_id(id), name, "server lost its log; removing it from the store until it rejoins");
     with_step_timeout(node.remove_learner(id)).await
 }
 

@@ -174,14 +174,15 @@ impl Voters {
         if let MembershipStep::AddLearner(id) = step {
             self.added_at.insert(id, now);
         }
+        let description = describe_step(&self.node, &self.store.inner.peers, step);
         let mut result = execute(&self.node, &self.store.inner.peers, step).await;
         if let (Ok(()), MembershipStep::Tombstone(id)) = (&result, step) {
             result = add_tombstone(&self.store, id, RemovalReason::DeclaredDead).await;
         }
         match result {
-            Ok(()) => tracing::info!(step = %describe_step(step), "store membership changed"),
+            Ok(()) => tracing::info!(step = %description, "store membership changed"),
             Err(error) => {
-                tracing::warn!(step = %describe_step(step), error, "store membership change failed; the step was not completed");
+                tracing::warn!(step = %description, error, "store membership change failed; the step was not completed");
             }
         }
     }
@@ -263,17 +264,27 @@ async fn change(store: &EmbeddedStore, change: Transaction) -> Result<(), String
     store.execute(op, Request::Transact(change)).await.map(|_| ()).map_err(|error| error.to_string())
 }
 
-pub(super) fn describe_step(step: MembershipStep) -> String {
+/// The name of a node; its ID if neither the mesh nor the log knows it.
+pub(super) fn node_name(status: &ReplicaStatus, peers: &[Peer], id: u64) -> String {
+    let in_log = || status.members().find(|(known, _)| *known == id).map(|(_, member)| member.name.clone());
+    let in_mesh = peers.iter().find(|peer| peer.id == id).map(|peer| peer.name.to_string());
+    in_mesh.or_else(in_log).unwrap_or_else(|| format_id(id))
+}
+
+/// Call it before the step, which may remove the name of its node.
+pub(super) fn describe_step(node: &Node, peers: &Peers, step: MembershipStep) -> String {
+    let status = node.status();
+    let name = |id| node_name(&status, &peers.borrow(), id);
     match step {
-        MembershipStep::AddLearner(id) => format!("{} added as a learner", format_id(id)),
+        MembershipStep::AddLearner(id) => format!("{} added as a standby", name(id)),
         MembershipStep::Promote { add, remove: Some(remove) } => {
-            format!("{} replaced {} as a voter", format_id(add), format_id(remove))
+            format!("{} replaced {} as a voter", name(add), name(remove))
         }
-        MembershipStep::Promote { add, remove: None } => format!("{} promoted to voter", format_id(add)),
-        MembershipStep::Demote(id) => format!("{} demoted to learner", format_id(id)),
-        MembershipStep::RemoveLearner(id) => format!("{} removed from the learners", format_id(id)),
-        MembershipStep::Tombstone(id) => format!("{} permanently removed", format_id(id)),
-        MembershipStep::TransferLeadership(to) => format!("leadership transferred to {}", format_id(to)),
+        MembershipStep::Promote { add, remove: None } => format!("{} promoted to voter", name(add)),
+        MembershipStep::Demote(id) => format!("{} demoted to standby", name(id)),
+        MembershipStep::RemoveLearner(id) => format!("{} removed from the standbys", name(id)),
+        MembershipStep::Tombstone(id) => format!("{} permanently removed", name(id)),
+        MembershipStep::TransferLeadership(to) => format!("leadership transferred to {}", name(to)),
     }
 }
 

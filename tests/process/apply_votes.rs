@@ -64,7 +64,7 @@ async fn a_revoked_sidecar_has_no_vote() {
     let _shop = Sidecar::start(mtls_config("shop", &certificates[1], "strict", shop)).await;
     until_current(&server, 2).await;
     let files = write(&folder, "a.yaml", route("a"));
-    assert!(apply(&server, &files, &["--dry-run"]).1.contains("1 of 1 other sidecars agree"));
+    assert!(apply(&server, &files, &["--dry-run"]).1.contains("1 of 1 other sidecar agrees"));
 
     certificates[0].revoke(&authority.revoke(&[stolen.serial]));
     eventually("the server has the revocation list", async || {

@@ -108,10 +108,10 @@ async fn a_good_version_is_promoted_and_one_command_rolls_it_back() {
     let mut waiting = command.kill_on_drop(true).spawn().expect("the binary can be run");
     let output = || fs::read_to_string(&printed).expect("the output file is readable");
     // The command polls, so it is only sure to see a step that lasts: without requests, the first one does.
-    wait_until("the command prints the first step", || output().contains("running 20 %")).await;
+    wait_until("the command prints the first step", || output().contains("gets 20 % of the requests")).await;
     let loads = [0, 1, 2].map(|index| Load::on(trio.node(index).outbound()));
     let status = within("the command ends", waiting.wait()).await.expect("the command can be waited for");
-    assert!(status.success() && output().contains("promoted 100 %"), "{}", output());
+    assert!(status.success() && output().contains("\npromoted: "), "{}", output());
     assert_eq!(history(node).await, PROMOTION);
     // The command reads the store; the workers follow it.
     until_current(node, 3).await;
@@ -123,7 +123,11 @@ async fn a_good_version_is_promoted_and_one_command_rolls_it_back() {
     assert!(code == Some(0) && list.contains("promoted"), "{list}");
     // A canary that still gets requests cannot be deleted.
     assert_eq!(outrigger(node, &["canary", "rm", "shop"]).0, Some(7));
-    assert_eq!(outrigger(node, &["canary", "abort", "shop"]).0, Some(0));
+    let (code, text) = outrigger(node, &["canary", "abort", "shop"]);
+    assert!(
+        code == Some(0) && text.contains("canary `shop` is rolled-back: ") && text.contains(" gets 0 % "),
+        "{text}"
+    );
     assert_eq!(Client::connect(node.outbound()).await.get("shop", "/").await.text(), "old");
     assert_eq!(outrigger(node, &["canary", "rm", "shop"]).0, Some(0));
     assert_eq!(outrigger(node, &["canary", "abort", "shop"]).0, Some(5));

@@ -40,8 +40,10 @@ async fn one_request_goes_to_another_service_in_each_zone() {
     assert_eq!(get(trio.node(0).outbound(), "shop", "/").await.status, 404);
 
     let (_, output) = outrigger(&web_eu, &["routes", "ls"]);
-    let rows =
-        ["shop-eu  applied    services: web; zones: eu", "shop-us  elsewhere  services: web; zones: us"];
+    let rows = [
+        "shop-eu  applied         services: web; zones: eu",
+        "shop-us  not-applicable  services: web; zones: us",
+    ];
     assert!(rows.iter().all(|row| output.contains(row)), "{output}");
     let (_, output) = outrigger(trio.node(1), &["state", "sidecars", "routes/shop-eu", "-o", "json"]);
     let output: Value = serde_json::from_str(&output).expect("JSON");

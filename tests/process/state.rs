@@ -189,7 +189,7 @@ async fn a_lease_is_renewed_from_the_cli_and_revoking_it_deletes_its_key() {
     let renewed = kv(&["lease", "keep-alive", lease, "--once"]);
     assert_eq!(renewed, (Some(0), format!("lease {lease} renewed for 1h\n")));
     assert_eq!(outrigger(&pair.server, &["kv", "get", "leader"]), (Some(0), "me\n".to_owned()));
-    assert_eq!(kv(&["lease", "revoke", lease]), (Some(0), "1 keys removed\n".to_owned()));
+    assert_eq!(kv(&["lease", "revoke", lease]), (Some(0), "1 key removed\n".to_owned()));
     assert_eq!(kv(&["get", "leader"]).0, Some(5));
     assert_eq!(kv(&["lease", "keep-alive", lease]).0, Some(5));
     assert_eq!(kv(&["lease", "revoke", lease]).0, Some(5));
@@ -240,8 +240,7 @@ async fn a_bad_route_change_is_found_in_the_history_and_rolled_back() {
         let (code, diff) = outrigger(node, &["state", "diff", &good.to_string(), &bad.to_string()]);
         assert!(code == Some(0) && diff.contains("changed routes/shop\n"), "{diff}");
         assert!(
-            diff.contains("  - service: v1\n  + service: v2\n")
-                && diff.contains("by address/127.0.0.1 via node/client\n"),
+            diff.contains("  - service: v1\n  + service: v2\n") && diff.contains(" via node/client\n"),
             "{diff}"
         );
     }

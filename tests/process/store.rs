@@ -606,7 +606,10 @@ async fn operators_change_raft_membership_and_invalid_changes_are_rejected() {
     })
     .await;
     assert_eq!(code, Some(0), "{stderr}");
-    assert!(stdout.contains("demoted to learner") && stdout.contains("permanently removed"), "{stdout}");
+    assert!(
+        stdout.contains(&format!("{removed} demoted to standby")) && stdout.contains("permanently removed"),
+        "{stdout}"
+    );
     eventually("the spare server becomes a voter", async || {
         let [voters, _] = raft_members(trio.node(next)).await;
         (voters.len() == 3 && voters.contains(&"spare".to_owned())).then_some(())
@@ -646,7 +649,7 @@ async fn the_store_is_restored_from_a_saved_snapshot() {
     let admin = trio.node(1).admin().to_string();
     let (code, stdout, stderr) = raft(&["snapshot", "save", &file, "-a", &admin]);
     assert_eq!(code, Some(0), "{stderr}");
-    assert!(stdout.contains("1 keys"), "{stdout}");
+    assert!(stdout.contains("1 key\n"), "{stdout}");
     // An existing file is not overwritten.
     assert_eq!(raft(&["snapshot", "save", &file, "-a", &admin]).0, Some(1));
     let (code, stdout, _) = raft(&["snapshot", "inspect", &file]);

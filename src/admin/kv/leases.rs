@@ -15,6 +15,7 @@ use crate::{
 use outrigger_api::store::{Grant, Lease};
 use outrigger_store::{Leasable as _, Store, StoreError};
 use outrigger_store_core::key::LeaseId;
+use outrigger_types::counted;
 
 /// Grants a lease.
 pub(crate) async fn grant(store: &Store, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
@@ -41,7 +42,7 @@ pub(crate) async fn keep_alive_or_revoke(
     if is_revoke {
         let keys = with_timeout(store.revoke(Store::next_op()?, lease)).await?;
         let document = Lease { lease: lease.0, ttl_seconds: None, keys: Some(keys) };
-        return Ok(ok_with_detail(&document, format!("revoked, {keys} keys deleted")));
+        return Ok(ok_with_detail(&document, format!("revoked, {} deleted", counted(keys, "key"))));
     }
     let ttl = with_timeout(store.keep_alive(lease)).await?;
     Ok(ok_with_detail(&live_lease(lease, ttl), "kept alive".to_owned()))

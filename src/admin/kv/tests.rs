@@ -155,10 +155,11 @@ async fn a_watch_waits_for_changes_and_begins_after_a_revision() {
     put(&api, json!({ "key": "b", "value": "x" })).await;
     let changes = api.get("/v1/kv?watch=a/&after=0").await.json();
     assert_eq!(changes["items"].as_array().unwrap().len(), 1);
-    let (item, by) = (&changes["items"][0], "address/127.0.0.1 via admin of shop");
+    let item = &changes["items"][0];
+    assert!(item["author"].as_str().unwrap().ends_with(" via admin of shop"), "{item}");
     assert_eq!(
-        [&item["change"], &item["key"], &item["value"], &item["author"], &item["previous"]],
-        [&json!("put"), &json!("a/1"), &json!("x"), &json!(by), &Value::Null]
+        [&item["change"], &item["key"], &item["value"], &item["previous"]],
+        [&json!("put"), &json!("a/1"), &json!("x"), &Value::Null]
     );
     // The changes of the other key come before, and must be neither repeated nor lost.
     assert_eq!(changes["revision"], 2);

@@ -45,6 +45,8 @@ pub struct KeyringReport {
     pub done: Vec<String>,
     /// The members that have not.
     pub failed: Vec<KeyringFailure>,
+    /// Names of the members that are dead or have left, and lack the new key or still encrypt with the removed one.
+    pub missed: Vec<String>,
 }
 
 impl Document for KeyringReport {

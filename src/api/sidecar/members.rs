@@ -68,6 +68,8 @@ pub struct MeshMember {
     pub weight: Option<u16>,
     /// Health of its application: `unchecked`, `healthy` or `unhealthy`.
     pub health: Option<String>,
+    /// Why its certificate is not valid: `expired`, `not_yet_valid`, `revoked` or `withdrawn`.
+    pub certificate_problem: Option<String>,
     /// Whether it is shutting down.
     pub draining: Option<bool>,
     /// Its requests in progress: 0 for none, else 1 + ⌊log₂⌋ of their number.

@@ -30,6 +30,7 @@ use outrigger_console::{
     failure::{Failure, ensure},
     output::{Output, print_text},
 };
+use outrigger_types::counted;
 
 /// Apply shared configuration from files in one transaction
 #[derive(clap::Args, Debug)]
@@ -207,10 +208,12 @@ fn explain(mut rejection: Rejection, files: &SharedFiles) -> Failure {
     }
     match rejection.problem.votes.take().filter(|votes| votes.iter().any(|vote| !vote.findings.is_empty())) {
         Some(votes) => {
-            let against = votes.into_iter().filter(Vote::is_against);
-            let reasons: Vec<String> =
-                against.map(|vote| format!("{}: {}", cell(&vote.node), reason(&vote, files))).collect();
-            let summary = "nothing was changed, because some sidecars reject it";
+            let against = votes.iter().filter(|vote| vote.is_against());
+            let reasons: Vec<String> = against
+                .clone()
+                .map(|vote| format!("{}: {}", cell(&vote.node), reason(vote, files)))
+                .collect();
+            let summary = crate::refusal::summary(against.map(|vote| &*vote.vote));
             Failure::new(exit::CONFLICT, format!("{summary}\n{}", reasons.join("\n")))
         }
         None => rejection.into(),
@@ -241,8 +244,9 @@ fn summary(change: &SharedChange, files: &SharedFiles, is_forced: bool) -> Strin
     let yes_votes = votes.iter().filter(|vote| vote.is_yes()).count();
     let agreed = |verb: &str| match votes.len() {
         0 => String::new(),
-        all => format!("; {yes_votes} of {all} other sidecars {verb}"),
+        all => format!("; {yes_votes} of {} {verb}", counted(all, "other sidecar")),
     };
+    let agree = if votes.len() == 1 { "agrees" } else { "agree" };
     let last = match (&change.rollout, change.written) {
         (Some(rollout), _) => describe_rollout(rollout, &agreed("agreed")),
         _ if change.items.is_empty() => {
@@ -250,9 +254,9 @@ fn summary(change: &SharedChange, files: &SharedFiles, is_forced: bool) -> Strin
         }
         (None, Some(written)) => format!("applied at revision {written}{}\n", agreed("agreed")),
         (None, None) if change.has_objections() && !is_forced => {
-            format!("would be rejected{}\n", agreed("agree"))
+            format!("would be rejected{}\n", agreed(agree))
         }
-        (None, None) => format!("would be applied{}\n", agreed("agree")),
+        (None, None) => format!("would be applied{}\n", agreed(agree)),
     };
     objections(change, |vote| reason(vote, files))
         + &change.poll.as_ref().map(effect::format_effect).unwrap_or_default()
@@ -264,11 +268,11 @@ fn describe_rollout(rollout: &RolloutStart, agreed: &str) -> String {
     let name = cell(&rollout.name);
     let hint = format!("`outrigger rollout status {name}` shows its progress\n");
     if rollout.revision.is_none() {
-        return format!("rollout `{name}` is already applying this change; {hint}");
+        return format!("rollout `{name}` is already applying this change\n{hint}");
     }
     let first: Vec<String> = rollout.sidecars.iter().flatten().map(cell).collect();
     let first = if first.is_empty() { "all sidecars".to_owned() } else { first.join(", ") };
-    format!("rollout `{name}` starts with {first}{agreed}; {hint}")
+    format!("rollout `{name}` starts with {first}{agreed}\n{hint}")
 }
 
 #[cfg(test)]
@@ -290,7 +294,7 @@ mod tests {
         let summary = |change: &SharedChange| summary(change, &files, false);
         assert_eq!(
             summary(&parsed(&response)),
-            "b votes untold: the sidecar runs an older version without votes\nc votes no: OR201: no `x`\n\
+            "b cannot vote: the sidecar runs an older version without votes\nc votes no: OR201: no `x`\n\
              would be rejected; 1 of 3 other sidecars agree\n"
         );
         assert!(summary(&parsed(&json!({ "items": [] }))).starts_with("nothing to do"));

@@ -8,7 +8,7 @@ use outrigger_api::shared::{
 };
 use outrigger_console::{
     admin::QueryArgs,
-    columns::{cell, format_columns, or_dash},
+    columns::{cell, format_explained, or_dash, state_cell},
     failure::Failure,
 };
 
@@ -135,13 +135,13 @@ fn start(args: &StartArgs) -> Result<(), Failure> {
 /// Formats the canaries as a table.
 fn format_table(response: &StepList<CanaryItem>) -> String {
     let heading = ["SERVICE", "TO", "PERCENT", "STATE", "REQUESTS", "ERRORS", "WHY"];
-    format_columns(heading, response.items.iter().map(|item| row(item)))
+    format_explained(heading, response.items.iter().map(|item| row(item)))
 }
 
 fn row(item: &CanaryItem) -> [String; 7] {
     let CanarySettings { to, percent, state, reason, .. } = item.settings();
     let [requests, errors, reason] = progress(item.progress.as_ref(), reason.as_deref());
-    [cell(&item.service), cell(to), or_dash(percent), cell(state), requests, errors, reason]
+    [cell(&item.service), cell(to), or_dash(percent), state_cell(&state), requests, errors, reason]
 }
 
 fn parse_step_percent(text: &str) -> Result<u8, String> {
@@ -159,13 +159,13 @@ const CANARIES: StepwiseOperation<CanaryItem> = StepwiseOperation {
     noun: "canary",
     final_states: ("promoted", "rolled_back"),
     describe: |item| {
-        let CanarySettings { percent, state, reason, .. } = item.settings();
+        let CanarySettings { to, percent, state, reason, .. } = item.settings();
         Step {
             name: item.service.clone(),
             revision: item.revision,
             state,
             reason,
-            position: format!("{} %", or_dash(percent)),
+            effect: format!("{} gets {} % of the requests", cell(to), or_dash(percent)),
         }
     },
 };
@@ -189,7 +189,7 @@ mod tests {
             format_table(&parsed(&response)),
             "SERVICE  TO       PERCENT  STATE        REQUESTS  ERRORS  WHY\n\
              shop     shop-v2  10       running      40        1       40 of 100 requests have come\n\
-             cart     cart-v2  0        rolled_back  -         -       at 1 %: it fails\n"
+             cart     cart-v2  0        rolled-back  -         -       at 1 %: it fails\n"
         );
     }
 

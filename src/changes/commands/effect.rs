@@ -3,13 +3,14 @@
 use outrigger_api::shared::{Poll, TrafficShift};
 use outrigger_console::admin::printable;
 use outrigger_console::columns::{cell, optional_cell};
+use outrigger_types::counted;
 
 /// Formats `effect` and `not_asked` of a response to `outrigger apply`, with one line per service whose requests would
 /// be routed differently.
 pub(super) fn format_effect(poll: &Poll) -> String {
     let mut text = match poll.not_asked {
         0 => String::new(),
-        more => format!("{more} more sidecars were not queried\n"),
+        more => format!("{} not queried\n", counted(more, "more sidecar")),
     };
     let Some(effect) = &poll.effect else { return text };
     for name in effect.unseen.iter().map(cell) {
@@ -126,7 +127,7 @@ mod tests {
         let no_requests = json!({ "effect": { "items": [], "unseen": ["x-canary"] }, "not_asked": 3 });
         assert_eq!(
             format_effect(&parsed(&no_requests)),
-            "3 more sidecars were not queried\nno route has matched on `x-canary` so far; recent requests are evaluated without \
+            "3 more sidecars not queried\nno route has matched on `x-canary` so far; recent requests are evaluated without \
              it\nno recent requests are known that could be affected\n"
         );
         let stays = item("service", Some("shop"), &json!({ "shop": 200.0 }), [0.0; 3]);

@@ -117,8 +117,8 @@ fn format_table(response: &IntentionList) -> String {
 }
 
 fn row(IntentionItem { entry, source, action, destination, .. }: &IntentionItem) -> [String; 6] {
-    let [source, action, state] = [source, action, &entry.state].map(|text| optional_cell(text.as_ref()));
-    [cell(&entry.name), origin(entry), source, action, cell(destination), state]
+    let [source, action] = [source, action].map(|text| optional_cell(text.as_ref()));
+    [cell(&entry.name), origin(entry), source, action, cell(destination), shared::entry_state(entry)]
 }
 
 const API_PATH: &str = "/v1/intentions";
@@ -152,7 +152,7 @@ mod tests {
             format_table(&parsed(&listing)),
             "NAME  FROM     SOURCE  ACTION  TO   STATE\n\
              own   file     shop    allow   web  applied\n\
-             x/y   store@4  x       deny    y    elsewhere\n\
+             x/y   store@4  x       deny    y    not-applicable\n\
              \ndefault action: deny\n"
         );
     }

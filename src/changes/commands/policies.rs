@@ -58,7 +58,7 @@ fn row(PolicyItem { entry, applied, .. }: &PolicyItem) -> [String; 5] {
     let shared = applied.iter().flat_map(|applied| applied.shared.iter().flatten()).map(cell);
     let shown = applied.as_ref().and_then(|applied| ShownPolicy::deserialize(&applied.policy).ok());
     let balancer = optional_cell(shown.map(|shown| shown.load_balancer.policy));
-    [cell(&entry.name), origin(entry), balancer, words(shared), optional_cell(entry.state.as_ref())]
+    [cell(&entry.name), origin(entry), balancer, words(shared), shared::entry_state(entry)]
 }
 
 /// The keys of a policy that the table shows.
@@ -96,7 +96,7 @@ mod tests {
             "SERVICE  FROM     BALANCER  SHARED                STATE\n\
              api      store@4  maglev    load_balancer,limits  applied\n\
              db       file     -         -                     applied\n\
-             far      store@5  -         -                     elsewhere\n"
+             far      store@5  -         -                     not-applicable\n"
         );
     }
 }

@@ -5,9 +5,10 @@ use super::steps::{Step, StepList, StepwiseOperation, progress};
 use outrigger_api::shared::{ControlAction, RolloutItem};
 use outrigger_console::{
     admin::QueryArgs,
-    columns::{cell, format_columns},
+    columns::{cell, format_explained},
     failure::Failure,
 };
+use outrigger_types::counted;
 
 /// Manage changes that are rolled out to a few sidecars first
 #[derive(clap::Subcommand, Debug)]
@@ -66,7 +67,7 @@ pub fn rollout(command: &RolloutCommand) -> Result<(), Failure> {
 /// Formats the rollouts as a table.
 fn format_table(response: &StepList<RolloutItem>) -> String {
     let heading = ["NAME", "STATE", "RING", "SIDECARS", "REQUESTS", "ERRORS", "WHY"];
-    format_columns(heading, response.items.iter().map(|item| row(item)))
+    format_explained(heading, response.items.iter().map(|item| row(item)))
 }
 
 fn row(item: &RolloutItem) -> [String; 7] {
@@ -92,10 +93,25 @@ fn sidecars(names: Option<&[String]>) -> String {
     match names {
         None => "all".to_owned(),
         Some([]) => "-".to_owned(),
-        Some(few) if few.len() <= 3 => few.iter().map(cell).collect::<Vec<_>>().join(", "),
+        Some(few) if few.len() <= MAX_NAMED => few.iter().map(cell).collect::<Vec<_>>().join(", "),
         Some(many) => many.len().to_string(),
     }
 }
+
+/// Says which sidecars have the change.
+fn effect(item: &RolloutItem) -> String {
+    let who = match (&*item.state, item.sidecars.as_deref()) {
+        ("done", _) => return "all sidecars have the change".to_owned(),
+        ("withdrawn", _) => return "no sidecar has the change".to_owned(),
+        (_, None) => "all sidecars".to_owned(),
+        (_, Some(few)) if (1..=MAX_NAMED).contains(&few.len()) => sidecars(Some(few)),
+        (_, Some(names)) => counted(names.len(), "sidecar"),
+    };
+    format!("the change is at ring {}, on {who}", cell(step(item)))
+}
+
+/// More names would not fit into a row.
+const MAX_NAMED: usize = 3;
 
 /// Rollouts, as described by [`StepwiseOperation`].
 pub(super) const ROLLOUTS: StepwiseOperation<RolloutItem> = StepwiseOperation {
@@ -107,7 +123,7 @@ pub(super) const ROLLOUTS: StepwiseOperation<RolloutItem> = StepwiseOperation {
         revision: item.revision,
         state: item.state.clone(),
         reason: item.reason.clone(),
-        position: format!("{}, {}", step(item), sidecars(item.sidecars.as_deref())),
+        effect: effect(item),
     },
 };
 
@@ -134,5 +150,15 @@ mod tests {
              cart  withdrawn  -     -         -         -       at ring 5%: it fails\n\
              all   running    100%  all       -         -       -\n"
         );
+    }
+
+    #[test]
+    fn each_step_is_a_sentence() {
+        let text = |item| (ROLLOUTS.describe)(&parsed(&item)).text();
+        let running = json!({ "state": "running", "ring": "50%", "sidecars": ["a", "b", "c", "d"] });
+        assert_eq!(text(running), "running: the change is at ring 50%, on 4 sidecars\n");
+        let withdrawn =
+            json!({ "state": "withdrawn", "ring": "1", "sidecars": [], "reason": "at ring 1: it fails" });
+        assert_eq!(text(withdrawn), "withdrawn: no sidecar has the change\n  at ring 1: it fails\n");
     }
 }

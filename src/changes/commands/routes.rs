@@ -70,17 +70,28 @@ fn row(item: &RouteItem) -> [String; 6] {
     ]
 }
 
-/// Formats the action of a route: `api`, `api 90, api (version=v2) 10`, `redirect 302`, `reply 200`.
+/// Formats the action of a route: `api`, `api 90%, api (version=v2) 10%`, `redirect 302`, `reply 200`.
 fn action(action: &RouteItemAction) -> String {
     match (action.forward.as_deref(), action.redirect, action.direct_response) {
         (Some([one]), ..) => target(one),
         (Some(shares), ..) => {
-            let share = |share: &RouteTarget| format!("{} {}", target(share), share.weight);
+            let total: f64 = shares.iter().map(|share| f64::from(share.weight)).sum();
+            let share =
+                |share: &RouteTarget| format!("{} {}", target(share), percent(share.weight.into(), total));
             shares.iter().map(share).collect::<Vec<_>>().join(", ")
         }
         (None, Some(status), _) => format!("redirect {status}"),
         (None, None, Some(status)) => format!("reply {status}"),
         (None, None, None) => "-".to_owned(),
+    }
+}
+
+/// Formats a share of the requests. Only none is 0%, and only all is 100%.
+fn percent(weight: f64, total: f64) -> String {
+    match (10_000.0 * weight / total.max(1.0)).round() {
+        ..1.0 if weight > 0.0 => "<0.01%".to_owned(),
+        10_000.0.. if weight < total => ">99.99%".to_owned(),
+        hundredths => format!("{}%", hundredths / 100.0),
     }
 }
 
@@ -116,11 +127,20 @@ mod tests {
         });
         assert_eq!(
             format_table(&parsed(&response)),
-            "NAME  FROM      HOST  PATH   TO                                        HITS\n\
-             api   store@17  *     /api*  api 90, api-v2 10                         3\n\
-             old   file      *     *      redirect 302                              0\n\
-             v2    file      *     *      api (version=v1) 90, api (version=v2) 10  0\n\
+            "NAME  FROM      HOST  PATH   TO                                          HITS\n\
+             api   store@17  *     /api*  api 90%, api-v2 10%                         3\n\
+             old   file      *     *      redirect 302                                0\n\
+             v2    file      *     *      api (version=v1) 90%, api (version=v2) 10%  0\n\
              \nrejected entries:\nNAME  REVISION  REASON\nbad   9         OR201: route sends to nobody\n"
+        );
+    }
+
+    #[test]
+    fn weights_are_shown_as_shares() {
+        let shares = [(0.0, 1e4), (1e4, 1e4), (1.0, 3.0), (1.0, 1e6), (999_999.0, 1e6), (0.0, 0.0)];
+        assert_eq!(
+            shares.map(|(weight, total)| percent(weight, total)),
+            ["0%", "100%", "33.33%", "<0.01%", ">99.99%", "0%"]
         );
     }
 }

@@ -15,7 +15,7 @@ use outrigger_api::{
 use outrigger_config::{Record, Style};
 use outrigger_console::{
     admin::{AdminArgs, AdminError, percent_encode, printable, printable_lines},
-    columns::{cell, optional_cell, section},
+    columns::{cell, optional_cell, section, state_cell},
     exit,
     failure::{Failure, context},
     input::read_file_or_stdin,
@@ -226,7 +226,7 @@ fn scoped_section<'e>(entries: impl Iterator<Item = &'e ListedEntry>) -> String 
     let rows = entries.filter_map(|entry| {
         let only: Vec<String> = entry.only.as_ref()?.as_object()?.iter().map(format_selector).collect();
         let state = entry.state.as_deref().unwrap_or("applied");
-        Some([cell(&entry.name), printable(state), only.join("; ")])
+        Some([cell(&entry.name), state_cell(state), only.join("; ")])
     });
     section("limited to some sidecars", ["NAME", "STATE", "ONLY"], rows)
 }
@@ -250,6 +250,11 @@ pub(super) fn tag(name: &str, value: Option<&str>) -> String {
 fn rejected_section(status: &ListStatus) -> String {
     let row = |entry: &QuarantinedEntry| [cell(&entry.name), entry.revision.to_string(), cell(&entry.reason)];
     section("rejected entries", ["NAME", "REVISION", "REASON"], status.quarantined.iter().map(row))
+}
+
+/// Returns whether an item is in effect on this sidecar.
+pub(super) fn entry_state(entry: &ListedEntry) -> String {
+    state_cell(entry.state.as_deref().unwrap_or_default())
 }
 
 /// Returns the origin of an item: `file`, or `store@17`.
@@ -289,9 +294,9 @@ mod tests {
         assert_eq!(
             crate::commands::routes::route_notes(&parsed(&listing)),
             "\nlimited to some sidecars:\n\
-             NAME  STATE      ONLY\n\
-             eu    applied    tags: version=v2; zones: eu-1, eu-2\n\
-             us    elsewhere  zones: us-1\n"
+             NAME  STATE           ONLY\n\
+             eu    applied         tags: version=v2; zones: eu-1, eu-2\n\
+             us    not-applicable  zones: us-1\n"
         );
     }
 

@@ -8,7 +8,7 @@ use outrigger_api::{
 };
 use outrigger_console::{
     admin::{AdminArgs, AdminError, percent_encode, printable},
-    columns::{cell, format_columns, or_dash, section, words},
+    columns::{cell, format_columns, or_dash, section, state_cell, words},
 };
 
 /// Maximum number of sidecars named per state in the summary.
@@ -73,7 +73,7 @@ pub(super) fn table(response: &SidecarList) -> String {
     let items = &response.items;
     let row = |item: &SidecarStanding| {
         let rejected = words(item.left_out.iter().flatten().map(|rejected| cell(&rejected.key)));
-        let state = cell(&item.state).replace('_', "-");
+        let state = state_cell(&item.state);
         [cell(&item.node), cell(&item.service), state, or_dash(item.revision), rejected]
     };
     let rejected = items.iter().flat_map(|item| {
@@ -81,7 +81,7 @@ pub(super) fn table(response: &SidecarList) -> String {
             [cell(&item.node), cell(&rejected.key), rejected.revision.to_string(), cell(&rejected.reason)]
         })
     });
-    format_columns(["NODE", "SERVICE", "STATE", "REVISION", "LEFT-OUT"], items.iter().map(row))
+    format_columns(["NODE", "SERVICE", "STATE", "REVISION", "REJECTED"], items.iter().map(row))
         + &section("rejected entries", ["NODE", "KEY", "REVISION", "REASON"], rejected)
 }
 
@@ -122,7 +122,9 @@ mod tests {
     #[test]
     fn the_table_lists_sidecars_and_their_rejected_entries() {
         let text = table(&parsed(&response()));
-        assert!(text.contains("slow   api      behind       3         -\n"), "{text}");
+        let states: Vec<_> = text.lines().take(6).filter_map(|line| line.split_whitespace().nth(2)).collect();
+        assert_eq!(states, ["STATE", "applied", "not-applicable", "older-version", "behind", "rejected"]);
+        assert!(text.contains("slow   api      behind          3         -\n"), "{text}");
         assert!(
             text.ends_with(
                 "\nrejected entries:\nNODE   KEY       REVISION  REASON\nweb-1  routes/a  7         OR201: no `x`\n"

@@ -12,11 +12,11 @@ use outrigger_api::{
     shared::{ControlAction, ControlRequest, SharedEntry, StepProgress},
 };
 use outrigger_console::{
-    admin::{AdminArgs, QueryArgs, percent_encode, printable},
-    columns::{cell, optional_cell, or_dash},
+    admin::{AdminArgs, AdminError, QueryArgs, percent_encode, printable},
+    columns::{optional_cell, or_dash, state_cell, wrap},
     exit,
     failure::Failure,
-    output::note,
+    output::note_text,
 };
 
 /// Kind of operation.
@@ -37,8 +37,16 @@ pub(super) struct Step {
     pub(super) revision: u64,
     pub(super) state: String,
     pub(super) reason: Option<String>,
-    /// The current step, formatted.
-    pub(super) position: String,
+    /// What the state means for requests or sidecars.
+    pub(super) effect: String,
+}
+
+impl Step {
+    /// `paused: version=v2 gets 10 % of the requests`, with the reason below it.
+    pub(super) fn text(&self) -> String {
+        let reason = wrap("  ", &printable(self.reason.as_deref().unwrap_or_default()));
+        format!("{}: {}\n{reason}", state_cell(&self.state), self.effect)
+    }
 }
 
 /// A list whose items can be filtered, while all else is printed as it was received.
@@ -101,8 +109,21 @@ impl<T: DeserializeOwned> StepwiseOperation<T> {
         let written: Received<SharedEntry> =
             args.admin.send(method, &format!("{}/{}{query}", self.path, percent_encode(name)), body)?;
         print_warnings(written.warnings.as_deref(), written.pending.as_deref());
-        args.output.print(&written, |written| format_revision(written));
+        args.output.print(&written, |written| {
+            let outcome = match method {
+                "DELETE" => Some("is deleted\n".to_owned()),
+                // The change is made, so a failure to read it back is no failure of the command.
+                _ => self.find(&args.admin, name).ok().flatten().map(|step| format!("is {}", step.text())),
+            };
+            let outcome = outcome.map(|outcome| format!("{} `{name}` {outcome}", self.noun));
+            format_revision(written) + &outcome.unwrap_or_default()
+        });
         Ok(written.revision)
+    }
+
+    fn find(&self, admin: &AdminArgs, name: &str) -> Result<Option<Step>, AdminError> {
+        let list: StepList<T> = admin.get(self.path)?;
+        Ok(list.items.iter().map(|item| (self.describe)(item)).find(|step| step.name == name))
     }
 
     /// Prints each step of the operation that started at `revision` until it ends. Retries if the sidecar does not
@@ -110,26 +131,19 @@ impl<T: DeserializeOwned> StepwiseOperation<T> {
     pub(super) fn follow(&self, admin: &AdminArgs, name: &str, revision: u64) -> Result<(), Failure> {
         let (mut last, mut failures) = (revision.saturating_sub(1), 0);
         loop {
-            match admin.get::<StepList<T>>(self.path) {
-                Ok(response) => {
+            match self.find(admin, name) {
+                Ok(step) => {
                     failures = 0;
-                    let step = response
-                        .items
-                        .iter()
-                        .map(|item| (self.describe)(item))
-                        .find(|step| step.name == name);
                     let deleted = || Failure::new(exit::CONFLICT, format!("the {} was deleted", self.noun));
-                    let Step { revision, state, reason, position, .. } = step.ok_or_else(deleted)?;
-                    if revision > last {
-                        last = revision;
-                        let reason =
-                            reason.map_or_else(String::new, |reason| format!(": {}", printable(&reason)));
-                        note(format!("{} {position}{reason}", cell(&state)));
+                    let step = step.ok_or_else(deleted)?;
+                    if step.revision > last {
+                        last = step.revision;
+                        note_text(&step.text());
                     }
-                    if state == self.final_states.0 {
+                    if step.state == self.final_states.0 {
                         return Ok(());
                     }
-                    if state == self.final_states.1 {
+                    if step.state == self.final_states.1 {
                         return Err(Failure::silent(exit::CONFLICT));
                     }
                 }

@@ -68,7 +68,12 @@ pub(super) fn objections(change: &SharedChange, reason: impl Fn(&Vote) -> String
         text.push_str(&format!("{}: {}\n", cell(&conflict.key), cell(&conflict.reason)));
     }
     for vote in change.votes().iter().filter(|vote| !vote.is_yes()) {
-        text.push_str(&format!("{} votes {}: {}\n", cell(&vote.node), cell(&vote.vote), reason(vote)));
+        let what = match &*vote.vote {
+            "silent" => "does not respond".to_owned(),
+            "untold" => "cannot vote".to_owned(),
+            other => format!("votes {}", cell(other)),
+        };
+        text.push_str(&format!("{} {what}: {}\n", cell(&vote.node), reason(vote)));
     }
     text
 }

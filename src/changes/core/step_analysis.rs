@@ -8,7 +8,7 @@ use std::{collections::VecDeque, time::Duration};
 use serde::{Deserialize, Serialize};
 
 pub use self::request_stats::{RequestStats, StatsSummary};
-use outrigger_types::Mono;
+use outrigger_types::{Mono, counted, short_duration};
 
 /// Conditions for a successful step.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -210,10 +210,14 @@ impl StepMonitor {
         let elapsed = now.since(self.started_at);
         if elapsed < conditions.min_duration {
             let remaining = Duration::from_secs((conditions.min_duration - elapsed).as_secs() + 1);
-            return wait(format!("minimum duration ends in {}", humantime::format_duration(remaining)));
+            return wait(format!("minimum duration ends in {}", short_duration(remaining)));
         }
         if new.requests < conditions.min_requests {
-            return wait(format!("{} of {} requests received", new.requests, conditions.min_requests));
+            return wait(format!(
+                "{} of {} received",
+                new.requests,
+                counted(conditions.min_requests, "request")
+            ));
         }
         if new.error_percent() > conditions.max_error_percent {
             return wait(format!("{:.1} % of requests fail", new.error_percent()));
@@ -251,8 +255,9 @@ impl Baseline {
         if is_significantly_above(new.errors, new.requests, max_error_rate) {
             let (rate, max_percent) = (new.error_percent(), conditions.max_error_percent);
             return Some(format!(
-                "{} of {} requests failed: {rate:.1} % (limit {max_percent} %)",
-                new.errors, new.requests
+                "{} of {} failed: {rate:.1} % (limit {max_percent} %)",
+                new.errors,
+                counted(new.requests, "request")
             ));
         }
         // The permitted rate of 4xx is unknown: it only matters in comparison with a baseline.
@@ -273,7 +278,7 @@ impl Baseline {
         is_significantly_above(new.slow, new.requests, MAX_SLOW_RATIO.max(baseline_rate(|tally| tally.slow)))
             .then(|| {
                 let (slow, total, limit) = (new.slow, new.requests, limit.as_millis());
-                format!("{slow} of {total} responses took more than {limit} ms (limit 1 %)")
+                format!("{slow} of {} took more than {limit} ms (limit 1 %)", counted(total, "response"))
             })
     }
 }

@@ -39,7 +39,7 @@ use outrigger_process::{
 };
 use outrigger_rt::{clock, run_blocking};
 use outrigger_store::{EmbeddedStore, NodeCallError, Store};
-use outrigger_types::Feature;
+use outrigger_types::{Feature, short_duration};
 
 /// RPC method: vote on a change.
 pub const VOTE_METHOD: &str = "shared/vote";
@@ -235,7 +235,7 @@ impl Canvass {
             }
         };
         let took = clock::now().since(started);
-        tracing::debug!(node = &*facts.node, vote, ?took, "sidecar voted on a shared configuration change");
+        tracing::debug!(node = &*facts.node, vote, took = %short_duration(took), "sidecar voted on a shared configuration change");
         let VoteResponse { against: reason, findings, effect, concerned, .. } = response;
         let (node, service) = (facts.node.to_string(), facts.service.to_string());
         Some((Vote { node, service, vote: vote.to_owned(), reason, concerned, findings }, effect))

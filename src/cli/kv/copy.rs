@@ -13,6 +13,7 @@ use outrigger_console::{
     failure::Failure,
     output::print_text,
 };
+use outrigger_types::counted;
 
 /// Maximum number of comparisons: one if nothing differs, one more after each round of writes. More than two are only
 /// needed if other clients write at the same time.
@@ -83,12 +84,16 @@ pub(super) fn copy(
             let leased = source.iter().filter(|(key, found)| found.is_leased || is_leased(key)).count();
             let target_only = target.keys().filter(|key| !source.contains_key(*key)).count();
             let same = source.len() - leased;
-            print_text(&format!("{same} keys are equal in both stores: {put} put, {removed} removed\n"));
+            print_text(&format!(
+                "{} {} equal in both stores: {put} put, {removed} removed\n",
+                counted(same, "key"),
+                if same == 1 { "is" } else { "are" }
+            ));
             if leased > 0 {
-                print_text(&format!("{leased} keys with a lease skipped\n"));
+                print_text(&format!("{} with a lease skipped\n", counted(leased, "key")));
             }
             if target_only > 0 {
-                print_text(&format!("{target_only} more keys exist only in the target store\n"));
+                print_text(&format!("{} only in the target store\n", counted(target_only, "more key")));
             }
             return Ok(());
         }

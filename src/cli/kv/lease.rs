@@ -14,6 +14,7 @@ use outrigger_console::{
     output::Output,
 };
 use outrigger_rt::clock;
+use outrigger_types::counted;
 
 #[derive(clap::Subcommand, Debug)]
 #[command(
@@ -73,7 +74,7 @@ pub(super) fn lease(command: &LeaseCommand) -> Result<(), Failure> {
         LeaseCommand::KeepAlive(args) => keep_alive(args),
         LeaseCommand::Revoke { asked, lease } => {
             let revoked: Received<Lease> = asked.admin.send("DELETE", &format!("{API_PATH}/{lease}"), "")?;
-            print_line(asked.output, &revoked, &format!("{} keys removed", or_dash(revoked.keys)))
+            print_line(asked.output, &revoked, &format!("{} removed", counted(or_dash(revoked.keys), "key")))
         }
     }
 }

@@ -29,7 +29,7 @@ use outrigger_console::{
     failure::Failure,
     output::note,
 };
-use outrigger_types::sanitise_char;
+use outrigger_types::{counted, sanitise_char};
 
 /// Read and write the replicated store
 #[derive(clap::Subcommand, Debug)]
@@ -240,7 +240,7 @@ impl StoredValue {
                 }
                 preview
             }
-            Self::Bytes(bytes) => format!("({} bytes)", bytes.len()),
+            Self::Bytes(bytes) => format!("({})", counted(bytes.len(), "byte")),
         }
     }
 }

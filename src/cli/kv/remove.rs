@@ -13,6 +13,7 @@ use outrigger_console::{
     failure::{Failure, ensure},
     output::Output,
 };
+use outrigger_types::counted;
 
 /// Maximum number of keys that one transaction removes by name.
 const BATCH_SIZE: usize = 128;
@@ -47,7 +48,7 @@ pub(super) fn remove_prefix(
     let Removed { keys, revision } = removed;
     output.print(&removed, |_| {
         let at = revision.map_or(String::new(), |revision| format!(", revision {revision}"));
-        format!("{keys} {} removed{at}\n", if keys == 1 { "key" } else { "keys" })
+        format!("{} removed{at}\n", counted(keys, "key"))
     });
     ensure(keys > 0, exit::NOT_FOUND)
 }

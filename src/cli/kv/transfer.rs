@@ -21,7 +21,7 @@ use outrigger_console::{
     input::prompted_stdin,
     output::print_text,
 };
-use outrigger_types::decode_text;
+use outrigger_types::{counted, decode_text};
 
 #[derive(clap::Args, Debug)]
 #[command(
@@ -144,10 +144,10 @@ pub(super) struct Imported {
 
 impl Imported {
     pub(super) fn summary(&self) -> String {
-        let keys = if self.put == 1 { "key" } else { "keys" };
+        let keys = counted(self.put, "key");
         match self.leased {
-            0 => format!("{} {keys} imported", self.put),
-            leased => format!("{} {keys} imported, {leased} with a lease skipped", self.put),
+            0 => format!("{keys} imported"),
+            leased => format!("{keys} imported, {leased} with a lease skipped"),
         }
     }
 }

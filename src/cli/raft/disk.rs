@@ -15,6 +15,7 @@ use outrigger_console::{
     secrets,
 };
 use outrigger_store::{NewEpoch, Position, StoreKey, StoreKeys};
+use outrigger_types::counted;
 
 /// Show the state of a replica on disk
 #[derive(clap::Args, Debug)]
@@ -103,7 +104,8 @@ fn check_recoverable(position: &Position, others: &[OtherVoter]) -> Result<(), F
     if total > 0 && alive >= quorum {
         return refused(
             format!(
-                "{alive} of {total} voters may be alive, including this one; the quorum is {quorum}: start this sidecar"
+                "{alive} of {} may be alive, including this one; the quorum is {quorum}: start this sidecar",
+                counted(total, "voter")
             ),
             "if the servers at these addresses are not the old voters, pass the lost voters with --gone",
         );
@@ -143,6 +145,9 @@ fn format_voters(disk: &Disk, position: &Position, others: &[OtherVoter]) -> Str
 fn text(position: &Position) -> String {
     let Position { last_index, last_term, committed, snapshot, vote_term, digest, .. } = position;
     let Position { revision, keys, bytes, .. } = position;
+    let name = |id: &String| {
+        position.voters.iter().find(|voter| voter.id == *id).map_or(id, |voter| &voter.node).clone()
+    };
     let rows = [
         ("mesh", or_dash(position.cluster.as_deref())),
         ("node", or_dash(position.id.as_deref())),
@@ -150,8 +155,8 @@ fn text(position: &Position) -> String {
         ("last entry", format!("{last_index} of term {last_term}")),
         ("committed", format!("up to {committed}, as far as known")),
         ("snapshot", format!("up to {snapshot}")),
-        ("vote", format!("term {vote_term}, for {}", or_dash(position.voted_for.as_deref()))),
-        ("state", format!("revision {revision}, {keys} keys, {bytes} bytes")),
+        ("vote", format!("term {vote_term}, for {}", or_dash(position.voted_for.as_ref().map(name)))),
+        ("state", format!("revision {revision}, {}, {}", counted(keys, "key"), counted(bytes, "byte"))),
         ("digest", digest.clone()),
     ];
     rows.iter().map(|(name, value)| format!("{name:<11} {value}\n")).collect()
@@ -164,10 +169,13 @@ pub(super) fn format_recovered(renewed: &NewEpoch) -> String {
         .map(|log| format!("the old log is kept: {}\n", log.display()))
         .unwrap_or_default();
     format!(
-        "store {} recovered in epoch {}, at revision {}, with {} keys\n\
-         {kept}next: start this sidecar. On each other server: if its disk is new or empty, start it; if it has its old data, start \
-         it, and start it again when its log asks for it\n",
-        renewed.store, renewed.epoch, renewed.revision, renewed.keys
+        "store {} recovered in epoch {}, at revision {}, with {}\n\
+         {kept}next: start this sidecar. On each other server: if its disk is new or empty, start it;\n\
+         if it has its old data, start it, and start it again when its log asks for it\n",
+        renewed.store,
+        renewed.epoch,
+        renewed.revision,
+        counted(renewed.keys, "key")
     )
 }
 

@@ -14,6 +14,7 @@ use outrigger_console::{
     exit,
     failure::Failure,
 };
+use outrigger_types::short_duration;
 
 /// How long a sidecar waits for the leader. Whoever gives up earlier does not learn that the result is unknown.
 const LEADER_TIME: Duration = Duration::from_secs(10);
@@ -81,11 +82,11 @@ pub(super) fn format_table(response: &StoreMemberList) -> String {
             cell(address),
             zone,
             or_dash(*lag),
-            or_dash(*heard_ms),
+            or_dash(heard_ms.map(Duration::from_millis).map(short_duration)),
             cell(id),
         ]
     };
-    let heading = ["NODE", "ROLE", "STATE", "ADDRESS", "ZONE", "LAG", "HEARD_MS", "ID"];
+    let heading = ["NODE", "ROLE", "STATE", "ADDRESS", "ZONE", "LAG", "LAST-CONTACT", "ID"];
     format_columns(heading, response.items.iter().map(row))
 }
 
@@ -102,9 +103,9 @@ mod tests {
             { "id": "02", "node": "b", "role": "client", "state": "gone", "address": "10.0.0.2:1", "lag": null },
         ] });
         let expected = "\
-NODE  ROLE    STATE  ADDRESS     ZONE  LAG  HEARD_MS  ID
-a     leader  alive  10.0.0.1:1  -     0    -         01
-b     client  gone   10.0.0.2:1  -     -    -         02
+NODE  ROLE    STATE  ADDRESS     ZONE  LAG  LAST-CONTACT  ID
+a     leader  alive  10.0.0.1:1  -     0    -             01
+b     client  gone   10.0.0.2:1  -     -    -             02
 ";
         assert_eq!(format_table(&serde_json::from_value(response).unwrap()), expected);
     }

@@ -7,14 +7,15 @@ mod snapshot;
 use super::status::format_age;
 use outrigger_api::{
     Received,
-    store::{StoreReplica, StoreStatus},
+    store::{StoreMemberList, StoreReplica, StoreStatus},
 };
 use outrigger_console::{
-    admin::QueryArgs,
-    columns::{cell, format_columns, or_dash},
+    admin::{AdminError, QueryArgs},
+    columns::{cell, format_columns, or_dash, wrap},
     exit,
     failure::{Failure, ensure},
 };
+use outrigger_types::counted;
 
 /// Show and manage the replicated store
 #[derive(clap::Subcommand, Debug)]
@@ -63,8 +64,28 @@ pub(super) fn raft(command: &RaftCommand) -> Result<(), Failure> {
 
 fn status(args: &QueryArgs) -> Result<(), Failure> {
     let status: Received<StoreStatus> = args.admin.get("/v1/raft")?;
+    if status.role == "watcher" {
+        return client_status(args, &status);
+    }
     args.output.print(&status, |status| text(status));
     ensure(status.has_quorum != Some(false), exit::UNHEALTHY)
+}
+
+/// A node without a replica asks the leader, which only answers while it has a quorum.
+fn client_status(args: &QueryArgs, status: &Received<StoreStatus>) -> Result<(), Failure> {
+    let (has_quorum, servers) = match args.admin.get::<StoreMemberList>("/v1/raft/members") {
+        Ok(mut list) => {
+            list.items.retain(|member| matches!(&*member.role, "leader" | "voter" | "standby"));
+            (true, membership::format_table(&list))
+        }
+        Err(AdminError::Rejected(500.., _)) => {
+            let problem = "no leader answers this node, so its writes fail; see `outrigger status` here and on a server";
+            (false, wrap("NO QUORUM  ", problem))
+        }
+        Err(error) => return Err(error.into()),
+    };
+    args.output.print(status, |status| text(status) + &servers);
+    ensure(has_quorum, exit::UNHEALTHY)
 }
 
 /// Describes the loss of the quorum, if any.
@@ -73,9 +94,13 @@ fn lost_quorum(status: &StoreStatus) -> Option<String> {
         return None;
     }
     let since = status.age_ms.map(|age| format!(" for {}", format_age(age / 1000)));
-    let voters = status.voters.len();
+    let voters = match status.voters.len() {
+        0 => "any voter".to_owned(),
+        1 => "its only voter".to_owned(),
+        count => format!("most of its {count} voters"),
+    };
     Some(format!(
-        "no contact with most of its {voters} voters{}: writes fail. Restart their sidecars; if most are \
+        "no contact with {voters}{}: writes fail. Restart their sidecars; if most are \
          permanently lost, `outrigger raft recover` restores the store from one disk",
         since.unwrap_or_default()
     ))
@@ -94,24 +119,23 @@ fn text(status: &StoreStatus) -> String {
     let (role, store) = (cell(&status.role), cell(status.store.as_deref().unwrap_or_default()));
     let epoch = status.epoch.unwrap_or_default();
     let mut output = if role == "watcher" {
-        format!(
-            "this node is a client of store {store}, epoch {epoch}, and has no replica; query one of its servers\n"
-        )
+        format!("this node is a client of store {store}, epoch {epoch}, and has no replica\n")
     } else {
         let is = if role == "leader" && status.has_quorum == Some(false) { "was" } else { "is" };
         let StoreStatus { term, revision, keys, .. } = status;
         format!(
-            "this node {is} {role} in store {store}, epoch {epoch}, term {term}, revision {revision}, {keys} keys\n"
+            "this node {is} {role} in store {store}, epoch {epoch}, term {term}, revision {revision}, {}\n",
+            counted(keys, "key")
         )
     };
     if let Some(problem) = lost_quorum(status) {
-        output.push_str(&format!("NO QUORUM  {problem}\n"));
+        output.push_str(&wrap("NO QUORUM  ", &problem));
     }
     if let Some(away) = &status.away {
-        output.push_str(&format!("NO DISK  requests go to the other servers: {}\n", away.why));
+        output.push_str(&wrap("NO DISK  ", &format!("requests go to the other servers: {}", away.why)));
     }
     if let Some(failure) = &status.failure {
-        output.push_str(&format!("FAILED  {failure}\n"));
+        output.push_str(&wrap("FAILED  ", failure));
     }
     if !rows.is_empty() {
         output.push_str(&format_columns(["NODE", "ROLE", "ADDRESS", "ZONE", "LAG", "ID"], rows));
@@ -135,7 +159,7 @@ mod tests {
             "has_quorum": false, "age_ms": 75_000, "voters": [voter], "standbys": [],
         });
         let output = text(&status);
-        assert!(output.contains("\nNO QUORUM  no contact with most of its 1 voters for 1m: "), "{output}");
+        assert!(output.contains("\nNO QUORUM  no contact with its only voter for 1m: "), "{output}");
         assert!(output.contains("b     voter  10.0.0.1:7947"), "{output}");
     }
 

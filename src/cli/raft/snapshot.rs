@@ -19,6 +19,7 @@ use outrigger_console::{
     output::{Output, note_text, print_text},
 };
 use outrigger_store::{Archive, MAX_SNAPSHOT as MAX_FILE};
+use outrigger_types::counted;
 
 /// Time for a server to serialize and send a large store, in addition to `--timeout`.
 const SAVE_TIME: std::time::Duration = std::time::Duration::from_secs(60);
@@ -84,10 +85,11 @@ fn save(args: &SaveArgs) -> Result<(), Failure> {
     let archive = Archive::read(&download.file).map_err(context("the sidecar sent an invalid snapshot"))?;
     let file = args.file.display();
     write(&args.file, &download.file).map_err(context(format!("cannot write {file}")))?;
-    print_text(&format!("saved {file}: revision {}, {} keys\n", archive.revision, archive.keys));
+    print_text(&format!("saved {file}: revision {}, {}\n", archive.revision, counted(archive.keys, "key")));
     if let Some(count) = download.header(OMITTED_ENTRIES).filter(|count| *count != "0") {
+        let entries = counted(count, "idempotency entry");
         note_text(&format!(
-            "warning: the file lacks {count} idempotency entries of other services, so their requests can run \
+            "warning: the file lacks {entries} of other services, so their requests can run \
              again after a restore\n  help: set admin.operator_token, and save with the token\n"
         ));
     }
@@ -117,11 +119,12 @@ fn restore(args: &RestoreArgs) -> Result<(), Failure> {
 
 fn text(archive: &Archive) -> String {
     let Archive { cluster, store, epoch, last_index, last_term, revision, keys, bytes, digest, .. } = archive;
+    let (keys, bytes) = (counted(keys, "key"), counted(bytes, "byte"));
     format!(
         "mesh        {cluster}\n\
          store       {store}, epoch {epoch}\n\
          last entry  {last_index} of term {last_term}\n\
-         state       revision {revision}, {keys} keys, {bytes} bytes\n\
+         state       revision {revision}, {keys}, {bytes}\n\
          digest      {digest}\n"
     )
 }

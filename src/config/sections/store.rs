@@ -33,6 +33,7 @@ use outrigger_store_core::{
     params::{Backend, Params, StoreKey, StoreKeys, StoreMode, Timing, Writer},
     quorum::rules::Spec,
 };
+use outrigger_types::counted;
 
 const MODES: [(&str, StoreMode); 2] = [("server", StoreMode::Server), ("client", StoreMode::Client)];
 
@@ -443,7 +444,7 @@ fn check_quorums(spec: &mut Spec, fields: &Fields<'_>, report: &mut Report) {
     let majority = replicas / 2 + 1;
     for (key, count) in [("quorum_reads", &mut spec.reads), ("quorum_writes", &mut spec.writes)] {
         if *count > replicas {
-            let message = format!("`{key}` is {count}, but there are only {replicas} replicas");
+            let message = format!("`{key}` is {count}, but a key has only {}", counted(replicas, "replica"));
             error(codes::MALFORMED, fields.span_of(key), message)
                 .label("cannot be reached")
                 .help("use at most `replicas`")
@@ -456,7 +457,11 @@ fn check_quorums(spec: &mut Spec, fields: &Fields<'_>, report: &mut Report) {
     let (reads, writes) = (spec.reads, spec.writes);
     if reads + writes <= replicas {
         let key = if fields.get("quorum_reads").is_some() { "quorum_reads" } else { "quorum_writes" };
-        let message = format!("{reads} reads and {writes} writes of {replicas} replicas may not overlap");
+        let message = format!(
+            "{} and {} of {replicas} replicas may not overlap",
+            counted(reads, "read"),
+            counted(writes, "write")
+        );
         error(codes::MALFORMED, fields.span_of(key), message)
             .label("a quorum read could miss the value of a quorum write")
             .help(format!(

@@ -76,6 +76,12 @@ fn build(
     if *method != "GET" {
         // Browsers do not let a page of another site send this header.
         message = message.header("x-outrigger", "1").header(header::CONTENT_LENGTH, body.len());
+        // The history names the person, not root.
+        if let Some(user) =
+            std::env::var("SUDO_USER").ok().and_then(|user| header::HeaderValue::try_from(user).ok())
+        {
+            message = message.header("x-outrigger-user", user);
+        }
     }
     if let Some(key) = idempotency_key {
         message = message.header(IDEMPOTENCY_KEY, *key);

@@ -24,7 +24,7 @@ use crate::{
     external::ExternalTlsParams,
     sha256,
 };
-use outrigger_types::{Live, decode_text, secret_line};
+use outrigger_types::{Live, counted, decode_text, secret_line};
 
 /// Source of an issuer's keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,10 +78,10 @@ pub enum KeySetError {
     #[error("not a JWKS: {0}")]
     Malformed(&'static str),
     /// None of the keys can verify signatures.
-    #[error("none of its {0} keys can be used: {1}")]
+    #[error("it has {}, but none can be used: {}", counted(.0, "key"), .1)]
     NoUsableKeys(usize, String),
     /// HS256 requires a secret as long as its hash (RFC 7518 §3.2).
-    #[error("the secret has {0} bytes, but needs at least 32")]
+    #[error("the secret has {}, but needs at least 32", counted(.0, "byte"))]
     ShortSecret(usize),
 }
 

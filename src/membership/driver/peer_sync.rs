@@ -579,7 +579,7 @@ impl Driver {
 fn push_pull_result(error: &CallError) -> PushPullResult {
     match error {
         CallError::Unreachable(_) | CallError::Io(_) => PushPullResult::Unreachable,
-        CallError::TimedOut => PushPullResult::Timeout,
+        CallError::TimedOut(_) => PushPullResult::Timeout,
         CallError::Refused(_) | CallError::NameTaken(_) | CallError::Tls(..) | CallError::Closed => {
             PushPullResult::Refused
         }
@@ -611,5 +611,21 @@ pub(super) async fn call_member(
         };
         Ok(PeerResponse { info, service: session.service.clone(), state, bytes: session.bytes })
     };
-    timeout(time_limit, call).await.unwrap_or(Err(CallError::TimedOut))
+    timeout(time_limit, call).await.unwrap_or(Err(CallError::TimedOut(time_limit)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_timeout_names_the_limit_that_has_passed() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let connector = MemberConnector { cluster: "shop".into(), mesh: None, client_tls: None };
+        let keyring = Keyring::new(crate::GossipKey::parse(&"ab".repeat(32)).unwrap());
+        let request = SyncRequest::Keyring(crate::connection::KeyChange::Use(1));
+        let (address, limit) = (silent.local_addr().unwrap(), Duration::from_millis(25));
+        let result = call_member(&connector, address, &request, None, &keyring, limit).await;
+        assert_eq!(result.err().unwrap().to_string(), "timed out after 25ms");
+    }
 }

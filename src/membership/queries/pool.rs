@@ -171,7 +171,7 @@ impl From<CallError> for QueryError {
                 | BadCertificate),
                 _,
             ) => Self::Certificate(reason),
-            CallError::TimedOut | CallError::Tls(TlsRefusal::Timeout, _) => Self::TimedOut,
+            CallError::TimedOut(_) | CallError::Tls(TlsRefusal::Timeout, _) => Self::TimedOut,
             CallError::Refused(reason) => Self::Refused(reason),
             CallError::NameTaken(_) => Self::Refused(error.to_string()),
             _ => match certificate_refusal_by_peer(&error) {

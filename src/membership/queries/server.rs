@@ -93,7 +93,9 @@ async fn serve(
 
 async fn reply(session: &mut Session, response: SyncReply, pool: &Pool) -> Result<(), CallError> {
     let keyring = pool.keyring();
-    timeout(SESSION_TIMEOUT, session.reply(&response, &keyring)).await.map_err(|_| CallError::TimedOut)?
+    timeout(SESSION_TIMEOUT, session.reply(&response, &keyring))
+        .await
+        .map_err(|_| CallError::TimedOut(SESSION_TIMEOUT))?
 }
 
 /// Interval in which unused outgoing connections are closed.

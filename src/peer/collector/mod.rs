@@ -25,7 +25,7 @@ use outrigger_telemetry::{
     metrics::{SpanMetrics, SpanResult},
     spans::{BatchParams, CollectorParams, EncodedSpan, SpanReceiver, SpanSource},
 };
-use outrigger_types::{Backoff, Mono};
+use outrigger_types::{Backoff, Mono, short_duration};
 
 /// Wait before a batch is sent again, unless the collector asks for a longer one.
 const BACKOFF: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(10) };
@@ -162,7 +162,9 @@ impl Exporter {
             let sent = timeout(limit, self.send(&target, spans)).await;
             // Not `limit`, which differs each time, so that the same problem would be logged again and again.
             let configured = target.collector.timeout.min(self.batches.timeout);
-            let timed_out = |_| Err(ExportRejection::retryable(format!("no response within {configured:?}")));
+            let timed_out = |_| {
+                Err(ExportRejection::retryable(format!("no response within {}", short_duration(configured))))
+            };
             let rejection = match sent.unwrap_or_else(timed_out) {
                 Ok(response) => return self.record_delivery(&target, spans.len(), &response),
                 Err(rejection) => rejection,

@@ -19,7 +19,7 @@ use super::{
 };
 use outrigger_identity::{Alpn, AnyMemberTls, TlsRefusal};
 use outrigger_rt::{Spawner, clock};
-use outrigger_types::{EndpointAddress, Mono, Secret};
+use outrigger_types::{EndpointAddress, Mono, Secret, short_duration};
 
 /// Maximum number of peers with connections. A new peer replaces the least recently called one.
 const MAX_PEERS: usize = 64;
@@ -165,9 +165,13 @@ impl Peers {
         }
         let deadline = clock::now().after(limit);
         let until = clock::instant(deadline);
-        let unsent = || RpcFailure::Unreachable(format!("connection timed out after {limit:?}"));
+        let unsent =
+            || RpcFailure::Unreachable(format!("connection timed out after {}", short_duration(limit)));
         let Ok(Ok(_permit)) = timeout_at(until, link.permits.acquire()).await else {
-            return Err(RpcFailure::Unreachable(format!("too many calls in progress for {limit:?}")));
+            return Err(RpcFailure::Unreachable(format!(
+                "too many calls in progress for {}",
+                short_duration(limit)
+            )));
         };
         // The connection may just have been closed. A call that was not sent is retried once, on a new connection.
         for _ in 0..2 {

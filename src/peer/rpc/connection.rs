@@ -38,7 +38,7 @@ use outrigger_client::grpc::is_refused;
 use outrigger_identity::{Alpn, AnyMemberTls};
 use outrigger_net::{self as net, tls};
 use outrigger_rt::{Spawner, clock};
-use outrigger_types::{EndpointAddress, Mono, Secret};
+use outrigger_types::{EndpointAddress, Mono, Secret, short_duration};
 
 /// Minimum interval between connection attempts, so that calls to a dead peer do not each open a connection.
 pub(super) const BACKOFF: Duration = Duration::from_millis(50);
@@ -284,8 +284,9 @@ async fn run_connection(
     let started = clock::now();
     let limit = lane.connect_timeout();
     let dialled = timeout(limit, establish(&identity, &to, limit)).await;
-    let dialled = dialled
-        .unwrap_or_else(|_| Err(RpcFailure::Unreachable(format!("connection timed out after {limit:?}"))));
+    let dialled = dialled.unwrap_or_else(|_| {
+        Err(RpcFailure::Unreachable(format!("connection timed out after {}", short_duration(limit))))
+    });
     let Established { conn, mut connection, pings, lifetime } = match dialled {
         Ok(dialled) => dialled,
         Err(failure) => {

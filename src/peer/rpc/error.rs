@@ -7,11 +7,11 @@ use http::StatusCode;
 use super::{RpcTarget, verified_nodes::is_unverified_text, wire::MAX_BODY_SIZE};
 use outrigger_identity::{TlsRefusal, certificate_refusal_by_peer};
 use outrigger_net::tls::TlsError;
-use outrigger_types::text_enum;
+use outrigger_types::{short_duration, text_enum};
 
 /// A call failed.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("node {} at {}: {failure}", to.node, to.address)]
+#[error("node at {}: {failure}", to.address)]
 pub struct RpcError {
     /// The called node.
     pub to: RpcTarget,
@@ -46,7 +46,7 @@ pub enum RpcFailure {
         text: String,
     },
     /// No response within this limit. The call may have been processed, or may still be.
-    #[error("no response within {0:?}")]
+    #[error("no response within {}", short_duration(*.0))]
     TimedOut(Duration),
     /// The connection or the call was aborted, for this reason. The call may have been processed, or may still be.
     #[error("the call was aborted: {0}")]

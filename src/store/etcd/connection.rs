@@ -16,6 +16,7 @@ use outrigger_identity::{
     Alpn, TlsVersion,
     external::{ClientFiles, ExternalTlsParams, Roots},
 };
+use outrigger_types::short_duration;
 
 /// Finds a dead member during a watch. etcd permits a ping every 5 s (`--grpc-keepalive-min-time`).
 const KEEP_ALIVE: KeepAlive =
@@ -52,7 +53,7 @@ impl Connection {
         let connected =
             timeout(CONNECT_TIMEOUT, connect(&params.endpoints[index], params.tls.as_ref())).await;
         let channel = connected.unwrap_or_else(|_| {
-            Err(CallError::Unsent(format!("no connection within {CONNECT_TIMEOUT:?}")))
+            Err(CallError::Unsent(format!("no connection within {}", short_duration(CONNECT_TIMEOUT))))
         })?;
         let token = match &params.login {
             Some(login) if cached_token.is_none() => {

@@ -11,8 +11,9 @@ use outrigger_api::shared::{
 use outrigger_config::Record;
 use outrigger_console::{
     admin::printable,
-    columns::{cell, format_columns, optional_cell, or_dash},
+    columns::{cell, format_columns, optional_cell, wrap},
 };
+use outrigger_types::counted;
 
 /// Formats the changes, entry by entry.
 pub(super) fn diff(diff: &SharedDiff) -> String {
@@ -20,16 +21,21 @@ pub(super) fn diff(diff: &SharedDiff) -> String {
     format!("from revision {} to {}\n{changes}", diff.from, diff.to)
 }
 
-/// Formats the history. For changes of one transaction, the first row has the reason and the votes of the sidecars.
+/// Formats the history. Below the rows of one transaction are its reason, the votes and its effect on requests.
 pub(super) fn log(SharedLog { items, .. }: &SharedLog) -> String {
-    let row = |(index, SharedLogItem { key, change }): (usize, &SharedLogItem)| {
-        let is_same = index > 0 && items[index - 1].change.revision == change.revision;
-        let bundle = if is_same { "\"".to_owned() } else { or_dash(change.bundle.as_ref().map(bundle)) };
+    let row = |SharedLogItem { key, change }: &SharedLogItem| {
         let at = optional_cell(change.at.as_ref());
-        [change.revision.to_string(), at, cell(&change.change), cell(key), cell(&change.author), bundle]
+        [change.revision.to_string(), at, cell(&change.change), cell(key), cell(&change.author)]
     };
-    let heading = ["REVISION", "AT", "CHANGE", "KEY", "AUTHOR", "BUNDLE"];
-    format_columns(heading, items.iter().enumerate().map(row))
+    let table = format_columns(["REVISION", "AT", "CHANGE", "KEY", "AUTHOR"], items.iter().map(row));
+    let mut lines = table.split_inclusive('\n');
+    let mut text: String = lines.next().into_iter().collect();
+    for transaction in items.chunk_by(|a, b| a.change.revision == b.change.revision) {
+        text.extend(lines.by_ref().take(transaction.len()));
+        let note = transaction.iter().find_map(|item| item.change.bundle.as_ref()).map(bundle);
+        text.extend(note.unwrap_or_default().lines().map(|line| wrap("  ", line)));
+    }
+    text
 }
 
 /// Formats the origin of a change: `apply for shop-team (new limits): 3 of 4 agreed, not web-2`.
@@ -60,17 +66,17 @@ fn bundle(note: &ChangeNote) -> String {
     text + &note.rollout.as_ref().map(rollout).unwrap_or_default()
 }
 
-/// Formats request statistics: `; before: 120 requests, 0.0 % failed, p99 5 ms`.
+/// Formats request statistics on a new line: `before: 120 requests, 0.0 % failed, p99 5 ms`.
 fn figures(label: &str, figures: Option<&RequestFigures>) -> String {
     let Some(RequestFigures { requests, error_percent, p99_ms }) = figures else { return String::new() };
     let p99 = p99_ms.map_or_else(String::new, |p99| format!(", p99 {p99} ms"));
     // As in the JSON, a whole percentage has a decimal place.
-    format!("; {label}: {requests} requests, {} % failed{p99}", sorted(error_percent))
+    format!("\n{label}: {}, {} % failed{p99}", counted(requests, "request"), sorted(error_percent))
 }
 
-/// Formats the result of a rollout: `; rollout done; before: 120 requests, 0.0 % failed, p99 5 ms; ring 1: ...`.
+/// Formats the result of a rollout on new lines, one for each ring.
 fn rollout(rollout: &RolloutNote) -> String {
-    let mut text = format!("; rollout {}", cell(&rollout.state));
+    let mut text = format!("\nrollout {}", cell(&rollout.state));
     if let Some(reason) = &rollout.reason {
         text.push_str(&format!(" ({})", printable(reason)));
     }
@@ -188,20 +194,20 @@ mod tests {
         let note = json!({ "order": "apply", "owner": "team", "message": "more", "votes": votes });
         let item = |revision: u64, bundle: &Value| json!({ "revision": revision, "key": "routes/a", "bundle": bundle });
         let text = log(&parsed(&json!({ "items": [item(9, &note), item(9, &note), item(8, &Value::Null)] })));
-        let ends = ["BUNDLE", "  apply for team (more): 3 of 4 agreed, not web-2", "  \"", "  -"];
+        let ends = ["AUTHOR", "  -", "  -", "  apply for team (more): 3 of 4 agreed, not web-2", "  -"];
         assert!(text.lines().zip(ends).all(|(line, end)| line.ends_with(end)), "{text}");
         assert_eq!(bundle(&parsed(&json!({ "order": "revert", "to": 17 }))), "revert to 17");
         let figures = |requests: u64| json!({ "requests": requests, "error_percent": 0.5, "p99_ms": 5.0 });
         let numbers = json!({ "before": figures(9), "after": figures(8) });
         assert_eq!(
             bundle(&parsed(&json!({ "order": "apply", "numbers": numbers }))),
-            "apply; before: 9 requests, 0.5 % failed, p99 5 ms; after: 8 requests, 0.5 % failed, p99 5 ms"
+            "apply\nbefore: 9 requests, 0.5 % failed, p99 5 ms\nafter: 8 requests, 0.5 % failed, p99 5 ms"
         );
         let passed = json!([{ "ring": "1", "figures": figures(7) }]);
         let going = json!({ "state": "withdrawn", "reason": "late", "before": figures(9), "passed": passed });
         let text = bundle(&parsed(&json!({ "order": "apply", "rollout": going })));
         assert!(
-            text.starts_with("apply; rollout withdrawn (late); before: 9") && text.contains("; ring 1: 7"),
+            text.starts_with("apply\nrollout withdrawn (late)\nbefore: 9") && text.contains("\nring 1: 7"),
             "{text}"
         );
     }

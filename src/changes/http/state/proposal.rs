@@ -183,12 +183,14 @@ fn conflict_problem(conflicts: &[Conflict]) -> Problem {
 /// A sidecar that objects to the change, with its reason.
 struct Objection {
     node: String,
+    vote: String,
     reason: String,
 }
 
 fn collect_objections(votes: &[Vote], vetoes: Vetoes) -> Vec<Objection> {
     let objection = |vote: &Vote| Objection {
         node: vote.node.clone(),
+        vote: vote.vote.clone(),
         reason: vote.reason.as_deref().unwrap_or("no reason given").trim().to_owned(),
     };
     let is_veto = |vote: &&Vote| match vetoes {
@@ -201,7 +203,7 @@ fn collect_objections(votes: &[Vote], vetoes: Vetoes) -> Vec<Objection> {
 
 /// Rejects the change. The reasons quote entries, so they are in the response but not in the audit log.
 fn rejection(objections: &[Objection], votes: &[Vote]) -> AuditedResponse {
-    let summary = "nothing was changed, because some sidecars reject it";
+    let summary = crate::refusal::summary(objections.iter().map(|one| &*one.vote));
     let reasons: Vec<String> = objections.iter().map(|one| format!("{}: {}", one.node, one.reason)).collect();
     let nodes: Vec<&str> = objections.iter().map(|one| &*one.node).collect();
     let problem = Problem::conflict(format!("{summary}: {}", reasons.join("; ")));

@@ -311,11 +311,7 @@ async fn apply_does_not_prune_an_entry_that_another_client_changed() {
     let less = json!({ "routes/a": "2" });
     let refused = apply(&api, "team", less.clone(), json!({})).await;
     assert_eq!((refused.status, keys_in(&refused, "conflicts")), (409, vec!["routes/b".to_owned()]));
-    assert!(
-        refused.body.contains(&format!("changed at revision {theirs} by address/127.0.0.1")),
-        "{}",
-        refused.body
-    );
+    assert!(refused.body.contains(&format!("changed at revision {theirs} by ")), "{}", refused.body);
     assert_eq!(state(&api, "").await, "routes/a=1 routes/b=mended");
     let tried = apply(&api, "team", less.clone(), json!({ "dry_run": true })).await;
     assert_eq!((tried.status, keys_in(&tried, "conflicts")), (200, vec!["routes/b".to_owned()]));

@@ -11,7 +11,7 @@ use outrigger_policy::{
 };
 use outrigger_rt::{DrainWatch, Phase, clock};
 use outrigger_snapshot::{Cluster, EndpointLive, SnapshotCell, TlsEpoch};
-use outrigger_types::Mono;
+use outrigger_types::{Mono, short_duration};
 
 /// Interval for checking failure limits, ends of ejections and other time-based changes.
 const TICK: Duration = Duration::from_millis(250);
@@ -89,7 +89,7 @@ fn apply_ejections(
                 endpoint.live.eject(cause, now);
                 cluster.metrics.record_ejection(cause);
                 let (reason, out_for) = (cause.as_str(), until.since(now));
-                tracing::warn!(%service, endpoint = %endpoint.label, reason, ?out_for, "endpoint is ejected");
+                tracing::warn!(%service, endpoint = %endpoint.label, reason, out_for = %short_duration(out_for), "endpoint is ejected");
             }
             OutlierAction::Return { .. } => {
                 endpoint.live.uneject(now);

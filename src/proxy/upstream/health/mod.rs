@@ -23,7 +23,7 @@ use outrigger_net::{
     tls::{self, TlsTarget},
 };
 use outrigger_snapshot::{HealthCheckKind, Protocol, StatusRange, UpstreamTls};
-use outrigger_types::{EndpointAddress, text_enum};
+use outrigger_types::{EndpointAddress, short_duration, text_enum};
 
 /// Why a check failed. The message includes all causes, since it is logged in one field.
 #[derive(Debug, thiserror::Error)]
@@ -32,7 +32,7 @@ pub enum CheckFailure {
     #[error("cannot connect: {0}")]
     Connect(std::io::Error),
     /// The check timed out.
-    #[error("timed out {stage} after {}", humantime::format_duration(*.after))]
+    #[error("timed out {stage} after {}", short_duration(*.after))]
     TimedOut {
         /// Stage at which it timed out.
         stage: Stage,
