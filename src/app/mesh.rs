@@ -12,7 +12,7 @@ use super::{
     startup::RunError,
     store::{self, OpenedStore, StoreFacts},
 };
-use outrigger_certificates::{Announcement, TRUST_TAG};
+use outrigger_certificates::{Announcement, TRUST_TAG, identity::Identity};
 use outrigger_config::Config;
 use outrigger_directory::dns::Resolver;
 use outrigger_identity::MeshTls;
@@ -24,7 +24,7 @@ use outrigger_net::{self as net, advertised_address};
 use outrigger_process::state::{Process, ProcessState};
 use outrigger_rt::{Phase, clock};
 use outrigger_snapshot::{Protocol, SnapshotCell};
-use outrigger_types::{ALT_ADDRESS, EndpointAddress, FEATURES, Feature, Mono};
+use outrigger_types::{ALT_ADDRESS, CERTIFICATE_TAG, EndpointAddress, FEATURES, Feature, Mono};
 
 /// Interval at which the announced facts are updated.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
@@ -62,6 +62,7 @@ pub(super) struct FactSources {
     pub(super) store: Option<StoreFacts>,
     pub(super) state: Arc<ProcessState>,
     pub(super) cell: SnapshotCell,
+    pub(super) identity: Option<Identity>,
     /// Only if this sidecar holds the certificate authority.
     pub(super) trust: Option<Announcement>,
 }
@@ -131,8 +132,10 @@ impl FactSources {
         // The other features concern the store.
         let features =
             if self.store.is_some() { Feature::known() } else { Feature::HashByNode.as_str().to_owned() };
+        let invalidity = self.identity.as_ref().and_then(|identity| identity.invalidity(clock::wall()));
         let own_tags = [
             trust.as_deref().map(|mark| (TRUST_TAG, mark)),
+            invalidity.map(|why| (CERTIFICATE_TAG, why.as_str())),
             second_address.map(|at| (ALT_ADDRESS, at)),
             Some((FEATURES, features.as_str())),
         ];
@@ -142,7 +145,7 @@ impl FactSources {
         let mut tags = announced(&own_tags);
         if self.store.is_none() && !tags.contains_all(&local.tags) {
             // The user's tags come first; the mesh then goes on hashing by address.
-            tags = announced(&own_tags[..2]);
+            tags = announced(&own_tags[..3]);
         }
         let snapshot = self.cell.load();
         let endpoint = snapshot.inbound.cluster.endpoints.first();

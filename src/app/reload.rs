@@ -61,6 +61,7 @@ impl Reloader {
     /// Handles requests and watches the file until shutdown.
     pub(crate) async fn run(mut self, mut requests: ReloadRequests, mut drain: DrainWatch) {
         let mut debounce = Debounce::new(self.file.fingerprint);
+        let (mut failed_reads, mut has_request_failed) = (0, false);
         self.state.running().shared.report_rejections(&mut self.logged_rejections, &self.shared_metrics);
         loop {
             let params = self.state.running().bundle.reload.clone();
@@ -74,6 +75,9 @@ impl Reloader {
                             // Boxed, so that the future of this loop stays small.
                             let outcome = Box::pin(self.reload(trigger, dry_run)).await;
                             debounce.acknowledge(self.file.fingerprint);
+                            if !dry_run {
+                                has_request_failed = outcome.is_err();
+                            }
                             let _ = reply.send(outcome);
                         }
                         ReloadRequest::ApplyShared { records, reply } => {
@@ -85,8 +89,12 @@ impl Reloader {
                 () = tokio::time::sleep(params.interval), if params.watch => {
                     let read = self.read().await;
                     self.state.record_read_result(read.as_ref().err());
-                    let changed = read.is_ok_and(|text| debounce.observe(text.fingerprint()));
-                    if changed {
+                    log_read_result(read.as_ref().err(), &mut failed_reads);
+                    let Ok(seen) = read.map(|text| text.fingerprint()) else { continue };
+                    // The file may be put back before `debounce` has seen what the request failed on.
+                    let is_restored = has_request_failed && seen == self.file.fingerprint;
+                    if debounce.observe(seen) || is_restored {
+                        has_request_failed = false;
                         // The result is logged and kept in the state.
                         let _ = Box::pin(self.reload(ReloadTrigger::File, false)).await;
                     }
@@ -225,6 +233,7 @@ impl Reloader {
             running.loaded = clock::wall();
             running.generation = generation;
             running.pending_restart = pending;
+            running.unreadable = None;
             running.tcp = self.tcp.addresses();
             running.shared = Arc::new(shared);
         });
@@ -257,3 +266,18 @@ impl Reloader {
         });
     }
 }
+
+/// Logs once that the watched file cannot be read, and once that it is back.
+fn log_read_result(error: Option<&ReloadError>, failed_reads: &mut u32) {
+    if let Some(error) = error {
+        *failed_reads = failed_reads.saturating_add(1);
+        if *failed_reads == LOGGED_FAILED_READ {
+            tracing::warn!(%error, "cannot read the configuration file; keeping the current configuration");
+        }
+    } else if std::mem::take(failed_reads) >= LOGGED_FAILED_READ {
+        tracing::info!("the configuration file can be read again");
+    }
+}
+
+/// Not the first: a file may be missing for a moment while it is replaced.
+const LOGGED_FAILED_READ: u32 = 2;

@@ -182,10 +182,11 @@ async fn start(
     kubernetes::follow_services(store.as_ref(), &publisher, process);
     let mesh = (membership.as_ref(), store.as_ref());
     let trust = share_trust(authority, tls, &renewal, mesh, kubernetes.reviewer(), process);
-    let (inbound, facts_cell, facts_state) = (plane.inbound, Arc::clone(&cell), Arc::clone(&state));
-    let sources =
-        FactSources { inbound, store: store_facts.flatten(), state: facts_state, cell: facts_cell, trust };
-    let membership = membership.map(|membership| mesh::start(membership, sources, process));
+    let membership = membership.map(|membership| {
+        let (state, cell, identity) = (Arc::clone(&state), Arc::clone(&cell), identity.clone());
+        let (inbound, store) = (plane.inbound, store_facts.flatten());
+        mesh::start(membership, FactSources { inbound, store, state, cell, identity, trust }, process)
+    });
     state.update(|running| running.tcp = tcp.addresses());
     let reloader = Reloader {
         state: Arc::clone(&state),

@@ -7,7 +7,7 @@ use super::{CertificateReporter, MaintenanceRequest, NoCertificate, Renewed, Req
 use outrigger_identity::{IdentityParams, Material, MaterialError, MeshTls, PemFiles, PemPart};
 use outrigger_peer::{AgentError, Updates, backoff, renew_at};
 use outrigger_rt::{DrainWatch, Phase, clock, random};
-use outrigger_types::{EndpointAddress, Live, Mono};
+use outrigger_types::{EndpointAddress, Live, Mono, short_duration};
 
 /// Interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,8 +44,9 @@ async fn connect(
 ) -> Result<(Updates, PemFiles), AgentError> {
     let mut updates = Updates::open(address).await?;
     let first = tokio::time::timeout(FIRST_UPDATE_TIMEOUT, updates.next()).await;
-    let first = first
-        .map_err(|_| AgentError::Unreachable(format!("no certificate within {FIRST_UPDATE_TIMEOUT:?}")))??;
+    let first = first.map_err(|_| {
+        AgentError::Unreachable(format!("no certificate within {}", short_duration(FIRST_UPDATE_TIMEOUT)))
+    })??;
     let files = first.files_for(&params.own, &params.domain)?;
     Ok((updates, files))
 }

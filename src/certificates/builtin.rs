@@ -11,12 +11,12 @@ use std::{
 
 use super::{CertificateReporter, MaintenanceRequest, NoCertificate, Renewed, Requests, hosted::Hosted};
 use outrigger_identity::{
-    Builtin, CertificateDir, IdentityParams, Material, MeshTls, PemFiles, PodVolume,
+    Builtin, CertificateDir, IdentityParams, Material, MaterialError, MeshTls, NewTrust, PemFiles, PodVolume,
     ca::{Authority, CaError, JoinToken, NodeName, TokenId, Version},
 };
 use outrigger_peer::{
-    CaService, CertificateRequest, CertificateSource, Credential, IssuedCertificate, MeshPhase, ServiceError,
-    ServiceParams, backoff, fetch_interval, is_due,
+    Bundle, CaService, CertificateRequest, CertificateSource, Credential, IssuedCertificate, MeshPhase,
+    ServiceError, ServiceParams, SourceError, backoff, fetch_interval, is_due,
     joining::{LOOKUP_TIMEOUT, resolve},
     renew_at,
 };
@@ -151,7 +151,7 @@ impl CertificateFetcher {
             renew_at,
             is_root_old: false,
             next_fetch: Mono::ZERO,
-            has_fetch_failed: false,
+            problems: Default::default(),
             authority_version: None,
             failures: 0,
             next_retry: Mono::ZERO,
@@ -282,6 +282,14 @@ fn host_name() -> Option<NodeName> {
     std::fs::read_to_string(HOST_NAME_FILE).ok()?.trim().parse().ok()
 }
 
+/// What is kept current. Each fails and recovers by itself; the first that has a problem is reported.
+#[derive(Clone, Copy)]
+enum Duty {
+    Renewal,
+    Trust,
+    FederatedRoots,
+}
+
 /// A certificate in use, and when to renew it.
 pub(super) struct CertificateRenewal {
     fetcher: CertificateFetcher,
@@ -291,7 +299,8 @@ pub(super) struct CertificateRenewal {
     /// Whether the authority signs with another root by now.
     is_root_old: bool,
     next_fetch: Mono,
-    has_fetch_failed: bool,
+    /// Why the last attempt of each [`Duty`] has failed.
+    problems: [Option<String>; 3],
     /// Last known version of the authority on this machine.
     authority_version: Option<Version>,
     failures: u32,
@@ -312,7 +321,7 @@ impl CertificateRenewal {
             let mut is_asked = request.is_some();
             if let Some(MaintenanceRequest::Servers(servers)) = &request {
                 self.fetcher.announced.clone_from(servers);
-                (is_asked, self.next_retry) = (self.has_fetch_failed, Mono::ZERO);
+                (is_asked, self.next_retry) = (self.has_failed(Duty::Trust), Mono::ZERO);
             }
             if is_asked || clock::now() >= self.next_fetch || self.authority_changed().await {
                 self.update_trust().await;
@@ -324,7 +333,10 @@ impl CertificateRenewal {
                 continue;
             }
             let not_before = self.mesh.material().leaf.info.not_before;
-            let is_due = self.is_root_old || is_due(not_before, self.renew_at, clock::wall());
+            // A renewal that an operator has asked for is repeated too, or its failure would be reported for hours.
+            let is_due = self.is_root_old
+                || self.has_failed(Duty::Renewal)
+                || is_due(not_before, self.renew_at, clock::wall());
             if is_due && clock::now() >= self.next_retry {
                 // Errors are logged and retried.
                 let _ = self.renew().await;
@@ -345,55 +357,75 @@ impl CertificateRenewal {
     /// Updates the roots of other trust domains if they have changed.
     async fn update_federated_roots(&mut self) {
         let result = match self.fetcher.read_federated_roots().await {
-            Ok(others) if others == self.current.federated => return,
+            Ok(others) if others == self.current.federated => Ok(()),
             Ok(others) => self.apply(PemFiles { federated: others, ..self.current.clone() }).await,
             Err(problem) => Err(problem),
         };
-        if let Err(problem) = result {
-            self.log_problem(&problem);
-        }
+        self.record(Duty::FederatedRoots, result.err());
     }
 
     /// Fetches the trust bundle and applies it.
     async fn update_trust(&mut self) {
         let material = self.mesh.material();
-        let facts = &material.leaf.info;
-        let fetched = match self.fetcher.source().await {
-            Ok(source) => {
-                source.bundle(&material, &self.current.roots).await.map_err(|error| error.to_string())
+        let result = match self.fetch_bundle(&material).await {
+            Ok(bundle) => {
+                let interval = fetch_interval(bundle.phase, &material.leaf.info);
+                self.next_fetch = clock::now().after(interval.min(self.fetcher.max_fetch_interval));
+                self.apply_bundle(bundle).await.map_err(|problem| format!("invalid trust bundle: {problem}"))
             }
             Err(problem) => Err(problem),
         };
-        if std::mem::replace(&mut self.has_fetch_failed, fetched.is_err())
-            && fetched.is_ok()
-            && self.failures == 0
-        {
-            self.fetcher.reporter.problem.clear();
+        if result.is_err() {
+            let interval = fetch_interval(MeshPhase::Trust, &material.leaf.info);
+            self.next_fetch = clock::now().after(interval.min(self.fetcher.max_fetch_interval));
+        } else if self.has_failed(Duty::Trust) {
+            // The authority is back, so a renewal need not wait for the end of its back-off.
+            self.next_retry = Mono::ZERO;
         }
-        let bundle = match fetched {
-            Ok(bundle) => bundle,
-            Err(error) => {
-                self.next_fetch = clock::now().after(fetch_interval(MeshPhase::Trust, facts));
-                self.log_problem(&error);
-                return;
-            }
-        };
-        let interval = fetch_interval(bundle.phase, facts).min(self.fetcher.max_fetch_interval);
-        self.next_fetch = clock::now().after(interval);
+        self.record(Duty::Trust, result.err());
+    }
+
+    async fn fetch_bundle(&mut self, material: &Arc<Material>) -> Result<Bundle, String> {
+        let fetched = self.fetcher.source().await?.bundle(material, &self.current.roots).await;
+        let is_revoked = fetched.as_ref().is_err_and(SourceError::is_revoked);
+        if is_revoked || fetched.is_ok() {
+            self.fetcher
+                .reporter
+                .revocation
+                .record_refusal(is_revoked.then(|| material.leaf.info.serial.clone()));
+        }
+        fetched.map_err(|error| error.to_string())
+    }
+
+    async fn apply_bundle(&mut self, bundle: Bundle) -> Result<(), String> {
         let (roots, crls) = (bundle.bundle.into_bytes(), bundle.crl.into_bytes());
+        if roots != self.current.roots {
+            // Fetch again immediately, which confirms the new roots to the authority.
+            self.next_fetch = clock::now();
+        }
+        let mut result = Ok(());
         if roots != self.current.roots || crls != self.current.crls {
-            if roots != self.current.roots {
-                // Fetch again immediately, which confirms the new roots to the authority.
-                self.next_fetch = clock::now();
-            }
-            match self.apply(PemFiles { roots, crls, ..self.current.clone() }).await {
-                Ok(()) => tracing::info!(phase = ?bundle.phase, "trust bundle updated"),
-                Err(problem) => self.log_problem(&format!("invalid trust bundle: {problem}")),
+            result = self.apply_trust(PemFiles { roots, crls, ..self.current.clone() }).await;
+            if result.is_ok() {
+                tracing::info!(phase = bundle.phase.as_str(), "trust bundle updated");
             }
         }
         if let Ok(signing) = bundle.signing.parse() {
             self.is_root_old = !self.mesh.material().is_signed_by(&signing, clock::wall());
         }
+        result
+    }
+
+    /// Like [`Self::apply`], but also takes lists that revoke our own certificate.
+    async fn apply_trust(&mut self, files: PemFiles) -> Result<(), String> {
+        let IdentityParams { domain, own, .. } = &self.fetcher.params;
+        if !matches!(Material::read(&files, domain, own, clock::wall()), Err(MaterialError::NoLongerValid(_)))
+        {
+            return self.apply(files).await;
+        }
+        self.mesh.replace_trust(NewTrust::read(&files, domain).map_err(|error| error.to_string())?);
+        self.current = files;
+        Ok(())
     }
 
     async fn renew(&mut self) -> Result<Renewed, String> {
@@ -416,7 +448,9 @@ impl CertificateRenewal {
             self.fetcher.reporter.metrics.record_renewal(false);
             self.failures = self.failures.saturating_add(1);
             self.next_retry = clock::now().after(backoff(self.failures, self.fetcher.rng.f64()));
-            self.log_problem(&problem);
+            // Fetches tell when the authority is back.
+            self.next_fetch = clock::now();
+            self.record(Duty::Renewal, Some(problem.clone()));
             return Err(problem);
         }
         let facts = self.mesh.material().leaf.info.clone();
@@ -426,6 +460,9 @@ impl CertificateRenewal {
         self.next_fetch = clock::now();
         self.failures = 0;
         self.fetcher.reporter.record_renewal(&self.mesh);
+        // The certificate has come with the trust bundle.
+        self.problems[Duty::Trust as usize] = None;
+        self.record(Duty::Renewal, None);
         tracing::info!(serial = %facts.serial, "certificate renewed");
         Ok(Renewed::of(&self.mesh, true))
     }
@@ -440,10 +477,20 @@ impl CertificateRenewal {
         Ok(())
     }
 
-    /// Logs a new problem once. The current certificate stays in use.
-    fn log_problem(&mut self, problem: &str) {
-        if self.fetcher.reporter.problem.record(problem, clock::wall()) {
+    fn has_failed(&self, duty: Duty) -> bool {
+        self.problems[duty as usize].is_some()
+    }
+
+    /// Records the outcome of an attempt, and logs a new problem once. The current certificate stays in use.
+    fn record(&mut self, duty: Duty, problem: Option<String>) {
+        if problem.is_some() && !self.problems.contains(&problem) {
             tracing::warn!(problem, "certificate or trust update failed; keeping the current ones");
+        }
+        self.problems[duty as usize] = problem;
+        let reported = &self.fetcher.reporter.problem;
+        match self.problems.iter().flatten().next() {
+            Some(first) => _ = reported.record(first, clock::wall()),
+            None => reported.clear(),
         }
     }
 }

@@ -6,12 +6,14 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use crate::revocation::OwnRevocation;
 use outrigger_api::{
     rfc3339,
     sidecar::{Certificates, IdentityStatus, RenewalProblem},
 };
 use outrigger_identity::{CertificateInfo, MeshTls, ca::Fingerprint, certificate_pem};
 use outrigger_snapshot::listeners::MtlsMode;
+use outrigger_types::text_enum;
 
 /// The last renewal problem, until a renewal succeeds. Shared by the task that maintains the certificates and the admin
 /// API.
@@ -52,19 +54,49 @@ pub struct Identity {
     pub mesh: Arc<MeshTls>,
     /// Why the last renewal failed.
     pub problem: LastProblem,
+    pub(crate) revocation: OwnRevocation,
+}
+
+text_enum! {
+    /// Why other members reject the certificate of this sidecar.
+    pub enum Invalidity {
+        /// By the SPIFFE agent.
+        Withdrawn = "withdrawn",
+        /// Its validity has ended.
+        Expired = "expired",
+        /// Its validity has not begun.
+        NotYetValid = "not_yet_valid",
+        /// By its issuer.
+        Revoked = "revoked",
+    }
 }
 
 impl Identity {
     /// Why the certificate is not valid at `now`; `None` if it is valid.
-    pub fn invalid_reason(&self, now: SystemTime) -> Option<String> {
+    pub fn invalidity(&self, now: SystemTime) -> Option<Invalidity> {
         let CertificateInfo { not_before, not_after, .. } = self.mesh.material().leaf.info;
         if self.mesh.is_withdrawn() {
-            return Some("the SPIFFE agent has withdrawn the identity of this sidecar".to_owned());
+            Some(Invalidity::Withdrawn)
+        } else if now > not_after {
+            Some(Invalidity::Expired)
+        } else if now < not_before {
+            Some(Invalidity::NotYetValid)
+        } else {
+            self.revocation.is_revoked(&self.mesh, now).then_some(Invalidity::Revoked)
         }
-        if now > not_after {
-            return Some(format!("the certificate expired at {}", rfc3339(not_after)));
-        }
-        (now < not_before).then(|| format!("the certificate is not valid before {}", rfc3339(not_before)))
+    }
+
+    /// [`Self::invalidity`] for people.
+    pub fn invalid_reason(&self, now: SystemTime) -> Option<String> {
+        let CertificateInfo { not_before, not_after, .. } = self.mesh.material().leaf.info;
+        Some(match self.invalidity(now)? {
+            Invalidity::Withdrawn => "the SPIFFE agent has withdrawn the identity of this sidecar".to_owned(),
+            Invalidity::Expired => format!("the certificate expired at {}", rfc3339(not_after)),
+            Invalidity::NotYetValid => format!("the certificate is not valid before {}", rfc3339(not_before)),
+            Invalidity::Revoked => {
+                "the certificate of this sidecar is revoked; other members reject it".to_owned()
+            }
+        })
     }
 
     /// Identity for the status.

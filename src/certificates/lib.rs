@@ -12,6 +12,7 @@ pub mod files;
 mod hosted;
 pub mod identity;
 mod replica;
+mod revocation;
 mod welcome;
 
 use std::{
@@ -23,12 +24,15 @@ use std::{
 
 use tokio::sync::{mpsc, oneshot};
 
-use crate::identity::{Identity, LastProblem};
+use crate::{
+    identity::{Identity, LastProblem},
+    revocation::OwnRevocation,
+};
 use outrigger_identity::{CertificateInfo, IdentityParams, IdentitySource, Material, MeshTls};
 use outrigger_peer::backoff;
 use outrigger_process::state::Process;
 use outrigger_telemetry::metrics::CertificateMetrics;
-use outrigger_types::Live;
+use outrigger_types::{Live, short_duration};
 
 /// Share of a certificate's lifetime that is left when a missing renewal is logged. This one applies if the sidecar
 /// renews the certificate itself.
@@ -135,10 +139,11 @@ pub async fn start(
     process: &mut Process,
 ) -> Result<Started, NoCertificate> {
     let (sender, requests) = mpsc::channel(MAX_PENDING_REQUESTS);
-    let problem = LastProblem::default();
+    let (problem, revocation) = (LastProblem::default(), OwnRevocation::default());
     let mut reporter = CertificateReporter {
         metrics: CertificateMetrics::resolve(&process.registry),
         problem: problem.clone(),
+        revocation: revocation.clone(),
         last_expiry_warning: None,
         file: None,
     };
@@ -171,7 +176,7 @@ pub async fn start(
         }
     };
     tracing::info!(identity = %mesh.own(), "certificates loaded");
-    let (identity, renewal) = (Identity { mesh, problem }, RenewHandle(Some(sender)));
+    let (identity, renewal) = (Identity { mesh, problem, revocation }, RenewHandle(Some(sender)));
     Ok(Started { identity: Some(identity), renewal, authority })
 }
 
@@ -179,6 +184,7 @@ pub async fn start(
 struct CertificateReporter {
     metrics: CertificateMetrics,
     problem: LastProblem,
+    revocation: OwnRevocation,
     last_expiry_warning: Option<SystemTime>,
     /// Path of the certificate, if others renew it.
     file: Option<PathBuf>,
@@ -236,7 +242,7 @@ impl CertificateReporter {
             return;
         }
         self.last_expiry_warning = Some(now);
-        let left = humantime::format_duration(Duration::from_secs(left.as_secs())).to_string();
+        let left = short_duration(left);
         if now > not_after {
             tracing::error!("the certificate has expired; other members reject this sidecar");
         } else if let Some(file) = &self.file {

@@ -113,6 +113,11 @@ impl SourceError {
     pub fn is_refused(&self) -> bool {
         matches!(self, Self::Remote(CaClientError { is_refused: true, .. }))
     }
+
+    /// Whether an authority that has proved its identity says that our certificate is revoked.
+    pub fn is_revoked(&self) -> bool {
+        matches!(self, Self::Remote(CaClientError { is_revoked: true, .. }))
+    }
 }
 
 /// No address returned a usable response.
@@ -123,6 +128,7 @@ pub struct CaClientError {
     text: String,
     /// An authority rejected our credentials, or failed its own verification. Repeating the same request will not help.
     pub is_refused: bool,
+    is_revoked: bool,
 }
 
 impl CertificateSource {
@@ -239,13 +245,14 @@ async fn request_any(
     body: &Bytes,
 ) -> Result<Bytes, CaClientError> {
     let initial_text = if servers.is_empty() { "`mtls.ca.servers` is empty" } else { "" };
-    let mut error = CaClientError { text: initial_text.to_owned(), is_refused: false };
+    let mut error = unreachable(initial_text.to_owned());
     for server in servers {
         let failure = match request_one(server, call, method, target, body).await {
             Ok(response) => return Ok(response),
             Err(failure) => failure,
         };
         error.is_refused |= failure.is_refused;
+        error.is_revoked |= failure.is_revoked;
         let separator = if error.text.is_empty() { "" } else { "; " };
         // Writing to memory cannot fail.
         let _ = write!(error.text, "{separator}{server}: {}", failure.text);
@@ -254,11 +261,11 @@ async fn request_any(
 }
 
 fn unreachable(text: String) -> CaClientError {
-    CaClientError { text, is_refused: false }
+    CaClientError { text, is_refused: false, is_revoked: false }
 }
 
 fn refused(text: String) -> CaClientError {
-    CaClientError { text, is_refused: true }
+    CaClientError { text, is_refused: true, is_revoked: false }
 }
 
 async fn request_one(
@@ -282,7 +289,9 @@ async fn request_one(
         // A server that rejects our certificate sends its alert after our side of the handshake (RFC 8446 §4.4.2.4), so
         // the error appears here.
         let alert = error.io_error().filter(|error| refusal_by_peer(*error).is_some());
-        alert.map_or_else(|| failed(&error), |alert| refused(alert.to_string()))
+        let Some(alert) = alert else { return failed(&error) };
+        let is_revoked = refusal_by_peer(alert) == Some("tls_own_certificate_revoked");
+        CaClientError { is_revoked, ..refused(alert.to_string()) }
     })?;
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),

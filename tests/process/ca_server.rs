@@ -25,9 +25,10 @@ use outrigger::{
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use crate::conditions::{until_cleared, until_condition};
 use crate::support::{
     Sidecar, eventually,
-    sidecar::{Directory, free_address, run},
+    sidecar::{Directory, free_address, run, with},
     wait_until, within,
 };
 
@@ -364,9 +365,50 @@ async fn a_sidecar_stays_ready_during_a_ca_outage_and_reconnects_afterwards() {
     assert_eq!(status, 502);
     assert!(api.metric("outrigger_certificate_renewals_total", &["result=\"failed\""]).await >= 1.0);
     assert_eq!(api.admin_get("/readyz").await.status, 200, "the sidecar must stay ready during a CA outage");
+    until_condition(&api, "certificate-renewal-failed").await;
     let _server = Sidecar::start(ca.server_config()).await;
+    until_cleared(&api, "certificate-renewal-failed").await;
     eventually("renewal succeeds after the CA restarts", async || (renew(&api).await.0 == 200).then_some(()))
         .await;
+}
+
+#[tokio::test]
+async fn unreadable_roots_of_another_domain_are_reported_until_they_are_back() {
+    let (ca, other) = (TestCa::new(), TestCa::new());
+    let (file, away) = (other.path("ca/bundle.pem"), other.path("away"));
+    let federation = json!({ "mtls": { "federates_with": { "other.local": file } } });
+    let server = Sidecar::start(with(ca.server_config(), federation)).await;
+    fs::rename(&file, &away).unwrap();
+    until_condition(&server, "certificate-renewal-failed").await;
+    fs::rename(&away, &file).unwrap();
+    until_cleared(&server, "certificate-renewal-failed").await;
+}
+
+#[tokio::test]
+async fn a_revoked_sidecar_says_so_and_the_others_show_it_until_it_has_a_new_certificate() {
+    let (ca, seed) = (TestCa::new(), free_address().to_string());
+    let mesh = |node: &str, bind: &str, join: &[&str]| json!({ "mesh": { "node": node, "bind": bind, "join": join, "gossip_key": "0123456789abcdef".repeat(4), "profile": "local" } });
+    let server = Sidecar::start(with(ca.server_config(), mesh("desk-1", &seed, &[]))).await;
+    ca.write_token("api", &ca.token("api").reveal());
+    let api = Sidecar::start(with(ca.client_config("api"), mesh("api-1", "127.0.0.1:0", &[&seed]))).await;
+    for (revoked, name, observer) in [(&api, "api-1", &server), (&server, "desk-1", &api)] {
+        let shows = |state: &str, routable: &str| {
+            let output = run(&["members", "-o", "wide", "--admin", &observer.admin().to_string()]);
+            let table = String::from_utf8(output.stdout).unwrap();
+            table.lines().any(|row| row.starts_with(name) && row.contains(state) && row.contains(routable))
+        };
+        let advice = ca.cli(&["revoke", revoked.status().await["identity"]["serial"].as_str().unwrap()]);
+        assert!(advice.contains("sidecars fetch it by themselves"), "{advice}");
+        until_condition(revoked, "certificate-revoked").await;
+        let ready = revoked.admin_get("/readyz?verbose").await;
+        assert!(ready.status == 503 && ready.text().contains("is revoked"), "{}", ready.text());
+        wait_until("the other shows it", || shows(" certificate-revoked ", " no ")).await;
+
+        ca.write_token("api", &ca.token("api").reveal());
+        assert_eq!(renew(revoked).await.0, 200);
+        assert_eq!(revoked.admin_get("/readyz").await.status, 200);
+        wait_until("the other shows the end", || shows(" alive ", " yes ")).await;
+    }
 }
 
 async fn renew(sidecar: &Sidecar) -> (u16, String) {

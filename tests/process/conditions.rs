@@ -6,11 +6,12 @@ use crate::support::{
     App, Sidecar,
     app::{ok, responder},
     eventually, get,
-    sidecar::free_address,
+    sidecar::{api, free_address},
+    wait_until,
 };
 
 /// Waits until the condition `name` is reported; returns it and the whole status.
-async fn until_condition(sidecar: &Sidecar, name: &str) -> (Value, Value) {
+pub(crate) async fn until_condition(sidecar: &Sidecar, name: &str) -> (Value, Value) {
     eventually(name, async || {
         let status = sidecar.status().await;
         let all = status["conditions"].as_array().expect("a list").clone();
@@ -19,7 +20,7 @@ async fn until_condition(sidecar: &Sidecar, name: &str) -> (Value, Value) {
     .await
 }
 
-async fn until_cleared(sidecar: &Sidecar, name: &str) {
+pub(crate) async fn until_cleared(sidecar: &Sidecar, name: &str) {
     eventually("the condition is cleared", async || {
         let status = sidecar.status().await;
         let all = status["conditions"].as_array().expect("a list");
@@ -97,8 +98,14 @@ async fn a_missing_configuration_file_is_reported() {
     std::fs::remove_file(&file).expect("the config file can be removed");
     let (condition, _) = until_condition(&sidecar, "configuration-refused").await;
     assert!(condition["text"].as_str().is_some_and(|text| text.contains("No such file")), "{condition}");
+    let warning = "cannot read the configuration file; keeping";
+    wait_until("the loss is logged", || sidecar.log().contains(warning)).await;
+    // Its failure must end with the return of the same file, too.
+    assert_ne!(sidecar.reload().await.0, 200);
     std::fs::write(&file, text).expect("the config file is writable");
     until_cleared(&sidecar, "configuration-refused").await;
+    wait_until("the return is logged", || sidecar.log().contains("can be read again")).await;
+    assert_eq!(sidecar.log().matches(warning).count(), 1);
 }
 
 #[tokio::test]
@@ -112,4 +119,15 @@ async fn command_line_overrides_survive_a_reload_and_require_no_restart() {
     let status = sidecar.status().await;
     assert_eq!(status["config"]["pending_restart"], json!([]));
     assert_eq!(sidecar.admin_json("/v1/log").await["level"], "debug");
+}
+
+#[tokio::test]
+async fn no_metric_is_minus_zero() {
+    let sidecar = Sidecar::start(api(&[free_address().to_string()])).await;
+    let metrics = eventually("the failover ratio is exported", async || {
+        Some(sidecar.admin_get("/metrics").await.text())
+            .filter(|text| text.contains("outrigger_failover_ratio{"))
+    })
+    .await;
+    assert_eq!(metrics.lines().find(|line| line.ends_with(" -0")), None);
 }

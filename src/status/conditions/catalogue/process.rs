@@ -3,6 +3,7 @@
 use super::{finding, finding_for};
 use crate::conditions::{ConditionInput, Finding, disk::DiskSpace};
 use outrigger_api::rfc3339;
+use outrigger_certificates::identity::Invalidity;
 use outrigger_identity::CertificateStatus;
 use outrigger_peer::validity_period;
 use outrigger_rt::Phase;
@@ -69,23 +70,21 @@ pub(super) fn span_export_failing(input: &ConditionInput<'_>) -> Option<Finding>
 }
 
 pub(super) fn certificate_invalid(input: &ConditionInput<'_>) -> Option<Finding> {
-    input.parts.identity.as_ref()?.invalid_reason(input.wall).map(finding)
-}
-
-/// Whether other members judge the certificate of this sidecar like this although it is within its validity.
-fn has_status(status: CertificateStatus, input: &ConditionInput<'_>) -> bool {
-    let identity = input.parts.identity.as_ref().filter(|own| own.invalid_reason(input.wall).is_none());
-    identity.is_some_and(|identity| identity.mesh.verify_own(input.wall) == status)
+    input.parts.identity.as_ref().filter(|_| !is_revoked(input))?.invalid_reason(input.wall).map(finding)
 }
 
 pub(super) fn certificate_revoked(input: &ConditionInput<'_>) -> Option<Finding> {
-    let text = "the certificate of this sidecar is revoked; other members reject it";
-    has_status(CertificateStatus::Revoked, input).then(|| finding(text))
+    input.parts.identity.as_ref().filter(|_| is_revoked(input))?.invalid_reason(input.wall).map(finding)
+}
+
+fn is_revoked(input: &ConditionInput<'_>) -> bool {
+    input.parts.identity.as_ref().and_then(|own| own.invalidity(input.wall)) == Some(Invalidity::Revoked)
 }
 
 pub(super) fn certificate_untrusted(input: &ConditionInput<'_>) -> Option<Finding> {
     let text = "the certificate of this sidecar is not signed by any of its own trusted roots";
-    has_status(CertificateStatus::Untrusted, input).then(|| finding(text))
+    let identity = input.parts.identity.as_ref().filter(|_| !input.lacks_identity())?;
+    (identity.mesh.verify_own(input.wall) == CertificateStatus::Untrusted).then(|| finding(text))
 }
 
 pub(super) fn certificate_expiring(input: &ConditionInput<'_>) -> Option<Finding> {
@@ -98,6 +97,6 @@ pub(super) fn certificate_expiring(input: &ConditionInput<'_>) -> Option<Finding
 }
 
 pub(super) fn certificate_renewal_failed(input: &ConditionInput<'_>) -> Option<Finding> {
-    let (since, text) = input.parts.identity.as_ref()?.problem.last()?;
+    let (since, text) = input.parts.identity.as_ref().filter(|_| !is_revoked(input))?.problem.last()?;
     Some(Finding { since: Some(since), ..finding(format!("certificate renewal failed: {text}")) })
 }

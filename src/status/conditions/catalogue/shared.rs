@@ -14,6 +14,7 @@ use outrigger_store::{
     DiskProblem, Quorum, QuorumStatus, QuotaUse, Replicated as _, Store, StoreStatus,
     core::bootstrap::StoreId,
 };
+use outrigger_types::counted;
 
 /// Used percentage of the space for leaderless keyspaces from which it counts as low, and as full.
 pub(super) const LOW_PERCENT: usize = 80;
@@ -52,6 +53,10 @@ pub(super) fn store_no_quorum(input: &ConditionInput<'_>) -> Option<Finding> {
     let text = match voters.len() {
         // As far as this server knows, the store was never bootstrapped.
         0 => "the store has no quorum yet: it is not bootstrapped, or was not discovered".to_owned(),
+        1 => format!(
+            "the store has NO QUORUM: its only voter ({}) does not respond, so writes fail",
+            voters[0]
+        ),
         count => format!(
             "the store has NO QUORUM: most of its {count} voters ({}) do not respond, so writes fail",
             voters.join(", ")
@@ -101,7 +106,8 @@ pub(super) fn without_disk(input: &ConditionInput<'_>, reasons: &[DiskProblem]) 
 }
 
 pub(super) fn store_unreachable(input: &ConditionInput<'_>) -> Option<Finding> {
-    let has_other_condition = |store: &StoreStatus| store.has_quorum.is_some() || store.failure.is_some();
+    let has_other_condition =
+        |store: &StoreStatus| store.has_quorum.is_some() || store.failure.is_some() || input.lacks_identity();
     if input.store_status.as_ref().is_some_and(has_other_condition) {
         return None;
     }
@@ -118,9 +124,13 @@ pub(super) fn store_unreachable(input: &ConditionInput<'_>) -> Option<Finding> {
 
 pub(super) fn store_few_voters(input: &ConditionInput<'_>) -> Option<Finding> {
     // Without a quorum, that is the condition.
-    let status = input.store_status.as_ref().filter(|store| store.has_quorum != Some(false))?;
+    let status = input
+        .store_status
+        .as_ref()
+        .filter(|store| store.has_quorum != Some(false) && !input.lacks_identity())?;
     let shortage = status.warnings.voters.as_ref()?;
-    let mut text = format!("the store has only {} of {} voters", shortage.present, shortage.expected);
+    let mut text =
+        format!("the store has only {} of {}", shortage.present, counted(shortage.expected, "voter"));
     if !shortage.excluded.is_empty() {
         text = format!("{text}; not admitted because of their service: {}", shortage.excluded.join(", "));
     }
