@@ -65,6 +65,7 @@ impl Hosted {
             replica,
             members,
             note: None,
+            answered: 0,
             last_synced: clock::now(),
             problem: None,
             has_warned: false,
@@ -82,6 +83,8 @@ struct AuthorityTask {
     metrics: Option<CaCopyMetrics>,
     /// As last written.
     note: Option<ReplicaNote>,
+    /// For [`ReplicaNote::answered`].
+    answered: u64,
     last_synced: Mono,
     /// Why the last exchange with the store has failed.
     problem: Option<String>,
@@ -194,11 +197,14 @@ impl AuthorityTask {
 
     async fn sync(&mut self) -> Result<(), String> {
         let (Some(replica), Some(metrics)) = (&mut self.replica, &self.metrics) else { return Ok(()) };
+        // First: only a read that begins after a request answers it.
+        let request = with_authority(&self.authority, |authority| Ok(authority.sync_request())).await;
         let result = replica.sync().await.map_err(|error| error.to_string());
         let now = clock::now();
         match &result {
             Ok(()) => {
                 self.last_synced = now;
+                self.answered = request.unwrap_or(self.answered);
                 if std::mem::take(&mut self.has_warned) {
                     tracing::info!("the certificate authority agrees with the store again");
                 }
@@ -215,7 +221,11 @@ impl AuthorityTask {
             }
         }
         metrics.set_lag(now.since(self.last_synced));
-        let note = Some(ReplicaNote { stored: replica.stored.clone(), servers: self.servers() });
+        let note = Some(ReplicaNote {
+            stored: replica.stored.clone(),
+            servers: self.servers(),
+            answered: self.answered,
+        });
         if note != self.note {
             let writing =
                 move |authority: &Authority| authority.write_replica_note(note.as_ref()).map(|()| note);

@@ -9,6 +9,7 @@ use super::{
     machine::{self, usable_addresses},
     setup::{read_configuration, write_line},
 };
+use crate::replication::confirm_replication;
 use outrigger_api::Document;
 use outrigger_config::Config;
 use outrigger_console::{
@@ -23,6 +24,7 @@ use outrigger_identity::{
     ca::{Authority, Existing, Invitation, JoinToken, MasterKey, Token, TokenId},
 };
 use outrigger_rt::clock;
+use outrigger_types::counted;
 
 /// Print the command with which another machine joins the mesh
 #[derive(clap::Args, Debug)]
@@ -91,27 +93,6 @@ pub fn invite(args: &InviteArgs) -> Result<(), Failure> {
     }
 }
 
-/// Waits until the changes in the directory of a replicated authority have reached the store.
-///
-/// # Errors
-/// They have not after some seconds.
-pub fn confirm_replication(authority: &Authority) -> Result<(), Failure> {
-    let deadline = clock::now().after(REPLICATION_TIMEOUT);
-    while authority.is_ahead_of_store()? {
-        if clock::now() >= deadline {
-            return Err(Failure::new(
-                exit::TIMED_OUT,
-                "the change is saved here, but the mesh does not know it yet",
-            )
-            .with_hint(
-                "it follows when this sidecar runs and the store has a quorum: see `outrigger status`",
-            ));
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
-    Ok(())
-}
-
 fn create(
     args: &InviteArgs,
     config: &Config,
@@ -151,10 +132,9 @@ fn create(
     if servers.contains(',') && confirm_replication(authority).is_err() {
         note("warning: the other servers do not know this invitation yet; `outrigger status` tells why");
     }
-    let (kind, plural) =
-        (if args.server { "server" } else { "instance" }, if args.uses == 1 { "" } else { "s" });
+    let machines = counted(args.uses, if args.server { "server" } else { "instance" });
     let app = if args.service.is_some() { ", and add --app with the address of its application" } else { "" };
-    note(format!("invitation {id}: {} {kind}{plural} of `{service}`, until {expires_at}", args.uses));
+    note(format!("invitation {id}: {machines} of `{service}`, until {expires_at}"));
     note(format!("run this on the other machine{app}:"));
     print_text(&format!("outrigger join {servers} {token}\n"));
     Ok(())
@@ -251,7 +231,3 @@ fn list(authority: &Authority, output: Output) -> Result<(), Failure> {
     output.print(&list.to_json(), |_| table);
     Ok(())
 }
-
-/// Covers an election.
-const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -7,14 +7,16 @@ mod init;
 mod invite;
 mod join;
 mod machine;
+mod replication;
 mod setup;
 mod token;
 mod variables;
 
 pub use self::{
     init::{InitArgs, init},
-    invite::{InviteArgs, confirm_replication, invite},
+    invite::{InviteArgs, invite},
     join::{JoinArgs, join},
+    replication::{catch_up, confirm_replication},
     variables::configuration_file,
 };
 

@@ -8,7 +8,7 @@ use outrigger_console::{
     secrets,
 };
 use outrigger_identity::ca::JoinToken;
-use outrigger_types::Secret;
+use outrigger_types::{Secret, counted};
 
 /// Where the token is.
 #[derive(clap::Args, Debug)]
@@ -47,7 +47,8 @@ fn parse(text: &str) -> Result<JoinToken, Failure> {
     let text = text.rsplit_once("--token").map_or(text, |(_, token)| token);
     let text = text.replace(|c: char| c.is_whitespace() || "\"'".contains(c), "");
     text.parse().map_err(|_| {
-        let error = format!("the token is cut off or damaged: it has {} characters", text.chars().count());
+        let error =
+            format!("the token is cut off or damaged: it has {}", counted(text.chars().count(), "character"));
         Failure::new(exit::INVALID, error).with_hint(
             "copy it again: it starts with `ort1.`, and has 151 (216 during a rotation of the root)",
         )

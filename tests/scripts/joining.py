@@ -4,8 +4,10 @@ docs/operations/production.md, bad input, and faults. Arguments select cases; `-
 
 import os
 import re
+import signal
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -49,8 +51,15 @@ def first_mesh(a: Machine, b: Machine, c: Machine) -> None:
     check(c.tries("outrigger intentions allow batch --to shop").returncode == 6, "and cannot allow itself")
     check(c.tries("outrigger invite shop").returncode == 7, "or invite anybody")
     check(c.host.ask(f"{a.address}:15006", "/")[0] == 400, "plaintext is rejected")
-    a.run("outrigger intentions allow batch --to web")
+    rejections = a.log.read_text().count("store write rejected")
+    a.run("SUDO_USER=alice outrigger intentions allow batch --to web")
+    history = a.run("outrigger state log")
+    check(" user/alice via " in history and " user/root via " in history, "the authors are users", history)
+    check(a.log.read_text().count("store write rejected") == rejections, "the operator's write is not logged as rejected")
+    check("  leader  " in b.run("outrigger raft status"), "a client shows the servers of the store")
     a.kill()
+    done = b.tries("outrigger raft status")
+    check(done.returncode == 9 and "NO QUORUM" in done.stdout, "and that they are gone", done)
     of_root = a.run("find /etc/outrigger /var/lib/outrigger ! -type l ! -name '*.draft' -uid 0")
     check(of_root == "/etc/outrigger/operator.token", "after a run as root, the package's user has its files", of_root)
 
@@ -275,13 +284,38 @@ def production(*machines: Machine) -> None:
     wait_for(lambda: s4.address in str(s2.document("raft status").get("voters")), "a new server votes", LIMIT)
     s4.run(f"outrigger ca revoke {late.serial()}")
     wait_for(lambda: late.call("shop") != 200, "a revocation on one server reaches all", LIMIT)
+    wait_for(lambda: " certificate-revoked " in web.run("outrigger members"), "`members` shows it", LIMIT)
     for leaf in s2.run("outrigger ca status").splitlines():
         if f" {s1.run('sed -n 0,/node:/s/.*node:.//p /etc/outrigger/outrigger.yaml').strip(chr(34))} root " in leaf:
             s2.run(f"outrigger ca revoke {leaf.split()[0]}")
     for server, phase in ((s2, "trust"), (s3, "reissue"), (s4, "steady")):
-        server.until("outrigger ca rotate --yes")
-        wait_for(lambda: all(phase in one.run("outrigger ca status") for one in (s2, s3, s4)), phase, LIMIT)
+        rotate(server, phase)
         check(web.call("shop") == 200, f"each step of a rotation on another server: {phase}")
+    wait_for(lambda: all(phase_of(one) == "steady" for one in (s2, s3)), "all servers have finished", LIMIT)
+
+
+def phase_of(server: Machine) -> str:
+    return re.findall(r"^rotation +(\w+)", server.run("outrigger ca status"), re.MULTILINE)[0]
+
+
+def rotate(server: Machine, phase: str) -> None:
+    """Takes one step. Only after exit code 7 nothing has changed."""
+    wait_for(lambda: server.tries("outrigger ca rotate --yes").returncode != 7, f"all are ready for {phase}", LIMIT)
+    check(phase_of(server) == phase, f"the step leads to {phase}", phase_of(server))
+
+
+def late_replica(*servers: Machine) -> None:
+    """A step of a rotation on a server that has not heard of the one before."""
+    three_servers(*servers)
+    leader, _, late = sorted(servers, key=lambda server: server.document("raft status")["role"] != "leader")
+    late.sidecar.send_signal(signal.SIGSTOP)
+    advice = leader.run("outrigger ca rotate --yes")
+    done = late.tries("outrigger ca rotate --yes")
+    check(done.returncode == 7 and phase_of(late) == "steady", "it takes no step without the store", done)
+    threading.Timer(1, late.sidecar.send_signal, [signal.SIGCONT]).start()
+    rotate(late, "reissue")
+    wait_for(lambda: all(phase_of(one) == "reissue" for one in servers), "all servers follow", LIMIT)
+    check("distribute" not in advice, "nobody is told to distribute files", advice)
 
 
 def no_quorum(s1: Machine, s2: Machine, s3: Machine, web: Machine, late: Machine) -> None:
@@ -312,7 +346,7 @@ def check_logs(machines: list[Machine]) -> None:
 # With the number of machines.
 CASES: dict[Callable[..., None], int] = {
     first_mesh: 3, bad_input: 3, one_machine: 1, clocks: 2, killed: 2, variables: 2, twenty: 25, production: 7, no_quorum: 5,
-    restored: 2, recovered: 3, wrong_address: 2,
+    restored: 2, recovered: 3, wrong_address: 2, late_replica: 3,
 }
 
 

@@ -27,7 +27,7 @@ use outrigger_identity::{
     inspect,
 };
 use outrigger_rt::{self as rt};
-use outrigger_types::{SpiffeId, TrustDomain, decode_text};
+use outrigger_types::{SpiffeId, TrustDomain, counted, decode_text};
 
 /// Manage the certificate authority (CA) of the mesh
 #[derive(clap::Subcommand, Debug)]
@@ -242,8 +242,8 @@ fn issue(args: &IssueArgs) -> Result<String, Failure> {
     Ok(format!(
         "issued {} for {} until {}\n\
          wrote tls.crt, tls.key, ca.crt and crl.pem to {}\n\
-         {}: run this command again before the certificate expires, for example with a timer; with \
-         `mtls.ca.mode: builtin` sidecars renew automatically\n",
+         {}: run this command again before the certificate expires, for example with a timer;\n\
+         with `mtls.ca.mode: builtin` sidecars renew automatically\n",
         leaf.serial,
         leaf.identity,
         leaf.not_after,
@@ -276,17 +276,19 @@ fn revoke(args: &RevokeArgs) -> Result<String, Failure> {
     };
     let earlier = match earlier {
         0 => String::new(),
-        count => format!("revoked {count} earlier certificate(s) of the same instance\n"),
+        count => format!("revoked {} of the same instance\n", counted(count, "earlier certificate")),
     };
     let status = authority.status(now)?;
     let at = leaf.revoked.map(|revocation| format!(" at {} ({})", revocation.at, revocation.reason));
     Ok(format!(
-        "revoked {} of {}{}\n{earlier}CRLs {} have {} certificate(s); distribute them (`outrigger ca crl`)\n",
+        "revoked {} of {}{}\n{earlier}revocation list {} has {}\n{}",
         leaf.serial,
         leaf.identity,
         at.unwrap_or_default(),
         status.crl_number,
-        status.crl_entries
+        counted(status.crl_entries, "certificate"),
+        Delivery::of(&authority)?
+            .advice("sidecars fetch it by themselves", "distribute it (`outrigger ca crl`)")
     ))
 }
 
@@ -307,6 +309,34 @@ fn serial_of(file: &Path) -> Result<Serial, Failure> {
 fn read(file: &Path) -> Result<Vec<u8>, Failure> {
     read_file_or_stdin(file, inspect::MAX_FILE_BYTES)
         .map_err(context(format!("cannot read {}", file.display())))
+}
+
+/// How roots, revocation lists and certificates get to the sidecars, as far as the directory tells.
+#[derive(Clone, Copy)]
+enum Delivery {
+    /// A sidecar serves this authority.
+    Served,
+    Files,
+}
+
+impl Delivery {
+    fn of(authority: &Authority) -> Result<Self, CaError> {
+        let has_admitted = authority.tokens()?.iter().any(|token| token.spent_at.is_some());
+        let is_served = has_admitted || authority.replica_note().is_some() || authority.has_copies();
+        Ok(if is_served { Self::Served } else { Self::Files })
+    }
+
+    /// What follows a change. A mesh may have sidecars of both kinds.
+    fn advice(self, by_sidecars: &str, by_hand: &str) -> String {
+        match self {
+            Self::Served => format!(
+                "next: {by_sidecars}\n      (but not those with a certificate from `ca issue` or `ca sign`)\n"
+            ),
+            Self::Files => format!(
+                "next: {by_hand}\n      (sidecars with `mtls.ca.mode: builtin` follow by themselves)\n"
+            ),
+        }
+    }
 }
 
 impl PublicArgs {

@@ -11,6 +11,7 @@ use outrigger_console::{
 };
 use outrigger_identity::ca::{Authority, COPY_KEY, CaError, Restored};
 use outrigger_rt::{self as rt};
+use outrigger_types::counted;
 
 #[derive(clap::Args, Debug)]
 #[command(
@@ -50,13 +51,13 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<String, Failure> {
     let status = authority.status(now)?;
     Ok(format!(
         "restored the certificate authority for {} in {}\n{}\
-         copy     from {made_at}, with {} certificate(s) that have not expired\n\
+         copy     from {made_at}, with {}\n\
          Set `mtls.ca.authority` to this directory on one sidecar with access to the store, and `mtls.ca.servers` to its\n\
          address on the others. Certificates issued or revoked after {made_at} are not in this copy.\n",
         status.trust_domain,
         location.dir.display(),
         format_roots(&status),
-        status.leaves.len()
+        counted(status.leaves.len(), "unexpired certificate")
     ))
 }
 

@@ -1,10 +1,10 @@
 //! `outrigger ca rotate`: shows the next step of a root rotation, and takes it with `--yes`.
 
-use super::CaLocation;
-use outrigger_console::ca_failure::format_leaves;
-use outrigger_console::failure::Failure;
+use super::{CaLocation, Delivery};
+use outrigger_console::{ca_failure::format_leaves, exit, failure::Failure, output::note};
 use outrigger_identity::ca::{Force, Leaf, Rotation, RotationStep};
 use outrigger_rt::{self as rt};
+use outrigger_types::counted;
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct RotateArgs {
@@ -13,7 +13,7 @@ pub(crate) struct RotateArgs {
     /// Perform the next step of the rotation instead of only showing it
     #[arg(long)]
     pub(super) yes: bool,
-    /// Perform the step even if some certificates or sidecars are not ready for it
+    /// Perform the step even if some certificates or sidecars are not ready for it, or the store cannot be read
     #[arg(long)]
     force: bool,
 }
@@ -21,11 +21,21 @@ pub(crate) struct RotateArgs {
 pub(super) fn rotate(args: &RotateArgs) -> Result<String, Failure> {
     let authority = args.place.open()?;
     let force = if args.force { Force::Yes } else { Force::No };
+    // The state decides which step is next. An old one would repeat the step that another server has just taken.
+    if !outrigger_join::catch_up(&authority)? {
+        let problem = "cannot read from the store which steps other servers have taken";
+        if args.yes && !args.force {
+            return Err(Failure::new(exit::CONFLICT, format!("nothing was changed: {problem}")).with_hint(
+                "this sidecar must run, and the store must have a quorum: see `outrigger status`",
+            ));
+        }
+        note(format!("warning: {problem}"));
+    }
     let now = rt::clock::wall();
     if !args.yes {
         return Ok(format_plan(&authority.rotation(now)?, force));
     }
-    Ok(format_result(&authority.rotate(force, now)?))
+    Ok(format_result(&authority.rotate(force, now)?, Delivery::of(&authority)?))
 }
 
 fn format_plan(rotation: &Rotation, force: Force) -> String {
@@ -33,7 +43,7 @@ fn format_plan(rotation: &Rotation, force: Force) -> String {
     let mut text = match rotation.step {
         RotationStep::Trust => format!(
             "step 1 of 3, trust: creates root {new} and adds it to the bundle; root {old} still signs.\n\
-             Effect on the mesh: none until sidecars have the new bundle. Distribute it before step 2.\n"
+             Effect on the mesh: none until sidecars have the new bundle, which they need before step 2.\n"
         ),
         RotationStep::Reissue => format!(
             "step 2 of 3, reissue: root {new} signs from now on; root {old} is still trusted.\n\
@@ -46,22 +56,23 @@ fn format_plan(rotation: &Rotation, force: Force) -> String {
     };
     let mut list = |leaves: &[Leaf], what: String| {
         if !leaves.is_empty() {
-            text.push_str(&format!("{} {what}:{}\n", leaves.len(), format_leaves(leaves)));
+            text.push_str(&format!(
+                "{} {what}:{}\n",
+                counted(leaves.len(), "certificate"),
+                format_leaves(leaves)
+            ));
         }
     };
     list(
         &rotation.without_new_root,
-        format!("certificate(s) were issued without root {new} in the bundle; their owners may not trust it"),
+        format!("issued without root {new} in the bundle, whose owners may not trust it"),
     );
     if rotation.step == RotationStep::Drop {
-        list(
-            &rotation.on_old_root,
-            format!("certificate(s) of root {old} have not been reissued with root {new}"),
-        );
+        list(&rotation.on_old_root, format!("of root {old} not yet reissued with root {new}"));
     }
     if rotation.stale_tokens > 0 && rotation.step != RotationStep::Trust {
-        let tokens = rotation.stale_tokens;
-        text.push_str(&format!("{tokens} join token(s) pin only root {old}: create new ones\n"));
+        let tokens = counted(rotation.stale_tokens, "join token");
+        text.push_str(&format!("{tokens} pinned only to root {old}: create new ones\n"));
     }
     let is_blocked = match rotation.step {
         RotationStep::Trust => false,
@@ -75,19 +86,24 @@ fn format_plan(rotation: &Rotation, force: Force) -> String {
     }
 }
 
-fn format_result(rotation: &Rotation) -> String {
+fn format_result(rotation: &Rotation, delivery: Delivery) -> String {
     let Rotation { old, new, .. } = rotation;
-    match rotation.step {
-        RotationStep::Trust => format!(
-            "root {new} is trusted; root {old} signs\n\
-             next: distribute the bundle (`outrigger ca bundle`, or with each certificate), then rotate again\n"
+    let (done, by_sidecars, by_hand) = match rotation.step {
+        RotationStep::Trust => (
+            format!("root {new} is trusted; root {old} signs"),
+            "sidecars fetch the new root by themselves; rotate again when `outrigger ca rotate` lists no certificate",
+            "distribute the bundle (`outrigger ca bundle`, or with each certificate), then rotate again",
         ),
-        RotationStep::Reissue => format!(
-            "root {new} signs; root {old} is trusted\n\
-             next: reissue every certificate, then rotate again\n"
+        RotationStep::Reissue => (
+            format!("root {new} signs; root {old} is trusted"),
+            "sidecars renew by themselves; rotate again when `outrigger ca rotate` lists no certificate",
+            "reissue every certificate, then rotate again",
         ),
-        RotationStep::Drop => {
-            format!("root {old} was removed and its key deleted\nnext: distribute the bundle\n")
-        }
-    }
+        RotationStep::Drop => (
+            format!("root {old} was removed and its key deleted"),
+            "sidecars drop the old root by themselves; the rotation is complete",
+            "distribute the bundle",
+        ),
+    };
+    format!("{done}\n{}", delivery.advice(by_sidecars, by_hand))
 }

@@ -10,6 +10,7 @@ use outrigger_console::{
 };
 use outrigger_identity::ca::{CaStatus, CopyStatus, NodeName, Stamp};
 use outrigger_rt::{self as rt};
+use outrigger_types::{counted, short_duration};
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct StatusArgs {
@@ -42,7 +43,8 @@ fn text(status: &CaStatus, now: Stamp) -> String {
     for root in &status.roots {
         let (role, left) =
             (if root.is_signing { "signs" } else { "trusted" }, format_remaining(root.not_after, now));
-        let state = format!("{role}, {} live certificate(s), until {}", root.live_leaves, root.not_after);
+        let state =
+            format!("{role}, {}, until {}", counted(root.live_leaves, "live certificate"), root.not_after);
         line(&format!("root {}", root.generation), format!("{state} ({left})"));
         line("", format!("sha256 {}", root.fingerprint));
     }
@@ -77,12 +79,10 @@ fn describe_copy(copy: CopyStatus) -> String {
     }
 }
 
-/// Formats the remaining time to the minute: `3h 20m left`.
+/// Formats the remaining time: `3h 20m left`.
 pub(crate) fn format_remaining(end: Stamp, now: Stamp) -> String {
     if end <= now {
         return "EXPIRED".to_owned();
     }
-    let left = end.since(now);
-    let minutes = std::time::Duration::from_secs(left.as_secs() / 60 * 60);
-    format!("{} left", humantime::format_duration(if minutes.is_zero() { left } else { minutes }))
+    format!("{} left", short_duration(end.since(now)))
 }

@@ -31,7 +31,7 @@ use super::{
     seal::{Keys, MasterKey},
     state::{CaState, Crl, Root},
 };
-use outrigger_types::TrustDomain;
+use outrigger_types::{TrustDomain, short_duration};
 
 /// Parameters of a new authority.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -265,7 +265,7 @@ pub(super) fn check_lifetime(
     if (min..=max).contains(&ttl) {
         return Ok(());
     }
-    let [min, max] = [min, max].map(humantime::format_duration);
+    let [min, max] = [min, max].map(short_duration);
     Err(CaError::Lifetime { kind, min, max })
 }
 
@@ -276,7 +276,8 @@ fn has_content(path: &Path, content: &str) -> bool {
 /// Whether a file name belongs to an authority, or to an attempt to create one.
 fn is_ca_file(name: &str) -> bool {
     let name = name.strip_prefix('.').and_then(|name| name.strip_suffix(".draft")).unwrap_or(name);
-    [STATE, files::NOTE, files::REPLICA_NOTE, "lock", "bundle.pem", "crl.pem"].contains(&name)
+    [STATE, files::NOTE, files::REPLICA_NOTE, files::SYNC_REQUEST, "lock", "bundle.pem", "crl.pem"]
+        .contains(&name)
         || root_generation(name).is_some()
 }
 

@@ -7,6 +7,7 @@ use crate::{
     RandomError,
     names::{CopyNumber, KeyId, Serial},
 };
+use outrigger_types::counted;
 
 /// An error of the certificate authority. Unless stated otherwise, nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -91,9 +92,9 @@ pub enum CaError {
         /// The kind of object.
         kind: &'static str,
         /// Minimum.
-        min: humantime::FormattedDuration,
+        min: String,
         /// Maximum.
-        max: humantime::FormattedDuration,
+        max: String,
     },
     /// The identity belongs to another trust domain.
     #[error("the identity {identity} does not belong to the trust domain {trust_domain}")]
@@ -118,10 +119,10 @@ pub enum CaError {
     #[error("no certificate has the serial number {0}")]
     UnknownSerial(Serial),
     /// The old root cannot be removed yet, because all peers would reject these certificates.
-    #[error("the old root is still needed by {} certificate(s)", .0.len())]
+    #[error("the old root is still needed by {}", counted(.0.len(), "certificate"))]
     OldRootInUse(Vec<Leaf>),
     /// The new root cannot sign yet, because the holders of these certificates might reject what it signs.
-    #[error("{} certificate(s) were issued without the new root, and their holders have not fetched it yet", .0.len())]
+    #[error("the new root has not been fetched yet for {}", counted(.0.len(), "certificate"))]
     NewRootNotFetched(Vec<Leaf>),
     /// The certificate cannot be renewed.
     #[error("certificate renewal rejected")]

@@ -253,6 +253,8 @@ const GROUP_READ: u32 = 0o040;
 pub(super) const NOTE: &str = "copy.state";
 /// The file that marks a replica; see `replica`.
 pub(super) const REPLICA_NOTE: &str = "replica.state";
+/// The file with which commands ask the sidecar of a replica to read the store.
+pub(super) const SYNC_REQUEST: &str = "replica.request";
 
 #[cfg(test)]
 mod tests {

@@ -19,7 +19,7 @@ use super::{
     authority::Authority,
     copy::digest,
     error::CaError,
-    files::{self, Mode, REPLICA_NOTE, file_error},
+    files::{self, Lock, Mode, REPLICA_NOTE, SYNC_REQUEST, file_error},
     seal::{Keys, MasterKey},
     state::{CRL_RETENTION, CaState, Crl, Leaf, Reason, Token},
 };
@@ -54,6 +54,9 @@ pub struct ReplicaNote {
     pub stored: String,
     /// Addresses of all running replicas, this one first.
     pub servers: Vec<SocketAddr>,
+    /// The last [`Authority::sync_request`] after which the store was read and merged.
+    #[serde(default)]
+    pub answered: u64,
 }
 
 impl Authority {
@@ -129,6 +132,25 @@ impl Authority {
         let Some(note) = note else { return files::remove(&path) };
         let body = serde_json::to_vec(note).map_err(|source| file_error("write", &path, source.into()))?;
         files::write(&path, &body, Mode::Private)
+    }
+
+    /// Asks the sidecar to read the store. It has done so when [`ReplicaNote::answered`] reaches the returned number.
+    /// `None` if this directory is no replica.
+    ///
+    /// # Errors
+    /// [`CaError::File`], [`CaError::Busy`].
+    pub fn request_sync(&self) -> Result<Option<u64>, CaError> {
+        let Some(note) = self.replica_note() else { return Ok(None) };
+        let _lock = Lock::acquire(&self.directory)?;
+        let number = self.sync_request().max(note.answered).saturating_add(1);
+        files::write(&self.directory.join(SYNC_REQUEST), number.to_string().as_bytes(), Mode::Private)?;
+        Ok(Some(number))
+    }
+
+    /// Number of the last [`Self::request_sync`]; 0 if there was none.
+    pub fn sync_request(&self) -> u64 {
+        let file = files::read(&self.directory.join(SYNC_REQUEST), MAX_NOTE).unwrap_or_default();
+        serde_json::from_slice(&file).unwrap_or_default()
     }
 
     /// Whether this is a replica with changes that have not reached the store.
