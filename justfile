@@ -15,6 +15,7 @@ full *ARGS:
 fix:
     cargo clippy --fix --workspace --all-targets --allow-dirty --allow-staged
     cargo fmt --all
+    tests/dashboard/check.sh --fix
 
 # Run the gate's Rust tests, or some of them: just test -p outrigger-proxy pool
 test *ARGS:

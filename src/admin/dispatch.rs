@@ -50,6 +50,13 @@ async fn route(
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
     guard::check_caller(&request, context.scope, caller, &context.hosts)?;
+    // A browser cannot send a token for a page. The files contain no data.
+    if context.scope == Scope::Full
+        && !guard::is_change(request.method())
+        && let Some(file) = outrigger_dashboard::file(request.uri().path())
+    {
+        return Ok(response::content(file.content_type, file.text));
+    }
     // Probes have no token, and health contains no secrets.
     let is_probe =
         matches!(request.uri().path(), "/livez" | "/readyz") && !guard::is_change(request.method());

@@ -221,6 +221,20 @@ async fn the_token_does_not_replace_the_checks_against_browsers() {
 }
 
 #[tokio::test]
+async fn the_dashboard_needs_no_token_but_the_admin_listener_and_its_origin() {
+    let api = start_guarded(Scope::Full).await;
+    for (path, kind) in [("/ui", "html"), ("/ui/", "html"), ("/ui/main.js", "javascript")] {
+        let reply = api.get(path).await;
+        assert!(reply.has(&format!("content-type: text/{kind}; charset=utf-8")), "{}", reply.head);
+        assert!(reply.has("content-security-policy: default-src 'self'; frame-ancestors 'none'"));
+    }
+    assert_eq!(api.get("/ui/../v1/status").await.status, 401);
+    assert_eq!(api.send("POST /ui", "X-Outrigger: 1\r\n", "").await.status, 401);
+    assert_eq!(api.send("GET /ui", "Origin: http://other.test\r\n", "").await.status, 403);
+    assert_eq!(start(Scope::MetricsOnly).await.get("/ui").await.status, 404);
+}
+
+#[tokio::test]
 async fn the_metrics_listener_asks_for_no_token() {
     let api = start_guarded(Scope::MetricsOnly).await;
     assert_eq!(api.get("/metrics").await.status, 200);

@@ -98,6 +98,11 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.CLUSTERS, "etcd_behaviour"),
         Trial(Lane.CLUSTERS, "monitoring"),
     ],
+    "dashboard": [
+        Trial(Lane.OTHERS, "dashboard alone admin_token waiting large"),
+        Trial(Lane.CLUSTERS, "dashboard pages"),
+        Trial(Lane.CLUSTERS, "dashboard failures"),
+    ],
     "capture": [
         quick(Lane.OTHERS, "captured"),
         Trial(Lane.OTHERS, "capture_rules"),

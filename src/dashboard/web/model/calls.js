@@ -1,0 +1,89 @@
+// Joins traffic and causes to the calls between services, and chooses those that a map can show.
+
+/** @typedef {{ id: string, from: string, to: string, traffic?: Api.TrafficRow, effect?: string, causes: Api.Cause[] }} Call */
+
+/** @param {{ from: string, to: string }} call */
+export function callId({ from, to }) {
+  return JSON.stringify([from, to]);
+}
+
+/** @param {string} name Empty for requests that were answered before a service was chosen. */
+export function serviceName(name) {
+  return name || "(no service)";
+}
+
+/** @param {{ from: string, to: string }} call */
+export function callName({ from, to }) {
+  return `${from} → ${serviceName(to)}`;
+}
+
+/** @param {Call} call */
+export function isFailing(call) {
+  return call.causes.length > 0 || Boolean(call.traffic?.failed);
+}
+
+/**
+ * @param {Api.TrafficRow[]} rows
+ * @param {"rate" | "requests" | "failed" | "denied"} field
+ */
+export function sum(rows, field) {
+  return rows.reduce((total, row) => total + row[field], 0);
+}
+
+/**
+ * One row for each pair of services, which may use HTTP and TCP at once.
+ * @param {Api.TrafficRow[]} rows
+ */
+export function mergeRows(rows) {
+  return [...Map.groupBy(rows, callId).values()].map((group) => ({
+    ...(group.find((row) => !row.tcp) ?? group[0]),
+    rate: sum(group, "rate"),
+    requests: sum(group, "requests"),
+    failed: sum(group, "failed"),
+    denied: sum(group, "denied"),
+    reason: group.find((row) => row.reason)?.reason ?? null,
+    mtls: group.every((row) => row.mtls),
+  }));
+}
+
+/**
+ * Includes calls without traffic that suffer from a cause: stuck requests never end.
+ * @param {Api.TrafficRow[]} rows
+ * @param {Api.Cause[]} causes
+ */
+export function joinCalls(rows, causes) {
+  /** @type {Map<string, Call>} */
+  const calls = new Map();
+  /** @param {{ from: string, to: string }} ends */
+  const callOf = ({ from, to }) => {
+    const id = callId({ from, to });
+    const call = calls.get(id) ?? { id, from, to, causes: [] };
+    calls.set(id, call);
+    return call;
+  };
+  for (const row of rows) callOf(row).traffic = row;
+  for (const cause of causes) {
+    for (const effect of cause.effects) {
+      const call = callOf(effect);
+      call.effect ??= effect.text;
+      if (!call.causes.includes(cause)) call.causes.push(cause);
+    }
+  }
+  return [...calls.values()].sort((a, b) => (a.id < b.id ? -1 : 1));
+}
+
+/**
+ * Those with a cause, then other failing ones, then the busiest.
+ * @param {Call[]} calls
+ * @param {number} limit
+ * @param {Set<string>} shown These count twice, so that the map does not change with each answer.
+ */
+export function mostImportant(calls, limit, shown) {
+  if (calls.length <= limit) return calls;
+  /** @param {Call} call */
+  const urgency = (call) => Math.sign(call.causes.length) + Number(isFailing(call));
+  /** @param {Call} call */
+  const weight = (call) => (call.traffic?.rate ?? 0) * (shown.has(call.id) ? 2 : 1);
+  const chosen = new Set(calls.toSorted((a, b) => urgency(b) - urgency(a) || weight(b) - weight(a)).slice(0, limit));
+  return calls.filter((call) => chosen.has(call)).sort((a, b) => b.causes.length - a.causes.length);
+}

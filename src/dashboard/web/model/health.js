@@ -1,0 +1,72 @@
+// How good or bad the states in the API's documents are.
+
+/** @typedef {"good" | "warn" | "bad" | "info" | "plain"} Tone */
+
+/** @type {[Tone, string[]][]} */
+const STATES = [
+  [
+    "bad",
+    ["error", "down", "dead", "certificate_invalid", "rolled_back", "withdrawn", "deny", "rejected", "quarantined"],
+  ],
+  [
+    "warn",
+    [
+      "warning",
+      "degraded",
+      "suspect",
+      "overloaded",
+      "paused",
+      "partly",
+      "audit",
+      "candidate",
+      "searching",
+      "no answer",
+    ],
+  ],
+  ["info", ["note", "running", "starting", "draining", "leader", "answered"]],
+  ["good", ["healthy", "ready", "alive", "promoted", "done", "allow", "forwarded"]],
+];
+
+/**
+ * @param {string} state
+ * @returns {Tone}
+ */
+export function toneOf(state) {
+  return STATES.find(([, states]) => states.includes(state))?.[0] ?? "plain";
+}
+
+/**
+ * For sorting: the worst state is the lowest.
+ * @param {string} state
+ */
+export function stateRank(state) {
+  return ["bad", "warn", "info", "plain", "good"].indexOf(toneOf(state));
+}
+
+/** @param {Api.InstanceStatus[]} instances */
+export function countHealthy(instances) {
+  return instances.filter(({ state }) => state === "healthy").length;
+}
+
+/** @param {Api.ServiceStatus} service */
+export function serviceState({ instances }) {
+  const states = instances.map(({ state }) => state);
+  if (states.every((state) => state === "down")) return "down";
+  if (states.every((state) => state === states[0])) return states[0];
+  return states.every((state) => state === "healthy" || state === "draining") ? "healthy" : "degraded";
+}
+
+/**
+ * The causes at the instances of a service.
+ * @param {Api.MeshStatus} mesh
+ * @param {string} name
+ */
+export function causesAt(mesh, name) {
+  const nodes = new Set(mesh.members.filter(({ service }) => service === name).map(({ node }) => node));
+  return mesh.causes.filter((cause) => cause.service === name || cause.nodes.some((node) => nodes.has(node)));
+}
+
+/** @param {Api.Cause} cause */
+export function isProblem(cause) {
+  return cause.severity !== "note";
+}

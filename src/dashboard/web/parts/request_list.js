@@ -1,0 +1,55 @@
+// A table of requests; each opens as a tree.
+
+import { h } from "../core/dom.js";
+import { linkHere, param } from "../core/location.js";
+import { callName } from "../model/calls.js";
+import { latency } from "../model/format.js";
+import { aside, badge, time } from "./labels.js";
+import { table } from "./table.js";
+
+/** @import { Child } from "../core/dom.js" */
+
+/** @param {Api.RequestHop} hop */
+export function statusBadge({ status, grpc_status, failed_at }) {
+  const text = grpc_status ? `gRPC ${grpc_status}` : String(status || "none");
+  if (failed_at || !status || status >= 500) return badge(text, "bad");
+  return badge(text, status >= 400 ? "warn" : "good");
+}
+
+/**
+ * @param {string} name
+ * @param {Api.RequestHop[]} hops The oldest first.
+ * @param {{ none: Child, isCompact: boolean, first?: number }} options
+ */
+export function requestTable(name, hops, { none, isCompact, first }) {
+  const selected = param("request");
+  /** @param {Api.RequestHop} hop */
+  const key = (hop) => [hop.at, hop.node, hop.direction, hop.request_id].join();
+  /** @param {Api.RequestHop} hop */
+  const cell = (hop) => {
+    const request = hop.request_id || hop.trace_id;
+    const text = `${hop.method} ${hop.path}`;
+    return [
+      request ? h("a.mono", { href: linkHere({ request }) }, text) : h("span.mono", {}, text),
+      isCompact && aside(hop.node, hop.reason && ` · ${hop.reason}`),
+    ];
+  };
+  return table(
+    name,
+    hops.toReversed(),
+    { key, none, first, isSelected: (hop) => selected !== "" && hop.request_id === selected },
+    [
+      { title: "Request", kind: "long", cell },
+      {
+        title: "Status",
+        kind: "state",
+        cell: (hop) => [statusBadge(hop), !isCompact && h("span.muted", {}, " ", hop.reason)],
+      },
+      !isCompact && { title: "Call", cell: callName },
+      !isCompact && { title: "Seen at", cell: (hop) => [hop.node, h("span.muted", {}, " ", hop.direction)] },
+      !isCompact && { title: "Route", cell: (hop) => hop.route },
+      { title: "Duration", kind: "number", cell: (hop) => latency(hop.duration_ms), sort: (hop) => hop.duration_ms },
+      { title: "Time", kind: "number", cell: (hop) => time(hop.at), sort: (hop) => Date.parse(hop.at) },
+    ],
+  );
+}
