@@ -23,7 +23,7 @@ READY_SECONDS = 120
 # Some fields exist only on the leader, so it is the same sidecar in each demo.
 LEADER = "pay-2"
 # The services have other names in the demo of 0.2.
-OLD_NAMES = {"pay": "api", "cart": "client"}
+OLD_NAMES = {"pay": "api", "edge": "client"}
 OPENAPI = "/v1/openapi.json"
 READS = ["/", "/livez", "/livez?verbose", "/readyz", "/readyz?verbose", "/v1/status", "/v1/config", "/v1/services",
          "/v1/routes", "/v1/intentions", "/v1/policies", "/v1/ratelimits", "/v1/state", "/v1/state/diff", "/v1/state/log",
@@ -51,6 +51,7 @@ class Session:
     def __init__(self, introduction: str) -> None:
         self.addresses = dict(re.findall(r"^  (\S+) .* its admin API at (\S+)$", introduction, re.MULTILINE))
         self.names = {} if LEADER in self.addresses else OLD_NAMES
+        self.addresses.setdefault("client", self.addresses.get("client-1", ""))
         self.headers = {"X-Outrigger": "1"}
         if token := re.search(r"^token +(.*)", introduction, re.MULTILINE):
             self.headers["Authorization"] = f"Bearer {Path(token[1]).read_text(encoding='utf-8').strip()}"
@@ -82,7 +83,7 @@ class Session:
         return status.get("role") == "leader" and len(status["voters"]) == 3
 
     def read_all(self) -> None:
-        for node in (LEADER, "cart-1"):
+        for node in (LEADER, "edge"):
             for path in READS:
                 self.send("GET", path, node=node)
 
@@ -97,7 +98,7 @@ def demo(program: Path) -> Iterator[Session]:
             wait_for(lambda: "leads the store" in read(), "the demo has a store", READY_SECONDS)
             session = Session(read())
             wait_for(session.make_leader, f"{LEADER} leads three voters", READY_SECONDS)
-            wait_for(lambda: session.peek("cart-1", "/v1/kv?prefix=trial/"), "the client reads the store", READY_SECONDS)
+            wait_for(lambda: session.peek("edge", "/v1/kv?prefix=trial/"), "the client reads the store", READY_SECONDS)
             yield session
         finally:
             end(child, seconds=READY_SECONDS)
@@ -140,8 +141,8 @@ def change_mesh(session: Session) -> None:
     # The policy touches requests, so that the rollout has figures.
     entries = {"routes/three": ROUTE % "three", "policies/pay": "{ slow_start: 6s }"}
     send("POST", "/v1/state/apply", {"entries": entries, "rollout": rollout})
-    send("PUT", "/v1/canaries/pay", {"to": "cart", "every": "1h"})
-    for node, path in itertools.product((LEADER, "cart-1"), ("/v1/canaries", "/v1/rollouts")):
+    send("PUT", "/v1/canaries/pay", {"to": "edge", "every": "1h"})
+    for node, path in itertools.product((LEADER, "edge"), ("/v1/canaries", "/v1/rollouts")):
         wait_for(lambda: session.peek(node, path)["items"][0]["progress"], f"{path} has progress", READY_SECONDS)
     send("GET", "/v1/state/sidecars?key=routes/one&wait=20s")
 
@@ -176,6 +177,9 @@ def operate(session: Session) -> None:
 def record(program: Path) -> tuple[dict[str, Exchange], Any]:
     """Returns the exchanges, and the OpenAPI document if the program has one."""
     with demo(program) as session:
+        # Only the demo of 0.2 has such a route in the file of the sidecar that is read.
+        session.send("PUT", "/v1/routes/old", "{ match: { path: /old }, service: pay, subset: { version: v1 } }")
+        session.send("GET", "/v1/state/sidecars?key=routes/old&wait=20s")
         session.read_all()
         use_store(session)
         change_mesh(session)
@@ -190,6 +194,8 @@ def record(program: Path) -> tuple[dict[str, Exchange], Any]:
 
 def shape(value: Any, path: str = "") -> set[str]:
     """Returns the path and type of each field. Whole and fractional numbers differ."""
+    if isinstance(value, dict) and path == ".services":
+        return {f"{path}: object"}.union(*(shape(inner, f"{path}.NAME") for inner in value.values()))
     if isinstance(value, dict):
         return {f"{path}: object"}.union(*(shape(inner, f"{path}.{name}") for name, inner in value.items()))
     if isinstance(value, list):
