@@ -48,7 +48,7 @@ pub(super) fn write_details(fleet: &Fleet<'_>, out: &mut dyn Write) -> Result<()
     for (name, application, sidecar, Ports { inbound, admin, .. }) in callers.chain(instances) {
         match sidecar {
             Some(sidecar) => {
-                writeln!(out, "  {name:<8} sidecar {}, its admin API at {admin}", at(inbound, sidecar))?
+                writeln!(out, "  {name:<8} sidecar {}, its admin API at {admin}", at(inbound, sidecar))?;
             }
             None => writeln!(out, "  {name:<8} no sidecar: start it by hand, see below")?,
         }

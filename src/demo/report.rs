@@ -39,6 +39,7 @@ pub(super) fn wrap(label: &str, text: &str) -> String {
 pub(super) fn turn(node: &str, turn: &MemberEvent, since_killed: Option<Duration>) -> String {
     match turn {
         MemberEvent::Joined => format!("{node} joined the mesh"),
+        MemberEvent::Suspected(accusers) if accusers.is_empty() => format!("{node} is suspected"),
         MemberEvent::Suspected(accusers) => {
             format!("{node} is suspected: it does not respond to {}", accusers.join(", "))
         }
