@@ -172,6 +172,8 @@ routes: # default: none
       rate: 100/s # required, example; N/s, N/m or N/h
       burst: 50 # example; maximum burst after a pause. Default: the number in `rate`
       key: source_address # route (default): one bucket for all requests; source_address (IPv6: /64); { header: x-tenant }
+      # In `service.rate_limit`, `key` can also be source_service: one bucket for each calling service
+      scope: instance # instance: each sidecar counts for itself; mesh: all instances of this sidecar's service together
       shadow: false # true: only count requests above the limit, do not reject them
       max_keys: 100000 # maximum number of buckets; more keys share one bucket
     max_request_size: 0B # maximum size of a request body; larger requests get a 413 reply. 0B: no limit

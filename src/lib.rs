@@ -15,6 +15,7 @@ pub use outrigger_net as net;
 pub use outrigger_peer as peer;
 pub use outrigger_probes as probes;
 pub use outrigger_proxy as proxy;
+pub use outrigger_rate_limits as rate_limits;
 pub use outrigger_rt as rt;
 pub use outrigger_snapshot as snapshot;
 pub use outrigger_store as store;

@@ -4,7 +4,7 @@ use std::{hint::black_box, num::NonZeroU32, sync::Arc, time::Duration};
 
 use criterion::{BenchmarkGroup, Criterion, measurement::WallTime};
 use outrigger::{
-    policy::limit::{KeyHasher, LimitKey, Period, Rate, RateLimitParams},
+    policy::limit::{KeyHasher, KeySource, LimitKey, LimitScope, Period, Rate, RateLimitParams},
     snapshot::RateLimiter,
     telemetry::metrics::{RateLimitMetrics, Registry},
     types::Mono,
@@ -18,6 +18,7 @@ fn limiter(burst: u32) -> RateLimiter {
         rate: Rate { count: NonZeroU32::MIN, per: Period::Second },
         burst: NonZeroU32::new(burst).unwrap_or(NonZeroU32::MIN),
         key: LimitKey::SourceAddress,
+        scope: LimitScope::Instance,
         shadow: false,
         max_keys: 100_000,
     };
@@ -63,13 +64,20 @@ fn by_address(group: &mut BenchmarkGroup<'_, WallTime>) {
     let headers = http::HeaderMap::new();
     let source = |number: u32| std::net::IpAddr::from(number.to_be_bytes());
     for number in 0..LIVE as u32 {
-        let _ = limiter.check(&headers, source(number), now);
+        let _ = limiter.check(KeySource { headers: &headers, address: source(number), caller: None }, now);
     }
     let mut rng = fastrand::Rng::with_seed(1);
     group.bench_function("check_by_address_among_100k_keys", |bencher| {
         bencher.iter(|| {
             now = now.after(Duration::from_nanos(100));
-            limiter.check(black_box(&headers), source(rng.u32(0..LIVE as u32)), now)
+            limiter.check(
+                KeySource {
+                    headers: black_box(&headers),
+                    address: source(rng.u32(0..LIVE as u32)),
+                    caller: None,
+                },
+                now,
+            )
         });
     });
 }

@@ -78,6 +78,8 @@ pub(super) fn start(mut membership: Membership, sources: FactSources, process: &
             "too many tags to announce in the mesh; `outrigger check` names those that are left out"
         );
     }
+    let exchange = outrigger_rate_limits::Exchange::new(handle.clone(), Arc::clone(&sources.cell));
+    process.spawn_until(Phase::Stopped, "shares of rate limits", exchange.run());
     let (sender, facts) = watch::channel(first);
     process.spawn_until(
         Phase::Stopped,

@@ -59,8 +59,8 @@ pub use form::is_name;
 pub use inherited::common_settings;
 pub use json_schema::json_schema;
 pub use overlay::{
-    Base, CombinedConfig, Document, KnownServices, MAX_RECORD_BYTES, MAX_RECORDS, Record, RecordKind,
-    RecordStatus, SharedFile, Succession, UnknownNames, findings_of, is_policy, is_version_of,
+    Base, CombinedConfig, Document, KnownServices, MAX_RECORD_BYTES, MAX_RECORDS, OlderSidecar, Record,
+    RecordKind, RecordStatus, SharedFile, Succession, UnknownNames, findings_of, is_policy, is_version_of,
     parse_document, parse_rules, shared_yaml,
 };
 pub use parse::{load, parse};

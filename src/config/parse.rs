@@ -175,6 +175,7 @@ pub(super) fn bundle(
     let overload = fields.value("overload", &traffic::OVERLOAD, defaults::OVERLOAD, report);
     let shutdown = fields.value("shutdown", &process::SHUTDOWN, defaults::SHUTDOWN, report);
 
+    traffic::check_rate_limits(&fields, report);
     traffic::check_idempotency(&fields, report);
     if discovery == Discovery::Mesh {
         routes.check_spelling(&services.names, report);

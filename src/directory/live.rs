@@ -13,7 +13,7 @@ use outrigger_identity::{
     external::ExternalTls,
     jwt::{IssuerKeys, JwtParams, Verifier},
 };
-use outrigger_policy::limit::{LimitKey, Period, RateLimitParams};
+use outrigger_policy::limit::{LimitKey, LimitScope, Period, RateLimitParams};
 use outrigger_snapshot::{
     AdaptiveLive, Cluster, ClusterLive, ClusterParams, EndpointLive, KeyStore, Sidecar, SidecarLive,
     Sidecars, UpstreamTls, UpstreamTlsParams, Vacancy,
@@ -25,9 +25,9 @@ use outrigger_types::{Direction, EndpointAddress, Live, Mono, SpiffeId, error_ch
 /// listener, with separate state.
 type ClusterKey = (bool, Arc<str>);
 
-/// Identity of a rate limit. With another key or period the old state is meaningless. With another rate or burst it is
+/// Identity of a rate limit. With another key, period or scope the old state is meaningless. With another rate or burst it is
 /// kept, because a reset would refill the buckets.
-type LimitIdentity = (Direction, Arc<str>, LimitKey, Period);
+type LimitIdentity = (Direction, Arc<str>, LimitKey, Period, LimitScope);
 
 /// Everything that survives a reload.
 #[derive(Debug, Default)]
@@ -83,7 +83,7 @@ impl LiveTable {
 
     /// The buckets of a rate limit.
     pub(super) fn limit(&mut self, side: Direction, params: &RateLimitParams) -> Arc<KeyStore> {
-        let identity = (side, Arc::clone(&params.name), params.key.clone(), params.rate.per);
+        let identity = (side, Arc::clone(&params.name), params.key.clone(), params.rate.per, params.scope);
         Arc::clone(self.limits.entry(identity).or_default())
     }
 

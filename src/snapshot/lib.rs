@@ -11,6 +11,7 @@ mod cluster_live;
 mod consecutive_failures;
 mod endpoint;
 mod kubernetes;
+mod limit_shares;
 mod limiter;
 pub mod listeners;
 mod mesh;
@@ -32,6 +33,7 @@ pub use cluster::{Cluster, LoadChanges, Selections, Version, VersionSplit, Versi
 pub use cluster_live::{ActiveRequest, ActiveRetry, ClusterLive};
 pub use endpoint::{Endpoint, EndpointId, EndpointLive, HealthResult, ReportedHealth};
 pub use kubernetes::{KubernetesService, KubernetesServices, Pods, ServicePort};
+pub use limit_shares::ShareTable;
 pub use limiter::{KeyStore, Limited, RateLimiter};
 pub use mesh::{ExtAuthz, ExtAuthzParams, InboundApp, MeshSnapshot, SnapshotCell, Unrouted};
 pub use names::{NamedService, ServiceNames};

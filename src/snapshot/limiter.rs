@@ -2,17 +2,18 @@
 //! The decisions are in `policy/limit`.
 
 use std::{
-    net::IpAddr,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use http::HeaderMap;
-
-use outrigger_policy::limit::{FullAt, KeyHasher, KeyTable, LimitKey, LimitResult, RateLimitParams};
+use crate::limit_shares::ShareTable;
+use outrigger_identity::sha256;
+use outrigger_policy::limit::{
+    FullAt, KeyHasher, KeySource, KeyTable, LimitKey, LimitResult, LimitScope, RateLimitParams, Share,
+};
 use outrigger_telemetry::metrics::{LimitDecision, RateLimitMetrics};
 use outrigger_types::Mono;
 
@@ -33,6 +34,8 @@ pub struct KeyStore {
     last_sweep: AtomicU64,
     /// The bucket shared by all keys that do not fit into the table.
     overflow: Mutex<Option<FullAt>>,
+    /// Takes the place of all that for the scope `mesh`.
+    shares: OnceLock<Arc<ShareTable>>,
 }
 
 impl Default for KeyStore {
@@ -42,15 +45,18 @@ impl Default for KeyStore {
             keys: AtomicUsize::new(0),
             last_sweep: AtomicU64::new(0),
             overflow: Mutex::default(),
+            shares: OnceLock::new(),
         }
     }
 }
 
 /// A request over the rate limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Limited {
     /// Time until the next request is allowed.
     pub wait: Duration,
+    /// The share of this instance, with the scope `mesh`.
+    pub share: Option<Share>,
 }
 
 /// One rate limit of a route.
@@ -74,12 +80,20 @@ impl RateLimiter {
         Self { params, store, hasher, metrics }
     }
 
+    /// Its buckets, if it has the scope `mesh`.
+    pub fn shares(&self) -> Option<&Arc<ShareTable>> {
+        (self.params.scope == LimitScope::Mesh).then(|| self.store.shares.get_or_init(Arc::default))
+    }
+
     /// Takes a token for a request and counts the decision. Shadow mode never limits.
     ///
     /// # Errors
     /// If the request is over the limit.
-    pub fn check(&self, headers: &HeaderMap, source: IpAddr, now: Mono) -> Result<(), Limited> {
-        let key = self.hasher.key(&self.params.key, headers, source);
+    pub fn check(&self, source: KeySource<'_>, now: Mono) -> Result<(), Limited> {
+        let key = match self.params.scope {
+            LimitScope::Instance => self.hasher.key(&self.params.key, source),
+            LimitScope::Mesh => mesh_key(&self.params.key, source),
+        };
         self.check_key(key, now)
     }
 
@@ -98,11 +112,16 @@ impl RateLimiter {
             return Ok(());
         }
         self.metrics.record_decision(if has_bucket { LimitDecision::Deny } else { LimitDecision::Overflow });
-        Err(Limited { wait })
+        Err(Limited { wait, share: self.shares().map(|shares| shares.share_of(key)) })
     }
 
     /// Returns the decision, and whether the key has a bucket of its own.
     fn evaluate(&self, key: u64, now: Mono) -> (LimitResult, bool) {
+        if let Some(shares) = self.shares() {
+            let decision = shares.check(key, &self.params, now);
+            self.metrics.set_keys(shares.keys());
+            return decision;
+        }
         if self.params.key == LimitKey::Route {
             // A single bucket needs no table.
             return (self.params.check(&mut lock(&self.store.overflow), now), true);
@@ -152,7 +171,7 @@ impl RateLimiter {
 
     /// Number of keys in the table.
     pub fn keys(&self) -> usize {
-        self.store.keys.load(Relaxed)
+        self.shares().map_or_else(|| self.store.keys.load(Relaxed), |shares| shares.keys())
     }
 
     /// Removes all keys whose bucket is full again. Linear in the number of keys: not for the data plane.
@@ -163,6 +182,17 @@ impl RateLimiter {
         }
         self.metrics.set_keys(self.keys());
     }
+}
+
+/// The key of a request, the same on all instances. They have no lasting secret in common, so the hash itself must keep
+/// a client from finding a value with the key of another.
+fn mesh_key(key: &LimitKey, source: KeySource<'_>) -> u64 {
+    if *key == LimitKey::Route {
+        return ShareTable::COMMON_KEY;
+    }
+    let mut hash = [1; 32];
+    key.write(source, |bytes| hash = sha256([hash, sha256(bytes)].as_flattened()));
+    u64::from_be_bytes(std::array::from_fn(|at| hash[at]))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -184,6 +214,7 @@ mod tests {
             rate: Rate { count: NonZeroU32::new(rate).unwrap(), per: Period::Second },
             burst: NonZeroU32::new(2).unwrap(),
             key: LimitKey::SourceAddress,
+            scope: LimitScope::Instance,
             shadow: false,
             max_keys,
         };

@@ -290,6 +290,7 @@ const PURE: &[&str] = &[
     "src/membership/core/",
     "src/store_core/",
     "src/changes/core/",
+    "src/rate_limits/core/",
     "src/store/etcd/plan",
     "src/directory/build.rs",
     "src/directory/build/",

@@ -7,6 +7,8 @@ pub(crate) mod codecs;
 mod gossip;
 #[path = "quorum.rs"]
 mod quorum;
+#[path = "rate_limits.rs"]
+mod rate_limits;
 #[path = "store.rs"]
 mod store;
 
@@ -46,6 +48,7 @@ use self::gossip::changed;
 pub(crate) use self::{
     gossip::{gossip_envelope, gossip_message, gossip_packet},
     quorum::{store_quorum, store_quorum_disk},
+    rate_limits::demand_report,
     store::{rpc_head, store_bodies, store_commands, store_founding, store_image, store_record},
 };
 
@@ -53,7 +56,7 @@ pub(crate) use self::{
 pub(crate) type Property = (&'static str, fn(&[u8]));
 
 /// All properties.
-pub(crate) const ALL: [Property; 33] = [
+pub(crate) const ALL: [Property; 34] = [
     ("h1_head", h1_head),
     ("h1_chunked", h1_chunked),
     ("h1_guard", h1_guard),
@@ -79,6 +82,7 @@ pub(crate) const ALL: [Property; 33] = [
     ("gossip_envelope", gossip_envelope),
     ("gossip_packet", gossip_packet),
     ("gossip_message", gossip_message),
+    ("demand_report", demand_report),
     ("rpc_head", rpc_head),
     ("store_bodies", store_bodies),
     ("store_commands", store_commands),

@@ -103,6 +103,8 @@ mod locality;
 #[cfg(test)]
 mod mesh;
 #[cfg(test)]
+mod mesh_rate_limits;
+#[cfg(test)]
 mod mtls;
 #[cfg(test)]
 mod mtls_bad_peers;

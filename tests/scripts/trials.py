@@ -74,6 +74,7 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.CLUSTERS, "identity"),
         Trial(Lane.CLUSTERS, "joining --timed"),
         quick(Lane.CLUSTERS, "membership"),
+        Trial(Lane.ALONE, "rate_limits"),
         quick(Lane.CLUSTERS, "faults"),
         Trial(Lane.CLUSTERS, "restarts rolling only first_process"),
         quick(Lane.CLUSTERS, "steps"),

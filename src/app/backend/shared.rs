@@ -74,7 +74,8 @@ impl SharedBackend for AppBackend {
 
     fn rate_limits(&self) -> RateLimitList {
         let running = self.parts.state.running();
-        shared::rate_limits(&running.bundle, &running.shared)
+        let snapshot = self.parts.cell.load();
+        shared::rate_limits(&running.bundle, &running.shared, &snapshot.inbound.route.traffic.limits)
     }
 
     fn check_shared(

@@ -12,7 +12,7 @@ use outrigger_console::{
 #[derive(clap::Subcommand, Debug)]
 #[command(
     after_help = "Rate limits in the store are added to those in the files; a request must pass all of them. Each\n\
-                  instance of a service counts separately.\n\n\
+                  instance of a service counts separately, unless the limit has `scope: mesh`.\n\n\
                   Exit codes: 0 success, 1 failed, 2 usage error, 3 invalid limit, 4 cannot reach the sidecar, 5 no\n\
                   such limit, or no store, 6 access denied, 7 --cas does not match, 8 timeout: the write may have\n\
                   happened.\n\n\
@@ -49,18 +49,22 @@ pub fn rate_limits(command: &RateLimitsCommand) -> Result<(), Failure> {
 
 /// Formats the rate limits as a table.
 fn format_table(response: &RateLimitList) -> String {
-    format_columns(["NAME", "FROM", "RATE", "KEY", "TO", "STATE"], response.items.iter().map(row))
+    format_columns(["NAME", "FROM", "RATE", "KEY", "TO", "STATE", "SCOPE"], response.items.iter().map(row))
         + &notes(response.items.iter().map(|item| &item.entry), response.status.as_ref())
 }
 
-fn row(RateLimitItem { entry, rate, key, destination, .. }: &RateLimitItem) -> [String; 6] {
+fn row(RateLimitItem { entry, rate, key, destination, scope, share, .. }: &RateLimitItem) -> [String; 7] {
     let key = match key {
         Some(RateLimitKey::Header { header }) => format!("header {}", cell(header)),
         Some(RateLimitKey::Property(name)) => cell(name),
         Some(RateLimitKey::Other(_)) | None => "-".to_owned(),
     };
     let [rate, state] = [rate, &entry.state].map(|text| optional_cell(text.as_ref()));
-    [cell(&entry.name), origin(entry), rate, key, cell(destination), state]
+    let scope = match share {
+        Some(share) => format!("mesh (here {:.0}%, instances: {})", share.fraction * 100.0, share.instances),
+        None => cell(scope.as_deref().unwrap_or("instance")),
+    };
+    [cell(&entry.name), origin(entry), rate, key, cell(destination), state, scope]
 }
 
 const API_PATH: &str = "/v1/ratelimits";
@@ -79,7 +83,7 @@ mod tests {
                 { "name": "inbound#1", "from": "file", "rate": "9/s", "key": "route", "destination": "web",
                   "state": "applied" },
                 { "name": "tenants", "from": "store", "revision": 4, "rate": "5/m", "key": { "header": "x-tenant" },
-                  "destination": "*", "state": "applied" },
+                  "destination": "*", "state": "applied", "scope": "mesh", "share": { "fraction": 0.8, "instances": 3 } },
                 { "name": "far", "from": "store", "revision": 5, "rate": "1/h", "destination": "shop",
                   "state": "elsewhere" },
             ],
@@ -87,10 +91,10 @@ mod tests {
         });
         assert_eq!(
             format_table(&parsed(&response)),
-            "NAME       FROM     RATE  KEY              TO    STATE\n\
-             inbound#1  file     9/s   route            web   applied\n\
-             tenants    store@4  5/m   header x-tenant  *     applied\n\
-             far        store@5  1/h   -                shop  elsewhere\n\
+            "NAME       FROM     RATE  KEY              TO    STATE      SCOPE\n\
+             inbound#1  file     9/s   route            web   applied    instance\n\
+             tenants    store@4  5/m   header x-tenant  *     applied    mesh (here 80%, instances: 3)\n\
+             far        store@5  1/h   -                shop  elsewhere  instance\n\
              \nrejected entries:\nNAME  REVISION  REASON\nbad   9         OR110: no rate\n"
         );
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use outrigger_config::KnownServices;
+use outrigger_config::{KnownServices, OlderSidecar};
 use outrigger_membership::{Facts, Health, Member, MemberState, MembershipView};
 use outrigger_snapshot::{EndpointSource, MeshSnapshot};
 use outrigger_types::{Feature, Tags};
@@ -18,6 +18,10 @@ pub fn known_services(view: Option<&MembershipView>) -> KnownServices {
         match &member.facts {
             Some(facts) if present => {
                 services.present.entry(facts.service.clone()).or_default().push(facts.tags.clone());
+                if is_older_release(facts) {
+                    let Facts { node, service, tags, .. } = Facts::clone(facts);
+                    services.older.push(OlderSidecar { node, service, tags });
+                }
             }
             Some(facts) => drop(services.gone.insert(facts.service.clone())),
             None => without_facts += usize::from(present),
@@ -62,6 +66,13 @@ pub fn sidecars_without(view: &MembershipView, feature: Feature) -> Vec<String> 
 pub(super) fn other_sidecars(view: &MembershipView) -> Vec<(u64, Arc<Facts>)> {
     let others = view.members.iter().filter(|one| view.own != Some(one.id) && is_present(one));
     others.filter_map(|one| Some((one.id.0, Arc::clone(one.facts.as_ref()?)))).collect()
+}
+
+/// Whether a member runs 0.2 or older. The tag of features has no room for more words, and builds after 0.2 still have its
+/// version; but only they announce this feature, with any store.
+fn is_older_release(facts: &Facts) -> bool {
+    ["0.1.", "0.2."].iter().any(|release| facts.version.starts_with(release))
+        && !Feature::from_tags(&facts.tags).contains(&Feature::HashByNode)
 }
 
 fn is_present(member: &Member) -> bool {

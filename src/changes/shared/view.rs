@@ -5,10 +5,12 @@ use serde_json::{Map, Value};
 
 use outrigger_api::shared::{
     AppliedPolicy, EntryDestination, IntentionEnforcement, IntentionItem, IntentionList, ListStatus,
-    ListedEntry, PolicyItem, PolicyList, QuarantinedEntry, RateLimitItem, RateLimitList, RouteElsewhere,
+    ListedEntry, PolicyItem, PolicyList, QuarantinedEntry, RateLimitItem, RateLimitList, RateLimitShare,
+    RouteElsewhere,
 };
 use outrigger_config::{self as config, Config, RecordKind};
 use outrigger_process::records::{RecordState, SharedRecord, SharedView};
+use outrigger_snapshot::RateLimiter;
 
 /// Name and origin of an applied item: the store or the file.
 pub fn applied_entry(view: &SharedView, kind: RecordKind, name: &str) -> ListedEntry {
@@ -94,13 +96,15 @@ pub fn policies(bundle: &Config, view: &SharedView) -> PolicyList {
     PolicyList { items: applied.chain(others).collect(), status: Some(list_status(view, RecordKind::Policy)) }
 }
 
-/// Rate limits of this service, then those of others.
-pub fn rate_limits(bundle: &Config, view: &SharedView) -> RateLimitList {
+/// Rate limits of this service, then those of others. `running` are the limits of inbound requests.
+pub fn rate_limits(bundle: &Config, view: &SharedView, running: &[RateLimiter]) -> RateLimitList {
     let shown: Vec<RateLimitItem> = effective(bundle, "/service/rate_limit");
     let applied = shown.into_iter().zip(&bundle.directory.local.traffic.limits).map(|(item, limit)| {
         let record = view.applied(RecordKind::Limit, &limit.name);
         let entry = listed(&limit.name, record, Some(&RecordState::Applied));
-        RateLimitItem { entry, destination: destination(record, bundle), ..item }
+        let share =
+            running.iter().find(|limiter| limiter.params.name == limit.name).and_then(rate_limit_share);
+        RateLimitItem { entry, share, destination: destination(record, bundle), ..item }
     });
     let others = elsewhere(view, RecordKind::Limit).map(|(entry, record)| RateLimitItem {
         entry,
@@ -116,6 +120,13 @@ pub fn rate_limits(bundle: &Config, view: &SharedView) -> RateLimitList {
         service: Some(bundle.directory.local.name.to_string()),
         status: Some(list_status(view, RecordKind::Limit)),
     }
+}
+
+/// The share of this instance, if the limit has the scope `mesh`.
+fn rate_limit_share(limiter: &RateLimiter) -> Option<RateLimitShare> {
+    let share = limiter.shares()?.share();
+    let per_second = share.fraction * limiter.params.rate.per_second();
+    Some(RateLimitShare { fraction: share.fraction, per_second, instances: share.instances })
 }
 
 /// The section `intentions` of the effective configuration.
@@ -248,7 +259,7 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
             (&listing["items"][1]["name"], &listing["items"][1]["state"]),
             (&json!("far"), &json!("elsewhere"))
         );
-        let listing = json!(rate_limits(&bundle, &view));
+        let listing = json!(rate_limits(&bundle, &view, &[]));
         let short: Vec<String> = listing["items"]
             .as_array()
             .unwrap()

@@ -9,6 +9,7 @@ mod deny_rules;
 mod document;
 mod index;
 mod merge;
+mod older_sidecars;
 mod only;
 mod policies;
 mod policy_keys;
@@ -33,6 +34,7 @@ use bytes::Bytes;
 pub use self::{
     change::findings_of,
     document::{parse_rules, shared_yaml},
+    older_sidecars::OlderSidecar,
     policy_keys::is_policy,
     references::KnownServices,
     shared_file::{Document, SharedFile, parse_document},

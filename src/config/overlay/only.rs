@@ -14,11 +14,11 @@ use outrigger_types::Tags;
 
 pub(super) const ONLY: &str = "only";
 
-/// Properties of this sidecar that `only` can match.
-struct Sidecar<'b> {
-    service: &'b str,
-    node: &'b str,
-    tags: &'b Tags,
+/// Properties of a sidecar that `only` can match.
+pub(super) struct Sidecar<'b> {
+    pub(super) service: &'b str,
+    pub(super) node: &'b str,
+    pub(super) tags: &'b Tags,
 }
 
 /// Returns whether the entry applies to the sidecar with this configuration: all conditions of `only` must match.
@@ -28,10 +28,9 @@ pub(super) fn applies_to(node: &Node, bundle: &Config, report: &mut Report) -> b
 
 /// Like [`applies_to`], if the service of the sidecar were called `service`.
 pub(super) fn applies_as(node: &Node, service: &str, bundle: &Config, report: &mut Report) -> bool {
-    let Some(only) = node.get(ONLY) else { return true };
     let local = &bundle.directory.local;
     let sidecar = Sidecar { service, node: bundle.node(), tags: &local.tags };
-    sidecar.is_selected(only, report).unwrap_or(false)
+    sidecar.is_target(node, report)
 }
 
 keys! {
@@ -44,6 +43,11 @@ keys! {
 }
 
 impl Sidecar<'_> {
+    /// Whether the `only` of the entry `node`, if any, selects it.
+    pub(super) fn is_target(&self, node: &Node, report: &mut Report) -> bool {
+        node.get(ONLY).is_none_or(|only| self.is_selected(only, report).unwrap_or(false))
+    }
+
     /// Returns `None` if `only` is invalid.
     fn is_selected(&self, only: &Node, report: &mut Report) -> Option<bool> {
         let fields = Fields::open(only, &ONLY_KEYS, report)?;

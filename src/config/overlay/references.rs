@@ -11,7 +11,11 @@ use std::{
     sync::Arc,
 };
 
-use super::{Base, Record, RecordKind, UnknownNames, canary, only};
+use super::{
+    Base, Record, RecordKind, UnknownNames, canary,
+    older_sidecars::{self, OlderSidecar},
+    only,
+};
 use crate::{
     Findings, codes, form,
     report::{Report, error, warning},
@@ -33,6 +37,8 @@ pub struct KnownServices {
     pub gone: BTreeSet<Arc<str>>,
     /// Whether the list is complete: other members are known, and all have announced their service.
     pub is_complete: bool,
+    /// Live members that cannot read all entries.
+    pub older: Vec<OlderSidecar>,
 }
 
 /// Reference to a service in a record.
@@ -91,6 +97,9 @@ impl Base {
             } else {
                 warning(codes::NOT_IN_MESH, span, message).label(label).add_to(&mut report);
             }
+        }
+        if let Some(node) = &node {
+            older_sidecars::check(record, node, after, &known_services.older, &mut report);
         }
         Findings::new(&record.key(), text, node.as_ref(), report)
     }
@@ -354,6 +363,7 @@ routes: [{ name: old, service: named }]
             present: present.into_iter().map(|(name, tags)| (name.into(), tags)).collect(),
             gone: ["asleep".into()].into(),
             is_complete: true,
+            older: Vec::new(),
         }
     }
 

@@ -15,6 +15,7 @@ use crate::{
     keys::{OptionalMapping, all, keys},
     report::{Report, error},
     shape::Shape,
+    span::Span,
     tree::{Content, Node},
     value,
 };
@@ -22,7 +23,7 @@ use outrigger_policy::{
     concurrency::{ConcurrencyMode, ConcurrencyParams},
     fault::FaultParams,
     idempotency::{Credential, IdempotencyParams, KeyScope, OtherCredentials, WhenUnknown, WithoutStore},
-    limit::{LimitKey, Period, Rate, RateLimitParams},
+    limit::{LimitKey, LimitScope, Period, Rate, RateLimitParams},
     overload::{Action, OverloadParams},
     percent::Percent,
     traffic::MirrorParams,
@@ -55,6 +56,7 @@ keys! {
         "rate" => rate: RATE; needs "100/s"; aliases ["requests_per_unit", "limit", "average"],
         "burst" => burst: Count(1..=MAX_BURST); aliases ["max_tokens"],
         "key" => key: KEY; aliases ["descriptor"],
+        "scope" => scope: Words(&LIMIT_SCOPES),
         "shadow" => shadow: FLAG; aliases ["dry_run"],
         "max_keys" => max_keys: Count(1..=MAX_KEYS),
     }
@@ -67,12 +69,46 @@ keys! {
     };
 }
 
+const LIMIT_SCOPES: [(&str, LimitScope); 2] =
+    [("instance", LimitScope::Instance), ("mesh", LimitScope::Mesh)];
+pub(crate) const SOURCE_SERVICE: &str = "source_service";
+
+/// Reports rate limits that cannot work where they are.
+pub(crate) fn check_rate_limits(root: &Fields<'_>, report: &mut Report) {
+    fn limits(node: &Node) -> &[Node] {
+        node.get("rate_limit").map_or(&[], Node::one_or_more)
+    }
+    let routes = root.get("routes").map_or(&[][..], Node::items);
+    for span in routes.iter().flat_map(limits).filter_map(|limit| has_word(limit, "key", SOURCE_SERVICE)) {
+        error(codes::CHOICE, span, "a route cannot limit by `source_service`")
+            .label("its clients present no certificate")
+            .help("set the limit in `service.rate_limit` of the called service")
+            .add_to(report);
+    }
+    if root.get("mesh").is_none() {
+        let all = root.get("service").into_iter().chain(routes).flat_map(limits);
+        for span in all.filter_map(|limit| has_word(limit, "scope", "mesh")) {
+            error(codes::CHOICE, span, "`scope: mesh` needs the section `mesh`")
+                .label("this sidecar cannot find the other instances")
+                .help("remove `scope` to count at each instance")
+                .add_to(report);
+        }
+    }
+}
+
+/// The position of `word`, if it is the value of `key` in `limit`.
+pub(crate) fn has_word(limit: &Node, key: &str, word: &str) -> Option<Span> {
+    let value = limit.get(key)?;
+    (value.scalar()?.text == word).then_some(value.span)
+}
+
 fn rate_limit(node: &Node, report: &mut Report) -> Option<RateLimitParams> {
     let default = RateLimitParams {
         name: "".into(),
         rate: Rate { count: NonZeroU32::MIN, per: Period::Second },
         burst: NonZeroU32::MIN,
         key: LimitKey::Route,
+        scope: LimitScope::Instance,
         shadow: false,
         max_keys: defaults::MAX_RATE_LIMIT_KEYS,
     };
@@ -92,6 +128,7 @@ const KEY: Plain<LimitKey> = Plain {
     show: |key| match key {
         LimitKey::Route => "route".into(),
         LimitKey::SourceAddress => "source_address".into(),
+        LimitKey::SourceService => SOURCE_SERVICE.into(),
         LimitKey::Header(name) => json!({ "header": name.as_str() }),
     },
 };
@@ -120,8 +157,12 @@ keys! {
 
 fn key(node: &Node, report: &mut Report) -> Option<LimitKey> {
     if !matches!(node.content, Content::Map(_)) {
-        let words = [("route", LimitKey::Route), ("source_address", LimitKey::SourceAddress)];
-        return value::word(node, &words, &["source_service"], report);
+        let words = [
+            ("route", LimitKey::Route),
+            ("source_address", LimitKey::SourceAddress),
+            (SOURCE_SERVICE, LimitKey::SourceService),
+        ];
+        return value::word(node, &words, &[], report);
     }
     let fields = Fields::open(node, &RATE_LIMIT_KEY, report)?;
     let (_, node) = fields.one_of(&["header"], AllowMissing::No, report)?;
@@ -321,6 +362,7 @@ fn connection_rate(node: &Node, report: &mut Report) -> Option<Option<RateLimitP
         rate,
         burst: rate.count,
         key: LimitKey::Route,
+        scope: LimitScope::Instance,
         shadow: false,
         max_keys: 1,
     }))

@@ -3,6 +3,7 @@
 //! around it.
 
 mod keys;
+mod share;
 #[cfg(test)]
 mod tests;
 
@@ -20,9 +21,10 @@ use governor::{
 };
 use http::{HeaderMap, HeaderName};
 
-use outrigger_types::Mono;
+use outrigger_types::{Mono, SpiffeId};
 
 pub use keys::KeyTable;
+pub use share::{Grant, Share, ShareBucket, UNDIVIDED_BURST, Usage};
 
 /// A rate limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,10 +37,21 @@ pub struct RateLimitParams {
     pub burst: NonZeroU32,
     /// Which requests share a bucket.
     pub key: LimitKey,
+    /// Whose requests count together.
+    pub scope: LimitScope,
     /// Shadow mode: requests over the limit are counted, not rejected.
     pub shadow: bool,
     /// Maximum number of tracked keys.
     pub max_keys: u32,
+}
+
+/// Where a rate limit holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum LimitScope {
+    /// At each instance.
+    Instance,
+    /// For all instances of this sidecar's service together.
+    Mesh,
 }
 
 /// Requests per unit of time.
@@ -48,6 +61,13 @@ pub struct Rate {
     pub count: NonZeroU32,
     /// Unit of time.
     pub per: Period,
+}
+
+impl Rate {
+    /// Returns the requests per second.
+    pub fn per_second(self) -> f64 {
+        f64::from(self.count.get()) / self.per.duration().as_secs_f64()
+    }
 }
 
 /// Time unit of a rate.
@@ -83,8 +103,44 @@ pub enum LimitKey {
     Route,
     /// One bucket per client address. IPv6 addresses are grouped by /64, since a client usually has a whole one.
     SourceAddress,
+    /// One bucket per calling service; callers without a certificate share one.
+    SourceService,
     /// One bucket per value of this header; requests without it share one.
     Header(HeaderName),
+}
+
+/// The parts of a request that a [`LimitKey`] can name.
+#[derive(Clone, Copy, Debug)]
+pub struct KeySource<'r> {
+    /// Its headers.
+    pub headers: &'r HeaderMap,
+    /// The address of the client.
+    pub address: IpAddr,
+    /// The identity in the client's certificate.
+    pub caller: Option<&'r SpiffeId>,
+}
+
+impl LimitKey {
+    /// Passes the bytes of the key of a request to `write`.
+    #[inline]
+    pub fn write(&self, source: KeySource<'_>, mut write: impl FnMut(&[u8])) {
+        match self {
+            Self::Route => {}
+            Self::SourceAddress => match source.address.to_canonical() {
+                IpAddr::V4(address) => write(&address.octets()),
+                IpAddr::V6(address) => write(&address.octets()[..8]),
+            },
+            Self::SourceService => {
+                write(source.caller.map_or("", |id| id.service().unwrap_or(id.as_str())).as_bytes())
+            }
+            Self::Header(name) => {
+                for value in source.headers.get_all(name) {
+                    write(value.as_bytes());
+                    write(&[0]);
+                }
+            }
+        }
+    }
 }
 
 /// Result of a rate limit check.
@@ -110,23 +166,7 @@ impl RateLimitParams {
     /// Takes a token from the bucket with the state `full_at` (`None` for a new one). `full_at` changes only if a token
     /// is available.
     pub fn check(&self, full_at: &mut Option<FullAt>, now: Mono) -> LimitResult {
-        let bucket = Bucket(Cell::new(*full_at));
-        let clock = FixedClock(Cell::new(Nanos::new(0)));
-        let limiter = RateLimiter::<(), _, _, StateInformationMiddleware>::new(self.quota(), &bucket, &clock);
-        let at = Nanos::new(now.as_nanos());
-        clock.0.set(at);
-        let verdict = match limiter.check_key(&()) {
-            Ok(state) => LimitResult::Allowed { remaining: state.remaining_burst_capacity() },
-            Err(until) => LimitResult::Denied { wait: until.wait_time_from(at).max(Duration::from_nanos(1)) },
-        };
-        *full_at = bucket.0.get();
-        verdict
-    }
-
-    fn quota(&self) -> Quota {
-        Quota::with_period(self.interval())
-            .unwrap_or(Quota::per_second(NonZeroU32::MIN))
-            .allow_burst(self.burst)
+        take_token(self.interval(), self.burst, full_at, now)
     }
 
     /// Returns the refill time of one token.
@@ -138,6 +178,22 @@ impl RateLimitParams {
     pub fn window(&self) -> Duration {
         self.interval().saturating_mul(self.burst.get())
     }
+}
+
+#[inline]
+fn take_token(interval: Duration, burst: NonZeroU32, full_at: &mut Option<FullAt>, now: Mono) -> LimitResult {
+    let quota = Quota::with_period(interval).unwrap_or(Quota::per_second(NonZeroU32::MIN)).allow_burst(burst);
+    let bucket = Bucket(Cell::new(*full_at));
+    let clock = FixedClock(Cell::new(Nanos::new(0)));
+    let limiter = RateLimiter::<(), _, _, StateInformationMiddleware>::new(quota, &bucket, &clock);
+    let at = Nanos::new(now.as_nanos());
+    clock.0.set(at);
+    let verdict = match limiter.check_key(&()) {
+        Ok(state) => LimitResult::Allowed { remaining: state.remaining_burst_capacity() },
+        Err(until) => LimitResult::Denied { wait: until.wait_time_from(at).max(Duration::from_nanos(1)) },
+    };
+    *full_at = bucket.0.get();
+    verdict
 }
 
 /// Adapter for governor's state store: holds the one state that was already looked up.
@@ -183,21 +239,12 @@ impl KeyHasher {
     }
 
     /// Returns the bucket key of a request.
-    pub fn key(&self, key: &LimitKey, headers: &HeaderMap, source: IpAddr) -> u64 {
-        let mut hasher = self.0.clone();
-        match key {
-            LimitKey::Route => return 0,
-            LimitKey::SourceAddress => match source.to_canonical() {
-                IpAddr::V4(address) => hasher.write(&address.octets()),
-                IpAddr::V6(address) => hasher.write(&address.octets()[..8]),
-            },
-            LimitKey::Header(name) => {
-                for value in headers.get_all(name) {
-                    hasher.write(value.as_bytes());
-                    hasher.write_u8(0);
-                }
-            }
+    pub fn key(&self, key: &LimitKey, source: KeySource<'_>) -> u64 {
+        if matches!(key, LimitKey::Route) {
+            return 0;
         }
+        let mut hasher = self.0.clone();
+        key.write(source, |bytes| hasher.write(bytes));
         hasher.finish()
     }
 }

@@ -8,6 +8,7 @@ fn limit(count: u32, per: Period, burst: u32) -> RateLimitParams {
         rate: Rate { count: NonZeroU32::new(count).unwrap(), per },
         burst: NonZeroU32::new(burst).unwrap(),
         key: LimitKey::Route,
+        scope: LimitScope::Instance,
         shadow: false,
         max_keys: 100,
     }
@@ -68,8 +69,12 @@ fn lowering_the_burst_on_reload_does_not_refill_the_bucket() {
 #[test]
 fn keys_tell_callers_apart_and_a_secret_makes_them_unpredictable() {
     let hasher = KeyHasher::new(1);
-    let by_source =
-        |text: &str| hasher.key(&LimitKey::SourceAddress, &HeaderMap::new(), text.parse().unwrap());
+    let by_source = |text: &str| {
+        hasher.key(
+            &LimitKey::SourceAddress,
+            KeySource { headers: &HeaderMap::new(), address: text.parse().unwrap(), caller: None },
+        )
+    };
     assert_ne!(by_source("10.0.0.1"), by_source("10.0.0.2"));
     assert_eq!(by_source("10.0.0.1"), by_source("::ffff:10.0.0.1"));
     assert_eq!(by_source("2001:db8::1"), by_source("2001:db8::ffff:0:1"));
@@ -80,7 +85,10 @@ fn keys_tell_callers_apart_and_a_secret_makes_them_unpredictable() {
         for value in users {
             headers.append("x-user", http::HeaderValue::from_static(value));
         }
-        hasher.key(&user, &headers, IpAddr::V4(std::net::Ipv4Addr::LOCALHOST))
+        hasher.key(
+            &user,
+            KeySource { headers: &headers, address: IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), caller: None },
+        )
     };
     assert_ne!(by_user(&hasher, &["ab"]), by_user(&hasher, &["a", "b"]));
     assert_eq!(by_user(&hasher, &[]), by_user(&hasher, &[]));

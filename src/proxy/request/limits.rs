@@ -10,7 +10,11 @@ use crate::{
     context::pressure::Admitted,
     message::{body::UploadFault, hints},
 };
-use outrigger_policy::{cors::is_preflight, limit::RateLimitParams, percent::Percent};
+use outrigger_policy::{
+    cors::is_preflight,
+    limit::{KeySource, RateLimitParams, Share},
+    percent::Percent,
+};
 use outrigger_rt::clock;
 use outrigger_snapshot::{Fault, Limited, MeshSnapshot, Route};
 use outrigger_types::{Direction, Flag};
@@ -50,7 +54,9 @@ pub(super) async fn check(route: &Arc<Route>, request: &ClientRequest) -> Result
     }
     let now = clock::now();
     for limit in &route.traffic.limits {
-        if let Err(limited) = limit.check(headers, request.record.downstream.peer.ip(), now) {
+        let downstream = &request.record.downstream;
+        let caller = downstream.caller.as_ref().map(|caller| &caller.id);
+        if let Err(limited) = limit.check(KeySource { headers, address: downstream.peer.ip(), caller }, now) {
             return Err(rate_limited(route, &limit.params, limited));
         }
     }
@@ -72,7 +78,11 @@ fn rate_limited(route: &Arc<Route>, limit: &RateLimitParams, limited: Limited) -
     let mut rejection =
         Rejection::for_route(route, reason).with_field(header::RETRY_AFTER, HeaderValue::from(seconds));
     // draft-ietf-httpapi-ratelimit-headers: quota and window, then the remaining requests and the time until the reset.
-    let policy = format!("\"{}\";q={};w={}", limit.name, limit.burst, whole_seconds(limit.window()));
+    let mut policy = format!("\"{}\";q={};w={}", limit.name, limit.burst, whole_seconds(limit.window()));
+    if let Some(Share { fraction, .. }) = limited.share {
+        // A decimal of a structured field has at most three places (RFC 9651).
+        policy += &format!(";outrigger-scope=mesh;outrigger-share={fraction:.3}");
+    }
     let state = format!("\"{}\";r=0;t={seconds}", limit.name);
     for (name, value) in [(RATE_LIMIT_POLICY, policy), (RATE_LIMIT, state)] {
         if let Ok(value) = HeaderValue::try_from(value) {
