@@ -72,10 +72,10 @@ impl Limits {
             table.apply(params, settled.share, &settled.grants, now);
             match (std::mem::replace(is_cut_off, settled.is_cut_off), settled.is_cut_off) {
                 (false, true) => {
-                    tracing::warn!(limit = %params.name, "cut off from the other instances; keeping the last share of the rate limit")
+                    tracing::warn!(limit = %params.name, "cut off from the other instances; keeping the last share of the rate limit");
                 }
                 (true, false) => {
-                    tracing::info!(limit = %params.name, "share of the rate limit follows demand again")
+                    tracing::info!(limit = %params.name, "share of the rate limit follows demand again");
                 }
                 (false, false) | (true, true) => {}
             }

@@ -131,7 +131,7 @@ impl LimitKey {
                 IpAddr::V6(address) => write(&address.octets()[..8]),
             },
             Self::SourceService => {
-                write(source.caller.map_or("", |id| id.service().unwrap_or(id.as_str())).as_bytes())
+                write(source.caller.map_or("", |id| id.service().unwrap_or(id.as_str())).as_bytes());
             }
             Self::Header(name) => {
                 for value in source.headers.get_all(name) {

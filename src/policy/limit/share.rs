@@ -82,7 +82,7 @@ impl ShareBucket {
         match (&mut result, self.next_tokens) {
             (LimitResult::Allowed { .. }, _) => self.usage.admitted = self.usage.admitted.saturating_add(1),
             (LimitResult::Denied { wait }, Some(at)) => {
-                *wait = at.since(now).clamp(Duration::from_nanos(1), *wait)
+                *wait = at.since(now).clamp(Duration::from_nanos(1), *wait);
             }
             (LimitResult::Denied { .. }, None) => {}
         }
