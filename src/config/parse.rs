@@ -175,8 +175,7 @@ pub(super) fn bundle(
     let overload = fields.value("overload", &traffic::OVERLOAD, defaults::OVERLOAD, report);
     let shutdown = fields.value("shutdown", &process::SHUTDOWN, defaults::SHUTDOWN, report);
 
-    traffic::check_rate_limits(&fields, report);
-    traffic::check_idempotency(&fields, report);
+    traffic::check(&fields, report);
     if discovery == Discovery::Mesh {
         routes.check_spelling(&services.names, report);
         let authz_refs = ext_authz.iter().map(|(params, span)| ext_authz::service_ref(params, *span));

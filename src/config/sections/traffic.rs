@@ -73,8 +73,14 @@ const LIMIT_SCOPES: [(&str, LimitScope); 2] =
     [("instance", LimitScope::Instance), ("mesh", LimitScope::Mesh)];
 pub(crate) const SOURCE_SERVICE: &str = "source_service";
 
+/// Reports settings that need other sections of the file.
+pub(crate) fn check(root: &Fields<'_>, report: &mut Report) {
+    check_rate_limits(root, report);
+    check_idempotency(root, report);
+}
+
 /// Reports rate limits that cannot work where they are.
-pub(crate) fn check_rate_limits(root: &Fields<'_>, report: &mut Report) {
+fn check_rate_limits(root: &Fields<'_>, report: &mut Report) {
     fn limits(node: &Node) -> &[Node] {
         node.get("rate_limit").map_or(&[], Node::one_or_more)
     }
@@ -296,7 +302,7 @@ const CREDENTIALS: OptionalList<Credential> = OptionalList(
 );
 
 /// Reports `idempotency` if there is no store.
-pub(crate) fn check_idempotency(root: &Fields<'_>, report: &mut Report) {
+fn check_idempotency(root: &Fields<'_>, report: &mut Report) {
     if root.get("store").is_some() {
         return;
     }
