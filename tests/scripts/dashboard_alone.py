@@ -60,7 +60,7 @@ def use_keyboard(tab: Tab) -> None:
 
 
 def show_markup(tab: Tab, sidecar: Sidecar) -> None:
-    """The sidecar rejects such a name and such a request, so they are put into its answers."""
+    """The sidecar rejects a route with such a name, so the name is put into its answers. The paths are real."""
     def rename(route: Route) -> None:
         response = route.fetch()
         route.fulfill(response=response, body=response.text().replace("renamed", MARKUP))
@@ -79,8 +79,8 @@ def show_markup(tab: Tab, sidecar: Sidecar) -> None:
     words = subprocess.check_output(["sh", "-c", f"printf '%s\\n' {line}"], text=True).splitlines()
     check(words[-3:] == [header, "GET", "http://app/a?b&c"], "a shell reads the copied command as it was typed", words)
     tab.go("Requests")
-    ask(sidecar.outbound, "/renamed?card=4111-secret")
-    page.get_by_role("link", name=f"GET /{MARKUP}").click()
+    ask(sidecar.outbound, f"/a/{MARKUP}?card=4111-secret")
+    page.get_by_role("link", name=f"GET /a/{MARKUP}").click()
     tab.shows(tab.panel, f"route {MARKUP}")
     check(page.locator("body script").count() == 0 and "4111-secret" not in page.content(), "markup is text; the query is hidden")
     page.unroute_all(behavior="wait")

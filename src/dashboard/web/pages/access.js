@@ -28,7 +28,11 @@ export function accessPage(own) {
   const hasStore = Boolean(own.answers.shared);
   return loaded(polled, (access) => {
     const rows = filtered(access.items, (row) => [row.service, ...row.callers.map(({ from }) => from)]);
-    const legend = h("div.legend", {}, "Select a decision for its rules. “Partly” depends on the request.");
+    const legend = h(
+      "div.legend",
+      {},
+      "Select a decision for its rules. “Partly” depends on the request. Only operators see the names of rules in other services' files.",
+    );
     return [
       unanswered(access.unanswered),
       card("Who may call whom", filterBox("Filter services"), matrix(rows), legend),
@@ -52,6 +56,17 @@ function decision({ callers, default_action }, caller) {
     callers.find(({ from }) => from === caller) ??
     callers.find(({ from }) => from === "*") ?? { access: default_action, rules: [] }
   );
+}
+
+/**
+ * A rule's name may be hidden, but a caller is listed only if a rule is about it.
+ * @param {Callee} callee
+ * @param {string} caller
+ */
+function hasDenyingRule(callee, caller) {
+  const { access, rules } = decision(callee, caller);
+  const isListed = !EVERYBODY_ELSE.includes(caller) && callee.callers.some(({ from }) => from === caller);
+  return access === "deny" && (rules.length > 0 || isListed);
 }
 
 /** @param {Callee[]} rows */
@@ -102,10 +117,10 @@ function matrix(rows) {
  * @param {string} prefix
  */
 function decisionLink(callee, from, prefix) {
-  const { access, rules } = decision(callee, from);
+  const { access } = decision(callee, from);
   const to = callee.service;
   // Denial by default is the normal case, and no alarm.
-  const tone = access === "deny" && !rules.length ? "plain" : toneOf(access);
+  const tone = access === "deny" && !hasDenyingRule(callee, from) ? "plain" : toneOf(access);
   const isSelected = param("from") === from && param("to") === to;
   return h(
     "a.badge",
@@ -131,14 +146,14 @@ function rulePanel(all, from, to, hasStore) {
     .map((callee) => ({ ...callee, ...decision(callee, from) }));
   const title = `${callerName(from)} → ${to}`;
   if (!groups.length) return panel(title, ["from", "to"], empty("access", "No sidecar of this service has answered"));
-  const isDeniedByRule = groups.some(({ access, rules }) => access === "deny" && rules.length);
+  const isDeniedByRule = groups.some((group) => hasDenyingRule(group, from));
   return panel(
     title,
     ["from", "to"],
     groups.map((group) =>
       facts({
         Decision: stateBadge(group.access),
-        Rules: group.rules.join(", ") || "none matches",
+        Rules: group.rules.join(", "),
         Default: group.default_action,
         At: names(group.nodes),
       }),

@@ -27,7 +27,11 @@ function command(purpose, line) {
     "div.command",
     {},
     h("span.muted", {}, purpose),
-    h("code", {}, line),
+    h(
+      "code",
+      {},
+      line.split(/( )/).map((word) => (word.startsWith("-") ? h("span", {}, word) : word)),
+    ),
     iconButton(isCopied ? "good" : "copy", isCopied ? "Copied" : `Copy: ${line}`, (event) => copy(line, event)),
   );
 }

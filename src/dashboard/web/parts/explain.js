@@ -80,11 +80,10 @@ async function explain(values) {
 /** @param {Api.Explanation} result */
 function explanation(result) {
   const options = [...(asked.from ? ["--from", asked.from] : []), ...headerLines().flatMap((line) => ["-H", line])];
-  const steps = result.steps.map((step, index) =>
+  const steps = result.steps.map((step) =>
     h(
       "li",
       { class: step.is_problem && "bad", "aria-level": step.depth + 1 },
-      h("strong", {}, step.node !== result.steps[index - 1]?.node && step.node),
       h(
         "div",
         { style: { marginLeft: `${step.depth * 14}px` } },
