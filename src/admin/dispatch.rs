@@ -13,7 +13,7 @@ use super::{
     caller::Caller,
     context::Context,
     endpoints::{ENDPOINTS, Handler, INTENTIONS, NAME},
-    guard, keyring, kv,
+    guard, inspect, keyring, kv,
     query::parse_flag,
     raft,
     response::{self, AdminResponse, Author},
@@ -92,6 +92,7 @@ async fn route(
             response.extensions_mut().insert(Author(store.author().to_owned()));
             Ok(response)
         }
+        Handler::Inspect(path) => inspect::handle(context, *path, &name, request).await,
         Handler::Certificates => Ok(response::document(&backend.certificates()?)),
         Handler::Members => Ok(response::document(&backend.members()?)),
         Handler::Keyring if guard::is_change(request.method()) => {

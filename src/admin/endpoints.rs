@@ -6,6 +6,10 @@ use self::Handler::*;
 use super::{
     Backend, Scope,
     changes::StateOperation::*,
+    inspect::{
+        InspectPath::{self, Observe},
+        View,
+    },
     raft::Verb::{self, *},
 };
 use crate::changes::ChangePath::{self, *};
@@ -24,6 +28,7 @@ pub(super) enum Handler {
     Document(fn(&(dyn Backend + 'static)) -> Value),
     Intentions,
     Change(ChangePath),
+    Inspect(InspectPath),
     Certificates,
     Members,
     Keyring,
@@ -49,7 +54,7 @@ impl Handler {
 }
 
 /// Path, handler, methods, purpose.
-pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 42] = [
+pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 47] = [
     ("/", Index, READ, "list of all paths"),
     ("/livez", Live, READ, "liveness probe; ?verbose"),
     ("/readyz", Ready, READ, "readiness probe; ?verbose"),
@@ -142,6 +147,26 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 42] = [
         "POST {\"action\": \"pause\", `resume`, `promote` or `abort`}, DELETE removes it",
     ),
     ("/v1/certificates", Certificates, READ, "certificates, without the private key"),
+    ("/v1/mesh/status", Inspect(Observe(View::Status)), READ, "problems of all members, and their causes"),
+    (
+        "/v1/mesh/traffic",
+        Inspect(Observe(View::Traffic)),
+        READ,
+        "rates, failures and latencies; ?by=&from=&to=",
+    ),
+    ("/v1/mesh/tap", Inspect(Observe(View::Tap)), "GET", "live requests; ?session= and filters"),
+    (
+        "/v1/mesh/requests",
+        Inspect(Observe(View::Requests)),
+        READ,
+        "latest failed and slow requests; with filters",
+    ),
+    (
+        "/v1/mesh/requests/{name}",
+        Inspect(Observe(View::Request)),
+        READ,
+        "the hops of a request, by its request ID or trace ID",
+    ),
     ("/v1/members", Members, READ, "members of the mesh"),
     (
         KEYRING,

@@ -15,6 +15,7 @@ mod dispatch;
 mod endpoints;
 mod entry_warnings;
 mod guard;
+pub mod inspect;
 mod keyring;
 pub mod kv;
 mod members;
@@ -141,6 +142,11 @@ pub trait Backend: SharedBackend + Send + Sync + 'static {
     fn drain(self: Arc<Self>) -> ReportFuture<DrainReport>;
     /// Takes requests again after [`Backend::drain`], as soon as the application listens.
     fn cancel_drain(self: Arc<Self>) -> ReportFuture<DrainReport>;
+    /// Answers a path that asks other members. Only a sidecar that has started can.
+    fn inspect(self: Arc<Self>, _request: inspect::InspectRequest) -> ReportFuture<response::AdminResponse> {
+        let detail = "the sidecar has not started; `outrigger status` shows what it waits for";
+        Box::pin(async move { Err(Problem::new(http::StatusCode::SERVICE_UNAVAILABLE, detail)) })
+    }
     /// The log level.
     fn log_level(&self) -> String;
     /// Changes the log level.

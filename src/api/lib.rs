@@ -5,6 +5,7 @@
 
 mod document;
 mod findings;
+pub mod mesh;
 #[cfg(test)]
 mod openapi;
 pub mod params;

@@ -7,7 +7,11 @@ use std::sync::Arc;
 use http::StatusCode;
 use tokio::sync::watch;
 
-use outrigger_admin::{self as admin, Backend, Problem, ReloadMode, ReportFuture};
+use outrigger_admin::{
+    self as admin, Backend, Problem, ReloadMode, ReportFuture,
+    inspect::{InspectPath, InspectRequest},
+    response::AdminResponse,
+};
 use outrigger_api::{
     rfc3339,
     sidecar::{
@@ -20,6 +24,7 @@ use outrigger_changes::leader::Observations;
 use outrigger_config::{self as config};
 use outrigger_lifecycle::{DrainError, Lifecycle};
 use outrigger_membership::{self as membership, KeyringCommand, MembershipView};
+use outrigger_observe::Observer;
 use outrigger_process::reload::ReloadHandle;
 use outrigger_rt::clock;
 use outrigger_status::{
@@ -43,6 +48,7 @@ pub(crate) struct AppBackend {
     pub(super) parts: Arc<Parts>,
     pub(super) observations: Arc<Observations>,
     pub(super) conditions: Arc<Conditions>,
+    pub(super) observer: Arc<Observer>,
 }
 
 impl Backend for AppBackend {
@@ -141,6 +147,12 @@ impl Backend for AppBackend {
 
     fn cancel_drain(self: Arc<Self>) -> ReportFuture<DrainReport> {
         Box::pin(async move { self.lifecycle.cancel_drain().await.map_err(conflict) })
+    }
+
+    fn inspect(self: Arc<Self>, request: InspectRequest) -> ReportFuture<AdminResponse> {
+        match request.path {
+            InspectPath::Observe(view) => Box::pin(async move { self.observer.respond(view, request).await }),
+        }
     }
 
     fn log_level(&self) -> String {

@@ -32,6 +32,7 @@ use outrigger_identity::{IdentitySource, MeshTls, edge::EdgeTls};
 use outrigger_lifecycle::{self as lifecycle, Application, Launch, Lifecycle, MeshLink, Signals};
 use outrigger_membership::Membership;
 use outrigger_net::KeptSockets;
+use outrigger_observe::Observer;
 use outrigger_process::{
     Members,
     records::SharedRecords,
@@ -221,6 +222,7 @@ async fn start(
     let parts = Arc::new(parts);
     let conditions = Conditions::start(Arc::clone(&parts), process);
     let backend = AppBackend {
+        observer: Observer::start(Arc::clone(&parts), Arc::clone(&conditions), process),
         registry,
         reload: reload.clone(),
         log,
@@ -278,6 +280,7 @@ fn start_plane(
         clients: Arc::clone(&state.clients),
         kept: Arc::clone(kept),
         recent: Arc::clone(&state.recent),
+        journal: Arc::clone(&state.journal),
         edge: start_edge(&bundle, process)?,
         pressure: overload::start(cell, workers(&bundle), process),
         workers: workers(&bundle),

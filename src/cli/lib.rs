@@ -55,6 +55,10 @@ enum Verb {
     Check(check::CheckArgs),
     /// Show the status of a running sidecar
     Status(status::StatusArgs),
+    /// Show rates, failures and latencies of the whole mesh, live
+    Top(outrigger_observe::commands::TopArgs),
+    /// Show requests as they happen
+    Tap(outrigger_observe::commands::TapArgs),
     /// Send callers to other instances, before the application stops
     Drain(drain::DrainArgs),
     /// List mesh members
@@ -154,6 +158,8 @@ fn run_verb(verb: Verb) -> Result<(), Failure> {
         Verb::Run(args) => run::run(&args),
         Verb::Check(args) => check::check(&args),
         Verb::Status(args) => status::status(&args),
+        Verb::Top(args) => outrigger_observe::commands::top(&args),
+        Verb::Tap(args) => outrigger_observe::commands::tap(&args),
         Verb::Drain(args) => drain::drain(&args),
         Verb::Members(args) => members::members(&args),
         Verb::Raft(args) => raft::raft(&args),

@@ -27,6 +27,9 @@ use outrigger_console::{
 pub(super) struct StatusArgs {
     #[command(flatten)]
     admin: AdminArgs,
+    /// Ask all members of the mesh, and show causes before their effects
+    #[arg(long, conflicts_with = "fail")]
+    all: bool,
     /// For probes: exit with 9 if the sidecar is not ready and with 0 if it is, regardless of other problems
     #[arg(long)]
     fail: bool,
@@ -41,6 +44,10 @@ pub(super) struct StatusArgs {
 /// Prints the status.
 pub(super) fn status(args: &StatusArgs) -> Result<(), Failure> {
     let quiet = |failure: Failure| if args.quiet { Failure::silent(failure.code) } else { failure };
+    if args.all {
+        let output = (!args.quiet).then_some(args.output);
+        return outrigger_observe::commands::status_all(&args.admin, output).map_err(quiet);
+    }
     if args.fail && args.quiet {
         return match args.admin.get::<HealthReport>("/readyz") {
             Ok(report) => ensure(report.ok, exit::UNHEALTHY),
@@ -70,7 +77,7 @@ fn answers(answers: &Answers) -> String {
     let questions = [
         ("can the application be called?", &*answers.inbound),
         ("can it call its services?", &*answers.outbound),
-        ("is the shared state safe?", answers.shared.as_deref().unwrap_or_default()),
+        ("does the store work?", answers.shared.as_deref().unwrap_or_default()),
     ];
     let line = |(question, answer): (&str, &str)| match answer {
         "" => String::new(),
@@ -102,15 +109,27 @@ fn services(status: &RunningStatus) -> String {
         return String::new();
     }
     let row = |call: &ServiceCalls| {
+        let requests = &call.requests;
+        // TCP services and older sidecars count only attempts.
+        let (failed, total) = match requests.total {
+            0 => (call.failed, call.attempts),
+            total => (requests.failed.into(), total.into()),
+        };
         [
             printable(&call.service),
             format!("{} of {}", call.usable, call.endpoints),
             or_dash(call.median_ms.map(|millis| format!("{millis:.0} ms"))),
-            format!("{} of {}", call.failed, call.attempts),
+            format!("{failed} of {total}"),
+            requests.denied.to_string(),
+            requests.limited.to_string(),
+            requests.cancelled.to_string(),
+            requests.stuck.to_string(),
         ]
     };
-    let table =
-        format_columns(["SERVICE", "USABLE", "LATENCY", "FAILED LATELY"], status.calls.iter().map(row));
+    let table = format_columns(
+        ["SERVICE", "USABLE", "LATENCY", "FAILED", "DENIED", "RATE-LIMITED", "CANCELLED", "STUCK"],
+        status.calls.iter().map(row),
+    );
     match status.services.saturating_sub(status.calls.len()) {
         0 => format!("\n{table}"),
         more => format!("\n{table}... and {more} more: GET /v1/services\n"),
@@ -269,7 +288,7 @@ mod tests {
         let output = text(&parse(&status));
         let expected = "can the application be called?  yes\n\
                         can it call its services?       partly\n\
-                        is the shared state safe?       NO\n\
+                        does the store work?            NO\n\
                         \n\
                         ERROR    the store has NO QUORUM\n";
         assert!(output.starts_with(expected), "{output}");
@@ -293,10 +312,11 @@ mod tests {
     fn services_are_shown_with_usable_endpoints_latency_and_failures() {
         let call = json!({
             "service": "api", "endpoints": 3, "usable": 2, "median_ms": 11.6, "attempts": 100, "failed": 4,
+            "requests": { "total": 97, "failed": 1, "denied": 9, "cancelled": 2, "stuck": 18 },
         });
         let output = services(&parse(&json!({ "services": 5, "calls": [call] })));
-        let expected =
-            "\nSERVICE  USABLE  LATENCY  FAILED LATELY\napi      2 of 3  12 ms    4 of 100\n... and 4 more";
+        let expected = "\nSERVICE  USABLE  LATENCY  FAILED   DENIED  RATE-LIMITED  CANCELLED  STUCK\n\
+             api      2 of 3  12 ms    1 of 97  9       0             2          18\n... and 4 more";
         assert!(output.starts_with(expected), "{output}");
     }
 

@@ -205,6 +205,15 @@ impl AdminArgs {
         Self { admin: Some(addr.clone()), ..self.clone() }
     }
 
+    /// Returns the same arguments with each token of this machine, for a path that tells more to an operator. There are
+    /// none if a token was given, or if the sidecar is on another machine.
+    pub fn with_default_tokens(&self) -> Vec<Self> {
+        let is_given = self.token_file.as_deref().is_some_and(|file| !file.as_os_str().is_empty());
+        let is_local = self.admin.as_ref().is_none_or(AdminAddress::is_local);
+        let files = default_token_files().filter(|_| !is_given && is_local);
+        files.map(|file| Self { token_file: Some(file), ..self.clone() }).collect()
+    }
+
     /// Returns the same arguments with `wait` added to the timeout.
     pub fn with_extra_timeout(&self, wait: Duration) -> Self {
         Self { timeout: self.timeout.saturating_add(wait), ..self.clone() }
@@ -289,9 +298,7 @@ impl AdminArgs {
         let mut token = explicit.map(read_token).transpose()?;
         let deadline = clock::now().after(self.timeout);
         // Default tokens are only sent to this machine, and only if the sidecar asks for one.
-        let defaults = default_token_file().into_iter().chain([Layout::find(None).operator_token()]);
-        let mut defaults =
-            defaults.filter(|file| explicit.is_none() && addr.is_local() && file.exists()).peekable();
+        let mut defaults = default_token_files().filter(|_| explicit.is_none() && addr.is_local()).peekable();
         if let Some(Ok(first)) = defaults.peek().map(|file| read_token(file))
             && wants_token(&addr, request.method, deadline)?
         {
@@ -332,6 +339,10 @@ fn default_address() -> AdminAddress {
         return AdminAddress::Unix(socket.to_owned());
     }
     AdminAddress::Http(DEFAULT_AUTHORITY.to_owned())
+}
+
+fn default_token_files() -> impl Iterator<Item = PathBuf> {
+    default_token_file().into_iter().chain([Layout::find(None).operator_token()]).filter(|file| file.exists())
 }
 
 /// Returns the default path of the operator's token.

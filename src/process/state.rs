@@ -11,6 +11,7 @@ use tokio::sync::{Notify, watch};
 
 use super::records::SharedView;
 use outrigger_config::Config;
+use outrigger_journal::Journal;
 use outrigger_rt::{Drain, DrainWatch, Phase, Spawner, Tasks, clock};
 use outrigger_snapshot::{Clients, StartupGate, recent_requests::RecentRequests};
 use outrigger_store_core::key::Revision;
@@ -68,6 +69,8 @@ pub struct ProcessState {
     pub facts_changed: Notify,
     /// A sample of the application's recent requests.
     pub recent: Arc<RecentRequests>,
+    /// Failed and slow requests, and those that somebody watches.
+    pub journal: Arc<Journal>,
     running: Mutex<Running>,
     /// Revision of the applied shared configuration.
     served: watch::Sender<Revision>,
@@ -156,6 +159,7 @@ impl ProcessState {
             clients: Arc::default(),
             facts_changed: Notify::new(),
             recent: Arc::default(),
+            journal: Arc::default(),
             running: Mutex::new(running),
             served: watch::Sender::new(revision),
         }

@@ -61,6 +61,7 @@ pub(crate) struct Worker {
     pub(crate) sweeper: Rc<Sweeper>,
     pub(crate) access_log: RefCell<AccessLogWriter>,
     pub(crate) spans: RefCell<SpanWriter>,
+    pub(crate) journal: outrigger_journal::Writer,
     pub(crate) claims: RunClaims,
     pub(crate) drain: DrainWatch,
     pub(crate) clients: Arc<outrigger_snapshot::Clients>,

@@ -24,6 +24,8 @@ pub struct ClusterLive {
     retries: AtomicU32,
     /// Attempts that were cancelled before their outcome was known.
     cancelled: AtomicU64,
+    /// Requests that have ended, by [`RequestResult`]. The counters wrap.
+    results: [AtomicU32; 5],
     budget: RetryBudget,
     /// Created at the first attempt: in a large mesh, a sidecar calls few of the services.
     latencies: OnceLock<Box<Latencies>>,
@@ -66,6 +68,16 @@ impl ClusterLive {
         self.cancelled.fetch_add(1, Relaxed);
     }
 
+    /// Requests that ended with `result`; a counter that wraps.
+    pub fn results(&self, result: RequestResult) -> u32 {
+        self.results[result as usize].load(Relaxed)
+    }
+
+    /// Counts a request that has ended.
+    pub fn count(&self, result: RequestResult) {
+        self.results[result as usize].fetch_add(1, Relaxed);
+    }
+
     /// Retries in flight.
     pub fn retries(&self) -> u32 {
         self.retries.load(Relaxed)
@@ -104,9 +116,31 @@ impl ClusterLive {
     }
 }
 
+/// What became of a request, after all its attempts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestResult {
+    /// The service responded, or the fault is the client's.
+    Served,
+    /// A 5xx, or no whole response.
+    Failed,
+    /// Access control of the service rejected it.
+    Denied,
+    /// A rate limit of the service rejected it.
+    Limited,
+    /// The client left before a response began.
+    Cancelled,
+}
+
 /// A request in flight to a service. Dropping it ends the request.
 #[derive(Debug)]
 pub struct ActiveRequest(pub(super) Arc<ClusterLive>);
+
+impl ActiveRequest {
+    /// The state of its service.
+    pub fn service(&self) -> &ClusterLive {
+        &self.0
+    }
+}
 
 impl Drop for ActiveRequest {
     fn drop(&mut self) {

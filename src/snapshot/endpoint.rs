@@ -9,7 +9,7 @@ use std::{
 };
 
 use super::{
-    ClusterLive, FailureProtection,
+    ClusterLive, FailureProtection, Waits,
     consecutive_failures::ConsecutiveFailures,
     recovery::{EndpointRecovery, HealthView},
 };
@@ -62,6 +62,7 @@ pub struct EndpointLive {
     /// Attempts settled since the endpoint was discovered, by [`Outcome`].
     outcomes: [AtomicU64; Outcome::ALL.len()],
     latency: PeakEwma,
+    waits: Waits,
     /// Reasons to display; never read by requests.
     health_results: Mutex<HealthResults>,
 }
@@ -171,6 +172,11 @@ impl EndpointLive {
     /// Its latency, as measured by the attempts of this process.
     pub fn latency(&self) -> &PeakEwma {
         &self.latency
+    }
+
+    /// How its latest attempts have waited for a response.
+    pub fn waits(&self) -> &Waits {
+        &self.waits
     }
 
     /// Its circuit breaker.

@@ -57,6 +57,15 @@ pub enum TlsEpoch {
 }
 
 impl UpstreamTls {
+    /// Whether connections to `endpoint` use the mutual TLS of the mesh.
+    pub fn is_mutual(&self, endpoint: &EndpointAddress) -> bool {
+        match (self, endpoint) {
+            (Self::Mesh(_) | Self::Onward(_), _) => true,
+            (Self::Pods(pods), EndpointAddress::Tcp(address)) => pods.sidecars.contains_key(&address.ip()),
+            (Self::Pods(_) | Self::None | Self::External(_) | Self::Unusable, _) => false,
+        }
+    }
+
     /// `:scheme` of an HTTP/2 request. Servers compare it with the connection.
     pub fn scheme(&self) -> http::uri::Scheme {
         match self {

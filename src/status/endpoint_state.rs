@@ -6,10 +6,14 @@ use outrigger_rt::clock;
 use outrigger_snapshot::Endpoint;
 use outrigger_types::{EndpointState, Mono};
 
+/// The time of day at `at`.
+pub fn wall_time(at: Mono) -> SystemTime {
+    clock::epoch() + at.since(Mono::ZERO)
+}
+
 /// Why an endpoint is in `state`, and since when.
 pub fn state_reason(endpoint: &Endpoint, state: EndpointState) -> (Option<String>, Option<SystemTime>) {
-    let wall = |at: Mono| clock::epoch() + at.since(Mono::ZERO);
-    let with_wall_time = |(at, reason): (Mono, &str)| (Some(reason.to_owned()), Some(wall(at)));
+    let with_wall_time = |(at, reason): (Mono, &str)| (Some(reason.to_owned()), Some(wall_time(at)));
     match state {
         EndpointState::Unhealthy | EndpointState::Healthy => {
             let verdict = endpoint.live.health_result();

@@ -7,5 +7,6 @@ pub mod authz_dry_run;
 pub mod conditions;
 pub mod endpoint_state;
 pub mod health;
+pub mod node_names;
 pub mod services;
 pub mod summary;

@@ -187,6 +187,8 @@ def record(program: Path) -> tuple[dict[str, Exchange], Any]:
         clean_up(session)
         operate(session)
         if program != last_release():
+            for view in ("status", "traffic", "tap", "requests", "requests/unknown"):
+                session.send("GET", f"/v1/mesh/{view}")
             for method in ("POST", "DELETE"):
                 session.send(method, "/v1/drain")
         return session.exchanges, session.peek("pay-1", OPENAPI)

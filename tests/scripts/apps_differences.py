@@ -34,6 +34,7 @@ EXPECTED = [
     expected("each connection has its own HTTP version", r"[-+] body: seen HTTP/\d(\.\d)?"),
     expected("`Upgrade: h2c` is not forwarded", "the application changes to HTTP/2"),
     expected("requests get an `x-request-id`", r"\+ body: seen x-request-id: .*"),
+    expected("failed responses get an `x-request-id`", r"\+ (field|trailer): x-request-id: .*"),
     expected("requests say who the caller is", r"\+ body: seen (x-outrigger-source|x-forwarded-client-cert): .*"),
     expected("HTTP/1.0 requests without `Host` get one", r"- body: seen host: |\+ body: seen host: app",
              "HTTP/1.0 without Host|a script with nc"),

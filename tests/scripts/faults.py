@@ -20,7 +20,8 @@ FLAKY_APP = Path(__file__).with_name("flaky_app.py")
 SERVERS = ("n1", "n2", "n3")
 SCREEN_LINES = 24
 # Time limit for reporting a fault: seconds, plus a window of 20 s for comparisons with earlier values.
-TOLD_SECONDS, MENDED_SECONDS = 90, 60
+# A condition about an endpoint that the balancer avoids lasts up to 90 s.
+TOLD_SECONDS, MENDED_SECONDS = 90, 120
 DISK_MIB = 64
 WELL, TROUBLE = 0, 9
 SLOWLY_SEEN = ("application-slow", "application-hanging", "service-slow", "certificate-expired")
@@ -185,7 +186,7 @@ FAULTS = {
                                                   "start the application"], ["QUORUM", "certificate expire"]),
     "application-slow": (application_slow, "n4", ["the application is slow", "usually"], ["refuses connections"]),
     "service-slow": (application_slow, CLIENT, ["`api` is slow", "usually"], ["QUORUM"]),
-    "application-hanging": (application_hanging, "n4", ["application be called?  NO", "does not respond in time"], ["QUORUM"]),
+    "application-hanging": (application_hanging, "n4", ["application be called?  NO", "the application hangs"], ["QUORUM"]),
     "endpoint-failing": (endpoint_failing, CLIENT, ["1 of 4 endpoints of `api`", "10.77.0.3"], ["10.77.0.2", "NO"]),
     "dns-wrong": (dns_wrong, CLIENT, ["call its services?       NO", "`ledger` has no endpoint", "ledger.example.invalid"],
                   ["`api` has no endpoint"]),
@@ -193,9 +194,9 @@ FAULTS = {
     "certificate-expired": (certificate_expired, "n4", ["application be called?  NO", "the certificate expired at",
                                                         "cert renew"], ["revoked", "QUORUM"]),
     "certificate-revoked": (certificate_revoked, "n4", ["the certificate of this sidecar is revoked"], ["expired"]),
-    "quorum-lost": (quorum_lost, "n3", ["the shared state safe?       NO", "NO QUORUM", "restart the other servers"],
+    "quorum-lost": (quorum_lost, "n3", ["the store work?            NO", "NO QUORUM", "restart the other servers"],
                     ["led by", "application refuses"]),
-    "disk-full": (disk_full, "n2", ["the shared state safe?       NO", "of disk space left", "free disk space"], ["NO QUORUM"]),
+    "disk-full": (disk_full, "n2", ["the store work?            NO", "of disk space left", "free disk space"], ["NO QUORUM"]),
     "configuration-broken": (configuration_broken, CLIENT, ["configuration is invalid", "routs", "outrigger check"],
                              ["QUORUM", "RESTART"]),
 }

@@ -45,6 +45,7 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.OTHERS, "messages"),
         Trial(Lane.OTHERS, "prometheus"),
         Trial(Lane.CLUSTERS, "transparent"),
+        Trial(Lane.CLUSTERS, "observe"),
         Trial(Lane.CLUSTERS, "joining first_mesh bad_input"),
         Trial(Lane.OTHERS, "troubles --quick http2_callers large_heads"),
         Trial(Lane.OTHERS, "troubles --quick --proxy outrigger:mtls paused_downloads unread_uploads watches "
@@ -79,6 +80,7 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.CLUSTERS, "restarts rolling only first_process"),
         quick(Lane.CLUSTERS, "steps"),
         Trial(Lane.ALONE, "votes"),
+        Trial(Lane.CLUSTERS, "causes"),
         Trial(Lane.ALONE, "fifty --settle 0 --seconds 2", "fifty"),
     ],
     "store": [

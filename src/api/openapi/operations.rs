@@ -1,10 +1,10 @@
 //! The operations of the admin API, with the types of their bodies. A test of `admin` compares them with its paths.
 
 use super::{JSON, Operation, parameters::*};
-use crate::{shared::*, sidecar::*, store::*};
+use crate::{mesh::*, shared::*, sidecar::*, store::*};
 
 pub(super) fn all() -> impl Iterator<Item = Operation> {
-    [sidecar(), entries(), changes(), store()].into_iter().flatten()
+    [sidecar(), mesh(), entries(), changes(), store()].into_iter().flatten()
 }
 
 fn sidecar() -> Vec<Operation> {
@@ -32,6 +32,23 @@ fn sidecar() -> Vec<Operation> {
         delete("/v1/drain", "Take requests again once the application listens").returns::<DrainReport>(),
         get("/v1/log", "Read the log level").returns::<LogLevel>(),
         put("/v1/log", "Set the log level").takes::<LogChange>().returns::<LogLevel>(),
+    ]
+}
+
+fn mesh() -> Vec<Operation> {
+    vec![
+        get("/v1/mesh/status", "Read the problems of all members, and their causes").returns::<MeshStatus>(),
+        get("/v1/mesh/traffic", "Read rates, failures and latencies")
+            .parameters(&[BY, CALLER, CALLED])
+            .returns::<Traffic>(),
+        get("/v1/mesh/tap", "Read the requests since the last call of a session")
+            .parameters(&TAP)
+            .returns::<RequestList>(),
+        get("/v1/mesh/requests", "List the latest failed and slow requests")
+            .parameters(&TAP[1..])
+            .returns::<RequestList>(),
+        get("/v1/mesh/requests/{name}", "Follow a request by its request ID or trace ID")
+            .returns::<RequestTree>(),
     ]
 }
 

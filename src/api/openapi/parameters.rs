@@ -109,8 +109,35 @@ pub(super) const SESSION: Parameter = Parameter::new(
 );
 pub(super) const STALE: Parameter =
     Parameter::new("query", "stale", "boolean", "Reads this server's replica, without asking the leader.");
-pub(super) const NAME: Parameter =
-    Parameter::new("path", "name", "string", "Name of the entry, rollout or service; the number of a lease.");
+pub(super) const BY: Parameter =
+    Parameter::new("query", "by", "string", "A row for each `service` (default), `route` or `instance`.");
+pub(super) const CALLER: Parameter = Parameter::new("query", "from", "string", "Only this calling service.");
+pub(super) const CALLED: Parameter = Parameter::new("query", "to", "string", "Only this called service.");
+/// The session, then the filter.
+pub(super) const TAP: [Parameter; 11] = [
+    Parameter::new("query", "session", "string", "`session` of the previous response."),
+    CALLER,
+    CALLED,
+    Parameter::new("query", "node", "string", "Only at this member."),
+    Parameter::new("query", "direction", "string", "Only `inbound` or `outbound`."),
+    Parameter::new("query", "route", "string", "Only this route."),
+    Parameter::new("query", "method", "string", "Only this method."),
+    Parameter::new("query", "path", "string", "Only paths with this prefix."),
+    Parameter::new("query", "status", "string", "Only this status, such as `503` or `5xx`."),
+    Parameter::new("query", "failed", "boolean", "Only failed requests."),
+    Parameter::new(
+        "query",
+        "slower",
+        "string",
+        "Only requests that took at least this long, such as `200ms`.",
+    ),
+];
+pub(super) const NAME: Parameter = Parameter::new(
+    "path",
+    "name",
+    "string",
+    "Name of the entry, rollout or service; the number of a lease; the ID of a request.",
+);
 pub(super) const IF_MATCH: Parameter =
     Parameter::new("header", "If-Match", "string", "Like `if_revision`, with the revision in double quotes.");
 pub(super) const IDEMPOTENCY_KEY: Parameter = Parameter::new(

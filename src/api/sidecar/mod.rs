@@ -22,7 +22,9 @@ pub use self::{
     keyring::{GossipKeyItem, GossipKeyList, KeyringChange, KeyringFailure, KeyringReport},
     members::{MemberCounts, MemberList, MeshMember},
     problem::ProblemDocument,
-    services::{EndpointCounts, EndpointGroup, Service, ServiceCalls, ServiceEndpoint, ServiceList},
+    services::{
+        EndpointCounts, EndpointGroup, RequestCounts, Service, ServiceCalls, ServiceEndpoint, ServiceList,
+    },
     status::{
         KeyspaceUsage, ListenerAddresses, RunningStatus, Status, StoreSummary, TokenIssuer, WaitingState,
         WaitingStatus,

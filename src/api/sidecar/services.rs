@@ -108,4 +108,25 @@ pub struct ServiceCalls {
     pub attempts: u64,
     /// Number of those that failed.
     pub failed: u64,
+    /// What became of the recent requests, after their retries.
+    pub requests: RequestCounts,
+}
+
+/// The requests of the last 10 to 20 seconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct RequestCounts {
+    /// All that have ended.
+    pub total: u32,
+    /// Those that ended with a 5xx or without a whole response.
+    pub failed: u32,
+    /// Those that access control of the service rejected.
+    pub denied: u32,
+    /// Those that a rate limit of the service rejected.
+    pub limited: u32,
+    /// Those whose client left before a response began.
+    pub cancelled: u32,
+    /// Requests that wait at an endpoint which has stopped responding. They have not ended.
+    pub stuck: u32,
 }

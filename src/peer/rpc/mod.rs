@@ -22,7 +22,7 @@ use http::StatusCode;
 pub use self::{
     caller::Caller,
     error::{Part, RpcError, RpcFailure},
-    operator_signature::OperatorSignature,
+    operator_signature::{OperatorSignature, sign_call},
     server::RpcServer,
     verified_nodes::{NodeIdentityError, VerifiedNodes},
     wire::{MAX_BODY_SIZE, MAX_CALL_DURATION},

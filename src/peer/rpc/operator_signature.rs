@@ -24,7 +24,7 @@ impl OperatorSignature {
     }
 
     /// Parses the signature of a call to `node`.
-    pub(super) fn parse(value: &HeaderValue, node: u64, method: &str, body: &Bytes) -> Option<Self> {
+    pub fn parse(value: &HeaderValue, node: u64, method: &str, body: &Bytes) -> Option<Self> {
         let (at, digits) = value.to_str().ok()?.split_once('.')?;
         let at_ms = at.parse().ok()?;
         let signature = HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()?;
@@ -33,13 +33,7 @@ impl OperatorSignature {
 }
 
 /// Signs a call to `node` with `token`; `None` if it is not an operator's token.
-pub(super) fn sign_call(
-    token: &Secret,
-    node: u64,
-    method: &str,
-    body: &Bytes,
-    now_ms: u64,
-) -> Option<HeaderValue> {
+pub fn sign_call(token: &Secret, node: u64, method: &str, body: &Bytes, now_ms: u64) -> Option<HeaderValue> {
     let signed = sign(token.expose(), &message(node, method, body, now_ms))?;
     HeaderValue::from_str(&format!("{now_ms}.{}", HEXLOWER.encode(&signed))).ok()
 }

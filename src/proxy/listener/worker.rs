@@ -94,6 +94,8 @@ pub struct PlaneParams {
     pub kept: Arc<KeptSockets>,
     /// Recent requests of the application.
     pub recent: Arc<RecentRequests>,
+    /// Failed and slow requests, and those that somebody watches.
+    pub journal: Arc<outrigger_journal::Journal>,
 }
 
 /// Data that all workers share; cloned for each.
@@ -157,6 +159,7 @@ fn build_worker(index: usize, shared: Shared) -> Worker {
         edge: params.edge.map(|edge| Rc::new(Edge::new(edge, &registry, max_handshakes))),
         authz: AuthzState::new(registry, denial_log, params.gate),
         policy_changes: PolicyChanges::new(snapshot.peek().inbound.authz.fingerprint()),
+        journal: params.journal.writer(),
         recorder: params.recent.recorder(),
         server_first: ServerFirstDestinations::default(),
         is_outbound_draining: Cell::default(),

@@ -122,6 +122,11 @@ impl Deadline {
         Some(end.since(now))
     }
 
+    /// Returns the timeout behind the time that the next hop was told.
+    pub(crate) fn announced_timeout(&self) -> Option<Expired> {
+        Some(self.expiry_cause(Mono::ZERO.after(self.remaining_for_upstream(Mono::ZERO)?)))
+    }
+
     /// Returns when the request was complete, if it is.
     fn completed_at(&self) -> Option<Mono> {
         self.upload.as_ref().map_or(Some(self.started), |upload| upload.ended_at.get())

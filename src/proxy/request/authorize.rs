@@ -86,6 +86,7 @@ fn enforce(
     record: &mut RequestRecord,
 ) -> Result<(), Reason> {
     let is_allowed = permit::enforce(&record.downstream, policy, decision, subject);
+    record.trail.decision = Some((policy.fingerprint(), decision));
     if decision.action == Action::Deny {
         record.rule = Some(rule_name(policy, decision).map_or_else(|| DEFAULT_RULE.into(), Arc::clone));
         record.is_audited |= is_allowed;

@@ -76,7 +76,7 @@ pub(crate) async fn serve(
     record.set_metrics(metrics);
     let on_attempt = &mut |endpoint: &_| {
         // Nothing may be inserted into the bytes of a tunnel.
-        record.begin_attempt(endpoint, clock::now());
+        record.begin_attempt(cluster, endpoint, clock::now());
     };
     // The endpoint does not know the listener's address: the client means the service.
     let client = Addresses { source: downstream.peer, destination: downstream.peer };

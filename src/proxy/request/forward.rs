@@ -40,7 +40,8 @@ use outrigger_policy::{
 };
 use outrigger_rt::clock;
 use outrigger_snapshot::{
-    Cluster, Destination, Forward, Route, RouteAction, UpstreamTls, listeners::message::HeaderCase,
+    Cluster, Destination, Forward, RequestResult, Route, RouteAction, UpstreamTls,
+    listeners::message::HeaderCase,
 };
 use outrigger_telemetry::metrics::LimitKind;
 use outrigger_types::{Direction, idempotency_key};
@@ -153,6 +154,7 @@ fn wrap_body(body: ClientBody, route: &Route, mirrors: &[usize], record: &mut Re
 /// Rejects a request to a service that has too many.
 fn overflow_response(cluster: &Cluster, record: Box<RequestRecord>) -> Response<ResponseBody> {
     cluster.metrics.record_rejection(LimitKind::Requests);
+    cluster.live.count(RequestResult::Failed);
     mark_not_run(reply::error_response(&Reason::from(&ProxyError::overflow()), record))
 }
 
@@ -302,6 +304,7 @@ fn into_response(
     let (mut head, incoming) = response.into_parts();
     let switching = head.status == StatusCode::SWITCHING_PROTOCOLS;
     headers::clean_response(&mut head, switching);
+    record.add_id_if_failed(&mut head.headers);
     route.response_headers.apply(&mut head.headers);
     edits.inspect(|edits| edits.response.apply(&mut head.headers));
     record.capture_response_headers(&head.headers);

@@ -31,3 +31,4 @@ pub(super) mod retry;
 mod stand_in;
 pub(super) mod tunnel;
 mod upgrade;
+mod waiting;

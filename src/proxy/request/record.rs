@@ -1,6 +1,7 @@
-//! The record of one request, which is written to metrics, access log and spans exactly once, when the request ends.
+//! The record of one request, which is written to metrics, access log, spans and journal exactly once, when the request ends.
 
 pub(super) mod decision_log;
+mod journal;
 mod spans;
 
 use std::{rc::Rc, sync::Arc, time::Duration};
@@ -10,8 +11,8 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version, header, req
 use http_body::Frame;
 
 pub(super) use self::decision_log::Choice;
-use self::spans::Spans;
-use super::{attempt_outcome, permit::AuthorizedRequest};
+use self::{journal::Trail, spans::Spans};
+use super::{attempt_outcome, permit::AuthorizedRequest, reply::REQUEST_ID};
 use crate::{
     context::{Downstream, pressure::Admitted},
     message::{
@@ -23,7 +24,7 @@ use crate::{
 use outrigger_identity::jwt::Verified;
 use outrigger_policy::classify::GRPC_STATUS;
 use outrigger_rt::clock;
-use outrigger_snapshot::{ActiveRequest as ActiveRequestOf, Endpoint, Route};
+use outrigger_snapshot::{ActiveRequest as ActiveRequestOf, Cluster, Endpoint, Route};
 use outrigger_telemetry::{
     access_log::{AccessRecord, CapturedHeaders, Failure, MessageKind},
     metrics::{HttpMetrics, InFlight, RequestOutcome, RetryReason, VersionRequests},
@@ -86,6 +87,7 @@ pub(crate) struct RequestRecord {
     /// Whether the response was completed or has failed.
     pub(super) finished: bool,
     attempts: u32,
+    pub(super) trail: Trail,
     pub(super) sent_bytes: u64,
     /// Bytes from the client in the tunnel that the request became.
     tunnelled_bytes: u64,
@@ -144,6 +146,7 @@ impl RequestRecord {
             is_store_full: false,
             finished: false,
             attempts: 0,
+            trail: Trail::default(),
             sent_bytes: 0,
             tunnelled_bytes: 0,
             request_sent_at: None,
@@ -163,6 +166,25 @@ impl RequestRecord {
     /// Returns the request ID for the log.
     pub(crate) fn request_id_str(&self) -> &str {
         self.request_id().and_then(|id| std::str::from_utf8(id).ok()).unwrap_or_default()
+    }
+
+    /// Whether the client is told of an error, whoever is at fault.
+    fn has_error_status(&self) -> bool {
+        self.status >= 400 || self.grpc_status.is_some_and(|status| status.code() != 0)
+    }
+
+    /// Gives a response with an error the ID by which `outrigger explain` finds it. An application's own ID stays, and
+    /// finds it as well.
+    pub(crate) fn add_id_if_failed(&mut self, headers: &mut HeaderMap) {
+        if !self.has_error_status() {
+            return;
+        }
+        let Some(id) = self.request_id() else { return };
+        match headers.get(REQUEST_ID) {
+            Some(own) if own.as_bytes() != id => self.trail.set_response_id(own),
+            Some(_) => {}
+            None => headers.extend(HeaderValue::from_bytes(id).ok().map(|id| (REQUEST_ID, id))),
+        }
     }
 
     pub(crate) fn route_name(&self) -> &str {
@@ -219,9 +241,16 @@ impl RequestRecord {
     }
 
     /// Records that an attempt at `endpoint` starts `now`. Returns the trace context for it.
-    pub(crate) fn begin_attempt(&mut self, endpoint: &Arc<Endpoint>, now: Mono) -> Option<NextHop> {
+    pub(crate) fn begin_attempt(
+        &mut self,
+        cluster: &Cluster,
+        endpoint: &Arc<Endpoint>,
+        now: Mono,
+    ) -> Option<NextHop> {
         self.attempts += 1;
         let previous = self.endpoint.replace(Arc::clone(endpoint));
+        self.trail.begin_attempt(previous.as_deref(), now);
+        self.trail.is_mutual = cluster.tls.is_mutual(&endpoint.address);
         let spans = self.spans.as_mut()?;
         Some(spans.begin(previous, now, &mut self.downstream.worker.rng.borrow_mut()))
     }
@@ -230,6 +259,7 @@ impl RequestRecord {
     pub(crate) fn on_response(&mut self, endpoint: &Arc<Endpoint>, upstream: &UpstreamResponse) {
         if !self.endpoint.as_ref().is_some_and(|known| Arc::ptr_eq(known, endpoint)) {
             let later = self.endpoint.replace(Arc::clone(endpoint));
+            self.trail.select_earlier_attempt(later.as_deref());
             if let Some(spans) = &mut self.spans {
                 spans.select_earlier_attempt(later);
             }
@@ -406,6 +436,7 @@ impl Drop for RequestRecord {
         if let Some(spans) = &self.spans {
             spans.report(self, now, failure);
         }
+        self.write_journal(failure, now);
         let rejected_head = self.rejected_head.as_deref();
         worker.access_log.borrow_mut().record(&AccessRecord {
             at: worker.wall_at(now),

@@ -180,6 +180,7 @@ pub(crate) fn direct_response(
     let headers = response.headers_mut();
     headers.insert(PROXY_STATUS, HeaderValue::from_static("outrigger"));
     headers.insert(FLAG_HEADER, HeaderValue::from_static(Flag::Direct.as_str()));
+    record.add_id_if_failed(headers);
     if let Some(location) = location {
         headers.insert(header::LOCATION, location);
     }

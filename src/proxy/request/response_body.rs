@@ -104,7 +104,9 @@ impl UpstreamBody {
             let message = HeaderValue::from_static(flag.as_str());
             let fields =
                 [(GRPC_STATUS, HeaderValue::from(u16::from(status.code()))), (GRPC_MESSAGE, message)];
-            Ok(Frame::trailers(HeaderMap::from_iter(fields)))
+            let mut trailers = HeaderMap::from_iter(fields);
+            self.record.add_id_if_failed(&mut trailers);
+            Ok(Frame::trailers(trailers))
         } else {
             Err(error)
         };
@@ -222,10 +224,11 @@ impl Body for ResponseBody {
                 body.abort((Flag::Denied, "intentions"), "access was revoked".into(), cx)
             }
             Self::Upstream(body) => match Pin::new(&mut body.incoming).poll_frame(cx) {
-                Poll::Ready(Some(Ok(frame))) => {
+                Poll::Ready(Some(Ok(mut frame))) => {
                     body.record.on_frame(&frame);
                     body.deadline.record_progress();
-                    if frame.is_trailers() && body.record.grpc {
+                    if let Some(trailers) = frame.trailers_mut().filter(|_| body.record.grpc) {
+                        body.record.add_id_if_failed(trailers);
                         body.settle_grpc();
                     }
                     if frame.is_trailers() || body.incoming.is_end_stream() {

@@ -16,6 +16,7 @@ use super::{
     attempt_outcome::{self, classify, is_flag, is_one_of, retry_after, sidecar_flag},
     record::{Choice, RequestRecord, decision_log},
     reply::GRPC_PUSHBACK,
+    waiting::Waiting,
 };
 use crate::{
     context::Downstream,
@@ -30,7 +31,7 @@ use outrigger_policy::{
     retry::{self, Failure, HedgeParams, MAX_ATTEMPTS, NonIdempotent, RetryParams},
 };
 use outrigger_rt::clock;
-use outrigger_snapshot::{ActiveRetry, Admission, Cluster, Endpoint, SelectionId};
+use outrigger_snapshot::{ActiveRetry, Admission, Cluster, SelectionId};
 use outrigger_telemetry::metrics::{HedgeOutcome, LimitKind};
 use outrigger_types::{Flag, Mono, RetryDenied, idempotency_key};
 
@@ -136,7 +137,7 @@ impl RetryLoop<'_> {
             decision_log::endpoint_chosen(in_progress.record, endpoint, choice);
             in_progress.outgoing.connection = self.connection_options(in_progress.outgoing, &history);
             in_progress.deadline.begin_attempt(self.policy.per_try_timeout);
-            in_progress.outgoing.trace = in_progress.record.begin_attempt(endpoint, now);
+            in_progress.outgoing.trace = in_progress.record.begin_attempt(self.cluster, endpoint, now);
             let hedge =
                 self.policy.hedge.filter(|_| history.attempts == 0 && self.can_hedge(in_progress.outgoing));
             let (responder, result) = match hedge {
@@ -151,6 +152,7 @@ impl RetryLoop<'_> {
             if let Ok(upstream) = &result {
                 in_progress.record.on_response(&self.cluster.endpoints[responder], upstream);
             }
+            in_progress.record.end_attempt(&result, in_progress.deadline);
             in_progress.deadline.end_attempt();
             decision_log::attempt_ended(in_progress.record, &result);
             let failure = match &result {
@@ -279,13 +281,14 @@ impl RetryLoop<'_> {
     ) -> AttemptResult {
         let endpoint = &self.cluster.endpoints[index];
         let pool = self.downstream.worker.pools.for_endpoint(endpoint, self.cluster);
-        let cancel_guard = CancelGuard { endpoint, started };
+        let waiting = Waiting::begin(endpoint, outgoing, started);
         let result = attempt::run(&pool, self.cluster, outgoing, deadline, started).await;
-        std::mem::forget(cancel_guard);
         match result {
             Ok(mut upstream) => {
                 let now = upstream.head_received_at;
-                if let Some(outcome) = self.outcome_of(&upstream) {
+                let outcome = self.outcome_of(&upstream);
+                waiting.end_with_response(upstream.response.status(), outcome, now);
+                if let Some(outcome) = outcome {
                     if !outcome.is_failure() {
                         self.cluster.live.observe_latency(now.since(upstream.started), now);
                     }
@@ -300,6 +303,7 @@ impl RetryLoop<'_> {
             }
             Err(error) => {
                 let now = clock::now();
+                waiting.end_with_error(&error, deadline, now);
                 let is_caller_deadline = error.is_caller_deadline();
                 let deadline_outcome =
                     || if is_caller_deadline { self.deadline_outcome(now.since(started)) } else { None };
@@ -443,7 +447,7 @@ impl RetryLoop<'_> {
         };
         let _retrying = live.begin_retry();
         let started = clock::now();
-        hedge_request.trace = in_progress.record.begin_attempt(&endpoints[other], started);
+        hedge_request.trace = in_progress.record.begin_attempt(self.cluster, &endpoints[other], started);
         let mut second =
             pin!(self.try_endpoint((other, admission), &mut hedge_request, &mut hedge_deadline, started));
         let is_good = |result: &AttemptResult| matches!(result, Ok(upstream) if classify(upstream, self.grpc).is_none());
@@ -481,19 +485,5 @@ impl RetryLoop<'_> {
         let has_key = || matches!(idempotency_key(&outgoing.head.headers), Ok(Some(_)));
         let is_deduplicated = self.policy.retry_non_idempotent == NonIdempotent::WithKey && has_key();
         if is_deduplicated { &Method::PUT } else { &outgoing.method }
-    }
-}
-
-/// Records the latency of a cancelled attempt, whose client disconnected or for which another attempt was faster: the
-/// endpoint took at least this long. Otherwise an endpoint that never responds would look fast.
-struct CancelGuard<'a> {
-    endpoint: &'a Endpoint,
-    started: Mono,
-}
-
-impl Drop for CancelGuard<'_> {
-    fn drop(&mut self) {
-        let now = clock::now();
-        self.endpoint.live.latency().observe_abandoned(now.since(self.started), now);
     }
 }

@@ -24,11 +24,13 @@ use outrigger_store::{
 const LOG_LOST: [DiskProblem; 4] =
     [DiskProblem::Damaged, DiskProblem::Lost, DiskProblem::Replaced, DiskProblem::Joining];
 
+const FIND_CAUSE: &str = "`outrigger status --all` shows the cause";
+
 const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/limits`; for idempotency records, \
                             shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 46] = [
+pub(super) static ALL: [Kind; 53] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
@@ -83,10 +85,21 @@ pub(super) static ALL: [Kind; 46] = [
         "check the sidecars and applications at these addresses; the other endpoints get their \
          requests",
     ),
+    condition("calls-denied", Error, &[Outbound], Service(|input, cluster| service::unserved(input, cluster, |all| all.denied, "were denied")))
+        .remedy("`outrigger status --all` names the rule"),
+    condition("calls-limited", Warning, &[Outbound], Service(|input, cluster| service::unserved(input, cluster, |all| all.limited, "exceeded its rate limit")))
+        .remedy("send fewer requests, or raise the limit; `outrigger ratelimits ls` at the service shows it"),
+    condition("calls-cancelled", Warning, &[Outbound], Service(|input, cluster| service::unserved(input, cluster, |all| all.cancelled, "were cancelled before a response")))
+        .remedy("compare the application's timeout with the latency in `outrigger top`"),
+    condition("endpoint-hanging", Warning, &[Outbound], Service(|input, cluster| service::troubled(input, cluster, "endpoint-hanging"))).remedy(FIND_CAUSE),
+    condition("endpoint-failing", Warning, &[Outbound], Service(|input, cluster| service::troubled(input, cluster, "endpoint-failing"))).remedy(FIND_CAUSE),
+    condition("endpoint-slow", Warning, &[Outbound], Service(|input, cluster| service::troubled(input, cluster, "endpoint-slow"))).remedy(FIND_CAUSE),
+    condition("endpoint-late", Note, &[], Service(|input, cluster| service::troubled(input, cluster, "endpoint-late")))
+        .remedy("if this repeats, `outrigger tap --recent --slower 250ms` shows the requests"),
     condition("service-failing", Warning, &[Outbound], Service(service::failing))
-        .remedy("run `outrigger status` on the sidecars of the service, and check their logs"),
+        .remedy(FIND_CAUSE),
     condition("service-slow", Warning, &[Outbound], Service(service::slow))
-        .remedy("run `outrigger status` on the sidecars of the service"),
+        .remedy(FIND_CAUSE),
     self_logged("name-unresolved", Warning, &[Outbound], Service(service::name_unresolved))
         .remedy("correct the name or the DNS server; until then the last known addresses are used"),
     self_logged("mesh-not-joined", Error, &[Outbound, Shared], Once(shared::mesh_not_joined))

@@ -3,24 +3,24 @@
 //! `outrigger_condition` and the log report them from here.
 
 mod application;
+pub mod calls;
 mod catalogue;
 mod disk;
 mod trend;
+mod trouble;
 
 use std::{
+    cell::OnceCell,
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, SystemTime},
 };
 
-use self::{
-    catalogue::ALL,
-    disk::DiskSpace,
-    trend::{Trend, Trends},
-};
+use self::{catalogue::ALL, disk::DiskSpace, trend::Trends, trouble::Troubles};
+use crate::node_names::NodeNames;
 use outrigger_api::{
     rfc3339,
-    sidecar::{Answers, Condition, ConditionName, ServiceCalls},
+    sidecar::{Answers, Condition, ConditionName},
 };
 use outrigger_certificates::identity::Identity;
 use outrigger_directory::{FailedLookup, FailedLookups};
@@ -32,7 +32,7 @@ use outrigger_rt::{Phase, clock, run_blocking};
 use outrigger_snapshot::{Cluster, MeshSnapshot, SnapshotCell};
 use outrigger_store::{Store, StoreStatus};
 use outrigger_telemetry::metrics::ConditionMetrics;
-use outrigger_types::{EndpointState, Mono, text_enum};
+use outrigger_types::{Mono, text_enum};
 
 /// Interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,8 +41,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DEBOUNCE_CHECKS: u32 = 3;
 /// Most findings per condition that are listed. The rest is counted.
 const MAX_FINDINGS: usize = 20;
-/// Most services in the status.
-const MAX_UPSTREAMS: usize = 20;
 
 text_enum! {
     /// Severity of a condition.
@@ -106,6 +104,8 @@ struct ConditionInput<'a> {
     store_status: Option<StoreStatus>,
     /// Names that cannot be resolved, by service.
     failed_lookups: BTreeMap<Arc<str>, FailedLookup>,
+    /// Built only if an endpoint must be named.
+    node_names: OnceCell<NodeNames>,
 }
 
 impl ConditionInput<'_> {
@@ -214,6 +214,7 @@ struct ConditionHistory {
     disks: Vec<DiskSpace>,
     /// Recent failures and latencies of services.
     trends: Trends,
+    troubles: Troubles,
     /// When each condition that holds began, and the number of consecutive checks that found it, by name and subject.
     active: BTreeMap<(&'static str, String), (SystemTime, u32)>,
 }
@@ -256,34 +257,11 @@ impl Conditions {
         self.evaluate(&mut self.lock(), false)
     }
 
-    /// State of the upstream services as seen by this sidecar; those with problems come first.
-    pub fn calls(&self) -> Vec<ServiceCalls> {
-        let (snapshot, now, history) = (self.parts.cell.load(), clock::now(), self.lock());
-        let call = |cluster: &Arc<Cluster>| {
-            let trend = history.trends.outbound(&cluster.params.name);
-            let recent = trend.map(Trend::recent_counts).unwrap_or_default();
-            let usable = cluster.endpoints.iter().filter(|one| one.state(now) == EndpointState::Healthy);
-            (Arc::clone(cluster), usable.count(), trend.and_then(Trend::median), recent)
-        };
-        let mut calls: Vec<_> = snapshot.clusters_in_use().map(call).collect();
-        calls.sort_by_key(|(cluster, usable, _, recent)| {
-            (*usable == cluster.endpoints.len(), recent.failures == 0)
-        });
-        let items = calls.iter().take(MAX_UPSTREAMS).map(|(cluster, usable, median, recent)| ServiceCalls {
-            service: cluster.params.name.to_string(),
-            endpoints: cluster.endpoints.len(),
-            usable: *usable,
-            median_ms: median.map(|median| median.as_secs_f64() * 1000.0),
-            attempts: recent.attempts,
-            failed: recent.failures,
-        });
-        items.collect()
-    }
-
     /// Logs changes and updates the metrics.
     fn report_changes(&self) {
         let mut history = self.lock();
         history.trends.update(&self.parts.cell.load(), clock::now());
+        history.troubles.update(&self.parts.cell.load(), clock::now());
         let before = history.active.clone();
         let conditions = self.evaluate(&mut history, true);
         for kind in &ALL {
@@ -323,6 +301,7 @@ impl Conditions {
             wall,
             store_status: self.parts.store.as_ref().and_then(Store::status),
             failed_lookups: self.parts.failed_lookups.all(),
+            node_names: OnceCell::new(),
         };
         let mut conditions = Vec::new();
         let mut active = BTreeMap::new();

@@ -5,8 +5,12 @@ use std::{sync::Arc, time::Duration};
 
 use rustc_hash::FxHashMap;
 
+use outrigger_api::sidecar::RequestCounts;
 use outrigger_policy::classify::Outcome;
-use outrigger_snapshot::{Cluster, MeshSnapshot};
+use outrigger_snapshot::{
+    Cluster, MeshSnapshot,
+    RequestResult::{Cancelled, Denied, Failed, Limited, Served},
+};
 use outrigger_types::Mono;
 
 /// Failures are counted over the last one to two windows.
@@ -37,6 +41,8 @@ pub(super) struct Trend {
     /// Attempts and failures: now, at the start of this window, and at the start of the last one.
     counts: [Counts; 3],
     since: Option<Mono>,
+    /// Tells a service from an earlier one of the same name, whose counters are gone.
+    known_since: Option<Mono>,
     /// Usual median latency, in seconds.
     baseline: Option<f64>,
     latest: Option<f64>,
@@ -50,6 +56,8 @@ pub(super) struct Counts {
     pub(super) failures: u64,
     /// Cancelled attempts. They are not part of `attempts`, because their outcome is unknown.
     pub(super) cancelled: u64,
+    /// Requests that were served, failed, were denied, limited and cancelled. The counters wrap.
+    results: [u32; 5],
 }
 
 impl Counts {
@@ -63,6 +71,7 @@ impl Counts {
             attempts: failures + sum(Outcome::Success) + sum(Outcome::Throttled),
             failures,
             cancelled: cluster.live.cancelled(),
+            results: [Served, Failed, Denied, Limited, Cancelled].map(|result| cluster.live.results(result)),
         }
     }
 }
@@ -95,6 +104,11 @@ impl Trends {
 
 impl Trend {
     fn update_from_cluster(&mut self, cluster: &Cluster, now: Mono) {
+        let known_since = Some(cluster.live.known_since());
+        if self.known_since != known_since {
+            // Its first requests count too.
+            *self = Self { known_since, since: known_since, ..Self::default() };
+        }
         let median = cluster.live.latency(50, now).map(|latency| latency.as_secs_f64());
         self.update(Counts::of(cluster), median, now);
     }
@@ -134,7 +148,21 @@ impl Trend {
             attempts,
             failures: now.failures.saturating_sub(before.failures).min(attempts),
             cancelled: now.cancelled.saturating_sub(before.cancelled),
+            results: std::array::from_fn(|at| now.results[at].wrapping_sub(before.results[at])),
         }
+    }
+
+    /// The requests of the same time, without the stuck ones.
+    pub(super) fn recent_requests(&self) -> RequestCounts {
+        let results @ [_, failed, denied, limited, cancelled] = self.recent_counts().results;
+        let total = results.into_iter().fold(0, u32::saturating_add);
+        RequestCounts { total, failed, denied, limited, cancelled, stuck: 0 }
+    }
+
+    /// The recent requests that `count` selects, and all, if they are as many as would make the service fail.
+    pub(super) fn many_requests(&self, count: fn(&RequestCounts) -> u32) -> Option<(u32, u32)> {
+        let recent = self.recent_requests();
+        is_many(count(&recent).into(), recent.total.into()).then(|| (count(&recent), recent.total))
     }
 
     /// Median of the recent latencies; `None` if there are too few responses.
@@ -151,9 +179,7 @@ impl Trend {
     /// Recent attempts and failures, if the service is failing.
     pub(super) fn failing(&self) -> Option<Counts> {
         let recent = self.recent_counts();
-        let is_failing = recent.failures >= MIN_FAILURES
-            && recent.failures as f64 >= recent.attempts as f64 * FAILING_SHARE;
-        is_failing.then_some(recent)
+        is_many(recent.failures, recent.attempts).then_some(recent)
     }
 
     /// Recent attempts, if at least as many were cancelled by clients as completed, and at least [`MIN_FAILURES`]. A few
@@ -162,6 +188,10 @@ impl Trend {
         let recent = self.recent_counts();
         (recent.cancelled >= MIN_FAILURES && recent.cancelled >= recent.attempts).then_some(recent)
     }
+}
+
+fn is_many(part: u64, all: u64) -> bool {
+    part >= MIN_FAILURES && part as f64 >= all as f64 * FAILING_SHARE
 }
 
 #[cfg(test)]
@@ -210,7 +240,7 @@ mod tests {
     #[test]
     fn an_application_is_hanging_when_most_requests_are_cancelled() {
         let mut trend = Trend::default();
-        let counts = |attempts, cancelled| Counts { attempts, failures: 0, cancelled };
+        let counts = |attempts, cancelled| Counts { attempts, cancelled, ..Counts::default() };
         trend.update(counts(10, 0), None, at(1));
         trend.update(counts(30, 6), None, at(2));
         assert_eq!(trend.hanging(), None, "must not count as hanging while most requests complete");
@@ -221,7 +251,7 @@ mod tests {
     #[test]
     fn failures_are_reported_only_while_recent_and_above_a_threshold() {
         let mut trend = Trend::default();
-        let counts = |attempts, failures| Counts { attempts, failures, cancelled: 0 };
+        let counts = |attempts, failures| Counts { attempts, failures, ..Counts::default() };
         trend.update(counts(1000, 900), None, at(1));
         assert_eq!(trend.failing(), None, "failures before the first sample must not count");
         trend.update(counts(1100, 904), None, at(2));

@@ -1,6 +1,6 @@
 //! Debug log of single requests: each decision is one log line with the request ID. At level `debug`, with its own
 //! target `outrigger::request`; if disabled, each call costs one comparison. The results of attempts are also recorded
-//! here for the spans.
+//! here for the spans and the journal.
 
 use std::time::Duration;
 
@@ -71,6 +71,7 @@ pub(crate) fn retrying(record: &RequestRecord, reason: RetryReason, delay: Durat
 #[inline]
 pub(crate) fn retry_denied(record: &mut RequestRecord, cluster: &Cluster, denied: RetryDenied) {
     record.on_retry_denied(denied);
+    record.trail.not_retried = Some(denied);
     tracing::debug!(
         target: TARGET, request_id = record.request_id_str(), service = %cluster.params.name, reason = denied.as_str(),
         "not retrying the request"

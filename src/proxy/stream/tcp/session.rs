@@ -18,6 +18,7 @@ use crate::{
     },
 };
 use outrigger_identity::Alpn;
+use outrigger_journal::{Call, Sample};
 use outrigger_net::{
     Stream,
     proxy_protocol::{self, Addresses},
@@ -99,6 +100,28 @@ impl<'a> Record<'a> {
             _open: GaugeGuard::new(metrics.open()),
         }
     }
+
+    fn count_for_viewers(&self, result: TcpResult, now: Mono) {
+        let Arrival { direction, caller, .. } = self.arrival;
+        let reached = self.service.as_ref().zip(self.endpoint.as_ref());
+        let call = Call {
+            direction,
+            source: caller.map_or("", Caller::name),
+            service: self.service.as_ref().map_or("", |cluster| &cluster.params.name),
+        };
+        let reason = if self.reason.is_empty() { result.as_str() } else { self.reason };
+        let sample = Sample {
+            call,
+            route: "",
+            endpoint: self.endpoint.as_ref().map_or("", |endpoint| &endpoint.label),
+            reason: result.is_failure().then_some((reason, 0)),
+            is_denied: result == TcpResult::Denied,
+            is_mutual: caller.is_some()
+                || reached.is_some_and(|(cluster, endpoint)| cluster.tls.is_mutual(&endpoint.address)),
+            latency: None,
+        };
+        self.worker.journal.count(&sample, now);
+    }
 }
 
 impl Drop for Record<'_> {
@@ -106,6 +129,7 @@ impl Drop for Record<'_> {
         let Some(result) = self.result else { return };
         self.metrics.record_close(result);
         let now = clock::now();
+        self.count_for_viewers(result, now);
         self.worker.access_log.borrow_mut().record_tcp(&TcpRecord {
             at: self.worker.wall_at(now),
             direction: self.arrival.direction,

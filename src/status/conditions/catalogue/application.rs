@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use super::{finding, finding_for, format_duration};
-use crate::conditions::{ConditionInput, Finding};
+use crate::{
+    conditions::{ConditionInput, Finding, trouble::Trouble},
+    endpoint_state::wall_time,
+};
 use outrigger_identity::jwt::{Issuer, Verifier};
 use outrigger_snapshot::Endpoint;
 use outrigger_types::kubernetes::PodState;
@@ -60,9 +63,17 @@ pub(super) fn slow(input: &ConditionInput<'_>) -> Option<Finding> {
 }
 
 pub(super) fn hanging(input: &ConditionInput<'_>) -> Option<Finding> {
-    let counts = reachable(input).and_then(|_| input.history.trends.inbound().hanging())?;
+    if let Some((trouble @ Trouble::Silent { .. }, since)) = input.history.troubles.of(reachable(input)?)
+        && trouble.is_confirmed()
+    {
+        return Some(Finding {
+            since: Some(wall_time(since)),
+            ..finding(format!("the application {}", trouble.text()))
+        });
+    }
+    let counts = input.history.trends.inbound().hanging()?;
     Some(finding(format!(
-        "the application does not respond in time: clients cancelled {} of the last {} requests",
+        "the application hangs: clients cancelled {} of the last {} requests",
         counts.cancelled,
         counts.cancelled + counts.attempts
     )))

@@ -2,11 +2,12 @@
 
 use super::{finding_for, format_duration};
 use crate::{
-    conditions::{ConditionInput, Finding},
-    endpoint_state::state_reason,
+    conditions::{ConditionInput, Finding, calls::condition_of},
+    endpoint_state::wall_time,
+    node_names::NodeNames,
 };
+use outrigger_api::sidecar::RequestCounts;
 use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, ServicePort};
-use outrigger_types::EndpointState;
 
 /// Most endpoints that one line names.
 const MAX_LISTED: usize = 3;
@@ -30,20 +31,54 @@ fn kubernetes_port<'a>(input: &'a ConditionInput<'_>, cluster: &Cluster) -> Opti
     input.snapshot.kubernetes.as_ref()?.named(&cluster.params.name)
 }
 
+/// The address of an endpoint, after the name of its member if it has one.
+fn named(endpoint: &Endpoint, input: &ConditionInput<'_>) -> String {
+    let names =
+        input.node_names.get_or_init(|| NodeNames::of(input.parts.membership.as_ref(), input.snapshot));
+    let address = &endpoint.label;
+    names.at(address).map_or_else(|| address.to_string(), |node| format!("{node} at {address}"))
+}
+
 /// Why an endpoint gets no requests at present; `None` if it does.
 fn unavailable_reason(endpoint: &Endpoint, input: &ConditionInput<'_>) -> Option<String> {
-    let state = endpoint.state(input.now);
-    let what = match state {
-        EndpointState::Healthy => return None,
-        EndpointState::Unhealthy => "fails its health check",
-        EndpointState::Ejected => "is ejected",
-        _ if !endpoint.live.is_reachable() => "is unreachable",
-        // It is about to be probed. The last connection attempt shows whether it is reachable.
-        EndpointState::HalfOpen => return None,
-        EndpointState::Open => "has an open circuit breaker",
+    let (reason, _) = input.history.unavailable(endpoint, input.now)?;
+    Some(format!("{} {reason}", named(endpoint, input)))
+}
+
+fn first_of(reasons: &[String], separator: &str) -> String {
+    match reasons.split_at_checked(MAX_LISTED) {
+        Some((first, more @ [_, ..])) => format!("{}, and {} more", first.join(separator), more.len()),
+        _ => reasons.join(separator),
+    }
+}
+
+/// The endpoints that still get requests, and have the trouble that `condition` reports.
+pub(super) fn troubled(input: &ConditionInput<'_>, cluster: &Cluster, condition: &str) -> Option<Finding> {
+    let is_in_use = |one: &Endpoint| {
+        input.history.unavailable(one, input.now).is_none()
+            && cluster.versions.as_ref().is_none_or(|versions| !versions.keeps_out(one))
     };
-    let reason = state_reason(endpoint, state).0.map(|reason| format!(" ({})", reason.replace('_', " ")));
-    Some(format!("{} {what}{}", endpoint.label, reason.unwrap_or_default()))
+    let troubled = cluster.endpoints.iter().filter_map(|one| {
+        let (trouble, since) = input.history.troubles.of(one)?;
+        (condition_of(trouble) == condition && is_in_use(one))
+            .then(|| (format!("{} {}", named(one, input), trouble.text()), since))
+    });
+    let (texts, times): (Vec<_>, Vec<_>) = troubled.unzip();
+    let (name, since) = (&cluster.params.name, Some(wall_time(times.into_iter().min()?)));
+    Some(Finding { since, ..finding_for(name, format!("`{name}`: {}", first_of(&texts, "; "))) })
+}
+
+/// Holds if many requests are among those that `count` selects. `fate` says what happened to them.
+pub(super) fn unserved(
+    input: &ConditionInput<'_>,
+    cluster: &Cluster,
+    count: fn(&RequestCounts) -> u32,
+    fate: &str,
+) -> Option<Finding> {
+    let name = &cluster.params.name;
+    let (part, all) =
+        input.history.trends.outbound(name)?.many_requests(count).filter(|_| !input.lacks_identity())?;
+    Some(finding_for(name, format!("{part} of the last {all} requests to `{name}` {fate}")))
 }
 
 /// The number of unavailable endpoints, and the first of them with the reasons; `None` if all are available.
@@ -56,13 +91,7 @@ fn unavailable_summary(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<
         unavailable.retain(|(endpoint, _)| !versions.keeps_out(endpoint));
     }
     let reasons: Vec<String> = unavailable.into_iter().map(|(_, reason)| reason).collect();
-    let more = if reasons.len() > MAX_LISTED {
-        format!(", and {} more", reasons.len() - MAX_LISTED)
-    } else {
-        String::new()
-    };
-    let listed = reasons[..reasons.len().min(MAX_LISTED)].join(", ");
-    (!reasons.is_empty()).then(|| (reasons.len(), listed + &more))
+    (!reasons.is_empty()).then(|| (reasons.len(), first_of(&reasons, ", ")))
 }
 
 pub(super) fn down(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
@@ -91,7 +120,12 @@ pub(super) fn endpoints_out(input: &ConditionInput<'_>, cluster: &Cluster) -> Op
 
 pub(super) fn failing(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
     let name = &cluster.params.name;
-    let counts = input.history.trends.outbound(name)?.failing().filter(|_| !input.lacks_identity())?;
+    let Some(counts) = input.history.trends.outbound(name)?.failing().filter(|_| !input.lacks_identity())
+    else {
+        // Requests also fail at a limit, at a deadline, or in their body. Without endpoints, `unknown` reports it.
+        return unserved(input, cluster, |all| all.failed, "failed")
+            .filter(|_| !cluster.endpoints.is_empty());
+    };
     let text = format!(
         "`{name}` is failing: {} of the last {} attempts ended with a 5xx or without a response",
         counts.failures, counts.attempts

@@ -1,0 +1,66 @@
+//! The paths that ask other members and change nothing. This crate authenticates their requests; the backend answers them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::Request;
+use hyper::body::Incoming;
+
+use crate::{
+    Problem,
+    body::read_body,
+    context::Context,
+    query::{Query, percent_decode},
+    response::AdminResponse,
+};
+use outrigger_types::Secret;
+
+/// An authenticated request.
+pub struct InspectRequest {
+    /// Its path.
+    pub path: InspectPath,
+    /// The part of the path that names an object, decoded; empty if there is none.
+    pub name: String,
+    /// Its parameters.
+    pub query: Query,
+    /// Its body.
+    pub body: Bytes,
+    /// The client's token, if it may be the operator's.
+    pub token: Option<Secret>,
+}
+
+/// A path that asks other members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InspectPath {
+    /// What happens in the mesh.
+    Observe(View),
+}
+
+/// A view of what happens in the mesh.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum View {
+    /// Problems and their causes.
+    Status,
+    /// Rates, failures and latencies.
+    Traffic,
+    /// Live requests.
+    Tap,
+    /// The latest failed and slow requests.
+    Requests,
+    /// The hops of one request.
+    Request,
+}
+
+pub(super) async fn handle(
+    context: &Context,
+    path: InspectPath,
+    name: &str,
+    request: Request<Incoming>,
+) -> Result<AdminResponse, Problem> {
+    let name =
+        percent_decode(name).ok_or_else(|| Problem::bad_request("the path is not percent-encoded UTF-8"))?;
+    let query = Query::parse(request.uri().query())?;
+    let token = context.auth.operator_token(request.headers());
+    let body = read_body(request).await?;
+    Arc::clone(&context.backend).inspect(InspectRequest { path, name, query, body, token }).await
+}

@@ -1,0 +1,11 @@
+//! What any sidecar reports about the whole mesh.
+
+mod requests;
+mod status;
+mod traffic;
+
+pub use self::{
+    requests::{RequestAttempt, RequestHop, RequestList, RequestTree, TreeHop},
+    status::{Cause, Effect, InstanceStatus, MemberStatus, MeshStatus, ServiceStatus, Unanswered},
+    traffic::{Traffic, TrafficRow},
+};

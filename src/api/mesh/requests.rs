@@ -1,0 +1,133 @@
+//! Single requests: `/v1/mesh/tap` and `/v1/mesh/requests`. Never contains headers, bodies or queries.
+
+use serde::{Deserialize, Serialize};
+
+use super::Unanswered;
+use crate::Document;
+
+/// Requests, the oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct RequestList {
+    /// One for each sidecar that a request passed.
+    pub items: Vec<RequestHop>,
+    /// Of a tap: the parameter `session` that returns the next requests.
+    pub session: Option<String>,
+    /// Matching requests that are left out, because there were too many.
+    pub skipped: u64,
+    /// Whether other members were not asked, because the operator token is missing.
+    pub local_only: bool,
+    /// The members that did not answer.
+    pub unanswered: Vec<Unanswered>,
+}
+
+impl Document for RequestList {
+    const KIND: Option<&'static str> = Some("RequestList");
+}
+
+/// The way of one request through the mesh.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct RequestTree {
+    /// The request ID or trace ID that was asked for.
+    pub id: String,
+    /// Where and why the request failed or was slow.
+    pub verdict: String,
+    /// The tree in depth-first order; empty if no sidecar has kept the request.
+    pub hops: Vec<TreeHop>,
+    /// Whether other members were not asked, because the operator token is missing.
+    pub local_only: bool,
+    /// The members that did not answer.
+    pub unanswered: Vec<Unanswered>,
+}
+
+impl Document for RequestTree {
+    const KIND: Option<&'static str> = Some("RequestTree");
+}
+
+/// A hop with its place in the tree.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct TreeHop {
+    /// Number of hops above it.
+    pub depth: usize,
+    /// Whether the verdict is about this hop.
+    pub is_cause: bool,
+    /// Whether only its time links it to the hop above, because the application passed no ID on.
+    pub is_inferred: bool,
+    /// The hop.
+    pub hop: RequestHop,
+}
+
+/// A request at one sidecar.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct RequestHop {
+    /// When it began (RFC 3339, with milliseconds), by the clock of that sidecar.
+    pub at: String,
+    /// Name of the sidecar.
+    pub node: String,
+    /// `inbound` or `outbound`.
+    pub direction: String,
+    /// The calling service; `anonymous` for a client without an identity.
+    pub from: String,
+    /// The called service; empty if none was chosen.
+    pub to: String,
+    /// Its method.
+    pub method: String,
+    /// Its host.
+    pub host: String,
+    /// Its path without the query. A long one ends with `…`.
+    pub path: String,
+    /// Its `x-request-id`.
+    pub request_id: String,
+    /// Its trace.
+    pub trace_id: Option<String>,
+    /// The route that took it.
+    pub route: Option<String>,
+    /// The access rule that decided about it.
+    pub rule: Option<String>,
+    /// Status of the response; 0 if none was sent.
+    pub status: u16,
+    /// Status of a gRPC call.
+    pub grpc_status: Option<String>,
+    /// Where it failed, like `hop` in the access log; null unless it failed.
+    pub failed_at: Option<String>,
+    /// Why it failed, like `reason` in the access log.
+    pub reason: Option<String>,
+    /// The configuration key or header whose time ran out.
+    pub timer: Option<String>,
+    /// Its attempts, in their order.
+    pub attempts: Vec<RequestAttempt>,
+    /// Why there was no further attempt.
+    pub not_retried: Option<String>,
+    /// Whether it used mutual TLS between the sidecars.
+    pub mtls: bool,
+    /// Time from its first byte to its end.
+    pub duration_ms: f64,
+    /// The part of it until the last attempt was sent: checks, connecting, earlier attempts.
+    pub send_ms: f64,
+    /// The part spent waiting for the response head.
+    pub wait_ms: f64,
+    /// The part after the response head.
+    pub body_ms: f64,
+}
+
+/// One attempt of a request.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct RequestAttempt {
+    /// Address of the endpoint.
+    pub endpoint: String,
+    /// The member at that address.
+    pub node: Option<String>,
+    /// The status of the response, or the reason why there was none.
+    pub result: String,
+    /// Time until then.
+    pub duration_ms: f64,
+}

@@ -1,0 +1,128 @@
+//! The status of the whole mesh: `/v1/mesh/status`.
+
+use serde::{Deserialize, Serialize};
+
+use crate::Document;
+
+/// What is wrong in the mesh, and the state of its members and services.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct MeshStatus {
+    /// Name of the sidecar that asked the others.
+    pub node: String,
+    /// Problems that follow from no other. Those that affect calls come first, the deepest of them first.
+    pub causes: Vec<Cause>,
+    /// The members that answered, by name.
+    pub members: Vec<MemberStatus>,
+    /// The services of the members, those of the asked sidecar, and those that were called recently, by name.
+    pub services: Vec<ServiceStatus>,
+    /// The members that did not answer.
+    pub unanswered: Vec<Unanswered>,
+}
+
+impl Document for MeshStatus {
+    const KIND: Option<&'static str> = Some("MeshStatus");
+}
+
+/// A problem that follows from no other.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Cause {
+    /// Name of the condition, or `member-silent`.
+    pub condition: String,
+    /// `error`, `warning` or `note`.
+    pub severity: String,
+    /// The members that have it. Several have it if they report the same.
+    pub nodes: Vec<String>,
+    /// The service of the first of them.
+    pub service: String,
+    /// Description of the problem.
+    pub text: String,
+    /// How to fix it.
+    pub remedy: String,
+    /// When it began (RFC 3339), if known.
+    pub since: Option<String>,
+    /// The calls that suffer from it, the nearest first.
+    pub effects: Vec<Effect>,
+}
+
+/// Calls between two services that suffer from a cause.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Effect {
+    /// The calling service.
+    pub from: String,
+    /// The called service.
+    pub to: String,
+    /// What happens to the calls, such as `fails 6 %`.
+    pub text: String,
+    /// Number of effects between the cause and this one.
+    pub depth: usize,
+}
+
+/// A member, by its own account.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct MemberStatus {
+    /// Its name.
+    pub node: String,
+    /// Its service.
+    pub service: String,
+    /// Release of its sidecar.
+    pub version: String,
+    /// As in its status: `ready`, `starting`, `draining`, `overloaded` or `certificate_invalid`.
+    pub state: String,
+    /// Hash of its configuration file.
+    pub config_hash: String,
+    /// Revision of the shared configuration that it applies.
+    pub shared_revision: u64,
+    /// Its role in the embedded store.
+    pub store_role: Option<String>,
+    /// End of its certificate (RFC 3339); null without mTLS.
+    pub certificate_expires_at: Option<String>,
+}
+
+/// A service with its instances.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ServiceStatus {
+    /// Its name.
+    pub name: String,
+    /// Its members, and its endpoints outside the mesh.
+    pub instances: Vec<InstanceStatus>,
+}
+
+/// An instance, by its own account and that of its callers.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct InstanceStatus {
+    /// Name of the member, or else the address.
+    pub name: String,
+    /// Its address for requests.
+    pub address: Option<String>,
+    /// `healthy`, `degraded`, `down`, `draining` or `unknown`.
+    pub state: String,
+    /// Why it is not healthy.
+    pub reason: Option<String>,
+    /// Since when (RFC 3339), if known.
+    pub since: Option<String>,
+}
+
+/// A member whose part of an answer is missing.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Unanswered {
+    /// Its name.
+    pub node: String,
+    /// Its service.
+    pub service: String,
+    /// Why it is missing.
+    pub reason: String,
+}

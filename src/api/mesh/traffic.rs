@@ -1,0 +1,56 @@
+//! Rates, failures and latencies in the whole mesh: `/v1/mesh/traffic`.
+
+use serde::{Deserialize, Serialize};
+
+use super::Unanswered;
+use crate::Document;
+
+/// Recent requests. Sidecars count them only while somebody asks, so the first answer is empty.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Traffic {
+    /// The time that the figures cover: from 0 at the first request to about 10.
+    pub window_seconds: f64,
+    /// Sorted by caller, service, route and instance.
+    pub items: Vec<TrafficRow>,
+    /// The members that did not answer.
+    pub unanswered: Vec<Unanswered>,
+}
+
+impl Document for Traffic {
+    const KIND: Option<&'static str> = Some("Traffic");
+}
+
+/// The requests from one caller to one service.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct TrafficRow {
+    /// The calling service; `anonymous` for clients without an identity.
+    pub from: String,
+    /// The called service; empty for requests that were answered before one was chosen.
+    pub to: String,
+    /// The route; null with `by=service`.
+    pub route: Option<String>,
+    /// The member or address of the last attempt, empty if there was none; null unless `by=instance`.
+    pub instance: Option<String>,
+    /// Requests per second.
+    pub rate: f64,
+    /// Requests that ended in the window.
+    pub requests: u64,
+    /// Those that failed, were rejected or were cancelled.
+    pub failed: u64,
+    /// Those of the failed ones that access control rejected.
+    pub denied: u64,
+    /// Median time to the response head; null for TCP.
+    pub p50_ms: Option<f64>,
+    /// Its 99th percentile.
+    pub p99_ms: Option<f64>,
+    /// The most frequent reason of failure.
+    pub reason: Option<String>,
+    /// Whether all that reached the service used mutual TLS.
+    pub mtls: bool,
+    /// Whether the figures count TCP connections instead of requests.
+    pub tcp: bool,
+}

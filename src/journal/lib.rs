@@ -1,0 +1,139 @@
+//! What workers note about single requests, in bounded memory: a ring of failed and slow ones, and, only while somebody
+//! watches, taps and live figures. The crate `observe` reads it.
+
+mod entry;
+mod figures;
+mod filter;
+mod ring;
+mod taps;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+pub use self::{
+    entry::{Attempt, AttemptResult, Call, Entry, PackedTexts, Texts},
+    figures::{Counts, Row, Sample},
+    filter::{ANONYMOUS, Filter},
+    ring::Kept,
+    taps::{TapOwner, TapPage, TapRequest},
+};
+use self::{figures::Figures, ring::Ring, taps::Taps};
+use outrigger_types::Mono;
+
+/// A request whose response takes this long to begin is kept.
+pub const SLOW: Duration = Duration::from_millis(250);
+/// How long after the last question taps and figures go on.
+pub const LEASE: Duration = Duration::from_secs(10);
+
+/// The journal of a sidecar.
+#[derive(Debug, Default)]
+pub struct Journal {
+    ring: Mutex<Ring>,
+    taps: Mutex<Taps>,
+    /// One for each worker.
+    figures: Mutex<Vec<Arc<Mutex<Figures>>>>,
+    tapped_until: AtomicU64,
+    counted_since: AtomicU64,
+    counted_until: AtomicU64,
+}
+
+impl Journal {
+    /// Returns the access of one worker.
+    pub fn writer(self: &Arc<Self>) -> Writer {
+        let figures = Arc::default();
+        lock(&self.figures).push(Arc::clone(&figures));
+        Writer { journal: Arc::clone(self), figures }
+    }
+
+    /// The requests in the ring, in any order.
+    pub fn kept(&self) -> Vec<Arc<Entry>> {
+        lock(&self.ring).entries().cloned().collect()
+    }
+
+    /// The latest request in the ring of each caller, service and kind of failure.
+    pub fn latest_kept(&self) -> Vec<Arc<Entry>> {
+        lock(&self.ring).latest().cloned().collect()
+    }
+
+    /// Starts or extends a tap, and takes what it has caught; `None` if its owner has too many.
+    pub fn tap(&self, request: TapRequest, now: Mono) -> Option<TapPage> {
+        let page = lock(&self.taps).take(request, now)?;
+        self.tapped_until.fetch_max(now.after(LEASE).as_nanos(), Relaxed);
+        Some(page)
+    }
+
+    /// Starts or extends the counting. Returns the rows, and the time that they cover.
+    pub fn figures(&self, now: Mono) -> (Duration, Vec<Row>) {
+        self.expire(now);
+        if self.counted_until.fetch_max(now.after(LEASE).as_nanos(), Relaxed) <= now.as_nanos() {
+            self.counted_since.store(now.as_nanos(), Relaxed);
+        }
+        let since = Mono::from_nanos(self.counted_since.load(Relaxed)).max(figures::window_start(now));
+        let slots: Vec<_> = lock(&self.figures).iter().flat_map(|figures| lock(figures).slots(now)).collect();
+        (now.since(since), figures::merge(&slots))
+    }
+
+    /// Frees the memory of views that nobody has open any more.
+    pub fn expire(&self, now: Mono) {
+        lock(&self.taps).expire(now);
+        if self.counted_until.load(Relaxed) <= now.as_nanos() {
+            lock(&self.figures).iter().for_each(|figures| *lock(figures) = Figures::default());
+        }
+    }
+}
+
+/// The access of one worker to the journal.
+#[derive(Debug)]
+pub struct Writer {
+    journal: Arc<Journal>,
+    figures: Arc<Mutex<Figures>>,
+}
+
+impl Writer {
+    /// Whether somebody wants to know of every request.
+    #[inline]
+    pub fn is_watched(&self, now: Mono) -> bool {
+        self.is_counting(now) || self.is_tapped(now)
+    }
+
+    /// Whether there is a tap.
+    #[inline]
+    pub fn is_tapped(&self, now: Mono) -> bool {
+        now.as_nanos() < self.journal.tapped_until.load(Relaxed)
+    }
+
+    /// Counts a request or connection, if somebody has asked for figures.
+    pub fn count(&self, sample: &Sample<'_>, now: Mono) {
+        if self.is_counting(now) {
+            lock(&self.figures).add(sample, now);
+        }
+    }
+
+    /// Offers a request to the taps, and puts it into the ring if there is a reason to keep it.
+    pub fn write(&self, entry: Entry, kept: Option<Kept>) {
+        let entry = Arc::new(entry);
+        if self.is_tapped(entry.ended) {
+            lock(&self.journal.taps).offer(&entry);
+        }
+        if let Some(kept) = kept {
+            lock(&self.journal.ring).push(entry, kept);
+        }
+    }
+
+    #[inline]
+    fn is_counting(&self, now: Mono) -> bool {
+        now.as_nanos() < self.journal.counted_until.load(Relaxed)
+    }
+}
+
+/// After a panic elsewhere, at worst a count is wrong.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,122 @@
+//! Problems and calls, linked from cause to effect. Finds the problems that follow from no other. `diagnosis` knows
+//! what follows from what.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use outrigger_api::mesh::{Cause, Effect};
+
+#[derive(Default)]
+pub(super) struct Graph<'a> {
+    vertices: Vec<Vertex<'a>>,
+    /// What follows from each vertex.
+    effects: Vec<Vec<usize>>,
+}
+
+pub(super) enum Vertex<'a> {
+    /// Shown as a cause, unless it follows from one.
+    Problem(Cause),
+    /// The calls of one sidecar: its service, and the called one.
+    Call(&'a str, &'a str),
+    /// Joins many causes with many effects, so that the links grow with their sum.
+    Junction,
+}
+
+impl<'a> Graph<'a> {
+    pub(super) fn add(&mut self, vertex: Vertex<'a>) -> usize {
+        self.vertices.push(vertex);
+        self.effects.push(Vec::new());
+        self.vertices.len() - 1
+    }
+
+    pub(super) fn link(&mut self, cause: usize, effect: usize) {
+        self.effects[cause].push(effect);
+    }
+
+    /// The causes in the order of the output. `describe` says what happens to the calls between two services.
+    pub(super) fn causes(&self, describe: impl Fn(&str, &str) -> Option<String>) -> Vec<Cause> {
+        // Members that report the same have one cause.
+        let mut groups = BTreeMap::<_, Vec<(usize, &Cause)>>::new();
+        for (root, problem) in self.roots() {
+            groups.entry((&problem.condition, &problem.text)).or_default().push((root, problem));
+        }
+        let cause = |group: Vec<(usize, &Cause)>| {
+            let mut cause = group[0].1.clone();
+            let nodes: BTreeSet<_> = group.iter().flat_map(|(_, problem)| &problem.nodes).collect();
+            cause.nodes = nodes.into_iter().cloned().collect();
+            cause.since = group.iter().filter_map(|(_, problem)| problem.since.clone()).min();
+            let mut calls = BTreeSet::new();
+            for (vertex, depth) in self.reach(group.iter().map(|(root, _)| *root)) {
+                match &self.vertices[vertex] {
+                    // A cause is as severe as the worst that it hides.
+                    Vertex::Problem(problem) if rank(&problem.severity) < rank(&cause.severity) => {
+                        cause.severity.clone_from(&problem.severity)
+                    }
+                    Vertex::Call(from, to) if calls.insert((from, to)) => {
+                        let effect =
+                            |text| Effect { from: (*from).to_owned(), to: (*to).to_owned(), text, depth };
+                        cause.effects.extend(describe(from, to).map(effect));
+                    }
+                    Vertex::Problem(_) | Vertex::Call(..) | Vertex::Junction => {}
+                }
+            }
+            cause
+        };
+        let mut causes: Vec<_> = groups.into_values().map(cause).collect();
+        causes.sort_by_cached_key(|cause| {
+            let depth = cause.effects.iter().map(|effect| effect.depth).max();
+            (cause.severity == "note", std::cmp::Reverse(depth), rank(&cause.severity), cause.nodes.clone())
+        });
+        causes
+    }
+
+    /// Problems from which all others follow, and none from another. Of a cycle, one is chosen.
+    fn roots(&self) -> Vec<(usize, &Cause)> {
+        let problems = self.vertices.iter().enumerate().filter_map(|(at, vertex)| match vertex {
+            Vertex::Problem(problem) => Some((at, problem)),
+            Vertex::Call(..) | Vertex::Junction => None,
+        });
+        let mut roots: Vec<_> = problems.collect();
+        // The first pass drops what follows from an earlier problem, the second what follows from a later one.
+        for _ in 0..2 {
+            let mut is_reached = vec![false; self.vertices.len()];
+            roots.retain(|(root, _)| {
+                let (is_new, mut open) = (!is_reached[*root], vec![*root]);
+                while let Some(vertex) = open.pop() {
+                    if !std::mem::replace(&mut is_reached[vertex], true) {
+                        open.extend(&self.effects[vertex]);
+                    }
+                }
+                is_new
+            });
+            roots.reverse();
+        }
+        roots
+    }
+
+    /// What follows from `roots`, each with the least number of calls before it, in that order.
+    fn reach(&self, roots: impl Iterator<Item = usize>) -> Vec<(usize, usize)> {
+        let mut open: VecDeque<_> = roots.map(|root| (root, 0)).collect();
+        let (mut is_reached, mut reached) = (vec![false; self.vertices.len()], Vec::new());
+        while let Some((vertex, depth)) = open.pop_front() {
+            if std::mem::replace(&mut is_reached[vertex], true) {
+                continue;
+            }
+            reached.push((vertex, depth));
+            for effect in &self.effects[vertex] {
+                match self.vertices[vertex] {
+                    Vertex::Call(..) => open.push_back((*effect, depth + 1)),
+                    Vertex::Problem(_) | Vertex::Junction => open.push_front((*effect, depth)),
+                }
+            }
+        }
+        reached
+    }
+}
+
+fn rank(severity: &str) -> u8 {
+    match severity {
+        "error" => 0,
+        "note" => 2,
+        _ => 1,
+    }
+}

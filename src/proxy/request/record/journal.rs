@@ -1,0 +1,179 @@
+//! What the journal gets of a request. One that succeeds in time at its first attempt costs no allocation, unless
+//! somebody watches.
+
+use std::{sync::Arc, time::Duration};
+
+use http::HeaderValue;
+
+use super::RequestRecord;
+use crate::{
+    context::authz_state::{DEFAULT_RULE, rule_name},
+    message::{deadline::Deadline, error::ProxyError},
+    upstream::attempt::UpstreamResponse,
+};
+use outrigger_journal::{Attempt, AttemptResult, Call, Entry, Kept, SLOW, Sample, Texts};
+use outrigger_policy::authz::Decision;
+use outrigger_rt::clock;
+use outrigger_snapshot::{Endpoint, RequestResult};
+use outrigger_telemetry::{access_log::Failure, request_id::RequestId};
+use outrigger_types::{Flag, Hop, Mono, RetryDenied};
+
+/// The part of a record that only the journal needs.
+#[derive(Default)]
+pub(crate) struct Trail {
+    /// The fingerprint of the access rules, and their decision.
+    pub(crate) decision: Option<(u64, Decision)>,
+    pub(super) not_retried: Option<RetryDenied>,
+    /// Whether the current attempt uses the mutual TLS of the mesh.
+    pub(super) is_mutual: bool,
+    /// Start and end of the current attempt.
+    started: Mono,
+    ended: Option<(Mono, AttemptResult)>,
+    earlier: Vec<Attempt>,
+    response_id: Option<Box<str>>,
+}
+
+impl Trail {
+    #[inline]
+    pub(super) fn begin_attempt(&mut self, previous: Option<&Endpoint>, now: Mono) {
+        if let Some(previous) = previous {
+            self.earlier.push(self.current(previous));
+        }
+        (self.started, self.ended) = (now, None);
+    }
+
+    /// The first of two hedged attempts has won, and becomes the current one again.
+    pub(super) fn select_earlier_attempt(&mut self, later: Option<&Endpoint>) {
+        if let (Some(later), Some(first)) = (later, self.earlier.pop()) {
+            self.earlier.push(self.current(later));
+            self.started = first.started;
+        }
+    }
+
+    pub(super) fn set_response_id(&mut self, id: &HeaderValue) {
+        self.response_id = id.to_str().ok().map(Box::from);
+    }
+
+    fn current(&self, endpoint: &Endpoint) -> Attempt {
+        Attempt { endpoint: Arc::clone(&endpoint.label), started: self.started, ended: self.ended }
+    }
+}
+
+impl RequestRecord {
+    /// Records the result of the current attempt, while `deadline` still has its timeout.
+    #[inline]
+    pub(crate) fn end_attempt(
+        &mut self,
+        result: &Result<Box<UpstreamResponse>, ProxyError>,
+        deadline: &Deadline,
+    ) {
+        self.trail.ended = Some(match result {
+            Ok(upstream) => {
+                // The endpoint's sidecar may be the first to notice that our time is over.
+                let timeout =
+                    if self.reported == Some(Flag::Deadline) { deadline.announced_timeout() } else { None };
+                (upstream.head_received_at, timeout.map_or(Ok(self.status), |timeout| Err(timeout.reason())))
+            }
+            Err(error) => (clock::now(), Err(error.reason)),
+        });
+    }
+
+    /// Counts the request for its service, and passes it to the journal if that wants it.
+    #[inline]
+    pub(super) fn write_journal(&self, failure: Option<Failure>, now: Mono) {
+        // A client may end a stream at any time, and a configured response is no failure.
+        let is_intended =
+            self.flag == Flag::Direct || (self.flag == Flag::DownstreamClosed && self.head_sent_at.is_some());
+        let failure = failure.filter(|_| !is_intended || self.status >= 500);
+        if let Some(permit) = &self.service_permit {
+            permit.service().count(failure.map_or(RequestResult::Served, |failure| self.result(failure)));
+        }
+        let latency = self.head_sent_at.unwrap_or(now).since(self.started);
+        let kept = if failure.is_some() {
+            Some(Kept::Failed)
+        } else if latency >= SLOW || self.attempts > 1 {
+            Some(Kept::Delayed)
+        } else {
+            self.has_error_status().then_some(Kept::Refused)
+        };
+        if kept.is_some() || self.downstream.worker.journal.is_watched(now) {
+            self.write_entry(kept, failure, latency, now);
+        }
+    }
+
+    fn result(&self, failure: Failure) -> RequestResult {
+        match self.reported.unwrap_or(self.flag) {
+            Flag::Denied => RequestResult::Denied,
+            Flag::RateLimited => RequestResult::Limited,
+            Flag::DownstreamClosed => RequestResult::Cancelled,
+            Flag::Unauthenticated | Flag::BadRequest | Flag::DownstreamTimeout => RequestResult::Served,
+            _ if failure.hop == Hop::Client => RequestResult::Served,
+            _ => RequestResult::Failed,
+        }
+    }
+
+    #[cold]
+    fn write_entry(&self, kept: Option<Kept>, failure: Option<Failure>, latency: Duration, now: Mono) {
+        let (downstream, trail) = (&self.downstream, &self.trail);
+        let (worker, caller) = (&downstream.worker, downstream.caller.as_deref());
+        let call = Call {
+            direction: downstream.side,
+            source: caller.map_or("", |caller| caller.name()),
+            service: self.service.as_deref().unwrap_or_default(),
+        };
+        let is_mutual = caller.is_some() || trail.is_mutual;
+        let reason = |Failure { reason, .. }| (reason, if reason == "status" { self.status } else { 0 });
+        let sample = Sample {
+            call,
+            route: self.route_name(),
+            endpoint: self.endpoint.as_ref().map_or("", |endpoint| &endpoint.label),
+            reason: failure.map(reason),
+            is_denied: self.reported.unwrap_or(self.flag) == Flag::Denied,
+            is_mutual,
+            latency: Some(latency),
+        };
+        worker.journal.count(&sample, now);
+        if kept.is_none() && !worker.journal.is_tapped(now) {
+            return;
+        }
+        let (rejected, snapshot) = (self.rejected_head.as_deref(), worker.snapshot.peek());
+        let rules = &snapshot.inbound.authz;
+        let decision = trail.decision.filter(|(fingerprint, _)| *fingerprint == rules.fingerprint());
+        let allowed_by =
+            decision.map(|(_, decision)| rule_name(rules, decision).map_or(DEFAULT_RULE, |name| name));
+        let texts = Texts {
+            source: call.source,
+            service: call.service,
+            route: sample.route,
+            rule: self.rule.as_deref().or(allowed_by).unwrap_or_default(),
+            method: rejected.map_or(self.method.as_str(), |head| &head.method),
+            host: &String::from_utf8_lossy(self.host()),
+            path: rejected.map_or(self.target.path(), |head| &head.path),
+            request_id: self.request_id_str(),
+            response_id: trail.response_id.as_deref().unwrap_or_default(),
+        };
+        let last = self.endpoint.as_ref().map(|endpoint| trail.current(endpoint));
+        let entry = Entry {
+            texts: texts.pack(),
+            direction: call.direction,
+            trace: self.trace,
+            has_inherited_id: matches!(self.request_id, Some(RequestId::Received(_))),
+            status: if self.flag == Flag::DownstreamClosed && self.head_sent_at.is_none() {
+                0
+            } else {
+                self.status
+            },
+            grpc_status: self.grpc_status,
+            flag: self.flag,
+            failure,
+            attempts: trail.earlier.iter().cloned().chain(last).collect(),
+            not_retried: trail.not_retried,
+            is_mutual,
+            started: self.started,
+            sent: self.request_sent_at.unwrap_or(self.started).max(trail.started),
+            answered: self.head_sent_at.unwrap_or(now),
+            ended: now,
+        };
+        worker.journal.write(entry, kept);
+    }
+}

@@ -1,0 +1,189 @@
+//! How the latest attempts at one endpoint have waited for a response, for the conditions. An endpoint that the balancer
+//! avoids gets too few requests for an average, so this keeps what happened last. No request depends on it, and workers
+//! that race may lose a step of a streak.
+
+use std::{
+    sync::atomic::{AtomicU16, AtomicU32, AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
+
+use outrigger_types::Mono;
+
+/// The waits at one endpoint.
+#[derive(Debug, Default)]
+pub struct Waits {
+    /// The number of waiting attempts in the low bits, and the sum of their starts in seconds above.
+    waiting: AtomicU64,
+    /// Attempts that began after the last response.
+    since_response: AtomicU32,
+    responded_at: AtomicU64,
+    /// In nanoseconds.
+    latency: AtomicU64,
+    alike: AtomicU32,
+    failures: AtomicU32,
+    status: AtomicU16,
+    given_up: AtomicU32,
+    given_up_at: AtomicU64,
+}
+
+/// How a wait ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WaitEnd {
+    /// With a response that is no failure.
+    Response,
+    /// With a failure that has this status; 0 if the connection failed.
+    Failure(u16),
+    /// The client left, or a timer fired.
+    GivenUp,
+    /// In a way that says nothing about the endpoint.
+    Unrelated,
+}
+
+/// The state of [`Waits`] at one moment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WaitReading {
+    /// Attempts that wait, without those that later ones have overtaken, such as long polls.
+    pub waiting: u32,
+    /// When the last response or failure came.
+    pub responded_at: Option<Mono>,
+    /// How long it took.
+    pub latency: Duration,
+    /// Responses in a row that took about as long.
+    pub alike: u32,
+    /// Failures in a row.
+    pub failures: u32,
+    /// Status of the last of them; 0 if the connection failed.
+    pub status: u16,
+    /// Attempts that were given up since the last response.
+    pub given_up: u32,
+    /// When the last of them was.
+    pub given_up_at: Mono,
+}
+
+impl Waits {
+    /// An attempt begins to wait.
+    #[inline]
+    pub fn begin(&self, started: Mono) {
+        self.waiting.fetch_add(summand(started), Relaxed);
+        step(&self.since_response);
+    }
+
+    /// The attempt that began at `started` waits no longer.
+    #[inline]
+    pub fn end(&self, started: Mono, end: WaitEnd, now: Mono) {
+        self.waiting.fetch_sub(summand(started), Relaxed);
+        match end {
+            WaitEnd::Response => self.failures.store(0, Relaxed),
+            WaitEnd::Failure(status) => {
+                step(&self.failures);
+                self.status.store(status, Relaxed);
+            }
+            WaitEnd::GivenUp | WaitEnd::Unrelated => return self.end_unanswered(started, end, now),
+        }
+        let (latency, before) =
+            (now.as_nanos().saturating_sub(started.as_nanos()), self.latency.load(Relaxed));
+        if latency.max(before) / ALIKE_FACTOR > latency.min(before) {
+            self.alike.store(0, Relaxed);
+        }
+        step(&self.alike);
+        self.latency.store(latency, Relaxed);
+        self.responded_at.store(now.as_nanos().max(1), Relaxed);
+        self.since_response.store(0, Relaxed);
+        self.given_up.store(0, Relaxed);
+    }
+
+    /// Returns the current state.
+    pub fn read(&self) -> WaitReading {
+        let (packed, responded_at) = (self.waiting.load(Relaxed), self.responded_at.load(Relaxed));
+        let all = packed & ((1 << COUNT_BITS) - 1);
+        let mean_start = Mono::ZERO.after(Duration::from_secs((packed >> COUNT_BITS) / all.max(1)));
+        let all = u32::try_from(all).unwrap_or(u32::MAX);
+        WaitReading {
+            waiting: if self.was_overtaken(mean_start) {
+                self.since_response.load(Relaxed).min(all)
+            } else {
+                all
+            },
+            responded_at: (responded_at != 0).then(|| Mono::from_nanos(responded_at)),
+            latency: Duration::from_nanos(self.latency.load(Relaxed)),
+            alike: self.alike.load(Relaxed),
+            failures: self.failures.load(Relaxed),
+            status: self.status.load(Relaxed),
+            given_up: self.given_up.load(Relaxed),
+            given_up_at: Mono::from_nanos(self.given_up_at.load(Relaxed)),
+        }
+    }
+
+    #[cold]
+    fn end_unanswered(&self, started: Mono, end: WaitEnd, now: Mono) {
+        self.since_response.store(self.since_response.load(Relaxed).saturating_sub(1), Relaxed);
+        if end == WaitEnd::GivenUp && now.since(started) >= MIN_PATIENCE && !self.was_overtaken(started) {
+            step(&self.given_up);
+            self.given_up_at.store(now.as_nanos(), Relaxed);
+        }
+    }
+
+    fn was_overtaken(&self, started: Mono) -> bool {
+        Mono::from_nanos(self.responded_at.load(Relaxed)).since(started) > OVERTAKEN_AFTER
+    }
+}
+
+#[inline]
+fn summand(started: Mono) -> u64 {
+    started.since(Mono::ZERO).as_secs() << COUNT_BITS | 1
+}
+
+/// Cheaper than an atomic addition.
+#[inline]
+fn step(count: &AtomicU32) {
+    count.store(count.load(Relaxed).saturating_add(1), Relaxed);
+}
+
+/// A million attempts. The other bits hold the starts of 50,000 after ten years.
+const COUNT_BITS: u32 = 20;
+/// Latencies within this factor count as alike.
+const ALIKE_FACTOR: u64 = 4;
+/// A client that leaves sooner did not wait for the endpoint.
+const MIN_PATIENCE: Duration = Duration::from_millis(100);
+/// A response that comes this long after the start of another attempt shows that the endpoint works meanwhile. Above
+/// the two seconds by which a mean of starts is rounded down.
+const OVERTAKEN_AFTER: Duration = Duration::from_secs(3);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(millis: u64) -> Mono {
+        Mono::from_nanos(millis * 1_000_000)
+    }
+
+    fn attempt(waits: &Waits, started: u64, end: WaitEnd, ended: u64) -> WaitReading {
+        waits.begin(at(started));
+        waits.end(at(started), end, at(ended));
+        waits.read()
+    }
+
+    #[test]
+    fn attempts_around_the_last_response_wait_but_overtaken_ones_do_not() {
+        let waits = Waits::default();
+        (0..8).for_each(|_| waits.begin(at(10_990)));
+        assert_eq!(attempt(&waits, 10_995, WaitEnd::Response, 11_000).waiting, 8);
+        assert_eq!(attempt(&waits, 30_000, WaitEnd::Response, 30_005).waiting, 0);
+        waits.begin(at(31_000));
+        assert_eq!(waits.read().waiting, 1);
+        waits.end(at(10_990), WaitEnd::GivenUp, at(32_000));
+        assert_eq!(waits.read().given_up, 0, "a long poll that its client ends");
+    }
+
+    #[test]
+    fn a_good_response_ends_every_streak() {
+        let waits = Waits::default();
+        attempt(&waits, 0, WaitEnd::Failure(500), 500);
+        let reading = attempt(&waits, 500, WaitEnd::Failure(503), 900);
+        assert_eq!((reading.failures, reading.status, reading.alike), (2, 503, 2));
+        assert_eq!(attempt(&waits, 900, WaitEnd::GivenUp, 910).given_up, 0, "the client hardly waited");
+        assert_eq!(attempt(&waits, 1000, WaitEnd::GivenUp, 2000).given_up, 1);
+        let reading = attempt(&waits, 2000, WaitEnd::Response, 2002);
+        assert_eq!((reading.failures, reading.given_up, reading.alike, reading.waiting), (0, 0, 1, 0));
+    }
+}

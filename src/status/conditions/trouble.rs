@@ -1,0 +1,227 @@
+//! Judges single endpoints by their latest attempts: whether one hangs, fails, or is much slower than the others.
+
+use std::time::Duration;
+
+use rustc_hash::FxHashMap;
+
+use outrigger_snapshot::{Endpoint, EndpointId, MeshSnapshot, WaitReading};
+use outrigger_types::{Mono, counted, short_duration};
+
+/// What is wrong with an endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Trouble {
+    /// It has not responded for `silence`.
+    Silent { stuck: u32, given_up: u32, silence: Duration },
+    /// Its last attempts failed, the very last with `status`, or 0 without a response.
+    Failing { attempts: u32, status: u16 },
+    /// Its last responses took about `latency`.
+    Slow { responses: u32, latency: Duration, others: Duration },
+}
+
+impl Trouble {
+    /// Whether enough requests show it. One or two may just have been hard ones.
+    pub(super) fn is_confirmed(self) -> bool {
+        let requests = match self {
+            Self::Silent { stuck, given_up, .. } => stuck.saturating_add(given_up),
+            Self::Failing { attempts, .. } => attempts,
+            Self::Slow { responses, .. } => responses,
+        };
+        requests >= MIN_REQUESTS
+    }
+
+    /// Continues a sentence that begins with the endpoint.
+    pub(super) fn text(self) -> String {
+        match self {
+            Self::Silent { stuck, given_up, silence } => {
+                let verb = if self.is_confirmed() { "hangs" } else { "may hang" };
+                let counts =
+                    [(stuck, "stuck"), (given_up, "given up")].into_iter().filter(|(count, _)| *count > 0);
+                let counts: Vec<_> =
+                    counts.map(|(count, what)| format!("{} {what}", counted(count, "request"))).collect();
+                let silence = short_duration(Duration::from_secs(silence.as_secs()));
+                format!("{verb}: no response for {silence}, {}", counts.join(", "))
+            }
+            Self::Failing { attempts, status: 0 } => {
+                format!("is failing: its last {attempts} requests got no response")
+            }
+            Self::Failing { attempts, status: 200 } => {
+                format!("is failing: its last {attempts} calls got a gRPC error")
+            }
+            Self::Failing { attempts, status } => {
+                format!("is failing: status {status} to its last {attempts} requests")
+            }
+            Self::Slow { responses, latency, others } => {
+                let last =
+                    if responses == 1 { "response".to_owned() } else { counted(responses, "response") };
+                let (latency, others) = (short_duration(latency), short_duration(others));
+                format!("is slow: its last {last} took {latency}, other instances take {others}")
+            }
+        }
+    }
+}
+
+/// The troubles of all endpoints, including the application, as of the last check.
+#[derive(Debug, Default)]
+pub(super) struct Troubles {
+    /// Each with the check that first found one at its endpoint.
+    found: FxHashMap<EndpointId, (Trouble, Mono)>,
+    /// The check from which an endpoint has owed a response.
+    owing_since: FxHashMap<EndpointId, Mono>,
+}
+
+impl Troubles {
+    pub(super) fn update(&mut self, snapshot: &MeshSnapshot, now: Mono) {
+        let before = std::mem::take(self);
+        for cluster in snapshot.all_clusters().filter(|cluster| cluster.live.was_used()) {
+            let readings: Vec<_> =
+                cluster.endpoints.iter().map(|one| (&one.live, one.live.waits().read())).collect();
+            let pace =
+                Pace::of(readings.iter().map(|(live, reading)| (reading, live.latency().latency(now))));
+            let memory = if readings.len() > 1 { AVOIDED_MEMORY } else { MEMORY };
+            for (live, mut reading) in readings {
+                if now.since(reading.given_up_at) > memory {
+                    reading.given_up = 0;
+                }
+                let owing = before.owing_since.get(&live.id()).copied();
+                let owing = owing.filter(|since| Some(*since) >= reading.responded_at).unwrap_or(now);
+                if reading.waiting > 0 || reading.given_up > 0 {
+                    self.owing_since.insert(live.id(), owing);
+                }
+                let found = silent(&reading, now.since(owing)).map(|trouble| (trouble, owing));
+                if let Some((trouble, since)) = found.or_else(|| Some((worse(&reading, pace?, now)?, now))) {
+                    self.found.insert(
+                        live.id(),
+                        (trouble, before.found.get(&live.id()).map_or(since, |found| found.1)),
+                    );
+                }
+            }
+        }
+    }
+
+    /// The trouble of `endpoint`, and since when it has one.
+    pub(super) fn of(&self, endpoint: &Endpoint) -> Option<(Trouble, Mono)> {
+        self.found.get(&endpoint.live.id()).copied()
+    }
+}
+
+/// How the working endpoints of a service respond.
+#[derive(Clone, Copy, Debug)]
+struct Pace {
+    /// The lower median of their last latencies.
+    latency: Duration,
+    /// The lower median of their recent peaks. A service with slow paths has them at every endpoint.
+    peak: Duration,
+    responded_at: Mono,
+}
+
+impl Pace {
+    fn of<'a>(endpoints: impl Iterator<Item = (&'a WaitReading, Option<Duration>)>) -> Option<Self> {
+        let working: Vec<_> =
+            endpoints.filter(|(one, _)| one.failures == 0 && one.responded_at.is_some()).collect();
+        let responded_at = working.iter().filter_map(|(one, _)| one.responded_at).max()?;
+        let median = |mut all: Vec<Duration>| *all.select_nth_unstable((working.len() - 1) / 2).1;
+        Some(Self {
+            latency: median(working.iter().map(|(one, _)| one.latency).collect()),
+            peak: median(working.iter().map(|(_, peak)| peak.unwrap_or_default()).collect()),
+            responded_at,
+        })
+    }
+}
+
+fn silent(reading: &WaitReading, silence: Duration) -> Option<Trouble> {
+    let WaitReading { waiting: stuck, given_up, .. } = *reading;
+    // An endpoint whose last response took long, such as that to a long poll, gets more time.
+    let patience = MIN_SILENCE.max(reading.latency.saturating_mul(2));
+    ((stuck > 0 || given_up > 0) && silence >= patience).then_some(Trouble::Silent {
+        stuck,
+        given_up,
+        silence,
+    })
+}
+
+/// Compares an endpoint with the working ones.
+fn worse(reading: &WaitReading, pace: Pace, now: Mono) -> Option<Trouble> {
+    let responded_at = reading.responded_at.filter(|at| now.since(*at) <= AVOIDED_MEMORY)?;
+    if responded_at.since(pace.responded_at) > MEMORY {
+        return None;
+    }
+    if reading.failures >= MIN_REQUESTS {
+        return Some(Trouble::Failing { attempts: reading.failures, status: reading.status });
+    }
+    let is_slow = reading.latency >= MIN_SLOW.max(pace.latency * SLOW_FACTOR).max(pace.peak * 2);
+    let is_avoided = pace.responded_at.since(responded_at) >= MIN_AVOIDED;
+    let slow = Trouble::Slow { responses: reading.alike, latency: reading.latency, others: pace.latency };
+    (is_slow && (is_avoided || slow.is_confirmed())).then_some(slow)
+}
+
+const MIN_REQUESTS: u32 = 3;
+const MIN_SILENCE: Duration = Duration::from_secs(5);
+const MIN_SLOW: Duration = Duration::from_millis(100);
+const SLOW_FACTOR: u32 = 5;
+/// An endpoint is avoided if others have been responding for this long since it last did.
+const MIN_AVOIDED: Duration = Duration::from_secs(2);
+/// How long an attempt counts if no other follows it, as for the trends.
+const MEMORY: Duration = Duration::from_secs(20);
+/// The same for one endpoint of several. The default balancer returns to one that was 1,000 times slower within 70 s.
+pub(super) const AVOIDED_MEMORY: Duration = Duration::from_secs(90);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Mono {
+        Mono::ZERO.after(Duration::from_secs(seconds))
+    }
+
+    fn responded(second: u64, millis: u64) -> WaitReading {
+        WaitReading {
+            responded_at: Some(at(second)),
+            latency: Duration::from_millis(millis),
+            alike: 1,
+            ..WaitReading::default()
+        }
+    }
+
+    fn beside(one: &WaitReading, other: &WaitReading, peak_millis: u64, now: u64) -> Option<Trouble> {
+        let both = [(one, Some(one.latency)), (other, Some(Duration::from_millis(peak_millis)))];
+        worse(one, Pace::of(both.into_iter())?, at(now))
+    }
+
+    #[test]
+    fn an_avoided_endpoint_stays_slow_until_its_evidence_is_old() {
+        let slow = responded(100, 500);
+        assert_eq!(beside(&slow, &responded(99, 2), 5, 105), None, "nothing shows that it is avoided");
+        let found = beside(&slow, &responded(160, 2), 5, 160).unwrap();
+        assert_eq!(found.text(), "is slow: its last response took 500ms, other instances take 2ms");
+        assert!(!found.is_confirmed());
+        assert_eq!(beside(&slow, &responded(200, 2), 5, 200), None);
+    }
+
+    #[test]
+    fn slow_paths_at_all_endpoints_single_out_none() {
+        let slow = WaitReading { alike: 5, ..responded(100, 500) };
+        assert!(beside(&slow, &responded(100, 2), 5, 100).unwrap().is_confirmed());
+        assert_eq!(beside(&slow, &responded(100, 2), 400, 100), None);
+    }
+
+    #[test]
+    fn an_endpoint_is_failing_only_beside_one_that_works() {
+        let failing = WaitReading { failures: 4, status: 500, ..responded(100, 1) };
+        assert_eq!(
+            beside(&failing, &responded(100, 1), 1, 100),
+            Some(Trouble::Failing { attempts: 4, status: 500 })
+        );
+        assert_eq!(beside(&failing, &failing, 1, 100), None);
+    }
+
+    #[test]
+    fn long_polls_get_twice_the_time_of_the_last_one() {
+        let waiting = |millis| WaitReading { waiting: 18, ..responded(100, millis) };
+        assert_eq!(silent(&waiting(2), Duration::from_secs(4)), None);
+        assert_eq!(
+            silent(&waiting(2), Duration::from_secs(6)).unwrap().text(),
+            "hangs: no response for 6s, 18 requests stuck"
+        );
+        assert_eq!(silent(&waiting(30_000), Duration::from_secs(50)), None);
+    }
+}

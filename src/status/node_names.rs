@@ -1,0 +1,43 @@
+//! The names of the members at the addresses of endpoints.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+use rustc_hash::FxHashMap;
+
+use outrigger_membership::Handle;
+use outrigger_snapshot::MeshSnapshot;
+
+/// Finds the member behind an address.
+#[derive(Debug, Default)]
+pub struct NodeNames {
+    by_endpoint: FxHashMap<SocketAddr, Arc<str>>,
+    /// In Kubernetes an endpoint is any port of a pod.
+    by_pod: FxHashMap<IpAddr, Arc<str>>,
+}
+
+impl NodeNames {
+    /// Indexes the members that this sidecar knows.
+    pub fn of(mesh: Option<&Handle>, snapshot: &MeshSnapshot) -> Self {
+        let mut names = Self::default();
+        let Some(mesh) = mesh else { return names };
+        let (view, has_pods) = (mesh.view(), snapshot.kubernetes.as_ref().is_some_and(|all| !all.is_empty()));
+        let mut members: Vec<_> = view.members.iter().collect();
+        // A live member replaces one that had the address before.
+        members.sort_by_key(|member| member.state.is_live());
+        for (member, facts) in members.into_iter().filter_map(|member| Some((member, member.facts.as_ref()?)))
+        {
+            names.by_endpoint.extend(facts.endpoint.map(|address| (address, Arc::clone(&facts.node))));
+            names.by_pod.extend(has_pods.then(|| (member.address.ip(), Arc::clone(&facts.node))));
+        }
+        names
+    }
+
+    /// The name of the member that takes the requests to `address`.
+    pub fn at(&self, address: &str) -> Option<&str> {
+        let address: SocketAddr = address.parse().ok()?;
+        self.by_endpoint.get(&address).or_else(|| self.by_pod.get(&address.ip())).map(|name| &**name)
+    }
+}
