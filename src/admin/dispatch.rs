@@ -12,7 +12,7 @@ use super::{
     body::{parse, read_body},
     caller::Caller,
     context::Context,
-    endpoints::{ENDPOINTS, Handler, INTENTIONS, NAME},
+    endpoints::{ENDPOINTS, EXPLAIN, Handler, INTENTIONS, NAME},
     guard, inspect, keyring, kv,
     query::parse_flag,
     raft,
@@ -26,7 +26,8 @@ use outrigger_telemetry::metrics::{AdminResult, OPENMETRICS};
 
 /// Handles one request.
 pub(super) async fn handle(context: &Context, caller: &Caller, request: Request<Incoming>) -> AdminResponse {
-    let changes = guard::is_change(request.method()) && request.uri().path() != INTENTIONS;
+    let changes =
+        guard::is_change(request.method()) && ![INTENTIONS, EXPLAIN].contains(&request.uri().path());
     let audit = changes.then(|| Audit::begin(caller, &request));
     let response = route(context, caller, request).await.unwrap_or_else(|problem| problem.to_response());
     let result = match response.status() {

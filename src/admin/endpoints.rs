@@ -54,7 +54,7 @@ impl Handler {
 }
 
 /// Path, handler, methods, purpose.
-pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 47] = [
+pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 49] = [
     ("/", Index, READ, "list of all paths"),
     ("/livez", Live, READ, "liveness probe; ?verbose"),
     ("/readyz", Ready, READ, "readiness probe; ?verbose"),
@@ -167,6 +167,13 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 47] = [
         READ,
         "the hops of a request, by its request ID or trace ID",
     ),
+    ("/v1/mesh/access", Inspect(InspectPath::Access), READ, "who may call whom"),
+    (
+        EXPLAIN,
+        Inspect(InspectPath::Explain),
+        "POST",
+        "what would happen to the request {\"from\", \"method\", \"url\", \"headers\"}",
+    ),
     ("/v1/members", Members, READ, "members of the mesh"),
     (
         KEYRING,
@@ -224,6 +231,8 @@ const READ: &str = "GET, HEAD";
 
 /// Authorization rules. A POST evaluates a request against them and changes nothing.
 pub(super) const INTENTIONS: &str = "/v1/intentions";
+/// Its POST changes nothing either.
+pub(super) const EXPLAIN: &str = "/v1/explain";
 
 /// Placeholder for a name in the list of paths.
 pub(super) const NAME: &str = "{name}";

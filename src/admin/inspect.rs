@@ -34,6 +34,10 @@ pub struct InspectRequest {
 pub enum InspectPath {
     /// What happens in the mesh.
     Observe(View),
+    /// What would happen to a request.
+    Explain,
+    /// Who may call whom.
+    Access,
 }
 
 /// A view of what happens in the mesh.

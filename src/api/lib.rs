@@ -4,6 +4,7 @@
 //! responses accept unknown fields and have defaults for missing ones.
 
 mod document;
+pub mod explain;
 mod findings;
 pub mod mesh;
 #[cfg(test)]

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use outrigger_admin::{
     self as admin, Backend, Problem, ReloadMode, ReportFuture,
     inspect::{InspectPath, InspectRequest},
-    response::AdminResponse,
+    response::{AdminResponse, document},
 };
 use outrigger_api::{
     rfc3339,
@@ -22,6 +22,7 @@ use outrigger_api::{
 use outrigger_certificates::RenewHandle;
 use outrigger_changes::leader::Observations;
 use outrigger_config::{self as config};
+use outrigger_explain::Explainer;
 use outrigger_lifecycle::{DrainError, Lifecycle};
 use outrigger_membership::{self as membership, KeyringCommand, MembershipView};
 use outrigger_observe::Observer;
@@ -49,6 +50,7 @@ pub(crate) struct AppBackend {
     pub(super) observations: Arc<Observations>,
     pub(super) conditions: Arc<Conditions>,
     pub(super) observer: Arc<Observer>,
+    pub(super) explainer: Explainer,
 }
 
 impl Backend for AppBackend {
@@ -150,9 +152,14 @@ impl Backend for AppBackend {
     }
 
     fn inspect(self: Arc<Self>, request: InspectRequest) -> ReportFuture<AdminResponse> {
-        match request.path {
-            InspectPath::Observe(view) => Box::pin(async move { self.observer.respond(view, request).await }),
-        }
+        Box::pin(async move {
+            let token = request.token.as_ref();
+            match request.path {
+                InspectPath::Observe(view) => self.observer.respond(view, request).await,
+                InspectPath::Explain => Ok(document(&self.explainer.explain(&request.body, token).await?)),
+                InspectPath::Access => Ok(document(&self.explainer.access(token).await)),
+            }
+        })
     }
 
     fn log_level(&self) -> String {

@@ -27,6 +27,7 @@ use outrigger_changes::{
 };
 use outrigger_config::Config;
 use outrigger_directory::{Directory, Publisher, dns::Resolver};
+use outrigger_explain::Explainer;
 use outrigger_idempotency::ClaimManager;
 use outrigger_identity::{IdentitySource, MeshTls, edge::EdgeTls};
 use outrigger_lifecycle::{self as lifecycle, Application, Launch, Lifecycle, MeshLink, Signals};
@@ -222,6 +223,7 @@ async fn start(
     let parts = Arc::new(parts);
     let conditions = Conditions::start(Arc::clone(&parts), process);
     let backend = AppBackend {
+        explainer: Explainer::start(Arc::clone(&parts), reload.clone(), process),
         observer: Observer::start(Arc::clone(&parts), Arc::clone(&conditions), process),
         registry,
         reload: reload.clone(),

@@ -9,6 +9,7 @@ mod check_shared;
 mod demo;
 mod describe;
 mod drain;
+mod explain;
 mod keyring;
 mod kv;
 mod members;
@@ -61,6 +62,8 @@ enum Verb {
     Tap(outrigger_observe::commands::TapArgs),
     /// Send callers to other instances, before the application stops
     Drain(drain::DrainArgs),
+    /// Show what happened to a request, or what would happen to one
+    Explain(explain::ExplainArgs),
     /// List mesh members
     Members(members::MembersArgs),
     /// Show and manage the replicated store
@@ -161,6 +164,7 @@ fn run_verb(verb: Verb) -> Result<(), Failure> {
         Verb::Top(args) => outrigger_observe::commands::top(&args),
         Verb::Tap(args) => outrigger_observe::commands::tap(&args),
         Verb::Drain(args) => drain::drain(&args),
+        Verb::Explain(args) => explain::explain(&args),
         Verb::Members(args) => members::members(&args),
         Verb::Raft(args) => raft::raft(&args),
         Verb::Keyring(args) => keyring::keyring(&args),

@@ -78,7 +78,7 @@ fn mask_secret_names(headers: &mut Value) {
 }
 
 /// Whether a header with this lower-case name usually carries a secret.
-pub(super) fn is_secret_header(name: &str) -> bool {
+pub fn is_secret_header(name: &str) -> bool {
     ["authorization", "cookie", "key", "token", "secret", "password"].iter().any(|word| name.contains(word))
 }
 

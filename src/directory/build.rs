@@ -97,6 +97,20 @@ pub fn build(
     snapshot
 }
 
+/// Builds one route aside from any snapshot. It may lead to the services in `clusters`, and to `new` ones.
+pub(super) fn detached_route(
+    inputs: &Inputs<'_>,
+    route: &RouteParams,
+    mut clusters: Vec<Arc<Cluster>>,
+    new: &[Arc<ClusterParams>],
+    registry: &Arc<Registry>,
+) -> Route {
+    let mut builder = Builder { inputs, live: &mut LiveTable::default(), registry };
+    clusters.extend(new.iter().map(|params| Arc::new(builder.cluster(params, &[], false))));
+    clusters.sort_by(|one, other| one.params.name.cmp(&other.params.name));
+    builder.route(route, &clusters)
+}
+
 /// The tags by which routes select endpoints, by service.
 fn subsets(routes: &[Arc<RouteParams>]) -> FxHashMap<&Arc<str>, Vec<Tags>> {
     let mut subsets: FxHashMap<&Arc<str>, Vec<Tags>> = FxHashMap::default();

@@ -9,6 +9,7 @@ mod inputs;
 mod live;
 mod names;
 mod params;
+mod preview;
 mod publish;
 
 pub mod dns;
@@ -24,4 +25,5 @@ pub use inputs::{Inputs, Instances};
 pub use live::LiveTable;
 pub use names::named_route;
 pub use params::{ByNameParams, CanaryShare, DirectoryParams, LocalServiceParams, PASSTHROUGH};
+pub use preview::preview_named_route;
 pub use publish::{Directory, Publisher};

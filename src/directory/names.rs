@@ -49,10 +49,10 @@ pub(super) struct Names {
 
 /// A service that was called. Its parameters stay the same in memory, so that it is not rebuilt for the next one.
 #[derive(Debug)]
-struct Called {
-    route: Arc<RouteParams>,
+pub(super) struct Called {
+    pub(super) route: Arc<RouteParams>,
     /// Used if the configuration does not have the service.
-    service: Arc<ClusterParams>,
+    pub(super) service: Arc<ClusterParams>,
     /// Number of its requests at the last sweep.
     hits: Option<u64>,
 }
@@ -211,7 +211,7 @@ impl Names {
 }
 
 impl Called {
-    fn new(name: &Arc<str>, by_name: &ByNameParams, kubernetes: &KubernetesServices) -> Self {
+    pub(super) fn new(name: &Arc<str>, by_name: &ByNameParams, kubernetes: &KubernetesServices) -> Self {
         let mut service = ClusterParams { name: Arc::clone(name), ..by_name.service.clone() };
         if is_sticky(kubernetes, name) {
             service.balance =

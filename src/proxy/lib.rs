@@ -25,5 +25,6 @@ pub use outrigger_snapshot::{
     },
     recent_requests::RecentRequests,
 };
+pub use request::dry_run;
 pub use stream::tcp;
 pub use upstream::{health, jwks, sidecar_tunnel};

@@ -18,7 +18,7 @@ use outrigger_membership::{Facts, MemberState, MembershipView};
 use outrigger_peer::rpc::{Call, OperatorSignature, Refusal};
 use outrigger_policy::authz::{Action, EnforcementMode, Policy, Reason, Request};
 use outrigger_process::{
-    records::SharedView,
+    records::{SharedRecord, SharedView},
     reload::ReloadHandle,
     rpc::{MAX_QUERIED, parse_request},
     state::ProcessState,
@@ -225,11 +225,7 @@ fn decide(
         Reason::Default => (None, "default_action"),
         Reason::Rule(index) => (policy.name(index).map(ToString::to_string), "rule"),
     };
-    let is_shared = |name: &str| {
-        let name = name.strip_prefix(RecordKind::Intention.prefix()).unwrap_or(name);
-        shared.find(RecordKind::Intention, name).is_some()
-    };
-    let rule = rule.filter(|name| show_local_rules || is_shared(name));
+    let rule = rule.filter(|name| show_local_rules || shared_rule(shared, name).is_some());
     let action = if decision.action == Action::Allow { "allow" } else { "deny" };
     let other_checks = [
         bundle.directory.jwt.as_ref().map(|_| "jwt"),
@@ -244,6 +240,14 @@ fn decide(
         also_asked: Some(other_checks.into_iter().flatten().map(str::to_owned).collect()),
     };
     DryRunOutcome { decision: Some(decision), error: None }
+}
+
+/// The shared entry behind the rule `name`; `None` for a rule of the file, whose name only its own service and operators
+/// may see.
+pub fn shared_rule<'a>(shared: &'a SharedView, name: &str) -> Option<&'a SharedRecord> {
+    // An invalid rule that denies is applied under its key.
+    let widened = || shared.find(RecordKind::Intention, name.strip_prefix(RecordKind::Intention.prefix())?);
+    shared.applied(RecordKind::Intention, name).or_else(widened)
 }
 
 /// A denial before any rule is evaluated.

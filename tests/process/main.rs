@@ -59,6 +59,7 @@ mod edge_tls;
 #[cfg(test)]
 mod etcd;
 #[cfg(test)]
+mod explain;
 mod ext_authz;
 #[cfg(test)]
 mod fixtures;

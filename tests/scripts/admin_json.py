@@ -189,6 +189,8 @@ def record(program: Path) -> tuple[dict[str, Exchange], Any]:
         if program != last_release():
             for view in ("status", "traffic", "tap", "requests", "requests/unknown"):
                 session.send("GET", f"/v1/mesh/{view}")
+            session.send("GET", "/v1/mesh/access")
+            session.send("POST", "/v1/explain", {"from": "cart", "method": "GET", "url": "http://pay/", "headers": [["a", "1"]]})
             for method in ("POST", "DELETE"):
                 session.send(method, "/v1/drain")
         return session.exchanges, session.peek("pay-1", OPENAPI)

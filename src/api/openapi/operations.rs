@@ -1,7 +1,7 @@
 //! The operations of the admin API, with the types of their bodies. A test of `admin` compares them with its paths.
 
 use super::{JSON, Operation, parameters::*};
-use crate::{mesh::*, shared::*, sidecar::*, store::*};
+use crate::{explain::*, mesh::*, shared::*, sidecar::*, store::*};
 
 pub(super) fn all() -> impl Iterator<Item = Operation> {
     [sidecar(), mesh(), entries(), changes(), store()].into_iter().flatten()
@@ -49,6 +49,10 @@ fn mesh() -> Vec<Operation> {
             .returns::<RequestList>(),
         get("/v1/mesh/requests/{name}", "Follow a request by its request ID or trace ID")
             .returns::<RequestTree>(),
+        get("/v1/mesh/access", "Read who may call whom").returns::<MeshAccess>(),
+        post("/v1/explain", "Explain a request without sending it")
+            .takes::<ExplainRequest>()
+            .returns::<Explanation>(),
     ]
 }
 

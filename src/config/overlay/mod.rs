@@ -11,6 +11,7 @@ mod index;
 mod merge;
 mod older_sidecars;
 mod only;
+mod place;
 mod policies;
 mod policy_keys;
 mod quota;
@@ -35,6 +36,7 @@ pub use self::{
     change::findings_of,
     document::{parse_rules, shared_yaml},
     older_sidecars::OlderSidecar,
+    place::Place,
     policy_keys::is_policy,
     references::KnownServices,
     shared_file::{Document, SharedFile, parse_document},

@@ -161,6 +161,23 @@ impl Verifier {
         }
     }
 
+    /// Like [`Self::verify`], but counts, logs and caches nothing, and asks for no new keys.
+    ///
+    /// # Errors
+    /// Why the token is rejected.
+    pub fn dry_run(&self, token: Option<&[u8]>, now: SystemTime) -> Result<Option<Arc<Verified>>, Refusal> {
+        let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+        let Some(text) = token else { return if self.required { Err(Refusal::Missing) } else { Ok(None) } };
+        let token = Token::read(text)?;
+        let (index, issuer) = self.issuer_of(&token)?;
+        Ok(Some(Arc::new(issuer.verify(&token, text.len(), index, now, |_| ())?.0)))
+    }
+
+    fn issuer_of(&self, token: &Token<'_>) -> Result<(usize, &Issuer), Refusal> {
+        let (claimed, mut issuers) = (token.issuer(), self.issuers.iter().enumerate());
+        issuers.find(|(_, issuer)| claimed == Some(&*issuer.params.issuer)).ok_or(Refusal::Issuer)
+    }
+
     /// Returns the token from the cache, or verifies it. An error includes the issuer that it is counted for.
     fn cached_or_verified(&self, text: &[u8], now: u64) -> Result<Arc<Verified>, (Refusal, Option<&Issuer>)> {
         let without_issuer = |refusal: Refusal| (refusal, None::<&Issuer>);
@@ -175,12 +192,10 @@ impl Verifier {
             return Ok(known);
         }
         let token = Token::read(text).map_err(without_issuer)?;
-        let claimed = token.issuer();
-        let found =
-            self.issuers.iter().enumerate().find(|(_, issuer)| claimed == Some(&*issuer.params.issuer));
-        let (index, issuer) = found.ok_or(without_issuer(Refusal::Issuer))?;
-        let (verified, keys) =
-            issuer.verify(&token, text.len(), index, now).map_err(|refusal| (refusal, Some(issuer)))?;
+        let (index, issuer) = self.issuer_of(&token).map_err(without_issuer)?;
+        let (verified, keys) = issuer
+            .verify(&token, text.len(), index, now, IssuerKeys::request_refresh)
+            .map_err(|refusal| (refusal, Some(issuer)))?;
         let verified = Arc::new(verified);
         self.cache.insert(digest, &verified, keys, now);
         Ok(verified)
@@ -209,6 +224,7 @@ impl Issuer {
         length: usize,
         index: usize,
         now: u64,
+        on_unknown_key: fn(&IssuerKeys),
     ) -> Result<(Verified, u64), Refusal> {
         let params = &self.params;
         if length > params.max_token {
@@ -218,7 +234,7 @@ impl Issuer {
         let key_id = token.key_id.as_deref();
         let candidates = keys.candidates(key_id, token.algorithm).inspect_err(|refusal| {
             if *refusal == Refusal::UnknownKey {
-                self.keys.request_refresh();
+                on_unknown_key(&self.keys);
             }
         })?;
         let message = token.message.as_bytes();
@@ -231,7 +247,7 @@ impl Issuer {
         if !candidates.iter().take(MAX_KEYS_TRIED).any(verifies) {
             if !keys.contains_id(key_id) {
                 // The signing key may be new. Without key IDs, this is the only indication.
-                self.keys.request_refresh();
+                on_unknown_key(&self.keys);
             }
             return Err(Refusal::Signature);
         }

@@ -3,9 +3,9 @@
 
 use http::request::Parts;
 
-use super::by_name::routed_view;
+use super::{by_name::routed_view, client_request::Client};
 use crate::{
-    context::{Downstream, intercepted::Intercepted},
+    context::intercepted::Intercepted,
     message::{
         error::Refused,
         headers::{self, RequestInfo},
@@ -21,12 +21,12 @@ use outrigger_types::Direction;
 /// If the path must be normalised and has no normal form.
 pub(super) fn resolve(
     snapshot: &MeshSnapshot,
-    downstream: &Downstream,
+    client: &Client<'_>,
     head: &mut Parts,
     info: &mut RequestInfo,
 ) -> Result<(), Refused> {
-    let normalisation = &downstream.limits.normalisation;
-    if normalisation.applies_to_all_paths() || is_read(snapshot, downstream, head, info) {
+    let normalisation = &client.limits.normalisation;
+    if normalisation.applies_to_all_paths() || is_read(snapshot, client, head, info) {
         headers::normalise_target(head, normalisation)?;
         info.has_ambiguous_path = false;
     }
@@ -34,16 +34,16 @@ pub(super) fn resolve(
 }
 
 /// Whether a decision about the request may depend on its path.
-fn is_read(snapshot: &MeshSnapshot, downstream: &Downstream, head: &Parts, info: &RequestInfo) -> bool {
-    match downstream.side {
+fn is_read(snapshot: &MeshSnapshot, client: &Client<'_>, head: &Parts, info: &RequestInfo) -> bool {
+    match client.side {
         Direction::Inbound => {
-            downstream.only_probes
+            client.only_probes
                 || snapshot.inbound.ext_authz.is_some()
-                || snapshot.inbound.authz.reads_path(downstream.caller_id())
+                || snapshot.inbound.authz.reads_path(client.id)
         }
         Direction::Outbound => {
-            downstream.intercepted.as_ref().is_none_or(Intercepted::is_routed)
-                && snapshot.table.reads_path(&routed_view(snapshot, downstream, head, info))
+            client.intercepted.is_none_or(Intercepted::is_routed)
+                && snapshot.table.reads_path(&routed_view(snapshot, client, head, info))
         }
     }
 }

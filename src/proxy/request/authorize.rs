@@ -11,11 +11,14 @@ use super::{
     record::RequestRecord,
     reply::Reason,
 };
-use crate::context::authz_state::{AccessSubject, DEFAULT_RULE, rule_name};
+use crate::{
+    context::authz_state::{AccessSubject, DEFAULT_RULE, rule_name},
+    message::headers::RequestInfo,
+};
 use outrigger_policy::authz::{Action, Decision, EnforcementMode, Policy, Request};
 use outrigger_snapshot::MeshSnapshot;
 use outrigger_telemetry::metrics::{AuthzAction, AuthzReason};
-use outrigger_types::Direction;
+use outrigger_types::{Claims, Direction, SpiffeId};
 
 /// Keeps the fields of a head that is not cleaned yet, so that a rule denies a header also if the sidecar removes or
 /// replaces it. With JWTs they are kept for a rule about the token that may come while the request runs.
@@ -48,17 +51,27 @@ pub(super) fn check(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Res
     if policy.allows_all() {
         return Ok(());
     }
-    let request = Request {
-        source: downstream.caller_id(),
+    let request = rule_view(downstream.caller_id(), head, info, record.claims());
+    let sent = record.permit.as_ref().and_then(|permit| permit.sent.as_deref());
+    enforce(policy, policy.decide_as_sent(&request, sent), AccessSubject::Request(head), record)
+}
+
+/// The parts of a cleaned request that rules read.
+pub(super) fn rule_view<'a>(
+    source: Option<&'a SpiffeId>,
+    head: &'a Parts,
+    info: &'a RequestInfo,
+    claims: Option<&'a Claims>,
+) -> Request<'a> {
+    Request {
+        source,
         method: &head.method,
         path: head.uri.path(),
         headers: Some(&head.headers),
         host: &info.authority,
         upgrade: info.upgrade.as_ref().map(|upgrade| &upgrade.protocol),
-        claims: record.claims(),
-    };
-    let sent = record.permit.as_ref().and_then(|permit| permit.sent.as_deref());
-    enforce(policy, policy.decide_as_sent(&request, sent), AccessSubject::Request(head), record)
+        claims,
+    }
 }
 
 /// Checks whether the caller may open a tunnel, of which only the caller is known.

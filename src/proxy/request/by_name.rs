@@ -6,11 +6,11 @@ use std::{sync::Arc, time::Duration};
 use http::request::Parts;
 
 use super::{
-    client_request::{authority, view},
+    client_request::{Client, authority, view},
     reply::{OUTSIDE_MESH, Reason, UNKNOWN_SERVICE},
 };
 use crate::{
-    context::Downstream,
+    context::{Downstream, intercepted::Intercepted},
     message::{error::ProxyError, headers::RequestInfo},
 };
 use outrigger_policy::route::{RequestView, host_without_port, normalise_host};
@@ -32,23 +32,21 @@ pub(super) enum Named<'s> {
 
 impl<'s> Named<'s> {
     /// Looks up the host and port of a request.
-    pub(super) fn find(snapshot: &'s MeshSnapshot, downstream: &Downstream, authority: &str) -> Self {
-        let Some(names) = snapshot.names.as_deref().filter(|_| is_application(downstream)) else {
+    pub(super) fn find(snapshot: &'s MeshSnapshot, client: &Client<'_>, authority: &str) -> Self {
+        let Some(names) = snapshot.names.as_deref().filter(|_| is_application(client)) else {
             return Self::Disabled;
         };
         let named =
             |name: &str| names.services.get(name).map_or(Self::Unknown, |found| Self::Service(names, found));
         // The cluster carries redirected requests to pods without a sidecar as it would without this one.
-        let is_ours = |port: &ServicePort<'_>| port.service.is_meshed || downstream.intercepted.is_none();
-        if let Some(port) = service_port(snapshot, downstream, authority).filter(is_ours) {
+        let is_ours = |port: &ServicePort<'_>| port.service.is_meshed || client.intercepted.is_none();
+        if let Some(port) = service_port(snapshot, client, authority).filter(is_ours) {
             return named(port.name);
         }
         let host = normalise_host(host_without_port(authority));
         // A redirected client has found its host in DNS. If that is `intranet`, no member may take the name over.
         let is_short = || {
-            downstream.intercepted.is_none()
-                && !host.contains(['.', '['])
-                && !matches!(&*host, "" | "localhost")
+            client.intercepted.is_none() && !host.contains(['.', '[']) && !matches!(&*host, "" | "localhost")
         };
         match host.strip_suffix(DOMAIN).or_else(|| is_short().then_some(&*host)) {
             Some(name) => named(name),
@@ -66,17 +64,38 @@ impl<'s> Named<'s> {
     }
 }
 
+/// The route of an outbound request: a written one, that of the service that its host names, or the way out of the mesh.
+pub(super) fn outbound_route(
+    snapshot: &MeshSnapshot,
+    client: &Client<'_>,
+    head: &Parts,
+    info: &RequestInfo,
+) -> Option<Arc<Route>> {
+    let is_routed = client.intercepted.is_none_or(Intercepted::is_routed);
+    let found = is_routed.then(|| snapshot.table.find(&routed_view(snapshot, client, head, info))).flatten();
+    let found = found.and_then(|index| snapshot.routes.get(index)).map(Arc::clone);
+    found.or_else(|| {
+        let named = Named::find(snapshot, client, authority(info));
+        match (named.service(), client.intercepted) {
+            (Some(service), _) => snapshot.routes.get(service.route?).map(Arc::clone),
+            (None, Some(_)) if named.is_in_mesh() => None,
+            (None, Some(intercepted)) => intercepted.route(snapshot),
+            (None, None) => client.resolved.route(authority(info), snapshot),
+        }
+    })
+}
+
 /// The parts of a request that routes read. If routes name the port of a Kubernetes Service that it is for, that name
 /// replaces its host.
 pub(super) fn routed_view<'a>(
     snapshot: &'a MeshSnapshot,
-    downstream: &Downstream,
+    client: &Client<'_>,
     head: &'a Parts,
     info: &'a RequestInfo,
 ) -> RequestView<'a> {
     let mut view = view(head, info);
     if snapshot.kubernetes.as_ref().is_some_and(|services| !services.is_empty())
-        && let Some(port) = service_port(snapshot, downstream, authority(info))
+        && let Some(port) = service_port(snapshot, client, authority(info))
         && snapshot.table.has_host(port.name)
     {
         view.host = port.name;
@@ -88,27 +107,26 @@ pub(super) fn routed_view<'a>(
 /// its `authority` says.
 fn service_port<'s>(
     snapshot: &'s MeshSnapshot,
-    downstream: &Downstream,
+    client: &Client<'_>,
     authority: &str,
 ) -> Option<ServicePort<'s>> {
-    let services =
-        snapshot.kubernetes.as_deref().filter(|all| !all.is_empty() && is_application(downstream))?;
-    if let Some(intercepted) = &downstream.intercepted {
+    let services = snapshot.kubernetes.as_deref().filter(|all| !all.is_empty() && is_application(client))?;
+    if let Some(intercepted) = client.intercepted {
         return services.at(intercepted.destination);
     }
     let host = host_without_port(authority);
     let port = authority[host.len()..].strip_prefix(':').filter(|port| !port.is_empty());
     let namespace = snapshot.names.as_ref()?.namespace.as_deref();
     let named = services.resolve(&normalise_host(host), port.map(str::parse).transpose().ok()?, namespace);
-    named.or_else(|| services.at(downstream.resolved.address(authority)?))
+    named.or_else(|| services.at(client.resolved.address(authority)?))
 }
 
 /// Whether the client runs beside this sidecar. One from elsewhere, as at an edge, reaches only what routes expose.
-fn is_application(downstream: &Downstream) -> bool {
-    downstream.side == Direction::Outbound
-        && match &downstream.intercepted {
+fn is_application(client: &Client<'_>) -> bool {
+    client.side == Direction::Outbound
+        && match client.intercepted {
             Some(intercepted) => intercepted.is_routed(),
-            None => downstream.peer.ip().to_canonical().is_loopback(),
+            None => client.ip.to_canonical().is_loopback(),
         }
 }
 
@@ -128,7 +146,7 @@ pub(super) async fn wait(
         if let Some(route) = find(&snapshot) {
             return Ok((snapshot, route));
         }
-        match Named::find(&snapshot, downstream, authority) {
+        match Named::find(&snapshot, &downstream.client(), authority) {
             Named::Disabled => return Err(Reason::no_route()),
             Named::Outside => return Err(not_found(OUTSIDE_MESH)),
             Named::Unknown if waited >= GOSSIP_TIMEOUT => return Err(not_found(UNKNOWN_SERVICE)),

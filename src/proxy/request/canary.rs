@@ -14,13 +14,23 @@ use outrigger_policy::{affinity::SessionId, retry::Failure};
 use outrigger_rt::clock;
 use outrigger_snapshot::{Cluster, Destination, Forward, Route, SelectionId, Version, Versions};
 use outrigger_telemetry::metrics::WatchedRequests;
+use outrigger_types::Mono;
 
 /// Returns the destination `chosen`, or, if it has no available endpoint, that of a previous version that has one.
 pub(super) fn available_or_previous(forward: &Forward, chosen: usize) -> usize {
     let Some(new) = forward.destinations.get(chosen).filter(|one| one.fallback.is_some()) else {
         return chosen;
     };
-    let (mut current, mut existing, now) = (Some(chosen), None, clock::now());
+    let serving = serving_destination(forward, chosen, clock::now());
+    if let Some(watched) = new.metrics.watched().filter(|_| serving != chosen) {
+        watched.record_diverted();
+    }
+    serving
+}
+
+/// Like [`available_or_previous`], without counting.
+pub(super) fn serving_destination(forward: &Forward, chosen: usize, now: Mono) -> usize {
+    let (mut current, mut existing) = (Some(chosen), None);
     while let Some(index) = current
         && let Some(Destination { cluster, selection, fallback, .. }) = forward.destinations.get(index)
     {
@@ -31,11 +41,7 @@ pub(super) fn available_or_previous(forward: &Forward, chosen: usize) -> usize {
         existing = existing.or((!cluster.endpoints.is_empty()).then_some(index));
         current = fallback.filter(|previous| *previous < index);
     }
-    let serving = existing.unwrap_or(chosen);
-    if let Some(watched) = new.metrics.watched().filter(|_| serving != chosen) {
-        watched.record_diverted();
-    }
-    serving
+    existing.unwrap_or(chosen)
 }
 
 /// Returns the endpoints of `destination` for a request: those of one version if the service has a canary by tags.
@@ -153,7 +159,7 @@ fn may_go_elsewhere(result: Option<&AttemptResult>, in_progress: &RequestInProgr
 }
 
 /// Maps a key to a number below 100. Splits, zones and balancers use the same key, so this mixes its bits differently.
-fn roll_of(key: u64) -> u8 {
+pub(super) fn roll_of(key: u64) -> u8 {
     let mixed = (key ^ (key >> 31)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     u8::try_from(((mixed >> 32) * 100) >> 32).unwrap_or_default()
 }

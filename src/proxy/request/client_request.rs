@@ -1,10 +1,17 @@
 //! A client's request on its way through the phases of this module.
 
+use std::net::IpAddr;
+
 use http::request::Parts;
 
 use super::record::RequestRecord;
-use crate::message::{client_body::ClientBody, headers::RequestInfo};
+use crate::{
+    context::{Downstream, intercepted::Intercepted, resolved::ResolvedHosts},
+    message::{client_body::ClientBody, headers::RequestInfo},
+};
 use outrigger_policy::route::{self, RequestView};
+use outrigger_snapshot::listeners::ListenersParams;
+use outrigger_types::{Direction, SpiffeId};
 
 /// A request whose head was cleaned, before it is sent to an endpoint. Its record knows the client's connection.
 pub(super) struct ClientRequest {
@@ -12,6 +19,33 @@ pub(super) struct ClientRequest {
     pub(super) info: RequestInfo,
     pub(super) body: ClientBody,
     pub(super) record: Box<RequestRecord>,
+}
+
+/// What decisions about a request read of its connection. Unlike [`Downstream`], it also exists in a dry run.
+#[derive(Clone, Copy)]
+pub(super) struct Client<'a> {
+    pub(super) side: Direction,
+    pub(super) ip: IpAddr,
+    pub(super) id: Option<&'a SpiffeId>,
+    pub(super) only_probes: bool,
+    pub(super) limits: &'a ListenersParams,
+    pub(super) intercepted: Option<&'a Intercepted>,
+    pub(super) resolved: &'a ResolvedHosts,
+}
+
+impl Downstream {
+    #[inline]
+    pub(super) fn client(&self) -> Client<'_> {
+        Client {
+            side: self.side,
+            ip: self.peer.ip(),
+            id: self.caller_id(),
+            only_probes: self.only_probes,
+            limits: &self.limits,
+            intercepted: self.intercepted.as_ref(),
+            resolved: &self.resolved,
+        }
+    }
 }
 
 /// The host of the request, with its port if it has one.

@@ -108,7 +108,10 @@ pub(crate) async fn serve(
 fn carries_requests(downstream: &Downstream, head: &Parts, snapshot: &MeshSnapshot) -> bool {
     head.version != Version::HTTP_2
         && downstream.intercepted.is_none()
-        && head.uri.authority().is_some_and(|to| Named::find(snapshot, downstream, to.as_str()).is_in_mesh())
+        && head
+            .uri
+            .authority()
+            .is_some_and(|to| Named::find(snapshot, &downstream.client(), to.as_str()).is_in_mesh())
 }
 
 /// Opens a tunnel that is served like a new connection, so that it permits nothing more than that.

@@ -180,7 +180,7 @@ fn strip_extensions(extensions: &mut Extensions, header_case: HeaderCase) {
 }
 
 /// Returns the endpoint that the affinity cookie of a request names.
-fn requested_session(cluster: &Cluster, head: &Parts) -> Option<SessionId> {
+pub(super) fn requested_session(cluster: &Cluster, head: &Parts) -> Option<SessionId> {
     cluster.params.affinity.as_ref()?.requested_session(&head.headers)
 }
 
@@ -202,7 +202,7 @@ fn with_affinity_cookie(
 }
 
 /// The key of a request for a balancer that hashes.
-fn endpoint_key(
+pub(super) fn endpoint_key(
     cluster: &Cluster,
     client: std::net::IpAddr,
     hash: impl FnOnce(&HashOn) -> Option<u64>,
@@ -223,18 +223,25 @@ fn pick_destination(
     if forward.shares.len() == 1 {
         return 0;
     }
-    let total = forward.total_weight.max(1);
+    let roll = || downstream.worker.rng.borrow_mut().u32(0..forward.total_weight.max(1));
+    keyed_destination(route, forward, hash).unwrap_or_else(|| pick_target(&forward.shares, roll()))
+}
+
+/// Returns the target of a split for a request with a sticky key.
+pub(super) fn keyed_destination(
+    route: &Route,
+    forward: &Forward,
+    hash: impl FnOnce(&HashOn) -> Option<u64>,
+) -> Option<usize> {
     // The keys of a hashing balancer stay at one version of a canary.
     let balancer_key = || {
         let (first, others) = forward.destinations.split_first()?;
         let hashing = first.cluster.params.balance.hashing()?;
         others.iter().all(|other| other.fallback.is_some()).then_some(&hashing.hash_on)
     };
-    let roll = match route.traffic.sticky.as_ref().or_else(balancer_key).and_then(hash) {
-        Some(key) => u32::try_from(key % u64::from(total)).unwrap_or_default(),
-        None => downstream.worker.rng.borrow_mut().u32(0..total),
-    };
-    pick_target(&forward.shares, roll)
+    let key = route.traffic.sticky.as_ref().or_else(balancer_key).and_then(hash)?;
+    let roll = u32::try_from(key % u64::from(forward.total_weight.max(1))).unwrap_or_default();
+    Some(pick_target(&forward.shares, roll))
 }
 
 /// Returns the failure as a reply: the fault of an endpoint, of the proxy, or of the client if its body broke off or was
@@ -260,7 +267,7 @@ fn failure_response(route: &Route, error: &ProxyError, record: Box<RequestRecord
     if fault.is_none() && is_unprocessed { mark_not_run(response) } else { response }
 }
 
-fn rewrite(
+pub(super) fn rewrite(
     forward: &Forward,
     route: &Route,
     head: &mut Parts,

@@ -49,7 +49,7 @@ pub(crate) fn set_for_redirected(downstream: &Downstream, headers: &mut HeaderMa
     }
 }
 
-fn set_headers(
+pub(super) fn set_headers(
     headers: &mut HeaderMap,
     client: IpAddr,
     scheme: Option<&'static str>,

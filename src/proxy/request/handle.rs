@@ -129,7 +129,7 @@ fn prepare(
         .map_err(|refused| refuse(snapshot, refused, head, record))?;
     info.upgrade = websocket.or(info.upgrade);
     if info.has_ambiguous_path
-        && let Err(refused) = ambiguous_path::resolve(snapshot, &record.downstream, head, &mut info)
+        && let Err(refused) = ambiguous_path::resolve(snapshot, &record.downstream.client(), head, &mut info)
     {
         // For the access log.
         head.headers.insert(header::HOST, info.authority);
@@ -212,7 +212,7 @@ async fn admit(
 fn route_again(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Result<Arc<Route>, Box<Rejection>> {
     let ClientRequest { head, info, record, .. } = request;
     let downstream = &record.downstream;
-    if let Err(refused) = ambiguous_path::resolve(snapshot, downstream, head, info) {
+    if let Err(refused) = ambiguous_path::resolve(snapshot, &downstream.client(), head, info) {
         downstream.worker.listener_metrics(downstream.side).record_rejection(refused.reason);
         return Err(unrouted(snapshot, Reason::refused(refused), request));
     }
@@ -243,19 +243,7 @@ fn find_route(snapshot: &MeshSnapshot, request: &ClientRequest) -> Option<Arc<Ro
         let has_port = !snapshot.inbound.has_all_ports || downstream.intercepted.is_some();
         return has_port.then(|| Arc::clone(&snapshot.inbound.route));
     }
-    let is_routed = downstream.intercepted.as_ref().is_none_or(Intercepted::is_routed);
-    let view = || routed_view(snapshot, downstream, &request.head, &request.info);
-    let found = is_routed.then(|| snapshot.table.find(&view())).flatten();
-    let found = found.and_then(|index| snapshot.routes.get(index)).map(Arc::clone);
-    found.or_else(|| {
-        let named = Named::find(snapshot, downstream, authority(&request.info));
-        match (named.service(), &downstream.intercepted) {
-            (Some(service), _) => snapshot.routes.get(service.route?).map(Arc::clone),
-            (None, Some(_)) if named.is_in_mesh() => None,
-            (None, Some(intercepted)) => intercepted.route(snapshot),
-            (None, None) => downstream.resolved.route(authority(&request.info), snapshot),
-        }
-    })
+    by_name::outbound_route(snapshot, &downstream.client(), &request.head, &request.info)
 }
 
 /// Counts a request that is about to be routed with `snapshot`, and stores it if it is sampled.
@@ -266,8 +254,9 @@ fn sample_request(snapshot: &MeshSnapshot, request: &ClientRequest) {
     if is_routed && worker.recorder.should_sample(request.record.started) {
         let is_passthrough = intercepted.is_some()
             && snapshot.passthrough.as_ref().is_some_and(|passthrough| passthrough.outbound.allowed);
-        let view = routed_view(snapshot, &request.record.downstream, &request.head, &request.info);
-        let named = Named::find(snapshot, &request.record.downstream, authority(&request.info)).service();
+        let view = routed_view(snapshot, &request.record.downstream.client(), &request.head, &request.info);
+        let named =
+            Named::find(snapshot, &request.record.downstream.client(), authority(&request.info)).service();
         let named = named.map(|named| Arc::clone(&named.service));
         worker.recorder.record(&view, is_passthrough, named, &snapshot.table, &mut worker.rng.borrow_mut());
     }

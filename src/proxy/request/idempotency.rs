@@ -6,7 +6,7 @@ mod problem;
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header, request::Parts};
 use http_body::Body;
 use http_body_util::BodyExt as _;
 use tokio::sync::oneshot;
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     context::run_claims::{Decision, IdempotentRequest, Outcome, Refusal, StoredResponse},
-    message::{body::UploadFault, client_body::ClientBody, incoming::Incoming},
+    message::{body::UploadFault, client_body::ClientBody, headers::RequestInfo, incoming::Incoming},
 };
 use outrigger_policy::idempotency::{IdempotencyParams, WithoutStore};
 use outrigger_snapshot::{Route, RouteAction};
@@ -42,14 +42,21 @@ const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// repeated anyway, nor to requests whose response cannot be stored (upgrades, gRPC).
 pub(super) fn params_for(route: &Route, request: &ClientRequest) -> Option<IdempotencyParams> {
     let params = route.traffic.idempotency.as_ref()?;
-    let applies = matches!(route.action, RouteAction::Forward(_))
+    applies(route, &request.head, &request.info, request.record.grpc).then(|| params.clone())
+}
+
+pub(super) fn applies(route: &Route, head: &Parts, info: &RequestInfo, is_grpc: bool) -> bool {
+    matches!(route.action, RouteAction::Forward(_))
         && !matches!(
-            request.head.method,
+            head.method,
             Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE | Method::CONNECT
         )
-        && request.info.upgrade.is_none()
-        && !request.record.grpc;
-    applies.then(|| params.clone())
+        && info.upgrade.is_none()
+        && !is_grpc
+}
+
+pub(super) fn requires_key(params: &IdempotencyParams, method: &Method) -> bool {
+    params.required && matches!(*method, Method::POST | Method::PATCH)
 }
 
 /// Runs the request, or returns the response of an earlier one with the same key.
@@ -62,10 +69,11 @@ pub(super) async fn serve(
     mut request: ClientRequest,
     params: IdempotencyParams,
 ) -> Response<ResponseBody> {
-    let requires_key = params.required && matches!(request.head.method, Method::POST | Method::PATCH);
     let key = match idempotency_key(&request.head.headers) {
         Ok(Some(key)) => key.to_owned(),
-        Ok(None) if !requires_key => return forward::forward(&route, request).await,
+        Ok(None) if !requires_key(&params, &request.head.method) => {
+            return forward::forward(&route, request).await;
+        }
         Ok(None) => return Problem::KEY_MISSING.reply(&route, request.record, None),
         Err(_) => return Problem::KEY_INVALID.reply(&route, request.record, None),
     };

@@ -1,11 +1,13 @@
 //! End user tokens (JWT) of inbound requests: extracts and verifies them, and passes their claims to the application as
 //! headers. `identity::jwt` verifies the token.
 
+use std::sync::Arc;
+
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 
 use super::{client_request::ClientRequest, rejection::Rejection, reply::Reason};
 use crate::message::headers;
-use outrigger_identity::jwt::Refusal;
+use outrigger_identity::jwt::{Refusal, Verified, Verifier};
 use outrigger_snapshot::MeshSnapshot;
 use outrigger_types::{Direction, Flag};
 
@@ -19,23 +21,33 @@ pub(super) fn authenticate(snapshot: &MeshSnapshot, request: &mut ClientRequest)
     let downstream = &record.downstream;
     let verifier = snapshot.inbound.jwt.as_ref().filter(|_| downstream.side == Direction::Inbound);
     let Some(verifier) = verifier else { return Ok(()) };
-    headers::remove_lookalikes(&mut head.headers, verifier.reserved());
     let now = downstream.worker.wall_at(record.started);
-    record.verified = verifier.verify(bearer_token(&head.headers), now).inspect_err(|_| {
+    record.verified = exchange_token(verifier, &mut head.headers, |token| verifier.verify(token, now))?;
+    Ok(())
+}
+
+/// Checks the token in `fields` with `verify`, and leaves in them what the application gets.
+pub(super) fn exchange_token(
+    verifier: &Verifier,
+    fields: &mut HeaderMap,
+    verify: impl FnOnce(Result<Option<&[u8]>, Refusal>) -> Result<Option<Arc<Verified>>, Refusal>,
+) -> Result<Option<Arc<Verified>>, Refusal> {
+    headers::remove_lookalikes(fields, verifier.reserved());
+    let found = verify(bearer_token(fields)).inspect_err(|_| {
         // In audit mode the application must not get an invalid token that it would otherwise never receive.
         if !verifier.forwards_tokens() {
-            head.headers.remove(header::AUTHORIZATION);
+            fields.remove(header::AUTHORIZATION);
         }
     })?;
-    if let Some(verified) = &record.verified {
-        if !verified.forward_token {
-            head.headers.remove(header::AUTHORIZATION);
+    if let Some(token) = &found {
+        if !token.forward_token {
+            fields.remove(header::AUTHORIZATION);
         }
-        for (name, value) in &verified.headers {
-            head.headers.insert(name, value.clone());
+        for (name, value) in &token.headers {
+            fields.insert(name, value.clone());
         }
     }
-    Ok(())
+    Ok(found)
 }
 
 /// Rejects a request with an invalid token. The details are only logged, because they would help an attacker.

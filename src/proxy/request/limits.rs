@@ -66,7 +66,7 @@ pub(super) async fn check(route: &Arc<Route>, request: &ClientRequest) -> Result
 
 /// Whether the announced body is larger than `max_bytes`; zero is unlimited. A body of unknown length is counted while it is
 /// received.
-fn exceeds_content_length(headers: &HeaderMap, max_bytes: u64) -> bool {
+pub(super) fn exceeds_content_length(headers: &HeaderMap, max_bytes: u64) -> bool {
     let length = || headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse::<u64>().ok();
     max_bytes > 0 && length().is_some_and(|length| length > max_bytes)
 }

@@ -11,6 +11,7 @@ pub(super) mod connect;
 mod cors;
 pub(super) mod direct_response;
 pub(super) mod discovery;
+pub mod dry_run;
 pub(super) mod ext_authz;
 mod field_copy;
 pub(super) mod forward;

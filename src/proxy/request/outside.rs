@@ -30,7 +30,7 @@ pub(super) async fn resolve(
     downstream: &Downstream,
     authority: &str,
 ) -> Result<(), Reason> {
-    let named = Named::find(snapshot, downstream, authority);
+    let named = Named::find(snapshot, &downstream.client(), authority);
     if named.service().is_none() {
         let found = addresses(snapshot, downstream, authority, &named).await?;
         downstream.resolved.insert(authority, &found, downstream.peer, clock::now());
@@ -44,7 +44,7 @@ pub(super) async fn tunnel_destination(
     downstream: &Downstream,
     authority: &str,
 ) -> Result<Option<SocketAddr>, Reason> {
-    let named = Named::find(snapshot, downstream, authority);
+    let named = Named::find(snapshot, &downstream.client(), authority);
     if named.service().is_some_and(|found| !is_port_name(&found.service)) {
         return Ok(None);
     }

@@ -34,7 +34,7 @@ pub(super) async fn serve(snapshot: &MeshSnapshot, mut request: ClientRequest) -
 }
 
 /// Probes are GET and HEAD requests, or gRPC health checks, which are HTTP/2 POST requests.
-fn is_probe(head: &Parts, probes: &[String]) -> bool {
+pub(super) fn is_probe(head: &Parts, probes: &[String]) -> bool {
     let is_probe_method = matches!(head.method, Method::GET | Method::HEAD)
         || (head.method == Method::POST && head.version == Version::HTTP_2 && head.uri.path() == GRPC_CHECK);
     is_probe_method && probes.iter().any(|path| path == head.uri.path())

@@ -1,0 +1,120 @@
+//! What would happen to a request that nobody sent, and who may call whom.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Document, mesh::Unanswered, shared::RateLimitItem};
+
+/// A request to explain.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ExplainRequest {
+    /// The calling service, or one node. Default: this sidecar.
+    pub from: Option<String>,
+    /// Such as `GET`.
+    pub method: String,
+    /// Such as `http://pay/charges`.
+    pub url: String,
+    /// Names and values.
+    #[serde(default)]
+    pub headers: Vec<(String, String)>,
+}
+
+/// What would happen to a request.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Explanation {
+    /// The result in one line.
+    pub verdict: String,
+    /// `forwarded`, `answered` by a sidecar, `rejected`, `partly` rejected, or `unknown`.
+    pub outcome: String,
+    /// The decisions, as a tree in reading order.
+    pub steps: Vec<ExplanationStep>,
+    /// Sidecars on its way that did not answer.
+    pub unanswered: Vec<Unanswered>,
+}
+
+impl Document for Explanation {
+    const KIND: Option<&'static str> = Some("Explanation");
+}
+
+/// One decision or setting.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ExplanationStep {
+    /// Level in the tree, from 0.
+    pub depth: u8,
+    /// The sidecars that say so, for people.
+    pub node: String,
+    /// Such as `route`, `canary`, `service`, `endpoint`, `timeout`, `retry`, `rule` or `rate_limit`.
+    pub topic: String,
+    /// What happens, for people.
+    pub text: String,
+    /// File and line at the first of these sidecars, a shared entry, or `default`.
+    pub source: Option<String>,
+    /// Whether it needs attention.
+    pub is_problem: bool,
+}
+
+/// Who may call whom.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct MeshAccess {
+    /// By service; a service whose instances have different rules has several.
+    pub items: Vec<ServiceAccess>,
+    /// Members that did not answer.
+    pub unanswered: Vec<Unanswered>,
+}
+
+impl Document for MeshAccess {
+    const KIND: Option<&'static str> = Some("MeshAccess");
+}
+
+/// Who may call some instances of a service.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ServiceAccess {
+    /// The service.
+    pub service: String,
+    /// Its instances with these rules.
+    pub nodes: Vec<String>,
+    /// `strict`, `permissive` or `disabled`.
+    pub mtls: String,
+    /// `allow` or `deny`, if no rule matches.
+    pub default_action: String,
+    /// `enforce`, or `audit`: nothing is rejected.
+    pub mode: String,
+    /// Services that are not listed are treated as `*`.
+    pub callers: Vec<CallerAccess>,
+    /// The rate limits of each instance.
+    pub rate_limits: Vec<InstanceRateLimit>,
+}
+
+/// What the rules say about one caller.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct CallerAccess {
+    /// A service, a pattern, a SPIFFE ID, `*` or `anonymous`.
+    pub from: String,
+    /// `allow`, `deny`, or `partly`: it depends on the request.
+    pub access: String,
+    /// The rules about it. Those of a file are named only to the service itself and to operators.
+    pub rules: Vec<String>,
+}
+
+/// A rate limit at one instance.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct InstanceRateLimit {
+    /// The instance.
+    pub node: String,
+    /// The limit.
+    #[serde(flatten)]
+    pub limit: RateLimitItem,
+}

@@ -1,0 +1,88 @@
+//! The request to explain, as members send it to each other. No error quotes its URL or its headers.
+
+use http::{HeaderName, HeaderValue, Method, Request, Uri, header, request::Parts};
+use serde::{Deserialize, Serialize};
+
+use outrigger_api::explain::ExplainRequest;
+
+/// The head of a request.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Head {
+    method: String,
+    /// Path and query.
+    target: String,
+    /// Includes `host`.
+    headers: Vec<(String, String)>,
+}
+
+/// A request as the caller's sidecar would send it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Forwarded {
+    pub(crate) head: Head,
+    /// The service that its certificate proves; `None` without mutual TLS.
+    pub(crate) caller: Option<String>,
+    /// Headers whose real values are not in `head`, and perhaps [`PATH`].
+    pub(crate) withheld: Vec<String>,
+}
+
+/// Stands for the path among the names of headers.
+pub(crate) const PATH: &str = ":path";
+
+impl Head {
+    /// Checks what a client of the admin API has sent.
+    pub(crate) fn parse(
+        ExplainRequest { method, url, mut headers, .. }: ExplainRequest,
+    ) -> Result<Self, String> {
+        let size = headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
+            + url.len()
+            + method.len();
+        if size > MAX_BYTES {
+            return Err(format!("the request is larger than {MAX_BYTES} bytes"));
+        }
+        let uri = url.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
+        let uri = uri.ok_or("expected a URL like http://pay/charges")?;
+        let host = uri.authority().map(ToString::to_string).filter(|host| !host.contains('@'));
+        let host = host.ok_or("the URL must not have a user; use the header `authorization`")?;
+        if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(header::HOST.as_str())) {
+            headers.push((header::HOST.to_string(), host));
+        }
+        let target =
+            uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()));
+        let head = Self { method, target, headers };
+        head.to_parts()?;
+        Ok(head)
+    }
+
+    pub(crate) fn of(head: &Parts) -> Self {
+        let field = |(name, value): (&HeaderName, &HeaderValue)| {
+            (name.to_string(), String::from_utf8_lossy(value.as_bytes()).into_owned())
+        };
+        Self {
+            method: head.method.to_string(),
+            target: head.uri.to_string(),
+            headers: head.headers.iter().map(field).collect(),
+        }
+    }
+
+    pub(crate) fn to_parts(&self) -> Result<Parts, String> {
+        let (mut head, ()) = Request::new(()).into_parts();
+        head.method = self.method.parse().map_err(|_| "the method is invalid")?;
+        if head.method == Method::CONNECT {
+            return Err("tunnels cannot be explained".to_owned());
+        }
+        head.uri = self.target.parse().map_err(|_| "the path is invalid")?;
+        if self.headers.len() > MAX_HEADERS {
+            return Err(format!("the request has more than {MAX_HEADERS} headers"));
+        }
+        for (number, (name, value)) in (1..).zip(&self.headers) {
+            let field = name.parse::<HeaderName>().ok().zip(HeaderValue::from_str(value.trim_ascii()).ok());
+            let (name, value) = field.ok_or_else(|| format!("header number {number} is invalid"))?;
+            head.headers.append(name, value);
+        }
+        Ok(head)
+    }
+}
+
+/// The defaults of `listeners.max_header_size` and `listeners.max_headers`.
+const MAX_BYTES: usize = 60 * 1024;
+const MAX_HEADERS: usize = 100;

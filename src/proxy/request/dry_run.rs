@@ -1,0 +1,271 @@
+//! The decisions of the phases about a request that nobody sent. Calls the functions that `handle` and `forward` call, but
+//! none that counts, waits or connects. The client is on loopback, and its connection is not redirected.
+
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+};
+
+use http::{HeaderMap, HeaderValue, StatusCode, header, request::Parts};
+
+use super::{
+    ambiguous_path, authorize,
+    by_name::{self, Named},
+    canary,
+    client_request::{Client, authority, view},
+    forward, forwarded, idempotency, jwt, limits, probe, record,
+};
+use crate::{
+    context::resolved::ResolvedHosts,
+    message::{
+        error::Refused,
+        headers::{self, RequestInfo},
+        hints,
+    },
+};
+use outrigger_identity::jwt::Refusal;
+use outrigger_policy::{
+    authz::Decision,
+    balance::{Candidate as _, HashOn, hash_key},
+    cors::is_preflight,
+    fault::Fault,
+};
+use outrigger_rt::clock;
+use outrigger_snapshot::{
+    Cluster, Destination, Endpoint, Forward, MeshSnapshot, Route, SelectionId, listeners::ListenersParams,
+};
+use outrigger_types::{Direction, Mono, SpiffeId, idempotency_key};
+
+/// A request at one listener, with its head cleaned.
+pub struct DryRun<'a> {
+    snapshot: &'a MeshSnapshot,
+    listeners: &'a ListenersParams,
+    caller: Option<&'a SpiffeId>,
+    sent: HeaderMap,
+    head: Parts,
+    info: RequestInfo,
+}
+
+/// Where routing leads.
+#[derive(Debug)]
+pub enum Routing {
+    /// To this route.
+    Route(Arc<Route>),
+    /// To a service that was not called by its name yet, so that it has no route.
+    Uncalled(Arc<str>),
+    /// Nowhere: the host is a name of the mesh that no service has.
+    UnknownService,
+    /// Nowhere: the host is no name of the mesh.
+    Outside,
+    /// Nowhere, and services cannot be called by name.
+    NoRoute,
+}
+
+/// One of the ways that a request may take from its route.
+#[derive(Debug)]
+pub struct Way {
+    /// Index of the destination.
+    pub destination: usize,
+    /// Its endpoints, or those of one version.
+    pub selection: SelectionId,
+    /// The probability, above 0 and up to 1.
+    pub share: f64,
+}
+
+impl<'a> DryRun<'a> {
+    /// Takes `head` from `caller` at the listener `side`.
+    ///
+    /// # Errors
+    /// Status and reason of the reply, if the head is not acceptable.
+    pub fn new(
+        snapshot: &'a MeshSnapshot,
+        listeners: &'a ListenersParams,
+        side: Direction,
+        caller: Option<&'a SpiffeId>,
+        mut head: Parts,
+    ) -> Result<Self, (StatusCode, &'static str)> {
+        let (sent, reply) = (head.headers.clone(), |refused: Refused| (refused.status, refused.reason));
+        let mut info = headers::clean_request(&mut head, &listeners.normalisation).map_err(reply)?;
+        if info.has_ambiguous_path {
+            let resolved = ResolvedHosts::default();
+            let client = Client { side, id: caller, ..application(listeners, &resolved) };
+            ambiguous_path::resolve(snapshot, &client, &mut head, &mut info).map_err(reply)?;
+        }
+        if let Some(source) = caller.and_then(|id| HeaderValue::from_str(id.service()?).ok()) {
+            // There is no certificate to describe.
+            hints::set_caller(&mut head.headers, &HeaderValue::from_static(""), &source);
+        } else if let Some(hops) = listeners.trusted_hops(side) {
+            let scheme = listeners.listener(side).and_then(|listener| listener.tls.as_ref()).map(|_| "https");
+            forwarded::set_headers(&mut head.headers, CLIENT, scheme, &info.authority, hops);
+        }
+        Ok(Self { snapshot, listeners, caller, sent, head, info })
+    }
+
+    /// The cleaned head.
+    pub fn head(&self) -> &Parts {
+        &self.head
+    }
+
+    /// Routes an outbound request.
+    pub fn route(&self) -> Routing {
+        let resolved = ResolvedHosts::default();
+        let client = application(self.listeners, &resolved);
+        if let Some(route) = by_name::outbound_route(self.snapshot, &client, &self.head, &self.info) {
+            return Routing::Route(route);
+        }
+        match Named::find(self.snapshot, &client, authority(&self.info)) {
+            Named::Service(_, found) => Routing::Uncalled(Arc::clone(&found.service)),
+            Named::Unknown => Routing::UnknownService,
+            Named::Outside => Routing::Outside,
+            Named::Disabled => Routing::NoRoute,
+        }
+    }
+
+    /// Checks an inbound request. Returns whether it has a valid token, and the decision of the rules.
+    pub fn authorize(&mut self) -> (Result<bool, Refusal>, Decision) {
+        let inbound = &self.snapshot.inbound;
+        let token = inbound.jwt.as_ref().map_or(Ok(None), |verifier| {
+            jwt::exchange_token(verifier, &mut self.head.headers, |token| {
+                verifier.dry_run(token?, clock::wall())
+            })
+        });
+        let claims = token.as_ref().ok().and_then(Option::as_ref).map(|token| &*token.claims);
+        let request = authorize::rule_view(self.caller, &self.head, &self.info, claims);
+        let decision = inbound.authz.decide_as_sent(&request, Some(&self.sent));
+        (token.map(|token| token.is_some()), decision)
+    }
+
+    /// Whether it needs no certificate.
+    pub fn is_probe(&self) -> bool {
+        self.info.upgrade.is_none() && probe::is_probe(&self.head, &self.listeners.mtls.probes)
+    }
+
+    /// Whether it has a valid idempotency key; `None` if `route` does not care.
+    pub fn has_valid_key(&self, route: &Route) -> Option<bool> {
+        let is_grpc = record::is_grpc(&self.head.headers);
+        let params = route
+            .traffic
+            .idempotency
+            .as_ref()
+            .filter(|_| idempotency::applies(route, &self.head, &self.info, is_grpc))?;
+        match idempotency_key(&self.head.headers) {
+            Ok(None) => idempotency::requires_key(params, &self.head.method).then_some(false),
+            key => Some(key.is_ok()),
+        }
+    }
+
+    /// Whether `route` answers it as a preflight.
+    pub fn is_preflight(&self, route: &Route) -> bool {
+        route.traffic.cors.is_some() && is_preflight(&self.head.method, &self.head.headers)
+    }
+
+    /// Whether it announces a larger body than `route` takes.
+    pub fn is_too_large(&self, route: &Route) -> bool {
+        limits::exceeds_content_length(&self.head.headers, route.traffic.max_request_bytes)
+    }
+
+    /// The fault that its headers ask for.
+    pub fn requested_fault(&self) -> Fault {
+        self.info.requested_fault
+    }
+
+    /// The ways of its first attempt, after splits and canaries. `forward` is the action of `route`.
+    pub fn ways(&self, route: &Route, forward: &Forward, now: Mono) -> Vec<Way> {
+        let hash = |hash_on: &HashOn| self.hash(hash_on);
+        let keyed = forward::keyed_destination(route, forward, hash);
+        let mut ways: Vec<Way> = Vec::new();
+        for (chosen, target) in forward.shares.iter().enumerate() {
+            let share = match keyed {
+                Some(keyed) if keyed == chosen => 1.0,
+                None if target.weight > 0 => f64::from(target.weight) / f64::from(forward.total_weight),
+                Some(_) | None => continue,
+            };
+            let destination = canary::serving_destination(forward, chosen, now);
+            let Destination { cluster, selection, .. } = &forward.destinations[destination];
+            let versions = cluster.versions.as_ref().filter(|_| *selection == SelectionId::ALL);
+            let key = route
+                .traffic
+                .sticky
+                .as_ref()
+                .and_then(hash)
+                .or_else(|| forward::endpoint_key(cluster, CLIENT, hash));
+            let session = forward::requested_session(cluster, &self.head);
+            let rolls: u8 = if versions.is_some() && key.is_none() { 100 } else { 1 };
+            let share = share / f64::from(rolls);
+            for roll in (0..rolls).rev() {
+                let selection = versions.map_or(*selection, |versions| {
+                    let intended =
+                        versions.intended(cluster, key.map_or(roll, canary::roll_of), session, now);
+                    versions.selection(versions.serving(cluster, intended, now))
+                });
+                match ways.iter_mut().find(|way| (way.destination, way.selection) == (destination, selection))
+                {
+                    Some(way) => way.share += share,
+                    None => ways.push(Way { destination, selection, share }),
+                }
+            }
+        }
+        ways
+    }
+
+    /// The endpoints that may get its first attempt.
+    pub fn candidates<'c>(&self, cluster: &'c Cluster, id: SelectionId, now: Mono) -> Vec<&'c Arc<Endpoint>> {
+        let session = forward::requested_session(cluster, &self.head);
+        let key = forward::endpoint_key(cluster, CLIENT, |hash_on| self.hash(hash_on));
+        // Only with a key: other picks take a turn of the balancer.
+        let hashed = || cluster.pick(id, &[], Some(key?), now, &mut fastrand::Rng::with_seed(0));
+        if let Some(index) =
+            session.and_then(|session| cluster.find_session(id, session, now)).or_else(hashed)
+        {
+            return cluster.endpoints.get(index).into_iter().collect();
+        }
+        let selection = cluster.selection(id);
+        let has_share = |endpoint: &Endpoint| {
+            let mut used = selection.groups().iter().filter(|group| group.share() > 0.0);
+            used.any(|group| {
+                group.priority == endpoint.priority
+                    && (group.zone.is_none() || group.zone.as_deref() == endpoint.tags.zone())
+            })
+        };
+        let eligible = selection.endpoints().filter(|endpoint| endpoint.eligible(now));
+        let (preferred, others): (Vec<_>, Vec<_>) = eligible.partition(|endpoint| has_share(endpoint));
+        let any = selection.endpoints().filter(|_| cluster.params.panic_threshold_percent > 0).collect();
+        [preferred, others].into_iter().find(|found| !found.is_empty()).unwrap_or(any)
+    }
+
+    /// The head that the endpoints of `way` get; `None` if the rewritten path is invalid.
+    pub fn forwarded(&self, route: &Route, forward: &Forward, way: &Way) -> Option<Parts> {
+        let (mut head, mut host) = (self.head.clone(), self.info.authority.clone());
+        forward::rewrite(forward, route, &mut head, &mut host).ok()?;
+        route.request_headers.apply(&mut head.headers);
+        if let Some(edits) = &forward.shares.get(way.destination)?.headers {
+            edits.request.apply(&mut head.headers);
+        }
+        head.headers.insert(header::HOST, host);
+        if let Some(upgrade) = &self.info.upgrade {
+            head.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+            head.headers.insert(header::UPGRADE, upgrade.protocol.clone());
+        }
+        Some(head)
+    }
+
+    /// The address of a real client is not known, so it may hash to anything.
+    fn hash(&self, hash_on: &HashOn) -> Option<u64> {
+        hash_key(hash_on, &view(&self.head, &self.info), CLIENT).filter(|_| *hash_on != HashOn::SourceAddress)
+    }
+}
+
+/// The application at the outbound listener.
+fn application<'a>(limits: &'a ListenersParams, resolved: &'a ResolvedHosts) -> Client<'a> {
+    Client {
+        side: Direction::Outbound,
+        ip: CLIENT,
+        id: None,
+        only_probes: false,
+        limits,
+        intercepted: None,
+        resolved,
+    }
+}
+
+const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
