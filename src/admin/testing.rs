@@ -165,6 +165,10 @@ impl Backend for Fake {
         Box::pin(async move { Ok(DrainReport::default()) })
     }
 
+    fn inspect(self: Arc<Self>, request: inspect::InspectRequest) -> ReportFuture<AdminResponse> {
+        Box::pin(async move { Ok(response::ok(&json!({ "path": format!("{:?}", request.path) }))) })
+    }
+
     fn log_level(&self) -> String {
         self.level.lock().unwrap().clone()
     }

@@ -16,6 +16,7 @@ use outrigger_console::{
     failure::{Failure, ensure},
     output::Output,
 };
+use outrigger_types::{counted, short_duration};
 
 /// Show the status of a running sidecar: problems, since when, and how to fix them
 #[derive(clap::Args, Debug)]
@@ -156,19 +157,25 @@ fn identity(identity: Option<&IdentityStatus>) -> String {
 
 /// Summarizes the store: `3 voters, led by shop-1`.
 fn store(store: &StoreSummary) -> String {
-    let voters = store.voters.len();
+    let voters = counted(store.voters.len(), "voter");
     match (&*store.role, &store.leader) {
         ("watcher", _) => "on other sidecars".to_owned(),
         ("searching", _) => "not found yet".to_owned(),
-        (_, Some(leader)) if store.has_quorum != Some(false) => format!("{voters} voters, led by {leader}"),
-        _ => format!("{voters} voters, no leader"),
+        (_, Some(leader)) if store.has_quorum != Some(false) => format!("{voters}, led by {leader}"),
+        _ => format!("{voters}, no leader"),
     }
 }
 
 /// Summarizes the quorum keyspaces: `120 values, 30 removals, 12 of 256 MiB`; `None` if they are empty.
 fn keyspaces(usage: &KeyspaceUsage) -> Option<String> {
     let KeyspaceUsage { values, removals, bytes, room_bytes, .. } = *usage;
-    let text = format!("{values} values, {removals} removals, {} of {} MiB", bytes >> 20, room_bytes >> 20);
+    let text = format!(
+        "{}, {}, {} of {} MiB",
+        counted(values, "value"),
+        counted(removals, "removal"),
+        bytes >> 20,
+        room_bytes >> 20
+    );
     (values > 0 || removals > 0).then_some(text)
 }
 
@@ -183,7 +190,7 @@ pub(super) fn format_age(seconds: u64) -> String {
         HOUR..DAY => HOUR,
         _ => DAY,
     };
-    humantime::format_duration(Duration::from_secs(seconds / unit * unit)).to_string()
+    short_duration(Duration::from_secs(seconds / unit * unit))
 }
 
 fn text(status: &Status) -> String {
@@ -351,9 +358,7 @@ mod tests {
 
     #[test]
     fn a_duration_is_shown_in_its_largest_unit() {
-        for (seconds, expected) in
-            [(59, "59s"), (61, "1m"), (7_199, "1h"), (86_400, "1day"), (200_000, "2days")]
-        {
+        for (seconds, expected) in [(59, "59s"), (61, "1m"), (7_199, "1h"), (86_400, "1d"), (200_000, "2d")] {
             assert_eq!(format_age(seconds), expected);
         }
     }

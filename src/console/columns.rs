@@ -35,12 +35,20 @@ pub fn format_explained<const N: usize>(
 }
 
 /// Breaks `text` into lines between words. The first line starts with `label`, the others with as many spaces.
+/// Commands in backticks stay whole, so that they can be copied.
 pub fn wrap(label: &str, text: &str) -> String {
     let indent = label.chars().count();
     let mut lines: Vec<String> = Vec::new();
-    for word in text.split_whitespace() {
+    let mut is_quoted = false;
+    let words = text.split(|character: char| {
+        is_quoted ^= character == '`';
+        character.is_whitespace() && !is_quoted
+    });
+    for word in words.filter(|word| !word.is_empty()) {
         match lines.last_mut() {
-            Some(line) if line.chars().count() + word.chars().count() < MAX_WIDTH => line.extend([" ", word]),
+            Some(line) if line.chars().count() + word.chars().count() < TEXT_WIDTH => {
+                line.extend([" ", word])
+            }
             Some(_) => lines.push(format!("{:indent$}{word}", "")),
             None => lines.push(format!("{label}{word}")),
         }
@@ -99,6 +107,8 @@ pub fn words(words: impl Iterator<Item = String>) -> String {
 
 /// Fits a terminal on a laptop.
 const MAX_WIDTH: usize = 120;
+/// Width of running text.
+const TEXT_WIDTH: usize = 100;
 
 #[cfg(test)]
 mod tests {

@@ -21,6 +21,7 @@ pub use self::{
 use outrigger_api::mesh::{RequestHop, Unanswered};
 use outrigger_console::{
     admin::{AdminArgs, AdminError, percent_encode, printable},
+    columns::wrap,
     exit,
     failure::Failure,
 };
@@ -80,29 +81,6 @@ fn unanswered_lines(unanswered: &[Unanswered]) -> String {
             wrap("no answer from ", &format!("{}: {}", nodes.join(", "), printable(reason)))
         })
         .collect()
-}
-
-/// Breaks `text` into lines of 100 columns, which are indented by the width of `lead`. Commands in backticks stay whole.
-fn wrap(lead: &str, text: &str) -> String {
-    let indent = lead.chars().count();
-    let (mut lines, mut column, mut is_quoted) = (lead.to_owned(), indent, false);
-    let words = text.split(|character| {
-        is_quoted ^= character == '`';
-        character == ' ' && !is_quoted
-    });
-    for word in words {
-        let width = word.chars().count();
-        if column > indent && column + 1 + width > 100 {
-            lines += &format!("\n{:indent$}", "");
-            column = indent;
-        } else if column > indent {
-            lines.push(' ');
-            column += 1;
-        }
-        lines += word;
-        column += width;
-    }
-    lines + "\n"
 }
 
 /// The status of a hop, with the reason of its failure: `503 no_endpoint`.

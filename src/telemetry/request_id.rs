@@ -6,7 +6,8 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::hex;
 
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+/// The name of the header.
+pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// Maximum length of an ID from a request; a longer one would be copied into every log line on the way.
 const MAX_LENGTH: usize = 128;

@@ -9,6 +9,7 @@ mod support;
 mod access_log;
 #[cfg(test)]
 mod admin;
+#[cfg(test)]
 mod advice;
 #[cfg(test)]
 mod ambiguous_paths;

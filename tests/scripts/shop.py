@@ -147,7 +147,7 @@ class Shop:
         self.key = secrets.token_hex(32)
         self.token_file = self.directory / "operator.token"
         self.operator_key = self.must("token", "new", "--token-file", self.token_file).split('"')[1]
-        self.must("ca", "init", "--dir", self.directory / "ca")
+        self.must("ca", "init", "--trust-domain", "mesh.local", "--dir", self.directory / "ca")
         self.publish_revocations()
         self.nodes = {name: Node(self, name) for name in names}
         self.edge = self.nodes[names[0]]

@@ -59,7 +59,7 @@ fn row(RateLimitItem { entry, rate, key, destination, scope, share, .. }: &RateL
         Some(RateLimitKey::Property(name)) => cell(name),
         Some(RateLimitKey::Other(_)) | None => "-".to_owned(),
     };
-    let [rate, state] = [rate, &entry.state].map(|text| optional_cell(text.as_ref()));
+    let (rate, state) = (optional_cell(rate.as_ref()), shared::entry_state(entry));
     let scope = match share {
         Some(share) => format!("mesh (here {:.0}%, instances: {})", share.fraction * 100.0, share.instances),
         None => cell(scope.as_deref().unwrap_or("instance")),
@@ -91,10 +91,10 @@ mod tests {
         });
         assert_eq!(
             format_table(&parsed(&response)),
-            "NAME       FROM     RATE  KEY              TO    STATE      SCOPE\n\
-             inbound#1  file     9/s   route            web   applied    instance\n\
-             tenants    store@4  5/m   header x-tenant  *     applied    mesh (here 80%, instances: 3)\n\
-             far        store@5  1/h   -                shop  elsewhere  instance\n\
+            "NAME       FROM     RATE  KEY              TO    STATE           SCOPE\n\
+             inbound#1  file     9/s   route            web   applied         instance\n\
+             tenants    store@4  5/m   header x-tenant  *     applied         mesh (here 80%, instances: 3)\n\
+             far        store@5  1/h   -                shop  not-applicable  instance\n\
              \nrejected entries:\nNAME  REVISION  REASON\nbad   9         OR110: no rate\n"
         );
     }

@@ -49,7 +49,7 @@ impl<'a> Graph<'a> {
                 match &self.vertices[vertex] {
                     // A cause is as severe as the worst that it hides.
                     Vertex::Problem(problem) if rank(&problem.severity) < rank(&cause.severity) => {
-                        cause.severity.clone_from(&problem.severity)
+                        cause.severity.clone_from(&problem.severity);
                     }
                     Vertex::Call(from, to) if calls.insert((from, to)) => {
                         let effect =

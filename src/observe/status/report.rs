@@ -9,10 +9,10 @@ use outrigger_api::{
     mesh::MemberStatus,
     sidecar::{Condition, RequestCounts, Status},
 };
-use outrigger_config::RecordKind;
 use outrigger_process::records::SharedView;
 use outrigger_rt::clock;
 use outrigger_status::{
+    authz_dry_run::shared_rule,
     conditions::calls::{CallReport, Coverage},
     node_names::NodeNames,
     summary,
@@ -83,14 +83,13 @@ fn denials(observer: &Observer, shared: &SharedView) -> Vec<(String, String)> {
     });
     let denials = denied.filter_map(|entry| {
         let rule = entry.texts().rule;
-        let rule = rule.strip_prefix(RecordKind::Intention.prefix()).unwrap_or(rule);
         let by = match (entry.failure?.reason, rule) {
             ("intentions", "default_action") => "no rule allows".to_owned(),
             ("intentions", "") => "a new rule denies".to_owned(),
-            ("intentions", _) if shared.find(RecordKind::Intention, rule).is_some() => {
-                format!("the rule `{rule}` denies")
-            }
-            ("intentions", _) => "a rule in the configuration file denies".to_owned(),
+            ("intentions", _) => match shared_rule(shared, rule) {
+                Some(entry) => format!("the rule `{}` denies", entry.record.name),
+                None => "a rule in the configuration file denies".to_owned(),
+            },
             ("ext_authz", _) => "external authorization denies".to_owned(),
             _ => "mutual TLS rejects".to_owned(),
         };

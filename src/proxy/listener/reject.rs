@@ -3,7 +3,7 @@
 
 use std::{io, net::SocketAddr, rc::Rc, time::Duration};
 
-use http::{HeaderMap, HeaderName, Method, Version};
+use http::{HeaderMap, Method, Version};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -16,7 +16,7 @@ use outrigger_rt::clock;
 use outrigger_telemetry::{
     access_log::{AccessRecord, Failure},
     metrics::{ConnectionProtocol, ListenerOutcome, RequestOutcome, TcpResult},
-    request_id,
+    request_id::{self, REQUEST_ID},
 };
 use outrigger_types::{Direction, Flag, Hop};
 
@@ -26,7 +26,6 @@ const OVERLOAD_RESPONSE: &str = "HTTP/1.1 503 Service Unavailable\r\n\
     retry-after: 1\r\n\
     content-length: 0\r\n\
     connection: close\r\n\r\n";
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const NO_TLS: &str = "this port requires mutual TLS; connect through a sidecar\n";
 
 /// Maximum number of connections above the limit that get a response at the same time, per worker; further ones are

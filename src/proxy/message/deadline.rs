@@ -124,7 +124,17 @@ impl Deadline {
 
     /// Returns the timeout behind the time that the next hop was told.
     pub(crate) fn announced_timeout(&self) -> Option<Expired> {
-        Some(self.expiry_cause(Mono::ZERO.after(self.remaining_for_upstream(Mono::ZERO)?)))
+        let running =
+            self.response_deadlines().into_iter().filter_map(|(end, expired)| Some((end?, expired)));
+        running.min_by_key(|(end, _)| *end).map(|(_, expired)| expired)
+    }
+
+    fn response_deadlines(&self) -> [(Option<Mono>, Expired); 3] {
+        [
+            (self.timeouts.caller, Expired::Caller),
+            (self.request_deadline(), Expired::Request),
+            (self.attempt_deadline(), Expired::Try),
+        ]
     }
 
     /// Returns when the request was complete, if it is.
@@ -182,13 +192,9 @@ impl Deadline {
 
     /// Returns the timeout that expired. If several did, those unrelated to the endpoint come first.
     fn expiry_cause(&self, now: Mono) -> Expired {
-        let deadlines = [
-            (self.upload_deadline(), Expired::Upload),
-            (self.timeouts.caller, Expired::Caller),
-            (self.request_deadline(), Expired::Request),
-            (self.attempt_deadline(), Expired::Try),
-        ];
-        let passed = deadlines.into_iter().find(|(end, _)| end.is_some_and(|end| end <= now));
+        let mut deadlines =
+            [(self.upload_deadline(), Expired::Upload)].into_iter().chain(self.response_deadlines());
+        let passed = deadlines.find(|(end, _)| end.is_some_and(|end| end <= now));
         let expired = passed.map_or(Expired::Idle, |(_, expired)| expired);
         if let (Expired::Upload, Some(upload)) = (expired, &self.upload) {
             upload.time_out();

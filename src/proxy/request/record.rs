@@ -12,7 +12,7 @@ use http_body::Frame;
 
 pub(super) use self::decision_log::Choice;
 use self::{journal::Trail, spans::Spans};
-use super::{attempt_outcome, permit::AuthorizedRequest, reply::REQUEST_ID};
+use super::{attempt_outcome, permit::AuthorizedRequest};
 use crate::{
     context::{Downstream, pressure::Admitted},
     message::{
@@ -28,7 +28,7 @@ use outrigger_snapshot::{ActiveRequest as ActiveRequestOf, Cluster, Endpoint, Ro
 use outrigger_telemetry::{
     access_log::{AccessRecord, CapturedHeaders, Failure, MessageKind},
     metrics::{HttpMetrics, InFlight, RequestOutcome, RetryReason, VersionRequests},
-    request_id::{self, RequestId},
+    request_id::{self, REQUEST_ID, RequestId},
     trace::{NextHop, TraceId, TraceParams},
 };
 use outrigger_types::{Claims, Flag, GrpcStatus, Hop, Mono};

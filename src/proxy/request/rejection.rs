@@ -14,6 +14,7 @@ use super::{
 };
 use crate::context::Downstream;
 use outrigger_snapshot::{MeshSnapshot, Route, RouteAction, listeners::MtlsMode};
+use outrigger_telemetry::request_id::REQUEST_ID;
 use outrigger_types::{Direction, Mono};
 
 /// Why a request is not forwarded, and what its client gets.
@@ -135,7 +136,7 @@ pub(super) fn from_guard(snapshot: &MeshSnapshot, record: &mut RequestRecord) ->
     let reject = record.active.reject();
     let mut headers = HeaderMap::new();
     if let Some(head) = record.active.refused_head() {
-        headers.extend(head.request_ids.iter().map(|id: &HeaderValue| (reply::REQUEST_ID, id.clone())));
+        headers.extend(head.request_ids.iter().map(|id: &HeaderValue| (REQUEST_ID, id.clone())));
         record.set_rejected_head(head);
     }
     let (status, reason) = reject.map_or((400, "unknown"), |reject| (reject.status, reject.reason.as_str()));

@@ -15,9 +15,9 @@ use crate::message::{
     headers::{GRPC_MESSAGE, PROXY_STATUS},
 };
 use outrigger_policy::classify::GRPC_STATUS;
+use outrigger_telemetry::request_id::REQUEST_ID;
 use outrigger_types::{Flag, GrpcStatus};
 
-pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 pub(super) const GRPC_PUSHBACK: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");
 
 /// Details of a 404 with `mesh.route_by_name`.
