@@ -60,7 +60,7 @@ def use_keyboard(tab: Tab) -> None:
 
 
 def show_markup(tab: Tab, sidecar: Sidecar) -> None:
-    """The sidecar rejects a route with such a name, so the name is put into its answers. The paths are real."""
+    """The sidecar rejects a route with such a name, so the name is put into its answers. It percent-encodes paths."""
     def rename(route: Route) -> None:
         response = route.fetch()
         route.fulfill(response=response, body=response.text().replace("renamed", MARKUP))
@@ -80,7 +80,7 @@ def show_markup(tab: Tab, sidecar: Sidecar) -> None:
     check(words[-3:] == [header, "GET", "http://app/a?b&c"], "a shell reads the copied command as it was typed", words)
     tab.go("Requests")
     ask(sidecar.outbound, f"/a/{MARKUP}?card=4111-secret")
-    page.get_by_role("link", name=f"GET /a/{MARKUP}").click()
+    page.get_by_role("link", name="GET /a/%3Cscript%3E").click()
     tab.shows(tab.panel, f"route {MARKUP}")
     check(page.locator("body script").count() == 0 and "4111-secret" not in page.content(), "markup is text; the query is hidden")
     page.unroute_all(behavior="wait")

@@ -15,8 +15,8 @@ from sidecar import ROOT, check
 PAGES = ("Overview", "Topology", "Services", "Routes", "Requests", "Changes", "Members", "Access")
 TOOLS = ROOT / "tests/dashboard"
 WIDE, NARROW, HEIGHT = 1440, 360, 900
-# Only a broken program reaches it.
-LIMIT_MS = 90_000
+# Only a broken program reaches it. The balancer may take over a minute to return to an instance.
+LIMIT_MS = 150_000
 AUDIT = """async () => (await axe.run({ preload: false, resultTypes: ["violations"] })).violations
     .map(({ id, nodes }) => `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`)"""
 

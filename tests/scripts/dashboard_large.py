@@ -87,3 +87,15 @@ def large() -> None:
         expect(page.locator("[aria-sort=ascending]")).to_be_visible()
         page.keyboard.press("Enter")
         tab.shows(page.locator("tbody tr").first, "service-499")
+        follow_unlisted_failure(tab)
+
+
+def follow_unlisted_failure(tab: Tab) -> None:
+    """A call that fails leads to the cause behind it, also before the cause lists it."""
+    answer = traffic(0)
+    answer["items"] = [answer["items"][0] | {"from": "service-96", "to": "service-97", "failed": 5}]
+    tab.page.route("**/v1/mesh/traffic?by=service", lambda route: route.fulfill(json=answer))
+    tab.go("Topology")
+    tab.click_call("service-96 → service-97", ".edge.bad")
+    tab.shows(tab.panel, "Probable cause", "service-99-a")
+    tab.picture("probable-cause")

@@ -21,13 +21,20 @@ def failures() -> None:
             tab.shows(tab.main, "All is well")
             expect(tab.page.locator(".edge.bad")).to_have_count(0)
             with failure.cause(shop):
-                tab.shows(tab.card("Needs attention"), failure.words)
+                first = tab.card("Needs attention").get_by_role("article").first
+                tab.shows(first.filter(has_text=failure.words).locator(".name"), failure.node)
+                tab.shows(tab.main.locator("[role=status] .lead"), re.compile("found|affected"))
                 tab.click_call("cart → pay", ".edge.bad")
                 cause = tab.panel.get_by_role("article").first
                 tab.shows(cause, failure.words, "Remedy")
                 tab.shows(cause.locator(".name"), failure.node)
                 expect(cause).to_be_in_viewport(ratio=1)
                 tab.picture(f"failure-{name}")
+                # Callers can avoid the other faults, so those need not reach the edge.
+                if name == "denied":
+                    tab.click_call("edge → web", ".edge.bad")
+                    tab.shows(tab.panel.get_by_role("heading", level=2), "edge → web")
+                    tab.shows(cause, failure.node, failure.words)
 
 
 def pages() -> None:
@@ -36,6 +43,7 @@ def pages() -> None:
         expect(tab.page.locator(".edge", has_text="mutual TLS")).to_have_count(3)
         for step in (follow_requests, find_cause, follow_changes, explain, change_access, lose_member):
             step(tab, shop)
+    store_client()
 
 
 def operate(shop: Shop, *arguments: object) -> None:
@@ -65,6 +73,7 @@ def follow_requests(tab: Tab, shop: Shop) -> None:
     tab.enter("Operator token", shop.token_file.read_text(encoding="ascii").strip())
     tab.shows(rows, "cart → pay")
     inspect(tab, shop, "requests")
+    click_request(tab)
     tab.enter("To", "pay")
     expect(rows).not_to_contain_text("edge → web")
     tab.shows(rows, "cart → pay")
@@ -75,6 +84,18 @@ def follow_requests(tab: Tab, shop: Shop) -> None:
     inspect(tab, shop, "request")
     tab.page.get_by_role("link", name="Failed and slow").click()
     tab.shows(rows, "GET /error")
+
+
+def click_request(tab: Tab) -> None:
+    """A request that succeeded has details too, although sidecars need not keep it."""
+    rows = tab.page.locator("#requests tbody")
+    rows.hover(position={"x": 5, "y": 5})
+    tab.shows(tab.main, "stands still")
+    rows.get_by_role("row", name="edge-1").first.get_by_role("link").click()
+    tab.shows(tab.panel, "edge-1", "route to-web")
+    tab.picture("request-live")
+    tab.panel.get_by_role("link", name="Close").click()
+    tab.page.mouse.move(0, 0)
 
 
 def find_cause(tab: Tab, shop: Shop) -> None:
@@ -138,7 +159,9 @@ def change_access(tab: Tab, shop: Shop) -> None:
     file.write_text("{ name: charges, destination: pay, rate: 500/s, scope: mesh }", encoding="utf-8")
     operate(shop, "ratelimits", "put", "-f", file)
     tab.go("Access")
-    tab.shows(tab.card("Rate limits"), "charges", "whole mesh", "2 instances")
+    for node in ("pay-1", "pay-2"):
+        row = tab.card("Rate limits").get_by_role("row", name=node)
+        tab.shows(row, "charges", "500/s", "whole mesh", re.compile(r"\d/s[\d.]+ %, 2 instances"))
     tab.page.get_by_role("link", name="web → pay: deny").click()
     inspect(tab, shop, "access")
     run_shown(shop, tab.panel, "Allow")
@@ -153,3 +176,14 @@ def lose_member(tab: Tab, shop: Shop) -> None:
     end(shop.nodes["web-2"].child, signal.SIGKILL)
     tab.shows(tab.page.get_by_role("row", name="web-2"), re.compile("no answer|suspect|dead"))
     inspect(tab, shop, "members")
+    tab.go("Overview")
+    tab.shows(tab.card("Needs attention"), "web-2", "does not answer")
+
+
+def store_client() -> None:
+    with open_shop(("edge-1", "web-1"), has_store=True) as shop, dashboard(shop.nodes["web-1"].admin) as tab:
+        tab.go("Members")
+        tab.shows(tab.card("Store"), re.compile(r"Leader\s*edge-1"), "client")
+        end(shop.edge.child, signal.SIGKILL)
+        tab.shows(tab.card("Store"), "none known", "Remedy")
+        tab.inspect("store-lost")

@@ -73,6 +73,18 @@ export function joinCalls(rows, causes) {
 }
 
 /**
+ * The causes of the failing calls behind a service, the nearest first. Traffic shows failures before a cause lists them.
+ * @param {Call[]} calls
+ * @param {string} service
+ */
+export function causesBehind(calls, service) {
+  const outgoing = Map.groupBy(calls.filter(isFailing), ({ from }) => from);
+  const reached = new Set(outgoing.get(service));
+  for (const { to } of reached) for (const next of outgoing.get(to) ?? []) reached.add(next);
+  return [...new Set([...reached].flatMap(({ causes }) => causes))];
+}
+
+/**
  * Those with a cause, then other failing ones, then the busiest.
  * @param {Call[]} calls
  * @param {number} limit

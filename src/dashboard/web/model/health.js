@@ -57,13 +57,20 @@ export function serviceState({ instances }) {
 }
 
 /**
- * The causes at the instances of a service.
+ * The causes at the instances of a service. Without those of the store, which every member may report.
  * @param {Api.MeshStatus} mesh
  * @param {string} name
  */
 export function causesAt(mesh, name) {
   const nodes = new Set(mesh.members.filter(({ service }) => service === name).map(({ node }) => node));
-  return mesh.causes.filter((cause) => cause.service === name || cause.nodes.some((node) => nodes.has(node)));
+  return mesh.causes.filter(
+    (cause) => !isAboutStore(cause) && (cause.service === name || cause.nodes.some((node) => nodes.has(node))),
+  );
+}
+
+/** @param {Api.Cause} cause */
+export function isAboutStore(cause) {
+  return cause.condition.startsWith("store-");
 }
 
 /** @param {Api.Cause} cause */

@@ -2,10 +2,11 @@
 
 import { h } from "../core/dom.js";
 import { poll, SLOW } from "../core/poll.js";
-import { bytes, duration, latency, number } from "../model/format.js";
-import { stateRank } from "../model/health.js";
+import { bytes, duration, latency, names, number } from "../model/format.js";
+import { isAboutStore, stateRank } from "../model/health.js";
 import { pollMesh } from "../model/mesh.js";
 import { card, facts } from "../parts/boxes.js";
+import { causeList } from "../parts/causes.js";
 import { bar } from "../parts/charts.js";
 import { commands } from "../parts/commands.js";
 import { filterBox, filtered } from "../parts/forms.js";
@@ -19,6 +20,7 @@ import { table } from "../parts/table.js";
 export function membersPage(own) {
   /** @type {Polled<Pick<Api.MemberList, "items">>} */
   const gossip = own.members ? poll("/v1/members", SLOW) : { data: { items: [] } };
+  const storeCauses = pollMesh().data?.causes.filter(isAboutStore) ?? [];
   return [
     own.members?.isolated && notice("bad", "This sidecar has lost most members at once. It is probably cut off."),
     card(
@@ -27,7 +29,12 @@ export function membersPage(own) {
       loaded(pollMesh(), (mesh) => loaded(gossip, ({ items }) => memberTable(mesh, items))),
       !own.members && h("div.legend", {}, "This sidecar is not in a mesh."),
     ),
-    h("div.pair", {}, card("Store", null, store(own)), card("Certificate of this sidecar", null, certificate(own))),
+    h(
+      "div.pair",
+      {},
+      card("Store", null, causeList(storeCauses), store(own)),
+      card("Certificate of this sidecar", null, certificate(own)),
+    ),
   ];
 }
 
@@ -104,7 +111,7 @@ function memberTable(mesh, members) {
     {
       title: "Round trip",
       kind: "number",
-      cell: ({ gossip }) => gossip?.round_trip_seconds && latency(gossip.round_trip_seconds * 1000),
+      cell: ({ own, gossip }) => own && gossip?.round_trip_seconds && latency(gossip.round_trip_seconds * 1000),
     },
   ]);
 }
@@ -126,40 +133,60 @@ function store({ store: summary, answers }) {
     return answers.shared
       ? empty("members", "The store is external", "The overview shows its problems.")
       : empty("members", "No store", "This sidecar uses only its configuration file.");
-  /** @type {Polled<Api.StoreStatus>} */
-  const polled = poll("/v1/raft", SLOW);
   return [
     summary.failure && notice("bad", prose(summary.failure)),
     summary.has_quorum === false &&
       notice("bad", "The store has no quorum, so nothing can be changed. Requests do not depend on it."),
-    loaded(polled, (raft) => [
-      facts({
-        Leader: summary.leader ?? badge("none known", "warn"),
-        "This sidecar": roleName(summary.role),
-        Term: raft.term > 0 && raft.term,
-        Keys: raft.keys > 0 && `${number(raft.keys)}, ${bytes(raft.bytes)}`,
-      }),
-      table("Servers", [...raft.voters, ...raft.standbys], { key: (row) => row.id, none: null }, [
-        { title: "Server", cell: (row) => h("strong", {}, row.node) },
-        {
-          title: "Role",
-          kind: "state",
-          cell: (row) =>
-            row.node === summary.leader ? stateBadge("leader") : badge(raft.voters.includes(row) ? "voter" : "standby"),
-        },
-        { title: "Address", cell: (row) => row.address },
-        raft.role === "leader" && {
-          title: "Entries behind",
-          kind: "number",
-          cell: (row) => row.lag !== null && number(row.lag),
-        },
-      ]),
-    ]),
+    summary.role === "watcher" ? loaded(pollMesh(), storeAtClient) : storeAtServer(summary),
     commands({
       "Back up": ["raft", "snapshot", "save", "store.snapshot"],
       "Change leader": summary.voters.length > 1 && ["raft", "transfer-leader"],
     }),
   ];
+}
+
+/**
+ * A client does not know the servers' roles, but they report them.
+ * @param {Api.MeshStatus} mesh
+ */
+function storeAtClient({ members }) {
+  const servers = members.filter(({ store_role }) => store_role && store_role !== "watcher");
+  const leaders = servers.filter(({ store_role }) => store_role === "leader");
+  return facts({
+    Leader: names(leaders.map(({ node }) => node)) || badge("none known", "warn"),
+    "Servers that answered": names(servers.map(({ node }) => node)),
+    "This sidecar": "client",
+  });
+}
+
+/** @param {NonNullable<Api.RunningStatus["store"]>} summary */
+function storeAtServer(summary) {
+  /** @type {Polled<Api.StoreStatus>} */
+  const polled = poll("/v1/raft", SLOW);
+  return loaded(polled, (raft) => [
+    facts({
+      Leader: summary.leader ?? badge("none known", "warn"),
+      "This sidecar": roleName(summary.role),
+      Term: raft.term > 0 && raft.term,
+      Keys: raft.keys > 0 && number(raft.keys),
+      Size: raft.keys > 0 && bytes(raft.bytes),
+    }),
+    table("Servers", [...raft.voters, ...raft.standbys], { key: (row) => row.id, none: null }, [
+      { title: "Server", cell: (row) => h("strong", {}, row.node) },
+      {
+        title: "Role",
+        kind: "state",
+        cell: (row) =>
+          row.node === summary.leader ? stateBadge("leader") : badge(raft.voters.includes(row) ? "voter" : "standby"),
+      },
+      { title: "Address", cell: (row) => row.address },
+      raft.role === "leader" && {
+        title: "Entries behind",
+        kind: "number",
+        cell: (row) => row.lag !== null && number(row.lag),
+      },
+    ]),
+  ]);
 }
 
 /** @param {Api.RunningStatus} own */

@@ -1,4 +1,4 @@
-// The first page: whether all is well, the main figures, the causes and the map.
+// The first page: whether all is well, the causes, the main figures and the map.
 
 import { h } from "../core/dom.js";
 import { link } from "../core/location.js";
@@ -21,11 +21,12 @@ export function overviewPage() {
   const traffic = pollTraffic();
   return loaded(pollMesh(), (mesh) => {
     const calls = joinCalls(traffic.data?.items ?? [], mesh.causes);
+    const blamed = new Set(mesh.causes.flatMap(({ nodes }) => nodes));
     return [
       h("div", { role: "status" }, verdict(mesh, calls)),
-      unanswered(mesh.unanswered),
-      h("div.tiles", {}, trafficTiles(traffic.data), instanceTile(mesh)),
+      unanswered(mesh.unanswered.filter(({ node }) => !blamed.has(node))),
       mesh.causes.length > 0 && card("Needs attention", null, causeList(mesh.causes)),
+      h("div.tiles", {}, trafficTiles(traffic.data), instanceTile(mesh)),
       card(
         "Map",
         h("a", { href: link("topology") }, "Open the topology"),
@@ -47,12 +48,14 @@ function verdict(mesh, calls) {
    * @param {string} text
    */
   const say = (tone, text) =>
-    notice(tone, h("div.row", {}, h("strong.lead", {}, text), h("span.muted.end", {}, basis)));
+    notice(tone, h("div.row.spread", {}, h("strong.lead", {}, text), h("span.muted", {}, basis)));
   if (problems.length)
     return say(
       problems.some(({ severity }) => severity === "error") ? "bad" : "warn",
       `${count(problems.length, "problem")} found`,
     );
+  const affected = calls.filter(({ causes }) => causes.length).length;
+  if (affected) return say("warn", `${count(affected, "call")} affected`);
   if (calls.some(isFailing)) return say("warn", "Some calls fail, but no sidecar reports a problem");
   return mesh.unanswered.length ? say("info", "No problem at the sidecars that answered") : say("good", "All is well");
 }
@@ -64,13 +67,9 @@ function trafficTiles(traffic) {
   const slowest = items.find((row) => row.p99_ms === history.at(-1)?.p99);
   /** @param {"rate" | "failed" | "p99"} name */
   const chart = (name) => sparkline(history.map((sample) => [sample.at, sample[name]]));
+  if (!history.length) return ["Calls", "Failed", "Highest p99"].map((title) => tile(title, NONE, "measuring…", null));
   return [
-    tile(
-      "Calls",
-      history.length ? rate(sum(items, "rate")) : NONE,
-      history.length ? `in the last ${Math.round(window_seconds)} s` : "measuring…",
-      chart("rate"),
-    ),
+    tile("Calls", rate(sum(items, "rate")), `in the last ${Math.round(window_seconds)} s`, chart("rate")),
     tile(
       "Failed",
       percent(failed, requests),

@@ -80,5 +80,5 @@ function details(mesh, calls) {
   if (!param("from")) return null;
   const ends = { from: param("from"), to: param("to") };
   const id = callId(ends);
-  return callPanel(mesh, calls.find((call) => call.id === id) ?? { id, ...ends, causes: [] });
+  return callPanel(mesh, calls, calls.find((call) => call.id === id) ?? { id, ...ends, causes: [] });
 }

@@ -3,7 +3,7 @@
 import { h } from "../core/dom.js";
 import { link, withQuery } from "../core/location.js";
 import { poll } from "../core/poll.js";
-import { callName } from "../model/calls.js";
+import { callName, causesBehind } from "../model/calls.js";
 import { latency, number, rate } from "../model/format.js";
 import { causesAt, isProblem } from "../model/health.js";
 import { isMeasuring } from "../model/mesh.js";
@@ -21,16 +21,19 @@ import { success, trafficColumns } from "./traffic.js";
 
 /**
  * @param {Api.MeshStatus} mesh
+ * @param {Call[]} calls
  * @param {Call} call
  */
-export function callPanel(mesh, call) {
+export function callPanel(mesh, calls, call) {
   const { from, to, traffic } = call;
   const causes = call.causes.length ? call.causes : causesAt(mesh, to).filter(isProblem);
+  const behind = !causes.length && traffic?.failed ? causesBehind(calls, to) : [];
   return panel(
     callName(call),
     ["from", "to"],
     causeList(causes),
-    !call.causes.length && traffic && traffic.failed > 0 && unexplained(traffic),
+    behind.length > 0 && section(`Probable cause, behind ${to}`, causeList(behind)),
+    !causes.length && !behind.length && traffic && traffic.failed > 0 && unexplained(traffic),
     traffic &&
       facts({
         [traffic.tcp ? "Connections" : "Rate"]: rate(traffic.rate),
@@ -84,10 +87,19 @@ function latestFailures({ from, to }) {
   const polled = poll(withQuery("/v1/mesh/requests", { from, to }));
   return loaded(polled, (list) => [
     list.local_only && operatorPrompt(),
-    requestTable(
-      "Failures of this call",
-      list.items.filter((hop) => hop.to === to),
-      { none: !list.local_only && "None.", isCompact: true, first: 5 },
-    ),
+    requestTable("Failures of this call", onePerRequest(list.items.filter((hop) => hop.to === to)), {
+      none: !list.local_only && "None.",
+      isCompact: true,
+      first: 5,
+    }),
   ]);
+}
+
+/**
+ * Both ends of a call keep it. The caller's record stays, because it has the outcome after all attempts.
+ * @param {Api.RequestHop[]} hops
+ */
+function onePerRequest(hops) {
+  const sent = new Set(hops.filter((hop) => hop.direction === "outbound").map((hop) => hop.request_id));
+  return hops.filter((hop) => hop.direction === "outbound" || !hop.request_id || !sent.has(hop.request_id));
 }

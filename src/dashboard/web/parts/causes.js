@@ -4,7 +4,7 @@ import { h } from "../core/dom.js";
 import { link } from "../core/location.js";
 import { callName } from "../model/calls.js";
 import { names } from "../model/format.js";
-import { toneOf } from "../model/health.js";
+import { isAboutStore, toneOf } from "../model/health.js";
 import { icon } from "./icons.js";
 import { badge, prose, time } from "./labels.js";
 import { limited } from "./table.js";
@@ -22,7 +22,10 @@ function causeItem(cause) {
   const [effects, more] = limited(key, cause.effects, 6);
   const nodes = h(
     "a.name",
-    { href: link("services", { service: cause.service }), title: cause.nodes.join(", ") },
+    {
+      href: isAboutStore(cause) ? link("members") : link("services", { service: cause.service }),
+      title: cause.nodes.join(", "),
+    },
     names(cause.nodes) || cause.service,
   );
   return h(

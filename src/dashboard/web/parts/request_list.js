@@ -17,6 +17,14 @@ export function statusBadge({ status, grpc_status, failed_at }) {
 }
 
 /**
+ * Why it failed, unless the status says it all.
+ * @param {Api.RequestHop} hop
+ */
+export function failureReason({ reason }) {
+  return reason === "status" || reason === "grpc_status" ? null : reason;
+}
+
+/**
  * @param {string} name
  * @param {Api.RequestHop[]} hops The oldest first.
  * @param {{ none: Child, isCompact: boolean, first?: number }} options
@@ -31,7 +39,7 @@ export function requestTable(name, hops, { none, isCompact, first }) {
     const text = `${hop.method} ${hop.path}`;
     return [
       request ? h("a.mono", { href: linkHere({ request }) }, text) : h("span.mono", {}, text),
-      isCompact && aside(hop.node, hop.reason && ` · ${hop.reason}`),
+      isCompact && aside([`${hop.node} ${hop.direction}`, failureReason(hop)].filter(Boolean).join(" · ")),
     ];
   };
   return table(
@@ -43,7 +51,7 @@ export function requestTable(name, hops, { none, isCompact, first }) {
       {
         title: "Status",
         kind: "state",
-        cell: (hop) => [statusBadge(hop), !isCompact && h("span.muted", {}, " ", hop.reason)],
+        cell: (hop) => [statusBadge(hop), !isCompact && h("span.muted", {}, " ", failureReason(hop))],
       },
       !isCompact && { title: "Call", cell: callName },
       !isCompact && { title: "Seen at", cell: (hop) => [hop.node, h("span.muted", {}, " ", hop.direction)] },

@@ -8,7 +8,7 @@ import { panel } from "./boxes.js";
 import { bar } from "./charts.js";
 import { commands } from "./commands.js";
 import { aside, badge, prose } from "./labels.js";
-import { statusBadge } from "./request_list.js";
+import { failureReason, statusBadge } from "./request_list.js";
 import { empty, loaded, notice, unanswered } from "./states.js";
 import { operatorPrompt } from "./tokens.js";
 
@@ -31,6 +31,9 @@ export function requestPanel(id, tapped = []) {
     loaded(polled, (tree) => [
       tree.hops.length > 0 &&
         notice(tree.hops.some(({ hop }) => hop.failed_at) ? "bad" : "info", h("strong", {}, prose(tree.verdict))),
+      !tree.hops.length &&
+        seen.length > 0 &&
+        notice("info", "No sidecar has kept this request. These are its hops in the list, the longest first."),
       hopList(tree.hops.length ? tree.hops : seen),
       unanswered(tree.unanswered),
       tree.local_only && operatorPrompt(),
@@ -73,7 +76,7 @@ function hopItem({ hop, depth, is_cause, is_inferred }, longest) {
     is_inferred && "linked by time only",
   ];
   const problems = [
-    hop.reason,
+    failureReason(hop),
     hop.timer && `${hop.timer} ran out`,
     hop.not_retried && `not retried: ${hop.not_retried}`,
   ];
@@ -105,7 +108,10 @@ function hopItem({ hop, depth, is_cause, is_inferred }, longest) {
     h("p.mono", {}, `${hop.method} ${hop.host}${hop.path}`),
     aside(details.filter(Boolean).join(" · ")),
     hop.attempts.map(({ node, endpoint, result, duration_ms }, index) =>
-      aside(`attempt ${index + 1} at ${node ?? endpoint}: ${result} after ${latency(duration_ms)}`),
+      aside(
+        hop.direction === "inbound" ? "application" : `attempt ${index + 1}`,
+        ` at ${node ?? endpoint}: ${result} after ${latency(duration_ms)}`,
+      ),
     ),
     h("small", { class: is_cause && "toned" }, problems.filter(Boolean).join(" · ")),
   );
