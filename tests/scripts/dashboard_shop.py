@@ -181,9 +181,9 @@ def lose_member(tab: Tab, shop: Shop) -> None:
 
 
 def store_client() -> None:
-    with open_shop(("edge-1", "web-1"), has_store=True) as shop, dashboard(shop.nodes["web-1"].admin) as tab:
+    with open_shop(("cart-1", "pay-1"), has_store=True) as shop, dashboard(shop.nodes["pay-1"].admin) as tab:
         tab.go("Members")
-        tab.shows(tab.card("Store"), re.compile(r"Leader\s*edge-1"), "client")
+        tab.shows(tab.card("Store"), re.compile(r"Leader\s*cart-1"), "client")
         end(shop.edge.child, signal.SIGKILL)
         tab.shows(tab.card("Store"), "none known", "Remedy")
         tab.inspect("store-lost")
