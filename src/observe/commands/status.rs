@@ -86,7 +86,7 @@ mod tests {
         let expected = [
             "1 problem; 1 of 2 members answered",
             "",
-            "ERROR    pay-2: it hangs ERROR ",
+            "ERROR    pay-2: it hangs ERROR",
             "         since T (c)",
             "         therefore cart → pay fails 6 %",
             "           therefore web → cart fails 6 %",

@@ -139,7 +139,7 @@ async fn calls_to_the_wrong_cluster_or_node_are_rejected() {
     assert!(matches!(error.failure, RpcFailure::Refused { status: StatusCode::FORBIDDEN, .. }), "{error}");
     let wrong = target(8, node.address);
     let error = echo(&caller(3, None), &wrong, Lane::Log).await.unwrap_err();
-    let expected = format!("node 8 at {}: rejected the call (421): this is node 7, not node 8", node.address);
+    let expected = format!("node at {}: rejected the call (421): this is node 7, not node 8", node.address);
     assert_eq!(error.to_string(), expected);
     assert!(error.failure.is_unprocessed());
     assert_eq!(node.answers.calls.load(Relaxed), 0, "neither rejected call may reach the handler");
