@@ -308,6 +308,7 @@ def late_replica(*servers: Machine) -> None:
     """A step of a rotation on a server that has not heard of the one before."""
     three_servers(*servers)
     leader, _, late = sorted(servers, key=lambda server: server.document("raft status")["role"] != "leader")
+    assert late.sidecar
     late.sidecar.send_signal(signal.SIGSTOP)
     advice = leader.run("outrigger ca rotate --yes")
     done = late.tries("outrigger ca rotate --yes")

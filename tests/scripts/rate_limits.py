@@ -75,7 +75,7 @@ def load(rates: dict[Node, float], seconds: int, others: int = 0) -> list[Result
         plans += [(node, sorted(plan)[first::connections]) for first in range(connections)]
     begun = time.monotonic()
     with ThreadPoolExecutor(len(plans)) as pool:
-        results = [result for part in pool.map(lambda plan: send(*plan, begun), plans) for result in part]
+        results = [result for part in pool.map(lambda plan: send(plan[0], plan[1], begun), plans) for result in part]
     if failed := [result for result in results if result.status not in (200, 429)]:
         check(False, "each request is answered or limited", failed[:10])
     return results
