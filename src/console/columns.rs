@@ -47,7 +47,7 @@ pub fn wrap(label: &str, text: &str) -> String {
     for word in words.filter(|word| !word.is_empty()) {
         match lines.last_mut() {
             Some(line) if line.chars().count() + word.chars().count() < TEXT_WIDTH => {
-                line.extend([" ", word])
+                line.extend([" ", word]);
             }
             Some(_) => lines.push(format!("{:indent$}{word}", "")),
             None => lines.push(format!("{label}{word}")),

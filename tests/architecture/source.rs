@@ -60,8 +60,8 @@ fn load_folder(folder: &Path, name: &str, files: &mut Vec<SourceFile>) -> io::Re
         let entry = entry?;
         let path = format!("{name}/{}", entry.file_name().to_string_lossy());
         if entry.file_type()?.is_dir() {
-            // The fuzz crate builds in its own folder; what is generated there is not ours.
-            if entry.file_name() == "target" {
+            // What Cargo builds for the fuzz crate, and what npm installs for the dashboard, is not ours.
+            if entry.file_name() == "target" || entry.file_name() == "node_modules" {
                 continue;
             }
             load_folder(&entry.path(), &path, files)?;
