@@ -1,6 +1,7 @@
 //! State of a worker thread ([`Worker`]) and of a client connection ([`Downstream`]), shared by listeners, requests and streams.
 
 pub(super) mod authz_state;
+pub(super) mod caller_samples;
 pub(super) mod intercepted;
 pub(super) mod log_throttle;
 pub(super) mod pressure;
@@ -20,7 +21,7 @@ use std::{
 use http::Version;
 
 use self::{
-    authz_state::{AuthzState, CachedAuthzMetrics},
+    authz_state::{AuthzState, CallerState},
     intercepted::{Intercepted, ServerFirstDestinations},
     pressure::Pressure,
     run_claims::RunClaims,
@@ -159,8 +160,8 @@ pub(crate) struct Downstream {
     pub(crate) source: CallerLabel,
     /// Whether the client has no certificate although one is required, so that only platform probes are allowed.
     pub(crate) only_probes: bool,
-    /// Counters for authorization decisions.
-    pub(crate) decisions: CachedAuthzMetrics,
+    /// What access decisions need of the caller.
+    pub(crate) decisions: CallerState,
     pub(crate) state: Rc<ConnState>,
     /// Limits, as they were when the connection was accepted.
     pub(crate) limits: Arc<ListenersParams>,

@@ -2,28 +2,24 @@
 //! leave the process.
 
 use std::{
-    cell::Cell,
     collections::VecDeque,
     sync::{Arc, Mutex, PoisonError},
-    time::Duration,
 };
 
+use crate::{recent_callers::RecentCallers, sampling::Sampler};
 use outrigger_policy::route::{MatchCriteria, RequestView, RouteTable, Sample};
 use outrigger_types::Mono;
 
 /// Number of requests in each worker's sample.
 const MAX_SAMPLES: usize = 256;
-/// Maximum requests sampled per [`WINDOW`]; above it, the sampling rate is halved.
-const MAX_PER_WINDOW: u32 = 32;
-/// Minimum requests sampled per window; below it, the sampling rate is quadrupled.
-const MIN_PER_WINDOW: u32 = 8;
-const WINDOW: Duration = Duration::from_secs(10);
-/// Lowest sampling rate: one in this many requests.
-const MAX_STRIDE: u32 = 1 << 20;
 
 /// Samples of all workers.
 #[derive(Debug, Default)]
-pub struct RecentRequests(Mutex<Vec<Arc<Mutex<WorkerSample>>>>);
+pub struct RecentRequests {
+    workers: Mutex<Vec<Arc<Mutex<WorkerSample>>>>,
+    /// Those that others have sent to the application.
+    pub inbound: Arc<RecentCallers>,
+}
 
 /// The sample of one worker.
 #[derive(Debug, Default)]
@@ -37,7 +33,7 @@ impl RecentRequests {
     /// Returns the sampled requests with exactly the parts in `criteria`. Requests from before the routes matched on
     /// these parts are omitted.
     pub fn samples(&self, criteria: &MatchCriteria) -> Vec<Sample> {
-        let workers = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let workers = self.workers.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut samples = Vec::new();
         for buffer in workers {
             let buffer = buffer.lock().unwrap_or_else(PoisonError::into_inner);
@@ -51,45 +47,22 @@ impl RecentRequests {
     /// Adds a worker.
     pub fn recorder(&self) -> Recorder {
         let buffer = Arc::<Mutex<WorkerSample>>::default();
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(&buffer));
-        let stride = Cell::new(1);
-        Recorder {
-            buffer,
-            stride,
-            countdown: Cell::default(),
-            sampled: Cell::default(),
-            window_end: Cell::new(Mono::ZERO),
-        }
+        self.workers.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(&buffer));
+        Recorder { buffer, sampler: Sampler::default() }
     }
 }
 
-/// Selects the requests for the sample: all at first, then a share that depends on the request rate.
+/// Writes the sample of one worker.
 #[derive(Debug)]
 pub struct Recorder {
     buffer: Arc<Mutex<WorkerSample>>,
-    /// Current rate: one in this many requests.
-    stride: Cell<u32>,
-    /// Requests until the next sampled one.
-    countdown: Cell<u32>,
-    /// Requests sampled since `stride` was set, or since the window began.
-    sampled: Cell<u32>,
-    /// End of the window.
-    window_end: Cell<Mono>,
+    sampler: Sampler,
 }
 
 impl Recorder {
     /// Counts a request that arrived at `now`; returns whether to store it.
     pub fn should_sample(&self, now: Mono) -> bool {
-        if now >= self.window_end.get() {
-            self.window_end.set(now.after(WINDOW));
-            if self.sampled.replace(0) < MIN_PER_WINDOW {
-                self.stride.set((self.stride.get() / 4).max(1));
-                self.countdown.set(self.countdown.get().min(self.stride.get()));
-            }
-        }
-        let countdown = self.countdown.get();
-        self.countdown.set(countdown.saturating_sub(1));
-        countdown == 0
+        self.sampler.is_due(now)
     }
 
     /// Stores a sampled request. `is_passthrough` means that it goes to its original destination if no route matches. Never
@@ -102,14 +75,7 @@ impl Recorder {
         table: &RouteTable,
         rng: &mut fastrand::Rng,
     ) {
-        let stride = self.stride.get();
-        // The distance varies, because with a fixed one a repeating pattern of requests would be sampled unevenly.
-        self.countdown.set(rng.u32(0..2 * stride - 1));
-        self.sampled.set(self.sampled.get() + 1);
-        if self.sampled.get() >= MAX_PER_WINDOW && stride < MAX_STRIDE {
-            self.stride.set(stride * 2);
-            self.sampled.set(0);
-        }
+        let stride = self.sampler.take(rng);
         let Ok(mut buffer) = self.buffer.try_lock() else { return };
         if buffer.criteria != *table.criteria() {
             // Too little was copied of the other requests.
@@ -128,6 +94,8 @@ impl Recorder {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use http::{HeaderMap, Method};
 
     use super::*;

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""`status --all`, `top`, `tap` and `explain` by ID at the edge of a chain of three services, in a mesh without a store."""
+"""`status --all`, `top`, `tap` and `explain` by ID at the edge of a chain of three services, in a mesh without a store.
+Then, with a store, what `apply` predicts for a new access rule."""
 
 import json
 import shutil
@@ -108,9 +109,25 @@ def a_stopped_member_is_named(shop: Shop) -> None:
     wait_for(lambda: "no answer from pay-1" in shop.edge.cli("status", "--all").stdout, "the edge names pay-1", SECONDS)
 
 
+def a_rule_is_tried_on_recent_calls(shop: Shop) -> None:
+    statuses = [shop.nodes[node].call("pay", path)[0] for node, path in (("cart-1", "/a"), ("cart-1", "/b"), ("edge-1", "/a"))]
+    check(statuses == [200, 200, 403], "only cart may call pay", statuses)
+    file = shop.directory / "rule.json"
+    for rule, line in (
+            ({"permissions": [{"path_prefix": "/a"}]}, "50 % of recent calls cart → pay would be denied"),
+            ({"permissions": [{"path_prefix": "/c"}]}, "no sampled call would be decided differently"),
+            ({"permissions": [{"headers": [{"name": "x-a", "present": True}]}]}, "cart → pay would depend on their headers"),
+            ({"source": "edge", "action": "allow"}, "100 % of recent calls edge → pay would be allowed")):
+        file.write_text(json.dumps({"intentions": {"new": {"source": "cart", "destination": "pay", "action": "deny"} | rule}}))
+        done = shop.edge.cli("apply", "-f", file, "--dry-run", "--token-file", shop.token_file)
+        check(line in done.stdout, line, done)
+
+
 if __name__ == "__main__":
     with open_shop(("edge-1", "web-1", "cart-1", "pay-1")) as opened:
         for step in (a_failure_is_followed_by_its_id, applications_that_pass_less_on, a_timer_is_named,
                      a_denial_shows_in_every_view, a_member_checks_the_token_itself, bad_parameters_are_rejected,
                      a_stopped_member_is_named):
             step(opened)
+    with open_shop(("edge-1", "cart-1", "pay-1"), has_store=True) as opened:
+        a_rule_is_tried_on_recent_calls(opened)

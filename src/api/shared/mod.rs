@@ -34,5 +34,5 @@ pub use self::{
         StepCounts, StepProgress,
     },
     touched::{RequestFilter, SidecarTraffic, TouchedRequests, Usage},
-    votes::{Poll, TrafficEffect, TrafficShift, Vote},
+    votes::{AccessEffect, AccessShift, Poll, TrafficEffect, TrafficShift, Vote},
 };

@@ -17,6 +17,39 @@ pub struct Poll {
     pub not_asked: usize,
     /// The effect on recent requests, for a change of routes.
     pub effect: Option<TrafficEffect>,
+    /// The effect on recent calls, for a change of access rules.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub access: Option<AccessEffect>,
+}
+
+/// What the new access rules would do to recent calls.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct AccessEffect {
+    /// The calls to the sidecars whose rules change, by called and calling service.
+    pub items: Vec<AccessShift>,
+    /// Sidecars that the change may concern and that did not replay their calls.
+    pub missing: Vec<String>,
+}
+
+/// The recent requests and TCP connections of one caller to one service. Counts are estimated from a sample.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct AccessShift {
+    /// A service, a SPIFFE ID, or `anonymous`.
+    pub from: String,
+    /// The called service.
+    pub to: String,
+    /// All calls.
+    pub calls: u64,
+    /// Those that only the new rules deny for certain.
+    pub denied: u64,
+    /// Those that only the new rules allow for certain.
+    pub allowed: u64,
+    /// Those whose headers or claims would decide; the sample has neither.
+    pub undecided: u64,
 }
 
 /// The vote of a sidecar.

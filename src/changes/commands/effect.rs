@@ -1,6 +1,6 @@
-//! Describes the effect of a route change on recent requests. The sidecars do the counting.
+//! Describes the effect of changed routes and access rules on recent requests. The sidecars do the counting.
 
-use outrigger_api::shared::{Poll, TrafficShift};
+use outrigger_api::shared::{AccessEffect, Poll, TrafficShift};
 use outrigger_console::admin::printable;
 use outrigger_console::columns::{cell, optional_cell};
 use outrigger_types::counted;
@@ -12,6 +12,7 @@ pub(super) fn format_effect(poll: &Poll) -> String {
         0 => String::new(),
         more => format!("{} not queried\n", counted(more, "more sidecar")),
     };
+    text.extend(poll.access.as_ref().map(format_access));
     let Some(effect) = &poll.effect else { return text };
     for name in effect.unseen.iter().map(cell) {
         text.push_str(&format!(
@@ -25,6 +26,31 @@ pub(super) fn format_effect(poll: &Poll) -> String {
         (_, []) => "no recent request would be routed differently\n".to_owned(),
         (_, lines) => lines.concat(),
     });
+    text
+}
+
+/// Formats lines such as `50 % of recent calls cart → pay would be denied`.
+fn format_access(AccessEffect { items, missing }: &AccessEffect) -> String {
+    let lines = items.iter().flat_map(|item| {
+        let fates = [
+            (item.denied, "be denied"),
+            (item.allowed, "be allowed"),
+            (item.undecided, "depend on their headers or claims"),
+        ];
+        fates.into_iter().filter_map(|(calls, fate)| {
+            let share = percent(calls as f64, item.calls as f64)?;
+            Some(format!("{share} of recent calls {} → {} would {fate}\n", cell(&item.from), cell(&item.to)))
+        })
+    });
+    let mut text: String = lines.collect();
+    if items.is_empty() {
+        text.push_str("no recent calls are known that the rules could affect\n");
+    } else if text.is_empty() {
+        text.push_str("no sampled call would be decided differently\n");
+    }
+    if !missing.is_empty() {
+        text.push_str(&format!("not included: calls to {}\n", printable(&missing.join(", "))));
+    }
     text
 }
 

@@ -8,6 +8,7 @@ mod local_copy;
 mod neighbours;
 mod rollouts;
 mod route_effect;
+mod rule_effect;
 mod sidecar_status;
 mod store_to_workers;
 #[cfg(test)]

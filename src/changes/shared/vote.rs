@@ -21,11 +21,12 @@ use xxhash_rust::xxh64::Xxh64;
 use super::{
     neighbours::other_sidecars,
     route_effect::{Effect, TotalEffect, reroutes},
+    rule_effect::{self, changes_rules},
     verdict::{MAX_WAIT, Verdict, judge},
 };
 use outrigger_admin::{Silence, VoteResult};
 use outrigger_api::{
-    shared::{Poll, Vote},
+    shared::{AccessShift, Poll, Vote},
     sidecar::ConfigFindings,
 };
 use outrigger_config::{KnownServices, Record, RecordStatus, UnknownNames};
@@ -62,15 +63,24 @@ struct VoteResponse {
     /// The errors in `against`, for programs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     findings: Vec<ConfigFindings>,
-    /// An [`Effect`]. Kept as JSON, so that data of a later version does not invalidate the vote.
-    #[serde(default, skip_serializing_if = "Value::is_null")]
-    effect: Value,
+    #[serde(flatten)]
+    effect: Prediction,
     /// The sidecar has other entries than expected, and needs the complete ballot.
     #[serde(default)]
     lacks: bool,
     /// Whether the change affects this sidecar.
     #[serde(default = "usually")]
     concerned: bool,
+}
+
+/// What a change would do to the recent requests of one sidecar.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Prediction {
+    /// An [`Effect`]. Kept as JSON, so that data of a later version does not invalidate the vote.
+    #[serde(default, rename = "effect", skip_serializing_if = "Value::is_null")]
+    routes: Value,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    access: Option<Vec<AccessShift>>,
 }
 
 const fn usually() -> bool {
@@ -120,20 +130,20 @@ impl Voter {
         let (effect, concerned) = if has_time {
             self.predict_effect(&records, &changed, reroutes).await
         } else {
-            (Value::Null, true)
+            (Prediction::default(), true)
         };
         reply(&VoteResponse { against, findings, effect, lacks: false, concerned })
     }
 
-    /// Predicts the effect on this sidecar's recent requests if `records` were the whole shared configuration, provided
-    /// that the change `reroutes`. Also returns whether any of the `changed` records applies to this sidecar.
+    /// Predicts the effect on this sidecar's recent requests if `records` were the whole shared configuration, on routes
+    /// only if the change `reroutes`. Also returns whether any of the `changed` records applies to this sidecar.
     async fn predict_effect(
         &self,
         records: &[Record],
         changed: &HashSet<String>,
         reroutes: bool,
-    ) -> (Value, bool) {
-        let Ok((base, _)) = self.reload.current().await else { return (Value::Null, true) };
+    ) -> (Prediction, bool) {
+        let Ok((base, _)) = self.reload.current().await else { return (Prediction::default(), true) };
         let running = self.state.running();
         let is_here = |one: &&SharedRecord| one.state != RecordState::Elsewhere;
         let keys = running.shared.records.iter().filter(is_here).map(|one| one.record.key());
@@ -145,7 +155,14 @@ impl Voter {
             };
             let concerned = concerned || records.iter().zip(&proposed.statuses).any(is_here);
             let effect = reroutes.then(|| Effect::new(&running.bundle, &proposed.bundle, &self.state.recent));
-            (serde_json::to_value(effect).unwrap_or_default(), concerned)
+            let access = changes_rules(changed).then(|| {
+                rule_effect::replay(
+                    &running.bundle,
+                    &proposed.bundle,
+                    &self.state.recent.inbound.calls(clock::now()),
+                )
+            });
+            (Prediction { routes: serde_json::to_value(effect).unwrap_or_default(), access }, concerned)
         })
     }
 
@@ -196,12 +213,24 @@ impl Voter {
             }
         }
         let ((own, concerned), responses) = tokio::join!(own, queries.join_all());
-        let (mut votes, effects): (Vec<Vote>, Vec<Value>) = responses.into_iter().flatten().unzip();
-        votes.sort_by(|one, other| one.node.cmp(&other.node));
+        let mut responses: Vec<_> = responses.into_iter().flatten().collect();
+        responses.sort_by(|one, other| one.0.node.cmp(&other.0.node));
+        let config = self.state.running().bundle;
+        let own_node = config.node().to_string();
+        let access = changes_rules(&changed).then(|| {
+            let others = responses.iter().filter(|(vote, _)| vote.concerned || !vote.is_yes());
+            let others = others.map(|(vote, effect)| (&*vote.node, &*vote.service, effect.access.as_deref()));
+            rule_effect::total(others.chain([(
+                &*own_node,
+                &*config.directory.local.name,
+                own.access.as_deref(),
+            )]))
+        });
+        let (votes, effects): (Vec<Vote>, Vec<Prediction>) = responses.into_iter().unzip();
         let mut total = TotalEffect::default();
-        effects.into_iter().chain([own]).for_each(|effect| total.add(effect));
-        let poll = Poll { votes, not_asked, effect: reroutes.then(|| total.to_document()) };
-        VoteResult { poll, own_node: self.state.running().bundle.node().to_string(), is_concerned: concerned }
+        effects.into_iter().chain([own]).for_each(|effect| total.add(effect.routes));
+        let poll = Poll { votes, not_asked, effect: reroutes.then(|| total.to_document()), access };
+        VoteResult { poll, own_node, is_concerned: concerned }
     }
 }
 
@@ -223,7 +252,7 @@ struct Canvass {
 
 impl Canvass {
     /// Returns the vote of a sidecar and the effect there; `None` if it turns out to have no vote.
-    async fn vote_of(self: Arc<Self>, id: u64, facts: Arc<Facts>) -> Option<(Vote, Value)> {
+    async fn vote_of(self: Arc<Self>, id: u64, facts: Arc<Facts>) -> Option<(Vote, Prediction)> {
         let started = clock::now();
         let (vote, response) = match self.ask_until_verdict(id, &facts).await? {
             Ok(response) => (if response.against.is_none() { "yes" } else { "no" }, response),

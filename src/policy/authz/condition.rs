@@ -77,6 +77,20 @@ impl CompiledRule {
         self.permissions.as_ref().is_none_or(permitted) && self.claims_match(view.request.claims)
     }
 
+    /// Whether the rule matches a request of which only method and path are known; `None` if that depends on the rest.
+    pub(super) fn matches_target(&self, view: &View<'_>) -> Option<bool> {
+        let Some(permissions) = &self.permissions else { return self.claims.is_empty().then_some(true) };
+        let mut matching = permissions.iter().filter(|one| one.matches_target(view, self.action)).peekable();
+        if matching.peek().is_none() {
+            return Some(false);
+        }
+        let is_plain = |one: &CompiledPermission| match &one.headers {
+            HeaderConditions::Allowed(all) => all.is_empty(),
+            HeaderConditions::Denied(all) => all.is_empty(),
+        };
+        (self.claims.is_empty() && matching.any(is_plain)).then_some(true)
+    }
+
     /// Whether the rule matches everything that its source sends.
     pub(super) fn is_unconditional(&self) -> bool {
         self.permissions.is_none() && self.claims.is_empty()
@@ -113,7 +127,7 @@ impl CompiledPermission {
         Self { methods: methods.clone(), path: PathMatcher::new(path), loose_path, headers, is_exact: *exact }
     }
 
-    fn matches(&self, view: &View<'_>, action: Action) -> bool {
+    fn matches_target(&self, view: &View<'_>, action: Action) -> bool {
         let is_method = |method: &Method| match action {
             Action::Allow => method == view.request.method,
             // Methods are case-sensitive (RFC 9110 §9.1), but some applications ignore the case.
@@ -125,6 +139,10 @@ impl CompiledPermission {
         (self.methods.is_empty() || self.methods.iter().any(is_method))
             && (self.path.matches(view, action)
                 || self.loose_path.as_ref().is_some_and(|path| path.matches_loosely(view)))
+    }
+
+    fn matches(&self, view: &View<'_>, action: Action) -> bool {
+        self.matches_target(view, action)
             && match &self.headers {
                 HeaderConditions::Allowed(all) => all.iter().all(|one| is_header_allowed(one, view.request)),
                 HeaderConditions::Denied(all) => all.iter().all(|one| one.matches(view.request, view.sent)),

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use http::HeaderMap;
+use http::{HeaderMap, HeaderValue, Method};
 use rustc_hash::FxHashMap;
 use xxhash_rust::xxh64::xxh64;
 
@@ -122,6 +122,25 @@ impl Policy {
         self.deny.find(source, domain, Action::Deny, CompiledRule::is_unconditional).is_none()
             && (self.allow.find(source, domain, Action::Allow, |_| true).is_some()
                 || self.default_for(source) == Action::Allow)
+    }
+
+    /// Checks a request of which only method and path are known; `None` if its headers or claims decide.
+    pub fn decide_target(&self, source: Option<&SpiffeId>, method: &Method, path: &str) -> Option<Action> {
+        let host = &HeaderValue::from_static("");
+        let request = &Request { source, method, path, headers: None, host, upgrade: None, claims: None };
+        let view = View { request, sent: None, path: PathVariants::new(path) };
+        let has = |table: &BySource<CompiledRule>, action, result| {
+            table
+                .find(source, &self.trust_domain, action, |rule| rule.matches_target(&view) == result)
+                .is_some()
+        };
+        if has(&self.deny, Action::Deny, Some(true)) {
+            Some(Action::Deny)
+        } else if has(&self.allow, Action::Allow, Some(true)) || self.default_for(source) == Action::Allow {
+            (!has(&self.deny, Action::Deny, None)).then_some(Action::Allow)
+        } else {
+            (!has(&self.allow, Action::Allow, None)).then_some(Action::Deny)
+        }
     }
 
     fn evaluate(&self, source: Option<&SpiffeId>, view: Option<&View<'_>>) -> Decision {

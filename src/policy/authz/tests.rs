@@ -705,3 +705,23 @@ proptest! {
 }
 
 static NO_HOST: HeaderValue = HeaderValue::from_static("");
+
+#[test]
+fn method_and_path_decide_unless_a_matching_rule_reads_more() {
+    let header = HeaderMatch { name: HeaderName::from_static("x-debug"), value: ValueMatch::Present(true) };
+    let policy = policy(vec![
+        rule("web", Action::Allow, under("/shop")),
+        rule("web", Action::Deny, under("/shop/admin")),
+        rule("web", Action::Deny, permission(&[Method::POST], PathPattern::Any, vec![header])),
+        RuleParams { claims: vec![claim("role", &["staff"])], ..rule("web", Action::Allow, under("/staff")) },
+    ]);
+    for (method, path, expected) in [
+        (Method::GET, "/shop", Some(Action::Allow)),
+        (Method::POST, "/shop", None),
+        (Method::POST, "/shop/admin", Some(Action::Deny)),
+        (Method::GET, "/staff", None),
+        (Method::POST, "/other", Some(Action::Deny)),
+    ] {
+        assert_eq!(policy.decide_target(Some(&id("web")), &method, path), expected, "{method} {path}");
+    }
+}

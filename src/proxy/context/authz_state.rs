@@ -10,10 +10,10 @@ use std::{
 use http::{Method, request::Parts};
 use rustc_hash::FxHashMap;
 
-use super::log_throttle::DenialLog;
+use super::{caller_samples::CallerSamples, log_throttle::DenialLog};
 use outrigger_policy::authz::{self, Action, Decision, EnforcementMode, Policy};
 use outrigger_rt::clock;
-use outrigger_snapshot::StartupGate;
+use outrigger_snapshot::{StartupGate, recent_callers::RecentCallers, sampling::Sampler};
 use outrigger_telemetry::metrics::{AuthzAction, AuthzMetrics, AuthzReason, Registry};
 use outrigger_types::SpiffeId;
 
@@ -32,11 +32,17 @@ pub(crate) struct AuthzState {
     sources: RefCell<FxHashMap<Box<str>, Rc<AuthzMetrics>>>,
     denial_log: Arc<DenialLog>,
     pub(crate) gate: Arc<StartupGate>,
+    pub(crate) samples: CallerSamples,
 }
 
 impl AuthzState {
-    pub(crate) fn new(registry: Arc<Registry>, denial_log: Arc<DenialLog>, gate: Arc<StartupGate>) -> Self {
-        Self { registry, sources: RefCell::default(), denial_log, gate }
+    pub(crate) fn new(
+        registry: Arc<Registry>,
+        denial_log: Arc<DenialLog>,
+        gate: Arc<StartupGate>,
+        recent: Arc<RecentCallers>,
+    ) -> Self {
+        Self { registry, sources: RefCell::default(), denial_log, gate, samples: CallerSamples::new(recent) }
     }
 
     /// Whether callers must wait because the shared rules, which may deny them, are not known yet.
@@ -68,6 +74,7 @@ impl AuthzState {
         if self.is_awaiting_rules(policy) {
             return false;
         }
+        self.samples.count_connection(caller, clock::now());
         if policy.allows_all() {
             return true;
         }
@@ -137,9 +144,12 @@ impl AuthzState {
     }
 }
 
-/// Counters for the caller of one connection; resolved on first use.
+/// Counters and sampler for the caller of one connection; resolved on first use.
 #[derive(Default)]
-pub(crate) struct CachedAuthzMetrics(pub(crate) OnceCell<Rc<AuthzMetrics>>);
+pub(crate) struct CallerState {
+    pub(crate) metrics: OnceCell<Rc<AuthzMetrics>>,
+    pub(crate) sampler: OnceCell<Rc<Sampler>>,
+}
 
 /// The checked request or connection, for the log.
 #[derive(Clone, Copy)]

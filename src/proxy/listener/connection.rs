@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     context::{
-        Downstream, Origin, Worker, authz_state::CachedAuthzMetrics, intercepted::Intercepted,
+        Downstream, Origin, Worker, authz_state::CallerState, intercepted::Intercepted,
         resolved::ResolvedHosts, sweeper::ConnectionPermission,
     },
     message::{
@@ -214,7 +214,7 @@ async fn serve_http(
         caller,
         source,
         only_probes,
-        decisions: CachedAuthzMetrics::default(),
+        decisions: CallerState::default(),
         state: Rc::clone(&state),
         limits: Arc::clone(&limits),
         timer: SpareTimer::default(),
@@ -268,7 +268,7 @@ fn inside_tunnel(outer: &Downstream, round: u32) -> Rc<Downstream> {
         caller: None,
         source: outer.source.clone(),
         only_probes: false,
-        decisions: CachedAuthzMetrics::default(),
+        decisions: CallerState::default(),
         state: watched_state(&outer.worker, &outer.limits, outer.side, None, round),
         limits: Arc::clone(&outer.limits),
         timer: SpareTimer::default(),

@@ -157,7 +157,7 @@ fn build_worker(index: usize, shared: Shared) -> Worker {
         inbound_tcp,
         mesh_tls,
         edge: params.edge.map(|edge| Rc::new(Edge::new(edge, &registry, max_handshakes))),
-        authz: AuthzState::new(registry, denial_log, params.gate),
+        authz: AuthzState::new(registry, denial_log, params.gate, Arc::clone(&params.recent.inbound)),
         policy_changes: PolicyChanges::new(snapshot.peek().inbound.authz.fingerprint()),
         journal: params.journal.writer(),
         recorder: params.recent.recorder(),

@@ -45,6 +45,11 @@ pub(super) fn check(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Res
     if downstream.worker.authz.is_awaiting_rules(policy) {
         return Err(Reason::unavailable(RULES_UNREAD));
     }
+    let samples = &downstream.worker.authz.samples;
+    let sampler = downstream.decisions.sampler.get_or_init(|| samples.sampler(downstream.caller_id()));
+    if sampler.is_due(record.started) {
+        samples.take(sampler, downstream.caller_id(), Some((&head.method, head.uri.path())), record.started);
+    }
     // Stored for another check if the rules change before the request ends.
     let sent = record.sent_headers.take();
     record.permit = Some(AuthorizedRequest::new(downstream, head, info, sent, record.verified.clone()));
@@ -86,6 +91,7 @@ pub(super) fn check_tunnel(snapshot: &MeshSnapshot, record: &mut RequestRecord) 
     if downstream.worker.authz.is_awaiting_rules(policy) {
         return Err(Reason::unavailable(RULES_UNREAD));
     }
+    downstream.worker.authz.samples.count_connection(downstream.caller_id(), record.started);
     if policy.allows_all() {
         return Ok(());
     }

@@ -99,5 +99,8 @@ pub(super) fn enforce(
 
 /// Returns the counters for the caller on this connection.
 pub(super) fn metrics<'d>(downstream: &'d Downstream, policy: &Policy) -> &'d Rc<AuthzMetrics> {
-    downstream.decisions.0.get_or_init(|| downstream.worker.authz.metrics_for(downstream.caller_id(), policy))
+    downstream
+        .decisions
+        .metrics
+        .get_or_init(|| downstream.worker.authz.metrics_for(downstream.caller_id(), policy))
 }
