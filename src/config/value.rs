@@ -166,9 +166,20 @@ pub(super) fn word<T: Clone>(
     reserved: &[&'static str],
     report: &mut Report,
 ) -> Option<T> {
+    word_or(node, words, reserved, &[], report)
+}
+
+/// Like [`word`], for a key whose errors should also name its `other_forms`.
+pub(super) fn word_or<T: Clone>(
+    node: &Node,
+    words: &[(&'static str, T)],
+    reserved: &[&'static str],
+    other_forms: &[&str],
+    report: &mut Report,
+) -> Option<T> {
     report.accepts(node, || words.iter().map(|(name, _)| Shape::Word(name)));
     let names: Vec<&str> = words.iter().map(|(name, _)| *name).collect();
-    let choice = format!("one of: {}", names.join(", "));
+    let choice = format!("one of: {}", [&names[..], other_forms].concat().join(", "));
     let example = names.first().copied().unwrap_or_default();
     if let Some(&Scalar { kind: Kind::Bool(is_on), .. }) = node.scalar() {
         let finding = expected(node, "a word", example).help(choice.clone());

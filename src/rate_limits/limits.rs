@@ -19,7 +19,6 @@ struct Limit {
     params: RateLimitParams,
     table: Arc<ShareTable>,
     ledger: Ledger,
-    is_cut_off: bool,
 }
 
 impl Limits {
@@ -29,9 +28,8 @@ impl Limits {
         for (side, limiter) in limiters {
             let Some(table) = limiter.shares() else { continue };
             self.limits.entry(limit_id(side, &limiter.params)).or_insert_with_key(|id| {
-                let (ledger, is_cut_off) =
-                    before.remove(id).map(|limit| (limit.ledger, limit.is_cut_off)).unwrap_or_default();
-                Limit { params: limiter.params.clone(), table: Arc::clone(table), ledger, is_cut_off }
+                let ledger = before.remove(id).map(|limit| limit.ledger).unwrap_or_default();
+                Limit { params: limiter.params.clone(), table: Arc::clone(table), ledger }
             });
         }
     }
@@ -67,18 +65,10 @@ impl Limits {
         limits.sort_by_cached_key(|(_, limit)| limit.table.keys());
         let mut free = MAX_ROWS;
         for (waiting, (id, limit)) in (1..=limits.len()).rev().zip(limits) {
-            let Limit { params, table, ledger, is_cut_off } = limit;
+            let Limit { params, table, ledger } = limit;
             let settled = ledger.settle(params, &table.take_usage(), free.div_ceil(waiting), interval, now);
             table.apply(params, settled.share, &settled.grants, now);
-            match (std::mem::replace(is_cut_off, settled.is_cut_off), settled.is_cut_off) {
-                (false, true) => {
-                    tracing::warn!(limit = %params.name, "cut off from the other instances; keeping the last share of the rate limit");
-                }
-                (true, false) => {
-                    tracing::info!(limit = %params.name, "share of the rate limit follows demand again");
-                }
-                (false, false) | (true, true) => {}
-            }
+            table.set_cut_off(settled.is_cut_off);
             free -= settled.rows.len();
             report.limits.insert(*id, settled.rows);
         }

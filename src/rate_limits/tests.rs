@@ -135,6 +135,40 @@ fn a_quota_per_hour_is_used_once_wherever_the_requests_go_and_a_reload_does_not_
 }
 
 #[test]
+fn an_instance_that_joins_learns_what_is_left_of_a_quota() {
+    for_each_seed(|seed| {
+        let mut service = Service::new(limit(100, Period::Hour), 1, seed);
+        assert_eq!((service.send(0, 1, 100), service.send(0, TENANT, 70)), (100, 70));
+        service.run(5, &[]);
+        service.add(1);
+        service.run(1, &[]);
+        assert_eq!(service.send(1, 1, 100), 0);
+        assert_in(service.run(10, &[0.0, 20.0]).total(), 29.0..=31.0);
+    });
+}
+
+#[test]
+fn a_burst_of_one_neither_lowers_the_rate_nor_rejects_half_of_it() {
+    for_each_seed(|seed| {
+        let params = RateLimitParams { burst: 1.try_into().unwrap(), ..limit(20, Period::Second) };
+        let mut service = Service::new(params, 4, seed);
+        assert_in(service.run(30, &[2.5; 4]).rejected, 0.0..=3.0);
+        assert_in(service.run(30, &[10.0; 4]).total(), 570.0..=640.0);
+    });
+}
+
+#[test]
+fn a_higher_rate_cancels_the_debt() {
+    for_each_seed(|seed| {
+        let mut service = Service::new(limit(10, Period::Hour), 4, seed);
+        assert!((0..4).all(|at| service.send(at, TENANT, 10) == 10));
+        service.run(2, &[]);
+        service.reload(limit(30, Period::Hour));
+        assert_in(service.run(10, &[10.0]).total(), 19.0..=21.0);
+    });
+}
+
+#[test]
 fn a_new_rate_applies_at_once() {
     for_each_seed(|seed| {
         let mut service = ten(1000, seed);
@@ -198,6 +232,7 @@ fn an_instance_keeps_a_large_share_when_cut_off_and_takes_all_after_five_minutes
         service.instances[0].side = 1;
         service.run(3, &[200.0]);
         assert_in(service.run(10, &[200.0]).total(), 620.0..=930.0);
+        assert!(service.instances[0].limiter.shares().unwrap().is_cut_off());
         service.run(290, &[]);
         assert_in(service.run(10, &[200.0]).total(), 1000.0..=1150.0);
     });
@@ -208,7 +243,13 @@ fn a_liar_takes_at_most_half_and_an_equal_part_of_the_rest() {
     for_each_seed(|seed| {
         let mut service = ten(1000, seed);
         service.instances[9].forge = |report| {
-            let row = Row { key: TENANT, demand: f32::MAX, admitted: u32::MAX, is_exhausted: true };
+            let row = Row {
+                key: TENANT,
+                demand: f32::MAX,
+                admitted: u32::MAX,
+                is_exhausted: true,
+                spent: u32::MAX,
+            };
             report.limits.values_mut().for_each(|rows| *rows = vec![row]);
         };
         service.run(2, &[200.0; 9]);

@@ -5,7 +5,7 @@ use std::{
     collections::{HashMap, hash_map::Entry},
     sync::{
         Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
 };
 
@@ -19,6 +19,7 @@ pub struct ShareTable {
     shards: [Mutex<Shard>; SHARDS],
     keys: AtomicUsize,
     share: Mutex<Share>,
+    is_cut_off: AtomicBool,
 }
 
 type Shard = HashMap<u64, ShareBucket>;
@@ -26,7 +27,12 @@ type Shard = HashMap<u64, ShareBucket>;
 impl Default for ShareTable {
     fn default() -> Self {
         let shards = std::array::from_fn(|_| Mutex::default());
-        Self { shards, keys: AtomicUsize::new(0), share: Mutex::new(Share::equal(1)) }
+        Self {
+            shards,
+            keys: AtomicUsize::new(0),
+            share: Mutex::new(Share::equal(1)),
+            is_cut_off: AtomicBool::new(false),
+        }
     }
 }
 
@@ -49,6 +55,16 @@ impl ShareTable {
     /// The share of the busiest key.
     pub fn share(&self) -> Share {
         *lock(&self.share)
+    }
+
+    /// Whether the shares stand still, because this instance hears no majority of the instances.
+    pub fn is_cut_off(&self) -> bool {
+        self.is_cut_off.load(Relaxed)
+    }
+
+    /// See [`Self::is_cut_off`].
+    pub fn set_cut_off(&self, is_cut_off: bool) {
+        self.is_cut_off.store(is_cut_off, Relaxed);
     }
 
     /// Number of keys, without the common one.

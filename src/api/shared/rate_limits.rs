@@ -60,6 +60,8 @@ pub struct RateLimitShare {
     pub per_second: f64,
     /// Number of instances that divide the limit, including this one.
     pub instances: u32,
+    /// This instance hears no majority of them, and keeps its last share.
+    pub cut_off: bool,
 }
 
 /// What a rate limit counts separately.

@@ -53,7 +53,9 @@ fn format_table(response: &RateLimitList) -> String {
         + &notes(response.items.iter().map(|item| &item.entry), response.status.as_ref())
 }
 
-fn row(RateLimitItem { entry, rate, key, destination, scope, share, .. }: &RateLimitItem) -> [String; 7] {
+fn row(
+    RateLimitItem { entry, rate, key, destination, scope, share, settings }: &RateLimitItem,
+) -> [String; 7] {
     let key = match key {
         Some(RateLimitKey::Header { header }) => format!("header {}", cell(header)),
         Some(RateLimitKey::Property(name)) => cell(name),
@@ -61,9 +63,12 @@ fn row(RateLimitItem { entry, rate, key, destination, scope, share, .. }: &RateL
     };
     let (rate, state) = (optional_cell(rate.as_ref()), shared::entry_state(entry));
     let scope = match share {
+        Some(share) if share.cut_off => format!("mesh (here {:.0}%, cut off)", share.fraction * 100.0),
         Some(share) => format!("mesh (here {:.0}%, instances: {})", share.fraction * 100.0, share.instances),
         None => cell(scope.as_deref().unwrap_or("instance")),
     };
+    let scope =
+        if settings.get("shadow").is_some_and(|is_on| *is_on == true) { scope + ", shadow" } else { scope };
     [cell(&entry.name), origin(entry), rate, key, cell(destination), state, scope]
 }
 
@@ -85,7 +90,7 @@ mod tests {
                 { "name": "tenants", "from": "store", "revision": 4, "rate": "5/m", "key": { "header": "x-tenant" },
                   "destination": "*", "state": "applied", "scope": "mesh", "share": { "fraction": 0.8, "instances": 3 } },
                 { "name": "far", "from": "store", "revision": 5, "rate": "1/h", "destination": "shop",
-                  "state": "elsewhere" },
+                  "state": "elsewhere", "shadow": true },
             ],
             "quarantined": [{ "name": "bad", "revision": 9, "reason": "OR110: no rate" }],
         });
@@ -94,7 +99,7 @@ mod tests {
             "NAME       FROM     RATE  KEY              TO    STATE           SCOPE\n\
              inbound#1  file     9/s   route            web   applied         instance\n\
              tenants    store@4  5/m   header x-tenant  *     applied         mesh (here 80%, instances: 3)\n\
-             far        store@5  1/h   -                shop  not-applicable  instance\n\
+             far        store@5  1/h   -                shop  not-applicable  instance, shadow\n\
              \nrejected entries:\nNAME  REVISION  REASON\nbad   9         OR110: no rate\n"
         );
     }

@@ -5,8 +5,8 @@ use serde_json::{Map, Value};
 
 use outrigger_api::shared::{
     AppliedPolicy, EntryDestination, IntentionEnforcement, IntentionItem, IntentionList, ListStatus,
-    ListedEntry, PolicyItem, PolicyList, QuarantinedEntry, RateLimitItem, RateLimitList, RateLimitShare,
-    RouteElsewhere,
+    ListedEntry, PolicyItem, PolicyList, QuarantinedEntry, RateLimitItem, RateLimitKey, RateLimitList,
+    RateLimitShare, RouteElsewhere,
 };
 use outrigger_config::{self as config, Config, RecordKind};
 use outrigger_process::records::{RecordState, SharedRecord, SharedView};
@@ -109,11 +109,17 @@ pub fn rate_limits(bundle: &Config, view: &SharedView, running: &[RateLimiter]) 
     let others = elsewhere(view, RecordKind::Limit).map(|(entry, record)| RateLimitItem {
         entry,
         rate: record.record.field("rate"),
-        key: None,
+        key: Some(match record.record.field("key.header") {
+            Some(header) => RateLimitKey::Header { header },
+            None => RateLimitKey::Property(record.record.field("key").unwrap_or_else(|| "route".to_owned())),
+        }),
         scope: record.record.field("scope").or_else(|| Some("instance".to_owned())),
         share: None,
         destination: destination(Some(record), bundle),
-        settings: Map::new(),
+        settings: Map::from_iter([(
+            "shadow".to_owned(),
+            record.record.field("shadow").is_some_and(|text| text.eq_ignore_ascii_case("true")).into(),
+        )]),
     });
     RateLimitList {
         items: applied.chain(others).collect(),
@@ -126,7 +132,12 @@ pub fn rate_limits(bundle: &Config, view: &SharedView, running: &[RateLimiter]) 
 fn rate_limit_share(limiter: &RateLimiter) -> Option<RateLimitShare> {
     let share = limiter.shares()?.share();
     let per_second = share.fraction * limiter.params.rate.per_second();
-    Some(RateLimitShare { fraction: share.fraction, per_second, instances: share.instances })
+    Some(RateLimitShare {
+        fraction: share.fraction,
+        per_second,
+        instances: share.instances,
+        cut_off: limiter.shares()?.is_cut_off(),
+    })
 }
 
 /// The section `intentions` of the effective configuration.

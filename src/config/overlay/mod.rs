@@ -148,7 +148,7 @@ impl Record {
         format!("{}{}", self.kind.prefix(), self.name)
     }
 
-    /// Returns the text value of a key, if present and valid.
+    /// Returns the text value of a key such as `rate` or `key.header`, if present and valid.
     pub fn field(&self, key: &str) -> Option<String> {
         match self.node() {
             Some(node) => field_of(node, key),
@@ -435,7 +435,7 @@ impl Base {
 }
 
 fn field_of(node: &Node, key: &str) -> Option<String> {
-    Some(node.get(key)?.scalar()?.text.clone())
+    Some(key.split('.').try_fold(node, |node, key| node.get(key))?.scalar()?.text.clone())
 }
 
 /// Gap between two texts, so that the end of one is not the start of the next.

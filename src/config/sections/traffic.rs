@@ -149,7 +149,7 @@ fn rate(node: &Node, report: &mut Report) -> Option<Rate> {
     });
     parsed.or_else(|| {
         error(codes::BAD_QUANTITY, node.span, format!("{} is not a rate", value::shown(scalar)))
-            .label("expected a number, a slash and one of s, m, h")
+            .label(format!("expected a number from 1 to {MAX_RATE}, a slash and one of s, m, h"))
             .help("for example `100/s` or `30/m`")
             .fail(report)
     })
@@ -168,7 +168,7 @@ fn key(node: &Node, report: &mut Report) -> Option<LimitKey> {
             ("source_address", LimitKey::SourceAddress),
             (SOURCE_SERVICE, LimitKey::SourceService),
         ];
-        return value::word(node, &words, &[], report);
+        return value::word_or(node, &words, &[], &["{ header: NAME }"], report);
     }
     let fields = Fields::open(node, &RATE_LIMIT_KEY, report)?;
     let (_, node) = fields.one_of(&["header"], AllowMissing::No, report)?;

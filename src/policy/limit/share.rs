@@ -66,7 +66,10 @@ impl Share {
 impl ShareBucket {
     /// A full bucket.
     pub fn new(params: &RateLimitParams, share: Share) -> Self {
-        let burst = share.of_tokens(params.burst.get().into()).round() as u32;
+        // Tokens move between instances four times a second. A bucket that cannot hold those would lower the rate.
+        let least = if share.instances > 1 { (params.rate.per_second() / 4.0).ceil() as u32 } else { 1 };
+        let burst = params.burst.get().max(least.min(UNDIVIDED_BURST));
+        let burst = share.of_tokens(burst.into()).round() as u32;
         let burst = NonZeroU32::new(burst).unwrap_or(NonZeroU32::MIN);
         // The time to fill the bucket must not overflow.
         let longest = u64::MAX / 4 / u64::from(burst.get());

@@ -41,6 +41,10 @@ pub(super) struct Account {
     pub(super) own: Usage,
     /// Requests that others have let through, as reported in this round.
     pub(super) charged: u32,
+    /// What others had counted before this instance joined them, as reported in this round.
+    pub(super) inherited: u32,
+    /// An instance has joined that does not know `spent`.
+    is_handed_over: bool,
     unreported: Usage,
     was_exhausted: bool,
     settled: Mono,
@@ -77,7 +81,7 @@ impl Round {
 impl Account {
     /// Brings demand and balance up to date. Returns `false` if the key is quiet and can wait.
     pub(super) fn advance(&mut self, round: &Round) -> bool {
-        if self.own.requests > 0 || self.charged > 0 {
+        if self.own.requests > 0 || self.charged > 0 || self.inherited > 0 || self.is_handed_over {
             self.used = round.now;
         } else if self.is_quiet(round) && round.now.since(self.settled) < round.quiet() {
             return false;
@@ -96,11 +100,22 @@ impl Account {
             (admitted + charged, round.max_debt())
         };
         let spent = (self.spent - round.rate * skipped).max(0.0) + taken - round.rate * elapsed;
-        self.spent = spent.clamp(0.0, round.capacity() + max_debt);
+        let inherited = f64::from(std::mem::take(&mut self.inherited)).min(round.capacity());
+        self.spent = spent.clamp(inherited, round.capacity() + max_debt);
         self.unreported.requests = self.unreported.requests.saturating_add(self.own.requests);
         self.unreported.admitted = self.unreported.admitted.saturating_add(self.own.admitted);
         self.settled = round.now;
         true
+    }
+
+    /// Puts the balance into the next row, unless the bucket refills in a moment anyway.
+    pub(super) fn hand_over(&mut self, round: &Round) {
+        self.is_handed_over = self.spent.min(round.capacity()) > round.rate * round.quiet().as_secs_f64();
+    }
+
+    /// Cancels what was let through beyond the limit of `round`.
+    pub(super) fn cancel_debt(&mut self, round: &Round) {
+        self.spent = self.spent.min(round.capacity());
     }
 
     /// Whether it can be forgotten.
@@ -112,11 +127,13 @@ impl Account {
     pub(super) fn urgency(&self, round: &Round) -> Option<f64> {
         (self.unreported.requests > 0 || self.demand > round.rate * round.min_fraction())
             .then(|| f64::from(self.unreported.requests) + self.demand * round.interval.as_secs_f64())
+            .or_else(|| self.is_handed_over.then(|| (self.spent / round.capacity()).min(1.0)))
     }
 
     pub(super) fn take_row(&mut self, key: u64, round: &Round) -> Row {
         let admitted = std::mem::take(&mut self.unreported).admitted;
-        Row { key, demand: self.demand as f32, admitted, is_exhausted: self.balance(round) < 1.0 }
+        let spent = if std::mem::take(&mut self.is_handed_over) { self.spent.round() as u32 } else { 0 };
+        Row { key, demand: self.demand as f32, admitted, is_exhausted: self.balance(round) < 1.0, spent }
     }
 
     /// Ends the round, and returns the settings of the bucket for the next.

@@ -14,7 +14,8 @@ use outrigger_types::Mono;
 pub struct Ledger {
     peers: BTreeMap<u64, Peer>,
     accounts: BTreeMap<u64, Account>,
-    settled: Option<Mono>,
+    last: Option<Round>,
+    has_newcomer: bool,
 }
 
 /// The last report of another instance.
@@ -22,6 +23,8 @@ pub struct Ledger {
 struct Peer {
     heard: Mono,
     round: u64,
+    /// Number of its reports before this one.
+    earlier: u64,
     rows: Vec<Row>,
 }
 
@@ -49,15 +52,18 @@ impl Ledger {
         if self.peers.get(&peer).is_some_and(|last| last.round == round) {
             return;
         }
-        for row in rows.iter().filter(|row| row.admitted > 0) {
+        for row in rows.iter().filter(|row| row.admitted > 0 || row.spent > 0) {
             // Half of the table is kept for keys with requests at this instance.
             let has_room = self.accounts.len() < params.max_keys as usize / 2;
             if has_room || self.accounts.contains_key(&row.key) {
                 let account = self.accounts.entry(row.key).or_default();
                 account.charged = account.charged.saturating_add(row.admitted);
+                account.inherited = account.inherited.max(row.spent);
             }
         }
-        self.peers.insert(peer, Peer { heard: now, round, rows });
+        let earlier = self.peers.get(&peer).map_or(0, |last| last.earlier + 1);
+        self.has_newcomer |= HAND_OVER_AT.contains(&earlier);
+        self.peers.insert(peer, Peer { heard: now, round, earlier, rows });
     }
 
     /// Forgets instances that have ended, or no longer have the limit.
@@ -75,6 +81,12 @@ impl Ledger {
         now: Mono,
     ) -> Settlement {
         let round = self.begin_round(params, interval, now);
+        if let Some(lower) = self.last.replace(round).filter(|last| last.rate < round.rate) {
+            self.accounts.values_mut().for_each(|account| account.cancel_debt(&lower));
+        }
+        if std::mem::take(&mut self.has_newcomer) {
+            self.accounts.values_mut().for_each(|account| account.hand_over(&round));
+        }
         for (key, usage) in usage {
             self.accounts.entry(*key).or_default().own = *usage;
         }
@@ -109,7 +121,7 @@ impl Ledger {
         let assumed = Mono::ZERO.after(now.since(Mono::ZERO).saturating_sub(interval));
         Round {
             now,
-            before: self.settled.replace(now).unwrap_or(assumed),
+            before: self.last.map_or(assumed, |last| last.now),
             interval,
             rate: params.rate.per_second(),
             burst: params.burst.get().into(),
@@ -142,6 +154,8 @@ fn take_rows(due: &mut [(u64, &mut Account)], max_rows: usize, round: &Round) ->
     urgent.into_iter().map(|(_, key, account)| account.take_row(key, round)).collect()
 }
 
+/// A new instance gets the balances after its first report, and again later, since reports can be lost.
+const HAND_OVER_AT: [u64; 2] = [0, 12];
 /// An instance counts as silent after so many rounds without a report.
 const SILENT_ROUNDS: u32 = 3;
 /// After this time the silent instances are taken for dead, so that survivors do not stay at a small share for ever.

@@ -31,6 +31,8 @@ pub struct Row {
     pub admitted: u32,
     /// By the sender's count, the mesh has no token left.
     pub is_exhausted: bool,
+    /// For an instance that has joined: the tokens that the bucket of the mesh lacks. Otherwise 0.
+    pub spent: u32,
 }
 
 /// The bytes are no report.
@@ -39,7 +41,7 @@ pub struct Row {
 pub struct InvalidReport;
 
 impl Report {
-    /// Encodes the report, with at most 20 bytes per row.
+    /// Encodes the report, with at most 25 bytes per row.
     pub fn encode(&self) -> Vec<u8> {
         // Cannot fail: the buffer is in memory.
         postcard::to_allocvec(self).unwrap_or_default()
@@ -64,13 +66,19 @@ mod tests {
     use super::*;
 
     fn encoded(rows: impl IntoIterator<Item = (u64, f32)>) -> Vec<u8> {
-        let rows = rows.into_iter().map(|(key, demand)| Row { key, demand, admitted: 3, is_exhausted: true });
+        let rows = rows.into_iter().map(|(key, demand)| Row {
+            key,
+            demand,
+            admitted: 3,
+            is_exhausted: true,
+            spent: 5,
+        });
         Report { round: 9, limits: [(LimitId(*b"limit-id"), rows.collect())].into() }.encode()
     }
 
     #[test]
     fn the_format_stays_the_same() {
-        let bytes = b"\x09\x01limit-id\x01\x07\0\0\0\x40\x03\x01";
+        let bytes = b"\x09\x01limit-id\x01\x07\0\0\0\x40\x03\x01\x05";
         assert_eq!(encoded([(7, 2.0)]), bytes);
         assert_eq!(Report::decode(&[&bytes[..], b"later"].concat()).unwrap().encode(), bytes);
     }

@@ -27,7 +27,7 @@ export function rateLimitCard(services, hasStore) {
         cell: ({ share }) =>
           share && [
             rate(share.per_second),
-            aside(`${percent(share.fraction, 1)}, ${count(share.instances, "instance")}`),
+            aside(`${percent(share.fraction, 1)}, ${share.cut_off ? "cut off" : count(share.instances, "instance")}`),
           ],
       },
       { title: "Source", cell: origin },
