@@ -223,7 +223,7 @@ async fn start(
     let parts = Arc::new(parts);
     let conditions = Conditions::start(Arc::clone(&parts), process);
     let backend = AppBackend {
-        explainer: Explainer::start(Arc::clone(&parts), reload.clone(), process),
+        explainer: Explainer::start(Arc::clone(&parts), Arc::clone(&conditions), reload.clone(), process),
         observer: Observer::start(Arc::clone(&parts), Arc::clone(&conditions), process),
         registry,
         reload: reload.clone(),

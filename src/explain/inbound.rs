@@ -12,6 +12,7 @@ use crate::{
 use outrigger_policy::authz::{Action, Decision, EnforcementMode, Reason, Scope, is_header_alias};
 use outrigger_proxy::dry_run::DryRun;
 use outrigger_snapshot::listeners::MtlsMode;
+use outrigger_status::conditions;
 use outrigger_types::{Direction, SpiffeId};
 
 /// What would you do with this request of another sidecar?
@@ -55,6 +56,7 @@ impl Question for Inbound {
                 && traffic::admit(local, &section, &request, &inbound.route, &mut answer) =>
             {
                 traffic::describe_timeout(&section, &inbound.route, &mut answer);
+                describe_application(local, &mut answer);
                 if inbound.ext_authz.is_some() && inbound.authz.mode() == EnforcementMode::Enforce {
                     let why = format!("{service} asks an external service about each request");
                     answer.unknown("ext_authz", &why).at(local.file.place(&["intentions", "ext_authz"]));
@@ -156,6 +158,14 @@ impl Inbound {
         let mut missing: Vec<&str> = generated.collect();
         missing.extend(self.request.withheld.iter().map(String::as_str));
         missing.into_iter().find(is_read)
+    }
+}
+
+/// Callers take an instance for healthy until their requests fail.
+fn describe_application(local: &Local, answer: &mut Answer) {
+    let all = conditions::details(&local.conditions.current());
+    if let Some(worst) = all.into_iter().find(|one| one.name.starts_with("application-")) {
+        answer.step("status", worst.text).problem();
     }
 }
 

@@ -22,7 +22,7 @@ use self::{access::Access, inbound::Inbound, members::Sidecar, outbound::Outboun
 use outrigger_admin::Problem;
 use outrigger_api::explain::{Explanation, MeshAccess};
 use outrigger_process::{reload::ReloadHandle, state::Process};
-use outrigger_status::conditions::Parts;
+use outrigger_status::conditions::{Conditions, Parts};
 use outrigger_types::Secret;
 
 pub use self::text::format_explanation;
@@ -32,8 +32,13 @@ pub struct Explainer(Sidecar);
 
 impl Explainer {
     /// Starts the tasks that answer other members.
-    pub fn start(parts: Arc<Parts>, reload: ReloadHandle, process: &mut Process) -> Self {
-        let sidecar = Sidecar { parts, reload };
+    pub fn start(
+        parts: Arc<Parts>,
+        conditions: Arc<Conditions>,
+        reload: ReloadHandle,
+        process: &mut Process,
+    ) -> Self {
+        let sidecar = Sidecar { parts, conditions, reload };
         sidecar.serve::<Outbound>(process);
         sidecar.serve::<Inbound>(process);
         sidecar.serve::<Access>(process);

@@ -14,7 +14,7 @@ use outrigger_process::{
     state::Process,
 };
 use outrigger_rt::{Phase, clock};
-use outrigger_status::conditions::Parts;
+use outrigger_status::conditions::{Conditions, Parts};
 use outrigger_types::{Mono, Secret};
 
 /// A question between members. It and its answer are JSON that other releases read: add fields only with defaults.
@@ -30,6 +30,7 @@ pub(crate) trait Question: Serialize + DeserializeOwned + Send + Sync + 'static 
 #[derive(Clone)]
 pub(crate) struct Sidecar {
     pub(crate) parts: Arc<Parts>,
+    pub(crate) conditions: Arc<Conditions>,
     pub(crate) reload: ReloadHandle,
 }
 
@@ -134,6 +135,7 @@ impl Sidecar {
         let is_trusted = config.identity.is_none()
             || asker.is_none_or(|asker| asker.is_operator || asker.service == config.directory.local.name);
         question.answer(&Local {
+            conditions: Arc::clone(&self.conditions),
             snapshot: parts.cell.load(),
             view: self.view(),
             parts,

@@ -8,6 +8,7 @@ use crate::{
     settings::{Local, Section},
 };
 use outrigger_config::RecordKind;
+use outrigger_membership::MemberState;
 use outrigger_proxy::dry_run::Way;
 use outrigger_rt::clock;
 use outrigger_snapshot::{
@@ -119,6 +120,26 @@ pub(crate) fn describe_endpoints(
     if !others.is_empty() {
         let healthy = others.iter().filter(|endpoint| endpoint.state(now) == EndpointState::Healthy).count();
         answer.step("endpoint", format!("{} more", others.len())).state = Some(format!("{healthy} healthy"));
+    }
+    if matches!(cluster.params.source, EndpointSource::Mesh) {
+        describe_absent(local, cluster, answer);
+    }
+}
+
+/// Describes the members of the service that are no endpoints any more.
+fn describe_absent(local: &Local, cluster: &Cluster, answer: &mut Answer) {
+    let absent = local.view.members.iter().filter_map(|member| {
+        let facts = member.facts.as_ref().filter(|facts| *facts.service == *cluster.params.name)?;
+        let state = match member.state {
+            MemberState::Dead if !local.view.is_replaced(member) => "dead",
+            MemberState::Alive | MemberState::Suspect if facts.is_draining => "draining",
+            _ => return None,
+        };
+        let is_endpoint = cluster.endpoints.iter().any(|one| one.node.as_deref() == Some(&*facts.node));
+        (!is_endpoint).then_some((&facts.node, state))
+    });
+    for (node, state) in absent.take(MAX_ENDPOINTS) {
+        answer.step("endpoint", node.to_string()).state = Some(format!("{state}, not chosen"));
     }
 }
 

@@ -7,11 +7,15 @@ use outrigger_membership::MembershipView;
 use outrigger_policy::authz::{Intentions, RuleParams};
 use outrigger_process::records::{SharedRecord, SharedView};
 use outrigger_snapshot::{MeshSnapshot, Route};
-use outrigger_status::{authz_dry_run::shared_rule, conditions::Parts};
+use outrigger_status::{
+    authz_dry_run::shared_rule,
+    conditions::{Conditions, Parts},
+};
 
 /// The state of this sidecar for one answer.
 pub(crate) struct Local {
     pub(crate) parts: Arc<Parts>,
+    pub(crate) conditions: Arc<Conditions>,
     pub(crate) snapshot: Arc<MeshSnapshot>,
     pub(crate) view: Arc<MembershipView>,
     pub(crate) file: Arc<Base>,

@@ -48,7 +48,7 @@ pub(super) const MAX_REQUESTS: u8 = 2;
 /// Reason why a request to a member failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CallError {
-    #[error("cannot connect: {0}")]
+    #[error("{0}")]
     Unreachable(String),
     #[error("TLS: {1}")]
     Tls(TlsRefusal, String),

@@ -71,6 +71,12 @@ fn stream(text: &str) -> Result<(), Failure> {
     })
 }
 
+/// Rows and columns, if the output is a terminal that knows them.
+fn terminal_size() -> Option<(usize, usize)> {
+    let size = rustix::termios::tcgetwinsize(io::stdout()).ok()?;
+    (size.ws_row > 2 && size.ws_col > 2).then(|| (size.ws_row.into(), size.ws_col.into()))
+}
+
 /// One line for each reason.
 fn unanswered_lines(unanswered: &[Unanswered]) -> String {
     let mut by_reason = BTreeMap::<_, Vec<_>>::new();

@@ -24,6 +24,9 @@ pub struct Waits {
     status: AtomicU16,
     given_up: AtomicU32,
     given_up_at: AtomicU64,
+    /// Like `waiting`, for responses that owe a part of their announced length.
+    owing: AtomicU64,
+    broken_off: AtomicU32,
 }
 
 /// How a wait ended.
@@ -58,6 +61,12 @@ pub struct WaitReading {
     pub given_up: u32,
     /// When the last of them was.
     pub given_up_at: Mono,
+    /// Responses that owe a part of their announced length.
+    pub owing: u32,
+    /// When their last parts came, on average.
+    pub owing_since: Mono,
+    /// Responses that broke off after their head, ever. Wraps.
+    pub broken_off: u32,
 }
 
 impl Waits {
@@ -92,13 +101,31 @@ impl Waits {
         self.given_up.store(0, Relaxed);
     }
 
+    /// A response has an announced length, and its next part is not there.
+    #[inline]
+    pub fn begin_body(&self, since: Mono) {
+        self.owing.fetch_add(summand(since), Relaxed);
+    }
+
+    /// Ends [`Self::begin_body`].
+    #[inline]
+    pub fn end_body(&self, since: Mono) {
+        self.owing.fetch_sub(summand(since), Relaxed);
+    }
+
+    /// The endpoint did not finish a response.
+    pub fn count_broken_off(&self) {
+        self.broken_off.fetch_add(1, Relaxed);
+    }
+
     /// Returns the current state.
     pub fn read(&self) -> WaitReading {
-        let (packed, responded_at) = (self.waiting.load(Relaxed), self.responded_at.load(Relaxed));
-        let all = packed & ((1 << COUNT_BITS) - 1);
-        let mean_start = Mono::ZERO.after(Duration::from_secs((packed >> COUNT_BITS) / all.max(1)));
-        let all = u32::try_from(all).unwrap_or(u32::MAX);
+        let ((all, mean_start), (owing, owing_since)) = (unpack(&self.waiting), unpack(&self.owing));
+        let responded_at = self.responded_at.load(Relaxed);
         WaitReading {
+            owing,
+            owing_since,
+            broken_off: self.broken_off.load(Relaxed),
             waiting: if self.was_overtaken(mean_start) {
                 self.since_response.load(Relaxed).min(all)
             } else {
@@ -131,6 +158,13 @@ impl Waits {
 #[inline]
 fn summand(started: Mono) -> u64 {
     started.since(Mono::ZERO).as_secs() << COUNT_BITS | 1
+}
+
+/// The number of summands, and their mean start.
+fn unpack(sum: &AtomicU64) -> (u32, Mono) {
+    let packed = sum.load(Relaxed);
+    let count = packed & ((1 << COUNT_BITS) - 1);
+    (count as u32, Mono::ZERO.after(Duration::from_secs((packed >> COUNT_BITS) / count.max(1))))
 }
 
 /// Cheaper than an atomic addition.

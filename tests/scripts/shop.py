@@ -3,6 +3,7 @@
 
 import contextlib
 import http.client
+import itertools
 import json
 import os
 import secrets
@@ -26,14 +27,16 @@ SLOW_SECONDS = 0.8
 
 
 class Application(ThreadingHTTPServer):
-    """Calls the next service, and responds with 500 if that fails. `mode` is `ok`, `error`, `slow` or `hang`; at pay, a path
-    of that name has the same effect on one request. `passes_on` names the headers that it copies to its call."""
+    """Calls the next service, and responds with 500 if that fails. `mode` is `ok`, `error`, `slow`, `hang`, `stall`,
+    `cut` or `flaky`; at pay, the paths `/error` and `/slow` have the same effect on one request.
+    `passes_on` names the headers that it copies to its call."""
 
     request_queue_size = 256
 
     def __init__(self, node: "Node") -> None:
         super().__init__(("127.0.0.1", 0), Handler)
         self.node, self.mode = node, "ok"
+        self.requests = itertools.count()
         self.passes_on = ["x-request-id", "traceparent"]
 
     def handle_error(self, *_: Any) -> None:
@@ -56,9 +59,13 @@ class Handler(BaseHTTPRequestHandler):
             time.sleep(0.1)
         if "slow" in modes:
             time.sleep(SLOW_SECONDS)
-        self.send_response_only(500 if "error" in modes else status)
-        self.send_header("content-length", "0")
+        is_flake = "flaky" in modes and next(app.requests) % 7 == 0
+        self.send_response_only(500 if "error" in modes or is_flake else status)
+        self.close_connection = "stall" in modes or "cut" in modes
+        self.send_header("content-length", "9" if self.close_connection else "0")
         self.end_headers()
+        while app.mode == "stall":
+            time.sleep(0.1)
 
 
 class Node:
@@ -209,12 +216,14 @@ def configured(shop: Shop, names: list[str], **sections: Any) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def behaving(shop: Shop, mode: str) -> Iterator[None]:
-    shop.nodes["pay-2"].app.mode = mode
+def behaving(shop: Shop, mode: str, names: tuple[str, ...] = ("pay-2",)) -> Iterator[None]:
+    for name in names:
+        shop.nodes[name].app.mode = mode
     try:
         yield
     finally:
-        shop.nodes["pay-2"].app.mode = "ok"
+        for name in names:
+            shop.nodes[name].app.mode = "ok"
 
 
 @contextlib.contextmanager
@@ -251,6 +260,9 @@ FAILURES = {
     "hangs": Failure(lambda shop: behaving(shop, "hang"), "pay-2", "hangs"),
     "slow": Failure(lambda shop: behaving(shop, "slow"), "pay-2", "is slow"),
     "errors": Failure(lambda shop: behaving(shop, "error"), "pay-2", "is failing"),
+    "some-errors": Failure(lambda shop: behaving(shop, "flaky", ("pay-1", "pay-2")), "pay-", "is failing"),
+    "stalls": Failure(lambda shop: behaving(shop, "stall"), "pay-2", "headers"),
+    "breaks-off": Failure(lambda shop: behaving(shop, "cut"), "pay-2", "broke off"),
     # The resolver answers names in .invalid itself (RFC 6761).
     "wrong-name": Failure(lambda shop: configured(shop, ["cart-2"], services={
         "pay": {"dns": "pay.invalid.:15006"}}), "cart-2", "pay.invalid"),

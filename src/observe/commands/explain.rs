@@ -44,12 +44,18 @@ fn lines(TreeHop { depth, is_cause, is_inferred, hop }: &TreeHop) -> String {
     let what = if is_inbound {
         format!("serves {}", hop.from)
     } else {
-        format!("calls {}: {} {}", cell(&hop.to), hop.method, hop.path)
+        format!(
+            "calls {}: {} {}",
+            cell(if hop.to.is_empty() { &hop.host } else { &hop.to }),
+            hop.method,
+            hop.path
+        )
     };
     let mark = if *is_cause { "  <- here" } else { "" };
     let head = format!("{} {what} → {} in {}{mark}", hop.node, outcome(hop), format_millis(hop.duration_ms));
+    let not_retried = hop.not_retried.as_deref().map(|reason| retry_obstacle(reason).to_owned());
     let settings =
-        [("route", &hop.route), ("rule", &hop.rule), ("timer:", &hop.timer), ("no retry:", &hop.not_retried)];
+        [("route", &hop.route), ("rule", &hop.rule), ("timer:", &hop.timer), ("no retry:", &not_retried)];
     let mut details: Vec<_> =
         settings.iter().filter_map(|(name, value)| Some(format!("{name} {}", value.as_ref()?))).collect();
     for (number, attempt) in (1..).zip(&hop.attempts) {
@@ -83,6 +89,18 @@ fn lines(TreeHop { depth, is_cause, is_inferred, hop }: &TreeHop) -> String {
         text += &wrap(&format!("{indent}    "), &printable(&details.join("; ")));
     }
     text
+}
+
+fn retry_obstacle(reason: &str) -> &str {
+    match reason {
+        "attempts" => "no attempt is left, or an earlier hop retries",
+        "budget" => "the retry budget is used up",
+        "overflow" => "too many retries are running",
+        "body" => "the body cannot be sent again",
+        "not_idempotent" => "it may have been processed",
+        "deadline" => "too little time is left",
+        other => other,
+    }
 }
 
 /// Leaves half of a line for the text.

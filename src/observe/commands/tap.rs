@@ -2,7 +2,7 @@
 
 use std::{num::NonZero, time::Duration};
 
-use super::{LOCAL_ONLY, get, get_as_operator, outcome, query, stream, unanswered_lines};
+use super::{LOCAL_ONLY, get, get_as_operator, outcome, query, stream, terminal_size, unanswered_lines};
 use crate::{figures::format_millis, requests::parse_status};
 use outrigger_api::mesh::{RequestHop, RequestList};
 use outrigger_console::{
@@ -130,13 +130,12 @@ fn line(hop: &RequestHop, output: Output) -> String {
     } else {
         format!("{node} → {}", cell(to))
     };
-    let text = format!(
-        "{time} {call:<18} {:>6} {} {method} {path}  {}",
-        format_millis(hop.duration_ms),
-        outcome(hop),
-        hop.request_id
-    );
-    printable(&text) + "\n"
+    let text =
+        format!("{time} {call:<18} {:>6} {} {method} {path}", format_millis(hop.duration_ms), outcome(hop),);
+    let (text, id) = (printable(&text), printable(&hop.request_id));
+    // The ID stays in one piece, to be copied.
+    let fits = terminal_size().is_none_or(|(_, columns)| text.chars().count() + 2 + id.len() <= columns);
+    format!("{text}{}{id}\n", if fits { "  " } else { "\n              " })
 }
 
 const INTERVAL: Duration = Duration::from_secs(1);

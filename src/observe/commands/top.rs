@@ -7,7 +7,7 @@ use std::{
 
 use clap::ValueEnum as _;
 
-use super::{get, query, stream, unanswered_lines};
+use super::{get, query, stream, terminal_size, unanswered_lines};
 use crate::{figures::format_millis, traffic::Detail};
 use outrigger_api::{
     Received,
@@ -61,10 +61,7 @@ pub fn top(args: &TopArgs) -> Result<(), Failure> {
     }
     let mut screen = "counting requests; Ctrl-C ends\n".to_owned();
     loop {
-        let size = rustix::termios::tcgetwinsize(io::stdout())
-            .ok()
-            .filter(|size| size.ws_row > 2 && size.ws_col > 2);
-        stream(&draw(&screen, size.map_or((24, 80), |size| (size.ws_row.into(), size.ws_col.into()))))?;
+        stream(&draw(&screen, terminal_size().unwrap_or((24, 80))))?;
         std::thread::sleep(args.interval);
         // A restart of the sidecar does not end the view.
         screen = fetch().map_or_else(|failure| failure.text, |traffic| text(&traffic, args.by));
@@ -109,7 +106,16 @@ fn text(traffic: &Traffic, by: Detail) -> String {
     let table = match by {
         Detail::Service => columns([0, 1, 4, 5, 6, 7, 8, 9], &rows),
         Detail::Route => columns([0, 1, 2, 4, 5, 6, 7, 8, 9], &rows),
-        Detail::Instance => format_columns(HEADING, rows),
+        Detail::Instance => format_columns(HEADING, rows.clone()),
+    };
+    // In a narrow terminal, the reason of a failure matters more than median and padlock.
+    let fits =
+        terminal_size().is_none_or(|(_, width)| table.lines().all(|line| line.chars().count() < width));
+    let table = match by {
+        _ if fits => table,
+        Detail::Service => columns([0, 1, 4, 5, 7, 9], &rows),
+        Detail::Route => columns([0, 1, 2, 4, 5, 7, 9], &rows),
+        Detail::Instance => columns([0, 2, 3, 4, 5, 7, 9], &rows),
     };
     format!("requests of the last {seconds:.0}s\n{missing}\n{table}")
 }

@@ -13,7 +13,7 @@ pub(super) fn judge(tree: &mut [TreeHop], id: &str) -> String {
     else {
         let slow = short_duration(SLOW);
         return format!(
-            "no sidecar has this request; each keeps its latest that failed, were retried or took {slow}"
+            "no sidecar has this request; each keeps its latest that failed, were retried or took {slow}, once they have ended"
         );
     };
     let mut path = vec![root];
@@ -82,12 +82,19 @@ fn why(hop: &RequestHop) -> String {
             Some(rule) => format!("the rule `{rule}` denies {from} → {to}"),
             None => format!("a new rule denies {from} → {to}"),
         },
-        ("no_route", _) => format!("no route matches {}{}", hop.host, hop.path),
+        ("no_route", _) => format!("no route matches the host `{}` with the path `{}`", hop.host, hop.path),
         ("no_endpoint", _) => format!("`{to}` has no endpoints"),
         ("connection_refused", _) if is_inbound(hop) => {
             format!("{target} refused the connection at {address}")
         }
         ("connection_refused", _) => format!("{target} refused the connection"),
+        ("answer_broke_off", _) => format!("the response of {target} broke off"),
+        ("downstream_closed", _) if *status != 0 => {
+            format!(
+                "{target} had not finished its response when the caller gave up, after {}",
+                format_millis(hop.duration_ms)
+            )
+        }
         ("downstream_closed", _) if last.is_some() => {
             format!("{target} had not answered when the caller gave up, after {waited}")
         }

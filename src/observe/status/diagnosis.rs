@@ -30,7 +30,14 @@ pub(super) fn causes(asker: &str, reports: &[Answer<Report>], silent: &[Cause]) 
             edges.entry((&*member.service, &*call.service)).or_default().push((&member.body, call));
         }
     }
-    diagnosis.graph.causes(|from, to| describe(edges.get(&(from, to))?))
+    let mut causes = diagnosis.graph.causes(|from, to| describe(edges.get(&(from, to))?));
+    // A member that cannot be asked has had its problem since its callers noticed.
+    let complaints = complaints(reports);
+    for cause in causes.iter_mut().filter(|cause| cause.since.is_none()) {
+        let about = cause.nodes.iter().filter_map(|node| complaints.get(&**node)).flatten();
+        cause.since = about.filter_map(|(.., complaint)| complaint.since.clone()).min();
+    }
+    causes
 }
 
 #[derive(Default)]

@@ -64,7 +64,15 @@ impl<'a> Graph<'a> {
         let mut causes: Vec<_> = groups.into_values().map(cause).collect();
         causes.sort_by_cached_key(|cause| {
             let depth = cause.effects.iter().map(|effect| effect.depth).max();
-            (cause.severity == "note", std::cmp::Reverse(depth), rank(&cause.severity), cause.nodes.clone())
+            // A lost member is often behind the problems of the store and of rate limits.
+            let is_silent = cause.condition == "member-silent";
+            (
+                cause.severity == "note",
+                std::cmp::Reverse(depth),
+                rank(&cause.severity),
+                !is_silent,
+                cause.nodes.clone(),
+            )
         });
         causes
     }

@@ -26,7 +26,7 @@ use crate::{
 use outrigger_policy::classify::{GRPC_STATUS, Outcome};
 use outrigger_rt::clock;
 use outrigger_snapshot::Admission;
-use outrigger_types::{Flag, GrpcStatus};
+use outrigger_types::{Flag, GrpcStatus, Mono};
 
 /// Body of a response to a client.
 pub(crate) enum ResponseBody {
@@ -55,6 +55,8 @@ pub(crate) struct UpstreamBody {
     incoming: Incoming,
     /// Remaining bytes of the announced length.
     expected_bytes: Option<u64>,
+    /// Since when the endpoint owes the next of them.
+    owed_since: Option<Mono>,
     lease: Option<Lease>,
     record: Box<RequestRecord>,
     deadline: Deadline,
@@ -77,6 +79,7 @@ impl UpstreamBody {
         Self {
             incoming,
             expected_bytes,
+            owed_since: None,
             lease: Some(lease),
             record,
             deadline,
@@ -137,6 +140,19 @@ impl UpstreamBody {
         }
     }
 
+    /// Tells the endpoint that its response is awaited. One without a length may be a stream, which pauses as it likes.
+    fn begin_wait(&mut self) {
+        if let (None, Some(_), Some(admission)) = (self.owed_since, self.expected_bytes, &self.admission) {
+            admission.endpoint().live.waits().begin_body(*self.owed_since.insert(self.deadline.coarse_now()));
+        }
+    }
+
+    fn end_wait(&mut self) {
+        if let (Some(since), Some(admission)) = (self.owed_since.take(), &self.admission) {
+            admission.endpoint().live.waits().end_body(since);
+        }
+    }
+
     /// Completes the response and releases its connection.
     fn complete(&mut self) {
         self.record.finished = true;
@@ -149,6 +165,13 @@ impl UpstreamBody {
 
     fn fail(&mut self, flag: Flag, reason: &'static str) {
         self.record.fail_with_reason(flag, reason);
+        self.record.trail.has_stalled =
+            self.owed_since.is_some_and(|since| self.deadline.coarse_now().since(since) >= MIN_STALL);
+        if let Some(admission) =
+            self.admission.as_ref().filter(|_| self.record.trail.has_stalled || flag == Flag::UpstreamReset)
+        {
+            admission.endpoint().live.waits().count_broken_off();
+        }
         // Both keep the connection open.
         (self.lease, self.incoming) = (None, Incoming::Empty);
         self.release_admission();
@@ -157,6 +180,7 @@ impl UpstreamBody {
     /// Settles the attempt when nothing is in progress at the endpoint any more. A gRPC call without a status counts as
     /// successful so far.
     fn release_admission(&mut self) {
+        self.end_wait();
         if let Some(mut admission) = self.admission.take()
             && self.record.grpc
         {
@@ -165,6 +189,8 @@ impl UpstreamBody {
     }
 }
 
+/// A response that is given up after such a pause has stalled.
+const MIN_STALL: Duration = Duration::from_millis(900);
 /// Delay for writing buffered data. A writable socket needs microseconds.
 const FLUSH_DELAY: Duration = Duration::from_millis(10);
 
@@ -225,6 +251,7 @@ impl Body for ResponseBody {
             }
             Self::Upstream(body) => match Pin::new(&mut body.incoming).poll_frame(cx) {
                 Poll::Ready(Some(Ok(mut frame))) => {
+                    body.end_wait();
                     body.record.on_frame(&frame);
                     body.deadline.record_progress();
                     if let Some(trailers) = frame.trailers_mut().filter(|_| body.record.grpc) {
@@ -245,6 +272,7 @@ impl Body for ResponseBody {
                     Poll::Ready(None)
                 }
                 Poll::Pending => {
+                    body.begin_wait();
                     let expired = ready!(body.deadline.poll(cx));
                     let is_caller_deadline = expired == Expired::Caller;
                     let flag = if is_caller_deadline { Flag::Deadline } else { Flag::UpstreamTimeout };

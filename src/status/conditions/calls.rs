@@ -164,7 +164,7 @@ impl ConditionHistory {
 
     fn requests(&self, cluster: &Cluster, trend: Option<&Trend>) -> RequestCounts {
         let stuck = cluster.endpoints.iter().map(|one| match self.troubles.of(one) {
-            Some((Trouble::Silent { stuck, .. }, _)) => stuck,
+            Some((Trouble::Silent { stuck, .. } | Trouble::Stalled { stuck, .. }, _)) => stuck,
             _ => 0,
         });
         RequestCounts { stuck: stuck.sum(), ..trend.map(Trend::recent_requests).unwrap_or_default() }
@@ -175,7 +175,7 @@ impl ConditionHistory {
 pub(super) fn condition_of(trouble: Trouble) -> &'static str {
     match trouble {
         _ if !trouble.is_confirmed() => "endpoint-late",
-        Trouble::Silent { .. } => "endpoint-hanging",
+        Trouble::Silent { .. } | Trouble::Stalled { .. } => "endpoint-hanging",
         Trouble::Failing { .. } => "endpoint-failing",
         Trouble::Slow { .. } => "endpoint-slow",
     }

@@ -14,6 +14,7 @@ use super::{
     Finding, Kind,
     Severity::{self, Error, Note, Warning},
     disk::DiskSpace,
+    trend::LARGE_SHARE,
 };
 use outrigger_store::{
     DiskProblem::{self, Full, InUse, OtherRelease, Unusable},
@@ -30,7 +31,7 @@ const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/li
                             shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 53] = [
+pub(super) static ALL: [Kind; 54] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
@@ -43,7 +44,7 @@ pub(super) static ALL: [Kind; 53] = [
     condition("application-slow", Warning, &[Inbound], Once(application::slow))
         .remedy("check what the application waits for: its database, other services, the CPU"),
     condition("application-hanging", Error, &[Inbound], Once(application::hanging))
-        .remedy("check what the application waits for, or increase the timeouts of its clients"),
+        .remedy("check what the application waits for, or increase the timeouts of its clients; long polls look the same until one is answered"),
     self_logged("overloaded", Error, &[Inbound, Outbound], Once(process::overloaded))
         .remedy("give the sidecar more memory or CPU, or reduce its load; `overload` has the limits"),
     self_logged("starting", Warning, &[], Once(process::starting))
@@ -85,11 +86,11 @@ pub(super) static ALL: [Kind; 53] = [
         "check the sidecars and applications at these addresses; the other endpoints get their \
          requests",
     ),
-    condition("calls-denied", Error, &[Outbound], Service(|input, cluster| service::unserved(input, cluster, |all| all.denied, "were denied")))
+    condition("calls-denied", Error, &[Outbound], Service(|input, cluster| service::unserved(input, cluster, |all| all.denied, LARGE_SHARE, "were denied")))
         .remedy("`outrigger status --all` names the rule"),
-    condition("calls-limited", Warning, &[Outbound], Service(|input, cluster| service::unserved(input, cluster, |all| all.limited, "exceeded its rate limit")))
+    condition("calls-limited", Warning, &[Outbound], Service(|input, cluster| service::unserved(input, cluster, |all| all.limited, LARGE_SHARE, "exceeded its rate limit")))
         .remedy("send fewer requests, or raise the limit; `outrigger ratelimits ls` at the service shows it"),
-    condition("calls-cancelled", Warning, &[Outbound], Service(|input, cluster| service::unserved(input, cluster, |all| all.cancelled, "were cancelled before a response")))
+    condition("calls-cancelled", Warning, &[Outbound], Service(|input, cluster| service::unserved(input, cluster, |all| all.cancelled, LARGE_SHARE, "were cancelled before a response")))
         .remedy("compare the application's timeout with the latency in `outrigger top`"),
     condition("endpoint-hanging", Warning, &[Outbound], Service(|input, cluster| service::troubled(input, cluster, "endpoint-hanging"))).remedy(FIND_CAUSE),
     condition("endpoint-failing", Warning, &[Outbound], Service(|input, cluster| service::troubled(input, cluster, "endpoint-failing"))).remedy(FIND_CAUSE),
@@ -107,6 +108,8 @@ pub(super) static ALL: [Kind; 53] = [
          with a sidecar that has joined, and check that others reach this one at `mesh.advertise`"),
     self_logged("mesh-cut-off", Error, &[Outbound, Shared], Once(shared::mesh_cut_off))
         .remedy("check this machine's network and firewall (UDP and TCP on the port of `mesh.bind`)"),
+    condition("rate-limit-cut-off", Warning, &[], Each(shared::rate_limits_cut_off))
+        .remedy("start the other instances, or restore the network; after 5 minutes this side takes the whole limit"),
     self_logged("store-split", Error, &[Shared], Once(shared::store_split)).remedy(
         "keep one store; stop all members of the others, move their `store.data_dir` and `mesh.data_dir/founding` \
          away, and start them with `store.bootstrap_expect: 0`",

@@ -24,8 +24,10 @@ const SLOW_RISE_CHECKS: f64 = 1800.0;
 /// recovers below half of both limits.
 const SLOW_FACTOR: f64 = 5.0;
 const SLOW_MARGIN_SECS: f64 = 0.2;
-/// A service is failing from this share of failed requests, with at least this many.
-const FAILING_SHARE: f64 = 0.25;
+/// A service is failing from this share of failed requests, as in the alert for Prometheus.
+pub(super) const FAILING_SHARE: f64 = 0.05;
+/// The same for what is often harmless: attempts that are retried, and denied, limited or cancelled requests.
+pub(super) const LARGE_SHARE: f64 = 0.25;
 const MIN_FAILURES: u64 = 5;
 
 /// Trends of all services, including the local application.
@@ -56,6 +58,8 @@ pub(super) struct Counts {
     pub(super) failures: u64,
     /// Cancelled attempts. They are not part of `attempts`, because their outcome is unknown.
     pub(super) cancelled: u64,
+    /// Attempts whose response broke off or stalled. They are not part of `failures`.
+    pub(super) broken_off: u64,
     /// Requests that were served, failed, were denied, limited and cancelled. The counters wrap.
     results: [u32; 5],
 }
@@ -71,6 +75,11 @@ impl Counts {
             attempts: failures + sum(Outcome::Success) + sum(Outcome::Throttled),
             failures,
             cancelled: cluster.live.cancelled(),
+            broken_off: cluster
+                .endpoints
+                .iter()
+                .map(|one| u64::from(one.live.waits().read().broken_off))
+                .sum(),
             results: [Served, Failed, Denied, Limited, Cancelled].map(|result| cluster.live.results(result)),
         }
     }
@@ -148,6 +157,7 @@ impl Trend {
             attempts,
             failures: now.failures.saturating_sub(before.failures).min(attempts),
             cancelled: now.cancelled.saturating_sub(before.cancelled),
+            broken_off: now.broken_off.saturating_sub(before.broken_off).min(attempts),
             results: std::array::from_fn(|at| now.results[at].wrapping_sub(before.results[at])),
         }
     }
@@ -159,10 +169,10 @@ impl Trend {
         RequestCounts { total, failed, denied, limited, cancelled, stuck: 0 }
     }
 
-    /// The recent requests that `count` selects, and all, if they are as many as would make the service fail.
-    pub(super) fn many_requests(&self, count: fn(&RequestCounts) -> u32) -> Option<(u32, u32)> {
+    /// The recent requests that `count` selects, and all, if they are at least `share`.
+    pub(super) fn many_requests(&self, count: fn(&RequestCounts) -> u32, share: f64) -> Option<(u32, u32)> {
         let recent = self.recent_requests();
-        is_many(count(&recent).into(), recent.total.into()).then(|| (count(&recent), recent.total))
+        is_many(count(&recent).into(), recent.total.into(), share).then(|| (count(&recent), recent.total))
     }
 
     /// Median of the recent latencies; `None` if there are too few responses.
@@ -179,7 +189,7 @@ impl Trend {
     /// Recent attempts and failures, if the service is failing.
     pub(super) fn failing(&self) -> Option<Counts> {
         let recent = self.recent_counts();
-        is_many(recent.failures, recent.attempts).then_some(recent)
+        is_many(recent.failures, recent.attempts, LARGE_SHARE).then_some(recent)
     }
 
     /// Recent attempts, if at least as many were cancelled by clients as completed, and at least [`MIN_FAILURES`]. A few
@@ -190,8 +200,8 @@ impl Trend {
     }
 }
 
-fn is_many(part: u64, all: u64) -> bool {
-    part >= MIN_FAILURES && part as f64 >= all as f64 * FAILING_SHARE
+pub(super) fn is_many(part: u64, all: u64, share: f64) -> bool {
+    part >= MIN_FAILURES && part as f64 >= all as f64 * share
 }
 
 #[cfg(test)]

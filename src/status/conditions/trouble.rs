@@ -12,6 +12,8 @@ use outrigger_types::{Mono, counted, short_duration};
 pub(super) enum Trouble {
     /// It has not responded for `silence`.
     Silent { stuck: u32, given_up: u32, silence: Duration },
+    /// These responses have not continued for about `silence`.
+    Stalled { stuck: u32, silence: Duration },
     /// Its last attempts failed, the very last with `status`, or 0 without a response.
     Failing { attempts: u32, status: u16 },
     /// Its last responses took about `latency`.
@@ -23,6 +25,7 @@ impl Trouble {
     pub(super) fn is_confirmed(self) -> bool {
         let requests = match self {
             Self::Silent { stuck, given_up, .. } => stuck.saturating_add(given_up),
+            Self::Stalled { stuck, .. } => stuck,
             Self::Failing { attempts, .. } => attempts,
             Self::Slow { responses, .. } => responses,
         };
@@ -31,9 +34,13 @@ impl Trouble {
 
     /// Continues a sentence that begins with the endpoint.
     pub(super) fn text(self) -> String {
+        let verb = if self.is_confirmed() { "hangs" } else { "may hang" };
         match self {
+            Self::Stalled { stuck, silence } => {
+                let silence = short_duration(Duration::from_secs(silence.as_secs()));
+                format!("{verb}: {} stuck after the headers, for about {silence}", counted(stuck, "response"))
+            }
             Self::Silent { stuck, given_up, silence } => {
-                let verb = if self.is_confirmed() { "hangs" } else { "may hang" };
                 let counts =
                     [(stuck, "stuck"), (given_up, "given up")].into_iter().filter(|(count, _)| *count > 0);
                 let counts: Vec<_> =
@@ -88,6 +95,7 @@ impl Troubles {
                     self.owing_since.insert(live.id(), owing);
                 }
                 let found = silent(&reading, now.since(owing)).map(|trouble| (trouble, owing));
+                let found = found.or_else(|| Some((stalled(&reading, now)?, reading.owing_since)));
                 if let Some((trouble, since)) = found.or_else(|| Some((worse(&reading, pace?, now)?, now))) {
                     self.found.insert(
                         live.id(),
@@ -137,6 +145,11 @@ fn silent(reading: &WaitReading, silence: Duration) -> Option<Trouble> {
         given_up,
         silence,
     })
+}
+
+fn stalled(reading: &WaitReading, now: Mono) -> Option<Trouble> {
+    let (stuck, silence) = (reading.owing, now.since(reading.owing_since));
+    (stuck > 0 && silence >= MIN_SILENCE).then_some(Trouble::Stalled { stuck, silence })
 }
 
 /// Compares an endpoint with the working ones.

@@ -24,6 +24,8 @@ pub(crate) struct Trail {
     /// The fingerprint of the access rules, and their decision.
     pub(crate) decision: Option<(u64, Decision)>,
     pub(super) not_retried: Option<RetryDenied>,
+    /// Whether the response ended in a long wait for a part of its announced length.
+    pub(crate) has_stalled: bool,
     /// Whether the current attempt uses the mutual TLS of the mesh.
     pub(super) is_mutual: bool,
     /// Start and end of the current attempt.
@@ -82,8 +84,10 @@ impl RequestRecord {
     #[inline]
     pub(super) fn write_journal(&self, failure: Option<Failure>, now: Mono) {
         // A client may end a stream at any time, and a configured response is no failure.
-        let is_intended =
-            self.flag == Flag::Direct || (self.flag == Flag::DownstreamClosed && self.head_sent_at.is_some());
+        let is_intended = self.flag == Flag::Direct
+            || (self.flag == Flag::DownstreamClosed
+                && self.head_sent_at.is_some()
+                && !self.trail.has_stalled);
         let failure = failure.filter(|_| !is_intended || self.status >= 500);
         if let Some(permit) = &self.service_permit {
             permit.service().count(failure.map_or(RequestResult::Served, |failure| self.result(failure)));

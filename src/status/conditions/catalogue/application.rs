@@ -4,7 +4,11 @@ use std::sync::Arc;
 
 use super::{finding, finding_for, format_duration};
 use crate::{
-    conditions::{ConditionInput, Finding, trouble::Trouble},
+    conditions::{
+        ConditionInput, Finding,
+        trend::{FAILING_SHARE, is_many},
+        trouble::Trouble,
+    },
     endpoint_state::wall_time,
 };
 use outrigger_identity::jwt::{Issuer, Verifier};
@@ -49,11 +53,15 @@ pub(super) fn unhealthy(input: &ConditionInput<'_>) -> Option<Finding> {
 }
 
 pub(super) fn failing(input: &ConditionInput<'_>) -> Option<Finding> {
-    let counts = reachable(input).and_then(|_| input.history.trends.inbound().failing())?;
-    Some(finding(format!(
-        "the application is failing: {} of its last {} requests ended with a 5xx or without a response",
-        counts.failures, counts.attempts
-    )))
+    let counts = reachable(input).map(|_| input.history.trends.inbound().recent_counts())?;
+    let (part, fate) = if counts.broken_off > counts.failures {
+        (counts.broken_off, "responses broke off or stalled after their headers")
+    } else {
+        (counts.failures, "requests ended with a 5xx or without a response")
+    };
+    is_many(part, counts.attempts, FAILING_SHARE).then(|| {
+        finding(format!("the application is failing: {part} of its last {} {fate}", counts.attempts))
+    })
 }
 
 pub(super) fn slow(input: &ConditionInput<'_>) -> Option<Finding> {
@@ -63,7 +71,8 @@ pub(super) fn slow(input: &ConditionInput<'_>) -> Option<Finding> {
 }
 
 pub(super) fn hanging(input: &ConditionInput<'_>) -> Option<Finding> {
-    if let Some((trouble @ Trouble::Silent { .. }, since)) = input.history.troubles.of(reachable(input)?)
+    if let Some((trouble @ (Trouble::Silent { .. } | Trouble::Stalled { .. }), since)) =
+        input.history.troubles.of(reachable(input)?)
         && trouble.is_confirmed()
     {
         return Some(Finding {

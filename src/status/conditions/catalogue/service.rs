@@ -2,7 +2,7 @@
 
 use super::{finding_for, format_duration};
 use crate::{
-    conditions::{ConditionInput, Finding, calls::condition_of},
+    conditions::{ConditionInput, Finding, calls::condition_of, trend::FAILING_SHARE},
     endpoint_state::wall_time,
     node_names::NodeNames,
 };
@@ -68,16 +68,21 @@ pub(super) fn troubled(input: &ConditionInput<'_>, cluster: &Cluster, condition:
     Some(Finding { since, ..finding_for(name, format!("`{name}`: {}", first_of(&texts, "; "))) })
 }
 
-/// Holds if many requests are among those that `count` selects. `fate` says what happened to them.
+/// Holds if `share` of the requests are among those that `count` selects. `fate` says what happened to them.
 pub(super) fn unserved(
     input: &ConditionInput<'_>,
     cluster: &Cluster,
     count: fn(&RequestCounts) -> u32,
+    share: f64,
     fate: &str,
 ) -> Option<Finding> {
     let name = &cluster.params.name;
-    let (part, all) =
-        input.history.trends.outbound(name)?.many_requests(count).filter(|_| !input.lacks_identity())?;
+    let (part, all) = input
+        .history
+        .trends
+        .outbound(name)?
+        .many_requests(count, share)
+        .filter(|_| !input.lacks_identity())?;
     Some(finding_for(name, format!("{part} of the last {all} requests to `{name}` {fate}")))
 }
 
@@ -123,7 +128,7 @@ pub(super) fn failing(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<F
     let Some(counts) = input.history.trends.outbound(name)?.failing().filter(|_| !input.lacks_identity())
     else {
         // Requests also fail at a limit, at a deadline, or in their body. Without endpoints, `unknown` reports it.
-        return unserved(input, cluster, |all| all.failed, "failed")
+        return unserved(input, cluster, |all| all.failed, FAILING_SHARE, "failed")
             .filter(|_| !cluster.endpoints.is_empty());
     };
     let text = format!(

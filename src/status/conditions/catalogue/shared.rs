@@ -189,3 +189,14 @@ pub(super) fn shared_left_out(input: &ConditionInput<'_>) -> Vec<Finding> {
     };
     input.running.shared.records.iter().filter_map(to_finding).collect()
 }
+
+pub(super) fn rate_limits_cut_off(input: &ConditionInput<'_>) -> Vec<Finding> {
+    let routes = input.snapshot.routes.iter().chain([&input.snapshot.inbound.route]);
+    let cut_off = routes.flat_map(|route| &route.traffic.limits).filter_map(|limit| {
+        let share = limit.shares().filter(|shares| shares.is_cut_off())?.share();
+        let (name, percent) = (&limit.params.name, share.fraction * 100.0);
+        let text = format!("the share of the rate limit `{name}` stays at {percent:.0} %: half of the instances or more are silent");
+        Some(finding_for(name, text))
+    });
+    cut_off.collect()
+}
