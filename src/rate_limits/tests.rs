@@ -148,6 +148,19 @@ fn an_instance_that_joins_learns_what_is_left_of_a_quota() {
 }
 
 #[test]
+fn an_instance_that_joins_under_load_keeps_no_tokens_of_a_used_quota() {
+    // It may hear that the quota is used up before it gets the balance, or after.
+    for seed in 0..8 {
+        let mut service = Service::new(limit(100, Period::Hour), 2, seed);
+        service.run(5, &[30.0; 2]);
+        service.add(1);
+        assert_eq!(service.send(2, TENANT, 1), 1);
+        service.run(1, &[30.0; 2]);
+        assert_eq!(service.send(2, TENANT, 100), 0, "seed {seed}");
+    }
+}
+
+#[test]
 fn a_burst_of_one_neither_lowers_the_rate_nor_rejects_half_of_it() {
     for_each_seed(|seed| {
         let params = RateLimitParams { burst: 1.try_into().unwrap(), ..limit(20, Period::Second) };

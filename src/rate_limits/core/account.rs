@@ -101,6 +101,8 @@ impl Account {
         };
         let spent = (self.spent - round.rate * skipped).max(0.0) + taken - round.rate * elapsed;
         let inherited = f64::from(std::mem::take(&mut self.inherited)).min(round.capacity());
+        // The bucket may hold tokens that were granted by the wrong balance.
+        self.was_exhausted &= inherited < spent.max(0.0) + 1.0;
         self.spent = spent.clamp(inherited, round.capacity() + max_debt);
         self.unreported.requests = self.unreported.requests.saturating_add(self.own.requests);
         self.unreported.admitted = self.unreported.admitted.saturating_add(self.own.admitted);
