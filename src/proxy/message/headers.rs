@@ -62,7 +62,7 @@ struct SpecialFields {
     upgrade: bool,
     http2_settings: bool,
     expect: bool,
-    reserved: bool,
+    reserved: Vec<HeaderName>,
 }
 
 /// Header with the [flag](outrigger_types::Flag) of a reply.
@@ -92,11 +92,10 @@ fn find_special_fields(headers: &HeaderMap) -> SpecialFields {
             "upgrade" => found.upgrade = true,
             "http2-settings" => found.http2_settings = true,
             "expect" => found.expect = true,
-            other => {
-                found.reserved |= other.len() >= RESERVED_PREFIX.len()
-                    && matches!(other.as_bytes(), [b'x', b'-' | b'_', ..])
-                    && is_reserved(other);
+            other if matches!(other.as_bytes(), [b'x', b'-' | b'_', ..]) && is_reserved(other) => {
+                found.reserved.push(name.clone());
             }
+            _ => {}
         }
     }
     found
@@ -141,14 +140,19 @@ pub(crate) fn clean_request(
         expectation.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
     let (mut hints, mut requested_fault) = (Hints::default(), Fault::default());
     let mut priority = Priority::default();
-    if found.reserved {
-        let headers = &mut parts.headers;
-        hints = Hints::read(headers);
-        requested_fault.delay = headers.get(FAULT_DELAY).and_then(|value| parse_delay(value.as_bytes()));
-        requested_fault.abort = headers.get(FAULT_ABORT).and_then(|value| parse_abort(value.as_bytes()));
-        priority = headers.get(PRIORITY).map_or(priority, |value| Priority::parse(value.as_bytes()));
-        // Identities and sidecar headers are removed, whoever sent them; only the priority is forwarded.
-        remove_all(headers, |name| is_reserved(name.as_str()) && **name != PRIORITY);
+    // Identities and sidecar headers are removed, whoever sent them; only the priority is forwarded.
+    for name in found.reserved {
+        if name == PRIORITY {
+            priority =
+                parts.headers.get(PRIORITY).map_or(priority, |value| Priority::parse(value.as_bytes()));
+            continue;
+        }
+        match parts.headers.remove(&name) {
+            Some(value) if name == FAULT_DELAY => requested_fault.delay = parse_delay(value.as_bytes()),
+            Some(value) if name == FAULT_ABORT => requested_fault.abort = parse_abort(value.as_bytes()),
+            Some(value) => hints.read(&name, value),
+            None => {}
+        }
     }
     Ok(RequestInfo {
         authority,

@@ -41,13 +41,16 @@ impl Default for Hints {
 }
 
 impl Hints {
-    pub(super) fn read(headers: &HeaderMap) -> Self {
-        let attempt = headers.get(ATTEMPT).and_then(|value| value.to_str().ok()?.parse().ok());
-        Self {
-            attempt: attempt.unwrap_or(1),
-            is_http1: headers.get(CARRIED).is_some_and(|value| *value == CARRIED_HTTP1),
-            is_first: headers.contains_key(FIRST),
-            called_service: headers.get(CALLED).cloned().map(Box::new),
+    /// Takes what one field says, if it is a hint.
+    pub(super) fn read(&mut self, name: &HeaderName, value: HeaderValue) {
+        if name == CARRIED {
+            self.is_http1 = value == CARRIED_HTTP1;
+        } else if name == ATTEMPT {
+            self.attempt = value.to_str().ok().and_then(|text| text.parse().ok()).unwrap_or(1);
+        } else if name == FIRST {
+            self.is_first = true;
+        } else if name == CALLED {
+            self.called_service = Some(Box::new(value));
         }
     }
 }

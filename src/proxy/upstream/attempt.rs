@@ -317,12 +317,9 @@ pub(crate) fn add_hop_headers(
 /// Returns the request for one attempt over HTTP/2, which changes its head.
 fn take_request(outgoing: &mut UpstreamRequest) -> Request<RequestBody> {
     let body = take_body(outgoing);
-    let head = if outgoing.may_retry {
-        outgoing.head.clone()
-    } else {
-        std::mem::replace(&mut outgoing.head, empty_head())
-    };
-    Request::from_parts(head, body)
+    // The original is sent, because a copy has no room for further fields.
+    let kept = if outgoing.may_retry { outgoing.head.clone() } else { empty_head() };
+    Request::from_parts(std::mem::replace(&mut outgoing.head, kept), body)
 }
 
 /// Returns the body for one attempt, and keeps it for another one if that is possible.
