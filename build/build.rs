@@ -1,6 +1,7 @@
-//! Makes the linker of distributed builds place the functions that every sidecar runs next to each other: ADR 0036.
+//! What the linker gets: the settings of the allocator, and for distributed builds an order that places the functions that
+//! every sidecar runs next to each other (ADR 0036).
 //!
-//! `OUTRIGGER_TEXT_ORDER=off` disables this, for linkers without support for linker scripts.
+//! `OUTRIGGER_TEXT_ORDER=off` disables the order, for linkers without support for linker scripts.
 
 use std::{
     env,
@@ -19,6 +20,8 @@ const WITHOUT_SCRIPTS: [&str; 3] = ["mold", "wild", "gold"];
 const NAMING: [&str; 3] = ["fuse-ld=", "ld-path=", "linker="];
 
 fn main() -> io::Result<()> {
+    #[cfg(feature = "jemalloc")]
+    link_allocator_settings();
     println!("cargo::rerun-if-changed={ORDER}");
     println!("cargo::rerun-if-env-changed={SWITCH}");
     let target = env::var("TARGET").unwrap_or_default().to_uppercase().replace(['-', '.'], "_");
@@ -36,6 +39,16 @@ fn main() -> io::Result<()> {
     // One argument without -Wl, so that both compilers and linkers accept it, and the path may contain a comma.
     println!("cargo::rustc-link-arg-bins=-T{}", script.display());
     Ok(())
+}
+
+/// Not by a variable in `.cargo/config.toml`, which `cargo install --git` does not read.
+#[cfg(feature = "jemalloc")]
+fn link_allocator_settings() {
+    const SETTINGS: &str = "build/allocator.c";
+    println!("cargo::rerun-if-changed={SETTINGS}");
+    for object in cc::Build::new().file(SETTINGS).compile_intermediates() {
+        println!("cargo::rustc-link-arg-bins={}", object.display());
+    }
 }
 
 fn is_wanted() -> bool {

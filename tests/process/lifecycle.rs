@@ -292,3 +292,13 @@ async fn an_application_that_starts_first_is_refused_until_it_is_served() {
         .expect("the early client must see no error but ConnectionRefused");
     assert!(refused > 0 && response == "hello", "after {refused} attempts: {response}");
 }
+
+#[cfg(feature = "jemalloc")]
+#[test]
+fn the_settings_of_the_allocator_are_linked_into_the_binary() {
+    let mut command = crate::support::sidecar::binary();
+    let output =
+        command.arg("--version").env("_RJEM_MALLOC_CONF", "confirm_conf:true").output().expect("it runs");
+    let settings = String::from_utf8_lossy(&output.stderr);
+    assert!(settings.contains("Set conf value: tcache_max:131072"), "{settings}");
+}

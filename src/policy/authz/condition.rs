@@ -12,6 +12,7 @@ use crate::route::{
     self, HeaderMatch, PathPattern, ValueMatch, host_without_port, lower_case, normalise_host,
     upgrade_matches, value_matches,
 };
+use crate::shortlist::{Haystack, Needs};
 use outrigger_types::Claims;
 
 /// A compiled rule.
@@ -56,6 +57,16 @@ pub(super) struct View<'a> {
     pub(super) path: normalise::PathVariants<'a>,
 }
 
+impl View<'_> {
+    /// `None` if a rule can match without its texts.
+    pub(super) fn haystack(&self) -> Option<Haystack<'_>> {
+        let headers = self.request.headers.filter(|_| !self.path.has_dot_segments())?;
+        let mut others = self.path.normalised().filter(|_| !self.path.is_normalised());
+        let target = [Some(self.path.raw), others.next(), others.next()].map(Option::unwrap_or_default);
+        Some(Haystack { target, headers })
+    }
+}
+
 impl CompiledRule {
     pub(super) fn new(index: usize, rule: &RuleParams) -> Self {
         let compile =
@@ -89,6 +100,12 @@ impl CompiledRule {
             HeaderConditions::Denied(all) => all.is_empty(),
         };
         (self.claims.is_empty() && matching.any(is_plain)).then_some(true)
+    }
+
+    /// What each way to match the rule needs.
+    pub(super) fn ways(&self) -> Vec<Needs> {
+        let Some(permissions) = &self.permissions else { return vec![Needs::default()] };
+        permissions.iter().flat_map(CompiledPermission::ways).collect()
     }
 
     /// Whether the rule matches everything that its source sends.
@@ -125,6 +142,18 @@ impl CompiledPermission {
             Action::Deny => HeaderConditions::Denied(headers.iter().map(DeniedHeader::new).collect()),
         };
         Self { methods: methods.clone(), path: PathMatcher::new(path), loose_path, headers, is_exact: *exact }
+    }
+
+    fn ways(&self) -> Vec<Needs> {
+        match &self.headers {
+            HeaderConditions::Allowed(all) => vec![Needs::default().path(&self.path.raw).headers(all)],
+            // A denied header has too many spellings.
+            HeaderConditions::Denied(_) => {
+                let paths =
+                    self.loose_path.iter().chain([&self.path]).flat_map(|path| [&path.raw, &path.normalised]);
+                paths.map(|path| Needs::default().path(path)).collect()
+            }
+        }
     }
 
     fn matches_target(&self, view: &View<'_>, action: Action) -> bool {

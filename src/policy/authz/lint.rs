@@ -31,7 +31,7 @@ pub fn shadowed_rules(rules: &[RuleParams], trust_domain: &TrustDomain) -> Vec<(
             RuleSource::Anonymous => denied.find_denial(None, trust_domain),
             RuleSource::Any => denied.any.first(),
             RuleSource::ServicePrefix(prefix) => {
-                denied.find_by_prefix(prefix, &|_| true).or_else(|| denied.any.first())
+                denied.by_prefix(prefix).chain([&denied.any]).find_map(|list| list.first())
             }
             RuleSource::Service(name) => {
                 denied.find_denial(Some(&trust_domain.service(name).ok()?), trust_domain)

@@ -1,5 +1,5 @@
 //! The compiled rules. Identities and prefixes are in hash maps, so that a lookup costs the same with ten callers and
-//! with ten thousand. Rules of one source are checked in order.
+//! with ten thousand. The rules of one source are a shortlist.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::{
     condition::{CompiledRule, View},
     normalise::PathVariants,
 };
-use crate::route::key_lengths;
+use crate::{route::key_lengths, shortlist::Shortlist};
 use outrigger_types::{SpiffeId, TrustDomain};
 
 /// Compiled authorization rules.
@@ -42,7 +42,11 @@ impl Policy {
         let table = |action| {
             let of_action = rules.iter().enumerate().filter(|(_, rule)| rule.action == action);
             let conditions = of_action.map(|(index, rule)| (&rule.source, CompiledRule::new(index, rule)));
-            BySource::new(conditions, trust_domain)
+            let mut table = BySource::new(conditions, trust_domain);
+            let BySource { exact, services, prefix, any, anonymous, .. } = &mut table;
+            let named = [exact, services, prefix].into_iter().flat_map(|lists| lists.values_mut());
+            named.chain([any, anonymous]).for_each(|list| list.finish(CompiledRule::ways));
+            table
         };
         Self {
             trust_domain: trust_domain.clone(),
@@ -85,8 +89,8 @@ impl Policy {
         caller.service().filter(|_| caller.belongs_to(&self.trust_domain))
     }
 
-    /// Checks a request. Allocates only for paths with escapes, parameters or repeated slashes, and for conditions on
-    /// headers.
+    /// Checks a request. Allocates only for paths with escapes, parameters or repeated slashes, for conditions on
+    /// headers, and for a source with many rules.
     pub fn decide(&self, request: &Request<'_>) -> Decision {
         self.decide_as_sent(request, None)
     }
@@ -146,7 +150,9 @@ impl Policy {
     fn evaluate(&self, source: Option<&SpiffeId>, view: Option<&View<'_>>) -> Decision {
         for (action, table) in [(Action::Deny, &self.deny), (Action::Allow, &self.allow)] {
             let predicate = |condition: &CompiledRule| condition.matches(view);
-            if let Some(rule) = table.find(source, &self.trust_domain, action, predicate) {
+            let found = table
+                .search(source, &self.trust_domain, action, |list| list.find(|| view?.haystack(), predicate));
+            if let Some(rule) = found {
                 return Decision { action, reason: Reason::Rule(rule.index) };
             }
         }
@@ -165,14 +171,14 @@ impl Policy {
 #[derive(Debug)]
 pub(super) struct BySource<T> {
     /// By SPIFFE ID.
-    exact: FxHashMap<Box<str>, Vec<T>>,
+    exact: FxHashMap<Box<str>, Shortlist<T>>,
     /// By service name in this trust domain.
-    services: FxHashMap<Box<str>, Vec<T>>,
-    prefix: FxHashMap<Box<str>, Vec<T>>,
+    services: FxHashMap<Box<str>, Shortlist<T>>,
+    prefix: FxHashMap<Box<str>, Shortlist<T>>,
     /// Distinct key lengths of `prefix`, longest first.
     prefix_lengths: Vec<usize>,
-    pub(super) any: Vec<T>,
-    anonymous: Vec<T>,
+    pub(super) any: Shortlist<T>,
+    anonymous: Shortlist<T>,
 }
 
 impl<T> BySource<T> {
@@ -186,8 +192,8 @@ impl<T> BySource<T> {
             services: FxHashMap::default(),
             prefix: FxHashMap::default(),
             prefix_lengths: Vec::new(),
-            any: Vec::new(),
-            anonymous: Vec::new(),
+            any: Shortlist::default(),
+            anonymous: Shortlist::default(),
         };
         for (source, item) in items {
             let list = match source {
@@ -215,25 +221,33 @@ impl<T> BySource<T> {
         action: Action,
         predicate: impl Fn(&T) -> bool,
     ) -> Option<&T> {
-        let wildcard = if action == Action::Deny { &*self.any } else { &[] };
-        let Some(id) = source else {
-            return self.anonymous.iter().chain(wildcard).find(|item| predicate(item));
-        };
-        let exact = self.exact.get(id.as_str()).into_iter().flatten().find(|item| predicate(item));
-        if exact.is_some() || !id.belongs_to(trust_domain) {
-            return exact.or_else(|| wildcard.iter().find(|item| predicate(item)));
-        }
-        let of_service = |name: &str| {
-            let named = self.services.get(name).into_iter().flatten().find(|item| predicate(item));
-            named.or_else(|| self.find_by_prefix(name, &predicate))
-        };
-        id.service().and_then(of_service).or_else(|| self.any.iter().find(|item| predicate(item)))
+        self.search(source, trust_domain, action, |list| list.find(|| None, &predicate))
     }
 
-    /// Returns the first item that `predicate` among the prefixes of `name`, longest prefix first.
-    pub(super) fn find_by_prefix(&self, name: &str, predicate: &impl Fn(&T) -> bool) -> Option<&T> {
-        let lists = self.prefix_lengths.iter().filter_map(|length| self.prefix.get(name.get(..*length)?));
-        lists.flatten().find(|item| predicate(item))
+    /// Like [`Self::find`], with a function that searches one list.
+    fn search<'t>(
+        &'t self,
+        source: Option<&SpiffeId>,
+        trust_domain: &TrustDomain,
+        action: Action,
+        first_of: impl Fn(&'t Shortlist<T>) -> Option<&'t T>,
+    ) -> Option<&'t T> {
+        let wildcard = || (action == Action::Deny).then_some(&self.any).and_then(&first_of);
+        let Some(id) = source else {
+            return first_of(&self.anonymous).or_else(wildcard);
+        };
+        let exact = self.exact.get(id.as_str()).and_then(&first_of);
+        if exact.is_some() || !id.belongs_to(trust_domain) {
+            return exact.or_else(wildcard);
+        }
+        let of_service =
+            |name: &str| self.services.get(name).into_iter().chain(self.by_prefix(name)).find_map(&first_of);
+        id.service().and_then(of_service).or_else(|| first_of(&self.any))
+    }
+
+    /// Returns the lists for the prefixes of `name`, longest prefix first.
+    pub(super) fn by_prefix(&self, name: &str) -> impl Iterator<Item = &Shortlist<T>> {
+        self.prefix_lengths.iter().filter_map(|length| self.prefix.get(name.get(..*length)?))
     }
 
     /// Returns the first item for this caller in a table of deny rules.

@@ -2,7 +2,6 @@
 
 use http::{HeaderName, HeaderValue};
 use proptest::{prelude::*, sample::select};
-use regex::Regex;
 
 use super::{normalise::normalise_path, *};
 use crate::route::ValueMatch;
@@ -198,12 +197,13 @@ fn prefixes_end_at_segments_and_other_paths_are_exact() {
     for (path, expected) in [("/a", true), ("/a/", false), ("/A", false), ("/a/b", false)] {
         assert_eq!(passes(&exact, "web", &get(path)), expected, "{path}");
     }
-    let regex = PathPattern::Regex(Regex::new("^(?:/v[0-9]+)$").unwrap().into());
+    let regex = PathPattern::Regex(crate::route::Pattern::compile("^(?:/v[0-9]+)$").unwrap());
     let regex = policy(vec![rule("web", Action::Allow, permission(&[], regex, vec![]))]);
     assert!(passes(&regex, "web", &get("/v12")) && !passes(&regex, "web", &get("/v12/x")));
     // A deny regex ignores the case, unless it contains a range of capitals.
     for (text, denied, free) in [("^(?:/Admin/.*)$", "/ADMIN/x", "/x"), ("^(?:/[A-Z]+)$", "/ABC", "/abc")] {
-        let regex = permission(&[], PathPattern::Regex(Regex::new(text).unwrap().into()), vec![]);
+        let regex =
+            permission(&[], PathPattern::Regex(crate::route::Pattern::compile(text).unwrap()), vec![]);
         let denying = policy(vec![allow("web"), rule("web", Action::Deny, regex)]);
         assert!(!passes(&denying, "web", &get(denied)) && passes(&denying, "web", &get(free)), "{text}");
     }
@@ -528,7 +528,7 @@ fn rules() -> impl Strategy<Value = Vec<RuleParams>> {
         PathPattern::Prefix("/".into()),
         PathPattern::Prefix("/a".into()),
         PathPattern::Prefix("/a/b/".into()),
-        PathPattern::Regex(Regex::new("^(?:/a/?[b;]*)$").unwrap().into()),
+        PathPattern::Regex(crate::route::Pattern::compile("^(?:/a/?[b;]*)$").unwrap()),
     ];
     let permission = (select(paths), prop::option::of(select(vec![Method::GET, Method::POST]))).prop_map(
         |(path, method)| Permission { path, methods: method.into_iter().collect(), ..Permission::default() },

@@ -5,6 +5,8 @@ use std::{ops::Deref, sync::Arc};
 use regex::{Regex, RegexBuilder};
 use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, Hir, HirKind, Repetition};
 
+use super::literals::{GAP, literals};
+
 /// A compiled expression. Clones share all of its memory, which is some kilobytes. Two are equal if their texts are.
 #[derive(Clone, Debug)]
 pub struct Pattern(pub Arc<CompiledPattern>);
@@ -15,6 +17,7 @@ pub struct CompiledPattern {
     regex: Regex,
     /// The text as written, if `regex` was compiled from another one.
     written: Option<Box<str>>,
+    literals: Box<str>,
 }
 
 impl Pattern {
@@ -32,7 +35,11 @@ impl Pattern {
             }
             built => (built, None),
         };
-        Ok(Self(Arc::new(CompiledPattern { regex: regex.map_err(|error| error.to_string())?, written })))
+        Ok(Self(Arc::new(CompiledPattern {
+            regex: regex.map_err(|error| error.to_string())?,
+            written,
+            literals: literals(&parsed),
+        })))
     }
 
     /// Returns the expression as written, without the anchors.
@@ -40,6 +47,11 @@ impl Pattern {
         let whole = self.as_str();
         let inner = whole.strip_prefix(ANCHOR_START).and_then(|rest| rest.strip_suffix(ANCHOR_END));
         self.0.written.as_deref().or(inner).unwrap_or(whole)
+    }
+
+    /// Returns texts that each matching ASCII value has, in some case.
+    pub(crate) fn literals(&self) -> impl Iterator<Item = &str> {
+        self.0.literals.split(GAP)
     }
 
     /// Returns the expression without the line breaks that a block scalar of YAML leaves in it.
@@ -68,7 +80,8 @@ impl Pattern {
 
 impl From<Regex> for Pattern {
     fn from(regex: Regex) -> Self {
-        Self(Arc::new(CompiledPattern { regex, written: None }))
+        // Its flags may not be in its text, so nothing is known about its literals.
+        Self(Arc::new(CompiledPattern { regex, written: None, literals: Box::default() }))
     }
 }
 

@@ -1,5 +1,5 @@
-//! The compiled route table. Hosts and paths are in hash maps, so a lookup costs the same with ten routes and with ten
-//! thousand. The order of precedence is that of `precedence`.
+//! The compiled route table. Hosts and paths are in hash maps, and the rest in shortlists, so a lookup costs about the
+//! same with ten routes and with ten thousand. The order of precedence is that of `precedence`.
 
 use std::sync::Arc;
 
@@ -11,9 +11,11 @@ use super::{
     key_lengths::key_lengths,
     precedence,
     prefix::{is_segment_boundary, prefix_key},
-    regex_index::RegexIndex,
 };
-use crate::request::RequestView;
+use crate::{
+    request::RequestView,
+    shortlist::{Haystack, Needs, Shortlist},
+};
 
 /// The compiled routes.
 ///
@@ -43,13 +45,13 @@ pub struct RouteTable {
 /// Routes of one host pattern. The lists have route indices in order of precedence.
 #[derive(Debug, Default)]
 struct HostRoutes {
-    exact: FxHashMap<Box<str>, Vec<usize>>,
-    regex: RegexIndex,
-    prefix: FxHashMap<Box<str>, Vec<usize>>,
+    exact: FxHashMap<Box<str>, Shortlist<usize>>,
+    regex: Shortlist<usize>,
+    prefix: FxHashMap<Box<str>, Shortlist<usize>>,
     /// Distinct key lengths of `prefix`, longest first. They limit the probes of a lookup, however many slashes a path
     /// has.
     prefix_lengths: Vec<usize>,
-    any: Vec<usize>,
+    any: Shortlist<usize>,
     /// Those of the routes above that do not match every path.
     selective: Vec<usize>,
 }
@@ -81,7 +83,17 @@ impl RouteTable {
         let candidates = table.exact.values_mut().chain(table.suffix.values_mut());
         for host in candidates.chain([&mut table.any]) {
             host.prefix_lengths = key_lengths(&host.prefix);
-            host.regex.finish();
+            for list in host
+                .exact
+                .values_mut()
+                .chain(host.prefix.values_mut())
+                .chain([&mut host.regex, &mut host.any])
+            {
+                list.finish(|route| {
+                    let matcher = &routes[*route].matcher;
+                    vec![Needs::default().path(&matcher.path).headers(&matcher.headers).query(&matcher.query)]
+                });
+            }
         }
         table
     }
@@ -96,8 +108,8 @@ impl RouteTable {
         &self.criteria
     }
 
-    /// Returns the index of the matching route in the compiled slice. Allocates only for hosts in mixed case and for
-    /// conditions on repeated fields.
+    /// Returns the index of the matching route in the compiled slice. Allocates only for hosts in mixed case, for
+    /// conditions on repeated fields, and in long lists.
     pub fn find(&self, request: &RequestView<'_>) -> Option<usize> {
         self.candidates(&normalise_host(request.host)).find_map(|routes| self.find_in_host(routes, request))
     }
@@ -136,17 +148,20 @@ impl RouteTable {
 
     fn find_in_host(&self, routes: &HostRoutes, request: &RequestView<'_>) -> Option<usize> {
         let path = request.path;
-        let conditions_match = |route: &&usize| conditions::all_match(&self.routes[**route].matcher, request);
-        let exact = routes.exact.get(path).into_iter().flatten().find(conditions_match);
-        // The other conditions are cheaper than a regex.
-        let regex = || {
-            let matches =
-                |route: usize| conditions_match(&&route) && self.routes[route].matcher.path.matches(path);
-            routes.regex.find(path, matches)
+        let haystack = || {
+            Some(Haystack { target: [path, request.query.unwrap_or_default(), ""], headers: request.headers })
         };
+        let conditions_match = |route: &usize| conditions::all_match(&self.routes[*route].matcher, request);
+        let first_of = |list: &Shortlist<usize>| list.find(haystack, conditions_match).copied();
+        // The other conditions are cheaper than a regex.
+        let regex_matches =
+            |route: &usize| conditions_match(route) && self.routes[*route].matcher.path.matches(path);
         let lengths = routes.prefix_lengths.iter().filter(|length| is_segment_boundary(path, **length));
-        let prefixed = lengths.filter_map(|length| routes.prefix.get(&path[..*length])).flatten();
-        exact.or_else(regex).or_else(|| prefixed.chain(&routes.any).find(conditions_match)).copied()
+        let prefixed = lengths.filter_map(|length| routes.prefix.get(&path[..*length]));
+        let exact = routes.exact.get(path).and_then(first_of);
+        exact
+            .or_else(|| routes.regex.find(haystack, regex_matches).copied())
+            .or_else(|| prefixed.chain([&routes.any]).find_map(first_of))
     }
 
     /// Returns the routes in the order in which they are matched.
@@ -162,7 +177,7 @@ impl HostRoutes {
         }
         match path {
             PathPattern::Exact(path) => self.exact.entry(path.as_str().into()).or_default().push(route),
-            PathPattern::Regex(regex) => self.regex.push(regex, route),
+            PathPattern::Regex(_) => self.regex.push(route),
             PathPattern::Prefix(prefix) => {
                 self.prefix.entry(prefix_key(prefix).into()).or_default().push(route);
             }

@@ -49,7 +49,7 @@ fn prefix(path: &str) -> PathPattern {
 }
 
 fn regex(text: &str) -> PathPattern {
-    PathPattern::Regex(Regex::new(text).unwrap().into())
+    PathPattern::Regex(crate::route::Pattern::compile(text).unwrap())
 }
 
 fn has(name: &'static str) -> HeaderMatch {
@@ -220,28 +220,27 @@ fn a_route_is_shadowed_by_an_earlier_one_that_takes_all_its_requests() {
 
 #[test]
 fn a_route_is_shadowed_by_a_path_that_has_precedence_and_includes_its_own() {
-    let whole = |text: &str| regex(&format!("^(?:{text})$"));
     for (wide, narrow, is_shadowed) in [
         (prefix("/"), PathPattern::Any, true),
-        (whole(".*"), PathPattern::Any, true),
-        (whole("^/.*$"), prefix("/a"), true),
-        (whole("/a.*"), prefix("/ab"), true),
-        (whole("/a(/.*)?"), prefix("/a/"), true),
-        (whole("/a/.*"), prefix("/a/b"), true),
-        (exact("/a"), whole("/a"), true),
+        (regex(".*"), PathPattern::Any, true),
+        (regex("^/.*$"), prefix("/a"), true),
+        (regex("/a.*"), prefix("/ab"), true),
+        (regex("/a(/.*)?"), prefix("/a/"), true),
+        (regex("/a/.*"), prefix("/a/b"), true),
+        (exact("/a"), regex("/a"), true),
         (prefix("/"), prefix("/a"), false),
         (prefix("/a"), PathPattern::Any, false),
-        (whole(".*"), exact("/a"), false),
-        (whole("/a/.*"), prefix("/a"), false),
-        (whole("/a(/.*)?"), prefix("/ab"), false),
+        (regex(".*"), exact("/a"), false),
+        (regex("/a/.*"), prefix("/a"), false),
+        (regex("/a(/.*)?"), prefix("/ab"), false),
         // `OPTIONS *` is left.
-        (whole("/.*"), PathPattern::Any, false),
+        (regex("/.*"), PathPattern::Any, false),
     ] {
         let routes = [RouteMatch { headers: vec![has("h")], ..on(&[], narrow) }, on(&[], wide)];
         assert_eq!(shadowed(&routes).contains(&(0, 1)), is_shadowed, "{routes:?}");
     }
     for (later, is_shadowed) in [("/a/[0-9]+", true), ("/a/?b", false), ("/a/b|/c", false), ("/a/*", false)] {
-        let routes = [on(&[], whole("/a/.*")), on(&[], whole(later))];
+        let routes = [on(&[], regex("/a/.*")), on(&[], regex(later))];
         assert_eq!(shadowed(&routes).contains(&(1, 0)), is_shadowed, "{later}");
     }
 }
