@@ -130,6 +130,7 @@ enum Verb {
 
 /// Parses the command line and runs the command. Usage errors exit with 2.
 pub fn main() -> ExitCode {
+    outrigger_console::columns::fit_terminal();
     #[cfg(feature = "planted-bugs")]
     match outrigger_store::planted::plant() {
         Ok(warning) => note(warning),

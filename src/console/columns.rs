@@ -34,10 +34,28 @@ pub fn format_explained<const N: usize>(
     table.lines().zip(texts.chain(std::iter::repeat(""))).map(fit).collect()
 }
 
+/// Rows and columns, if the output is a terminal that knows them.
+pub fn terminal_size() -> Option<(usize, usize)> {
+    let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok()?;
+    (size.ws_row > 2 && size.ws_col > 2).then(|| (size.ws_row.into(), size.ws_col.into()))
+}
+
+/// The width of running text: less in a narrow terminal.
+pub fn text_width() -> usize {
+    TERMINAL_WIDTH.get().map_or(TEXT_WIDTH, |columns| TEXT_WIDTH.min(*columns))
+}
+
+/// Lets running text fit the terminal from now on. Tests do not call it, so their texts do not depend on one.
+pub fn fit_terminal() {
+    TERMINAL_WIDTH.get_or_init(|| terminal_size().map_or(TEXT_WIDTH, |(_, columns)| columns));
+}
+
+static TERMINAL_WIDTH: std::sync::OnceLock<usize> = std::sync::OnceLock::new();
+
 /// Breaks `text` into lines between words. The first line starts with `label`, the others with as many spaces.
 /// Commands in backticks stay whole, so that they can be copied.
 pub fn wrap(label: &str, text: &str) -> String {
-    let indent = label.chars().count();
+    let (indent, width) = (label.chars().count(), text_width());
     let mut lines: Vec<String> = Vec::new();
     let mut is_quoted = false;
     let words = text.split(|character: char| {
@@ -46,7 +64,7 @@ pub fn wrap(label: &str, text: &str) -> String {
     });
     for word in words.filter(|word| !word.is_empty()) {
         match lines.last_mut() {
-            Some(line) if line.chars().count() + word.chars().count() < TEXT_WIDTH => {
+            Some(line) if line.chars().count() + word.chars().count() < width => {
                 line.extend([" ", word]);
             }
             Some(_) => lines.push(format!("{:indent$}{word}", "")),

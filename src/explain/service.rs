@@ -14,7 +14,7 @@ use outrigger_rt::clock;
 use outrigger_snapshot::{
     Cluster, Destination, Endpoint, EndpointSource, Forward, SelectionId, UpstreamTls, Version,
 };
-use outrigger_status::endpoint_state::state_reason;
+use outrigger_status::{endpoint_state::state_reason, node_names::NodeNames};
 use outrigger_types::{EndpointAddress, EndpointState, Tags, short_duration};
 
 /// Describes what divides the requests of a route.
@@ -103,10 +103,14 @@ pub(crate) fn describe_endpoints(
     });
     let others = endpoints.split_off(endpoints.len().min(MAX_ENDPOINTS));
     endpoints.sort_by_key(|endpoint| (&endpoint.node, &endpoint.address));
+    let names = NodeNames::of(local.parts.membership.as_ref(), &local.snapshot);
     for endpoint in endpoints {
         let (state, address) = (endpoint.state(now), section.shown("endpoints", &*endpoint.label));
-        let text =
-            endpoint.node.as_ref().map_or_else(|| address.clone(), |node| format!("{node} at {address}"));
+        let text = endpoint
+            .node
+            .as_deref()
+            .or_else(|| names.at(&address))
+            .map_or_else(|| address.clone(), |node| format!("{node} at {address}"));
         let step = answer.step("endpoint", text).at(section.own("endpoints"));
         step.is_problem = state != EndpointState::Healthy;
         let reason = state_reason(endpoint, state).0.filter(|_| step.is_problem);
@@ -135,7 +139,10 @@ fn describe_absent(local: &Local, cluster: &Cluster, answer: &mut Answer) {
             MemberState::Alive | MemberState::Suspect if facts.is_draining => "draining",
             _ => return None,
         };
-        let is_endpoint = cluster.endpoints.iter().any(|one| one.node.as_deref() == Some(&*facts.node));
+        let is_endpoint = cluster
+            .endpoints
+            .iter()
+            .any(|one| Some(&one.address) == facts.endpoint.map(EndpointAddress::Tcp).as_ref());
         (!is_endpoint).then_some((&facts.node, state))
     });
     for (node, state) in absent.take(MAX_ENDPOINTS) {

@@ -1,10 +1,12 @@
 //! An explanation for the terminal.
 
 use outrigger_api::explain::{Explanation, ExplanationStep};
-use outrigger_console::admin::printable;
+use outrigger_console::{admin::printable, columns::text_width};
 
 /// Formats the verdict, the steps, and the sidecars that did not answer. A `!` marks problems.
 pub fn format_explanation(explanation: &Explanation) -> String {
+    let width = text_width();
+    let column = width.saturating_sub(SOURCE_WIDTH);
     let mut lines = vec![explanation.verdict.clone()];
     for ExplanationStep { depth, topic, text, source, is_problem, .. } in &explanation.steps {
         let (mark, indent) = (if *is_problem { '!' } else { ' ' }, "  ".repeat(usize::from(*depth)));
@@ -16,12 +18,11 @@ pub fn format_explanation(explanation: &Explanation) -> String {
         match source {
             None => lines.push(line),
             Some(source)
-                if line.chars().count().max(SOURCE_COLUMN) + 2 + source.len() <= WIDTH
-                    || line.len() <= SOURCE_COLUMN =>
+                if line.chars().count().max(column) + 2 + source.len() <= width || line.len() <= column =>
             {
-                lines.push(format!("{line:<SOURCE_COLUMN$}  {source}"));
+                lines.push(format!("{line:<column$}  {source}"));
             }
-            Some(source) => lines.extend([line, format!("{:SOURCE_COLUMN$}  {source}", "")]),
+            Some(source) => lines.extend([line, format!("{:column$}  {source}", "")]),
         }
     }
     lines.extend(explanation.unanswered.first().map(|_| String::new()));
@@ -31,9 +32,8 @@ pub fn format_explanation(explanation: &Explanation) -> String {
     lines.iter().map(|line| printable(line) + "\n").collect()
 }
 
-const WIDTH: usize = 100;
-/// Leaves room for the usual path of the file.
-const SOURCE_COLUMN: usize = 56;
+/// Room for the usual path of the file.
+const SOURCE_WIDTH: usize = 44;
 
 #[cfg(test)]
 mod tests {

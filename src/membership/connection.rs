@@ -48,7 +48,7 @@ pub(super) const MAX_REQUESTS: u8 = 2;
 /// Reason why a request to a member failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CallError {
-    #[error("{0}")]
+    #[error("cannot connect: {0}")]
     Unreachable(String),
     #[error("TLS: {1}")]
     Tls(TlsRefusal, String),
@@ -70,8 +70,8 @@ pub(super) enum CallError {
     NameTaken(SocketAddr),
 }
 
-fn with_cause(error: &dyn std::error::Error) -> String {
-    error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
+fn cause_of(error: &dyn std::error::Error) -> String {
+    error.source().map_or_else(|| error.to_string(), ToString::to_string)
 }
 
 /// Limits concurrent incoming connections per client address. Above the limit, a connection is closed at once, unread;
@@ -155,7 +155,7 @@ impl MemberConnector {
     pub(super) async fn connect(&self, address: SocketAddr) -> Result<Session, CallError> {
         let plain = net::dial(&EndpointAddress::Tcp(address), CONNECT_TIMEOUT)
             .await
-            .map_err(|error| CallError::Unreachable(with_cause(&error)))?;
+            .map_err(|error| CallError::Unreachable(cause_of(&error)))?;
         let epoch = self.epoch();
         let (stream, peer) = match &self.client_tls {
             None => (plain, None),

@@ -21,13 +21,12 @@ pub use self::{
 use outrigger_api::mesh::{RequestHop, Unanswered};
 use outrigger_console::{
     admin::{AdminArgs, AdminError, percent_encode, printable},
-    columns::wrap,
+    columns::{terminal_size, wrap},
     exit,
     failure::Failure,
 };
 
-const LOCAL_ONLY: &str =
-    "only this sidecar was asked; for the others, pass the operator token in --token-file";
+const LOCAL_ONLY: &str = "only this sidecar was asked; the operator token (--token-file) is missing or wrong";
 
 fn get<T: DeserializeOwned>(admin: &AdminArgs, path: &str) -> Result<T, Failure> {
     admin.get(path).map_err(|error| match error {
@@ -69,12 +68,6 @@ fn stream(text: &str) -> Result<(), Failure> {
         io::ErrorKind::BrokenPipe => Failure::stdout_closed(error),
         _ => Failure::failed(format!("cannot write the result: {error}")),
     })
-}
-
-/// Rows and columns, if the output is a terminal that knows them.
-fn terminal_size() -> Option<(usize, usize)> {
-    let size = rustix::termios::tcgetwinsize(io::stdout()).ok()?;
-    (size.ws_row > 2 && size.ws_col > 2).then(|| (size.ws_row.into(), size.ws_col.into()))
 }
 
 /// One line for each reason.

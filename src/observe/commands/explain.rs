@@ -54,8 +54,12 @@ fn lines(TreeHop { depth, is_cause, is_inferred, hop }: &TreeHop) -> String {
     let mark = if *is_cause { "  <- here" } else { "" };
     let head = format!("{} {what} → {} in {}{mark}", hop.node, outcome(hop), format_millis(hop.duration_ms));
     let not_retried = hop.not_retried.as_deref().map(|reason| retry_obstacle(reason).to_owned());
-    let settings =
-        [("route", &hop.route), ("rule", &hop.rule), ("timer:", &hop.timer), ("no retry:", &not_retried)];
+    let settings = [
+        ("route", &hop.route),
+        ("access rule", &hop.rule),
+        ("timer:", &hop.timer),
+        ("no retry:", &not_retried),
+    ];
     let mut details: Vec<_> =
         settings.iter().filter_map(|(name, value)| Some(format!("{name} {}", value.as_ref()?))).collect();
     for (number, attempt) in (1..).zip(&hop.attempts) {

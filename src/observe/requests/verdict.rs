@@ -30,7 +30,13 @@ pub(super) fn judge(tree: &mut [TreeHop], id: &str) -> String {
         .iter()
         .map(|at| &tree[*at].hop)
         .find_map(|hop| Some(format!("; the timer at {} fired: {}", hop.node, hop.timer.as_ref()?)));
-    format!("the request {how} {doubt}at {}: {}{}", hop.node, why(hop), timer.unwrap_or_default())
+    // The member that answered has not told its part.
+    let is_relayed = matches!(hop.failed_at.as_deref(), None | Some("application" | "remote_sidecar"));
+    let place = match hop.attempts.last().and_then(|attempt| attempt.node.as_ref()) {
+        Some(next) if is_relayed && has_failed(hop) => format!("at or behind {next}"),
+        _ => format!("at {}", hop.node),
+    };
+    format!("the request {how} {doubt}{place}: {}{}", why(hop), timer.unwrap_or_default())
 }
 
 fn has_failed(hop: &RequestHop) -> bool {

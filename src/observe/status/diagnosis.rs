@@ -20,7 +20,7 @@ use outrigger_types::counted;
 /// the reports have the names of their members.
 pub(super) fn causes(asker: &str, reports: &[Answer<Report>], silent: &[Cause]) -> Vec<Cause> {
     let mut diagnosis = Diagnosis::default();
-    reports.iter().for_each(|member| diagnosis.add_member(member));
+    reports.iter().for_each(|member| diagnosis.add_member(member, reports));
     silent.iter().for_each(|cause| diagnosis.add_silent(asker, cause));
     diagnosis.add_complaints(reports);
     let mut edges = BTreeMap::<_, Vec<_>>::new();
@@ -75,13 +75,16 @@ impl<'a> Diagnosis<'a> {
         self.graph.link(problem, vertex);
     }
 
-    fn add_member(&mut self, member: &'a Answer<Report>) {
+    fn add_member(&mut self, member: &'a Answer<Report>, reports: &[Answer<Report>]) {
         let Answer { node, service, body } = member;
         self.instance(node, service);
         let is_of_call = |one: &Condition| body.calls.iter().any(|call| is_about(one, call));
         for condition in body.conditions.iter().filter(|one| !is_of_call(one)) {
             let problem = self.graph.add(Vertex::Problem(cause(member, condition)));
-            if condition.concerns.iter().any(|concern| concern == "inbound") {
+            // A drained instance gets no requests while its service has another one.
+            let is_spare =
+                is_drained(member) && reports.iter().any(|one| one.service == *service && !is_drained(one));
+            if !is_spare && condition.concerns.iter().any(|concern| concern == "inbound") {
                 self.add_inbound((node, service), &condition.name, problem);
             }
             if ISOLATING.contains(&&*condition.name) {
@@ -196,6 +199,10 @@ pub(super) fn complaints(reports: &[Answer<Report>]) -> BTreeMap<&str, Vec<(&str
     }
     all.values_mut().for_each(|about| about.sort_by_key(|(.., complaint)| complaint.condition == LATE));
     all
+}
+
+fn is_drained(member: &Answer<Report>) -> bool {
+    member.body.conditions.iter().any(|one| one.name == "drained")
 }
 
 fn is_about(condition: &Condition, call: &CallReport) -> bool {

@@ -34,10 +34,11 @@ impl<'a> Graph<'a> {
 
     /// The causes in the order of the output. `describe` says what happens to the calls between two services.
     pub(super) fn causes(&self, describe: impl Fn(&str, &str) -> Option<String>) -> Vec<Cause> {
-        // Members that report the same have one cause.
+        // Members that report the same have one cause, unless it harms the callers of different services.
         let mut groups = BTreeMap::<_, Vec<(usize, &Cause)>>::new();
         for (root, problem) in self.roots() {
-            groups.entry((&problem.condition, &problem.text)).or_default().push((root, problem));
+            let service = Some(&problem.service).filter(|_| !self.effects[root].is_empty());
+            groups.entry((&problem.condition, &problem.text, service)).or_default().push((root, problem));
         }
         let cause = |group: Vec<(usize, &Cause)>| {
             let mut cause = group[0].1.clone();
@@ -59,6 +60,7 @@ impl<'a> Graph<'a> {
                     Vertex::Problem(_) | Vertex::Call(..) | Vertex::Junction => {}
                 }
             }
+            cause.effects = as_tree(cause.effects);
             cause
         };
         let mut causes: Vec<_> = groups.into_values().map(cause).collect();
@@ -119,6 +121,18 @@ impl<'a> Graph<'a> {
         }
         reached
     }
+}
+
+/// Puts each effect below the call that it follows from. `effects` are in order of their depth.
+fn as_tree(effects: Vec<Effect>) -> Vec<Effect> {
+    let mut tree = Vec::<Effect>::new();
+    for effect in effects {
+        let parent = tree.iter().position(|one| one.depth + 1 == effect.depth && one.from == effect.to);
+        let after_siblings =
+            |at: usize| at + 1 + tree[at + 1..].iter().take_while(|one| one.depth == effect.depth).count();
+        tree.insert(parent.map_or(tree.len(), after_siblings), effect);
+    }
+    tree
 }
 
 fn rank(severity: &str) -> u8 {

@@ -55,6 +55,28 @@ fn a_cause_is_followed_through_services_that_report_nothing() {
 }
 
 #[test]
+fn an_effect_stands_below_the_call_that_it_follows_from() {
+    let pay = || member("pay-1", &["warning application-failing"], json!({}));
+    for called in ["a", "b"] {
+        let callers = [("a-1", "pay"), ("b-1", "pay"), ("web-1", called)];
+        let mut reports = Vec::from(callers.map(|(node, to)| member(node, &[], calling(6, to, "failed", 6))));
+        reports.push(pay());
+        assert!(lines(&reports, &[])[0].contains(&format!("{called} pay fails 6 %; web {called} fails")));
+    }
+}
+
+#[test]
+fn a_drained_instance_explains_failures_only_if_it_is_the_last() {
+    let reports = [
+        member("cart-1", &[], calling(0, "pay", "failed", 2)),
+        member("pay-1", &["warning drained"], json!({})),
+        member("pay-2", &[], json!({})),
+    ];
+    assert_eq!(lines(&reports, &[]), ["warning pay-1: drained"]);
+    assert_eq!(lines(&reports[..2], &[]), ["warning pay-1: drained; cart pay fails 2 %"]);
+}
+
+#[test]
 fn a_small_failure_further_on_does_not_hide_a_large_one() {
     let mesh = |failed_calls| {
         let cart =

@@ -31,7 +31,7 @@ const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/li
                             shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 54] = [
+pub(super) static ALL: [Kind; 55] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
@@ -92,6 +92,9 @@ pub(super) static ALL: [Kind; 54] = [
         .remedy("send fewer requests, or raise the limit; `outrigger ratelimits ls` at the service shows it"),
     condition("calls-cancelled", Warning, &[Outbound], Service(|input, cluster| service::unserved(input, cluster, |all| all.cancelled, LARGE_SHARE, "were cancelled before a response")))
         .remedy("compare the application's timeout with the latency in `outrigger top`"),
+    // The access log has each of them.
+    self_logged("calls-unrouted", Note, &[], Once(service::unrouted))
+        .remedy("`outrigger tap --recent --status 404` shows them; add a route, or set `mesh.route_by_name`"),
     condition("endpoint-hanging", Warning, &[Outbound], Service(|input, cluster| service::troubled(input, cluster, "endpoint-hanging"))).remedy(FIND_CAUSE),
     condition("endpoint-failing", Warning, &[Outbound], Service(|input, cluster| service::troubled(input, cluster, "endpoint-failing"))).remedy(FIND_CAUSE),
     condition("endpoint-slow", Warning, &[Outbound], Service(|input, cluster| service::troubled(input, cluster, "endpoint-slow"))).remedy(FIND_CAUSE),
@@ -109,7 +112,7 @@ pub(super) static ALL: [Kind; 54] = [
     self_logged("mesh-cut-off", Error, &[Outbound, Shared], Once(shared::mesh_cut_off))
         .remedy("check this machine's network and firewall (UDP and TCP on the port of `mesh.bind`)"),
     condition("rate-limit-cut-off", Warning, &[], Each(shared::rate_limits_cut_off))
-        .remedy("start the other instances, or restore the network; after 5 minutes this side takes the whole limit"),
+        .remedy("start the other instances, or restore the network; within 5 minutes this side takes the whole limit"),
     self_logged("store-split", Error, &[Shared], Once(shared::store_split)).remedy(
         "keep one store; stop all members of the others, move their `store.data_dir` and `mesh.data_dir/founding` \
          away, and start them with `store.bootstrap_expect: 0`",

@@ -1,6 +1,8 @@
 //! Problems with a service that the application calls.
 
-use super::{finding_for, format_duration};
+use std::time::Duration;
+
+use super::{finding, finding_for, format_duration};
 use crate::{
     conditions::{ConditionInput, Finding, calls::condition_of, trend::FAILING_SHARE},
     endpoint_state::wall_time,
@@ -8,6 +10,7 @@ use crate::{
 };
 use outrigger_api::sidecar::RequestCounts;
 use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, ServicePort};
+use outrigger_types::{Direction, Flag};
 
 /// Most endpoints that one line names.
 const MAX_LISTED: usize = 3;
@@ -25,6 +28,16 @@ pub(super) fn unknown(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<F
     };
     let since = failed.map(|failed| failed.since);
     Some(Finding { since, ..finding_for(name, format!("`{name}` has no endpoints: {reason}")) })
+}
+
+pub(super) fn unrouted(input: &ConditionInput<'_>) -> Option<Finding> {
+    const MEMORY: Duration = Duration::from_secs(10);
+    let is_recent = input.parts.state.journal.latest_kept().iter().any(|one| {
+        one.flag == Flag::NoRoute
+            && one.direction == Direction::Outbound
+            && input.now.since(one.ended) < MEMORY
+    });
+    is_recent.then(|| finding("requests of the application match no route, and get 404"))
 }
 
 fn kubernetes_port<'a>(input: &'a ConditionInput<'_>, cluster: &Cluster) -> Option<ServicePort<'a>> {
