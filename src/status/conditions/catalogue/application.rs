@@ -59,7 +59,9 @@ pub(super) fn failing(input: &ConditionInput<'_>) -> Option<Finding> {
     } else {
         (counts.failures, "requests ended with a 5xx or without a response")
     };
-    is_many(part, counts.attempts, FAILING_SHARE).then(|| {
+    // It ends only below half of the limits, so that it does not come and go with the window.
+    let holds = input.history.active.contains_key(&("application-failing", String::new()));
+    is_many(if holds { 2 * part } else { part }, counts.attempts, FAILING_SHARE).then(|| {
         finding(format!("the application is failing: {part} of its last {} {fate}", counts.attempts))
     })
 }
