@@ -80,8 +80,8 @@ impl Ring {
     }
 }
 
-/// About 3,000 requests. With the rounding of the allocator, below 2 MB.
-pub(crate) const MAX_BYTES: usize = 1200 * 1000;
+/// 2,000 to 4,000 requests. With the rounding of the allocator, below 2 MB.
+pub(crate) const MAX_BYTES: usize = 1000 * 1000;
 /// Bounds the search for the largest queue.
 const MAX_QUEUES: usize = 256;
 /// A queue may grow at the cost of larger ones until it has at least one of so many parts.
