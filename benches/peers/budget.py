@@ -19,6 +19,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+import certificates
 import load
 import proxies
 from processes import Failure, Process, wait_until
@@ -26,7 +27,8 @@ from run import ROOT, application, comma_list
 
 PROXY_CORE, LOAD_CORE = 0, 1
 # Arguments of h2load. `spans` is `h1` with a tenth of the traces exported, `builtin` is `h1` with the built-in codec.
-LOADS = {"h1": ["--h1", "-c64"], "h2": ["-c16", "-m16"], "spans": ["--h1", "-c64"], "builtin": ["--h1", "-c64"]}
+# `caller` and `callee` are the two sidecars of `mesh`.
+LOADS = {name: ["--h1", "-c64"] for name in ("caller", "callee", "h1", "spans", "builtin")} | {"h2": ["-c16", "-m16"]}
 COUNTED_REQUESTS = 12_800
 TIMED_REQUESTS = 256_000
 # The first pattern that is found in the name of a function decides. Inlined code counts for its caller.
@@ -39,9 +41,9 @@ PARTS = {
     "HTTP/1 codec": r"message::http1|httparse|hyper",
     "HTTP/2 codec": r"\bh2::|message::http2|indexmap|tokio_util|[sS]ip",
     "metrics, logs, spans": r"telemetry::|request::record|prost::",
-    "routing, balancing, breakers": r"outrigger::(policy|snapshot)",
+    "routing, balancing, breakers": r"outrigger_(policy|snapshot)",
     "pools and attempts": r"proxy::upstream",
-    "other phases of a request": r"outrigger::",
+    "other phases of a request": r"outrigger_",
     "header maps, URIs, buffers": r"\bhttp::|\bbytes::",
     "tokio": r"tokio::|mio::",
     "the rest": r"",
@@ -87,15 +89,22 @@ class Bench:
     @contextlib.contextmanager
     def sidecar(self, *wrapper: str) -> Iterator[Process]:
         is_http2 = self.scenario == "h2"
-        process, self.listen = proxies.Outrigger(self.binary).start(
-            self.app, "http2" if is_http2 else "http1", PROXY_CORE, self.directory)
-        if self.scenario == "builtin":
-            config = Path(process.command[-1])
-            config.write_text(config.read_text().replace("\nlisteners:\n", "\nlisteners:\n  http1_codec: builtin\n"))
+        proxy, others = proxies.Outrigger(self.binary), []
+        if self.scenario in ("caller", "callee"):
+            self.directory.mkdir(exist_ok=True)
+            keys = certificates.make(Path(tempfile.mkdtemp(dir=self.directory)) / "keys")
+            callee, inner = proxy.start_inbound(self.app, keys, PROXY_CORE, self.directory / "callee")
+            caller, self.listen = proxy.start_outbound(self.app, inner, keys, PROXY_CORE, self.directory / "caller")
+            process, *others = (caller, callee) if self.scenario == "caller" else (callee, caller)
+        else:
+            mode = {"h2": "http2", "builtin": "builtin"}.get(self.scenario, "http1")
+            process, self.listen = proxy.start(self.app, mode, PROXY_CORE, self.directory)
         export = [f"OTEL_EXPORTER_OTLP_ENDPOINT={self.collector}", "OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf",
                   "OTEL_TRACES_SAMPLER=parentbased_traceidratio", "OTEL_TRACES_SAMPLER_ARG=0.1"]
         process.command[:0] = ["env", *(export if self.scenario == "spans" else []), *wrapper]
-        with process:
+        with contextlib.ExitStack() as stack:
+            for one in (process, *others):
+                stack.enter_context(one)
             wait_until(lambda: proxies.answers(self.listen, is_http2), 60, "the sidecar", process)
             self.send(COUNTED_REQUESTS // 10)
             yield process
@@ -145,7 +154,7 @@ def output_of(*command: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stdout
 
 
-def read_callgrind(path: Path) -> tuple[Figures, Figures]:
+def read_callgrind(path: Path, requests: int = COUNTED_REQUESTS) -> tuple[Figures, Figures]:
     functions: Figures = collections.Counter()
     function = called = ""
     allocations = 0
@@ -165,10 +174,10 @@ def read_callgrind(path: Path) -> tuple[Figures, Figures]:
         elif line.startswith("totals:"):
             totals = collections.Counter(dict(zip(events, map(int, line.split()[1:]))))
         elif cost := re.match(r"[-+*\d]\S* (\d+)", line):
-            functions[function] += int(cost[1]) / COUNTED_REQUESTS
+            functions[function] += int(cost[1]) / requests
     counts = {"allocations": allocations, "simulated L1 misses, code": totals["I1mr"],
               "simulated L1 misses, data": totals["D1mr"] + totals["D1mw"]}
-    return functions, {name: count / COUNTED_REQUESTS for name, count in counts.items()}
+    return functions, {name: count / requests for name, count in counts.items()}
 
 
 def by_part(functions: Figures) -> Figures:

@@ -2,7 +2,7 @@
 //! schedule, and its latency counts from there: a stalled server is charged for all requests that it delays (no
 //! coordinated omission).
 //!
-//! `fixed_rate ADDRESS HOST REQUESTS_PER_SECOND SECONDS` prints the number of requests, then p50, p99 and p99.9 in µs.
+//! `fixed_rate ADDRESS HOST REQUESTS_PER_SECOND SECONDS [PATH]` prints the number of requests, then p50, p99 and p99.9 in µs.
 
 #![expect(clippy::print_stdout, reason = "the output is the result")]
 
@@ -23,12 +23,13 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [address, host, rate, seconds] = &arguments[..] else {
-        bail!("usage: fixed_rate ADDRESS HOST REQUESTS_PER_SECOND SECONDS");
+    let [address, host, rate, seconds, path @ ..] = &arguments[..] else {
+        bail!("usage: fixed_rate ADDRESS HOST REQUESTS_PER_SECOND SECONDS [PATH]");
     };
     let (rate, seconds): (u32, u32) = (rate.parse()?, seconds.parse()?);
     let total = rate.checked_mul(seconds).filter(|total| *total > 0).context("invalid number of requests")?;
-    let request = &format!("GET / HTTP/1.1\r\nHost: {host}\r\n\r\n");
+    let path = path.first().map_or("/", String::as_str);
+    let request = &format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n");
     let connections: Vec<_> = (0..CONNECTIONS).map(|_| connect(address, request)).collect::<Result<_>>()?;
     let start = Instant::now() + LEAD;
     let send = |first: u32, mut connection| -> Result<Vec<Duration>> {

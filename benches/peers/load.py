@@ -1,6 +1,5 @@
 """Generates load with wrk and h2load, and keeps idle connections open. Any failed request is a `Failure`."""
 
-import os
 import re
 import select
 import socket
@@ -30,8 +29,7 @@ def run_on(core, command, seconds):
     """Runs a load generator on `core`; kills it if it runs much longer than configured."""
     try:
         done = subprocess.run(
-            command, capture_output=True, text=True, timeout=seconds + 30, check=False,
-            preexec_fn=lambda: os.sched_setaffinity(0, {core}))
+            ["taskset", "-c", str(core), *command], capture_output=True, text=True, timeout=seconds + 30, check=False)
     except subprocess.TimeoutExpired as error:
         raise Failure(f"{command[0]} did not end") from error
     if done.returncode != 0:
@@ -39,9 +37,10 @@ def run_on(core, command, seconds):
     return done.stdout
 
 
-def fixed_rate(core: int, binary: str, address: str, rate: int, seconds: int) -> Load:
+def fixed_rate(core: int, binary: str, address: str, path: str, rate: int, seconds: int) -> Load:
     """Runs fixed_rate.rs."""
-    requests, *percentiles = map(int, run_on(core, [str(binary), address, "bench", str(rate), str(seconds)], seconds).split())
+    command = [str(binary), address, "bench", str(rate), str(seconds), path]
+    requests, *percentiles = map(int, run_on(core, command, seconds).split())
     return Load(requests, seconds, *percentiles)
 
 
@@ -71,13 +70,13 @@ def h2load(core, url, seconds, connections=16, streams=16):
     return logged_h2load(core, url, [f"-c{connections}", f"-m{streams}", f"-D{seconds}"], seconds)
 
 
-def counted(core: int, url: str, requests: int) -> Load:
+def counted(core: int, url: str, requests: int, size: int) -> Load:
     """Sends HTTP/1.1 requests on 64 connections, and waits for the last response. A load that ends after a time abandons
     its requests, so a proxy closes their upstream connections, and pays for new handshakes in the next measurement."""
-    return logged_h2load(core, url, ["--h1", "-c64", f"-n{requests}"], 120)
+    return logged_h2load(core, url, ["--h1", "-c64", f"-n{requests}"], 120, requests * size)
 
 
-def logged_h2load(core: int, url: str, options: list[str], most_seconds: int) -> Load:
+def logged_h2load(core: int, url: str, options: list[str], most_seconds: int, all_bytes: int | None = None) -> Load:
     """h2load prints no percentiles, but logs every request: start time, status, microseconds."""
     with tempfile.NamedTemporaryFile("r", prefix="h2load-", suffix=".tsv") as log:
         began = time.monotonic()
@@ -86,7 +85,9 @@ def logged_h2load(core: int, url: str, options: list[str], most_seconds: int) ->
         done, failed = parse_h2load(output)
         rows = [line.split("\t") for line in log]
     statuses = {row[1] for row in rows}
-    if failed or not rows or statuses != {"200"}:
+    # h2load cannot read a status without a reason phrase, which is what HAProxy makes of a response in HTTP/2.
+    is_whole = statuses == {"0"} and f"({all_bytes}) data" in output
+    if not is_whole and (failed or statuses != {"200"}):
         raise Failure(f"h2load saw failed requests, statuses {statuses}:\n{output}")
     times = sorted(int(row[2]) for row in rows)
     return Load(done, seconds, times[len(times) // 2], times[len(times) * 99 // 100])

@@ -6,7 +6,6 @@ import socket
 import subprocess
 import time
 
-TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 STOP_WITHIN_SECONDS = 5
 
 
@@ -15,7 +14,7 @@ class Failure(Exception):
 
 
 class Process:
-    """A child process with all its descendants, pinned to a core. Use as a context manager, which stops it."""
+    """A child process with all its descendants, on `core` unless that is None. A context manager, which stops it."""
 
     def __init__(self, command, core, log_path):
         self.command = [str(word) for word in command]
@@ -27,7 +26,7 @@ class Process:
         with open(self.log_path, "wb") as log:
             self.child = subprocess.Popen(
                 self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT,
-                preexec_fn=lambda: os.sched_setaffinity(0, {self.core}))
+                preexec_fn=None if self.core is None else lambda: os.sched_setaffinity(0, {self.core}))
         return self
 
     def __exit__(self, *_):
@@ -55,7 +54,7 @@ class Process:
     def cpu_seconds(self):
         """Returns the user and system time of all threads of the process tree."""
         self.fail_if_ended()
-        return sum(cpu_ticks(pid) for pid in tree(self.child.pid)) / TICKS_PER_SECOND
+        return sum(map(cpu_seconds, tree(self.child.pid)))
 
     def rss_kib(self):
         """Returns the resident memory of the process tree."""
@@ -96,12 +95,9 @@ def tree(root):
     return pids
 
 
-def cpu_ticks(pid):
-    # The command name is in parentheses and may contain spaces, so fields are counted after the last ")".
-    with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as stat:
-        fields = stat.read().rpartition(")")[2].split()
-    utime, stime = fields[11], fields[12]
-    return int(utime) + int(stime)
+def cpu_seconds(pid: int) -> float:
+    """Reads the CPU clock of a process, whose ID is that of clock_getcpuclockid(3)."""
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def rss_kib(pid):

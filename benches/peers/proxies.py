@@ -40,13 +40,14 @@ class Proxy:
         return {}
 
     def start(self, app, mode, core, directory):
-        """Returns the `Process` (not yet entered) and the address on which it will listen. `mode`: http1, http2 or tcp."""
+        """Returns the `Process` (not yet entered) and the address on which it will listen. `mode`: http1, builtin, http2 or tcp."""
         http2 = mode == "http2"
         return self.launch(self.tcp_config if mode == "tcp" else self.config, core, directory, {
             **address_fields("APP", app),
             "NGINX_HTTP2": " http2" if http2 else "",
             "HAPROXY_H2": " proto h2" if http2 else "",
             "ENVOY_UPSTREAM": "http2_protocol_options" if http2 else "http_protocol_options",
+            "OUTRIGGER_CODEC": "\n  http1_codec: builtin" if mode == "builtin" else "",
             "OUTRIGGER_UPSTREAM": "http2" if http2 else "http1",
         })
 
@@ -55,13 +56,13 @@ class Proxy:
         return self.launch(self.inbound_config, core, directory, {
             **address_fields("APP", app), **certificate_fields(certificates.ca, certificates.web)})
 
-    def start_outbound(self, app, peer, certificates, core, directory):
+    def start_outbound(self, app, peer, certificates, core, directory, alpn="h2"):
         """Like `start`, for the sidecar of `client`: accepts plain HTTP and sends requests to `web` at `peer` with
         mutual TLS.
 
-        `app` is the client's own application, which gets no requests."""
+        `app` is the client's own application, which gets no requests. `alpn` is for HAProxy."""
         return self.launch(self.outbound_config, core, directory, {
-            **address_fields("APP", app), **address_fields("PEER", peer),
+            **address_fields("APP", app), **address_fields("PEER", peer), "HAPROXY_ALPN": alpn,
             **certificate_fields(certificates.ca, certificates.client)})
 
     def launch(self, config, core, directory, fields):
@@ -136,7 +137,6 @@ class Outrigger(Proxy):
         return run_version([self.binary, "--version"]).split()[-1]
 
 
-# In the order of a round: Outrigger runs between the two that most of its targets refer to.
 KINDS = {kind.name: kind for kind in (Nginx, Haproxy, Outrigger, Envoy)}
 
 
@@ -151,7 +151,7 @@ def find(name, given, target):
         "nginx": ["nginx", "/usr/sbin/nginx"],
         "haproxy": ["haproxy", "/usr/sbin/haproxy"],
         "envoy": [target / "peers/venv/bin/envoy", "envoy"],
-        "outrigger": [target / "dist/outrigger"],
+        "outrigger": [target / "pgo/outrigger"],
     }[name]
     candidates = [given] if given else places
     for candidate in candidates:

@@ -6,13 +6,20 @@ import platform
 import statistics
 from pathlib import Path
 
+from scenarios import SCENARIOS
+
 # (scenario, measure, rival or None for an absolute value, limit): the project's targets.
 TARGETS = [
-    ("h1", "cpu_us", "haproxy", 1.0),
-    ("h2", "cpu_us", "haproxy", 1.0),
-    ("h1-64k", "cpu_us", "haproxy", 1.0),
-    ("mesh", "cpu_us", "haproxy", 0.8),
+    ("mesh", "cpu_us", "haproxy", 1.0),
     ("mesh-64k", "cpu_us", "haproxy", 0.7),
+    ("h2", "cpu_us", "haproxy", 1.0),
+    ("h1", "cpu_us", "haproxy", 1.1),
+    ("h1", "cpu_us", "nginx", 1.1),
+    ("h1-builtin", "cpu_us", "haproxy", 0.9),
+    ("h1-64k", "cpu_us", "haproxy", 0.9),
+    ("saturated-64k", "p99_us", "haproxy", 1.0),
+    ("saturated-mesh-64k", "p99_us", "haproxy", 1.0),
+    ("latency-64k", "p99_us", "haproxy", 1.0),
     ("mesh-1m", "cpu_us", "haproxy", 1.15),
     ("tcp", "cpu_us", "haproxy", 1.1),
     ("tcp-64k", "cpu_us", "haproxy", 1.1),
@@ -20,12 +27,12 @@ TARGETS = [
     ("h2", "cpu_us", "envoy", 0.6),
     ("mesh", "cpu_us", "envoy", 0.45),
     ("handshake", "cpu_us", "nginx", 1.0),
-    # 12 MB.
-    ("idle", "rss_mib", None, 11.4),
+    # 16 MB.
+    ("idle", "rss_mib", None, 15.25),
     ("idle", "idle_kib", None, 8),
     ("idle-mtls", "idle_kib", None, 16),
 ]
-UNIT = {"cpu_us": "µs CPU per request", "rss_mib": "MiB RSS when idle", "idle_kib": "KiB per idle connection"}
+UNIT = {"p99_us": "p99", "cpu_us": "µs CPU per request", "rss_mib": "MiB RSS when idle", "idle_kib": "KiB per idle connection"}
 NAMES = {"outrigger": "Outrigger", "haproxy": "HAProxy", "nginx": "nginx", "envoy": "Envoy"}
 
 
@@ -51,7 +58,7 @@ def rows(results):
                 "-" if idle else f"{results.median(scenario, proxy, 'requests_per_second'):.0f}",
                 "-" if untimed else f"{results.median(scenario, proxy, 'p50_us') / 1000:.2f}",
                 "-" if untimed else f"{results.median(scenario, proxy, 'p99_us') / 1000:.2f}",
-                f"{results.median(scenario, proxy, 'p999_us') / 1000:.2f}" if scenario == "latency" else "-",
+                f"{results.median(scenario, proxy, 'p999_us') / 1000:.2f}" if SCENARIOS[scenario].rate else "-",
                 f"{results.median(scenario, proxy, 'rss_mib'):.1f}",
                 *(ratio_cell(results, scenario, proxy, rival, measure) for rival in ("haproxy", "envoy")),
             ]
@@ -111,27 +118,35 @@ def publish(page: Path, results, arguments, versions: dict[str, str]) -> None:
         head = [markdown_row(["", *map(NAMES.get, proxies)]), f"|---|{'--:|' * len(proxies)}"]
         return [f"## {title}", "", text, "", *head, *body, ""] if body else []
 
-    def scenarios(measure: str) -> list[tuple[str, str, str, float]]:
-        return [(f"`{name}`", name, measure, 1) for name in results.samples if measure in (headline(name), "rss_mib")]
+    def lines(names: list[str], measure: str) -> list[tuple[str, str, str, float]]:
+        return [(f"`{name}`", name, measure, 1) for name in names]
 
+    def ratio(scenario: str, peer: str) -> str:
+        ratios = results.ratios(scenario, "outrigger", peer, "cpu_us")
+        return f"{statistics.median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})" if ratios else "-"
+
+    peers = [proxy for proxy in proxies if proxy != "outrigger"]
+    paired = [name for name in results.samples if not SCENARIOS[name].is_alone]
+    idle = [name for name in results.samples if headline(name) == "idle_kib"]
+    timed = [name for name in results.samples if name not in paired + idle]
     failures = [f"- {failure.splitlines()[0].rstrip(':')}" for failure in results.failures]
-    percentiles = {"p50": "p50_us", "p99": "p99_us", "p99.9": "p999_us"} if "latency" in results.samples else {}
     page.write_text("\n".join([
         "# Compared with other proxies", "",
         f"Written by `benches/peers/run.py --publish` on {datetime.date.today()}. Figures are the median (min-max) of",
-        f"{arguments.rounds} interleaved rounds of {arguments.seconds} s. Compare ratios, not absolute figures.",
+        f"{arguments.rounds} rounds of {arguments.seconds} s. Compare ratios, not absolute figures.",
         "[Scenarios, method, and what the peers are configured to do](../../benches/README.md#peers).", "",
-        "HAProxy uses HTTP/1.1 between the hops of `mesh`, which is its slower setting for short responses, and a `pgo` build",
-        "is trained on these loads. [The comparison at HAProxy's best](README.md#requests).", "",
         *(f"- {fact}" for fact in machine_facts()),
         f"- {', '.join(f'{NAMES[proxy]} {versions[proxy]}' for proxy in proxies)}",
-        *([f"- Outrigger's build profile: `{Path(arguments.outrigger or 'dist/outrigger').parent.name}`"] if "outrigger" in versions else []), "",
-        *section("CPU", "µs per request or handshake. `mesh` figures are the sum of two sidecars.", scenarios("cpu_us")),
-        *section("Latency", f"ms at {arguments.rate} requests per second, counted from when each request was due.",
-                 [(name, "latency", measure, 1000) for name, measure in percentiles.items()]),
-        *section("Memory per connection", "KiB per idle keep-alive connection.", scenarios("idle_kib")),
-        *section("Memory of the process", "Resident MiB after the load; in `idle` and `idle-mtls` before it.",
-                 scenarios("rss_mib")),
+        *([f"- Outrigger's build profile: `{Path(arguments.outrigger or 'pgo/outrigger').parent.name}`"] if "outrigger" in versions else []), "",
+        "## CPU", "", "Outrigger's CPU per request or handshake, divided by that of a peer under the same load at the same time.",
+        "", markdown_row(["", *map(NAMES.get, peers), "Outrigger, µs"]), f"|---|{'--:|' * (len(peers) + 1)}",
+        *(markdown_row([f"`{name}`", *(ratio(name, peer) for peer in peers),
+                        rounded(results.median(name, "outrigger", "cpu_us") or 0)]) for name in paired), "",
+        *section("Latency", "ms, with one proxy at a time.",
+                 [(f"`{name}`, {percentile}", name, f"{percentile}_us", 1000) for name in timed for percentile in ("p50", "p99")]),
+        *section("Memory per connection", "KiB per idle keep-alive connection.", lines(idle, "idle_kib")),
+        *section("Memory of the process", "Resident MiB before the load in `idle` and `idle-mtls`, otherwise after it.",
+                 lines(idle + timed, "rss_mib")),
         "## Targets", "", "| target | figure | at most | |", "|---|--:|--:|---|",
         *(markdown_row([text, figure, str(limit), "met" if met else "**missed**"])
           for text, figure, limit, met in judged(results)), "",

@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
 """Compares nginx, HAProxy, Envoy and Outrigger under the same load; see benches/README.md for the method.
 
-The measured proxy has a core of its own; the application and the load generator share the other one. In scenarios with
-a mesh, two proxies share the first core."""
+Outrigger and one peer share a core and are loaded at the same time; the application and the load generators share the
+other core."""
 
 import argparse
 import contextlib
+import itertools
 import os
 import resource
 import signal
@@ -14,30 +15,26 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import certificates
 import load
 import mtls
 import proxies
 import report
-from processes import Failure, Process, Together, wait_until
+import scenarios
+from processes import Failure, Process, wait_until
+from scenarios import SCENARIOS
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs/benchmarks/peers.md"
 WARM_UP_SECONDS = 1
-# The kernel measures CPU time in steps of 10 ms. Below this value, rounding would be visible.
-MIN_CPU_SECONDS = 0.1
 IDLE_CONNECTIONS = 10_000
 # Fewer, because each TLS connection of the client costs much more in Python.
 IDLE_TLS_CONNECTIONS = 2_000
-MTLS_SCENARIOS = ["mesh", "mesh-64k", "mesh-1m", "handshake", "idle-mtls"]
-SCENARIOS = ["h1", "h1-64k", "h2", "conn", "latency", "idle", "tcp", "tcp-64k", *MTLS_SCENARIOS]
-# Path of the request; "" returns 52 bytes.
-PATHS = {"h1-64k": "bytes/65536", "tcp-64k": "bytes/65536", "mesh-64k": "bytes/65536", "mesh-1m": "bytes/1048576"}
-# Requests for each second that a measurement should take.
-COUNTS = {"mesh": 6400, "mesh-64k": 1280, "mesh-1m": 128}
 
 
 @dataclass
@@ -50,7 +47,13 @@ class Sample:
     p999_us: float = 0.0
     rss_mib: float = 0.0
     idle_kib: float = 0.0
-    round: int = 0
+    # Equal for samples that can be compared.
+    round: tuple = ()
+
+    def __str__(self) -> str:
+        cost = f"{self.cpu_us:8.2f} us CPU" if self.cpu_us else f"{self.idle_kib:8.2f} KiB each"
+        return (f"{cost} {self.requests_per_second:8.0f}/s p50 {self.p50_us / 1000:.2f} ms p99 {self.p99_us / 1000:.2f} ms "
+                f"rss {self.rss_mib:.1f} MiB")
 
 
 @dataclass
@@ -71,7 +74,7 @@ class Results:
         return min(values), max(values)
 
     def ratios(self, scenario: str, proxy: str, other: str, what: str) -> list[float]:
-        """Returns one ratio per round in which both have a figure. The speed of a machine changes less within a round."""
+        """Returns one ratio per round in which both have a figure."""
         ours, theirs = ({sample.round: getattr(sample, what) for sample in self.samples.get(scenario, {}).get(name, [])}
                         for name in (proxy, other))
         return [figure / theirs[number] for number, figure in ours.items() if theirs.get(number)]
@@ -108,9 +111,8 @@ def parse_arguments():
     parser.add_argument("--seconds", type=int, default=4, help="duration of one measurement in seconds (default 4)")
     parser.add_argument("--rounds", type=int, default=5, help="number of measurements per proxy (default 5)")
     parser.add_argument("--proxies", type=comma_list(proxies.KINDS), default=list(proxies.KINDS))
-    parser.add_argument("--scenarios", type=comma_list(SCENARIOS), default=SCENARIOS)
+    parser.add_argument("--scenarios", type=comma_list(SCENARIOS), default=list(SCENARIOS))
     parser.add_argument("--publish", action="store_true", help=f"write the figures to {PAGE.relative_to(ROOT)}")
-    parser.add_argument("--rate", type=int, help="requests per second in `latency` (default: half of what saturates Envoy)")
     parser.add_argument("--fixed-rate", default=target / "dist/examples/fixed_rate", help="the load generator of `latency`")
     parser.add_argument("--app", default=target / "dist/examples/echo_app")
     parser.add_argument("--proxy-core", type=int, default=0)
@@ -147,103 +149,60 @@ def application(binary: Path, core: int, directory: str) -> Iterator[str]:
         yield app.log().split("listening ")[1].split()[0]
 
 
-def measure_all(arguments, contestants):
+def measure_all(arguments: argparse.Namespace, contestants: list[proxies.Proxy]) -> Results:
     results = Results()
     with tempfile.TemporaryDirectory(prefix="peers-") as directory:
-        keys = None
-        if set(arguments.scenarios) & set(MTLS_SCENARIOS):
-            keys = certificates.make(Path(directory) / "certificates")
-        with application(arguments.app, arguments.load_core, directory) as address:
-            if "latency" in arguments.scenarios and not arguments.rate:
-                # Without Envoy, the slowest proxy sets the rate.
-                pacers = [one for one in contestants if one.name == "envoy"] or contestants
-                saturated = (measure("h1", one, address, arguments, directory).requests_per_second for one in pacers)
-                arguments.rate = int(min(saturated) / 2)
-            for number in range(arguments.rounds):
-                # No proxy always runs before another, and neighbours stay neighbours.
-                step = -1 if number % 2 else 1
-                for scenario in arguments.scenarios:
-                    for contestant in contestants[::step]:
-                        if scenario.startswith("tcp") and not contestant.tcp_config:
-                            continue
-                        measure_into(results, scenario, contestant, address, keys, arguments, directory, number)
+        keys = certificates.make(Path(directory) / "certificates")
+        with application(arguments.app, arguments.load_core, directory) as app:
+            for one in contestants if any(SCENARIOS[name].mode == "mesh" for name in arguments.scenarios) else []:
+                mtls.fail_unless_verified(lambda peer, name: one.start_outbound(
+                    app, peer, keys, arguments.proxy_core, Path(directory) / f"{one.name}-{name}"), keys)
+            for number, name in itertools.product(range(arguments.rounds), arguments.scenarios):
+                for group in groups(name, contestants):
+                    # Neither always starts first.
+                    group = group[::-1 if number % 2 else 1]
+                    try:
+                        samples = measure(name, group, app, keys, arguments)
+                    except Failure as failure:
+                        results.failures.append(f"{name} {' and '.join(one.name for one in group)}: {failure}")
+                        print(f"round {number + 1} FAILED: {results.failures[-1]}", flush=True)
+                        continue
+                    for one, sample in zip(group, samples):
+                        sample.round = (number,) if SCENARIOS[name].is_alone else (number, *(one.name for one in group))
+                        results.add(name, one.name, sample)
+                        print(f"round {number + 1} {name:18} {one.name:10} {sample}", flush=True)
     return results
 
 
-def measure_into(results, scenario, contestant, app, keys, arguments, directory, number):
-    try:
-        with tempfile.TemporaryDirectory(dir=directory) as place:
-            if scenario in MTLS_SCENARIOS:
-                sample = measure_mtls(scenario, contestant, app, keys, arguments, Path(place))
-            else:
-                sample = measure(scenario, contestant, app, arguments, place)
-    except Failure as failure:
-        results.failures.append(f"{scenario} {contestant.name}: {failure}")
-        print(f"round {number + 1} {scenario:9} {contestant.name:10} FAILED: {failure}", flush=True)
-        return
-    sample.round = number
-    results.add(scenario, contestant.name, sample)
-    figure = f"{sample.idle_kib:8.2f} KiB each" if scenario.startswith("idle") else f"{sample.cpu_us:8.2f} us CPU"
-    print(f"round {number + 1} {scenario:9} {contestant.name:10} {figure} {sample.requests_per_second:8.0f}/s "
-          f"p50 {sample.p50_us / 1000:.2f} ms p99 {sample.p99_us / 1000:.2f} ms rss {sample.rss_mib:.1f} MiB",
-          flush=True)
+def groups(name: str, contestants: list[proxies.Proxy]) -> list[list[proxies.Proxy]]:
+    """The proxies that run at the same time."""
+    able = [one for one in contestants if SCENARIOS[name].mode != "tcp" or one.tcp_config]
+    ours = [one for one in able if one.name == "outrigger"]
+    if SCENARIOS[name].is_alone or able == ours:
+        return [[one] for one in able]
+    return [[*ours, peer] for peer in able if peer not in ours]
 
 
-def measure(scenario, contestant, app, arguments, place):
-    """Starts the proxy, runs one scenario, and stops it."""
-    http2 = scenario == "h2"
-    mode = "tcp" if scenario.startswith("tcp") else "http2" if http2 else "http1"
-    process, listen = contestant.start(app, mode, arguments.proxy_core, place)
-    with process:
-        proxies.wait_for_answers(process, listen, http2)
-        if scenario == "idle":
-            return measure_idle(process, load.IdleConnections(address_pair(listen), IDLE_CONNECTIONS))
-        if scenario == "latency":
-            return measure_load(process, lambda seconds: load.fixed_rate(
-                arguments.load_core, arguments.fixed_rate, listen, arguments.rate, seconds), arguments)
-        return measure_load(process, lambda seconds: drive(scenario, listen, arguments.load_core, seconds), arguments)
+def measure(name: str, group: list[proxies.Proxy], app: str, keys: Any, arguments: argparse.Namespace) -> list[Sample]:
+    with contextlib.ExitStack() as stack, ThreadPoolExecutor() as threads:
+        place = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="peers-")))
+        processes, addresses = zip(*(
+            stack.enter_context(scenarios.started(SCENARIOS[name], one, app, keys, arguments.proxy_core, place / str(at)))
+            for at, one in enumerate(group)))
+        if name == "idle":
+            return [measure_idle(processes[0], load.IdleConnections(address_pair(addresses[0]), IDLE_CONNECTIONS))]
+        if name == "idle-mtls":
+            return [measure_idle(processes[0], mtls.IdleConnections(address_pair(addresses[0]), IDLE_TLS_CONNECTIONS, keys))]
 
+        def drive_all(seconds: int) -> list[load.Load]:
+            return list(threads.map(lambda listen: scenarios.drive(name, listen, keys, arguments, seconds), addresses))
 
-def measure_mtls(scenario, contestant, app, keys, arguments, place):
-    """Like `measure`, with the sidecar of a service; in a mesh, with that of its client in front."""
-    core = arguments.proxy_core
-    inbound, inner = contestant.start_inbound(app, keys, core, place / "inbound")
-    with inbound:
-        mtls.wait_for_answers(inbound, inner, keys)
-        mtls.fail_unless_strict(inner, keys)
-        if scenario == "idle-mtls":
-            return measure_idle(inbound, mtls.IdleConnections(address_pair(inner), IDLE_TLS_CONNECTIONS, keys))
-        if scenario == "handshake":
-            return measure_load(
-                inbound, lambda seconds: mtls.handshakes(arguments.load_core, inner, keys, seconds), arguments)
-        mtls.fail_unless_verified(
-            lambda peer, name: contestant.start_outbound(app, peer, keys, core, place / name), keys)
-        outbound, listen = contestant.start_outbound(app, inner, keys, core, place / "outbound")
-        with outbound:
-            proxies.wait_for_answers(outbound, listen, False)
-            return measure_load(Together([inbound, outbound]),
-                                lambda seconds: drive(scenario, listen, arguments.load_core, seconds), arguments)
-
-
-def measure_load(process, load_for, arguments):
-    """`load_for(seconds)` generates the load: once as a warm-up, once for the measurement."""
-    load_for(WARM_UP_SECONDS)
-    before = process.cpu_seconds()
-    done = load_for(arguments.seconds)
-    spent = process.cpu_seconds() - before
-    if spent < MIN_CPU_SECONDS:
-        raise Failure(f"only {done.requests} requests and {spent:.2f} s of CPU: not enough for a cost per request")
-    return Sample(cpu_us=spent / done.requests * 1e6, requests_per_second=done.requests / done.seconds,
-                  p50_us=done.p50_us, p99_us=done.p99_us, p999_us=done.p999_us, rss_mib=process.rss_kib() / 1024)
-
-
-def drive(scenario, listen, core, seconds):
-    url = f"http://{listen}/{PATHS.get(scenario, '')}"
-    if scenario == "h2":
-        return load.h2load(core, url, seconds)
-    if scenario in COUNTS:
-        return load.counted(core, url, COUNTS[scenario] * seconds)
-    return load.wrk(core, url, seconds, headers=["Connection: close"] if scenario == "conn" else [])
+        drive_all(WARM_UP_SECONDS)
+        before = [process.cpu_seconds() for process in processes]
+        return [Sample(cpu_us=(process.cpu_seconds() - start) / done.requests * 1e6, rss_mib=process.rss_kib() / 1024,
+                       requests_per_second=done.requests / done.seconds, p50_us=done.p50_us, p99_us=done.p99_us,
+                       p999_us=done.p999_us)
+                for process, start, done in zip(processes, before, drive_all(arguments.seconds))]
 
 
 def measure_idle(process, connections):

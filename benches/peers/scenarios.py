@@ -1,0 +1,91 @@
+"""The scenarios: which proxies each starts, and its load. benches/README.md describes them."""
+
+import argparse
+import contextlib
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import load
+import mtls
+import proxies
+from processes import Together
+
+
+@dataclass(frozen=True)
+class Scenario:
+    # Of `Proxy.start`; or `inbound` for the sidecar of a service, and `mesh` for that of its client in front of it.
+    mode: str = "http1"
+    # `/` returns 52 bytes.
+    path: str = "/"
+    # Requests for each second of the measurement; 0 for a load that ends after its time.
+    count: int = 0
+    # Requests per second; 0 for as many as possible.
+    rate: int = 0
+    # Latency and memory are measured without another proxy on the core.
+    is_alone: bool = False
+    # Between two HAProxy.
+    alpn: str = "h2"
+
+
+LARGE = "/bytes/65536"
+SCENARIOS = {
+    "mesh": Scenario("mesh", count=6400),
+    "mesh-64k": Scenario("mesh", LARGE, count=1280),
+    "mesh-64k-h1": Scenario("mesh", LARGE, count=1280, alpn="http/1.1"),
+    "mesh-1m": Scenario("mesh", "/bytes/1048576", count=128, alpn="http/1.1"),
+    "h2": Scenario("http2"),
+    "h1": Scenario(),
+    "h1-builtin": Scenario("builtin"),
+    "h1-64k": Scenario(path=LARGE),
+    "conn": Scenario(),
+    "tcp": Scenario("tcp"),
+    "tcp-64k": Scenario("tcp", LARGE),
+    "handshake": Scenario("inbound"),
+    "latency": Scenario(rate=4000, is_alone=True),
+    "latency-64k": Scenario(path=LARGE, rate=1500, is_alone=True),
+    "saturated-64k": Scenario(path=LARGE, is_alone=True),
+    "saturated-mesh-64k": Scenario("mesh", LARGE, count=2560, is_alone=True),
+    "idle": Scenario(is_alone=True),
+    "idle-mtls": Scenario("inbound", is_alone=True),
+}
+
+
+@contextlib.contextmanager
+def started(scenario: Scenario, proxy: proxies.Proxy, app: str, keys: Any, core: int,
+            place: Path) -> Iterator[tuple[Together, str]]:
+    """Starts and checks the processes of one proxy; yields them, and the address for the load."""
+    place.mkdir()
+    if scenario.mode not in ("inbound", "mesh"):
+        process, listen = proxy.start(app, scenario.mode, core, place)
+        with process:
+            proxies.wait_for_answers(process, listen, scenario.mode == "http2")
+            yield Together([process]), listen
+        return
+    inbound, inner = proxy.start_inbound(app, keys, core, place / "inbound")
+    with inbound:
+        mtls.wait_for_answers(inbound, inner, keys)
+        mtls.fail_unless_strict(inner, keys)
+        if scenario.mode == "inbound":
+            yield Together([inbound]), inner
+            return
+        outbound, listen = proxy.start_outbound(app, inner, keys, core, place / "outbound", scenario.alpn)
+        with outbound:
+            proxies.wait_for_answers(outbound, listen, False)
+            yield Together([inbound, outbound]), listen
+
+
+def drive(name: str, listen: str, keys: Any, arguments: argparse.Namespace, seconds: int) -> load.Load:
+    scenario, core = SCENARIOS[name], arguments.load_core
+    url = f"http://{listen}{scenario.path}"
+    if scenario.mode == "inbound":
+        return mtls.handshakes(core, listen, keys, seconds)
+    if scenario.mode == "http2":
+        return load.h2load(core, url, seconds)
+    if scenario.rate:
+        return load.fixed_rate(core, arguments.fixed_rate, listen, scenario.path, scenario.rate, seconds)
+    if scenario.count:
+        size = int(scenario.path.rpartition("/")[2] or len(proxies.EXPECTED_BODY))
+        return load.counted(core, url, scenario.count * seconds, size)
+    return load.wrk(core, url, seconds, headers=["Connection: close"] if name == "conn" else [])
