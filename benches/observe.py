@@ -86,7 +86,7 @@ def large_mesh() -> Iterator[Shop]:
         cleanup.callback(stop.set)
 
         def load() -> None:
-            for node, service in itertools.cycle([(node, name) for node in shop.nodes.values() for name in called_by(node)]):
+            for node, service in itertools.cycle([(one, name) for one in shop.nodes.values() for name in called_by(one)]):
                 if stop.wait(0.004):
                     return
                 node.call(service, seconds=1)

@@ -110,14 +110,16 @@ def a_stopped_member_is_named(shop: Shop) -> None:
 
 
 def a_rule_is_tried_on_recent_calls(shop: Shop) -> None:
-    statuses = [shop.nodes[node].call("pay", path)[0] for node, path in (("cart-1", "/a"), ("cart-1", "/b"), ("edge-1", "/a"))]
+    shop.edge.reconfigure(routes=[{"service": "pay"}])
+    wait_for(lambda: shop.edge.call("pay")[0] == 403, "web reaches pay", SECONDS)
+    statuses = [shop.nodes[node].call("pay", path)[0] for node, path in (("cart-1", "/a"), ("cart-1", "/b"), ("web-1", "/a"))]
     check(statuses == [200, 200, 403], "only cart may call pay", statuses)
     file = shop.directory / "rule.json"
     for rule, line in (
             ({"permissions": [{"path_prefix": "/a"}]}, "50 % of recent calls cart → pay would be denied"),
             ({"permissions": [{"path_prefix": "/c"}]}, "no sampled call would be decided differently"),
             ({"permissions": [{"headers": [{"name": "x-a", "present": True}]}]}, "cart → pay would depend on their headers"),
-            ({"source": "edge", "action": "allow"}, "100 % of recent calls edge → pay would be allowed")):
+            ({"source": "web", "action": "allow"}, "100 % of recent calls web → pay would be allowed")):
         file.write_text(json.dumps({"intentions": {"new": {"source": "cart", "destination": "pay", "action": "deny"} | rule}}))
         done = shop.edge.cli("apply", "-f", file, "--dry-run", "--token-file", shop.token_file)
         check(line in done.stdout, line, done)
@@ -129,5 +131,5 @@ if __name__ == "__main__":
                      a_denial_shows_in_every_view, a_member_checks_the_token_itself, bad_parameters_are_rejected,
                      a_stopped_member_is_named):
             step(opened)
-    with open_shop(("edge-1", "cart-1", "pay-1"), has_store=True) as opened:
+    with open_shop(("web-1", "cart-1", "pay-1"), has_store=True) as opened:
         a_rule_is_tried_on_recent_calls(opened)

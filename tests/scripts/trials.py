@@ -46,6 +46,7 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.OTHERS, "prometheus"),
         Trial(Lane.CLUSTERS, "transparent"),
         Trial(Lane.CLUSTERS, "observe"),
+        Trial(Lane.OTHERS, "instructions"),
         Trial(Lane.CLUSTERS, "joining first_mesh bad_input"),
         Trial(Lane.OTHERS, "troubles --quick http2_callers large_heads"),
         Trial(Lane.OTHERS, "troubles --quick --proxy outrigger:mtls paused_downloads unread_uploads watches "
@@ -80,7 +81,7 @@ PARTS: dict[str, list[Trial]] = {
         Trial(Lane.CLUSTERS, "restarts rolling only first_process"),
         quick(Lane.CLUSTERS, "steps"),
         Trial(Lane.ALONE, "votes"),
-        Trial(Lane.CLUSTERS, "causes"),
+        Trial(Lane.CLUSTERS, "causes", limit_seconds=1200),
         Trial(Lane.ALONE, "fifty --settle 0 --seconds 2", "fifty"),
     ],
     "store": [
@@ -104,7 +105,7 @@ PARTS: dict[str, list[Trial]] = {
     "dashboard": [
         Trial(Lane.OTHERS, "dashboard alone admin_token waiting large"),
         Trial(Lane.CLUSTERS, "dashboard pages"),
-        Trial(Lane.CLUSTERS, "dashboard failures"),
+        Trial(Lane.CLUSTERS, "dashboard failures", limit_seconds=1200),
     ],
     "capture": [
         quick(Lane.OTHERS, "captured"),

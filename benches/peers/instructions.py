@@ -1,0 +1,68 @@
+#!/usr/bin/env python3
+"""Prints the instructions of a request in each of two sidecars with mutual TLS, as JSON. It counts the Rust code of their
+connections and streams; the C libraries choose their code by the processor.
+
+    benches/peers/instructions.py DEBUG_BINARY ADDRESS_OF_ECHO_APP"""
+
+import contextlib
+import json
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import budget
+import certificates
+import load
+import mtls
+import proxies
+from processes import Failure, Process, wait_until
+
+REQUESTS = 200
+# The tasks that work for requests. The others run by the clock, and so more often on a slow machine.
+TASKS = ("listener::worker::AcceptLoop::serve", "listener::http2_server::serve_stream", "upstream::pool::h2::drive")
+# Within them, these also depend on the time.
+LEFT_OUT = ("request::handle::sample_request", "context::caller_samples::CallerSamples::take", "request::record::*::write_entry")
+
+
+def count(binary: str, app: str, place: Path) -> dict[str, float]:
+    proxy, keys = proxies.Outrigger(binary), certificates.make(place / "keys")
+    callee, inner = proxy.start_inbound(app, keys, None, place / "callee")
+    caller, listen = proxy.start_outbound(app, inner, keys, None, place / "caller")
+    with contextlib.ExitStack() as stack:
+        for name, process in (("caller", caller), ("callee", callee)):
+            process.command[:0] = ["valgrind", "--tool=callgrind", "--instr-atstart=no",
+                                   *(f"--toggle-collect=outrigger_proxy::{task}::" + "{{closure}}" for task in TASKS),
+                                   *(f"--toggle-collect=outrigger_proxy::{function}" for function in LEFT_OUT),
+                                   "--compress-strings=no", f"--callgrind-out-file={place / name}.out"]
+            stack.enter_context(process)
+        context = mtls.client_context(keys.ca, keys.client)
+        wait_until(lambda: mtls.answers(inner, context), 300, "the callee", callee)
+        wait_until(lambda: proxies.answers(listen, False), 300, "the caller", caller)
+        for process in (caller, callee):
+            control(process, "instrumentation", "on")
+        send(listen, REQUESTS)
+        for process in (caller, callee):
+            control(process, "dump")
+            process.child.kill()
+    return {name: cost(place / f"{name}.out.1") for name in ("caller", "callee")}
+
+
+def control(process: Process, *command: str) -> None:
+    budget.output_of("vgdb", f"--pid={process.child.pid}", "--max-invoke-ms=0", *command)
+
+
+def send(address: str, requests: int) -> None:
+    """One at a time, so that no two share a read or a write."""
+    output = subprocess.check_output(["h2load", "--h1", f"-n{requests}", f"http://{address}/"], text=True, timeout=500)
+    if load.parse_h2load(output) != (requests, 0):
+        raise Failure(f"h2load saw failed requests:\n{output}")
+
+
+def cost(dump: Path) -> float:
+    return sum(count for function, count in budget.read_callgrind(dump, REQUESTS)[0].items() if "::" in function)
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory(prefix="instructions-") as directory:
+        print(json.dumps(count(sys.argv[1], sys.argv[2], Path(directory))))
