@@ -5,6 +5,7 @@ other code on failure. The binaries come from OUTRIGGER_BIN and ECHO_APP_BIN; by
 
 import contextlib
 import copy
+import fcntl
 import http.client
 import json
 import os
@@ -40,6 +41,9 @@ def need_packages(*packages):
     venv = TARGET / "venv"
     python = venv / "bin/python"
     if Path(sys.prefix) != venv:
+        # Trials run side by side, and one would replace the libraries that another has loaded. `execv` unlocks.
+        venv.mkdir(parents=True, exist_ok=True)
+        fcntl.flock(os.open(venv, os.O_RDONLY), fcntl.LOCK_EX)
         if not python.exists():
             subprocess.run([sys.executable, "-m", "venv", venv], check=True)
         probe = "import " + ", ".join(package for _, package in packages)
