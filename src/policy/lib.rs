@@ -23,7 +23,6 @@ pub mod percent;
 mod request;
 pub mod retry;
 pub mod route;
-mod shortlist;
 pub mod slow_start;
 pub mod traffic;
 pub mod window;

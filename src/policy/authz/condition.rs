@@ -9,10 +9,9 @@ use super::{
     Action, ClaimMatch, Permission, Request, RuleParams, denied_claim, denied_header::DeniedHeader, normalise,
 };
 use crate::route::{
-    self, HeaderMatch, PathPattern, ValueMatch, host_without_port, lower_case, normalise_host,
-    upgrade_matches, value_matches,
+    self, Haystack, HeaderMatch, Needs, PathPattern, ValueMatch, host_without_port, lower_case,
+    normalise_host, upgrade_matches, value_matches,
 };
-use crate::shortlist::{Haystack, Needs};
 use outrigger_types::Claims;
 
 /// A compiled rule.

@@ -12,7 +12,7 @@ use super::{
     condition::{CompiledRule, View},
     normalise::PathVariants,
 };
-use crate::{route::key_lengths, shortlist::Shortlist};
+use crate::route::{Shortlist, key_lengths};
 use outrigger_types::{SpiffeId, TrustDomain};
 
 /// Compiled authorization rules.

@@ -15,6 +15,7 @@ mod prefix;
 mod replay;
 mod sample;
 mod shadow;
+mod shortlist;
 mod table;
 
 pub use super::request::RequestView;
@@ -31,6 +32,7 @@ pub(crate) use super::request::query_value;
 pub(crate) use conditions::{header_matches, upgrade_matches, value_matches};
 pub(crate) use host::lower_case;
 pub(crate) use key_lengths::key_lengths;
+pub(crate) use shortlist::{Haystack, Needs, Shortlist};
 
 use std::{sync::Arc, time::Duration};
 

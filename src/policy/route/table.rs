@@ -11,11 +11,9 @@ use super::{
     key_lengths::key_lengths,
     precedence,
     prefix::{is_segment_boundary, prefix_key},
-};
-use crate::{
-    request::RequestView,
     shortlist::{Haystack, Needs, Shortlist},
 };
+use crate::request::RequestView;
 
 /// The compiled routes.
 ///

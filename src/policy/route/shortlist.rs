@@ -6,7 +6,7 @@ use aho_corasick::AhoCorasick;
 use http::{HeaderMap, HeaderName, header};
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use crate::route::{HeaderMatch, PathPattern, QueryMatch, ValueMatch};
+use super::{HeaderMatch, PathPattern, QueryMatch, ValueMatch};
 
 /// Entries in order of precedence.
 #[derive(Debug)]
