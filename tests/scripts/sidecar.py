@@ -71,10 +71,10 @@ CLAIMS: list[socket.socket] = []
 
 def free_ports(count):
     """Returns unused ports that no other trial has reserved. They are below the ephemeral range, so no outgoing
-    connection takes them."""
+    connection takes them, and apart from the default ports and those of the demo, which knows no reservations."""
     held = []
     while len(held) < count:
-        port = random.randrange(20_000, 32_000)
+        port = random.choice((11_000, 16_000)) + random.randrange(4000)
         claim = socket.socket(socket.AF_UNIX)
         with contextlib.suppress(OSError):
             claim.bind(f"\0outrigger-port-{port}")
