@@ -57,12 +57,12 @@ def get(shop: Shop, path: str) -> Any:
 def measure_ring() -> None:
     with open_shop(("cart-1", "pay-1")) as shop:
         sizes = []
-        shop.edge.reconfigure(routes=[{"match": {"hosts": ["pay"]}, "service": "pay"}])
+        # Failed requests would also fill the buffers of the access log.
+        shop.edge.reconfigure(routes=[{"match": {"hosts": ["pay"]}, "service": "pay"}],
+                              telemetry={"access_log": {"enabled": False}})
         for service, path in (("pay", "/"), ("nobody", "/"), ("nobody", "/" + "x" * 300)):
             statuses = {shop.edge.call(service, path)[0] for _ in range(8000)}
             check(statuses == {200 if service == "pay" else 404}, f"calls of {service}", statuses)
-            kept = get(shop, "/v1/mesh/requests")
-            print(f"{len(kept['items']) + kept['skipped']} requests are kept")
             sizes.append(private_mb(shop.edge))
         print(f"a full ring: {sizes[1] - sizes[0]:.1f} MB; with the longest paths: {sizes[2] - sizes[0]:.1f} MB")
 
