@@ -165,6 +165,8 @@ class App:
         # Only on loopback, because a long link needs large buffers.
         if host.startswith("127."):
             limit_buffers(listener)
+        # An earlier trial may have left the port in TIME_WAIT.
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind((host, port))
         server = await asyncio.start_server(lambda *ends: self.start(self.connection(*ends)), sock=listener, backlog=4096)
         print(f"listening {listener.getsockname()[1]}", flush=True)
