@@ -173,7 +173,7 @@ fn text(list: &ReceivedList, shape: ListFormat) -> String {
     match list.head.health_score {
         0 => {}
         score => text.push_str(&format!(
-            "WARNING  degraded health score of this sidecar ({score} of 8): it is slow or loses packets\n"
+            "WARNING  degraded health score of this sidecar ({score} of 7): it is slow or loses packets\n"
         )),
     }
     text
@@ -331,7 +331,7 @@ web-10            web      [fd00::2]:7946  suspect  0s     -     0.1.0
     fn isolation_and_a_degraded_health_score_print_a_warning() {
         let mut list = json!({ "items": [], "isolated": true, "health_score": 3 });
         let output = text(&parse(&list), ListFormat::Text);
-        assert!(output.contains("WARNING  most members") && output.contains("sidecar (3 of 8)"), "{output}");
+        assert!(output.contains("WARNING  most members") && output.contains("sidecar (3 of 7)"), "{output}");
         list["isolated"] = false.into();
         list["health_score"] = 0.into();
         assert_eq!(text(&parse(&list), ListFormat::Text).lines().count(), 1);

@@ -38,8 +38,8 @@ use outrigger_console::{
 #[derive(clap::Subcommand, Debug)]
 #[command(
     after_help = "The sidecar needs `listeners: { transparent: true }` and must run as the user of --uid, which no\n\
-                  other process may use. Only TCP is redirected. Never redirected: connections from that user,\n\
-                  loopback, link-local addresses (metadata services), SSH (22), DNS (53), and the sidecar's own\n\
+                  other process may use. Only TCP is redirected. Left out by default: connections from that user,\n\
+                  loopback, link-local addresses (metadata services), SSH (22), outbound DNS (53), and the sidecar's own\n\
                   ports (15000-15020, 7946-7947 and those of the configuration).\n\n\
                   `apply` and `remove` change all rules or none, for both IP versions. Open connections are not\n\
                   interrupted.\n\n\

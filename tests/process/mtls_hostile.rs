@@ -64,6 +64,7 @@ async fn plaintext_to_a_strict_port_gets_400_if_it_is_http_and_is_otherwise_clos
     assert_eq!(answer.status, 400);
     assert_eq!(answer.text(), "this port requires mutual TLS; connect through a sidecar\n");
     assert_eq!(answer.field("connection"), Some("close"));
+    assert_eq!(answer.field("x-outrigger-flag"), Some("bad_request"));
     client.closed().await;
     service.assert_rejected("plaintext", 1.0).await;
 

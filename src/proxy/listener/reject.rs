@@ -93,6 +93,7 @@ pub(super) async fn reply_tls_required(worker: &Worker, mut stream: TcpStream, p
     let text = format!(
         "HTTP/1.1 400 Bad Request\r\n\
          proxy-status: outrigger; error=tls_certificate_error; details=\"plaintext\"\r\n\
+         x-outrigger-flag: bad_request\r\n\
          x-request-id: {}\r\n\
          content-type: text/plain\r\n\
          content-length: {}\r\n\

@@ -94,7 +94,7 @@ pub(super) static ALL: [Kind; 55] = [
         .remedy("compare the application's timeout with the latency in `outrigger top`"),
     // The access log has each of them.
     self_logged("calls-unrouted", Note, &[], Once(service::unrouted))
-        .remedy("`outrigger tap --recent --status 404` shows them; add a route, or set `mesh.route_by_name`"),
+        .remedy("`outrigger tap --recent --status 404` shows them; each needs a route, or with `mesh.route_by_name` the name of a service"),
     condition("endpoint-hanging", Warning, &[Outbound], Service(|input, cluster| service::troubled(input, cluster, "endpoint-hanging"))).remedy(FIND_CAUSE),
     condition("endpoint-failing", Warning, &[Outbound], Service(|input, cluster| service::troubled(input, cluster, "endpoint-failing"))).remedy(FIND_CAUSE),
     condition("endpoint-slow", Warning, &[Outbound], Service(|input, cluster| service::troubled(input, cluster, "endpoint-slow"))).remedy(FIND_CAUSE),

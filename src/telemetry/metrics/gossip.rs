@@ -26,7 +26,7 @@ families! {
         "Members that became suspected, by any member.";
     REFUTATIONS: Counter = "outrigger_gossip_refutations_total", "Suspicions of this node that it refuted.";
     HEALTH_SCORE: Gauge = "outrigger_gossip_health_score",
-        "Lifeguard health score of this node, 0 (healthy) to 8: a higher score slows down its probes and \
+        "Lifeguard health score of this node, 0 (healthy) to 7: a higher score slows down its probes and \
          delays its suspicions.";
     CONVERGENCE: Histogram(CONVERGENCE_BOUNDS) = "outrigger_gossip_convergence_seconds",
         "Time from a change at a member until this node knows it; affected by the clock difference of the \
