@@ -1,7 +1,7 @@
 # All configuration keys. Values are the defaults, unless the comment has "example".
 # Unknown keys are errors, including keys of later versions. Validate a file with `outrigger check FILE`.
 #
-# Durations: numbers with h, m, s, ms (`1h30m`, `500ms`). Sizes: B, KB, KiB, MB, MiB. Percentages: `5%`.
+# Durations: numbers with d, h, m, s, ms (`1h30m`, `500ms`). Sizes: B, KB, KiB, MB, MiB, GB, GiB. Percentages: `5%`.
 # ${env:NAME} inserts an environment variable and ${file:/path} the content of a file (without its last newline)
 # into any value; both are masked in all output. Write `$${` for a literal `${`.
 # "restart" marks keys that need a restart; all other keys are applied by a reload.
@@ -85,8 +85,8 @@ listeners:
   detect_timeout: 0s
   tcp_idle_timeout: 1h # for connections that are forwarded as a byte stream; default with `transparent`: 24h
   transparent: false # true: accept connections that `outrigger iptables` redirects, for both IP versions. restart
-  max_connections: 100000 # per listener; more connections get a 503 reply and are closed
-  connection_rate: none # per listener, such as `1000/s`; more connections get a 503 reply and are closed. none: no limit
+  max_connections: 100000 # per listener; more connections are closed, those with plain HTTP after a 503
+  connection_rate: none # per listener, such as `1000/s`; more connections are closed likewise. none: no limit
   max_requests: 0 # concurrent requests per listener; more requests get a 503 reply. 0: no limit
   header_timeout: 10s # time from accept, or from the first byte of a request, to the end of the request headers
   # Timeout for connections without a request. Should be longer than the idle timeout of a load balancer in front of the
@@ -537,7 +537,7 @@ admin:
 
 telemetry:
   log: # log of the sidecar
-    level: info # error | warn | info | debug | trace | off, or directives: `info,outrigger::proxy=debug`
+    level: info # error | warn | info | debug | trace (the same) | off, or directives: `info,outrigger::proxy=debug`
     format: json # json | text
   access_log: # one line per request
     enabled: true

@@ -24,9 +24,9 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 /// Maximum allocations per request: the measured 18.05 plus five percent, which is less than one more. Reduce it when
 /// the number decreases.
 const MAX_ALLOCATIONS: f64 = 18.95;
-/// Maximum allocated bytes per request: the measured 89,200 plus 2,000, because the size of futures depends on the
+/// Maximum allocated bytes per request: the measured 87,500 plus 2,000, because the size of futures depends on the
 /// compiler. Of these, hyper reserves 64,000 for the fields of a response, and touches few of them.
-const MAX_BYTES: f64 = 91_200.0;
+const MAX_BYTES: f64 = 89_500.0;
 /// Number of requests in each round. Timers allocate too, and more per request on a busy machine, so the round with the
 /// fewest allocations counts.
 const COUNTED: u32 = 20;

@@ -172,8 +172,8 @@ fn refuse(stream: &Stream) {
     let _ = match stream {
         Stream::Tcp(stream) => stream.try_write(BUSY),
         Stream::Unix(stream) => stream.try_write(BUSY),
-        // The admin API has no TLS.
-        Stream::Tls(_) => Ok(0),
+        // The admin API has neither.
+        Stream::Tls(_) | Stream::Batched(_) => Ok(0),
     };
 }
 

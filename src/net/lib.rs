@@ -3,6 +3,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
 
 mod accept;
+mod batch;
 mod dial;
 mod keepalive;
 mod kept;
@@ -17,6 +18,7 @@ pub mod tls;
 mod unix;
 
 pub use accept::TcpAcceptor;
+pub use batch::{BatchedTcp, send_batches};
 pub use dial::{DialError, dial, dial_as_remote, dial_from_ports, dial_happy_eyeballs};
 pub use kept::KeptSockets;
 pub use listen::{BindError, bind, bind_other_family, bind_overlapping, probe};

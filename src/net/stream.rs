@@ -12,7 +12,7 @@ use tokio::{
 };
 use tokio_rustls::TlsStream;
 
-use super::{BULK_IO_SIZE, ReadAhead};
+use super::{BULK_IO_SIZE, BatchedTcp, ReadAhead};
 
 /// Writes up to this size are copied into one buffer: `send` is cheaper than `writev` by more than the copy costs.
 pub const MAX_COALESCED: usize = 1024;
@@ -32,6 +32,8 @@ pub fn coalesce<'a>(bufs: &[io::IoSlice<'_>], scratch: &'a mut [u8; MAX_COALESCE
 pub enum Stream {
     /// TCP.
     Tcp(TcpStream),
+    /// TCP with [`Self::queue`].
+    Batched(BatchedTcp),
     /// A Unix socket.
     Unix(UnixStream),
     /// TLS on one of the others.
@@ -48,6 +50,18 @@ impl Stream {
         Self::Tls(Box::new(stream))
     }
 
+    /// Enables [`Self::queue`] on plain TCP. Only on a runtime with one thread.
+    #[must_use]
+    pub fn batched(self) -> Self {
+        if let Self::Tcp(stream) = self { Self::Batched(BatchedTcp::new(stream)) } else { self }
+    }
+
+    /// Offers a message for the [batch](super::send_batches) of this thread. Returns its length if it was taken; otherwise
+    /// the caller writes it. If it cannot be sent, the connection ends without an error.
+    pub fn queue(&self, message: &[io::IoSlice<'_>]) -> Option<usize> {
+        if let Self::Batched(stream) = self { stream.queue(message) } else { None }
+    }
+
     /// Closes this stream with a reset, so that the peer does not take the received data for complete. Unix sockets
     /// have no reset.
     ///
@@ -56,6 +70,7 @@ impl Stream {
     pub fn reset_on_close(&self) -> io::Result<()> {
         match self {
             Self::Tcp(stream) => stream.set_zero_linger(),
+            Self::Batched(stream) => stream.socket().set_zero_linger(),
             Self::Unix(_) => Ok(()),
             Self::Tls(stream) => stream.get_ref().0.io.reset_on_close(),
         }
@@ -65,6 +80,7 @@ impl Stream {
     pub fn tcp(&self) -> Option<&TcpStream> {
         match self {
             Self::Tcp(stream) => Some(stream),
+            Self::Batched(stream) => Some(stream.socket()),
             Self::Unix(_) => None,
             Self::Tls(stream) => stream.get_ref().0.io.tcp(),
         }
@@ -75,6 +91,7 @@ impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_read(cx, buf),
+            Self::Batched(stream) => Pin::new(stream).poll_read(cx, buf),
             Self::Unix(stream) => Pin::new(stream).poll_read(cx, buf),
             Self::Tls(stream) => Pin::new(&mut **stream).poll_read(cx, buf),
         }
@@ -85,6 +102,7 @@ impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_write(cx, buf),
+            Self::Batched(stream) => Pin::new(stream).poll_write(cx, buf),
             Self::Unix(stream) => Pin::new(stream).poll_write(cx, buf),
             Self::Tls(stream) => Pin::new(&mut **stream).poll_write(cx, buf),
         }
@@ -101,6 +119,7 @@ impl AsyncWrite for Stream {
         }
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
+            Self::Batched(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
             Self::Unix(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
             Self::Tls(stream) => Pin::new(&mut **stream).poll_write_vectored(cx, bufs),
         }
@@ -113,6 +132,7 @@ impl AsyncWrite for Stream {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_flush(cx),
+            Self::Batched(stream) => Pin::new(stream).poll_flush(cx),
             Self::Unix(stream) => Pin::new(stream).poll_flush(cx),
             Self::Tls(stream) => Pin::new(&mut **stream).poll_flush(cx),
         }
@@ -121,6 +141,7 @@ impl AsyncWrite for Stream {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_shutdown(cx),
+            Self::Batched(stream) => Pin::new(stream).poll_shutdown(cx),
             Self::Unix(stream) => Pin::new(stream).poll_shutdown(cx),
             Self::Tls(stream) => Pin::new(&mut **stream).poll_shutdown(cx),
         }

@@ -29,7 +29,7 @@ use self::{
     sweeper::{PolicyChanges, Sweeper},
 };
 use crate::{
-    message::{deadline::SpareTimer, framing::ConnState},
+    message::{deadline::SpareTimers, framing::ConnState},
     upstream::pool::Pools,
 };
 use outrigger_net::SockDiag;
@@ -57,6 +57,7 @@ pub(crate) struct Worker {
     pub(crate) rng: RefCell<fastrand::Rng>,
     /// Monotonic time at the sweeper's last tick.
     pub(crate) clock: Rc<Cell<Mono>>,
+    pub(crate) timers: SpareTimers,
     /// Wall-clock time at `Mono::ZERO`, as of that tick, so that one clock read is enough for both.
     pub(crate) epoch: Cell<SystemTime>,
     pub(crate) sweeper: Rc<Sweeper>,
@@ -165,7 +166,6 @@ pub(crate) struct Downstream {
     pub(crate) state: Rc<ConnState>,
     /// Limits, as they were when the connection was accepted.
     pub(crate) limits: Arc<ListenersParams>,
-    pub(crate) timer: SpareTimer,
     /// Original destination of a redirected connection.
     pub(crate) intercepted: Option<Intercepted>,
     pub(crate) resolved: resolved::ResolvedHosts,

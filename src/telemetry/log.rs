@@ -91,6 +91,7 @@ pub fn validate(level: &str) -> Result<(), LogError> {
 fn parse(level: &str) -> Result<EnvFilter, LogError> {
     let invalid = || LogError::Level(level.to_owned());
     // A word that is not a level would be parsed as a module name, and disable all other modules.
+    let mut limited = Vec::new();
     for directive in level.split(',') {
         let last = directive.rsplit('=').next().unwrap_or(directive).trim();
         // The parser also accepts numbers, and an empty value as `error`.
@@ -98,12 +99,17 @@ fn parse(level: &str) -> Result<EnvFilter, LogError> {
         if !is_word || last.parse::<LevelFilter>().is_err() {
             return Err(invalid());
         }
+        // A release has no events below `debug`, and the filter would say so on stderr, outside of the log's format.
+        limited.push(match directive.rsplit_once(last) {
+            Some((target, _)) if last.eq_ignore_ascii_case("trace") => format!("{target}debug"),
+            _ => directive.to_owned(),
+        });
     }
     // This crate logs every message it receives at a high level. It has to be enabled by name.
     let quiet = if level.contains(RAFT_TARGET) { String::new() } else { format!(",{RAFT_TARGET}=error") };
     // These log each failed attempt; the crate `kubernetes` reports each cause once.
     let kube = if level.contains("kube_") { "" } else { ",kube_client=off,kube_runtime=off" };
-    let directives = format!("{level},{AUDIT}=info{quiet}{kube}");
+    let directives = format!("{},{AUDIT}=info{quiet}{kube}", limited.join(","));
     EnvFilter::builder().parse(targets::translate(&directives)).map_err(|_| invalid())
 }
 
@@ -285,6 +291,14 @@ mod tests {
         let text = logged(LogFormat::Json, |_| info!(keys = ?["a", "b"], error = %"[c]", "changed"));
         let read: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!((&read["keys"], &read["error"]), (&serde_json::json!(["a", "b"]), &"[c]".into()));
+    }
+
+    #[test]
+    fn trace_means_debug() {
+        for level in ["TRACE", "warn,outrigger::telemetry::trace=trace"] {
+            let same = level.replace("TRACE", "debug").replace("=trace", "=debug");
+            assert_eq!(parse(level).unwrap().to_string(), parse(&same).unwrap().to_string());
+        }
     }
 
     #[test]

@@ -18,7 +18,6 @@ use crate::{
         resolved::ResolvedHosts, sweeper::ConnectionPermission,
     },
     message::{
-        deadline::SpareTimer,
         framing::{ConnState, Detected, GuardedIo},
         http1::{self, Served},
     },
@@ -217,11 +216,10 @@ async fn serve_http(
         decisions: CallerState::default(),
         state: Rc::clone(&state),
         limits: Arc::clone(&limits),
-        timer: SpareTimer::default(),
         intercepted,
         resolved: ResolvedHosts::default(),
     });
-    let mut io = GuardedIo::on_socket(stream, state, Rc::new((&*limits).into()));
+    let mut io = GuardedIo::on_socket(stream.batched(), state, Rc::new((&*limits).into()));
     let metrics = worker.listener_metrics(side);
     loop {
         // A client must speak the version that it negotiated (RFC 7301 §3.2, RFC 9113 §3.4).
@@ -271,7 +269,6 @@ fn inside_tunnel(outer: &Downstream, round: u32) -> Rc<Downstream> {
         decisions: CallerState::default(),
         state: watched_state(&outer.worker, &outer.limits, outer.side, None, round),
         limits: Arc::clone(&outer.limits),
-        timer: SpareTimer::default(),
         intercepted: None,
         resolved: ResolvedHosts::default(),
     })
@@ -291,8 +288,7 @@ async fn serve_http1(
 ) -> Option<Box<(Rc<Downstream>, GuardedIo<Stream>)>> {
     // Set by the request that turns the connection into a tunnel.
     let tunnel: Cell<Option<Box<TunnelPlan>>> = Cell::new(None);
-    // Boxed per request, so that an idle connection does not reserve memory for a request.
-    let service = |request| boxed(|| handle::serve_http1(Rc::clone(&downstream), request, &tunnel));
+    let service = |request| handle::serve_http1(&downstream, request, &tunnel);
     let served = http1::serve(io, (&*downstream.limits).into(), service).await;
     let plan = tunnel.take();
     match (served, plan) {
@@ -300,7 +296,7 @@ async fn serve_http1(
             let leftover = io.take_leftover();
             let early_data =
                 if leftover.is_empty() { received } else { [&received[..], &leftover].concat().into() };
-            let is_plain = early_data.is_empty() && matches!(io.get_ref(), Stream::Tcp(_));
+            let is_plain = early_data.is_empty() && matches!(io.get_ref(), Stream::Batched(_));
             if let Some(destination) = plan.destination.filter(|_| is_plain) {
                 drop(plan);
                 Box::pin(serve_as_redirected(Rc::clone(&downstream), io, destination, round)).await;

@@ -87,10 +87,8 @@ async fn serve_requests(downstream: &Rc<Downstream>, mut io: GuardedIo<Stream>) 
         while let Poll::Ready(request) = connection.poll_accept(cx) {
             let Some((request, respond)) = request.transpose()? else { return Poll::Ready(Ok(())) };
             let stream = Rc::new(ClientStream::new(downstream.limits.stream_idle_timeout));
-            // Boxed, because starting a task copies it several times.
-            let future = boxed(|| {
-                serve_stream(Rc::clone(downstream), Rc::clone(&link), request, respond, Rc::clone(&stream))
-            });
+            let future =
+                serve_stream(Rc::clone(downstream), Rc::clone(&link), request, respond, Rc::clone(&stream));
             let task = tokio::task::spawn_local(future).abort_handle();
             downstream.worker.sweeper.flows.watch(stream, task);
         }
@@ -124,13 +122,13 @@ fn builder(downstream: &Downstream) -> h2::server::Builder {
 }
 
 /// Responds to one request. If the client resets the stream, the request is cancelled.
-async fn serve_stream(
+fn serve_stream(
     downstream: Rc<Downstream>,
     link: Rc<Link>,
     request: Request<RecvStream>,
     mut respond: SendResponse<Bytes>,
     stream: Rc<ClientStream>,
-) {
+) -> impl Future<Output = ()> {
     let (head, receive) = request.into_parts();
     let receive = Inflow::new(&link).with(receive);
     let (body, tunnel) = if head.method == Method::CONNECT {
@@ -138,76 +136,70 @@ async fn serve_stream(
     } else {
         (Incoming::Http2(StreamBody::for_request(receive, &head.headers, Rc::clone(&stream))), None)
     };
-    let request = Request::from_parts(head, body);
-    let Some(response) = serve_request(&downstream, request, &mut respond, &stream).await else { return };
-    stream.expectation.decline();
-    let (mut head, body) = response.into_parts();
-    prepare_headers(&mut head.headers, &body, &downstream);
-    match (body, tunnel) {
-        (ResponseBody::Tunnel(mut plan), Some(receive)) => {
-            match respond.send_response(Response::from_parts(head, ()), false) {
-                Ok(send) => {
-                    // Boxed, so that the future of every request does not include its size.
-                    Box::pin(tunnel::on_stream(&downstream, TunnelStream::new(send, receive), *plan)).await;
+    // Boxed, because starting a task copies it several times, and so that a long response does not keep its memory.
+    let mut serving = boxed(|| handle::serve(Rc::clone(&downstream), Request::from_parts(head, body)));
+    async move {
+        // In a block, so that the future does not include the response.
+        let rest: Pin<Box<dyn Future<Output = ()>>> = {
+            let served = poll_fn(|cx| poll_response(serving.as_mut(), &mut respond, &stream, cx)).await;
+            drop(serving);
+            let Some((mut head, body)) = served.map(Response::into_parts) else { return };
+            stream.expectation.decline();
+            prepare_fields(&mut head.headers, &link);
+            add_required_fields(&mut head.headers, &body, &downstream);
+            let head = Response::from_parts(head, ());
+            match (body, tunnel) {
+                (ResponseBody::Tunnel(mut plan), Some(receive)) => match respond.send_response(head, false) {
+                    Ok(send) => {
+                        boxed(|| tunnel::on_stream(&downstream, TunnelStream::new(send, receive), *plan))
+                    }
+                    Err(_) => return plan.record.fail(Flag::DownstreamClosed),
+                },
+                (body, _) => {
+                    let end_of_stream = body.is_end_stream();
+                    let send = match respond.send_response(head, end_of_stream) {
+                        Ok(_) if end_of_stream => return,
+                        Ok(send) => send,
+                        Err(error) => return log_unsent(&error.into(), &downstream),
+                    };
+                    let body = WatchedBody { body, stream, clock: Rc::clone(&downstream.worker.clock) };
+                    boxed(|| async {
+                        if let Err(error) = Pipe::new(body, send, link).await {
+                            log_unsent(&error, &downstream);
+                        }
+                    })
                 }
-                Err(_) => plan.record.fail(Flag::DownstreamClosed),
             }
-        }
-        (body, tunnel) => {
-            drop(tunnel);
-            if let Err(error) =
-                send_response(Response::from_parts(head, ()), body, respond, &stream, link, &downstream).await
-            {
-                tracing::debug!(%error, peer = %downstream.peer, "HTTP/2 response not sent completely");
-            }
-        }
+        };
+        rest.await;
     }
 }
 
-/// Returns the response; `None` if the client has reset the stream. Sends interim responses meanwhile.
-async fn serve_request(
-    downstream: &Rc<Downstream>,
-    request: Request<Incoming>,
+/// Waits for the response; `None` if the client has reset the stream. Sends interim responses meanwhile.
+fn poll_response(
+    serving: Pin<&mut impl Future<Output = Response<ResponseBody>>>,
     respond: &mut SendResponse<Bytes>,
     stream: &ClientStream,
-) -> Option<Response<ResponseBody>> {
-    // Boxed, so that a long response does not keep its memory.
-    let mut serving = boxed(|| handle::serve(Rc::clone(downstream), request));
-    poll_fn(|cx| {
-        stream.flow().register_task(cx);
-        let served = serving.as_mut().poll(cx);
-        for interim in stream.take_interims() {
-            // A closed stream is reported below.
-            let _ = respond.send_informational(interim);
-        }
-        match served {
-            Poll::Ready(response) => Poll::Ready(Some(response)),
-            Poll::Pending => respond.poll_reset(cx).map(|_| None),
-        }
-    })
-    .await
-}
-
-async fn send_response(
-    head: Response<()>,
-    body: ResponseBody,
-    mut respond: SendResponse<Bytes>,
-    stream: &Rc<ClientStream>,
-    link: Rc<Link>,
-    downstream: &Downstream,
-) -> Result<(), BoxError> {
-    let end_of_stream = body.is_end_stream();
-    let send_stream = respond.send_response(head, end_of_stream)?;
-    if end_of_stream {
-        return Ok(());
+    cx: &mut Context<'_>,
+) -> Poll<Option<Response<ResponseBody>>> {
+    stream.flow().register_task(cx);
+    let served = serving.poll(cx);
+    for interim in stream.take_interims() {
+        // A closed stream is reported below.
+        let _ = respond.send_informational(interim);
     }
-    let body = WatchedBody { body, stream: Rc::clone(stream), clock: Rc::clone(&downstream.worker.clock) };
-    Pipe::new(body, send_stream, link).await
+    match served {
+        Poll::Ready(response) => Poll::Ready(Some(response)),
+        Poll::Pending => respond.poll_reset(cx).map(|_| None),
+    }
 }
 
-/// Prepares a response head for HTTP/2: adds required fields and removes invalid ones.
-fn prepare_headers(headers: &mut HeaderMap, body: &ResponseBody, downstream: &Downstream) {
-    prepare_fields(headers);
+#[cold]
+fn log_unsent(error: &BoxError, downstream: &Downstream) {
+    tracing::debug!(%error, peer = %downstream.peer, "HTTP/2 response not sent completely");
+}
+
+fn add_required_fields(headers: &mut HeaderMap, body: &ResponseBody, downstream: &Downstream) {
     date::add(headers, downstream.worker.wall_at(downstream.worker.clock.get()));
     if !body.is_end_stream()
         && let Some(length) = body.size_hint().exact()

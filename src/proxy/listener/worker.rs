@@ -146,6 +146,7 @@ fn build_worker(index: usize, shared: Shared) -> Worker {
         clock: Rc::new(Cell::new(clock::now())),
         epoch: Cell::new(clock::epoch()),
         sweeper,
+        timers: Rc::default(),
         access_log: RefCell::new(params.access_log.writer(random::seeded(index as u64 + 0x1000))),
         spans: RefCell::new(params.spans.writer()),
         claims: params.claims,
@@ -182,6 +183,7 @@ async fn run(
 ) {
     let worker = Rc::new(build_worker(index, shared));
     let sweeper_task = tokio::task::spawn_local(sweeper::run(Rc::clone(&worker), index));
+    let batch_task = tokio::task::spawn_local(outrigger_net::send_batches());
     // Dropped when the application no longer needs to call other services.
     let (outbound_open, outbound_closed) = watch::channel(());
     let mut listeners = WorkerListeners::new(&worker, index, outbound_closed);
@@ -210,6 +212,7 @@ async fn run(
         tracing::warn!(worker = index, connections, "drain deadline reached; closing remaining connections");
     }
     sweeper_task.abort();
+    batch_task.abort();
 }
 
 /// During a drain, lets the application call other services until all inbound traffic has ended. All workers use the
@@ -272,10 +275,12 @@ impl Load {
         if !self.balance {
             return None;
         }
-        let mine = self.per_worker[own].load(Relaxed);
-        let counts = self.per_worker.iter().map(|count| count.load(Relaxed)).enumerate();
-        let (other, fewest) = counts.min_by_key(|(_, count)| *count)?;
-        (fewest < mine).then_some(other)
+        // With those on their way, or a whole burst would go to one worker.
+        let count = |worker: &usize| {
+            self.per_worker[*worker].load(Relaxed) as usize + HANDOVER_QUEUE
+                - self.handovers[*worker].capacity()
+        };
+        (0..self.per_worker.len()).min_by_key(count).filter(|other| count(other) < count(&own))
     }
 }
 
@@ -541,5 +546,27 @@ impl AcceptLoop {
     /// Counts a connection until the guards are dropped; `None` if the listener already has `max`.
     fn try_acquire(&self, max: u32) -> Option<(ConnectionGuard, Weak<ListenerContext>)> {
         Some((self.load.try_acquire(self.context.index, max)?, Rc::downgrade(&self.context)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_burst_is_spread_although_the_other_workers_have_not_run() {
+        let (handovers, _receivers): (Vec<_>, Vec<_>) = (0..3).map(|_| mpsc::channel(HANDOVER_QUEUE)).unzip();
+        let per_worker = (0..3).map(|_| AtomicU32::new(0)).collect();
+        let load = Arc::new(Load { per_worker, total: AtomicU32::new(0), balance: true, handovers });
+        let (mut kept, mut handed, mut counts) = (Vec::new(), Vec::new(), [0; 3]);
+        for _ in 0..60 {
+            let target = load.rebalance_target(0);
+            counts[target.unwrap_or(0)] += 1;
+            match target {
+                Some(other) => handed.push(load.handovers[other].try_reserve().unwrap()),
+                None => kept.push(load.try_acquire(0, u32::MAX)),
+            }
+        }
+        assert_eq!(counts, [20; 3]);
     }
 }

@@ -1,7 +1,7 @@
 //! Timeouts of a request: of the route, the caller, one attempt, the upload, and the idle timeout.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
     future::Future,
     pin::Pin,
     rc::Rc,
@@ -15,9 +15,11 @@ use super::{body::Upload, error::Expired};
 use outrigger_rt::clock;
 use outrigger_types::Mono;
 
-/// A timer that a connection reuses for its requests. Moving it to a later time costs one atomic operation; creating
-/// and removing a timer costs a walk through the timer wheel.
-pub(crate) type SpareTimer = Rc<Cell<Option<Pin<Box<Sleep>>>>>;
+/// Timers that a worker reuses for its requests. Moving one to a later time costs one atomic operation; creating and
+/// removing a timer costs a walk through the timer wheel.
+pub(crate) type SpareTimers = Rc<RefCell<Vec<Pin<Box<Sleep>>>>>;
+/// Each keeps the memory of the task that used it last, until it expires.
+const MAX_SPARE_TIMERS: usize = 256;
 
 /// The timeouts of one request.
 #[derive(Clone, Copy, Debug)]
@@ -45,7 +47,7 @@ pub(crate) struct Deadline {
     attempt: Option<(Duration, Mono)>,
     upload: Option<Rc<Upload>>,
     clock: Rc<Cell<Mono>>,
-    spare_timer: SpareTimer,
+    spare_timers: SpareTimers,
     timer: Option<Pin<Box<Sleep>>>,
     armed_for: Mono,
 }
@@ -58,7 +60,7 @@ impl Deadline {
         started: Mono,
         upload: Option<Rc<Upload>>,
         clock: Rc<Cell<Mono>>,
-        spare_timer: SpareTimer,
+        spare_timers: SpareTimers,
     ) -> Self {
         if let Some(upload) = &upload {
             upload.flow.timeout.set(Some(timeouts.idle));
@@ -70,7 +72,7 @@ impl Deadline {
             attempt: None,
             upload,
             clock,
-            spare_timer,
+            spare_timers,
             timer: None,
             armed_for: Mono::ZERO,
         }
@@ -88,9 +90,9 @@ impl Deadline {
 
     /// Copies the deadline for a concurrent attempt.
     pub(crate) fn fork(&self) -> Self {
-        let (upload, clock, spare_timer) =
-            (self.upload.clone(), Rc::clone(&self.clock), Rc::clone(&self.spare_timer));
-        let mut fork = Self::new(self.timeouts, self.started, upload, clock, spare_timer);
+        let (upload, clock, spare_timers) =
+            (self.upload.clone(), Rc::clone(&self.clock), Rc::clone(&self.spare_timers));
+        let mut fork = Self::new(self.timeouts, self.started, upload, clock, spare_timers);
         fork.attempt = self.attempt;
         fork
     }
@@ -212,7 +214,7 @@ impl Deadline {
             if self.timer.is_none() || at < self.armed_for {
                 self.armed_for = at;
                 let instant = clock::instant(at);
-                self.timer = self.timer.take().or_else(|| self.spare_timer.take());
+                self.timer = self.timer.take().or_else(|| self.spare_timers.borrow_mut().pop());
                 match &mut self.timer {
                     Some(timer) => timer.as_mut().reset(instant),
                     None => self.timer = Some(Box::pin(tokio::time::sleep_until(instant))),
@@ -232,8 +234,10 @@ impl Deadline {
 
 impl Drop for Deadline {
     fn drop(&mut self) {
-        if let Some(timer) = self.timer.take() {
-            self.spare_timer.set(Some(timer));
+        if let Some(timer) = self.timer.take()
+            && self.spare_timers.borrow().len() < MAX_SPARE_TIMERS
+        {
+            self.spare_timers.borrow_mut().push(timer);
         }
     }
 }

@@ -14,7 +14,7 @@ use hyper::ext::ReasonPhrase;
 use super::{
     error::Refused,
     framing,
-    hints::{FORWARDED_CLIENT_CERT, Hints},
+    hints::{CARRIED, FORWARDED_CLIENT_CERT, Hints},
     host,
     http1::OwnField,
     path,
@@ -62,6 +62,8 @@ struct SpecialFields {
     upgrade: bool,
     http2_settings: bool,
     expect: bool,
+    /// Not in `reserved`, which then needs no memory for most requests between sidecars.
+    carried: bool,
     reserved: Vec<HeaderName>,
 }
 
@@ -92,6 +94,7 @@ fn find_special_fields(headers: &HeaderMap) -> SpecialFields {
             "upgrade" => found.upgrade = true,
             "http2-settings" => found.http2_settings = true,
             "expect" => found.expect = true,
+            "x-outrigger-carried" => found.carried = true,
             other if matches!(other.as_bytes(), [b'x', b'-' | b'_', ..]) && is_reserved(other) => {
                 found.reserved.push(name.clone());
             }
@@ -141,7 +144,7 @@ pub(crate) fn clean_request(
     let (mut hints, mut requested_fault) = (Hints::default(), Fault::default());
     let mut priority = Priority::default();
     // Identities and sidecar headers are removed, whoever sent them; only the priority is forwarded.
-    for name in found.reserved {
+    for name in found.reserved.into_iter().chain(found.carried.then_some(CARRIED)) {
         if name == PRIORITY {
             priority =
                 parts.headers.get(PRIORITY).map_or(priority, |value| Priority::parse(value.as_bytes()));

@@ -14,7 +14,7 @@ const ATTEMPT: HeaderName = HeaderName::from_static("x-outrigger-attempt");
 /// Name of the caller's service.
 const SOURCE: HeaderName = HeaderName::from_static("x-outrigger-source");
 /// Protocol of the client, for requests that are sent over HTTP/2.
-const CARRIED: HeaderName = HeaderName::from_static("x-outrigger-carried");
+pub(super) const CARRIED: HeaderName = HeaderName::from_static("x-outrigger-carried");
 const CARRIED_HTTP1: HeaderValue = HeaderValue::from_static("http/1.1");
 /// Marks the first request on the client's connection that cannot be retried.
 const FIRST: HeaderName = HeaderName::from_static("x-outrigger-first");

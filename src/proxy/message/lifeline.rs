@@ -21,6 +21,8 @@ pub(crate) struct Lifeline {
     pub(crate) has_received: Cell<bool>,
     /// Whether closing the connection cancels a request. It is then reset, because a close looks like a half-close.
     pub(crate) has_request: Cell<bool>,
+    /// Whether the next write may go through [`Stream::queue`].
+    pub(crate) may_queue: Cell<bool>,
     is_cut: Cell<bool>,
     reader: WakerSlot,
     writer: WakerSlot,
@@ -66,6 +68,10 @@ impl<S: BorrowMut<Stream>> Tethered<S> {
         &self.line
     }
 
+    fn queue(&mut self, message: &[IoSlice<'_>]) -> Option<usize> {
+        self.line.may_queue.take().then(|| self.io().queue(message))?
+    }
+
     fn io(&mut self) -> Pin<&mut Stream> {
         Pin::new(self.stream.borrow_mut())
     }
@@ -96,6 +102,9 @@ impl<S: BorrowMut<Stream> + Unpin> AsyncRead for Tethered<S> {
 
 impl<S: BorrowMut<Stream> + Unpin> AsyncWrite for Tethered<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        if let Some(queued) = self.queue(&[IoSlice::new(bytes)]) {
+            return Poll::Ready(Ok(queued));
+        }
         let written = self.io().poll_write(cx, bytes);
         self.line.check(&self.line.writer, cx, written)
     }
@@ -105,6 +114,9 @@ impl<S: BorrowMut<Stream> + Unpin> AsyncWrite for Tethered<S> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if let Some(queued) = self.queue(slices) {
+            return Poll::Ready(Ok(queued));
+        }
         let written = self.io().poll_write_vectored(cx, slices);
         self.line.check(&self.line.writer, cx, written)
     }

@@ -28,6 +28,9 @@ pub fn check(target: &str) -> Result<Option<Bytes>, &'static str> {
 /// (`%2f..`), which only some servers resolve. If the path has a backslash or an invalid escape, which servers repair in
 /// different ways. Also if escaped slashes are not permitted.
 pub fn normalise(target: &str, normalisation: &Normalisation) -> Result<Option<Bytes>, &'static str> {
+    if is_plain(target.as_bytes()) {
+        return Ok(None);
+    }
     let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
     if is_malformed(path.as_bytes()) {
         return Err("target");
@@ -90,6 +93,12 @@ fn resolve(path: &str, merges: bool) -> Result<Option<String>, &'static str> {
         normal.push('/');
     }
     Ok(Some(normal))
+}
+
+/// Whether a target has nothing that any setting would change or reject.
+fn is_plain(target: &[u8]) -> bool {
+    let is_special = |pair: &[u8]| matches!(pair, [_, b'%' | b'\\'] | [b'/', b'.' | b'/']);
+    target.starts_with(b"/") && !target.windows(2).any(is_special)
 }
 
 /// Whether the path has a backslash, or a `%` without two hex digits.

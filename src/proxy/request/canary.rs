@@ -11,7 +11,7 @@ use super::{
 };
 use crate::message::body::RequestBody;
 use outrigger_policy::{affinity::SessionId, retry::Failure};
-use outrigger_rt::clock;
+use outrigger_rt::{boxed, clock};
 use outrigger_snapshot::{Cluster, Destination, Forward, Route, SelectionId, Version, Versions};
 use outrigger_telemetry::metrics::WatchedRequests;
 use outrigger_types::Mono;
@@ -83,7 +83,7 @@ pub(super) async fn run<'a>(
         return result;
     }
     // Boxed, so that the future of every request does not include its size.
-    Box::pin(fall_back(retries, (route, forward, chosen), in_progress, result)).await
+    boxed(|| fall_back(retries, (route, forward, chosen), in_progress, result)).await
 }
 
 /// Tries the other versions of the service of `chosen`, and then the service that it replaces.

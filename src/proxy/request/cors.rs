@@ -16,10 +16,10 @@ use outrigger_snapshot::Route;
 pub(super) async fn serve(
     route: &Arc<Route>,
     cors: &CorsParams,
-    request: ClientRequest,
+    request: Box<ClientRequest>,
 ) -> Response<ResponseBody> {
     if is_preflight(&request.head.method, &request.head.headers) {
-        let ClientRequest { head, mut record, .. } = request;
+        let ClientRequest { head, mut record, .. } = *request;
         rejection::attribute(route, &mut record);
         let mut response = reply::direct_response(StatusCode::NO_CONTENT, None, Bytes::new(), record);
         route.response_headers.apply(response.headers_mut());

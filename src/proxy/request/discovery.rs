@@ -13,7 +13,7 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Whether a request on `route` should wait for endpoints.
-fn is_pending(route: &Route) -> bool {
+pub(super) fn is_pending(route: &Route) -> bool {
     let is_pending = |cluster: &Cluster| {
         cluster.endpoints.is_empty()
             && !matches!(cluster.params.source, EndpointSource::Static(_))

@@ -18,7 +18,7 @@ use super::{authorize, client_request::ClientRequest, rejection::Rejection, repl
 use crate::{
     message::{
         body::RequestBody,
-        deadline::{Deadline, SpareTimer, Timeouts},
+        deadline::{Deadline, SpareTimers, Timeouts},
         error::ProxyError,
         headers,
         hints::FORWARDED_CLIENT_CERT,
@@ -126,7 +126,7 @@ async fn call_service(authz: &ExtAuthz, request: &ClientRequest) -> Result<ExtAu
     let timeout = authz.params.timeout;
     let timeouts = Timeouts { request: Some(timeout), caller: None, idle: timeout, upload: None };
     let mut deadline =
-        Deadline::new(timeouts, started, None, Rc::clone(&worker.clock), SpareTimer::default());
+        Deadline::new(timeouts, started, None, Rc::clone(&worker.clock), SpareTimers::default());
     let mut outgoing = build_request(authz, request)?;
     let mut result = attempt::run(&pool, cluster, &mut outgoing, &mut deadline, started).await;
     if result.as_ref().is_err_and(|error| error.was_stale) {

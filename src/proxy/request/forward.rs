@@ -47,14 +47,14 @@ use outrigger_telemetry::metrics::LimitKind;
 use outrigger_types::{Direction, idempotency_key};
 
 /// Sends a request to the service of its route, or answers it as the route is configured.
-pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Response<ResponseBody> {
+pub(super) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>) -> Response<ResponseBody> {
     let RouteAction::Forward(forward) = &route.action else {
-        return direct_response::respond(route, request);
+        return direct_response::respond(route, *request);
     };
-    let ClientRequest { mut head, info, mut body, mut record } = request;
-    let runs_once = runs_once(route, &head);
+    let ClientRequest { head, info, record, .. } = &mut *request;
+    let runs_once = runs_once(route, head);
     let downstream = Rc::clone(&record.downstream);
-    let hash = |hash_on: &HashOn| hash_key(hash_on, &view(&head, &info), downstream.peer.ip());
+    let hash = |hash_on: &HashOn| hash_key(hash_on, &view(head, info), downstream.peer.ip());
     let chosen = canary::available_or_previous(forward, pick_destination(&downstream, route, forward, hash));
     let destination @ Destination { cluster, metrics, .. } = &forward.destinations[chosen];
     let called = downstream.intercepted.as_ref().filter(|_| downstream.side == Direction::Inbound);
@@ -64,44 +64,20 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
     record.set_metrics(metrics);
     record.service_permit = cluster.try_begin_request();
     if record.service_permit.is_none() {
-        return overflow_response(cluster, record);
+        return overflow_response(cluster, request.record);
     }
 
     let key = endpoint_key(cluster, downstream.peer.ip(), hash);
     let sticky = cluster.versions.as_ref().and(route.traffic.sticky.as_ref()).and_then(hash);
-    let mut authority = info.authority;
-    if let Err(error) = rewrite(forward, route, &mut head, &mut authority) {
-        return reply::error_response(&Reason::from(&error), record);
+    if let Err(error) = rewrite(forward, route, head, &mut info.authority) {
+        return reply::error_response(&Reason::from(&error), request.record);
     }
     route.request_headers.apply(&mut head.headers);
 
-    let http1 = Settings::from(&*downstream.limits);
-    let interims = InterimSink::new(&downstream.state, http1.header_case, head.version, body.incoming());
-    let expects_continue = body.forward_expectation();
-    // An HTTP/2 endpoint, or the sidecar of an endpoint, can signal that it did not process a request that it has
-    // received. Then it can be retried whatever its method.
-    let may_retry = route.retry.attempts > 0;
     let mirrors = mirror::select(&downstream, route, info.upgrade.as_deref());
-    let body = wrap_body(body, route, &mirrors, &mut record);
-    strip_extensions(&mut head.extensions, http1.header_case);
-    let mut outgoing = UpstreamRequest {
-        client: downstream.single_client(head.version),
-        is_first: info.hints.is_first || downstream.state.requests() <= 1,
-        may_retry: may_retry && matches!(body, RequestBody::Empty | RequestBody::Replayable(_)),
-        from_http2: client_uses_http2(&downstream, head.version, &info.hints),
-        upgrade: info.upgrade,
-        wants_trailers: info.wants_trailers,
-        expects_continue,
-        method: head.method.clone(),
-        grpc: record.grpc,
-        attempt: 1,
-        connection: ConnectionOptions::any(cluster, http1),
-        interims,
-        trace: None,
-        body: Some(body),
-        authority,
-        head,
-    };
+    let is_downstream_retry = info.hints.attempt > 1;
+    // The braces free the box now, for the next request.
+    let (mut outgoing, mut record) = into_upstream(*{ request }, route, cluster, &mirrors);
     record.on_forward(cluster.tls.scheme(), &outgoing);
     let copies = mirror::begin(route, mirrors, &outgoing, &record);
     // After the copies were made: these fields may be secrets for this service.
@@ -120,7 +96,7 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
         key,
         grpc: outgoing.grpc,
         runs_once,
-        is_downstream_retry: info.hints.attempt > 1,
+        is_downstream_retry,
     };
     let mut in_progress =
         RequestInProgress { outgoing: &mut outgoing, deadline: &mut deadline, record: &mut record };
@@ -131,6 +107,46 @@ pub(super) async fn forward(route: &Arc<Route>, request: ClientRequest) -> Respo
         Ok(upstream) => into_response((route, edits), *upstream, &outgoing, deadline, record),
         Err(error) => failure_response(route, &error, record),
     }
+}
+
+/// Returns the request as attempts need it. No part of [`forward`], whose future would keep each of these values.
+#[inline]
+fn into_upstream(
+    request: ClientRequest,
+    route: &Route,
+    cluster: &Cluster,
+    mirrors: &[usize],
+) -> (UpstreamRequest, Box<RequestRecord>) {
+    let ClientRequest { mut head, info, mut body, mut record } = request;
+    let http1 = Settings::from(&*record.downstream.limits);
+    let interims =
+        InterimSink::new(&record.downstream.state, http1.header_case, head.version, body.incoming());
+    let expects_continue = body.forward_expectation();
+    // An HTTP/2 endpoint, or the sidecar of an endpoint, can signal that it did not process a request that it has
+    // received. Then it can be retried whatever its method.
+    let may_retry = route.retry.attempts > 0;
+    let body = wrap_body(body, route, mirrors, &mut record);
+    strip_extensions(&mut head.extensions, http1.header_case);
+    let downstream = &record.downstream;
+    let outgoing = UpstreamRequest {
+        client: downstream.single_client(head.version),
+        is_first: info.hints.is_first || downstream.state.requests() <= 1,
+        may_retry: may_retry && matches!(body, RequestBody::Empty | RequestBody::Replayable(_)),
+        from_http2: client_uses_http2(downstream, head.version, &info.hints),
+        upgrade: info.upgrade,
+        wants_trailers: info.wants_trailers,
+        expects_continue,
+        method: head.method.clone(),
+        grpc: record.grpc,
+        attempt: 1,
+        connection: ConnectionOptions::any(cluster, http1),
+        interims,
+        trace: None,
+        body: Some(body),
+        authority: info.authority,
+        head,
+    };
+    (outgoing, record)
 }
 
 /// Whether the request has an idempotency key that its route honours.
@@ -296,7 +312,7 @@ fn build_deadline(route: &Route, outgoing: &UpstreamRequest, record: &RequestRec
         upload: downstream.limits.request_timeout,
     };
     let clock = Rc::clone(&downstream.worker.clock);
-    Deadline::new(timeouts, started, record.upload.clone(), clock, Rc::clone(&downstream.timer))
+    Deadline::new(timeouts, started, record.upload.clone(), clock, Rc::clone(&downstream.worker.timers))
 }
 
 /// Converts the endpoint's response into the one for the client.

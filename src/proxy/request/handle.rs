@@ -1,7 +1,14 @@
 //! Handles one request, phase by phase: clean the head, authenticate, route, authorize, limit. Then `forward.rs` sends
 //! it with retries, `response_body.rs` streams the response body, and `record.rs` writes metrics and logs when it ends.
 
-use std::{cell::Cell, rc::Rc, sync::Arc};
+use std::{
+    cell::Cell,
+    future::{poll_fn, ready},
+    pin::Pin,
+    rc::Rc,
+    sync::Arc,
+    task::Poll,
+};
 
 use http::{Method, Request, Response, Version, header, request::Parts};
 use http_body::Body as _;
@@ -37,46 +44,48 @@ use crate::{
         upgrade::Upgrade,
     },
 };
-use outrigger_rt::clock;
+use outrigger_rt::{boxed, clock};
 use outrigger_snapshot::{MeshSnapshot, Route};
 use outrigger_telemetry::metrics::AuthzReason;
 use outrigger_types::Direction;
 
 /// [`serve`] for HTTP/1, where only a response head can announce that the connection closes. A request that turns the connection
 /// into a tunnel leaves the tunnel in `tunnel_slot`.
-pub(crate) async fn serve_http1(
-    downstream: Rc<Downstream>,
+pub(crate) fn serve_http1<'a>(
+    connection: &'a Rc<Downstream>,
     request: Request<IncomingBody>,
-    tunnel_slot: &Cell<Option<Box<TunnelPlan>>>,
-) -> Response<ResponseBody> {
-    let connection = Rc::clone(&downstream);
+    tunnel_slot: &'a Cell<Option<Box<TunnelPlan>>>,
+) -> impl Future<Output = Response<ResponseBody>> + Unpin + 'a {
     let is_http10 = request.version() == Version::HTTP_10;
-    let mut response = serve(downstream, request.map(Incoming::Http1)).await;
+    // Boxed, so that an idle connection does not reserve memory for a request.
+    let mut serving = boxed(|| serve(Rc::clone(connection), request.map(Incoming::Http1)));
+    poll_fn(move |cx| {
+        let mut served = serving.as_mut().poll(cx);
+        if let Poll::Ready(response) = &mut served {
+            prepare_for_http1(connection, response, is_http10);
+            take_tunnel(response, tunnel_slot);
+        }
+        served
+    })
+}
+
+fn prepare_for_http1(connection: &Downstream, response: &mut Response<ResponseBody>, is_http10: bool) {
     connection.state.begin_response();
     connection.state.ends_by_close.set(is_http10 && response.body().size_hint().exact().is_none());
     // Without a 100, it is not known whether the body or the next request follows.
     if connection.state.expectation.decline() || connection.state.wants_graceful() {
-        headers::set_connection_close(&mut response);
+        headers::set_connection_close(response);
     }
     date::add(response.headers_mut(), connection.worker.wall_at(connection.worker.clock.get()));
-    take_tunnel(&mut response, tunnel_slot);
-    response
 }
 
 /// Handles one request. Never fails: an error becomes a reply that names the hop at fault. Dropping the future, because
 /// the client disconnected, cancels the request at the endpoint.
 pub(crate) async fn serve(downstream: Rc<Downstream>, request: Request<Incoming>) -> Response<ResponseBody> {
     let snapshot = downstream.worker.snapshot.load();
-    // In a block, so that the future of every request does not include the head twice.
-    let mut request = {
-        let (mut head, body) = request.into_parts();
-        let body = ClientBody::new(body, head.version);
-        let mut record = RequestRecord::begin(downstream, &head, clock::now());
-        match prepare(&snapshot, &mut head, &mut record) {
-            Ok(Some(info)) => ClientRequest { head, info, body, record },
-            Ok(None) => return Box::pin(connect::serve(&mut head, &snapshot, record)).await,
-            Err(rejection) => return rejection.into_response(record),
-        }
+    let mut request = match begin(downstream, &snapshot, request) {
+        Ok(request) => request,
+        Err(other) => return other.await,
     };
     if request.info.expects_continue {
         let Downstream { state, limits, .. } = &*request.record.downstream;
@@ -85,20 +94,44 @@ pub(crate) async fn serve(downstream: Rc<Downstream>, request: Request<Incoming>
         request.body.expect_continue(client);
     }
     if request.record.downstream.only_probes {
-        return Box::pin(probe::serve(&snapshot, request)).await;
+        return boxed(|| probe::serve(&snapshot, request)).await;
     }
     let route = match admit(snapshot, &mut request).await {
         Ok(route) => route,
         Err(rejection) => return rejection.with_cors(&request.head.headers).into_response(request.record),
     };
     if let Some(params) = &route.traffic.cors {
-        return Box::pin(cors::serve(&route, params, request)).await;
+        return boxed(|| cors::serve(&route, params, request)).await;
     }
     match idempotency::params_for(&route, &request) {
         None => forward(&route, request).await,
-        Some(params) => Box::pin(idempotency::serve(route, request, params)).await,
+        Some(params) => boxed(|| idempotency::serve(route, request, params)).await,
     }
 }
+
+/// Returns the request for the phases that follow, or what answers it instead.
+fn begin(
+    downstream: Rc<Downstream>,
+    snapshot: &Arc<MeshSnapshot>,
+    request: Request<Incoming>,
+) -> Result<Box<ClientRequest>, Responding> {
+    let (mut head, body) = request.into_parts();
+    let body = ClientBody::new(body, head.version);
+    let mut record = RequestRecord::begin(downstream, &head, clock::now());
+    match prepare(snapshot, &mut head, &mut record) {
+        Ok(Some(info)) => Ok(Box::write(Box::new_uninit(), ClientRequest { head, info, body, record })),
+        Ok(None) => {
+            let snapshot = Arc::clone(snapshot);
+            Err(Box::pin(async move {
+                let _body = body;
+                connect::serve(&mut head, &snapshot, record).await
+            }))
+        }
+        Err(rejection) => Err(Box::pin(ready(rejection.into_response(record)))),
+    }
+}
+
+type Responding = Pin<Box<dyn Future<Output = Response<ResponseBody>>>>;
 
 /// Cleans the head and identifies the request. Returns `None` for a CONNECT, which opens a tunnel.
 fn prepare(
@@ -156,7 +189,7 @@ async fn admit(
     request: &mut ClientRequest,
 ) -> Result<Arc<Route>, Box<Rejection>> {
     if request.info.hints.called_service.is_some() {
-        snapshot = Box::pin(stand_in::check(Arc::clone(&snapshot), request))
+        snapshot = boxed(|| stand_in::check(Arc::clone(&snapshot), request))
             .await
             .map_err(|reason| Rejection::for_route(&snapshot.inbound.route, reason))?;
     }
@@ -168,7 +201,7 @@ async fn admit(
     sample_request(&snapshot, request);
     request.record.downstream.resolved.expire(request.record.started);
     let find = |snapshot: &MeshSnapshot| find_route(snapshot, request);
-    let route = match find(&snapshot) {
+    let mut route = match find(&snapshot) {
         Some(route) => route,
         None => {
             let (downstream, authority) = (&request.record.downstream, authority(&request.info));
@@ -185,7 +218,10 @@ async fn admit(
             }
         }
     };
-    let (snapshot, mut route) = discovery::wait(&request.record.downstream, snapshot, route, find).await;
+    if discovery::is_pending(&route) {
+        (snapshot, route) =
+            boxed(|| discovery::wait(&request.record.downstream, snapshot, route, find)).await;
+    }
     if request.info.has_ambiguous_path {
         route = route_again(&snapshot, request)?;
     }
@@ -198,11 +234,11 @@ async fn admit(
     request.record.admitted = limits::admit(&snapshot, request).map_err(rejected)?;
     // Boxed, so that the future of every request does not include the size of rare checks.
     if route.traffic.has_admission_checks() {
-        Box::pin(limits::check(&route, request)).await?;
+        boxed(|| limits::check(&route, request)).await?;
     }
     // Last, so that requests over the limit cause no external authorization request.
     if snapshot.inbound.ext_authz.is_some() {
-        Box::pin(ext_authz::check(&snapshot, &route, request)).await?;
+        boxed(|| ext_authz::check(&snapshot, &route, request)).await?;
     }
     Ok(route)
 }

@@ -66,7 +66,7 @@ pub(super) fn requires_key(params: &IdempotencyParams, method: &Method) -> bool 
 )]
 pub(super) async fn serve(
     route: Arc<Route>,
-    mut request: ClientRequest,
+    mut request: Box<ClientRequest>,
     params: IdempotencyParams,
 ) -> Response<ResponseBody> {
     let key = match idempotency_key(&request.head.headers) {
@@ -125,7 +125,7 @@ fn describe(
 /// Runs the request if no other one with the same key did, and stores the result.
 async fn run_once(
     route: &Arc<Route>,
-    request: ClientRequest,
+    request: Box<ClientRequest>,
     keyed_request: IdempotentRequest,
 ) -> Response<ResponseBody> {
     let claims = request.record.downstream.worker.claims.clone();

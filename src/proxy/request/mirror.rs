@@ -12,7 +12,7 @@ use crate::{
     context::{Downstream, Worker},
     message::{
         body::{RequestBody, Tap},
-        deadline::{Deadline, SpareTimer, Timeouts},
+        deadline::{Deadline, SpareTimers, Timeouts},
         incoming::Incoming,
         upgrade::Upgrade,
     },
@@ -128,7 +128,7 @@ impl MirrorRequest {
         let timeout = self.route.timeout.map_or(MAX_TIMEOUT, |timeout| timeout.min(MAX_TIMEOUT));
         let timeouts = Timeouts { request: Some(timeout), caller: None, idle: timeout, upload: None };
         let mut deadline =
-            Deadline::new(timeouts, started, None, Rc::clone(&self.worker.clock), SpareTimer::default());
+            Deadline::new(timeouts, started, None, Rc::clone(&self.worker.clock), SpareTimers::default());
         match attempt::run(&pool, cluster, &mut self.outgoing, &mut deadline, started).await {
             Ok(upstream) => {
                 let head = &upstream.response;

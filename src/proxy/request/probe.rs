@@ -14,9 +14,12 @@ use outrigger_snapshot::{MeshSnapshot, RouteAction};
 use outrigger_types::Flag;
 
 /// Serves a request on a connection that is only open to probes.
-pub(super) async fn serve(snapshot: &MeshSnapshot, mut request: ClientRequest) -> Response<ResponseBody> {
+pub(super) async fn serve(
+    snapshot: &MeshSnapshot,
+    mut request: Box<ClientRequest>,
+) -> Response<ResponseBody> {
     let route = &snapshot.inbound.route;
-    let ClientRequest { head, info, record, .. } = &mut request;
+    let ClientRequest { head, info, record, .. } = &mut *request;
     let downstream = &record.downstream;
     let has_port = !snapshot.inbound.has_all_ports || downstream.intercepted.is_some();
     let is_forwarded = has_port && matches!(route.action, RouteAction::Forward(_));

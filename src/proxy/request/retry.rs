@@ -30,7 +30,7 @@ use outrigger_policy::{
     classify::Outcome,
     retry::{self, Failure, HedgeParams, MAX_ATTEMPTS, NonIdempotent, RetryParams},
 };
-use outrigger_rt::clock;
+use outrigger_rt::{boxed, clock};
 use outrigger_snapshot::{ActiveRetry, Admission, Cluster, SelectionId};
 use outrigger_telemetry::metrics::{HedgeOutcome, LimitKind};
 use outrigger_types::{Flag, Mono, RetryDenied, idempotency_key};
@@ -147,7 +147,7 @@ impl RetryLoop<'_> {
                         .await,
                 ),
                 // Boxed, so that the future of every request does not include the size of two attempts.
-                Some(hedge) => Box::pin(self.hedged(hedge, (index, admission), in_progress, now)).await,
+                Some(hedge) => boxed(|| self.hedged(hedge, (index, admission), in_progress, now)).await,
             };
             if let Ok(upstream) = &result {
                 in_progress.record.on_response(&self.cluster.endpoints[responder], upstream);

@@ -14,13 +14,11 @@ use std::{
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header, request::Parts};
 use http_body::Body;
 
-use super::{
-    http2_client::SendError,
-    pool::{ConnectionOptions, EndpointPool, H1Lease, H2Lease},
-};
+use super::pool::{ConnectionOptions, EndpointPool, H1Lease, H2Lease};
 use crate::message::{
     body::RequestBody, deadline::Deadline, error::ProxyError, expectation::Expectation, framing::ConnState,
-    headers, hints, http2::TunnelStream, incoming::Incoming, interim::InterimSink, upgrade::Upgrade,
+    headers, hints, http1::Client, http2::TunnelStream, incoming::Incoming, interim::InterimSink,
+    lifeline::Tethered, upgrade::Upgrade,
 };
 use outrigger_rt::{boxed, clock};
 use outrigger_snapshot::{Admission, Cluster, Protocol, UpstreamTls};
@@ -36,7 +34,7 @@ pub(crate) struct UpstreamRequest {
     /// The cleaned head. Moved out by the last attempt over HTTP/2.
     pub(crate) head: Parts,
     pub(crate) method: Method,
-    /// The body. Moved out when it is sent; put back if certainly nothing was sent.
+    /// The body. Moved out when it is sent, unless it can be sent again.
     pub(crate) body: Option<RequestBody>,
     pub(crate) authority: HeaderValue,
     pub(crate) upgrade: Option<Box<Upgrade>>,
@@ -137,10 +135,10 @@ pub(crate) async fn run(
     started: Mono,
 ) -> Result<Box<UpstreamResponse>, ProxyError> {
     match http_version(cluster, outgoing.upgrade.is_some(), outgoing.grpc) {
-        // Boxed, so that the future of every request does not include its size.
-        Version::HTTP_2 => boxed(|| run_http2(pool, cluster, outgoing, deadline, started)).await,
+        Version::HTTP_2 => run_http2(pool, cluster, outgoing, deadline, started).await,
         _ if !pool.lacks_http2() && extended_connect::prefers_http2(cluster, outgoing) => {
-            Box::pin(extended_connect::run(pool, cluster, outgoing, deadline, started)).await
+            // Boxed, so that the future of every request does not include its size.
+            boxed(|| extended_connect::run(pool, cluster, outgoing, deadline, started)).await
         }
         _ => run_http1(pool, cluster, outgoing, deadline, started).await,
     }
@@ -183,20 +181,8 @@ pub(crate) async fn run_http1(
         headers::join_cookies(&mut outgoing.head.headers);
     }
     let request_sent_at = clock::now();
-    let mut fields = std::mem::take(&mut outgoing.head.headers);
-    add_hop_headers(&mut fields, outgoing, deadline, request_sent_at);
-    let body = take_body(outgoing);
-    let is_chunked = !body.is_end_stream() && !fields.contains_key(header::CONTENT_LENGTH);
-    outgoing.head.headers = fields;
-    let own_fields = headers::connection_fields(
-        &outgoing.authority,
-        &cluster.params.name,
-        outgoing.upgrade.as_deref(),
-        outgoing.wants_trailers,
-        is_chunked,
-    );
-    let connection = lease.begin_request();
-    connection.begin(&outgoing.head, &own_fields, body);
+    let connection = lease.begin_request(&outgoing.method);
+    begin_http1(connection, cluster, outgoing, deadline, request_sent_at);
     let on_interim = |head| outgoing.interims.forward(head);
     let result = with_deadline(deadline, poll_fn(|cx| connection.poll_response(on_interim, cx))).await?;
     let response = match result {
@@ -232,6 +218,28 @@ pub(crate) async fn run_http1(
     }))
 }
 
+fn begin_http1(
+    connection: &Client<Tethered, RequestBody>,
+    cluster: &Cluster,
+    outgoing: &mut UpstreamRequest,
+    deadline: &Deadline,
+    now: Mono,
+) {
+    let mut fields = std::mem::take(&mut outgoing.head.headers);
+    add_hop_headers(&mut fields, outgoing, deadline, now);
+    let body = take_body(outgoing);
+    let is_chunked = !body.is_end_stream() && !fields.contains_key(header::CONTENT_LENGTH);
+    outgoing.head.headers = fields;
+    let own_fields = headers::connection_fields(
+        &outgoing.authority,
+        &cluster.params.name,
+        outgoing.upgrade.as_deref(),
+        outgoing.wants_trailers,
+        is_chunked,
+    );
+    connection.begin(&outgoing.head, &own_fields, body);
+}
+
 async fn run_http2(
     pool: &Rc<EndpointPool>,
     cluster: &Arc<Cluster>,
@@ -242,39 +250,15 @@ async fn run_http2(
     let mut lease =
         with_deadline(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, started)))
             .await??;
-    let (mut head, body) = take_request(outgoing).into_parts();
-    let service = &cluster.params.name;
-    headers::set_http2_target(
-        &mut head,
-        cluster.tls.scheme(),
-        &outgoing.authority,
-        service,
-        outgoing.wants_trailers,
-    )
-    .map_err(ProxyError::bad_rewrite)?;
-    if !outgoing.from_http2 && sends_http1_over_http2(cluster) {
-        hints::mark_http1(&mut head.headers);
-        if outgoing.is_first && !outgoing.method.is_idempotent() {
-            hints::mark_first(&mut head.headers);
-        }
-    }
+    let mut sender = lease.sender();
+    let ready = with_deadline(deadline, poll_fn(|cx| sender.poll_ready(cx))).await?;
+    ready.map_err(|error| stream_error(&lease, error, true))?;
     let request_sent_at = clock::now();
-    add_hop_headers(&mut head.headers, outgoing, deadline, request_sent_at);
-    let request = Request::from_parts(head, body);
-    let result = with_deadline(deadline, pin!(lease.sender().send(request, &outgoing.interims))).await?;
-    let response = match result {
-        Ok((response, upload)) => {
-            lease.hold_until(upload);
-            response
-        }
-        Err(failed) => {
-            let SendError { error, unsent } = *failed;
-            let is_unsent = restore_unsent(unsent, outgoing);
-            let is_protocol_mismatch = lease.is_protocol_mismatch(&error);
-            let error = ProxyError::stream(error, is_unsent, lease.is_reused());
-            return Err(if is_protocol_mismatch { error.into_protocol_mismatch() } else { error });
-        }
-    };
+    let sent = sender.send(http2_request(cluster, outgoing, deadline, request_sent_at)?);
+    let mut exchange = sent.map_err(|error| stream_error(&lease, error, false))?;
+    let received = with_deadline(deadline, poll_fn(|cx| exchange.poll_head(&outgoing.interims, cx))).await?;
+    let (response, upload) = exchange.finish(received.map_err(|error| stream_error(&lease, error, false))?);
+    lease.hold_until(upload);
     lease.on_response();
     outgoing.interims.on_response(response.status());
     // h2 reads an empty length as zero, and would reject the body only after its head was forwarded.
@@ -291,6 +275,43 @@ async fn run_http2(
         request_sent_at,
         head_received_at: clock::now(),
     }))
+}
+
+fn stream_error(lease: &H2Lease, error: h2::Error, is_unsent: bool) -> ProxyError {
+    let is_protocol_mismatch = lease.is_protocol_mismatch(&error);
+    let error = ProxyError::stream(error, is_unsent, lease.is_reused());
+    if is_protocol_mismatch { error.into_protocol_mismatch() } else { error }
+}
+
+/// Returns the request for one attempt over HTTP/2.
+#[inline]
+fn http2_request(
+    cluster: &Cluster,
+    outgoing: &mut UpstreamRequest,
+    deadline: &Deadline,
+    now: Mono,
+) -> Result<(Parts, RequestBody), ProxyError> {
+    let body = take_body(outgoing);
+    // The original is sent, because a copy has no room for further fields.
+    let kept = if outgoing.may_retry { outgoing.head.clone() } else { empty_head() };
+    let mut head = std::mem::replace(&mut outgoing.head, kept);
+    let service = &cluster.params.name;
+    headers::set_http2_target(
+        &mut head,
+        cluster.tls.scheme(),
+        &outgoing.authority,
+        service,
+        outgoing.wants_trailers,
+    )
+    .map_err(ProxyError::bad_rewrite)?;
+    if !outgoing.from_http2 && sends_http1_over_http2(cluster) {
+        hints::mark_http1(&mut head.headers);
+        if outgoing.is_first && !outgoing.method.is_idempotent() {
+            hints::mark_first(&mut head.headers);
+        }
+    }
+    add_hop_headers(&mut head.headers, outgoing, deadline, now);
+    Ok((head, body))
 }
 
 /// Adds headers for the next hop: remaining time, number of the attempt, trace context.
@@ -314,14 +335,6 @@ pub(crate) fn add_hop_headers(
     }
 }
 
-/// Returns the request for one attempt over HTTP/2, which changes its head.
-fn take_request(outgoing: &mut UpstreamRequest) -> Request<RequestBody> {
-    let body = take_body(outgoing);
-    // The original is sent, because a copy has no room for further fields.
-    let kept = if outgoing.may_retry { outgoing.head.clone() } else { empty_head() };
-    Request::from_parts(std::mem::replace(&mut outgoing.head, kept), body)
-}
-
 /// Returns the body for one attempt, and keeps it for another one if that is possible.
 fn take_body(outgoing: &mut UpstreamRequest) -> RequestBody {
     let body = outgoing.body.take().unwrap_or(RequestBody::Empty);
@@ -334,15 +347,6 @@ fn take_body(outgoing: &mut UpstreamRequest) -> RequestBody {
     };
     outgoing.body = Some(body);
     sent
-}
-
-/// Restores a request of which nothing was sent; returns false if there is none.
-fn restore_unsent(unsent: Option<Request<RequestBody>>, outgoing: &mut UpstreamRequest) -> bool {
-    let Some(request) = unsent else { return false };
-    let (head, body) = request.into_parts();
-    outgoing.head = head;
-    outgoing.body = Some(body);
-    true
 }
 
 fn empty_head() -> Parts {

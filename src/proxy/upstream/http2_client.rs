@@ -5,13 +5,16 @@ use std::{
     io::{self, IoSlice},
     pin::Pin,
     rc::Rc,
-    task::{Context, Poll},
+    task::{Context, Poll, Waker},
     time::Duration,
 };
 
 use bytes::Bytes;
-use h2::client::{Connection, ResponseFuture, SendRequest};
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
+use h2::{
+    RecvStream,
+    client::{Connection, ResponseFuture, SendRequest},
+};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
 use http_body::Body as _;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -44,13 +47,6 @@ const PING_INTERVAL: Duration = Duration::from_secs(330);
 /// them wait if the network path is lost.
 const MESH_PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A failed request.
-pub(crate) struct SendError {
-    pub(crate) error: h2::Error,
-    /// The request, if certainly nothing of it was sent.
-    pub(crate) unsent: Option<Request<RequestBody>>,
-}
-
 /// Sends requests on a connection.
 #[derive(Clone)]
 pub(crate) struct Sender {
@@ -60,31 +56,24 @@ pub(crate) struct Sender {
 }
 
 impl Sender {
-    /// Sends a request and waits for the head of its response; interim responses go to `interims`. Dropping the future
-    /// resets the stream. Also returns the task that sends the rest of the request, if there is one.
+    /// Waits until the connection takes a request.
+    pub(crate) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
+        self.requests.poll_ready(cx)
+    }
+
+    /// Begins a request, after [`Self::poll_ready`].
     ///
     /// # Errors
-    /// [`SendError`], with the request if it can be sent elsewhere.
-    pub(crate) async fn send(
-        mut self,
-        request: Request<RequestBody>,
-        interims: &InterimSink,
-    ) -> Result<(Response<Incoming>, Option<JoinHandle<()>>), Box<SendError>> {
-        if let Err(error) = poll_fn(|cx| self.requests.poll_ready(cx)).await {
-            return Err(Box::new(SendError { error, unsent: Some(request) }));
-        }
-        let failed = |error| Box::new(SendError { error, unsent: None });
-        let (mut head, body) = request.into_parts();
-        prepare_fields(&mut head.headers);
+    /// The error of the stream or the connection.
+    #[inline]
+    pub(crate) fn send(&mut self, (mut head, body): (Parts, RequestBody)) -> Result<Exchange, h2::Error> {
+        prepare_fields(&mut head.headers, &self.link);
         set_content_length(&mut head.headers, &head.method, &body);
         let end_of_stream = body.is_end_stream();
-        let sent = self.requests.send_request(Request::from_parts(head, ()), end_of_stream);
-        let (response, stream) = sent.map_err(failed)?;
+        let (response, stream) = self.requests.send_request(Request::from_parts(head, ()), end_of_stream)?;
         let inflow = Inflow::new(&self.link);
-        let mut uploading = if end_of_stream { UploadTask(None) } else { self.upload(body, stream).await };
-        let response = receive_head(response, inflow, interims).await.map_err(failed)?;
-        // The task may continue: the endpoint resets the stream if it does not need the rest.
-        Ok((response, uploading.0.take()))
+        let upload = if end_of_stream { UploadTask(None) } else { self.upload(body, stream) };
+        Ok(Exchange { response, inflow, upload })
     }
 
     /// Asks for a tunnel with CONNECT. If the response is 200, the stream becomes the tunnel.
@@ -123,11 +112,11 @@ impl Sender {
         clippy::disallowed_methods,
         reason = "sends the body of a request; ends with the wait for the response, or with its stream"
     )]
-    async fn upload(&self, body: RequestBody, stream: h2::SendStream<Bytes>) -> UploadTask {
+    fn upload(&self, body: RequestBody, stream: h2::SendStream<Bytes>) -> UploadTask {
         let upload = body.upload();
         let mut pipe = Pipe::new(body, stream, Rc::clone(&self.link));
-        let polled = poll_fn(|cx| Poll::Ready(Pin::new(&mut pipe).poll(cx))).await;
-        if polled.is_ready() {
+        // The task polls it again with its waker.
+        if Pin::new(&mut pipe).poll(&mut Context::from_waker(Waker::noop())).is_ready() {
             // An error belongs to the stream or the body; both report it themselves.
             return UploadTask(None);
         }
@@ -154,20 +143,36 @@ impl Drop for UploadTask {
     }
 }
 
-async fn receive_head(
-    mut response: ResponseFuture,
+/// A request that waits for the head of its response. Dropping it resets the stream.
+pub(crate) struct Exchange {
+    response: ResponseFuture,
     inflow: Inflow,
-    interims: &InterimSink,
-) -> Result<Response<Incoming>, h2::Error> {
-    let response = poll_fn(|cx| {
-        while let Poll::Ready(Some(Ok(interim))) = response.poll_informational(cx) {
+    upload: UploadTask,
+}
+
+impl Exchange {
+    /// Waits for the head; interim responses go to `interims`.
+    pub(crate) fn poll_head(
+        &mut self,
+        interims: &InterimSink,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Response<RecvStream>, h2::Error>> {
+        while let Poll::Ready(Some(Ok(interim))) = self.response.poll_informational(cx) {
             interims.forward(interim);
         }
-        Pin::new(&mut response).poll(cx)
-    });
-    let (head, receive) = response.await?.into_parts();
-    let body = Incoming::Http2(StreamBody::new(inflow.with(receive), &head.headers));
-    Ok(Response::from_parts(head, body))
+        Pin::new(&mut self.response).poll(cx)
+    }
+
+    /// Returns the response, and the task that sends the rest of the request. That may continue: the endpoint resets the
+    /// stream if it does not need the rest.
+    pub(crate) fn finish(
+        mut self,
+        response: Response<RecvStream>,
+    ) -> (Response<Incoming>, Option<JoinHandle<()>>) {
+        let (head, receive) = response.into_parts();
+        let body = Incoming::Http2(StreamBody::new(self.inflow.with(receive), &head.headers));
+        (Response::from_parts(head, body), self.upload.0.take())
+    }
 }
 
 /// Sets `Content-Length` if it is known. For methods that usually have no body, a zero length is omitted.

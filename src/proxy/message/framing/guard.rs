@@ -25,7 +25,7 @@ use super::{
     state::{ConnState, Phase, ReadState, UpgradeDecision},
     target::rewrite,
 };
-use outrigger_net::{MAX_COALESCED, Stream, coalesce};
+use outrigger_net::Stream;
 
 /// Placeholder request that the codec gets instead of a rejected head. The service recognises it by
 /// [`ActiveRequest::reject`](super::ActiveRequest::reject), never by its text.
@@ -62,6 +62,8 @@ pub struct GuardedIo<S> {
     flood_detector: Option<Box<FloodDetector>>,
     /// Whether bytes after the last request were dropped: the client keeps sending data that is not read.
     has_discarded: bool,
+    /// Whether the next write begins a response after which the connection stays HTTP.
+    may_queue: bool,
     /// Returns the socket below `io`, if there is one.
     socket: fn(&S) -> Option<&Stream>,
 }
@@ -98,6 +100,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
             broken_body: None,
             flood_detector: None,
             has_discarded: false,
+            may_queue: false,
             socket: |_| None,
         }
     }
@@ -247,6 +250,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
     fn apply_scan(&mut self, scan: &Scan, end: usize, remaining: usize) {
         if scan.heads > 0 {
             self.state.record_heads(scan.heads, scan.upgrade);
+            self.may_queue = scan.rest == Rest::Incomplete && !scan.upgrade;
         }
         match scan.rest {
             Rest::Held if remaining > 0 => self.state.early_data.set(true),
@@ -493,13 +497,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for GuardedIo<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedIo<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let guard = self.get_mut();
-        if let skipped @ 1.. = ready!(guard.poll_inserts(cx, &[IoSlice::new(bytes)]))? {
-            return Poll::Ready(Ok(skipped));
-        }
-        let written = Pin::new(&mut guard.io).poll_write(cx, bytes);
-        let written = guard.check_written_frames(cx, &[IoSlice::new(bytes)], written);
-        guard.track_write(cx, written)
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -511,10 +509,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedIo<S> {
         if let skipped @ 1.. = ready!(guard.poll_inserts(cx, slices))? {
             return Poll::Ready(Ok(skipped));
         }
-        let mut scratch = [0; MAX_COALESCED];
-        let written = match coalesce(slices, &mut scratch) {
-            Some(joined) => Pin::new(&mut guard.io).poll_write(cx, joined),
-            None => Pin::new(&mut guard.io).poll_write_vectored(cx, slices),
+        let socket = std::mem::take(&mut guard.may_queue).then(|| (guard.socket)(&guard.io)).flatten();
+        let written = match (socket.and_then(|socket| socket.queue(slices)), slices) {
+            (Some(queued), _) => Poll::Ready(Ok(queued)),
+            (None, [bytes]) => Pin::new(&mut guard.io).poll_write(cx, bytes),
+            (None, _) => Pin::new(&mut guard.io).poll_write_vectored(cx, slices),
         };
         let written = guard.check_written_frames(cx, slices, written);
         guard.track_write(cx, written)
@@ -540,7 +539,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedIo<S> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().io).poll_shutdown(cx)
+        let guard = self.get_mut();
+        // Waits if the socket has not taken all data.
+        match Pin::new(&mut guard.io).poll_shutdown(cx) {
+            Poll::Pending => guard.track_write(cx, Poll::Pending),
+            closed @ Poll::Ready(_) => closed,
+        }
     }
 }
 

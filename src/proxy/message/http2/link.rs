@@ -42,6 +42,8 @@ pub(crate) struct Link {
     blocked: RefCell<Slab<Option<Mono>>>,
     /// Whether the peer's connection window is so large that stalled streams do not use it up.
     pub(super) is_peer_isolating: Cell<bool>,
+    /// Whether a head was sent.
+    pub(super) has_sent_head: Cell<bool>,
     /// Number of DATA frames that were received, and of small ones among them. Both wrap around.
     pub(super) frames: Cell<(u32, u32)>,
     /// Whether bytes were read or written since this was last reset.

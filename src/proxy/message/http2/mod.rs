@@ -50,8 +50,10 @@ pub(crate) fn limit_unsent(stream: &Stream) {
 }
 
 /// Prepares fields for HTTP/2. Removes those that belong to an HTTP/1 connection (RFC 9113 §8.2.2). Keeps those that
-/// differ in each request out of HPACK's table, where they would displace the useful entries.
-pub(crate) fn prepare_fields(headers: &mut HeaderMap) {
+/// differ in each request out of HPACK's table, where they would displace the useful entries; except in the first
+/// head, so that later ones can refer to their names.
+pub(crate) fn prepare_fields(headers: &mut HeaderMap, link: &Link) {
+    let is_first = !link.has_sent_head.replace(true);
     let is_connection_specific = |name: &HeaderName| {
         matches!(
             name.as_str(),
@@ -61,7 +63,9 @@ pub(crate) fn prepare_fields(headers: &mut HeaderMap) {
     let mut has_any = false;
     for (name, value) in headers.iter_mut() {
         has_any |= is_connection_specific(name);
-        if matches!(name.as_str(), "x-request-id" | "traceparent" | "b3" | "x-b3-traceid" | "x-b3-spanid") {
+        if !is_first
+            && matches!(name.as_str(), "x-request-id" | "traceparent" | "b3" | "x-b3-traceid" | "x-b3-spanid")
+        {
             value.set_sensitive(true);
         }
     }

@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use http::Method;
 use tokio::{sync::oneshot, task::AbortHandle};
 
 use super::{ConnectionOptions, EndpointPool, PeerExpiry};
@@ -27,7 +28,7 @@ use crate::{
     upstream::gauge::{ConnectionGauge, GaugeGuard},
 };
 use outrigger_identity::Alpn;
-use outrigger_rt::clock;
+use outrigger_rt::{boxed, clock};
 use outrigger_snapshot::{Cluster, Limits, TlsEpoch};
 use outrigger_telemetry::metrics::{ConnectionProtocol, LimitKind};
 use outrigger_types::Mono;
@@ -259,7 +260,7 @@ impl H1Lease {
             Slot::acquire(pool)
         } else {
             // Boxed, as opening is: both are rare, and the future of every request would include their size.
-            match Box::pin(wait_in_queue(pool, cluster)).await? {
+            match boxed(|| wait_in_queue(pool, cluster)).await? {
                 Grant::Reuse(connection) if connection.epoch == cluster.tls.epoch() => {
                     return Ok(Self::new(pool, connection, Reuse::Reused));
                 }
@@ -269,15 +270,17 @@ impl H1Lease {
             }
         };
         let (connection, reused) = if may_reuse {
-            Box::pin(open_or_take(pool, cluster, slot, options)).await?
+            boxed(|| open_or_take(pool, cluster, slot, options)).await?
         } else {
-            (Box::pin(open(pool, cluster, slot, options)).await?, false)
+            (boxed(|| open(pool, cluster, slot, options)).await?, false)
         };
         Ok(Self::new(pool, connection, if reused { Reuse::Reused } else { Reuse::New }))
     }
 
     /// Returns the connection for a request. Closing it cancels the request from now on.
-    pub(crate) fn begin_request(&self) -> &Client<Tethered, RequestBody> {
+    pub(crate) fn begin_request(&self, method: &Method) -> &Client<Tethered, RequestBody> {
+        // For other requests, a failed write must show that they were not sent.
+        self.connection.line.may_queue.set(method.is_safe() && !matches!(self.reuse, Reuse::New));
         self.connection.line.has_request.set(true);
         &self.connection.http
     }
@@ -463,7 +466,7 @@ async fn open(
     let epoch = cluster.tls.epoch();
     let stream = pool.dial(cluster, Alpn::Http1, options.connect_timeout).await?;
     let peer_expiry = PeerExpiry::of(&stream, cluster);
-    let stream = Tethered::new(stream, pool.lifeline());
+    let stream = Tethered::new(stream.batched(), pool.lifeline());
     Ok(Connection {
         line: Rc::clone(stream.line()),
         http: Rc::new(Client::new(EndpointIo::new(stream), options.http1)),

@@ -26,7 +26,7 @@ use crate::{
     },
 };
 use outrigger_identity::Alpn;
-use outrigger_rt::clock;
+use outrigger_rt::{boxed, clock};
 use outrigger_snapshot::{Cluster, TlsEpoch, UpstreamTls};
 use outrigger_telemetry::metrics::{ConnectionProtocol, LimitKind};
 use outrigger_types::Mono;
@@ -229,14 +229,14 @@ impl H2Lease {
                 return Ok(Self::new(pool, connection, true, now));
             }
             if pool.h2.may_open(max, now) {
-                return Box::pin(open(pool, cluster, ConnectPermit::acquire(pool), options.connect_timeout))
+                return boxed(|| open(pool, cluster, ConnectPermit::acquire(pool), options.connect_timeout))
                     .await;
             }
         }
         // Boxed, as opening is: both are rare, and the future of every request would include their size.
-        match Box::pin(wait_in_queue(pool, cluster, options.connect_timeout)).await? {
+        match boxed(|| wait_in_queue(pool, cluster, options.connect_timeout)).await? {
             Grant::Lease(lease) => Ok(lease),
-            Grant::Open(permit) => Box::pin(open(pool, cluster, permit, options.connect_timeout)).await,
+            Grant::Open(permit) => boxed(|| open(pool, cluster, permit, options.connect_timeout)).await,
             // Not retried for each waiting request: they would all queue for the same failure.
             Grant::Failed => Err(ProxyError::shared_dial()),
         }

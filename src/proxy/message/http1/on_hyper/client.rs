@@ -1,7 +1,7 @@
 //! A connection to an endpoint on hyper's client. It has no task: whoever waits for it polls it.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     future::{Future, poll_fn},
     pin::{Pin, pin},
     rc::Rc,
@@ -44,6 +44,10 @@ pub(in crate::message::http1) struct Client<S: AsyncRead + AsyncWrite + Unpin, B
     wakers: Arc<Wakers>,
     /// Wakes `wakers`.
     waker: Waker,
+    /// Whether it was found idle since its last request. It stays so until it is woken.
+    was_idle: Cell<bool>,
+    /// `Host` of the last request, which the next one usually shares.
+    host: RefCell<HeaderValue>,
 }
 
 type ResponseFuture = Pin<Box<dyn Future<Output = hyper::Result<Response<Incoming>>>>>;
@@ -77,7 +81,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, B: SentBody> Client<S, B> {
             };
         let wakers = Arc::new(Wakers::default());
         let waker = Waker::from(Arc::clone(&wakers));
-        Self { state: RefCell::new(state), response: RefCell::default(), guard, case, wakers, waker }
+        Self {
+            state: RefCell::new(state),
+            response: RefCell::default(),
+            guard,
+            case,
+            wakers,
+            waker,
+            was_idle: Cell::default(),
+            host: RefCell::new(HeaderValue::from_static("")),
+        }
     }
 
     fn drive_as(&self, driver: Driver, cx: &Context<'_>) {
@@ -108,18 +121,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, B: SentBody> ClientCodec<Endpo
     type Body = IncomingBody;
 
     fn is_idle(&self) -> bool {
+        if !self.wakers.take_woken() && self.was_idle.get() {
+            return true;
+        }
         self.wakers.set(Driver::Reader, None);
         // Unconstrained: tokio's budget for one task would make closed connections look open.
         let _ = poll_now(poll_fn(|_| {
             self.drive();
             Poll::Ready(())
         }));
-        matches!(&*self.state.borrow(), State::Open(sender, _) if sender.is_ready())
+        self.was_idle.set(matches!(&*self.state.borrow(), State::Open(sender, _) if sender.is_ready()));
+        self.was_idle.get()
     }
 
     fn begin(&self, head: &Parts, own_fields: &[OwnField<'_>], body: B) {
+        self.was_idle.set(false);
         let State::Open(sender, _) = &mut *self.state.borrow_mut() else { return };
-        let headers = fields(&head.headers, own_fields);
+        let headers = fields(&head.headers, own_fields, &mut self.host.borrow_mut());
         let is_chunked = !body.is_end_stream() && !headers.contains_key(header::CONTENT_LENGTH);
         let framing = if is_chunked { Framing::Chunked(self.case) } else { Framing::Plain };
         let mut request = Request::new(OutgoingBody::new(body, framing, self.guard.inserts()));
@@ -209,11 +227,18 @@ fn poll_now<F: Future>(future: F) -> Poll<F::Output> {
 }
 
 /// Returns the fields of a request. hyper consumes them, and the request may be sent again.
-fn fields(headers: &HeaderMap, own_fields: &[OwnField<'_>]) -> HeaderMap {
+fn fields(headers: &HeaderMap, own_fields: &[OwnField<'_>], host: &mut HeaderValue) -> HeaderMap {
     // hyper reuses the map for the response.
     let mut fields = HeaderMap::with_capacity(headers.len() + own_fields.len());
     for (name, value) in own_fields.iter().flatten() {
-        fields.extend(HeaderValue::from_bytes(value).ok().map(|value| (name.clone(), value)));
+        if host.as_bytes() == *value {
+            fields.append(name, host.clone());
+        } else if let Ok(value) = HeaderValue::from_bytes(value) {
+            if name == header::HOST {
+                host.clone_from(&value);
+            }
+            fields.append(name, value);
+        }
     }
     let is_own = |name| own_fields.iter().flatten().any(|(own_name, _)| own_name == name);
     for (name, value) in headers.iter().filter(|(name, _)| !is_own(*name)) {
