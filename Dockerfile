@@ -6,13 +6,19 @@ ARG RUNTIME_IMAGE=docker.io/library/debian:bookworm-slim
 FROM ${BUILD_IMAGE} AS build
 # For a build without network: CARGO_FLAGS="--locked --offline", with vendored sources in the build image.
 ARG CARGO_FLAGS=--locked
-# jemalloc needs make, which slim images do not have.
-RUN command -v make >/dev/null \
-    || (apt-get update && apt-get install --yes --no-install-recommends make && rm -rf /var/lib/apt/lists/*)
+# `release` takes a third of the time and needs no tools but make; the sidecar then needs more CPU.
+ARG PROFILE=pgo
+# jemalloc needs make, which slim images do not have. The rest is for build/pgo.sh.
+RUN tools=make \
+    && if [ "$PROFILE" = pgo ]; then tools="make python3 nghttp2-client" && rustup component add llvm-tools; fi \
+    && (dpkg --status $tools >/dev/null 2>&1 \
+    || (apt-get update && apt-get install --yes --no-install-recommends $tools && rm -rf /var/lib/apt/lists/*))
 WORKDIR /build
 COPY . .
-RUN cargo build --profile dist ${CARGO_FLAGS} --package outrigger --features kubernetes --target-dir /build/target \
-    && install -D -m 0755 target/dist/outrigger /out/bin/outrigger
+ENV CARGO_TARGET_DIR=/build/target
+RUN if [ "$PROFILE" = pgo ]; then build/pgo.sh; \
+    else cargo build --profile "$PROFILE" ${CARGO_FLAGS} --package outrigger --features kubernetes; fi \
+    && install -D -m 0755 "target/$PROFILE/outrigger" /out/bin/outrigger
 
 FROM ${RUNTIME_IMAGE}
 # A new volume at /var/lib/outrigger gets the owner of this directory. No program may gain privileges.

@@ -2,7 +2,7 @@
 """Measures how a sidecar's costs depend on the size of its configuration: CPU per request, memory, start, reload, and CPU
 at rest. Each service has one route. The last service gets the load.
 
-    cargo build --profile dist --bins --examples && benches/scale.py
+    cargo build --release --bins --examples && benches/scale.py
 
 All endpoints are loopback addresses; only one of them gets requests. Rounds are interleaved, and figures are medians.
 Only needs the standard library and wrk."""

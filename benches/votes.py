@@ -3,7 +3,7 @@
 sidecars vote and then writes the change, compared with the vote alone (`dry_run`) and with a write without a vote (`PUT
 /v1/routes/NAME`), in turns.
 
-    cargo build --profile dist && benches/votes.py [--report DIR]
+    cargo build --release && benches/votes.py [--report DIR]
 
 Real processes on loopback with mutual TLS; three of them are servers of the store. Most changes are sent to one sidecar
 that is not a server; afterwards some other sidecars get one change each, for which they must first connect to the
@@ -169,10 +169,10 @@ def main():
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("--count", type=int, default=50)
     options.add_argument("--changes", type=int, default=200)
-    options.add_argument("--report", type=Path, metavar="DIR", help="write votes-DATE.md there, requires a build with `--profile dist`")
+    options.add_argument("--report", type=Path, metavar="DIR", help="write votes-DATE.md there, requires a build with `--release`")
     args = options.parse_args()
     if args.report is not None:
-        os.environ.setdefault("OUTRIGGER_BIN", str(TARGET / "dist/outrigger"))
+        os.environ.setdefault("OUTRIGGER_BIN", str(TARGET / "release/outrigger"))
     with tempfile.TemporaryDirectory(prefix="outrigger-", dir=TARGET) as directory, contextlib.ExitStack() as running:
         directory, ports = Path(directory), quiet_ports(PORTS * args.count)
         members = [Voter(number + 1, ports[PORTS * number:PORTS * (number + 1)], directory) for number in range(args.count)]

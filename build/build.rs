@@ -1,7 +1,8 @@
-//! What the linker gets: the settings of the allocator, and for distributed builds an order that places the functions that
+//! What the linker gets: the settings of the allocator, and for optimised builds an order that places the functions that
 //! every sidecar runs next to each other (ADR 0036).
 //!
-//! `OUTRIGGER_TEXT_ORDER=off` disables the order, for linkers without support for linker scripts.
+//! `OUTRIGGER_TEXT_ORDER=off` disables the order, for linkers without support for linker scripts. build/pgo.sh
+//! names in `OUTRIGGER_TEXT_FIRST` a list of functions that come before those of the order.
 
 use std::{
     env,
@@ -12,8 +13,9 @@ use std::{
 
 const ORDER: &str = "build/text.order";
 const SWITCH: &str = "OUTRIGGER_TEXT_ORDER";
+const FIRST: &str = "OUTRIGGER_TEXT_FIRST";
 /// Profiles for distributed or measured builds. Others are linked too often.
-const ORDERED_PROFILES: [&str; 3] = ["dist", "pgo", "profiling"];
+const ORDERED_PROFILES: [&str; 4] = ["release", "dist", "pgo", "profiling"];
 /// Linkers without support for `SECTIONS`.
 const WITHOUT_SCRIPTS: [&str; 3] = ["mold", "wild", "gold"];
 /// Flags of rustc that select a linker.
@@ -35,7 +37,10 @@ fn main() -> io::Result<()> {
         );
         return Ok(());
     }
-    let script = write_script(&fs::read_to_string(ORDER)?)?;
+    println!("cargo::rerun-if-env-changed={FIRST}");
+    let first = env::var(FIRST).ok().inspect(|path| println!("cargo::rerun-if-changed={path}"));
+    let first = first.map(fs::read_to_string).transpose()?.unwrap_or_default();
+    let script = write_script(&(first + &fs::read_to_string(ORDER)?))?;
     // One argument without -Wl, so that both compilers and linkers accept it, and the path may contain a comma.
     println!("cargo::rustc-link-arg-bins=-T{}", script.display());
     Ok(())

@@ -38,7 +38,8 @@ def main() -> None:
     prebuilt = {name: path.resolve() for name in architectures if (path := getattr(given, name))}
     # Checked now, because they are first used after a long build.
     tools = ["cargo", "git", "dpkg-deb", "readelf", "tar", *([] if given.no_image else ["buildah"])]
-    tools += [linker(name) for name in architectures if name != NATIVE and name not in prebuilt]
+    for name in set(architectures) - {NATIVE, *prebuilt}:
+        tools += [linker(name), *([f"qemu-{CPUS[name]}"] if given.profile == "pgo" else [])]
     if missing := [tool for tool in tools if not shutil.which(tool)]:
         sys.exit(f"not installed: {', '.join(missing)}. --native and --no-image need fewer tools")
     if given.out.exists() and any(given.out.iterdir()):
@@ -63,7 +64,7 @@ def main() -> None:
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, default=TARGET / "packages", metavar="DIR", help="default: target/packages")
-    parser.add_argument("--profile", default="dist", help="Cargo's profile; default: %(default)s")
+    parser.add_argument("--profile", default="pgo", help="Cargo's profile; default: pgo, built by build/pgo.sh")
     for name in CPUS:
         parser.add_argument(f"--{name}", type=Path, metavar="BINARY", help=f"a binary of this commit, with {materials.FEATURES}")
     parser.add_argument("--native", action="store_true", help="only for this machine's architecture")
@@ -87,6 +88,8 @@ def compile_for(architecture: str, profile: str) -> Path:
     target = triple(architecture)
     if architecture != NATIVE:
         os.environ.setdefault(f"CARGO_TARGET_{target.upper().replace('-', '_')}_LINKER", linker(architecture))
+    if profile == "pgo":
+        return Path(run(ROOT / "build/pgo.sh", target).decode().strip())
     run("cargo", "build", "--locked", "--package=outrigger", materials.FEATURES, "--profile", profile, "--target", target,
         "--target-dir", TARGET)
     return TARGET / target / ("debug" if profile == "dev" else profile) / "outrigger"

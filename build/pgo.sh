@@ -1,9 +1,12 @@
 #!/usr/bin/env bash
-# Builds target/pgo/outrigger with profile-guided optimization: builds an instrumented sidecar, runs requests, a mesh
-# and a store through it, and builds again with the counts. All traffic stays on loopback. See ADR 0046.
+# usage: build/pgo.sh [TARGET]
 #
-# Needs two cores, Python 3, wrk, h2load, curl, openssl, and the llvm-profdata of the compiler's LLVM version: from
-# `rustup component add llvm-tools`, or named by LLVM_PROFDATA. ECHO_APP_BIN names an echo_app that is built already.
+# Builds the binary of the packages and the image, and prints its path: target/pgo/outrigger, or target/TARGET/pgo/outrigger
+# for another architecture. Builds an instrumented sidecar, runs build/train.py, and builds again with the counts. ADR 0046.
+#
+# Needs Python 3.11, h2load, nghttp, and the llvm-profdata of the compiler's LLVM version: from `rustup component add
+# llvm-tools`, or named by LLVM_PROFDATA. Another architecture is trained under qemu-user. ECHO_APP_BIN names an echo_app
+# that is built already; CARGO_FLAGS replaces --locked.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -12,15 +15,23 @@ die() {
     exit 1
 }
 
-host=$(rustc -vV | sed -n 's/^host: //p')
-llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
+rustc=${RUSTC:-rustc}
+host=$("$rustc" --print host-tuple)
+tuple=${1:-$host}
+cpu=${tuple%%-*}
+[[ $# -le 1 && $tuple == *-linux-* ]] || die "usage: build/pgo.sh [TARGET], such as aarch64-unknown-linux-gnu"
+llvm=$("$rustc" -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
+profdata=${LLVM_PROFDATA:-$("$rustc" --print sysroot)/lib/rustlib/$host/bin/llvm-profdata}
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 work=$target/pgo-build
-built=$work/$host/pgo/outrigger
-profdata=${LLVM_PROFDATA:-$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata}
+counts=$work/counts
+result=$target/pgo/outrigger
+tools=(python3 h2load nghttp)
+[ "$tuple" = "$host" ] || result=$target/$tuple/pgo/outrigger tools+=("qemu-$cpu")
+read -ra cargo_flags <<<"${CARGO_FLAGS:---locked}"
 
 # Checked now, because they are first used after a long build.
-for tool in python3 wrk h2load curl openssl; do
+for tool in "${tools[@]}"; do
     command -v "$tool" >/dev/null || die "$tool is not installed"
 done
 [[ $("$profdata" merge --version 2>/dev/null) == *"version $llvm."* ]] ||
@@ -30,22 +41,31 @@ done
 build() {
     local flags
     read -ra flags <<<"${RUSTFLAGS:-}"
-    CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && flags+=("$1") && echo "${flags[*]}") \
-        cargo build --locked --profile pgo --bin outrigger --features kubernetes --target "$host" --target-dir "$work"
+    CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && flags+=("$1") && echo "${flags[*]}") cargo build "${cargo_flags[@]}" \
+        --profile pgo --bin outrigger --features kubernetes --target "$tuple" --target-dir "$work"
 }
 
 app=${ECHO_APP_BIN:-$target/debug/examples/echo_app}
-[ -n "${ECHO_APP_BIN:-}" ] || cargo build --locked --example echo_app
+[ -n "${ECHO_APP_BIN:-}" ] || cargo build "${cargo_flags[@]}" --example echo_app
 
-build "-Cprofile-generate=$work/counts"
-rm -rf "$work/counts"
-python3 benches/peers/run.py --proxies outrigger --outrigger "$built" --app "$app" --rounds 1 --seconds 4 \
-    --scenarios h1,h1-64k,h2,conn,tcp,tcp-64k,mesh,mesh-64k,handshake
-# Code that never ran is optimized for size, so gossip, the store and failures must run, too.
-"$built" demo --seconds 20
-"$built" demo --scenario canary
-"$profdata" merge --output "$work/merged.profdata" "$work/counts"
+export BUILT=$work/$tuple/pgo/outrigger
+build "-Cprofile-generate=$counts"
+rm -rf "$counts"
+sidecar=$BUILT scale=1
+if [ "$tuple" != "$host" ]; then
+    sidecar=$work/emulated scale=0.2
+    printf '%s\n' '#!/bin/sh' "exec qemu-$cpu -L /usr/$cpu-linux-gnu \"\$BUILT\" \"\$@\"" >"$sidecar"
+    chmod +x "$sidecar"
+fi
+for mode in rest load; do
+    LLVM_PROFILE_FILE=$counts/$mode/%m.profraw python3 build/train.py "$mode" "$sidecar" "$app" --scale "$scale" >&2
+done
 
-build "-Cprofile-use=$work/merged.profdata"
-install -D -m 0755 "$built" "$target/pgo/outrigger"
-echo "built $target/pgo/outrigger"
+# The functions that an idle sidecar runs are placed together (ADR 0036). Private ones are listed as UNIT;NAME.
+"$profdata" merge --output "$work/rest.profdata" "$counts/rest"
+"$profdata" show --covered "$work/rest.profdata" | sed 's/.*;//; s/$/*/' | sort -u >"$work/rest.order"
+"$profdata" merge --output "$work/merged.profdata" "$counts"
+
+OUTRIGGER_TEXT_FIRST=$work/rest.order build "-Cprofile-use=$work/merged.profdata"
+install -D -m 0755 "$BUILT" "$result"
+echo "$result"

@@ -2,7 +2,7 @@
 """Shows where the cost of a request goes in one sidecar: CPU time by part (perf), instructions by part, allocations and
 cache misses (callgrind), and system calls (strace). The counts are stable on a busy machine; the times are not.
 
-    OUTRIGGER_TEXT_ORDER=off cargo build --profile dist --bins --examples && benches/peers/budget.py
+    OUTRIGGER_TEXT_ORDER=off cargo build --release --bins --examples && benches/peers/budget.py
 
 With the usual order of functions, callgrind would not find their names."""
 
@@ -219,8 +219,8 @@ def main() -> None:
     target = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
     tools = ["perf", "callgrind", "strace"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--outrigger", default=target / "dist/outrigger")
-    parser.add_argument("--app", default=target / "dist/examples/echo_app")
+    parser.add_argument("--outrigger", default=target / "release/outrigger")
+    parser.add_argument("--app", default=target / "release/examples/echo_app")
     parser.add_argument("--scenarios", type=comma_list(LOADS), default=list(LOADS))
     parser.add_argument("--tools", type=comma_list(tools), default=tools)
     parser.add_argument("--functions", type=int, default=0, metavar="N", help="also list the N most costly functions")

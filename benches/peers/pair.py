@@ -34,9 +34,9 @@ def main() -> None:
     target = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("scenarios", nargs=2, choices=LOADS)
-    parser.add_argument("--first", default=target / "dist/outrigger")
-    parser.add_argument("--second", default=target / "dist/outrigger")
-    parser.add_argument("--app", default=target / "dist/examples/echo_app")
+    parser.add_argument("--first", default=target / "release/outrigger")
+    parser.add_argument("--second", default=target / "release/outrigger")
+    parser.add_argument("--app", default=target / "release/examples/echo_app")
     parser.add_argument("--rounds", type=int, default=9)
     arguments = parser.parse_args()
     ratios = []

@@ -151,7 +151,7 @@ def find(name, given, target):
         "nginx": ["nginx", "/usr/sbin/nginx"],
         "haproxy": ["haproxy", "/usr/sbin/haproxy"],
         "envoy": [target / "peers/venv/bin/envoy", "envoy"],
-        "outrigger": [target / "dist/outrigger"],
+        "outrigger": [target / "release/outrigger"],
     }[name]
     candidates = [given] if given else places
     for candidate in candidates:

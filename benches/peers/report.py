@@ -137,7 +137,7 @@ def publish(page: Path, results, arguments, versions: dict[str, str]) -> None:
         "[Scenarios, method, and what the peers are configured to do](../../benches/README.md#peers).", "",
         *(f"- {fact}" for fact in machine_facts()),
         f"- {', '.join(f'{NAMES[proxy]} {versions[proxy]}' for proxy in proxies)}",
-        *([f"- Outrigger's build profile: `{Path(arguments.outrigger or 'dist/outrigger').parent.name}`"] if "outrigger" in versions else []), "",
+        *([f"- Outrigger's build profile: `{Path(arguments.outrigger or 'release/outrigger').parent.name}`"] if "outrigger" in versions else []), "",
         "## CPU", "", "Outrigger's CPU per request or handshake, divided by that of a peer under the same load at the same time.",
         "", markdown_row(["", *map(NAMES.get, peers), "Outrigger, µs"]), f"|---|{'--:|' * (len(peers) + 1)}",
         *(markdown_row([f"`{name}`", *(ratio(name, peer) for peer in peers),

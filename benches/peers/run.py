@@ -113,8 +113,8 @@ def parse_arguments():
     parser.add_argument("--proxies", type=comma_list(proxies.KINDS), default=list(proxies.KINDS))
     parser.add_argument("--scenarios", type=comma_list(SCENARIOS), default=list(SCENARIOS))
     parser.add_argument("--publish", action="store_true", help=f"write the figures to {PAGE.relative_to(ROOT)}")
-    parser.add_argument("--fixed-rate", default=target / "dist/examples/fixed_rate", help="the load generator of `latency`")
-    parser.add_argument("--app", default=target / "dist/examples/echo_app")
+    parser.add_argument("--fixed-rate", default=target / "release/examples/fixed_rate", help="the load generator of `latency`")
+    parser.add_argument("--app", default=target / "release/examples/echo_app")
     parser.add_argument("--proxy-core", type=int, default=0)
     parser.add_argument("--load-core", type=int, default=1)
     for name in proxies.KINDS:
@@ -142,7 +142,7 @@ def raise_descriptor_limit():
 
 
 @contextlib.contextmanager
-def application(binary: Path, core: int, directory: str) -> Iterator[str]:
+def application(binary: Path, core: int | None, directory: str) -> Iterator[str]:
     """Runs the application; yields its address."""
     with Process([binary, "--listen", "127.0.0.1:0"], core, Path(directory) / "app.log") as app:
         wait_until(lambda: "listening " in app.log(), 10, "the application", app)

@@ -180,10 +180,10 @@ def main():
     options.add_argument("--seconds", type=int, default=20, help="duration of the measurement in seconds")
     options.add_argument("--settle", type=int, default=5, help="pause before the measurement in seconds")
     options.add_argument("--profile", default="lan", choices=("local", "lan", "wan"))
-    options.add_argument("--report", type=Path, metavar="DIR", help="write at-rest-DATE.md there, requires a build with `--profile dist`")
+    options.add_argument("--report", type=Path, metavar="DIR", help="write at-rest-DATE.md there, requires a build with `--release`")
     args = options.parse_args()
     if args.report is not None:
-        os.environ.setdefault("OUTRIGGER_BIN", str(TARGET / "dist/outrigger"))
+        os.environ.setdefault("OUTRIGGER_BIN", str(TARGET / "release/outrigger"))
     with tempfile.TemporaryDirectory(prefix="outrigger-") as directory, contextlib.ExitStack() as running:
         directory, ports = Path(directory), quiet_ports(5 * args.count)
         members = [Member(number, ports[5 * number - 5:5 * number], directory) for number in range(1, args.count + 1)]

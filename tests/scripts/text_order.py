@@ -4,7 +4,7 @@ that it runs for requests. Profiles a sidecar in a small mesh with callgrind, fi
 requests. Needs a release build without an order, valgrind, curl and nm; takes some minutes. ADR 0036 explains the
 order; an old one only costs memory.
 
-    OUTRIGGER_TEXT_ORDER=off cargo build --profile dist --locked --bin outrigger --example echo_app
+    OUTRIGGER_TEXT_ORDER=off cargo build --release --locked --bin outrigger --example echo_app
     tests/scripts/text_order.py             # writes the order
     tests/scripts/text_order.py --check     # fails if a build uses too little of the order; only needs nm"""
 
@@ -196,7 +196,7 @@ def main():
     options.add_argument("--check", action="store_true", help="only check how much of the order the build uses")
     args = options.parse_args()
     # Only distributed builds use the order, so debug builds are ignored.
-    os.environ.setdefault("OUTRIGGER_BIN", str(TARGET / "dist/outrigger"))
+    os.environ.setdefault("OUTRIGGER_BIN", str(TARGET / "release/outrigger"))
     program = Path(os.environ["OUTRIGGER_BIN"]).resolve()
     if args.check:
         need_tools("nm")
