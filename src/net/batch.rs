@@ -84,6 +84,8 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Unsent {
     bytes: Vec<u8>,
+    /// Whether nothing of the last message was written.
+    is_untouched: bool,
     /// The task that sends them if the kernel's buffer was full.
     waiting: Option<AbortHandle>,
 }
@@ -99,7 +101,7 @@ impl Shared {
         let unsent = &mut *self.unsent();
         while !unsent.bytes.is_empty() {
             match self.socket.try_write(&unsent.bytes) {
-                Ok(count) => unsent.bytes = unsent.bytes.split_off(count),
+                Ok(count) => (unsent.bytes, unsent.is_untouched) = (unsent.bytes.split_off(count), false),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
                 Err(_) => {
                     // Nothing may follow the gap: reads end, and writes fail.
@@ -155,6 +157,10 @@ impl BatchedTcp {
         &self.0.socket
     }
 
+    pub(super) fn has_lost_message(&self) -> bool {
+        self.0.try_send() && self.0.unsent().is_untouched
+    }
+
     /// See [`Stream::queue`](super::Stream::queue).
     pub(super) fn queue(&self, message: &[IoSlice<'_>]) -> Option<usize> {
         let length = message.iter().map(|part| part.len()).sum();
@@ -169,7 +175,7 @@ impl BatchedTcp {
             }
             let mut unsent =
                 batch.is_busy.then(|| self.0.unsent()).filter(|unsent| unsent.bytes.is_empty())?;
-            unsent.bytes = Vec::with_capacity(length);
+            (unsent.bytes, unsent.is_untouched) = (Vec::with_capacity(length), length > 0);
             message.iter().for_each(|part| unsent.bytes.extend_from_slice(part));
             batch.queued.push(Arc::clone(&self.0));
             Some(length)
@@ -180,8 +186,7 @@ impl BatchedTcp {
 impl Drop for BatchedTcp {
     fn drop(&mut self) {
         if !self.0.try_send() {
-            // The peer must not take what it got for all.
-            let _ = self.0.socket.set_zero_linger();
+            // As with any buffered writer, only a shutdown waits for a slow peer.
             std::mem::take(&mut *self.0.unsent()).waiting.inspect(AbortHandle::abort);
         }
     }

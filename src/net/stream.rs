@@ -62,6 +62,11 @@ impl Stream {
         if let Self::Batched(stream) = self { stream.queue(message) } else { None }
     }
 
+    /// Whether the connection failed before any byte of a queued message was written.
+    pub fn has_lost_message(&self) -> bool {
+        matches!(self, Self::Batched(stream) if stream.has_lost_message())
+    }
+
     /// Closes this stream with a reset, so that the peer does not take the received data for complete. Unix sockets
     /// have no reset.
     ///

@@ -102,11 +102,26 @@ async fn a_shutdown_waits_for_a_slow_peer() {
 }
 
 #[tokio::test]
-async fn a_message_that_is_given_up_resets_the_connection() {
+async fn a_drop_loses_only_the_message_that_waits() {
     let (stream, mut peer, _sender) = connect().await;
-    fill(&stream).await;
+    let sent = fill(&stream).await;
     drop(stream);
-    assert_eq!(receive_all(&mut peer).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+    let received = receive_all(&mut peer).await.unwrap();
+    assert!(sent.starts_with(&received) && sent.len() - received.len() <= 3001);
+}
+
+#[tokio::test]
+async fn a_message_to_a_reset_connection_is_known_to_be_lost() {
+    let (stream, peer, _sender) = connect().await;
+    busy_turn(&stream).await;
+    queue(&stream, b"sent").unwrap();
+    assert!(!stream.has_lost_message());
+    peer.set_zero_linger().unwrap();
+    drop(peer);
+    stream.socket().readable().await.unwrap();
+    busy_turn(&stream).await;
+    queue(&stream, b"lost").unwrap();
+    assert!(stream.has_lost_message());
 }
 
 #[tokio::test]

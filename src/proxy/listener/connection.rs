@@ -312,9 +312,10 @@ async fn serve_http1(
             Box::pin(tunnel::on_connection(&downstream, io, early_data, *plan)).await;
         }
         (Ok(Served { mut io, .. }), None) => {
-            downstream.state.ends_by_close.set(false);
-            // If that fails, the client is gone.
-            let _ = io.shutdown().await;
+            // If that fails, the client is gone, or has not taken the end of its response.
+            if io.shutdown().await.is_ok() {
+                downstream.state.ends_by_close.set(false);
+            }
             io.close().await;
         }
         (Err(error), plan) => {

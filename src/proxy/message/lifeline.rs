@@ -23,6 +23,8 @@ pub(crate) struct Lifeline {
     pub(crate) has_request: Cell<bool>,
     /// Whether the next write may go through [`Stream::queue`].
     pub(crate) may_queue: Cell<bool>,
+    /// [`Stream::has_lost_message`], as of the end of the stream.
+    pub(crate) has_lost_message: Cell<bool>,
     is_cut: Cell<bool>,
     reader: WakerSlot,
     writer: WakerSlot,
@@ -92,9 +94,13 @@ impl<S: BorrowMut<Stream> + Unpin> AsyncRead for Tethered<S> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
         let read = self.io().poll_read(cx, buf);
         if read.is_ready() {
             self.line.has_received.set(true);
+            if buf.filled().len() == before && self.io().has_lost_message() {
+                self.line.has_lost_message.set(true);
+            }
         }
         self.line.check(&self.line.reader, cx, read)
     }

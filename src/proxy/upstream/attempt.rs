@@ -188,7 +188,7 @@ pub(crate) async fn run_http1(
     let response = match result {
         Ok(response) => response.map(Incoming::Http1),
         Err(error) => {
-            let unsent = connection.guard().written() == 0 && outgoing.body.is_some();
+            let unsent = lease.has_sent_nothing() && outgoing.body.is_some();
             return Err(ProxyError::exchange(error, unsent, lease.reuse()));
         }
     };

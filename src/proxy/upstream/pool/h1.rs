@@ -279,7 +279,7 @@ impl H1Lease {
 
     /// Returns the connection for a request. Closing it cancels the request from now on.
     pub(crate) fn begin_request(&self, method: &Method) -> &Client<Tethered, RequestBody> {
-        // For other requests, a failed write must show that they were not sent.
+        // Others leave at once: they are not sent again if the endpoint closes the connection meanwhile.
         self.connection.line.may_queue.set(method.is_safe() && !matches!(self.reuse, Reuse::New));
         self.connection.line.has_request.set(true);
         &self.connection.http
@@ -313,6 +313,11 @@ impl H1Lease {
     /// Reserves the connection for `client`.
     pub(crate) fn pin_to(&mut self, client: Option<&Rc<ConnState>>) {
         self.owner = Some(client.map(Rc::downgrade));
+    }
+
+    /// Whether nothing of a failed request has reached the socket.
+    pub(crate) fn has_sent_nothing(&self) -> bool {
+        self.connection.http.guard().written() == 0 || self.connection.line.has_lost_message.get()
     }
 
     /// Returns how the connection was used before this request.
