@@ -10,7 +10,7 @@ import sys
 from sidecar import ROOT, binary, check, echo_app, need_tools, skip
 
 # With the pinned compiler. Change them in the commit that changes the cost, and say why.
-RECORD = {"caller": 418_000, "callee": 600_000}
+RECORD = {"caller": 417_000, "callee": 580_000}
 TOLERANCE = 0.03
 
 
