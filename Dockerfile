@@ -6,7 +6,7 @@ ARG RUNTIME_IMAGE=docker.io/library/debian:bookworm-slim
 FROM ${BUILD_IMAGE} AS build
 # For a build without network: CARGO_FLAGS="--locked --offline", with vendored sources in the build image.
 ARG CARGO_FLAGS=--locked
-# `release` takes a third of the time and needs no tools but make; the sidecar then needs more CPU.
+# `release` compiles once instead of twice, and needs no tools but make; the sidecar then needs more CPU.
 ARG PROFILE=pgo
 # jemalloc needs make, which slim images do not have. The rest is for build/pgo.sh.
 RUN tools=make \

@@ -21,7 +21,7 @@ use tokio::{
     task::AbortHandle,
 };
 
-/// For a longer message, the copy costs more than the batch saves.
+/// Limits the copy, and the memory of a batch.
 const MAX_MESSAGE: usize = 4 * 1024;
 /// With fewer messages in its last turn, a thread sends each at once.
 const MIN_BATCH: usize = 4;
