@@ -233,9 +233,12 @@ def inside(folder: Path) -> None:
         load_image(folder, archive)
     until(lambda: api.has("/readyz"), "the API server is ready", 300)
     common = ("--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0")
+    # In a real cluster the controller manager ends with its lease when the API server is away, and the next one gives each node
+    # a new grace period. This one runs on. With the default of 50 s it would blame the node for the outage, and mark all pods as
+    # not ready as soon as it can.
     start("kube-controller-manager", *common, "--service-account-private-key-file=accounts.key", "--kube-api-qps=200",
           "--root-ca-file=certs/apiserver.crt", f"--flex-volume-plugin-dir={folder}/flex",
-          "--controllers=*,-endpoints-controller")
+          "--controllers=*,-endpoints-controller", "--node-monitor-grace-period=1h")
     start("kube-scheduler", *common)
     start("kube-proxy", "--kubeconfig=kubeconfig", "--proxy-mode=iptables", "--conntrack-max-per-core=0", "--oom-score-adj=0",
           f"--cluster-cidr={PODS}")
