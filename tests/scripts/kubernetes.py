@@ -436,12 +436,15 @@ def outage() -> None:
     with no_request_fails(f"{OUTAGE_SECONDS} s without API server and servers"):
         kubectl(f"scale -n {SERVERS} statefulset/outrigger --replicas=0")
         until(lambda: not get(f"/api/v1/namespaces/{SERVERS}/pods")["items"], "the servers are gone")
+        site.step("the servers are gone")
         with site.api_server_stopped():
             time.sleep(OUTAGE_SECONDS)
         restart_sidecar("prod", "other")
+        site.step("the sidecar of prod/other has restarted")
         expect("prod/other", "http://plain.plain/", "200 plain/", "a sidecar that restarts without servers knows the Services")
         expect("prod/other", "http://api/", "403", "  and reaches their sidecars")
         kubectl(f"scale -n {SERVERS} statefulset/outrigger --replicas=3")
+        site.step("the servers are scaled to 3")
         ready(SERVERS, count=3)
     new_pod_joins("after-outage")
 

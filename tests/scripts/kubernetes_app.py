@@ -174,7 +174,8 @@ def load(url: str) -> list[str]:
         client = Client(url)
         while not os.path.exists("/tmp/stop"):
             response = client.ask(method, {})
-            responses.append(response if response.startswith("200") else f"{response} ({method}, {time.strftime('%X')})")
+            now = time.strftime("%FT%TZ", time.gmtime())
+            responses.append(response if response.startswith("200") else f"{response} ({method}, {now})")
             if not keeps:
                 client.connection.close()
             time.sleep(0.05)

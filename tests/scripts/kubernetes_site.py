@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import http.client
 import json
 import os
 import re
@@ -10,7 +11,9 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
+from datetime import datetime
 from pathlib import Path
 
 import kubernetes_images as images
@@ -25,6 +28,12 @@ SERVERS = "outrigger"
 TRIAL_LABEL = "trial"
 # How often each response came.
 Responses = dict[str, int]
+# Seconds since 1970, who says so, and what.
+Moment = tuple[float, str, str]
+# What the trial has done since the load began.
+STEPS: list[Moment] = []
+# Seconds before and after the first failed request that a timeline shows. Kubernetes may act a minute after the cause.
+BEFORE_FAILURE, AFTER_FAILURE = 90, 30
 
 
 def folder() -> Path:
@@ -155,15 +164,80 @@ def expect(where: str, url: str, pattern: str, what: str, times: int = 10) -> Re
 
 @contextlib.contextmanager
 def no_request_fails(what: str) -> Iterator[None]:
-    """The load runs in the pod, so that it needs no API server."""
+    """The load runs in the pod, so that it needs no API server. Prints a timeline if a request fails."""
+    STEPS.clear()
+    step("the load begins")
     execute("prod/web", "sh", "-c", "rm -f /tmp/load; app load http://api/ >/tmp/load 2>&1 &")
     try:
         yield
     finally:
+        step("the load ends")
         stop = "touch /tmp/stop; until [ -s /tmp/load ]; do sleep 0.2; done; cat /tmp/load"
         responses = json.loads(execute("prod/web", "sh", "-c", stop))
     failed = {response: times for response, times in responses.items() if not response.startswith("200 api/")}
+    if failed:
+        print(timeline(failed), flush=True)
     check(responses and not failed, f"{what}: {sum(failed.values())} of {sum(responses.values())} requests failed", failed)
+
+
+def step(what: str) -> None:
+    STEPS.append((time.time(), "TRIAL", what))
+
+
+def timeline(failed: Responses) -> str:
+    """Returns the steps and the failures in order, with what Kubernetes and the sidecars say around the first failure."""
+    began, ended = STEPS[0][0], STEPS[-1][0]
+    failures = [(seconds(found[1]) if (found := re.search(r", (\S+Z)\)$", response)) else ended, "LOAD", f"{times} x {response}")
+                for response, times in failed.items()]
+    first = min(failures)[0]
+    moments = STEPS + failures
+    for source in (cluster_moments(), logged_moments("prod", began), logged_moments(SERVERS, began)):
+        try:
+            moments.extend(one for one in source if max(began - 1, first - BEFORE_FAILURE) <= one[0] <= first + AFTER_FAILURE)
+        except (OSError, http.client.HTTPException) as error:
+            moments.append((ended, "TRIAL", f"the timeline is incomplete: {error!r}"))
+    lines = (f"{at - began:7.1f} {who}: {what}" for at, who, what in sorted(moments))
+    return "\n".join(["--- seconds since the load began; those of LOAD and of Kubernetes are rounded down", *lines])
+
+
+def cluster_moments() -> Iterator[Moment]:
+    """Events, and the last change of the readiness of the node and of each pod, and of each EndpointSlice."""
+    for event in get("/api/v1/events").get("items", []):
+        about = event["involvedObject"]
+        for at in {event.get(key) for key in ("firstTimestamp", "lastTimestamp", "eventTime")}:
+            if at:
+                yield seconds(at), f"{about.get('kind')} {about.get('name')}", f"{event.get('reason')}: {event.get('message')}"
+    for kind in ("Node", "Pod"):
+        for one in get(f"/api/v1/{kind.lower()}s").get("items", []):
+            for state in one["status"].get("conditions", []):
+                if state["type"] == "Ready" and (at := state.get("lastTransitionTime")):
+                    yield seconds(at), f"{kind} {name_of(one)}", f"Ready becomes {state['status']}"
+    for one in get("/apis/discovery.k8s.io/v1/endpointslices").get("items", []):
+        states = [endpoint.get("conditions", {}).get("ready") for endpoint in one.get("endpoints") or []]
+        for writer in one["metadata"].get("managedFields", []):
+            if at := writer.get("time"):
+                yield seconds(at), f"EndpointSlice {name_of(one)}", f"last written, ready: {states}"
+
+
+def logged_moments(space: str, since: float) -> Iterator[Moment]:
+    """The logs of Outrigger in a namespace. Of the access log only one line a second, or it would bury the rest."""
+    start = time.strftime("%FT%TZ", time.gmtime(since))
+    for name in map(name_of, pods(space)):
+        path = f"/api/v1/namespaces/{space}/pods/{name}/log?container=outrigger&timestamps=true&sinceTime={start}"
+        with Api(folder()).open("GET", path) as log:
+            lines = log.read().decode(errors="replace").splitlines()
+        shown = set()
+        for found in filter(None, (re.match(r"(\d{4}-\S+) (.*)", line) for line in lines)):
+            at, text = seconds(found[1]), found[2]
+            if '"duration_ms":' in text:
+                if int(at) in shown:
+                    continue
+                shown.add(int(at))
+            yield at, f"{space}/{name}", text
+
+
+def seconds(timestamp: str) -> float:
+    return datetime.fromisoformat(timestamp).timestamp()
 
 
 @contextlib.contextmanager
@@ -200,10 +274,13 @@ def api_server_stopped() -> Iterator[None]:
     (folder() / API_STOPPED).touch()
     try:
         until(lambda: not api.has("/readyz"), "the API server stops")
+        step("the API server has stopped")
         yield
     finally:
+        step("the API server starts")
         (folder() / API_STOPPED).unlink()
         until(lambda: api.has("/readyz"), "the API server is back", 300)
+        step("the API server is back")
 
 
 def requests_of_accounts() -> list[Json]:
