@@ -333,9 +333,9 @@ impl ConnState {
             Phase::Detect | Phase::Idle if self.may_close_idle(now) => (true, ReadState::Eof, Expired::Idle),
             Phase::Detect => return self.sweep_head(now.since(self.phase_since.get()), limits),
             Phase::Head => {
-                // A response may still be on its way to a client that pipelines.
+                // The codec does not read the rest of a pipelined head before it has written the earlier responses.
                 let since = self.phase_since.get().max(self.last_request_end.get());
-                return if self.active.get() > 0 { None } else { self.sweep_head(now.since(since), limits) };
+                return if self.owes_response() { None } else { self.sweep_head(now.since(since), limits) };
             }
             Phase::Idle => (self.idle_for(now) > limits.idle, ReadState::Eof, Expired::Idle),
             Phase::Body => {
@@ -412,7 +412,9 @@ impl ConnState {
     fn has_half_close_expired(&self, now: Mono) -> bool {
         let Some(since) = self.half_closed_at.get() else { return false };
         let Some(next_probe) = self.next_probe.get() else {
-            return now.since(since.max(self.writer.last_transfer.get())) > HALF_CLOSE_TIMEOUT;
+            // The kernel of a client that has left would reset the connection, and not let writes wait.
+            let silence = now.since(since.max(self.writer.last_transfer.get()));
+            return silence > HALF_CLOSE_TIMEOUT && !self.is_write_blocked();
         };
         if now >= next_probe && self.active.get() > 0 && !self.is_responding.get() {
             self.inserts.add_probe();
@@ -461,10 +463,19 @@ impl ConnState {
         Some(Expired::Idle)
     }
 
-    /// Returns how long nothing was read and no request was in progress. The end of a response may still be in the
-    /// codec.
+    /// Whether an HTTP/1 request is in progress. It, or the end of its response, may be within the codec.
+    fn owes_response(&self) -> bool {
+        self.active.get() > 0 || self.has_queued_heads() || self.is_write_blocked()
+    }
+
+    /// Whether the codec got heads that have not reached the service.
+    pub(super) fn has_queued_heads(&self) -> bool {
+        self.heads.get() > self.started.get()
+    }
+
+    /// Returns how long nothing was read and no request was in progress.
     fn idle_for(&self, now: Mono) -> Duration {
-        if self.active.get() > 0 || self.is_write_blocked() {
+        if self.owes_response() {
             return Duration::ZERO;
         }
         now.since(self.reader.last_transfer.get().max(self.last_request_end.get()))
@@ -503,9 +514,7 @@ impl ConnState {
     /// Called when the client closed its sending direction after a request. Returns whether it may be waiting for a
     /// response, or for the rest of one.
     pub(super) fn on_half_close(&self) -> bool {
-        // A request may still be within the codec.
-        let is_response_pending = self.active.get() > 0 || self.heads.get() > self.started.get();
-        let is_waiting = is_response_pending || self.is_write_blocked();
+        let is_waiting = self.owes_response();
         let now = self.clock.get();
         if is_waiting && self.half_closed_at.get().is_none() {
             let has_left =
@@ -525,8 +534,8 @@ impl ConnState {
     }
 
     pub(super) fn record_write(&self) {
-        // The client may send its next request as soon as it has the end of a response.
-        if self.is_write_blocked() && self.phase.get() == Phase::Idle {
+        // The time that the client took to read a response does not count against what it sends next.
+        if self.is_write_blocked() && matches!(self.phase.get(), Phase::Idle | Phase::Head | Phase::Closing) {
             self.last_request_end.set(self.clock.get());
         }
         self.writer.record_transfer(self.clock.get());

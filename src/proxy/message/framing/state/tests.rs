@@ -100,6 +100,43 @@ fn the_timeout_of_a_pipelined_head_starts_when_the_previous_response_ends() {
 }
 
 #[test]
+fn the_time_that_a_client_takes_to_read_does_not_count_against_its_next_bytes() {
+    for (phase, expired) in [(Phase::Head, Expired::Header), (Phase::Closing, Expired::Closing)] {
+        let bench = Bench::new();
+        bench.state.record_read();
+        bench.state.enter_phase(phase);
+        bench.with_waker(|cx| bench.state.writer.record_blocked(cx, bench.clock.get()));
+        assert_eq!(bench.sweep(100), None);
+        bench.state.record_write();
+        assert_eq!(bench.sweep(110), None);
+        assert_eq!(bench.sweep(111), Some(expired));
+    }
+}
+
+#[test]
+fn a_connection_does_not_time_out_while_heads_wait_in_the_codec() {
+    for phase in [Phase::Head, Phase::Idle, Phase::Closing] {
+        let bench = Bench::new();
+        bench.state.record_read();
+        bench.state.record_heads(1, false);
+        bench.state.enter_phase(phase);
+        assert_eq!(bench.sweep(100), None, "{phase:?}");
+        drop(bench.state.begin_request());
+        assert!(bench.sweep(200).is_some(), "{phase:?}");
+    }
+}
+
+#[test]
+fn a_half_closed_client_that_reads_late_has_the_time_of_any_other() {
+    let bench = Bench::new();
+    bench.state.enter_phase(Phase::Idle);
+    bench.with_waker(|cx| bench.state.writer.record_blocked(cx, bench.clock.get()));
+    assert!(bench.state.on_half_close());
+    assert_eq!((bench.sweep(300), bench.state.read_state.get()), (None, ReadState::Open));
+    assert_eq!(bench.sweep(301), Some(Expired::Write));
+}
+
+#[test]
 fn idleness_counts_from_the_last_byte_or_response() {
     let bench = Bench::new();
     bench.state.enter_phase(Phase::Idle);
