@@ -123,6 +123,8 @@ mod mtls_rotation;
 #[cfg(test)]
 mod observability;
 #[cfg(test)]
+mod pipelining;
+#[cfg(test)]
 mod protocols;
 #[cfg(test)]
 mod queries;

@@ -62,6 +62,8 @@ pub struct GuardedIo<S> {
     flood_detector: Option<Box<FloodDetector>>,
     /// Whether bytes after the last request were dropped: the client keeps sending data that is not read.
     has_discarded: bool,
+    /// Whether an HTTP/1 client has closed its sending direction, and all its bytes were read.
+    has_ended: bool,
     /// Whether the next write begins a response after which the connection stays HTTP.
     may_queue: bool,
     /// Returns the socket below `io`, if there is one.
@@ -100,6 +102,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
             broken_body: None,
             flood_detector: None,
             has_discarded: false,
+            has_ended: false,
             may_queue: false,
             socket: |_| None,
         }
@@ -174,15 +177,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
         leftover
     }
 
-    /// Closes the connection after the codec has finished. If the client is still sending, it gets time to read its
-    /// response ([`Linger`]); otherwise the connection closes immediately.
+    /// Closes the connection after the codec has finished. If the client may still be sending, it gets time to read
+    /// its responses ([`Linger`]); otherwise the connection closes immediately.
     pub async fn close(mut self) {
-        let linger = if self.has_discarded || self.state.rejected().is_some() {
-            Linger::BRIEF
-        } else if self.state.phase.get() == Phase::Body {
-            Linger::UPLOAD
-        } else {
-            return;
+        let linger = match self.state.phase.get() {
+            _ if self.has_ended => return,
+            _ if self.has_discarded || self.state.rejected().is_some() => Linger::BRIEF,
+            Phase::Idle if !self.state.has_queued_heads() => Linger::KEEP_ALIVE,
+            Phase::Idle | Phase::Head | Phase::Body | Phase::Held => Linger::UPLOAD,
+            Phase::Detect | Phase::Tunnel | Phase::H2 | Phase::Closing => return,
         };
         if self.state.read_state.get() == ReadState::Open && !self.state.write_failed.get() {
             // Boxed, so that the future of every connection does not include its size.
@@ -349,6 +352,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
         ready!(self.poll_socket(cx, buf))?;
         let received = &buf.filled()[start..];
         if received.is_empty() {
+            self.has_ended = true;
             match self.scanner.phase() {
                 Phase::Head => self.state.truncated.set(true),
                 // The client may close its sending direction and wait for the response. The codec would treat that as a

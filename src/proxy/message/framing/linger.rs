@@ -25,13 +25,16 @@ impl Linger {
     /// For data that is on its way already.
     pub const BRIEF: Self =
         Self { max_bytes: 64 * 1024, timeout: Duration::from_secs(1), idle_timeout: Duration::from_secs(1) };
-    /// For the rest of a valid request: many clients read the response only after they have sent the whole body. The
+    /// For the rest of a valid request, and for pipelined ones: many clients read only after they have sent all. The
     /// times are nginx's defaults of `lingering_time` and `lingering_timeout`.
     pub const UPLOAD: Self = Self {
         max_bytes: usize::MAX,
         timeout: Duration::from_secs(30),
         idle_timeout: Duration::from_secs(5),
     };
+    /// For a client that has not announced its last request, and may send more before it reads that the connection
+    /// closes. Most send nothing, so the wait is short: it delays a shutdown.
+    pub const KEEP_ALIVE: Self = Self { idle_timeout: Duration::from_secs(1), ..Self::UPLOAD };
 
     /// Closes the sending direction, then reads and discards data until the client closes or a limit is reached.
     ///

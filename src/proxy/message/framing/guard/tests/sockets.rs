@@ -238,3 +238,29 @@ fn write_retries_do_not_reset_the_timeout_of_a_client_that_does_not_read() {
     }
     assert_eq!(state.sweep(at(301), &TIMES), Some(Expired::Write));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_close_waits_as_long_as_further_requests_are_likely() {
+    const GET: &str = "GET / HTTP/1.1\r\nHost: a\r\n\r\n";
+    for (input, half_closes, seconds) in [
+        (GET.to_owned(), true, 0),
+        ("GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n".to_owned(), false, 0),
+        (GET.to_owned(), false, 1),
+        (GET.repeat(2), false, 5),
+        (format!("{GET}GET /"), false, 5),
+    ] {
+        let (mut client, socket) = tokio::io::duplex(1024);
+        client.write_all(input.as_bytes()).await.unwrap();
+        let state = ConnState::new(CoarseClock::default());
+        let mut guarded = GuardedIo::new(socket, Rc::clone(&state), Rc::new(LIMITS));
+        guarded.detect().await.unwrap();
+        drop(state.begin_request());
+        if half_closes {
+            client.shutdown().await.unwrap();
+            guarded.read_to_end(&mut Vec::new()).await.unwrap();
+        }
+        let started = tokio::time::Instant::now();
+        guarded.close().await;
+        assert_eq!(started.elapsed().as_secs(), seconds, "{input:?}");
+    }
+}

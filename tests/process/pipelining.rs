@@ -1,0 +1,93 @@
+//! HTTP/1 clients that send many requests at once, and read the responses late.
+
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
+
+use crate::{
+    edge_tls::{connect_as, listener, write_cert},
+    support::{
+        App, Client, SHORT_TIMEOUT, Sidecar, eventually, ok, send,
+        sidecar::{Directory, api, with},
+        wait_until,
+    },
+};
+
+const CODECS: [&str; 2] = ["hyper", "builtin"];
+/// Their responses are more than the buffers of both kernels hold.
+const REQUESTS: usize = 1500;
+/// Small enough for one read, so that a request has ended when its response waits for the client.
+const BODY_SIZE: usize = 6000;
+
+async fn start(codec: &str, more: Value) -> (App, Sidecar) {
+    let app = App::responding(|_| ok(&"x".repeat(BODY_SIZE))).await;
+    let config = with(api(&[app.endpoint()]), json!({ "listeners": { "http1_codec": codec } }));
+    let sidecar = Sidecar::start(with(config, more)).await;
+    (app, sidecar)
+}
+
+/// Returns [`REQUESTS`] requests, which are more than a sidecar reads ahead.
+fn requests() -> String {
+    format!("GET /{} HTTP/1.1\r\nhost: h\r\n\r\n", "p".repeat(100)).repeat(REQUESTS)
+}
+
+#[tokio::test]
+async fn a_client_that_reads_late_gets_no_408() {
+    join_all(CODECS.map(async |codec| {
+        let (app, sidecar) = start(codec, json!({ "listeners": { "header_timeout": SHORT_TIMEOUT } })).await;
+        let mut client = Client::connect(sidecar.outbound()).await;
+        client.send(requests()).await;
+        eventually("the connection has stood still for a whole header timeout", async || {
+            let before = app.requests().len();
+            assert_eq!(send(sidecar.outbound(), "GET /").await.status, 408);
+            (app.requests().len() == before).then_some(())
+        })
+        .await;
+        for number in 0..REQUESTS {
+            assert_eq!(client.response().await.status, 200, "{codec}: response {number}");
+        }
+    }))
+    .await;
+}
+
+#[tokio::test]
+async fn a_shutdown_loses_no_response() {
+    for codec in CODECS {
+        let (app, sidecar) = start(codec, json!({})).await;
+        let client = Client::connect(sidecar.outbound()).await;
+        read_after_sigterm(client, &app, sidecar).await;
+    }
+}
+
+#[tokio::test]
+async fn a_shutdown_loses_no_response_over_tls() {
+    let folder = Directory::new();
+    let certificate = write_cert(&folder.0, "shop", "shop.example");
+    for codec in CODECS {
+        let (app, sidecar) = start(codec, listener(&folder.0, &["shop"])).await;
+        let stream = connect_as(&sidecar, "shop.example", &certificate, &[]).await.expect("a handshake");
+        read_after_sigterm(Client::from_stream(stream), &app, sidecar).await;
+    }
+}
+
+/// Checks that each request that has reached the application gets its response.
+async fn read_after_sigterm<S>(mut client: Client<S>, app: &App, mut sidecar: Sidecar)
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    client.send(requests()).await;
+    wait_until("there are more responses than the client's kernel takes", || app.requests().len() >= 100)
+        .await;
+    sidecar.signal("TERM");
+    eventually("the listener closes", async || TcpStream::connect(sidecar.outbound()).await.err()).await;
+    let mut received = 0;
+    while let Some(response) = client.try_response().await {
+        received += usize::from(response.status == 200 && response.is_complete());
+    }
+    assert_eq!(received, app.requests().len());
+    drop(client);
+    assert_eq!(sidecar.wait_for_exit().await.code(), Some(0));
+}
