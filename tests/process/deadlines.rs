@@ -6,7 +6,7 @@ use http::Request;
 use serde_json::json;
 
 use crate::support::{
-    App, Client, SHORT_TIMEOUT, Sidecar, get,
+    App, Client, SHORT_TIMEOUT, Sidecar, eventually, get,
     http2::{self, Http2, reply},
     ok, send,
     sidecar::{api, with},
@@ -122,6 +122,47 @@ async fn an_expired_deadline_cancels_the_request_through_three_sidecars() {
     client.send(with_timeout("300")).await;
     assert_eq!(client.response().await.status, 504);
     crate::support::wait_until("the request is cancelled at the application", || app.open() == 0).await;
+}
+
+#[tokio::test]
+async fn a_timeout_reply_whose_head_came_in_time_keeps_its_body() {
+    let app = App::script(|connection| {
+        http2::serve_all(connection, h2::server::Builder::new(), |request, mut respond| async move {
+            let head = http::Response::builder().status(&request.uri().path()[1..]).body(());
+            let Ok(mut body) = respond.send_response(head.expect("a status"), false) else { return };
+            // Ends after the deadline, which began before the request arrived.
+            tokio::time::sleep(Duration::from_millis(400)).await;
+            let _ = body.send_data("too late".into(), true);
+        })
+    })
+    .await;
+    let http2 = json!({ "services": { "api": { "protocol": "http2" } } });
+    let config = with(with(api(&[app.endpoint()]), http2), json!({ "defaults": { "timeout": "300ms" } }));
+    let sidecar = Sidecar::start(config).await;
+    for (status, fields) in [(504, ""), (504, "x-request-timeout-ms: 250\r\n"), (408, "")] {
+        // On a busy machine, the head or the body may miss its time.
+        eventually("the reply arrives with its body", async || {
+            let request = format!("GET /{status} HTTP/1.1\r\nhost: h\r\n{fields}\r\n");
+            let response = send(sidecar.outbound(), request).await;
+            (response.status == status && response.is_complete() && response.text() == "too late")
+                .then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn a_timeout_reply_whose_body_never_comes_is_cut() {
+    let app = App::script(|mut connection| async move {
+        connection.request().await;
+        connection.send("HTTP/1.1 504 Gateway Timeout\r\ncontent-length: 1\r\n\r\n").await;
+        connection.until_closed().await;
+    })
+    .await;
+    let config = with(api(&[app.endpoint()]), json!({ "defaults": { "timeout": SHORT_TIMEOUT } }));
+    let sidecar = Sidecar::start(config).await;
+    let response = get(sidecar.outbound(), "h", "/").await;
+    assert_eq!((response.status, response.is_complete()), (504, false));
 }
 
 #[tokio::test]

@@ -107,6 +107,14 @@ impl Deadline {
         self.attempt = None;
     }
 
+    /// Lets the timeouts of the route and the caller expire no earlier than `until`.
+    pub(crate) fn postpone(&mut self, until: Mono) {
+        let needed = until.since(self.completed_at().unwrap_or(until));
+        let Timeouts { request, caller, .. } = &mut self.timeouts;
+        *request = request.map(|limit| limit.max(needed));
+        *caller = caller.map(|end| end.max(until));
+    }
+
     /// Returns the remaining time; `None` if no timeout has started.
     pub(crate) fn remaining(&self, now: Mono) -> Option<Duration> {
         Some(self.request_deadline()?.since(now))

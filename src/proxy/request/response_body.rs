@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Response};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 
 use super::{record::RequestRecord, tunnel::TunnelPlan};
@@ -61,6 +61,8 @@ pub(crate) struct UpstreamBody {
     record: Box<RequestRecord>,
     deadline: Deadline,
     admission: Option<Admission>,
+    /// Whether the deadline was postponed by [`TIMEOUT_REPLY_GRACE`].
+    is_overdue: bool,
     /// Whether the response was aborted. Only `final_frame` follows then.
     is_aborted: bool,
     final_frame: Option<FinalFrame>,
@@ -84,9 +86,23 @@ impl UpstreamBody {
             record,
             deadline,
             admission,
+            is_overdue: false,
             is_aborted: false,
             final_frame: None,
         }
+    }
+
+    /// Aborts the response at a timeout, unless it is the reply to that timeout. The next hop was told our deadline,
+    /// so its reply arrives just as that expires, and the deadline may fall between head and body.
+    #[cold]
+    fn expire(&mut self, mut expired: Expired, cx: &mut Context<'_>) -> Poll<Option<FrameResult>> {
+        let is_timeout_reply = TIMEOUT_STATUSES.iter().any(|status| *status == self.record.status);
+        if is_timeout_reply && !std::mem::replace(&mut self.is_overdue, true) {
+            self.deadline.postpone(clock::now().after(TIMEOUT_REPLY_GRACE));
+            expired = ready!(self.deadline.poll(cx));
+        }
+        let flag = if expired == Expired::Caller { Flag::Deadline } else { Flag::UpstreamTimeout };
+        self.abort((flag, expired.reason()), "request timed out".into(), cx)
     }
 
     /// Aborts the response for `reason`, after the data that was already received.
@@ -191,6 +207,10 @@ impl UpstreamBody {
 
 /// A response that is given up after such a pause has stalled.
 const MIN_STALL: Duration = Duration::from_millis(900);
+/// How a hop replies when its deadline expires: with 408 if it was waiting for the body of the request.
+const TIMEOUT_STATUSES: [StatusCode; 2] = [StatusCode::GATEWAY_TIMEOUT, StatusCode::REQUEST_TIMEOUT];
+/// How long after the deadline the body of such a reply may arrive. Enough for TCP to repeat a lost segment.
+const TIMEOUT_REPLY_GRACE: Duration = Duration::from_secs(1);
 /// Delay for writing buffered data. A writable socket needs microseconds.
 const FLUSH_DELAY: Duration = Duration::from_millis(10);
 
@@ -274,9 +294,7 @@ impl Body for ResponseBody {
                 Poll::Pending => {
                     body.begin_wait();
                     let expired = ready!(body.deadline.poll(cx));
-                    let is_caller_deadline = expired == Expired::Caller;
-                    let flag = if is_caller_deadline { Flag::Deadline } else { Flag::UpstreamTimeout };
-                    body.abort((flag, expired.reason()), "request timed out".into(), cx)
+                    body.expire(expired, cx)
                 }
             },
         }
