@@ -24,6 +24,8 @@ mod atomic_changes;
 #[cfg(test)]
 mod authz_consistency;
 #[cfg(test)]
+mod batches;
+#[cfg(test)]
 mod breaker;
 #[cfg(test)]
 mod ca;

@@ -365,3 +365,6 @@ pub(crate) fn with_deadline<T>(
         deadline.poll(cx).map(|expired| Err(ProxyError::timeout(expired)))
     })
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,199 @@
+//! Attempts of a busy worker on a reused HTTP/1 connection that its endpoint resets, on loopback.
+
+use std::{cell::Cell, net::SocketAddr};
+
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    task::{LocalSet, spawn_local, yield_now},
+};
+
+use super::*;
+use crate::{
+    message::{deadline::Timeouts, http1::Settings},
+    upstream::pool::Pools,
+};
+use outrigger_net::Stream;
+use outrigger_policy::{
+    affinity::SessionId,
+    balance::BalanceParams,
+    locality::ZoneParams,
+    outlier::ConsecutiveParams,
+    retry::{BudgetParams, Failure},
+};
+use outrigger_snapshot::{
+    ClusterLive, ClusterParams, Endpoint, EndpointLive, EndpointSource, FailureProtection, Limits,
+    Selections, SubsetFallback, UpstreamTlsParams,
+    listeners::message::{HeaderCase, Http1Codec},
+};
+use outrigger_telemetry::metrics::{ClusterMetrics, Registry};
+use outrigger_testkit::LIMIT;
+use outrigger_types::{EndpointAddress, Tags};
+
+const CODECS: [Http1Codec; 2] = [Http1Codec::Hyper, Http1Codec::Builtin];
+
+#[tokio::test]
+async fn a_queued_request_that_was_never_written_gets_a_free_retry() {
+    for codec in CODECS {
+        let attempt = async {
+            let (caller, endpoint) = Caller::busy(codec).await;
+            // Nothing waits from here until the request is queued, so the runtime cannot report the reset before.
+            reset(endpoint);
+            caller.get().await.err().unwrap()
+        };
+        let error = LocalSet::new().run_until(attempt).await;
+        assert_eq!((error.was_stale, error.failure), (true, Failure::NothingSent), "{codec:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_queued_request_that_was_written_may_have_been_processed() {
+    for codec in CODECS {
+        let attempt = async {
+            let (caller, mut endpoint) = Caller::busy(codec).await;
+            let resetting = async {
+                read_head(&mut endpoint).await;
+                reset(endpoint);
+            };
+            tokio::join!(caller.get(), resetting).0.err().unwrap()
+        };
+        let error = LocalSet::new().run_until(attempt).await;
+        assert_eq!(error.failure, Failure::NoResponseByte, "{codec:?}");
+    }
+}
+
+struct Caller {
+    cluster: Arc<Cluster>,
+    pool: Rc<EndpointPool>,
+    codec: Http1Codec,
+}
+
+impl Caller {
+    /// Returns a caller on a thread that queues messages, and the other end of the one connection in its pool.
+    async fn busy(codec: Http1Codec) -> (Self, TcpStream) {
+        spawn_local(outrigger_net::send_batches());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, registry) = (listener.local_addr().unwrap(), Registry::new(100, 1));
+        let cluster = Arc::new(cluster(address, &registry));
+        let pool = Pools::new(1, Rc::default(), &registry).for_endpoint(&cluster.endpoints[0], &cluster);
+        let caller = Self { cluster, pool, codec };
+        let responding = async {
+            let mut endpoint = listener.accept().await.unwrap().0;
+            read_head(&mut endpoint).await;
+            endpoint.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+            endpoint
+        };
+        let (response, endpoint) = tokio::join!(caller.get(), responding);
+        let other = Stream::Tcp(TcpStream::connect(address).await.unwrap()).batched();
+        // Offers many messages per turn, until they are taken.
+        while (0..16).filter_map(|_| other.queue(&[])).count() == 0 {
+            yield_now().await;
+        }
+        let Lease::Http1(lease) = response.unwrap().lease else { unreachable!("the service uses HTTP/1") };
+        lease.release(clock::now());
+        (caller, endpoint)
+    }
+
+    async fn get(&self) -> Result<Box<UpstreamResponse>, ProxyError> {
+        let http1 = Settings { codec: self.codec, max_headers: 100, header_case: HeaderCase::Lower };
+        let mut outgoing = UpstreamRequest {
+            head: empty_head(),
+            method: Method::GET,
+            body: Some(RequestBody::Empty),
+            authority: HeaderValue::from_static("api"),
+            upgrade: None,
+            wants_trailers: false,
+            expects_continue: false,
+            from_http2: false,
+            may_retry: true,
+            client: None,
+            is_first: false,
+            grpc: false,
+            attempt: 1,
+            connection: ConnectionOptions::any(&self.cluster, http1),
+            interims: InterimSink::Discard,
+            trace: None,
+        };
+        let (timeouts, now) =
+            (Timeouts { request: None, caller: None, idle: LIMIT, upload: None }, clock::now());
+        let mut deadline = Deadline::new(timeouts, now, None, Rc::new(Cell::new(now)), Rc::default());
+        run_http1(&self.pool, &self.cluster, &mut outgoing, &mut deadline, now).await
+    }
+}
+
+async fn read_head(endpoint: &mut TcpStream) {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        assert_ne!(endpoint.read_buf(&mut head).await.unwrap(), 0);
+    }
+}
+
+fn reset(endpoint: TcpStream) {
+    endpoint.set_zero_linger().unwrap();
+    drop(endpoint);
+}
+
+/// Returns a service with one endpoint.
+fn cluster(address: SocketAddr, registry: &Arc<Registry>) -> Cluster {
+    let params = Arc::new(ClusterParams {
+        name: "api".into(),
+        source: EndpointSource::Static(Vec::new()),
+        protocol: Protocol::Http1,
+        tls: UpstreamTlsParams::Disabled,
+        send_proxy: None,
+        balance: BalanceParams::RoundRobin,
+        connect_timeout: LIMIT,
+        idle_timeout: LIMIT,
+        limits: Limits {
+            max_requests: 1,
+            max_retries: 1,
+            max_connections: 1,
+            max_pending_requests: 1,
+            queue_timeout: LIMIT,
+            max_requests_per_connection: None,
+            max_connection_age: None,
+        },
+        retry_budget: BudgetParams { percent: 0, min_per_second: 0 },
+        health_check: None,
+        circuit_breaker: None,
+        outlier_detection: None,
+        slow_start: Duration::ZERO,
+        panic_threshold_percent: 0,
+        zones: ZoneParams::None,
+        subset_fallback: SubsetFallback::None,
+        affinity: None,
+    });
+    let (live, metrics) = (Arc::new(ClusterLive::new(Mono::ZERO)), ClusterMetrics::resolve(registry, "api"));
+    let protection = FailureProtection {
+        breaker: None,
+        consecutive: ConsecutiveParams::default(),
+        slow_start: Duration::ZERO,
+    };
+    let endpoints = vec![Arc::new(Endpoint {
+        address: EndpointAddress::Tcp(address),
+        alternate: None,
+        serves_external_clients: false,
+        label: "one".into(),
+        node: None,
+        weight: 1,
+        priority: 0,
+        tags: Tags::default(),
+        session: SessionId::of("one"),
+        live: Arc::new(EndpointLive::new(true, 0)),
+        cluster: Arc::clone(&live),
+        service: Arc::clone(&params.name),
+        metrics: Arc::clone(&metrics),
+        protection: Arc::new(protection),
+    })];
+    let selections = Selections::new(&params, &[], &endpoints, 0);
+    Cluster {
+        params,
+        endpoints,
+        selections,
+        versions: None,
+        tls: UpstreamTls::None,
+        zone: None,
+        live,
+        metrics,
+    }
+}
