@@ -1,5 +1,6 @@
 //! Client connections, from accept to close: listeners, TLS, protocol detection, limits, graceful shutdown.
 
+mod balance;
 pub(super) mod connection;
 pub(super) mod data_plane;
 pub(super) mod http2_server;

@@ -1,6 +1,5 @@
-//! One data-plane thread with its runtime, sockets and connection pools. Accepts connections, counts them, and hands
-//! them to the worker with the fewest; `connection` and `tcp` serve them. Workers only share the snapshot cell and
-//! counters.
+//! One data-plane thread with its runtime, sockets and connection pools. Accepts connections; `balance` chooses their
+//! worker, and `connection` and `tcp` serve them. Workers only share the snapshot cell and counters.
 
 use std::{
     cell::{Cell, RefCell},
@@ -8,10 +7,7 @@ use std::{
     net::SocketAddr,
     pin::pin,
     rc::{Rc, Weak},
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering::Relaxed},
-    },
+    sync::{Arc, atomic::Ordering::Relaxed},
     thread,
     time::Duration,
 };
@@ -23,7 +19,11 @@ use tokio::{
     task::JoinHandle,
 };
 
-use super::{connection, reject, tcp::TcpListener};
+use super::{
+    balance::{ConnectionGuard, Handover, Load},
+    connection, reject,
+    tcp::TcpListener,
+};
 use crate::{
     context::{
         DRAIN_TICK, Worker,
@@ -55,8 +55,6 @@ const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// and may start new ones for this long, so that the rest of the drain time is left for requests in progress.
 const OUTBOUND_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Maximum accepted sockets in the queue to another worker. If it is full, the connection stays with this worker.
-const HANDOVER_QUEUE: usize = 128;
 /// How often a worker with suspended accepting checks whether it may continue.
 const SUSPEND_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -243,60 +241,6 @@ async fn drain_outbound(worker: &Worker, inbound: &[Arc<Load>], outbound: &[Arc<
     }
 }
 
-/// Connections of one listener: per worker, to hand new ones to the worker with the fewest, and in total, for the
-/// limit.
-struct Load {
-    per_worker: Vec<AtomicU32>,
-    total: AtomicU32,
-    balance: bool,
-    handovers: Vec<mpsc::Sender<Handover>>,
-}
-
-type Handover = (std::net::TcpStream, SocketAddr);
-
-impl Load {
-    /// Whether any connection is open.
-    fn is_in_use(&self) -> bool {
-        self.total.load(Relaxed) > 0
-    }
-
-    /// Counts a connection of `worker` until the guard is dropped; `None` at the limit.
-    fn try_acquire(self: &Arc<Self>, worker: usize, max: u32) -> Option<ConnectionGuard> {
-        if self.total.fetch_add(1, Relaxed) >= max {
-            self.total.fetch_sub(1, Relaxed);
-            return None;
-        }
-        self.per_worker[worker].fetch_add(1, Relaxed);
-        Some(ConnectionGuard { load: Arc::clone(self), worker })
-    }
-
-    /// Returns the worker that should get the next connection, if it is not `own`.
-    fn rebalance_target(&self, own: usize) -> Option<usize> {
-        if !self.balance {
-            return None;
-        }
-        // With those on their way, or a whole burst would go to one worker.
-        let count = |worker: &usize| {
-            self.per_worker[*worker].load(Relaxed) as usize + HANDOVER_QUEUE
-                - self.handovers[*worker].capacity()
-        };
-        (0..self.per_worker.len()).min_by_key(count).filter(|other| count(other) < count(&own))
-    }
-}
-
-/// One open connection; dropping it ends the count.
-struct ConnectionGuard {
-    load: Arc<Load>,
-    worker: usize,
-}
-
-impl Drop for ConnectionGuard {
-    fn drop(&mut self) {
-        self.load.total.fetch_sub(1, Relaxed);
-        self.load.per_worker[self.worker].fetch_sub(1, Relaxed);
-    }
-}
-
 /// Kind of a listener.
 #[derive(Clone)]
 pub(super) enum ListenerKind {
@@ -326,12 +270,7 @@ impl ListenerSocket {
         balance: bool,
         removed: &watch::Sender<bool>,
     ) -> Vec<Self> {
-        let workers = sockets.len();
-        let (handovers, handover_rx): (_, Vec<_>) =
-            (0..workers).map(|_| mpsc::channel(HANDOVER_QUEUE)).unzip();
-        let per_worker = (0..workers).map(|_| AtomicU32::new(0)).collect();
-        let balance = balance && workers > 1;
-        let load = Arc::new(Load { per_worker, total: AtomicU32::new(0), balance, handovers });
+        let (load, handover_rx) = Load::new(sockets.len(), balance);
         let socket = |(listener, handover_rx)| Self {
             kind: kind.clone(),
             load: Arc::clone(&load),
@@ -497,10 +436,9 @@ impl AcceptLoop {
         {
             return reject::refuse(&self.context.worker, stream, side);
         }
-        let Some(other) = self.load.rebalance_target(self.context.index) else {
+        let Some(permit) = self.load.reserve_handover(self.context.index) else {
             return self.serve(stream, peer);
         };
-        let Ok(permit) = self.load.handovers[other].try_reserve() else { return self.serve(stream, peer) };
         match stream.into_std() {
             Ok(stream) => permit.send((stream, peer)),
             Err(error) => tracing::debug!(%error, "cannot hand over a connection to another worker"),
@@ -546,27 +484,5 @@ impl AcceptLoop {
     /// Counts a connection until the guards are dropped; `None` if the listener already has `max`.
     fn try_acquire(&self, max: u32) -> Option<(ConnectionGuard, Weak<ListenerContext>)> {
         Some((self.load.try_acquire(self.context.index, max)?, Rc::downgrade(&self.context)))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_burst_is_spread_although_the_other_workers_have_not_run() {
-        let (handovers, _receivers): (Vec<_>, Vec<_>) = (0..3).map(|_| mpsc::channel(HANDOVER_QUEUE)).unzip();
-        let per_worker = (0..3).map(|_| AtomicU32::new(0)).collect();
-        let load = Arc::new(Load { per_worker, total: AtomicU32::new(0), balance: true, handovers });
-        let (mut kept, mut handed, mut counts) = (Vec::new(), Vec::new(), [0; 3]);
-        for _ in 0..60 {
-            let target = load.rebalance_target(0);
-            counts[target.unwrap_or(0)] += 1;
-            match target {
-                Some(other) => handed.push(load.handovers[other].try_reserve().unwrap()),
-                None => kept.push(load.try_acquire(0, u32::MAX)),
-            }
-        }
-        assert_eq!(counts, [20; 3]);
     }
 }
