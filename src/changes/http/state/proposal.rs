@@ -173,7 +173,7 @@ fn respond(change: SharedChange, note: &ChangeNote) -> AdminResponse {
 fn conflict_problem(conflicts: &[Conflict]) -> Problem {
     let lines: Vec<String> = conflicts.iter().map(Conflict::describe).collect();
     let detail = format!(
-        "nothing was changed because of conflicts (use `force` to override): {}",
+        "nothing was changed because of conflicts (to override, use `--force`, or `force` in a request): {}",
         abridged(lines, "; ")
     );
     let items: Vec<_> = conflicts.iter().map(Conflict::to_document).collect();
