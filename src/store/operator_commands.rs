@@ -138,7 +138,7 @@ impl EmbeddedStore {
         let mut members = Vec::new();
         for (id, member) in status.members() {
             let peer = peers.iter().find(|peer| peer.id == *id);
-            let (follower, lag) = status.follower(*id);
+            let (_, lag) = status.follower(*id);
             let role = match (*id == status.id, status.voter_ids().any(|voter| voter == *id)) {
                 (true, _) => "leader",
                 (false, true) => "voter",
@@ -152,7 +152,7 @@ impl EmbeddedStore {
                 role: role.to_owned(),
                 state: peer.map_or(PeerState::Gone, |peer| peer.state).to_string(),
                 lag: Some(lag),
-                heard_ms: follower.since_ack.map(millis),
+                heard_ms: status.since_heard(*id).map(millis),
             });
         }
         for peer in peers.iter().filter(|peer| status.members().all(|(id, _)| *id != peer.id)) {

@@ -85,13 +85,13 @@ impl StoreStatus {
 }
 
 fn replica(status: &ReplicaStatus, peers: &Peers, (id, voter): &(u64, Voter)) -> Replica {
-    let (follower, lag) = status.follower(*id);
+    let (_, lag) = status.follower(*id);
     Replica {
         id: format_id(*id),
         node: voter.name.clone(),
         address: peers::address(peers, *id).unwrap_or(voter.address),
         zone: (!voter.zone.is_empty()).then(|| voter.zone.clone()),
         lag: (status.role == Role::Leader).then_some(lag),
-        heard_ms: follower.since_ack.map(millis),
+        heard_ms: status.since_heard(*id).map(millis),
     }
 }

@@ -144,6 +144,14 @@ impl ReplicaStatus {
         self.voters.iter().map(|(id, _)| *id)
     }
 
+    /// Returns the time since this leader last heard from `id`. It sends itself no heartbeats, so its own entry ages.
+    pub(crate) fn since_heard(&self, id: u64) -> Option<Duration> {
+        if id == self.id && self.role == Role::Leader {
+            return Some(Duration::ZERO);
+        }
+        self.follower(id).0.since_ack
+    }
+
     /// Returns what this leader knows about `id`, and how many entries it is behind.
     pub(crate) fn follower(&self, id: u64) -> (Follower, u64) {
         let follower = self.followers.get(&id).copied().unwrap_or_default();

@@ -404,6 +404,17 @@ async fn lone_voter(backend: &Arc<dyn StorageBackend>, election_timeout: Duratio
 }
 
 #[test]
+fn a_leader_is_always_in_contact_with_itself() {
+    let mut status = Node::new(1, Arc::default()).status();
+    let long_ago = Some(Duration::from_secs(60));
+    for id in [1, 2] {
+        status.followers.entry(id).or_default().since_ack = long_ago;
+    }
+    status.role = crate::Role::Leader;
+    assert_eq!([1, 2].map(|id| status.since_heard(id)), [Some(Duration::ZERO), long_ago]);
+}
+
+#[test]
 fn a_restarted_replica_grants_no_vote_until_its_promise_to_the_leader_expires() {
     let backend: Arc<dyn StorageBackend> = Arc::new(Memory::default());
     let ballot = protocol::write(&Ballot::new(Vote::new(1 << 20, 7), Some(log_id(1 << 19, 1 << 20))));
