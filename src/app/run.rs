@@ -53,8 +53,11 @@ use outrigger_telemetry::{
 };
 use outrigger_types::Live;
 
-/// Time limit for the end of control tasks and of the access log.
+/// Time limit for the end of the runtimes and of the access log.
 const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit for control tasks to end by themselves. Longer than the store takes at most: its leader waits two seconds
+/// for a successor, and one for its replica to stop.
+const TASK_JOIN_TIMEOUT: Duration = Duration::from_millis(3500);
 
 /// Runs the sidecar until a signal stops it.
 ///
@@ -345,7 +348,7 @@ fn announce(state: &ProcessState, plane: &DataPlane) {
 
 /// Stops the remaining tasks after the data plane.
 async fn finish(tasks: Tasks, access_log: AccessLogOwner) {
-    tasks.join_all(TASK_STOP_TIMEOUT).await;
+    tasks.join_all(TASK_JOIN_TIMEOUT).await;
     if !access_log.stop(TASK_STOP_TIMEOUT) {
         tracing::warn!("access log not completely written before the exit");
     }

@@ -254,6 +254,18 @@ async fn without_a_quorum_writes_are_refused_and_old_values_still_read() {
 
 #[tokio::test]
 #[ignore = "full level: starts three servers of the store"]
+async fn a_leader_without_a_successor_ends_its_tasks_in_time() {
+    let mut trio = Trio::start().await;
+    let index = trio.leader().await;
+    let mut leader = trio.nodes[index].take().expect("the leader runs");
+    trio.nodes.clear();
+    leader.signal("TERM");
+    // Also checks the log.
+    assert_eq!(leader.wait_for_exit().await.code(), Some(0));
+}
+
+#[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn quorum_loss_is_reported_by_the_status_and_raft_commands() {
     let mut trio = Trio::start().await;
     put(trio.node(0), "a", "1");
