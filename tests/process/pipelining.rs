@@ -1,4 +1,6 @@
-//! HTTP/1 clients that send many requests at once, and read the responses late.
+//! Clients that read late and send meanwhile: pipelined requests on HTTP/1, window updates on HTTP/2.
+
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde_json::{Value, json};
@@ -10,7 +12,9 @@ use tokio::{
 use crate::{
     edge_tls::{connect_as, listener, write_cert},
     support::{
-        App, Client, SHORT_TIMEOUT, Sidecar, eventually, ok, send,
+        App, Client, SHORT_TIMEOUT, Sidecar, eventually,
+        frames::{self, ACK, DATA, Frames, PING, frame, window_update},
+        ok, send,
         sidecar::{Directory, api, with},
         wait_until,
     },
@@ -71,6 +75,35 @@ async fn a_shutdown_loses_no_response_over_tls() {
         let stream = connect_as(&sidecar, "shop.example", &certificate, &[]).await.expect("a handshake");
         read_after_sigterm(Client::from_stream(stream), &app, sidecar).await;
     }
+}
+
+#[tokio::test]
+async fn a_shutdown_does_not_cut_a_download_over_http2() {
+    const SIZE: usize = 4 << 20;
+    let app = App::responding(|_| ok(&"x".repeat(SIZE))).await;
+    let mut sidecar = Sidecar::start(api(&[app.endpoint()])).await;
+    let mut client = Frames::connect(sidecar.outbound(), &[]).await;
+    client.send(frames::get(1, "/")).await;
+    wait_until("the application has the request", || app.requests().len() == 1).await;
+    sidecar.signal("TERM");
+    let (mut received, mut is_stopping) = (0, false);
+    while let Some(next) = client.next().await {
+        is_stopping |= next.kind == frames::GOAWAY;
+        if next.kind == PING && next.flags & ACK == 0 {
+            let window = if is_stopping { SIZE as u32 } else { 1 };
+            let reply =
+                [frame(PING, ACK, 0, &next.payload), window_update(0, window), window_update(1, window)];
+            client.send(reply.concat()).await;
+        } else if next.kind == DATA {
+            received += next.payload.len();
+            // Slower than the sidecar, so that the end of the response waits in its kernel.
+            tokio::time::sleep(Duration::from_millis(5)).await;
+            client.send(window_update(0, next.payload.len().max(1) as u32)).await;
+        }
+    }
+    assert_eq!(received, SIZE);
+    drop(client);
+    assert_eq!(sidecar.wait_for_exit().await.code(), Some(0));
 }
 
 /// Checks that each request that has reached the application gets its response.

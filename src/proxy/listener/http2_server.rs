@@ -46,14 +46,25 @@ const MAX_UNACCEPTED_RESETS: [usize; 2] = [1024, 10_000];
 /// send further requests on a new connection.
 const MAX_STALLED: usize = 3;
 
+/// How a connection ended without an error.
+enum Ended {
+    /// All its responses were written.
+    Orderly,
+    /// The client did not answer PINGs.
+    Silent,
+}
+
 /// Serves a client connection until it closes. Each request has a task of its own, which ends with its stream.
-pub(crate) async fn serve(downstream: Rc<Downstream>, io: GuardedIo<Stream>) {
-    let served = serve_requests(&downstream, io).await;
+pub(crate) async fn serve(downstream: Rc<Downstream>, mut io: GuardedIo<Stream>) {
+    let served = serve_requests(&downstream, &mut io).await;
     if let Some(flood) = downstream.state.flood() {
         downstream.worker.listener_metrics(downstream.side).record_rejection(flood.as_str());
     }
-    if let Err(error) = served {
-        tracing::debug!(%error, peer = %downstream.peer, "HTTP/2 client connection ended");
+    match served {
+        // A client that is still reading responses sends WINDOW_UPDATE and PING, which a closed socket answers with a reset.
+        Ok(Ended::Orderly) => io.close().await,
+        Ok(Ended::Silent) => {}
+        Err(error) => tracing::debug!(%error, peer = %downstream.peer, "HTTP/2 client connection ended"),
     }
 }
 
@@ -61,7 +72,7 @@ pub(crate) async fn serve(downstream: Rc<Downstream>, io: GuardedIo<Stream>) {
     clippy::disallowed_methods,
     reason = "one for each request of a client's connection; ends with its stream"
 )]
-async fn serve_requests(downstream: &Rc<Downstream>, mut io: GuardedIo<Stream>) -> Result<(), h2::Error> {
+async fn serve_requests(downstream: &Rc<Downstream>, io: &mut GuardedIo<Stream>) -> Result<Ended, h2::Error> {
     let is_sidecar = downstream.caller.is_some();
     if is_sidecar {
         io.expect_sidecar();
@@ -85,7 +96,9 @@ async fn serve_requests(downstream: &Rc<Downstream>, mut io: GuardedIo<Stream>) 
             connection.graceful_shutdown();
         }
         while let Poll::Ready(request) = connection.poll_accept(cx) {
-            let Some((request, respond)) = request.transpose()? else { return Poll::Ready(Ok(())) };
+            let Some((request, respond)) = request.transpose()? else {
+                return Poll::Ready(Ok(if is_dead { Ended::Silent } else { Ended::Orderly }));
+            };
             let stream = Rc::new(ClientStream::new(downstream.limits.stream_idle_timeout));
             let future =
                 serve_stream(Rc::clone(downstream), Rc::clone(&link), request, respond, Rc::clone(&stream));

@@ -184,8 +184,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
             _ if self.has_ended => return,
             _ if self.has_discarded || self.state.rejected().is_some() => Linger::BRIEF,
             Phase::Idle if !self.state.has_queued_heads() => Linger::KEEP_ALIVE,
-            Phase::Idle | Phase::Head | Phase::Body | Phase::Held => Linger::UPLOAD,
-            Phase::Detect | Phase::Tunnel | Phase::H2 | Phase::Closing => return,
+            Phase::Idle | Phase::Head | Phase::Body | Phase::Held | Phase::H2 => Linger::UPLOAD,
+            Phase::Detect | Phase::Tunnel | Phase::Closing => return,
         };
         if self.state.read_state.get() == ReadState::Open && !self.state.write_failed.get() {
             // Boxed, so that the future of every connection does not include its size.

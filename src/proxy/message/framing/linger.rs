@@ -25,8 +25,8 @@ impl Linger {
     /// For data that is on its way already.
     pub const BRIEF: Self =
         Self { max_bytes: 64 * 1024, timeout: Duration::from_secs(1), idle_timeout: Duration::from_secs(1) };
-    /// For the rest of a valid request, and for pipelined ones: many clients read only after they have sent all. The
-    /// times are nginx's defaults of `lingering_time` and `lingering_timeout`.
+    /// For the rest of a valid request, and for pipelined ones: many clients read only after they have sent all. Also for
+    /// HTTP/2, whose clients send while they read. The times are nginx's defaults of `lingering_time` and `lingering_timeout`.
     pub const UPLOAD: Self = Self {
         max_bytes: usize::MAX,
         timeout: Duration::from_secs(30),
