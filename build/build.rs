@@ -2,7 +2,7 @@
 //! every sidecar runs next to each other (ADR 0036).
 //!
 //! `OUTRIGGER_TEXT_ORDER=off` disables the order, for linkers without support for linker scripts. build/pgo.sh
-//! names in `OUTRIGGER_TEXT_FIRST` a list of functions that come before those of the order.
+//! names an order of its own in `OUTRIGGER_TEXT_LIST`.
 
 use std::{
     env,
@@ -13,7 +13,7 @@ use std::{
 
 const ORDER: &str = "build/text.order";
 const SWITCH: &str = "OUTRIGGER_TEXT_ORDER";
-const FIRST: &str = "OUTRIGGER_TEXT_FIRST";
+const LIST: &str = "OUTRIGGER_TEXT_LIST";
 /// Profiles for distributed or measured builds. Others are linked too often.
 const ORDERED_PROFILES: [&str; 4] = ["release", "dist", "pgo", "profiling"];
 /// Linkers without support for `SECTIONS`.
@@ -24,7 +24,6 @@ const NAMING: [&str; 3] = ["fuse-ld=", "ld-path=", "linker="];
 fn main() -> io::Result<()> {
     #[cfg(feature = "jemalloc")]
     link_allocator_settings();
-    println!("cargo::rerun-if-changed={ORDER}");
     println!("cargo::rerun-if-env-changed={SWITCH}");
     let target = env::var("TARGET").unwrap_or_default().to_uppercase().replace(['-', '.'], "_");
     println!("cargo::rerun-if-env-changed=CARGO_TARGET_{target}_LINKER");
@@ -37,10 +36,10 @@ fn main() -> io::Result<()> {
         );
         return Ok(());
     }
-    println!("cargo::rerun-if-env-changed={FIRST}");
-    let first = env::var(FIRST).ok().inspect(|path| println!("cargo::rerun-if-changed={path}"));
-    let first = first.map(fs::read_to_string).transpose()?.unwrap_or_default();
-    let script = write_script(&(first + &fs::read_to_string(ORDER)?))?;
+    println!("cargo::rerun-if-env-changed={LIST}");
+    let order = env::var(LIST).unwrap_or_else(|_| ORDER.to_owned());
+    println!("cargo::rerun-if-changed={order}");
+    let script = write_script(&fs::read_to_string(order)?)?;
     // One argument without -Wl, so that both compilers and linkers accept it, and the path may contain a comma.
     println!("cargo::rustc-link-arg-bins=-T{}", script.display());
     Ok(())
@@ -90,12 +89,12 @@ fn linker_without_scripts() -> Option<&'static str> {
 fn write_script(order: &str) -> io::Result<PathBuf> {
     let mut script =
         format!("SECTIONS {{ /* No linker scripts? {SWITCH}=off cargo build ... */ .text.ordered : {{\n");
+    // Functions that profile-guided optimization found to be hot.
+    script += "*(.text.hot.*)\n";
     for name in order.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         // Functions marked as cold have a different section name.
         let _ = writeln!(script, "*(.text.{name} .text.unlikely.{name})");
     }
-    // Functions that profile-guided optimization found to be hot.
-    script += "*(.text.hot.*)\n";
     script += "} } INSERT BEFORE .text;\n";
     let path = Path::new(&env::var("OUT_DIR").map_err(io::Error::other)?).join("text.ld");
     fs::write(&path, script)?;

@@ -27,7 +27,12 @@ work=$target/pgo-build
 counts=$work/counts
 result=$target/pgo/outrigger
 tools=(python3 h2load nghttp)
-[ "$tuple" = "$host" ] || result=$target/$tuple/pgo/outrigger tools+=("qemu-$cpu")
+if [ "$tuple" != "$host" ]; then
+    result=$target/$tuple/pgo/outrigger
+    linker=CARGO_TARGET_$(tr 'a-z-' 'A-Z_' <<<"$tuple")_LINKER
+    export "$linker=${!linker:-$cpu-linux-gnu-gcc}"
+    tools+=("qemu-$cpu" "${!linker}")
+fi
 read -ra cargo_flags <<<"${CARGO_FLAGS:---locked}"
 
 # Checked now, because they are first used after a long build.
@@ -57,15 +62,24 @@ if [ "$tuple" != "$host" ]; then
     printf '%s\n' '#!/bin/sh' "exec qemu-$cpu -L /usr/$cpu-linux-gnu \"\$BUILT\" \"\$@\"" >"$sidecar"
     chmod +x "$sidecar"
 fi
-for mode in rest load; do
+for mode in alone rest load; do
     LLVM_PROFILE_FILE=$counts/$mode/%m.profraw python3 build/train.py "$mode" "$sidecar" "$app" --scale "$scale" >&2
 done
 
-# The functions that an idle sidecar runs are placed together (ADR 0036). Private ones are listed as UNIT;NAME.
-"$profdata" merge --output "$work/rest.profdata" "$counts/rest"
-"$profdata" show --covered "$work/rest.profdata" | sed 's/.*;//; s/$/*/' | sort -u >"$work/rest.order"
+# covered MODE: the functions that ran in this part of the training. Private ones are listed as UNIT;NAME.
+covered() {
+    "$profdata" merge --output "$work/$1.profdata" "$counts/$1"
+    "$profdata" show --covered "$work/$1.profdata" | sed 's/.*;//; s/$/*/' | sort -u
+}
+
+# The functions that an idle sidecar runs are placed together (ADR 0036). C and the standard library have no counts.
+{
+    grep -v '^_ZN' build/text.order
+    covered alone
+    covered rest
+} >"$work/text.order"
 "$profdata" merge --output "$work/merged.profdata" "$counts"
 
-OUTRIGGER_TEXT_FIRST=$work/rest.order build "-Cprofile-use=$work/merged.profdata"
+OUTRIGGER_TEXT_LIST=$work/text.order build "-Cprofile-use=$work/merged.profdata"
 install -D -m 0755 "$BUILT" "$result"
 echo "$result"

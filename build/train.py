@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Runs sidecars so that an instrumented build counts what they execute.
 
-    rest    start, rest and shutdown, alone and in a mesh
+    alone   start, rest and shutdown of one sidecar
+    rest    the same in a mesh
     load    requests of many kinds, and the store
 
 Needs h2load and nghttp for `load`. All traffic stays on loopback. The sidecars inherit LLVM_PROFILE_FILE, which should
@@ -21,7 +22,8 @@ from train_clients import Clients
 from train_processes import Failure, Site
 
 STAGES = {
-    "rest": [train_proxy.idle_sidecar, train_mesh.idle_mesh],
+    "alone": [train_proxy.idle_sidecar],
+    "rest": [train_mesh.idle_mesh],
     "load": [train_proxy.one_hop, train_proxy.two_hops, train_proxy.builtin_codec, train_proxy.edge,
              train_features.routing, train_features.access, train_features.telemetry, train_mesh.busy_mesh],
 }
