@@ -89,8 +89,6 @@ fn linker_without_scripts() -> Option<&'static str> {
 fn write_script(order: &str) -> io::Result<PathBuf> {
     let mut script =
         format!("SECTIONS {{ /* No linker scripts? {SWITCH}=off cargo build ... */ .text.ordered : {{\n");
-    // Functions that profile-guided optimization found to be hot.
-    script += "*(.text.hot.*)\n";
     for name in order.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         // Functions marked as cold have a different section name.
         let _ = writeln!(script, "*(.text.{name} .text.unlikely.{name})");

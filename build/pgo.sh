@@ -72,12 +72,15 @@ covered() {
     "$profdata" show --covered "$work/$1.profdata" | sed 's/.*;//; s/$/*/' | sort -u
 }
 
-# The functions that an idle sidecar runs are placed together (ADR 0036). C and the standard library have no counts.
+# The functions that an idle sidecar runs are placed together (ADR 0036). C and the standard library have no counts. The
+# sections of hot functions have a prefix, which keeps them together, too.
 {
     grep -v '^_ZN' build/text.order
     covered alone
+    covered alone | sed 's/^/hot./'
+    echo 'hot.*'
     covered rest
-} >"$work/text.order"
+} | awk '!seen[$0]++' >"$work/text.order"
 "$profdata" merge --output "$work/merged.profdata" "$counts"
 
 OUTRIGGER_TEXT_LIST=$work/text.order build "-Cprofile-use=$work/merged.profdata"

@@ -1,12 +1,14 @@
 """Training stages for protocols and bodies, through sidecars with static endpoints."""
 
 import time
+from pathlib import Path
 
 import train_websocket
 from train_clients import BROWSER, Clients, tls_client
-from train_processes import Config, Failure, Sidecar, Site, address, get
+from train_processes import Config, Failure, Sidecar, Site, address, get, run
 
 KIB, MIB = 1 << 10, 1 << 20
+REFERENCE = Path(__file__).resolve().parents[1] / "config/reference.yaml"
 
 
 def common(clients: Clients, port: int, count: int) -> None:
@@ -50,7 +52,9 @@ def tcp_listener(port: int) -> Config:
 
 def idle_sidecar(site: Site, clients: Clients) -> None:
     app = site.app()
-    sidecar = Sidecar(site, "shop", app, **calling(app)).ready()
+    # Has each key, so that their parsers are placed with the code of every start.
+    run([site.outrigger, "check", "--skip-files", str(REFERENCE)])
+    sidecar = Sidecar(site, "shop", app, telemetry={"access_log": {"enabled": True}}, **calling(app)).ready()
     clients.sent += 1
     if not get(sidecar.outbound, "/"):
         raise Failure("the request got no 200 response")
