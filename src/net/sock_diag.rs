@@ -1,5 +1,5 @@
-//! Asks the kernel (sock_diag(7)) which user owns a local connection, and whether a program listens at a local address.
-//! Needs no capability.
+//! Asks the kernel (sock_diag(7)) which user owns a local connection, what it has yet to deliver, and whether a program
+//! listens at a local address. Needs no capability.
 
 use std::{
     io::{self, Read, Write},
@@ -19,8 +19,9 @@ const NLMSG_ERROR: u16 = 2;
 const NOT_FOUND: i32 = 2;
 const HEADER_LEN: usize = 16;
 const REQUEST_LEN: usize = HEADER_LEN + 56;
-/// Offsets of the socket's state and user in the response.
+/// Offsets of the socket's state, send queue and user in the response.
 const STATE_OFFSET: usize = HEADER_LEN + 1;
+const SEND_QUEUE_OFFSET: usize = HEADER_LEN + 60;
 const UID_OFFSET: usize = HEADER_LEN + 64;
 /// State of a listening socket: the requested connection no longer exists.
 const LISTENING: u8 = 10;
@@ -47,14 +48,21 @@ impl SockDiag {
     pub fn owner_uid(&self, source: SocketAddr, destination: SocketAddr) -> Option<u32> {
         let mut response = [0; 512];
         let length = self.query(source, destination, &mut response)?;
-        parse_uid(&response[..length])
+        parse_number(&response[..length], UID_OFFSET)
     }
 
     /// Like [`Self::owner_uid`], but `None` once the connection is closing: the kernel may then report root instead.
     pub fn connected_uid(&self, source: SocketAddr, destination: SocketAddr) -> Option<u32> {
         let mut response = [0; 512];
         let length = self.query(source, destination, &mut response)?;
-        parse_uid(&response[..length]).filter(|_| response[STATE_OFFSET] == ESTABLISHED)
+        parse_number(&response[..length], UID_OFFSET).filter(|_| response[STATE_OFFSET] == ESTABLISHED)
+    }
+
+    /// Returns how many bytes written to such a connection its peer has not acknowledged.
+    pub(super) fn send_queue(&self, source: SocketAddr, destination: SocketAddr) -> Option<u32> {
+        let mut response = [0; 512];
+        let length = self.query(source, destination, &mut response)?;
+        parse_number(&response[..length], SEND_QUEUE_OFFSET)
     }
 
     /// Whether a program listens at `address`, a local address. `None` if the kernel does not respond. Opens no
@@ -102,10 +110,11 @@ fn encode_request(source: SocketAddr, destination: SocketAddr) -> [u8; REQUEST_L
     bytes
 }
 
-fn parse_uid(response: &[u8]) -> Option<u32> {
+/// Returns a field of the response about a connection.
+fn parse_number(response: &[u8], offset: usize) -> Option<u32> {
     let kind = u16::from_ne_bytes([*response.get(4)?, *response.get(5)?]);
-    let user = response.get(UID_OFFSET..UID_OFFSET + 4)?.try_into().ok()?;
-    (kind == SOCK_DIAG_BY_FAMILY && response[STATE_OFFSET] != LISTENING).then(|| u32::from_ne_bytes(user))
+    let number = response.get(offset..offset + 4)?.try_into().ok()?;
+    (kind == SOCK_DIAG_BY_FAMILY && response[STATE_OFFSET] != LISTENING).then(|| u32::from_ne_bytes(number))
 }
 
 fn parse_listening(response: &[u8]) -> Option<bool> {

@@ -12,7 +12,7 @@ use tokio::{
 };
 use tokio_rustls::TlsStream;
 
-use super::{BULK_IO_SIZE, BatchedTcp, ReadAhead};
+use super::{BULK_IO_SIZE, BatchedTcp, ReadAhead, SockDiag};
 
 /// Writes up to this size are copied into one buffer: `send` is cheaper than `writev` by more than the copy costs.
 pub const MAX_COALESCED: usize = 1024;
@@ -79,6 +79,13 @@ impl Stream {
             Self::Unix(_) => Ok(()),
             Self::Tls(stream) => stream.get_ref().0.io.reset_on_close(),
         }
+    }
+
+    /// Returns how many written bytes the peer has not acknowledged; `None` if the kernel does not tell. Takes several
+    /// system calls.
+    pub fn unacknowledged(&self) -> Option<u32> {
+        let tcp = self.tcp()?;
+        SockDiag::new().ok()?.send_queue(tcp.local_addr().ok()?, tcp.peer_addr().ok()?)
     }
 
     /// The underlying TCP connection; `None` for a Unix socket.

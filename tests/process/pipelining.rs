@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use outrigger::net::SockDiag;
+use outrigger_testkit::{Need, has_if};
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -75,6 +77,29 @@ async fn a_shutdown_loses_no_response_over_tls() {
         let stream = connect_as(&sidecar, "shop.example", &certificate, &[]).await.expect("a handshake");
         read_after_sigterm(Client::from_stream(stream), &app, sidecar).await;
     }
+}
+
+#[tokio::test]
+async fn a_shutdown_waits_for_a_client_whose_response_is_still_in_the_kernel() {
+    /// More than the client's kernel takes, and less than the sidecar's.
+    const SIZE: usize = 400_000;
+    let app = App::responding(|_| ok(&"x".repeat(SIZE))).await;
+    let mut sidecar = Sidecar::start(api(&[app.endpoint()])).await;
+    let kernel = SockDiag::new().ok().filter(|kernel| kernel.has_listener(sidecar.outbound()) == Some(true));
+    let Some(_) = has_if(Need::SockDiag, kernel) else { return };
+    let mut client = Client::connect(sidecar.outbound()).await;
+    client.send("GET / HTTP/1.1\r\nhost: h\r\n\r\n").await;
+    wait_until("the application has the request", || app.requests().len() == 1).await;
+    let mut idle = Client::connect(sidecar.outbound()).await;
+    assert_eq!(idle.get("h", "/").await.status, 200);
+    sidecar.signal("TERM");
+    idle.closed().await;
+    // Longer than a silent client is waited for.
+    tokio::time::sleep(Duration::from_millis(1500)).await;
+    client.send("GET / HTTP/1.1\r\nhost: h\r\n\r\n").await;
+    assert!(client.response().await.is_complete());
+    drop(client);
+    assert_eq!(sidecar.wait_for_exit().await.code(), Some(0));
 }
 
 #[tokio::test]

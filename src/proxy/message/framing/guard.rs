@@ -35,6 +35,10 @@ const PLACEHOLDER_HEAD: &[u8] = b"OUTRIGGER-REJECT / HTTP/1.1\r\nhost: reject\r\
 /// call.
 const DETECT_READ_SIZE: usize = 2048;
 
+/// Room for what ends a connection: GOAWAY, PING, `close_notify` and FIN. Nothing waits for a vanished client to
+/// acknowledge only these.
+const MAX_FAREWELL: u32 = 256;
+
 /// Result of [`GuardedIo::detect`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detected {
@@ -177,20 +181,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
         leftover
     }
 
-    /// Closes the connection after the codec has finished. If the client may still be sending, it gets time to read
-    /// its responses ([`Linger`]); otherwise the connection closes immediately.
+    /// Closes the connection after the codec has finished. If the client may still be sending, or is still receiving at a
+    /// shutdown, it gets time to read its responses ([`Linger`]); otherwise the connection closes immediately.
     pub async fn close(mut self) {
-        let linger = match self.state.phase.get() {
-            _ if self.has_ended => return,
-            _ if self.has_discarded || self.state.rejected().is_some() => Linger::BRIEF,
-            Phase::Idle if !self.state.has_queued_heads() => Linger::KEEP_ALIVE,
-            Phase::Idle | Phase::Head | Phase::Body | Phase::Held | Phase::H2 => Linger::UPLOAD,
-            Phase::Detect | Phase::Tunnel | Phase::Closing => return,
-        };
-        if self.state.read_state.get() == ReadState::Open && !self.state.write_failed.get() {
-            // Boxed, so that the future of every connection does not include its size.
-            Box::pin(linger.close(&mut self.io)).await;
+        if self.has_ended || self.state.write_failed.get() {
+            return;
         }
+        let socket = self.socket;
+        let is_receiving = |io: &S| socket(io).and_then(Stream::unacknowledged) > Some(MAX_FAREWELL);
+        let is_open = self.state.read_state.get() == ReadState::Open;
+        let linger = match self.state.phase.get() {
+            _ if is_open && (self.has_discarded || self.state.rejected().is_some()) => Linger::BRIEF,
+            Phase::Idle if is_open && !self.state.has_queued_heads() => Linger::KEEP_ALIVE,
+            Phase::Idle | Phase::Head | Phase::Body | Phase::Held | Phase::H2 if is_open => Linger::UPLOAD,
+            _ if self.state.wants_graceful() && is_receiving(&self.io) => Linger::KEEP_ALIVE,
+            _ => return,
+        };
+        // Boxed, so that the future of every connection does not include its size.
+        Box::pin(linger.close(&mut self.io, is_receiving)).await;
     }
 
     /// Returns the socket.

@@ -17,7 +17,7 @@ pub struct Linger {
     pub max_bytes: usize,
     /// Maximum duration.
     pub timeout: Duration,
-    /// Maximum time without data.
+    /// Maximum time without data, unless the client is still receiving.
     pub idle_timeout: Duration,
 }
 
@@ -41,16 +41,22 @@ impl Linger {
     /// Closing a socket with unread data sends a reset, and then the client's kernel discards a response that the
     /// client has not read yet (RFC 9112 §9.6). Errors end the wait silently. Cancel-safe: the connection can be
     /// dropped at any point.
-    pub async fn close<S: AsyncRead + AsyncWrite + Unpin>(self, io: &mut S) {
+    pub async fn close<S: AsyncRead + AsyncWrite + Unpin>(
+        self,
+        io: &mut S,
+        is_receiving: impl Fn(&S) -> bool,
+    ) {
         let discard = async {
             if io.shutdown().await.is_err() {
                 return;
             }
             let (mut remaining, mut buffer) = (self.max_bytes, vec![0; READ_SIZE]);
-            while remaining > 0
-                && let Ok(Ok(count @ 1..)) = timeout(self.idle_timeout, io.read(&mut buffer)).await
-            {
-                remaining = remaining.saturating_sub(count);
+            while remaining > 0 {
+                match timeout(self.idle_timeout, io.read(&mut buffer)).await {
+                    Ok(Ok(count @ 1..)) => remaining = remaining.saturating_sub(count),
+                    Err(_) if is_receiving(io) => {}
+                    Ok(_) | Err(_) => return,
+                }
             }
         };
         // A timeout is a normal result.
@@ -77,7 +83,10 @@ mod tests {
             let (mut client, mut server) = tokio::io::duplex(4096);
             client.write_all(&vec![0; sent]).await.unwrap();
             let _open = (!closes).then_some(client);
-            assert!(timeout(Duration::from_secs(30), linger.close(&mut server)).await.is_ok(), "{linger:?}");
+            assert!(
+                timeout(Duration::from_secs(30), linger.close(&mut server, |_| false)).await.is_ok(),
+                "{linger:?}"
+            );
         }
     }
 }
