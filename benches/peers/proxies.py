@@ -36,9 +36,6 @@ class Proxy:
     def version(self):
         raise NotImplementedError
 
-    def extra_fields(self):
-        return {}
-
     def start(self, app, mode, core, directory):
         """Returns the `Process` (not yet entered) and the address on which it will listen. `mode`: http1, builtin, http2 or tcp."""
         http2 = mode == "http2"
@@ -67,9 +64,10 @@ class Proxy:
 
     def launch(self, config, core, directory, fields):
         """Inserts `fields` into `config`, and writes it into `directory`, which is created if necessary."""
-        listen = f"127.0.0.1:{free_ports(1)[0]}"
+        port, admin, metrics = free_ports(3)
+        listen = f"127.0.0.1:{port}"
         fields = {"DIR": directory, "NOFILE": NOFILE, **address_fields("LISTEN", listen), **fields,
-                  **self.extra_fields()}
+                  "ADMIN_PORT": admin, "METRICS_PORT": metrics}
         text = (CONFIG / config).read_text(encoding="utf-8")
         for field, value in fields.items():
             text = text.replace(f"@{field}@", str(value))
@@ -128,10 +126,6 @@ class Outrigger(Proxy):
 
     def command(self, config_path, directory):
         return [self.binary, "run", "--config", config_path]
-
-    def extra_fields(self):
-        admin, metrics = free_ports(2)
-        return {"ADMIN_PORT": admin, "METRICS_PORT": metrics}
 
     def version(self):
         return run_version([self.binary, "--version"]).split()[-1]
