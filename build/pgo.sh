@@ -62,7 +62,7 @@ if [ "$tuple" != "$host" ]; then
     printf '%s\n' '#!/bin/sh' "exec qemu-$cpu -L /usr/$cpu-linux-gnu \"\$BUILT\" \"\$@\"" >"$sidecar"
     chmod +x "$sidecar"
 fi
-for mode in alone rest load; do
+for mode in alone members rest load; do
     LLVM_PROFILE_FILE=$counts/$mode/%m.profraw python3 build/train.py "$mode" "$sidecar" "$app" --scale "$scale" >&2
 done
 
@@ -77,7 +77,8 @@ covered() {
 {
     grep -v '^_ZN' build/text.order
     covered alone
-    covered alone | sed 's/^/hot./'
+    covered members
+    { covered alone && covered members; } | sed 's/^/hot./'
     echo 'hot.*'
     covered rest
 } | awk '!seen[$0]++' >"$work/text.order"

@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
 """Runs sidecars so that an instrumented build counts what they execute.
 
-    alone   start, rest and shutdown of one sidecar
-    rest    the same in a mesh
-    load    requests of many kinds, and the store
+    alone    start, rest and shutdown of one sidecar
+    members  the same in a mesh
+    rest     the same with a store
+    load     requests of many kinds, and the store
 
 Needs h2load and nghttp for `load`. All traffic stays on loopback. The sidecars inherit LLVM_PROFILE_FILE, which should
 contain %p or %m because several run at once."""
@@ -23,6 +24,7 @@ from train_processes import Failure, Site
 
 STAGES = {
     "alone": [train_proxy.idle_sidecar],
+    "members": [train_mesh.idle_members],
     "rest": [train_mesh.idle_mesh],
     "load": [train_proxy.one_hop, train_proxy.two_hops, train_proxy.builtin_codec, train_proxy.edge,
              train_features.routing, train_features.access, train_features.telemetry, train_mesh.busy_mesh],

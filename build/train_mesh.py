@@ -15,8 +15,9 @@ VOTERS = ("web-1", "web-2", "api-1")
 STORE_USERS = 8
 
 
-def start(site: Site) -> list[Sidecar]:
-    """Returns the voters, followed by a client of the store, which is only ready once the store works."""
+def start(site: Site, has_store: bool = True) -> list[Sidecar]:
+    """Returns the voters, followed by a client of the store, which is only ready once the store works; or the same members
+    without a store."""
     app, seed, key = site.app(), site.port(), site.file("gossip.key", secrets.token_hex(32).encode())
     members: list[Sidecar] = []
     for node in (*VOTERS, "shop-1"):
@@ -27,9 +28,14 @@ def start(site: Site) -> list[Sidecar]:
             # A slow voter should neither cause elections nor be replaced.
             store |= {"mode": "server", "data_dir": f"{site.directory}/{node}-store", "election_timeout": "1s",
                       "dead_after": "1h"}
-        members.append(Sidecar(site, node, app, is_mtls=True, mesh=mesh, store=store))
+        members.append(Sidecar(site, node, app, is_mtls=True, mesh=mesh, **({"store": store} if has_store else {})))
         site.wait_until(f"{node} runs", lambda: get(members[-1].metrics, "/livez") is not None)
     return [member.ready() for member in members]
+
+
+def idle_members(site: Site, _: Clients) -> None:
+    start(site, has_store=False)
+    time.sleep(10)
 
 
 def idle_mesh(site: Site, clients: Clients) -> None:
