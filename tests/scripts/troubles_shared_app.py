@@ -64,6 +64,10 @@ class App:
         head = await reader.readuntil(b"\r\n\r\n")
         if PREFACE.startswith(head):
             await reader.readexactly(len(PREFACE) - len(head))
+            # With the buffer of `limit_buffers`, the kernel drops segments of a flood that fit the window, and all streams
+            # wait 200 ms for their repetition. Flow control limits what a stalled stream holds.
+            if writer.get_extra_info("sockname")[0].startswith("127."):
+                writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16 * len(BLOCK))
             await Connection(reader, writer, self.accept).reading
             return False
         if head == TUNNEL:
