@@ -49,7 +49,7 @@ class Process:
 
     def fail_if_ended(self):
         if self.child.poll() is not None:
-            raise Failure(f"{self.command[0]} ended with {self.child.returncode}:\n{self.log()[-2000:]}")
+            raise Failure(f"{os.path.basename(self.command[0])} ended with {self.child.returncode}:\n{self.log()[-2000:]}")
 
     def cpu_seconds(self):
         """Returns the user and system time of all threads of the process tree."""
