@@ -198,7 +198,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
             _ => return,
         };
         // Boxed, so that the future of every connection does not include its size.
-        Box::pin(linger.close(&mut self.io, is_receiving)).await;
+        let mut lingering = Box::pin(linger.close(&mut self.io, is_receiving));
+        let state = &self.state;
+        poll_fn(|cx| {
+            state.reader.task.register(cx);
+            if state.is_aborted.get() { Poll::Ready(()) } else { lingering.as_mut().poll(cx) }
+        })
+        .await;
     }
 
     /// Returns the socket.

@@ -264,3 +264,22 @@ async fn a_close_waits_as_long_as_further_requests_are_likely() {
         assert_eq!(started.elapsed().as_secs(), seconds, "{input:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_abort_ends_the_wait_of_a_close() {
+    let (mut client, socket) = tokio::io::duplex(1024);
+    client.write_all(b"GET /").await.unwrap();
+    let state = ConnState::new(CoarseClock::default());
+    let mut guarded = GuardedIo::new(socket, Rc::clone(&state), Rc::new(LIMITS));
+    guarded.detect().await.unwrap();
+    let started = tokio::time::Instant::now();
+    let closing = async {
+        guarded.close().await;
+        started.elapsed().as_secs()
+    };
+    let aborting = async {
+        tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+        state.abort();
+    };
+    assert_eq!(tokio::join!(closing, aborting).0, 2);
+}
