@@ -54,7 +54,7 @@ app=${ECHO_APP_BIN:-$target/debug/examples/echo_app}
 [ -n "${ECHO_APP_BIN:-}" ] || cargo build "${cargo_flags[@]}" --example echo_app
 
 export BUILT=$work/$tuple/pgo/outrigger
-build "-Cprofile-generate=$counts"
+OUTRIGGER_TEXT_ORDER=off build "-Cprofile-generate=$counts"
 rm -rf "$counts"
 sidecar=$BUILT scale=1
 if [ "$tuple" != "$host" ]; then
