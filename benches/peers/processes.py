@@ -1,5 +1,6 @@
 """Starts processes on a given core, reads their CPU time and memory from /proc, and stops them."""
 
+import collections
 import os
 import signal
 import socket
@@ -108,12 +109,19 @@ def rss_kib(pid):
     return 0
 
 
-def free_ports(count):
-    """Returns unused ports. All are kept open until the last one is known, so they are different."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [taken.getsockname()[1] for taken in sockets]
-    for taken in sockets:
-        taken.close()
+# Their processes may not have started yet.
+RECENT_PORTS: collections.deque[int] = collections.deque(maxlen=64)
+
+
+def free_ports(count: int) -> list[int]:
+    """Returns unused ports, which differ from each other and from those of the last calls."""
+    ports: list[int] = []
+    while len(ports) < count:
+        with socket.create_server(("127.0.0.1", 0)) as taken:
+            port = taken.getsockname()[1]
+        if port not in RECENT_PORTS:
+            RECENT_PORTS.append(port)
+            ports.append(port)
     return ports
 
 
