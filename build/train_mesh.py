@@ -33,7 +33,7 @@ def start(site: Site, has_store: bool = True) -> list[Sidecar]:
     return [member.ready() for member in members]
 
 
-def idle_members(site: Site, _: Clients) -> None:
+def idle_members(site: Site, clients: Clients) -> None:
     start(site, has_store=False)
     time.sleep(10)
 
