@@ -532,6 +532,9 @@ admin:
   # operator_token: "ed25519:…"; public half of the operator token, which is required to change settings of other services:
   #   rules about their callers, the keyring, the servers of the store. `outrigger token new` prints this line; the same on
   #   all sidecars. Default: none.     restart
+  # Whether users of this machine other than root and the sidecar's need a token for changes. Without one they can then
+  # use only the keys below `SERVICE/` in the store. `init` and `join` set it with `--restrict-admin`.     restart
+  restricted: false
   # hosts: [admin.internal]; allowed host names, in addition to localhost and the address. Default: none.     restart
   metrics_address: "0.0.0.0:15020" # only for /metrics, /livez and /readyz; any address, or none.     restart
 

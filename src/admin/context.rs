@@ -9,6 +9,7 @@ use tokio::sync::Semaphore;
 use super::{
     Backend, Problem, Scope,
     changes::ChangeHandler,
+    kv::GrantedLeases,
     response::{AdminResponse, json},
     token_auth::TokenAuthenticator,
 };
@@ -23,6 +24,9 @@ pub(super) struct Context {
     pub(super) scope: Scope,
     pub(super) hosts: Vec<String>,
     pub(super) auth: TokenAuthenticator,
+    /// See `local_users.rs`.
+    pub(super) is_restricted: bool,
+    pub(super) granted_leases: GrantedLeases,
     pub(super) probes: Arc<Probes>,
     pub(super) metrics: AdminMetrics,
     /// Limits large responses to one at a time.

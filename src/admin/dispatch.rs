@@ -13,22 +13,21 @@ use super::{
     caller::Caller,
     context::Context,
     endpoints::{ENDPOINTS, EXPLAIN, Handler, INTENTIONS, NAME},
-    guard, inspect, keyring, kv,
+    guard, inspect, keyring, kv, local_users,
     query::parse_flag,
     raft,
     response::{self, AdminResponse, Author},
 };
 use crate::changes::ChangeRequest;
 use outrigger_api::Document as _;
-use outrigger_api::sidecar::{Index, IndexEntry, LogChange, LogLevel};
+use outrigger_api::sidecar::{Index, IndexEntry, LogChange, LogLevel, RemovalReport, RemovalRequest};
 use outrigger_store::Store;
 use outrigger_telemetry::metrics::{AdminResult, OPENMETRICS};
+use outrigger_types::Secret;
 
 /// Handles one request.
 pub(super) async fn handle(context: &Context, caller: &Caller, request: Request<Incoming>) -> AdminResponse {
-    let changes =
-        guard::is_change(request.method()) && ![INTENTIONS, EXPLAIN].contains(&request.uri().path());
-    let audit = changes.then(|| Audit::begin(caller, &request));
+    let audit = changes_something(&request).then(|| Audit::begin(caller, &request));
     let response = route(context, caller, request).await.unwrap_or_else(|problem| problem.to_response());
     let result = match response.status() {
         StatusCode::UNAUTHORIZED => AdminResult::Unauthenticated,
@@ -43,6 +42,10 @@ pub(super) async fn handle(context: &Context, caller: &Caller, request: Request<
         audit.end(&response, result);
     }
     response
+}
+
+fn changes_something<B>(request: &Request<B>) -> bool {
+    guard::is_change(request.method()) && ![INTENTIONS, EXPLAIN].contains(&request.uri().path())
 }
 
 async fn route(
@@ -74,8 +77,23 @@ async fn route(
     if guard::is_change(request.method()) {
         guard::check_change(request.headers())?;
     }
-    let backend = &context.backend;
     let name = path_param(pattern, request.uri().path()).unwrap_or_default().to_owned();
+    // There, a client that is not trusted has the keys of its service.
+    let is_of_keys = matches!(handler, Handler::Kv | Handler::Leases | Handler::Lease);
+    let needs_trust = (changes_something(&request) && !is_of_keys) || matches!(handler, Handler::Snapshot);
+    if needs_trust && !local_users::is_trusted(context, caller, request.headers()).await {
+        return Err(local_users::refusal());
+    }
+    call_handler(context, caller, (handler, name), request).await
+}
+
+async fn call_handler(
+    context: &Context,
+    caller: &Caller,
+    (handler, name): (&Handler, String),
+    request: Request<Incoming>,
+) -> Result<AdminResponse, Problem> {
+    let backend = &context.backend;
     match handler {
         Handler::Index => Ok(response::document(&index(context.scope))),
         Handler::Live => liveness(context, &request),
@@ -87,7 +105,7 @@ async fn route(
         Handler::Intentions => context.dump(|| backend.intentions().to_json()).await,
         Handler::Change(_) | Handler::Kv | Handler::Leases | Handler::Lease => {
             let store = kv::require_store(author::store_for(context, caller, &request).await)?;
-            let result = handle_store_request(context, &store, (*handler, &name), request).await;
+            let result = handle_store_request(context, caller, &store, (*handler, &name), request).await;
             // Rejections have an author, too.
             let mut response = result.unwrap_or_else(|problem| problem.to_response());
             response.extensions_mut().insert(Author(store.author().to_owned()));
@@ -96,9 +114,10 @@ async fn route(
         Handler::Inspect(path) => inspect::handle(context, *path, &name, request).await,
         Handler::Certificates => Ok(response::document(&backend.certificates()?)),
         Handler::Members => Ok(response::document(&backend.members()?)),
+        Handler::RemoveMember => remove_member(context, caller, request).await,
         Handler::Keyring if guard::is_change(request.method()) => {
             context.auth.require_operator(request.headers())?;
-            keyring_command(backend, request).await
+            keyring_command(backend, context.auth.operator_token(request.headers()), request).await
         }
         Handler::Keyring => Ok(response::document(&backend.keyring()?)),
         Handler::Raft => raft::status(backend.store()).map(|status| response::document(&status)),
@@ -131,20 +150,50 @@ fn liveness(context: &Context, request: &Request<Incoming>) -> Result<AdminRespo
 
 /// Handles requests that read or write the store.
 async fn handle_store_request(
-    Context { backend, changes, .. }: &Context,
+    context: &Context,
+    caller: &Caller,
     store: &Store,
     (handler, name): (Handler, &str),
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
-    match handler {
-        Handler::Change(path) => {
-            let (name, store, backend) = (name.to_owned(), store.clone(), Arc::clone(backend));
-            changes(ChangeRequest { path, name, request, store, backend }).await
-        }
-        Handler::Leases => kv::leases::grant(store, request).await,
-        Handler::Lease => kv::leases::keep_alive_or_revoke(store, name, request).await,
-        _ => kv::handle(backend, store, request).await,
+    let Context { backend, changes, granted_leases, .. } = context;
+    if let Handler::Change(path) = handler {
+        let (name, store, backend) = (name.to_owned(), store.clone(), Arc::clone(backend));
+        return changes(ChangeRequest { path, name, request, store, backend }).await;
     }
+    let mut own = None;
+    if !local_users::is_trusted(context, caller, request.headers()).await {
+        own = Some(kv::OwnKeys::new(&backend.service().ok_or_else(local_users::refusal)?, granted_leases));
+    }
+    match handler {
+        Handler::Leases => kv::leases::grant(store, own.as_ref(), request).await,
+        Handler::Lease => kv::leases::keep_alive_or_revoke(store, own.as_ref(), name, request).await,
+        _ => kv::handle(backend, store, own.as_ref(), request).await,
+    }
+}
+
+async fn remove_member(
+    context: &Context,
+    caller: &Caller,
+    request: Request<Incoming>,
+) -> Result<AdminResponse, Problem> {
+    context.auth.require_operator(request.headers())?;
+    // In a mesh without an operator, it needs the right to the files of the authority, as `ca revoke` does.
+    if !context.auth.has_operator() && !local_users::is_privileged(context, caller, request.headers()).await {
+        return Err(local_users::refusal());
+    }
+    let (store, token) =
+        (author::store_for(context, caller, &request).await, context.auth.operator_token(request.headers()));
+    let removal: RemovalRequest = parse(&read_body(request).await?, "a body like {\"node\": \"web-1\"}")?;
+    let description = format!("remove {}", removal.node);
+    let result = detached("removal", Arc::clone(&context.backend).remove_member(removal, store, token)).await;
+    let describe = |report: &RemovalReport| {
+        if report.removed { report.steps.join("; ") } else { "not confirmed".to_owned() }
+    };
+    Ok(response::with_outcome(
+        &description,
+        result.map(|report| (response::document(&report), describe(&report))),
+    ))
 }
 
 async fn evaluate_request(context: &Context, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
@@ -230,6 +279,7 @@ async fn renew(backend: &Arc<dyn Backend>, request: Request<Incoming>) -> Result
 )]
 async fn keyring_command(
     backend: &Arc<dyn Backend>,
+    token: Option<Secret>,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
     if request.uri().query().is_some() {
@@ -238,7 +288,7 @@ async fn keyring_command(
     let command = keyring::parse_command(&read_body(request).await?)?;
     let description = keyring::describe_command(&command);
     // A command must not stop half way.
-    let task = tokio::spawn(Arc::clone(backend).keyring_command(command));
+    let task = tokio::spawn(Arc::clone(backend).keyring_command(command, token));
     let result = task.await.map_err(|error| internal("keyring command", &error))?;
     Ok(response::with_outcome(
         &description,

@@ -31,6 +31,7 @@ pub(super) enum Handler {
     Inspect(InspectPath),
     Certificates,
     Members,
+    RemoveMember,
     Keyring,
     Kv,
     Leases,
@@ -54,7 +55,7 @@ impl Handler {
 }
 
 /// Path, handler, methods, purpose.
-pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 49] = [
+pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 50] = [
     ("/", Index, READ, "list of all paths"),
     ("/livez", Live, READ, "liveness probe; ?verbose"),
     ("/readyz", Ready, READ, "readiness probe; ?verbose"),
@@ -175,6 +176,12 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 49] = [
         "what would happen to the request {\"from\", \"method\", \"url\", \"headers\"}",
     ),
     ("/v1/members", Members, READ, "members of the mesh"),
+    (
+        "/v1/members/remove",
+        RemoveMember,
+        "POST",
+        "{\"node\": name}: remove a machine from the mesh; for a server also \"confirm\": true",
+    ),
     (
         KEYRING,
         Keyring,

@@ -38,7 +38,10 @@ pub fn keyring_report(mark: GossipKeyId, report: &membership::KeyringReport) -> 
 /// Names the members that need `command`, but do not get it because they are dead or have left.
 pub fn missed_by(command: &KeyringCommand, view: &MembershipView) -> Vec<String> {
     let mark = command_mark(command).0;
-    let gone = view.members.iter().filter(|member| !member.state.is_live() && !view.is_replaced(member));
+    let gone = view
+        .members
+        .iter()
+        .filter(|member| !member.state.is_live() && !view.is_replaced(member) && !view.is_revoked(member));
     let missed = gone.filter_map(|member| member.facts.as_ref()).filter(|facts| match command {
         KeyringCommand::Install(_) | KeyringCommand::Use(_) => !facts.keys.contains(&mark),
         KeyringCommand::Remove(_) => facts.keys.first() == Some(&mark),
@@ -60,9 +63,11 @@ impl From<KeyringError> for Problem {
     fn from(error: KeyringError) -> Self {
         let status = match error {
             KeyringError::Unknown(_) => StatusCode::NOT_FOUND,
-            KeyringError::NotEverywhere { .. } | KeyringError::InUse { .. } | KeyringError::Full(_) => {
-                StatusCode::CONFLICT
-            }
+            KeyringError::NotSigned => StatusCode::FORBIDDEN,
+            KeyringError::NotEverywhere { .. }
+            | KeyringError::InUse { .. }
+            | KeyringError::Full(_)
+            | KeyringError::Changed => StatusCode::CONFLICT,
             KeyringError::Storage(_) => StatusCode::INTERNAL_SERVER_ERROR,
             KeyringError::ShuttingDown => StatusCode::SERVICE_UNAVAILABLE,
         };

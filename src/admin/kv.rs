@@ -5,6 +5,7 @@ mod idempotency;
 pub mod json;
 mod leaderless;
 pub mod leases;
+mod own_keys;
 mod parse;
 
 #[cfg(test)]
@@ -16,6 +17,8 @@ use bytes::Bytes;
 use http::{Method, Request, StatusCode};
 use hyper::body::Incoming;
 
+pub(crate) use self::own_keys::GrantedLeases;
+pub use self::own_keys::OwnKeys;
 use self::{
     idempotency::IdempotencyKey,
     parse::{KvRead, KvWrite, WriteKind},
@@ -39,16 +42,24 @@ use outrigger_store_core::{
     outcome::{CommandResult, OperationResult, Outcome},
 };
 
-/// Handles a request to the store.
+/// Handles a request to the store. A client that is confined has `own`.
 pub async fn handle(
     backend: &Arc<dyn Backend>,
     store: &Store,
+    own: Option<&OwnKeys<'_>>,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
     let mut query = Query::parse(request.uri().query())?;
     let idempotency = IdempotencyKey::from_headers(request.headers())?;
     let request_line = format!("{} {}", request.method(), request.uri().query().unwrap_or_default());
     let op = |body: &[u8]| idempotency.op_id(&[request_line.as_bytes(), body]);
+    if let Some(own) = own.filter(|_| !matches!(*request.method(), Method::PUT | Method::POST)) {
+        let named: Vec<&str> =
+            ["key", "prefix", "watch"].into_iter().filter_map(|name| query.peek(name)).collect();
+        // Without any of them, all keys are listed.
+        own.check(named.first().unwrap_or(&""))?;
+        named.into_iter().try_for_each(|key| own.check(key))?;
+    }
     match *request.method() {
         Method::GET | Method::HEAD => match leaderless::of_query(store, &query) {
             Some(quorum) => leaderless::read(quorum, query).await,
@@ -62,21 +73,21 @@ pub async fn handle(
             leaderless::require_strong(&mut query)?;
             let change = parse::delete(query);
             read_body(request).await?;
-            write(backend, store, op(b"")?, change).await
+            write(backend, store, own, op(b"")?, change).await
         }
         Method::PUT => {
             let body = read_escaped_body(request).await?;
             if let Some(quorum) = leaderless::of_body(store, &body) {
-                return leaderless::put(quorum, query, &body, op(&body)?).await;
+                return leaderless::put(quorum, own, query, &body, op(&body)?).await;
             }
             leaderless::require_strong(&mut query)?;
             query.finish()?;
-            write(backend, store, op(&body)?, parse::put(&body)).await
+            write(backend, store, own, op(&body)?, parse::put(&body)).await
         }
         _ => {
             query.finish()?;
             let body = read_escaped_body(request).await?;
-            write(backend, store, op(&body)?, parse::transaction(&body)).await
+            write(backend, store, own, op(&body)?, parse::transaction(&body)).await
         }
     }
 }
@@ -152,6 +163,7 @@ pub async fn with_timeout_or<T, E: Into<Problem>>(
 async fn write(
     backend: &Arc<dyn Backend>,
     store: &Store,
+    own: Option<&OwnKeys<'_>>,
     op: OpId,
     change: Result<KvWrite, Problem>,
 ) -> Result<AdminResponse, Problem> {
@@ -163,6 +175,11 @@ async fn write(
             return Ok(response::with_detail(problem.to_response(), "invalid request".to_owned()));
         }
     };
+    if let Some(own) = own
+        && let Err(problem) = own.check_transaction(store, &transaction).await
+    {
+        return Ok(response::with_outcome(&description, Err(problem)));
+    }
     // Before the write, after which the entries would vouch for their own names.
     let if_held = entry_warnings::collect(backend, &transaction.then).await;
     let otherwise = entry_warnings::collect(backend, &transaction.otherwise).await;

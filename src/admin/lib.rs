@@ -1,6 +1,8 @@
 //! HTTP API for people and tools: health, metrics, status, configuration, reload. Runs on the control runtime.
 //! [`Backend`] provides the data; this module implements HTTP and authentication.
 
+// The compiler follows the future of a request down to the store's sockets, to see that it is `Send`.
+#![recursion_limit = "256"]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
 
 mod audit;
@@ -18,6 +20,7 @@ mod guard;
 pub mod inspect;
 mod keyring;
 pub mod kv;
+mod local_users;
 mod members;
 pub mod query;
 mod raft;
@@ -46,7 +49,7 @@ pub use self::{
 };
 use outrigger_api::sidecar::{
     Certificates, ConditionName, DrainReport, EffectiveConfig, GossipKeyList, HealthCheck, KeyringReport,
-    MemberList, ReloadReport, Renewal, ServiceList, Status,
+    MemberList, ReloadReport, RemovalReport, RemovalRequest, Renewal, ServiceList, Status,
 };
 pub use outrigger_api::{
     API,
@@ -55,6 +58,7 @@ pub use outrigger_api::{
 use outrigger_membership::KeyringCommand;
 use outrigger_store::Store;
 use outrigger_store_core::key::Revision;
+use outrigger_types::Secret;
 pub use outrigger_types::{RecordKind, UnknownNames};
 
 /// Paths that a listener serves.
@@ -128,8 +132,26 @@ pub trait Backend: SharedBackend + Send + Sync + 'static {
     /// # Errors
     /// 404 without a mesh.
     fn keyring(&self) -> Result<GossipKeyList, Problem>;
-    /// Changes the keyrings of all members. Continues if the client disconnects.
-    fn keyring_command(self: Arc<Self>, command: KeyringCommand) -> ReportFuture<KeyringReport>;
+    /// Changes the keyrings of all members, signed with the operator's `token`. Continues if the client disconnects.
+    fn keyring_command(
+        self: Arc<Self>,
+        command: KeyringCommand,
+        token: Option<Secret>,
+    ) -> ReportFuture<KeyringReport>;
+    /// Removes a machine from the mesh, with the client's access to the store and its token. Continues if the client
+    /// disconnects.
+    fn remove_member(
+        self: Arc<Self>,
+        _: RemovalRequest,
+        _: Option<Store>,
+        _: Option<Secret>,
+    ) -> ReportFuture<RemovalReport> {
+        not_started()
+    }
+    /// Name of the sidecar's service, once it has started.
+    fn service(&self) -> Option<Arc<str>> {
+        None
+    }
     /// The replicated store; `None` without one.
     fn store(&self) -> Option<Store>;
     /// Revision of the shared configuration that requests are served with.
@@ -144,8 +166,7 @@ pub trait Backend: SharedBackend + Send + Sync + 'static {
     fn cancel_drain(self: Arc<Self>) -> ReportFuture<DrainReport>;
     /// Answers a path that asks other members. Only a sidecar that has started can.
     fn inspect(self: Arc<Self>, _request: inspect::InspectRequest) -> ReportFuture<response::AdminResponse> {
-        let detail = "the sidecar has not started; `outrigger status` shows what it waits for";
-        Box::pin(async move { Err(Problem::new(http::StatusCode::SERVICE_UNAVAILABLE, detail)) })
+        not_started()
     }
     /// The log level.
     fn log_level(&self) -> String;
@@ -154,4 +175,9 @@ pub trait Backend: SharedBackend + Send + Sync + 'static {
     /// # Errors
     /// If `level` is invalid. The old level stays.
     fn set_log_level(&self, level: &str) -> Result<(), String>;
+}
+
+fn not_started<T: 'static>() -> ReportFuture<T> {
+    let detail = "the sidecar has not started; `outrigger status` shows what it waits for";
+    Box::pin(async move { Err(Problem::new(http::StatusCode::SERVICE_UNAVAILABLE, detail)) })
 }

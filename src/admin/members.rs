@@ -13,7 +13,7 @@ pub fn member_list(view: &MembershipView, now: Mono) -> MemberList {
     let mut members: Vec<&Member> = view.members.iter().map(AsRef::as_ref).collect();
     members.sort_by_key(|member| (!names.contains_key(&member.id), names.get(&member.id), member.id));
     MemberList {
-        items: members.into_iter().map(|one| member(one, &names, now)).collect(),
+        items: members.into_iter().map(|one| member(one, view, &names, now)).collect(),
         own: view.own.map(|id| id.to_string()),
         revision: view.revision,
         health_score: view.health_score,
@@ -32,11 +32,12 @@ pub fn member_summary(view: &MembershipView) -> MemberCounts {
     }
 }
 
-fn member(member: &Member, names: &BTreeMap<MemberId, &str>, now: Mono) -> MeshMember {
+fn member(member: &Member, view: &MembershipView, names: &BTreeMap<MemberId, &str>, now: Mono) -> MeshMember {
     let accuser = |id: &MemberId| names.get(id).map_or_else(|| id.to_string(), |name| (*name).to_owned());
     let facts = member.facts.as_deref();
     let tag = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
-    let certificate_problem = facts.and_then(|facts| facts.tags.get(CERTIFICATE_TAG));
+    let announced_problem = facts.and_then(|facts| facts.tags.get(CERTIFICATE_TAG));
+    let certificate_problem = view.is_revoked(member).then_some("revoked").or(announced_problem);
     MeshMember {
         id: member.id.to_string(),
         address: member.address.to_string(),

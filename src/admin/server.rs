@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use super::{
-    Backend, Scope, caller::Caller, changes::ChangeHandler, context::Context, dispatch,
+    Backend, Scope, caller::Caller, changes::ChangeHandler, context::Context, dispatch, kv::GrantedLeases,
     response::AdminResponse, token_auth::TokenAuthenticator,
 };
 use outrigger_api::params::Access;
@@ -81,8 +81,8 @@ pub(super) async fn serve_with_head_timeout(
     mut drain: watch::Receiver<bool>,
     head_timeout: Duration,
 ) {
-    let ServeParams { backend, changes, scope, access: Access { token, hosts, operator }, probes, metrics } =
-        config;
+    let ServeParams { backend, changes, scope, access, probes, metrics } = config;
+    let Access { token, hosts, operator, is_restricted } = access;
     // A Unix socket has its file mode, and metrics need no token.
     let needs_token = scope == Scope::Full && matches!(listener, Listener::Tcp(_));
     let auth = TokenAuthenticator::new(token.filter(|_| needs_token), operator);
@@ -93,6 +93,8 @@ pub(super) async fn serve_with_head_timeout(
         scope,
         hosts,
         auth,
+        is_restricted,
+        granted_leases: GrantedLeases::default(),
         probes,
         metrics,
         dump_permits,

@@ -113,7 +113,11 @@ impl Backend for Fake {
         self.meshed(GossipKeyList::default())
     }
 
-    fn keyring_command(self: Arc<Self>, order: KeyringCommand) -> ReportFuture<KeyringReport> {
+    fn keyring_command(
+        self: Arc<Self>,
+        order: KeyringCommand,
+        _: Option<Secret>,
+    ) -> ReportFuture<KeyringReport> {
         Box::pin(async move {
             let mark = command_mark(&order);
             self.orders.lock().unwrap().push(order.clone());

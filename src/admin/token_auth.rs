@@ -56,6 +56,16 @@ impl TokenAuthenticator {
         may_be_operator.then(|| Secret::new(presented))
     }
 
+    /// Whether this sidecar knows an operator.
+    pub(super) fn has_operator(&self) -> bool {
+        self.operator.is_some()
+    }
+
+    /// Whether a request has the token of that operator.
+    pub(super) fn is_operator(&self, headers: &HeaderMap) -> bool {
+        self.has_operator() && self.operator_token(headers).is_some()
+    }
+
     /// Checks the operator's token, which is required for changes to the whole mesh. Allows everything if none is
     /// configured.
     ///
@@ -96,7 +106,7 @@ impl TokenAuthenticator {
         caller: &Caller,
     ) -> Result<(), AdminResponse> {
         let Err(denied) = check(self.token.as_ref(), headers) else { return Ok(()) };
-        if self.operator.is_some() && self.operator_token(headers).is_some() {
+        if self.is_operator(headers) {
             return Ok(());
         }
         // The fields are plain numbers, which a panic elsewhere cannot leave in an invalid state.

@@ -24,4 +24,7 @@ pub struct Access {
     pub hosts: Vec<String>,
     /// The operator's token, for changes that affect other services.
     pub operator: Option<OperatorKey>,
+    /// Whether other users of the machine than root and the sidecar's need a token for changes, and for the keys of
+    /// other services.
+    pub is_restricted: bool,
 }

@@ -77,7 +77,11 @@ impl Backend for WaitingBackend {
         Err(self.unavailable())
     }
 
-    fn keyring_command(self: Arc<Self>, _: KeyringCommand) -> ReportFuture<KeyringReport> {
+    fn keyring_command(
+        self: Arc<Self>,
+        _: KeyringCommand,
+        _: Option<outrigger_types::Secret>,
+    ) -> ReportFuture<KeyringReport> {
         Box::pin(async move { Err(self.unavailable()) })
     }
 

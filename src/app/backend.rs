@@ -16,13 +16,14 @@ use outrigger_api::{
     rfc3339,
     sidecar::{
         Certificates, ConditionName, DrainReport, EffectiveConfig, GossipKeyList, HealthCheck, KeyringReport,
-        MemberList, ReloadReport, Renewal, ServiceList, Status,
+        MemberList, ReloadReport, RemovalReport, RemovalRequest, Renewal, ServiceList, Status,
     },
 };
-use outrigger_certificates::RenewHandle;
+use outrigger_certificates::{RemovalError, Remover, RenewHandle};
 use outrigger_changes::leader::Observations;
 use outrigger_config::{self as config};
 use outrigger_explain::Explainer;
+use outrigger_identity::ca::Authority;
 use outrigger_lifecycle::{DrainError, Lifecycle};
 use outrigger_membership::{self as membership, KeyringCommand, MembershipView};
 use outrigger_observe::Observer;
@@ -38,6 +39,7 @@ use outrigger_telemetry::{
     log::LogHandle,
     metrics::{Registry, ReloadTrigger},
 };
+use outrigger_types::Secret;
 
 /// Implements the admin API on the parts of the process.
 pub(crate) struct AppBackend {
@@ -45,6 +47,8 @@ pub(crate) struct AppBackend {
     pub(super) reload: ReloadHandle,
     pub(super) log: Arc<LogHandle>,
     pub(super) renewal: RenewHandle,
+    /// `None` unless this sidecar runs the certificate authority.
+    pub(super) authority: Option<Arc<Authority>>,
     pub(super) lifecycle: Arc<Lifecycle>,
     pub(super) parts: Arc<Parts>,
     pub(super) observations: Arc<Observations>,
@@ -101,13 +105,41 @@ impl Backend for AppBackend {
         Ok(admin::key_list(&self.membership()?.keys()))
     }
 
-    fn keyring_command(self: Arc<Self>, command: KeyringCommand) -> ReportFuture<KeyringReport> {
+    fn keyring_command(
+        self: Arc<Self>,
+        command: KeyringCommand,
+        token: Option<Secret>,
+    ) -> ReportFuture<KeyringReport> {
         Box::pin(async move {
             let mark = admin::command_mark(&command);
             let missed = admin::missed_by(&command, &self.membership()?.view());
-            let report = self.membership()?.keyring(command).await?;
+            let report = self.membership()?.keyring_as(command, token).await?;
             Ok(KeyringReport { missed, ..admin::keyring_report(mark, &report) })
         })
+    }
+
+    fn remove_member(
+        self: Arc<Self>,
+        request: RemovalRequest,
+        store: Option<Store>,
+        token: Option<Secret>,
+    ) -> ReportFuture<RemovalReport> {
+        Box::pin(async move {
+            let members = self.membership()?.clone();
+            let no_server = "this sidecar does not run the built-in certificate authority: run the command on a server \
+                             (`outrigger raft status` names them)";
+            let authority = self.authority.clone().ok_or_else(|| Problem::conflict(no_server))?;
+            let remover = Remover { authority, members, store, renewal: self.renewal.clone(), token };
+            remover.remove(&request).await.map_err(|error| match error {
+                RemovalError::Unknown(_) => Problem::not_found(error),
+                RemovalError::Refused(_) => Problem::conflict(error),
+                RemovalError::Unfinished(_) => Problem::new(StatusCode::GATEWAY_TIMEOUT, error.to_string()),
+            })
+        })
+    }
+
+    fn service(&self) -> Option<Arc<str>> {
+        Some(Arc::clone(&self.parts.state.running().bundle.directory.local.name))
     }
 
     fn store(&self) -> Option<Store> {

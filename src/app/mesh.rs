@@ -47,7 +47,8 @@ pub(super) async fn open(
         let mut membership = None;
         if let Some(params) = bundle.mesh.clone() {
             let bound = Membership::bind(params, mesh.clone(), &registry, lookup).await;
-            membership = Some(bound.map_err(RunError::start(context))?);
+            membership =
+                Some(bound.map_err(RunError::start(context))?.with_operator(bundle.admin.access.operator));
         }
         let store = store::open(&bundle, membership.as_ref(), mesh, &registry).await?;
         Ok((membership, store))

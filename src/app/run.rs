@@ -186,6 +186,7 @@ async fn start(
     }
     kubernetes::follow_services(store.as_ref(), &publisher, process);
     let mesh = (membership.as_ref(), store.as_ref());
+    let hosted_authority = authority.as_ref().map(certificates::Hosted::authority);
     let trust = share_trust(authority, tls, &renewal, mesh, kubernetes.reviewer(), process);
     let membership = membership.map(|membership| {
         let (state, cell, identity) = (Arc::clone(&state), Arc::clone(&cell), identity.clone());
@@ -232,6 +233,7 @@ async fn start(
         reload: reload.clone(),
         log,
         renewal,
+        authority: hosted_authority,
         lifecycle: Arc::clone(&lifecycle),
         parts,
         observations,

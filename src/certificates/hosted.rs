@@ -7,6 +7,7 @@ use tokio::sync::oneshot;
 use super::{
     announcement::{self, Announcement},
     copy,
+    removal::is_running,
     replica::{BATCH, Replica, with_authority},
     welcome::MeshParts,
 };
@@ -37,6 +38,11 @@ impl Hosted {
     /// What this sidecar, whose certificates are `mesh`, announces.
     pub fn announcement(&self, mesh: Arc<MeshTls>) -> Announcement {
         Announcement { mesh, bound: self.bound }
+    }
+
+    /// The authority itself.
+    pub fn authority(&self) -> Arc<Authority> {
+        Arc::clone(&self.authority)
     }
 
     /// Starts its tasks. Without a `reviewer`, it admits no pods.
@@ -195,6 +201,13 @@ impl AuthorityTask {
         self.members.as_ref().map(|members| announcement::servers(&members.view(), store)).unwrap_or_default()
     }
 
+    /// For [`ReplicaNote::voters`].
+    fn voters(&self) -> Vec<(String, bool)> {
+        let status = self.replica.as_ref().and_then(|replica| replica.store.status()).unwrap_or_default();
+        let view = self.members.as_ref().map(Handle::view).unwrap_or_default();
+        status.voters.iter().map(|voter| (voter.node.clone(), is_running(voter, &view))).collect()
+    }
+
     async fn sync(&mut self) -> Result<(), String> {
         let (Some(replica), Some(metrics)) = (&mut self.replica, &self.metrics) else { return Ok(()) };
         // First: only a read that begins after a request answers it.
@@ -225,6 +238,7 @@ impl AuthorityTask {
             stored: replica.stored.clone(),
             servers: self.servers(),
             answered: self.answered,
+            voters: self.voters(),
         });
         if note != self.note {
             let writing =

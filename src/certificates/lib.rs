@@ -11,6 +11,7 @@ mod copy;
 pub mod files;
 mod hosted;
 pub mod identity;
+mod removal;
 mod replica;
 mod revocation;
 mod welcome;
@@ -50,6 +51,7 @@ const MAX_PENDING_REQUESTS: usize = 4;
 pub use self::{
     announcement::{Announcement, follow_trust},
     hosted::Hosted,
+    removal::{RemovalError, Remover},
 };
 pub use outrigger_peer::{PodIdentity, ReviewError, TokenReviewer};
 pub use outrigger_types::TRUST_TAG;

@@ -1,5 +1,7 @@
 //! `outrigger members`: lists the mesh members as seen by one sidecar.
 
+mod remove;
+
 use std::{
     io::{IsTerminal as _, Write as _},
     time::Duration,
@@ -23,14 +25,18 @@ use outrigger_membership::MemberState;
 /// List mesh members
 #[derive(clap::Args, Debug)]
 #[command(
+    args_conflicts_with_subcommands = true,
     after_help = "Exit codes: 0 success, 1 cannot read the token, 2 usage error, 4 cannot reach the sidecar, 5 the\n\
                   sidecar is not in a mesh, 6 access denied.\n\n\
                   Examples:\n  \
                   outrigger members\n  \
                   outrigger members --status suspect,dead -o wide\n  \
-                  outrigger members --watch"
+                  outrigger members --watch\n  \
+                  outrigger members remove web-3"
 )]
 pub(super) struct MembersArgs {
+    #[command(subcommand)]
+    command: Option<MembersCommand>,
     #[command(flatten)]
     admin: AdminArgs,
     /// Show only members in these states: alive, suspect, dead, left, or draining (a subset of alive)
@@ -42,6 +48,12 @@ pub(super) struct MembersArgs {
     /// Refresh the list every second until interrupted; with `-o json` prints one line each time
     #[arg(long)]
     watch: bool,
+}
+
+#[derive(clap::Subcommand, Debug)]
+enum MembersCommand {
+    /// Remove a machine from the mesh, whether it is dead or still runs
+    Remove(remove::RemoveArgs),
 }
 
 /// Output format.
@@ -103,6 +115,9 @@ fn certificate_problem(item: &MeshMember) -> Option<&str> {
 
 /// Prints the members, once or repeatedly.
 pub(super) fn members(args: &MembersArgs) -> Result<(), Failure> {
+    if let Some(MembersCommand::Remove(args)) = &args.command {
+        return remove::remove(args);
+    }
     if args.watch {
         return watch(args);
     }

@@ -1,6 +1,7 @@
 //! Client of the admin API of a running sidecar: address, token, requests, and errors with hints.
 
 mod exchange;
+mod recipient;
 
 use std::{
     fmt, io,
@@ -16,7 +17,7 @@ use http::Response;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use self::exchange::{AdminRequest, exchange};
+use self::exchange::{AdminRequest, Token, exchange};
 use super::{
     exit,
     failure::Failure,
@@ -50,6 +51,9 @@ pub struct AdminArgs {
     /// Timeout for the response
     #[arg(long, default_value = "5s", value_parser = humantime::parse_duration)]
     timeout: Duration,
+    /// Whether `token_file` was found on this machine instead of being given.
+    #[arg(skip)]
+    is_token_default: bool,
 }
 
 /// Sidecar to query and output format.
@@ -131,6 +135,9 @@ pub enum AdminError {
     /// No permission to connect to the socket.
     #[error("permission denied to connect to the sidecar at {0}")]
     PermissionDenied(String),
+    /// The request needs a token, and was not sent.
+    #[error("the token was not sent to {0}: {1}")]
+    TokenWithheld(String, String),
     /// The response is not from a sidecar.
     #[error("no sidecar at {0}: {1}")]
     NoSidecar(String, String),
@@ -155,7 +162,9 @@ impl AdminError {
         match self {
             Self::Token(..) => exit::FAILED,
             Self::Unreachable(..) | Self::NoSidecar(..) => exit::UNREACHABLE,
-            Self::PermissionDenied(_) | Self::Rejected(401 | 403, _) => exit::DENIED,
+            Self::PermissionDenied(_) | Self::TokenWithheld(..) | Self::Rejected(401 | 403, _) => {
+                exit::DENIED
+            }
             Self::Invalid(_) => exit::INVALID,
             Self::Rejected(404, _) => exit::NOT_FOUND,
             Self::Rejected(409, _) => exit::CONFLICT,
@@ -180,7 +189,7 @@ impl AdminError {
             Self::Rejected(403, detail) if detail.starts_with("the Host") => {
                 Some("use the IP address of the sidecar, or add the name to its `admin.hosts`")
             }
-            Self::Unanswered(..) | Self::Invalid(_) | Self::Rejected(..) => None,
+            Self::Unanswered(..) | Self::TokenWithheld(..) | Self::Invalid(_) | Self::Rejected(..) => None,
         }
     }
 }
@@ -211,7 +220,7 @@ impl AdminArgs {
         let is_given = self.token_file.as_deref().is_some_and(|file| !file.as_os_str().is_empty());
         let is_local = self.admin.as_ref().is_none_or(AdminAddress::is_local);
         let files = default_token_files().filter(|_| !is_given && is_local);
-        files.map(|file| Self { token_file: Some(file), ..self.clone() }).collect()
+        files.map(|file| Self { token_file: Some(file), is_token_default: true, ..self.clone() }).collect()
     }
 
     /// Returns the same arguments with `wait` added to the timeout.
@@ -295,22 +304,44 @@ impl AdminArgs {
     ) -> Result<(AdminAddress, Response<Bytes>), AdminError> {
         let addr = self.admin.clone().unwrap_or_else(default_address);
         let explicit = self.token_file.as_deref().filter(|file| !file.as_os_str().is_empty());
-        let mut token = explicit.map(read_token).transpose()?;
         let deadline = clock::now().after(self.timeout);
+        let send = |token: Option<&Token>| exchange(&addr, request, token, deadline, max_bytes);
+        let read = |file: &Path, is_named| {
+            read_token(file).map(|text| Token { text, file: file.to_owned(), is_named })
+        };
+        if let Some(file) = explicit {
+            let response = send(Some(&read(file, !self.is_token_default)?))?;
+            return Ok((addr, response));
+        }
         // Default tokens are only sent to this machine, and only if the sidecar asks for one.
-        let mut defaults = default_token_files().filter(|_| explicit.is_none() && addr.is_local()).peekable();
-        if let Some(Ok(first)) = defaults.peek().map(|file| read_token(file))
+        let mut defaults = default_token_files().filter(|_| addr.is_local()).peekable();
+        let mut token = None;
+        if let Some(Ok(first)) = defaults.peek().map(|file| read(file, false))
             && wants_token(&addr, request.method, deadline)?
         {
             token = defaults.next().map(|_| first);
         }
-        let mut result = exchange(&addr, request, token.as_deref(), deadline, max_bytes);
+        let mut withheld = None;
+        let mut result = match send(token.as_ref()) {
+            // It may not need the token.
+            Err(error @ AdminError::TokenWithheld(..)) => {
+                withheld = Some(error);
+                send(None)
+            }
+            result => result,
+        };
+        let is_denied = |result: &Result<Response<Bytes>, AdminError>| {
+            result.as_ref().is_ok_and(|response| matches!(response.status().as_u16(), 401 | 403))
+        };
+        if let Some(error) = withheld.filter(|_| is_denied(&result)) {
+            return Err(error);
+        }
         for file in defaults {
-            if !result.as_ref().is_ok_and(|response| matches!(response.status().as_u16(), 401 | 403)) {
+            if !is_denied(&result) {
                 break;
             }
-            match read_token(&file) {
-                Ok(token) => result = exchange(&addr, request, Some(&token), deadline, max_bytes),
+            match read(&file, false) {
+                Ok(token) => result = send(Some(&token)),
                 // The command still fails with the original 401 or 403.
                 Err(error) => note(format!("warning: {error}")),
             }

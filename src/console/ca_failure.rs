@@ -56,12 +56,13 @@ fn classify(error: &CaError) -> (u8, Option<&'static str>) {
         ),
         CaError::OldRootInUse(_) => (
             exit::CONFLICT,
-            "reissue these certificates, wait until they expire, or use --force: they are then rejected",
+            "reissue these certificates, or remove machines that are gone with `outrigger members remove NAME`; \
+             with --force the certificates are then rejected",
         ),
         CaError::NewRootNotFetched(_) => (
             exit::CONFLICT,
-            "wait until the sidecars have fetched the bundle, reissue their certificates, or use --force if they \
-             have the bundle from another source",
+            "wait until the sidecars have fetched the bundle, and remove machines that are gone with `outrigger members \
+             remove NAME`; use --force if they have the bundle from another source",
         ),
         CaError::ForeignCertificate { .. } => {
             (exit::CONFLICT, "choose another directory with --out, or use --force")

@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use super::output::note;
+use super::output::{note, note_text};
 
 /// Reads at most `max_bytes` bytes of `source`.
 pub fn read_bounded(source: impl Read, max_bytes: u64) -> io::Result<Vec<u8>> {
@@ -31,4 +31,14 @@ pub fn prompted_stdin(prompt: &str) -> Stdin {
         note(prompt);
     }
     stdin
+}
+
+/// Asks a question on the terminal; false if the answer is not yes, or if there is no terminal.
+pub fn confirmed(question: &str) -> bool {
+    let (stdin, mut answer) = (io::stdin(), String::new());
+    if !stdin.is_terminal() {
+        return false;
+    }
+    note_text(&format!("{question} [y/N] "));
+    stdin.read_line(&mut answer).is_ok() && matches!(&*answer.trim().to_ascii_lowercase(), "y" | "yes")
 }

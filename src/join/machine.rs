@@ -35,6 +35,10 @@ pub(super) struct Machine {
     #[arg(long, value_name = "N", env = "OUTRIGGER_PORT_OFFSET", default_value_t = 0,
           value_parser = clap::value_parser!(u16).range(..=50_000))]
     pub(super) port_offset: u16,
+    /// Only root, the sidecar's user and holders of a token can change anything through the admin API, and the
+    /// application can use only the keys of its service
+    #[arg(long, env = "OUTRIGGER_RESTRICT_ADMIN", value_parser = clap::builder::BoolishValueParser::new())]
+    pub(super) restrict_admin: bool,
     /// `None` outside of Kubernetes.
     #[arg(skip)]
     pub(super) pod: Option<PodSettings>,

@@ -18,13 +18,14 @@ use tokio::{
 
 pub(super) use super::core::message::{KeyChange, MemberInfo, SyncReply, SyncRequest};
 use super::core::{
-    encryption::{Direction, DropReason, Keyring, StreamPosition, open_message, seal_message},
+    encryption::{Direction, DropReason, Keyring, StreamPosition, message_key, open_message, seal_message},
     message,
+    removal::{Removal, Removals},
 };
 use outrigger_identity::{Alpn, AnyMemberTls, CertificateInfo, MeshTls, TlsRefusal, random_bytes};
 use outrigger_net::{self as net, Stream, tls};
 use outrigger_rt::clock;
-use outrigger_types::{EndpointAddress, short_duration};
+use outrigger_types::{EndpointAddress, Live, short_duration};
 
 /// Time limit of a connection, unless it is kept for queries. It carries at most some megabytes, within one mesh.
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,6 +69,8 @@ pub(super) enum CallError {
     Refused(String),
     #[error("the live member at {0} has the name of this node: choose another name (mesh.node)")]
     NameTaken(SocketAddr),
+    #[error("the gossip key was replaced when `{}` was removed", .0.machine.node.escape_debug())]
+    KeyReplaced(Box<Removal>),
 }
 
 fn cause_of(error: &dyn std::error::Error) -> String {
@@ -132,6 +135,7 @@ pub(super) struct MemberConnector {
     pub(super) cluster: Arc<str>,
     pub(super) mesh: Option<Arc<MeshTls>>,
     pub(super) client_tls: Option<AnyMemberTls>,
+    pub(super) removals: Arc<Live<Removals>>,
 }
 
 /// One side of a connection between members.
@@ -146,11 +150,20 @@ pub(super) struct Session {
     proof: Option<(u64, SystemTime)>,
     /// The service that the peer has proved; `None` without mTLS.
     pub(super) service: Option<Arc<str>>,
+    /// Serial number of the certificate with which it has.
+    pub(super) serial: Option<Arc<str>>,
     /// Bytes sent and received.
     pub(super) bytes: (usize, usize),
 }
 
 impl MemberConnector {
+    /// A connector without TLS.
+    #[cfg(test)]
+    pub(super) fn plain(cluster: &str) -> Self {
+        let removals = Arc::new(Live::new(Arc::default()));
+        Self { cluster: cluster.into(), mesh: None, client_tls: None, removals }
+    }
+
     /// Connects to the member at `address`. Cancel-safe: dropping the future closes the connection.
     pub(super) async fn connect(&self, address: SocketAddr) -> Result<Session, CallError> {
         let plain = net::dial(&EndpointAddress::Tcp(address), CONNECT_TIMEOUT)
@@ -167,7 +180,7 @@ impl MemberConnector {
                 (stream, Some(facts))
             }
         };
-        let mut session = Session::new(stream, Arc::clone(&self.cluster), peer.as_ref(), epoch);
+        let mut session = self.session(stream, peer.as_ref(), epoch)?;
         let own = session.send_random().await?;
         let mut peer_random = [0; 16];
         session.stream.read_exact(&mut peer_random).await?;
@@ -189,7 +202,7 @@ impl MemberConnector {
                 (accepted.stream, Some(accepted.caller))
             }
         };
-        let mut session = Session::new(stream, Arc::clone(&self.cluster), peer.as_ref(), epoch);
+        let mut session = self.session(stream, peer.as_ref(), epoch)?;
         let mut peer_random = [0; 16];
         timeout(CONNECT_TIMEOUT, session.stream.read_exact(&mut peer_random))
             .await
@@ -197,6 +210,43 @@ impl MemberConnector {
         let own = session.send_random().await?;
         session.salt = [peer_random, own];
         Ok(session)
+    }
+
+    /// Starts a session, unless the peer's certificate belongs to a removed machine.
+    fn session(
+        &self,
+        stream: Stream,
+        peer: Option<&CertificateInfo>,
+        epoch: u64,
+    ) -> Result<Session, CallError> {
+        if peer.is_some_and(|peer| self.removals.load().bans(&peer.serial)) {
+            return Err(CallError::Tls(
+                TlsRefusal::Revoked,
+                "the member was removed from the mesh".to_owned(),
+            ));
+        }
+        Ok(Session::new(stream, Arc::clone(&self.cluster), peer, epoch))
+    }
+
+    /// Waits for a request on `session`; `None` after the last one. A member that has missed a removal gets its order
+    /// instead of a response: it has a valid certificate and the old key, and the removed machine has only the key.
+    pub(super) async fn recv_request(
+        &self,
+        session: &mut Session,
+        keyring: &Keyring,
+    ) -> Result<Option<SyncRequest>, CallError> {
+        let max_size = max_message_size(session.counts[Direction::Request as usize]);
+        let Some(sealed) = session.read_frame(max_size as usize).await? else { return Ok(None) };
+        let removals = self.removals.load();
+        let unknown =
+            message_key(&sealed).filter(|id| keyring.find(*id).is_none() && session.serial.is_some());
+        let Some((order, old_key)) = unknown.and_then(|id| removals.successor_of(id)) else {
+            return session.open(sealed, Direction::Request, keyring).map(Some);
+        };
+        let old_keyring = Keyring::new(old_key);
+        session.open::<SyncRequest>(sealed, Direction::Request, &old_keyring)?;
+        session.reply(&SyncReply::KeyReplaced(order.clone()), &old_keyring).await?;
+        Ok(None)
     }
 
     /// Whether the handshake of `session` still holds: the peer's certificate has not expired, and this node has the same
@@ -214,7 +264,8 @@ impl Session {
     fn new(stream: Stream, cluster: Arc<str>, peer: Option<&CertificateInfo>, epoch: u64) -> Self {
         let service = peer.and_then(|peer| peer.id.service()).map(Arc::from);
         let proof = peer.map(|peer| (epoch, peer.not_after));
-        Self { stream, salt: [[0; 16]; 2], cluster, counts: [0; 2], proof, service, bytes: (0, 0) }
+        let serial = peer.map(|peer| Arc::from(&*peer.serial));
+        Self { stream, salt: [[0; 16]; 2], cluster, counts: [0; 2], proof, service, serial, bytes: (0, 0) }
     }
 
     /// Sends the random bytes of this side, and returns them.
@@ -235,13 +286,9 @@ impl Session {
         match self.receive(Direction::Response, keyring).await?.ok_or(CallError::Closed)? {
             SyncReply::NameTaken { address } => Err(CallError::NameTaken(address)),
             SyncReply::Refused(reason) => Err(CallError::Refused(reason)),
+            SyncReply::KeyReplaced(order) => Err(CallError::KeyReplaced(Box::new(order))),
             response => Ok(response),
         }
-    }
-
-    /// Waits for a request; `None` after the last one.
-    pub(super) async fn recv_request(&mut self, keyring: &Keyring) -> Result<Option<SyncRequest>, CallError> {
-        self.receive(Direction::Request, keyring).await
     }
 
     /// Sends a response.
@@ -348,7 +395,7 @@ mod tests {
     }
 
     fn line() -> MemberConnector {
-        MemberConnector { cluster: "mesh".into(), mesh: None, client_tls: None }
+        MemberConnector::plain("mesh")
     }
 
     fn ring() -> Keyring {
@@ -369,7 +416,7 @@ mod tests {
         let mut session = line().accept(Stream::Tcp(stream)).await.unwrap();
         // No data follows, so the announced length must not be allocated.
         client.write_all(&(MAX_FIRST_MESSAGE + 1).to_be_bytes()).await.unwrap();
-        let received = timeout(SESSION_TIMEOUT, session.recv_request(&ring())).await.unwrap();
+        let received = timeout(SESSION_TIMEOUT, line().recv_request(&mut session, &ring())).await.unwrap();
         assert!(matches!(received, Err(CallError::Decrypt(DropReason::Size))), "{received:?}");
     }
 
@@ -387,7 +434,7 @@ mod tests {
         assert!(matches!(caller.request(&large, &ring).await, Err(CallError::Protocol)));
         for request in [long(MAX_FIRST_MESSAGE as usize / 2), large] {
             let replied = async {
-                let received = called.recv_request(&ring).await.unwrap();
+                let received = line().recv_request(&mut called, &ring).await.unwrap();
                 called.reply(&SyncReply::Done, &ring).await.unwrap();
                 received
             };

@@ -1,5 +1,5 @@
-//! The data directory of a member, which stores its ID, its generation, its keyring and some members across restarts.
-//! Only one process can use a directory at a time.
+//! The data directory of a member, which stores its ID, its generation, its keyring, the latest removals and some
+//! members across restarts. Only one process can use a directory at a time.
 
 use std::{
     error::Error as _,
@@ -10,11 +10,14 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
+use serde::{Serialize, de::DeserializeOwned};
+
 use super::{
     GossipKey, MemberId,
     core::{
         encryption::{Keyring, MAX_KEYS},
         packet::MAX_GENERATION,
+        removal::Removals,
     },
     remembered::Remembered,
 };
@@ -28,6 +31,7 @@ const LOCK_FILE: &str = "lock";
 const NODE_FILE: &str = "node";
 const MEMBERS_FILE: &str = "members";
 const KEYRING_FILE: &str = "keyring";
+const REMOVALS_FILE: &str = "removals";
 
 /// The data directory cannot be used; nothing in it has changed.
 #[derive(Debug, thiserror::Error)]
@@ -169,23 +173,45 @@ impl DataDir {
 
     /// Returns the stored members; none if they cannot be read, because the seeds usually suffice. Blocks.
     pub(super) fn load_members(&self) -> Remembered {
-        let Some(dir) = &self.0 else { return Remembered::default() };
-        let path = dir.directory.join(MEMBERS_FILE);
-        let error = match read(&path).map(|text| text.as_deref().map(serde_json::from_str)) {
-            Ok(None) => return Remembered::default(),
-            Ok(Some(Ok(members))) => return members,
-            Ok(Some(Err(error))) => error.to_string(),
-            Err(error) => error.to_string(),
-        };
-        tracing::warn!(path = %path.display(), error, "cannot read the remembered members; using only the seeds");
-        Remembered::default()
+        self.load_json(MEMBERS_FILE).unwrap_or_else(|(path, error)| {
+            tracing::warn!(path = %path.display(), error, "cannot read the remembered members; using only the seeds");
+            Remembered::default()
+        })
     }
 
     /// Stores the members; one call at a time. Blocks.
     pub(super) fn persist_members(&self, members: &Remembered) -> Result<(), DataDirError> {
+        self.persist_json(MEMBERS_FILE, members)
+    }
+
+    /// Returns the stored removals; none if they cannot be read, which only keeps this node from passing them on. Blocks.
+    pub(super) fn load_removals(&self) -> Removals {
+        // The parser's message may quote a key.
+        self.load_json(REMOVALS_FILE).unwrap_or_else(|(path, _)| {
+            tracing::warn!(path = %path.display(), "cannot read the list of removed machines; they stay revoked");
+            Removals::default()
+        })
+    }
+
+    /// Stores the removals. Blocks.
+    pub(super) fn persist_removals(&self, removals: &Removals) -> Result<(), DataDirError> {
+        self.persist_json(REMOVALS_FILE, removals)
+    }
+
+    fn load_json<T: Default + DeserializeOwned>(&self, name: &str) -> Result<T, (PathBuf, String)> {
+        let Some(dir) = &self.0 else { return Ok(T::default()) };
+        let path = dir.directory.join(name);
+        match read(&path) {
+            Ok(None) => Ok(T::default()),
+            Ok(Some(text)) => serde_json::from_str(&text).map_err(|error| (path, error.to_string())),
+            Err(error) => Err((path, error.to_string())),
+        }
+    }
+
+    fn persist_json(&self, name: &str, value: &impl Serialize) -> Result<(), DataDirError> {
         let Some(dir) = &self.0 else { return Ok(()) };
         let _guard = dir.stored_generation.lock().unwrap_or_else(PoisonError::into_inner);
-        replace(&dir.directory.join(MEMBERS_FILE), &format!("{}\n", serde_json::json!(members)))
+        replace(&dir.directory.join(name), &format!("{}\n", serde_json::json!(value)))
     }
 
     /// Stores the keyring; returns whether there is a data directory. Blocks.

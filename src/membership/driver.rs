@@ -5,16 +5,18 @@ mod key_rotation;
 mod notices;
 mod peer_sync;
 mod requests;
+mod twins;
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::{Duration, SystemTime},
 };
 
 use tokio::{
     net::UdpSocket,
-    sync::{mpsc, oneshot, watch},
+    sync::{mpsc, watch},
     task::JoinSet,
     time::{Interval, MissedTickBehavior, interval, sleep, sleep_until},
 };
@@ -22,10 +24,11 @@ use tokio::{
 use super::{
     DataDirError, Facts, GossipKeyId, GossipKeyUsage, Handle, JoinState, KeyringRequest, MemberId,
     MembershipView, Notifier, Params, ReceivedNotice,
-    connection::{MemberConnector, MemberInfo, SessionLimiter, SyncRequest},
+    connection::{MemberConnector, MemberInfo, SessionLimiter},
     core::{
         encryption::{Keyring, MAX_SEALED, Opener, Sealer},
         machine::{Event, Machine, Output, Setup},
+        message::Twin,
         tuning::Tuning,
     },
     data_dir::{DataDir, NodeGeneration},
@@ -40,9 +43,10 @@ use outrigger_identity::{MeshTls, RandomError, random_bytes};
 use outrigger_net::{BindError, Stream, is_local_ip};
 use outrigger_rt::{DrainWatch, Phase, clock, random};
 use outrigger_telemetry::metrics::{GossipDrop, GossipKind, GossipMetrics, GossipSide, Registry};
-use outrigger_types::Mono;
+use outrigger_types::{Live, Mono, OperatorKey};
 use peer_sync::{PeerSync, TaskResult};
-use requests::{SessionOutcome, serve_session};
+use requests::{InboundRequest, SessionOutcome, serve_session};
+use twins::Twins;
 
 /// Maximum number of packets that are read in a row.
 const MAX_READ_BATCH: usize = 256;
@@ -87,13 +91,6 @@ pub enum StartError {
     ShuttingDown,
 }
 
-/// A request from a connection, with the service that the client has proved, and the channel for the response.
-struct InboundRequest {
-    request: SyncRequest,
-    service: Option<Arc<str>>,
-    reply: oneshot::Sender<super::connection::SyncReply>,
-}
-
 /// The driver's part in queries.
 struct QueryLink {
     keyring: watch::Sender<Keyring>,
@@ -121,6 +118,7 @@ pub struct Membership {
     handle: Handle,
     notices: Notices,
     queries: QueryLink,
+    operator: Option<OperatorKey>,
 }
 
 impl Membership {
@@ -142,13 +140,15 @@ impl Membership {
             let data_dir = DataDir::open(directory.as_deref())?;
             let node = data_dir.load_node(fresh, started)?;
             let keyring = data_dir.load_keyring(&key)?;
-            let remembered = data_dir.load_members();
-            Ok::<_, DataDirError>((data_dir, node, keyring, remembered))
+            let (remembered, removals) = (data_dir.load_members(), data_dir.load_removals());
+            Ok::<_, DataDirError>((data_dir, node, keyring, remembered, removals))
         });
-        let (data_dir, node, keyring, remembered) = opened.await.map_err(|_| StartError::ShuttingDown)??;
-        if keyring.find(GossipKeyId::of(&params.key)).is_none() {
+        let (data_dir, node, keyring, remembered, removals) =
+            opened.await.map_err(|_| StartError::ShuttingDown)??;
+        let configured = GossipKeyId::of(&params.key);
+        if keyring.find(configured).is_none() && !removals.has_replaced(configured) {
             tracing::warn!(
-                configured = %GossipKeyId::of(&params.key),
+                %configured,
                 primary = %keyring.primary(),
                 "mesh.gossip_key is not in the keyring of mesh.data_dir; using the keyring"
             );
@@ -162,7 +162,8 @@ impl Membership {
         };
         let client_tls =
             mesh.as_ref().map(|mesh| mesh.any_member()).transpose().map_err(|_| StartError::Tls)?;
-        let connector = MemberConnector { cluster: Arc::clone(&params.cluster), mesh, client_tls };
+        let removals = Arc::new(Live::new(Arc::new(removals)));
+        let connector = MemberConnector { cluster: Arc::clone(&params.cluster), mesh, client_tls, removals };
         let (view, view_rx) = watch::channel(Arc::new(MembershipView::default()));
         let (keys, keys_rx) = watch::channel(Arc::new(Vec::new()));
         let (commands_tx, commands) = mpsc::channel(QUEUE_CAPACITY);
@@ -177,6 +178,7 @@ impl Membership {
             own: queries.own.subscribe(),
         };
         let mut handle = Handle::new(view_rx, keys_rx, commands_tx);
+        handle.keyring = Some(queries.keyring.subscribe());
         handle.queries = Queries::new(connector.clone(), state);
         Ok(Self {
             remembered: remembered.for_seeds(&params.join),
@@ -195,9 +197,15 @@ impl Membership {
             commands,
             handle,
             queries,
+            operator: None,
             // Closed until `Self::notices` is called.
             notices: Notices::new(mpsc::channel(1).1, mpsc::channel(1).0),
         })
+    }
+
+    /// Takes changes of the keyring from other members only with the signature of this operator, if there is one.
+    pub fn with_operator(self, operator: Option<OperatorKey>) -> Self {
+        Self { operator, ..self }
     }
 
     /// Returns the handle for other parts of the process.
@@ -273,7 +281,15 @@ impl Membership {
             seeds = self.params.join.len(),
             "gossip started"
         );
+        let NodeGeneration { id, generation } = self.node;
+        let start = (generation, self.salt);
+        let twin = Twin { id, generation, address: self.address, start, is_copy: false, was_admitted: false };
         let driver = Driver {
+            twins: Twins::new(twin),
+            operator: self.operator,
+            serials: self.handle.serials,
+            removed: BTreeSet::new(),
+            revoked: BTreeSet::new(),
             machine: Machine::new(setup, now),
             sealer: Sealer::new(&self.params.cluster, self.node.id, self.node.generation, self.salt),
             opener: Opener::new(&self.params.cluster),
@@ -308,6 +324,13 @@ impl Membership {
 /// A running member.
 struct Driver {
     machine: Machine,
+    twins: Twins,
+    operator: Option<OperatorKey>,
+    /// See [`Handle::serial_of`].
+    serials: Arc<Mutex<BTreeMap<MemberId, Arc<str>>>>,
+    /// See the fields of these names in [`MembershipView`].
+    removed: BTreeSet<MemberId>,
+    revoked: BTreeSet<MemberId>,
     sealer: Sealer,
     opener: Opener,
     keyring: Keyring,
@@ -350,6 +373,9 @@ impl Driver {
         mut drain: DrainWatch,
     ) {
         let mut buffer = vec![0; MAX_SEALED + 1];
+        if let Some(before) = self.remembered.own.filter(|before| *before != self.twins.own.address) {
+            self.compare_with(before);
+        }
         loop {
             if self.flush() {
                 self.start_due_tasks();
@@ -374,7 +400,7 @@ impl Driver {
                 Some(result) = self.peer_sync.tasks.join_next() => if let Ok(result) = result {
                     self.on_task_done(result);
                 },
-                Some((command, reply)) = commands.recv() => self.run_keyring_command(&command, reply),
+                Some((order, reply)) = commands.recv() => self.run_keyring_order(order, reply),
                 changed = self.local_facts.changed(), if !self.facts_closed => match changed {
                     Ok(()) => self.publish_facts(),
                     // The sender is gone; the last facts remain valid.
@@ -405,6 +431,7 @@ impl Driver {
             };
             self.journal.metrics.record_message(GossipKind::Udp, GossipSide::Received, length);
             match self.opener.open(&buffer[..length], &self.keyring) {
+                Ok(_) if self.twins.own.is_copy => {}
                 Ok((sender, packet)) => {
                     self.dirty |= self.unreached.take().is_some();
                     if self.machine.receive(sender, &packet, clock::now()).is_err() {
@@ -420,8 +447,11 @@ impl Driver {
     /// changed.
     fn flush(&mut self) -> bool {
         let mut has_changed = false;
+        self.record_generation();
         for output in self.machine.take_outputs() {
             match output {
+                // Not even its leave, which would end the original for the others.
+                _ if self.twins.own.is_copy => {}
                 Output::Send { to, packet } => {
                     let sealed = self.sealer.seal(&packet, &self.keyring);
                     // A packet that the kernel rejects counts as lost.
@@ -433,6 +463,9 @@ impl Driver {
                     has_changed |= matches!(event, Event::Member { .. } | Event::Fact { .. });
                     self.dirty = true;
                     self.journal.record(&event, &self.machine, clock::wall());
+                    if let Event::DuplicateId(address) = event {
+                        self.compare_with(address);
+                    }
                 }
             }
         }
@@ -441,31 +474,55 @@ impl Driver {
             (self.dirty, self.published_at) = (false, now);
             self.publish();
         }
-        let generation = self.machine.generation();
-        if generation != self.persisted_generation {
-            self.persisted_generation = generation;
-            if !self.machine.has_next_generation() {
-                tracing::error!(
-                    "last generation of this node was forged with a gossip key; it cannot rejoin if it is declared dead: change \
-                     the gossip key, then restart this node"
-                );
-            }
-            let node = NodeGeneration { id: self.machine.own_record().id, generation };
-            let data_dir = Arc::clone(&self.data_dir);
-            // Without it, the next start uses the current time, which is later.
-            self.peer_sync.tasks.spawn_blocking(move || {
-                if let Err(error) = data_dir.persist_node(node) {
-                    tracing::warn!(%error, "cannot write node state to mesh.data_dir");
-                }
-                TaskResult::Nothing
-            });
-        }
         has_changed
     }
 
-    fn publish(&mut self) {
+    /// Stores a new generation, and starts the packets anew: members drop those of a start that is earlier than a copy's.
+    fn record_generation(&mut self) {
+        let generation = self.machine.generation();
+        if generation == std::mem::replace(&mut self.persisted_generation, generation) {
+            return;
+        }
+        if !self.machine.has_next_generation() {
+            tracing::error!(
+                "last generation of this node was forged with a gossip key; it cannot rejoin if it is declared dead: change \
+                 the gossip key, then restart this node"
+            );
+        }
+        let Twin { id, start: (_, salt), .. } = self.twins.own;
+        self.sealer = Sealer::new(&self.connector.cluster, id, generation, salt);
+        let data_dir = Arc::clone(&self.data_dir);
+        // Without it, the next start uses the current time, which is later.
+        self.peer_sync.tasks.spawn_blocking(move || {
+            if let Err(error) = data_dir.persist_node(NodeGeneration { id, generation }) {
+                tracing::warn!(%error, "cannot write node state to mesh.data_dir");
+            }
+            TaskResult::Nothing
+        });
+    }
+
+    /// The members that count now.
+    fn current_view(&self) -> MembershipView {
         let mut view = self.machine.view(clock::now());
-        view.join_problem = self.peer_sync.join_problem.clone();
+        (view.removed, view.members) =
+            view.members.into_iter().partition(|one| self.removed.contains(&one.id));
+        if self.twins.own.is_copy {
+            view.members.retain(|member| view.own == Some(member.id));
+            view.is_isolated = false;
+        }
+        view.revoked = self.revoked.iter().copied().collect();
+        (view.copies, view.original) = (self.twins.copies(), self.twins.original);
+        view
+    }
+
+    fn publish(&mut self) {
+        self.removed.retain(|id| self.machine.state(*id).is_some());
+        self.revoked.retain(|id| self.machine.state(*id).is_some());
+        let mut view = self.current_view();
+        view.join_problem = match view.original {
+            Some(original) => Some(format!("it is a copy of the member at {original}").into()),
+            None => self.peer_sync.join_problem.clone(),
+        };
         view.join_state = self.join_state();
         if let Some(own) = self.unreached.filter(|_| view.join_state == JoinState::Joined) {
             let problem = format!(
@@ -483,7 +540,7 @@ impl Driver {
             view.revision += 1;
             self.view.send_replace(Arc::new(view));
         }
-        self.queries.own.send_replace(Some(self.machine.own_info()));
+        self.queries.own.send_replace((!self.twins.own.is_copy).then(|| self.machine.own_info()));
         self.journal.update_metrics(&self.view.borrow());
     }
 
@@ -508,13 +565,24 @@ impl Driver {
         let queries = self.queries.admitted.clone();
         self.sessions.spawn(async move {
             let _permit = permit;
-            serve_session(connector, Stream::Tcp(stream), keyring, requests_tx, queries).await
+            serve_session(
+                connector,
+                (Stream::Tcp(stream), from.to_canonical()),
+                keyring,
+                requests_tx,
+                queries,
+            )
+            .await
         });
     }
 
     fn tick(&mut self) {
         self.ticks = self.ticks.wrapping_add(1);
         self.dirty |= self.ticks.is_multiple_of(REFRESH_TICKS);
+        self.tend_twins();
+        if self.twins.own.is_copy {
+            return;
+        }
         self.remember_members();
         self.start_handshakes();
         self.start_due_tasks();
@@ -524,7 +592,10 @@ impl Driver {
     fn remember_members(&mut self) {
         let view = Arc::clone(&self.view.borrow());
         let Some(revision) = &mut self.remembered_revision else { return };
-        if std::mem::replace(revision, view.revision) == view.revision || !self.remembered.update(&view) {
+        let address = self.twins.own.address;
+        let has_moved = self.remembered.own.replace(address) != Some(address);
+        let is_new = std::mem::replace(revision, view.revision) != view.revision;
+        if !((is_new && self.remembered.update(&view)) | has_moved) {
             return;
         }
         self.remembered_revision = None;

@@ -67,7 +67,7 @@ impl EventLog {
                 self.metrics.record_conflict();
                 tracing::error!(
                     %address,
-                    "duplicate node ID: mesh.data_dir was copied between this node and another one; delete the copy"
+                    "duplicate node ID: mesh.data_dir was copied between this node and another one; the later one gives way"
                 );
             }
             Event::ForgedFacts => {

@@ -2,16 +2,33 @@
 //! keyring. The driver has the other ends of the channels.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, PoisonError},
 };
 
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::{GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport, MemberId, MembershipView, Queries};
+use super::{
+    GossipKey, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport, MemberId, MembershipView,
+    Queries,
+    core::{
+        encryption::Keyring,
+        removal::{MAX_LISTED, Removal, RemovalStep, RemovedMachine},
+    },
+};
+use outrigger_types::Secret;
 
-/// A keyring command, and the channel for its result. If the receiver is dropped, the command is still executed.
-pub type KeyringRequest = (KeyringCommand, oneshot::Sender<Result<KeyringReport, KeyringError>>);
+/// An order, and the channel for its result. If the receiver is dropped, the order is still executed.
+pub type KeyringRequest = (KeyringOrder, oneshot::Sender<Result<KeyringReport, KeyringError>>);
+
+/// What all members are asked to do with their keyrings.
+#[derive(Debug, PartialEq, Eq)]
+pub enum KeyringOrder {
+    /// A command, with the operator token that signs it.
+    Command(KeyringCommand, Option<Secret>),
+    /// A step of a removal.
+    Removal(Removal, RemovalStep),
+}
 
 /// Handle of this process's membership; clones are cheap.
 #[derive(Clone, Debug)]
@@ -21,6 +38,9 @@ pub struct Handle {
     commands: mpsc::Sender<KeyringRequest>,
     /// Members to which this node must prove its identity.
     pub(super) pending_handshakes: Arc<Mutex<BTreeSet<MemberId>>>,
+    /// Serial number of the certificate that each member has last presented.
+    pub(super) serials: Arc<Mutex<BTreeMap<MemberId, Arc<str>>>>,
+    pub(super) keyring: Option<watch::Receiver<Keyring>>,
     pub(super) queries: Queries,
 }
 
@@ -31,7 +51,8 @@ impl Handle {
         keys: watch::Receiver<Arc<Vec<GossipKeyUsage>>>,
         commands: mpsc::Sender<KeyringRequest>,
     ) -> Self {
-        Self { view, keys, commands, pending_handshakes: Arc::default(), queries: Queries::default() }
+        let (pending_handshakes, serials) = Default::default();
+        Self { view, keys, commands, pending_handshakes, serials, keyring: None, queries: Queries::default() }
     }
 
     /// Returns the interface for queries between members.
@@ -55,14 +76,55 @@ impl Handle {
         self.pending_handshakes.lock().unwrap_or_else(PoisonError::into_inner).extend(members);
     }
 
-    /// Changes the keyring on every member. Cancel-safe: an accepted command is executed, a waiting one is not.
+    /// Serial number of the certificate that `member` has last presented to this node.
+    pub fn serial_of(&self, member: MemberId) -> Option<Arc<str>> {
+        self.serials.lock().unwrap_or_else(PoisonError::into_inner).get(&member).cloned()
+    }
+
+    /// Changes the keyring on every member that knows no operator token. Cancel-safe: an accepted command is executed, a waiting one is not.
     ///
     /// # Errors
     /// [`KeyringError`]: nothing has changed. [`KeyringError::ShuttingDown`] also if the membership ended before it
     /// responded.
     pub async fn keyring(&self, command: KeyringCommand) -> Result<KeyringReport, KeyringError> {
+        self.keyring_as(command, None).await
+    }
+
+    /// Like [`Self::keyring`], signed with the operator's `token`.
+    ///
+    /// # Errors
+    /// As [`Self::keyring`].
+    pub async fn keyring_as(
+        &self,
+        command: KeyringCommand,
+        token: Option<Secret>,
+    ) -> Result<KeyringReport, KeyringError> {
+        self.send(KeyringOrder::Command(command, token)).await
+    }
+
+    /// Makes all other members forget `machine`, and replace their gossip keys by `new_key`. Returns which of them have
+    /// taken the last step. If it is interrupted, another removal finishes the job.
+    ///
+    /// # Errors
+    /// This node cannot take a step.
+    pub async fn remove(
+        &self,
+        mut machine: RemovedMachine,
+        new_key: &GossipKey,
+        token: Option<&Secret>,
+    ) -> Result<KeyringReport, KeyringError> {
+        machine.members.truncate(MAX_LISTED);
+        machine.serials.truncate(MAX_LISTED);
+        let keyring = self.keyring.as_ref().ok_or(KeyringError::ShuttingDown)?.borrow().clone();
+        let order = Removal::new(machine, &keyring, new_key, token);
+        self.send(KeyringOrder::Removal(order.clone(), RemovalStep::Install)).await?;
+        self.send(KeyringOrder::Removal(order.clone(), RemovalStep::Use)).await?;
+        self.send(KeyringOrder::Removal(order, RemovalStep::Retire)).await
+    }
+
+    async fn send(&self, order: KeyringOrder) -> Result<KeyringReport, KeyringError> {
         let (reply, outcome) = oneshot::channel();
-        self.commands.send((command, reply)).await.map_err(|_| KeyringError::ShuttingDown)?;
+        self.commands.send((order, reply)).await.map_err(|_| KeyringError::ShuttingDown)?;
         outcome.await.unwrap_or(Err(KeyringError::ShuttingDown))
     }
 }
@@ -101,7 +163,7 @@ mod tests {
         let (handle, mut driver) = driven();
         let pending = tokio::spawn(async move { handle.keyring(KeyringCommand::Use(GossipKeyId(5))).await });
         let (command, reply) = driver.commands.recv().await.unwrap();
-        assert_eq!(command, KeyringCommand::Use(GossipKeyId(5)));
+        assert_eq!(command, KeyringOrder::Command(KeyringCommand::Use(GossipKeyId(5)), None));
         reply.send(Err(KeyringError::Unknown(GossipKeyId(5)))).unwrap();
         assert_eq!(pending.await.unwrap(), Err(KeyringError::Unknown(GossipKeyId(5))));
     }

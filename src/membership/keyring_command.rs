@@ -90,6 +90,15 @@ pub enum KeyringError {
     /// The keyring is full.
     #[error("the keyring is full: {0} keys; remove one first")]
     Full(usize),
+    /// The change lacks the operator's signature.
+    #[error(
+        "this member takes changes of its keyring only from the operator: run the command with the operator token, on a \
+         sidecar of release 0.4 or later whose clock is right"
+    )]
+    NotSigned,
+    /// The order of a removal names none of this node's keys.
+    #[error("the keyring has changed in the meantime; repeat the command")]
+    Changed,
     /// The keyring cannot be stored.
     #[error("cannot write the keyring: {0}")]
     Storage(String),

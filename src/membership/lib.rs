@@ -22,11 +22,12 @@ pub use self::{
     core::{
         fact::{AppProtocol, Facts, Health, StoreRole},
         message::{Notice, Usage},
+        removal::RemovedMachine,
         view::{JoinState, Member, MemberId, MemberState, MembershipView, Routable},
     },
     data_dir::{DataDirError, is_in_use, store_keys, stored_id, stored_keys},
     driver::{Membership, StartError},
-    handle::{Handle, KeyringRequest},
+    handle::{Handle, KeyringOrder, KeyringRequest},
     keyring_command::{
         GossipKeyId, GossipKeyIdError, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport,
     },

@@ -18,6 +18,9 @@ pub(super) struct Remembered {
     /// Whether this member belonged to a store.
     #[serde(default)]
     had_store: bool,
+    /// The address of this member itself. If the directory was copied, the original runs there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) own: Option<SocketAddr>,
 }
 
 /// A member and its gossip address.
@@ -32,7 +35,7 @@ impl Remembered {
     pub(super) fn for_seeds(self, seeds: &[Seed]) -> Self {
         let mut join: Vec<String> = seeds.iter().map(Seed::to_string).collect();
         join.sort_unstable();
-        if join == self.join { self } else { Self { join, ..Self::default() } }
+        if join == self.join { self } else { Self { join, own: self.own, ..Self::default() } }
     }
 
     /// Returns their addresses, servers first.

@@ -27,6 +27,6 @@ pub use local_ip::{
 };
 pub use original::{canonical, local_address, original_destination};
 pub use read_ahead::{BULK_IO_SIZE, ReadAhead};
-pub use sock_diag::SockDiag;
+pub use sock_diag::{SockDiag, SocketOwner};
 pub use stream::{MAX_COALESCED, Stream, coalesce};
 pub use unix::{SocketFile, UnixError, bind_unix};

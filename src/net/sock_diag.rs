@@ -19,10 +19,11 @@ const NLMSG_ERROR: u16 = 2;
 const NOT_FOUND: i32 = 2;
 const HEADER_LEN: usize = 16;
 const REQUEST_LEN: usize = HEADER_LEN + 56;
-/// Offsets of the socket's state, send queue and user in the response.
+/// Offsets of the socket's state, send queue, user and inode in the response.
 const STATE_OFFSET: usize = HEADER_LEN + 1;
 const SEND_QUEUE_OFFSET: usize = HEADER_LEN + 60;
 const UID_OFFSET: usize = HEADER_LEN + 64;
+const INODE_OFFSET: usize = HEADER_LEN + 68;
 /// State of a listening socket: the requested connection no longer exists.
 const LISTENING: u8 = 10;
 const ESTABLISHED: u8 = 1;
@@ -30,6 +31,15 @@ const ESTABLISHED: u8 = 1;
 /// A netlink socket for such requests; one per thread.
 #[derive(Debug)]
 pub struct SockDiag(Socket);
+
+/// The process that has one end of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SocketOwner {
+    /// Its user.
+    pub uid: u32,
+    /// The inode of its socket, as in /proc/PID/fd.
+    pub inode: u32,
+}
 
 impl SockDiag {
     /// Opens the netlink socket.
@@ -56,6 +66,25 @@ impl SockDiag {
         let mut response = [0; 512];
         let length = self.query(source, destination, &mut response)?;
         parse_number(&response[..length], UID_OFFSET).filter(|_| response[STATE_OFFSET] == ESTABLISHED)
+    }
+
+    /// Returns the process that has the end `source` of a connection to `destination`. `None` unless one has it now: for a
+    /// connection that is not yet accepted, or is closing, the kernel may report root.
+    pub fn connection_owner(&self, source: SocketAddr, destination: SocketAddr) -> Option<SocketOwner> {
+        let mut response = [0; 512];
+        let length = self.query(source, destination, &mut response)?;
+        let field = |offset| parse_number(&response[..length], offset);
+        let owner = SocketOwner { uid: field(UID_OFFSET)?, inode: field(INODE_OFFSET)? };
+        (owner.inode != 0 && response[STATE_OFFSET] == ESTABLISHED).then_some(owner)
+    }
+
+    /// Whether the end `source` of a connection to `destination`, or a listener for it, is on this machine. `None` if the
+    /// kernel does not respond.
+    pub fn has_socket(&self, source: SocketAddr, destination: SocketAddr) -> Option<bool> {
+        let mut response = [0; 512];
+        let length = self.query(source, destination, &mut response)?;
+        let kind = u16::from_ne_bytes([*response[..length].get(4)?, *response[..length].get(5)?]);
+        if kind == SOCK_DIAG_BY_FAMILY { Some(true) } else { parse_listening(&response[..length]) }
     }
 
     /// Returns how many bytes written to such a connection its peer has not acknowledged.

@@ -27,6 +27,9 @@ pub fn readiness(parts: &Parts) -> Vec<HealthCheck> {
         let invalid = identity.invalid_reason(clock::wall());
         checks.push(check("identity", invalid.as_deref().map_or(Ok("the certificate is valid"), Err)));
     }
+    if parts.membership.as_ref().is_some_and(|mesh| mesh.view().original.is_some()) {
+        checks.push(check("member", Err("this sidecar is a copy of another member")));
+    }
     if !parts.state.opening.is_open() {
         let detail = "rejecting clients until the authorization rules are read from the store";
         checks.push(check("rules", if awaited.is_some() { Err(detail) } else { Ok(detail) }));

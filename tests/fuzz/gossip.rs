@@ -219,6 +219,9 @@ pub(crate) fn gossip_message(input: &[u8]) {
         Ok(
             SyncRequest::Everything(..)
             | SyncRequest::Keyring(_)
+            | SyncRequest::SignedKeyring(_)
+            | SyncRequest::Remove(..)
+            | SyncRequest::Twin(_)
             | SyncRequest::OpenQueries
             | SyncRequest::Query { .. },
         )

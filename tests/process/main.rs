@@ -103,7 +103,13 @@ mod lifecycle;
 #[cfg(test)]
 mod limits;
 #[cfg(test)]
+mod local_users;
+#[cfg(test)]
 mod locality;
+#[cfg(test)]
+mod member_copies;
+#[cfg(test)]
+mod member_removal;
 #[cfg(test)]
 mod mesh;
 #[cfg(test)]
@@ -159,6 +165,8 @@ mod run_command;
 mod scoped_entries;
 #[cfg(test)]
 mod secrets;
+#[cfg(test)]
+mod security_model;
 #[cfg(test)]
 mod shared_rules;
 #[cfg(test)]

@@ -6,7 +6,7 @@ use http::StatusCode;
 use serde::Deserialize;
 
 use super::{
-    json,
+    OwnKeys, json,
     parse::{display_key, key, key_not_found, value},
     with_timeout_or,
 };
@@ -90,12 +90,14 @@ async fn list(
 /// Handles a body that sets one key, with `level` and `session` in the query.
 pub(super) async fn put(
     quorum: &Quorum,
+    own: Option<&OwnKeys<'_>>,
     mut query: Query,
     body: &[u8],
     op: OpId,
 ) -> Result<AdminResponse, Problem> {
     let expected = "{\"key\": ..., \"value\" or \"value_base64\": ...}";
     let LeaderlessPut { key: text, value: plain, value_base64, ttl, if_revision } = parse(body, expected)?;
+    own.map_or(Ok(()), |own| own.check(&text))?;
     if ttl.is_some() || if_revision.is_some() {
         return Err(unsupported(quorum, &text, "a write with `--cas` or a time to live").into());
     }

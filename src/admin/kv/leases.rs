@@ -5,7 +5,7 @@ use std::time::Duration;
 use http::{Method, Request};
 use hyper::body::Incoming;
 
-use super::{idempotency::IdempotencyKey, parse::parse_ttl, with_timeout_or};
+use super::{OwnKeys, idempotency::IdempotencyKey, parse::parse_ttl, with_timeout_or};
 use crate::{
     Problem,
     body::{parse, read_body},
@@ -18,19 +18,25 @@ use outrigger_store_core::key::LeaseId;
 use outrigger_types::counted;
 
 /// Grants a lease.
-pub(crate) async fn grant(store: &Store, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
+pub(crate) async fn grant(
+    store: &Store,
+    own: Option<&OwnKeys<'_>>,
+    request: Request<Incoming>,
+) -> Result<AdminResponse, Problem> {
     Query::parse(request.uri().query())?.finish()?;
     let idempotency = IdempotencyKey::from_headers(request.headers())?;
     let body = read_body(request).await?;
     let parsed: Grant = parse(&body, "{\"ttl\": \"30s\"}")?;
     let ttl = parse_ttl(&parsed.ttl)?;
     let lease = with_timeout(store.grant(idempotency.op_id(&[b"grant", &body])?, ttl)).await?;
+    own.inspect(|own| own.record_lease(lease));
     Ok(ok_with_detail(&live_lease(lease, ttl), format!("granted lease {}", lease.0)))
 }
 
 /// Keeps alive or revokes the lease whose ID is `name`.
 pub(crate) async fn keep_alive_or_revoke(
     store: &Store,
+    own: Option<&OwnKeys<'_>>,
     name: &str,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
@@ -39,6 +45,9 @@ pub(crate) async fn keep_alive_or_revoke(
     let lease = lease.ok_or_else(|| Problem::bad_request("the lease ID must be a number"))?;
     let is_revoke = *request.method() == Method::DELETE;
     read_body(request).await?;
+    if let Some(own) = own {
+        own.check_lease(store, lease).await?;
+    }
     if is_revoke {
         let keys = with_timeout(store.revoke(Store::next_op()?, lease)).await?;
         let document = Lease { lease: lease.0, ttl_seconds: None, keys: Some(keys) };

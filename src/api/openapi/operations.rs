@@ -22,6 +22,9 @@ fn sidecar() -> Vec<Operation> {
         get("/v1/certificates", "Read the certificates").returns::<Certificates>(),
         post("/v1/certificates/renew", "Renew the certificates").returns::<Renewal>(),
         get("/v1/members", "List the members of the mesh").returns::<MemberList>(),
+        post("/v1/members/remove", "Remove a machine from the mesh")
+            .takes::<RemovalRequest>()
+            .returns::<RemovalReport>(),
         get("/v1/keyring", "List the gossip keys").returns::<GossipKeyList>(),
         post("/v1/keyring", "Change the gossip keys of all members")
             .takes::<KeyringChange>()

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::KeyringFailure;
 use crate::Document;
 
 /// All known members.
@@ -91,4 +92,45 @@ pub struct MemberCounts {
     pub left: usize,
     /// Whether most members were lost at once.
     pub isolated: bool,
+}
+
+/// Request to remove a machine from the mesh.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RemovalRequest {
+    /// Name of the member, or `SERVICE/NAME` if several services have one with this name.
+    pub node: String,
+    /// Without it, a server is not removed; the response says what would happen.
+    #[serde(default)]
+    pub confirm: bool,
+}
+
+/// Result of the removal of a machine.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct RemovalReport {
+    /// Name of the member.
+    pub node: String,
+    /// Its service.
+    pub service: String,
+    /// Whether it is a server.
+    pub server: bool,
+    /// False for a server whose removal was not confirmed; nothing has changed then.
+    pub removed: bool,
+    /// For a server: what its removal means for the store and for the certificate authority.
+    pub warnings: Vec<String>,
+    /// What was done.
+    pub steps: Vec<String>,
+    /// Live members that have not taken the new gossip key.
+    pub failed: Vec<KeyringFailure>,
+    /// Names of the members that are dead or have left, and so have not taken it either.
+    pub missed: Vec<String>,
+    /// What the machine still knows.
+    pub knows: Vec<String>,
+}
+
+impl Document for RemovalReport {
+    const KIND: Option<&'static str> = Some("RemovalReport");
 }

@@ -20,7 +20,7 @@ pub use self::{
     health::{HealthCheck, HealthReport},
     index::{Index, IndexEntry},
     keyring::{GossipKeyItem, GossipKeyList, KeyringChange, KeyringFailure, KeyringReport},
-    members::{MemberCounts, MemberList, MeshMember},
+    members::{MemberCounts, MemberList, MeshMember, RemovalReport, RemovalRequest},
     problem::ProblemDocument,
     services::{
         EndpointCounts, EndpointGroup, RequestCounts, Service, ServiceCalls, ServiceEndpoint, ServiceList,

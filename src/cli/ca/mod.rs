@@ -1,5 +1,6 @@
 //! `outrigger ca`: manages the built-in certificate authority (CA). The CA itself is in `identity::ca`.
 
+mod quorum;
 mod restore;
 mod rotate;
 mod status;
@@ -151,6 +152,9 @@ pub(super) struct RevokeArgs {
     /// Do not revoke earlier certificates of the same instance
     #[arg(long)]
     only: bool,
+    /// Revoke the certificate of a server even if the store then has no quorum
+    #[arg(long)]
+    force: bool,
 }
 
 /// Output of a public file.
@@ -268,6 +272,11 @@ fn revoke(args: &RevokeArgs) -> Result<String, Failure> {
         (None, Some(serial)) => serial,
         (None, None) => return Err(Failure::failed("missing serial number")),
     };
+    // Another server may just have issued the certificate. Without the store, a revocation follows later.
+    outrigger_join::catch_up(&authority)?;
+    if !args.force {
+        quorum::confirm_if_needed(&authority, serial)?;
+    }
     let now = rt::clock::wall();
     let (leaf, earlier) = if args.only {
         (authority.revoke(serial, args.reason, now)?, 0)

@@ -80,7 +80,8 @@ fn format_plan(rotation: &Rotation, force: Force) -> String {
         RotationStep::Drop => !rotation.on_old_root.is_empty(),
     };
     text + if is_blocked && force == Force::No {
-        "This step is refused until the list is empty, unless --force is used.\n"
+        "This step is refused until the list is empty, unless --force is used.\n\
+         `outrigger members remove NAME` takes a machine that is gone off the list.\n"
     } else {
         "Nothing was changed. Take the step with --yes.\n"
     }

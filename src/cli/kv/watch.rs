@@ -80,7 +80,10 @@ pub(super) fn is_retryable(error: &AdminError) -> bool {
     match error {
         AdminError::Unreachable(..) | AdminError::Unanswered(..) | AdminError::NoSidecar(..) => true,
         AdminError::Rejected(status, _) => matches!(status, 503 | 504),
-        AdminError::Token(..) | AdminError::PermissionDenied(_) | AdminError::Invalid(_) => false,
+        AdminError::Token(..)
+        | AdminError::PermissionDenied(_)
+        | AdminError::TokenWithheld(..)
+        | AdminError::Invalid(_) => false,
     }
 }
 

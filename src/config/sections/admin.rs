@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use super::listeners::BindAddress;
 use crate::{
-    codec::{OptionalList, Plain, text},
+    codec::{FLAG, OptionalList, Plain, text},
     codes, defaults,
     fields::Fields,
     form,
@@ -27,6 +27,7 @@ keys! {
         "address" => address: text(form::listen_endpoint); aliases ["bind", "port", "socket"],
         "token" in all.access.token: TOKEN; aliases ["password"],
         "operator_token" in all.access.operator: text(operator_key),
+        "restricted" in all.access.is_restricted: FLAG,
         "hosts" in all.access.hosts: OptionalList("host names", text(form::host)); aliases ["allowed_hosts"],
         "metrics_address" => metrics_address: METRICS_ADDRESS; aliases ["prometheus_address"],
     }

@@ -2,13 +2,14 @@
 
 use std::{
     io::{self, ErrorKind},
+    path::PathBuf,
     time::Duration,
 };
 
 use bytes::Bytes;
 use http::{Request, Response, header, uri::Authority};
 
-use super::{AdminAddress, AdminError};
+use super::{AdminAddress, AdminError, recipient::Recipient};
 use outrigger_client::{
     ConnectError, Server,
     http1::{self, BodyLimit, HttpError, Limits},
@@ -27,19 +28,38 @@ pub(super) struct AdminRequest<'a> {
     pub(super) idempotency_key: Option<&'a str>,
 }
 
+/// A token, and where it is from.
+pub(super) struct Token {
+    pub(super) text: String,
+    pub(super) file: PathBuf,
+    /// Whether the user has named the file.
+    pub(super) is_named: bool,
+}
+
 /// Returns the response, whatever its status. Not for async code.
 pub(super) fn exchange(
     addr: &AdminAddress,
     request: &AdminRequest<'_>,
-    token: Option<&str>,
+    token: Option<&Token>,
     deadline: Mono,
     max_bytes: u64,
 ) -> Result<Response<Bytes>, AdminError> {
     let unreachable = |error| AdminError::Unreachable(addr.to_string(), error);
-    let message = build(addr, request, token).map_err(|error| AdminError::Invalid(error.to_string()))?;
+    let message = build(addr, request, token.map(|token| &*token.text))
+        .map_err(|error| AdminError::Invalid(error.to_string()))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(unreachable)?;
     let sent = runtime.block_on(async {
-        let stream = connect(addr, deadline.since(clock::now())).await?;
+        let stream = connect(addr, deadline.since(clock::now()))
+            .await
+            .map_err(|error| connect_failure(addr, error))?;
+        if let Some(Token { file, is_named, .. }) = token {
+            let recipient = tokio::time::timeout(deadline.since(clock::now()), Recipient::of(&stream)).await;
+            if let Some(objection) =
+                recipient.map_err(|_| unreachable(timeout_error()))?.objection(file, *is_named)
+            {
+                return Err(AdminError::TokenWithheld(addr.to_string(), objection));
+            }
+        }
         let body = BodyLimit::Whole(usize::try_from(max_bytes).unwrap_or(usize::MAX));
         Ok(http1::send_once(stream, message, Limits { timeout: deadline.since(clock::now()), body }).await)
     });
@@ -47,7 +67,7 @@ pub(super) fn exchange(
     runtime.shutdown_background();
     let cause = match sent {
         Ok(Ok(response)) => return Ok(response),
-        Err(error) => return Err(connect_failure(addr, error)),
+        Err(error) => return Err(error),
         Ok(Err(HttpError::Malformed(_))) => {
             return Err(AdminError::NoSidecar(addr.to_string(), "the response is not HTTP".to_owned()));
         }

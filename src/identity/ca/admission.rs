@@ -136,7 +136,7 @@ impl Authority {
         if !is_repeated {
             token.count_use(now);
         }
-        let (identity, invitation) = (token.identity.clone(), token.invitation);
+        let (identity, invitation, created_at) = (token.identity.clone(), token.invitation, token.created_at);
         let node = match (earlier.first(), &candidate.node) {
             (Some(first), _) if is_repeated => first.node.clone(),
             (_, Some(node)) if member.is_some_and(|member| member.if_name_is_taken == NameClash::Rename) => {
@@ -144,6 +144,13 @@ impl Authority {
             }
             (_, node) => node.clone(),
         };
+        // A container would otherwise undo its removal at its next start, with the token in its variables.
+        let is_removed = |leaf: &Leaf| {
+            leaf.instance() == (&identity, node.as_ref()) && leaf.removed_at() > Some(created_at)
+        };
+        if node.is_some() && state.leaves.iter().any(is_removed) {
+            return Err(CaError::Token(TokenError::Removed));
+        }
         let key = csr::public_key(&candidate.request, Some(&identity)).map_err(CaError::Request)?;
         let spec = CertificateSpec { identity, node, ttl: candidate.ttl };
         let (leaf, certificate) = self.make_leaf(state, &key, &spec, now)?;

@@ -232,4 +232,7 @@ pub enum TokenError {
     /// The client expects another service than that of the token.
     #[error("it is for another service")]
     OtherService,
+    /// A member with the client's name was removed after the token was made.
+    #[error("it is from before the removal of the member with this name")]
+    Removed,
 }

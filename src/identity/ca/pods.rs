@@ -6,7 +6,7 @@ use super::{
     Stamp,
     authority::Authority,
     csr,
-    error::CaError,
+    error::{CaError, TokenError},
     issue::{CertificateSpec, MAX_LIVE_PER_INSTANCE, Signed},
     replica::Record,
     state::{CaState, Leaf},
@@ -42,6 +42,9 @@ impl Authority {
         let live = || state.leaves.iter().filter(|leaf| leaf.is_live(now));
         if live().count() >= MAX_LIVE {
             return Err(CaError::Full { what: "unexpired certificates", max: MAX_LIVE });
+        }
+        if state.leaves.iter().any(|leaf| leaf.claim == claim && leaf.removed_at().is_some()) {
+            return Err(CaError::Token(TokenError::Removed));
         }
         // By token and not by name, under which the pods of a StatefulSet return any number of times.
         if live().filter(|leaf| leaf.claim == claim).count() >= MAX_LIVE_PER_INSTANCE {

@@ -57,6 +57,9 @@ pub struct ReplicaNote {
     /// The last [`Authority::sync_request`] after which the store was read and merged.
     #[serde(default)]
     pub answered: u64,
+    /// Names of the voters of the store, and whether each is alive.
+    #[serde(default)]
+    pub voters: Vec<(String, bool)>,
 }
 
 impl Authority {

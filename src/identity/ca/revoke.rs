@@ -58,6 +58,31 @@ impl Authority {
         Ok(revoked)
     }
 
+    /// Returns all recorded certificates, also those that have recently expired, in the order in which they were signed.
+    ///
+    /// # Errors
+    /// As [`Authority::open`].
+    pub fn leaves(&self) -> Result<Vec<Leaf>, CaError> {
+        Ok(self.state()?.leaves)
+    }
+
+    /// Revokes all certificates of an instance for good: no token from before can give it another one under this name.
+    /// Returns them.
+    ///
+    /// # Errors
+    /// As [`Authority::open`].
+    pub fn remove_instance(&self, instance: &Leaf, now: SystemTime) -> Result<Vec<Leaf>, CaError> {
+        let now = Stamp::from(now);
+        let (removed, _) = self.update(now, |state| {
+            let revocation = Revocation { at: now, reason: Reason::PrivilegeWithdrawn };
+            let own = state.leaves.iter_mut().filter(|leaf| leaf.is_of_same_instance(instance));
+            Ok(own
+                .map(|leaf| Leaf { revoked: Some(*leaf.revoked.get_or_insert(revocation)), ..leaf.clone() })
+                .collect())
+        })?;
+        Ok(removed)
+    }
+
     /// Returns the revocation lists of all trusted roots in PEM. Renews them after half of their validity.
     ///
     /// # Errors

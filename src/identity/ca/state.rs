@@ -95,6 +95,18 @@ impl Leaf {
         self.not_after > now && self.revoked.is_none()
     }
 
+    /// Whether both are the same certificate, or belong to the same named instance.
+    pub fn is_of_same_instance(&self, other: &Self) -> bool {
+        self.serial == other.serial || (self.node.is_some() && self.instance() == other.instance())
+    }
+
+    /// When its instance was removed from the mesh, if it was.
+    pub(super) fn removed_at(&self) -> Option<Stamp> {
+        self.revoked
+            .filter(|revocation| revocation.reason == Reason::PrivilegeWithdrawn)
+            .map(|revocation| revocation.at)
+    }
+
     pub(super) fn instance(&self) -> (&SpiffeId, Option<&NodeName>) {
         (&self.identity, self.node.as_ref())
     }

@@ -6,7 +6,12 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::packet::{FactRecord, FullState, MalformedPacket, MemberDigest};
+use super::{
+    packet::{FactRecord, FullState, MalformedPacket, MemberDigest},
+    removal::{Removal, RemovalStep},
+    view::MemberId,
+};
+use outrigger_types::{OperatorKey, Secret, sign};
 
 /// A member's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +38,7 @@ pub enum SyncRequest {
     },
     /// Exchanges the full state.
     Everything(MemberInfo, FullState),
-    /// Changes the keyring.
+    /// Changes the keyring of a member that knows no operator token.
     Keyring(KeyChange),
     /// Asks for a confirmation that the server's requests follow this description. Unknown to releases up to 0.2.
     Notice(MemberInfo, Notice),
@@ -46,7 +51,80 @@ pub enum SyncRequest {
         /// Only the subscriber knows its format.
         body: Bytes,
     },
+    /// Changes the keyring in the name of the operator. Unknown to releases up to 0.3, like all that follow.
+    SignedKeyring(SignedKeyChange),
+    /// Takes a step of the removal of a machine.
+    Remove(Removal, RemovalStep),
+    /// Compares the client with the server, which may have the same ID.
+    Twin(Twin),
 }
+
+impl SyncRequest {
+    /// The client's description, if the request has one.
+    pub fn description(&self) -> Option<&MemberInfo> {
+        match self {
+            Self::Hello(info)
+            | Self::Compare { card: info, .. }
+            | Self::Everything(info, _)
+            | Self::Notice(info, _) => Some(info),
+            Self::Keyring(_)
+            | Self::OpenQueries
+            | Self::Query { .. }
+            | Self::SignedKeyring(_)
+            | Self::Remove(..)
+            | Self::Twin(_) => None,
+        }
+    }
+}
+
+/// A process, as it describes itself to another one with the same member ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Twin {
+    /// Its member ID.
+    pub id: MemberId,
+    /// Its current generation.
+    #[serde(deserialize_with = "super::packet::life")]
+    pub generation: u64,
+    /// Its gossip address.
+    pub address: SocketAddr,
+    /// Its first generation, and a random number. A copy of a data directory starts after the generation that is stored
+    /// there, so it is the later one whatever its clock says.
+    pub start: (u64, u32),
+    /// Whether it has given way to another process.
+    pub is_copy: bool,
+    /// Whether any member has admitted it.
+    pub was_admitted: bool,
+}
+
+/// A change of the keyring that the operator has signed for one member, for a short time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SignedKeyChange {
+    /// The change.
+    pub change: KeyChange,
+    at_ms: u64,
+    signature: Vec<u8>,
+}
+
+impl SignedKeyChange {
+    /// Signs `change` for the member `to`; `None` if `token` is no operator's token.
+    pub fn new(change: KeyChange, to: MemberId, token: &Secret, now_ms: u64) -> Option<Self> {
+        let signature = sign(token.expose(), &Self::signed_bytes(&change, to, now_ms))?;
+        Some(Self { change, at_ms: now_ms, signature })
+    }
+
+    /// Whether the operator with this key has recently signed it for the member `own`.
+    pub fn is_signed_by(&self, operator: &OperatorKey, own: MemberId, now_ms: u64) -> bool {
+        now_ms.abs_diff(self.at_ms) <= MAX_CLOCK_SKEW_MS
+            && operator.verify(&Self::signed_bytes(&self.change, own, self.at_ms), &self.signature)
+    }
+
+    fn signed_bytes(change: &KeyChange, to: MemberId, at_ms: u64) -> Vec<u8> {
+        encode(&("outrigger keyring", change, to, at_ms))
+    }
+}
+
+/// As for all other signatures of the operator.
+const MAX_CLOCK_SKEW_MS: u64 = 5 * 60 * 1000;
 
 /// Occasion of a notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,6 +181,10 @@ pub enum SyncReply {
     Confirmed(Usage),
     /// The response to a query.
     Answer(Bytes),
+    /// Rejected: this order has replaced the client's gossip key. Unknown to releases up to 0.3, like all that follow.
+    KeyReplaced(Removal),
+    /// The server has the client's ID.
+    Twin(Twin),
 }
 
 /// Encodes a message.

@@ -8,6 +8,7 @@ pub mod lifeguard;
 pub mod machine;
 pub mod message;
 pub mod packet;
+pub mod removal;
 pub mod roster;
 pub mod tuning;
 pub mod view;

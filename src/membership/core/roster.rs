@@ -122,6 +122,13 @@ impl Roster {
         is_new
     }
 
+    /// Counts the end of a member as a departure instead of a failure.
+    pub fn mark_left(&mut self, id: MemberId) {
+        if let Some(record) = self.records.get_mut(&id) {
+            record.has_left = true;
+        }
+    }
+
     /// Removes the facts of members without a state.
     pub fn drop_orphans(&mut self) {
         let statuses = &self.statuses;

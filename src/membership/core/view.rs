@@ -5,7 +5,7 @@ use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use super::fact::Facts;
-use outrigger_types::{Mono, text_enum};
+use outrigger_types::{CERTIFICATE_TAG, Mono, text_enum};
 
 /// ID of a node, for the lifetime of its data directory. Chosen at random.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -131,6 +131,14 @@ pub struct MembershipView {
     pub join_state: JoinState,
     /// Members whose listeners stay open while they restart, as they were before.
     pub restarting: Vec<Arc<Member>>,
+    /// Members that the operator has removed. They are not among `members`.
+    pub removed: Vec<Arc<Member>>,
+    /// Members that have presented a revoked certificate.
+    pub revoked: Vec<MemberId>,
+    /// Addresses of other processes that were started with a copy of this node's data directory.
+    pub copies: Vec<SocketAddr>,
+    /// If this process is such a copy, the address of the original. It then takes no part in the mesh.
+    pub original: Option<SocketAddr>,
 }
 
 impl MembershipView {
@@ -142,6 +150,12 @@ impl MembershipView {
     /// Number of members in `state`.
     pub fn count(&self, state: MemberState) -> usize {
         self.members.iter().filter(|member| member.state == state).count()
+    }
+
+    /// Whether `member` has presented a revoked certificate, or says that it has one.
+    pub fn is_revoked(&self, member: &Member) -> bool {
+        self.revoked.contains(&member.id)
+            || member.facts.as_ref().is_some_and(|facts| facts.tags.get(CERTIFICATE_TAG) == Some("revoked"))
     }
 
     /// Whether `member` has ended, and a live or later one has its node name, as after the loss of a data directory.

@@ -1,101 +1,185 @@
 //! Changes of the keyring, first on this node, then on every live member that can be reached. A new key must be on all
-//! members before it is used, and an old one must be unused before it is removed.
+//! members before it is used, and an old one must be unused before it is removed. Each member checks for itself that the
+//! operator has ordered the change.
 
 use std::{net::SocketAddr, sync::Arc};
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
 use tokio::sync::oneshot;
 
 use super::{
     Driver,
-    peer_sync::{TaskResult, call_member},
+    peer_sync::{PeerResponse, TaskResult, call_member},
 };
 use crate::{
-    Facts, GossipKey, GossipKeyId, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport,
-    MembershipView,
-    connection::{KeyChange, SESSION_TIMEOUT, SyncRequest},
-    core::encryption::{Keyring, MAX_KEYS},
+    GossipKey, GossipKeyId, GossipKeyUsage, KeyringCommand, KeyringError, KeyringOrder, KeyringReport,
+    Member, MemberId, MembershipView,
+    connection::{CallError, KeyChange, MemberConnector, SESSION_TIMEOUT, SyncRequest},
+    core::{
+        encryption::{Keyring, MAX_KEYS},
+        message::SignedKeyChange,
+        removal::{Removal, RemovalStep},
+    },
 };
+use outrigger_identity::TlsRefusal;
 use outrigger_rt::clock;
 
+/// The responses of the members to an order.
+pub(super) struct OrderOutcome {
+    results: Vec<(Arc<Member>, Result<PeerResponse, CallError>)>,
+    reply: oneshot::Sender<Result<KeyringReport, KeyringError>>,
+}
+
 impl Driver {
-    /// Executes a command on this node and sends it to all other members.
-    pub(super) fn run_keyring_command(
+    /// Executes an order on this node and sends it to all other members.
+    pub(super) fn run_keyring_order(
         &mut self,
-        command: &KeyringCommand,
+        order: KeyringOrder,
         reply: oneshot::Sender<Result<KeyringReport, KeyringError>>,
     ) {
         // The key that was in use before the change; all members can decrypt it.
         let old_keyring = self.keyring.clone();
-        if let Err(error) = self.validate_command(command).and_then(|()| self.execute(command)) {
+        let executed = match &order {
+            KeyringOrder::Command(command, _) => {
+                self.validate_command(command).and_then(|()| self.execute(command, THIS_NODE))
+            }
+            KeyringOrder::Removal(removal, step) => self.apply_removal(removal, *step, THIS_NODE),
+        };
+        if let Err(error) = executed {
             let _ = reply.send(Err(error));
             return;
         }
-        let request = SyncRequest::Keyring(match command {
-            KeyringCommand::Install(key) => KeyChange::Install(key.expose().to_owned()),
-            KeyringCommand::Use(id) => KeyChange::Use(id.0),
-            KeyringCommand::Remove(id) => KeyChange::Remove(id.0),
-        });
-        let others = self.live_others();
-        let done = vec![Arc::clone(&self.machine.own_record().facts.node)];
-        let connector = self.connector.clone();
+        let (others, connector) = (self.live_others(), self.connector.clone());
         self.peer_sync.tasks.spawn(async move {
-            let mut report = KeyringReport { done, failed: Vec::new() };
-            let mut responses = Vec::new();
-            // In batches with a time limit, so that a slow member does not delay the others for long.
-            for batch in others.chunks(MAX_CONCURRENT) {
-                let calls = batch.iter().map(async |(address, facts)| {
-                    (
-                        facts,
-                        call_member(&connector, *address, &request, None, &old_keyring, SESSION_TIMEOUT / 4)
-                            .await,
-                    )
-                });
-                for (facts, result) in join_all(calls).await {
-                    let node = Arc::clone(&facts.node);
-                    match result {
-                        Ok(response) => {
-                            report.done.push(node);
-                            responses.push(response);
-                        }
-                        Err(error) => report.failed.push((node, error.to_string())),
-                    }
+            let (order, connector, old_keyring) = (&order, &connector, &old_keyring);
+            let call = |member: Arc<Member>| async move {
+                let result = send_order(connector, (member.id, member.address), order, old_keyring).await;
+                (member, result)
+            };
+            let calls: Vec<_> = others.into_iter().map(call).collect();
+            let results = stream::iter(calls).buffer_unordered(MAX_CONCURRENT).collect().await;
+            TaskResult::Ordered(OrderOutcome { results, reply })
+        });
+    }
+
+    /// Reports the responses to an order. A member with a revoked certificate is not meant to follow it.
+    pub(super) fn finish_keyring_order(&mut self, OrderOutcome { results, reply }: OrderOutcome) {
+        let mut report = KeyringReport {
+            done: vec![Arc::clone(&self.machine.own_record().facts.node)],
+            failed: Vec::new(),
+        };
+        for (member, result) in results {
+            let Some(node) = member.facts.as_ref().map(|facts| Arc::clone(&facts.node)) else { continue };
+            match result {
+                Ok(response) => {
+                    let _ = self.process_response(response);
+                    report.done.push(node);
+                }
+                Err(CallError::Tls(TlsRefusal::Revoked, _)) => _ = self.revoked.insert(member.id),
+                Err(error) => {
+                    self.follow_replaced_key(&error);
+                    report.failed.push((node, error.to_string()));
                 }
             }
-            report.done.sort_unstable();
-            report.failed.sort_unstable();
-            TaskResult::KeyringChanged { report, responses, reply }
-        });
+        }
+        report.done.sort_unstable();
+        report.failed.sort_unstable();
+        // Publish first, so that a later query of the keys includes this change.
+        self.publish();
+        // The client may have disconnected; the change stays in effect.
+        let _ = reply.send(Ok(report));
     }
 
-    /// Executes a change that another member has sent.
-    pub(super) fn apply_key_change(&mut self, change: KeyChange) -> Result<(), KeyringError> {
-        let command = match change {
-            KeyChange::Install(text) => {
-                let key =
-                    GossipKey::parse(&text).map_err(|error| KeyringError::Storage(error.to_string()))?;
-                KeyringCommand::Install(key)
-            }
-            KeyChange::Use(id) => KeyringCommand::Use(GossipKeyId(id)),
-            KeyChange::Remove(id) => KeyringCommand::Remove(GossipKeyId(id)),
+    /// Executes a change that the member `sender` has signed.
+    pub(super) fn apply_signed_change(
+        &mut self,
+        signed: SignedKeyChange,
+        sender: &str,
+    ) -> Result<(), KeyringError> {
+        let own = self.machine.own_record().id;
+        if self.operator.is_some_and(|operator| !signed.is_signed_by(&operator, own, clock::wall_ms())) {
+            return Err(KeyringError::NotSigned);
+        }
+        self.execute(&command(signed.change)?, sender)
+    }
+
+    /// Executes a change without a signature.
+    pub(super) fn apply_key_change(&mut self, change: KeyChange, sender: &str) -> Result<(), KeyringError> {
+        if self.operator.is_some() {
+            return Err(KeyringError::NotSigned);
+        }
+        self.execute(&command(change)?, sender)
+    }
+
+    /// Takes a step of a removal, and those before it.
+    pub(super) fn apply_removal(
+        &mut self,
+        removal: &Removal,
+        step: RemovalStep,
+        sender: &str,
+    ) -> Result<(), KeyringError> {
+        if self.operator.is_some_and(|operator| !removal.is_signed_by(&operator)) {
+            return Err(KeyringError::NotSigned);
+        }
+        let Some(keyring) = removal.applied_to(&self.keyring, step) else {
+            let is_done =
+                removal.new_key().is_some_and(|key| self.keyring.find(GossipKeyId::of(&key)).is_some());
+            return if is_done { Ok(()) } else { Err(KeyringError::Changed) };
         };
-        self.execute(&command)
+        let mut removals = (*self.connector.removals.load()).clone();
+        if removals.add(removal) {
+            if let Err(error) = self.data_dir.persist_removals(&removals) {
+                tracing::warn!(%error, "cannot write the list of removed machines to mesh.data_dir");
+            }
+            drop(self.connector.removals.swap(Arc::new(removals)));
+            tracing::warn!(
+                node = removal.machine.node,
+                sender,
+                "the operator has removed a machine from the mesh"
+            );
+        }
+        for id in removal.machine.members.iter().filter(|id| **id != self.twins.own.id) {
+            self.removed.insert(*id);
+            self.machine.roster.mark_left(*id);
+            // Earlier, the machine could still read this, and would refute it.
+            if step == RemovalStep::Retire {
+                self.machine.mark_dead(*id, clock::now());
+            }
+        }
+        self.replace_keyring(keyring, sender)
     }
 
-    /// Addresses and facts of the other live members.
-    fn live_others(&self) -> Vec<(SocketAddr, Arc<Facts>)> {
-        let members = self.machine.view(clock::now()).members.into_iter();
-        let others =
-            members.filter(|member| member.id != self.machine.own_record().id && member.state.is_live());
-        others.filter_map(|member| Some((member.address, Arc::clone(member.facts.as_ref()?)))).collect()
+    /// Takes the new key if `error` has the order of a removal that this node has missed.
+    pub(super) fn follow_replaced_key(&mut self, error: &CallError) {
+        if let CallError::KeyReplaced(removal) = error {
+            match self.apply_removal(removal, RemovalStep::Retire, "a member that was asked") {
+                Ok(()) => self.peer_sync.exchange_soon(),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot take the gossip key that has replaced this node's")
+                }
+            }
+        }
+    }
+
+    /// The other live members, apart from those that are removed or known to be revoked.
+    fn live_others(&self) -> Vec<Arc<Member>> {
+        let view = self.current_view();
+        counted(&view)
+            .filter(|member| view.own != Some(member.id) && member.facts.is_some())
+            .cloned()
+            .collect()
     }
 
     /// Checks whether all members can execute a command, as far as this node knows.
     fn validate_command(&self, command: &KeyringCommand) -> Result<(), KeyringError> {
         let others = self.live_others();
         let names = |predicate: &dyn Fn(&[u32]) -> bool| {
-            let facts = others.iter().map(|(_, facts)| facts).filter(|facts| predicate(&facts.keys));
-            facts.map(|facts| &*facts.node).collect::<Vec<_>>().join(", ")
+            let facts = others.iter().filter_map(|member| member.facts.as_ref());
+            facts
+                .filter(|facts| predicate(&facts.keys))
+                .map(|facts| &*facts.node)
+                .collect::<Vec<_>>()
+                .join(", ")
         };
         match command {
             KeyringCommand::Install(_) => Ok(()),
@@ -114,7 +198,7 @@ impl Driver {
         }
     }
 
-    fn execute(&mut self, command: &KeyringCommand) -> Result<(), KeyringError> {
+    fn execute(&mut self, command: &KeyringCommand, sender: &str) -> Result<(), KeyringError> {
         let mut keyring = self.keyring.clone();
         let (is_done, error) = match command {
             KeyringCommand::Install(key) => (keyring.install(key), KeyringError::Full(MAX_KEYS)),
@@ -124,9 +208,10 @@ impl Driver {
                 (keyring.remove(*id), KeyringError::InUse { id: *id, names })
             }
         };
-        if !is_done {
-            return Err(error);
-        }
+        if is_done { self.replace_keyring(keyring, sender) } else { Err(error) }
+    }
+
+    fn replace_keyring(&mut self, keyring: Keyring, sender: &str) -> Result<(), KeyringError> {
         // The file is small and rarely written. A key that could not be stored must not be advertised.
         let is_persisted = self
             .data_dir
@@ -140,20 +225,78 @@ impl Driver {
         let (primary, keys) = (keyring.primary(), keyring.keys().count());
         self.queries.keyring.send_replace(keyring.clone());
         self.keyring = keyring;
-        tracing::info!(%primary, keys, "gossip keyring changed");
+        tracing::info!(%primary, keys, sender, "gossip keyring changed");
         self.publish_facts();
         Ok(())
     }
 }
 
-/// Maximum number of members that are contacted concurrently.
-const MAX_CONCURRENT: usize = 16;
+/// Sends an order to a member. Release 0.3 closes the connection, and gets the changes of the keyring without a signature.
+async fn send_order(
+    connector: &MemberConnector,
+    (id, address): (MemberId, SocketAddr),
+    order: &KeyringOrder,
+    keyring: &Keyring,
+) -> Result<PeerResponse, CallError> {
+    let call =
+        async |request| call_member(connector, address, &request, None, keyring, SESSION_TIMEOUT / 4).await;
+    let changes = plain_changes(order);
+    let signed = match order {
+        KeyringOrder::Command(_, token) => (token.as_ref().zip(changes.first()))
+            .and_then(|(token, change)| SignedKeyChange::new(change.clone(), id, token, clock::wall_ms()))
+            .map(SyncRequest::SignedKeyring),
+        KeyringOrder::Removal(removal, step) => Some(SyncRequest::Remove(removal.clone(), *step)),
+    };
+    let mut result = Err(CallError::Closed);
+    if let Some(request) = signed {
+        result = call(request).await;
+    }
+    if matches!(result, Err(CallError::Closed)) {
+        for change in changes {
+            result = Ok(call(SyncRequest::Keyring(change)).await?);
+        }
+    }
+    result
+}
+
+/// What an order does to the keyring.
+fn plain_changes(order: &KeyringOrder) -> Vec<KeyChange> {
+    let install = |key: &GossipKey| KeyChange::Install(key.expose().to_owned());
+    match order {
+        KeyringOrder::Command(KeyringCommand::Install(key), _) => vec![install(key)],
+        KeyringOrder::Command(KeyringCommand::Use(id), _) => vec![KeyChange::Use(id.0)],
+        KeyringOrder::Command(KeyringCommand::Remove(id), _) => vec![KeyChange::Remove(id.0)],
+        KeyringOrder::Removal(removal, RemovalStep::Install) => {
+            removal.new_key().iter().map(install).collect()
+        }
+        KeyringOrder::Removal(removal, RemovalStep::Use) => {
+            removal.new_key().iter().map(|key| KeyChange::Use(GossipKeyId::of(key).0)).collect()
+        }
+        KeyringOrder::Removal(removal, RemovalStep::Retire) => {
+            removal.old_keys().map(|key| KeyChange::Remove(GossipKeyId::of(&key).0)).collect()
+        }
+    }
+}
+
+fn command(change: KeyChange) -> Result<KeyringCommand, KeyringError> {
+    Ok(match change {
+        KeyChange::Install(text) => KeyringCommand::Install(
+            GossipKey::parse(&text).map_err(|error| KeyringError::Storage(error.to_string()))?,
+        ),
+        KeyChange::Use(id) => KeyringCommand::Use(GossipKeyId(id)),
+        KeyChange::Remove(id) => KeyringCommand::Remove(GossipKeyId(id)),
+    })
+}
+
+/// The members that a rotation must not leave behind.
+fn counted(view: &MembershipView) -> impl Iterator<Item = &Arc<Member>> {
+    view.members.iter().filter(|member| member.state.is_live() && !view.is_revoked(member))
+}
 
 /// Counts the live members that have and use each key.
 pub(super) fn key_usage(keyring: &Keyring, view: &MembershipView) -> Vec<GossipKeyUsage> {
-    let live_keys = view.members.iter().filter(|member| member.state.is_live());
     let live_keys: Vec<&[u32]> =
-        live_keys.map(|member| member.facts.as_ref().map_or(&[][..], |facts| &facts.keys)).collect();
+        counted(view).map(|member| member.facts.as_ref().map_or(&[][..], |facts| &facts.keys)).collect();
     keyring
         .keys()
         .map(|(id, _)| GossipKeyUsage {
@@ -165,3 +308,8 @@ pub(super) fn key_usage(keyring: &Keyring, view: &MembershipView) -> Vec<GossipK
         })
         .collect()
 }
+
+/// Maximum number of members that are contacted concurrently.
+const MAX_CONCURRENT: usize = 32;
+/// The sender of an order that came through the admin API, whose audit log has the author.
+const THIS_NODE: &str = "this node";

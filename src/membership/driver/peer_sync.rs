@@ -10,15 +10,20 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::oneshot, task::JoinSet, time::timeout};
+use tokio::{task::JoinSet, time::timeout};
 
-use super::Driver;
+use super::{
+    Driver,
+    key_rotation::OrderOutcome,
+    twins::{Challenge, Meeting},
+};
 use crate::{
-    JoinState, KeyringError, KeyringReport, Lookup, MemberId, MemberState, Params, Seed,
+    JoinState, Lookup, MemberId, MemberState, Params, Seed,
     connection::{CallError, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest},
     core::{encryption::Keyring, packet::FullState, tuning::Tuning},
     event_log,
 };
+use outrigger_identity::TlsRefusal;
 use outrigger_rt::{clock, random};
 use outrigger_telemetry::metrics::{GossipDrop, GossipKind, GossipSide, JoinResult, PushPullResult};
 use outrigger_types::{Backoff, Mono};
@@ -54,11 +59,11 @@ pub(super) enum TaskResult {
     /// An identity check has ended.
     Handshake { id: MemberId, outcome: Box<Result<PeerResponse, CallError>> },
     /// All members were asked to change the keyring.
-    KeyringChanged {
-        report: KeyringReport,
-        responses: Vec<PeerResponse>,
-        reply: oneshot::Sender<Result<KeyringReport, KeyringError>>,
-    },
+    Ordered(OrderOutcome),
+    /// The old address of a newcomer was asked.
+    Challenged(Box<Challenge>),
+    /// This process was compared with another one, if that has its ID.
+    Compared(Option<Meeting>),
     /// The members were written to the data directory.
     Remembered,
     /// No result.
@@ -100,6 +105,8 @@ pub(super) struct PeerResponse {
     pub(super) info: MemberInfo,
     /// The service that the member has proved.
     pub(super) service: Option<Arc<str>>,
+    /// Serial number of the certificate with which it has.
+    serial: Option<Arc<str>>,
     pub(super) state: Option<FullState>,
     pub(super) bytes: (usize, usize),
 }
@@ -179,11 +186,19 @@ impl PeerSync {
             last_reconnect: Mono::ZERO,
         }
     }
+
+    /// Exchanges the state with the seeds and a member as soon as possible.
+    pub(super) fn exchange_soon(&mut self) {
+        (self.join.failures, self.next_seeds, self.next_push_pull) = (0, Mono::ZERO, Mono::ZERO);
+    }
 }
 
 impl Driver {
     /// Starts the tasks that are due.
     pub(super) fn start_due_tasks(&mut self) {
+        if self.twins.own.is_copy {
+            return;
+        }
         let now = clock::now();
         let peers = self.machine.num_peers();
         let sync = &mut self.peer_sync;
@@ -235,6 +250,7 @@ impl Driver {
     pub(super) fn join_state(&self) -> JoinState {
         let sync = &self.peer_sync;
         match sync.last_join {
+            _ if self.twins.own.is_copy => JoinState::Rejected,
             _ if sync.has_synced => JoinState::Joined,
             None if !sync.seeds.is_empty() || self.remembered.addresses().next().is_some() => {
                 JoinState::Trying
@@ -400,15 +416,9 @@ impl Driver {
             TaskResult::Handshake { id, outcome } => self.on_handshake(id, *outcome),
             TaskResult::Resolved(found) => self.resolved(found),
             TaskResult::PushPull(outcome) => self.on_push_pull(*outcome),
-            TaskResult::KeyringChanged { report, responses, reply } => {
-                for response in responses {
-                    let _ = self.process_response(response);
-                }
-                // Publish first, so that a later query of the keys includes this change.
-                self.publish();
-                // The client may have disconnected; the change stays in effect.
-                let _ = reply.send(Ok(report));
-            }
+            TaskResult::Ordered(outcome) => self.finish_keyring_order(outcome),
+            TaskResult::Challenged(challenge) => self.finish_challenge(*challenge),
+            TaskResult::Compared(meeting) => self.finish_comparison(meeting),
         }
     }
 
@@ -417,7 +427,13 @@ impl Driver {
         let reason = match outcome {
             Ok(response) if response.info.seen.id == id => self.process_response(response).err(),
             Ok(_) => Some("another member responded at its address".to_owned()),
-            Err(error) => Some(error.to_string()),
+            Err(error) => {
+                if matches!(error, CallError::Tls(TlsRefusal::Revoked, _)) {
+                    self.dirty |= self.revoked.insert(id);
+                }
+                self.follow_replaced_key(&error);
+                Some(error.to_string())
+            }
         };
         let Some(reason) = reason else {
             self.peer_sync.verify_backoffs.remove(&id);
@@ -481,16 +497,20 @@ impl Driver {
 
     fn record_failure(&mut self, error: &CallError) {
         self.journal.metrics.record_push_pull(push_pull_result(error));
-        if matches!(error, CallError::NameTaken(_)) {
+        self.follow_replaced_key(error);
+        if let CallError::NameTaken(address) = error {
+            self.compare_with(*address);
             self.journal.metrics.record_conflict();
             tracing::error!(node = %self.machine.own_record().facts.node, %error, "node name is already in use in the mesh (mesh.node)");
         }
         let Some(round) = &mut self.peer_sync.round else { return };
         round.result = match error {
             CallError::NameTaken(_) => JoinResult::Conflict,
-            CallError::Refused(_) | CallError::Decrypt(_) | CallError::Tls(..) | CallError::Closed => {
-                JoinResult::Refused
-            }
+            CallError::Refused(_)
+            | CallError::Decrypt(_)
+            | CallError::Tls(..)
+            | CallError::Closed
+            | CallError::KeyReplaced(_) => JoinResult::Refused,
             _ if round.result == JoinResult::Unresolved => JoinResult::Unreachable,
             _ => round.result,
         };
@@ -538,8 +558,9 @@ impl Driver {
     }
 
     /// Verifies the identity of a member and processes its response.
-    fn process_response(&mut self, response: PeerResponse) -> Result<(), String> {
-        let PeerResponse { info, service, state, bytes } = response;
+    pub(super) fn process_response(&mut self, response: PeerResponse) -> Result<(), String> {
+        let PeerResponse { info, service, serial, state, bytes } = response;
+        self.twins.own.was_admitted = true;
         self.journal.metrics.record_message(GossipKind::PushPull, GossipSide::Sent, bytes.0);
         self.journal.metrics.record_message(GossipKind::PushPull, GossipSide::Received, bytes.1);
         self.verify_identity(&info, service.as_deref())?;
@@ -552,6 +573,7 @@ impl Driver {
             self.machine.merge(state, id, now);
         }
         self.machine.record_verified(&info.seen, info.record, now);
+        self.record_certificate(id, serial);
         self.dirty = true;
         Ok(())
     }
@@ -580,9 +602,11 @@ fn push_pull_result(error: &CallError) -> PushPullResult {
     match error {
         CallError::Unreachable(_) | CallError::Io(_) => PushPullResult::Unreachable,
         CallError::TimedOut(_) => PushPullResult::Timeout,
-        CallError::Refused(_) | CallError::NameTaken(_) | CallError::Tls(..) | CallError::Closed => {
-            PushPullResult::Refused
-        }
+        CallError::Refused(_)
+        | CallError::NameTaken(_)
+        | CallError::Tls(..)
+        | CallError::Closed
+        | CallError::KeyReplaced(_) => PushPullResult::Refused,
         CallError::Decrypt(_) | CallError::Protocol => PushPullResult::Malformed,
     }
 }
@@ -609,7 +633,13 @@ pub(super) async fn call_member(
             }
             _ => return Err(CallError::Protocol),
         };
-        Ok(PeerResponse { info, service: session.service.clone(), state, bytes: session.bytes })
+        Ok(PeerResponse {
+            info,
+            service: session.service,
+            serial: session.serial,
+            state,
+            bytes: session.bytes,
+        })
     };
     timeout(time_limit, call).await.unwrap_or(Err(CallError::TimedOut(time_limit)))
 }
@@ -621,7 +651,7 @@ mod tests {
     #[tokio::test]
     async fn a_timeout_names_the_limit_that_has_passed() {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let connector = MemberConnector { cluster: "shop".into(), mesh: None, client_tls: None };
+        let connector = MemberConnector::plain("shop");
         let keyring = Keyring::new(crate::GossipKey::parse(&"ab".repeat(32)).unwrap());
         let request = SyncRequest::Keyring(crate::connection::KeyChange::Use(1));
         let (address, limit) = (silent.local_addr().unwrap(), Duration::from_millis(25));

@@ -1,22 +1,41 @@
 //! Handles requests of other members: who this node is, what it knows, and changes of the keyring. Rejects members with
 //! an invalid identity or a name that is taken. `peer_sync.rs` has this node's own requests.
 
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, PoisonError},
+};
+
 use tokio::{
     sync::{mpsc, oneshot},
     time::timeout,
 };
 
-use super::{Driver, InboundRequest};
+use super::Driver;
 use crate::{
+    KeyringError, MemberId,
     connection::{
         CallError, MAX_REQUESTS, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest,
     },
-    core::encryption::{DropReason, Keyring},
+    core::{
+        encryption::{DropReason, Keyring},
+        packet::MAX_MEMBERS,
+    },
     queries::Handover,
 };
 use outrigger_net::Stream;
 use outrigger_rt::clock;
 use outrigger_telemetry::metrics::{GossipKind, GossipSide};
+
+/// A request from a connection, with what is known about its client, and the channel for the response.
+pub(super) struct InboundRequest {
+    pub(super) request: SyncRequest,
+    /// The service that the client has proved, and the serial number of its certificate; `None` without mTLS.
+    service: Option<Arc<str>>,
+    serial: Option<Arc<str>>,
+    pub(super) ip: IpAddr,
+    pub(super) reply: oneshot::Sender<SyncReply>,
+}
 
 /// Metrics data of a handled connection.
 #[derive(Debug, Default)]
@@ -28,14 +47,40 @@ pub(super) struct SessionOutcome {
 }
 
 impl Driver {
-    /// Responds to a request: at once, or to a notice when it is applied.
-    pub(super) fn respond(&mut self, InboundRequest { request, service, reply }: InboundRequest) {
+    /// Responds to a request: at once, when its sender is known to displace nobody, or to a notice when it is applied.
+    pub(super) fn respond(&mut self, inbound: InboundRequest) {
         self.dirty |= self.unreached.take().is_some();
+        let is_plausible =
+            |info: &&MemberInfo| self.verify_identity(info, inbound.service.as_deref()).is_ok();
+        let displaced = inbound
+            .request
+            .description()
+            .filter(is_plausible)
+            .and_then(|info| self.machine.displaced_by(info));
+        let response = match (&inbound.request, displaced) {
+            (SyncRequest::Twin(_), _) => return self.handle(inbound),
+            _ if self.twins.own.is_copy => SyncReply::Refused("it is a copy of another member".to_owned()),
+            (_, None) => return self.handle(inbound),
+            // A challenge is such a request, so two members that wait for each other would never finish.
+            (SyncRequest::Hello(_), Some(_)) => SyncReply::Hello(self.machine.own_info()),
+            (_, Some(holder)) => return self.challenge(inbound, holder),
+        };
+        // The client may have disconnected.
+        drop(inbound.reply.send(response));
+    }
+
+    /// Responds to a request whose sender may be admitted.
+    pub(super) fn handle(&mut self, InboundRequest { request, service, serial, ip, reply }: InboundRequest) {
+        let sender = request.description().map(|info| info.seen.id);
         let notice = match &request {
             SyncRequest::Notice(info, notice) => Some((info.clone(), *notice)),
             _ => None,
         };
-        match (self.handle_request(request, service.as_deref()), notice) {
+        let response = self.handle_request(request, service, ip);
+        if let (Ok(_), Some(sender)) = (&response, sender) {
+            self.record_certificate(sender, serial);
+        }
+        match (response, notice) {
             (Ok(_), Some((info, notice))) => self.receive_notice(info, notice, reply),
             // The client may have disconnected.
             (response, _) => drop(reply.send(response.unwrap_or_else(|rejection| *rejection))),
@@ -46,8 +91,15 @@ impl Driver {
     fn handle_request(
         &mut self,
         request: SyncRequest,
-        service: Option<&str>,
+        proved: Option<Arc<str>>,
+        ip: IpAddr,
     ) -> Result<SyncReply, Box<SyncReply>> {
+        let service = proved.as_deref();
+        let sender = || service.map_or_else(|| ip.to_string(), |service| format!("{service} at {ip}"));
+        let refused = |error: KeyringError| {
+            tracing::warn!(sender = sender(), %error, "change of the gossip keyring rejected");
+            Box::new(SyncReply::Refused(error.to_string()))
+        };
         match request {
             SyncRequest::Hello(info) | SyncRequest::Notice(info, _) => self.admit_member(info, service)?,
             SyncRequest::Compare { card: info, digest, .. } => {
@@ -70,15 +122,33 @@ impl Driver {
             SyncRequest::OpenQueries | SyncRequest::Query { .. } => {
                 return Ok(SyncReply::Refused("the connection is not open for queries".to_owned()));
             }
-            SyncRequest::Keyring(change) => {
-                self.apply_key_change(change)
-                    .map_err(|error| Box::new(SyncReply::Refused(error.to_string())))?;
+            SyncRequest::Keyring(change) => self.apply_key_change(change, &sender()).map_err(refused)?,
+            SyncRequest::SignedKeyring(signed) => {
+                self.apply_signed_change(signed, &sender()).map_err(refused)?
+            }
+            SyncRequest::Remove(removal, step) => {
+                self.apply_removal(&removal, step, &sender()).map_err(refused)?
+            }
+            SyncRequest::Twin(other) => {
+                // The file of a copy may still advertise the address of the original.
+                let is_copied = other.address == self.twins.own.address;
+                let address =
+                    if is_copied { SocketAddr::new(ip, other.address.port()) } else { other.address };
+                let own = self.meet((other, proved, address));
+                return Ok(
+                    own.map_or_else(|| SyncReply::Refused("it is no copy".to_owned()), SyncReply::Twin)
+                );
             }
         }
         Ok(SyncReply::Hello(self.machine.own_info()))
     }
 
     fn admit_member(&mut self, info: MemberInfo, service: Option<&str>) -> Result<(), Box<SyncReply>> {
+        let own = self.machine.own_info().seen;
+        if info.seen.id == own.id && info.seen.generation != own.generation {
+            // The client then compares itself with this process.
+            return Err(Box::new(SyncReply::NameTaken { address: own.address }));
+        }
         if let Err(reason) = self.verify_identity(&info, service) {
             tracing::warn!(address = %info.seen.address, node = %info.record.facts.node, reason = %reason, "member rejected: identity check failed");
             return Err(Box::new(SyncReply::Refused(reason)));
@@ -97,6 +167,21 @@ impl Driver {
         self.machine.record_verified(&info.seen, info.record, now);
         self.dirty = true;
         Ok(())
+    }
+
+    /// Records that a member has just presented a valid certificate, if it has one. If it was removed or revoked, it has
+    /// been invited again.
+    pub(super) fn record_certificate(&mut self, member: MemberId, serial: Option<Arc<str>>) {
+        let Some(serial) = serial.filter(|serial| !self.connector.removals.load().bans(serial)) else {
+            return;
+        };
+        self.removed.remove(&member);
+        self.revoked.remove(&member);
+        let mut serials = self.serials.lock().unwrap_or_else(PoisonError::into_inner);
+        if serials.len() > MAX_MEMBERS {
+            serials.retain(|id, _| self.machine.state(*id).is_some());
+        }
+        serials.insert(member, serial);
     }
 
     /// Records the metrics of a handled connection.
@@ -119,7 +204,7 @@ impl Driver {
 /// Handles the requests of one connection within its time limit, or passes it on to `queries`.
 pub(super) async fn serve_session(
     connector: MemberConnector,
-    stream: Stream,
+    (stream, ip): (Stream, IpAddr),
     keyring: Keyring,
     requests: mpsc::Sender<InboundRequest>,
     queries: mpsc::Sender<Handover>,
@@ -129,7 +214,7 @@ pub(super) async fn serve_session(
         let mut session = connector.accept(stream).await?;
         let mut admitted = None;
         for _ in 0..MAX_REQUESTS {
-            let request = session.recv_request(&keyring).await;
+            let request = connector.recv_request(&mut session, &keyring).await;
             outcome.bytes = session.bytes;
             let Some(request) = request? else { break };
             if request == SyncRequest::OpenQueries
@@ -141,7 +226,8 @@ pub(super) async fn serve_session(
             }
             let member = if let SyncRequest::Hello(member) = &request { Some(member.clone()) } else { None };
             let (reply, reply_rx) = oneshot::channel();
-            let inbound = InboundRequest { request, service: session.service.clone(), reply };
+            let (service, serial) = (session.service.clone(), session.serial.clone());
+            let inbound = InboundRequest { request, service, serial, ip, reply };
             if requests.send(inbound).await.is_err() {
                 break;
             }

@@ -168,10 +168,10 @@ async fn an_older_release_is_remembered_until_it_restarts() {
     let older = async {
         let (stream, keyring) = (listener.accept().await.unwrap().0, asked.pool().keyring());
         let mut session = asked.pool().connector.accept(Stream::Tcp(stream)).await.unwrap();
-        session.recv_request(&keyring).await.unwrap();
+        crate::connection::MemberConnector::plain("").recv_request(&mut session, &keyring).await.unwrap();
         let hello = SyncReply::Hello(asked.driver.own.borrow().clone().unwrap());
         session.reply(&hello, &keyring).await.unwrap();
-        session.recv_request(&keyring).await.unwrap();
+        crate::connection::MemberConnector::plain("").recv_request(&mut session, &keyring).await.unwrap();
     };
     let ask = || queries.ask(asked.id, "echo", Vec::new(), LIMIT);
     assert_eq!(tokio::join!(ask(), older).0, Err(QueryError::Unsupported));

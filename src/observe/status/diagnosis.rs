@@ -40,6 +40,9 @@ pub(super) fn causes(asker: &str, reports: &[Answer<Report>], silent: &[Cause]) 
     causes
 }
 
+/// A setting of one machine, which its own status has. It is the cause of nothing.
+const UNRESTRICTED: &str = "admin-unrestricted";
+
 #[derive(Default)]
 struct Diagnosis<'a> {
     graph: Graph<'a>,
@@ -79,7 +82,7 @@ impl<'a> Diagnosis<'a> {
         let Answer { node, service, body } = member;
         self.instance(node, service);
         let is_of_call = |one: &Condition| body.calls.iter().any(|call| is_about(one, call));
-        for condition in body.conditions.iter().filter(|one| !is_of_call(one)) {
+        for condition in body.conditions.iter().filter(|one| !is_of_call(one) && one.name != UNRESTRICTED) {
             let problem = self.graph.add(Vertex::Problem(cause(member, condition)));
             // A drained instance gets no requests while its service has another one.
             let is_spare =

@@ -414,8 +414,9 @@ async fn send_body(mut stream: SendStream<Bytes>, mut body: Bytes) -> Result<(),
 
 async fn handle_call(state: &RpcConnectionState, request: Request<RecvStream>) -> Result<Bytes, Refusal> {
     let port = &state.port;
+    let untrusted = |status| Err(Refusal::new(status, "the certificate is no longer trusted"));
     if !state.is_trusted() {
-        return Err(Refusal::new(StatusCode::FORBIDDEN, "the certificate is no longer trusted"));
+        return untrusted(StatusCode::FORBIDDEN);
     }
     let name = request.uri().path().strip_prefix(wire::PATH_PREFIX);
     let method = name.filter(|_| request.method() == http::Method::POST).and_then(Method::parse);
@@ -447,6 +448,10 @@ async fn handle_call(state: &RpcConnectionState, request: Request<RecvStream>) -
         port.handler.handle(Call { method, from, caller, operator_signature, body, deadline }).await
     };
     let response = timeout_at(clock::instant(deadline), handling).await.map_err(|_| timed_out())??;
+    // A call that has waited for changes must not bring them to a client that was revoked meanwhile.
+    if !state.is_trusted() {
+        return untrusted(StatusCode::BAD_GATEWAY);
+    }
     if response.len() > MAX_BODY_SIZE {
         let text = format!("the response is longer than {MAX_BODY_SIZE} bytes");
         return Err(Refusal::new(StatusCode::BAD_GATEWAY, text));

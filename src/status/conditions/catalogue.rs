@@ -31,7 +31,7 @@ const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/li
                             shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 55] = [
+pub(super) static ALL: [Kind; 58] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
@@ -106,6 +106,14 @@ pub(super) static ALL: [Kind; 55] = [
         .remedy(FIND_CAUSE),
     self_logged("name-unresolved", Warning, &[Outbound], Service(service::name_unresolved))
         .remedy("correct the name or the DNS server; until then the last known addresses are used"),
+    self_logged("member-is-copy", Error, &[Inbound, Outbound, Shared], Once(shared::member_is_copy)).remedy(
+        "stop this sidecar, empty its directories, and join with a new invitation; to move the member here instead, stop \
+         the original and restart this sidecar",
+    ),
+    self_logged("member-copied", Warning, &[], Each(shared::member_copied)).remedy(
+        "stop the copy, empty its directories, and let it join with a new invitation; if somebody else has the copy, \
+         remove this member with `outrigger members remove`",
+    ),
     self_logged("mesh-not-joined", Error, &[Outbound, Shared], Once(shared::mesh_not_joined))
         .remedy("change `mesh.node` if the name is taken; otherwise compare `join`, `cluster` and the gossip key in `mesh` \
          with a sidecar that has joined, and check that others reach this one at `mesh.advertise`"),
@@ -182,6 +190,9 @@ pub(super) static ALL: [Kind; 55] = [
         .remedy("check the API server and the ClusterRole `outrigger`; running pods use what they know"),
     self_logged("restart-awaited", Note, &[], Once(process::restart_awaited))
         .remedy("restart the sidecar at a convenient time"),
+    // A setting is no event for the log.
+    self_logged("admin-unrestricted", Note, &[], Once(process::admin_unrestricted))
+        .remedy("set `admin.restricted: true`, and restart the sidecar"),
     self_logged("span-export-failing", Note, &[], Once(process::span_export_failing))
         .remedy("check the collector and `telemetry.tracing.export`; requests are not affected"),
 ];

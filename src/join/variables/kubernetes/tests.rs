@@ -114,6 +114,7 @@ impl Cluster {
             node: None,
             dir: Some(self.dir.join(name)),
             port_offset: self.address.port() - ServerAddress::DEFAULT_PORT,
+            restrict_admin: false,
             pod: None,
         };
         let join = self.address.to_string();

@@ -245,7 +245,7 @@ impl Machine {
     }
 
     /// Starts a generation later than this one and than `generation`, if there is one.
-    fn start_generation_after(&mut self, generation: u64) {
+    pub(super) fn start_generation_after(&mut self, generation: u64) {
         let next = self.swim.identity().next_generation(generation);
         let sent = self.hooks.out.len();
         if !self.has_left && self.swim.change_identity(next, &mut self.hooks).is_ok() {

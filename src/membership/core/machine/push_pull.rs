@@ -155,7 +155,7 @@ impl Machine {
         self.merge(remote, digest.id, now);
     }
 
-    /// Declares a member dead after another member has taken its address.
+    /// Declares a member dead after another member has taken its address, or the operator has removed it.
     pub fn mark_dead(&mut self, id: MemberId, now: Mono) {
         self.hooks.now = now;
         let found = self.swim.iter_membership_state().find(|member| member.id().id == id);
@@ -206,6 +206,30 @@ impl Machine {
     /// The facts of a member.
     pub fn facts(&self, id: MemberId) -> Option<&Facts> {
         self.roster.record(id).map(|record| &record.facts)
+    }
+
+    /// Returns the live member that would lose its place if `newcomer` were admitted: another process with its ID, or one
+    /// with its name and address. Usually that is an earlier start of the newcomer itself.
+    pub fn displaced_by(&self, newcomer: &MemberInfo) -> Option<(MemberId, SocketAddr)> {
+        let MemberInfo { seen, record } = newcomer;
+        let is_other_process = |known: &&MemberStatus| {
+            known.address != seen.address
+                || known.generation < seen.generation
+                || self.facts(seen.id).is_some_and(|facts| facts.service != record.facts.service)
+        };
+        let same_id =
+            self.roster.status_of(seen.id).filter(|known| known.state.is_live()).filter(is_other_process);
+        let same_name =
+            || self.roster.find_by_name(&record.facts.node, seen.id).filter(|(_, at)| *at == seen.address);
+        same_id.map(|known| (seen.id, known.address)).or_else(same_name)
+    }
+
+    /// Takes this node's place back from a copy that members know in `generation`.
+    pub fn supersede(&mut self, generation: u64, now: Mono) {
+        self.hooks.now = now;
+        if generation >= self.generation() {
+            self.start_generation_after(generation);
+        }
     }
 
     /// Returns another live member with this name, except for `except`.

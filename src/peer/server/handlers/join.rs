@@ -41,7 +41,11 @@ pub(super) fn hint(error: TokenError) -> &'static str {
         TokenError::Expired => {
             "get a new one with `outrigger invite SERVICE` on a server; `--ttl` sets its lifetime"
         }
-        TokenError::Revoked | TokenError::OldRoot | TokenError::NoInvitation | TokenError::OtherService => {
+        TokenError::Revoked
+        | TokenError::OldRoot
+        | TokenError::NoInvitation
+        | TokenError::OtherService
+        | TokenError::Removed => {
             "get one for the service of this machine with `outrigger invite SERVICE` on a server"
         }
     }

@@ -7,6 +7,7 @@ use outrigger_certificates::identity::Invalidity;
 use outrigger_identity::CertificateStatus;
 use outrigger_peer::validity_period;
 use outrigger_rt::Phase;
+use outrigger_types::EndpointAddress;
 
 /// Share of a certificate's lifetime that is left when a missing renewal is reported: one part in this many.
 const EXPIRY_WARN_DIVISOR: u32 = 5;
@@ -62,6 +63,14 @@ pub(super) fn kubernetes_failing(input: &ConditionInput<'_>) -> Option<Finding> 
 pub(super) fn restart_awaited(input: &ConditionInput<'_>) -> Option<Finding> {
     let keys = &input.running.pending_restart;
     (!keys.is_empty()).then(|| finding(format!("these changed keys require a restart: {}", keys.join(", "))))
+}
+
+/// Only in a mesh with an operator, as `init` makes it: elsewhere every member may change nearly everything anyway.
+pub(super) fn admin_unrestricted(input: &ConditionInput<'_>) -> Option<Finding> {
+    let admin = &input.running.bundle.admin;
+    let is_open = matches!(admin.address, EndpointAddress::Tcp(_)) && admin.access.token.is_none();
+    let text = "every user of this machine can change who may call this service, drain it, and use the keys of all applications";
+    (is_open && !admin.access.is_restricted && admin.access.operator.is_some()).then(|| finding(text))
 }
 
 pub(super) fn span_export_failing(input: &ConditionInput<'_>) -> Option<Finding> {

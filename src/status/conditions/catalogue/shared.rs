@@ -29,8 +29,22 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(15);
 pub(super) fn mesh_not_joined(input: &ConditionInput<'_>) -> Option<Finding> {
     let members = input.parts.membership.as_ref().map(Handle::view)?;
     let is_outside = members.count(MemberState::Alive) <= 1 || members.join_state == JoinState::Trying;
-    let problem = members.join_problem.as_ref().filter(|_| is_outside)?;
+    let problem = members.join_problem.as_ref().filter(|_| is_outside && members.original.is_none())?;
     Some(finding(format!("this sidecar cannot join its mesh: {problem}")))
+}
+
+pub(super) fn member_is_copy(input: &ConditionInput<'_>) -> Option<Finding> {
+    let original = input.parts.membership.as_ref()?.view().original?;
+    Some(finding(format!(
+        "this sidecar was started with a copy of the files of the member at {original}, and takes no part in the mesh"
+    )))
+}
+
+pub(super) fn member_copied(input: &ConditionInput<'_>) -> Vec<Finding> {
+    let view = input.parts.membership.as_ref().map(Handle::view).unwrap_or_default();
+    let describe =
+        |copy| format!("a sidecar at {copy} runs with a copy of this member's files; it gets no requests");
+    view.copies.iter().map(|copy| finding_for(&copy.to_string(), describe(copy))).collect()
 }
 
 pub(super) fn mesh_cut_off(input: &ConditionInput<'_>) -> Option<Finding> {

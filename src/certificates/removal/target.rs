@@ -1,0 +1,212 @@
+//! Finds the machine that a name stands for, and says what its removal means. The records of the certificate authority
+//! decide, because the machine itself can gossip any name.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use super::{RemovalError, Remover};
+use crate::replica::with_authority;
+use outrigger_identity::ca::{Authority, Leaf, Stamp};
+use outrigger_membership::{Handle, Member, MemberId, MemberState, MembershipView};
+use outrigger_rt::clock;
+use outrigger_store::{Level, Readable as _, Replica, SERVICES_PREFIX, Store};
+use outrigger_store_core::key::Key;
+use outrigger_types::counted;
+
+/// The machine to remove.
+pub(super) struct Target {
+    pub(super) node: String,
+    pub(super) service: String,
+    /// One of its certificates; `None` if all have expired long ago.
+    pub(super) certificate: Option<Leaf>,
+    /// The members that have its name, and are not known to be another machine.
+    named: Vec<MemberId>,
+    /// IDs of its replicas of the store.
+    pub(super) replicas: Vec<String>,
+    /// Whether it may have the key of the certificate authority.
+    pub(super) is_server: bool,
+}
+
+impl Target {
+    /// `name` is `NODE` or `SERVICE/NODE`.
+    pub(super) async fn find(name: &str, remover: &Remover) -> Result<Self, RemovalError> {
+        let (wanted, node) =
+            name.split_once('/').map_or((None, name), |(service, node)| (Some(service), node));
+        let is_wanted = |service: &str| wanted.is_none_or(|wanted| wanted == service);
+        let (leaves, view) =
+            (with_authority(&remover.authority, Authority::leaves).await?, remover.members.view());
+        let presented = |member: &Member| {
+            let serial = remover.members.serial_of(member.id)?;
+            leaves.iter().find(|leaf| leaf.serial.to_string() == *serial)
+        };
+        let has_name = |member: &&Arc<Member>| {
+            member.facts.as_ref().is_some_and(|facts| *facts.node == *node && is_wanted(&facts.service))
+        };
+        let mut named: Vec<&Arc<Member>> = known(&view).filter(has_name).collect();
+        let has_node = |leaf: &&Leaf| {
+            leaf.node.as_ref().is_some_and(|own| own.as_str() == node)
+                && leaf.identity.service().is_some_and(is_wanted)
+        };
+        let mut own: Vec<&Leaf> = leaves.iter().filter(has_node).collect();
+        if own.is_empty() {
+            // `mesh.node` differs from `mtls.ca.node`.
+            own.extend(named.iter().filter_map(|member| presented(member)));
+        }
+        let certificate = only_instance(&own, node)?.cloned();
+        let is_its = |leaf: &Leaf| certificate.as_ref().is_some_and(|own| own.is_of_same_instance(leaf));
+        named.retain(|member| presented(member).is_none_or(is_its));
+        named.extend(known(&view).filter(|member| presented(member).is_some_and(is_its)));
+        if named.iter().any(|member| view.own == Some(member.id)) {
+            return Err(RemovalError::Refused(format!(
+                "`{node}` is this server: run the command on another one"
+            )));
+        }
+        let is_unrevocable = |member: &&Arc<Member>| {
+            member.state.is_live() && member.is_identified && !view.is_revoked(member)
+        };
+        if certificate.is_none() && named.iter().any(is_unrevocable) {
+            return Err(RemovalError::Refused(format!(
+                "`{node}` has a certificate that this authority has not issued"
+            )));
+        }
+        let status = remover.store.as_ref().and_then(Store::status).unwrap_or_default();
+        let is_its_replica = |replica: &&Replica| {
+            named.iter().any(|member| member.id.to_string() == replica.id)
+                || (replica.node == node && known(&view).all(|member| member.id.to_string() != replica.id))
+        };
+        let replicas: Vec<String> = status
+            .voters
+            .iter()
+            .chain(&status.standbys)
+            .filter(is_its_replica)
+            .map(|replica| replica.id.clone())
+            .collect();
+        let facts = || named.iter().filter_map(|member| member.facts.as_ref());
+        let service = certificate
+            .as_ref()
+            .and_then(|leaf| leaf.identity.service())
+            .or(facts().next().map(|facts| &*facts.service));
+        if service.is_none() && replicas.is_empty() {
+            return Err(RemovalError::Unknown(name.to_owned()));
+        }
+        let service = service.unwrap_or_default().to_owned();
+        // A member may claim to be a server, so its service must have one, too.
+        let may_be_server =
+            named.is_empty() || facts().any(|facts| facts.store.is_some_and(|role| role.is_server));
+        let is_server =
+            !replicas.is_empty() || (may_be_server && has_servers(&service, &view, remover).await);
+        let named = named.iter().map(|member| member.id).collect();
+        Ok(Self { node: node.to_owned(), service, certificate, named, replicas, is_server })
+    }
+
+    /// The IDs under which it takes part in the gossip, by its name and by its certificates.
+    pub(super) fn members(&self, members: &Handle, leaves: &[Leaf]) -> Vec<MemberId> {
+        let serials: BTreeSet<String> = leaves.iter().map(|leaf| leaf.serial.to_string()).collect();
+        let has_certificate =
+            |id: &MemberId| members.serial_of(*id).is_some_and(|serial| serials.contains(&*serial));
+        let view = members.view();
+        let ids: BTreeSet<MemberId> =
+            known(&view).map(|member| member.id).filter(has_certificate).chain(self.named.clone()).collect();
+        ids.into_iter().collect()
+    }
+
+    /// What the removal of a server means. Refuses one that would end the quorum.
+    pub(super) fn warnings(&self, remover: &Remover) -> Result<Vec<String>, RemovalError> {
+        if !self.is_server {
+            return Ok(Vec::new());
+        }
+        let status = remover.store.as_ref().and_then(Store::status).unwrap_or_default();
+        let view = remover.members.view();
+        let others: Vec<&Replica> =
+            status.voters.iter().filter(|voter| !self.replicas.contains(&voter.id)).collect();
+        let (voters, running) =
+            (others.len(), others.iter().filter(|voter| is_running(voter, &view)).count());
+        let quorum = if voters == status.voters.len() {
+            "It is no voter of the store, so the quorum stays as it is.".to_owned()
+        } else if running <= voters / 2 {
+            return Err(loses_quorum(running, voters));
+        } else if running > voters / 2 + 1 || !status.standbys.is_empty() {
+            format!("The store keeps {}, and can still lose one more.", counted(voters, "voter"))
+        } else {
+            format!(
+                "The store keeps {}, and stops if one more fails. Add a server with `outrigger invite --server`.",
+                counted(voters, "voter")
+            )
+        };
+        let authority = "It has the key of the certificate authority, and can sign a certificate for any service. Rotate the \
+                         root with `outrigger ca rotate` afterwards. If somebody else has the machine or its disk, that is not \
+                         enough: found a new mesh.";
+        Ok(vec![quorum, authority.to_owned()])
+    }
+
+    /// What the machine still knows after its removal.
+    pub(super) async fn knowledge(&self, remover: &Remover) -> Result<Vec<String>, RemovalError> {
+        let mut known = vec![
+            "the names and addresses of the members, and the routes, rules and keys of the store as they were until now".to_owned(),
+            "the requests that it has handled, and the operator token if that was ever stored or used there".to_owned(),
+        ];
+        if self.is_server {
+            known.push("the key of the certificate authority, and all data of the store".to_owned());
+        }
+        let now = Stamp::from(clock::wall());
+        let tokens = with_authority(&remover.authority, Authority::tokens).await?;
+        let usable = tokens
+            .iter()
+            .filter(|token| token.is_usable(now) && token.identity.service() == Some(&self.service));
+        let ids: Vec<String> = usable.map(|token| token.id.to_string()).collect();
+        if !ids.is_empty() {
+            known.push(format!(
+                "perhaps an invitation for `{}`, with which it could join under another name. If it had one of these, end it \
+                 with `outrigger invite --revoke ID`: {}",
+                self.service,
+                ids.join(", ")
+            ));
+        }
+        Ok(known)
+    }
+}
+
+/// The refusal to remove a voter without which only `running` of `voters` would be left.
+pub(super) fn loses_quorum(running: usize, voters: usize) -> RemovalError {
+    RemovalError::Refused(format!(
+        "the store would lose its quorum, since only {running} of the {voters} other voters respond: first start or remove \
+         those that do not (`outrigger raft members`)"
+    ))
+}
+
+/// Whether a voter of the store is alive, and its certificate valid.
+pub(crate) fn is_running(voter: &Replica, view: &MembershipView) -> bool {
+    let member = view.members.iter().find(|member| member.id.to_string() == voter.id);
+    member.is_some_and(|member| member.state == MemberState::Alive && !view.is_revoked(member))
+}
+
+/// All members, also those of an earlier removal, which may have been interrupted.
+fn known(view: &MembershipView) -> impl Iterator<Item = &Arc<Member>> {
+    view.members.iter().chain(&view.removed)
+}
+
+/// Returns the latest of `leaves`, unless several services have valid ones.
+fn only_instance<'a>(leaves: &[&'a Leaf], node: &str) -> Result<Option<&'a Leaf>, RemovalError> {
+    let now = Stamp::from(clock::wall());
+    let live = || leaves.iter().filter(|leaf| leaf.is_live(now));
+    let names: BTreeSet<String> =
+        live().filter_map(|leaf| Some(format!("`{}/{node}`", leaf.identity.service()?))).collect();
+    if names.len() > 1 {
+        let names = names.into_iter().collect::<Vec<_>>().join(" or ");
+        return Err(RemovalError::Refused(format!(
+            "several services have a member with this name: name it as {names}"
+        )));
+    }
+    Ok(live().next_back().or(leaves.last()).copied())
+}
+
+/// Whether instances of `service` are or were servers with a replica of the authority. In doubt they were.
+async fn has_servers(service: &str, view: &MembershipView, remover: &Remover) -> bool {
+    let own = view.own.and_then(|id| view.member(id)).and_then(|own| own.facts.as_ref());
+    if own.is_some_and(|own| *own.service == *service) {
+        return true;
+    }
+    let (Some(store), Ok(key)) = (&remover.store, Key::new(&format!("{SERVICES_PREFIX}{service}"))) else {
+        return false;
+    };
+    !matches!(store.get(&key, Level::Eventual).await, Ok(None))
+}

@@ -1,0 +1,97 @@
+//! `outrigger members remove`: asks the sidecar of a server to remove a machine, and prints what has happened.
+
+use std::time::Duration;
+
+use outrigger_api::{
+    Received,
+    sidecar::{RemovalReport, RemovalRequest},
+};
+use outrigger_console::{
+    admin::{QueryArgs, printable},
+    columns::{cell, wrap},
+    exit,
+    failure::{Failure, context, ensure},
+    input::confirmed,
+    output::{Output, print_text},
+};
+
+/// Remove a machine from the mesh, whether it is dead or still runs
+#[derive(clap::Args, Debug)]
+#[command(
+    after_help = "Run it on a server, with the operator token. It revokes the certificates of the machine, takes it out of\n\
+                        the gossip and the store, and replaces the gossip key. If it is interrupted, run it again.\n\n\
+                        Exit codes: 0 removed, 1 some members have not taken the new key, 2 usage error, 4 cannot reach\n\
+                        the sidecar, 5 no such member, 6 access denied, 7 refused or not confirmed, 8 not finished.\n\n\
+                        Examples:\n  \
+                        outrigger members remove web-3\n  \
+                        outrigger members remove server-2 --yes"
+)]
+pub(crate) struct RemoveArgs {
+    #[command(flatten)]
+    asked: QueryArgs,
+    /// Name of the member, as in `outrigger members`
+    #[arg(value_name = "NAME")]
+    node: String,
+    /// Remove a server without asking
+    #[arg(long)]
+    yes: bool,
+}
+
+/// Runs the command.
+pub(super) fn remove(args: &RemoveArgs) -> Result<(), Failure> {
+    let (admin, output) = (args.asked.admin.with_extra_timeout(REMOVAL_TIME), args.asked.output);
+    let send = |confirm| {
+        let body = serde_json::to_string(&RemovalRequest { node: args.node.clone(), confirm });
+        let body = body.map_err(context("cannot encode the request"))?;
+        Ok::<Received<RemovalReport>, Failure>(admin.send("POST", "/v1/members/remove", body)?)
+    };
+    let mut report = send(false)?;
+    if !report.removed {
+        if output == Output::Text {
+            print_text(&warnings(&report));
+        }
+        if !args.yes && !confirmed("Remove it?") {
+            output.print(&report, |_| String::new());
+            return Err(Failure::new(exit::CONFLICT, "nothing was changed").with_hint("confirm with --yes"));
+        }
+        report = send(true)?;
+    }
+    output.print(&report, |report| result(report));
+    ensure(report.failed.is_empty(), exit::FAILED)
+}
+
+fn warnings(report: &RemovalReport) -> String {
+    format!("`{}` is a server.\n{}", cell(&report.node), items(&report.warnings))
+}
+
+fn result(report: &RemovalReport) -> String {
+    let RemovalReport { node, service, server, steps, failed, missed, knows, .. } = report;
+    let mut text = format!("removed `{}` of the service `{}`\n{}", cell(node), cell(service), items(steps));
+    for failure in failed {
+        text += &wrap("FAILED  ", &printable(&format!("{}: {}", failure.node, failure.reason)));
+    }
+    if !missed.is_empty() {
+        text += &wrap("MISSED  ", &printable(&format!("{} (dead or left)", missed.join(", "))));
+    }
+    if !failed.is_empty() || !missed.is_empty() {
+        let by_hand =
+            "copy the file `keyring` from this server's `mesh.data_dir` into theirs, and restart them.";
+        text += &wrap(
+            "        ",
+            &match server {
+                true => format!("They are locked out: {by_hand}"),
+                false => format!(
+                    "They get the new key when they reach another member. If they have release 0.3, {by_hand}"
+                ),
+            },
+        );
+    }
+    text + "It still knows:\n" + &items(knows)
+}
+
+fn items(lines: &[String]) -> String {
+    lines.iter().map(|line| wrap("  - ", &printable(line))).collect()
+}
+
+/// The store may elect a leader, and each step waits for the slowest member.
+const REMOVAL_TIME: Duration = Duration::from_secs(90);

@@ -1,0 +1,108 @@
+//! A sidecar that is started with a copy of another one's files, as on a cloned machine.
+
+use crate::support::{App, eventually, machine::Machine};
+
+/// A server, `shop` with its application, and `web`, which may call it.
+async fn mesh(app: &App) -> [Machine; 3] {
+    let server = Machine::init("s1", &[]).await;
+    let shop = server.admit(&["shop"], "shop-1", &["--app", &app.endpoint()]).await;
+    let web = server.admit(&["web"], "web-1", &[]).await;
+    server.succeed(&["intentions", "allow", "web", "--to", "shop"]).await;
+    web.until_call("shop", "original").await;
+    [server, shop, web]
+}
+
+fn copy_with_application(shop: &Machine, from: &App, to: &App) -> Machine {
+    let copy = shop.cloned();
+    copy.edit(|text| text.replace(&from.endpoint(), &to.endpoint()));
+    copy
+}
+
+/// Calls `shop` until both machines name the copy. The original must get every request.
+async fn until_named(web: &Machine, original: &Machine, copy: &Machine) {
+    eventually("both machines name the copy", async || {
+        assert_eq!(web.call("shop").await.text(), "original");
+        assert!(copy.condition("member-is-copy").await?.contains(&original.address(7946).to_string()));
+        original.condition("member-copied").await
+    })
+    .await;
+    for _ in 0..40 {
+        assert_eq!(web.call("shop").await.text(), "original");
+    }
+    assert_eq!(copy.admin("GET", "/readyz", "").await.status, 503);
+}
+
+#[tokio::test]
+async fn a_copy_gets_no_request_while_the_original_runs_or_restarts_and_can_take_over_later() {
+    let (app, other) = (App::with_body("original").await, App::with_body("copy").await);
+    let [server, mut shop, web] = mesh(&app).await;
+    let mut copy = copy_with_application(&shop, &app, &other);
+    copy.launch().await;
+    until_named(&web, &shop, &copy).await;
+    let all = server.run(&["status", "--all"]).await;
+    assert!(all.code == 9 && all.text.contains(&copy.address(7946).to_string()), "{all:?}");
+
+    shop.stop("TERM").await;
+    shop.start().await;
+    until_named(&web, &shop, &copy).await;
+    // Its leave must not count for the original.
+    copy.stop("TERM").await;
+    assert_eq!(web.call("shop").await.text(), "original");
+    assert!(other.requests().is_empty());
+
+    // Without a leave, the others still take the original for alive.
+    shop.stop("KILL").await;
+    copy.start().await;
+    web.until_call("shop", "copy").await;
+}
+
+#[tokio::test]
+async fn a_copy_that_advertises_the_address_of_the_original_does_not_displace_it() {
+    let (app, other) = (App::with_body("original").await, App::with_body("copy").await);
+    let [_server, shop, web] = mesh(&app).await;
+    let mut copy = copy_with_application(&shop, &app, &other);
+    let advertise = |machine: &Machine| format!("advertise: \"{}\"", machine.address(7946));
+    copy.edit(|text| text.replace(&advertise(&copy), &advertise(&shop)));
+    copy.launch().await;
+    until_named(&web, &shop, &copy).await;
+
+    // The same with a new ID, which leaves only the name.
+    copy.stop("KILL").await;
+    std::fs::remove_dir_all(copy.path("mesh")).expect("remove its ID");
+    copy.launch().await;
+    eventually("the copy is turned away", async || copy.condition("mesh-not-joined").await).await;
+    let members = web.members().await;
+    assert_eq!(
+        members.iter().filter(|member| member["node"] == "shop-1" && member["state"] == "alive").count(),
+        1
+    );
+    assert_eq!((members.len(), web.call("shop").await.text()), (3, "original".to_owned()));
+}
+
+#[tokio::test]
+async fn an_original_that_was_paused_takes_its_place_back() {
+    let (app, other) = (App::with_body("original").await, App::with_body("copy").await);
+    let [_server, shop, web] = mesh(&app).await;
+    let mut copy = copy_with_application(&shop, &app, &other);
+    shop.signal("STOP");
+    copy.start().await;
+    web.until_call("shop", "copy").await;
+    shop.signal("CONT");
+    web.until_call("shop", "original").await;
+    until_named(&web, &shop, &copy).await;
+}
+
+#[tokio::test]
+async fn a_member_of_another_service_cannot_take_the_id_of_one_that_runs() {
+    let app = App::with_body("original").await;
+    let [server, shop, web] = mesh(&app).await;
+    let mut thief = server.admit(&["batch"], "batch-1", &[]).await;
+    thief.stop("TERM").await;
+    std::fs::write(thief.path("mesh/node"), shop.read("mesh/node")).expect("write the ID");
+    thief.launch().await;
+    eventually("the original names it", async || {
+        assert_eq!(web.call("shop").await.text(), "original");
+        thief.condition("mesh-not-joined").await.and(shop.condition("member-copied").await)
+    })
+    .await;
+}

@@ -1,0 +1,189 @@
+//! Removing a machine from a mesh that `init` and `join` have made, and who may change the gossip keys.
+
+use std::cell::Cell;
+
+use serde_json::Value;
+
+use crate::support::{App, eventually, machine::Machine, wait_until};
+
+async fn keys(machine: &Machine) -> Vec<Value> {
+    let listed = machine.json("/v1/keyring").await;
+    listed["items"].as_array().expect("a list").iter().map(|key| key["mark"].clone()).collect()
+}
+
+async fn serial(machine: &Machine) -> String {
+    let renewed: Value =
+        serde_json::from_str(&machine.admin("POST", "/v1/certificates/renew", "").await.text())
+            .expect("JSON");
+    renewed["serial"].as_str().expect("a serial number").to_owned()
+}
+
+async fn new_key(machine: &Machine) -> (String, String) {
+    let file = machine.path("new.key").display().to_string();
+    let printed = machine.succeed(&["keyring", "generate", "--out", &file]).await;
+    (file, printed["key ".len()..][..8].to_owned())
+}
+
+async fn until_voters(server: &Machine, count: usize) {
+    let has_them =
+        async || (server.json("/v1/raft").await["voters"].as_array()?.len() == count).then_some(());
+    eventually(&format!("the store has {count} voters"), has_them).await;
+    // The list shows a change before the old voters have agreed to it.
+    let has_agreed = || server.read("log").matches("promoted to voter").count() + 1 >= count;
+    wait_until("the change is committed", has_agreed).await;
+}
+
+#[tokio::test]
+async fn a_removed_member_can_call_nobody_and_learns_nothing_while_the_others_lose_no_request() {
+    let (good, stolen_app) = (App::with_body("good").await, App::with_body("stolen").await);
+    let server = Machine::init("s1", &[]).await;
+    let _shop = server.admit(&["shop"], "shop-1", &["--app", &good.endpoint()]).await;
+    let mut stolen = server.admit(&["shop"], "shop-2", &["--app", &stolen_app.endpoint()]).await;
+    let web = server.admit(&["web"], "web-1", &[]).await;
+    let mut away = server.admit(&["batch"], "batch-1", &[]).await;
+    server.succeed(&["intentions", "allow", "*", "--to", "shop"]).await;
+    web.until_call("shop", "stolen").await;
+    stolen.until_call("shop", "good").await;
+    away.stop("TERM").await;
+    let (old_keys, old_token) = (keys(&server).await, server.invite(&["shop"]).await);
+
+    let is_done = Cell::new(false);
+    let load = async {
+        while !is_done.get() {
+            let response = web.call("shop").await;
+            assert_eq!(response.status, 200, "{}", response.flag());
+        }
+    };
+    let removal = async {
+        let printed = server.succeed(&["members", "remove", "shop-2"]).await;
+        for part in [
+            "removed `shop-2` of the service `shop`",
+            "MISSED batch-1",
+            "It still knows:",
+            "outrigger invite --revoke",
+        ] {
+            assert!(printed.contains(part), "{printed}");
+        }
+        eventually("it can call nobody", async || (stolen.call("shop").await.text() != "good").then_some(()))
+            .await;
+        is_done.set(true);
+    };
+    tokio::join!(load, removal);
+    assert!(web.members().await.iter().all(|member| member["node"] != "shop-2"));
+    let new_keys = keys(&server).await;
+    assert!(new_keys.len() == 1 && new_keys != old_keys && keys(&web).await == new_keys);
+
+    // The member that was away gets the new key by itself, and the removed one does not, whatever its name.
+    stolen.stop("KILL").await;
+    stolen.edit(|text| text.replacen("node: \"shop-2\"", "node: \"innocent\"", 1));
+    stolen.launch().await;
+    away.start().await;
+    away.until_call("shop", "good").await;
+    assert_eq!((keys(&away).await, keys(&stolen).await), (new_keys, old_keys));
+    assert_eq!(stolen.members().await.len(), 1);
+    assert_ne!(stolen.call("shop").await.text(), "good");
+    server.until_members(&["batch-1", "s1", "shop-1", "web-1"]).await;
+    assert!(server.succeed(&["status", "--all"]).await.starts_with("no problems"));
+
+    let again = Machine::empty("shop-2");
+    let refused =
+        again.try_set_up(&["join", &server.address(15012).to_string(), "--token", &old_token], &[]).await;
+    assert!(refused.code == 6 && refused.text.contains("from before the removal"), "{refused:?}");
+    server.succeed(&["members", "remove", "shop-2"]).await;
+    server.admit(&["shop"], "shop-2", &[]).await;
+}
+
+#[tokio::test]
+async fn a_removal_needs_a_server_the_token_and_a_known_name_and_unblocks_a_rotation() {
+    let server = Machine::init("s1", &[]).await;
+    let mut web = server.admit(&["web"], "web-1", &[]).await;
+    let token = server.path("operator.token").display().to_string();
+    assert_eq!(server.admin("POST", "/v1/members/remove", r#"{"node": "web-1"}"#).await.status, 403);
+    assert_eq!(web.run(&["members", "remove", "s1", "--token-file", &token]).await.code, 7);
+    assert_eq!(server.run(&["members", "remove", "s1", "--yes"]).await.code, 7);
+    assert_eq!(server.run(&["members", "remove", "wbe-1"]).await.code, 5);
+    web.stop("KILL").await;
+    server.succeed(&["ca", "rotate", "--yes"]).await;
+    let blocked = server.run(&["ca", "rotate", "--yes"]).await;
+    assert!(blocked.code == 7 && blocked.text.contains("outrigger members remove"), "{blocked:?}");
+    server.succeed(&["members", "remove", "web-1"]).await;
+    assert_eq!(server.members().await.len(), 1);
+    eventually("the rotation goes on", async || {
+        (server.run(&["ca", "rotate", "--yes"]).await.code == 0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_server_is_removed_only_after_a_warning_and_never_at_the_cost_of_the_quorum() {
+    let first = Machine::init("s1", &[]).await;
+    let second = first.admit(&["--server"], "s2", &[]).await;
+    let mut third = first.admit(&["--server"], "s3", &[]).await;
+    until_voters(&first, 3).await;
+    let token = first.path("operator.token").display().to_string();
+    let remove = async |name, more: &[&str]| {
+        second.run(&[&["members", "remove", name, "--token-file", &token], more].concat()).await
+    };
+
+    third.stop("KILL").await;
+    second.until_members(&["s1", "s2"]).await;
+    let refused = remove("s1", &["--yes"]).await;
+    assert!(refused.code == 7 && refused.text.contains("would lose its quorum"), "{refused:?}");
+    let revoked = second.run(&["ca", "revoke", &serial(&first).await]).await;
+    assert!(revoked.code == 7 && revoked.text.contains("no quorum"), "{revoked:?}");
+
+    let asked = remove("s3", &[]).await;
+    assert!(
+        asked.code == 7 && asked.text.contains("keeps 2 voters") && asked.text.contains("ca rotate"),
+        "{asked:?}"
+    );
+    assert_eq!(second.members().await.len(), 3);
+    assert_eq!(remove("s3", &["--yes"]).await.code, 0);
+    // It runs, and is the leader.
+    let removed = remove("s1", &["--yes"]).await;
+    assert_eq!(removed.code, 0, "{}", removed.text);
+    until_voters(&second, 1).await;
+    second.succeed(&["kv", "put", "after", "both"]).await;
+    assert_eq!(second.members().await.len(), 1);
+
+    // It can sign a new certificate, but gets no gossip key for it.
+    std::fs::remove_dir_all(third.path("identity")).expect("remove its certificate");
+    third.launch().await;
+    eventually("it is turned away", async || third.condition("mesh-not-joined").await).await;
+    assert_ne!(keys(&third).await, keys(&second).await);
+}
+
+#[tokio::test]
+async fn a_revoked_member_that_still_runs_holds_up_no_rotation_of_the_gossip_key() {
+    let server = Machine::init("s1", &[]).await;
+    let (web, stolen) =
+        (server.admit(&["web"], "web-1", &[]).await, server.admit(&["web"], "web-2", &[]).await);
+    let old = keys(&server).await;
+    server.succeed(&["ca", "revoke", &serial(&stolen).await]).await;
+    wait_until("the server has the revocation", || server.read("log").contains("trust bundle updated")).await;
+    let (file, mark) = new_key(&server).await;
+    server.succeed(&["keyring", "install", "--file", &file]).await;
+    server.succeed(&["keyring", "use", &mark]).await;
+    server.succeed(&["keyring", "rm", old[0].as_str().expect("a mark")]).await;
+    assert_eq!((keys(&web).await, keys(&stolen).await), (vec![mark.into()], old));
+}
+
+#[tokio::test]
+async fn a_member_without_the_operator_token_changes_no_keyring_but_its_own() {
+    let server = Machine::init("s1", &[]).await;
+    let mut web = server.admit(&["web"], "web-1", &[]).await;
+    web.stop("TERM").await;
+    web.edit(|text| text.replace("  operator_token:", "  # operator_token:"));
+    web.start().await;
+    let (before, (file, _)) = (keys(&server).await, new_key(&web).await);
+    for token in [&[][..], &["--token-file", &file]] {
+        let installed = web.run(&[&["keyring", "install", "--file", &file], token].concat()).await;
+        assert!(installed.code == 1 && installed.text.contains("only from the operator"), "{installed:?}");
+    }
+    assert_eq!(keys(&server).await, before);
+    let log = server.read("log");
+    assert!(
+        log.lines().any(|line| line.contains("keyring rejected") && line.contains("web at 127.")),
+        "{log}"
+    );
+}

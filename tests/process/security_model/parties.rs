@@ -1,0 +1,162 @@
+//! The parties of the security model, and the mesh in which they act.
+
+use outrigger_testkit::{Need, has};
+use serde_json::{Value, json};
+
+use crate::support::{
+    Response,
+    authority::Credentials,
+    eventually,
+    machine::{Machine, NOBODY, request},
+    tls::Dialer,
+};
+
+/// The service that no party belongs to.
+pub(super) const VICTIM: &str = "shop";
+const SERVICES: [&str; 4] = ["mesh-server", "web", "app.prod", VICTIM];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Party {
+    Operator,
+    Server,
+    Member,
+    Pod,
+    LocalUser,
+    Application,
+    Outsider,
+}
+
+impl Party {
+    pub(super) const ALL: [Self; 7] = [
+        Self::Operator,
+        Self::Server,
+        Self::Member,
+        Self::Pod,
+        Self::LocalUser,
+        Self::Application,
+        Self::Outsider,
+    ];
+
+    pub(super) fn name(self) -> &'static str {
+        ["operator", "server", "member", "pod", "local user", "application", "outsider"][self as usize]
+    }
+
+    /// The service that "own" means.
+    pub(super) fn service(self) -> &'static str {
+        match self {
+            Self::Server => "mesh-server",
+            Self::Pod => "app.prod",
+            Self::Operator | Self::Member | Self::LocalUser | Self::Application | Self::Outsider => "web",
+        }
+    }
+}
+
+/// One machine for each of [`SERVICES`].
+pub(super) struct Mesh {
+    machines: Vec<Machine>,
+    ids: Vec<u64>,
+    pub(super) token: String,
+    is_root: bool,
+}
+
+impl Mesh {
+    pub(super) async fn start() -> Self {
+        let mut server = Machine::init("s1", &["--restrict-admin"]).await;
+        server.stop("TERM").await;
+        let keyspaces: serde_json::Map<String, Value> = SERVICES
+            .iter()
+            .map(|service| (format!("{service}/fast"), json!({ "level": "quorum" })))
+            .collect();
+        server.edit(|text| {
+            text.replace(
+                "  mode: server\n",
+                &format!("  mode: server\n  keyspaces: {}\n", Value::from(keyspaces)),
+            )
+        });
+        server.start().await;
+        // What the servers of a cluster write. From then on, a service with a dot is the account of a namespace.
+        server.succeed(&["kv", "put", "outrigger/servers/mesh-server", ""]).await;
+        server.succeed(&["kv", "put", "outrigger/kubernetes/services/default/kubernetes", "{}"]).await;
+        let mut web = server.admit(&["web"], "web-1", &["--restrict-admin"]).await;
+        web.stop("TERM").await;
+        let route = "routes: [{ match: { hosts: [localhost] }, service: admin }]";
+        let admin = format!("services: {{ admin: {{ endpoints: [\"{}\"] }} }}", web.address(15000));
+        web.edit(|text| format!("{text}{route}\n{admin}\n"));
+        web.start().await;
+        let pod = server.admit(&["app.prod"], "app-0.prod", &["--restrict-admin"]).await;
+        let shop = server.admit(&[VICTIM], "shop-1", &["--restrict-admin"]).await;
+        let token = server.read("operator.token").trim().to_owned();
+        let (machines, mut ids) = (vec![server, web, pod, shop], Vec::new());
+        for machine in &machines {
+            eventually("all members have proved their services", async || {
+                let members = machine.members().await;
+                (members.len() == SERVICES.len() && members.iter().all(|one| one["confirmed"] == true))
+                    .then_some(())
+            })
+            .await;
+            let own = machine.json("/v1/members").await["own"].as_str().map(|id| u64::from_str_radix(id, 16));
+            ids.push(own.expect("an ID").expect("hexadecimal digits"));
+        }
+        Self { machines, ids, token, is_root: has(Need::Root) }
+    }
+
+    /// Only root can act as another user.
+    pub(super) fn can_play(&self, party: Party) -> bool {
+        party != Party::LocalUser || self.is_root
+    }
+
+    /// The machine of a service, and its member ID.
+    pub(super) fn member(&self, service: &str) -> (&Machine, u64) {
+        let at = SERVICES.iter().position(|known| *known == service).expect("a service of the mesh");
+        (&self.machines[at], self.ids[at])
+    }
+
+    pub(super) fn server(&self) -> &Machine {
+        &self.machines[0]
+    }
+
+    /// Sends `line`, a method and a target, to the admin API that the party can reach.
+    pub(super) async fn admin(&self, party: Party, line: &str, body: &str) -> Response {
+        let (own, _) = self.member(party.service());
+        let authorization = format!("authorization: Bearer {}\r\n", self.token);
+        let (address, user, fields) = match party {
+            Party::Operator => (self.server().address(15000), None, &*authorization),
+            Party::Server | Party::Member | Party::Pod => (own.address(15000), None, ""),
+            Party::LocalUser => (own.address(15000), Some(NOBODY), ""),
+            // Directly it is a local user, so this is its other way: through its sidecar.
+            Party::Application => (own.address(15001), None, ""),
+            Party::Outsider => (own.address(15020), None, ""),
+        };
+        request(address, user, line, fields, body).await
+    }
+
+    /// Sends a request that must succeed as the operator.
+    pub(super) async fn operate(&self, line: &str, body: &Value) -> Value {
+        let response = self
+            .admin(Party::Operator, line, &if body.is_null() { String::new() } else { body.to_string() })
+            .await;
+        assert_eq!(response.status, 200, "{line} {body}: {}", response.text());
+        serde_json::from_str(&response.text()).expect("JSON")
+    }
+
+    /// A TLS client with the party's certificate, if it has one.
+    pub(super) fn dialer(&self, party: Party) -> Dialer {
+        if matches!(party, Party::LocalUser | Party::Application | Party::Outsider) {
+            return Dialer::anonymous();
+        }
+        // A renewal replaces the whole set.
+        let set = std::fs::canonicalize(self.member(party.service()).0.path("identity/current"))
+            .expect("a certificate");
+        let read = |name| std::fs::read_to_string(set.join(name)).expect("a file of the certificate");
+        Dialer::with_cert(&Credentials { chain: read("tls.crt"), key: read("tls.key"), serial: 0 })
+    }
+
+    /// The token with which the party signs: the operator's, or one that it has made itself.
+    pub(super) fn signing_token(&self, party: Party) -> outrigger::types::Secret {
+        outrigger::types::Secret::new(&if party == Party::Operator {
+            self.token.clone()
+        } else {
+            "ab".repeat(32)
+        })
+    }
+}
