@@ -38,5 +38,5 @@ fn configurations_that_shipped_with_earlier_releases_are_valid() {
             seen += 1;
         }
     }
-    assert!(seen >= 21, "{seen} files");
+    assert!(seen >= 33, "{seen} files");
 }

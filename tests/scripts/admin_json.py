@@ -22,8 +22,6 @@ DEMO_SECONDS = 7200
 READY_SECONDS = 120
 # Some fields exist only on the leader, so it is the same sidecar in each demo.
 LEADER = "pay-2"
-# The services have other names in the demo of 0.2.
-OLD_NAMES = {"pay": "api", "edge": "client"}
 OPENAPI = "/v1/openapi.json"
 READS = ["/", "/livez", "/livez?verbose", "/readyz", "/readyz?verbose", "/v1/status", "/v1/config", "/v1/services",
          "/v1/routes", "/v1/intentions", "/v1/policies", "/v1/ratelimits", "/v1/state", "/v1/state/diff", "/v1/state/log",
@@ -33,6 +31,8 @@ READS = ["/", "/livez", "/livez?verbose", "/readyz", "/readyz?verbose", "/v1/sta
 OTHER_FORMATS = ["/metrics", "/v1/raft/snapshot"]
 # What happened to the demo by chance decides whether these are null, or have items.
 BY_CHANCE = re.compile(r"\.(conditions|accusers|reason|since|round_trip_seconds|waits|effect|calls|failure)\b")
+# So it is with all lists in these.
+LIVE_VIEWS = ("/v1/mesh/status", "/v1/mesh/traffic", "/v1/mesh/tap", "/v1/mesh/requests", "/v1/drain")
 ROUTE = "{ match: { path_prefix: /%s }, split: [{ service: pay, weight: 9 }, { service: pay, subset: { version: v2 }, weight: 1 }] }"
 
 
@@ -50,18 +50,13 @@ class Session:
 
     def __init__(self, introduction: str) -> None:
         self.addresses = dict(re.findall(r"^  (\S+) .* its admin API at (\S+)$", introduction, re.MULTILINE))
-        self.names = {} if LEADER in self.addresses else OLD_NAMES
-        self.addresses.setdefault("client", self.addresses.get("client-1", ""))
         self.headers = {"X-Outrigger": "1"}
         if token := re.search(r"^token +(.*)", introduction, re.MULTILINE):
             self.headers["Authorization"] = f"Bearer {Path(token[1]).read_text(encoding='utf-8').strip()}"
         self.exchanges: dict[str, Exchange] = {}
 
     def ask(self, node: str, path: str, method: str = "GET", body: str | None = None) -> tuple[int, str]:
-        def renamed(text: str) -> str:
-            return re.sub(r"\w+", lambda word: self.names.get(word[0], word[0]), text)
-
-        return ask(self.addresses[renamed(node)], renamed(path), method, self.headers, body and renamed(body))
+        return ask(self.addresses[node], path, method, self.headers, body)
 
     def send(self, method: str, path: str, body: Any = None, node: str = "pay-1", expect: int = 200) -> Any:
         text = body if body is None or isinstance(body, str) else json.dumps(body)
@@ -91,8 +86,7 @@ class Session:
 @contextlib.contextmanager
 def demo(program: Path) -> Iterator[Session]:
     with tempfile.NamedTemporaryFile("w+", encoding="utf-8") as output:
-        verbose = [] if program == last_release() else ["--verbose"]
-        child = subprocess.Popen([program, "demo", *verbose, "--seconds", str(DEMO_SECONDS)], stdout=output, stderr=output)
+        child = subprocess.Popen([program, "demo", "--verbose", "--seconds", str(DEMO_SECONDS)], stdout=output, stderr=output)
         try:
             read = Path(output.name).read_text
             wait_for(lambda: "leads the store" in read(), "the demo has a store", READY_SECONDS)
@@ -175,9 +169,9 @@ def operate(session: Session) -> None:
 
 
 def record(program: Path) -> tuple[dict[str, Exchange], Any]:
-    """Returns the exchanges, and the OpenAPI document if the program has one."""
+    """Returns the exchanges, and the OpenAPI document."""
     with demo(program) as session:
-        # Only the demo of 0.2 has such a route in the file of the sidecar that is read.
+        # No file of the demo has a route with a subset.
         session.send("PUT", "/v1/routes/old", "{ match: { path: /old }, service: pay, subset: { version: v1 } }")
         session.send("GET", "/v1/state/sidecars?key=routes/old&wait=20s")
         session.read_all()
@@ -186,13 +180,11 @@ def record(program: Path) -> tuple[dict[str, Exchange], Any]:
         session.read_all()
         clean_up(session)
         operate(session)
-        if program != last_release():
-            for view in ("status", "traffic", "tap", "requests", "requests/unknown"):
-                session.send("GET", f"/v1/mesh/{view}")
-            session.send("GET", "/v1/mesh/access")
-            session.send("POST", "/v1/explain", {"from": "cart", "method": "GET", "url": "http://pay/", "headers": [["a", "1"]]})
-            for method in ("POST", "DELETE"):
-                session.send(method, "/v1/drain")
+        for view in ("status", "traffic", "tap", "requests", "requests/unknown", "access"):
+            session.send("GET", f"/v1/mesh/{view}")
+        session.send("POST", "/v1/explain", {"from": "cart", "method": "GET", "url": "http://pay/", "headers": [["a", "1"]]})
+        for method in ("POST", "DELETE"):
+            session.send(method, "/v1/drain")
         return session.exchanges, session.peek("pay-1", OPENAPI)
 
 
@@ -207,11 +199,16 @@ def shape(value: Any, path: str = "") -> set[str]:
     return {f"{path}: {type(value).__name__}"}
 
 
+def steady_shape(exchange: Exchange) -> set[str]:
+    is_live = exchange.path.startswith(LIVE_VIEWS)
+    return {field for field in shape(exchange.response) if not BY_CHANCE.search(field) and not (is_live and "[]" in field)}
+
+
 def compare(old: dict[str, Exchange], new: dict[str, Exchange]) -> None:
     check(list(old) == list(new)[:len(old)], f"both builds got the same {len(old)} requests")
     lost = []
     for name, before in old.items():
-        was, now = ({field for field in shape(one.response) if not BY_CHANCE.search(field)} for one in (before, new[name]))
+        was, now = steady_shape(before), steady_shape(new[name])
         lost += [f"{name}: {field}" for field in sorted(was - now)]
         for field in sorted(now - was):
             print(f"new in {name}: {field}")

@@ -2,6 +2,7 @@
 """Idempotency keys over a long time. On loopback, without mTLS: needs neither root nor a test network.
 
     keys.py releases            # a key runs once while the last release and this one are in the mesh, and after either
+    keys.py markers             # the same with release 0.2, whose keys have no user
     keys.py capacity            # an hour's keys at 50 per second fit; prints what they cost a server
     keys.py capacity --quick    # 3000 keys, and a short `ttl` after which the store is as before"""
 
@@ -22,7 +23,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 from unittest import mock
 
-from releases import last_release
+from releases import RELEASE_0_2, last_release, release
 from sidecar import Sidecar, ask, base_config, binary, check, free_ports, wait_for
 
 RESPONSE_BYTES = 1024
@@ -124,9 +125,20 @@ def both_releases(old: Sidecar, new: Sidecar, name: str) -> None:
 
 def releases(mesh: Mesh, this: Path) -> None:
     last = last_release()
+    for name, server in (("old-store", last), ("new-store", this), ("downgraded", last)):
+        with mesh.sidecar(server, "server"), mesh.sidecar(last, "old") as old, mesh.sidecar(this, "new") as new:
+            both_releases(old, new, name)
+            receipts = [pay(sidecar, "shared", user).text for sidecar, user in ((old, "ada"), (new, "bob"), (new, "ada"), (old, "bob"))]
+            check(receipts == ["shared ada 1", "shared bob 2"] * 2, f"{name}: both keep users apart, and replay to each", receipts)
+    twice = {key: runs for key, runs in Payments.runs.items() if runs != 1}
+    check(twice == {"shared": 2}, "the application has seen nothing else twice", twice)
+
+
+def markers(mesh: Mesh, this: Path) -> None:
+    last = release(RELEASE_0_2)
     with mesh.sidecar(last, "server"), mesh.sidecar(last, "old") as old:
         stored, denied = pay(old, "stored"), pay(old, "denied", "nobody")
-        check((stored.status, denied.status) == (201, 401), "the last release stores responses")
+        check((stored.status, denied.status) == (201, 401), "release 0.2 stores responses")
         with mesh.sidecar(this, "new") as new:
             both_releases(old, new, "old-store")
     with mesh.sidecar(this, "server"), mesh.sidecar(this, "new") as new:
@@ -175,7 +187,7 @@ def capacity(mesh: Mesh, this: Path, keys: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("trial", choices=["releases", "capacity"])
+    parser.add_argument("trial", choices=["releases", "markers", "capacity"])
     parser.add_argument("--quick", action="store_const", dest="keys", const=3000, default=KEYS_PER_HOUR)
     parser.add_argument("--keys", type=int, default=KEYS_PER_HOUR)
     arguments = parser.parse_args()
@@ -186,6 +198,8 @@ def main() -> None:
         mesh = Mesh(f"127.0.0.1:{app.server_port}", Path(directory))
         if arguments.trial == "releases":
             releases(mesh, this)
+        elif arguments.trial == "markers":
+            markers(mesh, this)
         else:
             capacity(mesh, this, arguments.keys)
 

@@ -1,17 +1,20 @@
 #!/usr/bin/env python3
 """Provides the binaries of earlier releases, for trials of a mesh with two releases. As a program, it builds the last
-release and prints its path. Standard library only."""
+release, or that of the given commit, and prints its path. Standard library only."""
 
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
 from sidecar import ROOT, TARGET, skip
 
-# The commit of the last release. docs/releasing.md lists all of them.
-LAST = "886e3b04"
+# The commit of the last release. docs/releasing.md lists all of them. The binary of this one prints 0.2.0.
+LAST = "5a321173"
+# For trials of its formats.
+RELEASE_0_2 = "886e3b04"
 
 
 def last_release() -> Path:
@@ -44,4 +47,4 @@ def build(commit: str, program: Path) -> None:
 
 
 if __name__ == "__main__":
-    print(last_release())
+    print(release(sys.argv[1] if len(sys.argv) > 1 else LAST))

@@ -126,6 +126,7 @@ PARTS: dict[str, list[Trial]] = {
         quick(Lane.CLUSTERS, "upgrade"),
         Trial(Lane.CLUSTERS, "admin_json"),
         Trial(Lane.CLUSTERS, "keys releases"),
+        Trial(Lane.CLUSTERS, "keys markers"),
         Trial(Lane.CLUSTERS, "restarts last_release"),
         quick(Lane.CLUSTERS, "troubles last_release"),
     ],

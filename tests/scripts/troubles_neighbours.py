@@ -113,7 +113,7 @@ def add(name: str, count: int, about: str, method: str = "") -> None:
 
 
 def add_with_last_release(name: str, last: str, method: str, about: str) -> None:
-    """The good client starts after the trouble: requests that are under way when the last release blocks wait."""
+    """The good client starts after the trouble: an older release may hold up requests that are under way then."""
     async def play_afterwards(trial: Trial) -> list[str]:
         (site,) = start([Site(trial, MTLS, trial.directory, last)])
         async with bad_clients(site, method, 8) as output:

@@ -55,11 +55,7 @@ def publish(operator: Operator, promise: str = Promise.STEERS) -> str:
     pay, cart = ({"routes": {host: route(host, edition)}} for host in HOSTS)
     campaign = {"routes": {f"sale-{edition}": {"match": {"hosts": [f"sale-{edition}"]}, "service": "cart"}}}
     directory = operator.write("mesh/sale.yaml", campaign).parent
-    if operator.shop.is_upgraded:
-        operator.write("mesh/team/routes.yaml", pay, cart)
-    else:
-        # The last release reads neither subdirectories nor several documents.
-        operator.write("mesh/routes.yaml", {"routes": pay["routes"] | cart["routes"]})
+    operator.write("mesh/team/routes.yaml", pay, cart)
 
     def happened() -> bool:
         routes = {item["key"]: item["value"] for item in operator.read("/v1/kv?prefix=routes/")["items"]}

@@ -60,9 +60,7 @@ class Customers:
 
     def pay(self, caller: Sidecar, chance: random.Random) -> Request:
         payment = Payment(caller.service, chance.choice(USERS), f"{chance.getrandbits(64):016x}")
-        # What the last release runs, it replays to everyone with the key.
-        if self.shop.is_upgraded:
-            self.twinless.append(payment)
+        self.twinless.append(payment)
         self.payments[caller.service].append(payment)
         return charge(caller, payment)
 
@@ -76,8 +74,6 @@ class Customers:
 
     def pay_with_used_key(self, caller: Sidecar, chance: random.Random) -> Request:
         """As another user of the same service, or as the same user of another service."""
-        if not self.shop.is_upgraded:
-            self.twinless.clear()
         twin = self.twinless.pop() if self.twinless else None
         if twin is None or not twin.runs:
             return self.pay(caller, chance)

@@ -20,7 +20,6 @@ LARGEST_VALUE = 1 << 18
 def full_store(operator: Operator) -> None:
     for key, limit in LIMITS.items():
         operator.change("kv", "put", key, json.dumps(limit), happened=lambda: bool(operator.stored(key)))
-    operator.shop.was_full = True
     fill(operator)
     canary(operator, operator.chance.choice([BY_TAGS, OTHER_SERVICE]), Behaviour.FAILS, Promise.FULL_STORE)
     until_served(operator, Promise.FULL_STORE, "pay", publish(operator, Promise.FULL_STORE))
@@ -58,7 +57,6 @@ def until_status_names(operator: Operator, quotas: set[str]) -> None:
         conditions = json.loads(done.stdout or "{}").get("conditions", [])
         full = {condition["subject"] for condition in conditions if condition["name"] == "store-quota-full"}
         operator.journal.verify(Promise.EXIT_CODE, not full or done.code != 0, f"the store is full, but {done}")
-        # The records of the last release may fill a quota of their own, too.
         return bool(done.stdout) and (full >= quotas if quotas else not full)
 
     operator.journal.until(Promise.STATUS, is_named, f"the full quotas in `status` are {quotas or 'none'}")

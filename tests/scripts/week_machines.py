@@ -8,7 +8,6 @@ from sidecar import end
 from week_changes import apply, has_edition, publish, until_served
 from week_operator import Operator
 from week_promises import Promise
-from week_releases import remove_canary
 from week_shop import Release, Sidecar
 
 # Longer than the drain.
@@ -50,11 +49,8 @@ def upgrade(operator: Operator) -> None:
     shop = operator.shop
     order = operator.chance.sample(shop.sidecars, len(shop.sidecars))
     if shop.is_upgraded:
-        # The last release keeps neither keys nor rules across a canary.
-        remove_canary(operator)
         shop.is_upgraded = False
-        # The last release cannot read the log of a store that was full (docs/operations/upgrade.md).
-        order = [sidecar for sidecar in order if not (shop.was_full and sidecar in shop.servers)][:2]
+        order = order[:2]
         for sidecar in order:
             install(operator, sidecar, shop.first)
     for number, sidecar in enumerate(order):

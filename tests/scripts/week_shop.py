@@ -136,7 +136,6 @@ class Shop(Mesh):
         self.callers = [sidecar for sidecar in self.sidecars if not sidecar.takes_payments]
         # Whether all sidecars run the new release, and know that of each other.
         self.is_upgraded = first is new
-        self.was_full = False
 
     def start(self) -> None:
         self.prepare("ca", "init", "--dir", self.authority, "--trust-domain", "mesh.local")
