@@ -19,7 +19,7 @@ use outrigger_policy::route::HeaderEdits;
 use outrigger_proxy::dry_run::{DryRun, Routing};
 use outrigger_rt::clock;
 use outrigger_snapshot::{Forward, Route, RouteAction};
-use outrigger_types::Direction;
+use outrigger_types::{Direction, shown_path};
 
 /// What would you do with this request of your application?
 #[derive(Serialize, Deserialize)]
@@ -158,7 +158,7 @@ fn describe_rewrite(
     let mut withheld = Vec::new();
     let is_secret = section.place("rewrite").is_substituted;
     if forward.rewrite.path.is_some() {
-        answer.setting("rewrite", section, "rewrite", format!("path {}", head.uri.path()));
+        answer.setting("rewrite", section, "rewrite", format!("path {}", shown_path(head.uri.path())));
         if is_secret {
             head.uri = Uri::from_static("/");
             withheld.push(PATH.to_owned());

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use outrigger_telemetry::{access_log::Failure, trace::TraceId, truncate_str};
-use outrigger_types::{Direction, Flag, GrpcStatus, Mono, RetryDenied};
+use outrigger_types::{Direction, Flag, GrpcStatus, Mono, RetryDenied, public_path};
 
 /// A request that has ended.
 #[derive(Debug)]
@@ -102,10 +102,8 @@ impl Texts<'_> {
         let Self { source, service, route, rule, method, host, path, request_id, response_id } = *self;
         let host = host.rsplit('@').next().unwrap_or_default();
         let whole = [source, service, route, rule, method, host, path, request_id, response_id];
-        // The target of a malformed request may be a URL with a password, and `;` introduces session IDs.
-        let public = if path.starts_with(['/', '*']) { path } else { "" };
-        let public =
-            &public[..public.bytes().position(|byte| b"?#;".contains(&byte)).unwrap_or(public.len())];
+        // The target of a malformed request may be a URL with a password.
+        let public = if path.starts_with(['/', '*']) { public_path(path) } else { "" };
         let shown = [source, service, route, rule, method, host, public, request_id, response_id];
         let shown = shown.map(|text| if text.len() > MAX_TEXT { truncate_str(text, MAX_TEXT) } else { text });
         let mark = |at: usize| if shown[at].len() < whole[at].len() { "…" } else { "" };

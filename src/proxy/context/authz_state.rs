@@ -15,7 +15,7 @@ use outrigger_policy::authz::{self, Action, Decision, EnforcementMode, Policy};
 use outrigger_rt::clock;
 use outrigger_snapshot::{StartupGate, recent_callers::RecentCallers, sampling::Sampler};
 use outrigger_telemetry::metrics::{AuthzAction, AuthzMetrics, AuthzReason, Registry};
-use outrigger_types::SpiffeId;
+use outrigger_types::{SpiffeId, shown_path};
 
 /// Name of callers without an identity, in metrics and logs.
 const ANONYMOUS: &str = "anonymous";
@@ -128,7 +128,7 @@ impl AuthzState {
             AccessSubject::Connection => ("", ""),
         };
         // The path of a request is ASCII, so it can be cut anywhere.
-        let path = path.get(..MAX_LOGGED_PATH).unwrap_or(path);
+        let path = &*shown_path(path.get(..MAX_LOGGED_PATH).unwrap_or(path));
         if action == AuthzAction::AuditDeny {
             tracing::info!(
                 source,

@@ -351,13 +351,14 @@ impl RequestRecord {
         }
     }
 
-    /// Returns the host or authority as received, if it is known.
+    /// Returns the host or authority as received, if it is known. That of an invalid request loses its user and password.
     fn host(&self) -> &[u8] {
-        match (&self.authority, &self.rejected_head) {
-            (_, Some(head)) => head.host.as_bytes(),
-            (Some(authority), None) => authority.as_bytes(),
-            (None, None) => self.target.authority().map_or(b"", |authority| authority.as_str().as_bytes()),
-        }
+        let unchecked = match (&self.authority, &self.rejected_head) {
+            (_, Some(head)) => head.host.as_str(),
+            (Some(authority), None) => return authority.as_bytes(),
+            (None, None) => self.target.authority().map_or("", |authority| authority.as_str()),
+        };
+        unchecked.rsplit('@').next().unwrap_or_default().as_bytes()
     }
 
     fn count_for_canary(&self, outcome: &RequestOutcome<'_>) {

@@ -20,7 +20,7 @@ text_enum! {
         Method = "method",
         /// Host or authority.
         Host = "host",
-        /// Path without the query.
+        /// Path without parameters and query.
         Path = "path",
         /// Request line of a request that could not be parsed.
         RequestLine = "request_line",

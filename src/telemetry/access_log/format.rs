@@ -12,6 +12,7 @@ use super::{
     tcp,
 };
 use crate::LogFormat;
+use outrigger_types::shown_path;
 
 /// Formats lines in a reusable buffer.
 #[derive(Debug)]
@@ -76,7 +77,7 @@ fn write_field(fields: &mut Fields<'_>, record: &AccessRecord<'_>, field: Field)
         Field::Direction => fields.token(name, record.direction.as_str().as_bytes()),
         Field::Method => fields.token(name, record.method.as_bytes()),
         Field::Host => fields.text(name, record.host),
-        Field::Path => fields.text(name, record.path.as_bytes()),
+        Field::Path => fields.text(name, shown_path(record.path).as_bytes()),
         Field::RequestLine => fields.optional_text(name, record.request_line),
         Field::Route => fields.text(name, record.route.as_bytes()),
         Field::Service => fields.text(name, record.service.as_bytes()),

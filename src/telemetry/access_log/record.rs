@@ -31,7 +31,7 @@ pub struct AccessRecord<'a> {
     pub method: &'a str,
     /// Host or authority as received; empty if there was none.
     pub host: &'a [u8],
-    /// Path without the query, which may contain secrets.
+    /// Path without the query. Its parameters are not written: both may contain secrets.
     pub path: &'a str,
     /// The parsed part of the request line if the request is invalid; else empty.
     pub request_line: &'a str,

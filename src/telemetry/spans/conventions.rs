@@ -12,7 +12,7 @@ use crate::{
     metrics::RetryReason,
     trace::{SpanContext, SpanId},
 };
-use outrigger_types::{Direction, Flag, GrpcStatus, RetryDenied};
+use outrigger_types::{Direction, Flag, GrpcStatus, RetryDenied, shown_path};
 
 /// Span flags: the parent span is in another process.
 const REMOTE_PARENT: u32 = 0x300;
@@ -202,7 +202,7 @@ impl AttemptSpan<'_> {
         if self.request.call == CallKind::Http {
             let RequestInfo { scheme, host, path, .. } = self.request;
             let host = std::str::from_utf8(host).unwrap_or_default();
-            message.text_parts("url.full", &[scheme, "://", host, path]);
+            message.text_parts("url.full", &[scheme, "://", host, &shown_path(path)]);
             if self.resend_count > 0 {
                 message.number("http.request.resend_count", self.resend_count as u64);
             }
@@ -229,7 +229,7 @@ impl RequestInfo<'_> {
         message.span.trace_state = message.copy(self.trace_state.as_bytes());
         match self.call {
             CallKind::Grpc => {
-                let method = self.path.strip_prefix('/').unwrap_or(self.path);
+                let method = &*shown_path(self.path.strip_prefix('/').unwrap_or(self.path));
                 message.name(method);
                 message.text("rpc.system.name", "grpc");
                 message.text("rpc.method", method);
@@ -242,7 +242,7 @@ impl RequestInfo<'_> {
                 if method.is_none() {
                     message.text("http.request.method_original", self.method);
                 }
-                message.text("url.path", self.path);
+                message.text("url.path", &shown_path(self.path));
                 message.text("url.scheme", self.scheme);
             }
         }

@@ -5,6 +5,8 @@ use std::fmt::Write;
 
 use http::HeaderValue;
 
+use outrigger_types::shown_path;
+
 /// Maximum number of parsed bytes.
 const MAX_PARSED: usize = 8 * 1024;
 /// Maximum logged length of the request line.
@@ -18,12 +20,12 @@ const VERSION: &[u8] = b" HTTP/";
 /// Readable parts of a rejected head, as the client sent them. Missing parts are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RejectedHead {
-    /// The request line without the query, which may contain secrets. Bytes that are not visible ASCII are written as
-    /// `\x1b`.
+    /// The request line without parameters and query, which may contain secrets. Bytes that are not visible ASCII are
+    /// written as `\x1b`.
     pub line: String,
     /// The method, if it is plausible.
     pub method: String,
-    /// The path, written as in `line`.
+    /// The path without the query, with bytes written as in `line`.
     pub path: String,
     /// The first `Host` field.
     pub host: String,
@@ -65,7 +67,7 @@ impl RejectedHead {
         let path = to_printable(strip_userinfo(&target[..query.unwrap_or(target.len())]));
         let mark = if query.is_some() { "?…" } else { "" };
         Self {
-            line: format!("{method} {path}{mark}{}", to_printable(version)),
+            line: format!("{method} {}{mark}{}", shown_path(&path), shown_path(&to_printable(version))),
             method,
             path,
             ..Self::default()
@@ -118,6 +120,7 @@ mod tests {
             (&b"GET /a b HTTP/1.1\r\nhost: h\r\n"[..], "GET /a b HTTP/1.1", "/a b"),
             (b"\r\nGET /a?key=secret HTTP/1.1\r\n", "GET /a?… HTTP/1.1", "/a"),
             (b"GET /a?key=secret word HTTP/1.1\r\n", "GET /a?… HTTP/1.1", "/a"),
+            (b"GET /a b;id=secret HTTP/1.1\r\n", "GET /a b… HTTP/1.1", "/a b;id=secret"),
             (b"GET /a?key=sec", "GET /a?…", "/a"),
             (b"GET http://joe:secret@shop/x HTTP/1.1\r\n", "GET shop/x HTTP/1.1", "shop/x"),
             (
