@@ -63,7 +63,8 @@ impl HttpError {
     /// The error of the socket or of TLS, if that was the cause.
     pub fn io_error(&self) -> Option<&std::io::Error> {
         let Self::Closed(error) = self else { return None };
-        error.source()?.downcast_ref()
+        // If it comes before the request is written, hyper wraps it once more, as the reason for a cancellation.
+        std::iter::successors(error.source(), |&cause| cause.source()).find_map(|cause| cause.downcast_ref())
     }
 }
 
@@ -175,6 +176,19 @@ mod tests {
     };
 
     use super::*;
+
+    #[tokio::test]
+    async fn an_error_of_the_socket_is_found_also_if_it_overtakes_the_request() {
+        let (mut client, server) = UnixStream::pair().unwrap();
+        // A peer that closes with unread data resets the connection.
+        client.write_all(b"unread").await.unwrap();
+        drop(server);
+        client.readable().await.unwrap();
+        let Connection { mut sender, mut driver } = Connection::open(Stream::Unix(client)).await.unwrap();
+        let response = sender.send_request(Request::new(Full::default()));
+        let error = drive(&mut driver, async { Ok(response.await?) }).await.unwrap_err();
+        assert_eq!(error.io_error().map(std::io::Error::kind), Some(std::io::ErrorKind::ConnectionReset));
+    }
 
     /// A connection to a server that gives these responses, and then closes it.
     async fn serving(responses: &'static [&'static str]) -> Connection {
