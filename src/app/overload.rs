@@ -63,7 +63,18 @@ async fn sample(
             state.update(|running| running.overloaded = overloaded);
             let [memory, descriptors, lag] =
                 used.map(|share| share.map(|share| format!("{:.0} %", share * 100.0)));
-            tracing::warn!(memory, descriptors, lag, was = ?before, now = ?actions, "overload protection changed its active actions");
+            let [was, now] = [before, actions].map(|set| {
+                let active = Action::ALL.into_iter().filter(|action| set.contains(*action));
+                active.map(Action::as_str).collect::<Vec<_>>()
+            });
+            tracing::warn!(
+                memory,
+                descriptors,
+                lag,
+                ?was,
+                ?now,
+                "overload protection changed its active actions"
+            );
             before = actions;
         }
         count = count.wrapping_add(1);

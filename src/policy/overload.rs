@@ -31,23 +31,18 @@ impl Resource {
     }
 }
 
-/// An action against overload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
-    /// Close connections after their current requests.
-    StopKeepAlive,
-    /// Reject requests of the lowest priority class.
-    ShedLowPriority,
-    /// Reject all requests.
-    RefuseRequests,
-    /// Stop accepting connections; they wait in the kernel's queue.
-    StopAccepting,
-}
-
-impl Action {
-    /// All values, in the order of their discriminants.
-    pub const ALL: [Self; 4] =
-        [Self::StopKeepAlive, Self::ShedLowPriority, Self::RefuseRequests, Self::StopAccepting];
+outrigger_types::text_enum! {
+    /// An action against overload.
+    pub enum Action {
+        /// Close connections after their current requests.
+        StopKeepAlive = "stop_keep_alive",
+        /// Reject requests of the lowest priority class.
+        ShedLowPriority = "shed_low_priority",
+        /// Reject all requests.
+        RefuseRequests = "refuse_requests",
+        /// Stop accepting connections; they wait in the kernel's queue.
+        StopAccepting = "stop_accepting",
+    }
 }
 
 /// A set of actions.

@@ -127,7 +127,12 @@ impl EmbeddedStore {
             self.step_with_retries(node, step).await.map_err(MembershipError::Failed)?;
             done.push(description);
         }
-        tracing::warn!(?order, ?done, "store members changed by an operator");
+        let order = match order {
+            OperatorCommand::Add(node) => format!("add {node}"),
+            OperatorCommand::Remove(node) => format!("remove {node}"),
+            OperatorCommand::Transfer(node) => format!("transfer to {}", node.as_deref().unwrap_or("any")),
+        };
+        tracing::warn!(order, ?done, "store members changed by an operator");
         Ok(CommandOutcome { steps: done })
     }
 

@@ -279,7 +279,12 @@ async fn relay_until(
     }
     if !matches!(copied, Some(Ok(()) | Err(RelayError::Idle))) {
         let destination = record.plan.intercepted.destination;
-        tracing::debug!(%destination, outcome = ?copied, "redirected connection failed");
+        let outcome = match &copied {
+            Some(Err(RelayError::Client(error))) => format!("client: {error}"),
+            Some(Err(RelayError::Endpoint(error))) => format!("destination: {error}"),
+            Some(Ok(()) | Err(RelayError::Idle)) | None => "ended by the sidecar".to_owned(),
+        };
+        tracing::debug!(%destination, outcome, "redirected connection failed");
         let _ = (client.reset_on_close(), upstream.reset_on_close());
     }
 }

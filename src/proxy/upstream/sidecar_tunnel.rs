@@ -55,7 +55,7 @@ pub(crate) enum ForwardError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The sidecar refused the connection.
-    #[error("the remote sidecar refused the connection: {0:?}")]
+    #[error("the remote sidecar refused the connection: {}", .0.reason())]
     Refused(ForwardResult),
 }
 

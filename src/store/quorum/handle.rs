@@ -402,5 +402,6 @@ fn updated_session(consistency: Consistency, key: &Key, stamp: Option<Stamp>) ->
 }
 
 fn unexpected_reply(response: &QuorumReply) -> StoreError {
-    StoreError::Failed(format!("unexpected response: {response:?}"))
+    tracing::debug!(?response, "unexpected response of a server");
+    StoreError::Failed("the response of a server does not fit the request".to_owned())
 }

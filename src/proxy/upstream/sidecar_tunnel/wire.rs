@@ -101,6 +101,19 @@ pub enum ForwardResult {
     Bypass = 5,
 }
 
+impl ForwardResult {
+    /// For messages about a refusal.
+    pub(crate) fn reason(self) -> &'static str {
+        match self {
+            Self::Accepted | Self::Bypass => "it does not forward it",
+            Self::Refused => "the destination does not listen",
+            Self::TimedOut => "the destination did not answer in time",
+            Self::Denied => "access denied",
+            Self::HttpOnly => "only HTTP requests are accepted",
+        }
+    }
+}
+
 /// The response of the destination's sidecar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ForwardResponse {
