@@ -2,6 +2,7 @@
 
 use std::{
     collections::{HashMap, HashSet},
+    ops::RangeInclusive,
     sync::Arc,
 };
 
@@ -416,7 +417,14 @@ fn direct(node: &Node, report: &mut Report) -> Option<DirectResponse> {
 }
 
 fn status(node: &Node, allowed: fn(u16) -> bool, expected: &str, report: &mut Report) -> Option<StatusCode> {
-    let number = value::number(node, 100..=999, report)?;
+    const STATUSES: RangeInclusive<u16> = 100..=999;
+    // The error for a number that is no status names a range, whose ends must be allowed.
+    let is_status = node
+        .scalar()
+        .and_then(|scalar| scalar.text.parse().ok())
+        .is_some_and(|number| STATUSES.contains(&number));
+    let named = || STATUSES.filter(|status| is_status || allowed(*status)).map(u32::from);
+    let number = value::number(node, named().next()?..=named().next_back()?, report)?;
     StatusCode::from_u16(number).ok().filter(|_| allowed(number)).or_else(|| {
         error(codes::BAD_STATUS, node.span, format!("{number} is not allowed here"))
             .label(format!("expected {expected}"))

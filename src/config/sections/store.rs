@@ -251,7 +251,8 @@ fn timing(fields: &Fields<'_>, report: &mut Report) -> Timing {
         if timeout >= min_timeout {
             return Some(timeout);
         }
-        let min_timeout = value::show_duration(min_timeout);
+        // Rounded up: the file has whole milliseconds.
+        let min_timeout = value::show_duration(min_timeout + Duration::from_micros(999));
         error(codes::MALFORMED, node.span, "`election_timeout` is shorter than one and a half heartbeats")
             .label("two late packets would cause an election")
             .help(format!("use at least {min_timeout}, or a shorter `heartbeat`"))
