@@ -363,6 +363,33 @@ tests:
               summary: "A root certificate expires in 20d 0h 0m 0s"
               runbook: docs/troubleshooting.md#outriggerrootexpires
 
+  - name: certificates and a root for the outside are about to expire
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_tls_certificate_expiry_timestamp_seconds{instance="a",kind="leaf"}', values: 10800x20 }
+      - { series: 'outrigger_tls_certificate_lifetime_seconds{instance="a",kind="leaf"}', values: 86400x20 }
+      - { series: 'outrigger_tls_certificate_expiry_timestamp_seconds{instance="a",kind="external"}', values: 518400x20 }
+      - { series: 'outrigger_tls_certificate_lifetime_seconds{instance="a",kind="external"}', values: 7776000x20 }
+      - { series: 'outrigger_tls_certificate_expiry_timestamp_seconds{instance="b",kind="external"}', values: 518400x20 }
+      - { series: 'outrigger_tls_certificate_lifetime_seconds{instance="b",kind="external"}', values: 7776000x20 }
+      - { series: 'outrigger_tls_certificate_expiry_timestamp_seconds{instance="b",kind="external_ca"}', values: 1728900x20 }
+      - { series: 'outrigger_tls_certificate_lifetime_seconds{instance="b",kind="external_ca"}', values: 315360000x20 }
+    alert_rule_test:
+      - alertname: OutriggerCertificatesExpire
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations:
+              summary: "Sidecars whose certificate is about to expire: 2"
+              runbook: docs/troubleshooting.md#outriggercertificatesexpire
+      - alertname: OutriggerRootExpires
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "A root certificate expires in 20d 0h 0m 0s"
+              runbook: docs/troubleshooting.md#outriggerrootexpires
+
   - name: a fifth of a day is left, eight days of a year, 31 days of a root, and half of a short root
     interval: 1m
     input_series:

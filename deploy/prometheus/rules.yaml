@@ -164,10 +164,10 @@ groups:
       # Renewal is due when a fifth is left. A sixth is four hours of the default lifetime.
       - alert: OutriggerCertificatesExpire
         expr: |
-          count(
-            outrigger_tls_certificate_expiry_timestamp_seconds{kind="leaf"} - time()
-              < clamp_max(outrigger_tls_certificate_lifetime_seconds{kind="leaf"} / 6, 7 * 86400)
-          )
+          count(count without (kind) (
+            outrigger_tls_certificate_expiry_timestamp_seconds{kind=~"leaf|external"} - time()
+              < clamp_max(outrigger_tls_certificate_lifetime_seconds{kind=~"leaf|external"} / 6, 7 * 86400)
+          ))
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -177,8 +177,8 @@ groups:
       - alert: OutriggerRootExpires
         expr: |
           min(
-            outrigger_tls_certificate_expiry_timestamp_seconds{kind="ca"} - time()
-              < clamp_max(outrigger_tls_certificate_lifetime_seconds{kind="ca"} / 10, 30 * 86400)
+            outrigger_tls_certificate_expiry_timestamp_seconds{kind=~"ca|external_ca"} - time()
+              < clamp_max(outrigger_tls_certificate_lifetime_seconds{kind=~"ca|external_ca"} / 10, 30 * 86400)
           )
         for: 10m
         labels: { severity: warning }

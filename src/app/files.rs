@@ -7,13 +7,11 @@ use rustix::fs::{Access, access};
 use outrigger_certificates::{self as certificates};
 use outrigger_config::Config;
 use outrigger_identity::{
-    IdentityParams, IdentitySource, TlsVersion,
+    IdentityParams, IdentitySource,
     edge::EdgeTls,
-    external::{self, ClientFiles, ExternalTls, ExternalTlsParams, Roots},
-    jwt::{self, KeySource},
+    external::{self, ExternalTls},
+    jwt,
 };
-use outrigger_snapshot::UpstreamTlsParams;
-use outrigger_store_core::params::Backend;
 use outrigger_telemetry::AccessLogSink;
 use outrigger_types::{EndpointAddress, error_chain};
 
@@ -89,32 +87,13 @@ fn check_identity(identity: &IdentityParams, problems: &mut Problems) {
 
 /// Checks the TLS settings for servers outside of the mesh.
 fn check_client_tls(bundle: &Config, problems: &mut Problems) {
-    let read = |roots, client| {
-        let params = ExternalTlsParams { server_name: None, roots, client, min_version: TlsVersion::V12 };
-        external::client_config(&params, &[])
-    };
-    for service in &bundle.directory.clusters {
-        if let UpstreamTlsParams::External(params) = &service.tls {
-            problems.check(&format!("services.{}.tls", service.name), ExternalTls::new(params));
+    for (key, params) in certificates::outside::clients(bundle) {
+        // The other clients take the server name from their URL.
+        if key.starts_with("services.") {
+            problems.check(&key, ExternalTls::new(&params));
+        } else {
+            problems.check(&key, external::client_config(&params, &[]));
         }
-    }
-    for issuer in bundle.directory.jwt.iter().flat_map(|jwt| &jwt.issuers) {
-        if let KeySource::Url(url) = &issuer.source
-            && let Some(tls) = &url.tls
-        {
-            problems.check("intentions.jwt", external::client_config(tls, &[]));
-        }
-    }
-    let collector = bundle.telemetry.spans.as_ref().map(|spans| &spans.collector);
-    if let Some(collector) = collector.filter(|collector| collector.endpoint.is_secure) {
-        let roots = collector.ca_file.clone().map_or(Roots::System, Roots::File);
-        problems.check("telemetry.tracing.export", read(roots, None));
-    }
-    if let Some(Backend::Etcd(etcd)) = bundle.store.as_ref().map(|store| &store.backend)
-        && let Some(tls) = &etcd.tls
-    {
-        let client = tls.client.clone().map(|own| ClientFiles { certificate: own.cert, key: own.key });
-        problems.check("store.etcd.tls", read(Roots::File(tls.ca.clone()), client));
     }
 }
 

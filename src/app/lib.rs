@@ -6,7 +6,6 @@ mod admin_before_certificate;
 mod admin_sockets;
 mod backend;
 mod config_file;
-mod edge;
 pub mod files;
 mod kubernetes;
 mod mesh;

@@ -9,7 +9,6 @@ use super::{
     admin_sockets::AdminSockets,
     backend::AppBackend,
     config_file::LoadedFile,
-    edge,
     kubernetes::{self, Kubernetes},
     mesh::{self, FactSources},
     overload,
@@ -29,7 +28,7 @@ use outrigger_config::Config;
 use outrigger_directory::{Directory, Publisher, dns::Resolver};
 use outrigger_explain::Explainer;
 use outrigger_idempotency::ClaimManager;
-use outrigger_identity::{IdentitySource, MeshTls, edge::EdgeTls};
+use outrigger_identity::{MeshTls, edge::EdgeTls};
 use outrigger_lifecycle::{self as lifecycle, Application, Launch, Lifecycle, MeshLink, Signals};
 use outrigger_membership::Membership;
 use outrigger_net::KeptSockets;
@@ -177,7 +176,8 @@ async fn start(
     let span_export = exporter.problem();
     process.tasks.spawn("spans", exporter.run(process.drain.watch()));
     let (claims, claim_requests) = RunClaims::new();
-    let (plane, tcp, limits) = start_plane(&cell, tls.clone(), &access_log, queue, claims, &kept, process)?;
+    let (plane, tcp, limits) =
+        start_plane((&cell, &publisher), tls.clone(), &access_log, queue, claims, &kept, process)?;
     let failed_lookups = publisher.failed_lookups.clone();
     let (store, store_facts) = store.map(|store| store::start(store, process)).unzip();
     if let Some(store) = store.clone() {
@@ -269,7 +269,7 @@ fn share_trust(
 
 /// Binds the listeners and starts the workers. Also returns what a reload changes in them.
 fn start_plane(
-    cell: &SnapshotCell,
+    (cell, publisher): (&SnapshotCell, &Publisher),
     mesh: Option<Arc<MeshTls>>,
     access_log: &AccessLog,
     spans: SpanQueue,
@@ -288,7 +288,7 @@ fn start_plane(
         kept: Arc::clone(kept),
         recent: Arc::clone(&state.recent),
         journal: Arc::clone(&state.journal),
-        edge: start_edge(&bundle, process)?,
+        edge: start_outside_tls(&bundle, publisher, process)?,
         pressure: overload::start(cell, workers(&bundle), process),
         workers: workers(&bundle),
         listeners: Arc::clone(&limits),
@@ -367,7 +367,7 @@ async fn start_identity(
     let Some(params) = &bundle.identity else { return Ok(Started::default()) };
     let reason = Arc::new(Live::new(Arc::new("waiting for a certificate".to_owned())));
     let (open, shutdown) = watch::channel(false);
-    if !matches!(params.source, IdentitySource::Files(_)) {
+    if certificates::may_wait(params) {
         let backend: Arc<dyn admin::Backend> = Arc::new(WaitingBackend {
             state: Arc::clone(&process.state),
             registry: Arc::clone(&process.registry),
@@ -382,14 +382,17 @@ async fn start_identity(
     started.map_err(RunError::start("cannot obtain a certificate"))
 }
 
-/// Reads the certificates for clients outside of the mesh and starts to watch them.
-fn start_edge(bundle: &Config, process: &mut Process) -> Result<Option<Arc<EdgeTls>>, RunError> {
-    let listener = bundle.listeners.outbound.as_ref();
-    let Some(params) = listener.and_then(|listener| listener.tls.as_ref()) else { return Ok(None) };
-    let edge = EdgeTls::new(params).map(Arc::new);
+/// Reads the certificates for clients outside of the mesh, and starts to follow all files for TLS with that outside.
+fn start_outside_tls(
+    bundle: &Config,
+    publisher: &Publisher,
+    process: &mut Process,
+) -> Result<Option<Arc<EdgeTls>>, RunError> {
+    let params = bundle.listeners.outbound.as_ref().and_then(|listener| listener.tls.as_ref());
+    let edge = params.map(|params| EdgeTls::new(params).map(Arc::new)).transpose();
     let edge = edge.map_err(RunError::start("invalid certificate for `listeners.outbound.tls`"))?;
-    process.spawn_until(Phase::Stopped, "edge certificates", edge::watch_certificates(Arc::clone(&edge)));
-    Ok(Some(edge))
+    certificates::outside::follow(edge.clone(), publisher.clone(), process);
+    Ok(edge)
 }
 
 /// Opens the sidecar's part in the mesh and in the store, which are not started: the facts to announce are only known

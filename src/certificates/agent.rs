@@ -133,7 +133,8 @@ impl AgentWatcher {
             }
             self.reporter.warn_if_expiring(&self.mesh, clock::wall());
             // An agent that is connected but late with the renewal may have lost our subscription.
-            let is_late = clock::wall() >= renew_at(&self.mesh.material().leaf.info, 1.0);
+            let material = self.mesh.material();
+            let is_late = clock::wall() >= renew_at(&material.leaf.info, 1.0).min(material.leaf.valid_until);
             if (self.updates.is_none() || is_late) && clock::now() >= self.next_retry {
                 // Errors are logged and retried.
                 let _ = self.reconnect().await;

@@ -9,7 +9,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use super::{CertificateReporter, MaintenanceRequest, NoCertificate, Renewed, Requests, hosted::Hosted};
+use super::{
+    CertificateReporter, MaintenanceRequest, NoCertificate, Renewed, Requests, hosted::Hosted,
+    settled::Settled,
+};
 use outrigger_identity::{
     Builtin, CertificateDir, IdentityParams, Material, MaterialError, MeshTls, NewTrust, PemFiles, PodVolume,
     ca::{Authority, CaError, JoinToken, NodeName, TokenId, Version},
@@ -107,30 +110,50 @@ impl CertificateFetcher {
 
     /// Starts with the certificate on disk, or else waits for one, without a time limit.
     pub(super) async fn start(mut self, waiting: &Live<String>) -> Result<CertificateRenewal, NoCertificate> {
-        let mut failures = 0;
         // The operator provides these roots, so an error here does not go away by waiting.
         let others = self.read_federated_roots().await.map_err(NoCertificate)?;
         let with_others = |files: PemFiles| PemFiles { federated: others.clone(), ..files };
+        let (mut failures, mut next_attempt) = (0, Mono::ZERO);
+        // A new certificate that is not valid yet. Asking for more would only use up the token.
+        let mut early: Option<PemFiles> = None;
         loop {
-            let stored = self.load_stored().await.and_then(|files| {
-                files.map(with_others).map(|files| Ok((self.parse_material(&files)?, files))).transpose()
-            });
-            let unusable = match stored {
-                Ok(Some((material, files))) => return self.into_renewal(files, material),
-                Ok(None) => String::new(),
-                Err(problem) => format!(" (cannot use the certificate on disk: {problem})"),
+            let known = if early.is_some() { Ok(early.clone()) } else { self.load_stored().await };
+            let known =
+                known.map(|files| files.map(with_others).map(|files| (self.read_material(&files), files)));
+            let unusable = |problem: String| format!(" (cannot use the certificate on disk: {problem})");
+            let (clock_problem, unusable) = match known {
+                Ok(Some((Ok(material), files))) => return self.into_renewal(files, material),
+                Ok(Some((Err(error @ MaterialError::NotYetValid(_)), _))) => {
+                    (Some(error.to_string()), String::new())
+                }
+                Ok(Some((Err(error), _))) => (None, unusable(error.to_string())),
+                Ok(None) => (None, String::new()),
+                Err(problem) => (None, unusable(problem)),
             };
-            let obtained = self.obtain(None).await.map(|issued| with_others(issued.files));
-            match obtained.and_then(|files| Ok((self.parse_material(&files)?, files))) {
-                Ok((material, files)) => {
-                    self.persist(&files).await;
-                    return self.into_renewal(files, material);
+            // Also if the stored one is not valid yet: the wrong clock may have been that of its issuer.
+            let mut obstacle = String::new();
+            if clock_problem.is_none() || (early.is_none() && clock::now() >= next_attempt) {
+                early = None;
+                let obtained = self.obtain(None).await.map(|issued| with_others(issued.files));
+                match obtained.map(|files| (self.read_material(&files), files)) {
+                    Ok((Ok(material), files)) => {
+                        self.persist(&files).await;
+                        return self.into_renewal(files, material);
+                    }
+                    Ok((Err(MaterialError::NotYetValid(_)), files)) => {
+                        self.persist(&files).await;
+                        early = Some(files);
+                        continue;
+                    }
+                    Ok((Err(error), _)) => obstacle = error.to_string(),
+                    Err(problem) => obstacle = problem,
                 }
-                Err(error) => {
-                    failures += 1;
-                    let message = error + &unusable;
-                    self.reporter.back_off(message, waiting, failures, self.rng.f64()).await;
-                }
+                failures += 1;
+                next_attempt = clock::now().after(backoff(failures, self.rng.f64()));
+            }
+            match clock_problem {
+                Some(why) => self.reporter.wait_for_clock(&why, waiting).await,
+                None => self.reporter.back_off(obstacle + &unusable, waiting, failures, self.rng.f64()).await,
             }
         }
     }
@@ -149,6 +172,7 @@ impl CertificateFetcher {
             mesh: Arc::new(mesh),
             current,
             renew_at,
+            federated_readings: Settled::new(),
             is_root_old: false,
             next_fetch: Mono::ZERO,
             problems: Default::default(),
@@ -159,8 +183,11 @@ impl CertificateFetcher {
     }
 
     fn parse_material(&self, files: &PemFiles) -> Result<Material, String> {
-        let Self { params, .. } = self;
-        Material::read(files, &params.domain, &params.own, clock::wall()).map_err(|error| error.to_string())
+        self.read_material(files).map_err(|error| error.to_string())
+    }
+
+    fn read_material(&self, files: &PemFiles) -> Result<Material, MaterialError> {
+        Material::read(files, &self.params.domain, &self.params.own, clock::wall())
     }
 
     /// Reads the certificate on disk.
@@ -296,6 +323,7 @@ pub(super) struct CertificateRenewal {
     pub(super) mesh: Arc<MeshTls>,
     current: PemFiles,
     renew_at: SystemTime,
+    federated_readings: Settled<Vec<(TrustDomain, Vec<u8>)>>,
     /// Whether the authority signs with another root by now.
     is_root_old: bool,
     next_fetch: Mono,
@@ -358,6 +386,7 @@ impl CertificateRenewal {
     async fn update_federated_roots(&mut self) {
         let result = match self.fetcher.read_federated_roots().await {
             Ok(others) if others == self.current.federated => Ok(()),
+            Ok(others) if !self.federated_readings.confirms(&others) => return,
             Ok(others) => self.apply(PemFiles { federated: others, ..self.current.clone() }).await,
             Err(problem) => Err(problem),
         };

@@ -1,17 +1,17 @@
 //! Certificates in files that are written by others: reads them at the start, checks them regularly, and applies new
 //! ones. Invalid files are logged, and the current certificates stay in use.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use super::{CertificateReporter, MaintenanceRequest, NoCertificate, Renewed, Requests};
+use super::{
+    CertificateReporter, MaintenanceRequest, NoCertificate, Renewed, Requests,
+    settled::{READ_INTERVAL, Settled},
+};
 use outrigger_identity::{
     FileError, IdentityFiles, IdentityParams, Material, MaterialError, MeshTls, NewTrust, PemFiles,
 };
 use outrigger_rt::{DrainWatch, Phase, clock};
 use outrigger_types::error_chain;
-
-/// Interval at which the files are checked.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads the certificates and creates the TLS configuration of the mesh.
 ///
@@ -26,6 +26,13 @@ pub fn load(
         .map_err(|error| NoCertificate(describe_error(paths, &error)))?;
     let mesh = MeshTls::new(material, params.version).map_err(|error| NoCertificate(error.to_string()))?;
     Ok((Arc::new(mesh), files))
+}
+
+/// Says so if the files cannot be used because their time has not come. Blocks.
+pub(super) fn too_early(params: &IdentityParams, paths: &IdentityFiles) -> Option<String> {
+    let error =
+        Material::read(&read(params, paths).ok()?, &params.domain, &params.own, clock::wall()).err()?;
+    matches!(error, MaterialError::NotYetValid(_)).then(|| describe_error(paths, &error))
 }
 
 /// Reads all files. Blocks.
@@ -48,8 +55,7 @@ pub(super) struct FileWatcher {
     pub(super) mesh: Arc<MeshTls>,
     /// Files in use.
     current: PemFiles,
-    /// Files of the last check, valid or not.
-    last_read: Option<PemFiles>,
+    readings: Settled<PemFiles>,
     reporter: CertificateReporter,
 }
 
@@ -65,9 +71,9 @@ impl FileWatcher {
     ) -> Result<Self, NoCertificate> {
         let (mesh, current) = load(&params, &paths)?;
         reporter.record_validity(&mesh);
-        let until = humantime::format_rfc3339_seconds(mesh.material().leaf.info.not_after);
+        let until = humantime::format_rfc3339_seconds(mesh.material().leaf.valid_until);
         tracing::info!(%until, file = %paths.cert.display(), "certificate loaded from a file; the sidecar does not renew it");
-        Ok(Self { params, paths, mesh, current, last_read: None, reporter })
+        Ok(Self { params, paths, mesh, current, readings: Settled::new(), reporter })
     }
 
     /// Runs until shutdown.
@@ -77,7 +83,7 @@ impl FileWatcher {
                 () = drain.reached(Phase::Stopped) => return,
                 // The channel closes at shutdown only.
                 Some(request) = requests.recv() => Some(request),
-                () = tokio::time::sleep(CHECK_INTERVAL) => None,
+                () = tokio::time::sleep(READ_INTERVAL) => None,
             };
             self.reporter.warn_if_expiring(&self.mesh, clock::wall());
             let (params, paths) = (self.params.clone(), self.paths.clone());
@@ -107,18 +113,11 @@ impl FileWatcher {
         renewed.inspect_err(|problem| self.log_problem(problem))
     }
 
-    /// Applies the files once two checks in a row read the same, because they are written one after the other.
     fn apply_if_stable(&mut self, files: PemFiles) {
+        let is_settled = self.readings.confirms(&files);
         if files == self.current {
-            self.last_read = None;
             self.reporter.problem.clear();
-            return;
-        }
-        if self.last_read.as_ref() != Some(&files) {
-            self.last_read = Some(files);
-            return;
-        }
-        if let Err(problem) = self.apply(files) {
+        } else if is_settled && let Err(problem) = self.apply(files) {
             self.log_problem(&problem);
         }
     }
@@ -133,7 +132,6 @@ impl FileWatcher {
         })?;
         self.reporter.apply(material, &self.mesh);
         self.current = files;
-        self.last_read = None;
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use outrigger_api::{
     rfc3339,
     sidecar::{Certificates, IdentityStatus, RenewalProblem},
 };
-use outrigger_identity::{CertificateInfo, MeshTls, ca::Fingerprint, certificate_pem};
+use outrigger_identity::{MeshTls, ca::Fingerprint, certificate_pem};
 use outrigger_snapshot::listeners::MtlsMode;
 use outrigger_types::text_enum;
 
@@ -74,7 +74,8 @@ text_enum! {
 impl Identity {
     /// Why the certificate is not valid at `now`; `None` if it is valid.
     pub fn invalidity(&self, now: SystemTime) -> Option<Invalidity> {
-        let CertificateInfo { not_before, not_after, .. } = self.mesh.material().leaf.info;
+        let material = self.mesh.material();
+        let (not_before, not_after) = (material.leaf.info.not_before, material.leaf.valid_until);
         if self.mesh.is_withdrawn() {
             Some(Invalidity::Withdrawn)
         } else if now > not_after {
@@ -88,11 +89,18 @@ impl Identity {
 
     /// [`Self::invalidity`] for people.
     pub fn invalid_reason(&self, now: SystemTime) -> Option<String> {
-        let CertificateInfo { not_before, not_after, .. } = self.mesh.material().leaf.info;
+        let material = self.mesh.material();
+        let (not_before, not_after) = (material.leaf.info.not_before, material.leaf.valid_until);
         Some(match self.invalidity(now)? {
             Invalidity::Withdrawn => "the SPIFFE agent has withdrawn the identity of this sidecar".to_owned(),
+            Invalidity::Expired if not_after < material.leaf.info.not_after => {
+                format!("an intermediate certificate of its chain expired at {}", rfc3339(not_after))
+            }
             Invalidity::Expired => format!("the certificate expired at {}", rfc3339(not_after)),
-            Invalidity::NotYetValid => format!("the certificate is not valid before {}", rfc3339(not_before)),
+            Invalidity::NotYetValid => format!(
+                "the certificate is not valid before {}, by the clock of this machine",
+                rfc3339(not_before)
+            ),
             Invalidity::Revoked => {
                 "the certificate of this sidecar is revoked; other members reject it".to_owned()
             }
@@ -110,8 +118,13 @@ impl Identity {
             mode: format!("{mode:?}").to_lowercase(),
             serial: facts.serial.clone(),
             not_before: rfc3339(facts.not_before),
-            not_after: rfc3339(facts.not_after),
-            remaining_seconds: facts.not_after.duration_since(now).unwrap_or(Duration::ZERO).as_secs(),
+            not_after: rfc3339(material.leaf.valid_until),
+            remaining_seconds: material
+                .leaf
+                .valid_until
+                .duration_since(now)
+                .unwrap_or(Duration::ZERO)
+                .as_secs(),
             roots: roots.len(),
             root_fingerprints_sha256: roots,
             trust_epoch: self.mesh.epoch(),

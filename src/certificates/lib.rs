@@ -1,6 +1,7 @@
 //! The sidecar's own certificates: their sources, metrics and renewal. The sources are `files` (written by others),
 //! `agent` (SPIFFE) and `builtin` (the built-in certificate authority).
-//! `hosted` runs that authority in this sidecar, with a `copy` in the store or as a `replica`.
+//! `hosted` runs that authority in this sidecar, with a `copy` in the store or as a `replica`. `outside` follows the
+//! files for TLS with parties outside of the mesh.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
 
@@ -12,8 +13,10 @@ pub mod files;
 mod hosted;
 pub mod identity;
 mod removal;
+pub mod outside;
 mod replica;
 mod revocation;
+mod settled;
 mod welcome;
 
 use std::{
@@ -75,8 +78,7 @@ pub struct Renewed {
 impl Renewed {
     fn of(mesh: &MeshTls, changed: bool) -> Self {
         let material = mesh.material();
-        let CertificateInfo { serial, not_after, .. } = &material.leaf.info;
-        Self { serial: serial.clone(), not_after: *not_after, changed }
+        Self { serial: material.leaf.info.serial.clone(), not_after: material.leaf.valid_until, changed }
     }
 }
 
@@ -129,6 +131,14 @@ pub struct Started {
     pub authority: Option<Hosted>,
 }
 
+/// Whether [`start`] may have to wait. Blocks.
+pub fn may_wait(params: &IdentityParams) -> bool {
+    match &params.source {
+        IdentitySource::Files(paths) => files::too_early(params, paths).is_some(),
+        IdentitySource::Builtin(_) | IdentitySource::Agent(_) => true,
+    }
+}
+
 /// Obtains the first certificates, without a time limit, and starts the task that maintains them. `waiting` describes
 /// the current obstacle. Cancel-safe: dropping the future leaves only tasks of `process`.
 ///
@@ -154,6 +164,9 @@ pub async fn start(
     let mesh = match params.source.clone() {
         IdentitySource::Files(paths) => {
             reporter.file = Some(paths.cert.clone());
+            while let Some(why) = files::too_early(&params, &paths) {
+                reporter.wait_for_clock(&why, waiting).await;
+            }
             let watcher = files::FileWatcher::start(params, paths, reporter)?;
             let mesh = Arc::clone(&watcher.mesh);
             process.tasks.spawn("certificates", watcher.run(drain, requests));
@@ -196,20 +209,33 @@ impl CertificateReporter {
     /// Reports why there is no first certificate after so many attempts, and waits before the next one. `jitter` is a
     /// random number from 0 to 1.
     async fn back_off(&self, why: String, waiting: &Live<String>, failures: u32, jitter: f64) {
+        self.report_obstacle(&why, waiting);
+        // With full jitter the delay may be zero; the minimum prevents a busy loop.
+        tokio::time::sleep(backoff(failures, jitter).max(MIN_RETRY_DELAY)).await;
+    }
+
+    /// Reports a certificate that is not valid yet, and waits briefly: the clock may be corrected at any moment.
+    async fn wait_for_clock(&self, why: &str, waiting: &Live<String>) {
+        self.report_obstacle(why, waiting);
+        tokio::time::sleep(settled::READ_INTERVAL).await;
+    }
+
+    fn report_obstacle(&self, why: &str, waiting: &Live<String>) {
         let message = format!("waiting for a certificate: {why}");
         if **waiting.load() != message {
             tracing::warn!(why, "cannot get the first certificate; retrying");
         }
         drop(waiting.swap(Arc::new(message)));
         self.metrics.record_renewal(false);
-        // With full jitter the delay may be zero; the minimum prevents a busy loop.
-        tokio::time::sleep(backoff(failures, jitter).max(MIN_RETRY_DELAY)).await;
     }
 
     fn record_validity(&self, mesh: &MeshTls) {
         let material = mesh.material();
         let CertificateInfo { not_before, not_after, .. } = material.leaf.info;
-        self.metrics.set_validity("leaf", not_before, not_after);
+        // The lifetime stays that of the leaf, since alerts take from it how long a replacement may take.
+        let lost = not_after.duration_since(material.leaf.valid_until).unwrap_or_default();
+        let from = not_before.checked_sub(lost).unwrap_or(not_before);
+        self.metrics.set_validity("leaf", from, material.leaf.valid_until);
         if let Some((from, until)) = material.roots_validity() {
             self.metrics.set_validity("ca", from, until);
         }
@@ -234,8 +260,8 @@ impl CertificateReporter {
     /// Logs a certificate that is about to expire and was not renewed.
     fn warn_if_expiring(&mut self, mesh: &MeshTls, now: SystemTime) {
         let material = mesh.material();
-        let (from, lifetime) = outrigger_peer::validity_period(&material.leaf.info);
-        let not_after = from + lifetime;
+        let (_, lifetime) = outrigger_peer::validity_period(&material.leaf.info);
+        let not_after = material.leaf.valid_until;
         let left = not_after.duration_since(now).unwrap_or_default();
         let recently =
             |last: SystemTime| now.duration_since(last).is_ok_and(|since| since < EXPIRY_WARN_INTERVAL);

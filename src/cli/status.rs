@@ -22,8 +22,8 @@ use outrigger_types::{counted, short_duration};
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Exit codes: 0 no problems, 1 cannot read the token, 2 usage error, 4 cannot reach the sidecar, 6\n\
-                  access denied, 9 an error or a warning is reported (with --fail: only if the sidecar is not\n\
-                  ready)."
+                  access denied, 9 an error or a warning is reported, or the sidecar waits for its certificate\n\
+                  (with --fail: only if the sidecar is not ready)."
 )]
 pub(super) struct StatusArgs {
     #[command(flatten)]
@@ -61,7 +61,7 @@ pub(super) fn status(args: &StatusArgs) -> Result<(), Failure> {
         args.output.print(&status, |status| text(status));
     }
     let is_healthy = match &status.document {
-        Status::Waiting(_) => !args.fail,
+        Status::Waiting(_) => false,
         Status::Running(status) if args.fail => status.state == "ready",
         Status::Running(status) => !has_problems(status),
     };

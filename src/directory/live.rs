@@ -10,7 +10,7 @@ use rustc_hash::FxHashMap;
 use super::{Inputs, reuse::SnapshotCache};
 use outrigger_identity::{
     MeshTls, PeerTls,
-    external::ExternalTls,
+    external::{ExternalTls, ExternalTlsParams},
     jwt::{IssuerKeys, JwtParams, Verifier},
 };
 use outrigger_policy::limit::{LimitKey, LimitScope, Period, RateLimitParams};
@@ -40,7 +40,8 @@ pub struct LiveTable {
     pub(super) concurrency: Arc<AdaptiveLive>,
     peers: FxHashMap<Arc<str>, UpstreamTls>,
     workloads: FxHashMap<SpiffeId, UpstreamTls>,
-    externals: FxHashMap<Arc<str>, UpstreamTls>,
+    /// Those with usable files.
+    externals: FxHashMap<Arc<str>, (ExternalTlsParams, Arc<ExternalTls>)>,
     issuers: FxHashMap<Arc<str>, Arc<IssuerKeys>>,
     sidecars: FxHashMap<(SocketAddr, Arc<str>), Arc<SidecarLive>>,
     occupants: FxHashMap<SocketAddr, Arc<Live<PeerTls>>>,
@@ -167,26 +168,32 @@ impl LiveTable {
         known
     }
 
-    /// Reads the certificates for services outside of the mesh. Blocks. A service with unusable files is logged and
-    /// gets no connections.
-    pub(super) fn read_external(&mut self, clusters: &[Arc<ClusterParams>]) {
-        let read = |cluster: &Arc<ClusterParams>| {
-            let UpstreamTlsParams::External(params) = &cluster.tls else { return None };
-            let tls = match ExternalTls::new(params) {
-                Ok(tls) => UpstreamTls::External(Arc::new(tls)),
-                Err(error) => {
-                    tracing::error!(service = %cluster.name, error = %error_chain(&error), "cannot set up TLS to the service; no connections are made");
-                    UpstreamTls::Unusable
+    /// Reads the certificates for services outside of the mesh, and returns whether any are new. Blocks. A service whose
+    /// files are unusable keeps what it has read from them before; without that it is logged and gets no connections.
+    pub(super) fn read_external(&mut self, clusters: &[Arc<ClusterParams>]) -> bool {
+        let (mut before, mut has_changed) = (std::mem::take(&mut self.externals), false);
+        for cluster in clusters {
+            let UpstreamTlsParams::External(params) = &cluster.tls else { continue };
+            let mut entry = before.remove(&cluster.name).filter(|(known, _)| known == params);
+            if !entry.as_ref().is_some_and(|(_, tls)| tls.is_current(params)) {
+                match ExternalTls::new(params) {
+                    Ok(tls) => (entry, has_changed) = (Some((params.clone(), Arc::new(tls))), true),
+                    Err(error) if entry.is_none() => {
+                        tracing::error!(service = %cluster.name, error = %error_chain(&error), "cannot set up TLS to the service; no connections are made");
+                    }
+                    // The task that follows the files reports it.
+                    Err(_) => {}
                 }
-            };
-            Some((Arc::clone(&cluster.name), tls))
-        };
-        self.externals = clusters.iter().filter_map(read).collect();
+            }
+            self.externals.extend(entry.map(|entry| (Arc::clone(&cluster.name), entry)));
+        }
+        has_changed
     }
 
     /// The TLS of a service outside of the mesh, as last read.
     pub(super) fn external(&self, service: &Arc<str>) -> UpstreamTls {
-        self.externals.get(service).cloned().unwrap_or(UpstreamTls::Unusable)
+        let usable = self.externals.get(service);
+        usable.map_or(UpstreamTls::Unusable, |(_, tls)| UpstreamTls::External(Arc::clone(tls)))
     }
 
     /// The JWT verifier for `params`. It is reused while they are the same; the keys of an issuer are always reused.

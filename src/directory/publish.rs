@@ -50,6 +50,7 @@ enum Change {
         source: EndpointSource,
         endpoints: Vec<EndpointParams>,
     },
+    Certificates,
 }
 
 /// Passes configuration to the directory; cheap to clone.
@@ -79,6 +80,12 @@ impl Publisher {
         let change = Change::Configure { params: Box::new(params), tracing, detected_at, done };
         self.changes.send(change).await.ok()?;
         published.await.ok()
+    }
+
+    /// Has the certificate files of services outside of the mesh read again.
+    pub async fn reread_certificates(&self) {
+        // Fails only at shutdown.
+        let _ = self.changes.send(Change::Certificates).await;
     }
 }
 
@@ -221,6 +228,11 @@ impl Directory {
                     self.metrics.record_publish(clock::now().since(detected_at));
                     // If the caller no longer waits, the configuration is live all the same.
                     let _ = done.send(self.generation);
+                }
+                Change::Certificates => {
+                    if run_blocking(|| self.live.read_external(&self.params.clusters)) {
+                        self.publish();
+                    }
                 }
                 Change::Resolved { service, source, endpoints } => {
                     // Ignore results for a source that was replaced by a reload.

@@ -16,7 +16,7 @@ use rustls::{
 use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude::FromDer};
 
 use super::{
-    Alpn, TlsVersion,
+    Alpn, TlsVersion, Validity,
     bounded_file::{FileError, Readers, read},
     certificate::alternative_names,
     crypto::provider,
@@ -145,6 +145,11 @@ impl EdgeTls {
         drop(self.certificates.swap(Arc::new(certificates)));
         *digests = found;
         Ok(true)
+    }
+
+    /// The validities of all chains in use.
+    pub fn validities(&self) -> Vec<Validity> {
+        self.certificates.load().iter().flat_map(|one| Validity::of_chain(&one.certified.cert, &[])).collect()
     }
 }
 

@@ -18,9 +18,10 @@ use rustls::{
 
 use self::verifier::Verifier;
 use super::{
-    Alpn, TlsVersion,
+    Alpn, TlsVersion, Validity,
     bounded_file::{self, FileError, Readers},
     encoded::{self, EncodedError},
+    wording,
 };
 
 /// TLS parameters for a service outside of the mesh.
@@ -34,6 +35,35 @@ pub struct ExternalTlsParams {
     pub client: Option<ClientFiles>,
     /// The oldest accepted TLS version.
     pub min_version: TlsVersion,
+}
+
+impl ExternalTlsParams {
+    /// The files that it names.
+    pub fn files(&self) -> Vec<&Path> {
+        let roots = match &self.roots {
+            Roots::System => None,
+            Roots::File(path) => Some(path),
+        };
+        let client = self.client.iter().flat_map(|client| [&client.certificate, &client.key]);
+        roots.into_iter().chain(client).map(PathBuf::as_path).collect()
+    }
+
+    /// Checks the files, and returns the validities of the client's chain and of the last root. Blocks.
+    ///
+    /// # Errors
+    /// As [`client_config`].
+    pub fn validities(&self) -> Result<Vec<Validity>, ExternalTlsError> {
+        client_config(self, &[])?;
+        let mut found = Vec::new();
+        if let Some(ClientFiles { certificate, key }) = &self.client {
+            let chain = encoded::sort_chain(read_certificates(certificate)?, &read_key(key)?);
+            found = Validity::of_chain(&chain, &[]);
+        }
+        if let Roots::File(path) = &self.roots {
+            found.extend(Validity::of_bundle(&read_certificates(path)?));
+        }
+        Ok(found)
+    }
 }
 
 /// Source of the trusted roots.
@@ -79,15 +109,14 @@ pub enum ExternalTlsError {
         reason: String,
     },
     /// Certificate and key do not match, or the kind of key is not supported.
-    #[error("the certificate {} and the key {} cannot be used together", .certificate.display(), .key.display())]
+    #[error("the certificate {} and the key {} cannot be used together: {reason}", .certificate.display(), .key.display())]
     Mismatch {
         /// The certificate.
         certificate: PathBuf,
         /// The key.
         key: PathBuf,
         /// The library's error.
-        #[source]
-        source: rustls::Error,
+        reason: String,
     },
     /// The operating system has no trusted roots.
     #[error("the system has no trusted certificate authorities ({0}): install them, or set `ca_file`")]
@@ -123,8 +152,12 @@ pub fn client_config(
         None => builder.with_no_client_auth(),
         Some(ClientFiles { certificate, key }) => {
             let (chain, secret) = (read_certificates(certificate)?, read_key(key)?);
-            builder.with_client_auth_cert(encoded::sort_chain(chain, &secret), secret).map_err(|source| {
-                ExternalTlsError::Mismatch { certificate: certificate.clone(), key: key.clone(), source }
+            builder.with_client_auth_cert(encoded::sort_chain(chain, &secret), secret).map_err(|error| {
+                ExternalTlsError::Mismatch {
+                    certificate: certificate.clone(),
+                    key: key.clone(),
+                    reason: wording::tls_error(&error),
+                }
             })?
         }
     };
@@ -151,11 +184,18 @@ impl ExternalTls {
         let name = params.server_name.as_deref().unwrap_or_default();
         let name = ServerName::try_from(name.to_owned())
             .map_err(|_| ExternalTlsError::InvalidServerName(name.to_owned()))?;
+        // First: if the files change meanwhile, the next reading has another one.
+        let fingerprint = fingerprint(params)?;
         // Connections that are forwarded as bytes offer no ALPN protocol, since they may carry any.
         let config = |alpn: &[&[u8]]| client_config(params, alpn);
         let http1 = config(&[Alpn::Http1.as_bytes()])?;
         let http2 = config(&[Alpn::Http2.as_bytes()])?;
-        Ok(Self { name, configs: [http1, http2, config(&[])?], fingerprint: fingerprint(params)? })
+        Ok(Self { name, configs: [http1, http2, config(&[])?], fingerprint })
+    }
+
+    /// Whether it was made from `params` and from what their files contain now. Blocks.
+    pub fn is_current(&self, params: &ExternalTlsParams) -> bool {
+        fingerprint(params).is_ok_and(|current| current == self.fingerprint)
     }
 
     /// The rustls configuration for `alpn`.
@@ -206,7 +246,7 @@ fn read_roots(path: &Path) -> Result<Verifier, ExternalTlsError> {
     let mut roots = Verifier::empty();
     for certificate in read_certificates(path)? {
         // The operator chose each of these certificates, so an unusable one is an error.
-        roots.add(certificate).map_err(|error| malformed(path, CERTIFICATE, &error))?;
+        roots.add(certificate).map_err(|error| malformed(path, CERTIFICATE, &wording::tls_error(&error)))?;
     }
     Ok(roots)
 }

@@ -27,7 +27,9 @@ mod test_authority;
 #[cfg(test)]
 mod tests;
 mod trust;
+mod validity;
 mod verify;
+mod wording;
 
 pub use bounded_file::{FileError, exposed_secrets};
 pub use certificate::{CertificateError, CertificateInfo};
@@ -41,9 +43,10 @@ pub use mesh::{
 };
 pub use params::{Builtin, HostedAuthority, IdentityFiles, IdentityParams, IdentitySource, TokenFileError};
 pub use pod_volume::{PodVolume, PodVolumeError, root_pins};
-pub use refusal::{TlsRefusal, certificate_refusal_by_peer, refusal_by_peer, with_identity_reason};
+pub use refusal::{TlsRefusal, certificate_refusal_by_peer, in_words, refusal_by_peer};
 pub use rustls::Error as TlsSetupError;
 pub use server_address::{ServerAddress, ServerAddressError};
+pub use validity::{ChainRole, Validity};
 pub use verify::no_name;
 // For code that stores the certificates of peers without parsing them.
 pub use rustls::pki_types::CertificateDer;

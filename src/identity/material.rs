@@ -6,7 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use rustls::{
@@ -16,10 +16,11 @@ use rustls::{
 };
 
 use super::{
-    CertificateError, CertificateInfo,
+    CertificateError, CertificateInfo, Validity,
     ca::Fingerprint,
     encoded::{self, EncodedError, PemPart},
     trust::{Purpose, Trust, VerifyError},
+    wording,
 };
 use outrigger_types::{SpiffeId, TrustDomain};
 
@@ -82,12 +83,15 @@ pub enum MaterialError {
         /// The expected identity.
         expected: SpiffeId,
     },
-    /// The trusted roots do not verify the certificate, or it is not valid at this time.
+    /// The trusted roots do not verify the certificate.
     #[error("invalid certificate: {0}")]
     Chain(String),
     /// The certificate has expired or was revoked.
     #[error("the certificate is no longer valid: {0}")]
     NoLongerValid(String),
+    /// The validity of the certificate or of an intermediate has not begun.
+    #[error("the certificate is not valid yet: {0}; correct the clock (`timedatectl set-ntp true`), or wait")]
+    NotYetValid(String),
     /// The roots of another trust domain are invalid.
     #[error("invalid CA file of the trust domain {domain}: {reason}")]
     FederatedRoots {
@@ -114,9 +118,11 @@ impl MaterialError {
         Some(match self {
             Self::NoCertificate { part, .. } | Self::TooMany(part) | Self::Part { part, .. } => *part,
             Self::Key(_) | Self::KeyMismatch => PemPart::Key,
-            Self::Certificate(_) | Self::WrongIdentity { .. } | Self::Chain(_) | Self::NoLongerValid(_) => {
-                PemPart::Chain
-            }
+            Self::Certificate(_)
+            | Self::WrongIdentity { .. }
+            | Self::Chain(_)
+            | Self::NoLongerValid(_)
+            | Self::NotYetValid(_) => PemPart::Chain,
             Self::FederatedRoots { .. } => return None,
         })
     }
@@ -128,6 +134,8 @@ pub struct Leaf {
     pub(super) certified: Arc<CertifiedKey>,
     /// Facts from the certificate.
     pub info: CertificateInfo,
+    /// Until then peers accept it: its own end, or the earlier one of an intermediate that it needs.
+    pub valid_until: SystemTime,
     pub(super) is_withdrawn: AtomicBool,
 }
 
@@ -149,11 +157,17 @@ pub struct Material {
     /// This sidecar's certificate.
     pub leaf: Leaf,
     pub(super) trust: Trust,
+    /// The intermediates and the root of the leaf, and the last root of each federated trust domain.
+    pub issuers: Vec<Validity>,
 }
 
 /// Trusted roots and revocation lists, without a certificate.
 #[derive(Debug)]
-pub struct NewTrust(Trust);
+pub struct NewTrust {
+    trust: Trust,
+    /// The last root of each federated trust domain.
+    federated: Vec<Validity>,
+}
 
 impl NewTrust {
     /// Parses roots and revocation lists, and ignores the other texts.
@@ -166,25 +180,37 @@ impl NewTrust {
         let mut trust = trust.map_err(|(part, index, error)| MaterialError::Part {
             part,
             number: index + 1,
-            reason: error.to_string(),
+            reason: wording::chain_error(&error),
         })?;
+        let mut federated = Vec::new();
         for (domain, roots) in &files.federated {
             let unusable = |reason: String| MaterialError::FederatedRoots { domain: domain.clone(), reason };
             let roots = encoded::certificates(roots).map_err(|error| unusable(error.to_string()))?;
-            trust = trust
-                .with_federated(domain.clone(), &roots)
-                .map_err(|(index, error)| unusable(format!("entry {}: {error}", index + 1)))?;
+            trust = trust.with_federated(domain.clone(), &roots).map_err(|(index, error)| {
+                unusable(format!("entry {}: {}", index + 1, wording::chain_error(&error)))
+            })?;
+            federated.extend(Validity::of_bundle(&roots));
         }
-        Ok(Self(trust))
+        Ok(Self { trust, federated })
+    }
+
+    fn with_leaf(self, leaf: Leaf) -> Material {
+        let own = Validity::of_chain(&leaf.certified.cert, &self.trust.roots).into_iter().skip(1);
+        Material { issuers: own.chain(self.federated).collect(), leaf, trust: self.trust }
     }
 }
 
 impl Material {
     /// Returns the same certificate with new roots and lists.
-    pub(super) fn with_trust(&self, NewTrust(trust): NewTrust) -> Self {
-        let Leaf { certified, info, is_withdrawn } = &self.leaf;
+    pub(super) fn with_trust(&self, trust: NewTrust) -> Self {
+        let Leaf { certified, info, valid_until, is_withdrawn } = &self.leaf;
         let is_withdrawn = is_withdrawn.load(Relaxed).into();
-        Self { leaf: Leaf { certified: Arc::clone(certified), info: info.clone(), is_withdrawn }, trust }
+        trust.with_leaf(Leaf {
+            certified: Arc::clone(certified),
+            info: info.clone(),
+            valid_until: *valid_until,
+            is_withdrawn,
+        })
     }
 
     /// Parses and checks `files` as a whole. `own` is the expected identity; `now` is the wall clock.
@@ -198,7 +224,8 @@ impl Material {
         now: SystemTime,
     ) -> Result<Self, MaterialError> {
         let chain = certificates(&files.chain, PemPart::Chain)?;
-        let NewTrust(trust) = NewTrust::read(files, domain)?;
+        let new_trust = NewTrust::read(files, domain)?;
+        let trust = &new_trust.trust;
         let key = encoded::private_key(&files.key).map_err(MaterialError::Key)?;
         let chain = encoded::sort_chain(chain, &key);
         let (leaf, intermediates) =
@@ -214,21 +241,38 @@ impl Material {
                 VerifyError::Chain(webpki::Error::CertExpired { .. } | webpki::Error::CertRevoked) => {
                     MaterialError::NoLongerValid(cause.to_string())
                 }
+                VerifyError::Chain(webpki::Error::CertNotValidYet { .. }) => {
+                    MaterialError::NotYetValid(cause.to_string())
+                }
                 other => MaterialError::Chain(other.to_string()),
             })?;
         }
+        // Verification decides, since a chain may have spare certificates whose end changes nothing.
+        let is_fatal = |end: &SystemTime| {
+            let after = unix_time(*end + Duration::from_secs(1));
+            trust.check_chain(leaf, intermediates, after, Purpose::Client).is_err()
+        };
+        let ends = intermediates.iter().filter_map(super::certificate::validity).map(|(_, end)| end);
+        let earlier = ends.filter(|end| unix_time(*end) >= at && *end < info.not_after);
+        let valid_until = earlier.filter(is_fatal).min().unwrap_or(info.not_after);
         let certified =
             CertifiedKey::from_der(chain, key, super::crypto::provider()).map_err(|error| match error {
                 Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => MaterialError::KeyMismatch,
                 _ => MaterialError::Key(EncodedError::Unsupported),
             })?;
-        Ok(Self { leaf: Leaf { certified: Arc::new(certified), info, is_withdrawn: false.into() }, trust })
+        Ok(new_trust.with_leaf(Leaf {
+            certified: Arc::new(certified),
+            info,
+            valid_until,
+            is_withdrawn: false.into(),
+        }))
     }
 
-    /// Returns start and end of the validity of the root that expires first; `None` if none can be parsed.
+    /// Returns start and end of the validity of the root or issuer that expires first; `None` if none can be parsed.
     pub fn roots_validity(&self) -> Option<(SystemTime, SystemTime)> {
         let validities = self.trust.roots.iter().filter_map(super::certificate::validity);
-        validities.min_by_key(|(_, until)| *until)
+        let issuers = self.issuers.iter().map(|issuer| (issuer.not_before, issuer.not_after));
+        validities.chain(issuers).min_by_key(|(_, until)| *until)
     }
 
     /// Whether the root with this fingerprint verifies the leaf certificate at `now`.

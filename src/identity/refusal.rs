@@ -4,7 +4,11 @@ use std::{error::Error as StdError, io};
 
 use rustls::{AlertDescription, CertificateError as Tls, Error, OtherError};
 
-use super::{CertificateError, trust::VerifyError};
+use super::{
+    CertificateError,
+    trust::VerifyError,
+    wording::{self, ALERT},
+};
 use outrigger_types::text_enum;
 
 text_enum! {
@@ -81,9 +85,6 @@ impl TlsRefusal {
     }
 }
 
-/// Prefix of the error text for an alert from the peer. HTTP/2 errors only preserve the text.
-const ALERT: &str = "received fatal alert: ";
-
 /// Returns the reason for which the peer closed the connection, if `error` or one of its causes is a TLS alert.
 pub fn refusal_by_peer(error: &(dyn StdError + 'static)) -> Option<&'static str> {
     alert_of(error).map(|alert| reason_of(&alert))
@@ -94,34 +95,35 @@ pub fn refusal_by_peer(error: &(dyn StdError + 'static)) -> Option<&'static str>
 /// with the first request, which the peer has not processed. After any other alert it may have been processed.
 pub fn certificate_refusal_by_peer(error: &(dyn StdError + 'static)) -> Option<&'static str> {
     let ends_handshakes_only = |alert: &String| {
-        alert.starts_with("Certificate")
+        alert.starts_with("certificate")
             || matches!(
                 alert.as_str(),
-                "UnknownCA"
-                    | "BadCertificate"
-                    | "UnsupportedCertificate"
-                    | "AccessDenied"
-                    | "DecryptError"
-                    | "HandshakeFailure"
+                "unknown_ca"
+                    | "bad_certificate"
+                    | "unsupported_certificate"
+                    | "access_denied"
+                    | "decrypt_error"
+                    | "handshake_failure"
             )
     };
     alert_of(error).filter(ends_handshakes_only).map(|alert| reason_of(&alert))
 }
 
+/// The name of the alert in RFC 8446 §6.
 fn alert_of(error: &(dyn StdError + 'static)) -> Option<String> {
     std::iter::successors(Some(error), |&error| error.source()).find_map(|error| {
         let text = error.to_string();
         let (_, alert) = text.split_once(ALERT)?;
-        Some(alert.split_whitespace().next().unwrap_or_default().to_owned())
+        Some(wording::split_words(alert.split([' ', ':']).next().unwrap_or_default(), '_'))
     })
 }
 
 fn reason_of(alert: &str) -> &'static str {
     match alert {
-        "CertificateExpired" => "tls_own_certificate_expired",
-        "CertificateRevoked" => "tls_own_certificate_revoked",
-        "CertificateRequired" => "tls_own_certificate_missing",
-        "UnknownCA" => "tls_own_issuer_unknown",
+        "certificate_expired" => "tls_own_certificate_expired",
+        "certificate_revoked" => "tls_own_certificate_revoked",
+        "certificate_required" => "tls_own_certificate_missing",
+        "unknown_ca" => "tls_own_issuer_unknown",
         _ => "tls_refused_by_peer",
     }
 }
@@ -129,18 +131,12 @@ fn reason_of(alert: &str) -> &'static str {
 /// An invalid identity in a certificate. Carries the reason through rustls to the log.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct PeerIdentityError(String);
+struct PeerIdentityError(String);
 
-/// Extracts the reason for an invalid identity from the error of a failed handshake. Other errors are unchanged.
-pub fn with_identity_reason(error: io::Error) -> io::Error {
-    let names = match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
-        Some(Error::InvalidCertificate(Tls::Other(OtherError(cause)))) => {
-            cause.downcast_ref::<PeerIdentityError>()
-        }
-        _ => None,
-    };
-    let text = names.map(|PeerIdentityError(text)| format!("invalid certificate: {text}"));
-    text.map_or(error, |text| io::Error::new(io::ErrorKind::InvalidData, text))
+/// Puts an error of TLS into words. `None` for other errors.
+pub fn in_words(error: &io::Error) -> Option<io::Error> {
+    let text = wording::tls_error(error.get_ref()?.downcast_ref()?);
+    Some(io::Error::new(error.kind(), text))
 }
 
 /// Converts the reason for rejecting a certificate to a rustls error, which determines the alert for the peer.

@@ -136,10 +136,16 @@ fn mismatched_files_are_rejected_with_the_reason() {
         (PemFiles { chain: Vec::new(), ..good.clone() }, "the certificate file contains no complete"),
         (PemFiles { chain: cut(&good.chain), ..good.clone() }, "the certificate file contains no complete"),
         (PemFiles { roots: cut(&good.roots), ..good.clone() }, "the CA file contains no complete"),
-        (PemFiles { roots: Authority::new("theirs").root(), ..good.clone() }, "UnknownIssuer"),
+        (
+            PemFiles { roots: Authority::new("theirs").root(), ..good.clone() },
+            "no trusted root has signed it",
+        ),
         (PemFiles { crls: b"nonsense".to_vec(), ..good.clone() }, "the CRL file"),
         (ours.issue(&LeafParams::good(SHOP)), "but this sidecar is spiffe://mesh.local/service/web"),
-        (ours.issue(&LeafParams { until: now() - HOUR / 2, ..LeafParams::good(WEB) }), "CertExpired"),
+        (
+            ours.issue(&LeafParams { until: now() - HOUR / 2, ..LeafParams::good(WEB) }),
+            "expired at 2027-01-15T07:30:00Z",
+        ),
         (
             ours.issue(&LeafParams { usages: vec![Usage::ServerAuth], ..LeafParams::good(WEB) }),
             "invalid certificate",

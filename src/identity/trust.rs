@@ -23,7 +23,7 @@ pub(crate) enum Purpose {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VerifyError {
     /// The chain, its validity, its usage or a revocation.
-    #[error("{0}")]
+    #[error("{}", super::wording::chain_error(.0))]
     Chain(webpki::Error),
     /// The key of a leaf may sign certificates or revocation lists (X509-SVID §5.2).
     #[error("its key usage includes keyCertSign or cRLSign, which only an authority may have")]

@@ -30,7 +30,10 @@ pub struct TlsError {
 
 impl TlsError {
     fn new(source: io::Error) -> Self {
-        Self { reason: TlsRefusal::from_io_error(&source), source: identity::with_identity_reason(source) }
+        Self {
+            reason: TlsRefusal::from_io_error(&source),
+            source: identity::in_words(&source).unwrap_or(source),
+        }
     }
 
     fn with_reason(reason: TlsRefusal, text: impl Into<String>) -> Self {

@@ -22,7 +22,7 @@ use outrigger_identity::{
         Authority, CaError, CertificateSpec, Fingerprint, JoinToken, KeyRequest, NodeName, Presented,
         PrivateKeyPem, Stamp,
     },
-    refusal_by_peer,
+    in_words, refusal_by_peer,
 };
 use outrigger_net::{
     self as net,
@@ -281,7 +281,9 @@ async fn request_one(
     let stream = secured.map_err(|error| match error.reason {
         // A busy authority closes connections; that says nothing about our token.
         TlsRefusal::Closed | TlsRefusal::Timeout => unreachable(format!("TLS: {error}")),
-        _ => refused(format!("TLS: {error}")),
+        // Nor does a wrong clock, which may be corrected.
+        TlsRefusal::Expired | TlsRefusal::NotYetValid => unreachable(format!("TLS: {}", error.source)),
+        _ => refused(format!("TLS: {}", error.source)),
     })?;
     let request = Request::builder().method(method).uri(target).header(HOST, "outrigger-ca");
     let request = request.body(body.clone()).map_err(|error| failed(&error))?;
@@ -291,7 +293,7 @@ async fn request_one(
         let alert = error.io_error().filter(|error| refusal_by_peer(*error).is_some());
         let Some(alert) = alert else { return failed(&error) };
         let is_revoked = refusal_by_peer(alert) == Some("tls_own_certificate_revoked");
-        CaClientError { is_revoked, ..refused(alert.to_string()) }
+        CaClientError { is_revoked, ..refused(in_words(alert).as_ref().unwrap_or(alert).to_string()) }
     })?;
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),

@@ -11,6 +11,7 @@ use tokio::sync::{Notify, watch};
 
 use super::records::SharedView;
 use outrigger_config::Config;
+use outrigger_identity::Validity;
 use outrigger_journal::Journal;
 use outrigger_rt::{Drain, DrainWatch, Phase, Spawner, Tasks, clock};
 use outrigger_snapshot::{Clients, StartupGate, recent_requests::RecentRequests};
@@ -111,8 +112,21 @@ pub struct Running {
     pub pending_restart: Vec<String>,
     /// Why this server cannot follow its Kubernetes cluster.
     pub kubernetes_problems: Vec<String>,
+    /// The certificate files for TLS with parties outside of the mesh.
+    pub certificate_files: Arc<[CertificateFiles]>,
     /// The shared configuration.
     pub shared: Arc<SharedView>,
+}
+
+/// Certificate files that are used together.
+#[derive(Clone, Debug)]
+pub struct CertificateFiles {
+    /// The first key of the configuration that names them.
+    pub key: String,
+    /// Of the certificates that were last usable.
+    pub validities: Vec<Validity>,
+    /// Why the files cannot be used as they are now.
+    pub problem: Option<String>,
 }
 
 /// Result of the last reload.
@@ -149,6 +163,7 @@ impl ProcessState {
             unreadable: None,
             pending_restart: Vec::new(),
             kubernetes_problems: Vec::new(),
+            certificate_files: Arc::default(),
             shared: Arc::new(shared),
         };
         Self {

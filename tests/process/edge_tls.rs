@@ -117,7 +117,7 @@ async fn new_certificates_are_shown_without_a_restart_and_bad_ones_never_are() {
     assert!(connect(&sidecar, "shop.example", &first).await.is_ok());
     fs::write(folder.0.join("shop.crt"), "half a certificate").expect("the certificate file is writable");
     eventually("the sidecar logs the invalid certificate", async || {
-        sidecar.log().contains("invalid certificates for clients outside of the mesh").then_some(())
+        sidecar.log().contains("invalid certificate files").then_some(())
     })
     .await;
     assert!(connect(&sidecar, "shop.example", &first).await.is_ok());

@@ -342,7 +342,7 @@ fn a_sidecar_without_a_good_certificate_does_not_start_and_names_the_file() {
             &|f| f.put(&authority.service("billing")),
             &["tls.pem", "spiffe://mesh.local/service/billing", "spiffe://mesh.local/service/api"],
         ),
-        ("expired", &|f| f.put(&authority.issue(&expired())), &["tls.pem", "Expired"]),
+        ("expired", &|f| f.put(&authority.issue(&expired())), &["tls.pem", "expired at"]),
         (
             "no key of it",
             &|f| f.write("tls.key", &authority.service("api").key),

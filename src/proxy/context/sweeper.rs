@@ -157,7 +157,7 @@ impl Sweeper {
             }
             self.own_epoch.set(epoch);
         }
-        wall <= mesh.material().leaf.info.not_after
+        wall <= mesh.material().leaf.valid_until
     }
 }
 

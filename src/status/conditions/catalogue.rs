@@ -31,7 +31,7 @@ const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/li
                             shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 58] = [
+pub(super) static ALL: [Kind; 59] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
@@ -68,9 +68,13 @@ pub(super) static ALL: [Kind; 58] = [
             "if this is a mistake, issue a new certificate; with the built-in authority, a new join \
          token",
         ),
-    self_logged("certificate-expiring", Warning, &[], Once(process::certificate_expiring))
-        .remedy("renew it with `outrigger cert renew`, or write new files"),
-    self_logged("certificate-renewal-failed", Warning, &[], Once(process::certificate_renewal_failed))
+    condition("certificate-file-expired", Error, &[], Each(process::certificate_file_expired))
+        .remedy("write new files; they are used without a restart"),
+    condition("certificate-expiring", Warning, &[], Each(process::certificate_expiring)).remedy(
+        "renew it with `outrigger cert renew`, or write new files; for a root of the built-in authority, run \
+         `outrigger ca rotate`",
+    ),
+    self_logged("certificate-renewal-failed", Warning, &[], Each(process::certificate_renewal_failed))
         .remedy("fix the reported cause; the current certificate is used while it is valid"),
     condition("certificate-untrusted", Note, &[], Once(process::certificate_untrusted))
         .remedy("add its root to the trust bundle; members with the same roots reject it"),

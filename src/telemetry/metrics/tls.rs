@@ -25,7 +25,7 @@ families! {
     PLAINTEXT: Counter = "outrigger_mtls_plaintext_connections_total",
         "Plaintext connections on the inbound listener, by result";
     EXPIRY: Gauge = "outrigger_tls_certificate_expiry_timestamp_seconds",
-        "Unix time at which a certificate expires: the sidecar's own, or the first of the trusted roots";
+        "Unix time at which a certificate expires: the sidecar's own chain, the first of its issuers and roots, or one for TLS outside of the mesh";
     LIFETIME: Gauge = "outrigger_tls_certificate_lifetime_seconds", "Total validity period of a certificate";
     RENEWALS: Counter = "outrigger_certificate_renewals_total", "Certificate renewals, by result";
     CA_REQUESTS: Counter = "outrigger_ca_requests_total",
@@ -109,7 +109,12 @@ impl CertificateMetrics {
         Self(Arc::clone(registry))
     }
 
-    /// Sets the validity period of the certificate of this `kind` (`leaf`, `ca`).
+    /// Returns a handle for a sidecar that may have no certificate of its own, and so no renewals.
+    pub fn of_files(registry: &Arc<Registry>) -> Self {
+        Self(Arc::clone(registry))
+    }
+
+    /// Sets the validity period of the certificate of this `kind` (`leaf`, `ca`, `external`, `external_ca`).
     pub fn set_validity(&self, kind: &'static str, from: SystemTime, until: SystemTime) {
         let unix = until.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         self.0.gauge(&EXPIRY, &[("kind", kind)]).set(unix.as_secs_f64());

@@ -4,8 +4,9 @@ use super::{finding, finding_for};
 use crate::conditions::{ConditionInput, Finding, disk::DiskSpace};
 use outrigger_api::rfc3339;
 use outrigger_certificates::identity::Invalidity;
-use outrigger_identity::CertificateStatus;
+use outrigger_identity::{CertificateStatus, ChainRole, Validity};
 use outrigger_peer::validity_period;
+use outrigger_process::state::CertificateFiles;
 use outrigger_rt::Phase;
 use outrigger_types::EndpointAddress;
 
@@ -96,16 +97,52 @@ pub(super) fn certificate_untrusted(input: &ConditionInput<'_>) -> Option<Findin
     (identity.mesh.verify_own(input.wall) == CertificateStatus::Untrusted).then(|| finding(text))
 }
 
-pub(super) fn certificate_expiring(input: &ConditionInput<'_>) -> Option<Finding> {
-    let (from, lifetime) = validity_period(&input.parts.identity.as_ref()?.mesh.material().leaf.info);
-    let left = (from + lifetime).duration_since(input.wall).unwrap_or_default();
-    let is_late = !left.is_zero() && left <= lifetime / EXPIRY_WARN_DIVISOR;
-    is_late.then(|| {
-        finding(format!("the certificate expires at {} and was not renewed", rfc3339(from + lifetime)))
-    })
+pub(super) fn certificate_expiring(input: &ConditionInput<'_>) -> Vec<Finding> {
+    let material = input.parts.identity.as_ref().map(|identity| identity.mesh.material());
+    let issuers = material.iter().flat_map(|material| &material.issuers).map(|issuer| ("mtls", issuer));
+    // After the end of any other than a root, an error takes its place.
+    let is_due = |one: &Validity| {
+        input.wall >= one.warn_from && (input.wall <= one.not_after || one.role == ChainRole::Root)
+    };
+    let own = material.as_ref().and_then(|material| {
+        let (from, lifetime) = validity_period(&material.leaf.info);
+        let left = (from + lifetime).duration_since(input.wall).unwrap_or_default();
+        let is_late = !left.is_zero() && left <= lifetime / EXPIRY_WARN_DIVISOR;
+        is_late.then(|| {
+            finding(format!("the certificate expires at {} and was not renewed", rfc3339(from + lifetime)))
+        })
+    });
+    let due = issuers.chain(outside_validities(input)).filter(|(_, one)| is_due(one));
+    own.into_iter().chain(due.map(|due| end_of(due, input))).collect()
 }
 
-pub(super) fn certificate_renewal_failed(input: &ConditionInput<'_>) -> Option<Finding> {
+pub(super) fn certificate_file_expired(input: &ConditionInput<'_>) -> Vec<Finding> {
+    let has_ended = |one: &Validity| one.role != ChainRole::Root && input.wall > one.not_after;
+    outside_validities(input).filter(|(_, one)| has_ended(one)).map(|ended| end_of(ended, input)).collect()
+}
+
+/// The certificates for TLS outside of the mesh, each with its key in the configuration.
+fn outside_validities<'a>(
+    input: &ConditionInput<'a>,
+) -> impl Iterator<Item = (&'a str, &'a Validity)> + use<'a> {
+    let sets = input.running.certificate_files.iter();
+    sets.flat_map(|files| files.validities.iter().map(move |one| (files.key.as_str(), one)))
+}
+
+fn end_of((key, validity): (&str, &Validity), input: &ConditionInput<'_>) -> Finding {
+    let subject = format!("{key} {}", validity.subject);
+    finding_for(subject.trim_end(), format!("`{key}`: {}", validity.describe(input.wall)))
+}
+
+pub(super) fn certificate_renewal_failed(input: &ConditionInput<'_>) -> Vec<Finding> {
+    let outside =
+        input.running.certificate_files.iter().filter_map(|CertificateFiles { key, problem, .. }| {
+            Some(finding_for(key, format!("the files of `{key}` cannot be used: {}", problem.as_ref()?)))
+        });
+    own_renewal_failed(input).into_iter().chain(outside).collect()
+}
+
+fn own_renewal_failed(input: &ConditionInput<'_>) -> Option<Finding> {
     let (since, text) = input.parts.identity.as_ref().filter(|_| !is_revoked(input))?.problem.last()?;
     Some(Finding { since: Some(since), ..finding(format!("certificate renewal failed: {text}")) })
 }
