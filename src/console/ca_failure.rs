@@ -1,13 +1,14 @@
 //! Errors of the certificate authority for the command line: exit code, causes and hint.
 
 use crate::{exit, failure::Failure};
-use outrigger_identity::ca::{CaError, Leaf, NodeName};
+use outrigger_identity::ca::{CaError, Leaf, NodeName, Token};
 
 impl From<CaError> for Failure {
     fn from(error: CaError) -> Self {
         let (code, hint) = classify(&error);
         let details = match &error {
             CaError::OldRootInUse(leaves) | CaError::NewRootNotFetched(leaves) => format_leaves(leaves),
+            CaError::TokensOfOldRoot(tokens) => format_tokens(tokens),
             _ => String::new(),
         };
         // The alternate form has the causes.
@@ -21,9 +22,18 @@ pub fn format_leaves(leaves: &[Leaf]) -> String {
         let node = leaf.node.as_ref().map_or("-", NodeName::as_str);
         format!("\n  {} {node} {} until {}", leaf.identity, leaf.serial, leaf.not_after)
     };
-    let mut lines: String = leaves.iter().take(MAX_LISTED).map(line).collect();
-    if leaves.len() > MAX_LISTED {
-        lines.push_str(&format!("\n  and {} more", leaves.len() - MAX_LISTED));
+    first_lines(leaves, line)
+}
+
+/// Like [`format_leaves`], for join tokens.
+pub fn format_tokens(tokens: &[Token]) -> String {
+    first_lines(tokens, |token| format!("\n  {} {} until {}", token.id, token.identity, token.expires_at))
+}
+
+fn first_lines<T>(items: &[T], line: impl Fn(&T) -> String) -> String {
+    let mut lines: String = items.iter().take(MAX_LISTED).map(line).collect();
+    if items.len() > MAX_LISTED {
+        lines.push_str(&format!("\n  and {} more", items.len() - MAX_LISTED));
     }
     lines
 }
@@ -63,6 +73,11 @@ fn classify(error: &CaError) -> (u8, Option<&'static str>) {
             exit::CONFLICT,
             "wait until the sidecars have fetched the bundle, and remove machines that are gone with `outrigger members \
              remove NAME`; use --force if they have the bundle from another source",
+        ),
+        CaError::TokensOfOldRoot(_) => (
+            exit::CONFLICT,
+            "replace them wherever they are used: new ones of `outrigger invite` outlast the rotation. Then revoke these \
+             with `outrigger invite --revoke ID`, or use --force",
         ),
         CaError::ForeignCertificate { .. } => {
             (exit::CONFLICT, "choose another directory with --out, or use --force")

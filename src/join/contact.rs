@@ -123,7 +123,8 @@ fn describe(error: &JoinError) -> (u8, String, &str) {
         ),
         JoinError::Tls(TlsRefusal::UnknownIssuer) => (
             exit::DENIED,
-            "the token is for another mesh, or this is not the port for joining; it was not sent".to_owned(),
+            "the token is for another mesh or older than a rotation of the root, or this is not the port for joining; it \
+             was not sent".to_owned(),
             "use the address and the token of one line from `outrigger invite`. A token from before a rotation of the \
              root no longer works",
         ),

@@ -9,7 +9,7 @@ use super::{
     machine::{self, usable_addresses},
     setup::{read_configuration, write_line},
 };
-use crate::replication::confirm_replication;
+use crate::replication::{in_step_with_store, revoke_token};
 use outrigger_api::Document;
 use outrigger_config::Config;
 use outrigger_console::{
@@ -31,8 +31,8 @@ use outrigger_types::counted;
 #[command(
     after_help = "Run it on any server of the mesh. Whoever has the token can become an instance of the service;\n\
                         with --server, of every service. The token cannot be shown again.\n\n\
-                        Exit codes: 0 success, 1 failed, 2 usage error, 5 not found, 7 this is not a server, 8 revoked\n\
-                        here, but the other servers do not know yet.\n\n\
+                        Exit codes: 0 success, 1 failed, 2 usage error, 5 not found, 7 this is not a server or it\n\
+                        cannot read the store, 8 revoked here, but the other servers do not know yet.\n\n\
                         Examples:\n  \
                         outrigger invite web\n  \
                         outrigger invite web --uses 500 --ttl 90d --out web.token\n  \
@@ -88,17 +88,20 @@ pub fn invite(args: &InviteArgs) -> Result<(), Failure> {
     let authority = Authority::open(&hosted.dir, &MasterKey::read(&hosted.key_file)?)?;
     match &args.revoke {
         Some(id) => revoke(&authority, id),
-        None if args.list => list(&authority, args.output),
-        None => create(args, &config, hosted, &authority),
+        None if args.list => in_step_with_store(&authority, || list(&authority, args.output)),
+        // Printed last: whoever has the line may use it at any server.
+        None => in_step_with_store(&authority, || create(args, &config, hosted, &authority))
+            .map(|line| print_text(&line)),
     }
 }
 
+/// Returns the line for the other machine.
 fn create(
     args: &InviteArgs,
     config: &Config,
     hosted: &HostedAuthority,
     authority: &Authority,
-) -> Result<(), Failure> {
+) -> Result<String, Failure> {
     if args.server && !hosted.is_replicated {
         return Err(Failure::new(exit::CONFLICT, "the certificate authority of this mesh is not replicated")
             .with_hint("set `mtls.ca.authority.replicated: true` here, and restart the sidecar"));
@@ -129,15 +132,11 @@ fn create(
         }
         None => format!("--token {}", bearer.reveal()),
     };
-    if servers.contains(',') && confirm_replication(authority).is_err() {
-        note("warning: the other servers do not know this invitation yet; `outrigger status` tells why");
-    }
     let machines = counted(args.uses, if args.server { "server" } else { "instance" });
     let app = if args.service.is_some() { ", and add --app with the address of its application" } else { "" };
     note(format!("invitation {id}: {machines} of `{service}`, until {expires_at}"));
     note(format!("run this on the other machine{app}:"));
-    print_text(&format!("outrigger join {servers} {token}\n"));
-    Ok(())
+    Ok(format!("outrigger join {servers} {token}\n"))
 }
 
 /// This server first, since it knows the token first; then the others, so that the line outlasts this machine.
@@ -177,10 +176,9 @@ fn revoke(authority: &Authority, text: &str) -> Result<(), Failure> {
         Failure::new(exit::NOT_FOUND, "no such invitation").with_hint("`outrigger invite --list` has the IDs")
     };
     let id = id.ok_or_else(unknown)?;
-    if !authority.remove_token(id, clock::wall())? {
+    if !revoke_token(authority, id)? {
         return Err(unknown());
     }
-    confirm_replication(authority)?;
     print_text(&format!("revoked {id}\n"));
     Ok(())
 }
@@ -208,20 +206,21 @@ struct InvitationItem {
 }
 
 fn list(authority: &Authority, output: Output) -> Result<(), Failure> {
-    let item = |token: &Token| {
+    let item = |(state, token): &(&'static str, Token)| {
         let Invitation { uses, used, is_server } = token.invitation?;
         Some(InvitationItem {
             id: token.id.to_string(),
             service: token.identity.service()?.to_owned(),
             server: is_server,
-            state: token.state(clock::wall().into()),
+            state,
             uses,
             used,
             created_at: token.created_at.to_string(),
             expires_at: token.expires_at.to_string(),
         })
     };
-    let list = InvitationList { items: authority.tokens()?.iter().filter_map(item).collect() };
+    let list =
+        InvitationList { items: authority.token_states(clock::wall())?.iter().filter_map(item).collect() };
     let rows = list.items.iter().map(|item| {
         let (server, used) =
             (if item.server { "yes" } else { "no" }, format!("{} of {}", item.used, item.uses));

@@ -16,7 +16,7 @@ pub use self::{
     init::{InitArgs, init},
     invite::{InviteArgs, invite},
     join::{JoinArgs, join},
-    replication::{catch_up, confirm_replication},
+    replication::{catch_up, confirm_replication, in_step_with_store, revoke_token},
     variables::configuration_file,
 };
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use outrigger_console::{exit, failure::Failure};
-use outrigger_identity::ca::{Authority, CaError};
+use outrigger_console::{exit, failure::Failure, output::note};
+use outrigger_identity::ca::{Authority, CaError, ReplicaNote, TokenId};
 use outrigger_rt::clock;
 
 /// Waits until the directory has all changes that other servers have confirmed so far; false if it may not after some
@@ -12,8 +12,55 @@ use outrigger_rt::clock;
 /// # Errors
 /// The directory cannot be written.
 pub fn catch_up(authority: &Authority) -> Result<bool, CaError> {
-    let Some(request) = authority.request_sync()? else { return Ok(true) };
-    wait_until(|| Ok(authority.replica_note().is_none_or(|note| note.answered >= request)))
+    catch_up_within(authority, TIMEOUT)
+}
+
+/// Runs a command that also works without the store. If the store can be reached, `work` sees what other servers have
+/// confirmed, and they can see its changes afterwards; otherwise there is a warning.
+///
+/// # Errors
+/// Those of `work`.
+pub fn in_step_with_store<T>(
+    authority: &Authority,
+    work: impl FnOnce() -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    if authority.replica_note().is_none_or(|note| is_unstarted_founder(authority, &note)) {
+        return work();
+    }
+    // An error means that the directory is read-only, as a backup may be.
+    if !catch_up_within(authority, SHORT_TIMEOUT).unwrap_or(false) {
+        note(
+            "warning: this server has not heard from the store: it may lack changes of other servers, and they its own",
+        );
+        return work();
+    }
+    let before = authority.version()?;
+    let done = work()?;
+    if authority.version().ok() != Some(before) && confirm_replication(authority).is_err() {
+        note("warning: the other servers do not know this change yet; `outrigger status` tells why");
+    }
+    Ok(done)
+}
+
+/// Revokes a join token, also one that another server has just made. Returns whether it exists.
+///
+/// # Errors
+/// It is unknown here and the store cannot be read, or as [`confirm_replication`].
+pub fn revoke_token(authority: &Authority, id: TokenId) -> Result<bool, Failure> {
+    // At once if it is known: without a quorum, this server at least must reject it.
+    if !authority.remove_token(id, clock::wall())? {
+        if !catch_up(authority)? {
+            let problem =
+                format!("nothing was changed: this server does not know {id}, and cannot read the store");
+            return Err(Failure::new(exit::CONFLICT, problem).with_hint(
+                "this sidecar must run, and the store must have a quorum: see `outrigger status`",
+            ));
+        }
+        if !authority.remove_token(id, clock::wall())? {
+            return Ok(false);
+        }
+    }
+    confirm_replication(authority).map(|()| true)
 }
 
 /// Waits until the changes in the directory have reached the store.
@@ -21,7 +68,7 @@ pub fn catch_up(authority: &Authority) -> Result<bool, CaError> {
 /// # Errors
 /// They have not after some seconds.
 pub fn confirm_replication(authority: &Authority) -> Result<(), Failure> {
-    if wait_until(|| Ok(!authority.is_ahead_of_store()?))? {
+    if wait_until(TIMEOUT, || Ok(!authority.is_ahead_of_store()?))? {
         return Ok(());
     }
     Err(Failure::new(exit::TIMED_OUT, "the change is saved here, but the mesh does not know it yet").with_hint(
@@ -29,8 +76,20 @@ pub fn confirm_replication(authority: &Authority) -> Result<(), Failure> {
     ))
 }
 
-fn wait_until(is_done: impl Fn() -> Result<bool, CaError>) -> Result<bool, CaError> {
-    let deadline = clock::now().after(TIMEOUT);
+/// Whether `init` has made the directory and its sidecar has not run, so that there is no other server to wait for. The
+/// directory of a later server has its own certificate from the start.
+fn is_unstarted_founder(authority: &Authority, note: &ReplicaNote) -> bool {
+    *note == ReplicaNote::default()
+        && authority.status(clock::wall()).is_ok_and(|status| status.leaves.is_empty())
+}
+
+fn catch_up_within(authority: &Authority, timeout: Duration) -> Result<bool, CaError> {
+    let Some(request) = authority.request_sync()? else { return Ok(true) };
+    wait_until(timeout, || Ok(authority.replica_note().is_none_or(|note| note.answered >= request)))
+}
+
+fn wait_until(timeout: Duration, is_done: impl Fn() -> Result<bool, CaError>) -> Result<bool, CaError> {
+    let deadline = clock::now().after(timeout);
     while !is_done()? {
         if clock::now() >= deadline {
             return Ok(false);
@@ -42,4 +101,6 @@ fn wait_until(is_done: impl Fn() -> Result<bool, CaError>) -> Result<bool, CaErr
 
 /// Covers an election.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// Each command on a stopped server waits so long. Longer than one read of the store may take.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

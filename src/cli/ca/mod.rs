@@ -87,9 +87,9 @@ pub(super) struct InitArgs {
     /// Trust domain of the mesh, as in spiffe://NAME/service/web
     #[arg(long, value_name = "NAME")]
     trust_domain: TrustDomain,
-    /// Default lifetime of certificates
-    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = humantime::parse_duration)]
-    ttl: Duration,
+    /// Default lifetime of certificates. Default: 24h, or that of roots if it is shorter
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    ttl: Option<Duration>,
     /// Lifetime of roots
     #[arg(long, value_name = "TIME", default_value = "3650d", value_parser = humantime::parse_duration)]
     root_ttl: Duration,
@@ -171,21 +171,22 @@ pub(super) struct PublicArgs {
 pub(super) fn ca(command: &CaCommand) -> Result<(), Failure> {
     let text = match command {
         CaCommand::Init(args) => init(args)?,
-        CaCommand::Issue(args) => issue(args)?,
+        CaCommand::Issue(args) => args.place.in_step(|authority| issue(args, authority))?,
         CaCommand::Sign(args) => sign(args)?,
         CaCommand::Status(args) => status::status(args)?,
         CaCommand::Rotate(args) => rotate::rotate(args)?,
         CaCommand::Revoke(args) => revoke(args)?,
-        CaCommand::Crl(args) => args.write(args.place.open()?.crl(rt::clock::wall())?)?,
-        CaCommand::Bundle(args) => args.write(args.place.open()?.bundle()?)?,
+        CaCommand::Crl(args) => {
+            args.write(args.place.in_step(|authority| Ok(authority.crl(rt::clock::wall())?))?)?
+        }
+        CaCommand::Bundle(args) => args.write(args.place.in_step(|authority| Ok(authority.bundle()?))?)?,
         CaCommand::Token(args) => token::token(args)?,
         CaCommand::Restore(args) => restore::restore(args)?,
     };
     print_text(&text);
     match command {
         CaCommand::Revoke(RevokeArgs { place, .. })
-        | CaCommand::Rotate(rotate::RotateArgs { place, yes: true, .. })
-        | CaCommand::Token(token::TokenCommand::Rm { place, .. }) => {
+        | CaCommand::Rotate(rotate::RotateArgs { place, yes: true, .. }) => {
             outrigger_join::confirm_replication(&place.open()?)
         }
         _ => Ok(()),
@@ -200,7 +201,7 @@ fn init(args: &InitArgs) -> Result<String, Failure> {
     }
     let params = Params {
         trust_domain: args.trust_domain.clone(),
-        leaf_ttl: args.ttl,
+        leaf_ttl: args.ttl.unwrap_or(DEFAULT_TTL.min(args.root_ttl)),
         root_ttl: args.root_ttl,
         crl_ttl: args.crl_ttl,
     };
@@ -233,9 +234,8 @@ fn format_roots(status: &CaStatus) -> String {
     status.roots.iter().map(root).collect()
 }
 
-fn issue(args: &IssueArgs) -> Result<String, Failure> {
-    let authority = args.place.open()?;
-    let spec = args.order.to_spec(&authority)?;
+fn issue(args: &IssueArgs, authority: &Authority) -> Result<String, Failure> {
+    let spec = args.order.to_spec(authority)?;
     let now = rt::clock::wall();
     if !args.force {
         check_output(&args.out, &spec.identity, now)?;
@@ -260,9 +260,10 @@ fn sign(args: &SignArgs) -> Result<String, Failure> {
     let request = read(&args.csr)?;
     let request = decode_text(&request)
         .map_err(|_| Failure::failed(format!("{} is not in PEM format", args.csr.display())))?;
-    let authority = args.place.open()?;
-    let spec = args.order.to_spec(&authority)?;
-    Ok(authority.sign(&request, &spec, rt::clock::wall())?.certificate)
+    args.place.in_step(|authority| {
+        let spec = args.order.to_spec(authority)?;
+        Ok(authority.sign(&request, &spec, rt::clock::wall())?.certificate)
+    })
 }
 
 fn revoke(args: &RevokeArgs) -> Result<String, Failure> {
@@ -366,6 +367,12 @@ impl CaLocation {
         Ok(Authority::open(&self.dir, &self.key()?)?)
     }
 
+    /// Runs `work` on the CA, in step with the other servers if it is a replica.
+    fn in_step<T>(&self, work: impl FnOnce(&Authority) -> Result<T, Failure>) -> Result<T, Failure> {
+        let authority = self.open()?;
+        outrigger_join::in_step_with_store(&authority, || work(&authority))
+    }
+
     fn key(&self) -> Result<MasterKey, Failure> {
         match (self.key_file(), std::env::var(KEY_VARIABLE)) {
             (Some(file), _) => Ok(MasterKey::read(&file)?),
@@ -404,4 +411,5 @@ fn identity(authority: &Authority, service: &str) -> Result<SpiffeId, Failure> {
     })
 }
 
+const DEFAULT_TTL: Duration = Duration::from_secs(24 * 3600);
 const KEY_VARIABLE: &str = "OUTRIGGER_CA_KEY";

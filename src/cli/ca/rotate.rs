@@ -1,7 +1,12 @@
 //! `outrigger ca rotate`: shows the next step of a root rotation, and takes it with `--yes`.
 
 use super::{CaLocation, Delivery};
-use outrigger_console::{ca_failure::format_leaves, exit, failure::Failure, output::note};
+use outrigger_console::{
+    ca_failure::{format_leaves, format_tokens},
+    exit,
+    failure::Failure,
+    output::note,
+};
 use outrigger_identity::ca::{Force, Leaf, Rotation, RotationStep};
 use outrigger_rt::{self as rt};
 use outrigger_types::counted;
@@ -13,7 +18,7 @@ pub(crate) struct RotateArgs {
     /// Perform the next step of the rotation instead of only showing it
     #[arg(long)]
     pub(super) yes: bool,
-    /// Perform the step even if some certificates or sidecars are not ready for it, or the store cannot be read
+    /// Perform the step even if some certificates or sidecars are not ready for it, it ends join tokens, or the store cannot be read
     #[arg(long)]
     force: bool,
 }
@@ -70,13 +75,10 @@ fn format_plan(rotation: &Rotation, force: Force) -> String {
     if rotation.step == RotationStep::Drop {
         list(&rotation.on_old_root, format!("of root {old} not yet reissued with root {new}"));
     }
-    if rotation.stale_tokens > 0 && rotation.step != RotationStep::Trust {
-        let tokens = counted(rotation.stale_tokens, "join token");
-        text.push_str(&format!("{tokens} pinned only to root {old}: create new ones\n"));
-    }
+    text.push_str(&stale_tokens(rotation, ENDANGERED));
     let is_blocked = match rotation.step {
         RotationStep::Trust => false,
-        RotationStep::Reissue => !rotation.without_new_root.is_empty(),
+        RotationStep::Reissue => !rotation.without_new_root.is_empty() || !rotation.stale_tokens.is_empty(),
         RotationStep::Drop => !rotation.on_old_root.is_empty(),
     };
     text + if is_blocked && force == Force::No {
@@ -106,5 +108,17 @@ fn format_result(rotation: &Rotation, delivery: Delivery) -> String {
             "distribute the bundle",
         ),
     };
-    format!("{done}\n{}", delivery.advice(by_sidecars, by_hand))
+    let fate = if rotation.step == RotationStep::Trust { ENDANGERED } else { "no longer usable" };
+    format!("{done}\n{}{}", stale_tokens(rotation, fate), delivery.advice(by_sidecars, by_hand))
 }
+
+/// Lists the tokens that the second step ends; empty if there are none.
+fn stale_tokens(Rotation { stale_tokens, old, .. }: &Rotation, fate: &str) -> String {
+    if stale_tokens.is_empty() {
+        return String::new();
+    }
+    let tokens = counted(stale_tokens.len(), "join token");
+    format!("{tokens} pinned only to root {old}, {fate}:{}\n", format_tokens(stale_tokens))
+}
+
+const ENDANGERED: &str = "which step 2 ends; between steps 1 and 2, create new ones and revoke these";

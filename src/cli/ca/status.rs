@@ -22,8 +22,8 @@ pub(crate) struct StatusArgs {
 }
 
 pub(super) fn status(args: &StatusArgs) -> Result<String, Failure> {
+    let status = args.place.in_step(|authority| Ok(authority.status(rt::clock::wall())?))?;
     let now = rt::clock::wall();
-    let status = args.place.open()?.status(now)?;
     for path in &status.stale_exports {
         let path = path.display();
         note(format!(

@@ -11,7 +11,7 @@ use outrigger_console::{
     output::{Output, note},
     secrets::SecretOutput,
 };
-use outrigger_identity::ca::{Stamp, Token, TokenId};
+use outrigger_identity::ca::{Token, TokenId};
 use outrigger_rt::{self as rt};
 
 #[derive(clap::Subcommand, Debug)]
@@ -47,9 +47,8 @@ pub(crate) enum TokenCommand {
 
 pub(super) fn token(command: &TokenCommand) -> Result<String, Failure> {
     match command {
-        TokenCommand::Create { place, service, ttl, out } => {
-            let authority = place.open()?;
-            let identity = identity(&authority, service)?;
+        TokenCommand::Create { place, service, ttl, out } => place.in_step(|authority| {
+            let identity = identity(authority, service)?;
             out.check()?;
             let (bearer, token) = authority.create_token(&identity, *ttl, rt::clock::wall())?;
             let printed = out.write(&bearer.reveal()).inspect_err(|_| {
@@ -62,12 +61,12 @@ pub(super) fn token(command: &TokenCommand) -> Result<String, Failure> {
                 "token {id} for one certificate of {identity}, valid until {expires_at}{destination}"
             ));
             Ok(printed)
-        }
+        }),
         TokenCommand::Ls { place, output } => {
-            Ok(list(&place.open()?.tokens()?, *output, rt::clock::wall().into()))
+            place.in_step(|authority| Ok(list(&authority.token_states(rt::clock::wall())?, *output)))
         }
         TokenCommand::Rm { place, id } => {
-            if place.open()?.remove_token(*id, rt::clock::wall())? {
+            if outrigger_join::revoke_token(&place.open()?, *id)? {
                 return Ok(format!("removed {id}\n"));
             }
             Err(Failure::new(exit::NOT_FOUND, format!("no such token: {id}")))
@@ -95,17 +94,17 @@ struct JoinToken {
     used_at: Option<String>,
 }
 
-fn list(tokens: &[Token], output: Output, now: Stamp) -> String {
-    let item = |token: &Token| JoinToken {
+fn list(tokens: &[(&'static str, Token)], output: Output) -> String {
+    let item = |(state, token): &(&'static str, Token)| JoinToken {
         id: token.id.to_string(),
         identity: token.identity.as_str().to_owned(),
-        state: token.state(now),
+        state,
         created_at: token.created_at.to_string(),
         expires_at: token.expires_at.to_string(),
         used_at: token.spent_at.map(|at| at.to_string()),
     };
-    let line = |token: &Token| {
-        format!("{} {:<7} {} until {}\n", token.id, token.state(now), token.identity, token.expires_at)
+    let line = |(state, token): &(&str, Token)| {
+        format!("{} {state:<7} {} until {}\n", token.id, token.identity, token.expires_at)
     };
     let document = JoinTokenList { items: tokens.iter().map(item).collect() }.to_json();
     output.format(&document, |_| tokens.iter().map(line).collect())

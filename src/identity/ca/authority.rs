@@ -31,7 +31,7 @@ use super::{
     seal::{Keys, MasterKey},
     state::{CaState, Crl, Root},
 };
-use outrigger_types::{TrustDomain, short_duration};
+use outrigger_types::TrustDomain;
 
 /// Parameters of a new authority.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -265,8 +265,17 @@ pub(super) fn check_lifetime(
     if (min..=max).contains(&ttl) {
         return Ok(());
     }
-    let [min, max] = [min, max].map(short_duration);
+    let [min, max] = [min, max].map(as_option);
     Err(CaError::Lifetime { kind, min, max })
+}
+
+/// Writes a limit so that the command line reads it back as the same: in the largest unit that divides it.
+fn as_option(limit: Duration) -> String {
+    let units = [(YEAR, "y"), (24 * HOUR, "d"), (HOUR, "h"), (MINUTE, "m")]
+        .map(|(unit, name)| (unit.as_secs(), name));
+    let seconds = limit.as_secs();
+    let (unit, name) = units.into_iter().find(|(unit, _)| seconds.is_multiple_of(*unit)).unwrap_or((1, "s"));
+    format!("{}{name}", seconds / unit)
 }
 
 fn has_content(path: &Path, content: &str) -> bool {
@@ -298,4 +307,5 @@ const MAX_RECORDS: usize = 100_000;
 
 pub(super) const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
-const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+/// 365.25 days, which is what `1y` means on the command line.
+pub(super) const YEAR: Duration = Duration::from_secs(31_557_600);

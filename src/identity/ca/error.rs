@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf};
 
-use super::state::Leaf;
+use super::state::{Leaf, Token};
 use crate::{
     RandomError,
     names::{CopyNumber, KeyId, Serial},
@@ -124,6 +124,9 @@ pub enum CaError {
     /// The new root cannot sign yet, because the holders of these certificates might reject what it signs.
     #[error("the new root has not been fetched yet for {}", counted(.0.len(), "certificate"))]
     NewRootNotFetched(Vec<Leaf>),
+    /// The new root cannot sign yet, because the bearers of these tokens know only the old one.
+    #[error("this step would end {}, made before the new root", counted(.0.len(), "usable join token"))]
+    TokensOfOldRoot(Vec<Token>),
     /// The certificate cannot be renewed.
     #[error("certificate renewal rejected")]
     Renewal(#[source] RenewalError),

@@ -7,7 +7,7 @@ use super::{
     Stamp,
     authority::Authority,
     error::CaError,
-    state::{CaState, Leaf, Phase},
+    state::{CaState, Leaf, Phase, Token},
 };
 
 /// A step of a root rotation.
@@ -47,8 +47,9 @@ pub struct Rotation {
     /// new root does not sign. The authority cannot detect bundles that were copied by hand. Empty while there is no
     /// new root.
     pub without_new_root: Vec<Leaf>,
-    /// Number of usable join tokens that only have the fingerprint of the old root.
-    pub stale_tokens: usize,
+    /// Usable join tokens that only have the fingerprint of the old root, and end when the new one signs. While there
+    /// are any, it does not. Empty from then on.
+    pub stale_tokens: Vec<Token>,
 }
 
 impl Authority {
@@ -64,7 +65,8 @@ impl Authority {
     ///
     /// # Errors
     /// Unless forced: [`CaError::NewRootNotFetched`] if the new root is about to sign and some certificate holders do not have
-    /// it, [`CaError::OldRootInUse`] if the old root is still needed. And as [`Authority::open`].
+    /// it, [`CaError::TokensOfOldRoot`] if that would end usable tokens, [`CaError::OldRootInUse`] if the old root is
+    /// still needed. And as [`Authority::open`].
     pub fn rotate(&self, force: Force, now: SystemTime) -> Result<Rotation, CaError> {
         let now = Stamp::from(now);
         let (taken, _) = self.update(now, |state| {
@@ -76,6 +78,9 @@ impl Authority {
                 }
                 RotationStep::Reissue if force == Force::No && !rotation.without_new_root.is_empty() => {
                     return Err(CaError::NewRootNotFetched(rotation.without_new_root));
+                }
+                RotationStep::Reissue if force == Force::No && !rotation.stale_tokens.is_empty() => {
+                    return Err(CaError::TokensOfOldRoot(rotation.stale_tokens));
                 }
                 RotationStep::Reissue => state.signing = rotation.new,
                 RotationStep::Drop if force == Force::No && !rotation.on_old_root.is_empty() => {
@@ -99,16 +104,15 @@ fn next_rotation(state: &CaState, now: Stamp) -> Rotation {
             state.signing,
         ),
     };
-    let (without_new_root, stale_tokens) = match step {
-        RotationStep::Trust => (Vec::new(), 0),
+    let without_new_root = match step {
+        RotationStep::Trust => Vec::new(),
         RotationStep::Reissue | RotationStep::Drop => {
-            let tokens = state.tokens.iter().filter(|token| token.is_usable(now) && token.newest_root < new);
             let newest = state.newest_root();
-            let without_new_root =
-                state.unmigrated(now, |leaf| leaf.newest_root < newest, |leaf| leaf.newest_root == newest);
-            (without_new_root, tokens.count())
+            state.unmigrated(now, |leaf| leaf.newest_root < newest, |leaf| leaf.newest_root == newest)
         }
     };
+    let is_stale = |token: &&Token| token.is_usable(now) && (state.signing..new).contains(&token.newest_root);
+    let stale_tokens = state.tokens.iter().filter(is_stale).cloned().collect();
     let on_old_root = state.unmigrated(now, |leaf| leaf.root <= old, |leaf| leaf.root > old);
     Rotation { step, old, new, on_old_root, without_new_root, stale_tokens }
 }

@@ -143,7 +143,11 @@ impl Authority {
             crl_number: state.crl.number,
             crl_next_update: state.crl.next_update,
             crl_entries: state.crl.revoked.len(),
-            usable_tokens: state.tokens.iter().filter(|token| token.is_usable(now)).count(),
+            usable_tokens: state
+                .tokens
+                .iter()
+                .filter(|token| token.is_usable(now) && token.newest_root >= state.signing)
+                .count(),
             copy: self.copy_status(&state)?.filter(|_| self.replica_note().is_none()),
             stale_exports: self.stale_exports(&state),
             leaves: state.leaves.into_iter().filter(|leaf| leaf.not_after > now).collect(),

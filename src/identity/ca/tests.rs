@@ -672,8 +672,8 @@ fn a_token_created_during_rotation_pins_both_roots_and_an_older_one_is_reported_
     let (bearer, _) = authority.create_token(&identity("api"), HOUR, start()).unwrap();
     assert_eq!(bearer.pins().len(), 2);
     assert_eq!(bearer.reveal().parse::<JoinToken>().unwrap(), bearer);
-    assert_eq!(authority.rotation(start()).unwrap().stale_tokens, 1);
-    assert_eq!(authority.rotation(start() + HOUR).unwrap().stale_tokens, 0);
+    assert_eq!(authority.rotation(start()).unwrap().stale_tokens.len(), 1);
+    assert_eq!(authority.rotation(start() + HOUR).unwrap().stale_tokens, []);
 }
 
 #[test]

@@ -13,9 +13,9 @@ use data_encoding::HEXLOWER;
 
 use super::{
     Stamp,
-    authority::{Authority, MINUTE, check_lifetime},
+    authority::{Authority, MINUTE, YEAR, check_lifetime},
     error::{CaError, TokenError},
-    state::{Invitation, Token},
+    state::{CaState, Invitation, Token},
 };
 use crate::{
     names::{Fingerprint, TokenId, from_hex},
@@ -76,13 +76,14 @@ impl Token {
         self.spent_at.is_none() && self.revoked_at.is_none() && self.expires_at > now
     }
 
-    /// Its state in a word.
-    pub fn state(&self, now: Stamp) -> &'static str {
+    /// Its state in a word, while the root of the generation `signing` signs.
+    fn state(&self, signing: u32, now: Stamp) -> &'static str {
         match (self.revoked_at, self.spent_at) {
             (Some(_), _) => "revoked",
             (None, Some(_)) => "used",
-            (None, None) if self.is_usable(now) => "usable",
-            (None, None) => "expired",
+            (None, None) if !self.is_usable(now) => "expired",
+            (None, None) if self.newest_root < signing => "outdated",
+            (None, None) => "usable",
         }
     }
 
@@ -166,6 +167,16 @@ impl Authority {
         Ok(self.state()?.tokens)
     }
 
+    /// Like [`Authority::tokens`], each with its state: `usable`, `used`, `revoked`, `expired`, or `outdated` after a
+    /// rotation of the root.
+    ///
+    /// # Errors
+    /// As [`Authority::open`].
+    pub fn token_states(&self, now: SystemTime) -> Result<Vec<(&'static str, Token)>, CaError> {
+        let CaState { tokens, signing, .. } = self.state()?;
+        Ok(tokens.into_iter().map(|token| (token.state(signing, now.into()), token)).collect())
+    }
+
     /// Makes a token unusable. Returns whether it existed.
     ///
     /// # Errors
@@ -200,4 +211,4 @@ const PREFIX: &str = "ort1";
 const MAX_PINS: usize = 2;
 const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 /// A year: the launch template of an autoscaling group is not changed every month.
-const MAX_INVITATION_TTL: Duration = Duration::from_secs(31_557_600);
+const MAX_INVITATION_TTL: Duration = YEAR;
