@@ -2,11 +2,18 @@
 //! tests/fixtures/write.py with its binary, and the content that this binary reported.
 
 use std::{
+    collections::HashMap,
     fs,
     path::{Path, PathBuf},
     process::Command,
+    time::{Duration, SystemTime},
 };
 
+use outrigger::identity::{
+    CertificateDir, Material,
+    ca::{Authority, Candidate, KeyRequest, MasterKey},
+};
+use regex::{Captures, Regex};
 use serde_json::{Value, json};
 
 use crate::support::{
@@ -15,9 +22,11 @@ use crate::support::{
 };
 
 /// The commits of the releases, the oldest first.
-pub(crate) const RELEASES: [&str; 2] = ["4cb80de", "886e3b04"];
+pub(crate) const RELEASES: [&str; 3] = ["4cb80de", "886e3b04", "5a321173"];
 /// The releases that store a long history, change notes, canaries, rollouts and idempotency records.
 const SINCE_0_2: &[&str] = RELEASES.split_at(1).1;
+/// The releases that store quotas, the directories of `init` and `join`, invitations and a replicated authority.
+const SINCE_0_3: &[&str] = RELEASES.split_at(2).1;
 
 /// A copy of the data of one release, and its reported content.
 struct Fixture {
@@ -85,6 +94,34 @@ impl Fixture {
         })
         .await;
         sidecar
+    }
+
+    /// Adapts the files of the joined machines to this directory and to free ports, with `shop` in front of `app`.
+    fn move_joined_machines(&self, app: &App) {
+        let recorded = self.expected["joined"]["application"].as_str().expect("an address");
+        let mut addresses = HashMap::from([(recorded.to_owned(), app.endpoint())]);
+        let loopback = Regex::new(r"127\.0\.0\.1:\d+").expect("a pattern");
+        for machine in ["shop", "web", "spare"] {
+            for file in
+                ["outrigger.yaml", "mesh/members"].map(|name| self.path(&format!("joined/{machine}/{name}")))
+            {
+                let Ok(text) = fs::read_to_string(&file) else { continue };
+                let text = loopback.replace_all(&text, |old: &Captures<'_>| {
+                    addresses.entry(old[0].to_owned()).or_insert_with(|| free_address().to_string()).clone()
+                });
+                fs::write(file, text.replace("/fixture", &self.path("joined")))
+                    .expect("the file is writable");
+            }
+        }
+    }
+
+    /// Starts a joined machine with its own file, but for the address of the admin API.
+    async fn start_joined(&self, machine: &str) -> Sidecar {
+        let text =
+            fs::read_to_string(self.path(&format!("joined/{machine}/outrigger.yaml"))).expect("a file");
+        let mut config: Value = serde_yaml::from_str(&text).expect("YAML");
+        config["admin"].as_object_mut().expect("a section").remove("address");
+        Sidecar::start(with(config, json!({ "mtls": { "mode": "strict" } }))).await
     }
 }
 
@@ -257,5 +294,88 @@ fn the_ca_of_an_earlier_release_still_opens_and_issues_certificates() {
         assert!(issued.status.success(), "{issued:?}");
         let bundle = fs::read_to_string(fixture.path("new/ca.crt")).expect("`ca issue` must write ca.crt");
         assert_eq!(bundle, fixture.expected["authority"]["bundle"]);
+    }
+}
+
+#[tokio::test]
+async fn the_quotas_of_an_earlier_release_keep_their_limits() {
+    for release in SINCE_0_3 {
+        let fixture = Fixture::unpack(release);
+        let sidecar = fixture.start_server("plain", json!({})).await;
+        let limits = |quotas: &Value| -> Vec<Value> {
+            let quotas = quotas.as_array().expect("a list").iter();
+            quotas.map(|quota| json!([quota["name"], quota["max_keys"], quota["max_bytes"]])).collect()
+        };
+        let found = limits(&sidecar.admin_json("/v1/raft").await["quotas"]);
+        assert_eq!(found, limits(&fixture.expected["plain"]["quotas"]));
+    }
+}
+
+/// Certificates and tokens expire, so this takes place at the time of the recording.
+#[test]
+fn the_invitations_and_certificates_of_an_earlier_release_are_accepted() {
+    for release in SINCE_0_3 {
+        let fixture = Fixture::unpack(release);
+        let expected = &fixture.expected["joined"];
+        let then =
+            SystemTime::UNIX_EPOCH + Duration::from_secs(expected["written_at"].as_u64().expect("a time"));
+        let path = |name: &str| PathBuf::from(fixture.path(&format!("joined/{name}")));
+        let open = |server: &str| {
+            let key = MasterKey::read(&path(server).join("ca.key")).expect("a key");
+            Authority::open(&path(server).join("ca"), &key).expect("a replica")
+        };
+        let tokens = open("shop").token_states(then).expect("tokens");
+        let (states, ids): (Vec<_>, Vec<_>) =
+            tokens.iter().map(|(state, token)| (*state, token.id.to_string())).unzip();
+        assert_eq!((states, &json!(ids)), (vec!["usable", "used", "revoked"], &expected["tokens"]));
+        for authority in ["shop", "spare"].map(open) {
+            assert_eq!(authority.bundle().expect("roots"), expected["bundle"]);
+            let web = authority.trust_domain().service("web").expect("a name");
+            let request = KeyRequest::new(&web).expect("a key").request;
+            let token = expected["token"].as_str().and_then(|text| text.parse().ok()).expect("a token");
+            let candidate = Candidate { request, token, node: None, ttl: None, member: None };
+            assert_eq!(authority.admit(&candidate, then).expect("admitted").signed.leaf.identity, web);
+            let stored =
+                CertificateDir::new(&path("web/identity")).read().expect("files").expect("an identity");
+            Material::read(&stored, authority.trust_domain(), &web, then).expect("a valid certificate");
+        }
+    }
+}
+
+#[tokio::test]
+async fn machines_that_an_earlier_release_has_joined_form_their_mesh_again() {
+    for release in SINCE_0_3 {
+        let (fixture, app) = (Fixture::unpack(release), App::with_body("open").await);
+        fixture.move_joined_machines(&app);
+        let shop = fixture.start_joined("shop").await;
+        let _spare = fixture.start_joined("spare").await;
+        // Its certificate lasts a day. After that, the manual says to join again.
+        fs::remove_dir_all(fixture.path("joined/web/identity")).expect("an identity");
+        let line = run(&["invite", "web", "--dir", &fixture.path("joined/shop")]).stdout;
+        let (line, dir) = (String::from_utf8(line).expect("text"), fixture.path("joined/web"));
+        let words: Vec<&str> =
+            line.split_whitespace().skip(1).chain(["--dir", &dir, "--timeout", "60s"]).collect();
+        let joined = run(&words);
+        assert!(joined.status.success(), "{joined:?}");
+        let web = fixture.start_joined("web").await;
+        eventually("the stored rule lets `web` call `shop`", async || {
+            (get(web.outbound(), "shop", "/").await.text() == "open").then_some(())
+        })
+        .await;
+        let members = shop.admin_json("/v1/members").await;
+        for expected in fixture.expected["joined"]["members"].as_array().expect("a list") {
+            let is_same =
+                |member: &Value| (&member["id"], &member["node"]) == (&expected["id"], &expected["node"]);
+            assert!(
+                members["items"].as_array().expect("a list").iter().any(is_same),
+                "{expected}: {members}"
+            );
+        }
+        let list = || run(&["invite", "--list", "--dir", &fixture.path("joined/spare")]).stdout;
+        let id = line.split('.').rev().nth(2).expect("a token");
+        eventually("the second server has the new invitation", async || {
+            String::from_utf8_lossy(&list()).contains(id).then_some(())
+        })
+        .await;
     }
 }

@@ -30,6 +30,8 @@ mod breaker;
 #[cfg(test)]
 mod ca;
 #[cfg(test)]
+mod ca_replicas;
+#[cfg(test)]
 mod ca_restore;
 #[cfg(test)]
 mod ca_server;
@@ -37,6 +39,10 @@ mod ca_server;
 mod canary;
 #[cfg(test)]
 mod canary_safety;
+#[cfg(test)]
+mod certificate_ends;
+#[cfg(test)]
+mod certificate_files;
 #[cfg(test)]
 mod change_preview;
 #[cfg(test)]
@@ -129,6 +135,8 @@ mod mtls_outbound;
 #[cfg(test)]
 mod mtls_rotation;
 #[cfg(test)]
+mod named_limits;
+#[cfg(test)]
 mod observability;
 #[cfg(test)]
 mod pipelining;
@@ -169,6 +177,8 @@ mod secrets;
 mod security_model;
 #[cfg(test)]
 mod shared_rules;
+#[cfg(test)]
+mod shown_paths;
 #[cfg(test)]
 mod slow_peers;
 #[cfg(test)]

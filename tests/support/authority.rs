@@ -87,14 +87,35 @@ impl Credentials {
 
 impl Authority {
     pub(crate) fn new(name: &str) -> Self {
+        Self::until(name, SystemTime::now() + 24 * HOUR)
+    }
+
+    /// A root that expires at `not_after`.
+    pub(crate) fn until(name: &str, not_after: SystemTime) -> Self {
+        let key = KeyPair::generate().expect("generate the CA key");
+        Self(
+            CertifiedIssuer::self_signed(Self::params(name, not_after), key)
+                .expect("self-sign the CA certificate"),
+        )
+    }
+
+    /// An authority below this one.
+    pub(crate) fn intermediate(&self, name: &str, not_after: SystemTime) -> Self {
+        let key = KeyPair::generate().expect("generate the CA key");
+        Self(
+            CertifiedIssuer::signed_by(Self::params(name, not_after), key, &self.0)
+                .expect("sign the CA certificate"),
+        )
+    }
+
+    fn params(name: &str, not_after: SystemTime) -> CertificateParams {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.not_before = (SystemTime::now() - 24 * HOUR).into();
-        params.not_after = (SystemTime::now() + 24 * HOUR).into();
-        let key = KeyPair::generate().expect("generate the CA key");
-        Self(CertifiedIssuer::self_signed(params, key).expect("self-sign the CA certificate"))
+        params.not_after = not_after.into();
+        params
     }
 
     /// The authority's own certificate in PEM.
