@@ -288,6 +288,10 @@ def production(*machines: Machine) -> None:
     for leaf in s2.run("outrigger ca status").splitlines():
         if f" {s1.run('sed -n 0,/node:/s/.*node:.//p /etc/outrigger/outrigger.yaml').strip(chr(34))} root " in leaf:
             s2.run(f"outrigger ca revoke {leaf.split()[0]}")
+    for invitation in s2.document("invite --list")["items"]:
+        if invitation["state"] == "usable":
+            # It would hold up the second step.
+            s3.run(f"outrigger invite --revoke {invitation['id']}")
     for server, phase in ((s2, "trust"), (s3, "reissue"), (s4, "steady")):
         rotate(server, phase)
         check(web.call("shop") == 200, f"each step of a rotation on another server: {phase}")

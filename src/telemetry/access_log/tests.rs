@@ -199,7 +199,7 @@ proptest! {
         let hostile = AccessRecord { host: &host, path: &path, request_id: &id, ..record() };
         let json = line(LogFormat::Json, &hostile);
         let read: serde_json::Value = serde_json::from_str(&json).unwrap();
-        prop_assert_eq!(read["path"].as_str().unwrap(), path.as_str());
+        prop_assert_eq!(read["path"].as_str().unwrap(), outrigger_types::shown_path(&path));
         prop_assert_eq!(read["status"].as_u64(), Some(200));
         for line in [json, line(LogFormat::Text, &hostile)] {
             prop_assert_eq!(line.matches('\n').count(), 1);
