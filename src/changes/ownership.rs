@@ -1,5 +1,11 @@
 //! Determines which service a shared entry affects: only its sidecars, and operators, may write the entry.
 
+mod canaries;
+#[cfg(test)]
+mod isolation;
+mod names;
+mod rollouts;
+
 use crate::{
     core::rollout::Rollout,
     http::{
@@ -7,14 +13,17 @@ use crate::{
         state::{APPLIED_PREFIX, BUNDLE_KEY},
     },
 };
-use outrigger_config::{Record, RecordKind, is_name, is_version_of};
-use outrigger_store::{EntryScope, OwnershipRules, Subject};
+use outrigger_config::{CanaryTarget, Record, RecordKind, is_name};
+use outrigger_store::{EntryChange, EntryScope, OwnershipRules, Requirement, Subject};
 
 /// Ownership rules for all shared entries.
 pub const OWNERSHIP_RULES: OwnershipRules = OwnershipRules {
     prefixes: HISTORY_PREFIXES.split_at(HISTORY_PREFIXES.len() - 1).0,
     history_prefixes: &HISTORY_PREFIXES,
     classify: scope_of,
+    classify_change: requirements,
+    reserved_for: names::reserved_for,
+    list_prefix: Some(APPLIED_PREFIX),
     nested_writes,
     successor,
 };
@@ -23,6 +32,7 @@ pub const OWNERSHIP_RULES: OwnershipRules = OwnershipRules {
 /// and the lists of owners, are left to the servers and the operator.
 pub const KUBERNETES_OWNERSHIP_RULES: OwnershipRules = OwnershipRules {
     classify: scope_with_namespaces,
+    classify_change: requirements_with_namespaces,
     nested_writes: |key, value| {
         if key.starts_with(APPLIED_PREFIX) { None } else { nested_writes(key, value) }
     },
@@ -68,14 +78,9 @@ fn rollout_changes(key: &str, value: &[u8]) -> Option<Vec<(String, Option<Vec<u8
 fn scope_of(key: &str, value: &[u8]) -> EntryScope {
     let record = Record::from_key(key, bytes::Bytes::copy_from_slice(value));
     let service = record.as_ref().and_then(|record| match record.kind {
-        // Rules and limits follow a canary, so one to an unrelated service concerns that, too.
-        RecordKind::Canary
-            if record.field("to").is_some_and(|to| is_name(&to, "") && !is_version_of(&record.name, &to)) =>
-        {
-            None
-        }
+        RecordKind::Canary if record.canary_target() != Some(CanaryTarget::Tags) => None,
         RecordKind::Policy | RecordKind::Canary => Some(record.name.to_string()),
-        RecordKind::Intention | RecordKind::Limit => record.field("destination"),
+        RecordKind::Intention | RecordKind::Limit => record.sole_destination(),
         RecordKind::Route => None,
     });
     // Name prefixes and invalid entries may affect any service.
@@ -84,6 +89,33 @@ fn scope_of(key: &str, value: &[u8]) -> EntryScope {
         subject: owner,
         is_access: record.is_some_and(|record| record.kind == RecordKind::Intention),
     }
+}
+
+fn requirements(change: &EntryChange<'_>) -> Option<Vec<Requirement>> {
+    match change.key.strip_prefix(RecordKind::Canary.prefix()) {
+        Some(service) => canaries::requirements(service, change),
+        None => change.key.starts_with(ROLLOUTS).then(|| rollouts::requirements(change))?,
+    }
+}
+
+/// The scope of what controls the access to `subject`.
+const fn access_of(subject: Subject) -> EntryScope {
+    EntryScope { subject, is_access: true }
+}
+
+/// The scope of what only steers its requests.
+const fn steering_of(subject: Subject) -> EntryScope {
+    EntryScope { subject, is_access: false }
+}
+
+/// No member takes a step of a canary from or to a name of the cluster.
+fn requirements_with_namespaces(change: &EntryChange<'_>) -> Option<Vec<Requirement>> {
+    let mut required = requirements(change)?;
+    let target = change.before.and_then(|value| successor(change.key, value));
+    if change.key.contains('.') || target.is_some_and(|to| to.contains('.')) {
+        required.push(steering_of(Subject::MultipleServices).into());
+    }
+    Some(required)
 }
 
 /// Names of the cluster have a dot. Their end is a namespace or a port, though it may look like a version: a canary from
@@ -150,7 +182,9 @@ mod tests {
             ("intentions/a", "destination: [", "-"),
             ("ratelimits/a", "{ rate: 5/s, destination: shop }", "shop"),
             ("policies/shop", "{ slow_start: 5s }", "shop"),
-            ("canaries/shop", "{ to: shop-v2, percent: 5 }", "shop"),
+            ("canaries/shop", "{ to: shop-v2, percent: 5 }", "-"),
+            ("intentions/a", "{ source: x, action: deny, destination: 7 }", "-"),
+            ("intentions/a", "{ source: x, action: deny, destination: '7' }", "7"),
             ("canaries/shop", "{ to: version=v2, percent: 5 }", "shop"),
             ("canaries/shop", "{ to: bank, percent: 5 }", "-"),
             ("routes/shop", "{ service: shop }", "-"),

@@ -50,7 +50,8 @@ impl Diff {
         // Canaries are not a key of the file, so the documents do not contain them.
         let canaries_changed = old.directory.canaries != new.directory.canaries
             || old.directory.versions != new.directory.versions
-            || old.directory.replaces != new.directory.replaces;
+            || old.directory.replaces != new.directory.replaces
+            || old.directory.related_services != new.directory.related_services;
         let (old, new) = without_common(old, new);
         let mut changed: Vec<String> = canaries_changed.then(|| "canaries".to_owned()).into_iter().collect();
         compare("", &document(&old), &document(&new), &mut changed);

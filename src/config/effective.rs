@@ -80,6 +80,7 @@ pub(super) fn document(bundle: &Config) -> Value {
         canaries: _,
         versions: _,
         replaces: _,
+        related_services: _,
     } = directory;
     let services: Map<String, Value> =
         clusters.iter().map(|cluster| (cluster.name.to_string(), services::show(cluster))).collect();

@@ -217,6 +217,7 @@ pub(super) fn bundle(
             canaries: Vec::new(),
             versions: [].into(),
             replaces,
+            related_services: Vec::new(),
         },
         listeners,
         admin,

@@ -421,7 +421,18 @@ impl Builder<'_> {
             Some(ExtAuthz { params: params.clone(), cluster: Arc::clone(cluster), metrics })
         });
         let (has_all_ports, replaces) = (local.all_ports, replaces.clone());
-        InboundApp { route, cluster, has_all_ports, jwt, ext_authz, concurrency, authz, replaces }
+        let related_services = self.inputs.params.related_services.clone();
+        InboundApp {
+            route,
+            cluster,
+            has_all_ports,
+            jwt,
+            ext_authz,
+            concurrency,
+            authz,
+            replaces,
+            related_services,
+        }
     }
 }
 

@@ -45,6 +45,8 @@ pub struct DirectoryParams {
     pub versions: BTreeMap<Arc<str>, VersionSplit>,
     /// The services that the local one stands in for because of canaries; `None` without a store.
     pub replaces: Option<Vec<Arc<str>>>,
+    /// The services that canaries make earlier or later versions of the local one.
+    pub related_services: Vec<Arc<str>>,
 }
 
 /// Settings of services that are called by their name.

@@ -88,6 +88,8 @@ pub struct InboundApp {
     pub authz: Policy,
     /// The services whose shared rules apply here because of canaries; `None` if no shared rules do.
     pub replaces: Option<Vec<Arc<str>>>,
+    /// The services that canaries make earlier or later versions of this one. They share rate limits with it.
+    pub related_services: Vec<Arc<str>>,
 }
 
 impl InboundApp {

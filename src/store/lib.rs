@@ -62,7 +62,12 @@ pub use etcd::{EtcdStore, EtcdWatch};
 pub use handle::{Store, StoreWatch};
 #[cfg(any(test, feature = "test-util"))]
 pub use memory::{MemoryStore, MemoryWatch};
-pub use owners::{AUTHORITY_AUTHOR, Concern, Concerns, EntryScope, OwnershipRules, Subject};
+#[cfg(any(test, feature = "test-util"))]
+pub use owners::MemberCheck;
+pub use owners::{
+    AUTHORITY_AUTHOR, Concern, Concerns, EntryChange, EntryScope, OwnershipRules, Requirement, Services,
+    Subject,
+};
 pub use params::{
     Backend, EtcdCertificate, EtcdLogin, EtcdParams, EtcdTls, Params, StoreKey, StoreKeys, StoreMode, Timing,
 };

@@ -41,7 +41,7 @@ impl EmbeddedStore {
         writer: WriteClient<'_>,
     ) -> Result<StoreReply<Outcome>, StoreReply<Outcome>> {
         self.inner.admission.catch_up(node).await?;
-        let _turn = self.inner.owners.authorize(node, &command, writer).await?;
+        let _turn = self.inner.owners.authorize(node, &command, writer, &self.inner.peers).await?;
         let priority = if writer.is_operator { Priority::Steering } else { Priority::Member };
         self.propose_within_quotas(node, command, priority).await
     }

@@ -1,17 +1,20 @@
 //! Ownership of entries: only the sidecars of a service may write entries that concern it, and clients with the
 //! operator token. Outrigger's own keys are closed to members unless a rule opens them. The leader checks the verified
 //! identity of the requesting sidecar, also for its own requests. The caller defines which entries concern which service;
-//! the rules for idempotency records are in records.rs.
+//! the rules for idempotency records are in records.rs, and `shares` limits how much one service writes.
 
+mod shares;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use tokio::sync::{Mutex, MutexGuard};
 
+use self::shares::Shares;
 use super::{
-    Command, Key, Kv, Operation, Outcome, Request, Transaction,
+    Command, EmbeddedStore, Key, Kv, LeaseId, Lifetime, Operation, Outcome, Peers, Request, Transaction,
+    Versioned,
     protocol::StoreReply,
     raft::{LeadershipCheck, Node},
     records::{OPERATOR_TOKEN_HINT, RecordAccess, Requester},
@@ -36,8 +39,19 @@ pub const AUTHORITY_AUTHOR: &str = "authority";
 pub enum Subject {
     /// One service.
     Service(String),
+    /// Two services, each of which may write it.
+    EitherService(String, String),
     /// Several services.
     MultipleServices,
+}
+
+impl Subject {
+    fn into_service(self) -> Option<String> {
+        match self {
+            Self::Service(name) => Some(name),
+            Self::EitherService(..) | Self::MultipleServices => None,
+        }
+    }
 }
 
 /// How an entry concerns other services.
@@ -50,6 +64,60 @@ pub struct EntryScope {
     pub is_access: bool,
 }
 
+impl EntryScope {
+    /// Requires the permission for this scope. `reason` continues a sentence that begins with the key.
+    pub const fn because(self, reason: &'static str) -> Requirement {
+        Requirement { scope: self, reason: Some(reason) }
+    }
+}
+
+/// A permission that a write needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Requirement {
+    /// Whom the write concerns.
+    pub scope: EntryScope,
+    /// Why, unless the entry names them.
+    pub reason: Option<&'static str>,
+}
+
+impl From<EntryScope> for Requirement {
+    fn from(scope: EntryScope) -> Self {
+        Self { scope, reason: None }
+    }
+}
+
+/// A write of one key.
+#[derive(Clone, Copy, Debug)]
+pub struct EntryChange<'a> {
+    /// The state before it.
+    pub kv: &'a Kv,
+    /// The key.
+    pub key: &'a str,
+    /// Its present value.
+    pub before: Option<&'a [u8]>,
+    /// Its new value; `None` removes it.
+    pub after: Option<&'a [u8]>,
+    /// Whether one of the two ends with a lease.
+    pub is_leased: bool,
+}
+
+impl<'a> EntryChange<'a> {
+    fn new(kv: &'a Kv, key: &'a str, after: Option<(&'a [u8], Lifetime)>) -> Self {
+        let before = Key::new(key).ok().and_then(|key| kv.get(&key));
+        Self {
+            kv,
+            key,
+            before: before.map(|entry| &entry.value[..]),
+            after: after.map(|(value, _)| value),
+            is_leased: before.is_some_and(|entry| entry.lease.is_some())
+                || after.is_some_and(|(_, stay)| stay != Lifetime::Forever),
+        }
+    }
+}
+
+/// The services that have members.
+pub type Services<'a> = &'a BTreeSet<Arc<str>>;
+
 /// Defines which entries concern which services.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnershipRules {
@@ -59,6 +127,12 @@ pub struct OwnershipRules {
     pub history_prefixes: &'static [&'static str],
     /// Returns the services that an entry concerns, by its key, which has one of these prefixes, and its value.
     pub classify: fn(&str, &[u8]) -> EntryScope,
+    /// Returns what a write requires if its values, each by itself, do not tell; `None` if they do.
+    pub classify_change: fn(&EntryChange<'_>) -> Option<Vec<Requirement>>,
+    /// Returns whose permission it takes to write a key that holds nothing of any service; `None` if it is free.
+    pub reserved_for: fn(&str, Services<'_>) -> Option<EntryScope>,
+    /// Prefix of the keys below `outrigger/` that members name, and so can multiply.
+    pub list_prefix: Option<&'static str>,
     /// Returns the entries that an entry with this key and value will change later, with their new values; a missing
     /// value removes the entry. Returns `None` for entries without such an effect. Writing the entry requires
     /// permission to write all of these. For a key below `outrigger/`, `None` means that it is closed to members.
@@ -82,6 +156,9 @@ impl OwnershipRules {
         prefixes: &[],
         history_prefixes: &[],
         classify: |_, _| EntryScope { subject: Subject::MultipleServices, is_access: false },
+        classify_change: |_| None,
+        reserved_for: |_, _| None,
+        list_prefix: None,
         nested_writes: |_, _| None,
         successor: |_, _| None,
     };
@@ -108,6 +185,35 @@ pub(super) struct Owners {
     pub(super) identity: Option<SpiffeId>,
     /// Serializes writes of entries that concern others, because each check reads the present entries.
     write_lock: Mutex<()>,
+    shares: Shares,
+}
+
+/// The leader's check of the writes of members, without a store around it.
+#[cfg(any(test, feature = "test-util"))]
+#[derive(Debug)]
+pub struct MemberCheck(Owners);
+
+#[cfg(any(test, feature = "test-util"))]
+impl MemberCheck {
+    /// For the writes of `member`, in a mesh with mutual TLS.
+    pub fn new(ownership: OwnershipRules, operator: Option<OperatorKey>, member: SpiffeId) -> Self {
+        Self(Owners::new(ownership, operator, Some(member), Arc::default()))
+    }
+
+    /// Returns why the member may not have `command` applied to `kv`.
+    pub fn refusal(&self, kv: &Kv, command: &Command, services: Services<'_>) -> Option<String> {
+        let writer = WriteClient { node: 1, caller: self.0.identity.as_ref(), is_operator: false };
+        self.0.refusal(kv, command, writer, services)
+    }
+}
+
+impl EmbeddedStore {
+    /// Whether the mesh has identities but no operator token. Then nobody may write what controls the access to several
+    /// services, and this returns the service that this node writes for.
+    pub fn service_without_operator(&self) -> Option<&str> {
+        let Owners { operator, identity, .. } = &self.inner.owners;
+        identity.as_ref().filter(|_| operator.is_none())?.service()
+    }
 }
 
 impl Owners {
@@ -117,7 +223,14 @@ impl Owners {
         identity: Option<SpiffeId>,
         verified_nodes: Arc<VerifiedNodes>,
     ) -> Self {
-        Self { ownership, operator, verified_nodes, identity, write_lock: Mutex::default() }
+        Self {
+            ownership,
+            operator,
+            verified_nodes,
+            identity,
+            write_lock: Mutex::default(),
+            shares: Shares::default(),
+        }
     }
 
     /// Checks whether the client may have `command` proposed on `node`, the leader. Hold the result until it is applied.
@@ -126,6 +239,7 @@ impl Owners {
         node: &Node,
         command: &Command,
         writer: WriteClient<'_>,
+        peers: &Peers,
     ) -> Result<Option<MutexGuard<'_, ()>>, StoreReply<Outcome>> {
         let mut turn = None;
         if self.may_touch(&command.request) {
@@ -145,7 +259,12 @@ impl Owners {
         {
             return Ok(turn);
         }
-        let requester = self.requester(writer, &command.author);
+        let mut services = BTreeSet::new();
+        if turn.is_some() {
+            services.extend(peers.borrow().iter().filter_map(|peer| self.verified_nodes.service(peer.id)));
+            let identities = self.identity.iter().chain(writer.caller);
+            services.extend(identities.filter_map(|id| id.service().map(Arc::from)));
+        }
         node.state().read(|kv| {
             // Records are written without a turn, so one might get this lease before it is revoked.
             if let Request::Revoke(lease) = command.request
@@ -154,8 +273,7 @@ impl Owners {
             {
                 return Err(StoreReply::NoLease(lease));
             }
-            let refusal = RecordAccess::new(kv, self.ownership.successor, &requester).refuse_command(command);
-            let Some(why) = refusal.or_else(|| self.refusal(kv, command, writer)) else { return Ok(turn) };
+            let Some(why) = self.refusal(kv, command, writer, &services) else { return Ok(turn) };
             tracing::warn!(author = %command.author, why, "store write rejected");
             Err(StoreReply::Denied(why))
         })
@@ -226,96 +344,143 @@ impl Owners {
         overlaps.filter(|prefix| !prefix.starts_with(RECORDS_PREFIX))
     }
 
-    fn refusal(&self, kv: &Kv, command: &Command, writer: WriteClient<'_>) -> Option<String> {
-        let service = writer.caller.and_then(SpiffeId::service);
-        let is_authority = is_by_authority(command);
-        self.touched(kv, &command.request).into_iter().find_map(|(key, EntryScope { subject, is_access })| {
-            if (!is_access && self.operator.is_none()) || (is_authority && key == COPY_KEY) {
-                return None;
-            }
-            match subject {
-                Subject::Service(name) if service == Some(&*name) => None,
-                Subject::Service(name) => Some(format!(
-                    "{key} concerns `{name}`: only sidecars of `{name}` may write it, or clients with {OPERATOR_TOKEN_HINT}"
-                )),
-                Subject::MultipleServices if key.starts_with(OWN_PREFIX) => {
-                    Some(format!("{key} is one of Outrigger's own keys: writing it requires {OPERATOR_TOKEN_HINT}"))
-                }
-                Subject::MultipleServices => {
-                    Some(format!("{key} concerns several services: writing it requires {OPERATOR_TOKEN_HINT}"))
-                }
-            }
+    fn refusal(
+        &self,
+        kv: &Kv,
+        command: &Command,
+        writer: WriteClient<'_>,
+        services: Services<'_>,
+    ) -> Option<String> {
+        let (requester, request) = (self.requester(writer, &command.author), &command.request);
+        if let Some(why) = RecordAccess::new(kv, self.ownership.successor, &requester).refuse_command(command)
+        {
+            return Some(why);
+        }
+        let (service, is_authority) = (writer.caller.and_then(SpiffeId::service), is_by_authority(command));
+        let mut required = Vec::new();
+        for change in self.changes(kv, request) {
+            self.collect(&change, services, MAX_NESTING, &mut required);
+        }
+        required.retain(|(key, Requirement { scope, .. })| {
+            (scope.is_access || self.operator.is_some()) && !(is_authority && key == COPY_KEY)
+        });
+        let unmet = required.into_iter().find_map(|(key, requirement)| unmet(&key, requirement, service));
+        // Without an operator, every member may write any number of routes.
+        unmet.or_else(|| {
+            self.operator.and_then(|_| self.shares.refusal(&self.ownership, kv, request, services))
         })
     }
 
-    /// Returns the entries that `request` would write or remove and that concern others, with their present and future
-    /// values.
-    fn touched(&self, kv: &Kv, request: &Request) -> Vec<(String, EntryScope)> {
-        let mut touched = Vec::new();
-        let mut visit =
-            |key: &Key, value: &[u8]| self.collect(kv, (key.as_str(), value), MAX_NESTING, &mut touched);
-        match request {
-            Request::Transact(Transaction { then, otherwise, .. })
-            | Request::Admitted(Transaction { then, otherwise, .. }) => {
-                for operation in then.iter().chain(otherwise) {
-                    if let Operation::Put { key, value, .. } = operation {
-                        visit(key, value);
+    /// Returns the writes that `request` would make, as far as they may concern others.
+    fn changes<'a>(&self, kv: &'a Kv, request: &'a Request) -> Vec<EntryChange<'a>> {
+        let removal = |(key, _): (&'a Key, &'a Versioned)| EntryChange::new(kv, key.as_str(), None);
+        // Whoever renews a lease decides when its keys end, and whoever adds a key decides who may renew it.
+        let of_lease = |lease: LeaseId| {
+            let entries = kv.with_lease(lease).into_iter().flatten();
+            entries.filter(|(key, _)| self.concerns(key.as_str())).map(removal)
+        };
+        let transaction = match request {
+            Request::Transact(transaction) | Request::Admitted(transaction) => transaction,
+            Request::Revoke(lease) | Request::KeepAlive(lease) => return of_lease(*lease).collect(),
+            Request::Grant { .. } | Request::Expire => return Vec::new(),
+        };
+        let mut changes = Vec::new();
+        for operation in transaction.then.iter().chain(&transaction.otherwise) {
+            match operation {
+                Operation::Get(_) => {}
+                Operation::Put { key, value, stay } => {
+                    let is_guarded = self.concerns(key.as_str());
+                    if is_guarded {
+                        changes.push(EntryChange::new(kv, key.as_str(), Some((value, *stay))));
                     }
-                    match operation {
-                        Operation::Get(_) => {}
-                        Operation::Put { key, .. } | Operation::Delete(key) => {
-                            if let Some(before) = kv.get(key) {
-                                visit(key, &before.value);
-                            }
-                        }
-                        Operation::DeletePrefix(deleted) => {
-                            let entries =
-                                self.guarded_within(deleted).flat_map(|prefix| kv.with_prefix(prefix));
-                            entries.for_each(|(key, before)| visit(key, &before.value));
-                        }
+                    // Anybody may renew a lease for the keys of applications, so those bind nobody.
+                    if let Lifetime::Lease(lease) = stay
+                        && (is_guarded || Area::of(key.as_str()) == Area::Records)
+                    {
+                        changes.extend(of_lease(*lease));
                     }
                 }
+                Operation::Delete(key) => changes.push(EntryChange::new(kv, key.as_str(), None)),
+                Operation::DeletePrefix(deleted) => {
+                    let entries = self.guarded_within(deleted).flat_map(|prefix| kv.with_prefix(prefix));
+                    changes.extend(entries.map(removal));
+                }
             }
-            Request::Revoke(lease) => {
-                kv.with_lease(*lease)
-                    .into_iter()
-                    .flatten()
-                    .for_each(|(key, before)| visit(key, &before.value));
-            }
-            Request::Grant { .. } | Request::KeepAlive(_) | Request::Expire => {}
         }
-        touched
+        changes
     }
 
-    /// Adds what an entry concerns, directly or through at most `depth` entries that change others.
+    /// Adds what a write requires, directly or through at most `depth` entries that change others.
     fn collect(
         &self,
-        kv: &Kv,
-        (key, value): (&str, &[u8]),
+        change: &EntryChange<'_>,
+        services: Services<'_>,
         depth: usize,
-        touched: &mut Vec<(String, EntryScope)>,
+        required: &mut Vec<(String, Requirement)>,
     ) {
-        if !self.concerns(key) {
+        let EntryChange { kv, key, before, after, .. } = *change;
+        if !self.concerns(key) || before.or(after).is_none() {
             return;
         }
-        let nested = (depth > 0).then(|| (self.ownership.nested_writes)(key, value)).flatten();
-        let Some(nested) = nested else {
-            let scope = if key.starts_with(OWN_PREFIX) {
-                // Limits are like the commands of `outrigger raft`: for every member while there is no operator.
-                let is_access = ![LIMITS_KEY, QUOTAS_KEY].contains(&key);
-                EntryScope { subject: Subject::MultipleServices, is_access }
-            } else {
-                (self.ownership.classify)(key, value)
-            };
-            return touched.push((key.to_owned(), scope));
-        };
-        for (key, after) in nested {
-            let before = Key::new(&key).ok().and_then(|key| Some(&kv.get(&key)?.value[..]));
-            for value in before.into_iter().chain(after.as_deref()) {
-                self.collect(kv, (&key, value), depth - 1, touched);
+        if let Some(requirements) = (self.ownership.classify_change)(change) {
+            return required.extend(requirements.into_iter().map(|one| (key.to_owned(), one)));
+        }
+        // Returns whether the value requires anything.
+        let mut add = |value: &[u8]| {
+            let count = required.len();
+            match (depth > 0).then(|| (self.ownership.nested_writes)(key, value)).flatten() {
+                Some(nested) => nested.iter().for_each(|(key, after)| {
+                    let after = after.as_deref().map(|value| (value, Lifetime::Forever));
+                    self.collect(&EntryChange::new(kv, key, after), services, depth - 1, required);
+                }),
+                None => required.push((key.to_owned(), self.scope(key, value).into())),
             }
+            required.len() > count
+        };
+        let is_taken = before.is_some_and(&mut add);
+        if let Some(value) = after {
+            add(value);
+        }
+        // An entry stays with its service, also under a name that it could not take now.
+        if let Some(scope) = (self.ownership.reserved_for)(key, services).filter(|_| !is_taken) {
+            required.push((key.to_owned(), scope.because(RESERVED)));
         }
     }
+
+    fn scope(&self, key: &str, value: &[u8]) -> EntryScope {
+        if !key.starts_with(OWN_PREFIX) {
+            return (self.ownership.classify)(key, value);
+        }
+        // Limits are like the commands of `outrigger raft`: for every member while there is no operator.
+        EntryScope { subject: Subject::MultipleServices, is_access: ![LIMITS_KEY, QUOTAS_KEY].contains(&key) }
+    }
+}
+
+/// Returns why a sidecar of `service` does not meet what a write of `key` requires.
+fn unmet(key: &str, Requirement { scope, reason }: Requirement, service: Option<&str>) -> Option<String> {
+    let owners = match scope.subject {
+        Subject::Service(name) => vec![name],
+        Subject::EitherService(one, other) => vec![one, other],
+        Subject::MultipleServices => {
+            let usual = if key.starts_with(OWN_PREFIX) {
+                "is one of Outrigger's own keys"
+            } else {
+                "concerns several services"
+            };
+            return Some(format!(
+                "{key} {}: writing it requires {OPERATOR_TOKEN_HINT}",
+                reason.unwrap_or(usual)
+            ));
+        }
+    };
+    if owners.iter().any(|owner| service == Some(owner)) {
+        return None;
+    }
+    let owners = owners.join("` or `");
+    let reason = reason.map_or_else(|| format!("concerns `{owners}`"), str::to_owned);
+    Some(format!(
+        "{key} {reason}: only sidecars of `{owners}` may write it, or clients with {OPERATOR_TOKEN_HINT}"
+    ))
 }
 
 fn writes_only_for_authority(command: &Command) -> bool {
@@ -337,5 +502,6 @@ fn is_by_authority(command: &Command) -> bool {
 pub(super) const TOMBSTONE_PREFIX: &str = "outrigger/tombstones/";
 /// Start of the author of what a sidecar writes by itself, in all releases.
 pub(super) const SIDECAR_AUTHOR: &str = "node/";
+const RESERVED: &str = "has a name that is reserved for another service";
 /// A rollout writes the list of an owner, which names entries.
 const MAX_NESTING: usize = 2;

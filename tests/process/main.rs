@@ -77,6 +77,7 @@ mod floods;
 #[cfg(test)]
 mod flow_control;
 #[cfg(test)]
+mod foreign_entries;
 mod framing;
 #[cfg(test)]
 mod fuzz_seeds;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::step_analysis::{Baseline, Conditions, Decision, Tally};
+use outrigger_config::Approval;
 use outrigger_types::{VersionTags, text_enum};
 
 /// A canary in the shared configuration, keyed by the name of the service whose requests it takes. Unknown fields of
@@ -16,6 +17,9 @@ use outrigger_types::{VersionTags, text_enum};
 pub struct Canary {
     /// The new version: tags of instances of the same service, such as `version=v2`, or another service.
     pub to: String,
+    /// Who has approved it, if it leads to another service.
+    #[serde(default, skip_serializing_if = "Approval::is_operator")]
+    pub approved_by: Approval,
     /// Tags of the old version; without them it is all other instances.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,

@@ -183,6 +183,16 @@ impl Rollout {
             && self.updated_sidecars().is_none_or(|nodes| nodes.iter().any(|one| one == node))
     }
 
+    /// Whether the reports of sidecars of `service` count. A change that touches only inbound requests is judged by the
+    /// services that get them, so that no other one can have it withdrawn.
+    pub fn is_judged_by(&self, service: &str) -> bool {
+        self.touched.as_ref().is_none_or(|TouchedRequests { with, without }| {
+            [with, without].into_iter().any(|filter| {
+                !filter.routes.is_empty() || !filter.services.is_empty() || filter.inbound.contains(service)
+            })
+        })
+    }
+
     /// Returns the conditions for a successful ring.
     pub fn conditions(&self) -> Conditions {
         Conditions {

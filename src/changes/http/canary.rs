@@ -109,7 +109,7 @@ pub(super) async fn handle_canary(
             let request: StartRequest = parse(&text, EXPECTED_START)?;
             let unknown = if request.force { UnknownNames::Accepted } else { UnknownNames::Refused };
             let (canary, notes) =
-                start::canary(backend, &service, found.as_ref().and_then(read), request).await?;
+                start::canary(backend, store, &service, found.as_ref().and_then(read), request).await?;
             let text = Bytes::from(serde_json::to_vec(&canary).map_err(Problem::bad_request)?);
             let checking =
                 Arc::clone(backend).check_shared(RecordKind::Canary, service, text.clone(), unknown);
@@ -263,8 +263,8 @@ fn apply_rollout_action(rollout: Rollout, action: Action, author: &str) -> Resul
 
 const EXPECTED_START: &str = "{\"to\": \"version=v2\"}, optionally with `steps`, `every`, `max_error_percent`, `max_p99`, `min_requests` and `force`";
 const EXPECTED_ACTION: &str = "{\"action\": \"pause\"}, `resume`, `promote` or `abort`";
-/// Fields of a canary that only the leader needs.
-const INTERNAL_FIELDS: [&str; 3] = ["started_ms", "awaits_instances", "before"];
+/// Fields of a canary that only sidecars need.
+const INTERNAL_FIELDS: [&str; 4] = ["approved_by", "started_ms", "awaits_instances", "before"];
 /// The leader takes at most one step a second, so an abort hardly meets two.
 const ABORT_ATTEMPTS: u32 = 4;
 const MAX_DURATION: Duration = Duration::from_secs(30 * 24 * 3600);

@@ -147,12 +147,11 @@ impl RolloutDriver {
                 // Sidecars that do not respond now are left out of the next ring, so that their failure is not
                 // attributed to the change.
                 next.sidecars.retain(|node| reports.healths.contains_key(&**node));
-                next.record_baseline(
-                    reports
-                        .healths
-                        .iter()
-                        .map(|(node, health)| (&**node, reports.counts(rollout, node, health).1)),
-                );
+                next.record_baseline(reports.sidecars(view, rollout).filter_map(
+                    |Sidecar { node, .. }| {
+                        Some((node, reports.counts(rollout, node, reports.healths.get(node)?).1))
+                    },
+                ));
             }
             if let Err(error) = self.write(stored, &next).await {
                 progress.blocked_by(&decision, &error);
@@ -233,7 +232,10 @@ impl<'r> Reports<'r> {
     /// All sidecars that use the store, with their current state.
     fn sidecars(&self, view: &'r MembershipView, rollout: &Rollout) -> impl Iterator<Item = Sidecar<'r>> {
         view.members.iter().filter(move |member| !view.is_replaced(member)).filter_map(move |member| {
-            let facts = member.facts.as_ref().filter(|facts| facts.store.is_some())?;
+            let facts = member
+                .facts
+                .as_ref()
+                .filter(|facts| facts.store.is_some() && rollout.is_judged_by(&facts.service))?;
             let presence = match member.state {
                 MemberState::Alive | MemberState::Suspect => Presence::Alive,
                 MemberState::Left => Presence::Left,

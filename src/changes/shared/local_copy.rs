@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use outrigger_config::{Config, MAX_RECORD_BYTES, MAX_RECORDS, Record};
+use outrigger_config::{Config, MAX_RECORD_BYTES, MAX_RECORDS, Record, RecordKind, Succession};
 use outrigger_identity::ca::replace_private;
 use outrigger_process::records::{SharedRecords, StoredRecord};
 use outrigger_rt::{DrainWatch, Phase};
@@ -25,7 +25,7 @@ pub(super) type LatestRecords = watch::Receiver<Option<Arc<SharedRecords>>>;
 const FORMAT: u32 = 1;
 const FILE_NAME: &str = "shared.json";
 /// Largest file that is read: each byte of the records may be escaped as six.
-const MAX_FILE_SIZE: u64 = 32 * MAX_RECORD_BYTES as u64;
+const MAX_FILE_SIZE: u64 = 64 * MAX_RECORD_BYTES as u64;
 
 #[derive(Serialize, Deserialize)]
 struct LocalCopy {
@@ -72,14 +72,22 @@ pub(super) fn read(path: &Path) -> Option<SharedRecords> {
     }
 }
 
-/// Content of the file. Records over the limits or that are not UTF-8 are omitted, because they would not be applied
-/// either. Deny rules are always included.
-fn encode(records: &SharedRecords) -> serde_json::Result<Vec<u8>> {
+/// Content of the file at a sidecar of `service`. Records over the limits or that are not UTF-8 are omitted, because they
+/// would not be applied either. Canaries and the deny rules for this service are always included, and no number of
+/// records for other services displaces one for this.
+fn encode(records: &SharedRecords, service: &str) -> serde_json::Result<Vec<u8>> {
+    let succession = Succession::of(records.items.iter().map(|stored| &stored.record));
+    let mut items: Vec<&StoredRecord> = records.items.iter().collect();
+    // Like sidecars, leave out the largest policies.
+    items.sort_by_key(|StoredRecord { record, .. }| {
+        (record.kind == RecordKind::Policy).then(|| record.text.len())
+    });
     let mut used = HashMap::<_, (usize, usize)>::new();
     let to_copy_record = |StoredRecord { record, revision }: &StoredRecord| {
-        let key = record.key();
-        if !record.denies() {
-            let (count, size) = used.entry(record.kind).or_default();
+        let (key, is_for_others) = (record.key(), succession.is_for_others(record, service));
+        if is_for_others || !(record.denies() || record.kind == RecordKind::Canary) {
+            let pool = (record.kind, is_for_others, record.sole_destination().is_some());
+            let (count, size) = used.entry(pool).or_default();
             *count += 1;
             *size += key.len() + record.text.len();
             if *count > MAX_RECORDS || *size > MAX_RECORD_BYTES + MAX_FILE_KEYS {
@@ -89,7 +97,8 @@ fn encode(records: &SharedRecords) -> serde_json::Result<Vec<u8>> {
         let value = std::str::from_utf8(&record.text).ok()?;
         Some(CopyRecord { key, value: value.to_owned(), revision: *revision })
     };
-    let copy_records = records.items.iter().filter_map(to_copy_record).collect();
+    let mut copy_records: Vec<CopyRecord> = items.into_iter().filter_map(to_copy_record).collect();
+    copy_records.sort_by(|one, other| one.key.cmp(&other.key));
     serde_json::to_vec(&LocalCopy { format: FORMAT, revision: records.revision, records: copy_records })
 }
 
@@ -97,7 +106,7 @@ fn encode(records: &SharedRecords) -> serde_json::Result<Vec<u8>> {
 const MAX_FILE_KEYS: usize = MAX_RECORDS * "ratelimits/".len();
 
 /// Writes the latest records whenever they change, until shutdown.
-pub(super) async fn run(path: PathBuf, mut latest: LatestRecords, mut drain: DrainWatch) {
+pub(super) async fn run(path: PathBuf, service: Arc<str>, mut latest: LatestRecords, mut drain: DrainWatch) {
     let mut is_logged = false;
     loop {
         tokio::select! {
@@ -105,9 +114,11 @@ pub(super) async fn run(path: PathBuf, mut latest: LatestRecords, mut drain: Dra
             changed = latest.changed() => if changed.is_err() { return },
         }
         let Some(records) = latest.borrow_and_update().clone() else { continue };
-        let target = path.clone();
+        let (target, service) = (path.clone(), Arc::clone(&service));
         let write = move || {
-            encode(&records).map_err(io::Error::from).and_then(|text| replace_private(&target, &text))
+            encode(&records, &service)
+                .map_err(io::Error::from)
+                .and_then(|text| replace_private(&target, &text))
         };
         let result =
             outrigger_rt::spawn_blocking(write).await.map_err(io::Error::other).and_then(|result| result);
@@ -123,5 +134,26 @@ pub(super) async fn run(path: PathBuf, mut latest: LatestRecords, mut drain: Dra
                 is_logged = true;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_entries_of_another_service_displace_none_from_the_copy() {
+        let limit = |name: String, service: &str| {
+            let text = format!("{{ rate: 1/s, destination: {service} }}");
+            StoredRecord {
+                record: Record::new(RecordKind::Limit, name.into(), text.into()),
+                revision: Revision(1),
+            }
+        };
+        let flood = (0..MAX_RECORDS).map(|at| limit(format!("a{at}"), "web"));
+        let items = flood.chain([limit("z".to_owned(), "shop")]).collect();
+        let text = encode(&SharedRecords { revision: Revision(1), items }, "shop").unwrap();
+        let copy: LocalCopy = serde_json::from_slice(&text).unwrap();
+        assert_eq!(copy.records.last().unwrap().key, "ratelimits/z");
     }
 }

@@ -6,7 +6,7 @@
 mod client_admission;
 mod local_copy;
 mod neighbours;
-mod rollouts;
+pub(crate) mod rollouts;
 mod route_effect;
 mod rule_effect;
 mod sidecar_status;
@@ -51,7 +51,8 @@ pub fn start(
     let bundle = process.state.running().bundle;
     let (persist_tx, latest) = watch::channel(None);
     if let Some(path) = local_copy::path(&bundle) {
-        let copying = local_copy::run(path, latest, process.drain.watch());
+        let copying =
+            local_copy::run(path, Arc::clone(&bundle.directory.local.name), latest, process.drain.watch());
         process.tasks.spawn("local copy of the shared configuration", copying);
     } else {
         tracing::warn!(

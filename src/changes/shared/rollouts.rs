@@ -21,7 +21,7 @@ pub(super) const PREFIXES: [&str; RecordKind::ALL.len() + 1] = {
 
 /// Content of the store.
 #[derive(Debug, Default)]
-pub(super) struct StoredConfig {
+pub(crate) struct StoredConfig {
     /// By key.
     entries: BTreeMap<String, StoredRecord>,
     /// By name.
@@ -30,7 +30,7 @@ pub(super) struct StoredConfig {
 
 impl StoredConfig {
     /// Updates a key; `value` is `None` if it was deleted. A rollout that is invalid or has ended counts as deleted.
-    pub(super) fn update(&mut self, key: &str, value: Option<(Bytes, Revision)>) {
+    pub(crate) fn update(&mut self, key: &str, value: Option<(Bytes, Revision)>) {
         if let Some(name) = key.strip_prefix(ROLLOUTS) {
             let read = |(text, revision): (Bytes, _)| Some((revision, serde_json::from_slice(&text).ok()?));
             match value.and_then(read).filter(|(_, rollout): &(_, Rollout)| rollout.state.is_in_progress()) {
@@ -52,7 +52,7 @@ impl StoredConfig {
     }
 
     /// The shared configuration, with the changes of rollouts that include the sidecar `node`.
-    pub(super) fn effective_for(&self, node: &str) -> Vec<StoredRecord> {
+    pub(crate) fn effective_for(&self, node: &str) -> Vec<StoredRecord> {
         let mut effective = self.entries.clone();
         let mut touched: HashSet<&str> = HashSet::new();
         for (revision, rollout) in self.rollouts.values().filter(|(_, rollout)| rollout.applies_to(node)) {

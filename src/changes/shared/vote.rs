@@ -29,7 +29,7 @@ use outrigger_api::{
     shared::{AccessShift, Poll, Vote},
     sidecar::ConfigFindings,
 };
-use outrigger_config::{KnownServices, Record, RecordStatus, UnknownNames};
+use outrigger_config::{KnownServices, Record, RecordStatus, Succession, UnknownNames};
 use outrigger_membership::{self as membership, Facts, Profile};
 use outrigger_peer::rpc::{Call, Refusal};
 use outrigger_process::{
@@ -166,8 +166,8 @@ impl Voter {
         })
     }
 
-    /// Lets all other reachable sidecars that use the store vote. The effect on requests includes those of
-    /// this sidecar.
+    /// Lets the other reachable sidecars that use the store vote: all of them, unless the change is for some services
+    /// only. The effect on requests includes those of this sidecar.
     pub async fn collect_votes(
         &self,
         members: Option<&membership::Handle>,
@@ -184,7 +184,12 @@ impl Voter {
         let view = members.map(membership::Handle::view).unwrap_or_default();
         let embedded = store.and_then(Store::embedded);
         let mut others = if embedded.is_some() { other_sidecars(&view) } else { Vec::new() };
-        others.retain(|(_, facts)| facts.store.is_some());
+        let shared = self.state.running().shared;
+        let electorate = electorate(shared.records.iter().map(|one| &one.record), &records, &changed);
+        others.retain(|(_, facts)| {
+            facts.store.is_some()
+                && electorate.as_ref().is_none_or(|services| services.contains(&facts.service))
+        });
         // Ask some instances of each service: what one instance rejects, the others usually reject, too.
         let mut seen: HashMap<Arc<str>, usize> = HashMap::new();
         others.sort_by_cached_key(|(_, facts)| {
@@ -232,6 +237,23 @@ impl Voter {
         let poll = Poll { votes, not_asked, effect: reroutes.then(|| total.to_document()), access };
         VoteResult { poll, own_node, is_concerned: concerned }
     }
+}
+
+/// The services that may vote on a change from the records `before` to those `after`; `None` for all. No service has a
+/// say in the rules and rate limits of another.
+fn electorate<'r>(
+    before: impl Iterator<Item = &'r Record>,
+    after: &'r [Record],
+    changed: &HashSet<String>,
+) -> Option<HashSet<Arc<str>>> {
+    let (succession, mut services) = (Succession::of(after), HashSet::new());
+    for record in before.chain(after).filter(|record| changed.contains(&record.key())) {
+        let service = record.sole_destination()?;
+        services.extend(succession.later_versions(&service));
+        services.insert(service.into());
+    }
+    // This sidecar may not have the entries that are deleted.
+    Some(services).filter(|services| !services.is_empty())
 }
 
 fn encode(ballot: &Ballot) -> Bytes {
@@ -480,6 +502,26 @@ mod tests {
         // The shared configuration was changed meanwhile, or this sidecar is behind.
         assert_eq!(result(&short, &shared(&own[..2])), None);
         assert_eq!(result(&Ballot::full(&proposed, &changed, false), &shared(&[])).unwrap(), all);
+    }
+
+    #[test]
+    fn only_their_services_and_its_new_versions_vote_on_rules_and_limits() {
+        let stored = [("canaries/shop", "{ to: shop-v2, percent: 5 }"), ("ratelimits/a", "destination: pay")];
+        let before = shared(&stored).records();
+        for (key, text, expected) in [
+            ("intentions/a", "destination: shop", Some(vec!["shop", "shop-v2"])),
+            ("ratelimits/a", "destination: web", Some(vec!["pay", "web"])),
+            ("intentions/a", "destination: 'sh*'", None),
+            ("policies/shop", "destination: shop", None),
+        ] {
+            let after = shared(&[stored[0], (key, text)]).records();
+            let voters = electorate(before.iter(), &after, &[key.to_owned()].into());
+            assert_eq!(
+                voters,
+                expected.map(|names| names.into_iter().map(Arc::from).collect()),
+                "{key}: {text}"
+            );
+        }
     }
 
     #[test]

@@ -29,7 +29,7 @@ impl Record {
     }
 
     /// Applies `read` to the text if it is valid YAML, regardless of other errors.
-    fn read_lenient<T>(&self, read: impl FnOnce(&Node) -> T) -> Option<T> {
+    pub(super) fn read_lenient<T>(&self, read: impl FnOnce(&Node) -> T) -> Option<T> {
         if let Some(node) = self.node() {
             return Some(read(node));
         }

@@ -19,6 +19,7 @@ mod record;
 mod references;
 mod shared_file;
 mod source_map;
+mod subject;
 mod succession;
 #[cfg(test)]
 mod tests;
@@ -40,6 +41,7 @@ pub use self::{
     policy_keys::is_policy,
     references::KnownServices,
     shared_file::{Document, SharedFile, parse_document},
+    subject::{Approval, CanaryTarget},
     succession::{Succession, is_version_of},
 };
 use self::{
@@ -61,7 +63,8 @@ use crate::sections::mtls::AGENT_SOCKET;
 use outrigger_policy::authz::Intentions;
 pub use outrigger_types::{RecordKind, UnknownNames};
 
-/// Maximum number of records of one kind, not counting rules that deny.
+/// Maximum number of records of one kind, not counting rules that deny. Those for one service and those for several
+/// each have this many.
 pub const MAX_RECORDS: usize = 1000;
 /// Maximum total size of their names and texts, in bytes.
 pub const MAX_RECORD_BYTES: usize = 1024 * 1024;
@@ -254,11 +257,9 @@ impl Base {
         let is_other = |other: &&Record| (other.kind, &other.name) != (record.kind, &record.name);
         let mut all: Vec<Record> = others.iter().filter(is_other).cloned().collect();
         let mut quota = RecordQuota::default();
-        let service = |one: &Record| one.field("destination").filter(|name| !name.contains('*'));
+        let service = record.sole_destination();
         // The rules of one service must not take the space of another one.
-        let competes = |one: &&Record| {
-            one.kind == record.kind && service(one).zip(service(record)).is_none_or(|(one, own)| one == own)
-        };
+        let competes = |one: &&Record| one.kind == record.kind && one.sole_destination() == service;
         if !all.iter().filter(competes).chain([record]).all(|one| quota.admit(one, 1)) && !record.denies() {
             return Err(quota_exceeded(record));
         }
@@ -290,11 +291,13 @@ impl Base {
     fn apply_records(&self, records: &[Record], checked: &[&Record]) -> CombinedConfig {
         let mut statuses: Vec<RecordStatus> = records.iter().map(|_| RecordStatus::NotApplicable).collect();
         let mut order: Vec<usize> = (0..records.len()).collect();
-        // If the limits of a kind are exceeded, its records are accepted in the order of their names.
+        // If the limits of a kind are exceeded, its records are accepted in the order of their names. Each service may
+        // write a policy, so of those the largest are left out.
         order.sort_by_key(|index| {
             let record = records.get(*index)?;
             let is_no_rule = record.kind != RecordKind::Intention;
-            Some((is_no_rule, record.kind as u8, Arc::clone(&record.name)))
+            let size = (record.kind == RecordKind::Policy).then(|| record.size());
+            Some((is_no_rule, record.kind as u8, size, Arc::clone(&record.name)))
         });
         let (mut live, mut offset) = (Vec::new(), self.text.len() + GAP);
         let [mut quota, mut foreign_quota, mut parse_quota]: [RecordQuota; 3] = Default::default();
@@ -303,13 +306,17 @@ impl Base {
             let (Some(record), Some(status)) = (records.get(index), statuses.get_mut(index)) else {
                 continue;
             };
+            // No number of them may keep a record for this service from being read.
+            if succession.is_for_others(record, &self.bundle().directory.local.name)
+                && !checked.contains(&record)
+            {
+                continue;
+            }
             if !parse_quota.admit(record, PARSE_QUOTA_FACTOR) {
                 *status = RecordStatus::Quarantined(quota_exceeded(record));
                 continue;
             }
-            match Candidate::read(record, index, offset, self)
-                .map(|one| one.following(record, self, &succession))
-            {
+            match Candidate::read(record, (index, offset), self, &succession) {
                 Ok(candidate)
                     if self.affects(&candidate, &live, &succession) || checked.contains(&record) =>
                 {
@@ -331,7 +338,7 @@ impl Base {
         let mut bundle = self.compose_valid(live, &mut statuses);
         self.widen_deny_rules(records, &succession, &mut statuses, &mut bundle);
         succession.extend_sources(&mut bundle);
-        succession.list_replaced(&mut bundle.directory);
+        succession.list_related(&mut bundle.directory);
         self.inherit_settings(&succession, (records, &statuses), &mut bundle);
         CombinedConfig { bundle, statuses }
     }

@@ -15,9 +15,10 @@ pub(super) const PARSE_QUOTA_FACTOR: usize = 16;
 /// Entries and bytes used so far. Rules that deny are always accepted: without them, forbidden callers would be
 /// allowed. So are canaries: finished ones must not displace anything, and a service has only one.
 ///
-/// Each kind has its own limits, because a service may write rules for itself, but no routes.
+/// Each kind has its own limits, and so have the entries for one service: it may write those itself, and must not
+/// displace those of the operator.
 #[derive(Default)]
-pub(super) struct RecordQuota(HashMap<RecordKind, (usize, usize)>);
+pub(super) struct RecordQuota(HashMap<(RecordKind, bool), (usize, usize)>);
 
 impl RecordQuota {
     /// Adds `record` and returns whether it is within `factor` the limits.
@@ -25,7 +26,7 @@ impl RecordQuota {
         if record.kind == RecordKind::Canary || record.denies() {
             return true;
         }
-        let (records, bytes) = self.0.entry(record.kind).or_default();
+        let (records, bytes) = self.0.entry((record.kind, record.sole_destination().is_some())).or_default();
         *records += 1;
         *bytes += record.size();
         *records <= factor * MAX_RECORDS && *bytes <= factor * MAX_RECORD_BYTES

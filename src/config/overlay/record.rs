@@ -41,7 +41,12 @@ impl Candidate {
     ///
     /// # Errors
     /// The findings, if the record is invalid by itself.
-    pub(super) fn read(record: &Record, index: usize, offset: usize, base: &Base) -> Result<Self, Findings> {
+    pub(super) fn read(
+        record: &Record,
+        (index, offset): (usize, usize),
+        base: &Base,
+        succession: &Succession,
+    ) -> Result<Self, Findings> {
         let key = record.key();
         let to_findings =
             |text: &str, node: Option<&Node>, report: Report| Findings::new(&key, text, node, report);
@@ -77,7 +82,10 @@ impl Candidate {
             }
             RecordKind::Route => true,
         };
-        if record.kind == RecordKind::Intention && base.rule_names().any(|name| name == &*record.name) {
+        let applies_here = is_selected && is_relevant || follows_here(record, &node, base, succession);
+        let is_name_taken =
+            record.kind == RecordKind::Intention && base.rule_names().any(|name| name == &*record.name);
+        if is_name_taken && applies_here {
             let message = format!("a rule in the file is also called `{}`", record.name);
             error(codes::RECORD, node.span, message)
                 .label("shared rules are added to the rules in the file")
@@ -87,17 +95,13 @@ impl Candidate {
         if report.failed() {
             return Err(to_findings(text, Some(&node), report));
         }
+        if let (true, Content::Map(entries)) = (is_name_taken, &mut node.content) {
+            // It is only checked together with this file, whose names do not matter where it applies.
+            entries.retain(|entry| entry.key != NAME);
+            entries.push(text_entry(NAME, &format!("elsewhere/{index}"), node.span));
+        }
         let (kind, name, text) = (record.kind, Arc::clone(&record.name), Arc::from(text));
-        Ok(Self {
-            index,
-            kind,
-            name,
-            text,
-            node,
-            offset,
-            is_selected,
-            applies_here: is_selected && is_relevant,
-        })
+        Ok(Self { index, kind, name, text, node, offset, is_selected, applies_here })
     }
 
     /// Returns the entry for the tree of the file: with its name, and without keys that files do not have.
@@ -204,7 +208,7 @@ pub(super) fn matches_destination(node: &Node, local: &str, report: &mut Report)
 }
 
 pub(super) const NAME: &str = "name";
-const DESTINATION: &str = "destination";
+pub(super) const DESTINATION: &str = "destination";
 
 /// Returns whether the route sends requests to `service`.
 pub(super) fn routes_to(route: &Node, service: &str) -> bool {
@@ -215,19 +219,15 @@ pub(super) fn routes_to(route: &Node, service: &str) -> bool {
         || route.get("mirror").is_some_and(|mirror| mirror.one_or_more().iter().any(is_target))
 }
 
-impl Candidate {
-    /// Applies a rule or rate limit here also if it is for a service that this one stands for.
-    pub(super) fn following(mut self, record: &Record, base: &Base, succession: &Succession) -> Self {
-        let applies_as = |name: &str| {
-            let report = &mut Report::default();
-            matches_destination(&self.node, name, report)
-                && only::applies_as(&self.node, name, base.bundle(), report)
-        };
-        let names = succession.former_names(&base.bundle().directory.local.name, record);
-        self.applies_here |= names.into_iter().any(applies_as);
-        self
-    }
+/// Returns whether the record is a rule or rate limit for a service that the local one stands for.
+fn follows_here(record: &Record, node: &Node, base: &Base, succession: &Succession) -> bool {
+    succession.former_names(&base.bundle().directory.local.name, record).into_iter().any(|name| {
+        let report = &mut Report::default();
+        matches_destination(node, name, report) && only::applies_as(node, name, base.bundle(), report)
+    })
+}
 
+impl Candidate {
     /// Returns the service and the division of its instances, if this is a canary that divides them.
     pub(super) fn version_split(&self) -> Option<(Arc<str>, VersionSplit)> {
         let node = (self.kind == RecordKind::Canary).then(|| self.node())?;

@@ -1,11 +1,11 @@
 //! Which services stand for which others because of canaries, and the entries that follow them there.
 //!
-//! What restricts a service always follows. What allows something follows only between names of one service, such as
-//! `pay` and `pay-v2`: otherwise a canary would open any service to whoever may start it.
+//! Rate limits always follow, and rules as far as the [`Approval`] of the canary goes. Rules that allow follow only
+//! between names of one service, such as `pay` and `pay-v2`, so that a canary to the wrong name opens nothing.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{Base, Record, RecordKind, RecordStatus, canary};
+use super::{Approval, Base, Record, RecordKind, RecordStatus, canary};
 use crate::Config;
 use outrigger_directory::DirectoryParams;
 use outrigger_policy::authz::{Action, Intentions, RuleParams, RuleSource};
@@ -14,10 +14,17 @@ use outrigger_snapshot::{ClusterParams, EndpointSource, UpstreamTlsParams};
 /// The canaries to another service.
 #[derive(Debug, Default)]
 pub struct Succession {
-    /// By service: its new version, and the percentage of that.
-    next: BTreeMap<Arc<str>, (Arc<str>, u8)>,
+    /// By service: the way to its new version.
+    next: BTreeMap<Arc<str>, Link>,
     /// By service: those whose new version it is.
     previous: BTreeMap<Arc<str>, Vec<Arc<str>>>,
+}
+
+#[derive(Debug)]
+struct Link {
+    to: Arc<str>,
+    percent: u8,
+    approval: Approval,
 }
 
 /// Whether two names are of the same service: they are equal without a version at their end, such as `-v2`, `2` or
@@ -36,12 +43,15 @@ impl Succession {
     pub fn of<'r>(records: impl IntoIterator<Item = &'r Record>) -> Self {
         let mut succession = Self::default();
         for record in records.into_iter().filter(|record| record.kind == RecordKind::Canary) {
-            let read = |node| Some((Arc::<str>::from(canary::target_service(node)?), canary::percent(node)?));
-            let Some((to, percent)) = record.node().and_then(read) else { continue };
+            let read = |node| {
+                let to = canary::target_service(node)?.into();
+                Some(Link { to, percent: canary::percent(node)?, approval: Approval::of(node) })
+            };
+            let Some(link) = record.node().and_then(read) else { continue };
             // A version that was rolled back keeps the rules, since callers learn of that at different times.
-            if percent > 0 || is_version_of(&record.name, &to) {
-                succession.previous.entry(Arc::clone(&to)).or_default().push(Arc::clone(&record.name));
-                succession.next.insert(Arc::clone(&record.name), (to, percent));
+            if link.percent > 0 || is_version_of(&record.name, &link.to) {
+                succession.previous.entry(Arc::clone(&link.to)).or_default().push(Arc::clone(&record.name));
+                succession.next.insert(Arc::clone(&record.name), link);
             }
         }
         succession
@@ -49,28 +59,41 @@ impl Succession {
 
     /// The other services that get requests for `service` now.
     pub fn receivers(&self, service: &str) -> Vec<Arc<str>> {
-        self.successors(service)
-            .take_while(|(_, percent)| *percent > 0)
-            .map(|(to, _)| Arc::clone(to))
-            .collect()
+        let links = self.successors(service).take_while(|link| link.percent > 0);
+        links.map(|link| Arc::clone(&link.to)).collect()
     }
 
-    /// The new version of `service`, the new version of that, and so on, each with its percentage.
-    fn successors<'s>(&'s self, service: &'s str) -> impl Iterator<Item = &'s (Arc<str>, u8)> {
+    /// The other services at which the entries for `service` may apply, also after a rollback.
+    pub fn later_versions(&self, service: &str) -> Vec<Arc<str>> {
+        self.successors(service).map(|link| Arc::clone(&link.to)).collect()
+    }
+
+    /// Whether `record` is a rule or rate limit for one service, which is neither `service` nor one that it stands for.
+    pub fn is_for_others(&self, record: &Record, service: &str) -> bool {
+        record.sole_destination().is_some_and(|destination| !self.names(service).contains(&&*destination))
+    }
+
+    /// The way to the new version of `service`, from there to the new version of that, and so on.
+    fn successors<'s>(&'s self, service: &'s str) -> impl Iterator<Item = &'s Link> {
         let mut seen = vec![service];
         std::iter::from_fn(move || {
-            let next = self.next.get(*seen.last()?).filter(|(to, _)| !seen.contains(&&**to))?;
-            seen.push(&next.0);
-            Some(next)
+            let link = self.next.get(*seen.last()?).filter(|link| !seen.contains(&&*link.to))?;
+            seen.push(&link.to);
+            Some(link)
         })
     }
 
     /// `service` first, then the services that it stands for.
     pub(super) fn names<'s>(&'s self, service: &'s str) -> Vec<&'s str> {
+        self.names_along(service, |_| true)
+    }
+
+    /// Like [`Self::names`], by the canaries that `counts` selects.
+    fn names_along<'s>(&'s self, service: &'s str, counts: impl Fn(&Link) -> bool) -> Vec<&'s str> {
         let (mut names, mut visited) = (vec![service], 0);
         while let Some(name) = names.get(visited) {
             for previous in self.previous.get(*name).into_iter().flatten() {
-                if !names.contains(&&**previous) {
+                if !names.contains(&&**previous) && self.next.get(previous).is_some_and(&counts) {
                     names.push(previous);
                 }
             }
@@ -84,16 +107,21 @@ impl Succession {
         if !self.previous.contains_key(service) {
             return Vec::new();
         }
-        let restricts = record.kind == RecordKind::Limit || record.denies();
+        let is_limit = record.kind == RecordKind::Limit;
+        let restricts = is_limit || record.denies();
         let follows =
             |name: &&str| restricts || record.kind == RecordKind::Intention && is_version_of(name, service);
-        self.names(service).into_iter().skip(1).filter(follows).collect()
+        let names = self.names_along(service, |link| is_limit || link.approval != Approval::Nobody);
+        names.into_iter().skip(1).filter(follows).collect()
     }
 
-    /// Notes which services the local one stands in for.
-    pub(super) fn list_replaced(&self, directory: &mut DirectoryParams) {
+    /// Notes which services the local one stands in for, and all its earlier and later versions.
+    pub(super) fn list_related(&self, directory: &mut DirectoryParams) {
+        let local = &directory.local.name;
+        let earlier: Vec<Arc<str>> = self.names(local).into_iter().skip(1).map(Arc::from).collect();
+        directory.related_services = [self.later_versions(local), earlier.clone()].concat();
         if let Some(replaces) = &mut directory.replaces {
-            *replaces = self.names(&directory.local.name).into_iter().skip(1).map(Arc::from).collect();
+            *replaces = earlier;
         }
     }
 
@@ -111,12 +139,12 @@ impl Succession {
                 let follows = |to: &&Arc<str>| {
                     !is_source(to) && (rule.action == Action::Deny || is_version_of(service, to))
                 };
-                added.extend(self.successors(service).map(|(to, _)| to).filter(follows).map(|to| {
-                    RuleParams {
-                        name: format!("{}{to}/{}", RecordKind::Canary.prefix(), rule.name).into(),
-                        source: RuleSource::Service(Arc::clone(to)),
-                        ..rule.clone()
-                    }
+                // The services that these rules protect have no say in the canary.
+                let links = self.successors(service).take_while(|link| link.approval.is_operator());
+                added.extend(links.map(|link| &link.to).filter(follows).map(|to| RuleParams {
+                    name: format!("{}{to}/{}", RecordKind::Canary.prefix(), rule.name).into(),
+                    source: RuleSource::Service(Arc::clone(to)),
+                    ..rule.clone()
                 }));
             }
         }

@@ -190,6 +190,37 @@ fn the_rules_of_one_service_displace_neither_routes_nor_the_rules_of_another() {
 }
 
 #[test]
+fn no_number_of_entries_of_one_service_displaces_those_of_another_or_of_the_operator() {
+    let limit = |name: &str, to: &str, padding: usize| {
+        record(
+            &format!("ratelimits/{name}"),
+            &format!("{{ rate: 1/s, destination: '{to}' }} #{}", "x".repeat(padding)),
+        )
+    };
+    // More than sidecars parse, and all that they take.
+    let foreign = (0..17).map(|n| limit(&format!("a{n}"), "other", MAX_RECORD_BYTES - 100));
+    let own = [limit("b", "web", MAX_RECORD_BYTES - 40), limit("c", "*", 0)];
+    let overlaid = base(FILE).overlay(&foreign.chain(own).collect::<Vec<_>>());
+    assert_eq!(reasons(&overlaid)[16..], ["elsewhere", "applied", "applied"]);
+
+    let policy = |name: &str, size| {
+        record(&format!("policies/{name}"), &format!("slow_start: 1s #{}", "x".repeat(size)))
+    };
+    let base = base(&FILE.replace("services:", "services:\n  a: { endpoints: [127.0.0.1:9] }"));
+    let overlaid = base.overlay(&[policy("a", MAX_RECORD_BYTES - 20), policy("api", 0)]);
+    assert_eq!(reasons(&overlaid)[1], "applied");
+}
+
+#[test]
+fn the_name_of_a_rule_in_the_file_is_free_for_other_services() {
+    let rule = |to: &str| {
+        record("intentions/own", &format!("{{ name: own, source: x, action: allow, destination: {to} }}"))
+    };
+    assert!(base(FILE).check(&[], &rule("other")).is_ok());
+    assert!(base(FILE).check(&[], &rule("web")).is_err());
+}
+
+#[test]
 fn a_finding_points_into_the_text_of_its_record_and_names_other_places() {
     let base = base(FILE);
     let text = "# ü\nmatch: { path_prefix: /x }\nservice: apu\n";
@@ -450,7 +481,9 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
 fn candidates(base: &Base, stored: &BTreeMap<String, String>) -> Vec<Candidate> {
     let (mut live, mut offset) = (Vec::new(), base.text.len() + GAP);
     for (key, text) in stored {
-        if let Ok(candidate) = Candidate::read(&record(key, text), live.len(), offset, base) {
+        if let Ok(candidate) =
+            Candidate::read(&record(key, text), (live.len(), offset), base, &Succession::default())
+        {
             offset += text.len() + GAP;
             live.push(candidate);
         }

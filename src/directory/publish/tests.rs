@@ -50,6 +50,7 @@ fn params(clusters: Vec<ClusterParams>) -> DirectoryParams {
         canaries: Vec::new(),
         versions: [].into(),
         replaces: None,
+        related_services: Vec::new(),
     }
 }
 

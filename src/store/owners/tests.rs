@@ -26,7 +26,7 @@ const OWNERSHIP_RULES: OwnershipRules = OwnershipRules {
         let (key, value) = text.split_once('=')?;
         Some(vec![(key.to_owned(), (!value.is_empty()).then(|| value.into()))])
     },
-    successor: |_, _| None,
+    ..OwnershipRules::NONE
 };
 
 fn put(key: &str, value: &str) -> Operation {
@@ -83,7 +83,7 @@ fn keys_of_a_service_are_writable_only_by_its_sidecars_and_operators() {
         let may = |operator: Option<OperatorKey>, token: Option<&Secret>| {
             let owners = Owners::new(OWNERSHIP_RULES, operator, Some(web.clone()), Arc::default());
             let writer = WriteClient { node: 1, caller: Some(&web), is_operator: owners.is_operator(token) };
-            let refusal = owners.refusal(&kv, &by("a", &request), writer);
+            let refusal = owners.refusal(&kv, &by("a", &request), writer, &BTreeSet::new());
             assert!(refusal.is_none() || owners.may_touch(&request), "{request:?}");
             writer.is_operator || refusal.is_none()
         };
@@ -99,12 +99,15 @@ fn keys_of_a_service_are_writable_only_by_its_sidecars_and_operators() {
         let otherwise = Request::Transact(Transaction { otherwise: then.clone(), ..Transaction::default() });
         let writer = WriteClient { node: 1, caller: Some(&web), is_operator: false };
         let owners = Owners::new(OWNERSHIP_RULES, None, Some(web.clone()), Arc::default());
-        assert_eq!(owners.refusal(&kv, &by("a", &otherwise), writer).is_none(), expected[0]);
+        assert_eq!(
+            owners.refusal(&kv, &by("a", &otherwise), writer, &BTreeSet::new()).is_none(),
+            expected[0]
+        );
     }
 }
 
 #[test]
-fn a_writer_cannot_revoke_a_lease_that_holds_keys_of_another_owner() {
+fn a_writer_cannot_revoke_renew_or_join_a_lease_that_holds_keys_of_another_owner() {
     let web: SpiffeId = "spiffe://mesh.local/service/web".parse().unwrap();
     let mut kv = Kv::default();
     let command = |sequence, request| Command {
@@ -123,8 +126,18 @@ fn a_writer_cannot_revoke_a_lease_that_holds_keys_of_another_owner() {
     kv.apply(&command(2, one(bound)));
     let owners = Owners::new(OWNERSHIP_RULES, None, Some(web.clone()), Arc::default());
     let writer = WriteClient { node: 1, caller: Some(&web), is_operator: false };
-    assert!(owners.refusal(&kv, &by("a", &Request::Revoke(lease)), writer).is_some());
-    assert!(owners.refusal(&kv, &by("a", &Request::Revoke(LeaseId(99))), writer).is_none());
+    let joining = |key| {
+        one(Operation::Put { key: Key::new(key).unwrap(), value: "web".into(), stay: Lifetime::Lease(lease) })
+    };
+    for request in [
+        Request::Revoke(lease),
+        Request::KeepAlive(lease),
+        joining("rule/b"),
+        joining("outrigger/idempotency/web/1"),
+    ] {
+        assert!(owners.refusal(&kv, &by("a", &request), writer, &BTreeSet::new()).is_some(), "{request:?}");
+    }
+    assert!(owners.refusal(&kv, &by("a", &Request::Revoke(LeaseId(99))), writer, &BTreeSet::new()).is_none());
 }
 
 #[test]
@@ -155,7 +168,12 @@ fn own_keys_are_closed_to_members_unless_a_rule_opens_them() {
         let token = OperatorKey::from_token(&"0".repeat(64));
         let results = [(None, None), (Some(&web), None), (Some(&web), token)].map(|(caller, operator)| {
             let owners = Owners::new(OWNERSHIP_RULES, operator, caller.cloned(), Arc::default());
-            let refusal = owners.refusal(&kv, &command, WriteClient { node: 1, caller, is_operator: false });
+            let refusal = owners.refusal(
+                &kv,
+                &command,
+                WriteClient { node: 1, caller, is_operator: false },
+                &BTreeSet::new(),
+            );
             assert!(refusal.is_none() || owners.may_touch(&command.request));
             refusal.is_none()
         });

@@ -14,6 +14,7 @@ fn canary() -> Canary {
         without: Vec::new(),
         started_ms: None,
         awaits_instances: false,
+        approved_by: Approval::default(),
         before: None,
         percent: 1,
         steps: vec![1, 10, 100],

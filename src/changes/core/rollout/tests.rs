@@ -122,3 +122,16 @@ fn responses_that_are_all_in_one_bucket_can_be_slow() {
     let tally = numbers(7).since(&numbers(0)).tally(Duration::from_millis(300));
     assert_eq!((tally.requests, tally.slow), (7, 7));
 }
+
+#[test]
+fn a_change_of_inbound_requests_is_judged_only_by_the_services_that_get_them() {
+    let mut touched = TouchedRequests::default();
+    touched.with.inbound.insert("shop".to_owned());
+    let inbound = Rollout { touched: Some(touched.clone()), ..rollout(1) };
+    assert!(inbound.is_judged_by("shop") && !inbound.is_judged_by("web"));
+    touched.without.routes.insert("a".to_owned());
+    assert!(
+        Rollout { touched: Some(touched), ..rollout(1) }.is_judged_by("web")
+            && rollout(1).is_judged_by("web")
+    );
+}

@@ -3,22 +3,27 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{instances::Instances, parse_millis};
-use crate::core::{
-    canary::{Canary, CanaryState, OldResults},
-    step_analysis::RequestStats,
+use crate::{
+    core::{
+        canary::{Canary, CanaryState, OldResults},
+        step_analysis::RequestStats,
+    },
+    stored::read_all,
 };
-use outrigger_admin::{Backend, MinuteCounts, Problem};
+use outrigger_admin::{Backend, MinuteCounts, Problem, kv};
 use outrigger_api::{
     shared::{RequestFilter, StartRequest},
     sidecar::RejectionFindings,
 };
-use outrigger_config::is_version_of;
+use outrigger_config::{Approval, Record, RecordKind, is_version_of};
 use outrigger_rt::clock;
+use outrigger_store::{Level, Store};
 use outrigger_types::{Feature, VersionTags};
 
 /// Returns the canary of `service` that follows the stored one, `previous`, and lines of warnings.
 pub(super) async fn canary(
     backend: &Arc<dyn Backend>,
+    store: &Store,
     service: &str,
     previous: Option<Canary>,
     request: StartRequest,
@@ -32,6 +37,7 @@ pub(super) async fn canary(
         }
         canary = canary.after(previous);
     }
+    canary.approved_by = approval(store, &canary);
     let to = &canary.to;
     if canary.from.as_ref() == Some(to) {
         return Err(Problem::conflict(format!("`{to}` already gets all requests for `{service}`")));
@@ -64,7 +70,17 @@ pub(super) async fn canary(
         let text = format!("`{service}` has no instance of an old version to compare `{to}` with");
         object(conflict, text, "start one, or use `--force`")?;
     }
-    if !canary.is_by_tags() && !is_version_of(service, to) {
+    if canary.approved_by == Approval::Nobody && has_shared_rules(store, service).await? {
+        let text =
+            format!("the shared rules for `{service}` do not apply at `{to}`, which has not approved that");
+        object(conflict, text, &format!("start the canary on a sidecar of `{to}`, or use `--force`"))?;
+    }
+    if !canary.approved_by.is_operator() {
+        let text =
+            format!("without an operator token, rules that name `{service}` as a caller do not match `{to}`");
+        warnings.extend(["warning: ", &text, "\n"]);
+    }
+    if canary.approved_by != Approval::Nobody && !canary.is_by_tags() && !is_version_of(service, to) {
         let text = format!(
             "of the rules about `{service}`, only those that deny apply to `{to}`, which is not named like `{service}-v2`"
         );
@@ -75,6 +91,21 @@ pub(super) async fn canary(
         canary.before = Some(last_minute(backend, service, &canary).await?);
     }
     Ok((canary, warnings))
+}
+
+/// The most that this sidecar can approve. The leader of the store checks that.
+fn approval(store: &Store, canary: &Canary) -> Approval {
+    match store.embedded().and_then(|store| store.service_without_operator()) {
+        Some(own) if own == canary.to => Approval::Target,
+        Some(_) if !canary.is_by_tags() => Approval::Nobody,
+        Some(_) | None => Approval::Operator,
+    }
+}
+
+async fn has_shared_rules(store: &Store, service: &str) -> Result<bool, Problem> {
+    let rules = kv::with_timeout(read_all(store, RecordKind::Intention.prefix(), Level::Strong)).await?;
+    let mut rules = rules.into_iter().filter_map(|(key, entry)| Record::from_key(key.as_str(), entry.value));
+    Ok(rules.any(|rule| rule.sole_destination().as_deref() == Some(service)))
 }
 
 /// Rejects the canary like any invalid entry, so that the command exits with 3.
@@ -92,6 +123,7 @@ fn first_step(start: StartRequest) -> Result<Canary, Problem> {
         every_ms: parse_millis("every", &start.every)?,
         max_p99_ms: start.max_p99.as_deref().map(|text| parse_millis("max_p99", text)).transpose()?,
         to: VersionTags::parse(&start.to).map_or(start.to, |tags| VersionTags::format(&tags)),
+        approved_by: Approval::default(),
         from: None,
         without: Vec::new(),
         started_ms: Some(clock::wall_ms()),

@@ -24,6 +24,13 @@ struct OwnedEntries {
     applied_at: Revision,
 }
 
+impl OwnedEntries {
+    /// Whether the entry exists, and did when the list was written. Anybody may list a key that does not exist.
+    fn has_seen(&self, key: &Key, current: &Entries) -> bool {
+        current.items.get(key).is_some_and(|entry| entry.created <= self.applied_at)
+    }
+}
+
 /// The lists of all owners, from the point of view of one of them.
 #[derive(Debug)]
 pub(super) struct EntryOwnership {
@@ -71,6 +78,7 @@ impl EntryOwnership {
         let is_dropped = |key: &&Key| {
             self.own.entries.contains(key.as_str())
                 && !desired.contains(key.as_str())
+                && self.own.has_seen(key, current)
                 && self.other_owner(key, current).is_none()
         };
         current.items.keys().filter(is_dropped).cloned().collect()
@@ -151,7 +159,9 @@ impl EntryOwnership {
     /// Another owner of the entry.
     fn other_owner(&self, key: &Key, current: &Entries) -> Option<&str> {
         let owns = |list: &OwnedEntries| {
-            list.entries.contains(key.as_str()) && modified(current, key) <= list.applied_at
+            list.entries.contains(key.as_str())
+                && list.has_seen(key, current)
+                && modified(current, key) <= list.applied_at
         };
         self.others.iter().find(|(_, list)| owns(list)).map(|(name, _)| &**name)
     }

@@ -27,6 +27,7 @@ use outrigger_store_core::{
     key::{Key, Revision},
     outcome::Versioned,
 };
+use outrigger_types::RecordKind;
 
 /// A rollout that is ready to start.
 pub(super) struct PreparedRollout {
@@ -43,22 +44,23 @@ pub(super) enum RolloutDecision {
     Running(RolloutStart),
 }
 
-/// Rollouts in the store, by key.
-pub(super) struct RolloutsByKey(BTreeMap<Key, (Revision, Rollout)>);
+/// Rollouts in the store, by key; `None` for a value that is none.
+pub(super) struct RolloutsByKey(BTreeMap<Key, (Revision, Option<Rollout>)>);
 
 impl RolloutsByKey {
     pub(super) async fn read(store: &Store) -> Result<Self, Problem> {
         let entries = read_all(store, ROLLOUTS, Level::Strong).await?;
         let read = |(key, entry): (Key, Versioned)| {
-            Some((key, (entry.modified, serde_json::from_slice(&entry.value).ok()?)))
+            (key, (entry.modified, serde_json::from_slice(&entry.value).ok()))
         };
-        Ok(Self(entries.into_iter().filter_map(read).collect()))
+        Ok(Self(entries.into_iter().map(read).collect()))
     }
 
     /// Conflicts between `plan` and running rollouts other than `own`.
     pub(super) fn conflicts(&self, plan: &Plan, own: Option<&Key>) -> Vec<Conflict> {
-        let others = self.0.iter().filter(|(key, (_, one))| Some(*key) != own && one.state.is_in_progress());
-        let conflict = |(name, (_, rollout)): (&Key, &(Revision, Rollout))| {
+        let valid = self.0.iter().filter_map(|(key, (_, one))| Some((key, one.as_ref()?)));
+        let others = valid.filter(|(key, one)| Some(*key) != own && one.state.is_in_progress());
+        let conflict = |(name, rollout): (&Key, &Rollout)| {
             let touched = plan.keys.iter().filter(|key| rollout.changes.contains_key(key.as_str()));
             let reason = format!("`{name}` is running and changes it, too");
             touched.map(|key| Conflict::new(key.clone(), reason.clone())).collect::<Vec<_>>()
@@ -94,7 +96,7 @@ pub(super) fn decide(
         changes.iter().map(|(key, change)| (key, &change.text)).collect();
     let mark = format!("{:016x}", xxh64(sorted(&texts).to_string().as_bytes(), 0));
     let previous = rollouts.0.get(&key);
-    if let Some((_, same)) = previous.filter(|(_, previous)| previous.mark == mark) {
+    if let Some(same) = previous.and_then(|(_, one)| one.as_ref()).filter(|one| one.mark == mark) {
         let reason = same.reason.as_deref().unwrap_or("it failed");
         match same.state {
             RolloutState::Running | RolloutState::Paused => {
@@ -171,12 +173,18 @@ impl PreparedRollout {
     ) -> Result<Revision, Problem> {
         let Self { key, prev_revision, mut rollout } = self;
         let texts = rollout.changes.iter().map(|(key, change)| (key.clone(), change.text.clone())).collect();
-        let traffic = Arc::clone(backend).touched_traffic(texts).await?;
+        let mut traffic = Arc::clone(backend).touched_traffic(texts).await?;
+        // Only the services that rules and limits are for have voted on them, and only those say what they touch.
+        let mut kinds = rollout.changes.keys().filter_map(|key| RecordKind::from_key(key));
+        let is_inbound = kinds.all(|(kind, _)| matches!(kind, RecordKind::Intention | RecordKind::Limit));
+        let has_say = |node: &String| !is_inbound || sidecars.iter().any(|(voter, _)| voter == node);
+        traffic.retain(|node, _| has_say(node));
         rollout.touched = touched_anywhere(&traffic);
         let filter = rollout.touched.as_ref().map(|touched| touched.without.clone());
         let stats = Arc::clone(backend).request_stats(filter).await?;
         let minutes: BTreeMap<String, RequestStats> = stats
             .into_iter()
+            .filter(|(node, _)| has_say(node))
             .map(|(node, MinuteCounts { requests, errors, refused, waits })| {
                 (node, RequestStats { requests, errors, refused, waits })
             })

@@ -69,6 +69,19 @@ fn rules_about_a_caller_apply_to_its_new_version() {
 }
 
 #[test]
+fn rules_follow_a_canary_as_far_as_it_is_approved() {
+    let by = |service: &str, who: &str| {
+        [record(
+            &format!("canaries/{service}"),
+            &format!("{{ to: {service}-v2, percent: 5, approved_by: {who} }}"),
+        )]
+    };
+    assert_eq!(applied("pay-v2", &by("pay", "nobody")), "limit");
+    assert_eq!(applied("pay-v2", &by("pay", "target")), "allow deny only intentions/torn limit");
+    assert!(!applied("pay", &by("web", "target")).contains("canaries/"));
+}
+
+#[test]
 fn versions_differ_only_in_a_number_at_the_end() {
     for (one, other) in [("pay", "pay-v2"), ("pay-v2", "pay-v3"), ("pay", "pay2"), ("pay", "pay-1.4")] {
         assert!(is_version_of(one, other), "{one} {other}");
