@@ -1,7 +1,7 @@
 //! The task that runs the rounds, and carries reports between the instances as queries. Without a limit with the scope
-//! `mesh` it sends nothing.
+//! `mesh` it sends nothing. The services of a canary count as one.
 
-use std::{collections::BTreeMap, pin::pin, time::Duration};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::sleep;
@@ -23,6 +23,8 @@ pub struct Exchange {
     /// Generation of the snapshot that `limits` follows.
     generation: Option<u64>,
     limits: Limits,
+    /// The services that canaries make other versions of this one.
+    related: Vec<Arc<str>>,
     links: BTreeMap<MemberId, Link>,
 }
 
@@ -38,7 +40,14 @@ struct Link {
 impl Exchange {
     /// For the limits in the snapshots of `cell`.
     pub fn new(members: Handle, cell: SnapshotCell) -> Self {
-        Self { members, cell, generation: None, limits: Limits::default(), links: BTreeMap::new() }
+        Self {
+            members,
+            cell,
+            generation: None,
+            limits: Limits::default(),
+            related: Vec::new(),
+            links: BTreeMap::new(),
+        }
     }
 
     /// Runs until it is dropped.
@@ -52,8 +61,8 @@ impl Exchange {
                 () = &mut round => {
                     let (view, now) = (self.members.view(), clock::now());
                     self.follow_snapshot();
-                    let instances = if self.limits.is_empty() { 1 } else { instances::others(&view).count() + 1 };
-                    let interval = round_interval(instances);
+                    let others = if self.limits.is_empty() { 0 } else { instances::others(&view, &self.related).count() };
+                    let interval = round_interval(others + 1);
                     round.as_mut().reset(clock::instant(now.after(interval)));
                     for (member, report) in self.end_round(&view, interval, now) {
                         sending.push(async move { (member, queries.ask(member, TOPIC, report, TIMEOUT).await) });
@@ -75,6 +84,13 @@ impl Exchange {
                 snapshot.inbound.route.traffic.limits.iter().map(|limit| (Direction::Inbound, limit));
             let outbound = snapshot.routes.iter().flat_map(|route| &route.traffic.limits);
             self.limits.configure(inbound.chain(outbound.map(|limit| (Direction::Outbound, limit))));
+            let before = std::mem::replace(&mut self.related, snapshot.inbound.related_services.clone());
+            // The end of a canary must not look like a partition.
+            let (view, related) = (self.members.view(), &self.related);
+            self.limits.forget(|peer| {
+                let service = view.member(MemberId(peer)).and_then(|member| instances::service(member));
+                before.iter().any(|name| service == Some(name) && !related.contains(name))
+            });
         }
     }
 
@@ -91,10 +107,17 @@ impl Exchange {
         self.limits.forget(|peer| instances::is_gone(view, MemberId(peer), now));
         self.links.retain(|id, link| link.in_flight > 0 || view.member(*id).is_some());
         let is_large = self.limits.keys() > MANY_KEYS;
-        let mut settle = || self.limits.settle(interval, now).encode();
-        let report = if is_large { run_blocking(settle) } else { settle() };
+        let mut settle = || {
+            let report = self.limits.settle(interval, now);
+            let exported =
+                if self.related.is_empty() { Vec::new() } else { self.limits.export(&report).encode() };
+            (report.encode(), exported)
+        };
+        let (own, exported) = if is_large { run_blocking(settle) } else { settle() };
         let mut reports = Vec::new();
-        for member in instances::others(view) {
+        for member in instances::others(view, &self.related) {
+            let report =
+                if instances::service(member) == instances::own_service(view) { &own } else { &exported };
             let link = self.links.entry(member.id).or_default();
             if link.in_flight < MAX_IN_FLIGHT && link.paused_until <= now {
                 link.in_flight += 1;
@@ -105,14 +128,17 @@ impl Exchange {
     }
 
     fn receive(&mut self, query: &Query) -> Result<Vec<u8>, String> {
+        self.follow_snapshot();
         let view = self.members.view();
-        if instances::own_service(&view) != Some(&query.service) {
+        let is_own = instances::own_service(&view) == Some(&query.service);
+        if !is_own && !self.related.contains(&query.service) {
             return Err("not an instance of this service".to_owned());
         }
         let report = Report::decode(&query.body).map_err(|error| error.to_string())?;
-        self.follow_snapshot();
         // A member that has just joined may not be in the view yet; its next report counts.
-        if instances::others(&view).any(|member| member.id == query.from) {
+        let sender = instances::others(&view, &self.related).find(|member| member.id == query.from);
+        if sender.and_then(instances::service) == Some(&query.service) {
+            let report = if is_own { report } else { self.limits.import(report) };
             self.limits.receive(query.from.0, report, clock::now());
         }
         Ok(if self.limits.is_empty() { NO_LIMITS.to_vec() } else { Vec::new() })

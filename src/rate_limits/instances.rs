@@ -1,6 +1,6 @@
-//! What the membership knows about the other instances of this service.
+//! What the membership knows about the other instances of this service, and of its other versions.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use outrigger_membership::{Member, MemberId, MemberState, MembershipView};
 use outrigger_types::Mono;
@@ -10,14 +10,17 @@ pub(crate) fn own_service(view: &MembershipView) -> Option<&str> {
     service(view.member(view.own?)?)
 }
 
-/// The other live members that have proved to be instances of this service.
-pub(crate) fn others(view: &MembershipView) -> impl Iterator<Item = &Member> {
+/// The other live members that have proved to be instances of this service, or of one of those in `related`.
+pub(crate) fn others<'v>(
+    view: &'v MembershipView,
+    related: &'v [Arc<str>],
+) -> impl Iterator<Item = &'v Member> {
     let own = own_service(view);
     view.members.iter().map(AsRef::as_ref).filter(move |member| {
         member.state.is_live()
             && member.is_identified
             && view.own != Some(member.id)
-            && service(member) == own
+            && (service(member) == own || related.iter().any(|name| service(member) == Some(name)))
     })
 }
 
@@ -35,7 +38,7 @@ pub(crate) fn is_gone(view: &MembershipView, id: MemberId, now: Mono) -> bool {
     })
 }
 
-fn service(member: &Member) -> Option<&str> {
+pub(crate) fn service(member: &Member) -> Option<&str> {
     member.facts.as_ref().map(|facts| &*facts.service)
 }
 

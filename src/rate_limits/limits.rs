@@ -52,6 +52,24 @@ impl Limits {
         }
     }
 
+    /// Returns a report of this instance for those of another service. Their file may have an unrelated limit at the same
+    /// position, so the two count together only if they have the same rate, too.
+    pub(crate) fn export(&self, report: &Report) -> Report {
+        let limits = self.limits.iter().filter_map(|(id, limit)| {
+            Some((exported_id(*id, &limit.params), report.limits.get(id)?.clone()))
+        });
+        Report { round: report.round, limits: limits.collect() }
+    }
+
+    /// Undoes the [`Self::export`] of an instance of another service.
+    pub(crate) fn import(&self, mut report: Report) -> Report {
+        let limits = self
+            .limits
+            .iter()
+            .filter_map(|(id, limit)| Some((*id, report.limits.remove(&exported_id(*id, &limit.params))?)));
+        Report { limits: limits.collect(), round: report.round }
+    }
+
     pub(crate) fn forget(&mut self, is_gone: impl Fn(u64) -> bool) {
         self.limits.values_mut().for_each(|limit| limit.ledger.forget(&is_gone));
     }
@@ -86,5 +104,10 @@ fn limit_id(side: Direction, params: &RateLimitParams) -> LimitId {
     };
     let period = params.rate.per.duration().as_secs();
     let hash = sha256(format!("{} {key} {period} {}", side.as_str(), params.name).as_bytes());
+    LimitId(std::array::from_fn(|at| hash[at]))
+}
+
+fn exported_id(LimitId(id): LimitId, params: &RateLimitParams) -> LimitId {
+    let hash = sha256(&[&id[..], &params.rate.count.get().to_be_bytes()].concat());
     LimitId(std::array::from_fn(|at| hash[at]))
 }

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 
 use crate::{
     mesh::{api, bind_member, facts, gossip_address, secured, web},
+    state::outrigger,
     store::node,
     support::{
         App, Sidecar,
@@ -64,6 +65,50 @@ async fn a_tenant_has_one_limit_at_all_instances_also_after_a_reload_and_in_shad
     assert_eq!(two.reload().await.0, 200);
     until_share(&two, Value::is_null).await;
     until_share(&one, |share| share["instances"] == 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_services_of_a_canary_have_one_budget_until_it_is_removed() {
+    let (app, directory) = (App::with_body("yes").await, Directory::new());
+    let limits = |unrelated: &str| {
+        limited(&json!([{ "rate": "1/h", "scope": "mesh" }, { "rate": unrelated, "scope": "mesh" }]))
+    };
+    let server = with(
+        node("one", &[], "127.0.0.1:0", Some(&directory)),
+        json!({ "store": { "bootstrap_expect": 1 } }),
+    );
+    let old = Sidecar::start(with(with(api("one", &[], &app), server), limits("50/s"))).await;
+    let client = with(node("two", &[&gossip_address(&old).await], "127.0.0.1:0", None), limits("60/s"));
+    let client = with(client, json!({ "service": { "name": "api-v2" } }));
+    let new = Sidecar::start(with(api("two", &[], &app), client)).await;
+    let command = async |line: &str| {
+        let arguments: Vec<_> = line.split(' ').collect();
+        eventually(line, async || (outrigger(&old, &arguments).0 == Some(0)).then_some(())).await;
+    };
+    let until_instances = async |expected: [u64; 3]| {
+        for sidecar in [&old, &new] {
+            eventually("the limits have their instances", async || {
+                let limits = sidecar.admin_json("/v1/ratelimits").await;
+                let share = |at: usize| &limits["items"][at]["share"];
+                (0..3)
+                    .all(|at| {
+                        share(at)["instances"].as_u64().unwrap_or(1) == expected[at]
+                            && share(at)["cut_off"] != true
+                    })
+                    .then_some(())
+            })
+            .await;
+        }
+    };
+    command(r#"kv put ratelimits/api {"rate":"20/s","scope":"mesh","destination":"api"}"#).await;
+    command("canary start api --to api-v2 --every 1h --force").await;
+    until_instances([2, 1, 2]).await;
+    assert_eq!(get(old.inbound(), "api", "/").await.status, 200);
+    until_share(&new, |share| share["fraction"].as_f64() < Some(0.4)).await;
+    assert_eq!(get(new.inbound(), "api-v2", "/").await.status, 429);
+    command("canary abort api --force").await;
+    command("canary rm api").await;
+    until_instances([1, 1, 1]).await;
 }
 
 #[tokio::test]
