@@ -246,7 +246,7 @@ impl Baseline {
         let estimate = |part: fn(Tally) -> u64, doubt: u64| {
             let share = |other: &Tally| match other.requests {
                 MIN_BASELINE_REQUESTS.. => ratio(part(*other), other.requests),
-                few => ratio(part(*other) + doubt, few + doubt + 1),
+                few => ratio(part(*other).saturating_add(doubt), few + doubt + 1),
             };
             others.iter().flatten().map(share).fold(0.0, f64::max)
         };

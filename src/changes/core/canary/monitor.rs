@@ -85,7 +85,7 @@ impl CanaryMonitor {
         now: Mono,
     ) -> Decision {
         let (conditions, earlier) = (canary.conditions(), self.step.totals().new);
-        let (mut old_stats, mut new_stats, mut diverted) = (Vec::new(), Vec::new(), 0);
+        let (mut old_stats, mut new_stats, mut is_diverted) = (Vec::new(), Vec::new(), false);
         let (mut silent, mut outdated) = (None, None);
         for (id, node, report) in reports {
             match report {
@@ -99,7 +99,7 @@ impl CanaryMonitor {
                     else {
                         continue;
                     };
-                    diverted += new.diverted.saturating_sub(last_new.diverted);
+                    is_diverted |= new.diverted > last_new.diverted;
                     if let Some((old, new)) = old.stats_since(&last_old).zip(new.stats_since(&last_new)) {
                         old_stats.push(old);
                         new_stats.push(new);
@@ -115,7 +115,7 @@ impl CanaryMonitor {
         let (totals, served) = (self.step.totals().new, self.step.totals().new.since(earlier));
         if served.requests > served.errors {
             self.unavailable_since = None;
-        } else if diverted > 0 {
+        } else if is_diverted {
             let since = *self.unavailable_since.get_or_insert(now);
             let had_instances = !canary.awaits_instances || totals.requests > 0;
             if had_instances && now.since(since) >= UNAVAILABLE_TIMEOUT {

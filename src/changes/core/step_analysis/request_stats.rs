@@ -51,13 +51,14 @@ impl RequestStats {
         }
     }
 
-    /// Adds `other`.
+    /// Adds `other`, which another sidecar may have made up.
     pub fn add(&mut self, other: &Self) {
-        self.requests += other.requests;
-        self.errors += other.errors;
-        self.refused += other.refused;
+        self.requests = self.requests.saturating_add(other.requests);
+        self.errors = self.errors.saturating_add(other.errors);
+        self.refused = self.refused.saturating_add(other.refused);
         for (bucket, count) in &other.waits {
-            *self.waits.entry(*bucket).or_default() += count;
+            let sum = self.waits.entry(*bucket).or_default();
+            *sum = sum.saturating_add(*count);
         }
     }
 
@@ -65,10 +66,10 @@ impl RequestStats {
     pub fn tally(&self, limit: Duration) -> Tally {
         let limit = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
         // A response took longer than the upper bound of the previous bucket.
-        let (mut slow, mut lower_bound) = (0, 0);
+        let (mut slow, mut lower_bound) = (0_u64, 0);
         for (bucket, count) in &self.waits {
             if lower_bound >= limit {
-                slow += count;
+                slow = slow.saturating_add(*count);
             }
             lower_bound = *bucket;
         }
@@ -77,13 +78,13 @@ impl RequestStats {
 
     /// Returns the 99th percentile of the time to the response head.
     pub fn p99(&self) -> Option<Duration> {
-        let total: u64 = self.waits.values().sum();
+        let total: u128 = self.waits.values().copied().map(u128::from).sum();
         if total == 0 {
             return None;
         }
         let mut seen = 0;
         let bound = self.waits.iter().find_map(|(bucket, count)| {
-            seen += count;
+            seen += u128::from(*count);
             (seen * 100 >= total * 99).then_some(*bucket)
         })?;
         // The last bucket has no upper bound.

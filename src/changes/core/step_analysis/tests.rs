@@ -170,3 +170,13 @@ fn a_decision_to_roll_back_is_final() {
     assert_eq!(first.or(Decision::Advance), Decision::Advance);
     assert_eq!((first.or(back.clone()), first.or(Decision::Advance)), (back.clone(), back));
 }
+
+#[test]
+fn no_reported_count_overflows() {
+    let most = u64::MAX;
+    let absurd =
+        RequestStats { requests: most, errors: most, refused: most, waits: [(1, most), (2, most)].into() };
+    let mut sum = absurd.clone();
+    sum.add(&absurd);
+    assert_eq!((sum.tally(Duration::ZERO).slow, sum.p99()), (most, Some(Duration::from_micros(2))));
+}
