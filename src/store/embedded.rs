@@ -166,6 +166,12 @@ impl EmbeddedStore {
         Self { lane, ..self.clone() }
     }
 
+    /// Returns the service that this node writes for, if the mesh has identities but no operator token. Then nobody may
+    /// write what controls the access to several services.
+    pub fn service_without_operator(&self) -> Option<&str> {
+        self.inner.owners.service_without_operator()
+    }
+
     /// Returns the leaderless tier.
     pub fn quorum(&self) -> &Quorum {
         &self.inner.quorum

@@ -13,8 +13,7 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use self::shares::Shares;
 use super::{
-    Command, EmbeddedStore, Key, Kv, LeaseId, Lifetime, Operation, Outcome, Peers, Request, Transaction,
-    Versioned,
+    Command, Key, Kv, LeaseId, Lifetime, Operation, Outcome, Peers, Request, Transaction, Versioned,
     protocol::StoreReply,
     raft::{LeadershipCheck, Node},
     records::{OPERATOR_TOKEN_HINT, RecordAccess, Requester},
@@ -207,15 +206,6 @@ impl MemberCheck {
     }
 }
 
-impl EmbeddedStore {
-    /// Whether the mesh has identities but no operator token. Then nobody may write what controls the access to several
-    /// services, and this returns the service that this node writes for.
-    pub fn service_without_operator(&self) -> Option<&str> {
-        let Owners { operator, identity, .. } = &self.inner.owners;
-        identity.as_ref().filter(|_| operator.is_none())?.service()
-    }
-}
-
 impl Owners {
     pub(super) fn new(
         ownership: OwnershipRules,
@@ -301,6 +291,11 @@ impl Owners {
     pub(super) fn refuse_membership_change(&self, is_operator: bool) -> Option<String> {
         (self.operator.is_some() && !is_operator)
             .then(|| format!("changing the servers of the store requires {OPERATOR_TOKEN_HINT}"))
+    }
+
+    /// Returns the service of this node if the mesh has identities but no operator token.
+    pub(super) fn service_without_operator(&self) -> Option<&str> {
+        self.identity.as_ref().filter(|_| self.operator.is_none())?.service()
     }
 
     /// Returns whether `token` is the operator token.

@@ -6,6 +6,7 @@ use super::{
     Base, Record, RecordKind, RecordStatus, Succession,
     canary::{self, percent, target_service},
     only, policy_keys,
+    subject::DESTINATION,
     tree_edit::{ensure_map, text_entry},
 };
 use crate::{
@@ -208,7 +209,6 @@ pub(super) fn matches_destination(node: &Node, local: &str, report: &mut Report)
 }
 
 pub(super) const NAME: &str = "name";
-pub(super) const DESTINATION: &str = "destination";
 
 /// Returns whether the route sends requests to `service`.
 pub(super) fn routes_to(route: &Node, service: &str) -> bool {

@@ -2,11 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Record, RecordKind, canary, record::DESTINATION};
+use super::{Record, RecordKind, canary};
 use crate::{
     form,
     tree::{Kind, Node},
 };
+
+pub(super) const DESTINATION: &str = "destination";
 
 /// The new version of a canary.
 #[derive(Clone, Debug, PartialEq, Eq)]
