@@ -415,6 +415,7 @@ intentions: # who may call this service: requests and connections on the inbound
   rules:
     - name: probes # default: `rule-` and the position in the list; used in logs, never in responses
       # web: a service; `batch-*`: a name prefix; `*`: any caller with an identity of the trust domain;
+      # `batch-*.prod`, `*.prod`, `*.*`: with a namespace of Kubernetes, which a rule needs to allow pods of another one;
       # spiffe://other.mesh/service/web: this identity; anonymous: callers without an identity, which are all without mTLS
       source: anonymous # required, example
       action: allow # required: allow | deny

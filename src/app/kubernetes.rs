@@ -10,6 +10,7 @@ use outrigger_directory::Publisher;
 use outrigger_kubernetes::{Cluster, Server};
 use outrigger_process::state::Process;
 use outrigger_rt::Phase;
+use outrigger_snapshot::SnapshotCell;
 use outrigger_store::Store;
 
 /// The cluster of this server, and the namespace of the servers; empty without `kubernetes` in the configuration.
@@ -45,12 +46,20 @@ impl Kubernetes {
 }
 
 /// Only the embedded store can have the table.
-pub(super) fn follow_services(store: Option<&Store>, publisher: &Publisher, process: &mut Process) {
+pub(super) fn follow_services(
+    store: Option<&Store>,
+    publisher: &Publisher,
+    cell: &SnapshotCell,
+    process: &mut Process,
+) {
     if let Some(store) = store.filter(|store| store.embedded().is_some()) {
         let data_dir = process.state.running().bundle.mesh.as_ref().and_then(|mesh| mesh.data_dir.clone());
         let following =
             outrigger_kubernetes::follow_services(store.clone(), publisher.kubernetes.clone(), data_dir);
         process.spawn_until(Phase::Stopped, "table of Services", following);
+        let (table, state) = (publisher.kubernetes.subscribe(), Arc::clone(&process.state));
+        let following = outrigger_kubernetes::follow_tenants(store.clone(), table, Arc::clone(cell), state);
+        process.spawn_until(Phase::Stopped, "tenants", following);
     }
 }
 

@@ -9,7 +9,10 @@ use outrigger_changes::{
     },
     shared::{self, Voter},
 };
-use outrigger_process::{reload::ReloadHandle, rpc::reply};
+use outrigger_process::{
+    reload::ReloadHandle,
+    rpc::{admit_tenant, reply},
+};
 use outrigger_rt::clock;
 use outrigger_status::authz_dry_run::RequestEvaluator;
 use outrigger_store::EmbeddedStore;
@@ -26,16 +29,23 @@ pub(super) fn register(store: &EmbeddedStore, leader: &Leader, reload: &ReloadHa
         registry: Arc::clone(&registry),
         observations: Arc::clone(&observations),
     };
-    store.set_other_handler(Box::new(move |call| match call.method.as_str() {
-        shared::STATUS_METHOD => Box::pin(shared::handle_status_rpc(Arc::clone(&state), call)),
-        shared::VOTE_METHOD => Box::pin(voter.clone().handle_rpc(call)),
-        canary::COUNTS_METHOD => {
-            observations.progress.record_query(clock::now());
-            Box::pin(ready(canary::handle_counts_rpc(&registry, &call)))
+    store.set_other_handler(Box::new(move |call| {
+        if let Err(refusal) = admit_tenant(&state, &call) {
+            return Box::pin(ready(Err(refusal)));
         }
-        health::HEALTH_METHOD => Box::pin(ready(health::handle_rpc(&state, &registry, &observations, &call))),
-        touched::TOUCHED_METHOD => Box::pin(survey.clone().handle_rpc(call)),
-        progress::PROGRESS_METHOD => Box::pin(ready(reply(&*observations.progress.steps()))),
-        _ => Box::pin(evaluator.clone().handle_rpc(call)),
+        match call.method.as_str() {
+            shared::STATUS_METHOD => Box::pin(shared::handle_status_rpc(Arc::clone(&state), call)),
+            shared::VOTE_METHOD => Box::pin(voter.clone().handle_rpc(call)),
+            canary::COUNTS_METHOD => {
+                observations.progress.record_query(clock::now());
+                Box::pin(ready(canary::handle_counts_rpc(&registry, &call)))
+            }
+            health::HEALTH_METHOD => {
+                Box::pin(ready(health::handle_rpc(&state, &registry, &observations, &call)))
+            }
+            touched::TOUCHED_METHOD => Box::pin(survey.clone().handle_rpc(call)),
+            progress::PROGRESS_METHOD => Box::pin(ready(reply(&*observations.progress.steps()))),
+            _ => Box::pin(evaluator.clone().handle_rpc(call)),
+        }
     }));
 }

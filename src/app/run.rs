@@ -184,7 +184,7 @@ async fn start(
         let claim_manager = ClaimManager { store, members: members.clone() };
         process.spawn_until(Phase::Stopped, "idempotency keys", claim_manager.run(claim_requests));
     }
-    kubernetes::follow_services(store.as_ref(), &publisher, process);
+    kubernetes::follow_services(store.as_ref(), &publisher, &cell, process);
     let mesh = (membership.as_ref(), store.as_ref());
     let hosted_authority = authority.as_ref().map(certificates::Hosted::authority);
     let trust = share_trust(authority, tls, &renewal, mesh, kubernetes.reviewer(), process);

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::SocketAddr, pin::pin, sync::Arc, time::Dur
 use tokio::{sync::watch, time::sleep};
 
 use super::startup::RunError;
-use outrigger_changes::{KUBERNETES_OWNERSHIP_RULES, OWNERSHIP_RULES};
+use outrigger_changes::{EntriesForPods, KUBERNETES_OWNERSHIP_RULES, OWNERSHIP_RULES};
 use outrigger_config::Config;
 use outrigger_identity::MeshTls;
 use outrigger_membership::{
@@ -15,11 +15,12 @@ use outrigger_net::advertised_address;
 use outrigger_peer::rpc::VerifiedNodes;
 use outrigger_process::{
     Members,
-    state::{Process, run_until},
+    state::{Process, ProcessState, run_until},
+    tenants::Tenants,
 };
 use outrigger_rt::Phase;
 use outrigger_store::{
-    Agreement, Backend, EtcdService, Peer, PeerKeyspaces, PeerState, Quorum, QuorumStatus, Seeds,
+    Agreement, Backend, EtcdService, Peer, PeerKeyspaces, PeerState, PodRules, Quorum, QuorumStatus, Seeds,
     ServiceParams, Store, StoreMode, StoreService,
 };
 use outrigger_telemetry::metrics::{QuorumMetrics, QuorumStats, Registry};
@@ -115,16 +116,23 @@ pub(super) enum OpenedStore {
 /// Starts the tasks of `opened` on the thread of the mesh, where it was opened. Returns the store, and the facts to
 /// announce in the mesh.
 pub(super) fn start(opened: OpenedStore, process: &mut Process) -> (Store, Option<StoreFacts>) {
-    let Process { drain, tasks, mesh_thread: heart, .. } = process;
+    let Process { drain, tasks, mesh_thread: heart, state, .. } = process;
     match opened {
         OpenedStore::Embedded(embedded) => {
             let (service, facts, peer_sync) = *embedded;
             let store = service.store();
+            if let Some(embedded) = store.embedded() {
+                embedded.set_pod_rules(PodRules {
+                    is_declared: state.running().bundle.kubernetes.is_some(),
+                    servers: state.tenants.configured_servers().to_vec(),
+                    entries: Box::<EntriesForPods>::default(),
+                });
+            }
             if let Some(quorum) = store.quorum().filter(|_| facts.role.is_server) {
                 let reporting = report_quorum_metrics(quorum.clone(), peer_sync.metrics.clone());
                 tasks.spawn_on(heart, "quorum metrics", run_until(drain.watch(), Phase::Stopped, reporting));
             }
-            let peer_sync = run_until(drain.watch(), Phase::Stopped, peer_sync.run());
+            let peer_sync = run_until(drain.watch(), Phase::Stopped, peer_sync.run(Arc::clone(state)));
             tasks.spawn_on(heart, "store peers", peer_sync);
             tasks.spawn_on(heart, "store", service.run(drain.watch()));
             (store, Some(facts))
@@ -185,7 +193,8 @@ pub(super) struct PeerSync {
 impl PeerSync {
     /// Updates the store whenever the members or their authenticated services change, and reports members with other
     /// keyspaces in the metrics.
-    async fn run(mut self) {
+    async fn run(mut self, state: Arc<ProcessState>) {
+        let mut tenants = state.tenants.changes();
         let mut resolving = pin!(resolve_seeds(&self.voting, self.store_id.clone(), Duration::ZERO));
         let mut has_new_seeds = false;
         loop {
@@ -197,14 +206,19 @@ impl PeerSync {
             self.metrics.set_disagreeing(
                 self.agreement.compare(authenticated(&view).filter_map(|member| announced_keyspaces(member))),
             );
-            let peers: Vec<Peer> =
-                authenticated(&view).filter_map(|member| peer(member, &self.seeds.borrow())).collect();
+            let all = authenticated(&view).filter_map(|member| member.facts.as_ref());
+            let servers = all.filter(|facts| facts.store.is_some_and(|role| role.is_server));
+            state.tenants.announce_servers(servers.map(|facts| Arc::clone(&facts.service)).collect());
+            let peers: Vec<Peer> = authenticated(&view)
+                .filter_map(|member| peer(member, &self.seeds.borrow(), &state.tenants))
+                .collect();
             self.peers.send_if_modified(|last| {
                 let before = std::mem::replace(last, Arc::new(peers));
                 std::mem::take(&mut has_new_seeds) || before != *last
             });
             tokio::select! {
                 changed = self.view.changed() => if changed.is_err() { return },
+                Ok(()) = tenants.changed() => {}
                 seeds = &mut resolving => {
                     // No await until the peers are sent, which must mark the same nodes as seeds.
                     has_new_seeds = self.seeds.send_replace(seeds.clone()) != seeds;
@@ -246,14 +260,14 @@ fn announced_keyspaces(member: &Member) -> Option<PeerKeyspaces<'_>> {
     Some(PeerKeyspaces { id: member.id.0, name: &facts.node, digest })
 }
 
-fn peer(member: &Member, seeds: &Seeds) -> Option<Peer> {
+fn peer(member: &Member, seeds: &Seeds, tenants: &Tenants) -> Option<Peer> {
     let facts = member.facts.as_ref()?;
     let role = facts.store?;
     Some(Peer {
         id: member.id.0,
         name: Arc::clone(&facts.node),
         address: role.address,
-        is_server: role.is_server,
+        is_server: role.is_server && tenants.may_be_server(&facts.service),
         is_seed: seeds.addresses.contains(&member.address),
         store: role.founded,
         state: match member.state {

@@ -11,6 +11,7 @@ pub mod http;
 mod json;
 pub mod leader;
 mod ownership;
+mod pods;
 mod refusal;
 pub mod shared;
 mod stored;
@@ -21,4 +22,5 @@ pub use self::{
         state::{APPLIED_PREFIX, BUNDLE_KEY, NUMBERS_KEY, Vetoes, apply_owned},
     },
     ownership::{KUBERNETES_OWNERSHIP_RULES, OWNERSHIP_RULES},
+    pods::EntriesForPods,
 };

@@ -61,8 +61,8 @@ pub use json_schema::json_schema;
 pub use mask::is_secret_header;
 pub use overlay::{
     Approval, Base, CanaryTarget, CombinedConfig, Document, KnownServices, MAX_RECORD_BYTES, MAX_RECORDS,
-    OlderSidecar, Place, Record, RecordKind, RecordStatus, SharedFile, Succession, UnknownNames, findings_of,
-    is_policy, is_version_of, parse_document, parse_rules, shared_yaml,
+    OlderSidecar, Place, PodNeeds, Record, RecordKind, RecordStatus, SharedFile, Succession, UnknownNames,
+    findings_of, is_policy, is_version_of, parse_document, parse_rules, shared_yaml,
 };
 pub use parse::{load, parse};
 pub use ports_only::load_ports;

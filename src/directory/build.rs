@@ -14,7 +14,6 @@ use self::canary::Share;
 use super::{DirectoryParams, LiveTable, inputs::Inputs, params::PASSTHROUGH, reuse};
 use outrigger_policy::{
     affinity::SessionId,
-    authz::Policy,
     balance::BalanceParams,
     concurrency::ConcurrencyMode,
     limit::KeyHasher,
@@ -411,8 +410,8 @@ impl Builder<'_> {
             let metrics = ConcurrencyMetrics::resolve(self.registry);
             AdaptiveLimiter::new(local.concurrency, Arc::clone(&self.live.concurrency), metrics)
         });
-        let DirectoryParams { intentions, trust_domain, jwt, ext_authz, replaces, .. } = self.inputs.params;
-        let authz = Policy::compile(intentions, trust_domain);
+        let DirectoryParams { jwt, ext_authz, replaces, .. } = self.inputs.params;
+        let authz = self.inputs.params.policy(self.inputs.kubernetes.is_some());
         let jwt = self.live.verifier(jwt.as_ref(), self.registry);
         // Validation rejects unknown services.
         let ext_authz = ext_authz.as_ref().and_then(|params| {

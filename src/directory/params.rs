@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use outrigger_identity::jwt::JwtParams;
 use outrigger_policy::{
-    authz::Intentions,
+    authz::{Intentions, Policy},
     balance::BalanceParams,
     concurrency::ConcurrencyParams,
     locality::ZoneParams,
@@ -16,7 +16,7 @@ use outrigger_snapshot::{
     ClusterParams, EndpointParams, EndpointSource, ExtAuthzParams, HealthCheckParams, Limits,
     PassthroughParams, Protocol, SubsetFallback, UpstreamTlsParams, VersionSplit,
 };
-use outrigger_types::{EndpointAddress, Tags, TrustDomain};
+use outrigger_types::{EndpointAddress, Tags, TrustDomain, kubernetes::namespace_of};
 
 /// Configuration of the snapshot.
 #[derive(Clone, Debug)]
@@ -102,6 +102,22 @@ pub struct LocalServiceParams {
 
 /// Retries to the application are only made for requests that it did not process, so this many cannot overload it.
 const LOCAL_RETRY_BUDGET: BudgetParams = BudgetParams { percent: 100, min_per_second: 10 };
+
+impl DirectoryParams {
+    /// The namespace of this sidecar, if it is that of a pod.
+    pub fn namespace(&self) -> Option<&str> {
+        self.by_name.as_ref()?.namespace.as_deref()
+    }
+
+    /// Compiles the rules. A pod knows that its mesh `has_namespaces`; other sidecars are told.
+    pub fn policy(&self, has_namespaces: bool) -> Policy {
+        let policy = Policy::compile(&self.intentions, &self.trust_domain);
+        match self.namespace() {
+            None if !has_namespaces => policy,
+            own => policy.confined_to(own.or_else(|| namespace_of(&self.local.name))),
+        }
+    }
+}
 
 impl LocalServiceParams {
     /// Retry policy for the application: only if it certainly did not process the request. A keep-alive race gets a

@@ -268,7 +268,9 @@ impl Directory {
     fn discover(&mut self) -> ViewChange {
         let change = self.discovery.refresh(&self.params);
         let has_new_names = self.names.learn(&self.discovery.view, self.discovery.services.as_ref());
-        if has_new_names { ViewChange::Endpoints } else { change }
+        // The first table of Services confines the patterns of rules.
+        let has_first_table = self.discovery.services.is_some() && self.cell.load().kubernetes.is_none();
+        if has_new_names || has_first_table { ViewChange::Endpoints } else { change }
     }
 
     fn refresh_members(&mut self) {

@@ -14,7 +14,7 @@ use outrigger_policy::authz::{Action, EnforcementMode, Intentions, RuleSource};
 use outrigger_process::queries::ANSWER_TIMEOUT;
 use outrigger_rt::{clock, run_blocking};
 use outrigger_snapshot::listeners::MtlsMode;
-use outrigger_types::{Secret, SpiffeId};
+use outrigger_types::{NamespacePattern, Secret, SpiffeId};
 
 /// Who may call you?
 #[derive(Serialize, Deserialize)]
@@ -81,6 +81,7 @@ fn callers(local: &Local) -> Vec<CallerAccess> {
         let source = match &rule.source {
             RuleSource::Service(name) => name.to_string(),
             RuleSource::ServicePrefix(prefix) => format!("{prefix}*"),
+            RuleSource::InNamespace(pattern) => pattern.to_string(),
             RuleSource::Any => "*".to_owned(),
             RuleSource::Id(id) => domain.service_of(id).map_or_else(|| id.to_string(), Into::into),
             RuleSource::Anonymous => ANONYMOUS.to_owned(),
@@ -89,11 +90,20 @@ fn callers(local: &Local) -> Vec<CallerAccess> {
     }
     let patterns: Vec<_> = sources
         .iter()
-        .filter_map(|(source, rules)| Some((source.strip_suffix('*')?.to_owned(), rules.clone())))
+        .filter_map(|(source, rules)| {
+            let plain =
+                || Some(NamespacePattern { prefix: source.strip_suffix('*')?.into(), namespace: None });
+            Some((NamespacePattern::parse(source).or_else(plain)?, rules.clone()))
+        })
         .collect();
+    // With namespaces, `*` does not stand for all services that no rule names.
+    let has_namespaces = local.parts.state.tenants.has_namespaces();
     let services = local.view.members.iter().filter_map(|member| Some(&*member.facts.as_ref()?.service));
     for service in services.clone() {
-        if patterns.iter().any(|(prefix, _)| !prefix.is_empty() && service.starts_with(prefix)) {
+        if patterns.iter().any(|(pattern, rules)| {
+            let is_narrow = !pattern.prefix.is_empty() || pattern.namespace.is_some();
+            pattern.covers(service) && (is_narrow || (has_namespaces && !rules.is_empty()))
+        }) {
             sources.entry(service.to_owned()).or_default();
         }
     }
@@ -104,10 +114,11 @@ fn callers(local: &Local) -> Vec<CallerAccess> {
         // The services of members are no secrets.
         let is_secret = rules.iter().any(|rule| local.is_rule_substituted(*rule, "source"))
             && !services.clone().chain(["*", ANONYMOUS]).any(|service| service == from);
-        for (prefix, wider) in patterns.iter().filter(|(prefix, _)| from.starts_with(prefix)) {
+        for (_, wider) in patterns.iter().filter(|(pattern, _)| pattern.covers(&from)) {
             // Only `*` in a rule that denies also means callers from outside.
             rules.extend(wider.iter().filter(|rule| {
-                is_service || (prefix.is_empty() && local.rules()[**rule].action == Action::Deny)
+                let rule = &local.rules()[**rule];
+                is_service || (rule.source == RuleSource::Any && rule.action == Action::Deny)
             }));
         }
         rules.sort_unstable();
@@ -146,5 +157,5 @@ fn rate_limits(local: &Local) -> Vec<InstanceRateLimit> {
 }
 
 const ANONYMOUS: &str = "anonymous";
-/// Completes a pattern to a service that no other rule names.
-const UNNAMED: &str = "_._";
+/// Completes a pattern to a service that no other rule names, and that has no namespace unless the pattern has.
+const UNNAMED: &str = "_-_";

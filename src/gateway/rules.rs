@@ -10,7 +10,10 @@ use crate::{
     object::{Metadata, items, oldest_first},
 };
 use outrigger_config::{Record, RecordKind, parse_document};
-use outrigger_types::kubernetes::{account_name, port_name};
+use outrigger_types::{
+    NamespacePattern,
+    kubernetes::{account_name, port_name},
+};
 
 /// The entries of one ConfigMap.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,18 +74,22 @@ pub fn rules<'a>(
     by_age.into_values().collect()
 }
 
-/// Names a `source` without a namespace, which matches no pod.
+/// Names a `source` without a namespace: a name matches no pod, and a pattern that allows matches none of another namespace.
 fn remark(entries: &Entries, namespace: &str) -> Option<String> {
-    let rules = entries.iter().filter(|(key, _)| key.starts_with(RecordKind::Intention.prefix()));
-    let source = |(_, text): (&String, &String)| {
+    let mut rules = entries.iter().filter(|(key, _)| key.starts_with(RecordKind::Intention.prefix()));
+    rules.find_map(|(_, text)| {
         let rule = Record::new(RecordKind::Intention, "".into(), text.clone().into());
-        Some(rule.to_json()?["source"].as_str()?.to_owned())
-    };
-    let is_machine = |source: &String| !source.contains(['.', '/', '*']) && source != "anonymous";
-    let source = rules.filter_map(source).find(is_machine)?;
-    Some(format!(
-        "`source: {source}` matches only machines outside the cluster; for pods write `{source}.{namespace}`"
-    ))
+        let source = rule.field("source")?;
+        if source.ends_with('*') && !source.contains("*.") && !rule.denies() {
+            return Some(format!(
+                "`source: {source}` allows no pod of another namespace than that of the destination; name the \
+                 namespace, as in `{source}.{namespace}`, or write `{source}.*` for all"
+            ));
+        }
+        (!source.contains(['.', '/', '*']) && source != "anonymous").then(|| {
+            format!("`source: {source}` matches only machines outside the cluster; for pods write `{source}.{namespace}`")
+        })
+    })
 }
 
 fn owner(Metadata { namespace, name, .. }: Metadata<'_>) -> String {
@@ -137,14 +144,14 @@ fn stored(written: &Record, config_map: Metadata<'_>, scope: Option<&Scope<'_>>)
         record = record.with_field("name", &record.name);
     }
     let long_source =
-        keys["source"].as_str().filter(|source| source.len() > MAX_NAME && !source.contains('/'));
+        keys["source"].as_str().filter(|source| source.len() > MAX_NAME && !source.contains(['/', '*']));
     if let Some((account, namespace)) = long_source.and_then(|source| source.rsplit_once('.')) {
         record = record.with_field("source", &account_name(account, namespace));
     }
     match (written.kind, scope) {
         (RecordKind::Intention | RecordKind::Limit, Some(scope)) => {
             let destination = keys["destination"].as_str().ok_or("`destination` is missing")?;
-            record = record.with_field("destination", &scope.account(destination)?);
+            record = record.with_field("destination", &scope.destination(destination)?);
         }
         (RecordKind::Route, Some(scope)) => scope.check_route(&keys)?,
         (RecordKind::Policy | RecordKind::Canary, _) | (_, None) => {}
@@ -159,6 +166,17 @@ struct Scope<'a> {
 }
 
 impl Scope<'_> {
+    /// Returns an account as it is called in the mesh, or a pattern with this namespace.
+    fn destination(&self, written: &str) -> Result<String, String> {
+        // With a dot, its author probably meant another namespace.
+        let is_bare = written.ends_with('*') && !written.contains('.');
+        let text = if is_bare { format!("{written}.{}", self.namespace) } else { written.to_owned() };
+        match NamespacePattern::parse(&text) {
+            Some(pattern) if pattern.namespace.as_deref() == Some(self.namespace) => Ok(text),
+            Some(_) | None => self.account(written),
+        }
+    }
+
     /// Returns the name in the mesh for `ACCOUNT.NAMESPACE`.
     fn account(&self, written: &str) -> Result<String, String> {
         let name = self.local_name(written).ok_or_else(|| self.foreign(written, "ACCOUNT", ""))?;

@@ -19,6 +19,7 @@ mod server;
 mod services;
 mod stored;
 mod table;
+mod tenants;
 #[cfg(test)]
 mod testing;
 
@@ -29,4 +30,5 @@ pub use self::{
     cluster::Cluster,
     server::Server,
     services::follow_services,
+    tenants::follow_tenants,
 };

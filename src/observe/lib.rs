@@ -63,12 +63,19 @@ impl Observer {
     /// 400 for an invalid parameter, 404 for an unknown member.
     pub async fn respond(&self, view: View, request: InspectRequest) -> Result<AdminResponse, Problem> {
         let InspectRequest { name, query, token, .. } = request;
+        // Only a pod sees more of status and traffic with the token. Those answers are not shared with other viewers.
+        let widening = token.as_ref().filter(|_| self.parts.state.tenants.is_pod(&self.service()));
         Ok(match view {
             View::Status => {
                 query.finish()?;
-                compact(&*self.status.or_fetch(status::gather(self)).await)
+                let gathering = status::gather(self, widening);
+                compact(&*if widening.is_some() {
+                    Arc::new(gathering.await)
+                } else {
+                    self.status.or_fetch(gathering).await
+                })
             }
-            View::Traffic => compact(&traffic::gather(self, query).await?),
+            View::Traffic => compact(&traffic::gather(self, query, widening).await?),
             View::Tap => compact(&requests::tap(self, query, token.as_ref()).await?),
             View::Requests => compact(&requests::latest(self, query, token.as_ref()).await?),
             View::Request => {

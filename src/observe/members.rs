@@ -24,8 +24,10 @@ pub(crate) struct Topic<Q, A> {
 /// Who asks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// The bearer of the operator token, at any sidecar.
+    /// The bearer of the operator token, at another sidecar.
     Operator,
+    /// The same, at this sidecar's admin API.
+    LocalOperator,
     /// Another client of this sidecar's admin API.
     Local,
     /// Another member.
@@ -66,9 +68,9 @@ pub(crate) struct Audience<'a> {
     pub(crate) deadline: Mono,
 }
 
-impl Audience<'_> {
-    pub(crate) fn everybody() -> Self {
-        Self { includes: &|_| true, token: None, deadline: clock::now().after(ANSWER_TIMEOUT) }
+impl<'a> Audience<'a> {
+    pub(crate) fn everybody(token: Option<&'a Secret>) -> Self {
+        Self { includes: &|_| true, token, deadline: clock::now().after(ANSWER_TIMEOUT) }
     }
 }
 
@@ -83,7 +85,7 @@ impl Observer {
         let mut answers = Answers { given: Vec::new(), missing: Vec::new() };
         let (node, service) = (self.node(), self.service().to_string());
         if (audience.includes)(&node) {
-            let role = if audience.token.is_some() { Role::Operator } else { Role::Local };
+            let role = if audience.token.is_some() { Role::LocalOperator } else { Role::Local };
             match (topic.answer)(self, question, role) {
                 Ok(body) => answers.given.push(Answer { node, service, body }),
                 Err(reason) => {
@@ -97,7 +99,15 @@ impl Observer {
             }
         }
         let Some(mesh) = &self.parts.membership else { return answers };
-        let (live, dead) = select(mesh, audience);
+        let (mut live, mut dead) = select(mesh, audience);
+        // Those of other namespaces would refuse a pod, which is no problem of theirs.
+        let own = self.service();
+        let answers_us = |member: &Arc<Member>| {
+            let service = member.facts.as_ref().map_or("", |facts| &facts.service);
+            audience.token.is_some() || self.parts.state.tenants.may_ask(&own, service)
+        };
+        live.retain(answers_us);
+        dead.retain(answers_us);
         let results = ask_members(mesh, live, topic.name, question, audience.token, audience.deadline).await;
         let dead = dead
             .into_iter()

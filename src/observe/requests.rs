@@ -114,7 +114,7 @@ async fn list(
     let others = observer.parts.membership.as_ref().map_or(0, |mesh| live_members(&mesh.view()).count());
     let limit =
         if only.is_some() || token.is_none() { MAX_PAGE } else { (MAX_PAGE / (others + 1)).max(MIN_SHARE) };
-    let audience = Audience { includes: &includes, token, ..Audience::everybody() };
+    let audience = Audience { includes: &includes, ..Audience::everybody(token) };
     let answers = observer.ask(&TOPIC, &question(filter, limit), &audience).await;
     let (unanswered, local_only) = (answers.unanswered(), is_local_only(observer, token));
     if answers.given.is_empty() && unanswered.is_empty() && !local_only {

@@ -22,11 +22,12 @@ use outrigger_identity::TlsRefusal;
 use outrigger_membership::{Handle, MemberState, QueryError};
 use outrigger_rt::clock;
 use outrigger_status::endpoint_state::wall_time;
+use outrigger_types::Secret;
 
 pub(crate) static TOPIC: Topic<(), Report> = Topic { name: "observe/status", answer: report::own };
 
-pub(crate) async fn gather(observer: &Observer) -> MeshStatus {
-    let mut answers = observer.ask(&TOPIC, &(), &Audience::everybody()).await;
+pub(crate) async fn gather(observer: &Observer, token: Option<&Secret>) -> MeshStatus {
+    let mut answers = observer.ask(&TOPIC, &(), &Audience::everybody(token)).await;
     let (node, names) = (observer.node(), observer.node_names());
     answers.given.iter_mut().for_each(|answer| answer.body.prepare(&names));
     let silent: Vec<_> = answers.missing.iter().filter_map(silence).collect();

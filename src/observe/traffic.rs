@@ -16,7 +16,7 @@ use outrigger_api::mesh::{Traffic, TrafficRow};
 use outrigger_journal::{ANONYMOUS, Counts, Filter};
 use outrigger_rt::clock;
 use outrigger_status::node_names::NodeNames;
-use outrigger_types::Direction;
+use outrigger_types::{Direction, Secret};
 
 pub(crate) static TOPIC: Topic<Question, Report> = Topic { name: "observe/traffic", answer: report };
 
@@ -56,15 +56,19 @@ pub(crate) struct Report {
 /// The other service, the route and the endpoint; the last two only if they were asked for.
 type Names = [String; 3];
 
-pub(crate) async fn gather(observer: &Observer, mut query: Query) -> Result<Traffic, Problem> {
+pub(crate) async fn gather(
+    observer: &Observer,
+    mut query: Query,
+    token: Option<&Secret>,
+) -> Result<Traffic, Problem> {
     let by = query.take_as("by", "`service`, `route` or `instance`", |text| {
         clap::ValueEnum::from_str(text, false).ok()
     })?;
     let filter = Filter { from: query.take("from"), to: query.take("to"), ..Filter::default() };
     query.finish()?;
-    let (question, audience) = (Question { by: by.unwrap_or_default(), filter }, Audience::everybody());
+    let (question, audience) = (Question { by: by.unwrap_or_default(), filter }, Audience::everybody(token));
     let asking = observer.ask(&TOPIC, &question, &audience);
-    let reports = if question == Question::default() {
+    let reports = if question == Question::default() && token.is_none() {
         observer.traffic.or_fetch(asking).await
     } else {
         asking.await.into()

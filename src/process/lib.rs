@@ -8,6 +8,7 @@ pub mod records;
 pub mod reload;
 pub mod rpc;
 pub mod state;
+pub mod tenants;
 
 /// The members of the mesh, with later changes.
 pub type Members = tokio::sync::watch::Receiver<std::sync::Arc<outrigger_membership::MembershipView>>;

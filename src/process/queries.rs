@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use http::HeaderValue;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::state::ProcessState;
+use crate::{state::ProcessState, tenants::NOT_FOR_PODS};
 use outrigger_api::mesh::Unanswered;
 use outrigger_membership::{Handle, Member, MembershipView, QueryError};
 use outrigger_peer::rpc::{OperatorSignature, sign_call};
@@ -82,6 +82,12 @@ pub async fn answer_members<Q: DeserializeOwned, A: Serialize, F: Future<Output 
             continue;
         };
         let is_operator = is_signed(envelope, topic, &mesh, &state).unwrap_or(false);
+        if !is_operator
+            && !state.tenants.may_ask(&query.service, &state.running().bundle.directory.local.name)
+        {
+            query.answer(Err(NOT_FOR_PODS.to_owned()));
+            continue;
+        }
         let result = answer(question, Asker { service: Arc::clone(&query.service), is_operator }).await;
         query
             .answer(result.and_then(|answer| serde_json::to_vec(&answer).map_err(|error| error.to_string())));

@@ -7,14 +7,30 @@ use futures_util::future::join_all;
 use http::StatusCode;
 use serde::{Serialize, de::DeserializeOwned};
 
+use crate::{state::ProcessState, tenants::NOT_FOR_PODS};
 use outrigger_membership::{Facts, Member, MemberState, MembershipView};
 use outrigger_peer::rpc::{Call, Refusal};
+use outrigger_rt::clock;
 use outrigger_store::{NodeCallError, Store};
+use outrigger_types::SpiffeId;
 
 /// Timeout for the response of one sidecar.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 /// Most sidecars that are queried.
 pub const MAX_QUERIED: usize = 200;
+
+/// Refuses the call of a pod of another namespace, unless the operator has signed it.
+pub fn admit_tenant(state: &ProcessState, call: &Call) -> Result<(), Refusal> {
+    let (bundle, asker) = (state.running().bundle, call.caller.as_ref().and_then(SpiffeId::service));
+    let is_operator = || {
+        let signed = bundle.admin.access.operator.zip(call.operator_signature.as_ref());
+        signed.is_some_and(|(key, signature)| signature.is_signed_by(&key, clock::wall_ms()))
+    };
+    if asker.is_none_or(|asker| state.tenants.may_ask(asker, &bundle.directory.local.name)) || is_operator() {
+        return Ok(());
+    }
+    Err(Refusal::new(StatusCode::FORBIDDEN, NOT_FOR_PODS))
+}
 
 /// Parses the body of a call.
 pub fn parse_request<T: DeserializeOwned>(call: &Call) -> Result<T, Refusal> {

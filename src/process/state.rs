@@ -9,7 +9,7 @@ use std::{
 
 use tokio::sync::{Notify, watch};
 
-use super::records::SharedView;
+use super::{records::SharedView, tenants::Tenants};
 use outrigger_config::Config;
 use outrigger_identity::Validity;
 use outrigger_journal::Journal;
@@ -72,6 +72,8 @@ pub struct ProcessState {
     pub recent: Arc<RecentRequests>,
     /// Failed and slow requests, and those that somebody watches.
     pub journal: Arc<Journal>,
+    /// Which members are pods.
+    pub tenants: Tenants,
     running: Mutex<Running>,
     /// Revision of the applied shared configuration.
     served: watch::Sender<Revision>,
@@ -145,7 +147,7 @@ impl ProcessState {
     pub fn new(bundle: Arc<Config>, hash: String, shared: SharedView, drain: DrainWatch) -> Self {
         let wall = clock::wall();
         let waits = bundle.store.as_ref().is_some_and(|store| store.wait_for_rules);
-        let revision = shared.revision;
+        let (revision, tenants) = (shared.revision, Tenants::new(&bundle));
         let running = Running {
             bundle,
             hash,
@@ -175,6 +177,7 @@ impl ProcessState {
             facts_changed: Notify::new(),
             recent: Arc::default(),
             journal: Arc::default(),
+            tenants,
             running: Mutex::new(running),
             served: watch::Sender::new(revision),
         }

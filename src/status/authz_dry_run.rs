@@ -103,7 +103,15 @@ impl RequestEvaluator {
             Ok(request) => request,
             Err(error) => return failed_item(error),
         };
-        let evaluate = |bundle: &Config| decide(bundle, shared, &request, show_local_rules);
+        let evaluate = |bundle: &Config| {
+            decide(
+                bundle,
+                &bundle.directory.policy(self.state.tenants.has_namespaces()),
+                shared,
+                &request,
+                show_local_rules,
+            )
+        };
         let outcome = if self.state.opening.is_open() { evaluate(bundle) } else { denied("rules_unread") };
         let with = match &trial.with {
             Some(text) => {
@@ -203,6 +211,7 @@ async fn query_node(store: Option<&Store>, id: u64, body: Bytes) -> Result<DryRu
 /// Decision of the rules in `bundle`.
 fn decide(
     bundle: &Config,
+    policy: &Policy,
     shared: &SharedView,
     request: &TrialRequest,
     show_local_rules: bool,
@@ -211,7 +220,6 @@ fn decide(
     if source.is_none() && bundle.listeners.mtls.mode == MtlsMode::Strict {
         return denied("mtls");
     }
-    let policy = Policy::compile(&bundle.directory.intentions, &bundle.directory.trust_domain);
     let decision = policy.decide(&Request {
         source: source.as_ref(),
         method,

@@ -40,6 +40,7 @@ use super::{
     metrics::StoreMeters,
     millis,
     owners::{Owners, WriteClient},
+    pods::PodRules,
     protocol::{COMMAND, QUERY, Query, QueryResult, StoreReply},
     raft::Node,
     records::{self, Requester},
@@ -122,6 +123,8 @@ pub(super) struct StoreInner {
     pub(super) history: Option<Arc<HistoryStore>>,
     /// Handler for calls that do not concern the store.
     pub(super) other_handler: OnceLock<CallHandler>,
+    /// How this server treats the pods of a Kubernetes cluster.
+    pub(super) pod_rules: OnceLock<Arc<PodRules>>,
     pub(super) hints: ServerHints,
 }
 
@@ -281,7 +284,7 @@ impl EmbeddedStore {
             loop {
                 let mut reply = match &self.inner.node {
                     Some(node) if node.role() != Role::Searching => {
-                        self.execute_query(node, query, level, &reader).await
+                        self.execute_query(node, query, level, &reader, None).await
                     }
                     _ => self.send_request(destination, QUERY, &request, call_limit).await,
                 };
@@ -297,7 +300,7 @@ impl EmbeddedStore {
                         self.inner.node.as_ref().filter(|node| !node.is_running() && node.has_log())
                 {
                     // The disk of this node has failed, and no other server responds: use the last state in memory.
-                    reply = self.execute_query(node, query, level, &reader).await;
+                    reply = self.execute_query(node, query, level, &reader, None).await;
                 }
                 match reply {
                     // Reads may be repeated.

@@ -30,6 +30,7 @@ mod owners;
 mod peers;
 #[cfg(feature = "planted-bugs")]
 pub mod planted;
+mod pods;
 mod protocol;
 pub mod quorum;
 pub mod raft;
@@ -72,6 +73,7 @@ pub use params::{
     Backend, EtcdCertificate, EtcdLogin, EtcdParams, EtcdTls, Params, StoreKey, StoreKeys, StoreMode, Timing,
 };
 pub use peers::{Peer, PeerState, Peers};
+pub use pods::{EntryView, PodEntries, PodRules};
 pub use protocol::{POSITION, ReplicaPosition, WITH_LAST_TERM};
 pub use quorum::{
     Agreement, Consistency, Keyspace, KeyspaceLevel, Keyspaces, PeerKeyspaces, Quorum, QuorumStatus,

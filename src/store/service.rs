@@ -140,6 +140,7 @@ impl StoreService {
             admission: Admission::default(),
             history: is_server.then(|| Arc::new(HistoryStore::new(concerns.history_prefixes))),
             other_handler: OnceLock::new(),
+            pod_rules: OnceLock::new(),
             hints: ServerHints::default(),
         });
         let location = FileLocation {

@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 
 /// Prefix of the table in the store; `NAMESPACE/NAME` follows, and the value is a [`Service`] in JSON.
 pub const SERVICES_PREFIX: &str = "outrigger/kubernetes/services/";
+/// Prefix of the accounts whose pods may use the keys of applications; `ACCOUNT.NAMESPACE` follows, and any value will do.
+pub const WRITERS_PREFIX: &str = "outrigger/kubernetes/writers/";
 /// The inbound listener of the sidecar of every pod.
 pub const INBOUND_PORT: u16 = 15006;
 
@@ -91,6 +93,25 @@ pub fn is_port_name(name: &str) -> bool {
     name.rsplit_once('_').is_some_and(|(rest, port)| rest.contains('.') && port.parse::<u16>().is_ok())
 }
 
+/// Whether `name` belongs to the cluster, if the mesh has one. Whoever has the namespace at its end can get that name.
+#[must_use]
+pub fn is_of_cluster(name: &str) -> bool {
+    name.contains('.')
+}
+
+/// The namespace in an [`account_name`] or a [`node_name`]: an account may have dots, a namespace has none. `None` outside
+/// the cluster, and for a name that has lost it by being shortened.
+#[must_use]
+pub fn namespace_of(name: &str) -> Option<&str> {
+    name.rsplit_once('.').filter(|_| shortened_start(name).is_none()).map(|(_, namespace)| namespace)
+}
+
+/// What is left of the original if `name` is shortened.
+pub(crate) fn shortened_start(name: &str) -> Option<&str> {
+    let (start, hash) = name.rsplit_once("_.")?;
+    (name.len() == MAX_NAME && hash.len() == 2 * HASH_BYTES).then_some(start)
+}
+
 /// `NAME.NAMESPACE` and `suffix`. If that is too long, its end is replaced with `_` and a hash, which nobody can match from
 /// another namespace.
 fn fit(name: &str, namespace: &str, suffix: &str) -> String {
@@ -104,7 +125,7 @@ fn fit(name: &str, namespace: &str, suffix: &str) -> String {
 }
 
 /// Longest name of a service or a member.
-const MAX_NAME: usize = 64;
+pub(crate) const MAX_NAME: usize = 64;
 const HASH_BYTES: usize = 10;
 
 #[cfg(test)]

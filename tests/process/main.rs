@@ -138,6 +138,8 @@ mod mtls_rotation;
 #[cfg(test)]
 mod named_limits;
 #[cfg(test)]
+mod namespaces;
+#[cfg(test)]
 mod observability;
 #[cfg(test)]
 mod pipelining;

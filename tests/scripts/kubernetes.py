@@ -205,6 +205,81 @@ def namespaces() -> None:
     kubectl("delete statefulsets -A --field-selector=metadata.name=db --wait=false")
 
 
+def tenant(space: str, *accounts: str) -> None:
+    """Starts a pod for each account, with the name of that account."""
+    namespace(space)
+    apply(space, *(thing("ServiceAccount", account) for account in accounts),
+          *(pod(account.replace(".", "-"), account) for account in accounts))
+
+
+def patterns() -> None:
+    shop()
+    tenant("guest", "batch-x", "batch-x.prod")
+    tenant("team", "batch-1", "api")
+    apply("team", service("api"))
+    ready("guest", count=2)
+    ready("team", count=2)
+
+    def rule(source: str, destination: str) -> None:
+        apply("team", allow(source, destination, "callers"))
+
+    rule("batch-*", "api.team")
+    expect("team/batch-1", "http://api/", "200 api/", "`batch-*` allows the account `batch-1` of its namespace")
+    expect("guest/batch-x", "http://api.team/", "403", "an account `batch-x` of another namespace gets 403")
+    check(until(lambda: "batch-*.team" in kubectl("describe -n team configmap callers"), "an event"), "  and an event says so")
+    rule("*.prod", "*")
+    expect("prod/other", "http://api.team/", "200 api/", "`*.prod` allows all accounts of that namespace")
+    expect("guest/batch-x-prod", "http://api.team/", "403", "  but no account whose own name ends like it")
+    expect("prod/other", "http://api/", "403", "  and `destination: *` opens no other namespace")
+    rule("*.team", "*.team")
+    expect("prod/other", "http://api.team/", "403", "one rule closes a namespace to others")
+    expect("team/batch-1", "http://api/", "200 api/", "  and lets it call itself")
+    rule("batch-*.guest", "api.team")
+    expect("guest/batch-x", "http://api.team/", "200 api/", "a pattern allows another namespace if it names that")
+    kubectl("delete namespaces guest team --wait=false")
+
+
+def tenants() -> None:
+    shop()
+    tenant("lodger", "web")
+    ready("lodger")
+
+    def in_pod(words: str) -> subprocess.CompletedProcess[str]:
+        return attempt("kubectl", "exec", "-n", "lodger", "web", "-c", "outrigger", "--", "outrigger", *words.split())
+
+    def on_server(words: str) -> str:
+        return kubectl(f"exec -n {SERVERS} outrigger-0 -- outrigger {words}")
+
+    for words in ("kv put a 1", "kv lease grant 1m", "kv ls outrigger/ca/", "state log"):
+        done = in_pod(words)
+        check(done.returncode == 6 and "is a pod" in done.stderr, f"a pod may not run `{words}`", done)
+    for words in ("intentions ls", "kv ls intentions/", "kv export", "top --once --by route", "status --all -o json"):
+        check(until(lambda: call("prod/web", "http://api/") and "api.prod" in on_server(words), words, 60),
+              f"a server shows `prod` in `{words}`")
+        done = in_pod(words)
+        shown = [line for line in done.stdout.splitlines() if "outrigger/kubernetes/services/" not in line]
+        check(done.returncode == 0 and not any(".prod" in line for line in shown), "  and a pod of another namespace does not", done)
+    old, new = {"name": "api", "port": 80}, {"name": "api", "port": 81}
+    try:
+        apply("prod", route("HTTPRoute", "hidden", 80, {"backendRefs": [old]},
+                            {"matches": [{"headers": [{"name": "x-key", "value": "hidden-value"}]}], "backendRefs": [new]}))
+        until(lambda: count(call("prod/web", "http://api/", 1, "x-key=hidden-value"), r"200 api/\S+ 8081"), "the route applies")
+        for words in ("routes ls -o json", "kv export"):
+            check("hidden-value" in on_server(words) and "hidden-value" not in in_pod(words).stdout,
+                  f"`{words}` shows a pod no route of a namespace that it may not call")
+        apply("prod", allow("web.lodger", "api.prod"))
+        check(until(lambda: count(call("lodger/web", "http://api.prod/", 1, "x-key=hidden-value"), r"200 api/\S+ 8081"), "a route"),
+              "  and it follows the route once it may")
+    finally:
+        kubectl("delete -n prod httproute/hidden configmap/web.lodger-to-api.prod --ignore-not-found")
+    listed = json.loads(on_server("state sidecars -o json"))["items"]
+    check({one["state"] for one in listed if one["service"] == "web.lodger"} == {"current"}, "the pod is current", listed)
+    for command in commands("What a pod may do"):
+        shell(command.replace("web.prod", "web.lodger"))
+    check(until(lambda: in_pod("kv put a 1").returncode == 0, "the pod writes"), "the operator lets an account use keys")
+    kubectl("delete namespace lodger --wait=false")
+
+
 def without_capture() -> None:
     shop()
     namespace("locked", "without-capture", "restricted")
@@ -554,8 +629,8 @@ def explained(case: cases.Case) -> cases.Case:
 
 CASES = list(map(explained, (
     three_commands, without_policy, services, other_protocols, permissive, affinity, callers, probes, hooks, not_ready,
-    namespaces, without_capture, filter_and_policy, rolling_updates, job, broken_sidecar, routes, tokens, machine,
-    start_of_a_pod, watches, servers_restart, outage, thousand_services, uninstall)))
+    namespaces, patterns, tenants, without_capture, filter_and_policy, rolling_updates, job, broken_sidecar, routes, tokens,
+    machine, start_of_a_pod, watches, servers_restart, outage, thousand_services, uninstall)))
 
 
 @contextlib.contextmanager

@@ -108,9 +108,9 @@ def service(name: str, app: str = "", **spec: object) -> Json:
     return thing("Service", name, spec={"selector": {"app": app or name}, "ports": ports, **spec})
 
 
-def allow(source: str, destination: str) -> Json:
+def allow(source: str, destination: str, name: str = "") -> Json:
     rules = {"intentions": {"rule": {"source": source, "destination": destination, "action": "allow"}}}
-    return thing("ConfigMap", f"{source}-to-{destination}", labels={"outrigger.dev/rules": "true"},
+    return thing("ConfigMap", name or f"{source}-to-{destination}", labels={"outrigger.dev/rules": "true"},
                  data={"rules.yaml": json.dumps(rules)})
 
 

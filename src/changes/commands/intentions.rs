@@ -57,7 +57,7 @@ pub struct RuleArgs {
     /// Name of the rule. Default: SOURCE/SERVICE, so that `deny` replaces `allow`
     #[arg(long)]
     name: Option<String>,
-    /// Caller: a service, `batch-*`, `*`, `anonymous` or a SPIFFE ID
+    /// Caller: a service, `batch-*`, `*`, `*.NAMESPACE`, `anonymous` or a SPIFFE ID
     source: String,
 }
 

@@ -64,20 +64,22 @@ impl TrafficSurvey {
         view: &MembershipView,
         changes: &Changes,
     ) -> BTreeMap<String, SidecarTraffic> {
-        let request = Bytes::from(serde_json::to_vec(changes).unwrap_or_default());
-        let members =
-            queryable_members(view).filter_map(|one| Some((one.id.0, one.facts.as_ref()?.node.to_string())));
-        let members: Vec<(u64, String)> = members.collect();
+        let mut requests = BTreeMap::new();
+        let members = queryable_members(view).filter_map(|one| {
+            let facts = one.facts.as_ref()?;
+            let request = requests.entry(&facts.service).or_insert_with(|| {
+                let part = crate::pods::part_of_changes(&self.state, &facts.service, changes);
+                Bytes::from(serde_json::to_vec(&part).unwrap_or_default())
+            });
+            Some((one.id.0, facts.node.to_string(), request.clone()))
+        });
+        let members: Vec<(u64, String, Bytes)> = members.collect();
         let mut found =
             BTreeMap::from([(self.state.running().bundle.node().to_string(), self.local(changes).await)]);
         for batch in members.chunks(MAX_QUERIED) {
-            let query = |(id, node): (u64, String)| {
-                let request = request.clone();
-                async move {
-                    let response =
-                        store.embedded()?.call_node(id, TOUCHED_METHOD, request, RPC_TIMEOUT).await;
-                    Some((node, serde_json::from_slice(&response.ok()?).ok()?))
-                }
+            let query = |(id, node, request): (u64, String, Bytes)| async move {
+                let response = store.embedded()?.call_node(id, TOUCHED_METHOD, request, RPC_TIMEOUT).await;
+                Some((node, serde_json::from_slice(&response.ok()?).ok()?))
             };
             let queries: Vec<_> = batch.iter().cloned().map(query).collect();
             found.extend(join_all(queries).await.into_iter().flatten());

@@ -62,7 +62,15 @@ pub fn start(
     }
     let age = store_to_workers::report_staleness(store.clone(), SharedMetrics::resolve(&process.registry));
     process.spawn_until(Phase::Stopped, "age of the shared configuration", age);
-    let (applied_tx, rules_applied) = watch::channel(false);
+    let ((applied_tx, mut rules_read), (known_tx, rules_applied)) =
+        (watch::channel(false), watch::channel(false));
+    let (tenants_store, state) = (store.clone(), Arc::clone(&process.state));
+    process.spawn_until(Phase::Stopped, "reach of rules", async move {
+        if rules_read.wait_for(|is_read| *is_read).await.is_ok() {
+            crate::pods::until_tenants_are_known(&tenants_store, &state).await;
+            known_tx.send_replace(true);
+        }
+    });
     let saved = match (has_copy, process.state.running().has_inherited_sockets) {
         (false, _) => SavedRules::None,
         (true, false) => SavedRules::Old,

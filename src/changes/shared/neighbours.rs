@@ -18,6 +18,11 @@ pub fn known_services(view: Option<&MembershipView>) -> KnownServices {
         match &member.facts {
             Some(facts) if present => {
                 services.present.entry(facts.service.clone()).or_default().push(facts.tags.clone());
+                // Release 0.3 calls itself 0.2.0.
+                if ["0.1.", "0.2.", "0.3."].iter().any(|release| facts.version.starts_with(release)) {
+                    let Facts { node, service, tags, .. } = Facts::clone(facts);
+                    services.before_namespaces.push(OlderSidecar { node, service, tags });
+                }
                 if is_older_release(facts) {
                     let Facts { node, service, tags, .. } = Facts::clone(facts);
                     services.older.push(OlderSidecar { node, service, tags });

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use outrigger_api::shared::{AccessEffect, AccessShift};
-use outrigger_config::{Config, RecordKind};
+use outrigger_config::RecordKind;
 use outrigger_policy::authz::{Action, EnforcementMode, Policy};
 use outrigger_snapshot::recent_callers::SampledCall;
 use outrigger_types::SpiffeId;
@@ -14,14 +14,11 @@ pub(super) fn changes_rules(changed: &HashSet<String>) -> bool {
     changed.iter().any(|key| key.starts_with(RecordKind::Intention.prefix()))
 }
 
-/// Replays the calls of `callers` on both configurations. The called service is left for the receiver, who has verified it.
+/// Replays the calls of `callers` on both policies. The called service is left for the receiver, who has verified it.
 pub(super) fn replay(
-    current: &Config,
-    proposed: &Config,
+    [current, proposed]: [Policy; 2],
     callers: &[(Option<SpiffeId>, Vec<SampledCall>)],
 ) -> Vec<AccessShift> {
-    let [current, proposed] = [current, proposed]
-        .map(|config| Policy::compile(&config.directory.intentions, &config.directory.trust_domain));
     if current.fingerprint() == proposed.fingerprint() {
         return Vec::new();
     }

@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::neighbours::other_sidecars;
+use crate::pods::PodView;
 use outrigger_admin::SidecarsQuery;
 use outrigger_api::shared::{LeftOutEntry, SidecarList, SidecarStanding};
 use outrigger_membership::{Facts, MembershipView};
@@ -42,8 +43,20 @@ struct StatusRequest {
 /// The number of entries and the revision of the newest: a write changes the second, and a deletion the first.
 type Summary = (usize, Revision);
 
-fn summary(view: &SharedView) -> Summary {
-    (view.records.len(), view.records.iter().map(|record| record.revision).max().unwrap_or_default())
+fn summary<'r>(records: impl IntoIterator<Item = &'r SharedRecord>) -> Summary {
+    records.into_iter().fold(Summary::default(), |(count, newest), one| (count + 1, newest.max(one.revision)))
+}
+
+/// Returns `request` for a member of `service`. A pod has only a part of the entries.
+fn request_for(state: &ProcessState, service: &str, request: &StatusRequest) -> Bytes {
+    let mut request = request.clone();
+    if request.entries.is_some() && state.tenants.is_pod(service) {
+        let view = state.running().shared;
+        let records: Vec<_> = view.records.iter().map(|one| one.record.clone()).collect();
+        let needs = PodView::new(service, &records);
+        request.entries = Some(summary(view.records.iter().filter(|one| needs.includes(&one.record))));
+    }
+    serde_json::to_vec(&request).unwrap_or_default().into()
 }
 
 /// Status of one sidecar.
@@ -63,7 +76,7 @@ pub async fn handle_rpc(state: Arc<ProcessState>, call: Call) -> Result<Bytes, R
 
 async fn wait_for_status(state: &ProcessState, request: &StatusRequest) -> SidecarStatus {
     let view = state.running().shared;
-    if request.entries == Some(summary(&view)) && *state.served().borrow() >= view.revision {
+    if request.entries == Some(summary(&view.records)) && *state.served().borrow() >= view.revision {
         let status = local_status(&view, request.key.as_deref());
         return SidecarStatus { revision: status.revision.max(request.revision), ..status };
     }
@@ -100,15 +113,18 @@ pub async fn query_all(
     query: SidecarsQuery,
 ) -> SidecarList {
     let SidecarsQuery { key, revision, wait } = query;
-    let entries = revision.is_none().then(|| summary(&state.running().shared));
+    let entries = revision.is_none().then(|| summary(&state.running().shared.records));
     let revision = revision.unwrap_or_else(|| *state.served().borrow());
     let wait_ms = u64::try_from(wait.saturating_sub(NETWORK_MARGIN).as_millis()).unwrap_or(u64::MAX);
     let request = StatusRequest { key: key.clone(), revision, wait_ms, entries };
     let (view, store) = (view.unwrap_or_default(), store.and_then(Store::embedded));
-    let others = other_sidecars(&view);
-    let body = Bytes::from(serde_json::to_vec(&request).unwrap_or_default());
+    let (mut others, bundle) = (other_sidecars(&view), state.running().bundle);
+    let all = others.len();
+    others.retain(|(_, facts)| state.tenants.may_ask(&bundle.directory.local.name, &facts.service));
+    others.truncate(MAX_QUERIED);
     let query_member = |(id, facts): &(u64, Arc<Facts>)| {
-        let (request, body, id, facts) = (&request, body.clone(), *id, Arc::clone(facts));
+        let (request, body, id, facts) =
+            (&request, request_for(state, &facts.service, &request), *id, Arc::clone(facts));
         async move {
             let result = match store.filter(|_| facts.store.is_some()) {
                 Some(store) => Some(query_node(store, id, body, wait.max(NETWORK_MARGIN)).await),
@@ -117,12 +133,11 @@ pub async fn query_all(
             item((&facts.node, &facts.service), request, result.as_ref())
         }
     };
-    let queries: Vec<_> = others.iter().take(MAX_QUERIED).map(query_member).collect();
+    let queries: Vec<_> = others.iter().map(query_member).collect();
     let (own, mut items) = tokio::join!(wait_for_status(state, &request), join_all(queries));
-    let bundle = state.running().bundle;
     items.push(item((bundle.node(), &bundle.directory.local.name), &request, Some(&Ok(own))));
     items.sort_by(|one, other| one.node.cmp(&other.node));
-    SidecarList { key, revision: revision.0, not_asked: others.len().saturating_sub(MAX_QUERIED), items }
+    SidecarList { key, revision: revision.0, not_asked: all - others.len(), items }
 }
 
 async fn query_node(

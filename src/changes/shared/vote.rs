@@ -157,8 +157,8 @@ impl Voter {
             let effect = reroutes.then(|| Effect::new(&running.bundle, &proposed.bundle, &self.state.recent));
             let access = changes_rules(changed).then(|| {
                 rule_effect::replay(
-                    &running.bundle,
-                    &proposed.bundle,
+                    [&*running.bundle, &proposed.bundle]
+                        .map(|one| one.directory.policy(self.state.tenants.has_namespaces())),
                     &self.state.recent.inbound.calls(clock::now()),
                 )
             });
@@ -179,8 +179,6 @@ impl Voter {
         let records: Vec<Record> =
             entries.iter().filter_map(|(key, text)| Record::from_key(key, text.clone())).collect();
         let own = self.predict_effect(&records, &changed, reroutes);
-        let short = encode(&Ballot::short(&entries, &changed, reroutes));
-        let full = encode(&Ballot::full(&entries, &changed, reroutes));
         let view = members.map(membership::Handle::view).unwrap_or_default();
         let embedded = store.and_then(Store::embedded);
         let mut others = if embedded.is_some() { other_sidecars(&view) } else { Vec::new() };
@@ -190,6 +188,10 @@ impl Voter {
             facts.store.is_some()
                 && electorate.as_ref().is_none_or(|services| services.contains(&facts.service))
         });
+        let ballots = self.ballots(&others, (&entries, &records), &changed);
+        others.retain(|(_, facts)| ballots.contains_key(&facts.service));
+        let (voters, service) = (others.len(), Arc::clone(&self.state.running().bundle.directory.local.name));
+        others.retain(|(_, facts)| self.state.tenants.may_ask(&service, &facts.service));
         // Ask some instances of each service: what one instance rejects, the others usually reject, too.
         let mut seen: HashMap<Arc<str>, usize> = HashMap::new();
         others.sort_by_cached_key(|(_, facts)| {
@@ -197,8 +199,8 @@ impl Voter {
             *count += 1;
             *count
         });
-        let not_asked = others.len().saturating_sub(MAX_QUERIED);
         others.truncate(MAX_QUERIED);
+        let not_asked = voters - others.len();
         let mut queries = JoinSet::new();
         if let (Some(store), Some(members), Some(mesh)) =
             (embedded, members, &self.state.running().bundle.mesh)
@@ -208,8 +210,7 @@ impl Voter {
                 store: store.clone(),
                 members: members.clone(),
                 profile: mesh.profile,
-                short,
-                full,
+                ballots,
                 timeout: (RPC_TIMEOUT + TIME_PER_ENTRY * count).min(MAX_WAIT / 4),
                 silence,
             });
@@ -237,6 +238,31 @@ impl Voter {
         let poll = Poll { votes, not_asked, effect: reroutes.then(|| total.to_document()), access };
         VoteResult { poll, own_node, is_concerned: concerned }
     }
+
+    /// Returns the ballots for `voters`. That of a pod has only its entries, and it gets none if those stay as they are.
+    fn ballots(
+        &self,
+        voters: &[(u64, Arc<Facts>)],
+        (entries, records): (&[(String, Bytes)], &[Record]),
+        changed: &HashSet<String>,
+    ) -> Ballots {
+        let reroutes = reroutes(changed.iter());
+        let both = |entries: &[(String, Bytes)], changed: &HashSet<String>| {
+            [Ballot::short, Ballot::full].map(|ballot| encode(&ballot(entries, changed, reroutes)))
+        };
+        let whole = both(entries, changed);
+        let ballot = |service: &Arc<str>| {
+            if !self.state.tenants.is_pod(service) {
+                return Some(whole.clone());
+            }
+            let (entries, changed) = crate::pods::part_of_ballot(&self.state, service, records, changed);
+            (!changed.is_empty()).then(|| both(&entries, &changed))
+        };
+        let services: HashSet<&Arc<str>> = voters.iter().map(|(_, facts)| &facts.service).collect();
+        run_blocking(|| {
+            services.into_iter().filter_map(|one| Some((Arc::clone(one), ballot(one)?))).collect()
+        })
+    }
 }
 
 /// The services that may vote on a change from the records `before` to those `after`; `None` for all. No service has a
@@ -256,6 +282,9 @@ fn electorate<'r>(
     Some(services).filter(|services| !services.is_empty())
 }
 
+/// The short and the full ballot, by service.
+type Ballots = HashMap<Arc<str>, [Bytes; 2]>;
+
 fn encode(ballot: &Ballot) -> Bytes {
     serde_json::to_vec(ballot).unwrap_or_default().into()
 }
@@ -265,8 +294,7 @@ struct Canvass {
     store: EmbeddedStore,
     members: membership::Handle,
     profile: Profile,
-    short: Bytes,
-    full: Bytes,
+    ballots: Ballots,
     /// Timeout for one attempt.
     timeout: Duration,
     silence: Silence,
@@ -331,13 +359,14 @@ impl Canvass {
             serde_json::from_slice::<VoteResponse>(&response)
                 .map_err(|error| NodeCallError::Failed(error.to_string()))
         };
+        let [short, full] = self.ballots.get(&facts.service).ok_or(NodeCallError::Unknown)?;
         if Feature::from_tags(&facts.tags).contains(&Feature::ShortBallots) {
-            let response = send(&self.short).await?;
+            let response = send(short).await?;
             if !response.lacks {
                 return Ok(response);
             }
         }
-        send(&self.full).await
+        send(full).await
     }
 }
 

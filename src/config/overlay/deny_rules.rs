@@ -93,7 +93,7 @@ impl Base {
 /// Returns whether the rule applies to this sidecar of `service` and its callers, or may apply.
 fn may_apply(node: &Node, service: &str, bundle: &Config) -> bool {
     let (mut destination_report, mut only_report) = (Report::default(), Report::default());
-    (matches_destination(node, service, &mut destination_report) || destination_report.failed())
+    (matches_destination(node, service, bundle, &mut destination_report) || destination_report.failed())
         && (only::applies_as(node, service, bundle, &mut only_report) || only_report.failed())
 }
 

@@ -9,6 +9,7 @@ mod deny_rules;
 mod document;
 mod index;
 mod merge;
+mod namespaces;
 mod older_sidecars;
 mod only;
 mod place;
@@ -36,6 +37,7 @@ use bytes::Bytes;
 pub use self::{
     change::findings_of,
     document::{parse_rules, shared_yaml},
+    namespaces::PodNeeds,
     older_sidecars::OlderSidecar,
     place::Place,
     policy_keys::is_policy,
@@ -336,6 +338,7 @@ impl Base {
             }
         }
         let mut bundle = self.compose_valid(live, &mut statuses);
+        namespaces::confine_config_maps(&mut bundle);
         self.widen_deny_rules(records, &succession, &mut statuses, &mut bundle);
         succession.extend_sources(&mut bundle);
         succession.list_related(&mut bundle.directory);

@@ -1,17 +1,21 @@
-//! Rejects a shared entry whose rate limit an older sidecar cannot read. That sidecar would leave out the whole entry.
+//! Rejects a shared entry whose rate limit or pattern an older sidecar cannot read. That sidecar would leave out the whole
+//! entry, or deny too much.
 
 use std::sync::Arc;
 
-use super::{Record, RecordKind, Succession, only};
+use super::{PodNeeds, Record, RecordKind, Succession, only};
 use crate::{
-    codes,
-    report::{Report, error},
+    Config, codes,
+    report::{Report, error, warning},
     sections::traffic::{SOURCE_SERVICE, has_word},
     tree::Node,
 };
-use outrigger_types::Tags;
+use outrigger_types::{
+    NamespacePattern, Tags,
+    kubernetes::{account_name, is_of_cluster},
+};
 
-/// A sidecar of release 0.2 or older.
+/// A sidecar of an earlier release.
 #[derive(Clone, Debug)]
 pub struct OlderSidecar {
     /// Its name in the mesh.
@@ -44,8 +48,8 @@ pub(super) fn check(
     let is_affected = |sidecar: &&OlderSidecar| {
         let former = succession.former_names(&sidecar.service, record);
         former.into_iter().chain([&*sidecar.service]).any(|service| {
-            only::pattern_matches(destination.as_deref().unwrap_or("*"), service, "") == Some(true)
-                && only::Sidecar { service, node: &sidecar.node, tags: &sidecar.tags }
+            only::own_name_matches(destination.as_deref().unwrap_or("*"), service, None) == Some(true)
+                && only::Sidecar { service, node: &sidecar.node, tags: &sidecar.tags, namespace: None }
                     .is_target(node, &mut Report::default())
         })
     };
@@ -63,9 +67,86 @@ pub(super) fn check(
     }
 }
 
+/// Checks the patterns with a namespace in `node`, the text of `record`, on the sidecar with `bundle`. Those in a rule that
+/// allows get only a warning: it must be possible to add one beside the old rule before the pods are replaced.
+pub(super) fn check_namespaces(
+    record: &Record,
+    node: &Node,
+    bundle: &Config,
+    older: &[OlderSidecar],
+    report: &mut Report,
+) {
+    let is_new =
+        |node: &&Node| node.scalar().is_some_and(|text| NamespacePattern::parse(&text.text).is_some());
+    let selected = ["services", "nodes"].into_iter().filter_map(|key| node.get(only::ONLY)?.get(key));
+    let target = node.get("destination").into_iter().chain(selected.flat_map(Node::items)).find(is_new);
+    let Some(pattern) = target.or_else(|| node.get("source").filter(is_new)) else { return };
+    let servers = bundle.kubernetes.as_ref().map(|own| account_name(&own.account, &own.namespace));
+    let destination = record.field("destination");
+    let is_affected = |sidecar: &&OlderSidecar| {
+        let service = &*sidecar.service;
+        let is_meant =
+            only::own_name_matches(destination.as_deref().unwrap_or("*"), service, None) == Some(true);
+        // A rule that denies applies wherever its target cannot be read. Only pods are spared, by not getting it.
+        let is_pod = is_of_cluster(service) && servers.as_ref().is_some_and(|servers| servers != service);
+        let gets_it = !is_pod || PodNeeds::new(service, []).includes(record);
+        gets_it
+            && (is_meant
+                || (record.denies() && destination.as_deref().is_some_and(|text| text.contains("*."))))
+    };
+    let mut names: Vec<&str> = older.iter().filter(is_affected).map(|sidecar| &*sidecar.node).collect();
+    if names.is_empty() {
+        return;
+    }
+    names.sort_unstable();
+    let message =
+        format!("sidecars of an older release do not know patterns with a namespace: {}", names.join(", "));
+    let finding = match (record.kind, record.denies()) {
+        (_, true) => error(codes::RECORD, pattern.span, message).label("they would deny more than it says"),
+        (RecordKind::Intention, _) => {
+            warning(codes::RECORD, pattern.span, message).label("it allows nothing there")
+        }
+        _ => error(codes::RECORD, pattern.span, message).label("they would reject the whole entry"),
+    };
+    finding.help("upgrade them first").add_to(report);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pattern_with_a_namespace_waits_for_the_older_sidecars_that_it_would_harm() {
+        let file = "{ version: 1, service: { name: a, address: 127.0.0.1:80 }, mtls: { mode: disabled } }";
+        let text = crate::Text::read("a.yaml", file.as_bytes()).unwrap();
+        let mut server = crate::Base::load(&text, &crate::ProcessEnvironment).unwrap().bundle().clone();
+        server.kubernetes =
+            Some(crate::KubernetesParams { namespace: "mesh".into(), account: "server".into() });
+        let older = ["api.w", "web.a", "server.mesh", "vm"].map(|name| OlderSidecar {
+            node: name.into(),
+            service: name.into(),
+            tags: Tags::default(),
+        });
+        for (key, text, is_error, names) in [
+            (
+                "intentions/a",
+                "{ source: x, action: deny, destination: '*.w' }",
+                true,
+                Some("api.w, server.mesh, vm"),
+            ),
+            ("intentions/a", "{ source: '*.a', action: deny, destination: api.w }", true, Some("api.w")),
+            ("intentions/a", "{ source: '*.a', action: deny, destination: db.w }", false, None),
+            ("intentions/a", "{ source: '*.w', action: allow, destination: '*.w' }", false, Some("api.w")),
+            ("intentions/a", "{ source: 'batch-*', action: deny, destination: api.w }", false, None),
+            ("ratelimits/a", "{ rate: 1/s, destination: '*.a' }", true, Some("web.a")),
+        ] {
+            let (record, mut report) = (Record::from_key(key, text.into()).unwrap(), Report::default());
+            check_namespaces(&record, record.node().unwrap(), &server, &older, &mut report);
+            assert_eq!(report.failed(), is_error, "{text}");
+            let (findings, _) = report.finish();
+            assert_eq!(findings.first().and_then(|one| one.message.rsplit(": ").next()), names, "{text}");
+        }
+    }
 
     #[test]
     fn only_older_sidecars_that_get_the_entry_are_named() {

@@ -10,7 +10,7 @@ use crate::{
     tree::Node,
     value,
 };
-use outrigger_types::Tags;
+use outrigger_types::{NamespacePattern, Tags};
 
 pub(super) const ONLY: &str = "only";
 
@@ -19,6 +19,8 @@ pub(super) struct Sidecar<'b> {
     pub(super) service: &'b str,
     pub(super) node: &'b str,
     pub(super) tags: &'b Tags,
+    /// That of a pod.
+    pub(super) namespace: Option<&'b str>,
 }
 
 /// Returns whether the entry applies to the sidecar with this configuration: all conditions of `only` must match.
@@ -29,7 +31,8 @@ pub(super) fn applies_to(node: &Node, bundle: &Config, report: &mut Report) -> b
 /// Like [`applies_to`], if the service of the sidecar were called `service`.
 pub(super) fn applies_as(node: &Node, service: &str, bundle: &Config, report: &mut Report) -> bool {
     let local = &bundle.directory.local;
-    let sidecar = Sidecar { service, node: bundle.node(), tags: &local.tags };
+    let sidecar =
+        Sidecar { service, node: bundle.node(), tags: &local.tags, namespace: bundle.directory.namespace() };
     sidecar.is_target(node, report)
 }
 
@@ -56,7 +59,7 @@ impl Sidecar<'_> {
             [("services", Some(self.service)), ("zones", self.tags.zone()), ("nodes", Some(self.node))]
         {
             if let Some(node) = fields.get(key) {
-                is_selected &= matches_any(node, key, actual, report)?;
+                is_selected &= matches_any(node, key, (actual, self.namespace), report)?;
             }
         }
         if let Some(node) = fields.get("tags") {
@@ -74,7 +77,12 @@ impl Sidecar<'_> {
 }
 
 /// Returns whether one of the patterns matches `actual`. Reads all of them, so that every error is reported.
-fn matches_any(node: &Node, what: &str, actual: Option<&str>, report: &mut Report) -> Option<bool> {
+fn matches_any(
+    node: &Node,
+    what: &str,
+    (actual, namespace): (Option<&str>, Option<&str>),
+    report: &mut Report,
+) -> Option<bool> {
     let items = list(node, what, report)?;
     if items.is_empty() {
         return reject_empty(node, report);
@@ -82,8 +90,10 @@ fn matches_any(node: &Node, what: &str, actual: Option<&str>, report: &mut Repor
     let mut any_match = Some(false);
     for item in items {
         let is_match = value::text_scalar(item, "a name", "shop", report).and_then(|scalar| {
+            let name = actual.unwrap_or_default();
+            let is_match = own_name_matches(&scalar.text, name, namespace).filter(|_| what != "zones");
             // Zones are values of a tag, which may contain a slash.
-            pattern_matches(&scalar.text, actual.unwrap_or_default(), "/").or_else(|| {
+            is_match.or_else(|| pattern_matches(&scalar.text, name, "/")).or_else(|| {
                 error(codes::RECORD, item.span, format!("{} is not a valid name", value::shown(scalar)))
                     .label(format!("invalid item of `{what}`"))
                     .help("for example `shop`, `batch-*` or `*`")
@@ -94,6 +104,12 @@ fn matches_any(node: &Node, what: &str, actual: Option<&str>, report: &mut Repor
             any_match.zip(is_match).map(|(any_match, is_match)| any_match || (is_match && actual.is_some()));
     }
     any_match
+}
+
+/// Like [`pattern_matches`], also for patterns with a namespace. `name` is one of a sidecar in `namespace`.
+pub(super) fn own_name_matches(pattern: &str, name: &str, namespace: Option<&str>) -> Option<bool> {
+    let with_namespace = NamespacePattern::parse(pattern).map(|pattern| pattern.covers_own(name, namespace));
+    with_namespace.or_else(|| pattern_matches(pattern, name, ""))
 }
 
 /// Returns whether `pattern`, such as `shop`, `batch-*` or `*`, matches `name`; `None` if the pattern is invalid. Names

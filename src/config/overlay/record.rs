@@ -5,12 +5,12 @@ use std::{str, sync::Arc};
 use super::{
     Base, Record, RecordKind, RecordStatus, Succession,
     canary::{self, percent, target_service},
-    only, policy_keys,
+    namespaces, only, policy_keys,
     subject::DESTINATION,
     tree_edit::{ensure_map, text_entry},
 };
 use crate::{
-    Findings, Severity, codes, diagnostic, environment, form,
+    Config, Findings, Severity, codes, diagnostic, environment, form,
     report::{Report, error},
     span::Span,
     tree::{Content, Entry, Node},
@@ -71,7 +71,8 @@ impl Candidate {
         let is_selected = only::applies_to(&node, base.bundle(), &mut report);
         let is_relevant = match record.kind {
             RecordKind::Intention | RecordKind::Limit => {
-                matches_destination(&node, &base.bundle().directory.local.name, &mut report)
+                matches_destination(&node, &base.bundle().directory.local.name, base.bundle(), &mut report)
+                    && !namespaces::strays_into(&node, base.bundle().directory.namespace())
             }
             RecordKind::Policy => {
                 policy_keys::check(&node, &mut report);
@@ -195,14 +196,14 @@ fn check_name(record: &Record, node: &Node, report: &mut Report) {
     }
 }
 
-/// Returns whether the rule is for callers of `local`.
-pub(super) fn matches_destination(node: &Node, local: &str, report: &mut Report) -> bool {
+/// Returns whether the rule is for callers of `local`, a name of the sidecar with `bundle`.
+pub(super) fn matches_destination(node: &Node, local: &str, bundle: &Config, report: &mut Report) -> bool {
     let Some(node) = node.get(DESTINATION) else { return true };
     let Some(scalar) = value::text_scalar(node, "a destination", "shop", report) else { return false };
-    only::pattern_matches(&scalar.text, local, "").unwrap_or_else(|| {
+    only::own_name_matches(&scalar.text, local, bundle.directory.namespace()).unwrap_or_else(|| {
         error(codes::RECORD, node.span, format!("{} is not a destination", value::shown(scalar)))
             .label("not the name of a service")
-            .help("for example `shop`, `batch-*` or `*`")
+            .help("for example `shop`, `batch-*`, `*` or `*.NAMESPACE`")
             .add_to(report);
         false
     })
@@ -223,7 +224,8 @@ pub(super) fn routes_to(route: &Node, service: &str) -> bool {
 fn follows_here(record: &Record, node: &Node, base: &Base, succession: &Succession) -> bool {
     succession.former_names(&base.bundle().directory.local.name, record).into_iter().any(|name| {
         let report = &mut Report::default();
-        matches_destination(node, name, report) && only::applies_as(node, name, base.bundle(), report)
+        matches_destination(node, name, base.bundle(), report)
+            && only::applies_as(node, name, base.bundle(), report)
     })
 }
 

@@ -26,7 +26,7 @@ use crate::{
     yaml,
 };
 use outrigger_snapshot::{ClusterParams, EndpointSource, SubsetFallback};
-use outrigger_types::{Tags, kubernetes::is_port_name};
+use outrigger_types::{NamespacePattern, Tags, kubernetes::is_port_name};
 
 /// Services and members of the mesh that records may refer to.
 #[derive(Clone, Debug, Default)]
@@ -39,6 +39,8 @@ pub struct KnownServices {
     pub is_complete: bool,
     /// Live members that cannot read all entries.
     pub older: Vec<OlderSidecar>,
+    /// Live members that cannot read patterns with a namespace.
+    pub before_namespaces: Vec<OlderSidecar>,
 }
 
 /// Reference to a service in a record.
@@ -100,6 +102,13 @@ impl Base {
         }
         if let Some(node) = &node {
             older_sidecars::check(record, node, after, &known_services.older, &mut report);
+            older_sidecars::check_namespaces(
+                record,
+                node,
+                self.bundle(),
+                &known_services.before_namespaces,
+                &mut report,
+            );
         }
         Findings::new(&record.key(), text, node.as_ref(), report)
     }
@@ -112,6 +121,12 @@ impl Base {
         known_services: &KnownServices,
     ) -> Option<ReferenceProblem> {
         let name = reference.name;
+        if let Some(pattern) = NamespacePattern::parse(name) {
+            let exists = known_services.present.keys().any(|service| pattern.covers(service));
+            let message = format!("no member has a service that matches `{pattern}`");
+            let problem = ReferenceProblem { message, label: NOT_FOUND, is_mistake: false };
+            return (!exists && known_services.is_complete).then_some(problem);
+        }
         if let Some(prefix) = name.strip_suffix('*') {
             let exists = known_services.present.keys().any(|service| service.starts_with(prefix));
             let message = format!("no member has a service whose name starts with `{prefix}`");
@@ -287,7 +302,8 @@ fn references<'n>(record: &'n Record, node: &'n Node) -> Vec<ServiceReference<'n
         RecordKind::Intention | RecordKind::Limit => {
             let is_service = |reference: &ServiceReference<'_>| {
                 let prefix = reference.name.strip_suffix('*').unwrap_or(reference.name);
-                form::is_name(prefix, "") && reference.name != ANONYMOUS
+                (form::is_name(prefix, "") && reference.name != ANONYMOUS)
+                    || NamespacePattern::parse(reference.name).is_some()
             };
             ["source", "destination"]
                 .iter()
@@ -364,6 +380,7 @@ routes: [{ name: old, service: named }]
             gone: ["asleep".into()].into(),
             is_complete: true,
             older: Vec::new(),
+            before_namespaces: Vec::new(),
         }
     }
 

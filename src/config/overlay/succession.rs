@@ -133,6 +133,7 @@ impl Succession {
             let is_source = |service: &&Arc<str>| match &rule.source {
                 RuleSource::Service(name) => name == *service,
                 RuleSource::ServicePrefix(prefix) => service.starts_with(&**prefix),
+                RuleSource::InNamespace(pattern) => pattern.covers(service),
                 RuleSource::Any | RuleSource::Id(_) | RuleSource::Anonymous => false,
             };
             for service in self.next.keys().filter(is_source) {

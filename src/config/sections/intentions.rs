@@ -30,6 +30,7 @@ use outrigger_policy::authz::{
     Scope, shadowed_rules,
 };
 use outrigger_snapshot::ExtAuthzParams;
+use outrigger_types::NamespacePattern;
 
 const MODES: [(&str, EnforcementMode); 2] =
     [("enforce", EnforcementMode::Enforce), ("audit", EnforcementMode::Audit)];
@@ -223,16 +224,20 @@ const SOURCE: Plain<RuleSource> = Plain {
     show: |source| match source {
         RuleSource::Service(name) => (&**name).into(),
         RuleSource::ServicePrefix(prefix) => format!("{prefix}*").into(),
+        RuleSource::InNamespace(pattern) => pattern.to_string().into(),
         RuleSource::Any => "*".into(),
         RuleSource::Id(id) => id.to_string().into(),
         RuleSource::Anonymous => ANONYMOUS.into(),
     },
 };
 
-/// Reads a source: a service, a name prefix with `*`, a SPIFFE ID, or `anonymous`.
+/// Reads a source: a service, a name prefix with `*` and perhaps a namespace, a SPIFFE ID, or `anonymous`.
 pub(crate) fn source(node: &Node, report: &mut Report) -> Option<RuleSource> {
     let scalar = value::text_scalar(node, "a source", "web", report)?;
     let text = scalar.text.as_str();
+    if let Some(pattern) = NamespacePattern::parse(text) {
+        return Some(RuleSource::InNamespace(pattern));
+    }
     let prefix = text.strip_suffix('*');
     let is_service = |name: &str| form::is_name(name, "") && name != "." && name != "..";
     match prefix {
@@ -251,7 +256,7 @@ pub(crate) fn source(node: &Node, report: &mut Report) -> Option<RuleSource> {
     }
     finding
         .label("neither a service nor an identity")
-        .help("for example `web`, `batch-*`, `*`, `anonymous`, or `spiffe://mesh.example/service/web`")
+        .help("for example `web`, `batch-*`, `*`, `*.NAMESPACE`, `anonymous`, or `spiffe://mesh.example/service/web`")
         .fail(report)
 }
 

@@ -43,7 +43,9 @@ fn only_the_namespace_of_the_servers_may_affect_others() {
     let own = "match: { hosts: [api.prod_80] }";
     for file in [
         "intentions: { a: { source: x, action: deny } }",
-        "intentions: { a: { source: x, action: deny, destination: '*' } }",
+        "intentions: { a: { source: x, action: deny, destination: '*.*' } }",
+        "intentions: { a: { source: x, action: deny, destination: '*.test' } }",
+        "ratelimits: { a: { rate: 1/h, destination: 'web.prod*.test' } }",
         "intentions: { a: { source: x, action: deny, destination: 'web.prod*' } }",
         "intentions: { a: { source: x, action: allow, destination: web.test } }",
         "intentions: { a: { source: x, action: allow, destination: web.preprod } }",
@@ -67,6 +69,32 @@ fn only_the_namespace_of_the_servers_may_affect_others() {
             cause.contains("outside of the namespace") || cause.ends_with("is missing"),
             "{file}: {cause}"
         );
+    }
+}
+
+#[test]
+fn a_pattern_as_destination_gets_the_namespace_of_its_config_map() {
+    for (written, stored) in [("*", "*.prod"), ("batch-*", "batch-*.prod"), ("a.b*.prod", "a.b*.prod")] {
+        let file = format!(
+            "{{ intentions: {{ a: {{ source: '*.test', action: allow, destination: '{written}' }} }}, \
+             ratelimits: {{ a: {{ rate: 1/s, destination: '{written}' }} }} }}"
+        );
+        for (key, text) in read(&[config_map("prod", "m", &file)]).remove(0).unwrap() {
+            let record = outrigger_config::Record::from_key(&key, text.into()).unwrap();
+            assert_eq!(record.field("destination").as_deref(), Some(stored), "{key}");
+        }
+    }
+}
+
+#[test]
+fn a_source_that_allows_without_a_namespace_is_pointed_out() {
+    for (source, action, is_named) in
+        [("batch-*", "allow", true), ("batch-*", "deny", false), ("*.*", "allow", false)]
+    {
+        let file =
+            format!("intentions: {{ a: {{ source: '{source}', action: {action}, destination: web.prod }} }}");
+        let rules = crate::rules([&config_map("prod", "m", &file)], &services(), "mesh", &BTreeMap::new());
+        assert_eq!(rules[0].remark.is_some(), is_named, "{source} {action}");
     }
 }
 

@@ -41,7 +41,7 @@ pub(super) struct Found {
 pub(super) fn answer(observer: &Observer, question: &Question, role: Role) -> Result<Page, String> {
     let state = &observer.parts.state;
     let owner = match role {
-        Role::Operator => TapOwner::Operator,
+        Role::Operator | Role::LocalOperator => TapOwner::Operator,
         Role::Local => TapOwner::Local,
         Role::Member if state.running().bundle.admin.access.operator.is_none() => {
             return Err("it has no `admin.operator_token`".to_owned());

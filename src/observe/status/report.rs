@@ -60,7 +60,11 @@ pub(super) fn own(observer: &Observer, (): &(), role: Role) -> Result<Report, St
     }
     let shared = observer.parts.state.running().shared;
     let (inbound, calls) =
-        observer.conditions.call_reports(if role == Role::Local { Coverage::All } else { Coverage::Notable });
+        observer.conditions.call_reports(if matches!(role, Role::Local | Role::LocalOperator) {
+            Coverage::All
+        } else {
+            Coverage::Notable
+        });
     let member = MemberStatus {
         version: status.version,
         state: status.state,

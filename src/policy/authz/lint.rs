@@ -7,7 +7,7 @@ use rustc_hash::FxHashMap;
 
 use super::{Action, Intentions, Permission, RuleParams, RuleSource, Scope, table::BySource};
 use crate::route::PathPattern;
-use outrigger_types::TrustDomain;
+use outrigger_types::{NamespacePattern, TrustDomain};
 
 /// Returns the indices of rules that can never take effect, each with the rule that shadows it: an earlier rule of the
 /// same source and action that matches the same or more, or, for an allow rule, an unconditional deny rule for all of
@@ -30,7 +30,7 @@ pub fn shadowed_rules(rules: &[RuleParams], trust_domain: &TrustDomain) -> Vec<(
             _ if rule.action == Action::Deny => None,
             RuleSource::Anonymous => denied.find_denial(None, trust_domain),
             RuleSource::Any => denied.any.first(),
-            RuleSource::ServicePrefix(prefix) => {
+            RuleSource::ServicePrefix(prefix) | RuleSource::InNamespace(NamespacePattern { prefix, .. }) => {
                 denied.by_prefix(prefix).chain([&denied.any]).find_map(|list| list.first())
             }
             RuleSource::Service(name) => {

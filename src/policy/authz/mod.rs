@@ -22,7 +22,7 @@ use std::sync::Arc;
 use http::{HeaderMap, HeaderValue, Method};
 
 use super::route::{HeaderMatch, PathPattern};
-use outrigger_types::{Claims, SpiffeId};
+use outrigger_types::{Claims, NamespacePattern, SpiffeId};
 
 /// Whether a request is allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -87,6 +87,8 @@ pub enum RuleSource {
     Service(Arc<str>),
     /// All services whose names start with this prefix.
     ServicePrefix(Arc<str>),
+    /// The services of a namespace, or of all, whose names start with a prefix.
+    InNamespace(NamespacePattern),
     /// Allow rules: any identity of this trust domain. Deny rules: any caller at all.
     Any,
     /// One SPIFFE ID, of any trust domain.

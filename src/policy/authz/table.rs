@@ -13,12 +13,15 @@ use super::{
     normalise::PathVariants,
 };
 use crate::route::{Shortlist, key_lengths};
-use outrigger_types::{SpiffeId, TrustDomain};
+use outrigger_types::{
+    NamespacePattern, SpiffeId, TrustDomain,
+    kubernetes::{is_of_cluster, namespace_of},
+};
 
 /// Compiled authorization rules.
 ///
 /// A deny rule wins over all allow rules. If several rules of the winning kind match, the reported one has the most
-/// specific source: an exact identity, then the longest prefix, then `*`; ties are resolved by file order.
+/// specific source: an exact identity, a pattern with a namespace, the longest prefix, then `*`; ties are resolved by file order.
 #[derive(Debug)]
 pub struct Policy {
     trust_domain: TrustDomain,
@@ -43,9 +46,10 @@ impl Policy {
             let of_action = rules.iter().enumerate().filter(|(_, rule)| rule.action == action);
             let conditions = of_action.map(|(index, rule)| (&rule.source, CompiledRule::new(index, rule)));
             let mut table = BySource::new(conditions, trust_domain);
-            let BySource { exact, services, prefix, any, anonymous, .. } = &mut table;
+            let BySource { exact, services, prefix, namespaces, any, anonymous, .. } = &mut table;
             let named = [exact, services, prefix].into_iter().flat_map(|lists| lists.values_mut());
-            named.chain([any, anonymous]).for_each(|list| list.finish(CompiledRule::ways));
+            let patterns = namespaces.values_mut().flatten().map(|(_, list)| list);
+            named.chain(patterns).chain([any, anonymous]).for_each(|list| list.finish(CompiledRule::ways));
             table
         };
         Self {
@@ -62,6 +66,15 @@ impl Policy {
             deny: table(Action::Deny),
             allow: table(Action::Allow),
         }
+    }
+
+    /// For a mesh with pods: in a rule that allows, a pattern without a namespace matches only callers in `namespace`, that
+    /// of this sidecar, and those outside the cluster. Anybody with a namespace can choose a name that has a prefix.
+    #[must_use]
+    pub fn confined_to(mut self, namespace: Option<&str>) -> Self {
+        self.allow.reach = Reach::Within(namespace.map(Box::from));
+        self.fingerprint = xxh64(format!("{namespace:?}").as_bytes(), self.fingerprint);
+        self
     }
 
     /// Whether every request is allowed because no rules are configured. Then nothing is checked or counted.
@@ -177,8 +190,30 @@ pub(super) struct BySource<T> {
     prefix: FxHashMap<Box<str>, Shortlist<T>>,
     /// Distinct key lengths of `prefix`, longest first.
     prefix_lengths: Vec<usize>,
+    /// Patterns by the namespace that they name; those for all are under the empty name.
+    namespaces: FxHashMap<Box<str>, Vec<(NamespacePattern, Shortlist<T>)>>,
     pub(super) any: Shortlist<T>,
     anonymous: Shortlist<T>,
+    reach: Reach,
+}
+
+/// The names that `prefix` and `any` match.
+#[derive(Debug)]
+enum Reach {
+    Everywhere,
+    /// Those outside the cluster, and those of this namespace.
+    Within(Option<Box<str>>),
+}
+
+impl Reach {
+    fn includes(&self, name: &str) -> bool {
+        match self {
+            Self::Everywhere => true,
+            Self::Within(own) => {
+                !is_of_cluster(name) || (own.is_some() && namespace_of(name) == own.as_deref())
+            }
+        }
+    }
 }
 
 impl<T> BySource<T> {
@@ -192,6 +227,8 @@ impl<T> BySource<T> {
             services: FxHashMap::default(),
             prefix: FxHashMap::default(),
             prefix_lengths: Vec::new(),
+            namespaces: FxHashMap::default(),
+            reach: Reach::Everywhere,
             any: Shortlist::default(),
             anonymous: Shortlist::default(),
         };
@@ -203,6 +240,15 @@ impl<T> BySource<T> {
                     None => table.exact.entry(id.as_str().into()).or_default(),
                 },
                 RuleSource::ServicePrefix(prefix) => table.prefix.entry((**prefix).into()).or_default(),
+                RuleSource::InNamespace(pattern) => {
+                    let namespace = pattern.namespace.as_deref().unwrap_or_default();
+                    let lists = table.namespaces.entry(namespace.into()).or_default();
+                    let at = lists.iter().position(|(known, _)| known == pattern).unwrap_or(lists.len());
+                    if at == lists.len() {
+                        lists.push((pattern.clone(), Shortlist::default()));
+                    }
+                    &mut lists[at].1
+                }
                 RuleSource::Any => &mut table.any,
                 RuleSource::Anonymous => &mut table.anonymous,
             };
@@ -240,9 +286,32 @@ impl<T> BySource<T> {
         if exact.is_some() || !id.belongs_to(trust_domain) {
             return exact.or_else(wildcard);
         }
-        let of_service =
-            |name: &str| self.services.get(name).into_iter().chain(self.by_prefix(name)).find_map(&first_of);
-        id.service().and_then(of_service).or_else(|| first_of(&self.any))
+        let Some(name) = id.service() else { return first_of(&self.any) };
+        let named = self.services.get(name).and_then(&first_of);
+        let named = named.or_else(|| self.search_namespaces(name, action, &first_of));
+        if named.is_some() || !self.reach.includes(name) {
+            return named;
+        }
+        self.by_prefix(name).chain([&self.any]).find_map(&first_of)
+    }
+
+    /// Searches the patterns with a namespace. A shortened name may be of any, so all that deny count for it.
+    fn search_namespaces<'t>(
+        &'t self,
+        name: &str,
+        action: Action,
+        first_of: impl Fn(&'t Shortlist<T>) -> Option<&'t T>,
+    ) -> Option<&'t T> {
+        if self.namespaces.is_empty() {
+            return None;
+        }
+        let namespace = namespace_of(name);
+        if action == Action::Deny && namespace.is_none() && is_of_cluster(name) {
+            let all = self.namespaces.values().flatten();
+            return all.filter(|(pattern, _)| pattern.may_cover(name)).find_map(|(_, list)| first_of(list));
+        }
+        let near = namespace.into_iter().chain([""]).filter_map(|namespace| self.namespaces.get(namespace));
+        near.flatten().filter(|(pattern, _)| pattern.covers(name)).find_map(|(_, list)| first_of(list))
     }
 
     /// Returns the lists for the prefixes of `name`, longest prefix first.

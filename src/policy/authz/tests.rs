@@ -430,6 +430,7 @@ fn naive(
 ) -> Decision {
     let specificity = |source: &RuleSource| match source {
         RuleSource::Service(_) | RuleSource::Id(_) => 1000,
+        RuleSource::InNamespace(_) => 999,
         RuleSource::ServicePrefix(prefix) => prefix.len(),
         RuleSource::Anonymous => 1,
         RuleSource::Any => 0,
@@ -444,6 +445,9 @@ fn naive(
         (RuleSource::ServicePrefix(prefix), Some(caller)) => {
             caller.as_str().starts_with(&format!("spiffe://mesh.local/service/{prefix}"))
                 && caller.service().is_some()
+        }
+        (RuleSource::InNamespace(pattern), Some(caller)) => {
+            caller.trust_domain() == "mesh.local" && caller.service().is_some_and(|name| pattern.covers(name))
         }
         (RuleSource::Any, Some(caller)) => caller.trust_domain() == "mesh.local",
         (RuleSource::Id(id), Some(caller)) => id == caller,

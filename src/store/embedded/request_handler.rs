@@ -6,8 +6,9 @@ use bytes::Bytes;
 
 use super::{CALL_TIMEOUT, EmbeddedStore, MAX_CHANGES, WATCH_WAIT};
 use crate::{
-    Change, Command, Compacted, Key, Level, Request, Revision, Role, Scan,
+    Change, Command, Compacted, Key, Kv, Level, Outcome, Page, Request, Revision, Role, Scan,
     owners::{SIDECAR_AUTHOR, WriteClient},
+    pods::{Pod, PodRules},
     protocol::{self, Query, QueryResult, StoreReply},
     raft::{LeadershipCheck, Node},
     records::{RecordAccess, Requester},
@@ -16,6 +17,17 @@ use outrigger_peer::rpc::{Call, Refusal};
 use outrigger_rt::clock;
 
 impl EmbeddedStore {
+    /// Sets how this server treats pods. Only the first call has an effect; without one, there are no pods.
+    pub fn set_pod_rules(&self, rules: PodRules) {
+        // Set once, when the process starts.
+        let _ = self.inner.pod_rules.set(Arc::new(rules));
+    }
+
+    /// Returns the sender of `call` if it is a pod, according to `node`, the replica of this store.
+    pub(crate) fn pod(&self, call: &Call, node: &Node) -> Option<Pod> {
+        Pod::of(call, node, self.inner.pod_rules.get()?)
+    }
+
     /// Handles a command of another node to `node`, the replica of this store. `is_operator` is true for an operator's
     /// request.
     pub(crate) async fn handle_command(
@@ -25,6 +37,11 @@ impl EmbeddedStore {
         is_operator: bool,
     ) -> Result<Bytes, Refusal> {
         let command: Command = protocol::parse_request(call)?;
+        if let Some(why) =
+            self.pod(call, node).filter(|_| !is_operator).and_then(|pod| pod.refuse_command(&command))
+        {
+            return Ok(protocol::write(&StoreReply::<Outcome>::Denied(why)));
+        }
         let writer = WriteClient { node: call.from, caller: call.caller.as_ref(), is_operator };
         Ok(protocol::write(&match command.check().and_then(|()| self.check_replicable(&command.request)) {
             Ok(()) if matches!(command.request, Request::Admitted(_)) => {
@@ -49,7 +66,11 @@ impl EmbeddedStore {
         }
         let sender = WriteClient { node: call.from, caller: call.caller.as_ref(), is_operator };
         let reader = self.inner.owners.requester(sender, SIDECAR_AUTHOR);
-        Ok(protocol::write(&self.execute_query(node, &query, level, &reader).await))
+        let pod = self.pod(call, node).filter(|_| !is_operator);
+        if let Some(why) = pod.as_ref().and_then(|pod| pod.refuse_query(&query)) {
+            return Ok(protocol::write(&StoreReply::<QueryResult>::Denied(why)));
+        }
+        Ok(protocol::write(&self.execute_query(node, &query, level, &reader, pod.as_ref()).await))
     }
 
     pub(super) async fn execute_query(
@@ -58,6 +79,7 @@ impl EmbeddedStore {
         query: &Query,
         level: Level,
         reader: &Requester,
+        pod: Option<&Pod>,
     ) -> StoreReply<QueryResult> {
         if let Err(reply) = wait_for_level(node, level).await {
             return reply;
@@ -69,17 +91,23 @@ impl EmbeddedStore {
             return StoreReply::Denied(why);
         }
         let found = match query {
-            Query::Get(key) => Ok(QueryResult::Got(node.state().read(|kv| kv.get(key).cloned()))),
+            Query::Get(key) => Ok(QueryResult::Got(node.state().read(|kv| {
+                let entry = kv.get(key)?;
+                pod.map_or_else(|| Some(entry.clone()), |pod| pod.view(kv)(key, entry))
+            }))),
             Query::Scan { prefix, after, limit } => {
                 let scan = scan(prefix, after.as_ref(), *limit);
                 Ok(QueryResult::Page(node.state().read(|kv| {
                     let access = RecordAccess::new(kv, successor, reader);
-                    kv.scan_where(&scan, |key, entry| access.may_see(key, entry))
+                    match pod {
+                        None => kv.scan_where(&scan, |key, entry| access.may_see(key, entry)),
+                        Some(pod) => scan_for_pod(kv, &scan, &access, pod),
+                    }
                 })))
             }
             Query::Changes { prefix, after, wait_ms } => {
                 let wait = Duration::from_millis(u64::from(*wait_ms)).min(WATCH_WAIT);
-                self.changes_for(node, reader, prefix, *after, wait).await
+                self.changes_for(node, (reader, pod), prefix, *after, wait).await
             }
             Query::Past { revision, prefix, after, limit } => {
                 let scan = scan(prefix, after.as_ref(), *limit);
@@ -111,7 +139,7 @@ impl EmbeddedStore {
     async fn changes_for(
         &self,
         node: &Node,
-        reader: &Requester,
+        (reader, pod): (&Requester, Option<&Pod>),
         prefix: &str,
         mut after: Revision,
         wait: Duration,
@@ -133,7 +161,8 @@ impl EmbeddedStore {
                     before.iter().chain(after).all(|entry| access.may_watch(prefix, key, entry))
                 };
                 changes.retain(is_visible);
-            });
+                pod.map_or(Ok(()), |pod| pod.limit_changes(kv, (prefix, after), &mut changes))
+            })?;
             if !changes.is_empty() {
                 return Ok(QueryResult::Changes(changes, to));
             }
@@ -147,6 +176,14 @@ impl EmbeddedStore {
             }
         }
     }
+}
+
+fn scan_for_pod(kv: &Kv, scan: &Scan, access: &RecordAccess<'_>, pod: &Pod) -> Page {
+    let view = pod.view(kv);
+    let page = kv.scan_where(scan, |key, entry| access.may_see(key, entry) && view(key, entry).is_some());
+    let entries =
+        page.entries.iter().filter_map(|(key, entry)| Some((key.clone(), view(key, entry)?))).collect();
+    Page { entries, ..page }
 }
 
 fn scan(prefix: &str, after: Option<&Key>, limit: u32) -> Scan {

@@ -58,6 +58,7 @@ impl RpcHandler {
         let parts = &self.store.inner;
         let no_replica = || Refusal::new(StatusCode::NOT_FOUND, "this node has no replica of the store");
         let node = parts.node.clone().ok_or_else(no_replica)?;
+        self.admit_pod(&call, &node)?;
         if call.method.as_str().starts_with(RAFT_PREFIX) && !self.permissions.permits(call.from, &node) {
             let reason = "this service may not keep a replica of the store (store.servers)";
             return Err(Refusal::new(StatusCode::FORBIDDEN, reason));
@@ -112,6 +113,21 @@ impl RpcHandler {
                 }
             }
         }))
+    }
+
+    /// Refuses the methods that are not for pods. The others check each request.
+    fn admit_pod(&self, call: &Call, node: &Node) -> Result<(), Refusal> {
+        let method = call.method.as_str();
+        // Its orders require the operator token, which a mesh with pods always has; the members are no secret.
+        if matches!(method, COMMAND | QUERY | POSITION | FRESHNESS_METHOD | OPERATOR_REQUEST) {
+            return Ok(());
+        }
+        let Some(pod) = self.store.pod(call, node) else { return Ok(()) };
+        if method == quorum::FORWARD && pod.is_writer {
+            return Ok(());
+        }
+        let what = if method == quorum::FORWARD { "use keyspaces" } else { "act as a server" };
+        Err(Refusal::new(StatusCode::FORBIDDEN, pod.denial(what)))
     }
 
     /// Handles a call to the leaderless tier. The permissions are the same as for writes to the log.
