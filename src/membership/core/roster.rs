@@ -9,7 +9,7 @@ use std::{
 };
 
 use super::{
-    fact::Facts,
+    fact::{Facts, StoreRole},
     packet::{FactRecord, MAX_MEMBERS},
     view::{Member, MemberId, MemberState, MembershipView, Routable},
 };
@@ -41,17 +41,18 @@ pub struct MemberStatus {
 }
 
 /// What a member has proved on a connection: the holder of a certificate for `service` at `address` accepts requests at
-/// `endpoint`.
+/// `endpoint`, and has the role `store`.
 #[derive(Clone, Debug)]
 struct Proof {
     address: SocketAddr,
     service: Arc<str>,
     endpoint: Option<SocketAddr>,
+    store: Option<StoreRole>,
 }
 
 impl Proof {
     fn new(address: SocketAddr, facts: &Facts) -> Self {
-        Self { address, service: Arc::clone(&facts.service), endpoint: facts.endpoint }
+        Self { address, service: Arc::clone(&facts.service), endpoint: facts.endpoint, store: facts.store }
     }
 }
 
@@ -217,13 +218,29 @@ impl Roster {
         !self.needs_proof || self.proof(id).is_some_and(|(proof, facts)| proof.endpoint == facts.endpoint)
     }
 
-    /// Live members that accept requests or store RPCs, but have not proved their identity.
+    /// The proof of a member, if gossip says something else about its role as a server. Whoever has the gossip key can
+    /// forge that, so the proved role counts until the member has been asked.
+    fn outdated_server_proof(&self, id: MemberId) -> Option<&Proof> {
+        let (proof, facts) = self.proof(id).filter(|_| self.needs_proof)?;
+        let is_server = proof.store.iter().chain(&facts.store).any(|role| role.is_server);
+        (is_server && proof.store != facts.store).then_some(proof)
+    }
+
+    fn believed_facts(&self, id: MemberId) -> Option<Arc<Facts>> {
+        let facts = self.shared_facts.get(&id)?;
+        Some(match self.outdated_server_proof(id) {
+            Some(proof) => Arc::new(Facts { store: proof.store, ..Facts::clone(facts) }),
+            None => Arc::clone(facts),
+        })
+    }
+
+    /// Live members that accept requests or store RPCs, but have not proved their identity or their role as a server.
     pub fn unconfirmed(&self) -> impl Iterator<Item = (MemberId, SocketAddr)> {
         self.statuses.iter().filter_map(|(id, status)| {
             let facts = &self.records.get(id)?.facts;
             let needs_check = status.state.is_live()
-                && (facts.endpoint.is_some() || facts.store.is_some())
-                && !self.is_confirmed(*id);
+                && (((facts.endpoint.is_some() || facts.store.is_some()) && !self.is_confirmed(*id))
+                    || self.outdated_server_proof(*id).is_some());
             needs_check.then_some((*id, status.address))
         })
     }
@@ -321,7 +338,7 @@ impl Roster {
         let others = self.statuses.iter();
         let mut members: Vec<Arc<Member>> = others
             .map(|(id, status)| {
-                member(*id, status, self.shared_facts.get(id).cloned(), self.routable(*id, status, now))
+                member(*id, status, self.believed_facts(*id), self.routable(*id, status, now))
             })
             .collect();
         members.push(member(self.own, own, Some(Arc::new(record.facts.clone())), own_routable));

@@ -107,6 +107,35 @@ fn authentication_covers_the_presented_facts_and_not_newer_gossiped_ones() {
 }
 
 #[test]
+fn the_role_of_a_server_changes_only_when_the_member_has_presented_it() {
+    let server = facts("n1").store.unwrap();
+    let (client, moved) = (StoreRole { is_server: false, ..server }, ([10, 0, 0, 66], 7947).into());
+    let changes = [
+        (server, Some(StoreRole { founded: Some(7), ..server })),
+        (server, Some(StoreRole { address: moved, ..server })),
+        (server, Some(client)),
+        (server, None),
+        (client, Some(server)),
+    ];
+    for (before, after) in changes {
+        let (mut roster, alive) = (Roster::new(OWN, true), sight(MemberState::Alive));
+        let state = |roster: &Roster| {
+            let view = roster.view(&alive, &record(0, facts("own")), &|_| None, &BTreeMap::new(), at(0));
+            (view.member(MemberId(1)).unwrap().facts.as_ref().unwrap().store, roster.unconfirmed().count())
+        };
+        let first = record(1, Facts { store: Some(before), ..facts("n1") });
+        roster.merge_facts(&first);
+        roster.set_status(MemberId(1), alive, at(0));
+        roster.confirm(alive.address, &first, at(0));
+        let next = FactRecord { sequence: 2, ..record(1, Facts { store: after, ..facts("n1") }) };
+        assert!(roster.merge_facts(&next));
+        assert_eq!(state(&roster), (Some(before), 1));
+        roster.confirm(alive.address, &next, at(1));
+        assert_eq!(state(&roster), (after, 0));
+    }
+}
+
+#[test]
 fn older_facts_are_ignored() {
     let mut roster = roster(1);
     let newer = FactRecord { sequence: 5, ..record(1, facts("new")) };
