@@ -5,9 +5,10 @@ use std::{collections::BTreeSet, net::SocketAddr, pin::pin, sync::Arc, time::Dur
 use tokio::{sync::watch, time::sleep};
 
 use super::startup::RunError;
+use outrigger_certificates::ServerListFollower;
 use outrigger_changes::{EntriesForPods, KUBERNETES_OWNERSHIP_RULES, OWNERSHIP_RULES};
 use outrigger_config::Config;
-use outrigger_identity::MeshTls;
+use outrigger_identity::{IdentitySource, MeshTls};
 use outrigger_membership::{
     Handle, Member, MemberId, MemberState, Membership, MembershipView, StoreRole, VotingSeeds,
 };
@@ -16,12 +17,11 @@ use outrigger_peer::rpc::VerifiedNodes;
 use outrigger_process::{
     Members,
     state::{Process, ProcessState, run_until},
-    tenants::Tenants,
 };
 use outrigger_rt::Phase;
 use outrigger_store::{
-    Agreement, Backend, EtcdService, Peer, PeerKeyspaces, PeerState, PodRules, Quorum, QuorumStatus, Seeds,
-    ServiceParams, Store, StoreMode, StoreService,
+    Agreement, Backend, EmbeddedStore, EtcdService, Peer, PeerKeyspaces, PeerState, PodRules, Quorum,
+    QuorumStatus, Seeds, ServiceParams, Store, StoreMode, StoreService,
 };
 use outrigger_telemetry::metrics::{QuorumMetrics, QuorumStats, Registry};
 use outrigger_types::Feature;
@@ -73,7 +73,7 @@ pub(super) async fn open(
         id: membership.id().0,
         node: Arc::clone(&gossip.node),
         cluster: Arc::clone(&gossip.cluster),
-        mesh,
+        mesh: mesh.clone(),
         peers: peers_rx,
         promise_dir: gossip.data_dir.clone(),
         store: params.clone(),
@@ -91,8 +91,17 @@ pub(super) async fn open(
         founded: None,
         keyspaces: params.keyspaces.digest(),
     };
+    let store = service.embedded();
+    let follower = match (bundle.identity.as_ref().map(|identity| &identity.source), mesh) {
+        (Some(IdentitySource::Builtin(config)), Some(mesh)) => {
+            let services = store.server_services().clone();
+            Some(ServerListFollower::open(services, config.clone(), mesh, membership.view()).await)
+        }
+        _ => None,
+    };
     let facts = StoreFacts { role, store_id: service.store_id() };
     let peer_sync = PeerSync {
+        store,
         view: membership.view(),
         members: membership.handle(),
         seeds,
@@ -103,13 +112,13 @@ pub(super) async fn open(
         agreement: Agreement::new(params.keyspaces),
         metrics: QuorumMetrics::resolve(registry),
     };
-    Ok(Some(OpenedStore::Embedded(Box::new((service, facts, peer_sync)))))
+    Ok(Some(OpenedStore::Embedded(Box::new((service, facts, peer_sync, follower)))))
 }
 
 /// The sidecar's part in the store, before it is started.
 pub(super) enum OpenedStore {
     /// The embedded store of the mesh.
-    Embedded(Box<(StoreService, StoreFacts, PeerSync)>),
+    Embedded(Box<(StoreService, StoreFacts, PeerSync, Option<ServerListFollower>)>),
     Etcd(EtcdService),
 }
 
@@ -119,7 +128,13 @@ pub(super) fn start(opened: OpenedStore, process: &mut Process) -> (Store, Optio
     let Process { drain, tasks, mesh_thread: heart, state, .. } = process;
     match opened {
         OpenedStore::Embedded(embedded) => {
-            let (service, facts, peer_sync) = *embedded;
+            let (service, facts, peer_sync, follower) = *embedded;
+            if let Some(follower) = follower {
+                tasks.spawn(
+                    "services of the servers",
+                    run_until(drain.watch(), Phase::Stopped, follower.run()),
+                );
+            }
             let store = service.store();
             if let Some(embedded) = store.embedded() {
                 embedded.set_pod_rules(PodRules {
@@ -179,6 +194,7 @@ fn quorum_numbers(status: &QuorumStatus) -> QuorumStats {
 
 /// Passes members of the mesh to the store.
 pub(super) struct PeerSync {
+    store: EmbeddedStore,
     view: Members,
     members: Handle,
     seeds: watch::Sender<Seeds>,
@@ -191,42 +207,61 @@ pub(super) struct PeerSync {
 }
 
 impl PeerSync {
-    /// Updates the store whenever the members or their authenticated services change, and reports members with other
-    /// keyspaces in the metrics.
+    /// Updates the store whenever the members, their authenticated services or those of the servers change, and reports
+    /// members with other keyspaces in the metrics.
     async fn run(mut self, state: Arc<ProcessState>) {
         let mut tenants = state.tenants.changes();
         let mut resolving = pin!(resolve_seeds(&self.voting, self.store_id.clone(), Duration::ZERO));
-        let mut has_new_seeds = false;
+        let mut server_list = self.store.server_services().list();
+        // Whether the store must look at the peers again, although they may be the same.
+        let mut must_resend = false;
         loop {
             let view = Arc::clone(&self.view.borrow_and_update());
-            self.verified.extend(authenticated(&view).filter_map(|member| {
+            let members: Vec<&Member> = self.authenticated(&view).collect();
+            self.verified.extend(members.iter().filter_map(|member| {
                 let facts = member.facts.as_ref()?;
                 Some((member.id.0, Arc::clone(&facts.service)))
             }));
             self.metrics.set_disagreeing(
-                self.agreement.compare(authenticated(&view).filter_map(|member| announced_keyspaces(member))),
+                self.agreement.compare(members.iter().filter_map(|member| announced_keyspaces(member))),
             );
-            let all = authenticated(&view).filter_map(|member| member.facts.as_ref());
-            let servers = all.filter(|facts| facts.store.is_some_and(|role| role.is_server));
+            let services = self.store.server_services();
+            let all = members.iter().filter_map(|member| member.facts.as_ref());
+            let servers = all.filter(|facts| {
+                facts.store.is_some_and(|role| role.is_server) && services.admits(&facts.service)
+            });
             state.tenants.announce_servers(servers.map(|facts| Arc::clone(&facts.service)).collect());
-            let peers: Vec<Peer> = authenticated(&view)
-                .filter_map(|member| peer(member, &self.seeds.borrow(), &state.tenants))
-                .collect();
+            let may_serve = |service: &str| services.admits(service) && state.tenants.may_be_server(service);
+            let peers: Vec<Peer> =
+                members.iter().filter_map(|member| peer(member, &self.seeds.borrow(), may_serve)).collect();
             self.peers.send_if_modified(|last| {
                 let before = std::mem::replace(last, Arc::new(peers));
-                std::mem::take(&mut has_new_seeds) || before != *last
+                std::mem::take(&mut must_resend) || before != *last
             });
             tokio::select! {
                 changed = self.view.changed() => if changed.is_err() { return },
                 Ok(()) = tenants.changed() => {}
+                Ok(()) = server_list.changed() => must_resend = true,
                 seeds = &mut resolving => {
                     // No await until the peers are sent, which must mark the same nodes as seeds.
-                    has_new_seeds = self.seeds.send_replace(seeds.clone()) != seeds;
+                    must_resend = self.seeds.send_replace(seeds.clone()) != seeds;
                     resolving.set(resolve_seeds(&self.voting, self.store_id.clone(), RESOLVE_INTERVAL));
                 }
                 unverified = self.verified.wait_for_unverified() => self.members.request_handshakes(unverified.into_iter().map(MemberId)),
             }
         }
+    }
+
+    /// Authenticated members, and this sidecar. One that has taken the ID of a server is left out, so that the server
+    /// counts as gone.
+    fn authenticated<'a>(&self, view: &'a MembershipView) -> impl Iterator<Item = &'a Member> {
+        let is_impostor = |member: &Member| {
+            member.facts.as_ref().is_some_and(|facts| self.store.is_impostor(member.id.0, &facts.service))
+        };
+        let members = view.members.iter().map(AsRef::as_ref);
+        members.filter(move |member: &&Member| {
+            view.own == Some(member.id) || (member.is_identified && !is_impostor(member))
+        })
     }
 }
 
@@ -247,11 +282,6 @@ fn store_seeds(voting: &VotingSeeds, resolved: Vec<(String, BTreeSet<SocketAddr>
     Seeds { knew_servers, knew_store, ..Seeds::new(resolved, own) }
 }
 
-/// Authenticated members, and this sidecar.
-fn authenticated(view: &MembershipView) -> impl Iterator<Item = &Arc<Member>> {
-    view.members.iter().filter(|member| member.is_identified || view.own == Some(member.id))
-}
-
 /// The keyspaces of a member that is not dead.
 fn announced_keyspaces(member: &Member) -> Option<PeerKeyspaces<'_>> {
     let facts = member.facts.as_ref()?;
@@ -260,14 +290,14 @@ fn announced_keyspaces(member: &Member) -> Option<PeerKeyspaces<'_>> {
     Some(PeerKeyspaces { id: member.id.0, name: &facts.node, digest })
 }
 
-fn peer(member: &Member, seeds: &Seeds, tenants: &Tenants) -> Option<Peer> {
+fn peer(member: &Member, seeds: &Seeds, may_serve: impl Fn(&str) -> bool) -> Option<Peer> {
     let facts = member.facts.as_ref()?;
     let role = facts.store?;
     Some(Peer {
         id: member.id.0,
         name: Arc::clone(&facts.node),
         address: role.address,
-        is_server: role.is_server && tenants.may_be_server(&facts.service),
+        is_server: role.is_server && may_serve(&facts.service),
         is_seed: seeds.addresses.contains(&member.address),
         store: role.founded,
         state: match member.state {

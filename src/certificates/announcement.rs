@@ -67,7 +67,10 @@ pub(super) fn servers(view: &MembershipView, store: Option<&Store>) -> Vec<Socke
 }
 
 /// Mark and address of each server that `counts`, this one first.
-fn announced(view: &MembershipView, counts: impl Fn(MemberId) -> bool) -> Vec<(String, Option<SocketAddr>)> {
+pub(super) fn announced(
+    view: &MembershipView,
+    counts: impl Fn(MemberId) -> bool,
+) -> Vec<(String, Option<SocketAddr>)> {
     let mut found = Vec::new();
     for member in &view.members {
         let is_own = view.own == Some(member.id);

@@ -22,7 +22,7 @@ use outrigger_peer::{
 };
 use outrigger_process::state::{Process, ProcessState};
 use outrigger_rt::{Phase, clock};
-use outrigger_store::Store;
+use outrigger_store::{EmbeddedStore, Store};
 use outrigger_telemetry::metrics::CaCopyMetrics;
 use outrigger_types::{Mono, error_chain};
 
@@ -60,6 +60,9 @@ impl Hosted {
         }
         let replica =
             store.filter(|_| location.is_replicated).map(|store| Replica::new(Arc::clone(&authority), store));
+        if let Some(store) = replica.as_ref().and_then(|replica| replica.store.embedded()) {
+            orders.server_list.get_or_init(|| store.server_services().list());
+        }
         if replica.is_none() {
             copy::start(Arc::clone(&authority), store, process);
         }
@@ -147,7 +150,7 @@ impl AuthorityTask {
             }
         };
         let parts = if admitted.is_server { self.parts().await? } else { None };
-        let welcome = mesh.map(|mesh| mesh.welcome(&admitted.signed, &self.servers(), parts));
+        let welcome = mesh.map(|mesh| mesh.welcome(&admitted.signed, &self.servers(), parts, self.store()));
         Ok((admitted.signed, welcome))
     }
 
@@ -181,7 +184,7 @@ impl AuthorityTask {
         for (pod, result) in pods.iter().zip(results) {
             let parts = if pod.is_server { self.parts().await? } else { None };
             decisions.push(result.map_err(NotAdmitted::Authority).map(|signed| {
-                let welcome = mesh.welcome(&signed, &servers, parts);
+                let welcome = mesh.welcome(&signed, &servers, parts, self.store());
                 (signed, Some(welcome))
             }));
         }
@@ -194,6 +197,11 @@ impl AuthorityTask {
         let file = self.location.key_file.clone();
         let key = with_authority(&self.authority, move |_| MasterKey::read(&file)).await?;
         Ok(Some(AuthorityParts { key: key.reveal(), records: replica.records() }))
+    }
+
+    /// The store of a replicated authority.
+    fn store(&self) -> Option<&EmbeddedStore> {
+        self.replica.as_ref()?.store.embedded()
     }
 
     fn servers(&self) -> Vec<SocketAddr> {

@@ -16,6 +16,7 @@ pub mod outside;
 mod removal;
 mod replica;
 mod revocation;
+mod server_list;
 mod settled;
 mod welcome;
 
@@ -55,6 +56,7 @@ pub use self::{
     announcement::{Announcement, follow_trust},
     hosted::Hosted,
     removal::{RemovalError, Remover},
+    server_list::ServerListFollower,
 };
 pub use outrigger_peer::{PodIdentity, ReviewError, TokenReviewer};
 pub use outrigger_types::TRUST_TAG;

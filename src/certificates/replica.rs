@@ -94,6 +94,9 @@ impl Replica {
         }
         for _ in 0..MAX_ATTEMPTS {
             self.read().await?;
+            if let Some(store) = self.store.embedded() {
+                store.derive_server_list();
+            }
             let (records, last) = (Arc::clone(&self.records), self.merged);
             let merging = with_authority(&self.authority, move |authority| {
                 // Read first, so that a later change leads to another merge.

@@ -11,7 +11,7 @@ use outrigger_peer::{
     NotAdmitted,
     joining::{AuthorityParts, Explanation, Role, Settings, Welcome},
 };
-use outrigger_store::Backend;
+use outrigger_store::{Backend, EmbeddedStore};
 use outrigger_types::error_chain;
 
 /// The mesh as this sidecar knows it.
@@ -45,7 +45,7 @@ impl MeshParts {
             return Err(unsupported("the server has not stored the current gossip key", hint));
         }
         let view = members.view();
-        if seeds(&view).is_empty() {
+        if seeds(&view, None).is_empty() {
             return Err(NotAdmitted::Later("the server is starting".to_owned()));
         }
         Ok(Self { config, view, keys })
@@ -65,12 +65,13 @@ impl MeshParts {
         }))
     }
 
-    /// With `authority`, the new member becomes a server.
+    /// With `authority`, the new member becomes a server. `store` is that of a replicated authority.
     pub(super) fn welcome(
         &self,
         signed: &Signed,
         servers: &[SocketAddr],
         authority: Option<AuthorityParts>,
+        store: Option<&EmbeddedStore>,
     ) -> Welcome {
         let Self { config, view, keys } = self;
         let Signed { leaf, certificate, bundle, crl } = signed.clone();
@@ -87,7 +88,7 @@ impl MeshParts {
             service: leaf.identity.service().unwrap_or_default().to_owned(),
             node: leaf.node.map(|node| node.to_string()).unwrap_or_default(),
             trust_domain: leaf.identity.trust_domain().to_owned(),
-            seeds: seeds(view),
+            seeds: seeds(view, store),
             servers: servers.iter().map(ToString::to_string).collect(),
             operator_key: config.admin.access.operator.map(|key| key.to_string()),
             role,
@@ -96,17 +97,19 @@ impl MeshParts {
             common,
         };
         let gossip_keys = keys.iter().map(|key| key.expose().to_owned()).collect();
-        Welcome { certificate, bundle, crl, gossip_keys, settings, authority }
+        let server_services = store.and_then(|store| store.server_services().list().borrow().clone());
+        Welcome { certificate, bundle, crl, gossip_keys, settings, authority, server_services }
     }
 }
 
 /// This sidecar, then other servers of the store.
-fn seeds(view: &MembershipView) -> Vec<String> {
+fn seeds(view: &MembershipView, store: Option<&EmbeddedStore>) -> Vec<String> {
     let (own, others): (Vec<_>, Vec<_>) = view.members.iter().partition(|member| view.own == Some(member.id));
     let servers = others.into_iter().filter(|member| {
         let is_server =
             member.facts.as_ref().and_then(|facts| facts.store).is_some_and(|role| role.is_server);
-        is_server && member.is_identified && member.state == MemberState::Alive
+        let is_believed = store.is_none_or(|store| store.is_server(member.id.0));
+        is_server && is_believed && member.is_identified && member.state == MemberState::Alive
     });
     own.into_iter().chain(servers).take(MAX_SEEDS).map(|member| member.address.to_string()).collect()
 }

@@ -17,7 +17,10 @@ use outrigger_identity::{
     ca::{Authority, Existing, KeyRequest, MasterKey, NameClash, PrivateKeyPem, make_directory},
 };
 use outrigger_membership::{GossipKey, store_keys};
-use outrigger_peer::joining::{JoinRequest, Role, Settings, Welcome};
+use outrigger_peer::{
+    ServerList,
+    joining::{JoinRequest, Role, Settings, Welcome},
+};
 use outrigger_rt::clock;
 use outrigger_types::error_chain;
 
@@ -109,10 +112,11 @@ pub(super) fn install(
     machine: &Machine,
     origin: Origin,
 ) -> Result<Settings, Failure> {
-    let Answer { welcome: Welcome { settings, authority, .. }, identity, keys } = answer;
+    let Answer { welcome: Welcome { settings, authority, server_services, .. }, identity, keys } = answer;
     let (layout, ip) = (machine.layout(), machine.advertised_ip(first_seed(&settings))?);
     setup.start_writing()?;
     CertificateDir::new(&layout.state.join(IDENTITY)).write(&identity)?;
+    write_server_list(server_services.as_ref(), &layout.state.join(IDENTITY))?;
     let primary = keys.first().ok_or_else(|| Failure::failed("the server has sent no gossip key"))?;
     write_line(&layout.config.join(GOSSIP_KEY), primary.expose(), Existing::Keep)?;
     if keys.len() > 1 {
@@ -137,7 +141,7 @@ pub(super) fn rejoin_if_needed(args: &JoinArgs, config: &Config) -> Result<bool,
     let IdentitySource::Builtin(Builtin { dir, authority: None, .. }) = &params.source else {
         return Ok(false);
     };
-    let (marker, dir) = (dir.with_extension("attempt"), CertificateDir::new(dir));
+    let (marker, path, dir) = (dir.with_extension("attempt"), dir, CertificateDir::new(dir));
     let is_valid =
         |files: &PemFiles| Material::read(files, &params.domain, &params.own, clock::wall()).is_ok();
     let stored = dir.read().ok().flatten();
@@ -164,6 +168,7 @@ pub(super) fn rejoin_if_needed(args: &JoinArgs, config: &Config) -> Result<bool,
         write_keyring(data_dir, &keys)?;
     }
     dir.write(&identity)?;
+    write_server_list(welcome.server_services.as_ref(), path)?;
     // A marker that stays does no harm.
     let _ = std::fs::remove_file(marker);
     Ok(true)
@@ -251,6 +256,11 @@ pub(super) fn parse_servers(list: &str) -> Result<Vec<ServerAddress>, Failure> {
 pub(super) fn write_keyring(data_dir: &std::path::Path, keys: &[GossipKey]) -> Result<(), Failure> {
     make_directory(data_dir)?;
     store_keys(data_dir, keys).map_err(|error| Failure::failed(error_chain(&error)))
+}
+
+fn write_server_list(list: Option<&ServerList>, directory: &std::path::Path) -> Result<(), Failure> {
+    ServerList::write(list, directory)
+        .map_err(|error| Failure::failed(format!("cannot write to {}: {error}", directory.display())))
 }
 
 /// Covers the start of a server, and an election.

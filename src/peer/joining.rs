@@ -6,7 +6,10 @@ use bytes::Bytes;
 use http::{Request, StatusCode, header::HOST};
 use serde::{Deserialize, Serialize};
 
-use super::protocol::{JOIN_PATH, PODS_PATH};
+use super::{
+    ServerList,
+    protocol::{JOIN_PATH, PODS_PATH},
+};
 use outrigger_client::http1::{self, BodyLimit, Limits};
 use outrigger_identity::{
     Alpn, AuthorityClientTls, ServerAddress, TlsRefusal,
@@ -66,6 +69,9 @@ pub struct Welcome {
     pub settings: Settings,
     /// Only for a server.
     pub authority: Option<AuthorityParts>,
+    /// The services that may run servers; `None` from an authority without replicas, or of an earlier release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server_services: Option<ServerList>,
 }
 
 /// The settings that a member gets from its mesh. None is secret.

@@ -12,6 +12,7 @@ mod review;
 pub mod rpc;
 mod schedule;
 mod server;
+mod server_list;
 mod source;
 mod token_bucket;
 
@@ -21,8 +22,10 @@ pub use outrigger_identity::ca::{Phase as MeshPhase, Published as Bundle};
 pub use review::{PodAdmission, PodIdentity, ReviewError, TokenReviewer};
 pub use schedule::{backoff, fetch_interval, is_due, renew_at, validity_period};
 pub use server::{CaService, Decision, NotAdmitted, Orders, PodOrder, ServiceError, ServiceParams};
+pub use server_list::ServerList;
 pub use source::{
     CaClientError, CertificateRequest, CertificateSource, Credential, IssuedCertificate, SourceError,
+    servers::fetch_server_list,
 };
 
 /// Formats an error with its cause.

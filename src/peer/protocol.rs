@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use outrigger_identity::ca::Signed;
+use super::ServerList;
+use outrigger_identity::ca::{Published, Signed};
 
 /// POST: request a certificate.
 pub(super) const CERTIFICATES_PATH: &str = "/v1/certificates";
@@ -35,6 +36,16 @@ pub(super) struct SigningRequest {
     /// Requested lifetime. The authority may grant less.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) ttl_seconds: Option<u64>,
+}
+
+/// The trust bundle.
+#[derive(Debug, Serialize)]
+pub(super) struct BundleResponse<'a> {
+    #[serde(flatten)]
+    pub(super) bundle: &'a Published,
+    /// Only from a replicated authority.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) server_services: Option<ServerList>,
 }
 
 /// A signed certificate.

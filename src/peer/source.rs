@@ -1,6 +1,8 @@
 //! Obtains certificates: from the authority on the local disk, or from one over the network, with one request per
 //! connection and a time limit.
 
+pub(super) mod servers;
+
 use std::{fmt::Write as _, sync::Arc, time::Duration};
 
 use bytes::Bytes;

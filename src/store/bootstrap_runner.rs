@@ -20,7 +20,8 @@ use super::{
 use outrigger_peer::rpc::{Lane, RpcTarget};
 use outrigger_rt::{clock, random};
 use outrigger_store_core::bootstrap::{
-    Bootstrap, Config, DiskState, Expect, Input, LivePeer, LocalNode, Message, Output, Promise, Proposal,
+    Bootstrap, Config, DiskState, Expect, Input, LivePeer, LocalNode, Message, Obstacle, Output, Promise,
+    Proposal,
 };
 use outrigger_types::Mono;
 
@@ -34,6 +35,10 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_IN_FLIGHT: usize = 64;
 /// A node counts after it has been known for this long.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
+
+/// Why a server starts no store while only clients have one.
+const REMEMBERED_STORE: &str = "members belong to a store, but no server that runs has it. Start its servers; without \
+    any, stop this one and run `outrigger raft snapshot restore`";
 
 /// A message from another node, with the id of its sender.
 pub(super) type InboundMessage = (u64, Message);
@@ -79,13 +84,17 @@ impl BootstrapRunner {
         let (config, me) = self.setup(expect);
         let mut machine = Bootstrap::new(me, config, disk_state, random::seeded(own_id), clock::now());
         let mut calls = JoinSet::new();
+        let mut reported_epoch = None;
         self.update_peers(&mut machine, own_id);
         loop {
+            self.report_later_epoch(&mut reported_epoch);
             if let Err(error) = self.execute_pending(&mut machine, &mut calls).await {
                 return BootstrapExit::Disk(error);
             }
-            *self.store.obstacle() =
-                machine.obstacle().map(|obstacle| self.seeds.borrow().explain(obstacle, self.expect));
+            *self.store.obstacle() = machine.obstacle().map(|obstacle| match obstacle {
+                Obstacle::OnlyJoins if self.is_store_remembered() => REMEMBERED_STORE.to_owned(),
+                obstacle => self.seeds.borrow().explain(obstacle, self.expect),
+            });
             if let Some(store) = self.needs_readmission {
                 return BootstrapExit::NeedsReadmission(store);
             }
@@ -115,8 +124,41 @@ impl BootstrapRunner {
     fn setup(&self, expect: Expect) -> (Config, LocalNode) {
         let (seeds, inner) = (self.seeds.borrow(), &self.store.inner);
         let Seeds { quorum, includes_self: is_seed, knew_store, .. } = *seeds;
+        let expect = if self.is_store_remembered() { Expect::Never } else { expect };
         let config = Config { expect, settle_time: SETTLE_TIME, seeds: seeds.list(), quorum, knew_store };
         (config, LocalNode { node: inner.own_id, eligible: inner.node.is_some(), is_seed })
+    }
+
+    /// Returns whether the store of `peer` is taken for that of the mesh. Where the servers are known, no other member
+    /// can lead this node into a store or a later epoch.
+    fn is_believed(&self, peer: &Peer) -> bool {
+        peer.is_server || !self.store.server_services().is_restricted()
+    }
+
+    /// Returns whether a member that is not believed has a store. That is enough not to start a second one.
+    fn is_store_remembered(&self) -> bool {
+        let peers = Arc::clone(&self.peers.borrow());
+        peers
+            .iter()
+            .any(|peer| peer.state == PeerState::Alive && peer.store.is_some() && !self.is_believed(peer))
+    }
+
+    /// On the leader, logs once that clients are in a later epoch of its store, so that it rejects their requests.
+    fn report_later_epoch(&self, reported: &mut Option<StoreId>) {
+        let Some(own) = self.label.store.filter(|_| self.store.as_leader().is_some()) else { return };
+        let peers = Arc::clone(&self.peers.borrow());
+        let ahead = peers.iter().filter(|peer| peer.state == PeerState::Alive && !self.is_believed(peer));
+        let ahead = ahead.filter_map(|peer| Some((StoreId(peer.store?), &peer.name)));
+        let latest = ahead.filter(|(store, _)| own.is_before(*store)).max();
+        if let Some((store, node)) = latest.filter(|(store, _)| *reported < Some(*store)) {
+            *reported = Some(store);
+            tracing::warn!(
+                %node,
+                epoch = store.epoch(),
+                "a client is in a later epoch of the store than its servers, and cannot use it: on the client, stop the \
+                 sidecar and delete the file `founding` in `mesh.data_dir`"
+            );
+        }
     }
 
     /// Executes all pending actions.
@@ -130,7 +172,14 @@ impl BootstrapRunner {
     fn update_peers(&mut self, machine: &mut Bootstrap, own_id: u64) {
         let peers = Arc::clone(&self.peers.borrow_and_update());
         let alive = peers.iter().filter(|peer| peer.id != own_id && peer.state == PeerState::Alive);
-        machine.handle(Input::Peers(alive.map(live_peer).collect()), clock::now());
+        let live = alive.map(|peer| LivePeer {
+            node: peer.id,
+            eligible: peer.is_server && !peer.is_draining,
+            founded: peer.store.filter(|_| self.is_believed(peer)).map(StoreId),
+            since: peer.since,
+            is_seed: peer.is_seed,
+        });
+        machine.handle(Input::Peers(live.collect()), clock::now());
     }
 
     async fn execute(
@@ -249,14 +298,4 @@ impl BootstrapRunner {
 /// Returns a node in the form stored in the log.
 pub(super) fn voter(peer: &Peer) -> Voter {
     Voter { address: peer.address, name: peer.name.as_ref().to_owned(), zone: peer.zone.as_ref().to_owned() }
-}
-
-fn live_peer(peer: &Peer) -> LivePeer {
-    LivePeer {
-        node: peer.id,
-        eligible: peer.is_server && !peer.is_draining,
-        founded: peer.store.map(StoreId),
-        since: peer.since,
-        is_seed: peer.is_seed,
-    }
 }

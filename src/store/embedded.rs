@@ -2,11 +2,13 @@
 //! requests to such a node. A replica that is not the leader forwards a write to the leader, once.
 
 mod admission;
+mod authority_records;
 mod long_history;
 mod node_calls;
 mod past;
 mod request_handler;
 mod server_selection;
+mod servers;
 mod status;
 
 use std::{
@@ -44,6 +46,7 @@ use super::{
     protocol::{COMMAND, QUERY, Query, QueryResult, StoreReply},
     raft::Node,
     records::{self, Requester},
+    writers::ServerPermissions,
 };
 use outrigger_peer::rpc::{Caller, Lane, RpcError, transfer_time};
 use outrigger_rt::clock;
@@ -118,6 +121,8 @@ pub(super) struct StoreInner {
     pub(super) quorum: Quorum,
     /// Rules for writes of entries that concern other services.
     pub(super) owners: Owners,
+    /// Who may be a server.
+    pub(super) permissions: ServerPermissions,
     pub(super) admission: Admission,
     /// Long history of such entries. `None` on a node without a replica.
     pub(super) history: Option<Arc<HistoryStore>>,
@@ -199,6 +204,11 @@ impl EmbeddedStore {
         command.check()?;
         self.check_replicable(&command.request)?;
         self.inner.quorum.refuse_request(&command.request)?;
+        if let Some(why) =
+            authority_records::refuse_request(&command.request).filter(|_| self.hides_authority())
+        {
+            return Err(StoreError::Denied(why));
+        }
         let transfer_time = match &command.request {
             Request::Transact(transaction) | Request::Admitted(transaction) => {
                 transfer_time(transaction.size())
@@ -261,6 +271,11 @@ impl EmbeddedStore {
         {
             result = Err(StoreError::Denied(why));
         }
+        if let Ok(found) = &mut result
+            && self.hides_authority()
+        {
+            authority_records::redact(found);
+        }
         self.inner.meters.record_request(operation, &result);
         result
     }
@@ -272,6 +287,9 @@ impl EmbeddedStore {
         wait: Duration,
     ) -> Result<QueryResult, StoreError> {
         self.inner.quorum.refuse_query(query)?;
+        if let Some(why) = authority_records::refuse_query(query).filter(|_| self.hides_authority()) {
+            return Err(StoreError::Denied(why));
+        }
         let reader = self.requester();
         let limit = REQUEST_TIMEOUT + wait;
         let call_limit = TimeLimit::PerServer(CALL_TIMEOUT + wait);

@@ -40,6 +40,7 @@ mod recover;
 mod replica_metrics;
 mod resealing;
 mod seeds;
+mod server_services;
 mod service;
 mod status;
 mod traits;
@@ -82,6 +83,7 @@ pub use quorum::{
 pub use raft::MAX_SNAPSHOT;
 pub use recover::{DiskOwner, NewEpoch, Position, RecordedMember, inspect, recover};
 pub use seeds::Seeds;
+pub use server_services::ServerServices;
 pub use service::{ServiceParams, StartError, StoreService};
 pub use status::{QuotaUse, Replica, StoreStatus, VoterShortage, Warnings};
 pub use traits::{

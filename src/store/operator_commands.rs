@@ -193,10 +193,12 @@ impl EmbeddedStore {
         for (id, member) in status.members() {
             membership.nodes.insert(*id, NodeEntry { name: member.name.clone(), ..entry(&status, *id) });
         }
+        // Without an operator token, a command may come from the very member that it adds.
+        let is_by_operator = parts.owners.refuse_membership_change(false).is_some();
         for peer in parts.peers.borrow().iter() {
             let entry = NodeEntry {
                 name: peer.name.as_ref().to_owned(),
-                is_server: peer.is_server,
+                is_server: peer.is_server && (is_by_operator || parts.permissions.permits(peer.id, node)),
                 is_current_epoch: peer.store.is_none_or(|store| parts.fence.is_replica_store(store)),
                 is_alive: peer.state == PeerState::Alive,
                 ..entry(&status, peer.id)

@@ -15,7 +15,7 @@ pub struct Peer {
     pub name: Arc<str>,
     /// Address of its store.
     pub address: SocketAddr,
-    /// Whether it may become a voter.
+    /// Whether it says that it may become a voter, and its service may run servers.
     pub is_server: bool,
     /// Whether it is one of the configured addresses for joining the mesh.
     pub is_seed: bool,

@@ -120,7 +120,7 @@ impl StoreService {
             .until_stopped();
         let caller = Caller::with_verified_nodes(&own, anyone, Arc::clone(&verified_nodes));
         let permissions =
-            ServerPermissions::new(&params.servers, owners.identity.clone(), Arc::clone(&verified_nodes));
+            ServerPermissions::new(&params, owners.identity.as_ref(), Arc::clone(&verified_nodes));
         let (meters, fence) = (Arc::<StoreMeters>::default(), Fence::new(None, None));
         let is_server = params.mode == StoreMode::Server;
         let node = is_server.then(|| Node::new(id, Arc::clone(&meters)));
@@ -137,6 +137,7 @@ impl StoreService {
             fence,
             meters,
             owners,
+            permissions: permissions.clone(),
             admission: Admission::default(),
             history: is_server.then(|| Arc::new(HistoryStore::new(concerns.history_prefixes))),
             other_handler: OnceLock::new(),
@@ -166,7 +167,7 @@ impl StoreService {
         let voters = node.map(|node| Voters {
             node,
             store: store.clone(),
-            permissions: permissions.clone(),
+            permissions,
             target: if params.bootstrap_expect == 5 { VoterTarget::Five } else { VoterTarget::Auto },
             expected: params.bootstrap_expect,
             knew_servers,
@@ -175,7 +176,7 @@ impl StoreService {
             stable_since: BTreeMap::new(),
             added_at: BTreeMap::new(),
         });
-        let handler = RpcHandler { messages: inbox, writers: Writers::new(params.allow), permissions, store };
+        let handler = RpcHandler { messages: inbox, writers: Writers::new(params.allow), store };
         Ok(Self { rpc, verified_nodes, handler, voters, disk_manager, opened })
     }
 
@@ -197,7 +198,12 @@ impl StoreService {
 
     /// Returns the store, accessed through this node.
     pub fn store(&self) -> Store {
-        Store::Embedded(self.handler.store.clone())
+        Store::Embedded(self.embedded())
+    }
+
+    /// Returns the same with the functions that only the embedded store has.
+    pub fn embedded(&self) -> EmbeddedStore {
+        self.handler.store.clone()
     }
 
     /// Returns the id of the store that this node belongs to, once it does.

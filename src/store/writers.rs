@@ -1,6 +1,6 @@
 //! Permissions of other nodes, by their verified identities: which clients may write, and which nodes may keep a replica.
 //! A leader can write everything, so these are only nodes of services that keep or kept one, and those in
-//! `store.servers`.
+//! `store.servers`. server_services.rs has what all members know of them.
 
 use std::{
     collections::BTreeSet,
@@ -11,8 +11,11 @@ use std::{
     time::Duration,
 };
 
-use super::{Key, raft::Node};
-use outrigger_peer::rpc::{Call, VerifiedNodes};
+use super::{Key, Params, ServerServices, StoreMode, raft::Node};
+use outrigger_peer::{
+    ServerList,
+    rpc::{Call, VerifiedNodes},
+};
 use outrigger_rt::clock;
 use outrigger_store_core::params::Writer;
 use outrigger_types::{Mono, SpiffeId};
@@ -65,41 +68,72 @@ impl Writers {
 /// Checks whether a node may be a server. Used by the servers.
 #[derive(Clone, Debug)]
 pub(super) struct ServerPermissions {
-    /// Permitted services, in addition to those that already keep a replica.
+    pub(super) services: ServerServices,
+    /// `store.servers`.
     servers: Arc<[Writer]>,
-    /// The identity of this node. Without mTLS there are no identities, and all nodes are permitted.
-    identity: Option<SpiffeId>,
+    /// Without mTLS there are no identities, and all nodes are permitted.
+    has_identities: bool,
     verified_nodes: Arc<VerifiedNodes>,
     logged: Arc<Mutex<BTreeSet<u64>>>,
 }
 
 impl ServerPermissions {
     pub(super) fn new(
-        servers: &[Writer],
-        identity: Option<SpiffeId>,
+        params: &Params,
+        identity: Option<&SpiffeId>,
         verified_nodes: Arc<VerifiedNodes>,
     ) -> Self {
-        Self { servers: servers.into(), identity, verified_nodes, logged: Arc::default() }
+        let own = identity.and_then(SpiffeId::service).filter(|_| params.mode == StoreMode::Server);
+        let configured = params.servers.iter().cloned().chain(own.map(|own| Writer::Service(own.into())));
+        Self {
+            services: ServerServices::new(configured.collect(), Arc::clone(&verified_nodes)),
+            servers: params.servers[..].into(),
+            has_identities: identity.is_some(),
+            verified_nodes,
+            logged: Arc::default(),
+        }
     }
 
     /// Returns whether `id` may keep a replica of the log of `node`.
     pub(super) fn permits(&self, id: u64, node: &Node) -> bool {
-        let Some(identity) = self.identity.as_ref().filter(|_| !node.has_replica(id)) else { return true };
-        let replicas = node.replicas();
+        let service = self.verified_nodes.service(id);
+        if self.services.is_restricted() {
+            return service.is_some_and(|service| self.services.admits(&service));
+        }
+        if !self.has_identities || node.has_replica(id) {
+            return true;
+        }
         // No replica is known yet: accept the log from any node that has it.
-        replicas.is_empty()
-            || self.verified_nodes.service(id).is_some_and(|service| {
-                self.permits_service(&service, identity, &replicas) || is_recorded(&service, node)
-            })
+        node.replicas().is_empty() || service.is_some_and(|service| self.has_or_had_server(&service, node))
+    }
+
+    /// Returns whether `id` is that of a replica, and a sidecar of `service` cannot be this replica. Without a list of
+    /// the authority, that is only known if the replica has proved another service to this process. Logs it once.
+    pub(super) fn is_impostor(&self, id: u64, service: &str, node: &Node) -> bool {
+        let is_foreign = if self.services.is_restricted() {
+            !self.services.admits(service)
+        } else {
+            self.has_identities
+                && self.verified_nodes.service(id).is_some_and(|proved| *proved != *service)
+                && !self.has_or_had_server(service, node)
+        };
+        let is_impostor = is_foreign && node.has_replica(id);
+        if is_impostor && self.is_new_in_log(id) {
+            tracing::warn!(
+                id = %format_args!("{id:016x}"),
+                service,
+                "member of another service uses the ID of a server of the store, and is refused: empty its \
+                 `mesh.data_dir`; if it is that server, add its service to `store.servers` on all servers"
+            );
+        }
+        is_impostor
     }
 
     /// Returns the keys that the leader has yet to write, so that a service stays permitted when its only server
     /// loses its disk or the store is restored. Not for those in `store.servers`, which ends their permission.
     pub(super) fn unrecorded_services(&self, node: &Node) -> Vec<Key> {
-        let replicas = node.replicas().into_iter();
-        let services: BTreeSet<Arc<str>> =
-            replicas.filter_map(|id| self.verified_nodes.service(id)).collect();
-        if self.identity.is_none() || services.len() < 2 {
+        let services = self.replica_services(node);
+        if !self.has_identities || services.len() < 2 {
             return Vec::new();
         }
         let is_listed = |service: &str| self.servers.iter().any(|one| one.is_service(service));
@@ -107,17 +141,38 @@ impl ServerPermissions {
         missing.filter_map(|service| service_key(service)).collect()
     }
 
-    fn permits_service(&self, service: &str, identity: &SpiffeId, replicas: &[u64]) -> bool {
-        let has_service =
-            |one: &u64| self.verified_nodes.service(*one).is_some_and(|other| *other == *service);
-        identity.service() == Some(service)
-            || self.servers.iter().any(|one| one.is_service(service))
-            || replicas.iter().any(has_service)
+    /// Returns all permitted services, according to `node`.
+    pub(super) fn list(&self, node: &Node) -> ServerList {
+        let mut list: BTreeSet<String> = node.state().read(|kv| {
+            let keys = kv.with_prefix(SERVICES_PREFIX);
+            keys.filter_map(|(key, _)| key.as_str().strip_prefix(SERVICES_PREFIX))
+                .map(str::to_owned)
+                .collect()
+        });
+        list.extend(self.services.configured());
+        list.extend(self.replica_services(node).iter().map(ToString::to_string));
+        ServerList(list)
+    }
+
+    /// Returns the services that the replicas have proved, without those of impostors.
+    fn replica_services(&self, node: &Node) -> BTreeSet<Arc<str>> {
+        let proved = node.replicas().into_iter().filter_map(|id| self.verified_nodes.service(id));
+        proved.filter(|service| self.services.admits(service)).collect()
+    }
+
+    fn has_or_had_server(&self, service: &str, node: &Node) -> bool {
+        self.services.is_configured(service)
+            || is_recorded(service, node)
+            || self.replica_services(node).contains(service)
+    }
+
+    fn is_new_in_log(&self, id: u64) -> bool {
+        self.logged.lock().unwrap_or_else(PoisonError::into_inner).insert(id)
     }
 
     /// Logs once that a server is not permitted.
     pub(super) fn log_rejection(&self, id: u64, name: &str) {
-        if self.logged.lock().unwrap_or_else(PoisonError::into_inner).insert(id) {
+        if self.is_new_in_log(id) {
             tracing::warn!(
                 node = name,
                 "server may not keep a replica of the store; to permit it, add its service to `store.servers` on all servers"

@@ -28,7 +28,10 @@ pub enum MembershipError {
     #[error("several nodes are named `{0}`: use the node id (outrigger raft members)")]
     Ambiguous(String),
     /// The node may not keep a replica.
-    #[error("`{0}` is a client of the store: set `store.mode: server` to let it keep a replica")]
+    #[error(
+        "`{0}` is a client of the store: to keep a replica, it needs `store.mode: server`, and a service that has servers \
+         or is in `store.servers`"
+    )]
     Client(String),
     /// The node has the log of another epoch.
     #[error("`{0}` has the log of another epoch of the store: restart it first, which puts that log aside")]

@@ -195,6 +195,8 @@ mod store;
 #[cfg(test)]
 mod store_disk_loss;
 #[cfg(test)]
+mod store_impostors;
+#[cfg(test)]
 mod store_quotas;
 #[cfg(test)]
 mod store_servers;

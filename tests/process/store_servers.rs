@@ -11,6 +11,7 @@ use crate::{
         authority::{Authority, CertDir},
         eventually,
         sidecar::{Directory, free_address, with},
+        wait_until,
     },
 };
 
@@ -84,6 +85,39 @@ async fn servers_beside_different_services_return_after_a_new_disk_and_after_a_r
         servers.push(Sidecar::start(config(at)).await);
     }
     until_three_voters(&servers).await;
+}
+
+#[tokio::test]
+async fn without_a_list_of_the_authority_a_member_gets_a_replica_neither_by_a_command_nor_by_an_id() {
+    let (authority, services) = (Authority::new("mesh"), ["keep", "keep", "web"]);
+    let certificates = services.map(|service| CertDir::for_service(&authority, service));
+    let (directories, gossip) =
+        (services.map(|_| Directory::new()), services.map(|_| free_address().to_string()));
+    let config = |at: usize| -> Value {
+        let join: &[&str] = if at == 0 { &[] } else { &[&gossip[0]] };
+        let server =
+            with(node(&format!("node-{at}"), join, &gossip[at], Some(&directories[at])), fast_timeouts());
+        let store =
+            serde_json::json!({ "store": { "bootstrap_expect": u8::from(at == 0), "dead_after": "1h" } });
+        mtls_config(services[at], &certificates[at], "strict", with(server, store))
+    };
+    let (leader, standby) = (Sidecar::start(config(0)).await, Sidecar::start(config(1)).await);
+    let web = Sidecar::start(config(2)).await;
+    eventually("the second server has a replica", async || {
+        (raft_members(&leader).await[1].len() == 1).then_some(())
+    })
+    .await;
+    wait_until("the leader has met the member", || leader.log().contains("server may not keep a replica"))
+        .await;
+    let (code, _, stderr) = raft(&["add", "node-2", "-a", &web.admin().to_string()]);
+    assert!(code == Some(7) && stderr.contains("store.servers"), "{code:?} {stderr}");
+
+    drop((standby, web));
+    let node_file = |at: usize| directories[at].0.join("mesh/node");
+    std::fs::copy(node_file(1), node_file(2)).expect("the file with the ID");
+    let _web = Sidecar::launch(with(config(2), serde_json::json!({ "mesh": { "node": "other" } })));
+    wait_until("the leader refuses the ID", || leader.log().contains("uses the ID of a server")).await;
+    assert!(!leader.admin_get("/v1/kv?prefix=outrigger/servers/").await.text().contains("servers/web"));
 }
 
 #[tokio::test]

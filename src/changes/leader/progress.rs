@@ -108,10 +108,8 @@ impl ProgressBoard {
         if !own.is_empty() {
             return own.into_iter().map(|(name, progress)| (name, progress.into())).collect();
         }
-        let servers = rpc::queryable_members(&view).filter(|member| {
-            let store_role = member.facts.as_ref().and_then(|facts| facts.store);
-            store_role.is_some_and(|store_role| store_role.is_server)
-        });
+        let servers = rpc::queryable_members(&view)
+            .filter(|member| store.embedded().is_some_and(|store| store.is_server(member.id.0)));
         let responses = rpc::query_members(store, servers, PROGRESS_METHOD, Bytes::new()).await;
         let mut progress =
             responses.into_iter().filter_map(|(_, _, response)| serde_json::from_slice(&response.ok()?).ok());

@@ -21,7 +21,8 @@ const MAX_NODES: usize = 16 * 1024;
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Services that nodes have proved to belong to. A proof is valid until the node proves another service, so that a node
-/// which the mesh considers lost can still call.
+/// which the mesh considers lost can still call. Any member can prove its service under any ID, so an ID alone grants
+/// nothing.
 #[derive(Debug, Default)]
 pub struct VerifiedNodes {
     services: RwLock<HashMap<u64, Arc<str>>>,

@@ -17,8 +17,8 @@ use crate::{
     MeshPhase,
     joining::Explanation,
     protocol::{
-        BUNDLE_PATH, CERTIFICATES_PATH, IN_USE_PARAM, JOIN_PATH, MAX_REQUEST, PODS_PATH, SigningRequest,
-        SigningResponse,
+        BUNDLE_PATH, BundleResponse, CERTIFICATES_PATH, IN_USE_PARAM, JOIN_PATH, MAX_REQUEST, PODS_PATH,
+        SigningRequest, SigningResponse,
     },
     schedule::validity_period,
     with_cause,
@@ -305,5 +305,5 @@ async fn handle_bundle(
             tracing::warn!(%error, "certificate authority cannot record that a sidecar uses the new trust bundle");
         }
     }
-    json(&*published)
+    json(&BundleResponse { bundle: &published, server_services: shared.orders.server_list() })
 }

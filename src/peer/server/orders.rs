@@ -5,9 +5,10 @@ use std::{
     time::Duration,
 };
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::{
+    ServerList,
     joining::{Explanation, Welcome},
     review::PodAdmission,
 };
@@ -24,6 +25,8 @@ pub struct Orders {
     pub pods: mpsc::Receiver<(PodOrder, oneshot::Sender<Decision>)>,
     /// Until this is set, pods are told to try again.
     pub pod_admission: Arc<OnceLock<PodAdmission>>,
+    /// The list that goes out with the trust bundle; none until this is set.
+    pub server_list: Arc<OnceLock<watch::Receiver<Option<ServerList>>>>,
 }
 
 /// A pod that is to become a member.
@@ -54,25 +57,32 @@ pub(super) struct OrderSender {
     candidates: mpsc::Sender<(Candidate, oneshot::Sender<Decision>)>,
     pods: mpsc::Sender<(PodOrder, oneshot::Sender<Decision>)>,
     pod_admission: Arc<OnceLock<PodAdmission>>,
+    server_list: Arc<OnceLock<watch::Receiver<Option<ServerList>>>>,
 }
 
 impl OrderSender {
     pub(super) fn new(capacity: usize) -> (Self, Orders) {
         let (syncs, candidates) = (mpsc::channel(capacity), mpsc::channel(capacity));
         let (pods, pod_admission) = (mpsc::channel(capacity), Arc::default());
+        let server_list = Arc::default();
         (
             Self {
                 syncs: syncs.0,
                 candidates: candidates.0,
                 pods: pods.0,
                 pod_admission: Arc::clone(&pod_admission),
+                server_list: Arc::clone(&server_list),
             },
-            Orders { syncs: syncs.1, candidates: candidates.1, pods: pods.1, pod_admission },
+            Orders { syncs: syncs.1, candidates: candidates.1, pods: pods.1, pod_admission, server_list },
         )
     }
 
     pub(super) fn pod_admission(&self) -> Option<&PodAdmission> {
         self.pod_admission.get()
+    }
+
+    pub(super) fn server_list(&self) -> Option<ServerList> {
+        self.server_list.get()?.borrow().clone()
     }
 
     pub(super) async fn admit_pod(&self, pod: PodOrder) -> Decision {

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
-use super::{CALL_TIMEOUT, EmbeddedStore, MAX_CHANGES, WATCH_WAIT};
+use super::{CALL_TIMEOUT, EmbeddedStore, MAX_CHANGES, WATCH_WAIT, authority_records};
 use crate::{
     Change, Command, Compacted, Key, Kv, Level, Outcome, Page, Request, Revision, Role, Scan,
     owners::{SIDECAR_AUTHOR, WriteClient},
@@ -43,6 +43,12 @@ impl EmbeddedStore {
             return Ok(protocol::write(&StoreReply::<Outcome>::Denied(why)));
         }
         let writer = WriteClient { node: call.from, caller: call.caller.as_ref(), is_operator };
+        if let Some(why) = authority_records::refuse_request(&command.request)
+            && !is_operator
+            && !self.inner.permissions.permits(call.from, node)
+        {
+            return Ok(protocol::write(&StoreReply::<Outcome>::Denied(why)));
+        }
         Ok(protocol::write(&match command.check().and_then(|()| self.check_replicable(&command.request)) {
             Ok(()) if matches!(command.request, Request::Admitted(_)) => {
                 StoreReply::Denied("only the leader admits a write".to_owned())
@@ -69,6 +75,11 @@ impl EmbeddedStore {
         let pod = self.pod(call, node).filter(|_| !is_operator);
         if let Some(why) = pod.as_ref().and_then(|pod| pod.refuse_query(&query)) {
             return Ok(protocol::write(&StoreReply::<QueryResult>::Denied(why)));
+        }
+        if !is_operator && !self.inner.permissions.permits(call.from, node) {
+            return Ok(protocol::write(
+                &self.execute_query_without_authority(node, query, level, &reader, pod.as_ref()).await,
+            ));
         }
         Ok(protocol::write(&self.execute_query(node, &query, level, &reader, pod.as_ref()).await))
     }

@@ -24,7 +24,7 @@ use super::{
         Append, Ballot, LogId, Snapshot, SnapshotData, SnapshotMeta, TransferRequest, TypeConfig, Vote, Voter,
     },
 };
-use crate::{Peers, fence::Fence, peers, protocol};
+use crate::{Peers, ServerServices, fence::Fence, peers, protocol};
 use outrigger_peer::rpc::{Caller, Lane, RpcError, RpcFailure, RpcTarget, transfer_time};
 use outrigger_rt::clock;
 use outrigger_types::Mono;
@@ -78,6 +78,7 @@ pub(crate) struct Network {
     pub(crate) peers: Peers,
     pub(crate) own_id: u64,
     pub(crate) fence: Fence,
+    pub(crate) services: ServerServices,
 }
 
 /// Creates the links of a replica.
@@ -147,7 +148,15 @@ impl Link {
         let target = RpcTarget { node: self.target, address };
         let limit = limit + transfer_time(body.len());
         let caller = self.links.network.caller.clone();
-        async move { caller.call(&target, lane, method, body, limit).await }
+        // Another member may have proved its service under this id before the id got its replica.
+        let is_excluded = self.links.network.services.excludes_node(self.target);
+        async move {
+            if is_excluded {
+                let failure = RpcFailure::Unreachable("a member that is no server uses its id".to_owned());
+                return Err(RpcError { to: target, failure });
+            }
+            caller.call(&target, lane, method, body, limit).await
+        }
     }
 
     async fn send_rpc<Q: Serialize, A: DeserializeOwned>(

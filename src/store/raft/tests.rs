@@ -395,8 +395,13 @@ fn a_killed_leader_leads_again_only_in_a_later_term_and_keeps_acknowledged_write
 async fn lone_voter(backend: &Arc<dyn StorageBackend>, election_timeout: Duration) -> Node {
     let own = LocalNode { cluster: "tests".into(), node: 1 };
     let (_, peers) = tokio::sync::watch::channel(Arc::new(Vec::new()));
-    let network =
-        Network { caller: Caller::new(&own, None), peers, own_id: 1, fence: Fence::new(None, None) };
+    let network = Network {
+        caller: Caller::new(&own, None),
+        peers,
+        own_id: 1,
+        fence: Fence::new(None, None),
+        services: crate::ServerServices::default(),
+    };
     let timing = Timing { heartbeat: Duration::from_millis(50), election_timeout };
     let node = Node::new(1, Arc::default());
     node.open(timing, network, backend).await.unwrap();

@@ -118,7 +118,8 @@ impl DiskManager {
         let driver = self.open_tier(records).await?;
         if let Some(node) = node {
             let (caller, peers, fence) = (caller.clone(), peers.clone(), fence.clone());
-            let network = Network { caller, peers, own_id: self.location.node, fence };
+            let services = self.store.server_services().clone();
+            let network = Network { caller, peers, own_id: self.location.node, fence, services };
             let opened = node.open(self.timing, network, &backend).await;
             opened.map_err(|error| DiskUnavailable::from_log(label.store, error))?;
         }

@@ -16,10 +16,14 @@ use crate::{
     quorum,
     raft::Node,
     readmission,
-    writers::{ServerPermissions, Writers},
+    writers::Writers,
 };
 use outrigger_peer::rpc::{Call, CallHandler, Refusal};
-use outrigger_store_core::quorum::rules::{Level, QuorumRequest};
+use outrigger_store_core::{
+    bootstrap::{BallotRejection, Message},
+    quorum::rules::{Level, QuorumRequest},
+};
+use outrigger_types::SpiffeId;
 
 /// Prefix of the methods between replicas.
 const RAFT_PREFIX: &str = "raft/";
@@ -28,7 +32,6 @@ const RAFT_PREFIX: &str = "raft/";
 pub(super) struct RpcHandler {
     pub(super) messages: Inbox,
     pub(super) writers: Writers,
-    pub(super) permissions: ServerPermissions,
     pub(super) store: EmbeddedStore,
 }
 
@@ -44,10 +47,19 @@ impl CallHandler for RpcHandler {
 impl RpcHandler {
     /// Checks a call, and returns its handling.
     fn dispatch(&self, call: Call) -> Result<ResponseFuture, Refusal> {
+        let service = call.caller.as_ref().and_then(SpiffeId::service);
+        // First, because later checks trust the id of a replica.
+        if service.is_some_and(|service| self.store.is_impostor(call.from, service)) {
+            return Err(Refusal::new(StatusCode::FORBIDDEN, "this node ID belongs to a server of the store"));
+        }
+        let may_be_server = || service.is_none_or(|service| self.store.server_services().admits(service));
         if call.method.as_str() == BOOTSTRAP_METHOD {
             let parse_error =
                 || Refusal::new(StatusCode::BAD_REQUEST, "this version cannot parse the message");
             let message = protocol::read(&call.body).ok_or_else(parse_error)?;
+            if !is_vote_of_seed(&message) && !may_be_server() {
+                return Err(no_server());
+            }
             // If the queue is full or the disk is unavailable, the message is dropped; the sender repeats it.
             let _ = Option::as_ref(&self.messages.peek()).map(|queue| queue.try_send((call.from, message)));
             return Ok(ready_response(Bytes::new()));
@@ -59,9 +71,10 @@ impl RpcHandler {
         let no_replica = || Refusal::new(StatusCode::NOT_FOUND, "this node has no replica of the store");
         let node = parts.node.clone().ok_or_else(no_replica)?;
         self.admit_pod(&call, &node)?;
-        if call.method.as_str().starts_with(RAFT_PREFIX) && !self.permissions.permits(call.from, &node) {
-            let reason = "this service may not keep a replica of the store (store.servers)";
-            return Err(Refusal::new(StatusCode::FORBIDDEN, reason));
+        if (call.method.as_str().starts_with(RAFT_PREFIX) && !parts.permissions.permits(call.from, &node))
+            || (matches!(call.method.as_str(), READMIT | quorum::PACKET) && !may_be_server())
+        {
+            return Err(no_server());
         }
         if matches!(call.method.as_str(), quorum::PACKET | quorum::FORWARD) {
             let body = parts.fence.admit_any_epoch(call.body.clone())?;
@@ -149,6 +162,22 @@ impl RpcHandler {
         let tier = tier.clone();
         Ok(Box::pin(async move { quorum::handle_forwarded(&tier, request, level).await }))
     }
+}
+
+/// Returns whether `message` only answers a proposal, as any member with a store does if it is a seed. The other
+/// messages propose a store or name one.
+fn is_vote_of_seed(message: &Message) -> bool {
+    match message {
+        Message::Promised { .. } | Message::Confirmed { .. } => true,
+        Message::Refused { why, .. } => !matches!(why, BallotRejection::Founded(_)),
+        Message::Propose { .. } | Message::Confirm { .. } | Message::Abandon { .. } | Message::Decided(_) => {
+            false
+        }
+    }
+}
+
+fn no_server() -> Refusal {
+    Refusal::new(StatusCode::FORBIDDEN, "this service may not keep a replica of the store (store.servers)")
 }
 
 fn ready_response(body: Bytes) -> ResponseFuture {
