@@ -282,6 +282,10 @@ impl Owners {
 
     /// Returns whether `call` is signed with the operator token. Pass the call as received.
     pub(super) fn is_signed_by_operator(&self, call: &Call) -> bool {
+        #[cfg(feature = "planted-bugs")]
+        if crate::planted::is_active(crate::planted::Bug::AnyOperator) {
+            return call.operator_signature.is_some();
+        }
         self.operator
             .zip(call.operator_signature.as_ref())
             .is_some_and(|(key, signature)| signature.is_signed_by(&key, clock::wall_ms()))
@@ -468,6 +472,10 @@ fn unmet(key: &str, Requirement { scope, reason }: Requirement, service: Option<
             ));
         }
     };
+    #[cfg(feature = "planted-bugs")]
+    if crate::planted::is_active(crate::planted::Bug::ForeignEntries) {
+        return None;
+    }
     if owners.iter().any(|owner| service == Some(owner)) {
         return None;
     }

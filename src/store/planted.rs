@@ -22,6 +22,10 @@ text_enum! {
         HintsAsWrites = "hints-as-writes",
         /// There are no quotas: applications can use up the space that the mesh needs.
         NoReserve = "no-reserve",
+        /// A sidecar may write the entries that concern another service.
+        ForeignEntries = "foreign-entries",
+        /// A call counts as the operator's if it is signed with any token.
+        AnyOperator = "any-operator",
     }
 }
 
@@ -42,13 +46,14 @@ pub fn plant() -> Result<String, String> {
     let unknown = || {
         format!(
             "this binary is built with planted bugs (feature `planted-bugs`) and is for trials only: set {VARIABLE} \
-             to `stale-read`, `early-ack`, `leader-restore`, `hints-as-writes` or `no-reserve`"
+             to `stale-read`, `early-ack`, `leader-restore`, `hints-as-writes`, `no-reserve`, \
+             `foreign-entries` or `any-operator`"
         )
     };
     let bug = Bug::parse(&named).ok_or_else(unknown)?;
     let planted = PLANTED.get_or_init(|| bug);
     Ok(format!(
-        "!!! THIS BINARY HAS A PLANTED BUG: {planted:?}. It loses or invents data, and is for trials only. !!!"
+        "!!! THIS BINARY HAS A PLANTED BUG: {planted:?}. It loses, invents or exposes data, and is for trials only. !!!"
     ))
 }
 
