@@ -434,7 +434,7 @@ mod tests {
         assert!(matches!(caller.request(&large, &ring).await, Err(CallError::Protocol)));
         for request in [long(MAX_FIRST_MESSAGE as usize / 2), large] {
             let replied = async {
-                let received = line().recv_request(&mut called, &ring).await.unwrap();
+                let received = line.recv_request(&mut called, &ring).await.unwrap();
                 called.reply(&SyncReply::Done, &ring).await.unwrap();
                 received
             };

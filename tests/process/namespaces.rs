@@ -190,7 +190,7 @@ async fn a_pod_writes_only_its_idempotency_records_until_the_operator_names_its_
     }
     assert_eq!(outrigger(&pod, &["kv", "put", "a", "1", "--token-file", &cluster.token]).0, Some(0));
 
-    cluster.operate(&["intentions", "allow", "*.a", "--to", "web.a"]);
+    cluster.operate(&["intentions", "allow", "cart.a", "--to", "web.a", "--force"]);
     cluster.expect(&pod, &[("cart.a", 200)]).await;
     let before = cluster.app.requests().len();
     for _ in 0..2 {

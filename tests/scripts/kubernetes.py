@@ -226,7 +226,8 @@ def patterns() -> None:
     rule("batch-*", "api.team")
     expect("team/batch-1", "http://api/", "200 api/", "`batch-*` allows the account `batch-1` of its namespace")
     expect("guest/batch-x", "http://api.team/", "403", "an account `batch-x` of another namespace gets 403")
-    check(until(lambda: "batch-*.team" in kubectl("describe -n team configmap callers"), "an event"), "  and an event says so")
+    check(until(lambda: "batch-*.team" in kubectl("describe -n team configmap callers"), "an event"),
+          "  and an event says so")
     rule("*.prod", "*")
     expect("prod/other", "http://api.team/", "200 api/", "`*.prod` allows all accounts of that namespace")
     expect("guest/batch-x-prod", "http://api.team/", "403", "  but no account whose own name ends like it")
@@ -248,7 +249,8 @@ def tenants() -> None:
         return attempt("kubectl", "exec", "-n", "lodger", "web", "-c", "outrigger", "--", "outrigger", *words.split())
 
     def on_server(words: str) -> str:
-        return kubectl(f"exec -n {SERVERS} outrigger-0 -- outrigger {words}")
+        # `status` fails for what an earlier case has left behind.
+        return attempt("kubectl", "exec", "-n", SERVERS, "outrigger-0", "--", "outrigger", *words.split()).stdout
 
     for words in ("kv put a 1", "kv lease grant 1m", "kv ls outrigger/ca/", "state log"):
         done = in_pod(words)
@@ -258,7 +260,8 @@ def tenants() -> None:
               f"a server shows `prod` in `{words}`")
         done = in_pod(words)
         shown = [line for line in done.stdout.splitlines() if "outrigger/kubernetes/services/" not in line]
-        check(done.returncode == 0 and not any(".prod" in line for line in shown), "  and a pod of another namespace does not", done)
+        check(done.returncode == 0 and not any(".prod" in line for line in shown),
+              "  and a pod of another namespace does not", done)
     old, new = {"name": "api", "port": 80}, {"name": "api", "port": 81}
     try:
         apply("prod", route("HTTPRoute", "hidden", 80, {"backendRefs": [old]},
@@ -268,8 +271,8 @@ def tenants() -> None:
             check("hidden-value" in on_server(words) and "hidden-value" not in in_pod(words).stdout,
                   f"`{words}` shows a pod no route of a namespace that it may not call")
         apply("prod", allow("web.lodger", "api.prod"))
-        check(until(lambda: count(call("lodger/web", "http://api.prod/", 1, "x-key=hidden-value"), r"200 api/\S+ 8081"), "a route"),
-              "  and it follows the route once it may")
+        check(until(lambda: count(call("lodger/web", "http://api.prod/", 1, "x-key=hidden-value"), r"200 api/\S+ 8081"),
+                    "the route arrives"), "  and it follows the route once it may")
     finally:
         kubectl("delete -n prod httproute/hidden configmap/web.lodger-to-api.prod --ignore-not-found")
     listed = json.loads(on_server("state sidecars -o json"))["items"]
