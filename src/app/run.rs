@@ -180,9 +180,8 @@ async fn start(
         start_plane((&cell, &publisher), tls.clone(), &access_log, queue, claims, &kept, process)?;
     let failed_lookups = publisher.failed_lookups.clone();
     let (store, store_facts) = store.map(|store| store::start(store, process)).unzip();
-    if let Some(store) = store.clone() {
-        let claim_manager = ClaimManager { store, members: members.clone() };
-        process.spawn_until(Phase::Stopped, "idempotency keys", claim_manager.run(claim_requests));
+    if let Some(claims) = store.clone().map(|store| ClaimManager { store, members: members.clone() }) {
+        process.spawn_until(Phase::Stopped, "idempotency keys", claims.run(claim_requests));
     }
     kubernetes::follow_services(store.as_ref(), &publisher, &cell, process);
     let mesh = (membership.as_ref(), store.as_ref());
@@ -226,7 +225,7 @@ async fn start(
         Parts { state: Arc::clone(&state), cell, identity, membership, store, failed_lookups, span_export };
     let parts = Arc::new(parts);
     let conditions = Conditions::start(Arc::clone(&parts), process);
-    let backend = AppBackend {
+    let backend: Arc<dyn admin::Backend> = Arc::new(AppBackend {
         explainer: Explainer::start(Arc::clone(&parts), Arc::clone(&conditions), reload.clone(), process),
         observer: Observer::start(Arc::clone(&parts), Arc::clone(&conditions), process),
         registry,
@@ -238,8 +237,7 @@ async fn start(
         parts,
         observations,
         conditions,
-    };
-    let backend: Arc<dyn admin::Backend> = Arc::new(backend);
+    });
     kubernetes.start(&backend, process);
     let (admin_open, admin_shutdown) = watch::channel(false);
     admin_sockets.serve(&backend, &bundle.admin.access, &admin_shutdown, process)?;

@@ -165,7 +165,7 @@ impl EntriesForPods {
                 kv.get(&key).and_then(|old| self.record(&key, old)).is_some_and(|old| view.includes(&old));
             let text = text.filter(|text| view.includes_text(&name, text));
             (has_old || text.is_some())
-                .then(|| (name, RolloutChange { text, seen: if has_old { seen } else { 0 } }))
+                .then_some((name, RolloutChange { text, seen: if has_old { seen } else { 0 } }))
         };
         let rollout = Rollout {
             changes: rollout.changes.into_iter().filter_map(part).collect(),

@@ -157,7 +157,6 @@ pub(super) fn bundle(
     let store = store::read(&fields, mesh.as_ref(), &mut bound, report);
     store::check(&fields, mesh.as_ref(), store.as_ref(), &mtls, report);
     let kubernetes = kubernetes::read(&fields, &mtls, report);
-    let replaces = store.as_ref().map(|_| Vec::new());
     // This also applies if the section has errors, to avoid follow-up errors.
     let discovery = fields.get("mesh").map_or(Discovery::None, |_| Discovery::Mesh);
     let mut services = services::read(&fields, &inherited, discovery, report);
@@ -202,7 +201,6 @@ pub(super) fn bundle(
         workers,
         identity: mtls.identity(&local.name),
         mesh,
-        store,
         kubernetes,
         directory: DirectoryParams {
             local,
@@ -216,9 +214,10 @@ pub(super) fn bundle(
             passthrough: listeners::passthrough(&listeners),
             canaries: Vec::new(),
             versions: [].into(),
-            replaces,
+            replaces: store.as_ref().map(|_| Vec::new()),
             related_services: Vec::new(),
         },
+        store,
         listeners,
         admin,
         telemetry,

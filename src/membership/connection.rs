@@ -55,7 +55,7 @@ pub(super) enum CallError {
     Tls(TlsRefusal, String),
     #[error("timed out after {}", short_duration(*.0))]
     TimedOut(Duration),
-    #[error("connection lost: {0}")]
+    #[error("connection lost: {}", outrigger_identity::in_words(.0).as_ref().unwrap_or(.0))]
     Io(#[from] io::Error),
     #[error("{0}")]
     Decrypt(DropReason),

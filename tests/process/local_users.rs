@@ -87,7 +87,7 @@ async fn with_a_restricted_admin_api_another_user_has_only_the_keys_of_the_servi
     let admin = shop.address(15000);
     shop.edit(|text| {
         format!(
-            "{text}routes: [{{ service: admin }}]\nservices: {{ admin: {{ endpoints: [\"{admin}\"] }} }}\n"
+            "{text}routes: [{{ service: admin }}]\nservices: {{ admin: {{ endpoints: [\"{admin}\"], tls: {{ mode: disabled }} }} }}\n"
         )
     });
     shop.start().await;

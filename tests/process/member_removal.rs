@@ -80,7 +80,8 @@ async fn a_removed_member_can_call_nobody_and_learns_nothing_while_the_others_lo
     away.start().await;
     away.until_call("shop", "good").await;
     assert_eq!((keys(&away).await, keys(&stolen).await), (new_keys, old_keys));
-    assert_eq!(stolen.members().await.len(), 1);
+    // Only the member that was away may have greeted it, before it has learned of the removal.
+    assert!(stolen.members().await.iter().all(|one| one["node"] == "innocent" || one["node"] == "batch-1"));
     assert_ne!(stolen.call("shop").await.text(), "good");
     server.until_members(&["batch-1", "s1", "shop-1", "web-1"]).await;
     assert!(server.succeed(&["status", "--all"]).await.starts_with("no problems"));

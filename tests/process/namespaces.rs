@@ -322,7 +322,7 @@ async fn members_tell_a_pod_only_about_its_own_namespace() {
         status["members"].as_array().into_iter().flatten().map(|member| member["service"].clone()).collect()
     };
     eventually("the server sees all", async || {
-        cluster.expect(&api, &[("hidden.w", 200)]).await;
+        Box::pin(cluster.expect(&api, &[("hidden.w", 200)])).await;
         let is_counted = text(&cluster.server, "/v1/mesh/traffic?by=route").await.contains("hidden.w");
         (is_counted && services(&cluster.server.admin_json("/v1/mesh/status").await).len() == 5).then_some(())
     })

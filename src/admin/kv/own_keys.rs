@@ -49,7 +49,7 @@ impl<'a> OwnKeys<'a> {
         for operation in transaction.then.iter().chain(&transaction.otherwise) {
             match operation {
                 Operation::Get(key) | Operation::Put { key, .. } | Operation::Delete(key) => {
-                    self.check(key.as_str())?
+                    self.check(key.as_str())?;
                 }
                 Operation::DeletePrefix(prefix) => self.check(prefix)?,
             }

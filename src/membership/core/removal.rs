@@ -83,9 +83,9 @@ impl Removal {
             self.old_keys().filter(is_held).map(|key| GossipKeyId::of(&key)).collect();
         let (new_key, mut keyring) = (self.new_key().filter(|_| !held.is_empty())?, keyring.clone());
         // A full keyring gives up an old key that it does not encrypt with.
-        if !keyring.install(&new_key)
-            && !(held.iter().any(|id| keyring.remove(*id)) && keyring.install(&new_key))
-        {
+        let is_installed = keyring.install(&new_key)
+            || (held.iter().any(|id| keyring.remove(*id)) && keyring.install(&new_key));
+        if !is_installed {
             return None;
         }
         if step >= RemovalStep::Use {

@@ -155,7 +155,7 @@ impl Driver {
             match self.apply_removal(removal, RemovalStep::Retire, "a member that was asked") {
                 Ok(()) => self.peer_sync.exchange_soon(),
                 Err(error) => {
-                    tracing::warn!(%error, "cannot take the gossip key that has replaced this node's")
+                    tracing::warn!(%error, "cannot take the gossip key that has replaced this node's");
                 }
             }
         }

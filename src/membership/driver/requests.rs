@@ -124,10 +124,10 @@ impl Driver {
             }
             SyncRequest::Keyring(change) => self.apply_key_change(change, &sender()).map_err(refused)?,
             SyncRequest::SignedKeyring(signed) => {
-                self.apply_signed_change(signed, &sender()).map_err(refused)?
+                self.apply_signed_change(signed, &sender()).map_err(refused)?;
             }
             SyncRequest::Remove(removal, step) => {
-                self.apply_removal(&removal, step, &sender()).map_err(refused)?
+                self.apply_removal(&removal, step, &sender()).map_err(refused)?;
             }
             SyncRequest::Twin(other) => {
                 // The file of a copy may still advertise the address of the original.

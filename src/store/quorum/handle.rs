@@ -276,10 +276,10 @@ impl Quorum {
                     }
                 },
                 Err(error) => match &error.failure {
-                    // All servers have the same list of permitted writers. But a node whose identity is not verified
+                    // All servers have the same permissions. But a node whose identity is not verified
                     // yet will be soon.
                     rpc::RpcFailure::Refused { status: StatusCode::FORBIDDEN, text }
-                        if is_write && !error.failure.is_unverified() =>
+                        if !error.failure.is_unverified() =>
                     {
                         return Err(StoreError::Denied(text.clone()));
                     }

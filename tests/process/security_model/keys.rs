@@ -8,14 +8,16 @@ use super::parties::{Mesh, Party};
 pub(super) fn example(kind: &str, subject: &str) -> (String, String) {
     let rule = json!({ "source": "nobody", "action": "allow", "destination": subject });
     let (name, value) = match kind {
-        "SERVICE/" | "SERVICE/fast/" => return (kind.replace("SERVICE", subject) + "key", "1".to_owned()),
+        "SERVICE/" => return (format!("{subject}/key"), "1".to_owned()),
+        "KEYSPACE/" => return (format!("fast/{subject}"), "1".to_owned()),
         "intentions/" => (format!("nobody/{subject}"), rule),
         "ratelimits/" => (subject.to_owned(), json!({ "rate": "1000/s", "destination": subject })),
         "policies/" => (subject.to_owned(), json!({ "slow_start": "5s" })),
         "canaries/" => (subject.to_owned(), json!({ "to": "version=v2", "percent": 0 })),
-        "routes/" => {
-            ("teapot".to_owned(), json!({ "match": { "hosts": ["teapot"] }, "respond": { "status": 418 } }))
-        }
+        "routes/" => (
+            "teapot".to_owned(),
+            json!({ "match": { "hosts": ["teapot"] }, "direct_response": { "status": 418 } }),
+        ),
         "outrigger/applied/" => (subject.to_owned(), json!([format!("policies/{subject}")])),
         "outrigger/idempotency/" => (format!("{subject}/1/2"), json!({})),
         "outrigger/tombstones/" => ("0000000000000001".to_owned(), json!({})),
@@ -45,7 +47,11 @@ pub(super) async fn store(mesh: &Mesh, kind: &str, subject: &str) -> (String, St
         return (key, stored["value"].as_str().expect("a text").to_owned());
     }
     let (key, value) = example(kind, subject);
-    mesh.operate("PUT /v1/kv", &json!({ "key": key, "value": value })).await;
+    // A write of a shared entry makes all sidecars work.
+    let stored = mesh.admin(Party::Operator, &format!("GET /v1/kv?key={key}"), "").await.text();
+    if !serde_json::from_str::<Value>(&stored).is_ok_and(|stored| stored["value"] == value) {
+        mesh.operate("PUT /v1/kv", &json!({ "key": key, "value": value })).await;
+    }
     (key, value)
 }
 

@@ -1,7 +1,7 @@
 //! The parties of the security model, and the mesh in which they act.
 
 use outrigger_testkit::{Need, has};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::support::{
     Response,
@@ -63,16 +63,8 @@ impl Mesh {
     pub(super) async fn start() -> Self {
         let mut server = Machine::init("s1", &["--restrict-admin"]).await;
         server.stop("TERM").await;
-        let keyspaces: serde_json::Map<String, Value> = SERVICES
-            .iter()
-            .map(|service| (format!("{service}/fast"), json!({ "level": "quorum" })))
-            .collect();
-        server.edit(|text| {
-            text.replace(
-                "  mode: server\n",
-                &format!("  mode: server\n  keyspaces: {}\n", Value::from(keyspaces)),
-            )
-        });
+        let keyspace = "  mode: server\n  keyspaces: { fast: { level: quorum, replicas: 1 } }\n";
+        server.edit(|text| text.replace("  mode: server\n", keyspace));
         server.start().await;
         // What the servers of a cluster write. From then on, a service with a dot is the account of a namespace.
         server.succeed(&["kv", "put", "outrigger/servers/mesh-server", ""]).await;
@@ -80,7 +72,10 @@ impl Mesh {
         let mut web = server.admit(&["web"], "web-1", &["--restrict-admin"]).await;
         web.stop("TERM").await;
         let route = "routes: [{ match: { hosts: [localhost] }, service: admin }]";
-        let admin = format!("services: {{ admin: {{ endpoints: [\"{}\"] }} }}", web.address(15000));
+        let admin = format!(
+            "services: {{ admin: {{ endpoints: [\"{}\"], tls: {{ mode: disabled }} }} }}",
+            web.address(15000)
+        );
         web.edit(|text| format!("{text}{route}\n{admin}\n"));
         web.start().await;
         let pod = server.admit(&["app.prod"], "app-0.prod", &["--restrict-admin"]).await;
