@@ -67,6 +67,7 @@ impl From<KeyringError> for Problem {
             KeyringError::NotEverywhere { .. }
             | KeyringError::InUse { .. }
             | KeyringError::Full(_)
+            | KeyringError::Refused { .. }
             | KeyringError::Changed => StatusCode::CONFLICT,
             KeyringError::Storage(_) => StatusCode::INTERNAL_SERVER_ERROR,
             KeyringError::ShuttingDown => StatusCode::SERVICE_UNAVAILABLE,

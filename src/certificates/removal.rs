@@ -77,14 +77,15 @@ impl Remover {
         if let Err(error @ RemovalError::Refused(_)) = left_store {
             return Err(error);
         }
-        let (leaves, keys) = self.lock_out(&target).await?;
-        report.steps.push(match leaves.len() {
-            0 => "it has no certificate left to revoke".to_owned(),
-            count => format!(
-                "revoked {}; all members end its connections within seconds",
-                counted(count, "certificate")
-            ),
-        });
+        let keys = self.lock_out(&target, request.force).await?;
+        let name = target
+            .certificate
+            .as_ref()
+            .map(|leaf| leaf.node.as_ref().map_or(&*target.node, |node| node.as_str()));
+        report.steps.push(name.map_or_else(
+            || "it has no certificate left to revoke".to_owned(),
+            |name| format!("all certificates of `{name}` are revoked; members that learn of it end its connections within seconds"),
+        ));
         report
             .steps
             .push(format!("{} forgot it and replaced the gossip key", counted(keys.done.len(), "member")));
@@ -110,11 +111,11 @@ impl Remover {
         })
     }
 
-    /// Revokes the certificates and replaces the gossip key. Returns the certificates, and the members that have the key.
+    /// Revokes the certificates and replaces the gossip key. Returns the members that have the key.
     ///
     /// It repeats both if the machine has meanwhile got a certificate from another server, with which it could have asked
     /// for the new key, or if another removal has installed a key of its own.
-    async fn lock_out(&self, target: &Target) -> Result<(Vec<Leaf>, KeyringReport), RemovalError> {
+    async fn lock_out(&self, target: &Target, is_forced: bool) -> Result<KeyringReport, RemovalError> {
         let mut leaves = self.revoke(target).await?;
         for _ in 0..MAX_ROUNDS {
             self.renewal.send(MaintenanceRequest::UpdateTrust).await;
@@ -126,11 +127,11 @@ impl Remover {
                 serials: unexpired.map(|leaf| leaf.serial.to_string()).collect(),
                 has_authority: target.is_server,
             };
-            let keys = self.members.remove(machine, &new_key()?, self.token.as_ref()).await;
+            let keys = self.members.remove(machine, &new_key()?, self.token.as_ref(), is_forced).await;
             let before = std::mem::replace(&mut leaves, self.revoke(target).await?);
             match keys {
                 Ok(keys) if leaves.len() <= before.len() && self.members.keys().len() == 1 => {
-                    return Ok((leaves, keys));
+                    return Ok(keys);
                 }
                 Ok(_) | Err(KeyringError::Changed) => {}
                 Err(error) => return Err(RemovalError::Unfinished(error.to_string())),

@@ -68,7 +68,9 @@ pub(super) fn token(command: &TokenCommand) -> Result<(), Failure> {
     };
     let key = OperatorKey::from_token(&token)
         .ok_or_else(|| Failure::failed(format!("{name}: not a token created by `outrigger token new`")))?;
-    note(format!("the token is in {name}; add this line to the configuration of all sidecars:"));
+    note(format!(
+        "the token is in {name}; set `admin.operator_token` to this in the configuration of all sidecars:"
+    ));
     print_text(&format!("admin: {{ operator_token: \"{key}\" }}\n"));
     Ok(())
 }

@@ -23,7 +23,7 @@ use tokio::{
 
 use super::{
     DataDirError, Facts, GossipKeyId, GossipKeyUsage, Handle, JoinState, KeyringRequest, MemberId,
-    MembershipView, Notifier, Params, ReceivedNotice,
+    MemberState, MembershipView, Notifier, Params, ReceivedNotice,
     connection::{MemberConnector, MemberInfo, SessionLimiter},
     core::{
         encryption::{Keyring, MAX_SEALED, Opener, Sealer},
@@ -290,6 +290,7 @@ impl Membership {
             serials: self.handle.serials,
             removed: BTreeSet::new(),
             revoked: BTreeSet::new(),
+            is_refused_as_revoked: false,
             machine: Machine::new(setup, now),
             sealer: Sealer::new(&self.params.cluster, self.node.id, self.node.generation, self.salt),
             opener: Opener::new(&self.params.cluster),
@@ -331,6 +332,8 @@ struct Driver {
     /// See the fields of these names in [`MembershipView`].
     removed: BTreeSet<MemberId>,
     revoked: BTreeSet<MemberId>,
+    /// Whether a member has called this node's certificate revoked, and none has accepted it since.
+    is_refused_as_revoked: bool,
     sealer: Sealer,
     opener: Opener,
     keyring: Keyring,
@@ -511,6 +514,9 @@ impl Driver {
             view.is_isolated = false;
         }
         view.revoked = self.revoked.iter().copied().collect();
+        // One member could say that of anybody.
+        view.is_shut_out =
+            self.is_refused_as_revoked && (view.is_isolated || view.count(MemberState::Alive) <= 1);
         (view.copies, view.original) = (self.twins.copies(), self.twins.original);
         view
     }

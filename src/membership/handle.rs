@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::{
     GossipKey, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport, MemberId, MembershipView,
     Queries,
+    connection::CallError,
     core::{
         encryption::Keyring,
         removal::{MAX_LISTED, Removal, RemovalStep, RemovedMachine},
@@ -106,20 +107,35 @@ impl Handle {
     /// taken the last step. If it is interrupted, another removal finishes the job.
     ///
     /// # Errors
-    /// This node cannot take a step.
+    /// This node cannot take a step, or a member refuses the first one and `may_cut_off` is false.
     pub async fn remove(
         &self,
         mut machine: RemovedMachine,
         new_key: &GossipKey,
         token: Option<&Secret>,
+        may_cut_off: bool,
     ) -> Result<KeyringReport, KeyringError> {
         machine.members.truncate(MAX_LISTED);
         machine.serials.truncate(MAX_LISTED);
         let keyring = self.keyring.as_ref().ok_or(KeyringError::ShuttingDown)?.borrow().clone();
         let order = Removal::new(machine, &keyring, new_key, token);
-        self.send(KeyringOrder::Removal(order.clone(), RemovalStep::Install)).await?;
+        let installed = self.send(KeyringOrder::Removal(order.clone(), RemovalStep::Install)).await?;
+        // One that cannot be reached gets the key later, but one that refuses it would be cut off.
+        let refusal = CallError::Refused(String::new()).to_string();
+        if !may_cut_off
+            && let Some((node, reason)) = installed.failed.iter().find(|(_, why)| why.starts_with(&refusal))
+        {
+            return Err(KeyringError::Refused { node: node.to_string(), reason: reason.clone() });
+        }
         self.send(KeyringOrder::Removal(order.clone(), RemovalStep::Use)).await?;
-        self.send(KeyringOrder::Removal(order, RemovalStep::Retire)).await
+        let mut report = self.send(KeyringOrder::Removal(order, RemovalStep::Retire)).await?;
+        // The later steps fail only because the first one has.
+        for failure in &mut report.failed {
+            if let Some(first) = installed.failed.iter().find(|first| first.0 == failure.0) {
+                failure.clone_from(first);
+            }
+        }
+        Ok(report)
     }
 
     async fn send(&self, order: KeyringOrder) -> Result<KeyringReport, KeyringError> {

@@ -96,6 +96,18 @@ pub enum KeyringError {
          sidecar of release 0.4 or later whose clock is right"
     )]
     NotSigned,
+    /// A member refuses the new key of a removal. All members still use the old one.
+    #[error(
+        "the certificates are revoked, but the gossip key is not replaced, which would cut off `{}` ({reason}). Correct its \
+         `admin.operator_token` and restart it, or go on without it with --force",
+        node.escape_debug()
+    )]
+    Refused {
+        /// Its name.
+        node: String,
+        /// Its answer.
+        reason: String,
+    },
     /// The order of a removal names none of this node's keys.
     #[error("the keyring has changed in the meantime; repeat the command")]
     Changed,

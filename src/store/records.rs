@@ -166,6 +166,17 @@ pub(super) fn redact(query: &Query, result: &mut QueryResult, service: &str) -> 
     Ok(())
 }
 
+/// Returns why `request` is denied in a mesh that has no sidecar of release 0.2.0: it writes a record as those do, without
+/// its service. Any service would replay that.
+pub(super) fn refuse_unowned(request: &Request) -> Option<String> {
+    let (Request::Transact(transaction) | Request::Admitted(transaction)) = request else { return None };
+    let is_unowned = |operation: &&Operation| {
+        matches!(operation, Operation::Put { key, value, .. }
+            if area::is_flat(key.as_str()) && area::record_service(key.as_str(), value).is_none())
+    };
+    transaction.then.iter().chain(&transaction.otherwise).find(is_unowned).map(|one| denial(one.name()))
+}
+
 fn denial(subject: &str) -> String {
     let subject = if subject.is_empty() { "the empty prefix" } else { subject };
     format!(

@@ -116,6 +116,37 @@ async fn a_removal_needs_a_server_the_token_and_a_known_name_and_unblocks_a_rota
 }
 
 #[tokio::test]
+async fn a_borrowed_name_saves_no_member_and_a_wrong_operator_key_cuts_none_off() {
+    let server = Machine::init("s1", &[]).await;
+    let mut innocent = server.let_join(&["web"], "web-1", &[]).await;
+    let mut stolen = server.let_join(&["web"], "web-2", &[]).await;
+    stolen.edit(|text| text.replacen("node: \"web-2\"", "node: \"web-1\"", 1));
+    stolen.start().await;
+    let asked = server.run(&["members", "remove", "web-1"]).await;
+    assert!(asked.code == 7 && asked.text.contains("`web/web-1` or `web/web-2`"), "{asked:?}");
+
+    // It is frozen meanwhile, and learns of its removal only from the members that turn it away.
+    stolen.signal("STOP");
+    assert!(server.succeed(&["members", "remove", "web/web-2"]).await.contains("of `web-2` are revoked"));
+    stolen.signal("CONT");
+    eventually("it says so", async || stolen.condition("certificate-revoked").await).await;
+    drop(stolen);
+    innocent.start().await;
+
+    let mut other = server.let_join(&["web"], "web-3", &[]).await;
+    let key = format!("operator_token: \"ed25519:{}\" #", "ab".repeat(32));
+    other.edit(|text| text.replacen("operator_token:", &key, 1));
+    other.start().await;
+    let old = keys(&server).await;
+    let stopped = server.run(&["members", "remove", "web-1"]).await;
+    assert!(stopped.code == 8 && stopped.text.contains("would cut off `web-3`"), "{stopped:?}");
+    assert_eq!(keys(&server).await[0], old[0]);
+    let forced = server.run(&["members", "remove", "web-1", "--force"]).await;
+    assert!(forced.code == 1 && forced.text.contains("only from the operator"), "{forced:?}");
+    assert!(!keys(&server).await.contains(&old[0]));
+}
+
+#[tokio::test]
 async fn a_server_is_removed_only_after_a_warning_and_never_at_the_cost_of_the_quorum() {
     let first = Machine::init("s1", &[]).await;
     let second = first.admit(&["--server"], "s2", &[]).await;
@@ -146,6 +177,8 @@ async fn a_server_is_removed_only_after_a_warning_and_never_at_the_cost_of_the_q
     until_voters(&second, 1).await;
     second.succeed(&["kv", "put", "after", "both"]).await;
     assert_eq!(second.members().await.len(), 1);
+    eventually("it says why it is alone", async || first.condition("certificate-revoked").await).await;
+    assert_eq!(first.condition("store-no-quorum").await, None);
 
     // It can sign a new certificate, but gets no gossip key for it.
     std::fs::remove_dir_all(third.path("identity")).expect("remove its certificate");

@@ -30,6 +30,8 @@ pub(crate) struct Machine {
     pub(crate) ip: IpAddr,
     directory: Directory,
     child: Option<Child>,
+    /// Where the latest run begins in the log.
+    log_start: usize,
 }
 
 /// How a command has ended.
@@ -57,14 +59,15 @@ impl Machine {
 
     /// Invites a machine with the arguments `invitation`, and starts it.
     pub(crate) async fn admit(&self, invitation: &[&str], node: &str, options: &[&str]) -> Self {
-        let mut machine = Self::empty(node);
-        machine
-            .set_up(
-                &["join", &self.address(15012).to_string(), "--token", &self.invite(invitation).await],
-                options,
-            )
-            .await;
+        let mut machine = self.let_join(invitation, node, options).await;
         machine.start().await;
+        machine
+    }
+
+    /// The same without starting it.
+    pub(crate) async fn let_join(&self, invitation: &[&str], node: &str, options: &[&str]) -> Self {
+        let (machine, token) = (Self::empty(node), self.invite(invitation).await);
+        machine.set_up(&["join", &self.address(15012).to_string(), "--token", &token], options).await;
         machine
     }
 
@@ -81,10 +84,11 @@ impl Machine {
         one_cluster_at_a_time();
         let [.., high, low] = std::process::id().to_be_bytes();
         let ip = [127, high, low, 2 + NEXT.fetch_add(1, Ordering::Relaxed) % 128].into();
-        Self { node: node.to_owned(), ip, directory: Directory::new(), child: None }
+        Self { node: node.to_owned(), ip, directory: Directory::new(), child: None, log_start: 0 }
     }
 
-    async fn set_up(&self, command: &[&str], options: &[&str]) {
+    /// Runs `init` or `join`, which must succeed, and gives the listeners on loopback the address of this machine.
+    pub(crate) async fn set_up(&self, command: &[&str], options: &[&str]) {
         let outcome = self.try_set_up(command, options).await;
         assert_eq!(outcome.code, 0, "{}", outcome.text);
         self.edit(|text| {
@@ -129,6 +133,11 @@ impl Machine {
         fs::read_to_string(self.path(name)).unwrap_or_default()
     }
 
+    /// The log of its latest run.
+    pub(crate) fn log(&self) -> String {
+        self.read("log").split_off(self.log_start)
+    }
+
     /// Changes its configuration.
     pub(crate) fn edit(&self, change: impl FnOnce(String) -> String) {
         fs::write(self.path("outrigger.yaml"), change(self.read("outrigger.yaml")))
@@ -144,11 +153,11 @@ impl Machine {
 
     /// Starts its sidecar, and waits until the admin API answers.
     pub(crate) async fn launch(&mut self) {
+        self.log_start = self.read("log").len();
         let log = || File::options().create(true).append(true).open(self.path("log")).expect("open the log");
-        let starts = |machine: &Self| machine.read("log").matches("sidecar is serving").count();
-        let (mut command, before) = (self.command(&["run"]), starts(self));
+        let mut command = self.command(&["run"]);
         self.child = Some(command.stdout(log()).stderr(log()).spawn().expect("start the sidecar"));
-        wait_until("the sidecar serves", || starts(self) > before).await;
+        wait_until("the sidecar serves", || self.log().contains("sidecar is serving")).await;
     }
 
     /// Ends its sidecar with a signal: `TERM` or `KILL`.
@@ -178,6 +187,11 @@ impl Machine {
             [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         let text = format!("{stdout} {stderr}").split_whitespace().collect::<Vec<_>>().join(" ");
         Outcome { code: output.status.code().unwrap_or(-1), text }
+    }
+
+    /// The JSON that a command prints; `null` if there is none.
+    pub(crate) async fn output(&self, arguments: &[&str]) -> Value {
+        serde_json::from_str(&self.run(&[arguments, &["-o", "json"]].concat()).await.text).unwrap_or_default()
     }
 
     /// Runs a command that must succeed, and returns what it has printed.

@@ -99,11 +99,14 @@ pub struct MemberCounts {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RemovalRequest {
-    /// Name of the member, or `SERVICE/NAME` if several services have one with this name.
+    /// Name of the member, or `SERVICE/NAME` as its certificate has them.
     pub node: String,
     /// Without it, a server is not removed; the response says what would happen.
     #[serde(default)]
     pub confirm: bool,
+    /// Replace the gossip key even if a member refuses the new one, and so is cut off.
+    #[serde(default)]
+    pub force: bool,
 }
 
 /// Result of the removal of a machine.

@@ -46,12 +46,10 @@ impl Target {
             leaf.node.as_ref().is_some_and(|own| own.as_str() == node)
                 && leaf.identity.service().is_some_and(is_wanted)
         };
-        let mut own: Vec<&Leaf> = leaves.iter().filter(has_node).collect();
-        if own.is_empty() {
-            // `mesh.node` differs from `mtls.ca.node`.
-            own.extend(named.iter().filter_map(|member| presented(member)));
-        }
-        let certificate = only_instance(&own, node)?.cloned();
+        let holders = leaves.iter().filter(has_node).collect();
+        let claimants = named.iter().filter_map(|member| presented(member)).collect();
+        let own = meant(holders, claimants, node, wanted.is_some())?;
+        let certificate = only_instance(&own)?.cloned();
         let is_its = |leaf: &Leaf| certificate.as_ref().is_some_and(|own| own.is_of_same_instance(leaf));
         named.retain(|member| presented(member).is_none_or(is_its));
         named.extend(known(&view).filter(|member| presented(member).is_some_and(is_its)));
@@ -184,12 +182,43 @@ fn known(view: &MembershipView) -> impl Iterator<Item = &Arc<Member>> {
     view.members.iter().chain(&view.removed)
 }
 
+/// Chooses between the certificates of the `holders` of a name, and those of the `claimants` that gossip it. They differ if
+/// `mesh.node` is not `mtls.ca.node`, and anybody can set that. A name that `is_qualified` by its service means the holder.
+fn meant<'a>(
+    holders: Vec<&'a Leaf>,
+    mut claimants: Vec<&'a Leaf>,
+    node: &str,
+    is_qualified: bool,
+) -> Result<Vec<&'a Leaf>, RemovalError> {
+    let now = Stamp::from(clock::wall());
+    claimants.retain(|leaf| {
+        holders.is_empty() || (leaf.is_live(now) && !holders.iter().any(|one| one.is_of_same_instance(leaf)))
+    });
+    let is_held = holders.iter().any(|leaf| leaf.is_live(now));
+    let mut names: BTreeSet<String> =
+        claimants.iter().filter(|leaf| leaf.is_live(now)).filter_map(|leaf| full_name(leaf)).collect();
+    if claimants.is_empty() || (is_held && is_qualified) {
+        return Ok(holders);
+    }
+    if !is_held && names.len() <= 1 {
+        return Ok(claimants);
+    }
+    names.extend(holders.iter().filter(|leaf| leaf.is_live(now)).filter_map(|leaf| full_name(leaf)));
+    Err(RemovalError::Refused(format!(
+        "a member calls itself `{node}`, but has the certificate of another name: name the machine as its certificate does, {}",
+        names.into_iter().collect::<Vec<_>>().join(" or ")
+    )))
+}
+
+fn full_name(leaf: &Leaf) -> Option<String> {
+    Some(format!("`{}/{}`", leaf.identity.service()?, leaf.node.as_ref()?))
+}
+
 /// Returns the latest of `leaves`, unless several services have valid ones.
-fn only_instance<'a>(leaves: &[&'a Leaf], node: &str) -> Result<Option<&'a Leaf>, RemovalError> {
+fn only_instance<'a>(leaves: &[&'a Leaf]) -> Result<Option<&'a Leaf>, RemovalError> {
     let now = Stamp::from(clock::wall());
     let live = || leaves.iter().filter(|leaf| leaf.is_live(now));
-    let names: BTreeSet<String> =
-        live().filter_map(|leaf| Some(format!("`{}/{node}`", leaf.identity.service()?))).collect();
+    let names: BTreeSet<String> = live().filter_map(|leaf| full_name(leaf)).collect();
     if names.len() > 1 {
         let names = names.into_iter().collect::<Vec<_>>().join(" or ");
         return Err(RemovalError::Refused(format!(

@@ -1,4 +1,4 @@
-//! Whatever the sidecars of one service write, every other service keeps its rules and limits, and can write its own.
+//! Whatever the sidecars of one service write or announce, every other service keeps its rules and limits, and can write its own.
 //! Two stores get the same writes of the others, and only one of them those of that service. The leader's check decides,
 //! the leader takes its steps, and sidecars combine the result with their files.
 
@@ -16,13 +16,17 @@ use crate::{
     shared::rollouts::StoredConfig,
 };
 use outrigger_config::{Base, ProcessEnvironment, Text, is_version_of};
+use outrigger_directory::{Demand, discover_endpoints};
+use outrigger_membership::{
+    AppProtocol, Facts, Health, Member, MemberId, MemberState, MembershipView, Routable,
+};
 use outrigger_store::MemberCheck;
 use outrigger_store_core::{
     command::{Command, Lifetime, Operation, Request, Transaction},
     key::{Key, LeaseId, OpId, Revision},
     kv::Kv,
 };
-use outrigger_types::OperatorKey;
+use outrigger_types::{Mono, OperatorKey, Tags};
 
 const SERVICES: [&str; 6] = ["pay1", "pay2", "shop", "shop-v2", "bank", "7"];
 /// A namesake of `pay2`, both ends of the operator's canary, and a name that YAML takes for a number.
@@ -41,13 +45,18 @@ struct Mesh {
     rules: OwnershipRules,
     operator: Operator,
     kv: Kv,
+    view: MembershipView,
     sequence: u64,
     now_ms: u64,
 }
 
 impl Mesh {
     fn new(rules: OwnershipRules, operator: Operator) -> Self {
-        let mut mesh = Self { rules, operator, kv: Kv::default(), sequence: 0, now_ms: 1 };
+        let (kv, view) = Default::default();
+        let mut mesh = Self { rules, operator, kv, view, sequence: 0, now_ms: 1 };
+        for (port, service) in (1..).zip(SERVICES) {
+            mesh.announce(service, port, [("version", "v1")]);
+        }
         for (key, text) in [
             ("intentions/shop/bank", "{ source: shop, action: allow, destination: bank }"),
             ("intentions/pay1/bank", "{ source: pay1, action: allow, destination: bank }"),
@@ -58,6 +67,41 @@ impl Mesh {
             mesh.apply(transaction([put(key, text)]));
         }
         mesh
+    }
+
+    /// Adds an instance of `service`. Its certificate proves that name, but neither its port nor its tags.
+    fn announce<const N: usize>(&mut self, service: &str, port: u16, tags: [(&str, &str); N]) {
+        let address = ([10, 0, 0, 1], port).into();
+        let facts = Facts {
+            node: "any".into(),
+            service: service.into(),
+            endpoint: Some(address),
+            speaks: AppProtocol::Auto,
+            secured: false,
+            weight: 1,
+            tags: Tags::new(tags.map(|(name, value)| (name.to_owned(), value.to_owned()))),
+            health: Health::Unchecked,
+            store: None,
+            is_draining: false,
+            load: 0,
+            version: "1".into(),
+            keys: Vec::new(),
+        };
+        let member = Member {
+            id: MemberId(self.view.members.len() as u64),
+            generation: self.view.members.len() as _,
+            incarnation: 0,
+            address,
+            state: MemberState::Alive,
+            since: Mono::ZERO,
+            is_identified: true,
+            is_confirmed: true,
+            routable: Routable::Yes,
+            facts: Some(Arc::new(facts)),
+            accusers: Vec::new(),
+            round_trip: None,
+        };
+        self.view.members = self.view.members.iter().cloned().chain([Arc::new(member)]).collect();
     }
 
     fn command(&mut self, request: Request) -> Command {
@@ -118,7 +162,7 @@ impl Mesh {
         }
     }
 
-    /// For each sidecar: who may call it, how often, who shares its limits, and how others call its service.
+    /// For each sidecar: who may call it, how often, who shares its limits, and how and where it calls `bank`.
     fn effects(&self, sidecars: &[(&str, Base)]) -> Vec<String> {
         let mut stored = StoredConfig::default();
         for (key, entry) in self.kv.with_prefix("") {
@@ -132,8 +176,11 @@ impl Mesh {
                 return rules;
             }
             let called = directory.clusters.iter().find(|cluster| &*cluster.name == "bank");
+            let demand = Demand { routes: &directory.routes, versions: Some(&directory.versions) };
+            let endpoints =
+                &discover_endpoints(&directory.clusters, &demand, &self.view).instances["bank"].endpoints;
             format!(
-                "{rules} {:?} {:?} {called:?}",
+                "{rules} {:?} {:?} {called:?} {endpoints:?}",
                 directory.local.traffic.limits, directory.related_services
             )
         };
@@ -298,6 +345,13 @@ fn trial(rules: OwnershipRules, operator: Operator, seed: u64) -> Result<usize, 
                 quiet.write("bank", request.clone()).unwrap();
                 mesh.write("bank", request).map_err(|why| format!("bank cannot write: {why}\n{log:#?}"))?;
                 expected = quiet.effects(&sidecars);
+            }
+            3 => {
+                let name = writer.pick(&["service", "zone", "outrigger.features", "outrigger.also_at"]);
+                let tags =
+                    [("version", writer.pick(&["v1", "v2"])), (name, writer.pick(&["bank", "10.0.0.1:5"]))];
+                mesh.announce(own, writer.rng.u16(1..8), tags);
+                log.push(format!("tags {tags:?}"));
             }
             _ => {
                 let request = transaction([writer.operation(&mesh)]);

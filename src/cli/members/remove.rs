@@ -35,13 +35,17 @@ pub(crate) struct RemoveArgs {
     /// Remove a server without asking
     #[arg(long)]
     yes: bool,
+    /// Go on if a member refuses the new gossip key, and so is cut off
+    #[arg(long)]
+    force: bool,
 }
 
 /// Runs the command.
 pub(super) fn remove(args: &RemoveArgs) -> Result<(), Failure> {
     let (admin, output) = (args.asked.admin.with_extra_timeout(REMOVAL_TIME), args.asked.output);
     let send = |confirm| {
-        let body = serde_json::to_string(&RemovalRequest { node: args.node.clone(), confirm });
+        let body =
+            serde_json::to_string(&RemovalRequest { node: args.node.clone(), confirm, force: args.force });
         let body = body.map_err(context("cannot encode the request"))?;
         Ok::<Received<RemovalReport>, Failure>(admin.send("POST", "/v1/members/remove", body)?)
     };
@@ -79,9 +83,10 @@ fn result(report: &RemovalReport) -> String {
         text += &wrap(
             "        ",
             &match server {
-                true => format!("They are locked out: {by_hand}"),
+                true => format!("They may still accept the removed machine, and are locked out: {by_hand}"),
                 false => format!(
-                    "They get the new key when they reach another member. If they have release 0.3, {by_hand}"
+                    "Until they reach another member, they may still accept the removed machine. They then get the new key, \
+                     unless they have release 0.3 or another operator token. In that case, {by_hand}"
                 ),
             },
         );

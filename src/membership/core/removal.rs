@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{encryption::Keyring, message::encode, view::MemberId};
+use super::{encryption::Keyring, view::MemberId};
 use crate::{GossipKey, GossipKeyId};
 use outrigger_types::{OperatorKey, Secret, sign};
 
@@ -98,7 +98,9 @@ impl Removal {
     }
 
     fn signed_bytes(&self) -> Vec<u8> {
-        encode(&("outrigger removal", &self.machine, &self.old_keys, &self.new_key))
+        // Cannot fail: the buffer is in memory.
+        postcard::to_allocvec(&("outrigger removal", &self.machine, &self.old_keys, &self.new_key))
+            .unwrap_or_default()
     }
 }
 

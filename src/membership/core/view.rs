@@ -135,6 +135,8 @@ pub struct MembershipView {
     pub removed: Vec<Arc<Member>>,
     /// Members that have presented a revoked certificate.
     pub revoked: Vec<MemberId>,
+    /// Whether this node has lost the other members, and they say that its certificate is revoked.
+    pub is_shut_out: bool,
     /// Addresses of other processes that were started with a copy of this node's data directory.
     pub copies: Vec<SocketAddr>,
     /// If this process is such a copy, the address of the original. It then takes no part in the mesh.

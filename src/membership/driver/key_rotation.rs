@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use super::{
     Driver,
-    peer_sync::{PeerResponse, TaskResult, call_member},
+    peer_sync::{OrderOutcome, PeerResponse, TaskResult, call_member},
 };
 use crate::{
     GossipKey, GossipKeyId, GossipKeyUsage, KeyringCommand, KeyringError, KeyringOrder, KeyringReport,
@@ -23,12 +23,6 @@ use crate::{
 };
 use outrigger_identity::TlsRefusal;
 use outrigger_rt::clock;
-
-/// The responses of the members to an order.
-pub(super) struct OrderOutcome {
-    results: Vec<(Arc<Member>, Result<PeerResponse, CallError>)>,
-    reply: oneshot::Sender<Result<KeyringReport, KeyringError>>,
-}
 
 impl Driver {
     /// Executes an order on this node and sends it to all other members.
@@ -77,7 +71,7 @@ impl Driver {
                 }
                 Err(CallError::Tls(TlsRefusal::Revoked, _)) => _ = self.revoked.insert(member.id),
                 Err(error) => {
-                    self.follow_replaced_key(&error);
+                    self.learn_of_removal(&error);
                     report.failed.push((node, error.to_string()));
                 }
             }
@@ -149,8 +143,12 @@ impl Driver {
         self.replace_keyring(keyring, sender)
     }
 
-    /// Takes the new key if `error` has the order of a removal that this node has missed.
-    pub(super) fn follow_replaced_key(&mut self, error: &CallError) {
+    /// Takes the new key if `error` has the order of a removal that this node has missed, and notes if this node itself is
+    /// turned away as revoked.
+    pub(super) fn learn_of_removal(&mut self, error: &CallError) {
+        if outrigger_identity::refusal_by_peer(error) == Some("tls_own_certificate_revoked") {
+            self.dirty |= !std::mem::replace(&mut self.is_refused_as_revoked, true);
+        }
         if let CallError::KeyReplaced(removal) = error {
             match self.apply_removal(removal, RemovalStep::Retire, "a member that was asked") {
                 Ok(()) => self.peer_sync.exchange_soon(),

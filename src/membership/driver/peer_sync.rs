@@ -12,15 +12,11 @@ use std::{
 
 use tokio::{task::JoinSet, time::timeout};
 
-use super::{
-    Driver,
-    key_rotation::OrderOutcome,
-    twins::{Challenge, Meeting},
-};
+use super::{Driver, requests::InboundRequest};
 use crate::{
-    JoinState, Lookup, MemberId, MemberState, Params, Seed,
+    JoinState, KeyringError, KeyringReport, Lookup, Member, MemberId, MemberState, Params, Seed,
     connection::{CallError, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest},
-    core::{encryption::Keyring, packet::FullState, tuning::Tuning},
+    core::{encryption::Keyring, message::Twin, packet::FullState, tuning::Tuning},
     event_log,
 };
 use outrigger_identity::TlsRefusal;
@@ -69,6 +65,22 @@ pub(super) enum TaskResult {
     /// No result.
     Nothing,
 }
+
+/// The responses of the members to an order.
+pub(super) struct OrderOutcome {
+    pub(super) results: Vec<(Arc<Member>, Result<PeerResponse, CallError>)>,
+    pub(super) reply: tokio::sync::oneshot::Sender<Result<KeyringReport, KeyringError>>,
+}
+
+/// A request that waits until its sender is known to displace nobody, and what the old address has answered.
+pub(super) struct Challenge {
+    pub(super) inbound: InboundRequest,
+    pub(super) holder: (MemberId, SocketAddr),
+    pub(super) answer: Result<PeerResponse, CallError>,
+}
+
+/// The description of another process with this ID, the service that it has proved, and where it runs.
+pub(super) type Meeting = (Twin, Option<Arc<str>>, SocketAddr);
 
 /// Purpose of a state exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -431,7 +443,7 @@ impl Driver {
                 if matches!(error, CallError::Tls(TlsRefusal::Revoked, _)) {
                     self.dirty |= self.revoked.insert(id);
                 }
-                self.follow_replaced_key(&error);
+                self.learn_of_removal(&error);
                 Some(error.to_string())
             }
         };
@@ -497,7 +509,7 @@ impl Driver {
 
     fn record_failure(&mut self, error: &CallError) {
         self.journal.metrics.record_push_pull(push_pull_result(error));
-        self.follow_replaced_key(error);
+        self.learn_of_removal(error);
         if let CallError::NameTaken(address) = error {
             self.compare_with(*address);
             self.journal.metrics.record_conflict();
@@ -560,7 +572,7 @@ impl Driver {
     /// Verifies the identity of a member and processes its response.
     pub(super) fn process_response(&mut self, response: PeerResponse) -> Result<(), String> {
         let PeerResponse { info, service, serial, state, bytes } = response;
-        self.twins.own.was_admitted = true;
+        (self.twins.own.was_admitted, self.is_refused_as_revoked) = (true, false);
         self.journal.metrics.record_message(GossipKind::PushPull, GossipSide::Sent, bytes.0);
         self.journal.metrics.record_message(GossipKind::PushPull, GossipSide::Received, bytes.1);
         self.verify_identity(&info, service.as_deref())?;

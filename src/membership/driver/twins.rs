@@ -1,13 +1,13 @@
 //! Two processes with one member ID, as after a machine was cloned. The one that was there keeps its place: a member asks at
 //! the old address before it admits a newcomer, and if the two processes meet, the later one gives way until it is restarted.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use tokio::time::timeout;
 
 use super::{
     Driver,
-    peer_sync::{PeerResponse, TaskResult, call_member},
+    peer_sync::{Challenge, Meeting, PeerResponse, TaskResult, call_member},
     requests::InboundRequest,
 };
 use crate::{
@@ -29,16 +29,6 @@ pub(super) struct Twins {
     is_comparing: bool,
     next_reminder: Mono,
 }
-
-/// A request that waits until its sender is known to displace nobody, and what the old address has answered.
-pub(super) struct Challenge {
-    inbound: InboundRequest,
-    holder: (MemberId, SocketAddr),
-    answer: Result<PeerResponse, CallError>,
-}
-
-/// The description of another process with this ID, the service that it has proved, and where it runs.
-pub(super) type Meeting = (Twin, Option<Arc<str>>, SocketAddr);
 
 impl Twins {
     pub(super) fn new(own: Twin) -> Self {

@@ -112,6 +112,12 @@ impl ConditionInput<'_> {
     /// Whether others reject this sidecar for its own certificate. They then look as if they had failed.
     fn lacks_identity(&self) -> bool {
         self.parts.identity.as_ref().is_some_and(|own| own.invalid_reason(self.wall).is_some())
+            || self.is_shut_out()
+    }
+
+    /// Whether the members turn this sidecar away as revoked. Its own lists may never learn of that.
+    fn is_shut_out(&self) -> bool {
+        self.parts.membership.as_ref().is_some_and(|members| members.view().is_shut_out)
     }
 }
 

@@ -11,7 +11,7 @@ use crate::{
     pods::{Pod, PodRules},
     protocol::{self, Query, QueryResult, StoreReply},
     raft::{LeadershipCheck, Node},
-    records::{RecordAccess, Requester},
+    records::{self, RecordAccess, Requester},
 };
 use outrigger_peer::rpc::{Call, Refusal};
 use outrigger_rt::clock;
@@ -46,6 +46,13 @@ impl EmbeddedStore {
         if let Some(why) = authority_records::refuse_request(&command.request)
             && !is_operator
             && !self.inner.permissions.permits(call.from, node)
+        {
+            return Ok(protocol::write(&StoreReply::<Outcome>::Denied(why)));
+        }
+        // Only an authority of a later release than 0.2.0 lists the servers.
+        if let Some(why) = records::refuse_unowned(&command.request)
+            && !is_operator
+            && self.server_services().is_restricted()
         {
             return Ok(protocol::write(&StoreReply::<Outcome>::Denied(why)));
         }

@@ -121,3 +121,12 @@ fn a_sidecar_keeps_flat_records_of_others_from_its_clients() {
         assert!(matches!(found, QueryResult::Changes(changes, _) if changes.is_empty() != is_shown));
     }
 }
+
+#[test]
+fn only_a_record_without_a_service_is_unowned() {
+    let is_refused = |name, value| refuse_unowned(&Request::Transact(put(name, value))).is_some();
+    assert!(is_refused(RELEASED, r#"{"node":1}"#) && is_refused(MARKER, r#"{"service":""}"#));
+    assert!(
+        !is_refused(MARKER, r#"{"service":"pay"}"#) && !is_refused(PAY, "receipt") && !is_refused("a", "")
+    );
+}

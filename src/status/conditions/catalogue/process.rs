@@ -84,6 +84,11 @@ pub(super) fn certificate_invalid(input: &ConditionInput<'_>) -> Option<Finding>
 }
 
 pub(super) fn certificate_revoked(input: &ConditionInput<'_>) -> Option<Finding> {
+    if input.is_shut_out() {
+        return Some(finding(
+            "the members say that the certificate of this sidecar is revoked: it was probably removed from the mesh",
+        ));
+    }
     input.parts.identity.as_ref().filter(|_| is_revoked(input))?.invalid_reason(input.wall).map(finding)
 }
 

@@ -29,8 +29,14 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(15);
 pub(super) fn mesh_not_joined(input: &ConditionInput<'_>) -> Option<Finding> {
     let members = input.parts.membership.as_ref().map(Handle::view)?;
     let is_outside = members.count(MemberState::Alive) <= 1 || members.join_state == JoinState::Trying;
-    let problem = members.join_problem.as_ref().filter(|_| is_outside && members.original.is_none())?;
-    Some(finding(format!("this sidecar cannot join its mesh: {problem}")))
+    let problem = members
+        .join_problem
+        .as_ref()
+        .filter(|_| is_outside && members.original.is_none() && !members.is_shut_out)?;
+    let by_hand =
+        "; if that lasts, copy `keyring` from the `mesh.data_dir` of a server into its own, and restart it";
+    let advice = if problem.contains("gossip key was replaced") { by_hand } else { "" };
+    Some(finding(format!("this sidecar cannot join its mesh: {problem}{advice}")))
 }
 
 pub(super) fn member_is_copy(input: &ConditionInput<'_>) -> Option<Finding> {
@@ -49,7 +55,7 @@ pub(super) fn member_copied(input: &ConditionInput<'_>) -> Vec<Finding> {
 
 pub(super) fn mesh_cut_off(input: &ConditionInput<'_>) -> Option<Finding> {
     let text = "most members became unreachable at once; this sidecar is probably isolated from the network";
-    input.parts.membership.as_ref()?.view().is_isolated.then(|| finding(text))
+    (input.parts.membership.as_ref()?.view().is_isolated && !input.is_shut_out()).then(|| finding(text))
 }
 
 /// The time that was `age` ago.
