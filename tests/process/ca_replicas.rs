@@ -90,6 +90,7 @@ fn state_of(list: &str, id: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "full level: waits for several servers of the authority"]
 async fn a_command_on_one_server_sees_what_another_has_just_changed() {
     let (files, copy, seed) = (TestCa::new(), TestCa::new(), free_address().to_string());
     fs::remove_dir_all(copy.path("ca")).unwrap();

@@ -57,6 +57,7 @@ async fn a_copy_gets_no_request_while_the_original_runs_or_restarts_and_can_take
 }
 
 #[tokio::test]
+#[ignore = "full level: starts four sidecars for a variant of the first test"]
 async fn a_copy_that_advertises_the_address_of_the_original_does_not_displace_it() {
     let (app, other) = (App::with_body("original").await, App::with_body("copy").await);
     let [_server, shop, web] = mesh(&app).await;
@@ -80,6 +81,7 @@ async fn a_copy_that_advertises_the_address_of_the_original_does_not_displace_it
 }
 
 #[tokio::test]
+#[ignore = "full level: waits until a member is suspected"]
 async fn an_original_that_was_paused_takes_its_place_back() {
     let (app, other) = (App::with_body("original").await, App::with_body("copy").await);
     let [_server, shop, web] = mesh(&app).await;
@@ -93,6 +95,7 @@ async fn an_original_that_was_paused_takes_its_place_back() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts four sidecars for a variant of the first test"]
 async fn a_member_of_another_service_cannot_take_the_id_of_one_that_runs() {
     let app = App::with_body("original").await;
     let [server, shop, web] = mesh(&app).await;

@@ -116,6 +116,7 @@ async fn a_removal_needs_a_server_the_token_and_a_known_name_and_unblocks_a_rota
 }
 
 #[tokio::test]
+#[ignore = "full level: waits until a frozen member has lost the others"]
 async fn a_borrowed_name_saves_no_member_and_a_wrong_operator_key_cuts_none_off() {
     let server = Machine::init("s1", &[]).await;
     let mut innocent = server.let_join(&["web"], "web-1", &[]).await;
@@ -147,6 +148,7 @@ async fn a_borrowed_name_saves_no_member_and_a_wrong_operator_key_cuts_none_off(
 }
 
 #[tokio::test]
+#[ignore = "full level: waits until three servers have a vote"]
 async fn a_server_is_removed_only_after_a_warning_and_never_at_the_cost_of_the_quorum() {
     let first = Machine::init("s1", &[]).await;
     let second = first.admit(&["--server"], "s2", &[]).await;

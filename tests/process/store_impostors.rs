@@ -73,6 +73,7 @@ async fn until_role(machine: &Machine, node: &str, role: &str) {
 }
 
 #[tokio::test]
+#[ignore = "full level: restarts servers and members several times"]
 async fn the_id_of_a_server_that_is_down_gives_a_member_nothing() {
     let mut founder = found("keep").await;
     let (mut second, mut web) =
@@ -106,6 +107,7 @@ async fn the_id_of_a_server_that_is_down_gives_a_member_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "full level: restarts servers and members several times"]
 async fn a_later_epoch_of_a_member_stops_no_server_and_gets_no_client() {
     let mut founder = found("keep").await;
     let (mut api, mut web) = (invite(&founder, "api-1", "api").await, invite(&founder, "web-1", "web").await);
@@ -149,6 +151,7 @@ async fn a_later_epoch_of_a_member_stops_no_server_and_gets_no_client() {
 }
 
 #[tokio::test]
+#[ignore = "full level: founds two stores"]
 async fn a_store_that_a_member_has_founded_keeps_nobody_from_that_of_the_mesh() {
     let founder = found("keep").await;
     let mut web = invite(&founder, "web-1", "web").await;
@@ -176,6 +179,7 @@ async fn a_store_that_a_member_has_founded_keeps_nobody_from_that_of_the_mesh() 
 }
 
 #[tokio::test]
+#[ignore = "full level: waits until three servers have a vote"]
 async fn a_member_follows_the_store_to_servers_of_a_service_that_is_new_to_it() {
     let mut founder = found("shop").await;
     let (mut running, mut stopped) =
