@@ -252,7 +252,7 @@ def tenants() -> None:
         # `status` fails for what an earlier case has left behind.
         return attempt("kubectl", "exec", "-n", SERVERS, "outrigger-0", "--", "outrigger", *words.split()).stdout
 
-    for words in ("kv put a 1", "kv lease grant 1m", "kv ls outrigger/ca/", "state log"):
+    for words in ("kv put a 1", "kv lease grant 1m", "kv ls outrigger/applied/", "state log"):
         done = in_pod(words)
         check(done.returncode == 6 and "is a pod" in done.stderr, f"a pod may not run `{words}`", done)
     for words in ("intentions ls", "kv ls intentions/", "kv export", "top --once --by route", "status --all -o json"):
