@@ -176,7 +176,7 @@ def restored(a: Machine, b: Machine) -> None:
     wait_for(lambda: "raft snapshot restore" in a.tries("outrigger status").stdout, "it names the remedy", LIMIT)
     check(not a.document("raft status").get("store"), "and founds no second store")
     b.start()
-    wait_for(lambda: "has no log" in a.tries("outrigger status").stdout, "it knows of the store from its client", LIMIT)
+    wait_for(lambda: "members belong to" in a.tries("outrigger status").stdout, "it knows of the store from its client", LIMIT)
     check(a.tries("outrigger raft snapshot restore store.snapshot").returncode == 7, "a running sidecar is not restored")
     for machine in (a, b):
         machine.kill()
