@@ -67,6 +67,7 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.OTHERS, "big_bodies"),
         Entry(Lane.ALONE, "troubles --quick", "troubles --proxy outrigger --proxy outrigger:mtls"),
         quick(Lane.ALONE, "troubles --timed neighbours"),
+        Entry(Lane.ALONE, "troubles matrix", "troubles matrix --proxy outrigger --proxy outrigger:mtls"),
         Entry(Lane.ALONE, "resilience"),
         Entry(Lane.ALONE, "exchanges"),
         Entry(Lane.ALONE, "exchanges --codec builtin"),

@@ -112,7 +112,10 @@ class ProxyTrial(Trial):
     def proxy(self, *apps: App, by_name: bool = False) -> int:
         """Starts the proxy in front of these instances; with `by_name`, in front of the addresses that the
         application's name resolves to."""
-        addresses = [app.address for app in apps]
+        return self.proxy_for([app.address for app in apps], by_name)
+
+    def proxy_for(self, addresses: list[str], by_name: bool = False) -> int:
+        """The same for instances that the caller runs itself."""
         if self.kind == MTLS:
             addresses = self.sidecars_beside(addresses, by_name)
         self.far_ports = [int(address.split(":")[1]) for address in addresses]

@@ -6,6 +6,7 @@ configured. Each scenario defines how many requests may fail: none, unless it gi
     run.py troubles --proxy haproxy bursts deployment
     run.py troubles --quick --timed neighbours        a good client beside bad ones, compared with HAProxy, in four minutes
     run.py troubles --quick last_release              bad clients, and the last release at one end
+    run.py troubles matrix                            one of three instances is sick; `matrix --help` has its arguments
 
 Listens on loopback only, and in its own namespaces.
 
@@ -15,29 +16,27 @@ which also has the limits on memory and time."""
 import argparse
 import asyncio
 import collections
-import json
 import os
 import resource
 import signal
 import sys
 import tempfile
 from dataclasses import dataclass, field
-from multiprocessing.connection import wait
-from multiprocessing.context import ForkProcess
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 from dataplane.proxy_trial import ENVOY, HAPROXY, KINDS, MTLS, PLAIN, WITH_PARENT, Ports, ProxyTrial, issue_certificates
 from dataplane.troubles import distance  # noqa: F401 (adds its scenarios)
 from dataplane.troubles import neighbours  # noqa: F401 (adds its scenarios)
 from dataplane.troubles import network
 from dataplane.troubles.callers import OK
+from dataplane.troubles.matrix import command as matrix
+from dataplane.troubles.players import Player, play_all
 from dataplane.troubles.scenarios import EVERYDAY, GROUPS, LAST_RELEASE, SCENARIOS, Scenario
 from harness.hosts import free_ports
 from harness.needs import need_tools, not_tried
 from harness.programs import outrigger_binary
 from harness.releases import last_release
-from harness.testnet import LIBC
 
 # Scenarios wait most of the time. More of them would delay each other on two cores.
 AT_ONCE = 20
@@ -45,7 +44,6 @@ AT_ONCE = 20
 BUSY_AT_ONCE = 4
 PORTS_OF_A_TRIAL = 32
 MOST_FILES = 16_000
-PR_SET_PDEATHSIG = 1
 
 
 @dataclass
@@ -83,40 +81,12 @@ class Result:
         return f"{'ok' if self.is_passed else 'FAILED'}: {about}: {self.cell()} bad{why}{bad}{figures}"
 
 
-class Player(ForkProcess):
-    """A process that runs a scenario; everything that it started ends with it. It is a fork of this process, which has
-    neither threads nor connections; that is much faster than a new process."""
-
-    def __init__(self, result: Result, ports: list[int], directory: Path, is_quick: bool, is_timed: bool) -> None:
-        super().__init__(daemon=True)
-        self.result = result
-        self.ports = ports
-        self.directory = directory
-        self.is_quick = is_quick
-        self.is_timed = is_timed
-
-    def run(self) -> None:
-        LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-        self.directory.mkdir()
-        with open(self.directory / "said.log", "wb") as said:
-            for standard in (sys.stdout, sys.stderr):
-                os.dup2(said.fileno(), standard.fileno())
-        scenario = self.result.scenario
-        if scenario.has_own_network:
-            network.enter()
-        with ProxyTrial(self.result.kind, self.directory, Ports(iter(self.ports)), self.is_quick, self.is_timed) as trial:
-            verdicts = asyncio.run(scenario.play(trial))
-        (self.directory / "verdicts.json").write_text(json.dumps([verdicts, trial.figures]), encoding="utf-8")
-
-    def finish(self) -> None:
-        """Reads the result when the process has ended."""
-        self.join()
-        if self.exitcode == 0:
-            verdicts, self.result.figures = json.loads((self.directory / "verdicts.json").read_text(encoding="utf-8"))
-            self.result.counts.update(verdicts)
-        else:
-            said = (self.directory / "said.log").read_text(encoding="utf-8", errors="replace")
-            self.result.broken = f"exit code {self.exitcode}\n{said[-3000:]}"
+def play(result: Result, ports: list[int], is_quick: bool, is_timed: bool, directory: Path) -> tuple[list[str], list[str]]:
+    """Runs a scenario in the process of a player; returns its verdicts and figures."""
+    if result.scenario.has_own_network:
+        network.enter()
+    with ProxyTrial(result.kind, directory, Ports(iter(ports)), is_quick, is_timed) as trial:
+        return asyncio.run(result.scenario.play(trial)), trial.figures
 
 
 def try_all(results: list[Result], directory: Path, is_quick: bool, is_timed: bool) -> None:
@@ -125,24 +95,16 @@ def try_all(results: list[Result], directory: Path, is_quick: bool, is_timed: bo
     at_once = 1 if is_timed else BUSY_AT_ONCE if is_busy else AT_ONCE
     # Created together, so that they are unique.
     ports = free_ports(PORTS_OF_A_TRIAL * len(results))
-    waiting = [Player(result, ports[number * PORTS_OF_A_TRIAL:][:PORTS_OF_A_TRIAL], directory / str(number), is_quick,
-                      is_timed)
-               for number, result in enumerate(results) if not result.not_tried]
-    running: dict[Any, Player] = {}
-    try:
-        while waiting or running:
-            while waiting and len(running) < at_once:
-                player = waiting.pop(0)
-                player.start()
-                running[player.sentinel] = player
-            for ended in wait(list(running)):
-                player = running.pop(ended)
-                player.finish()
-                print(player.result.line(), flush=True)
-    finally:
-        for player in running.values():
-            player.kill()
-            player.join()
+    players = {Player(partial(play, result, ports[number * PORTS_OF_A_TRIAL:][:PORTS_OF_A_TRIAL], is_quick, is_timed),
+                      directory / str(number)): result
+               for number, result in enumerate(results) if not result.not_tried}
+    for player in play_all(list(players), at_once):
+        result = players[player]
+        result.broken = player.failure()
+        if not result.broken:
+            verdicts, result.figures = player.value()
+            result.counts.update(verdicts)
+        print(result.line(), flush=True)
 
 
 def print_table(results: list[Result], kinds: list[str]) -> None:
@@ -183,6 +145,12 @@ def need(kinds: list[str]) -> None:
 
 
 def main() -> None:
+    # Otherwise the exit would not run the cleanup.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (MOST_FILES if hard < 0 else min(hard, MOST_FILES), hard))
+    if sys.argv[1:2] == ["matrix"]:
+        sys.exit(not matrix.passes(sys.argv[2:]))
     given = arguments()
     kinds = given.proxy or [PLAIN, MTLS]
     results = [Result(one, kind) for one in select(given.scenarios or [EVERYDAY]) for kind in kinds if kind in one.kinds]
@@ -194,10 +162,6 @@ def main() -> None:
     if any(result.scenario.group == LAST_RELEASE for result in results):
         # Builds it once, before the scenarios need it.
         os.environ["OUTRIGGER_LAST_BIN"] = os.path.abspath(last_release())
-    # Otherwise the exit would not run the cleanup.
-    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (MOST_FILES if hard < 0 else min(hard, MOST_FILES), hard))
     for result in results:
         if result.not_tried:
             not_tried(result.not_tried.need, f"{result.scenario.name}, {result.kind}: {result.not_tried.why}")

@@ -99,3 +99,17 @@ def forget_connections(ports: list[int]) -> int:
             }}"""
         subprocess.run(["nft", "-f", "-"], input=rules, text=True, check=True)
     return len(pairs)
+
+
+def lose_packets(port: int) -> None:
+    """Silently drops all packets from and to `port`. Call it only after `enter`."""
+    # On arrival, because the kernel tells the sender about a packet that it drops on the way out.
+    rules = f"""
+        table ip lost_{port} {{
+            chain arrived {{
+                type filter hook input priority 0;
+                tcp dport {port} drop
+                tcp sport {port} drop
+            }}
+        }}"""
+    subprocess.run(["nft", "-f", "-"], input=rules, text=True, check=True)
