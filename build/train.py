@@ -26,7 +26,7 @@ STAGES = {
     "alone": [train_proxy.idle_sidecar],
     "members": [train_mesh.idle_members],
     "rest": [train_mesh.idle_mesh],
-    "load": [train_proxy.one_hop, train_proxy.two_hops, train_proxy.builtin_codec, train_proxy.edge,
+    "load": [train_proxy.one_hop, train_proxy.two_hops, train_proxy.edge,
              train_features.routing, train_features.access, train_features.telemetry, train_mesh.busy_mesh],
 }
 

@@ -94,17 +94,6 @@ def two_hops(site: Site, clients: Clients) -> None:
     train_websocket.chat(port, clients.scaled(2000))
 
 
-def builtin_codec(site: Site, clients: Clients) -> None:
-    app, listeners = site.app(), {"http1_codec": "builtin"}
-    web = Sidecar(site, "web", app, is_mtls=True, listeners=listeners).ready()
-    sections = calling(address(web.inbound), plain={"endpoints": [app], "tls": {"mode": "disabled"}})
-    port = Sidecar(site, "shop", app, is_mtls=True, listeners=listeners, **sections).ready().outbound
-    clients.http(port, 5000, host="plain", connections=64)
-    common(clients, port, 4000)
-    bodies(clients, port)
-    clients.connections(port, 1000)
-
-
 def edge(site: Site, clients: Clients) -> None:
     """TLS from browsers, HTTP/1.1 between the sidecars, and two workers in each."""
     app, certificate = site.app(), site.certificate("www", "www")

@@ -134,8 +134,8 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
   # The spelling of header names on HTTP/1, for programs that do not ignore case. `title` writes `Content-Type`. `preserve` keeps
   # the received spelling if both sides use HTTP/1, and costs some CPU
   header_case: title
-  # The implementation of HTTP/1 for new connections on both sides. `builtin` is Outrigger's own, and needs less CPU
-  http1_codec: hyper
+  # Has no effect: hyper always reads and writes HTTP/1. The key is accepted so that older files stay valid; example
+  # http1_codec: hyper
   # The most concurrent requests on one HTTP/2 connection of a client. The client makes further requests wait
   max_concurrent_streams: 4096
   # How the sidecar treats paths and headers that servers interpret in different ways. It applies these keys before routing. If a

@@ -26,9 +26,9 @@ from processes import Failure, Process, wait_until
 from run import ROOT, application, comma_list
 
 PROXY_CORE, LOAD_CORE = 0, 1
-# Arguments of h2load. `spans` is `h1` with a tenth of the traces exported, `builtin` is `h1` with the built-in codec.
+# Arguments of h2load. `spans` is `h1` with a tenth of the traces exported.
 # `caller` and `callee` are the two sidecars of `mesh`.
-LOADS = {name: ["--h1", "-c64"] for name in ("caller", "callee", "h1", "spans", "builtin")} | {"h2": ["-c16", "-m16"]}
+LOADS = {name: ["--h1", "-c64"] for name in ("caller", "callee", "h1", "spans")} | {"h2": ["-c16", "-m16"]}
 COUNTED_REQUESTS = 12_800
 TIMED_REQUESTS = 256_000
 # The first pattern that is found in the name of a function decides. Inlined code counts for its caller.
@@ -97,7 +97,7 @@ class Bench:
             caller, self.listen = proxy.start_outbound(self.app, inner, keys, PROXY_CORE, self.directory / "caller")
             process, *others = (caller, callee) if self.scenario == "caller" else (callee, caller)
         else:
-            mode = {"h2": "http2", "builtin": "builtin"}.get(self.scenario, "http1")
+            mode = "http2" if self.scenario == "h2" else "http1"
             process, self.listen = proxy.start(self.app, mode, PROXY_CORE, self.directory)
         export = [f"OTEL_EXPORTER_OTLP_ENDPOINT={self.collector}", "OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf",
                   "OTEL_TRACES_SAMPLER=parentbased_traceidratio", "OTEL_TRACES_SAMPLER_ARG=0.1"]

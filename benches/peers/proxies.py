@@ -37,14 +37,13 @@ class Proxy:
         raise NotImplementedError
 
     def start(self, app, mode, core, directory):
-        """Returns the `Process` (not yet entered) and the address on which it will listen. `mode`: http1, builtin, http2 or tcp."""
+        """Returns the `Process` (not yet entered) and the address on which it will listen. `mode`: http1, http2 or tcp."""
         http2 = mode == "http2"
         return self.launch(self.tcp_config if mode == "tcp" else self.config, core, directory, {
             **address_fields("APP", app),
             "NGINX_HTTP2": " http2" if http2 else "",
             "HAPROXY_H2": " proto h2" if http2 else "",
             "ENVOY_UPSTREAM": "http2_protocol_options" if http2 else "http_protocol_options",
-            "OUTRIGGER_CODEC": "\n  http1_codec: builtin" if mode == "builtin" else "",
             "OUTRIGGER_UPSTREAM": "http2" if http2 else "http1",
         })
 

@@ -15,7 +15,6 @@ TARGETS = [
     ("h2", "cpu_us", "haproxy", 1.0),
     ("h1", "cpu_us", "haproxy", 1.1),
     ("h1", "cpu_us", "nginx", 1.1),
-    ("h1-builtin", "cpu_us", "haproxy", 0.9),
     ("h1-64k", "cpu_us", "haproxy", 0.9),
     ("saturated-64k", "p99_us", "haproxy", 1.0),
     ("saturated-mesh-64k", "p99_us", "haproxy", 1.0),

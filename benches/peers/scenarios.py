@@ -37,7 +37,6 @@ SCENARIOS = {
     "mesh-1m": Scenario("mesh", "/bytes/1048576", count=128, alpn="http/1.1"),
     "h2": Scenario("http2"),
     "h1": Scenario(),
-    "h1-builtin": Scenario("builtin"),
     "h1-64k": Scenario(path=LARGE),
     "conn": Scenario(),
     "tcp": Scenario("tcp"),

@@ -1,14 +1,14 @@
 //! Properties of all parsers of external bytes, which must hold for any input. The fuzz targets search for
 //! counterexamples; `tests/process/sidecar/fuzz_seeds.rs` checks the seeds, and variations of them, with every `cargo test`.
 
-#[path = "codecs.rs"]
-pub(crate) mod codecs;
 #[path = "gossip.rs"]
 mod gossip;
 #[path = "quorum.rs"]
 mod quorum;
 #[path = "rate_limits.rs"]
 mod rate_limits;
+#[path = "responses.rs"]
+pub(crate) mod responses;
 #[path = "store.rs"]
 mod store;
 
@@ -56,12 +56,11 @@ pub(crate) use self::{
 pub(crate) type Property = (&'static str, fn(&[u8]));
 
 /// All properties.
-pub(crate) const ALL: [Property; 34] = [
+pub(crate) const ALL: [Property; 33] = [
     ("h1_head", h1_head),
     ("h1_chunked", h1_chunked),
     ("h1_guard", h1_guard),
-    ("h1_requests", codecs::h1_requests),
-    ("h1_responses", codecs::h1_responses),
+    ("h1_responses", responses::h1_responses),
     ("h2_frames", h2_frames),
     ("detect", detect),
     ("client_hello", client_hello),

@@ -354,27 +354,22 @@ pub(crate) fn signal(pid: u32, name: &str) {
 }
 
 /// Defaults for most tests: ports chosen by the kernel, one worker, a complete access log, reloads only on request, no
-/// grace period at shutdown. `OUTRIGGER_HTTP1_CODEC` chooses the codec.
+/// grace period at shutdown.
 fn base(admin: SocketAddr) -> Value {
-    let codec =
-        std::env::var("OUTRIGGER_HTTP1_CODEC").map(|codec| json!({ "listeners": { "http1_codec": codec } }));
-    with(
-        codec.unwrap_or_else(|_| json!({})),
-        json!({
-            "version": 1,
-            "service": { "name": "tested", "address": "127.0.0.1:9" },
-            "workers": 1,
-            "listeners": {
-                "inbound": { "address": "127.0.0.1:0" },
-                "outbound": { "address": "127.0.0.1:0" },
-            },
-            "mtls": { "mode": "disabled" },
-            "admin": { "address": admin.to_string(), "metrics_address": "none" },
-            "telemetry": { "log": { "level": "info,outrigger=debug" }, "access_log": { "only": "all" } },
-            "reload": { "watch": false },
-            "shutdown": { "grace": "0s" },
-        }),
-    )
+    json!({
+        "version": 1,
+        "service": { "name": "tested", "address": "127.0.0.1:9" },
+        "workers": 1,
+        "listeners": {
+            "inbound": { "address": "127.0.0.1:0" },
+            "outbound": { "address": "127.0.0.1:0" },
+        },
+        "mtls": { "mode": "disabled" },
+        "admin": { "address": admin.to_string(), "metrics_address": "none" },
+        "telemetry": { "log": { "level": "info,outrigger=debug" }, "access_log": { "only": "all" } },
+        "reload": { "watch": false },
+        "shutdown": { "grace": "0s" },
+    })
 }
 
 /// A configuration that routes all outbound requests to one service, `api`.

@@ -70,8 +70,6 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.ALONE, "troubles matrix", "troubles matrix --proxy outrigger --proxy outrigger:mtls"),
         Entry(Lane.ALONE, "resilience"),
         Entry(Lane.ALONE, "exchanges"),
-        Entry(Lane.ALONE, "exchanges --codec builtin"),
-        Entry(Lane.OTHERS, "messages --codec builtin"),
     ],
     "mesh": [
         Entry(Lane.OTHERS, "network"),

@@ -2,7 +2,7 @@
 version: 1
 service: { name: bench, address: "@APP@" }
 workers: 1
-listeners:@OUTRIGGER_CODEC@
+listeners:
   inbound: { address: "127.0.0.1:0" }
   outbound: { address: "@LISTEN@" }
   max_connections: 12000

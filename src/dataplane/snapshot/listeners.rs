@@ -51,7 +51,7 @@ pub struct ListenersParams {
     pub max_headers: u32,
     /// Spelling of header field names on HTTP/1.
     pub header_case: HeaderCase,
-    /// Codec of new HTTP/1 connections, from clients and to endpoints.
+    /// Has no effect. It is kept so that the effective configuration shows the value of the file.
     pub http1_codec: Http1Codec,
     /// Maximum number of concurrent streams of a client's HTTP/2 connection.
     pub max_concurrent_streams: u32,

@@ -64,7 +64,7 @@ pub use overlay::{
     OlderSidecar, Place, PodNeeds, Record, RecordKind, RecordStatus, SharedFile, Succession, UnknownNames,
     findings_of, is_policy, is_version_of, parse_document, parse_rules, shared_yaml,
 };
-pub use parse::{load, parse};
+pub use parse::{load, obsolete_keys, parse};
 pub use ports_only::load_ports;
 pub use precedence::{masked_targets, precedence, routes_in_order};
 pub use report::Severity;

@@ -35,6 +35,15 @@ pub fn load(text: &Text, environment: &dyn Environment) -> Result<(Config, Findi
     decode(text).and_then(|content| parse(text.name(), &content, environment))
 }
 
+/// Returns the keys in `text` that are accepted but have no effect. They are no findings, because a file that has passed
+/// `check --strict` with an earlier release must still pass.
+pub fn obsolete_keys(text: &Text) -> Vec<&'static str> {
+    let root = decode(text).ok().and_then(|content| Some(tree(text.name(), &content).ok()?.1));
+    let is_set =
+        |key: &&str| root.as_ref().and_then(|root| key.split('.').try_fold(root, Node::get)).is_some();
+    ["listeners.http1_codec"].into_iter().filter(is_set).collect()
+}
+
 /// Decodes the content as text.
 pub(super) fn decode(text: &Text) -> Result<Cow<'_, str>, Findings> {
     match decode_text(text.bytes()) {

@@ -117,6 +117,10 @@ fn run(args: &CheckArgs, streams: &mut Streams<'_>) -> io::Result<u8> {
             writeln!(streams.err, "{severity}: {}", problem.chars().map(sanitise_char).collect::<String>())?;
         }
     }
+    // With `--print` and `--routes`, standard error may be a JSON document.
+    for key in config::obsolete_keys(&text).into_iter().filter(|_| may_be_shared) {
+        writeln!(streams.err, "note: `{key}` has no effect, and can be removed")?;
+    }
     let are_files_usable = problems.is_empty() && (warnings.is_empty() || !args.strict);
     match &bundle {
         Some(bundle) if args.print || args.routes => {
@@ -212,6 +216,16 @@ mod tests {
         let (code, out, err) = outcome("minimal.yaml", |_| {});
         assert!(out.ends_with("minimal.yaml: ok\n"), "{out}");
         assert_eq!((code, err.as_str()), (0, ""));
+    }
+
+    #[test]
+    fn an_obsolete_key_gets_a_note_and_passes_the_strict_check() {
+        let released = "../tests/fixtures/5a321173/config/config-reference.yaml";
+        let (code, _, err) = outcome(released, |args| (args.skip_files, args.strict) = (true, true));
+        assert_eq!(
+            (code, err.as_str()),
+            (0, "note: `listeners.http1_codec` has no effect, and can be removed\n")
+        );
     }
 
     #[test]

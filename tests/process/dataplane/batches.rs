@@ -3,7 +3,6 @@
 
 use std::fs;
 
-use serde_json::json;
 use tokio::{
     net::{TcpListener, TcpStream},
     task::{JoinSet, yield_now},
@@ -11,7 +10,7 @@ use tokio::{
 
 use crate::support::{
     Sidecar, ok,
-    sidecar::{api, with},
+    sidecar::api,
     wait_until,
     wire::{Framing, Wire},
     within,
@@ -28,30 +27,28 @@ type Peer = Wire<TcpStream>;
 
 #[tokio::test]
 async fn a_busy_worker_queues_small_requests_and_responses() {
-    for codec in ["hyper", "builtin"] {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let config = api(&[listener.local_addr().expect("an address").to_string()]);
-        let sidecar = Sidecar::start(with(config, json!({ "listeners": { "http1_codec": codec } }))).await;
-        let (mut clients, mut endpoints) = (Vec::new(), Vec::new());
-        // Only requests on reused connections are queued.
-        for _ in 0..CONNECTIONS {
-            let mut client = Wire::new(TcpStream::connect(sidecar.outbound()).await.expect("a connection"));
-            client.write(&request("")).await.expect("an open connection");
-            let accepted = within("the sidecar connects", listener.accept()).await;
-            let mut endpoint = Wire::new(accepted.expect("a connection").0);
-            receive(&mut endpoint).await;
-            clients.push(client);
-            endpoints.push(endpoint);
-        }
-        let is_queued = turn(&sidecar, &mut endpoints, &mut clients, ok).await;
-        assert!(!is_queued, "{codec}: a worker that was not busy must send in order");
-        let (mut queues_requests, mut queues_responses) = (false, false);
-        for _ in 0..ROUNDS {
-            queues_requests |= turn(&sidecar, &mut clients, &mut endpoints, request).await;
-            queues_responses |= turn(&sidecar, &mut endpoints, &mut clients, ok).await;
-        }
-        assert_eq!((queues_requests, queues_responses), (true, true), "{codec}");
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let config = api(&[listener.local_addr().expect("an address").to_string()]);
+    let sidecar = Sidecar::start(config).await;
+    let (mut clients, mut endpoints) = (Vec::new(), Vec::new());
+    // Only requests on reused connections are queued.
+    for _ in 0..CONNECTIONS {
+        let mut client = Wire::new(TcpStream::connect(sidecar.outbound()).await.expect("a connection"));
+        client.write(&request("")).await.expect("an open connection");
+        let accepted = within("the sidecar connects", listener.accept()).await;
+        let mut endpoint = Wire::new(accepted.expect("a connection").0);
+        receive(&mut endpoint).await;
+        clients.push(client);
+        endpoints.push(endpoint);
     }
+    let is_queued = turn(&sidecar, &mut endpoints, &mut clients, ok).await;
+    assert!(!is_queued, "a worker that was not busy must send in order");
+    let (mut queues_requests, mut queues_responses) = (false, false);
+    for _ in 0..ROUNDS {
+        queues_requests |= turn(&sidecar, &mut clients, &mut endpoints, request).await;
+        queues_responses |= turn(&sidecar, &mut endpoints, &mut clients, ok).await;
+    }
+    assert_eq!((queues_requests, queues_responses), (true, true));
 }
 
 fn request(padding: &str) -> Vec<u8> {

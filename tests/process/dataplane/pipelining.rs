@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use outrigger::net::SockDiag;
 use outrigger_testkit::{Need, has_if};
 use serde_json::{Value, json};
@@ -22,16 +21,14 @@ use crate::{
     },
 };
 
-const CODECS: [&str; 2] = ["hyper", "builtin"];
 /// Their responses are more than the buffers of both kernels hold.
 const REQUESTS: usize = 1500;
 /// Small enough for one read, so that a request has ended when its response waits for the client.
 const BODY_SIZE: usize = 6000;
 
-async fn start(codec: &str, more: Value) -> (App, Sidecar) {
+async fn start(more: Value) -> (App, Sidecar) {
     let app = App::responding(|_| ok(&"x".repeat(BODY_SIZE))).await;
-    let config = with(api(&[app.endpoint()]), json!({ "listeners": { "http1_codec": codec } }));
-    let sidecar = Sidecar::start(with(config, more)).await;
+    let sidecar = Sidecar::start(with(api(&[app.endpoint()]), more)).await;
     (app, sidecar)
 }
 
@@ -42,41 +39,34 @@ fn requests() -> String {
 
 #[tokio::test]
 async fn a_client_that_reads_late_gets_no_408() {
-    join_all(CODECS.map(async |codec| {
-        let (app, sidecar) = start(codec, json!({ "listeners": { "header_timeout": SHORT_TIMEOUT } })).await;
-        let mut client = Client::connect(sidecar.outbound()).await;
-        client.send(requests()).await;
-        eventually("the connection has stood still for a whole header timeout", async || {
-            let before = app.requests().len();
-            assert_eq!(send(sidecar.outbound(), "GET /").await.status, 408);
-            (app.requests().len() == before).then_some(())
-        })
-        .await;
-        for number in 0..REQUESTS {
-            assert_eq!(client.response().await.status, 200, "{codec}: response {number}");
-        }
-    }))
+    let (app, sidecar) = start(json!({ "listeners": { "header_timeout": SHORT_TIMEOUT } })).await;
+    let mut client = Client::connect(sidecar.outbound()).await;
+    client.send(requests()).await;
+    eventually("the connection has stood still for a whole header timeout", async || {
+        let before = app.requests().len();
+        assert_eq!(send(sidecar.outbound(), "GET /").await.status, 408);
+        (app.requests().len() == before).then_some(())
+    })
     .await;
+    for number in 0..REQUESTS {
+        assert_eq!(client.response().await.status, 200, "response {number}");
+    }
 }
 
 #[tokio::test]
 async fn a_shutdown_loses_no_response() {
-    for codec in CODECS {
-        let (app, sidecar) = start(codec, json!({})).await;
-        let client = Client::connect(sidecar.outbound()).await;
-        read_after_sigterm(client, &app, sidecar).await;
-    }
+    let (app, sidecar) = start(json!({})).await;
+    let client = Client::connect(sidecar.outbound()).await;
+    read_after_sigterm(client, &app, sidecar).await;
 }
 
 #[tokio::test]
 async fn a_shutdown_loses_no_response_over_tls() {
     let folder = Directory::new();
     let certificate = write_cert(&folder.0, "shop", "shop.example");
-    for codec in CODECS {
-        let (app, sidecar) = start(codec, listener(&folder.0, &["shop"])).await;
-        let stream = connect_as(&sidecar, "shop.example", &certificate, &[]).await.expect("a handshake");
-        read_after_sigterm(Client::from_stream(stream), &app, sidecar).await;
-    }
+    let (app, sidecar) = start(listener(&folder.0, &["shop"])).await;
+    let stream = connect_as(&sidecar, "shop.example", &certificate, &[]).await.expect("a handshake");
+    read_after_sigterm(Client::from_stream(stream), &app, sidecar).await;
 }
 
 #[tokio::test]

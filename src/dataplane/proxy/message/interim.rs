@@ -92,7 +92,7 @@ impl InterimSink {
 /// Formats the head for HTTP/1.1.
 fn encode(head: &Response<()>, header_case: HeaderCase) -> Vec<u8> {
     let mut bytes = format!("HTTP/1.1 {}\r\n", head.status()).into_bytes();
-    HeaderWriter::new(header_case, head.extensions()).write_all(&mut bytes, head.headers(), |_| true);
+    HeaderWriter::new(header_case, head.extensions()).write_all(&mut bytes, head.headers());
     bytes.extend_from_slice(b"\r\n");
     bytes
 }

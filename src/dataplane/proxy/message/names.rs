@@ -29,26 +29,15 @@ impl<'a> HeaderWriter<'a> {
         Self { is_lower: case == HeaderCase::Lower, original }
     }
 
-    /// Writes one field.
-    pub(crate) fn write(self, out: &mut Vec<u8>, name: &str, value: &[u8]) {
-        let original = self.original.and_then(|original| original.0.get(name));
-        self.write_as(out, original, name, value);
-    }
-
-    /// Writes the fields for which `is_written` returns true.
-    pub(crate) fn write_all(
-        self,
-        out: &mut Vec<u8>,
-        headers: &HeaderMap,
-        is_written: impl Fn(&HeaderName) -> bool,
-    ) {
+    /// Writes all fields.
+    pub(crate) fn write_all(self, out: &mut Vec<u8>, headers: &HeaderMap) {
         let Some(original) = self.original else {
-            for (name, value) in headers.iter().filter(|(name, _)| is_written(name)) {
+            for (name, value) in headers {
                 self.write_as(out, None, name.as_str(), value.as_bytes());
             }
             return;
         };
-        for name in headers.keys().filter(|name| is_written(name)) {
+        for name in headers.keys() {
             let mut originals = original.0.get_all(name).iter();
             for value in headers.get_all(name) {
                 self.write_as(out, originals.next(), name.as_str(), value.as_bytes());
@@ -70,18 +59,6 @@ impl<'a> HeaderWriter<'a> {
 
 /// Writes `content-type` as `Content-Type`.
 fn write_title(out: &mut Vec<u8>, name: &str) {
-    // Nearly every message has these.
-    match name {
-        "host" => return out.extend_from_slice(b"Host"),
-        "date" => return out.extend_from_slice(b"Date"),
-        "accept" => return out.extend_from_slice(b"Accept"),
-        "user-agent" => return out.extend_from_slice(b"User-Agent"),
-        "traceparent" => return out.extend_from_slice(b"Traceparent"),
-        "x-request-id" => return out.extend_from_slice(b"X-Request-Id"),
-        "content-type" => return out.extend_from_slice(b"Content-Type"),
-        "content-length" => return out.extend_from_slice(b"Content-Length"),
-        _ => {}
-    }
     let start = out.len();
     out.extend_from_slice(name.as_bytes());
     let mut is_word_start = true;
@@ -113,7 +90,7 @@ mod tests {
         extensions.insert(original);
         let written = |case| {
             let mut out = Vec::new();
-            HeaderWriter::new(case, &extensions).write_all(&mut out, &headers, |name| name != "nothing");
+            HeaderWriter::new(case, &extensions).write_all(&mut out, &headers);
             String::from_utf8(out).unwrap()
         };
         assert_eq!(written(HeaderCase::Title), "X-Two-Words: 1\r\nX-Two-Words: 2\r\nEtag: 3\r\nX-New: 4\r\n");

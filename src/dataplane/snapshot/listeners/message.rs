@@ -13,13 +13,13 @@ pub enum HeaderCase {
     Lower,
 }
 
-/// The code that reads and writes HTTP/1.
+/// The values of `listeners.http1_codec`, which has no effect: hyper always reads and writes HTTP/1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Http1Codec {
-    /// hyper.
+    /// `hyper`.
     #[default]
     Hyper,
-    /// Outrigger's own, which needs less CPU.
+    /// `builtin`.
     Builtin,
 }
 

@@ -2,7 +2,7 @@
 that outlast their response, `Expect: 100-continue`, responses that break off, and HTTPS servers that just close. Each
 runs through one sidecar and through two with mutual TLS, with each pair of protocols. Needs openssl.
 
-A new case is a function and a line in table.py. `--only` selects cases, and `--codec` sets `listeners.http1_codec`."""
+A new case is a function and a line in table.py. `--only` selects cases."""
 
 import contextlib
 import ssl
@@ -25,14 +25,13 @@ SERVER_NAME = "outside.test"
 class Paths(contextlib.ExitStack):
     """Starts applications and sidecars, and ends them."""
 
-    def __init__(self, directory: Path, codec: str | None) -> None:
+    def __init__(self, directory: Path) -> None:
         super().__init__()
         self.directory = directory
-        self.codec = codec
         self.sidecars: list[Sidecars] = []
 
     def start(self, settings: Settings, address: str) -> str:
-        self.sidecars.append(self.enter_context(Sidecars(settings, self.directory, self.codec)))
+        self.sidecars.append(self.enter_context(Sidecars(settings, self.directory)))
         return self.sidecars[-1].way_to(address)
 
     def inside(self) -> list[Way]:
@@ -80,7 +79,7 @@ def main() -> None:
     given = arguments(__doc__)
     need_tools("openssl")
     report = Report(case.name for group in [*GROUPS, OUTSIDE] for case in group if given.only in case.name)
-    with workplace() as directory, Paths(directory, given.codec) as paths:
+    with workplace() as directory, Paths(directory) as paths:
         inside = paths.inside()
         # Also opens the connections between the sidecars, before any time counts.
         for way in inside:

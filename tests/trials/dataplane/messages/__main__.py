@@ -5,7 +5,7 @@ gets a clear error and is not retried. The next request on the same connections 
 The direct path checks the table itself: its receiver reads the harmless messages, and none of the ambiguous ones. All
 paths run at the same time. On each, one case follows the other, so that the next request meets what the case left behind.
 
-A new case is a line in table.py. `--only` selects cases, and `--codec` sets `listeners.http1_codec`."""
+A new case is a line in table.py. `--only` selects cases."""
 
 import contextlib
 from concurrent.futures import ThreadPoolExecutor
@@ -111,10 +111,10 @@ def play_tunnel(case: Case, way: Way) -> None:
         check_meaning(case.response.means, client.read(), way.client, "GET")
 
 
-def run_path(settings: Settings, cases: list[Case], directory: Path, codec: str | None, report: Report,
+def run_path(settings: Settings, cases: list[Case], directory: Path, report: Report,
              choices: Choices) -> None:
     clients = [settings.protocol] if settings.kind == DIRECT else [HTTP11, HTTP2, HTTP10]
-    with Application(settings.protocol) as application, Sidecars(settings, directory, codec) as sidecars:
+    with Application(settings.protocol) as application, Sidecars(settings, directory) as sidecars:
         entrance = sidecars.way_to(application.address)
         for case in cases:
             for client in clients:
@@ -132,7 +132,7 @@ def main() -> None:
     report = Report(case.name for case in chosen)
     choices: Choices = {case.name: {} for case in chosen}
     with workplace() as directory, ThreadPoolExecutor(len(PATHS)) as pool:
-        runs = [pool.submit(run_path, settings, cases, directory, given.codec, report, choices)
+        runs = [pool.submit(run_path, settings, cases, directory, report, choices)
                 for settings, all_cases in PATHS if (cases := [case for case in all_cases if given.only in case.name])]
         for run in runs:
             run.result()

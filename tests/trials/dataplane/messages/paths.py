@@ -47,12 +47,11 @@ class Settings:
 class Sidecars(ProxyTrial):
     """The sidecars of one path. Use as a context manager."""
 
-    def __init__(self, settings: Settings, directory: Path, codec: str | None) -> None:
+    def __init__(self, settings: Settings, directory: Path) -> None:
         """Creates a directory in that of `workplace`."""
         super().__init__(settings.kind, Path(tempfile.mkdtemp(dir=directory)), Ports(iter(free_ports(PORTS_OF_A_PATH))),
                          is_quick=True)
         self.settings = settings
-        self.codec = codec
 
     def way_to(self, application: str) -> str:
         """Starts the sidecars; returns the address for clients."""
@@ -76,8 +75,6 @@ class Sidecars(ProxyTrial):
             config["services"]["app"]["tls"] = settings.tls
         if settings.header_case:
             config["listeners"]["header_case"] = settings.header_case
-        if self.codec:
-            config["listeners"]["http1_codec"] = self.codec
         super().sidecar(name, config)
 
     def panics(self) -> list[str]:
@@ -144,7 +141,6 @@ def explain(error: Exception) -> str:
 
 def arguments(description: str | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--codec", metavar="NAME", help="the value of `listeners.http1_codec`; default: the key is not set")
     parser.add_argument("--only", metavar="TEXT", default="", help="run the cases that have this text in their names")
     return parser.parse_args()
 

@@ -39,8 +39,6 @@ pub(crate) struct EndpointState {
     written: Cell<u64>,
     is_unflushed: Cell<bool>,
     write_failed: Cell<bool>,
-    /// Whether [`End`] applies.
-    pub(crate) holds_end: Cell<bool>,
     end: Cell<End>,
 }
 
@@ -118,17 +116,12 @@ pub(crate) struct EndpointIo<S> {
     state: Rc<EndpointState>,
     /// Received bytes that were not passed on: an incomplete head, or a checked one and what follows it.
     held: Vec<u8>,
-    /// `None` if the codec gets chunk extensions.
-    eraser: Option<ExtensionEraser>,
+    eraser: ExtensionEraser,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> EndpointIo<S> {
     pub(crate) fn new(io: S) -> Self {
-        Self { io, state: Rc::default(), held: Vec::new(), eraser: None }
-    }
-
-    pub(crate) fn without_chunk_extensions(self) -> Self {
-        Self { eraser: Some(ExtensionEraser::Off), ..self }
+        Self { io, state: Rc::default(), held: Vec::new(), eraser: ExtensionEraser::Off }
     }
 
     pub(crate) fn state(&self) -> &Rc<EndpointState> {
@@ -202,10 +195,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> EndpointIo<S> {
 
     fn begin_response(&mut self, chunks_at: Option<usize>) {
         self.state.expects_head.set(false);
-        if let Some(eraser) = &mut self.eraser {
-            // What follows the response to a CONNECT may be a tunnel, whatever its head says (RFC 9112 §6.3).
-            *eraser = ExtensionEraser::new(chunks_at.filter(|_| !self.state.is_to_connect.get()));
-        }
+        // What follows the response to a CONNECT may be a tunnel, whatever its head says (RFC 9112 §6.3).
+        self.eraser = ExtensionEraser::new(chunks_at.filter(|_| !self.state.is_to_connect.get()));
     }
 
     fn poll_checked(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
@@ -230,7 +221,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> EndpointIo<S> {
     fn poll_body(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let start = buf.filled().len();
         ready!(self.poll_socket(cx, buf))?;
-        if buf.filled().len() > start || !(self.state.holds_end.get() && self.state.is_sending()) {
+        if buf.filled().len() > start || !self.state.is_sending() {
             return Poll::Ready(Ok(()));
         }
         match self.state.end.get() {
@@ -259,9 +250,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for EndpointIo<S> {
         }
         let start = buf.filled().len();
         ready!(guard.poll_checked(cx, buf))?;
-        if let Some(eraser) = &mut guard.eraser {
-            eraser.erase(&mut buf.filled_mut()[start..]);
-        }
+        guard.eraser.erase(&mut buf.filled_mut()[start..]);
         Poll::Ready(Ok(()))
     }
 }

@@ -29,6 +29,7 @@ pub(crate) use chunked::FORBIDDEN_TRAILERS;
 pub use chunked::{ChunkScanner, MAX_EXTENSION_BYTES, MAX_TRAILER_BYTES, MAX_TRAILERS, Progress};
 pub use detect::{H2_PREFACE, Sniff, sniff};
 pub(crate) use endpoint::{EndpointIo, EndpointState};
+#[cfg(test)]
 pub(crate) use extensions::MAX_CHUNK_LINE;
 pub(crate) use frames::{Cursor, DATA, FLAG_END_STREAM, HEADER_LEN, WINDOW_UPDATE};
 pub use frames::{Flood, FloodDetector, Role};
@@ -39,7 +40,7 @@ pub(crate) use inserts::Inserts;
 pub use linger::Linger;
 pub use reject::{Reject, RejectReason};
 pub use rejected_head::RejectedHead;
-pub(crate) use response::{MAX_RESPONSE_FIELDS, MAX_RESPONSE_HEAD, announced_length, describe};
+pub(crate) use response::{MAX_RESPONSE_FIELDS, MAX_RESPONSE_HEAD, announced_length};
 pub use scan::{RequestScanner, Rest, Scan};
 pub use state::{ActiveRequest, CoarseClock, ConnState, Expired, Phase, TimeLimits};
 pub(crate) use target::{Escaping, check_path_and_query, decimal, escape, valid_authority};

@@ -1,7 +1,7 @@
 //! Checks the head of an endpoint's response before the codec sees it (RFC 9112 §4, §5, §6). Pure.
 //!
 //! Old applications get more tolerance than clients, because the proxy writes its own head for the next hop. Unusual
-//! heads are rewritten to one form, so that codecs need not agree about them. Rejected is only what is no response, or
+//! heads are rewritten to one form, which hyper reads without doubt. Rejected is only what is no response, or
 //! has a body that could be misread.
 
 use bytes::Bytes;
@@ -107,7 +107,7 @@ pub(crate) fn announced_length(headers: &HeaderMap) -> Option<u64> {
 }
 
 /// Returns the text of a parser's error.
-pub(crate) fn describe(error: httparse::Error) -> &'static str {
+fn describe(error: httparse::Error) -> &'static str {
     match error {
         httparse::Error::HeaderName => "invalid header name",
         httparse::Error::HeaderValue => "invalid header value",

@@ -1,45 +1,97 @@
-//! One connection to an endpoint, with either codec. The task that waits for a response also sends the request. An
-//! endpoint may respond before it has read the whole request; the rest is then sent by a task of its own, because the
-//! response may have to wait for a client that reads it only after it has sent everything.
+//! One connection to an endpoint, on hyper's client. It has no task: the task that waits for a response also sends the
+//! request. An endpoint may respond before it has read the whole request; the rest is then sent by a task of its own,
+//! because the response may have to wait for a client that reads it only after it has sent everything.
 
 use std::{
+    cell::{Cell, RefCell},
+    future::{Future, poll_fn},
+    pin::{Pin, pin},
     rc::Rc,
-    task::{Context, Poll},
+    sync::Arc,
+    task::{Context, Poll, Waker, ready},
 };
 
 use bytes::Bytes;
-use http::{Response, request::Parts};
-use tokio::io::{AsyncRead, AsyncWrite};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header, request::Parts};
+use http_body::Body;
+use hyper::{
+    body::Incoming,
+    client::conn::http1::{Builder, Connection, SendRequest},
+};
+use hyper_util::rt::TokioIo;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    task::unconstrained,
+};
 
 use super::{
-    body::{IncomingBody, Source},
-    builtin,
-    codec::{ClientCodec, OwnField, SentBody, Settings},
     error::ClientError,
-    on_hyper,
+    incoming::{BodySource, IncomingBody, PolledFrame, to_io_error},
+    outgoing::{Framing, OutgoingBody, SentBody},
+    settings::Settings,
+    wakers::{Driver, Wakers},
 };
-use crate::message::framing::{EndpointIo, EndpointState};
-use outrigger_snapshot::listeners::message::Http1Codec;
+use crate::message::framing::{EndpointIo, EndpointState, MAX_RESPONSE_FIELDS, MAX_RESPONSE_HEAD};
+use outrigger_snapshot::listeners::message::HeaderCase;
 
-/// A connection that carries one request at a time. Its methods are described at [`ClientCodec`].
+/// A field that belongs to the connection and not to the message.
+pub(crate) type OwnField<'a> = Option<(HeaderName, &'a [u8])>;
+
+/// A connection that carries one request at a time, with bodies of type `B`. The body of a response holds a reference to
+/// it, and drives it when it is polled.
 pub(crate) struct Client<S: AsyncRead + AsyncWrite + Unpin, B: SentBody> {
-    codec: Codec<S, B>,
+    state: RefCell<State<S, B>>,
+    response: RefCell<Option<ResponseFuture>>,
     guard: Rc<EndpointState>,
+    case: HeaderCase,
+    wakers: Arc<Wakers>,
+    /// Wakes `wakers`.
+    waker: Waker,
+    /// Whether it was found idle since its last request. It stays so until it is woken.
+    was_idle: Cell<bool>,
+    /// `Host` of the last request, which the next one usually shares.
+    host: RefCell<HeaderValue>,
 }
 
-enum Codec<S: AsyncRead + AsyncWrite + Unpin, B: SentBody> {
-    Hyper(Rc<on_hyper::Client<S, B>>),
-    Builtin(Rc<builtin::Client<EndpointIo<S>, B>>),
+type ResponseFuture = Pin<Box<dyn Future<Output = hyper::Result<Response<Incoming>>>>>;
+
+enum State<S: AsyncRead + AsyncWrite + Unpin, B: SentBody> {
+    Open(SendRequest<OutgoingBody<B>>, Box<Connection<TokioIo<EndpointIo<S>>, OutgoingBody<B>>>),
+    /// HTTP has ended; the connection may go on as a tunnel that starts with these bytes.
+    Ended(EndpointIo<S>, Bytes),
+    Closed,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + 'static, B: SentBody> Client<S, B> {
-    pub(crate) fn new(io: EndpointIo<S>, settings: Settings) -> Self {
-        let guard = Rc::clone(io.state());
-        let codec = match settings.codec {
-            Http1Codec::Hyper => Codec::Hyper(Rc::new(on_hyper::Client::new(io, settings.header_case))),
-            Http1Codec::Builtin => Codec::Builtin(Rc::new(builtin::Client::new(io, settings.header_case))),
-        };
-        Self { codec, guard }
+    pub(crate) fn new(io: EndpointIo<S>, settings: Settings) -> Rc<Self> {
+        let (guard, case) = (Rc::clone(io.state()), settings.header_case);
+        let mut builder = Builder::new();
+        builder
+            .title_case_headers(case != HeaderCase::Lower)
+            .preserve_header_case(case == HeaderCase::Preserve)
+            .allow_spaces_after_header_name_in_responses(true)
+            .max_headers(MAX_RESPONSE_FIELDS + 1)
+            // The guard limits the head, and may add to it.
+            .max_buf_size(2 * MAX_RESPONSE_HEAD)
+            .writev(true);
+        // The handshake of HTTP/1 sends nothing, and so completes at once.
+        let state =
+            match pin!(builder.handshake(TokioIo::new(io))).poll(&mut Context::from_waker(Waker::noop())) {
+                Poll::Ready(Ok((sender, connection))) => State::Open(sender, Box::new(connection)),
+                Poll::Ready(Err(_)) | Poll::Pending => State::Closed,
+            };
+        let wakers = Arc::new(Wakers::default());
+        let waker = Waker::from(Arc::clone(&wakers));
+        Rc::new(Self {
+            state: RefCell::new(state),
+            response: RefCell::default(),
+            guard,
+            case,
+            wakers,
+            waker,
+            was_idle: Cell::default(),
+            host: RefCell::new(HeaderValue::from_static("")),
+        })
     }
 
     /// Returns what the guard knows about the current request.
@@ -47,60 +99,180 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, B: SentBody> Client<S, B> {
         &self.guard
     }
 
+    /// Whether the connection can take a request: the last one is complete, and the endpoint has neither closed the
+    /// connection nor sent anything since.
     pub(crate) fn is_idle(&self) -> bool {
-        self.guard.is_clean()
-            && match &self.codec {
-                Codec::Hyper(codec) => codec.is_idle(),
-                Codec::Builtin(codec) => codec.is_idle(),
-            }
+        if !self.guard.is_clean() {
+            return false;
+        }
+        if !self.wakers.take_woken() && self.was_idle.get() {
+            return true;
+        }
+        self.wakers.set(Driver::Reader, None);
+        // Unconstrained: tokio's budget for one task would make closed connections look open.
+        let _ = poll_now(poll_fn(|_| {
+            self.drive();
+            Poll::Ready(())
+        }));
+        self.was_idle.set(matches!(&*self.state.borrow(), State::Open(sender, _) if sender.is_ready()));
+        self.was_idle.get()
     }
 
+    /// Starts a request. The fields in `own_fields` come first, and replace those of the same name.
     pub(crate) fn begin(&self, head: &Parts, own_fields: &[OwnField<'_>], body: B) {
         self.guard.begin_request(&head.method);
-        match &self.codec {
-            Codec::Hyper(codec) => codec.begin(head, own_fields, body),
-            Codec::Builtin(codec) => codec.begin(head, own_fields, body),
+        self.was_idle.set(false);
+        let State::Open(sender, _) = &mut *self.state.borrow_mut() else { return };
+        let headers = fields(&head.headers, own_fields, &mut self.host.borrow_mut());
+        let is_chunked = !body.is_end_stream() && !headers.contains_key(header::CONTENT_LENGTH);
+        let framing = if is_chunked { Framing::Chunked(self.case) } else { Framing::Plain };
+        let mut request = Request::new(OutgoingBody::new(body, framing, self.guard.inserts()));
+        *request.method_mut() = head.method.clone();
+        *request.uri_mut() = head.uri.path_and_query().cloned().map(Into::into).unwrap_or_default();
+        *request.headers_mut() = headers;
+        if self.case == HeaderCase::Preserve {
+            // They hold the original spelling.
+            *request.extensions_mut() = head.extensions.clone();
         }
+        self.response.replace(Some(Box::pin(sender.send_request(request))));
     }
 
-    /// Sends the request and waits for its response. `on_interim` gets the interim responses.
+    /// Sends the request and waits for the head of its final response. `on_interim` gets the interim responses.
     pub(crate) fn poll_response(
-        &self,
+        self: &Rc<Self>,
         on_interim: impl Fn(Response<()>),
-        cx: &mut Context<'_>,
+        cx: &Context<'_>,
     ) -> Poll<Result<Response<IncomingBody>, ClientError>> {
-        let polled = match &self.codec {
-            Codec::Hyper(codec) => codec.poll_response(cx).map_ok(|response| response.map(Source::Hyper)),
-            Codec::Builtin(codec) => codec.poll_response(cx).map_ok(|response| response.map(Source::Builtin)),
-        };
+        self.drive_as(Driver::Reader, cx);
         self.guard.take_interims().into_iter().for_each(on_interim);
-        let polled = polled.map_err(|error| self.guard.malformed().map_or(error, ClientError::Malformed));
-        polled.map_ok(|response| response.map(IncomingBody))
+        let pending = &mut *self.response.borrow_mut();
+        let Some(response) = pending else { return Poll::Ready(Err(ClientError::Closed)) };
+        // Only `drive` completes it, so it needs no waker.
+        let response = ready!(poll_now(response));
+        *pending = None;
+        Poll::Ready(match response {
+            Ok(response) => Ok(response.map(|body| IncomingBody::new(body, self))),
+            Err(error) => Err(self.guard.malformed().map_or_else(|| classify(error), ClientError::Malformed)),
+        })
     }
 
+    /// Whether nothing of the request is left to send.
     pub(crate) fn is_sent(&self) -> bool {
-        match &self.codec {
-            Codec::Hyper(codec) => codec.is_sent(),
-            Codec::Builtin(codec) => codec.is_sent(),
-        }
+        !self.guard.is_sending() || !matches!(*self.state.borrow(), State::Open(..))
     }
 
-    pub(crate) fn poll_upload(&self, cx: &mut Context<'_>) -> Poll<()> {
-        match &self.codec {
-            Codec::Hyper(codec) => codec.poll_upload(cx),
-            Codec::Builtin(codec) => codec.poll_upload(cx),
+    /// Sends the rest of the request, from another task than the one that reads the response.
+    pub(crate) fn poll_upload(&self, cx: &Context<'_>) -> Poll<()> {
+        self.drive_as(Driver::Uploader, cx);
+        if !self.is_sent() {
+            return Poll::Pending;
         }
+        // The end of the stream is no longer held back.
+        self.waker.wake_by_ref();
+        Poll::Ready(())
     }
 
     /// Returns the stream after the endpoint has switched protocols, and what it has sent already. `None` while a body
     /// is read from it.
-    pub(crate) fn into_tunnel(self) -> Option<(S, Bytes)> {
-        let (io, received) = match self.codec {
-            Codec::Hyper(codec) => Rc::into_inner(codec)?.into_tunnel()?,
-            Codec::Builtin(codec) => Rc::into_inner(codec)?.into_tunnel()?,
+    pub(crate) fn into_tunnel(self: Rc<Self>) -> Option<(S, Bytes)> {
+        let (io, received) = match Rc::into_inner(self)?.state.into_inner() {
+            State::Open(_, connection) => {
+                let parts = connection.into_parts();
+                (parts.io.into_inner(), parts.read_buf)
+            }
+            State::Ended(io, received) => (io, received),
+            State::Closed => return None,
         };
         let (io, held) = io.into_inner();
         Some((io, if held.is_empty() { received } else { [&received[..], &held].concat().into() }))
+    }
+
+    fn drive_as(&self, driver: Driver, cx: &Context<'_>) {
+        self.wakers.set(driver, Some(cx.waker().clone()));
+        self.drive();
+    }
+
+    /// Lets hyper read and write what it can. It reports errors to the response or its body.
+    fn drive(&self) {
+        let state = &mut *self.state.borrow_mut();
+        let State::Open(_, connection) = state else { return };
+        let has_ended = match connection.poll_without_shutdown(&mut Context::from_waker(&self.waker)) {
+            // hyper ends without waiting for its last write; polled again, it goes on.
+            Poll::Ready(Ok(())) => !self.guard.is_unflushed(),
+            polled => polled.is_ready(),
+        };
+        if has_ended && let State::Open(_, connection) = std::mem::replace(state, State::Closed) {
+            let parts = connection.into_parts();
+            *state = State::Ended(parts.io.into_inner(), parts.read_buf);
+            self.waker.wake_by_ref();
+        }
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + 'static, B: SentBody> BodySource for Client<S, B> {
+    fn poll_frame(&self, body: &mut Incoming, cx: &mut Context<'_>) -> PolledFrame {
+        loop {
+            // Taking a frame wakes the connection, for which this task need not run again.
+            self.wakers.set(Driver::Reader, None);
+            let mut next_frame = || Pin::new(&mut *body).poll_frame(&mut Context::from_waker(&self.waker));
+            if let Poll::Ready(frame) = next_frame() {
+                return Poll::Ready(frame);
+            }
+            self.wakers.take_woken();
+            self.drive();
+            let polled = next_frame();
+            if polled.is_ready() {
+                return polled;
+            }
+            if !self.guard.pass_held_end() {
+                // hyper wakes itself when it yields.
+                if self.wakers.take_woken() {
+                    cx.waker().wake_by_ref();
+                }
+                self.wakers.set(Driver::Reader, Some(cx.waker().clone()));
+                return Poll::Pending;
+            }
+        }
+    }
+
+    fn body_ended(&self, _: Option<Incoming>) {}
+}
+
+/// Polls once, without a waker and regardless of tokio's budget.
+fn poll_now<F: Future>(future: F) -> Poll<F::Output> {
+    pin!(unconstrained(future)).poll(&mut Context::from_waker(Waker::noop()))
+}
+
+/// Returns the fields of a request. hyper consumes them, and the request may be sent again.
+fn fields(headers: &HeaderMap, own_fields: &[OwnField<'_>], host: &mut HeaderValue) -> HeaderMap {
+    // hyper reuses the map for the response.
+    let mut fields = HeaderMap::with_capacity(headers.len() + own_fields.len());
+    for (name, value) in own_fields.iter().flatten() {
+        if host.as_bytes() == *value {
+            fields.append(name, host.clone());
+        } else if let Ok(value) = HeaderValue::from_bytes(value) {
+            if name == header::HOST {
+                host.clone_from(&value);
+            }
+            fields.append(name, value);
+        }
+    }
+    let is_own = |name| own_fields.iter().flatten().any(|(own_name, _)| own_name == name);
+    for (name, value) in headers.iter().filter(|(name, _)| !is_own(*name)) {
+        fields.append(name, value.clone());
+    }
+    fields
+}
+
+fn classify(error: hyper::Error) -> ClientError {
+    if error.is_parse() {
+        ClientError::Malformed("invalid head")
+    } else if error.is_user() {
+        ClientError::Body(error.into())
+    } else if error.is_incomplete_message() || error.is_canceled() {
+        ClientError::Closed
+    } else {
+        ClientError::Io(to_io_error(error))
     }
 }
 

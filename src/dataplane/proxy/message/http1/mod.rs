@@ -1,18 +1,18 @@
-//! HTTP/1 on both sides of the proxy, one message after the other. [`serve`] and [`Client`] hide the codec: hyper, or
-//! the built-in one (ADR 0045). Both get their bytes from a guard, which has rejected everything ambiguous, and both
-//! are polled by the task that needs the connection.
+//! HTTP/1 on both sides of the proxy, one message after the other, on hyper (ADR 0045). hyper gets its bytes from a guard,
+//! which has rejected everything ambiguous, and which writes what hyper cannot: interim responses, and trailers that were
+//! not announced. A connection is polled by the task that needs it.
 
-mod body;
-mod builtin;
 mod client;
-mod codec;
 mod error;
-mod on_hyper;
+mod incoming;
+mod outgoing;
 mod server;
+mod settings;
 pub mod transcript;
+mod wakers;
 
-pub(crate) use body::IncomingBody;
-pub(crate) use client::Client;
-pub(crate) use codec::{OwnField, Served, Settings};
+pub(crate) use client::{Client, OwnField};
 pub(crate) use error::ClientError;
-pub(crate) use server::serve;
+pub(crate) use incoming::IncomingBody;
+pub(crate) use server::{Served, serve};
+pub(crate) use settings::Settings;

@@ -1,5 +1,5 @@
-//! Runs a codec behind its guard on bytes in memory, and reports what it read. For the fuzz targets that compare the
-//! codecs; the proxy does not use it.
+//! Runs hyper behind its guard on bytes in memory, and reports what it read. For tests; the proxy does not use it. The
+//! argument of type [`Http1Codec`] has no effect.
 
 use std::{
     cell::RefCell,
@@ -21,8 +21,9 @@ use crate::message::framing::{CoarseClock, ConnState, Detected, EndpointIo, Guar
 use outrigger_snapshot::listeners::message::{HeaderCase, Http1Codec};
 
 const LIMITS: HeadLimits = HeadLimits { max_bytes: 8192, max_headers: 100 };
+const SETTINGS: Settings = Settings { max_headers: LIMITS.max_headers, header_case: HeaderCase::Title };
 
-/// A message as a codec read it.
+/// A message as hyper read it.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Message {
     /// The request line or the status line, in a form of its own.
@@ -34,7 +35,7 @@ pub struct Message {
 }
 
 /// Returns the requests in `input`, which arrives in pieces of `piece` bytes.
-pub fn requests(codec: Http1Codec, input: &[u8], piece: usize) -> Vec<Message> {
+pub fn requests(_: Http1Codec, input: &[u8], piece: usize) -> Vec<Message> {
     let (state, messages) = (ConnState::new(CoarseClock::default()), RefCell::new(Vec::new()));
     let mut io = GuardedIo::new(socket(input, piece, End::Silence), Rc::clone(&state), Rc::new(LIMITS));
     let service = |request: Request<IncomingBody>| {
@@ -54,15 +55,15 @@ pub fn requests(codec: Http1Codec, input: &[u8], piece: usize) -> Vec<Message> {
     run(input, async {
         if io.detect().await.is_ok_and(|detected| detected == Detected::Http1) {
             // A connection that fails is a valid result.
-            let _ = serve(io, settings(codec), service).await;
+            let _ = serve(io, SETTINGS, service).await;
         }
     });
     messages.take()
 }
 
 /// Returns the interim responses and the final one in `input`, which responds to `method`.
-pub fn responses(codec: Http1Codec, method: Method, input: &[u8], piece: usize) -> Vec<Message> {
-    let client = Client::new(EndpointIo::new(socket(input, piece, End::Close)), settings(codec));
+pub fn responses(_: Http1Codec, method: Method, input: &[u8], piece: usize) -> Vec<Message> {
+    let client = Client::new(EndpointIo::new(socket(input, piece, End::Close)), SETTINGS);
     let (mut head, ()) = Request::new(()).into_parts();
     head.method = method;
     client.begin(&head, &[], Empty::<Bytes>::new());
@@ -79,10 +80,6 @@ pub fn responses(codec: Http1Codec, method: Method, input: &[u8], piece: usize) 
         }
     });
     messages.take()
-}
-
-fn settings(codec: Http1Codec) -> Settings {
-    Settings { codec, max_headers: LIMITS.max_headers, header_case: HeaderCase::Title }
 }
 
 async fn read(body: IncomingBody) -> Option<(Bytes, HeaderMap)> {

@@ -23,60 +23,52 @@ use outrigger_policy::{
 };
 use outrigger_snapshot::{
     ClusterLive, ClusterParams, Endpoint, EndpointLive, EndpointSource, FailureProtection, Limits,
-    Selections, SubsetFallback, UpstreamTlsParams,
-    listeners::message::{HeaderCase, Http1Codec},
+    Selections, SubsetFallback, UpstreamTlsParams, listeners::message::HeaderCase,
 };
 use outrigger_telemetry::metrics::{ClusterMetrics, Registry};
 use outrigger_testkit::LIMIT;
 use outrigger_types::{EndpointAddress, Tags};
 
-const CODECS: [Http1Codec; 2] = [Http1Codec::Hyper, Http1Codec::Builtin];
-
 #[tokio::test]
 async fn a_queued_request_that_was_never_written_gets_a_free_retry() {
-    for codec in CODECS {
-        let attempt = async {
-            let (caller, endpoint) = Caller::busy(codec).await;
-            // Nothing waits from here until the request is queued, so the runtime cannot report the reset before.
-            reset(endpoint);
-            caller.get().await.err().unwrap()
-        };
-        let error = LocalSet::new().run_until(attempt).await;
-        assert_eq!((error.was_stale, error.failure), (true, Failure::NothingSent), "{codec:?}");
-    }
+    let attempt = async {
+        let (caller, endpoint) = Caller::busy().await;
+        // Nothing waits from here until the request is queued, so the runtime cannot report the reset before.
+        reset(endpoint);
+        caller.get().await.err().unwrap()
+    };
+    let error = LocalSet::new().run_until(attempt).await;
+    assert_eq!((error.was_stale, error.failure), (true, Failure::NothingSent));
 }
 
 #[tokio::test]
 async fn a_queued_request_that_was_written_may_have_been_processed() {
-    for codec in CODECS {
-        let attempt = async {
-            let (caller, mut endpoint) = Caller::busy(codec).await;
-            let resetting = async {
-                read_head(&mut endpoint).await;
-                reset(endpoint);
-            };
-            tokio::join!(caller.get(), resetting).0.err().unwrap()
+    let attempt = async {
+        let (caller, mut endpoint) = Caller::busy().await;
+        let resetting = async {
+            read_head(&mut endpoint).await;
+            reset(endpoint);
         };
-        let error = LocalSet::new().run_until(attempt).await;
-        assert_eq!(error.failure, Failure::NoResponseByte, "{codec:?}");
-    }
+        tokio::join!(caller.get(), resetting).0.err().unwrap()
+    };
+    let error = LocalSet::new().run_until(attempt).await;
+    assert_eq!(error.failure, Failure::NoResponseByte);
 }
 
 struct Caller {
     cluster: Arc<Cluster>,
     pool: Rc<EndpointPool>,
-    codec: Http1Codec,
 }
 
 impl Caller {
     /// Returns a caller on a thread that queues messages, and the other end of the one connection in its pool.
-    async fn busy(codec: Http1Codec) -> (Self, TcpStream) {
+    async fn busy() -> (Self, TcpStream) {
         spawn_local(outrigger_net::send_batches());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, registry) = (listener.local_addr().unwrap(), Registry::new(100, 1));
         let cluster = Arc::new(cluster(address, &registry));
         let pool = Pools::new(1, Rc::default(), &registry).for_endpoint(&cluster.endpoints[0], &cluster);
-        let caller = Self { cluster, pool, codec };
+        let caller = Self { cluster, pool };
         let responding = async {
             let mut endpoint = listener.accept().await.unwrap().0;
             read_head(&mut endpoint).await;
@@ -95,7 +87,7 @@ impl Caller {
     }
 
     async fn get(&self) -> Result<Box<UpstreamResponse>, ProxyError> {
-        let http1 = Settings { codec: self.codec, max_headers: 100, header_case: HeaderCase::Lower };
+        let http1 = Settings { max_headers: 100, header_case: HeaderCase::Lower };
         let mut outgoing = UpstreamRequest {
             head: empty_head(),
             method: Method::GET,

@@ -278,7 +278,7 @@ impl H1Lease {
     }
 
     /// Returns the connection for a request. Closing it cancels the request from now on.
-    pub(crate) fn begin_request(&self, method: &Method) -> &Client<Tethered, RequestBody> {
+    pub(crate) fn begin_request(&self, method: &Method) -> &Rc<Client<Tethered, RequestBody>> {
         // Others leave at once: they are not sent again if the endpoint closes the connection meanwhile.
         self.connection.line.may_queue.set(method.is_safe() && !matches!(self.reuse, Reuse::New));
         self.connection.line.has_request.set(true);
@@ -329,7 +329,7 @@ impl H1Lease {
     pub(crate) fn into_tunnel(self) -> Option<TunnelParts> {
         let Connection { http, line, gauge, slot, .. } = self.connection;
         line.has_request.set(false);
-        let (stream, buffered) = Rc::into_inner(http)?.into_tunnel()?;
+        let (stream, buffered) = http.into_tunnel()?;
         Some(TunnelParts { stream, buffered, _open: (slot, gauge) })
     }
 
@@ -474,7 +474,7 @@ async fn open(
     let stream = Tethered::new(stream.batched(), pool.lifeline());
     Ok(Connection {
         line: Rc::clone(stream.line()),
-        http: Rc::new(Client::new(EndpointIo::new(stream), options.http1)),
+        http: Client::new(EndpointIo::new(stream), options.http1),
         opened: clock::now(),
         epoch,
         peer_expiry,

@@ -24,7 +24,7 @@ use crate::message::{
     framing::{CoarseClock, ConnState, Detected, GuardedIo, HeadLimits, Reject},
     http1::{self, Settings},
 };
-use outrigger_snapshot::listeners::message::{HeaderCase, Http1Codec};
+use outrigger_snapshot::listeners::message::HeaderCase;
 
 pub(super) const LIMITS: HeadLimits = HeadLimits { max_bytes: 60 * 1024, max_headers: 100 };
 
@@ -195,11 +195,7 @@ pub(super) fn serve(script: Script) -> Served {
         if guarded.detect().await.expect("a scripted socket never fails") != Detected::Http1 {
             return;
         }
-        let settings = Settings {
-            codec: Http1Codec::Hyper,
-            max_headers: LIMITS.max_headers,
-            header_case: HeaderCase::Lower,
-        };
+        let settings = Settings { max_headers: LIMITS.max_headers, header_case: HeaderCase::Lower };
         let service = |request| {
             let response = answer(Rc::clone(&state), Rc::clone(&events), request);
             Box::pin(async { response.await.unwrap() })

@@ -24,7 +24,7 @@ pub(super) trait BodySource {
 }
 
 /// A received message body; empty after its end.
-pub(in crate::message::http1) struct IncomingBody(Option<(Incoming, Rc<dyn BodySource>)>);
+pub(crate) struct IncomingBody(Option<(Incoming, Rc<dyn BodySource>)>);
 
 impl IncomingBody {
     pub(super) fn new(body: Incoming, source: &Rc<impl BodySource + 'static>) -> Self {

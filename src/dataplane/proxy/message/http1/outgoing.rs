@@ -11,11 +11,22 @@ use bytes::Bytes;
 use http::{Extensions, HeaderMap};
 use http_body::{Body, Frame, SizeHint};
 
-use crate::message::{framing::Inserts, http1::codec::SentBody, names::HeaderWriter};
+use crate::message::{framing::Inserts, names::HeaderWriter};
 use outrigger_snapshot::listeners::message::HeaderCase;
 
 /// No more data is given to hyper while it has this much. Its own limit is also that of heads, and so too high.
 const MAX_BUFFERED: usize = 64 * 1024;
+
+/// A body that hyper can send.
+pub(crate) trait SentBody:
+    Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Unpin + 'static
+{
+}
+
+impl<B> SentBody for B where
+    B: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Unpin + 'static
+{
+}
 
 /// How the end of a body is marked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,6 +112,6 @@ const LAST_CHUNK: &[u8] = b"0\r\n";
 
 fn encode(trailers: &HeaderMap, case: HeaderCase) -> Vec<u8> {
     let mut text = LAST_CHUNK.to_vec();
-    HeaderWriter::new(case, &Extensions::new()).write_all(&mut text, trailers, |_| true);
+    HeaderWriter::new(case, &Extensions::new()).write_all(&mut text, trailers);
     text
 }

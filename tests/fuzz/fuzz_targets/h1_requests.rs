@@ -1,8 +1,0 @@
-//! Searches for an input that breaks `properties::codecs::h1_requests`.
-#![no_main]
-
-#[path = "../properties.rs"]
-#[allow(dead_code, reason = "each target uses one of them")]
-mod properties;
-
-libfuzzer_sys::fuzz_target!(|input: &[u8]| properties::codecs::h1_requests(input));
