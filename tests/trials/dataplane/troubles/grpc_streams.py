@@ -1,12 +1,13 @@
 """As much of gRPC as clients and the application of the neighbour scenarios need. Unlike a gRPC
-library, it stalls and resets exactly when told to, and gives each small message a frame of its own. It does not decode
-header fields: the first message of a call says what the client wants. Standard library only."""
+library, it stalls and resets exactly when told to, and gives each small message a frame of its own. It decodes header
+fields only on request: the first message of a call says what the client wants. Standard library only."""
 
 import asyncio
 import contextlib
 import struct
 from collections.abc import Callable
 
+from dataplane import hpack
 from dataplane.http2 import CANCEL, DEFAULT_WINDOW, MAX_FRAME_SIZE, PREFACE, Http2End
 
 MESSAGE_HEAD = struct.Struct("!BI")
@@ -170,6 +171,20 @@ class Connection(Http2End[Stream]):
     def wake_all(self) -> None:
         for stream in self.streams.values():
             stream.changed.set()
+
+
+class DecodingConnection(Connection):
+    """Also keeps the headers and trailers that it receives, by the number of their stream."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter,
+                 accept: Callable[[Stream], None] | None = None) -> None:
+        self.decoder = hpack.Decoder()
+        self.fields: dict[int, dict[str, str]] = {}
+        super().__init__(reader, writer, accept)
+
+    def on_fields(self, number: int, block: bytes, is_last: bool) -> None:
+        self.fields.setdefault(number, {}).update(self.decoder.decode(block))
+        super().on_fields(number, block, is_last)
 
 
 async def channel(port: int) -> Connection:

@@ -13,7 +13,7 @@ if it starts five seconds or more after the sickness. A cell passes if all of th
 - With nobody sick, each instance gets at least 0.7 of its share.
 - No session of a healthy instance moves.
 - An instance that is slow for all paths gets less than half of its share, unless the traffic is sticky.
-- The load has kept to its plan.
+- The load has kept to its plan. If not, the table says TOO BUSY, and `--at-once` helps.
 
 A new sickness is a line in cells.py, and its behaviour in instance.py or ward.py."""
 
@@ -47,6 +47,7 @@ def arguments(words: list[str]) -> argparse.Namespace:
                                      formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--proxy", action="append", choices=(PLAIN, MTLS), help=f"can be repeated; default: {PLAIN}")
     parser.add_argument("--seed", type=int, default=1, help="selects the times and paths of the requests; default: 1")
+    parser.add_argument("--at-once", type=int, metavar="CELLS", help="default: as many as keep one core busy")
     parser.add_argument("cells", nargs="*", metavar="CELL", help="SICKNESS:TRAFFIC, or one of the two; default: all")
     given = parser.parse_args(words)
     if unknown := [name for name in given.cells if not select([name])]:
@@ -63,12 +64,12 @@ def possible(cells: list[Cell]) -> list[Cell]:
     return cells
 
 
-def try_all(cells: list[Cell], kinds: list[str], seed: int, directory: Path) -> list[Result]:
+def try_all(cells: list[Cell], kinds: list[str], seed: int, at_once: int, directory: Path) -> list[Result]:
     """Returns the results in the order of the cells. A cell whose process has failed has none."""
     players = {Player(partial(play, cell, kinds, seed, free_ports(PORTS_OF_A_CELL)), directory / str(number)): cell
                for number, cell in enumerate(cells)}
     results = []
-    for player in play_all(list(players), PROXIES_AT_ONCE // (len(kinds) + 1), SECONDS_BETWEEN_STARTS):
+    for player in play_all(list(players), at_once, SECONDS_BETWEEN_STARTS):
         if failure := player.failure():
             print(f"FAILED: {players[player]}: {failure}", flush=True)
             continue
@@ -89,10 +90,10 @@ def passes(words: list[str]) -> bool:
     with tempfile.TemporaryDirectory(prefix="outrigger-") as directory:
         if MTLS in kinds:
             issue_certificates(Path(directory))
-        results = try_all(cells, kinds, given.seed, Path(directory))
+        results = try_all(cells, kinds, given.seed, given.at_once or PROXIES_AT_ONCE // (len(kinds) + 1), Path(directory))
     if results:
         for kind in kinds:
             print_table(results, kind)
-        lag = max(tally.lag for result in results for tally in (result.ours, result.theirs))
+        lag = max(result.lag for result in results)
         print(f"{LEGEND}\n\nThe seed is {given.seed}. No request started more than {lag:.2f} s late.")
     return len(results) == len(cells) * len(kinds) and not any(result.faults() for result in results)

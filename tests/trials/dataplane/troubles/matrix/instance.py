@@ -5,7 +5,7 @@
     /poll/2.5      the same after 2.5 s
     /events        an event stream
 
-A gRPC call sends the number of its request, and gets one message."""
+A gRPC call gets one message. The header `x-id` has the number of a request."""
 
 import asyncio
 import contextlib
@@ -14,7 +14,7 @@ import struct
 
 from dataplane.http2 import PREFACE
 from dataplane.troubles.app import chunk
-from dataplane.troubles.grpc_streams import GRPC, Connection, Stream
+from dataplane.troubles.grpc_streams import GRPC, DecodingConnection, Stream
 from dataplane.troubles.matrix.cells import SLOW_SECONDS, Sickness
 
 WORK_SECONDS = 0.005
@@ -56,7 +56,7 @@ class Instance:
                     head = await reader.readuntil(b"\r\n\r\n")
                     if PREFACE.startswith(head):
                         await reader.readexactly(len(PREFACE) - len(head))
-                        await Connection(reader, writer, self.accept).reading
+                        await DecodingConnection(reader, writer, self.accept).reading
                     else:
                         await self.request(head.decode("latin-1"), writer)
         finally:
@@ -67,10 +67,7 @@ class Instance:
         first, *lines = head.split("\r\n")
         path = first.split(" ")[1]
         fields = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
-        if "x-id" in fields:
-            self.arrive(int(fields["x-id"]))
-            if int(fields.get("x-outrigger-attempt", 1)) > 1:
-                self.retries.add(int(fields["x-id"]))
+        self.arrive(fields)
         await self.work(path)
         if self.sickness == Sickness.RESETS_BEFORE_HEAD:
             reset(writer)
@@ -83,8 +80,12 @@ class Instance:
         else:
             await self.respond(writer, [self.head(200, f"content-length: {len(PART + END)}") + PART, END], 0)
 
-    def arrive(self, number: int) -> None:
-        self.arrivals.setdefault(number, asyncio.get_running_loop().time())
+    def arrive(self, fields: dict[str, str]) -> None:
+        if "x-id" in fields:
+            number = int(fields["x-id"])
+            self.arrivals.setdefault(number, asyncio.get_running_loop().time())
+            if int(fields.get("x-outrigger-attempt", 1)) > 1:
+                self.retries.add(number)
 
     async def work(self, path: str) -> None:
         """Waits until the head is due. An instance that fails does so at once, so it looks fastest."""
@@ -122,10 +123,10 @@ class Instance:
         task.add_done_callback(self.calls.remove)
 
     async def call(self, stream: Stream) -> None:
+        assert isinstance(stream.connection, DecodingConnection)
+        self.arrive(stream.connection.fields.pop(stream.number))
         with contextlib.suppress(ConnectionError):
-            if (order := await stream.receive()) is None:
-                return
-            self.arrive(int(order))
+            await stream.receive()
             await self.work("/")
             if stream.failure:
                 return

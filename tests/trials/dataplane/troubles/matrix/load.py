@@ -5,10 +5,9 @@ import asyncio
 import random
 from dataclasses import dataclass
 
-from dataplane import hpack
 from dataplane.http2 import PREFACE
 from dataplane.troubles.callers import OK, Answer, read_answer
-from dataplane.troubles.grpc_streams import CALL, Connection
+from dataplane.troubles.grpc_streams import CALL, DecodingConnection
 from dataplane.troubles.matrix.cells import COUNTED_SECONDS, GRACE_SECONDS, HEALTHY_SECONDS, PATIENCE_SECONDS, Traffic
 from dataplane.troubles.matrix.instance import END, EVENT_SECONDS, EVENTS, GRPC_OK, SHORT_BODY
 
@@ -63,20 +62,6 @@ def plan(traffic: Traffic, seed: int) -> list[Request]:
     return requests
 
 
-class Channel(Connection):
-    """A gRPC client that keeps the headers and trailers of each call."""
-
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.decoder = hpack.Decoder()
-        self.fields: dict[int, dict[str, str]] = {}
-        writer.write(PREFACE)
-        super().__init__(reader, writer)
-
-    def on_fields(self, number: int, block: bytes, is_last: bool) -> None:
-        self.fields.setdefault(number, {}).update(self.decoder.decode(block))
-        super().on_fields(number, block, is_last)
-
-
 class Clients:
     """The clients of one proxy. They reuse their connections, and never repeat a request."""
 
@@ -84,7 +69,7 @@ class Clients:
         self.port = port
         self.traffic = traffic
         self.idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
-        self.channel: Channel | None = None
+        self.channel: DecodingConnection | None = None
         self.cookies: dict[int, str] = {}
         self.homes: dict[int, int | None] = {}
 
@@ -151,12 +136,14 @@ class Clients:
 
     async def call(self, outcome: Outcome) -> str:
         if self.channel is None or self.channel.failure:
-            self.channel = Channel(*await asyncio.open_connection("127.0.0.1", self.port))
+            reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
+            writer.write(PREFACE)
+            self.channel = DecodingConnection(reader, writer)
         channel = self.channel
-        stream = await channel.open({**CALL, "grpc-timeout": f"{PATIENCE_SECONDS}S"})
+        stream = await channel.open({**CALL, "x-id": str(outcome.request.number), "grpc-timeout": f"{PATIENCE_SECONDS}S"})
         messages = []
         try:
-            await stream.send(str(outcome.request.number).encode(), is_last=True)
+            await stream.send(b"news", is_last=True)
             while (message := await stream.receive()) is not None:
                 messages.append(message)
         except asyncio.CancelledError:

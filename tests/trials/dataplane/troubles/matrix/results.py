@@ -4,7 +4,7 @@ import collections
 import itertools
 from dataclasses import dataclass
 
-from dataplane.proxy_trial import HAPROXY
+from dataplane.proxy_trial import HAPROXY, MTLS
 from dataplane.troubles.callers import OK
 from dataplane.troubles.matrix.cells import COUNTED_SECONDS, GRACE_SECONDS, INSTANCES, SICK, Cell, Sickness, Traffic
 from dataplane.troubles.matrix.load import SESSIONS, Outcome
@@ -60,13 +60,17 @@ class Result:
     ours: Tally
     theirs: Tally
 
+    @property
+    def lag(self) -> float:
+        return max(self.ours.lag, self.theirs.lag)
+
     def faults(self) -> list[str]:
         """Both proxies get the same requests, so their counts are compared as they are, without a tolerance."""
         ours, theirs, sickness = self.ours, self.theirs, self.cell.sickness
         is_well = sickness == Sickness.NOBODY
-        lag, moved = max(ours.lag, theirs.lag), ours.moved(sickness)
+        moved = ours.moved(sickness)
         faults = {
-            f"the machine is too busy, and a request started {lag:.1f} s late": lag > MOST_LAG_SECONDS,
+            f"the machine is too busy, and a request started {self.lag:.1f} s late": self.lag > MOST_LAG_SECONDS,
             "the sick instance got no request while it was healthy":
                 not any(one.instance == SICK for one in ours.outcomes if one.request.at < 0),
             "HAProxy fails with healthy instances": is_well and theirs.failed > 0,
@@ -91,12 +95,15 @@ class Result:
         ours, theirs, sickness = self.ours, self.theirs, self.cell.sickness
         if sickness == Sickness.NOBODY:
             traffic = ["-", "-", f"{ours.least_of_its_share:.2f}"]
+        elif self.kind == MTLS and sickness in (Sickness.REFUSES, Sickness.FLAPS):
+            # No instance sees a refused attempt, and the second sidecar removes the mark of the retry.
+            traffic = ["unknown", "unknown", "-"]
         else:
             seconds = ours.avoided_after()
             traffic = ["never" if seconds is None else f"{seconds:.1f} s", f"{ours.sick_share:.1%}", "-"]
         moved = f"{ours.moved(sickness)} / {theirs.moved(sickness)}" if self.cell.traffic == Traffic.STICKY else "-"
         return [str(self.cell), f"{ours.failed / ours.total:.1%}", f"{theirs.failed / theirs.total:.1%}", *traffic, moved,
-                "FAILED" if self.faults() else "ok"]
+                "TOO BUSY" if self.lag > MOST_LAG_SECONDS else "FAILED" if self.faults() else "ok"]
 
 
 LEGEND = f"""
