@@ -40,12 +40,7 @@ impl Sidecar {
 
     /// Like [`Sidecar::start`], with a limit on open descriptors.
     pub(crate) async fn start_with_descriptors(config: Value, limit: u32) -> Self {
-        Self::start_with(config, |binary| {
-            let mut shell = Command::new("sh");
-            shell.args(["-c", &format!("ulimit -n {limit}; exec \"$0\" \"$@\""), binary]);
-            shell
-        })
-        .await
+        Self::start_after(config, &format!("ulimit -n {limit}")).await
     }
 
     /// Like [`Sidecar::start`], with additional arguments.
@@ -53,6 +48,16 @@ impl Sidecar {
         Self::start_with(config, |binary| {
             let mut shell = Command::new("sh");
             shell.args(["-c", &format!("exec \"$0\" \"$@\" {arguments}"), binary]);
+            shell
+        })
+        .await
+    }
+
+    /// Like [`Sidecar::start`], after the shell commands `setup`.
+    pub(crate) async fn start_after(config: Value, setup: &str) -> Self {
+        Self::start_with(config, |binary| {
+            let mut shell = Command::new("sh");
+            shell.args(["-c", &format!("{setup}; exec \"$0\" \"$@\""), binary]);
             shell
         })
         .await
@@ -248,6 +253,7 @@ impl Sidecar {
 
     /// Returns the standard error of the sidecar so far.
     pub(crate) fn log(&self) -> String {
+        until_log_is_written(self.child.id());
         fs::read_to_string(self.directory.0.join("stderr")).unwrap_or_default()
     }
 
@@ -321,6 +327,21 @@ impl Drop for Sidecar {
             let known = reason.is_empty() || LOGS.contains(&format!("`{reason}`"));
             assert!(known, "docs/reference/logs.md does not explain `{reason}`: {line}");
         }
+    }
+}
+
+/// Waits until the thread that writes the log of a process sleeps. Each line wakes it, so all earlier lines are written then.
+fn until_log_is_written(pid: u32) {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let mut states = threads.map(|thread| thread.path().join("stat"));
+    let has = |path: &Path, text: &str| fs::read_to_string(path).is_ok_and(|state| state.contains(text));
+    let Some(state) = states.find(|state| has(state, "(log) ")) else { return };
+    // Limited, because a sidecar under load may never stop logging.
+    for _ in 0..1000 {
+        if !has(&state, "(log) R") && !has(&state, "(log) D") {
+            return;
+        }
+        std::thread::sleep(std::time::Duration::from_millis(1));
     }
 }
 

@@ -6,6 +6,7 @@ pub mod access_log;
 mod hex;
 pub mod log;
 pub mod metrics;
+mod output;
 pub mod request_id;
 pub mod spans;
 pub mod trace;

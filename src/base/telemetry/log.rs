@@ -1,14 +1,22 @@
 //! The structured log of the sidecar: to standard error, as JSON or text. The level can be changed at runtime.
+//! A thread of `output` writes the lines, so that whoever logs never waits for their reader.
 
 mod json;
 mod targets;
 mod text;
 
 use std::{
+    backtrace::{Backtrace, BacktraceStatus},
     io::{self, Write},
-    sync::{Mutex, PoisonError},
+    panic::PanicHookInfo,
+    sync::{
+        Arc, LazyLock, Mutex, OnceLock, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
+use tracing::{Level, Metadata};
 use tracing_subscriber::{
     EnvFilter, Layer, Registry,
     filter::LevelFilter,
@@ -18,11 +26,25 @@ use tracing_subscriber::{
     util::{SubscriberInitExt, TryInitError},
 };
 
-use super::{LogFormat, LogParams};
+use super::{
+    LogFormat, LogParams,
+    output::{Destination, Output, Pace},
+};
 use outrigger_types::is_unsafe_char;
 
 /// Target of the audit log (who changed what); no level disables it.
 pub const AUDIT: &str = "outrigger::audit";
+
+/// Target of panics; no level disables it.
+const PANIC: &str = "outrigger::panic";
+
+/// The longest wait for the last lines, before the process may end.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The output of the process, once its log is started.
+static OUTPUT: OnceLock<Output> = OnceLock::new();
+/// Lines that it has dropped. The log is older than the registry of the metrics.
+static DROPPED: LazyLock<Arc<AtomicU64>> = LazyLock::new(Arc::default);
 
 /// The crate that implements Raft.
 const RAFT_TARGET: &str = "openraft";
@@ -38,6 +60,9 @@ pub enum LogError {
     /// The process already has a log.
     #[error("the log is already initialised")]
     AlreadySet(#[source] TryInitError),
+    /// Standard error is not available, or the thread that writes to it cannot be started.
+    #[error("standard error cannot be used")]
+    Output(#[source] io::Error),
     /// The log was shut down.
     #[error("the log is shut down")]
     ShutDown,
@@ -51,14 +76,69 @@ pub struct LogHandle {
     level: Mutex<String>,
 }
 
-/// Starts the log of the process.
+/// Starts the log of the process. From then on, panics are reported in it. Call [`flush`] before the process ends.
 ///
 /// # Errors
-/// `level` is invalid, or the process already has a log. Nothing changes then.
+/// `level` is invalid, the process already has a log, or it lacks the resources for one. Nothing changes then.
 pub fn init(params: &LogParams) -> Result<LogHandle, LogError> {
-    let (subscriber, handle) = build(params, io::stderr)?;
+    let (subscriber, handle) = build(params, Queued)?;
+    let dropped = metrics::Counter::from_arc(Arc::clone(&DROPPED));
+    let output = Destination::standard(io::stderr())
+        .and_then(|stderr| Output::start("log", stderr, Pace::AtOnce, dropped))
+        .map_err(LogError::Output)?;
     subscriber.try_init().map_err(LogError::AlreadySet)?;
+    OUTPUT.get_or_init(|| output);
+    // The default hook writes to standard error itself, and would block with it.
+    std::panic::set_hook(Box::new(|panic| {
+        log_panic(panic);
+        // The process may abort next.
+        flush();
+    }));
     Ok(handle)
+}
+
+/// Waits until the lines so far are written: at most for a second, and not for a reader that has stalled.
+pub fn flush() {
+    if let Some(output) = OUTPUT.get() {
+        output.flush(FLUSH_TIMEOUT);
+    }
+}
+
+/// Returns the number of lines that were dropped so far.
+pub(crate) fn dropped() -> u64 {
+    DROPPED.load(Relaxed)
+}
+
+fn log_panic(panic: &PanicHookInfo<'_>) {
+    let backtrace = Some(Backtrace::capture()).filter(|trace| trace.status() == BacktraceStatus::Captured);
+    let (thread, backtrace) = (std::thread::current(), backtrace.map(tracing::field::display));
+    tracing::error!(target: PANIC, backtrace, "thread '{}' {panic}", thread.name().unwrap_or("<unnamed>"));
+}
+
+/// Which lines are dropped first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Importance {
+    Minor,
+    /// Errors and the audit log.
+    Major,
+}
+
+/// Passes each write, which is one line, to the output of the process.
+struct Queued(Importance);
+
+impl Write for Queued {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        match (OUTPUT.get(), self.0) {
+            (Some(output), Importance::Major) => output.push(line),
+            (Some(output), Importance::Minor) => output.push_minor(line),
+            (None, _) => {}
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 type Built = Layered<Box<dyn Layer<Filtered> + Send + Sync>, Filtered>;
@@ -67,7 +147,7 @@ type Filtered = Layered<reload::Layer<EnvFilter, Registry>, Registry>;
 fn build<W, F>(params: &LogParams, make: F) -> Result<(Built, LogHandle), LogError>
 where
     W: Write,
-    F: Fn() -> W + Send + Sync + 'static,
+    F: Fn(Importance) -> W + Send + Sync + 'static,
 {
     let (filter, handle) = reload::Layer::new(parse(&params.level)?);
     let writer = OneLine(make);
@@ -109,7 +189,7 @@ fn parse(level: &str) -> Result<EnvFilter, LogError> {
     let quiet = if level.contains(RAFT_TARGET) { String::new() } else { format!(",{RAFT_TARGET}=error") };
     // These log each failed attempt; the crate `kubernetes` reports each cause once.
     let kube = if level.contains("kube_") { "" } else { ",kube_client=off,kube_runtime=off" };
-    let directives = format!("{},{AUDIT}=info{quiet}{kube}", limited.join(","));
+    let directives = format!("{},{AUDIT}=info,{PANIC}=error{quiet}{kube}", limited.join(","));
     EnvFilter::builder().parse(targets::translate(&directives)).map_err(|_| invalid())
 }
 
@@ -135,11 +215,16 @@ impl LogHandle {
 /// Creates writers that keep each event on one line.
 struct OneLine<F>(F);
 
-impl<'a, W: Write, F: Fn() -> W> MakeWriter<'a> for OneLine<F> {
+impl<'a, W: Write, F: Fn(Importance) -> W> MakeWriter<'a> for OneLine<F> {
     type Writer = OneLineWriter<W>;
 
     fn make_writer(&'a self) -> OneLineWriter<W> {
-        OneLineWriter((self.0)())
+        OneLineWriter((self.0)(Importance::Minor))
+    }
+
+    fn make_writer_for(&'a self, event: &Metadata<'_>) -> OneLineWriter<W> {
+        let is_major = *event.level() == Level::ERROR || event.target() == AUDIT;
+        OneLineWriter((self.0)(if is_major { Importance::Major } else { Importance::Minor }))
     }
 }
 
@@ -176,8 +261,6 @@ impl<W: Write> Write for OneLineWriter<W> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use tracing::{debug, info, subscriber::with_default};
 
     use super::*;
@@ -200,7 +283,7 @@ mod tests {
         let captured = CapturedLog::default();
         let sink = captured.clone();
         let params = LogParams { level: "info".into(), format };
-        let (subscriber, handle) = build(&params, move || sink.clone()).unwrap();
+        let (subscriber, handle) = build(&params, move |_| sink.clone()).unwrap();
         with_default(subscriber, || act(&handle));
         String::from_utf8(captured.0.lock().unwrap().clone()).unwrap()
     }

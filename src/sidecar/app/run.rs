@@ -74,6 +74,7 @@ pub fn run_with_command(params: &RunParams, command: &[OsString]) -> Result<u8, 
     let application = Application::new(command, &loaded.base.substituted_secrets());
     let bundle = loaded.override_with_command_line(loaded.base.bundle().clone());
     let log = log::init(&bundle.telemetry.log).map_err(RunError::start("cannot start the log"))?;
+    let _last_lines = FlushOnDrop;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("control")
@@ -95,6 +96,15 @@ pub fn run_with_command(params: &RunParams, command: &[OsString]) -> Result<u8, 
     }
     runtime.shutdown_timeout(TASK_STOP_TIMEOUT);
     result
+}
+
+/// Writes the last lines of the log, however the run ends.
+struct FlushOnDrop;
+
+impl Drop for FlushOnDrop {
+    fn drop(&mut self) {
+        log::flush();
+    }
 }
 
 /// `mesh_thread` is the thread for the mesh, if there is one.

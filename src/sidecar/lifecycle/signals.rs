@@ -1,5 +1,6 @@
 //! The signals of the process.
 
+use rustix::process::Signal as Number;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -21,6 +22,8 @@ impl Signals {
     /// # Errors
     /// If the system refuses one.
     pub fn listen() -> std::io::Result<Self> {
+        // A log that reaches the limit of file sizes would end the process. The handler stays, and the write fails.
+        drop(signal(SignalKind::from_raw(Number::XFSZ.as_raw()))?);
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,

@@ -61,9 +61,9 @@ pub fn note(line: impl fmt::Display) {
 }
 
 /// Like [`note`], for a text with its newlines.
-#[expect(clippy::print_stderr, reason = "commands other than `run` have no log")]
 pub fn note_text(text: &str) {
-    eprint!("{text}");
+    // There is no other place to report a failure. `eprint!` would panic, and so change the exit code.
+    let _ = io::stderr().write_all(text.as_bytes());
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ mod lifecycle;
 mod local_users;
 mod named_limits;
 mod observability;
+mod outputs;
 pub(crate) mod readiness;
 mod released;
 mod reload;

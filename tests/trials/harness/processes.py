@@ -1,7 +1,9 @@
 """Ends, pauses and measures child processes."""
 
+import contextlib
 import glob
 import os
+import re
 import signal
 import subprocess
 import time
@@ -23,6 +25,15 @@ def end(child, signal_number=signal.SIGTERM, seconds=15):
 def rss_kib(pid):
     with open(f"/proc/{pid}/status", encoding="utf-8") as status:
         return next(int(line.split()[1]) for line in status if line.startswith("VmRSS:"))
+
+
+def until_asleep(pid: int, thread: str) -> None:
+    """Waits until the thread with this name has nothing to do, at most for a second."""
+    deadline = time.monotonic() + 1
+    with contextlib.suppress(OSError):
+        for path in Path(f"/proc/{pid}/task").glob("*/stat"):
+            while re.search(rf"\({thread}\) [RD]", path.read_text(encoding="utf-8")) and time.monotonic() < deadline:
+                time.sleep(0.001)
 
 
 def cpu_seconds(pid: int) -> float:

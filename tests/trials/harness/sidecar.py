@@ -179,6 +179,8 @@ class Sidecar:
 
     def log(self) -> str:
         """Returns the log since the first start."""
+        if self.has_started:
+            processes.until_asleep(self.child.pid, "log")
         return self.log_path.read_text(encoding="utf-8", errors="replace") if self.log_path.exists() else ""
 
     def log_end(self) -> str:

@@ -1,13 +1,11 @@
 //! The access log: one line per request, written outside the request path. Each worker filters and formats lines in its
-//! own buffer and puts them into a bounded queue; a thread writes them. If the queue is full, lines are dropped and
-//! counted.
+//! own buffer and passes them to `output`.
 
 mod field;
 mod fields;
 mod format;
 mod headers;
 mod record;
-mod sink;
 mod tcp;
 #[cfg(test)]
 mod tests;
@@ -16,48 +14,25 @@ use std::{
     io,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
-        mpsc::{SyncSender, TrySendError, sync_channel},
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use http::HeaderMap;
 
+use self::format::Formatter;
 pub use self::{
     field::{Field, LoggedField, LoggedHeader, MessageKind, SECRET_HEADERS, is_secret},
     headers::CapturedHeaders,
     record::{AccessRecord, Failure},
     tcp::TcpRecord,
 };
-use self::{
-    format::Formatter,
-    sink::{Control, Sink},
+use super::{
+    AccessLogFilter, AccessLogParams, AccessLogSink,
+    output::{Destination, Output, Pace},
 };
-use super::{AccessLogFilter, AccessLogParams, AccessLogSink};
 use outrigger_types::{Flag, GrpcStatus, Live};
-
-/// Maximum lines in the queue.
-const MAX_QUEUED_LINES: usize = 8192;
-
-/// Maximum bytes in the queue. Needed because clients determine the length of the lines.
-const MAX_QUEUED_BYTES: usize = 8 << 20;
-
-/// An item of the queue.
-enum QueueItem {
-    /// One complete line.
-    Line(Box<[u8]>),
-    /// Wakes the writer thread so that it checks its [`Control`].
-    Wake,
-}
-
-/// The sending side of the queue.
-#[derive(Debug)]
-struct Queue {
-    sender: SyncSender<QueueItem>,
-    bytes: Arc<AtomicUsize>,
-    dropped: metrics::Counter,
-}
 
 /// The access log. Clones write to the same sink.
 #[derive(Clone, Debug)]
@@ -66,14 +41,13 @@ pub struct AccessLog {
     /// Whether any headers are logged.
     logs_headers: Arc<AtomicBool>,
     /// `None` if the log is disabled.
-    queue: Option<Arc<Queue>>,
+    queue: Option<Arc<Output>>,
 }
 
 /// Controls the writer thread.
 #[derive(Debug)]
 pub struct AccessLogOwner {
-    control: Arc<Control>,
-    queue: Option<Arc<Queue>>,
+    queue: Option<Arc<Output>>,
 }
 
 impl AccessLog {
@@ -83,26 +57,22 @@ impl AccessLog {
     /// # Errors
     /// The sink cannot be opened, or the thread cannot be started. Nothing keeps running then.
     pub fn start(params: AccessLogParams, dropped: metrics::Counter) -> io::Result<(Self, AccessLogOwner)> {
-        let sink = if params.enabled { Some(Sink::open(&params.sink)?) } else { None };
+        let sink = match &params.sink {
+            _ if !params.enabled => None,
+            AccessLogSink::Stdout => Some(Destination::standard(io::stdout())?),
+            AccessLogSink::File(path) => Some(Destination::file(path.clone())),
+        };
         Self::start_with(params, dropped, sink)
     }
 
     fn start_with(
         params: AccessLogParams,
         dropped: metrics::Counter,
-        sink: Option<Sink>,
+        sink: Option<Destination>,
     ) -> io::Result<(Self, AccessLogOwner)> {
-        let control = Arc::new(Control::default());
-        let queue = match sink {
-            None => None,
-            Some(sink) => {
-                let (sender, receiver) = sync_channel(MAX_QUEUED_LINES);
-                let bytes = Arc::new(AtomicUsize::new(0));
-                sink::spawn(sink, receiver, Arc::clone(&bytes), Arc::clone(&control), dropped.clone())?;
-                Some(Arc::new(Queue { sender, bytes, dropped }))
-            }
-        };
-        let owner = AccessLogOwner { control, queue: queue.clone() };
+        let start = |sink| Output::start("access log", sink, Pace::Polling, dropped).map(Arc::new);
+        let queue = sink.map(start).transpose()?;
+        let owner = AccessLogOwner { queue: queue.clone() };
         let logs_headers = Arc::new(AtomicBool::new(logs_headers(&params)));
         Ok((Self { params: Arc::new(Live::new(Arc::new(params))), logs_headers, queue }, owner))
     }
@@ -124,40 +94,20 @@ impl AccessLogOwner {
     /// Reopens the log file by its name, for log rotation. Takes effect shortly afterwards; if the file cannot be
     /// opened, the old one stays in use. Has no effect on standard output.
     pub fn reopen(&self) {
-        self.control.lock().reopen = true;
-        self.wake();
-    }
-
-    /// Waits up to `timeout` until all lines recorded so far are written. Returns whether they are.
-    pub fn flush(&self, timeout: Duration) -> bool {
-        if self.queue.is_none() {
-            return true;
-        }
-        let ticket = {
-            let mut state = self.control.lock();
-            state.flush_requested += 1;
-            state.flush_requested
-        };
-        self.wake();
-        self.control.wait(timeout, |state| state.flush_done >= ticket || state.stopped)
-    }
-
-    /// Writes the queued lines and ends the thread, within `timeout`, so that a blocked sink does not keep the process
-    /// alive. Later lines are dropped. Returns whether the thread has ended.
-    pub fn stop(self, timeout: Duration) -> bool {
-        if self.queue.is_none() {
-            return true;
-        }
-        self.control.lock().stop = true;
-        self.wake();
-        self.control.wait(timeout, |state| state.stopped)
-    }
-
-    fn wake(&self) {
         if let Some(queue) = &self.queue {
-            // If the queue is full, the writer is awake.
-            let _ = queue.sender.try_send(QueueItem::Wake);
+            queue.reopen();
         }
+    }
+
+    /// Waits until all lines recorded so far are written: at most for `timeout`, and not for a stalled sink. Returns
+    /// whether they are.
+    pub fn flush(&self, timeout: Duration) -> bool {
+        self.queue.as_ref().is_none_or(|queue| queue.flush(timeout))
+    }
+
+    /// Like [`Self::flush`], and ends the thread. Later lines are dropped.
+    pub fn stop(self, timeout: Duration) -> bool {
+        self.queue.is_none_or(|queue| queue.stop(timeout))
     }
 }
 
@@ -196,24 +146,6 @@ impl AccessLogWriter {
         let params = self.log.params.peek();
         if passes_filter(&params, record.failed, Duration::ZERO, &mut self.rng) {
             queue.push(self.formatter.tcp_line(record, &params.fields));
-        }
-    }
-}
-
-impl Queue {
-    /// Sends a line to the writer thread; drops it if the queue is full.
-    fn push(&self, line: &[u8]) {
-        if self.bytes.fetch_add(line.len(), Ordering::Relaxed) > MAX_QUEUED_BYTES {
-            self.bytes.fetch_sub(line.len(), Ordering::Relaxed);
-            self.dropped.increment(1);
-            return;
-        }
-        match self.sender.try_send(QueueItem::Line(Box::from(line))) {
-            Ok(()) => {}
-            Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => {
-                self.bytes.fetch_sub(line.len(), Ordering::Relaxed);
-                self.dropped.increment(1);
-            }
         }
     }
 }

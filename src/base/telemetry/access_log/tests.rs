@@ -12,7 +12,7 @@ use metrics::CounterFn;
 use proptest::prelude::*;
 
 use super::*;
-use crate::{LogFormat, trace::TraceId};
+use crate::{LogFormat, output::MAX_QUEUED_LINES, trace::TraceId};
 use outrigger_types::{Direction, EndpointAddress};
 
 const SOON: Duration = Duration::from_secs(20);
@@ -137,7 +137,7 @@ fn start(
 ) -> (AccessLogWriter, AccessLogOwner, Arc<Counted>) {
     let counted = Arc::new(Counted::default());
     let dropped = metrics::Counter::from_arc(Arc::clone(&counted));
-    let (log, owner) = AccessLog::start_with(params, dropped, Some(Sink::to(out))).unwrap();
+    let (log, owner) = AccessLog::start_with(params, dropped, Some(Destination::to(out))).unwrap();
     (log.writer(fastrand::Rng::with_seed(1)), owner, counted)
 }
 

@@ -137,6 +137,8 @@ families! {
 
     ACCESS_LOG_DROPPED: Counter = "outrigger_access_log_dropped_total",
         "Access log lines that were dropped because the sink was too slow or failed.";
+    LOG_DROPPED: Counter = "outrigger_log_dropped_total",
+        "Lines of the sidecar's own log that were dropped because standard error was too slow or failed.";
     SERIES_OVERFLOW: Counter = "outrigger_metrics_series_overflow_total",
         "Label sets that were combined under `__overflow__` because the metric had too many.";
     WORKERS: Gauge = "outrigger_runtime_workers", "Threads that handle requests (workers).";

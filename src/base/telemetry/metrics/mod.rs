@@ -171,6 +171,7 @@ impl Registry {
     }
 
     fn render_with(&self, now: Mono, exemplars: Exemplars) -> String {
+        self.counter(&family::LOG_DROPPED, &[]).absolute(crate::log::dropped());
         let (hidden, config) = {
             let state = self.lock();
             state.counters.values().for_each(|counter| counter.publish());
