@@ -63,6 +63,7 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.OTHERS, "reload"),
         Entry(Lane.OTHERS, "drain"),
         Entry(Lane.OTHERS, "clock"),
+        Entry(Lane.OTHERS, "outputs --seconds 10", "outputs"),
         quick(Lane.OTHERS, "collector"),
         Entry(Lane.OTHERS, "big_bodies"),
         Entry(Lane.ALONE, "troubles --quick", "troubles --proxy outrigger --proxy outrigger:mtls"),

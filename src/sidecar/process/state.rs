@@ -100,6 +100,10 @@ pub struct Running {
     pub draining_since: Option<Mono>,
     /// Whether every request is rejected, because the process is out of memory or a worker is stuck.
     pub overloaded: bool,
+    /// Whether the process was short of file descriptors recently.
+    pub lacks_descriptors: bool,
+    /// Whether a client has recently found a listener at its `max_connections`.
+    pub has_full_listener: bool,
     /// Bound address of the inbound listener.
     pub inbound: Option<SocketAddr>,
     /// Bound address of the outbound listener.
@@ -158,6 +162,8 @@ impl ProcessState {
             has_inherited_sockets: false,
             draining_since: None,
             overloaded: false,
+            lacks_descriptors: false,
+            has_full_listener: false,
             inbound: None,
             outbound: None,
             tcp: Vec::new(),

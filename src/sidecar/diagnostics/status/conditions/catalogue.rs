@@ -31,7 +31,7 @@ const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/li
                             shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 59] = [
+pub(super) static ALL: [Kind; 61] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
@@ -47,6 +47,10 @@ pub(super) static ALL: [Kind; 59] = [
         .remedy("check what the application waits for, or increase the timeouts of its clients; long polls look the same until one is answered"),
     self_logged("overloaded", Error, &[Inbound, Outbound], Once(process::overloaded))
         .remedy("give the sidecar more memory or CPU, or reduce its load; `overload` has the limits"),
+    condition("descriptors-low", Warning, &[Inbound, Outbound], Once(process::descriptors_low))
+        .remedy("raise the hard limit of open files, for example with `LimitNOFILE` or `ulimit -n`"),
+    condition("listener-full", Warning, &[Inbound, Outbound], Once(process::listener_full))
+        .remedy("raise `max_connections` of the listener, or find the client that keeps so many connections"),
     self_logged("starting", Warning, &[], Once(process::starting))
         .remedy("if this lasts, fix the reported cause; the sidecar then becomes ready by itself"),
     self_logged("drained", Warning, &[Inbound], Once(process::drained))
@@ -181,8 +185,8 @@ pub(super) static ALL: [Kind; 59] = [
     self_logged("shared-left-out", Warning, &[Shared], Each(shared::shared_left_out))
         .remedy("correct the entry, or the local configuration that it requires"),
     condition("disk-full", Error, &[Shared], Each(|input| process::disks(input, DiskSpace::is_full))).remedy(
-        "free disk space; data that cannot be written is lost at the next restart, and a server of \
-         the store is inactive until there is space",
+        "free disk space; lines of logs are dropped, data that cannot be written is lost at the next restart, \
+         and a server of the store is inactive until there is space",
     ),
     condition("disk-low", Warning, &[], Each(|input| process::disks(input, DiskSpace::is_low)))
         .remedy("free disk space"),
@@ -234,7 +238,7 @@ fn finding(text: impl Into<String>) -> Finding {
 }
 
 fn finding_for(subject: &str, text: String) -> Finding {
-    Finding { subject: subject.to_owned(), text, since: None }
+    Finding { subject: subject.to_owned(), text, since: None, has_no_concerns: false }
 }
 
 /// Formats a duration with a short precision.

@@ -6,6 +6,7 @@ use tokio::task::JoinHandle;
 
 use outrigger_config::Config;
 use outrigger_identity::IdentitySource;
+use outrigger_telemetry::AccessLogSink;
 
 /// The disks are measured once per this many checks.
 const CHECKS_PER_MEASUREMENT: u32 = 5;
@@ -22,6 +23,8 @@ pub(super) struct DiskSpace {
     pub(super) directory: PathBuf,
     pub(super) free: u64,
     pub(super) size: u64,
+    /// Whether the sidecar writes only logs to the directory.
+    pub(super) has_only_logs: bool,
 }
 
 impl DiskSpace {
@@ -38,7 +41,7 @@ impl DiskSpace {
     fn measure(directory: &Path) -> Option<Self> {
         let stats = rustix::fs::statvfs(directory).ok()?;
         let (free, size) = (stats.f_bavail * stats.f_frsize, stats.f_blocks * stats.f_frsize);
-        (size > 0).then(|| Self { directory: directory.to_owned(), free, size })
+        (size > 0).then(|| Self { directory: directory.to_owned(), free, size, has_only_logs: false })
     }
 }
 
@@ -56,8 +59,8 @@ impl DiskMonitor {
             return measuring.await.ok();
         }
         if self.measuring.is_none() && self.checks.is_multiple_of(CHECKS_PER_MEASUREMENT) {
-            let directories = directories(bundle);
-            let measure = move || directories.iter().filter_map(|one| DiskSpace::measure(one)).collect();
+            let (directories, logs) = (directories(bundle), logs(bundle));
+            let measure = move || measure_all(&directories, &logs);
             self.measuring = Some(outrigger_rt::spawn_blocking(measure));
         }
         self.checks = self.checks.wrapping_add(1);
@@ -65,7 +68,28 @@ impl DiskMonitor {
     }
 }
 
-/// The directories that the sidecar writes to.
+/// Measures `directories`, and the directories of those `logs` that are regular files.
+fn measure_all(directories: &[PathBuf], logs: &[PathBuf]) -> Vec<DiskSpace> {
+    let mut spaces: Vec<_> = directories.iter().filter_map(|one| DiskSpace::measure(one)).collect();
+    for file in logs.iter().filter_map(|log| log.canonicalize().ok()).filter(|file| file.is_file()) {
+        let directory = file.parent().filter(|parent| spaces.iter().all(|known| known.directory != *parent));
+        let space = directory.and_then(DiskSpace::measure);
+        spaces.extend(space.map(|space| DiskSpace { has_only_logs: true, ..space }));
+    }
+    spaces
+}
+
+/// The paths that lead to the logs. A standard stream may be a file, too.
+fn logs(bundle: &Config) -> Vec<PathBuf> {
+    let access_log =
+        Some(&bundle.telemetry.access_log).filter(|log| log.enabled).map(|log| match &log.sink {
+            AccessLogSink::File(path) => path.clone(),
+            AccessLogSink::Stdout => "/proc/self/fd/1".into(),
+        });
+    access_log.into_iter().chain(["/proc/self/fd/2".into()]).collect()
+}
+
+/// The directories in which the sidecar keeps its data.
 fn directories(bundle: &Config) -> Vec<PathBuf> {
     let store = bundle.store.as_ref().and_then(|store| store.data_dir.clone());
     let mesh = bundle.mesh.as_ref().and_then(|mesh| mesh.data_dir.clone());
@@ -81,8 +105,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_directory_of_logs_is_measured_once_and_a_device_is_not() {
+        let file = std::env::current_exe().unwrap().canonicalize().unwrap();
+        let directory = file.parent().unwrap().to_owned();
+        let logs = [file.clone(), file, "/dev/null".into()];
+        let measured = |directories: &[PathBuf]| -> Vec<_> {
+            measure_all(directories, &logs)
+                .into_iter()
+                .map(|one| (one.directory, one.has_only_logs))
+                .collect()
+        };
+        assert_eq!(measured(&[]), [(directory.clone(), true)]);
+        assert_eq!(measured(std::slice::from_ref(&directory)), [(directory.clone(), false)]);
+    }
+
+    #[test]
     fn the_low_space_threshold_scales_with_the_disk_size_up_to_a_cap() {
-        let space = |free, size| DiskSpace { directory: PathBuf::new(), free, size };
+        let space = |free, size| DiskSpace { directory: PathBuf::new(), free, size, has_only_logs: false };
         let low_and_full = |free: u64, size: u64| (space(free, size).is_low(), space(free, size).is_full());
         assert_eq!(low_and_full(10 << 20, 64 << 20), (false, false));
         assert_eq!(low_and_full(2 << 20, 64 << 20), (true, false));

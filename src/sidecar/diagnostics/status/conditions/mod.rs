@@ -129,6 +129,8 @@ pub(super) struct Finding {
     text: String,
     /// When it began, if known; otherwise the time of the first check that found it.
     since: Option<SystemTime>,
+    /// Whether the concerns of its condition do not apply to this object.
+    has_no_concerns: bool,
 }
 
 /// A condition that holds.
@@ -141,13 +143,19 @@ pub struct ActiveCondition {
     checks: u32,
 }
 
+impl ActiveCondition {
+    fn concerns(&self) -> &'static [Concern] {
+        if self.finding.has_no_concerns { &[] } else { self.kind.concerns }
+    }
+}
+
 /// All conditions that hold, with their details.
 pub fn details(conditions: &[ActiveCondition]) -> Vec<Condition> {
     let items = conditions.iter().map(
-        |ActiveCondition { kind, finding: Finding { subject, text, .. }, since, .. }| Condition {
+        |one @ ActiveCondition { kind, finding: Finding { subject, text, .. }, since, .. }| Condition {
             name: kind.name.to_owned(),
             severity: kind.severity.as_str().to_owned(),
-            concerns: kind.concerns.iter().map(|concern| concern.as_str().to_owned()).collect(),
+            concerns: one.concerns().iter().map(|concern| concern.as_str().to_owned()).collect(),
             subject: (!subject.is_empty()).then(|| subject.clone()),
             text: text.clone(),
             remedy: kind.remedy.to_owned(),
@@ -170,7 +178,7 @@ pub fn names(conditions: &[ActiveCondition]) -> Vec<ConditionName> {
 /// Answers each `Concern` with `yes`, `partly` or `no`. `shared` is null without a store.
 pub fn answers(conditions: &[ActiveCondition], has_store: bool) -> Answers {
     let answer = |concern: Concern| {
-        let relevant = conditions.iter().filter(|one| one.kind.concerns.contains(&concern));
+        let relevant = conditions.iter().filter(|one| one.concerns().contains(&concern));
         let answer = match relevant.map(|one| one.kind.severity).min() {
             Some(Severity::Error) => "no",
             Some(Severity::Warning) => "partly",
@@ -322,7 +330,12 @@ impl Conditions {
                 let more = findings.len() - MAX_FINDINGS;
                 findings.truncate(MAX_FINDINGS);
                 let text = format!("and {more} more");
-                findings.push(Finding { subject: "others".to_owned(), text, since: None });
+                findings.push(Finding {
+                    subject: "others".to_owned(),
+                    text,
+                    since: None,
+                    has_no_concerns: false,
+                });
             }
             for finding in findings {
                 let key = (kind.name, finding.subject.clone());

@@ -20,6 +20,17 @@ pub(super) fn overloaded(input: &ConditionInput<'_>) -> Option<Finding> {
     input.running.overloaded.then(|| finding(text))
 }
 
+pub(super) fn descriptors_low(input: &ConditionInput<'_>) -> Option<Finding> {
+    let text =
+        "the sidecar is near its limit of open files: it closes idle connections, and new clients may wait";
+    input.running.lacks_descriptors.then(|| finding(text))
+}
+
+pub(super) fn listener_full(input: &ConditionInput<'_>) -> Option<Finding> {
+    let text = "a listener has reached `max_connections`: new clients replace idle HTTP connections, or are rejected";
+    input.running.has_full_listener.then(|| finding(text))
+}
+
 pub(super) fn starting(input: &ConditionInput<'_>) -> Option<Finding> {
     Some(finding(format!("the sidecar is not ready: it waits for {}", input.running.awaited.as_ref()?)))
 }
@@ -34,7 +45,8 @@ pub(super) fn disks(input: &ConditionInput<'_>, predicate: fn(&DiskSpace) -> boo
     let finding = |space: &DiskSpace| {
         let free = bytesize::ByteSize(space.free).display().si();
         let directory = space.directory.display().to_string();
-        finding_for(&directory, format!("{free} of disk space left for {directory}"))
+        let found = finding_for(&directory, format!("{free} of disk space left for {directory}"));
+        Finding { has_no_concerns: space.has_only_logs, ..found }
     };
     input.history.disks.iter().filter(|space| predicate(space)).map(finding).collect()
 }
