@@ -9,6 +9,7 @@ mod drain;
 mod process;
 mod reserved_thread;
 mod tasks;
+mod turn;
 
 pub mod clock;
 pub mod files;
@@ -20,3 +21,4 @@ pub use drain::{Drain, DrainWatch, Phase, ShutdownParams};
 pub use process::{raise_descriptor_limit, uid};
 pub use reserved_thread::{ReservedThread, Spawner};
 pub use tasks::Tasks;
+pub use turn::end_turn;

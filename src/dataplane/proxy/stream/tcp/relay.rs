@@ -20,6 +20,8 @@ use outrigger_types::Mono;
 
 /// Maximum bytes per read and write. Larger blocks would not stay in the second-level cache between the two.
 const BUFFER_SIZE: usize = 64 * 1024;
+/// Bytes that one direction reads before the other direction and other connections get their turn.
+const BYTES_PER_TURN: usize = 8 * BUFFER_SIZE;
 /// Maximum delay of the coarse clock that marks progress; the idle timeout may expire this much later.
 const CLOCK_STEP: Duration = Duration::from_millis(100);
 
@@ -103,6 +105,7 @@ impl Flow {
         to: &mut (impl AsyncWrite + Unpin),
         buffer: &mut [u8],
     ) -> Poll<Result<(), CopyError>> {
+        let mut moved = 0;
         loop {
             while self.pending_written < self.pending.len() {
                 self.pending_written +=
@@ -122,6 +125,10 @@ impl Flow {
                 self.is_shut_down = true;
                 continue;
             }
+            if moved >= BYTES_PER_TURN {
+                outrigger_rt::end_turn(cx);
+                return Poll::Pending;
+            }
             let mut read_buf = ReadBuf::new(buffer);
             match Pin::new(&mut *from).poll_read(cx, &mut read_buf) {
                 Poll::Ready(read) => read.map_err(CopyError::Read)?,
@@ -138,6 +145,7 @@ impl Flow {
                 self.read_eof = true;
                 continue;
             }
+            moved += read.len();
             let count = match self.written.poll_write(cx, to, read) {
                 Poll::Ready(count) => count?,
                 Poll::Pending => 0,

@@ -131,3 +131,12 @@ fn an_endpoint_that_does_not_read_applies_backpressure_to_the_client() {
         relay.abort();
     });
 }
+
+#[test]
+fn a_direction_that_always_has_data_ends_its_turn() {
+    let (mut flow, mut buffer) = (Flow::default(), vec![0; BUFFER_SIZE]);
+    let mut from = tokio::io::repeat(7).take(4 * BYTES_PER_TURN as u64);
+    let cx = &mut Context::from_waker(std::task::Waker::noop());
+    assert!(flow.poll(cx, &mut from, &mut tokio::io::sink(), &mut buffer).is_pending());
+    assert_eq!(flow.total(), BYTES_PER_TURN as u64);
+}
