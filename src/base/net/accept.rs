@@ -1,11 +1,13 @@
 //! Accepts connections. The loop survives errors of single connections and shortages of resources.
 
-use std::{io, net::SocketAddr, time::Duration};
+use std::{io, net::SocketAddr};
 
 use tokio::net::{TcpListener, TcpStream};
 
-/// Pause after a shortage of descriptors or memory: long enough not to busy-loop, short enough not to delay recovery.
-const EXHAUSTED_BACKOFF: Duration = Duration::from_millis(50);
+use super::descriptors;
+
+/// Connections that a closing socket still accepts: the longest queue of the kernel. Clients may refill it for ever.
+const MAX_BACKLOG: usize = 65_535;
 
 /// One listening socket, or two for the two IP versions.
 #[derive(Debug)]
@@ -56,7 +58,8 @@ impl TcpAcceptor {
                     if !std::mem::replace(&mut self.is_exhausted, true) {
                         tracing::error!(%error, "listener cannot accept connections; retrying");
                     }
-                    tokio::time::sleep(EXHAUSTED_BACKOFF).await;
+                    descriptors::check_error(&error);
+                    tokio::time::sleep(descriptors::BACKOFF).await;
                 }
             }
         }
@@ -82,7 +85,7 @@ impl TcpAcceptor {
 }
 
 fn accept_pending(listener: &std::net::TcpListener, pending: &mut Vec<(TcpStream, SocketAddr)>) {
-    loop {
+    for _ in 0..MAX_BACKLOG {
         match listener.accept() {
             Ok((stream, peer)) => {
                 let stream = stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream));

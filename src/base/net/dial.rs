@@ -13,7 +13,7 @@ use socket2::SockRef;
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
 
 use super::{
-    Stream, keepalive,
+    Stream, descriptors, keepalive,
     local_ip::{is_local_ip, routable_address},
 };
 use outrigger_types::{BYPASS_SOURCE_PORTS, EndpointAddress, short_duration};
@@ -35,12 +35,12 @@ pub enum DialError {
 }
 
 /// Connects to `address`. TCP connections get TCP_NODELAY (heads are small and latency counts) and keep-alive probes.
-/// Cancel-safe: dropping the future closes the socket.
+/// Waits for a descriptor if the process has none left. Cancel-safe: dropping the future closes the socket.
 ///
 /// # Errors
 /// [`DialError::Refused`] with the kernel's error, or [`DialError::TimedOut`] after `timeout`.
 pub async fn dial(address: &EndpointAddress, timeout: Duration) -> Result<Stream, DialError> {
-    with_timeout(timeout, connect(address)).await
+    with_timeout(timeout, || connect(address)).await
 }
 
 /// Connects to `first` or `second`, addresses of the same name with different IP versions (Happy Eyeballs, RFC 8305
@@ -54,7 +54,7 @@ pub async fn dial_happy_eyeballs(
     second: &EndpointAddress,
     timeout: Duration,
 ) -> Result<Stream, DialError> {
-    with_timeout(timeout, race(first, second)).await
+    with_timeout(timeout, || race(first, second)).await
 }
 
 /// Connects to `destination`, an address of this machine, from the same address and one of `ports`. The receiving
@@ -72,7 +72,7 @@ pub async fn dial_from_ports(
     /// use.
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let count = ports.end() - ports.start() + 1;
-    let connecting = async {
+    let connecting = || async {
         let mut last_error = io::ErrorKind::AddrInUse.into();
         for _ in 0..MAX_PORT_ATTEMPTS {
             let mut source = destination;
@@ -110,7 +110,7 @@ pub async fn dial_as_remote(address: &EndpointAddress, timeout: Duration) -> Res
         EndpointAddress::Tcp(_) | EndpointAddress::Unix(_) => None,
     };
     let Some((source, to)) = source else { return dial(address, timeout).await };
-    let connecting = async {
+    let connecting = || async {
         let mut tries = 0;
         loop {
             // The kernel may choose a port that already has a connection to this destination.
@@ -137,14 +137,24 @@ async fn connect_from(source: SocketAddr, destination: SocketAddr) -> io::Result
     })
 }
 
-async fn with_timeout(
+async fn with_timeout<F: Future<Output = io::Result<Stream>>>(
     timeout: Duration,
-    connecting: impl Future<Output = io::Result<Stream>>,
+    connect: impl Fn() -> F,
 ) -> Result<Stream, DialError> {
+    let mut shortage = None;
+    let connecting = async {
+        loop {
+            match connect().await {
+                Err(error) if descriptors::check_error(&error) => shortage = Some(error),
+                connected => return connected,
+            }
+            descriptors::wait_for_one().await;
+            shortage = None;
+        }
+    };
     match tokio::time::timeout(timeout, connecting).await {
-        Ok(Ok(stream)) => Ok(stream),
-        Ok(Err(error)) => Err(DialError::Refused(error)),
-        Err(_) => Err(DialError::TimedOut(timeout)),
+        Ok(connected) => connected.map_err(DialError::Refused),
+        Err(_) => Err(shortage.map_or(DialError::TimedOut(timeout), DialError::Refused)),
     }
 }
 

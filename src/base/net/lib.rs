@@ -4,6 +4,7 @@
 
 mod accept;
 mod batch;
+pub mod descriptors;
 mod dial;
 mod keepalive;
 mod kept;

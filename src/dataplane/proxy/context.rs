@@ -51,6 +51,8 @@ pub(crate) const DRAIN_TICK: Duration = Duration::from_millis(20);
 
 /// What connections need from their worker.
 pub(crate) struct Worker {
+    /// Its position among the workers.
+    pub(crate) index: usize,
     pub(crate) snapshot: SnapshotCell,
     pub(crate) limits: Arc<Live<ListenersParams>>,
     pub(crate) pools: Rc<Pools>,

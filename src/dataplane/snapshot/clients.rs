@@ -21,6 +21,9 @@ pub struct Clients {
     round: AtomicU32,
     /// Open connections by side, and by whether their round is odd.
     open: [[AtomicU32; 2]; 2],
+    /// The sums of what the workers report in a shutdown; see [`Remaining`].
+    with_requests: AtomicU32,
+    with_streams: AtomicU32,
     /// In nanoseconds; 0 for never.
     last_outbound_close: AtomicU64,
     has_anonymous: AtomicBool,
@@ -34,6 +37,15 @@ pub struct OpenConnection {
     side: Direction,
     /// The round in which it was accepted.
     pub round: u32,
+}
+
+/// The HTTP connections that remain after their listeners have closed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Remaining {
+    /// Those that have requests which end by themselves, or that are about to close.
+    pub with_requests: u32,
+    /// Those that have only tunnels and event streams of the application.
+    pub with_streams: u32,
 }
 
 impl Clients {
@@ -62,6 +74,20 @@ impl Clients {
     /// Number of open connections on `side`.
     pub fn open(&self, side: Direction) -> u32 {
         self.open[side as usize].iter().map(|count| count.load(Relaxed)).sum()
+    }
+
+    /// Replaces the `old` report of a worker.
+    pub fn report_remaining(&self, old: Remaining, new: Remaining) {
+        self.with_requests.fetch_add(new.with_requests.wrapping_sub(old.with_requests), Relaxed);
+        self.with_streams.fetch_add(new.with_streams.wrapping_sub(old.with_streams), Relaxed);
+    }
+
+    /// The sum of the last reports of the workers.
+    pub fn remaining(&self) -> Remaining {
+        Remaining {
+            with_requests: self.with_requests.load(Relaxed),
+            with_streams: self.with_streams.load(Relaxed),
+        }
     }
 
     /// When the application last closed a connection.

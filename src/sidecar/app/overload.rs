@@ -3,6 +3,7 @@
 
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
+use outrigger_net::descriptors;
 use outrigger_policy::overload::{Action, Overload, OverloadParams, Resource};
 use outrigger_process::state::{Process, ProcessState};
 use outrigger_proxy::Pressure;
@@ -16,9 +17,12 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const SWEEP_EVERY: u32 = 60;
 /// Measurements between two readings of the cgroup's limit: every 5 s. It rarely changes, and is in several files.
 const CGROUP_EVERY: u32 = 10;
+/// Measurements for which the status still shows a shortage: 10 s. It comes and goes while connections make room.
+const SHORTAGE_SHOWN: u32 = 20;
 
 /// Starts the measuring task. Returns the state that it updates for the workers.
 pub(super) fn start(cell: &SnapshotCell, workers: usize, process: &mut Process) -> Arc<Pressure> {
+    set_reserve(&process.state.running().bundle.overload);
     let metrics = OverloadMetrics::resolve(&process.registry);
     let pressure = Pressure::new(workers, metrics.clone());
     let (state, cell) = (Arc::clone(&process.state), Arc::clone(cell));
@@ -39,6 +43,7 @@ async fn sample(
     let mut before = overload.update(&state.running().bundle.overload, &[None; 3]);
     let (mut last_lag, mut count) = (Duration::ZERO, 0_u32);
     let mut cgroup = None;
+    let (mut shortages, mut overflows) = (Recent::default(), Recent::default());
     loop {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         let params = state.running().bundle.overload;
@@ -50,6 +55,10 @@ async fn sample(
         // The lower of two measurements: a single long task or a suspended machine is over when it is noticed.
         let used = measure(&params, cgroup, lag.min(last_lag));
         last_lag = lag;
+        set_reserve(&params);
+        let (lacks, is_full) =
+            (shortages.update(descriptors::shortages()), overflows.update(pressure.overflows()));
+        state.update(|running| (running.lacks_descriptors, running.has_full_listener) = (lacks, is_full));
         let actions = overload.update(&params, &used);
         pressure.set(actions);
         for resource in Resource::ALL {
@@ -84,6 +93,28 @@ async fn sample(
     }
 }
 
+/// Follows a counter.
+#[derive(Default)]
+struct Recent {
+    count: u64,
+    /// Measurements until its last increase is not recent any more.
+    left: u32,
+}
+
+impl Recent {
+    /// Returns whether it has increased recently.
+    fn update(&mut self, count: u64) -> bool {
+        let has_increased = std::mem::replace(&mut self.count, count) != count;
+        self.left = if has_increased { SHORTAGE_SHOWN } else { self.left.saturating_sub(1) };
+        self.left > 0
+    }
+}
+
+/// Repeated, because another process can change the limit.
+fn set_reserve(params: &OverloadParams) {
+    descriptors::set_limit(max_descriptors().filter(|_| params.enabled));
+}
+
 fn sweep(cell: &SnapshotCell) {
     let snapshot = cell.load();
     let routes = snapshot.routes.iter().chain(std::iter::once(&snapshot.inbound.route));
@@ -92,7 +123,7 @@ fn sweep(cell: &SnapshotCell) {
     }
 }
 
-/// Used share of each resource; `None` if the usage or the limit is unknown.
+/// Used share of each resource; `None` if the usage or the limit is unknown. Also reports a shortage of descriptors.
 fn measure(
     params: &OverloadParams,
     cgroup: Option<u64>,
@@ -103,7 +134,9 @@ fn measure(
     }
     let limit = params.max_memory.or(cgroup);
     let memory = limit.and_then(|limit| Some(resident_memory()? as f64 / limit as f64));
-    let descriptors = max_descriptors().and_then(|max| Some(open_descriptors()? as f64 / max as f64));
+    let open = open_descriptors();
+    descriptors::check_count(open.unwrap_or_default());
+    let descriptors = max_descriptors().and_then(|max| Some(open? as f64 / max as f64));
     [memory, descriptors, Some(lag.as_secs_f64() / params.max_lag.as_secs_f64())]
 }
 

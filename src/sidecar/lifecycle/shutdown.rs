@@ -33,7 +33,7 @@ impl Lifecycle {
             let mut deadline = self.leave_service(application.as_mut()).await;
             drain.advance(Phase::Draining);
             if let Some(application) = &mut application {
-                within(deadline.since(clock::now()), || clients.open(Direction::Inbound) == 0).await;
+                self.until_requests_have_ended(deadline).await;
                 application.stop(drain_timeout).await;
                 clients.has_child.store(false, Relaxed);
                 deadline = clock::now().after(SHORT_DRAIN);
@@ -89,6 +89,17 @@ impl Lifecycle {
         deadline.max(clock::now().after(SHORT_DRAIN))
     }
 
+    /// Waits until the application can get its signal, which it needs to close its WebSockets and other streams.
+    async fn until_requests_have_ended(&self, deadline: Mono) {
+        let (clients, started) = (&self.state.clients, clock::now());
+        within(deadline.since(started), || {
+            let (open, remaining) = (clients.open(Direction::Inbound), clients.remaining());
+            let patience = if open <= remaining.with_streams { LAST_REQUESTS } else { POSSIBLE_STREAMS };
+            open == 0 || (remaining.with_requests == 0 && clock::now().since(started) >= patience)
+        })
+        .await;
+    }
+
     /// An application that got its own signal may need other services to finish.
     fn is_application_calling(&self) -> bool {
         let clients = &self.state.clients;
@@ -122,6 +133,10 @@ impl Lifecycle {
 
 /// Enough for idle connections, which close after a second, and well below the connect timeout of callers.
 const SHORT_DRAIN: Duration = Duration::from_secs(2);
+/// Time for requests that are on their way on a connection that has only streams so far.
+const LAST_REQUESTS: Duration = Duration::from_secs(1);
+/// Time for gRPC calls whose responses have begun, and for connections that are not HTTP. They may never end.
+const POSSIBLE_STREAMS: Duration = Duration::from_secs(5);
 /// An application that has had no connection for this long counts as finished.
 const APPLICATION_PAUSE: Duration = Duration::from_secs(1);
 /// Time limit for the workers after all connections are closed.

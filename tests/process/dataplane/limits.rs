@@ -11,6 +11,9 @@ use crate::support::{
     wait_until,
 };
 
+/// A request that lacks the last byte of its body.
+const UNFINISHED: &str = "POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 2\r\n\r\na";
+
 /// An endpoint that responds to as many requests as it gets permits.
 async fn gated() -> (App, std::sync::Arc<tokio::sync::Semaphore>) {
     let gate = std::sync::Arc::new(tokio::sync::Semaphore::new(0));
@@ -136,7 +139,8 @@ async fn connections_beyond_the_cap_get_503_until_there_is_room() {
     let mut held = Vec::new();
     for _ in 0..2 {
         let mut client = Client::connect(sidecar.outbound()).await;
-        assert_eq!(client.get("h", "/").await.status, 200);
+        // An idle connection would make room.
+        client.send(UNFINISHED).await;
         held.push(client);
     }
     let mut refused = Client::connect(sidecar.outbound()).await;
@@ -147,7 +151,8 @@ async fn connections_beyond_the_cap_get_503_until_there_is_room() {
     refused.closed().await;
     let refusals = ["direction=\"outbound\"", "result=\"refused\""];
     sidecar.until_metric("outrigger_downstream_connections_total", &refusals, 1.0).await;
-    assert_eq!(held[0].get("h", "/").await.status, 200, "existing connections must still be served");
+    held[0].send("b").await;
+    assert_eq!(held[0].response().await.status, 200, "existing connections must still be served");
 
     held.pop();
     eventually("a new connection is served again", async || {
@@ -161,7 +166,8 @@ async fn a_process_out_of_descriptors_does_not_spin_and_recovers() {
     let app = App::with_body("served").await;
     let sidecar = Sidecar::start_with_descriptors(api(&[app.endpoint()]), 48).await;
     let mut served = Client::connect(sidecar.outbound()).await;
-    assert_eq!(served.get("h", "/").await.status, 200);
+    served.send(UNFINISHED).await;
+    wait_until("the request reaches the application", || app.open() > 0).await;
     let mut connections = Vec::new();
     for _ in 0..80 {
         // The kernel completes connections that the sidecar cannot accept yet.
@@ -173,7 +179,8 @@ async fn a_process_out_of_descriptors_does_not_spin_and_recovers() {
         sidecar.log().contains("cannot accept connections")
     })
     .await;
-    assert_eq!(served.get("h", "/").await.status, 200, "an existing connection must still be served");
+    served.send("b").await;
+    assert_eq!(served.response().await.status, 200, "an existing connection must still be served");
 
     // Without a pause between attempts to accept, the sidecar would use one second of CPU time here.
     let before = sidecar.cpu_ticks();

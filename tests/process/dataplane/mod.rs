@@ -7,6 +7,7 @@ mod batches;
 mod breaker;
 mod compatibility;
 mod connect_h2;
+mod crowds;
 mod deadlines;
 mod default_settings;
 pub(crate) mod edge_tls;

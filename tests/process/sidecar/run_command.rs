@@ -118,3 +118,59 @@ async fn a_command_that_ignores_sigterm_is_killed() {
     sidecar.signal("TERM");
     assert_eq!(sidecar.wait_for_exit().await.code(), Some(137));
 }
+
+/// An application that begins an endless response to a GET request, and answers others.
+async fn streaming_app(head: &'static str) -> App {
+    App::script(move |mut connection| async move {
+        while let Some(request) = connection.request().await {
+            if request.head.start_line.starts_with("GET") {
+                connection.send(head).await;
+                return connection.until_closed().await;
+            }
+            connection.send(crate::support::ok("served")).await;
+        }
+    })
+    .await
+}
+
+async fn assert_signal_waits_only_for_requests(fields: &str, head: &'static str) {
+    let app = streaming_app(head).await;
+    let config = json!({ "service": { "address": app.endpoint() }, "shutdown": { "drain_timeout": "1h" } });
+    let mut sidecar =
+        with_script(config, &format!("trap 'echo got TERM >&2' TERM; trap 'exit 0' USR1; {IDLE}"));
+    sidecar.until_ready().await;
+    let pid = until_running(&sidecar).await;
+    let mut upload = Client::connect(sidecar.inbound()).await;
+    upload.send("POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 2\r\n\r\na").await;
+    let mut stream = Client::connect(sidecar.inbound()).await;
+    stream.send(format!("GET / HTTP/1.1\r\nhost: h\r\n{fields}\r\n")).await;
+    let begun = stream.head().await.expect("the stream begins");
+    assert!(head.starts_with(&begun.start_line), "{}", begun.start_line);
+    sidecar.signal("TERM");
+    // Longer than the sidecar would wait for the stream alone.
+    tokio::time::sleep(std::time::Duration::from_millis(1500)).await;
+    assert!(!sidecar.log().contains("got TERM"));
+    upload.send("b").await;
+    assert_eq!(upload.response().await.status, 200);
+    drop(upload);
+    wait_until("the command gets the signal", || sidecar.log().contains("got TERM")).await;
+    assert!(sidecar.access_log().iter().all(|line| line["method"] != "GET"), "the stream must still be open");
+    drop(stream);
+    signal(pid, "USR1");
+    assert_eq!(sidecar.wait_for_exit().await.code(), Some(0));
+}
+
+#[tokio::test]
+async fn the_command_gets_its_signal_while_a_websocket_is_open() {
+    let fields = "connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
+                  sec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
+    let head = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
+                sec-websocket-accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n";
+    assert_signal_waits_only_for_requests(fields, head).await;
+}
+
+#[tokio::test]
+async fn the_command_gets_its_signal_while_an_event_stream_is_open() {
+    let head = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n3\r\n:\n\n\r\n";
+    assert_signal_waits_only_for_requests("", head).await;
+}

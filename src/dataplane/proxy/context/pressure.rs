@@ -25,6 +25,10 @@ pub struct Pressure {
     actions: AtomicU8,
     /// Nanoseconds of [`Mono`]; zero until the worker's first tick.
     ticks: Vec<AtomicU64>,
+    /// By worker and side: since when its longest idle connection is idle, in nanoseconds; the maximum without one.
+    idle_since: Vec<[AtomicU64; 2]>,
+    /// Number of connections that have found their listener full.
+    overflows: AtomicU64,
     listeners: [ListenerLoad; 2],
     metrics: OverloadMetrics,
 }
@@ -57,7 +61,15 @@ impl Pressure {
     /// Creates the state for this many workers, without active actions.
     pub fn new(workers: usize, metrics: OverloadMetrics) -> Arc<Self> {
         let ticks = (0..workers).map(|_| AtomicU64::new(0)).collect();
-        Arc::new(Self { actions: AtomicU8::new(0), ticks, listeners: Default::default(), metrics })
+        let idle_since = (0..workers).map(|_| [u64::MAX; 2].map(AtomicU64::new)).collect();
+        Arc::new(Self {
+            actions: AtomicU8::new(0),
+            ticks,
+            idle_since,
+            overflows: AtomicU64::new(0),
+            listeners: Default::default(),
+            metrics,
+        })
     }
 
     /// Sets the active actions.
@@ -69,6 +81,29 @@ impl Pressure {
     pub fn lag(&self, now: Mono) -> Duration {
         let ticks = self.ticks.iter().map(|tick| tick.load(Relaxed)).filter(|tick| *tick > 0);
         ticks.map(|tick| now.since(Mono::from_nanos(tick)).saturating_sub(TICK)).max().unwrap_or_default()
+    }
+
+    /// Returns how many connections have found their listener at its `max_connections`.
+    pub fn overflows(&self) -> u64 {
+        self.overflows.load(Relaxed)
+    }
+
+    /// Counts such a connection.
+    pub(crate) fn record_overflow(&self) {
+        self.overflows.fetch_add(1, Relaxed);
+    }
+
+    /// Records since when the longest idle connection of `worker` on `side` is idle.
+    pub(crate) fn set_idle_since(&self, worker: usize, side: Direction, since: Option<Mono>) {
+        if let Some(sides) = self.idle_since.get(worker) {
+            sides[side as usize].store(since.map_or(u64::MAX, Mono::as_nanos), Relaxed);
+        }
+    }
+
+    /// Returns the worker with the longest idle connection on `side`, if there is one.
+    pub(crate) fn longest_idle_worker(&self, side: Direction) -> Option<usize> {
+        let since = self.idle_since.iter().map(|sides| sides[side as usize].load(Relaxed));
+        since.zip(0..).min().filter(|(since, _)| *since < u64::MAX).map(|(_, worker)| worker)
     }
 
     /// Records that the worker is responsive.

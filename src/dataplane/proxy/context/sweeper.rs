@@ -3,6 +3,8 @@
 //! has expired, or if plaintext is no longer permitted: first gracefully, and immediately after a grace period. After a
 //! change of the access rules, everything in progress is checked.
 
+mod room;
+
 use std::{
     cell::{Cell, RefCell},
     net::IpAddr,
@@ -17,12 +19,12 @@ use super::{
     security::{Caller, MeshTlsAcceptor, PresentedCertificate},
 };
 use crate::message::{
-    framing::{ConnState, TimeLimits},
+    framing::{ConnState, TimeLimits, Work},
     stall_watchdog::StallWatchdog,
 };
 use outrigger_identity::{CertificateStatus, MeshTls};
 use outrigger_rt::clock;
-use outrigger_snapshot::listeners::ListenersParams;
+use outrigger_snapshot::{Remaining, listeners::ListenersParams};
 use outrigger_types::{Direction, Mono};
 
 /// Precision of all timeouts that are not about responses.
@@ -33,8 +35,8 @@ const POOL_TICKS: u32 = 10;
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Sweeps the connections of `worker` in each tick, and its connection pools once a second. Runs until it is dropped
-/// with its worker, which has this index.
-pub(crate) async fn run(worker: Rc<Worker>, index: usize) {
+/// with its worker.
+pub(crate) async fn run(worker: Rc<Worker>) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     let mut count: u32 = 0;
@@ -43,8 +45,12 @@ pub(crate) async fn run(worker: Rc<Worker>, index: usize) {
         let now = clock::now();
         worker.clock.set(now);
         worker.epoch.set(clock::epoch());
-        worker.pressure.tick(index, now);
+        worker.pressure.tick(worker.index, now);
         worker.sweeper.sweep(&worker, now);
+        worker.sweeper.relieve(&worker, now);
+        if worker.is_draining(Direction::Inbound) {
+            worker.sweeper.report_remaining(&worker);
+        }
         if worker.policy_changes.tick(worker.snapshot.peek().inbound.authz.fingerprint(), now) {
             worker.sweeper.wake_all();
         }
@@ -66,6 +72,9 @@ pub(crate) struct Sweeper {
     pub(crate) flows: Rc<StallWatchdog>,
     /// Trust epoch in which the certificate of this sidecar was last found not to be revoked.
     own_epoch: Cell<u64>,
+    room: room::Room,
+    /// The last report to the shutdown.
+    remaining: Cell<Remaining>,
 }
 
 struct Watched {
@@ -134,6 +143,7 @@ impl Sweeper {
             }
             true
         });
+        let mut idle_since = [None; 2];
         self.connections.borrow_mut().retain(|watched| {
             let Some(state) = watched.state.upgrade() else { return false };
             match watched.permission.as_ref().map_or(Disposition::Keep, check) {
@@ -144,8 +154,27 @@ impl Sweeper {
             if let Some(expired) = state.sweep(now, &watched.limits) {
                 tracing::debug!(limit = expired.as_str(), "client connection timed out");
             }
+            let longest = &mut idle_since[watched.side as usize];
+            *longest = state.idle_since().into_iter().chain(*longest).min();
             true
         });
+        for side in Direction::ALL {
+            worker.pressure.set_idle_since(worker.index, side, idle_since[side as usize]);
+        }
+    }
+
+    /// Tells the shutdown what the connections are used for that should close.
+    fn report_remaining(&self, worker: &Worker) {
+        let mut remaining = Remaining::default();
+        for watched in self.connections.borrow().iter().filter(|watched| worker.is_draining(watched.side)) {
+            match (watched.side, watched.state.upgrade().map(|state| state.work())) {
+                // The streams of an edge listener go to other services, so the application would not close them.
+                (Direction::Outbound, Some(_)) | (_, Some(Work::Requests)) => remaining.with_requests += 1,
+                (_, Some(Work::Streams)) => remaining.with_streams += 1,
+                (_, Some(Work::Calls) | None) => {}
+            }
+        }
+        worker.clients.report_remaining(self.remaining.replace(remaining), remaining);
     }
 
     /// Whether the certificate of this sidecar has neither expired nor been revoked.

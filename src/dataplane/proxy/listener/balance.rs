@@ -37,6 +37,11 @@ impl Load {
         self.total.load(Relaxed) > 0
     }
 
+    /// Whether `max` connections are open.
+    pub(super) fn is_full(&self, max: u32) -> bool {
+        self.total.load(Relaxed) >= max
+    }
+
     /// Counts a connection of `worker` until the guard is dropped; `None` at the limit.
     pub(super) fn try_acquire(self: &Arc<Self>, worker: usize, max: u32) -> Option<ConnectionGuard> {
         if self.total.fetch_add(1, Relaxed) >= max {
@@ -47,9 +52,15 @@ impl Load {
         Some(ConnectionGuard { load: Arc::clone(self), worker })
     }
 
-    /// Returns a place in the queue of the worker that should get the next connection; `None` if `own` keeps it.
-    pub(super) fn reserve_handover(&self, own: usize) -> Option<mpsc::Permit<'_, Handover>> {
-        self.handovers[self.rebalance_target(own)?].try_reserve().ok()
+    /// Returns a place in the queue of the worker that should get the next connection, which is `chosen` if there is one.
+    /// `None` if `own` keeps it.
+    pub(super) fn reserve_handover(
+        &self,
+        own: usize,
+        chosen: Option<usize>,
+    ) -> Option<mpsc::Permit<'_, Handover>> {
+        let target = chosen.or_else(|| self.rebalance_target(own)).filter(|target| *target != own)?;
+        self.handovers.get(target)?.try_reserve().ok()
     }
 
     /// Returns the worker that should get the next connection, if it is not `own`.

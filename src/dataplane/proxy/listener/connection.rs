@@ -1,7 +1,17 @@
 //! One client connection, from accept to close: detects the protocol, serves its requests, and
 //! runs the tunnel if a request opened one.
 
-use std::{cell::Cell, net::SocketAddr, os::fd::AsFd as _, rc::Rc, sync::Arc, time::Duration};
+use std::{
+    cell::Cell,
+    future::poll_fn,
+    net::SocketAddr,
+    os::fd::AsFd as _,
+    pin::{Pin, pin},
+    rc::Rc,
+    sync::Arc,
+    task::Poll,
+    time::Duration,
+};
 
 use tokio::{io::AsyncWriteExt, net::TcpStream};
 
@@ -18,7 +28,7 @@ use crate::{
         resolved::ResolvedHosts, sweeper::ConnectionPermission,
     },
     message::{
-        framing::{ConnState, Detected, GuardedIo},
+        framing::{ConnState, Detected, GuardedIo, Work},
         http1::{self, Served},
     },
     request::{
@@ -37,6 +47,9 @@ use outrigger_rt::boxed;
 use outrigger_snapshot::listeners::ListenersParams;
 use outrigger_telemetry::metrics::{ConnectionProtocol, ListenerOutcome};
 use outrigger_types::{Direction, Flag};
+
+/// Pipelined requests after which the other connections of the worker get their turn.
+const REQUESTS_PER_TURN: u64 = 8;
 
 /// Serves one connection until it closes. It was accepted in `round` of [`outrigger_snapshot::Clients`].
 pub(crate) async fn serve(
@@ -280,6 +293,22 @@ fn negotiated(stream: &Stream) -> Option<Alpn> {
     Alpn::negotiated(tls.get_ref().1.alpn_protocol())
 }
 
+/// Runs `serving`, which serves the connection with this `state`. Pipelined requests that the sidecar answers itself would
+/// never make it wait.
+fn in_turns<F: Future>(state: &ConnState, mut serving: Pin<&mut F>) -> impl Future<Output = F::Output> {
+    let mut has_had_turn = false;
+    poll_fn(move |cx| {
+        if std::mem::take(&mut has_had_turn) {
+            outrigger_rt::end_turn(cx);
+            return Poll::Pending;
+        }
+        let before = state.requests();
+        let polled = serving.as_mut().poll(cx);
+        has_had_turn = state.requests() - before >= REQUESTS_PER_TURN;
+        polled
+    })
+}
+
 /// Serves HTTP/1. Returns the connection if it has become a tunnel that carries requests.
 async fn serve_http1(
     downstream: Rc<Downstream>,
@@ -288,8 +317,18 @@ async fn serve_http1(
 ) -> Option<Box<(Rc<Downstream>, GuardedIo<Stream>)>> {
     // Set by the request that turns the connection into a tunnel.
     let tunnel: Cell<Option<Box<TunnelPlan>>> = Cell::new(None);
-    let service = |request| handle::serve_http1(&downstream, request, &tunnel);
-    let served = http1::serve(io, (&*downstream.limits).into(), service).await;
+    let state = &*downstream.state;
+    let service = |request| {
+        let mut response = handle::serve_http1(&downstream, request, &tunnel);
+        poll_fn(move |cx| {
+            let polled = Pin::new(&mut response).poll(cx);
+            if let Poll::Ready(response) = &polled {
+                state.set_response(Work::of_response(response.headers()));
+            }
+            polled
+        })
+    };
+    let served = in_turns(state, pin!(http1::serve(io, (&*downstream.limits).into(), service))).await;
     let plan = tunnel.take();
     match (served, plan) {
         (Ok(Served { mut io, received }), Some(plan)) => {

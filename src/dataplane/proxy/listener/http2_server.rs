@@ -19,7 +19,7 @@ use crate::{
     message::{
         date,
         error::BoxError,
-        framing::{GuardedIo, Role},
+        framing::{GuardedIo, Role, Work},
         http2::{
             CONNECTION_WINDOW, ClientStream, Inflow, Link, LinkIo, MESH_MAX_FRAME_SIZE, Monitor,
             REMEMBERED_RESETS, SEND_BUFFER, SMALL_FRAME_BUDGET, STREAM_WINDOW, StreamBody, TunnelStream,
@@ -45,6 +45,8 @@ const MAX_UNACCEPTED_RESETS: [usize; 2] = [1024, 10_000];
 /// The connection window of a 0.2 sidecar holds four stream windows. With this many responses stalled, it is asked to
 /// send further requests on a new connection.
 const MAX_STALLED: usize = 3;
+/// Requests that a connection starts before the other connections of its worker get their turn.
+const REQUESTS_PER_TURN: usize = 32;
 
 /// How a connection ended without an error.
 enum Ended {
@@ -82,7 +84,7 @@ async fn serve_requests(downstream: &Rc<Downstream>, io: &mut GuardedIo<Stream>)
     let mut connection =
         builder(downstream).handshake::<_, Bytes>(LinkIo::new(io, Role::Server, &link)).await?;
     let mut monitor = Monitor::new(Rc::clone(&link), connection.ping_pong(), PING_INTERVAL);
-    let (mut is_draining, mut is_dead) = (false, false);
+    let (mut is_draining, mut is_dead, mut has_backlog) = (false, false, false);
     poll_fn(|cx| {
         let set_window = |window| connection.set_initial_window_size(window).is_ok();
         if monitor.poll(cx, || true, set_window).is_ready() && !std::mem::replace(&mut is_dead, true) {
@@ -95,7 +97,15 @@ async fn serve_requests(downstream: &Rc<Downstream>, io: &mut GuardedIo<Stream>)
             is_draining = true;
             connection.graceful_shutdown();
         }
-        while let Poll::Ready(request) = connection.poll_accept(cx) {
+        // What the client sends next waits in the kernel. In h2 it would count against the limits for floods.
+        if has_backlog {
+            link.pause_reading();
+        }
+        let mut started = 0;
+        while started < REQUESTS_PER_TURN
+            && let Poll::Ready(request) = connection.poll_accept(cx)
+        {
+            started += 1;
             let Some((request, respond)) = request.transpose()? else {
                 return Poll::Ready(Ok(if is_dead { Ended::Silent } else { Ended::Orderly }));
             };
@@ -104,6 +114,11 @@ async fn serve_requests(downstream: &Rc<Downstream>, io: &mut GuardedIo<Stream>)
                 serve_stream(Rc::clone(downstream), Rc::clone(&link), request, respond, Rc::clone(&stream));
             let task = tokio::task::spawn_local(future).abort_handle();
             downstream.worker.sweeper.flows.watch(stream, task);
+        }
+        has_backlog = started == REQUESTS_PER_TURN;
+        if has_backlog {
+            // Behind the tasks of these requests.
+            cx.waker().wake_by_ref();
         }
         monitor.after_poll();
         Poll::Pending
@@ -152,6 +167,7 @@ fn serve_stream(
     // Boxed, because starting a task copies it several times, and so that a long response does not keep its memory.
     let mut serving = boxed(|| handle::serve(Rc::clone(&downstream), Request::from_parts(head, body)));
     async move {
+        let _counted;
         // In a block, so that the future does not include the response.
         let rest: Pin<Box<dyn Future<Output = ()>>> = {
             let served = poll_fn(|cx| poll_response(serving.as_mut(), &mut respond, &stream, cx)).await;
@@ -160,6 +176,12 @@ fn serve_stream(
             stream.expectation.decline();
             prepare_fields(&mut head.headers, &link);
             add_required_fields(&mut head.headers, &body, &downstream);
+            let is_tunnel = matches!(body, ResponseBody::Tunnel(_));
+            _counted = downstream.state.add_response(if is_tunnel {
+                Work::Streams
+            } else {
+                Work::of_response(&head.headers)
+            });
             let head = Response::from_parts(head, ());
             match (body, tunnel) {
                 (ResponseBody::Tunnel(mut plan), Some(receive)) => match respond.send_response(head, false) {

@@ -38,7 +38,7 @@ use crate::{
     upstream::pool::Pools,
 };
 use outrigger_identity::{MeshTls, edge::EdgeTls};
-use outrigger_net::{KeptSockets, SockDiag, TcpAcceptor};
+use outrigger_net::{KeptSockets, SockDiag, TcpAcceptor, descriptors};
 use outrigger_rt::{DrainWatch, Phase, clock, random};
 use outrigger_snapshot::{
     Clients, SnapshotCell, StartupGate, listeners::ListenersParams, recent_requests::RecentRequests,
@@ -123,7 +123,11 @@ pub(super) fn start(
 ) -> io::Result<thread::JoinHandle<()>> {
     thread::Builder::new().name(format!("worker-{index}")).spawn(move || {
         match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
-            Ok(runtime) => runtime.block_on(run(index, shared, sockets, updates)),
+            Ok(runtime) => {
+                runtime.block_on(run(index, shared, sockets, updates));
+                // A drop would wait for lookups of names, which cannot be cancelled.
+                runtime.shutdown_background();
+            }
             Err(error) => tracing::error!(%error, worker = index, "cannot start worker"),
         }
     })
@@ -139,6 +143,7 @@ fn build_worker(index: usize, shared: Shared) -> Worker {
         .mesh
         .map(|mesh| Rc::new(MeshTlsAcceptor::new(mesh, Arc::clone(&registry), max_handshakes, certificates)));
     Worker {
+        index,
         pools: Rc::new(Pools::new(workers, Rc::clone(&sweeper.flows), &registry)),
         rng: RefCell::new(random::seeded(index as u64)),
         clock: Rc::new(Cell::new(clock::now())),
@@ -180,11 +185,11 @@ async fn run(
     mut updates: mpsc::Receiver<Vec<ListenerSocket>>,
 ) {
     let worker = Rc::new(build_worker(index, shared));
-    let sweeper_task = tokio::task::spawn_local(sweeper::run(Rc::clone(&worker), index));
+    let sweeper_task = tokio::task::spawn_local(sweeper::run(Rc::clone(&worker)));
     let batch_task = tokio::task::spawn_local(outrigger_net::send_batches());
     // Dropped when the application no longer needs to call other services.
     let (outbound_open, outbound_closed) = watch::channel(());
-    let mut listeners = WorkerListeners::new(&worker, index, outbound_closed);
+    let mut listeners = WorkerListeners::new(&worker, outbound_closed);
     initial.into_iter().for_each(|socket| listeners.open(socket));
     let mut drain = worker.drain.clone();
     loop {
@@ -296,7 +301,6 @@ struct WorkerListeners {
 /// What the listeners of a worker share.
 struct ListenerContext {
     worker: Rc<Worker>,
-    index: usize,
 }
 
 struct RunningListener {
@@ -306,8 +310,8 @@ struct RunningListener {
 }
 
 impl WorkerListeners {
-    fn new(worker: &Rc<Worker>, index: usize, outbound_closed: watch::Receiver<()>) -> Self {
-        let context = Rc::new(ListenerContext { worker: Rc::clone(worker), index });
+    fn new(worker: &Rc<Worker>, outbound_closed: watch::Receiver<()>) -> Self {
+        let context = Rc::new(ListenerContext { worker: Rc::clone(worker) });
         Self { context, outbound_closed, running: Vec::new() }
     }
 
@@ -395,12 +399,20 @@ impl AcceptLoop {
             ListenerKind::Http(side) => side,
             ListenerKind::Tcp(_) => Direction::Outbound,
         };
+        // A client that got a descriptor of the reserve is followed by a pause, in which the workers make room.
+        let mut is_pausing = false;
         loop {
-            let is_suspended = worker.pressure.stops_accepting() || worker.clients.is_held(direction);
+            let is_suspended = std::mem::take(&mut is_pausing)
+                || worker.pressure.stops_accepting()
+                || worker.clients.is_held(direction)
+                || descriptors::is_awaited();
             tokio::select! {
                 () = &mut shutdown => break,
                 () = tokio::time::sleep(SUSPEND_POLL_INTERVAL), if is_suspended => {}
-                (stream, peer) = acceptor.accept(), if !is_suspended => self.dispatch(stream, peer),
+                (stream, peer) = acceptor.accept(), if !is_suspended => {
+                    is_pausing = descriptors::check_new(&stream);
+                    self.dispatch(stream, peer);
+                }
                 Some((stream, peer)) = socket.handover_rx.recv() => self.serve_handover(stream, peer),
             }
         }
@@ -425,18 +437,21 @@ impl AcceptLoop {
         }
     }
 
-    /// Keeps the connection, or hands it to the worker with the fewest.
+    /// Keeps the connection, or hands it to the worker with the fewest. If the listener is full, it goes to the worker that
+    /// can make room for it.
     fn dispatch(&self, stream: TcpStream, peer: SocketAddr) {
-        if let ListenerKind::Http(side) = self.kind
-            && !self.context.worker.pressure.allows_connection(
-                side,
-                &self.context.worker.limits.peek(),
-                clock::now(),
-            )
-        {
-            return reject::refuse(&self.context.worker, stream, side);
+        let worker = &self.context.worker;
+        let mut chosen = None;
+        if let ListenerKind::Http(side) = self.kind {
+            let limits = worker.limits.peek();
+            if !worker.pressure.allows_connection(side, &limits, clock::now()) {
+                return reject::refuse(worker, stream, side);
+            }
+            if self.load.is_full(limits.max_connections) {
+                chosen = worker.pressure.longest_idle_worker(side);
+            }
         }
-        let Some(permit) = self.load.reserve_handover(self.context.index) else {
+        let Some(permit) = self.load.reserve_handover(worker.index, chosen) else {
             return self.serve(stream, peer);
         };
         match stream.into_std() {
@@ -460,7 +475,8 @@ impl AcceptLoop {
         }
         match &self.kind {
             &ListenerKind::Http(side) => {
-                let Some(guards) = self.try_acquire(worker.limits.peek().max_connections) else {
+                let max = worker.limits.peek().max_connections;
+                let Some(guards) = self.try_acquire(max).or_else(|| self.replace_idle(side, max)) else {
                     return reject::refuse(&worker, stream, side);
                 };
                 tokio::task::spawn_local(async move {
@@ -471,6 +487,7 @@ impl AcceptLoop {
             ListenerKind::Tcp(listener) => {
                 let listener = listener.load();
                 let Some(guards) = self.try_acquire(listener.params.max_connections) else {
+                    worker.pressure.record_overflow();
                     return listener.refuse(stream);
                 };
                 tokio::task::spawn_local(async move {
@@ -481,8 +498,16 @@ impl AcceptLoop {
         }
     }
 
+    /// Like [`Self::try_acquire`] on a full listener, if an idle connection can close instead.
+    fn replace_idle(&self, side: Direction, max: u32) -> Option<(ConnectionGuard, Weak<ListenerContext>)> {
+        let worker = &self.context.worker;
+        worker.pressure.record_overflow();
+        // Both count until the idle one has closed, which a client with HTTP/2 can delay.
+        self.try_acquire(max.saturating_mul(2)).filter(|_| worker.sweeper.make_room_on(worker, side))
+    }
+
     /// Counts a connection until the guards are dropped; `None` if the listener already has `max`.
     fn try_acquire(&self, max: u32) -> Option<(ConnectionGuard, Weak<ListenerContext>)> {
-        Some((self.load.try_acquire(self.context.index, max)?, Rc::downgrade(&self.context)))
+        Some((self.load.try_acquire(self.context.worker.index, max)?, Rc::downgrade(&self.context)))
     }
 }

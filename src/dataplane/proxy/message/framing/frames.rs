@@ -39,7 +39,7 @@ const PEEK_LEN: usize = 4;
 const PREFACE_LEN: u32 = 24;
 
 pub(crate) const DATA: u8 = 0;
-const HEADERS: u8 = 1;
+pub(crate) const HEADERS: u8 = 1;
 const PRIORITY: u8 = 2;
 const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;

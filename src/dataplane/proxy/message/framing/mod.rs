@@ -31,7 +31,7 @@ pub use detect::{H2_PREFACE, Sniff, sniff};
 pub(crate) use endpoint::{EndpointIo, EndpointState};
 #[cfg(test)]
 pub(crate) use extensions::MAX_CHUNK_LINE;
-pub(crate) use frames::{Cursor, DATA, FLAG_END_STREAM, HEADER_LEN, WINDOW_UPDATE};
+pub(crate) use frames::{Cursor, DATA, FLAG_END_STREAM, HEADER_LEN, HEADERS, WINDOW_UPDATE};
 pub use frames::{Flood, FloodDetector, Role};
 pub use guard::{Detected, GuardedIo};
 pub use head::{BodyFraming, HeadLimits, HeadParser, REJECT_METHOD, RequestFraming, validate_head};
@@ -42,5 +42,6 @@ pub use reject::{Reject, RejectReason};
 pub use rejected_head::RejectedHead;
 pub(crate) use response::{MAX_RESPONSE_FIELDS, MAX_RESPONSE_HEAD, announced_length};
 pub use scan::{RequestScanner, Rest, Scan};
+pub(crate) use state::Work;
 pub use state::{ActiveRequest, CoarseClock, ConnState, Expired, Phase, TimeLimits};
 pub(crate) use target::{Escaping, check_path_and_query, decimal, escape, valid_authority};

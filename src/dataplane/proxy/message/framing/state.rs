@@ -1,6 +1,7 @@
 //! State of one client connection, shared by the guard, the connection's driver, the code that handles its requests,
 //! and the sweeper that applies the timeouts. Used by one thread; the clock is passed in.
 
+mod activity;
 mod timeouts;
 
 use std::{
@@ -9,6 +10,7 @@ use std::{
     task::{Context, Poll},
 };
 
+pub(crate) use self::activity::Work;
 pub use self::timeouts::{Expired, TimeLimits};
 use super::{
     frames::Flood,
@@ -135,6 +137,7 @@ pub struct ConnState {
     inserts: Rc<Inserts>,
     /// Whether the service has returned the response to the last request.
     is_responding: Cell<bool>,
+    responses: activity::Responses,
     /// Whether the client waits for a 100.
     pub(crate) expectation: Expectation,
     /// Whether nothing was received for so long that the codec may free its buffers.
@@ -175,6 +178,7 @@ impl ConnState {
             next_probe: Cell::default(),
             inserts: Rc::default(),
             is_responding: Cell::default(),
+            responses: activity::Responses::default(),
             expectation: Expectation::default(),
             may_rest: Cell::default(),
             ends_by_close: Cell::default(),

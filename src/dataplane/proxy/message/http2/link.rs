@@ -70,6 +70,11 @@ struct Entry {
 }
 
 impl Link {
+    /// Lets h2 read nothing in this poll of the connection. An attempt wakes the driver again.
+    pub(crate) fn pause_reading(&self) {
+        self.allowance.set(0);
+    }
+
     /// Whether `count` senders are stalled, and may have used up the peer's connection window.
     pub(crate) fn has_stalled(&self, count: usize, now: Mono) -> bool {
         let blocked = self.blocked.borrow();

@@ -11,10 +11,12 @@ use std::{
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::link::Link;
-use crate::message::framing::{Cursor, DATA, FLAG_END_STREAM, HEADER_LEN, Role, WINDOW_UPDATE};
+use crate::message::framing::{Cursor, DATA, FLAG_END_STREAM, HEADER_LEN, HEADERS, Role, WINDOW_UPDATE};
 
 /// DATA frames below this size are small.
 const SMALL: u32 = 16 * 1024;
+/// A request head uses as much of the allowance of its link as this many small frames.
+const HEAD_COST: u32 = 16;
 /// A connection window that has room for the windows of all streams.
 const ISOLATING_WINDOW: u32 = 1 << 26;
 /// A frame type that no specification defines, so that h2 ignores the frame (RFC 9113 §5.5).
@@ -26,12 +28,13 @@ pub(crate) struct LinkIo<S> {
     io: S,
     link: Rc<Link>,
     cursor: Cursor,
+    role: Role,
 }
 
 impl<S> LinkIo<S> {
     pub(crate) fn new(io: S, role: Role, link: &Rc<Link>) -> Self {
         link.allowance.set(u32::MAX);
-        Self { io, link: Rc::clone(link), cursor: Cursor::receiving(role) }
+        Self { io, link: Rc::clone(link), cursor: Cursor::receiving(role), role }
     }
 
     fn record<T>(&self, written: Poll<T>) -> Poll<T> {
@@ -57,6 +60,9 @@ impl<S> LinkIo<S> {
                     let is_small = u32::from(frame.length < SMALL && frame.flags & FLAG_END_STREAM == 0);
                     self.link.frames.set((all.wrapping_add(1), small.wrapping_add(is_small)));
                     self.link.allowance.set(self.link.allowance.get().saturating_sub(is_small));
+                }
+                HEADERS if self.role == Role::Server => {
+                    self.link.allowance.set(self.link.allowance.get().saturating_sub(HEAD_COST));
                 }
                 WINDOW_UPDATE if frame.stream == 0 && u32::from_be_bytes(frame.peek) >= ISOLATING_WINDOW => {
                     self.link.is_peer_isolating.set(true);

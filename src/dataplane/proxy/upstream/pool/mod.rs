@@ -128,6 +128,14 @@ impl Pools {
         });
     }
 
+    /// Closes the connections that have been idle for `idle_timeout`, whatever their services permit. It is not zero.
+    pub(crate) fn close_idle(&self, now: Mono, idle_timeout: Duration) {
+        for pool in self.endpoints.borrow().values() {
+            pool.h1.sweep(now, idle_timeout, pool.epoch());
+            h2::sweep(pool, now, idle_timeout);
+        }
+    }
+
     /// Ends the connections to members that have vanished.
     pub(crate) fn check_members(&self, now: Mono) {
         self.endpoints.borrow().values().for_each(|pool| vanished::check(pool, now));

@@ -1,0 +1,97 @@
+//! Makes room for new clients: closes the connections of a worker that have been idle for the longest time.
+
+use std::{
+    cell::{Cell, RefCell},
+    cmp::Reverse,
+    rc::Weak,
+    time::Duration,
+};
+
+use super::Sweeper;
+use crate::{context::Worker, message::framing::ConnState};
+use outrigger_net::descriptors;
+use outrigger_types::{Direction, Mono};
+
+/// A client that has paused for less than this probably sends its next request right now, and would lose it.
+const MIN_IDLE: Duration = Duration::from_secs(1);
+/// The same for a shortage of memory. An idle connection has little of it, so only those go that are hardly used.
+const MIN_IDLE_FOR_MEMORY: Duration = Duration::from_secs(10);
+/// The same for connections to endpoints, which the sidecar closes without a risk.
+const MIN_POOLED_IDLE: Duration = Duration::from_millis(100);
+/// In each tick of a shortage, a worker closes one in this many of its connections, and at least [`MIN_PORTION`].
+const PORTION_DIVISOR: usize = 16;
+const MIN_PORTION: usize = 4;
+
+/// Idle connections, each with the start of its pause. The longest pause is last.
+type Candidates = Vec<(Mono, Weak<ConnState>)>;
+
+/// What a worker needs to make room.
+#[derive(Default)]
+pub(super) struct Room {
+    /// By side. Collected when they are needed, at most once in a tick.
+    candidates: RefCell<Option<[Candidates; 2]>>,
+    /// The last value of [`descriptors::shortages`].
+    shortages: Cell<u64>,
+}
+
+impl Sweeper {
+    /// Closes one idle connection on `side`, whose listener is full. Returns false if there is none.
+    pub(crate) fn make_room_on(&self, worker: &Worker, side: Direction) -> bool {
+        let has_closed = self.close_longest_idle(&[side], MIN_IDLE, worker.clock.get());
+        let candidates = self.room.candidates.borrow();
+        let next = candidates.as_ref().and_then(|all| all[side as usize].last()).map(|(since, _)| *since);
+        worker.pressure.set_idle_since(worker.index, side, next);
+        has_closed
+    }
+
+    /// Closes a portion of the connections if the process is short of descriptors or memory. Called in each tick.
+    pub(super) fn relieve(&self, worker: &Worker, now: Mono) {
+        self.room.candidates.take();
+        let portion = (self.connections.borrow().len() / PORTION_DIVISOR).max(MIN_PORTION);
+        let close = |min_idle| {
+            (0..portion).take_while(|_| self.close_longest_idle(&Direction::ALL, min_idle, now)).count()
+        };
+        let shortages = descriptors::shortages();
+        if self.room.shortages.replace(shortages) != shortages {
+            worker.pools.close_idle(now, MIN_POOLED_IDLE);
+            let missing = portion - close(MIN_IDLE);
+            let connections = self.connections.borrow();
+            let states = connections.iter().filter_map(|watched| watched.state.upgrade());
+            states.filter(|state| state.close_after_response()).take(missing).for_each(drop);
+        } else if worker.pressure.stops_accepting() {
+            close(MIN_IDLE_FOR_MEMORY);
+        }
+    }
+
+    /// Returns false if no connection on `sides` has been idle for `min_idle`.
+    fn close_longest_idle(&self, sides: &[Direction], min_idle: Duration, now: Mono) -> bool {
+        let mut candidates = self.room.candidates.borrow_mut();
+        let candidates = candidates.get_or_insert_with(|| Direction::ALL.map(|side| self.candidates(side)));
+        loop {
+            let last = |side: &Direction| Some((candidates[*side as usize].last()?.0, *side as usize));
+            let longest =
+                sides.iter().filter_map(last).min().filter(|(since, _)| now.since(*since) >= min_idle);
+            let Some((since, state)) = longest.and_then(|(_, side)| candidates[side].pop()) else {
+                return false;
+            };
+            // It may have been used since it became a candidate.
+            if let Some(state) = state.upgrade().filter(|state| state.idle_since() == Some(since)) {
+                state.close_idle();
+                return true;
+            }
+        }
+    }
+
+    fn candidates(&self, side: Direction) -> Candidates {
+        let connections = self.connections.borrow();
+        let mut idle: Candidates = connections
+            .iter()
+            .rev()
+            .filter(|watched| watched.side == side)
+            .filter_map(|watched| Some((watched.state.upgrade()?.idle_since()?, Weak::clone(&watched.state))))
+            .collect();
+        // Stable, so that of those from the same tick the oldest connection is last.
+        idle.sort_by_key(|(since, _)| Reverse(*since));
+        idle
+    }
+}
