@@ -101,6 +101,14 @@ fn each_group_imports_only_the_groups_before_it() {
 }
 
 #[test]
+fn the_data_plane_has_the_lints_of_all_crates() {
+    let read = |path: &str| std::fs::read_to_string(root().join(path)).expect("read a clippy.toml");
+    let (common, own) = (read("src/clippy.toml"), read("src/dataplane/clippy.toml"));
+    let missing = common.lines().filter(|line| !line.starts_with('#') && !own.contains(line));
+    assert_clean(&missing.map(|line| format!("src/dataplane/clippy.toml lacks {line}")).collect::<Vec<_>>());
+}
+
+#[test]
 fn every_crate_has_its_row_in_the_architecture() {
     let text = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
     assert_clean(&rules::described_crates(&crates(), &text));

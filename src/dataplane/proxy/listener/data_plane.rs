@@ -86,6 +86,10 @@ impl DataPlane {
     }
 
     /// Waits for all workers to end, which they do on the drain signal. Blocks the calling thread.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "called by the control plane, on a thread for blocking work"
+    )]
     pub fn join(self) {
         for worker in self.workers {
             if worker.join().is_err() {
