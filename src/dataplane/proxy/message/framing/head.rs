@@ -94,6 +94,8 @@ pub struct HeadParser {
     has_host: bool,
     content_length: Option<u64>,
     chunked: bool,
+    /// Whether `Transfer-Encoding` has a coding other than `chunked`.
+    has_other_coding: bool,
     connection_close: bool,
     connection_keep_alive: bool,
     connection_upgrade: bool,
@@ -283,14 +285,19 @@ impl HeadParser {
         Ok(())
     }
 
+    /// Several fields form one list, so only the end of the head shows which coding is the last.
     fn parse_transfer_encoding(&mut self, value: &[u8]) -> Result<(), Reject> {
-        if self.chunked || !self.http11 || !value.eq_ignore_ascii_case(b"chunked") {
-            let reject = Reject::new(RejectReason::TransferEncoding);
-            // RFC 9112 §6.1 defines a separate status for registered codings that are not supported.
-            let is_unsupported = self.http11 && !self.chunked && is_compression(value);
-            return Err(if is_unsupported { reject.with_status(501) } else { reject });
+        for coding in value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
+            let name = coding.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
+            let is_token = !name.is_empty() && name.iter().all(|byte| TOKEN_BYTE[usize::from(*byte)]);
+            let is_chunked = name.eq_ignore_ascii_case(b"chunked");
+            // Nothing may follow `chunked`, and it has no parameters (RFC 9112 §6.1, §7.1).
+            if self.chunked || !self.http11 || !is_token || (is_chunked && name.len() < coding.len()) {
+                return Err(Reject::new(RejectReason::TransferEncoding));
+            }
+            self.chunked = is_chunked;
+            self.has_other_coding |= !is_chunked;
         }
-        self.chunked = true;
         Ok(())
     }
 
@@ -309,6 +316,12 @@ impl HeadParser {
         }
         let body = match (self.chunked, self.content_length) {
             (true, Some(_)) => return Err(Reject::new(RejectReason::ClTe)),
+            // Its end cannot be found (RFC 9112 §6.3).
+            (false, _) if self.has_other_coding => return Err(Reject::new(RejectReason::TransferEncoding)),
+            // Well-formed, but not supported (RFC 9112 §6.1).
+            (true, None) if self.has_other_coding => {
+                return Err(Reject::new(RejectReason::TransferEncoding).with_status(501));
+            }
             (true, None) => BodyFraming::Chunked,
             (false, None | Some(0)) => BodyFraming::None,
             (false, Some(length)) => BodyFraming::Length(length),
@@ -326,17 +339,6 @@ impl HeadParser {
             rewrite: self.rewrite,
         })
     }
-}
-
-/// Whether the value is a registered compression coding, alone or before `chunked`.
-fn is_compression(value: &[u8]) -> bool {
-    const CODINGS: [&[u8]; 5] = [b"gzip", b"x-gzip", b"deflate", b"compress", b"x-compress"];
-    let mut codings = value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
-    let is_known =
-        codings.next().is_some_and(|first| CODINGS.iter().any(|one| one.eq_ignore_ascii_case(first)));
-    is_known
-        && codings.next().is_none_or(|last| last.eq_ignore_ascii_case(b"chunked"))
-        && codings.next().is_none()
 }
 
 /// Parses the value of `Content-Length`; `None` if it is invalid.

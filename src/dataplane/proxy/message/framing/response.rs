@@ -4,6 +4,8 @@
 //! heads are rewritten to one form, which hyper reads without doubt. Rejected is only what is no response, or
 //! has a body that could be misread.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use memchr::memchr_iter;
@@ -65,14 +67,15 @@ pub(super) fn check(bytes: &[u8], is_to_head: bool) -> Result<Head, &'static str
             () if end > MAX_RESPONSE_HEAD => Err("head is too large"),
             () if fields > MAX_RESPONSE_FIELDS => Err("too many headers"),
             () if is_usual => Ok(Head::Usual { chunks_at: is_chunked.then_some(end) }),
-            () => check_unusual(&bytes[start..end], end, fields, is_to_head),
+            () => check_unusual(&with_known_version(&bytes[start..end]), end, fields, is_to_head),
         };
     }
     if bytes.len() > MAX_RESPONSE_HEAD {
         return Err("head is too large");
     }
     if bytes.len() <= MAX_PARSED_EARLY {
-        parse(bytes, &mut httparse::Response::new(&mut vec![httparse::EMPTY_HEADER; fields + 1]))?;
+        let head = with_known_version(&bytes[start..]);
+        parse(&head, &mut httparse::Response::new(&mut vec![httparse::EMPTY_HEADER; fields + 1]))?;
     }
     Ok(Head::Incomplete)
 }
@@ -84,6 +87,14 @@ pub(super) fn needs_check(bytes: &[u8], before: usize) -> bool {
     let has_end =
         memchr_iter(b'\n', added).any(|at| matches!(added[at + 1..], [b'\n', ..] | [b'\r', b'\n', ..]));
     has_end || !(MAX_PARSED_EARLY..=MAX_RESPONSE_HEAD).contains(&bytes.len())
+}
+
+/// Replaces a later minor version by the latest known one (RFC 9110 §2.5).
+fn with_known_version(head: &[u8]) -> Cow<'_, [u8]> {
+    match head.strip_prefix(b"HTTP/1.") {
+        Some([b'2'..=b'9', rest @ ..]) => Cow::Owned([b"HTTP/1.1", rest].concat()),
+        _ => Cow::Borrowed(head),
+    }
 }
 
 fn starts_with(bytes: &[u8], lower: &[u8]) -> bool {
@@ -147,8 +158,9 @@ fn check_unusual(head: &[u8], end: usize, lines: usize, is_to_head: bool) -> Res
     }
     let keeps_alive =
         values(parsed.headers, "connection").any(|option| option.eq_ignore_ascii_case(b"keep-alive"));
-    // Chunks in HTTP/1.0 end the connection (RFC 9112 §6.1).
-    if is_http10 && status != StatusCode::SWITCHING_PROTOCOLS && (is_chunked || !keeps_alive) {
+    // Any transfer coding in HTTP/1.0 ends the connection (RFC 9112 §6.1).
+    let has_coding = values(parsed.headers, "transfer-encoding").next().is_some();
+    if is_http10 && status != StatusCode::SWITCHING_PROTOCOLS && (has_coding || !keeps_alive) {
         rewritten.extend_from_slice(b"Connection: close\r\n");
     }
     rewritten.extend_from_slice(b"\r\n");
@@ -160,12 +172,14 @@ fn is_chunked(fields: &[httparse::Header<'_>]) -> Result<bool, &'static str> {
     let mut is_chunked = false;
     // Field by field: gateways repeat `chunked` when they copy the field, and clients decode such a body once.
     for field in fields.chunks(1) {
-        let mut codings =
-            values(field, "transfer-encoding").filter(|coding| !coding.eq_ignore_ascii_case(b"identity"));
-        match (codings.next(), codings.next()) {
-            (None, _) => {}
-            (Some(coding), None) if coding.eq_ignore_ascii_case(b"chunked") => is_chunked = true,
-            (Some(_), _) => return Err("unsupported transfer-encoding"),
+        let mut is_in_field = false;
+        for coding in values(field, "transfer-encoding") {
+            if coding.eq_ignore_ascii_case(b"chunked") && !is_in_field {
+                (is_chunked, is_in_field) = (true, true);
+            } else if is_chunked || !coding.eq_ignore_ascii_case(b"identity") {
+                // After `chunked`, even `identity` makes some readers look for chunks and others for the end of the stream.
+                return Err("unsupported transfer-encoding");
+            }
         }
     }
     Ok(is_chunked)
@@ -222,6 +236,16 @@ mod tests {
             ),
             ("HTTP/1.1 200 OK\r\nTransfer-Encoding: identity\r\n\r\n", ""),
             ("\r\nHTTP/1.1 200 OK\nA : b\r\n\t c\n\n", "A: b c\r\n"),
+            (
+                "HTTP/1.1 200 OK\r\nTransfer-Encoding: identity, chunked\r\n\r\n",
+                "Transfer-Encoding: chunked\r\n",
+            ),
+            ("HTTP/1.2 200 OK\r\n\r\n", ""),
+            ("\r\nHTTP/1.9 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n", "Transfer-Encoding: chunked\r\n"),
+            (
+                "HTTP/1.0 200 OK\r\nConnection: keep-alive\r\nTransfer-Encoding: identity\r\n\r\n",
+                "Connection: keep-alive\r\nConnection: close\r\n",
+            ),
             ("HTTP/1.0 200 OK\r\n\r\n", "Connection: close\r\n"),
             ("HTTP/1.0 200 OK\r\nConnection: Keep-Alive\r\n\r\n", "Connection: Keep-Alive\r\n"),
             (
@@ -239,6 +263,8 @@ mod tests {
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip, chunked\r\n\r\n",
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked, chunked\r\n\r\n",
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip\r\n\r\n",
+            "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked, identity\r\n\r\n",
+            "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTransfer-Encoding: identity\r\n\r\n",
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n , gzip\r\n\r\n",
             "HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\nContent-Length: 1\r\n\r\n",
         ] {
@@ -249,10 +275,18 @@ mod tests {
 
     #[test]
     fn another_protocol_is_rejected_at_its_first_bytes() {
-        for start in ["2", "220 ready\r\n", "SSH-2.0", "HTTP/1.1 ok", "HTTP/1.1 200 OK\r\n{\"a\""] {
+        for start in [
+            "2",
+            "220 ready\r\n",
+            "SSH-2.0",
+            "HTTP/2.0 200",
+            "HTTP/1.20 200",
+            "HTTP/1.1 ok",
+            "HTTP/1.1 200 OK\r\n{\"a\"",
+        ] {
             assert!(check(start.as_bytes(), false).is_err(), "{start:?}");
         }
-        let head = b"HTTP/1.1 200 OK\r\nA: b\r\n c\r\n\r\n";
+        let head = b"\r\nHTTP/1.2 200 OK\r\nA: b\r\n c\r\n\r\n";
         for cut in 0..head.len() {
             assert!(matches!(check(&head[..cut], false), Ok(Head::Incomplete)), "{cut}");
         }

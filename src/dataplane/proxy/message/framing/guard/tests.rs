@@ -42,7 +42,7 @@ fn ambiguous_framing_is_rejected_and_never_served() {
         (post("Content-Length: 1\r\nContent-Length: 2\r\n", "xy"), "400 content_length"),
         (post("Content-Length: 1, 1\r\n", "x"), "400 content_length"),
         (post("Content-Length: +1\r\n", "x"), "400 content_length"),
-        (te("identity, chunked"), "400 transfer_encoding"),
+        (te("identity, chunked"), "501 transfer_encoding"),
         (te("gzip, chunked"), "501 transfer_encoding"),
         (te("chunked\r\nTransfer-Encoding: chunked"), "400 transfer_encoding"),
         (te("xchunked"), "400 transfer_encoding"),

@@ -55,6 +55,34 @@ fn ambiguous_lengths_are_refused() {
 }
 
 #[test]
+fn an_unsupported_coding_gets_501_only_if_the_body_ends_with_chunks() {
+    let status = |version: &str, values: &[&str], more: &str| {
+        let fields = values.join("\r\nTransfer-Encoding: ");
+        refused(format!("POST / HTTP/{version}\r\nHost: a\r\nTransfer-Encoding: {fields}\r\n{more}\r\n")).0
+    };
+    let unsupported: [&[&str]; 4] =
+        [&["gzip, chunked"], &["gzip", "chunked"], &["deflate, gzip", "Chunked"], &["new;a=1 , chunked"]];
+    for values in unsupported {
+        assert_eq!((status("1.1", values, ""), status("1.2", values, "")), (501, 501), "{values:?}");
+        assert_eq!(status("1.0", values, ""), 400, "{values:?}");
+        assert_eq!(status("1.1", values, "Content-Length: 1\r\n"), 400, "{values:?}");
+    }
+    let malformed: [&[&str]; 7] = [
+        &["gzip"],
+        &["identity"],
+        &["gzip", "deflate"],
+        &["chunked, gzip"],
+        &["chunked", "identity"],
+        &["gzip, chunked", "chunked"],
+        &["g zip, chunked"],
+    ];
+    for values in malformed {
+        assert_eq!(status("1.1", values, ""), 400, "{values:?}");
+        assert_eq!(status("1.1", values, "Content-Length: 1\r\n"), 400, "{values:?}");
+    }
+}
+
+#[test]
 fn field_lines_are_name_colon_value_and_nothing_else() {
     let bad = [
         "Transfer-Encoding : chunked\r\n",
