@@ -131,8 +131,9 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
   silence_timeout: 1h
   max_header_size: 60KiB # Maximum size of the request headers (8KiB to 1MiB); larger requests get a 431 reply
   max_headers: 100 # Maximum number of request headers; requests with more get a 431 reply
-  # The spelling of header names on HTTP/1, for programs that do not ignore case. `title` writes `Content-Type`. `preserve` keeps
-  # the received spelling if both sides use HTTP/1, and costs some CPU
+  # The spelling of header names on HTTP/1, for programs that do not ignore case. `title` writes `Content-Type`, but keys of
+  # object metadata in lower case (`x-amz-meta-owner`). `preserve` keeps the received spelling if client and application use
+  # HTTP/1, and costs some CPU; set it on every sidecar that the request passes
   header_case: title
   # Has no effect: hyper always reads and writes HTTP/1. The key is accepted so that older files stay valid; example
   # http1_codec: hyper

@@ -328,7 +328,10 @@ async fn serve_http1(
             polled
         })
     };
-    let served = in_turns(state, pin!(http1::serve(io, (&*downstream.limits).into(), service))).await;
+    let served = {
+        let serving = pin!(http1::serve(io, (&*downstream.limits).into(), service));
+        in_turns(state, pin!(tunnel::while_serving(state, &tunnel, serving))).await
+    };
     let plan = tunnel.take();
     match (served, plan) {
         (Ok(Served { mut io, received }), Some(plan)) => {

@@ -19,11 +19,11 @@ use crate::{
     message::{
         date,
         error::BoxError,
-        framing::{GuardedIo, Role, Work},
+        framing::{GuardedIo, HeadLimits, Role, Work},
         http2::{
             CONNECTION_WINDOW, ClientStream, Inflow, Link, LinkIo, MESH_MAX_FRAME_SIZE, Monitor,
             REMEMBERED_RESETS, SEND_BUFFER, SMALL_FRAME_BUDGET, STREAM_WINDOW, StreamBody, TunnelStream,
-            limit_unsent, pipe::Pipe, prepare_fields,
+            head_limit, limit_unsent, pipe::Pipe, prepare_fields,
         },
         incoming::Incoming,
     },
@@ -33,10 +33,10 @@ use outrigger_net::Stream;
 use outrigger_rt::boxed;
 use outrigger_types::{Flag, Mono};
 
-/// Allowance for the fields that sidecars add to a request head, including HTTP/2's overhead per field (RFC 9113
-/// §6.5.2), so that a head accepted by one sidecar is not too large for the next.
-const HEAD_ALLOWANCE: u32 = 4 * 1024;
-const FIELD_OVERHEAD: u32 = 32;
+/// The highest limits that a sidecar can be configured with. h2 accepts such a head from another sidecar, and the handler of
+/// the request applies the limits of this one. For a head far above its limit, h2 would end the connection, which many
+/// clients of that sidecar share.
+const HIGHEST_LIMITS: HeadLimits = HeadLimits { max_bytes: 1024 * 1024, max_headers: 1000 };
 /// Interval of PINGs to a client.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// Streams that were reset before they were accepted, from a client and from a sidecar. They collect while this process
@@ -109,7 +109,8 @@ async fn serve_requests(downstream: &Rc<Downstream>, io: &mut GuardedIo<Stream>)
             let Some((request, respond)) = request.transpose()? else {
                 return Poll::Ready(Ok(if is_dead { Ended::Silent } else { Ended::Orderly }));
             };
-            let stream = Rc::new(ClientStream::new(downstream.limits.stream_idle_timeout));
+            let stream =
+                Rc::new(ClientStream::new(downstream.limits.stream_idle_timeout, link.head_limit.get()));
             let future =
                 serve_stream(Rc::clone(downstream), Rc::clone(&link), request, respond, Rc::clone(&stream));
             let task = tokio::task::spawn_local(future).abort_handle();
@@ -128,6 +129,7 @@ async fn serve_requests(downstream: &Rc<Downstream>, io: &mut GuardedIo<Stream>)
 
 fn builder(downstream: &Downstream) -> h2::server::Builder {
     let (limits, is_sidecar) = (&downstream.limits, downstream.caller.is_some());
+    let max_head = head_limit::max_list_size(if is_sidecar { HIGHEST_LIMITS } else { (&**limits).into() });
     let mut builder = h2::server::Builder::new();
     if is_sidecar {
         builder.max_frame_size(MESH_MAX_FRAME_SIZE);
@@ -136,7 +138,7 @@ fn builder(downstream: &Downstream) -> h2::server::Builder {
         .max_concurrent_streams(limits.max_concurrent_streams)
         .initial_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_header_list_size(limits.max_header_bytes + limits.max_headers * FIELD_OVERHEAD + HEAD_ALLOWANCE)
+        .max_header_list_size(u32::try_from(max_head).unwrap_or(u32::MAX))
         .max_send_buffer_size(SEND_BUFFER)
         .data_frame_budget(SMALL_FRAME_BUDGET)
         .max_pending_accept_reset_streams(MAX_UNACCEPTED_RESETS[usize::from(is_sidecar)])

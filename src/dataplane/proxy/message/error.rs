@@ -19,6 +19,8 @@ const UPGRADE_FAILED: &str = "http_upgrade_failed";
 const TERMINATED: &str = "connection_terminated";
 /// The endpoint closes its connection gracefully.
 const ENDPOINT_LEAVING: &str = "endpoint_leaving";
+/// A head exceeds the limit of its receiver.
+const TOO_LARGE: &str = "too_large";
 /// gRPC was sent to a server that only supports HTTP/1.1, or the service has `protocol: http2` by mistake.
 pub(crate) const HTTP2_UNSUPPORTED: &str = "the endpoint does not speak HTTP/2";
 
@@ -270,8 +272,10 @@ impl ProxyError {
 
     /// Whether the application certainly did not receive the request.
     pub(crate) fn is_unprocessed(&self) -> bool {
-        let is_refused =
-            matches!(self.flag, Flag::UpstreamOverflow | Flag::NoHealthyEndpoint | Flag::CircuitOpen);
+        let is_refused = matches!(
+            self.flag,
+            Flag::UpstreamOverflow | Flag::NoHealthyEndpoint | Flag::CircuitOpen | Flag::BadRequest
+        );
         is_refused || self.failure.is_unprocessed()
     }
 
@@ -301,6 +305,17 @@ impl ProxyError {
         self.failure = Failure::Unprocessed;
         self.details = Some(HTTP2_UNSUPPORTED);
         self
+    }
+
+    /// The head of the request is larger than the endpoint has announced to accept; nothing was sent.
+    pub(crate) fn request_too_large() -> Self {
+        let base = Self::new(TOO_LARGE, Flag::BadRequest, "http_request_error", FINAL);
+        Self { status: StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, details: Some(TOO_LARGE), ..base }
+    }
+
+    /// The head of the response is larger than the client has announced to accept.
+    pub(crate) fn response_too_large() -> Self {
+        Self::new(TOO_LARGE, Flag::UpstreamReset, "http_response_header_section_size", FINAL)
     }
 
     /// The rewritten target or host is invalid.

@@ -18,6 +18,7 @@ use super::{
     host,
     http1::OwnField,
     path,
+    spelling::{ListedNames, SPELLING},
     upgrade::Upgrade,
 };
 use outrigger_policy::{
@@ -142,7 +143,7 @@ pub(crate) fn clean_request(
     let expects_continue =
         expectation.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
     let (mut hints, mut requested_fault) = (Hints::default(), Fault::default());
-    let mut priority = Priority::default();
+    let (mut priority, mut spelling) = (Priority::default(), None);
     // Identities and sidecar headers are removed, whoever sent them; only the priority is forwarded.
     for name in found.reserved.into_iter().chain(found.carried.then_some(CARRIED)) {
         if name == PRIORITY {
@@ -153,9 +154,13 @@ pub(crate) fn clean_request(
         match parts.headers.remove(&name) {
             Some(value) if name == FAULT_DELAY => requested_fault.delay = parse_delay(value.as_bytes()),
             Some(value) if name == FAULT_ABORT => requested_fault.abort = parse_abort(value.as_bytes()),
+            Some(value) if name == SPELLING => spelling = Some(ListedNames(value)),
             Some(value) => hints.read(&name, value),
             None => {}
         }
+    }
+    if let Some(spelling) = spelling.filter(|_| hints.is_http1 && parts.version == Version::HTTP_2) {
+        parts.extensions.insert(spelling);
     }
     Ok(RequestInfo {
         authority,
@@ -192,6 +197,11 @@ pub(crate) fn clean_response(parts: &mut response::Parts, switching: bool) {
         parts.headers.remove(header::CONTENT_LENGTH);
     }
     clean_length(parts);
+    if !found.reserved.is_empty()
+        && let Some(list) = parts.headers.remove(SPELLING)
+    {
+        parts.extensions.insert(ListedNames(list));
+    }
     if parts.extensions.get::<ReasonPhrase>().is_some_and(|reason| reason.as_bytes().is_empty()) {
         // Some clients need one; they get the usual one.
         parts.extensions.remove::<ReasonPhrase>();

@@ -6,8 +6,10 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header, request::Part
 use super::{
     error::Refused,
     framing::{
-        self, FORBIDDEN_TRAILERS, MAX_TRAILER_BYTES, MAX_TRAILERS, REJECT_METHOD, Reject, RejectReason,
+        self, FORBIDDEN_TRAILERS, HeadLimits, MAX_TRAILER_BYTES, MAX_TRAILERS, REJECT_METHOD, Reject,
+        RejectReason,
     },
+    http2::head_limit,
 };
 
 /// Validates a head, and removes white space around its values, as an HTTP/1 parser does: rules must see the values that
@@ -15,8 +17,8 @@ use super::{
 ///
 /// # Errors
 /// With the status and reason that the same head gets on HTTP/1.
-pub(crate) fn check_head(head: &mut Parts) -> Result<(), Refused> {
-    let checked = check_request_line(head).and_then(|()| check_fields(head));
+pub(crate) fn check_head(head: &mut Parts, limits: HeadLimits) -> Result<(), Refused> {
+    let checked = check_request_line(head).and_then(|()| check_fields(head, limits));
     checked.map_err(|Reject { status, reason }| {
         // For the access log.
         let authority = head.uri.authority().and_then(|authority| authority.as_str().parse().ok());
@@ -62,9 +64,11 @@ fn check_request_line(head: &Parts) -> Result<(), Reject> {
     }
 }
 
-fn check_fields(head: &mut Parts) -> Result<(), Reject> {
+fn check_fields(head: &mut Parts, limits: HeadLimits) -> Result<(), Reject> {
     let (mut has_length, mut has_empty_expect) = (false, false);
+    let mut size = head_limit::pseudo_size(head);
     for (name, value) in &mut head.headers {
+        size += head_limit::field_size(name, value);
         trim(value);
         match *name {
             header::CONTENT_LENGTH => {
@@ -80,6 +84,9 @@ fn check_fields(head: &mut Parts) -> Result<(), Reject> {
             _ if !is_token(name) => return Err(Reject::new(RejectReason::HeaderField)),
             _ => {}
         }
+    }
+    if size >= head_limit::max_list_size(limits) {
+        return Err(Reject::new(RejectReason::TooLarge));
     }
     if has_empty_expect && head.headers.get_all(header::EXPECT).iter().all(HeaderValue::is_empty) {
         head.headers.remove(header::EXPECT);
@@ -106,7 +113,7 @@ fn trim(value: &mut HeaderValue) {
 mod tests {
     use super::*;
 
-    const LIMITS: framing::HeadLimits = framing::HeadLimits { max_bytes: 200, max_headers: 4 };
+    const LIMITS: HeadLimits = HeadLimits { max_bytes: 200, max_headers: 4 };
 
     fn head(target: &str, fields: &[(&str, &str)]) -> Parts {
         let (mut head, ()) = http::Request::post(target).body(()).unwrap().into_parts();
@@ -117,7 +124,7 @@ mod tests {
     }
 
     fn verdict(mut head: Parts) -> Result<(), (u16, &'static str)> {
-        check_head(&mut head).map_err(|refused| (refused.status.as_u16(), refused.reason))
+        check_head(&mut head, LIMITS).map_err(|refused| (refused.status.as_u16(), refused.reason))
     }
 
     fn verdict_of_guard(target: &str, fields: &[(&str, &str)]) -> Result<(), (u16, &'static str)> {
@@ -130,7 +137,9 @@ mod tests {
 
     #[test]
     fn fields_get_the_verdict_that_they_get_on_http1() {
-        let cases: [(&[(&str, &str)], bool); 10] = [
+        let large = "a".repeat(5000);
+        let cases: [(&[(&str, &str)], bool); 11] = [
+            (&[("x", &large)], false),
             (&[("content-length", "2")], true),
             (&[("content-length", "2"), ("content-length", "2")], false),
             (&[("content-length", "")], false),
@@ -151,7 +160,7 @@ mod tests {
     #[test]
     fn white_space_around_values_is_removed() {
         let mut head = head("http://a/", &[("x", "\t a b "), ("y", " "), ("expect", " ")]);
-        assert!(check_head(&mut head).is_ok());
+        assert!(check_head(&mut head, LIMITS).is_ok());
         assert_eq!((head.headers["x"].as_bytes(), head.headers["y"].as_bytes()), (&b"a b"[..], &b""[..]));
         assert!(!head.headers.contains_key("expect"));
     }

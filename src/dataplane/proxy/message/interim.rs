@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use http::{Response, StatusCode, Version};
+use http::{HeaderMap, Response, StatusCode, Version};
 
 use super::{
     expectation::Expectation, framing::ConnState, http2::ClientStream, incoming::Incoming,
@@ -48,6 +48,14 @@ impl InterimSink {
         }
     }
 
+    /// Whether the client accepts a response head with these fields.
+    pub(crate) fn admits_response(&self, fields: &HeaderMap) -> bool {
+        match self {
+            Self::Discard | Self::Http1(..) => true,
+            Self::Http2(client) => client.head_limit.admits_response(fields),
+        }
+    }
+
     /// Tells a client that waits to send its body.
     pub(crate) fn send_continue(&self) {
         let mut head = Response::new(());
@@ -55,9 +63,11 @@ impl InterimSink {
         self.forward(head);
     }
 
-    /// Called with the status of the endpoint's final response. After a success it may go on to read the body.
+    /// Called with the status of the endpoint's final response. After a success it may go on to read the body. A 101 needs
+    /// a 100 before it (RFC 9110 §7.8).
     pub(crate) fn on_response(&self, status: StatusCode) {
-        if status.is_success() && self.expectation().is_some_and(Expectation::is_waiting) {
+        let reads_on = status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS;
+        if reads_on && self.expectation().is_some_and(Expectation::is_waiting) {
             self.send_continue();
         }
     }

@@ -26,6 +26,7 @@ use crate::{
         hints::{self, Hints},
         http1::Settings,
         interim::InterimSink,
+        spelling,
     },
     upstream::{
         attempt::{UpstreamRequest, UpstreamResponse},
@@ -340,6 +341,10 @@ fn into_response(
     record.add_id_if_failed(&mut head.headers);
     route.response_headers.apply(&mut head.headers);
     edits.inspect(|edits| edits.response.apply(&mut head.headers));
+    spelling::answer(&outgoing.head.extensions, &mut head);
+    if !outgoing.interims.admits_response(&head.headers) {
+        return reply::error_response(&Reason::from(&ProxyError::response_too_large()), record);
+    }
     record.capture_response_headers(&head.headers);
     record.head_sent_at = Some(clock::now());
     let upgrade = outgoing.upgrade.as_deref();

@@ -147,7 +147,8 @@ fn prepare(
         return Err(rejection::refuse(snapshot, reason, &mut head.headers, record));
     }
     if is_http2 {
-        http2_request::check_head(head).map_err(|refused| refuse(snapshot, refused, head, record))?;
+        let limits = (&*record.downstream.limits).into();
+        http2_request::check_head(head, limits).map_err(|refused| refuse(snapshot, refused, head, record))?;
     }
     authorize::keep_sent_headers(snapshot, head, record);
     let mut websocket = None;

@@ -1,9 +1,12 @@
 //! Requests that become a tunnel: the state left for the connection, and the record at the end. `stream::tunnel` copies the bytes.
 
 use std::{
+    cell::Cell,
     future::{pending, poll_fn},
     net::SocketAddr,
+    pin::Pin,
     rc::Rc,
+    task::Context,
 };
 
 use bytes::Bytes;
@@ -11,11 +14,15 @@ use bytes::Bytes;
 use super::{permit, record::RequestRecord};
 use crate::{
     context::Downstream,
-    message::{framing::GuardedIo, http2::TunnelStream},
+    message::{
+        framing::{ConnState, GuardedIo},
+        http2::TunnelStream,
+    },
     stream::{
         tunnel::{Tunnel, TunnelEnd, TunnelIo, TunnelUpstream},
         websocket::Client,
     },
+    upstream::attempt::Lease,
 };
 use outrigger_net::Stream;
 use outrigger_snapshot::Admission;
@@ -31,6 +38,36 @@ pub(crate) struct TunnelPlan {
     pub(crate) record: Box<RequestRecord>,
     /// Whether the tunnel carries WebSocket frames.
     pub(crate) is_websocket: bool,
+}
+
+/// Runs `serving`, which serves the HTTP/1 connection of `client` and may leave a plan in `slot`. After a 101 it still reads
+/// the rest of the request, and meanwhile the client gets what the endpoint sends.
+pub(crate) fn while_serving<F: Future>(
+    client: &ConnState,
+    slot: &Cell<Option<Box<TunnelPlan>>>,
+    mut serving: Pin<&mut F>,
+) -> impl Future<Output = F::Output> {
+    poll_fn(move |cx| {
+        let polled = serving.as_mut().poll(cx);
+        let plan = slot.take();
+        // The frames of a WebSocket must pass the tunnel, which tracks where they end.
+        if let Some(plan) = plan.as_ref().filter(|plan| polled.is_pending() && !plan.is_websocket)
+            && let Some(TunnelUpstream::Switched(_, Lease::Http1(lease))) = &plan.upstream
+        {
+            let write = |cx: &mut Context<'_>, bytes: &[u8]| {
+                let count = client.inserts().add_switched(bytes);
+                if count > 0 {
+                    // The next poll of `serving` writes them.
+                    cx.waker().wake_by_ref();
+                }
+                count
+            };
+            // The tunnel waits for its completion.
+            let _ = lease.poll_switch(write, cx);
+        }
+        slot.set(plan);
+        polled
+    })
 }
 
 /// Runs the tunnel on the client's connection until it closes, and records it. `early_data` is data that the client sent

@@ -28,7 +28,7 @@ pub(crate) fn failure_reason(details: &'static str) -> Reason {
 pub(crate) fn grant(
     upgrade: Option<&Upgrade>,
     mut head: response::Parts,
-    (pending, lease): (Option<TunnelTransport>, Lease),
+    (pending, mut lease): (Option<TunnelTransport>, Lease),
     admission: Option<Admission>,
     mut record: Box<RequestRecord>,
 ) -> Response<ResponseBody> {
@@ -46,6 +46,9 @@ pub(crate) fn grant(
         record.status = StatusCode::OK.as_u16();
     } else if !record.active.grant_upgrade() {
         return reply::error_response(&failure_reason("unasked"), record);
+    }
+    if let Lease::Http1(lease) = &mut lease {
+        lease.begin_switch(record.downstream.limits.silence_timeout);
     }
     let upstream = TunnelUpstream::Switched(pending, lease);
     let plan = TunnelPlan {

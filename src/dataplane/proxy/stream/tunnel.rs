@@ -2,7 +2,11 @@
 //! in both directions until both sides have finished, or the idle timeout expires. If one side fails, the other one is
 //! reset.
 
-use std::future::Future;
+use std::{
+    future::{Future, poll_fn},
+    pin::Pin,
+    task::{Context, Poll},
+};
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -13,10 +17,14 @@ use super::{
 };
 use crate::{
     context::Downstream,
-    message::{framing::GuardedIo, http2::TunnelStream, lifeline::Tethered},
+    message::{
+        framing::{GuardedIo, SwitchedIo},
+        http2::TunnelStream,
+        lifeline::Tethered,
+    },
     upstream::{
         attempt::{Lease, TunnelTransport},
-        pool::TunnelParts,
+        pool::{H1Lease, TunnelParts},
     },
 };
 use outrigger_net::Stream;
@@ -84,14 +92,15 @@ pub(crate) struct Tunnel<'a, C, X, F> {
 
 impl<C: TunnelIo, X: Future<Output = ()>, F: Future<Output = ()>> Tunnel<'_, C, X, F> {
     /// Runs the tunnel. `on_end` gets the reason for its end and the bytes sent up and down, before the connections are closed.
-    pub(crate) async fn run(self, upstream: TunnelUpstream, on_end: impl FnOnce(TunnelEnd, u64, u64)) {
+    pub(crate) async fn run(mut self, upstream: TunnelUpstream, on_end: impl FnOnce(TunnelEnd, u64, u64)) {
         match upstream {
             TunnelUpstream::Dialed(endpoint) => self.forward(endpoint, &Bytes::new(), on_end).await,
             TunnelUpstream::Switched(TunnelTransport::Connection, lease) => {
-                let parts = if let Lease::Http1(lease) = lease { lease.into_tunnel() } else { None };
+                let parts =
+                    if let Lease::Http1(lease) = lease { self.finish_request(lease).await } else { None };
                 match parts {
-                    Some(TunnelParts { stream, buffered, .. }) => {
-                        self.forward(stream, &buffered, on_end).await;
+                    Some(TunnelParts { switched: SwitchedIo { io, received, passed }, .. }) => {
+                        self.forward(io, &received, |ended, up, down| on_end(ended, up, passed + down)).await;
                     }
                     None => {
                         on_end(TunnelEnd::NoUpstream, 0, 0);
@@ -104,6 +113,24 @@ impl<C: TunnelIo, X: Future<Output = ()>, F: Future<Output = ()>> Tunnel<'_, C, 
                 self.forward(*stream, &Bytes::new(), on_end).await;
             }
         }
+    }
+
+    /// Waits until the endpoint has the whole request, and returns its connection; `None` if the request broke off.
+    async fn finish_request(&mut self, lease: H1Lease) -> Option<TunnelParts> {
+        let mut client = Pin::new(&mut self.client);
+        poll_fn(|cx| {
+            // The relay finds an error of the client again.
+            let write = |cx: &mut Context<'_>, bytes: &[u8]| match client.as_mut().poll_write(cx, bytes) {
+                Poll::Ready(Ok(count)) => count,
+                Poll::Ready(Err(_)) | Poll::Pending => 0,
+            };
+            let polled = lease.poll_switch(write, cx);
+            // TLS may hold back what was written.
+            let _ = client.as_mut().poll_flush(cx);
+            polled
+        })
+        .await;
+        lease.into_tunnel()
     }
 
     /// Copies between the client and `endpoint`; `buffered` is data that was already read from the endpoint.

@@ -14,20 +14,37 @@ use std::{
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header, request::Parts};
 use http_body::Body;
 
-use super::pool::{ConnectionOptions, EndpointPool, H1Lease, H2Lease};
+use super::{
+    http2_client::SendError,
+    pool::{ConnectionOptions, EndpointPool, H1Lease, H2Lease},
+};
 use crate::message::{
-    body::RequestBody, deadline::Deadline, error::ProxyError, expectation::Expectation, framing::ConnState,
-    headers, hints, http1::Client, http2::TunnelStream, incoming::Incoming, interim::InterimSink,
-    lifeline::Tethered, upgrade::Upgrade,
+    body::RequestBody,
+    deadline::Deadline,
+    error::ProxyError,
+    expectation::Expectation,
+    framing::ConnState,
+    headers, hints,
+    http1::Client,
+    http2::{TunnelStream, head_limit},
+    incoming::Incoming,
+    interim::InterimSink,
+    lifeline::Tethered,
+    spelling,
+    upgrade::Upgrade,
 };
 use outrigger_rt::{boxed, clock};
-use outrigger_snapshot::{Admission, Cluster, Protocol, UpstreamTls};
+use outrigger_snapshot::{Admission, Cluster, Protocol, UpstreamTls, listeners::message::HeaderCase};
 use outrigger_telemetry::trace::NextHop;
 use outrigger_types::Mono;
 
 /// After an early response that is no success, the endpoint may never read the rest of the request. Its connection is
 /// closed if the upload pauses for this long.
 const UNWANTED_UPLOAD_PAUSE: Duration = Duration::from_secs(1);
+
+/// A head up to this size is sent on a new HTTP/2 connection before the endpoint has announced its limit. Usual limits
+/// begin at twice this size.
+const SMALL_HEAD: usize = 4 * 1024;
 
 /// A request to an endpoint, stored so that it can be sent again where that is safe.
 pub(crate) struct UpstreamRequest {
@@ -250,12 +267,18 @@ async fn run_http2(
     let mut lease =
         with_deadline(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, started)))
             .await??;
+    if !lease.has_settings()
+        && head_limit::fields_size(&outgoing.head.headers) + head_limit::pseudo_size(&outgoing.head)
+            > SMALL_HEAD
+    {
+        with_deadline(deadline, boxed(|| lease.wait_for_settings())).await?;
+    }
     let mut sender = lease.sender();
     let ready = with_deadline(deadline, poll_fn(|cx| sender.poll_ready(cx))).await?;
     ready.map_err(|error| stream_error(&lease, error, true))?;
     let request_sent_at = clock::now();
     let sent = sender.send(http2_request(cluster, outgoing, deadline, request_sent_at)?);
-    let mut exchange = sent.map_err(|error| stream_error(&lease, error, false))?;
+    let mut exchange = sent.map_err(|error| send_error(&lease, error))?;
     let received = with_deadline(deadline, poll_fn(|cx| exchange.poll_head(&outgoing.interims, cx))).await?;
     let (response, upload) = exchange.finish(received.map_err(|error| stream_error(&lease, error, false))?);
     lease.hold_until(upload);
@@ -275,6 +298,13 @@ async fn run_http2(
         request_sent_at,
         head_received_at: clock::now(),
     }))
+}
+
+fn send_error(lease: &H2Lease, error: SendError) -> ProxyError {
+    match error {
+        SendError::TooLarge => ProxyError::request_too_large(),
+        SendError::Stream(error) => stream_error(lease, error, false),
+    }
 }
 
 fn stream_error(lease: &H2Lease, error: h2::Error, is_unsent: bool) -> ProxyError {
@@ -305,6 +335,9 @@ fn http2_request(
     )
     .map_err(ProxyError::bad_rewrite)?;
     if !outgoing.from_http2 && sends_http1_over_http2(cluster) {
+        if outgoing.connection.http1.header_case == HeaderCase::Preserve {
+            spelling::announce(&head.extensions, &mut head.headers);
+        }
         hints::mark_http1(&mut head.headers);
         if outgoing.is_first && !outgoing.method.is_idempotent() {
             hints::mark_first(&mut head.headers);

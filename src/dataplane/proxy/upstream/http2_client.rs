@@ -23,11 +23,11 @@ use tokio::{
 
 use crate::message::{
     body::RequestBody,
-    framing::{MAX_RESPONSE_FIELDS, MAX_RESPONSE_HEAD, Role},
+    framing::{HeadLimits, MAX_RESPONSE_FIELDS, MAX_RESPONSE_HEAD, Role},
     http2::{
         CONNECTION_WINDOW, Inflow, Link, LinkIo, MESH_MAX_FRAME_SIZE, Monitor, REMEMBERED_RESETS,
-        SEND_BUFFER, SMALL_FRAME_BUDGET, STREAM_WINDOW, StreamBody, TunnelStream, limit_unsent, pipe::Pipe,
-        prepare_fields,
+        SEND_BUFFER, SMALL_FRAME_BUDGET, STREAM_WINDOW, StreamBody, TunnelStream, head_limit, limit_unsent,
+        pipe::Pipe, prepare_fields,
     },
     incoming::Incoming,
     interim::InterimSink,
@@ -39,13 +39,25 @@ use outrigger_types::Mono;
 /// Maximum number of streams before the endpoint's SETTINGS were received: a number that no endpoint can send.
 pub(crate) const STREAM_LIMIT_UNKNOWN: usize = usize::MAX - 1;
 /// Maximum size of a response head: that of HTTP/1, HTTP/2's overhead per field, and room for the fields of a sidecar.
-const MAX_HEADER_LIST: u32 = (MAX_RESPONSE_HEAD + 32 * MAX_RESPONSE_FIELDS + 4096) as u32;
+const MAX_HEADER_LIST: u32 =
+    head_limit::max_list_size(HeadLimits { max_bytes: MAX_RESPONSE_HEAD, max_headers: MAX_RESPONSE_FIELDS })
+        as u32;
 /// Interval of PINGs to an endpoint with open requests. gRPC servers close connections with more than one PING in five
 /// minutes without data (gRFC A8).
 const PING_INTERVAL: Duration = Duration::from_secs(330);
 /// Interval of PINGs to the sidecar of an endpoint, which permits them. Many requests share its connection, and all of
 /// them wait if the network path is lost.
 const MESH_PING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Why a request has no response head.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SendError {
+    /// Nothing was sent.
+    #[error("the head is larger than the endpoint accepts")]
+    TooLarge,
+    #[error(transparent)]
+    Stream(#[from] h2::Error),
+}
 
 /// Sends requests on a connection.
 #[derive(Clone)]
@@ -64,11 +76,11 @@ impl Sender {
     /// Begins a request, after [`Self::poll_ready`].
     ///
     /// # Errors
-    /// The error of the stream or the connection.
+    /// If the head is too large, or the stream or the connection fails.
     #[inline]
-    pub(crate) fn send(&mut self, (mut head, body): (Parts, RequestBody)) -> Result<Exchange, h2::Error> {
-        prepare_fields(&mut head.headers, &self.link);
+    pub(crate) fn send(&mut self, (mut head, body): (Parts, RequestBody)) -> Result<Exchange, SendError> {
         set_content_length(&mut head.headers, &head.method, &body);
+        self.prepare(&mut head)?;
         let end_of_stream = body.is_end_stream();
         let (response, stream) = self.requests.send_request(Request::from_parts(head, ()), end_of_stream)?;
         let inflow = Inflow::new(&self.link);
@@ -79,13 +91,15 @@ impl Sender {
     /// Asks for a tunnel with CONNECT. If the response is 200, the stream becomes the tunnel.
     ///
     /// # Errors
-    /// The error of the stream or the connection.
+    /// If the head is too large, or the stream or the connection fails.
     pub(crate) async fn open_tunnel(
         mut self,
         request: Request<()>,
-    ) -> Result<(Response<Incoming>, Option<TunnelStream>), h2::Error> {
+    ) -> Result<(Response<Incoming>, Option<TunnelStream>), SendError> {
         poll_fn(|cx| self.requests.poll_ready(cx)).await?;
-        let (response, send) = self.requests.send_request(request, false)?;
+        let (mut head, ()) = request.into_parts();
+        self.prepare(&mut head)?;
+        let (response, send) = self.requests.send_request(Request::from_parts(head, ()), false)?;
         let inflow = Inflow::new(&self.link);
         let (head, receive) = response.await?.into_parts();
         let receive = inflow.with(receive);
@@ -105,6 +119,11 @@ impl Sender {
     /// Whether the endpoint supports extended CONNECT (RFC 8441), according to its SETTINGS.
     pub(crate) fn supports_extended_connect(&self) -> bool {
         self.requests.is_extended_connect_protocol_enabled()
+    }
+
+    fn prepare(&self, head: &mut Parts) -> Result<(), SendError> {
+        let size = prepare_fields(&mut head.headers, &self.link) + head_limit::pseudo_size(head);
+        if self.link.head_limit.get().admits(&head.headers, size) { Ok(()) } else { Err(SendError::TooLarge) }
     }
 
     /// Sends the available part of a body, and leaves the rest to a task.

@@ -4,7 +4,7 @@
 /// literally.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HeaderCase {
-    /// `Content-Type`.
+    /// `Content-Type`, but `x-amz-meta-owner` for the keys of object metadata.
     #[default]
     Title,
     /// As the sender spelled them if it uses HTTP/1, too; otherwise like `Title`. Doubles the allocations.

@@ -9,6 +9,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use bytes::Bytes;
 use http::{Method, Response};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -40,6 +41,25 @@ pub(crate) struct EndpointState {
     is_unflushed: Cell<bool>,
     write_failed: Cell<bool>,
     end: Cell<End>,
+    /// Set when the endpoint has switched protocols.
+    switched: RefCell<Option<Switched>>,
+}
+
+/// What an endpoint sends after its 101. The codec never gets it, and goes on sending the request.
+struct Switched {
+    /// The rest of the last read.
+    received: Vec<u8>,
+    /// Number of bytes that were passed on to the client.
+    passed: u64,
+}
+
+/// The connection to an endpoint that has switched protocols.
+pub(crate) struct SwitchedIo<S> {
+    pub(crate) io: S,
+    /// Data that was read from it, and that the client does not have yet.
+    pub(crate) received: Bytes,
+    /// Number of bytes before these, which the client got while the request was being sent.
+    pub(crate) passed: u64,
 }
 
 /// The end of the endpoint's data. An endpoint may close its sending direction and go on reading. hyper would then stop
@@ -100,6 +120,18 @@ impl EndpointState {
         self.is_unflushed.get() && !self.write_failed.get()
     }
 
+    /// Offers data of the new protocol to `write`, which returns how much it took. Returns whether it took any.
+    pub(crate) fn pass_switched(&self, write: impl FnOnce(&[u8]) -> usize) -> bool {
+        let mut switched = self.switched.borrow_mut();
+        let Some(switched) = switched.as_mut().filter(|switched| !switched.received.is_empty()) else {
+            return false;
+        };
+        let count = write(&switched.received);
+        switched.received.drain(..count);
+        switched.passed += count as u64;
+        count > 0
+    }
+
     /// Lets the next read return the end of the stream; false if none is held back.
     pub(crate) fn pass_held_end(&self) -> bool {
         let is_held = self.end.get() == End::Held;
@@ -128,9 +160,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> EndpointIo<S> {
         &self.state
     }
 
-    /// Returns the socket, and the bytes that were received but not read.
-    pub(crate) fn into_inner(self) -> (S, Vec<u8>) {
-        (self.io, self.held)
+    /// Returns the socket; `None` if the endpoint has not switched protocols.
+    pub(crate) fn into_switched(self) -> Option<SwitchedIo<S>> {
+        let Switched { received, passed } = self.state.switched.take()?;
+        Some(SwitchedIo { io: self.io, received: received.into(), passed })
     }
 
     fn poll_socket(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
@@ -177,6 +210,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> EndpointIo<S> {
                 Head::Usual { chunks_at } => break chunks_at,
                 Head::Rewritten { length, head, is_chunked } => {
                     let chunks_at = is_chunked.then_some(head.len());
+                    if head.starts_with(b"HTTP/1.1 101") {
+                        let received = self.held.split_off(length);
+                        self.state.switched.replace(Some(Switched { received, passed: 0 }));
+                    }
                     self.held.splice(..length, head);
                     break chunks_at;
                 }
@@ -203,7 +240,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> EndpointIo<S> {
         if self.state.expects_head.get() {
             ready!(self.poll_head(cx, buf))?;
         } else if self.held.is_empty() {
-            return self.poll_body(cx, buf);
+            let has_switched = self.state.switched.borrow().is_some();
+            return if has_switched { self.poll_switched(cx, buf) } else { self.poll_body(cx, buf) };
         }
         if !self.held.is_empty() {
             if self.state.is_early.get() {
@@ -216,6 +254,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> EndpointIo<S> {
             self.state.holds_bytes.set(!self.held.is_empty());
         }
         Poll::Ready(Ok(()))
+    }
+
+    /// Reads ahead once, through `buf`, for [`EndpointState::pass_switched`]. Completes only with an error.
+    fn poll_switched(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let state = Rc::clone(&self.state);
+        if let Some(switched) =
+            state.switched.borrow_mut().as_mut().filter(|switched| switched.received.is_empty())
+        {
+            let start = buf.filled().len();
+            ready!(self.poll_socket(cx, buf))?;
+            switched.received.extend_from_slice(&buf.filled()[start..]);
+            buf.set_filled(start);
+        }
+        Poll::Pending
     }
 
     fn poll_body(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {

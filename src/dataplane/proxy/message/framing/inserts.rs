@@ -45,6 +45,16 @@ impl Inserts {
         }
     }
 
+    /// Adds data of a tunnel after its 101, while the codec still reads the request. Returns how much it took: nothing
+    /// until everything before was written.
+    pub(crate) fn add_switched(&self, bytes: &[u8]) -> usize {
+        if self.is_writing.get() || self.has_pending() {
+            return 0;
+        }
+        self.pending.borrow_mut().extend_from_slice(bytes);
+        bytes.len()
+    }
+
     /// Adds the next byte of a response that is not known yet. Does nothing within a message, or if all bytes that
     /// responses have in common were sent.
     pub(super) fn add_probe(&self) {

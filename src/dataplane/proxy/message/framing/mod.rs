@@ -28,10 +28,10 @@ mod target;
 pub(crate) use chunked::FORBIDDEN_TRAILERS;
 pub use chunked::{ChunkScanner, MAX_EXTENSION_BYTES, MAX_TRAILER_BYTES, MAX_TRAILERS, Progress};
 pub use detect::{H2_PREFACE, Sniff, sniff};
-pub(crate) use endpoint::{EndpointIo, EndpointState};
+pub(crate) use endpoint::{EndpointIo, EndpointState, SwitchedIo};
 #[cfg(test)]
 pub(crate) use extensions::MAX_CHUNK_LINE;
-pub(crate) use frames::{Cursor, DATA, FLAG_END_STREAM, HEADER_LEN, HEADERS, WINDOW_UPDATE};
+pub(crate) use frames::{Cursor, DATA, FLAG_END_STREAM, HEADER_LEN, HEADERS, SETTINGS, WINDOW_UPDATE};
 pub use frames::{Flood, FloodDetector, Role};
 pub use guard::{Detected, GuardedIo};
 pub use head::{BodyFraming, HeadLimits, HeadParser, REJECT_METHOD, RequestFraming, validate_head};

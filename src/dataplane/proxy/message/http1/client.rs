@@ -11,7 +11,6 @@ use std::{
     task::{Context, Poll, Waker, ready},
 };
 
-use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header, request::Parts};
 use http_body::Body;
 use hyper::{
@@ -31,7 +30,10 @@ use super::{
     settings::Settings,
     wakers::{Driver, Wakers},
 };
-use crate::message::framing::{EndpointIo, EndpointState, MAX_RESPONSE_FIELDS, MAX_RESPONSE_HEAD};
+use crate::message::{
+    framing::{EndpointIo, EndpointState, MAX_RESPONSE_FIELDS, MAX_RESPONSE_HEAD, SwitchedIo},
+    spelling,
+};
 use outrigger_snapshot::listeners::message::HeaderCase;
 
 /// A field that belongs to the connection and not to the message.
@@ -57,8 +59,8 @@ type ResponseFuture = Pin<Box<dyn Future<Output = hyper::Result<Response<Incomin
 
 enum State<S: AsyncRead + AsyncWrite + Unpin, B: SentBody> {
     Open(SendRequest<OutgoingBody<B>>, Box<Connection<TokioIo<EndpointIo<S>>, OutgoingBody<B>>>),
-    /// HTTP has ended; the connection may go on as a tunnel that starts with these bytes.
-    Ended(EndpointIo<S>, Bytes),
+    /// HTTP has ended; the connection may go on as a tunnel.
+    Ended(EndpointIo<S>),
     Closed,
 }
 
@@ -129,11 +131,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, B: SentBody> Client<S, B> {
         let mut request = Request::new(OutgoingBody::new(body, framing, self.guard.inserts()));
         *request.method_mut() = head.method.clone();
         *request.uri_mut() = head.uri.path_and_query().cloned().map(Into::into).unwrap_or_default();
-        *request.headers_mut() = headers;
         if self.case == HeaderCase::Preserve {
             // They hold the original spelling.
             *request.extensions_mut() = head.extensions.clone();
         }
+        spelling::apply(self.case, &headers, request.extensions_mut());
+        *request.headers_mut() = headers;
         self.response.replace(Some(Box::pin(sender.send_request(request))));
     }
 
@@ -172,19 +175,39 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, B: SentBody> Client<S, B> {
         Poll::Ready(())
     }
 
-    /// Returns the stream after the endpoint has switched protocols, and what it has sent already. `None` while a body
-    /// is read from it.
-    pub(crate) fn into_tunnel(self: Rc<Self>) -> Option<(S, Bytes)> {
-        let (io, received) = match Rc::into_inner(self)?.state.into_inner() {
-            State::Open(_, connection) => {
-                let parts = connection.into_parts();
-                (parts.io.into_inner(), parts.read_buf)
+    /// After a 101, sends the rest of the request: the new protocol begins only after it (RFC 9110 §7.8). What the endpoint
+    /// sends meanwhile is offered to `write`, which returns how much it took, because an endpoint that cannot send may stop
+    /// reading.
+    pub(crate) fn poll_switch(
+        &self,
+        mut write: impl FnMut(&mut Context<'_>, &[u8]) -> usize,
+        cx: &mut Context<'_>,
+    ) -> Poll<()> {
+        loop {
+            self.drive_as(Driver::Reader, cx);
+            if self.is_sent() {
+                return Poll::Ready(());
             }
-            State::Ended(io, received) => (io, received),
-            State::Closed => return None,
-        };
-        let (io, held) = io.into_inner();
-        Some((io, if held.is_empty() { received } else { [&received[..], &held].concat().into() }))
+            if !self.guard.pass_switched(|bytes| write(cx, bytes)) {
+                return Poll::Pending;
+            }
+        }
+    }
+
+    /// Takes the stream when [`Self::poll_switch`] has completed. `None` if the endpoint has not switched protocols, or if
+    /// the request broke off.
+    pub(crate) fn take_switched(&self) -> Option<SwitchedIo<S>> {
+        match self.state.replace(State::Closed) {
+            State::Open(_, connection) => connection.into_parts().io.into_inner().into_switched(),
+            State::Ended(io) => io.into_switched(),
+            State::Closed => None,
+        }
+    }
+
+    /// Closes the connection, and drops the rest of the request.
+    pub(crate) fn close(&self) {
+        self.state.replace(State::Closed);
+        self.waker.wake_by_ref();
     }
 
     fn drive_as(&self, driver: Driver, cx: &Context<'_>) {
@@ -196,14 +219,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, B: SentBody> Client<S, B> {
     fn drive(&self) {
         let state = &mut *self.state.borrow_mut();
         let State::Open(_, connection) = state else { return };
-        let has_ended = match connection.poll_without_shutdown(&mut Context::from_waker(&self.waker)) {
+        let is_request_cut = match connection.poll_without_shutdown(&mut Context::from_waker(&self.waker)) {
+            Poll::Pending => return,
             // hyper ends without waiting for its last write; polled again, it goes on.
-            Poll::Ready(Ok(())) => !self.guard.is_unflushed(),
-            polled => polled.is_ready(),
+            Poll::Ready(Ok(())) if self.guard.is_unflushed() => return,
+            Poll::Ready(ended) => ended.is_err_and(|error| error.is_user()),
         };
-        if has_ended && let State::Open(_, connection) = std::mem::replace(state, State::Closed) {
-            let parts = connection.into_parts();
-            *state = State::Ended(parts.io.into_inner(), parts.read_buf);
+        if let State::Open(_, connection) = std::mem::replace(state, State::Closed) {
+            // Otherwise the endpoint would take the data of a tunnel for the rest of the request.
+            if !is_request_cut {
+                *state = State::Ended(connection.into_parts().io.into_inner());
+            }
             self.waker.wake_by_ref();
         }
     }

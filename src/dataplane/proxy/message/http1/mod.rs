@@ -16,3 +16,6 @@ pub(crate) use error::ClientError;
 pub(crate) use incoming::IncomingBody;
 pub(crate) use server::{Served, serve};
 pub(crate) use settings::Settings;
+
+#[cfg(test)]
+mod tests;

@@ -24,6 +24,7 @@ use super::{
 };
 use crate::message::{
     framing::{ConnState, GuardedIo, MAX_TRAILERS, decimal},
+    spelling,
     waker::WakerSlot,
 };
 use outrigger_snapshot::listeners::message::HeaderCase;
@@ -219,6 +220,7 @@ impl<F: Future<Output = Response<B>> + Unpin, B: SentBody> Future for Responding
             // Otherwise hyper writes `<none>`.
             head.extensions.insert(ReasonPhrase::from_static(b""));
         }
+        spelling::apply(*case, &head.headers, &mut head.extensions);
         Poll::Ready(Ok(Response::from_parts(head, OutgoingBody::new(body, framing, state.inserts()))))
     }
 }

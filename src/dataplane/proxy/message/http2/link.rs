@@ -13,7 +13,7 @@ use h2::RecvStream;
 use http::HeaderMap;
 use slab::Slab;
 
-use super::window;
+use super::{head_limit::PeerLimit, window};
 use crate::message::waker::WakerSlot;
 use outrigger_rt::clock;
 use outrigger_types::Mono;
@@ -42,6 +42,8 @@ pub(crate) struct Link {
     blocked: RefCell<Slab<Option<Mono>>>,
     /// Whether the peer's connection window is so large that stalled streams do not use it up.
     pub(super) is_peer_isolating: Cell<bool>,
+    /// What the peer has announced so far about the heads that it accepts.
+    pub(crate) head_limit: Cell<PeerLimit>,
     /// Whether a head was sent.
     pub(super) has_sent_head: Cell<bool>,
     /// Number of DATA frames that were received, and of small ones among them. Both wrap around.
@@ -250,6 +252,10 @@ pub(super) struct Outflow {
 impl Outflow {
     pub(super) fn new(link: Rc<Link>) -> Self {
         Self { link, key: None }
+    }
+
+    pub(super) fn link(&self) -> &Link {
+        &self.link
     }
 
     pub(super) fn on_blocked(&mut self) {

@@ -10,8 +10,10 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::link::Link;
-use crate::message::framing::{Cursor, DATA, FLAG_END_STREAM, HEADER_LEN, HEADERS, Role, WINDOW_UPDATE};
+use super::{head_limit::SettingsReader, link::Link};
+use crate::message::framing::{
+    Cursor, DATA, FLAG_END_STREAM, HEADER_LEN, HEADERS, Role, SETTINGS, WINDOW_UPDATE,
+};
 
 /// DATA frames below this size are small.
 const SMALL: u32 = 16 * 1024;
@@ -27,6 +29,7 @@ const TYPE_OFFSET: usize = 3;
 pub(crate) struct LinkIo<S> {
     io: S,
     link: Rc<Link>,
+    settings: SettingsReader,
     cursor: Cursor,
     role: Role,
 }
@@ -34,7 +37,13 @@ pub(crate) struct LinkIo<S> {
 impl<S> LinkIo<S> {
     pub(crate) fn new(io: S, role: Role, link: &Rc<Link>) -> Self {
         link.allowance.set(u32::MAX);
-        Self { io, link: Rc::clone(link), cursor: Cursor::receiving(role), role }
+        Self {
+            io,
+            link: Rc::clone(link),
+            settings: SettingsReader::default(),
+            cursor: Cursor::receiving(role),
+            role,
+        }
     }
 
     fn record<T>(&self, written: Poll<T>) -> Poll<T> {
@@ -42,7 +51,13 @@ impl<S> LinkIo<S> {
         written
     }
 
+    fn read_settings(&mut self, bytes: &[u8]) {
+        self.link.head_limit.set(self.settings.read(bytes, self.link.head_limit.get()));
+    }
+
     fn inspect(&mut self, received: &mut [u8]) {
+        // The rest of a frame that began in an earlier read.
+        self.read_settings(received);
         let mut at = 0;
         loop {
             let mut rest = &received[at..];
@@ -66,6 +81,11 @@ impl<S> LinkIo<S> {
                 }
                 WINDOW_UPDATE if frame.stream == 0 && u32::from_be_bytes(frame.peek) >= ISOLATING_WINDOW => {
                     self.link.is_peer_isolating.set(true);
+                }
+                SETTINGS => {
+                    self.settings = SettingsReader::new(frame.length);
+                    self.read_settings(&frame.peek);
+                    self.read_settings(&received[at..]);
                 }
                 _ => {}
             }

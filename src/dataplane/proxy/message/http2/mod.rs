@@ -1,6 +1,7 @@
 //! HTTP/2 on both sides of the proxy, directly on `h2`: hyper's layer above it hides details that a proxy needs (ADR
 //! 0040).
 
+pub(crate) mod head_limit;
 mod link;
 mod link_io;
 mod monitor;
@@ -51,8 +52,8 @@ pub(crate) fn limit_unsent(stream: &Stream) {
 
 /// Prepares fields for HTTP/2. Removes those that belong to an HTTP/1 connection (RFC 9113 §8.2.2). Keeps those that
 /// differ in each request out of HPACK's table, where they would displace the useful entries; except in the first
-/// head, so that later ones can refer to their names.
-pub(crate) fn prepare_fields(headers: &mut HeaderMap, link: &Link) {
+/// head, so that later ones can refer to their names. Returns the size of the fields before any were removed.
+pub(crate) fn prepare_fields(headers: &mut HeaderMap, link: &Link) -> usize {
     let is_first = !link.has_sent_head.replace(true);
     let is_connection_specific = |name: &HeaderName| {
         matches!(
@@ -60,9 +61,10 @@ pub(crate) fn prepare_fields(headers: &mut HeaderMap, link: &Link) {
             "connection" | "transfer-encoding" | "upgrade" | "keep-alive" | "proxy-connection"
         )
     };
-    let mut has_any = false;
+    let (mut has_any, mut size) = (false, 0);
     for (name, value) in headers.iter_mut() {
         has_any |= is_connection_specific(name);
+        size += head_limit::field_size(name, value);
         if !is_first
             && matches!(name.as_str(), "x-request-id" | "traceparent" | "b3" | "x-b3-traceid" | "x-b3-spanid")
         {
@@ -72,4 +74,5 @@ pub(crate) fn prepare_fields(headers: &mut HeaderMap, link: &Link) {
     if has_any {
         remove_all(headers, |name| is_connection_specific(name));
     }
+    size
 }

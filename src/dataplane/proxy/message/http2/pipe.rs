@@ -11,7 +11,10 @@ use bytes::{Bytes, BytesMut};
 use h2::{Reason, SendStream};
 use http_body::{Body, Frame};
 
-use super::link::{Link, Outflow};
+use super::{
+    head_limit::fields_size,
+    link::{Link, Outflow},
+};
 use crate::message::error::{BoxError, http2_error};
 
 /// Pieces that are available at once are joined while they are smaller than this. Each frame costs the peer time, in
@@ -68,6 +71,10 @@ impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Pipe<B> {
             Err(other) => {
                 if let Ok(trailers) = other.into_trailers() {
                     self.has_ended = true;
+                    if !self.outflow.link().head_limit.get().admits(&trailers, fields_size(&trailers)) {
+                        self.stream.send_reset(Reason::INTERNAL_ERROR);
+                        return Poll::Ready(Err("the trailers are larger than the peer accepts".into()));
+                    }
                     self.stream.reserve_capacity(0);
                     self.stream.send_trailers(trailers)?;
                 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Response, header};
 use http_body::{Body, Frame, SizeHint};
 
-use super::link::Inflow;
+use super::{head_limit::PeerLimit, link::Inflow};
 use crate::message::{expectation::Expectation, stall_watchdog::Flow};
 
 /// Maximum number of queued interim responses; more than a few would be a flood.
@@ -86,15 +86,17 @@ pub(crate) struct ClientStream {
     flow: Flow,
     interims: RefCell<Vec<Response<()>>>,
     pub(crate) expectation: Expectation,
+    pub(crate) head_limit: PeerLimit,
 }
 
 impl ClientStream {
     /// Creates the state of a stream whose response may stall for at most `limit`.
-    pub(crate) fn new(limit: Duration) -> Self {
+    pub(crate) fn new(limit: Duration, head_limit: PeerLimit) -> Self {
         Self {
             flow: Flow::with_timeout(limit),
             interims: RefCell::default(),
             expectation: Expectation::default(),
+            head_limit,
         }
     }
 
@@ -103,10 +105,10 @@ impl ClientStream {
         &self.flow
     }
 
-    /// Sends an interim response, unless the final one has begun.
+    /// Sends an interim response, unless the final one has begun or the client would not accept its size.
     pub(crate) fn send_interim(&self, head: Response<()>) {
         let mut interims = self.interims.borrow_mut();
-        if interims.len() < MAX_INTERIMS {
+        if interims.len() < MAX_INTERIMS && self.head_limit.admits_response(head.headers()) {
             interims.push(head);
             self.flow.wake();
         }

@@ -9,7 +9,8 @@ use http::{
 };
 
 use super::{
-    Lease, TunnelTransport, UpstreamRequest, UpstreamResponse, add_hop_headers, run_http1, with_deadline,
+    Lease, TunnelTransport, UpstreamRequest, UpstreamResponse, add_hop_headers, run_http1, send_error,
+    with_deadline,
 };
 use crate::{
     message::{
@@ -74,8 +75,7 @@ pub(crate) async fn run(
     add_hop_headers(&mut head.headers, outgoing, deadline, request_sent_at);
     let sent = lease.sender().open_tunnel(Request::from_parts(head, ()));
     let result = with_deadline(deadline, pin!(sent)).await?;
-    let (mut response, stream) =
-        result.map_err(|error| ProxyError::stream(error, false, lease.is_reused()))?;
+    let (mut response, stream) = result.map_err(|error| send_error(&lease, error))?;
     lease.on_response();
     if stream.is_some() {
         // Converted to the HTTP/1.1 form of a successful upgrade.

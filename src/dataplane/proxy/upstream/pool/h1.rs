@@ -8,11 +8,10 @@ use std::{
     future::poll_fn,
     pin::pin,
     rc::{Rc, Weak},
-    task::Poll,
+    task::{Context, Poll},
     time::Duration,
 };
 
-use bytes::Bytes;
 use http::Method;
 use tokio::{sync::oneshot, task::AbortHandle};
 
@@ -21,7 +20,7 @@ use crate::{
     message::{
         body::RequestBody,
         error::{ProxyError, Reuse},
-        framing::{ConnState, EndpointIo},
+        framing::{ConnState, EndpointIo, SwitchedIo},
         http1::Client,
         lifeline::{Lifeline, Tethered},
     },
@@ -35,9 +34,7 @@ use outrigger_types::Mono;
 
 /// The parts of a connection after an upgrade.
 pub(crate) struct TunnelParts {
-    pub(crate) stream: Tethered,
-    /// Data that was already read and belongs to the tunnel.
-    pub(crate) buffered: Bytes,
+    pub(crate) switched: SwitchedIo<Tethered>,
     /// Counts the connection as open until this is dropped.
     _open: (Slot, Rc<ConnectionGauge>),
 }
@@ -325,12 +322,38 @@ impl H1Lease {
         self.reuse
     }
 
-    /// Returns the stream after the endpoint has switched protocols; `None` if it has not.
+    /// Called after a 101. Closes the connection if the rest of the request pauses for `pause`.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "drivers of connections on the worker's runtime, which drops them when it ends"
+    )]
+    pub(crate) fn begin_switch(&mut self, pause: Duration) {
+        if self.connection.http.is_sent() {
+            return;
+        }
+        let http = Rc::clone(&self.connection.http);
+        let sending = tokio::task::spawn_local(async move {
+            if !finish_upload(&http, pause).await {
+                http.close();
+            }
+        });
+        self.connection.upload = Some(UploadTask(sending.abort_handle()));
+    }
+
+    /// See [`Client::poll_switch`].
+    pub(crate) fn poll_switch(
+        &self,
+        write: impl FnMut(&mut Context<'_>, &[u8]) -> usize,
+        cx: &mut Context<'_>,
+    ) -> Poll<()> {
+        self.connection.http.poll_switch(write, cx)
+    }
+
+    /// Returns the stream when [`Self::poll_switch`] has completed; `None` if there is no tunnel.
     pub(crate) fn into_tunnel(self) -> Option<TunnelParts> {
         let Connection { http, line, gauge, slot, .. } = self.connection;
         line.has_request.set(false);
-        let (stream, buffered) = http.into_tunnel()?;
-        Some(TunnelParts { stream, buffered, _open: (slot, gauge) })
+        Some(TunnelParts { switched: http.take_switched()?, _open: (slot, gauge) })
     }
 
     /// Returns the connection to the pool after a complete response. Closes it instead if it has reached its maximum

@@ -264,16 +264,25 @@ impl H2Lease {
     /// Whether the endpoint supports extended CONNECT. Waits a short time for its SETTINGS; an endpoint that sends none
     /// does not support it. Cancel-safe.
     pub(crate) async fn supports_extended_connect(&self) -> bool {
+        self.wait_for_settings().await;
+        self.connection.sender.supports_extended_connect()
+    }
+
+    /// Whether the SETTINGS of the endpoint were received.
+    pub(crate) fn has_settings(&self) -> bool {
+        self.connection.shared.max_streams.get() != STREAM_LIMIT_UNKNOWN
+    }
+
+    /// Waits a short time for the SETTINGS of the endpoint. Cancel-safe.
+    pub(crate) async fn wait_for_settings(&self) {
         let shared = &self.connection.shared;
         if shared.max_streams.get() == STREAM_LIMIT_UNKNOWN && !self.pool.lacks_http2() {
             let settings_received = shared.settings_received.notified();
             if !shared.is_closed.get() {
-                // Without SETTINGS the result is false.
                 let _ = tokio::time::timeout(SETTINGS_TIMEOUT, settings_received).await;
             }
             self.pool.lacks_http2.set(shared.max_streams.get() == STREAM_LIMIT_UNKNOWN);
         }
-        self.connection.sender.supports_extended_connect()
     }
 
     /// Whether a request failed with `error` because the endpoint uses another protocol.
