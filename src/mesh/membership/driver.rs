@@ -81,6 +81,8 @@ struct Driver {
     same_certificate: BTreeSet<MemberId>,
     /// Whether a member has called this node's certificate revoked, and none has accepted it since.
     is_refused_as_revoked: bool,
+    /// When a packet could last be decrypted.
+    heard_at: Mono,
     sealer: Sealer,
     opener: Opener,
     keyring: Keyring,
@@ -185,6 +187,7 @@ impl Driver {
                 Ok(_) if self.twins.own.is_copy => {}
                 Ok((sender, packet)) => {
                     self.dirty |= self.unreached.take().is_some();
+                    self.heard_at = clock::now();
                     if self.machine.receive(sender, &packet, clock::now()).is_err() {
                         self.journal.metrics.record_drop(GossipDrop::Decode);
                     }
@@ -264,8 +267,8 @@ impl Driver {
         view.same_certificate = self.same_certificate.iter().copied().collect();
         view.revoked = self.revoked.iter().copied().collect();
         // One member could say that of anybody.
-        view.is_shut_out =
-            self.is_refused_as_revoked && (view.is_isolated || view.count(MemberState::Alive) <= 1);
+        view.is_shut_out = self.is_refused_as_revoked
+            && (self.hears_nobody(clock::now()) || view.is_isolated || view.count(MemberState::Alive) <= 1);
         (view.copies, view.original) = (self.twins.copies(), self.twins.original);
         view
     }

@@ -89,6 +89,8 @@ pub(super) struct ServerHints {
     pub(super) freshness: Freshness,
     /// Why no server is reachable, if one side rejected the identity of the other.
     trust_error: Mutex<Option<RpcError>>,
+    /// Why no server is reachable, if this node is not a member.
+    exclusion: OnceLock<node_calls::Exclusion>,
     /// The last warnings of the leader.
     pub(super) warnings: Mutex<Warnings>,
     /// Why this server neither has a store nor starts one.

@@ -87,7 +87,7 @@ impl EmbeddedStore {
         };
         // A leader that has lost its quorum without noticing may have a step in its log, and commit it when that returns.
         let unanswered = match request {
-            OperatorRequest::Members => StoreError::NoQuorum,
+            OperatorRequest::Members => self.unavailable_error(),
             OperatorRequest::Order(_) => StoreError::TimedOut,
         };
         timeout(COMMAND_TIMEOUT, Box::pin(attempts)).await.unwrap_or(Err(unanswered))

@@ -8,11 +8,15 @@ use bytes::Bytes;
 
 use super::{
     Change, Command, Compacted, Key, Kv, Lifetime, Operation, Request, Revision, Versioned, millis,
-    owners::SIDECAR_AUTHOR, protocol::Query, raft::Node, records::OPERATOR_TOKEN_HINT, writers,
+    owners::SIDECAR_AUTHOR,
+    protocol::Query,
+    raft::Node,
+    records::{OPERATOR_TOKEN_HINT, Successor},
+    writers,
 };
 use outrigger_rpc::Call;
 use outrigger_rt::clock;
-use outrigger_store_core::area::{self, Area, OWN_PREFIX, SHARED_PREFIXES};
+use outrigger_store_core::area::{self, Area, FORMER_CANARIES, OWN_PREFIX, SHARED_PREFIXES};
 use outrigger_types::{
     RecordKind,
     kubernetes::{SERVICES_PREFIX, WRITERS_PREFIX, is_of_cluster},
@@ -93,6 +97,7 @@ impl Pod {
             Query::Changes { prefix, after: Revision(0), .. } if SHARED_PREFIXES.contains(&&**prefix) => {
                 Some(self.denial("read the history"))
             }
+            Query::Changes { prefix, .. } if prefix == FORMER_CANARIES => None,
             Query::Past { prefix, .. } if self.is_writer && is_of_applications(prefix) => None,
             Query::Past { .. } => Some(self.denial("read the history")),
             Query::RevisionAt { .. } => (!self.is_writer).then(|| self.denial("read the history")),
@@ -191,6 +196,20 @@ impl Pod {
             Area::Mesh => false,
         }
     }
+}
+
+/// Reduces the `changes` of canaries to the target that each had before. Markers of idempotency records count between services
+/// that a canary has related, so a pod needs that much of the history.
+pub(crate) fn limit_to_former_targets(changes: &mut Vec<Change>, successor: Successor) {
+    changes.retain_mut(|Change { key, author, before, after, .. }| {
+        let Some(before) = before else { return false };
+        let is_name =
+            |to: &String| to.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+        let Some(to) = successor(key.as_str(), &before.value).filter(is_name) else { return false };
+        before.value = format!(r#"{{"to":"{to}"}}"#).into();
+        (*author, *after) = ("".into(), None);
+        true
+    });
 }
 
 fn is_shared(key: &str) -> bool {

@@ -7,6 +7,9 @@ pub const OWN_PREFIX: &str = "outrigger/";
 pub const RECORDS_PREFIX: &str = "outrigger/idempotency/";
 /// Prefix of canaries; the name of their service follows.
 pub const CANARIES_PREFIX: &str = "canaries/";
+/// No key has this prefix. A pod that asks for its changes gets the former targets of canaries, since it may not
+/// read their history.
+pub const FORMER_CANARIES: &str = "outrigger/former-canaries/";
 /// Prefixes of the shared entries, which steer the traffic.
 pub const SHARED_PREFIXES: [&str; 6] =
     ["intentions/", "routes/", "policies/", "ratelimits/", CANARIES_PREFIX, "rollouts/"];

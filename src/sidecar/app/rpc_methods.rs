@@ -43,7 +43,9 @@ pub(super) fn register(store: &EmbeddedStore, leader: &Leader, reload: &ReloadHa
             health::HEALTH_METHOD => {
                 Box::pin(ready(health::handle_rpc(&state, &registry, &observations, &call)))
             }
-            judges::CALLERS_METHOD => Box::pin(ready(judges::handle_callers_rpc(&state, &call))),
+            judges::CALLERS_METHOD => {
+                Box::pin(ready(judges::handle_callers_rpc(&state, &observations.callers, &call)))
+            }
             touched::TOUCHED_METHOD => Box::pin(survey.clone().handle_rpc(call)),
             progress::PROGRESS_METHOD => Box::pin(ready(reply(&*observations.progress.steps()))),
             _ => Box::pin(evaluator.clone().handle_rpc(call)),

@@ -340,6 +340,8 @@ fn follow_store(
     process: &mut Process,
 ) {
     if let (Some(embedded), Some(members)) = (store.embedded(), members) {
+        let view = members.clone();
+        embedded.set_exclusion(move || view.borrow().exclusion());
         let (state, registry) = (Arc::clone(&process.state), Arc::clone(&process.registry));
         let leader =
             Leader { store: store.clone(), members, registry, state, observations: Arc::clone(observations) };

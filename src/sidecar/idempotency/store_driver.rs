@@ -15,7 +15,6 @@ use crate::{
     record::{Answer, Instance, State},
     versions::{CANARIES, Versions},
 };
-use outrigger_config::is_version_of;
 use outrigger_membership::MemberState;
 use outrigger_policy::idempotency::{IdempotencyParams, WhenUnknown};
 use outrigger_process::Members;
@@ -25,6 +24,7 @@ use outrigger_store::{
     Historical as _, Level, Readable as _, Store, StoreError, Transactional as _, Watch as _, Watchable as _,
 };
 use outrigger_store_core::{
+    area::FORMER_CANARIES,
     command::Transaction,
     key::{Key, OpId, Revision},
     outcome::{self, CommandResult, OperationResult, Scan},
@@ -58,8 +58,11 @@ impl ClaimManager {
         while messages.recv_many(&mut batch, usize::MAX).await > 0 {
             while handlers.try_join_next().is_some() {}
             // Read after the requests have arrived, and not from this sidecar's copy: a caller may learn of a canary first.
-            let versions =
-                timeout(BATCH_TIMEOUT, self.versions()).await.ok().and_then(Result::ok).map(Arc::new);
+            let versions = timeout(BATCH_TIMEOUT, self.versions(Level::Strong))
+                .await
+                .ok()
+                .and_then(Result::ok)
+                .map(Arc::new);
             for message in batch.drain(..) {
                 handlers.spawn(self.clone().handle(message, versions.clone(), Arc::clone(&cleanups)));
             }
@@ -117,16 +120,18 @@ impl ClaimManager {
     ) -> Option<Claim> {
         let versions = match versions {
             Some(versions) => versions,
-            None => Arc::new(retry(deadline, || self.versions()).await.inspect_err(log_refusal).ok()?),
+            None => Arc::new(
+                retry(deadline, || self.versions(Level::Strong)).await.inspect_err(log_refusal).ok()?,
+            ),
         };
         Claim::new(request, &versions, self.instance(), clock::wall_ms() / 1000)
     }
 
-    async fn versions(&self) -> Result<Versions, StoreError> {
+    async fn versions(&self, level: Level) -> Result<Versions, StoreError> {
         let mut versions = Versions::default();
         let mut scan = Scan { prefix: CANARIES.to_owned(), ..Scan::default() };
         loop {
-            let page = self.store.scan(&scan, Level::Strong).await?;
+            let page = self.store.scan(&scan, level).await?;
             for (key, entry) in &page.entries {
                 versions.add(key.as_str(), &entry.value);
             }
@@ -137,29 +142,48 @@ impl ClaimManager {
         }
     }
 
-    /// Returns those of `strangers` that were versions of `service` while a record with this `ttl` could be written.
-    async fn former_versions(&self, service: &str, mut strangers: Vec<String>, ttl: Duration) -> Vec<String> {
-        match timeout(STORE_TIMEOUT, self.versions_within(ttl.saturating_add(OUTAGE_TIMEOUT))).await {
-            Ok(Ok(versions)) => strangers.retain(|one| versions.connected(service).contains(&**one)),
-            // The history is too short, or closed to a pod. To refuse a request is better than to run it twice.
-            Ok(Err(_)) | Err(_) => strangers.retain(|one| is_version_of(one, service)),
-        }
-        strangers
+    /// Returns those of `strangers` that were versions of `service` while a record with this `ttl` could be written; `None`
+    /// if the store does not answer.
+    async fn former_versions(
+        &self,
+        service: &str,
+        mut strangers: Vec<String>,
+        ttl: Duration,
+    ) -> Option<Vec<String>> {
+        let (period, deadline) = (ttl.saturating_add(OUTAGE_TIMEOUT), clock::now().after(STORE_TIMEOUT));
+        let versions = timeout(STORE_TIMEOUT, retry(deadline, || self.versions_within(period))).await;
+        let versions = versions.ok()?.inspect_err(log_refusal).ok()?;
+        let connected = versions.connected(service);
+        strangers.retain(|one| connected.contains(&**one));
+        Some(strangers)
     }
 
-    /// Returns the versions by all canaries that have existed in the last `period`.
+    /// Returns the versions by all canaries that have existed in the last `period`, as far as the history reaches.
     async fn versions_within(&self, period: Duration) -> Result<Versions, StoreError> {
         let start = clock::wall_ms().saturating_sub(u64::try_from(period.as_millis()).unwrap_or(u64::MAX));
-        let (mut versions, mut after) = (self.versions().await?, self.store.revision_at(start).await?);
+        // A replica that is behind has a removed canary in its state, and not yet in its history.
+        let mut versions = self.versions(Level::Eventual).await?;
+        let (mut prefix, mut after) = (CANARIES, Revision(0));
         loop {
-            let (changes, next) = self.store.changes(CANARIES, after).await?;
-            if changes.is_empty() {
-                return Ok(versions);
+            match self.store.changes(prefix, after).await {
+                Ok((changes, _)) if changes.is_empty() => return Ok(versions),
+                Ok((changes, next)) => {
+                    // The time of a change in etcd may be unknown.
+                    for change in changes.iter().filter(|change| change.at_ms >= start || change.at_ms == 0) {
+                        change
+                            .before
+                            .iter()
+                            .for_each(|before| versions.add(change.key.as_str(), &before.value));
+                    }
+                    after = next;
+                }
+                Err(StoreError::Denied(_)) if prefix == CANARIES => prefix = FORMER_CANARIES,
+                Err(StoreError::Compacted { oldest }) if oldest.0 > after.0 + 1 => {
+                    after = Revision(oldest.0 - 1);
+                }
+                Err(StoreError::Denied(_) | StoreError::Compacted { .. }) => return Ok(versions),
+                Err(error) => return Err(error),
             }
-            for change in changes {
-                change.before.iter().for_each(|before| versions.add(change.key.as_str(), &before.value));
-            }
-            after = next;
         }
     }
 
@@ -192,7 +216,10 @@ impl ClaimManager {
             }));
             let strangers = claim.strangers();
             if !strangers.is_empty() {
-                claim.add_former_versions(self.former_versions(service, strangers, params.ttl).await);
+                let Some(former) = self.former_versions(service, strangers, params.ttl).await else {
+                    return refuse(Refusal::StoreUnavailable);
+                };
+                claim.add_former_versions(former);
             }
             if let Some(Earlier { key, revision, state }) = self.most_advanced(claim) {
                 let refuse = |refusal| Decision::Refuse(refusal, Some(names::id(key.as_str()).to_owned()));

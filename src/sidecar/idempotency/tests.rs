@@ -7,15 +7,18 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::{ClaimManager, names};
+use crate::{ClaimManager, flat::FlatEntry, names, record::State, versions::CANARIES};
 use outrigger_policy::idempotency::{
     IdempotencyParams, KeyScope, OtherCredentials, WhenUnknown, WithoutStore,
 };
 use outrigger_proxy::{
     ClaimMessage, Decision, IdempotentRequest, Outcome, Refusal, RunClaim, StoredResponse,
 };
-use outrigger_store::{Level, MemoryStore, Readable as _, Scan, Store, Writable as _};
-use outrigger_store_core::{command::Lifetime, key::Key};
+use outrigger_store::{Historical as _, Level, MemoryStore, Readable as _, Scan, Store, Writable as _};
+use outrigger_store_core::{
+    command::Lifetime,
+    key::{Key, Revision},
+};
 
 /// Where release 0.2.0 keeps the key `a` of the service `pay`, and its fingerprint of `POST /pay` with the body `1`.
 const FLAT: &str = "outrigger/idempotency/a92aee73d5765ddc440e106a95520c4ce6d69d4311c0063bb11108916125aaad";
@@ -248,6 +251,24 @@ async fn a_marker_of_another_service_fails_no_request() {
         assert_eq!(claims.send(from("ada"), "paid").await, "paid");
         assert_eq!(claims.send(from("ada"), "again").await, "paid");
     }
+}
+
+#[tokio::test]
+async fn with_a_short_history_only_a_canary_makes_a_marker_count() {
+    let claims = Claims::new();
+    // The history has a limit on its size.
+    while claims.store.changes(CANARIES, Revision(0)).await.is_ok() {
+        claims.put("policies/filler", &"x".repeat(400_000).into()).await;
+    }
+    claims.put("canaries/pay", &json!({ "to": "billing" })).await;
+    claims.store.delete(Store::next_op().unwrap(), Key::new("canaries/pay").unwrap()).await.unwrap();
+    for (key, service) in [("a", "pay2"), ("b", "billing")] {
+        let marker = FlatEntry::marker(service, FINGERPRINT, &State::NotKept(None));
+        let (op, key) = (Store::next_op().unwrap(), Key::new(&names::flat("pay", None, key)).unwrap());
+        claims.store.put(op, key, marker, Lifetime::Forever).await.unwrap();
+    }
+    assert_eq!(claims.send(from("ada"), "paid").await, "paid");
+    assert_eq!(claims.refused(with(from("ada"), |it| it.key = "b".to_owned())).await, Refusal::NotStored);
 }
 
 #[tokio::test]

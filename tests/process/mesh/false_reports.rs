@@ -69,7 +69,7 @@ async fn forged_gossip_takes_no_request_from_an_instance_and_does_not_hide_its_e
 
 #[tokio::test]
 #[ignore = "full level: watches a canary for several seconds"]
-async fn a_canary_is_judged_only_by_the_callers_that_its_service_admits() {
+async fn a_canary_is_judged_only_by_the_callers_that_its_service_admits_also_when_no_instance_answers() {
     let (app, broken) = (App::with_body("good").await, App::responding(|_| FAILURE.into()).await);
     let server = Machine::init("s1", &[]).await;
     let mut shop = server.let_join(&["shop"], "shop-1", &["--app", &app.endpoint()]).await;
@@ -85,12 +85,17 @@ async fn a_canary_is_judged_only_by_the_callers_that_its_service_admits() {
     shop.succeed(&["canary", "start", "shop", "--to", "version=v2", "--steps", "50%", "--force"]).await;
 
     let state = async || server.json("/v1/canaries").await["items"][0]["state"].clone();
-    let started = Instant::now();
-    // The leader collects the results every second.
-    while broken.requests().len() < 20 || started.elapsed() < Duration::from_secs(4) {
-        liar.call("shop").await;
-        assert_eq!(state().await, "running");
-    }
+    let lie = async || {
+        let (started, before) = (Instant::now(), broken.requests().len());
+        // The leader collects the results every second.
+        while broken.requests().len() < before + 20 || started.elapsed() < Duration::from_secs(4) {
+            liar.call("shop").await;
+            assert_eq!(state().await, "running");
+        }
+    };
+    lie().await;
+    shop.stop("KILL").await;
+    lie().await;
     server.succeed(&["intentions", "allow", "batch", "--to", "shop"]).await;
     eventually("the reports of a caller count", async || (state().await == "rolled_back").then_some(()))
         .await;

@@ -132,3 +132,23 @@ async fn a_copy_with_another_id_and_name_is_known_by_its_certificate() {
     eventually("the warning ends", async || shop.condition("member-copied").await.is_none().then_some(()))
         .await;
 }
+
+#[tokio::test]
+async fn a_removed_member_and_its_copy_say_why_they_cannot_use_the_store() {
+    let (app, other) = (App::with_body("original").await, App::with_body("copy").await);
+    let [server, shop, web] = mesh(&app).await;
+    let mut copy = copy_with_application(&shop, &app, &other);
+    copy.launch().await;
+    until_named(&web, &shop, &copy).await;
+    server.succeed(&["members", "remove", "shop-1"]).await;
+
+    // It may miss the gossip about the revocation, so it must not wait until it has lost the members.
+    let is_shut_out =
+        async || shop.condition("certificate-revoked").await.filter(|text| text.contains("removed"));
+    eventually("the members tell it", is_shut_out).await;
+    assert!(shop.members().await.iter().any(|one| one["node"] != "shop-1" && one["state"] != "dead"));
+
+    let (removed, copied) = tokio::join!(shop.run(&["kv", "get", "a"]), copy.run(&["kv", "get", "a"]));
+    assert!(removed.text.contains("removed from the mesh"), "{removed:?}");
+    assert!(copied.text.contains("is a copy of the member"), "{copied:?}");
+}

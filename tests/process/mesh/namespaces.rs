@@ -164,6 +164,39 @@ async fn one_rule_lets_a_namespace_call_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn at_a_pod_the_marker_of_another_service_counts_only_after_a_canary_between_them() {
+    let mut cluster = Cluster::start().await;
+    let pod = cluster.pod("pay", "team1", json!({ "service": { "idempotency": {} } })).await;
+    cluster.operate(&["intentions", "allow", "cart.a", "--to", "pay.team1", "--force"]);
+    cluster.expect(&pod, &[("cart.a", 200)]).await;
+    let send = async |key: &str| {
+        let mut client = Dialer::with_cert(&cluster.authority.service("cart.a")).http1(pod.inbound()).await;
+        client
+            .send(&format!(
+                "POST / HTTP/1.1\r\nhost: x\r\nidempotency-key: {key}\r\ncontent-length: 0\r\n\r\n"
+            ))
+            .await;
+        client.response().await.status
+    };
+    let flat = |key| outrigger::idempotency::names::flat("pay.team1", None, key);
+    assert_eq!(send("first").await, 200);
+    let marker = cluster.operate(&["kv", "get", &flat("first")]);
+    cluster.operate(&["kv", "put", "canaries/billing.team1", r#"{"to":"pay.team1","percent":5}"#]);
+    cluster.operate(&["kv", "rm", "canaries/billing.team1"]);
+    for (service, status) in [("pay.team2", 200), ("billing.team1", 409)] {
+        cluster.operate(&[
+            "kv",
+            "put",
+            &flat(service),
+            &marker.trim().replace("pay.team1", service),
+            "--ttl",
+            "1m",
+        ]);
+        assert_eq!(send(service).await, status, "{service}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_pod_writes_only_its_idempotency_records_until_the_operator_names_its_account() {
     let mut cluster = Cluster::start().await;
     let pod = cluster.pod("web", "a", json!({ "service": { "idempotency": {} } })).await;

@@ -135,7 +135,7 @@ pub struct MembershipView {
     pub removed: Vec<Arc<Member>>,
     /// Members that have presented a revoked certificate.
     pub revoked: Vec<MemberId>,
-    /// Whether this node has lost the other members, and they say that its certificate is revoked.
+    /// Whether this node no longer hears the other members, and they say that its certificate is revoked.
     pub is_shut_out: bool,
     /// Addresses of other processes that were started with a copy of this node's data directory.
     pub copies: Vec<SocketAddr>,
@@ -146,6 +146,23 @@ pub struct MembershipView {
 }
 
 impl MembershipView {
+    /// Why the other members do not let this node take part, if they do not.
+    pub fn exclusion(&self) -> Option<String> {
+        if let Some(original) = self.original {
+            return Some(format!(
+                "this sidecar is a copy of the member at {original}, and takes no part in the mesh"
+            ));
+        }
+        if self.is_shut_out {
+            return Some(
+                "the certificate of this sidecar is revoked: it was probably removed from the mesh"
+                    .to_owned(),
+            );
+        }
+        let problem = self.join_problem.as_ref().filter(|_| self.join_state == JoinState::Rejected)?;
+        Some(format!("this sidecar cannot join its mesh: {problem}"))
+    }
+
     /// The member with this ID.
     pub fn member(&self, id: MemberId) -> Option<&Arc<Member>> {
         self.members.binary_search_by_key(&id, |member| member.id).ok().map(|index| &self.members[index])

@@ -37,6 +37,10 @@ pub(super) struct IdentityChecks {
     pending_handshakes: Arc<Mutex<BTreeSet<MemberId>>>,
     /// Those of them to which it has connected recently.
     last_handshake: BTreeMap<MemberId, Mono>,
+    /// Interval of the probes, each of which a member answers.
+    probe_period: Duration,
+    /// When a node that hears nobody may ask again for the reason.
+    next_inquiry: Mono,
 }
 
 impl IdentityChecks {
@@ -50,6 +54,8 @@ impl IdentityChecks {
             ask_timeout: 5 * tuning.probe_timeout,
             pending_handshakes,
             last_handshake: BTreeMap::new(),
+            probe_period: tuning.probe_period,
+            next_inquiry: Mono::ZERO,
         }
     }
 }
@@ -151,6 +157,26 @@ impl Driver {
             });
         }
         self.reconnect_servers(now);
+        self.inquire_about_silence(now);
+    }
+
+    /// Whether no packet has arrived that this node can read, although several probes should have been answered.
+    pub(super) fn hears_nobody(&self, now: Mono) -> bool {
+        now.since(self.heard_at) > self.checks.probe_period * SILENT_PROBES
+    }
+
+    /// Connects to a member if this node hears nobody. After a removal, gossip has a key that this node lacks, so only a
+    /// rejected connection tells it the reason.
+    fn inquire_about_silence(&mut self, now: Mono) {
+        if !self.hears_nobody(now) || now < self.checks.next_inquiry {
+            return;
+        }
+        self.checks.next_inquiry = now.after(self.checks.probe_period * 2);
+        let Some((_, address)) = self.machine.random_peer() else { return };
+        let handshake = self.handshake(address);
+        self.peer_sync.tasks.spawn(async move {
+            handshake.await.err().map_or(TaskResult::Nothing, |error| TaskResult::TurnedAway(Box::new(error)))
+        });
     }
 
     pub(super) fn on_handshake(&mut self, id: MemberId, outcome: Result<PeerResponse, CallError>) {
@@ -205,6 +231,8 @@ impl Driver {
 const VERIFY_BACKOFF: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(30) };
 /// Minimum interval between connections to a member that does not know this node.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of probe periods without a packet after which a node asks for the reason.
+const SILENT_PROBES: u32 = 3;
 /// Maximum number of concurrent identity checks.
 const MAX_VERIFICATIONS: usize = 8;
 /// Wait before a member is asked again, while gossip goes on contradicting it.

@@ -33,6 +33,8 @@ const MAX_ROUND_CONNECTIONS: usize = 64;
 
 /// Result of a background task.
 pub(super) enum TaskResult {
+    /// Why a member has not accepted this node, which hears nobody.
+    TurnedAway(Box<CallError>),
     /// The addresses of a seed were resolved for the current round.
     Resolved(Result<Vec<SocketAddr>, String>),
     /// A state exchange of the current round has ended.
@@ -346,6 +348,7 @@ impl Driver {
     pub(super) fn on_task_done(&mut self, result: TaskResult) {
         match result {
             TaskResult::Nothing => {}
+            TaskResult::TurnedAway(error) => self.learn_of_removal(&error),
             TaskResult::Remembered => self.remembered_revision = Some(0),
             TaskResult::Handshake { id, outcome } => self.on_handshake(id, *outcome),
             TaskResult::Asked { id, outcome } => self.on_asked(id, *outcome),

@@ -260,6 +260,7 @@ impl Membership {
             revoked: BTreeSet::new(),
             same_certificate: BTreeSet::new(),
             is_refused_as_revoked: false,
+            heard_at: now,
             machine: Machine::new(setup, now),
             sealer: Sealer::new(&self.params.cluster, self.node.id, self.node.generation, self.salt),
             opener: Opener::new(&self.params.cluster),

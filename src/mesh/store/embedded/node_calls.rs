@@ -14,6 +14,9 @@ use outrigger_rpc::{Call, Refusal, RpcError, RpcFailure, RpcTarget};
 pub type CallHandler =
     Box<dyn Fn(Call) -> Pin<Box<dyn Future<Output = Result<Bytes, Refusal>> + Send>> + Send + Sync>;
 
+/// Returns why the mesh does not let this node take part, if it does not.
+pub(crate) type Exclusion = Box<dyn Fn() -> Option<String> + Send + Sync>;
+
 /// Why a call to another node failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NodeCallError {
@@ -33,6 +36,13 @@ impl EmbeddedStore {
     pub fn set_other_handler(&self, handler: CallHandler) {
         // Set once, when the process starts.
         let _ = self.inner.other_handler.set(handler);
+    }
+
+    /// Sets the function that tells why the mesh does not let this node take part. That is then the reason for failed
+    /// requests. Only the first call has an effect.
+    pub fn set_exclusion(&self, reason: impl Fn() -> Option<String> + Send + Sync + 'static) {
+        // Set once, when the process starts.
+        let _ = self.inner.hints.exclusion.set(Box::new(reason));
     }
 
     /// Returns the handler for `call` if the call does not concern the store.
@@ -87,7 +97,10 @@ impl EmbeddedStore {
     }
 
     /// Returns the reason for a failed write: too few voters, or no connection to any of them.
-    pub(super) fn unavailable_error(&self) -> StoreError {
+    pub(crate) fn unavailable_error(&self) -> StoreError {
+        if let Some(reason) = self.inner.hints.exclusion.get().and_then(|reason| reason()) {
+            return StoreError::Unreachable(reason);
+        }
         let trust_error = self.inner.hints.trust_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let Some(error) = trust_error else { return StoreError::NoQuorum };
         StoreError::Unreachable(if error.failure.is_certificate_rejected() {

@@ -8,13 +8,14 @@ use super::{CALL_TIMEOUT, EmbeddedStore, MAX_CHANGES, WATCH_WAIT, authority_reco
 use crate::{
     Change, Command, Compacted, Key, Kv, Level, Outcome, Page, Request, Revision, Role, Scan,
     owners::{SIDECAR_AUTHOR, WriteClient},
-    pods::{Pod, PodRules},
+    pods::{self, Pod, PodRules},
     protocol::{self, Query, QueryResult, StoreReply},
     raft::{LeadershipCheck, Node},
     records::{self, RecordAccess, Requester},
 };
 use outrigger_rpc::{Call, Refusal};
 use outrigger_rt::clock;
+use outrigger_store_core::area::{CANARIES_PREFIX, FORMER_CANARIES};
 
 impl EmbeddedStore {
     /// Sets how this server treats pods. Only the first call has an effect; without one, there are no pods.
@@ -163,6 +164,8 @@ impl EmbeddedStore {
         wait: Duration,
     ) -> Result<QueryResult, Compacted> {
         let _waiting = Arc::clone(&node.meters.watchers);
+        let asks_for_targets = pod.is_some() && prefix == FORMER_CANARIES;
+        let prefix = if asks_for_targets { CANARIES_PREFIX } else { prefix };
         let history = self.inner.history.as_deref();
         let mut applied = node.state().watch();
         let deadline = clock::instant(clock::now().after(wait));
@@ -179,6 +182,10 @@ impl EmbeddedStore {
                     before.iter().chain(after).all(|entry| access.may_watch(prefix, key, entry))
                 };
                 changes.retain(is_visible);
+                if asks_for_targets {
+                    pods::limit_to_former_targets(&mut changes, self.inner.owners.ownership.successor);
+                    return Ok(());
+                }
                 pod.map_or(Ok(()), |pod| pod.limit_changes(kv, (prefix, after), &mut changes))
             })?;
             if !changes.is_empty() {

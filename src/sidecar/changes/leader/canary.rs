@@ -140,7 +140,8 @@ impl CanaryDriver {
     async fn judges(&self, stored: &StoredEntry<Canary>, view: &MembershipView) -> Judges {
         let other = (!stored.entry.is_by_tags()).then(|| stored.entry.to.clone());
         let services = other.into_iter().chain([stored.name.clone()]).collect();
-        Judges::of_calls_to(services, &self.leader.store, view, &self.leader.state).await
+        let Leader { store, state, observations, .. } = &self.leader;
+        Judges::of_calls_to(services, store, view, (state, &observations.callers)).await
     }
 
     /// Collects the outcome of requests from every sidecar that may send any.

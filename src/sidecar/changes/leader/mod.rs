@@ -7,6 +7,7 @@ pub mod judges;
 pub mod progress;
 mod recent_counts;
 pub mod rollout;
+mod shared_rules;
 pub mod touched;
 
 use std::sync::Arc;
@@ -40,6 +41,8 @@ pub struct Observations {
     pub progress: progress::ProgressBoard,
     /// Counts of recent requests.
     last_minute: recent_counts::LastMinute,
+    /// Who may call which service.
+    pub callers: judges::KnownCallers,
     /// Lets one survey of a change run at a time, because each builds a whole configuration.
     survey: tokio::sync::Mutex<()>,
 }

@@ -104,8 +104,13 @@ impl RolloutDriver {
                         .iter()
                         .map(|(key, change)| (&**key, change.text.as_deref()))
                         .collect();
-                    let judges =
-                        Judges::of_changes(changes, &self.leader.store, &view, &self.leader.state).await;
+                    let judges = Judges::of_changes(
+                        changes,
+                        &self.leader.store,
+                        &view,
+                        (&self.leader.state, &observations.callers),
+                    )
+                    .await;
                     let reports = Reports { healths: &healths, filter: index * 2, judges };
                     progresses.insert(one.key.to_string(), self.evaluate(one, &view, &reports).await);
                 }
@@ -365,7 +370,59 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use outrigger_membership::{AppProtocol, Facts, Member, MemberId, Routable, StoreRole};
     use outrigger_store::MemoryStore;
+    use outrigger_types::Tags;
+
+    fn failed_member(id: u64, service: &str) -> Arc<Member> {
+        let address = ([127, 0, 0, 1], 7946).into();
+        let facts = Facts {
+            node: format!("{service}-1").into(),
+            service: service.into(),
+            endpoint: None,
+            speaks: AppProtocol::Auto,
+            secured: true,
+            weight: 1,
+            tags: Tags::default(),
+            health: outrigger_membership::Health::Healthy,
+            store: Some(StoreRole { address, is_server: false, founded: None, keyspaces: 0 }),
+            is_draining: false,
+            load: 0,
+            version: "".into(),
+            keys: Vec::new(),
+        };
+        Arc::new(Member {
+            id: MemberId(id),
+            generation: 1,
+            incarnation: 0,
+            address,
+            state: MemberState::Dead,
+            since: Mono::ZERO,
+            is_identified: true,
+            is_confirmed: true,
+            routable: Routable::No,
+            facts: Some(Arc::new(facts)),
+            accusers: Vec::new(),
+            round_trip: None,
+        })
+    }
+
+    #[test]
+    fn only_the_failure_of_a_judge_withdraws_a_rollout() {
+        let rollout = serde_json::json!({
+            "changes": {}, "mark": "", "rings": ["100%"], "ring": 0, "sidecars": ["batch-1"], "every_ms": 1000,
+            "max_error_percent": 1.0, "min_requests": 1, "before": RequestStats::default(), "state": "running", "author": "",
+        });
+        let rollout: Rollout = serde_json::from_value(rollout).unwrap();
+        let view = MembershipView { members: vec![failed_member(1, "batch")], ..MembershipView::default() };
+        for (judge, is_withdrawn) in [("web", false), ("batch", true)] {
+            let judges = Judges(Some([judge.to_owned()].into()));
+            let reports = Reports { healths: &BTreeMap::new(), filter: 0, judges };
+            let mut monitor = RingMonitor::new(1, &rollout, Mono::ZERO);
+            let decision = monitor.evaluate(&rollout, reports.sidecars(&view, &rollout), Mono::ZERO);
+            assert_eq!(matches!(decision, Decision::RollBack(_)), is_withdrawn, "{judge}");
+        }
+    }
 
     #[tokio::test]
     async fn request_stats_before_and_after_are_recorded_once_per_change() {

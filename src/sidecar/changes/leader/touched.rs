@@ -66,8 +66,10 @@ impl TrafficSurvey {
         changes: &Changes,
     ) -> BTreeMap<String, SidecarTraffic> {
         let texts = changes.iter().map(|(key, text)| (&**key, text.as_deref())).collect();
-        let (judges, mut requests) =
-            (Judges::of_changes(texts, store, view, &self.state).await, BTreeMap::new());
+        let (judges, mut requests) = (
+            Judges::of_changes(texts, store, view, (&self.state, &self.observations.callers)).await,
+            BTreeMap::new(),
+        );
         let members = queryable_members(view).filter_map(|one| {
             let facts = one.facts.as_ref().filter(|facts| judges.include(&facts.service))?;
             let request = requests.entry(&facts.service).or_insert_with(|| {
