@@ -16,8 +16,7 @@ use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use outrigger::policy::{
     balance::{BalanceParams, Balancer, Candidate, HashOn, Hashing},
-    classify::{Outcome, Sample},
-    ewma::PeakEwma,
+    ewma::{Standing, TrackRecord},
     retry::RetryParams,
     route::{
         Action, DirectResponse, HeaderEdits, HostPattern, PathPattern, RequestView, RouteMatch, RouteParams,
@@ -91,7 +90,7 @@ struct Endpoint {
     weight: u32,
     in_flight: u32,
     eligible: bool,
-    latency: PeakEwma,
+    latency: TrackRecord,
 }
 
 impl Candidate for Endpoint {
@@ -107,8 +106,8 @@ impl Candidate for Endpoint {
         self.in_flight
     }
 
-    fn cost(&self, now: Mono) -> f32 {
-        self.latency.cost(self.in_flight, now)
+    fn standing(&self, now: Mono) -> Standing {
+        self.latency.standing(now)
     }
 
     fn hash_identity(&self) -> &str {
@@ -116,11 +115,9 @@ impl Candidate for Endpoint {
     }
 }
 
-fn measured(millis: u64) -> PeakEwma {
-    let latency = PeakEwma::default();
-    let sample =
-        Sample { outcome: Outcome::Success, latency: Duration::from_millis(1 + millis), retry_after: None };
-    latency.observe(&sample, Mono::from_nanos(1_000_000_000));
+fn measured(millis: u64) -> TrackRecord {
+    let (latency, started) = (TrackRecord::default(), Mono::from_nanos(1_000_000_000));
+    latency.answer(started, started.after(Duration::from_millis(1 + millis)));
     latency
 }
 

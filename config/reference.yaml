@@ -316,8 +316,8 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
     # a byte stream
     protocol: auto
     load_balancer: # How the sidecar chooses an endpoint. Default: `defaults.load_balancer`
-      # `peak_ewma` compares two random endpoints, and prefers the one with the lower product of latency and concurrent requests;
-      # failures count as slow. `least_request` compares two random endpoints, and takes the one with fewer concurrent requests;
+      # `peak_ewma` compares two random endpoints, and avoids one that is much slower, has stopped answering, or has just
+      # failed. `least_request` compares two random endpoints, and takes the one with fewer concurrent requests;
       # with `full_scan: true`, it compares all endpoints. `round_robin` takes the endpoints in turn, `weighted_round_robin` in
       # turn by weight, and `random` randomly by weight. `ring_hash`, `maglev` and `jump_hash` choose by `hash_on`. `jump_hash`
       # has no weights, and needs a list of endpoints that grows only at its end
@@ -408,10 +408,15 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
       # min_endpoints: 6 # With `aware`, zones are ignored if the service has fewer endpoints
     # What happens if the `subset` of a route has no endpoints. With `none` the request fails, and `any` uses all endpoints
     subset_fallback: none
-    session_affinity: # Default: none. A cookie sends a client to the same endpoint again, if that is healthy
+    session_affinity: # Default: none. A cookie sends a client to the same endpoint for as long as that can serve it
       cookie: outrigger-session # Required. The name of the cookie; example
       ttl: 0s # Lifetime of the cookie; with `0s` it lasts until the browser is closed
       path: / # Path of the cookie
+      domain: shop.example # Browsers also send the cookie to the hosts below this domain. Default: only to its own host; example
+      same_site: lax # Which requests from pages of other sites carry the cookie: `lax`, `strict` or `none`
+      # Whether browsers send the cookie only over HTTPS. Default: `true` if the client uses HTTPS, or if browsers demand it
+      secure: true # example
+      http_only: true # Whether scripts cannot read the cookie
 
   payments:
     # A DNS name with a port, or an SRV name such as `_http._tcp.example.com`, in place of `endpoints`. The sidecar resolves it
@@ -577,7 +582,7 @@ intentions:
       secret_file: /etc/outrigger/secret
   ext_authz: # Default: none. External authorization: this service is queried before a request is forwarded to the application
     # Required. The authorization service, which must be one of `services`. It receives the method, the path, the host,
-    # X-Forwarded-For and -Host, but no body; example
+    # X-Forwarded-For, -Proto and -Host, but no body; example
     service: api
     path: /check # The prefix that the sidecar puts before the path of the request; example
     timeout: 200ms # Timeout for the whole check

@@ -184,7 +184,11 @@ fn the_values_in_reference_yaml_are_the_defaults_of_the_code() {
     let optional = ["outlier_detection", "slow_start", "zones", "subset_fallback"];
     strip(&mut stripped, &["services", "api"], &optional);
     strip(&mut stripped, &["services", "api", "endpoints", "1"], &["weight", "priority"]);
-    strip(&mut stripped, &["services", "api", "session_affinity"], &["ttl", "path"]);
+    strip(
+        &mut stripped,
+        &["services", "api", "session_affinity"],
+        &["ttl", "path", "same_site", "http_only"],
+    );
     let optional = ["consecutive_errors", "error_rate", "open_time", "max_open_time", "half_open_requests"];
     strip(&mut stripped, &["services", "api", "circuit_breaker"], &optional);
     strip(&mut stripped, &["services", "api", "circuit_breaker", "slow_calls"], &["percent"]);
@@ -581,6 +585,8 @@ fn errors_in_endpoint_protection_settings_are_reported_at_their_position() {
         ("zones: { mode: weighted, weights: { eu-1: -1 } }", "-1 }", "OR111"),
         ("subset_fallback: every", "every", "OR109"),
         ("session_affinity: { ttl: 1h }", "{ ttl", "OR106"),
+        ("session_affinity: { cookie: a, domain: 'a; b' }", "'a; b'", "OR112"),
+        ("session_affinity: { cookie: a, same_site: none, secure: false }", "false", "OR112"),
         ("session_affinity: { cookie: 'a b' }", "'a b'", "OR112"),
         ("session_affinity: { cookie: a, path: '/a;b' }", "'/a;b'", "OR112"),
     ];

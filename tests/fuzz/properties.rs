@@ -286,6 +286,7 @@ pub(crate) fn proxy_protocol(bytes: &[u8]) {
     assert_eq!(whole, first.unwrap_or(Ok(Parsed::Incomplete)));
     let Ok(Parsed::Complete { length, addresses }) = whole else { return };
     assert!(length <= MAX_HEADER && length <= bytes.len());
+    assert!(addresses.is_some() || !proxy_protocol::announces_tls(&bytes[..length]));
     let Some(addresses) = addresses else { return };
     for version in [ProxyVersion::V1, ProxyVersion::V2] {
         let header = proxy_protocol::write(version, addresses);
@@ -514,11 +515,14 @@ pub(crate) fn fields(value: &[u8]) {
     let Ok(cookie) = HeaderValue::from_bytes(value) else { return };
     let mut headers = HeaderMap::new();
     headers.insert("cookie", cookie);
-    let affinity = AffinityParams { cookie: "sid".into(), ttl: None, path: "/".into() };
-    if let Some(session) = affinity.requested_session(&headers) {
-        let set = affinity.set_cookie(session).expect("a hex session ID is a valid cookie value");
+    let affinity = AffinityParams::named("sid");
+    let requested = affinity.requested_sessions(&headers);
+    if let Some(session) = requested.iter().next() {
+        let set = affinity
+            .set_cookie(session, requested.iter().skip(1), false)
+            .expect("a hex session ID is a valid cookie value");
         headers.insert("cookie", set);
-        assert_eq!(affinity.requested_session(&headers), Some(session));
+        assert!(affinity.requested_sessions(&headers).iter().eq(requested.iter()));
     }
     assert_ne!(SessionId::of("a"), SessionId::of("b"));
     let query = std::str::from_utf8(value).ok();

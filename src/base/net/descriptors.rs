@@ -49,7 +49,12 @@ pub fn is_awaited() -> bool {
 
 /// Reports a shortage if `error` is one, and returns whether it is.
 pub(super) fn check_error(error: &io::Error) -> bool {
-    count_if(matches!(error.raw_os_error(), Some(ENFILE | EMFILE)))
+    count_if(is_shortage(error))
+}
+
+/// Whether `error` says that no descriptor is left.
+pub fn is_shortage(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(ENFILE | EMFILE))
 }
 
 /// Waits until it is worth asking for a descriptor again. Cancel-safe.

@@ -71,6 +71,25 @@ pub fn parse(bytes: &[u8]) -> Result<Parsed, HeaderError> {
     }
 }
 
+/// Whether a complete `header` says that its client has used TLS: the flag `PP2_CLIENT_SSL` in the extension `PP2_TYPE_SSL`.
+pub fn announces_tls(header: &[u8]) -> bool {
+    let addresses = match header.strip_prefix(SIGNATURE) {
+        Some([0x21, 0x11, ..]) => 12,
+        Some([0x21, 0x21, ..]) => 36,
+        _ => return false,
+    };
+    let mut rest = header.get(V2_FIXED_LEN + addresses..).unwrap_or_default();
+    while let [kind, high, low, tail @ ..] = rest
+        && let Some((value, next)) = tail.split_at_checked(u16::from_be_bytes([*high, *low]).into())
+    {
+        if *kind == 0x20 {
+            return value.first().is_some_and(|flags| flags & 1 == 1);
+        }
+        rest = next;
+    }
+    false
+}
+
 fn parse_line(bytes: &[u8]) -> Result<Parsed, HeaderError> {
     const START: &[u8] = b"PROXY ";
     let common = bytes.len().min(START.len());

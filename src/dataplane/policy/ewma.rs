@@ -1,241 +1,391 @@
-//! Latency average of one endpoint: rises immediately with the worst response, falls slowly. The algorithm is the "peak
-//! EWMA" of Finagle and linkerd2-proxy, with failures counted as latency.
+//! The track record of one endpoint: how fast it answers, whether it has stopped answering, and whether its last attempts
+//! failed. The default load balancer compares two such records (ADR 0037).
+//!
+//! An attempt is *answered* when its response is complete, or when the response shows that it is a working stream. A
+//! response head alone is no answer.
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
-use super::classify::Sample;
+use super::{classify::Outcome, usual::PROMPT};
 use outrigger_types::Mono;
 
-/// Decay time constant: after this time a sample weighs 1/e (same as Finagle, linkerd2-proxy and Envoy).
-const DECAY: f32 = 10.0;
-/// Decay time constant of a failure penalty. Shorter, so that a recovered endpoint does not wait a minute for requests.
-const PENALTY_DECAY: f32 = 1.0;
-/// Latency assumed for an endpoint without samples while it has a request in flight (linkerd2-proxy's estimate).
-const DEFAULT_LATENCY: f32 = 0.030;
-/// A failure counts as this multiple of the average latency,
-const PENALTY_FACTOR: f32 = 10.0;
-/// but at least this long, or a fast failure of a fast endpoint would hardly count,
-const MIN_PENALTY: f32 = 0.030;
-/// and at most this long, unless it actually took longer (linkerd2-proxy's penalty).
-const MAX_PENALTY: f32 = 5.0;
-/// Maximum latency, including a `Retry-After` of the endpoint.
-const MAX_LATENCY: f32 = 300.0;
+/// Added to each latency, in seconds, so that differences below the noise of a scheduler do not matter.
+const NOISE: f32 = 0.001;
+/// An endpoint is slow if even its best latency is above this multiple of the other's mean.
+const TOLERANCE: f32 = 2.0;
+/// Weight of a new latency in the mean.
+const MEAN_WEIGHT: f32 = 0.125;
+/// A latency above this multiple of the mean is out of the ordinary.
+const UNUSUAL_FACTOR: f32 = 4.0;
+/// Seconds after which the best latency has fallen to 1/e without a new answer, so that a slow endpoint is tried again.
+const LATENCY_DECAY: f32 = 10.0;
+/// The same for the doubts about an endpoint that gets no attempts.
+const DOUBT_DECAY: f32 = 1.0;
+/// Each level of doubt multiplies the cost of an endpoint by four. At this level it gets an attempt about every 7 s.
+const MAX_DOUBT: u32 = 6;
+/// From this level on, an endpoint is in doubt. A single failure may well be the request's fault.
+const IN_DOUBT: u32 = 2;
+/// How long failures are remembered.
+const MEMORY: Duration = Duration::from_secs(30);
+/// Attempts that may be long polls raise doubts only after this silence.
+const LONG_SILENCE: Duration = Duration::from_secs(10);
+/// A client that leaves sooner did not wait for the endpoint.
+const MIN_PATIENCE: f32 = 0.020;
 
-/// Timestamps are in ticks of 2^22 ns, about 4 ms: 31 bits cover 104 days.
-const TICK_BITS: u32 = 22;
-const SECONDS_PER_TICK: f32 = (1_u64 << TICK_BITS) as f32 / 1e9;
-const TICK_MASK: u32 = (1 << 31) - 1;
-const PENALISED: u64 = 1 << 31;
-
-/// Moving latency average in one atomic word: the upper half has the seconds as `f32`; the lower half has a flag for a
-/// failed last attempt and the tick of the last sample. Zero means no samples.
+/// What the latest attempts have shown. Workers that race may lose a step of a count, which the next answer corrects.
 #[derive(Debug, Default)]
-pub struct PeakEwma(AtomicU64);
+pub struct TrackRecord {
+    /// Follows a shorter latency at once, and at most doubles with a longer one.
+    best: Seconds,
+    /// Zero before the first answer.
+    mean: Seconds,
+    measured_at: Time,
+    /// The latest start among the answered attempts.
+    newest_answered: Time,
+    last_started: Time,
+    /// Attempts that began after the last answer, and wait or were given up.
+    unanswered: AtomicU32,
+    /// Those among them that the service usually answers promptly.
+    unanswered_usual: AtomicU32,
+    /// When the first of them began.
+    silent_since: Time,
+    /// Attempts in a row that failed or were throttled.
+    failures: AtomicU32,
+    failed_at: Time,
+    /// When failures last put the endpoint in doubt.
+    doubted_at: Time,
+    /// When it last left responses unfinished.
+    unfinished_at: Time,
+}
 
-impl PeakEwma {
-    /// Adds the result of a finished attempt.
-    ///
-    /// A failure or an overload response counts as a slow response. Otherwise an endpoint that fails fast would look
-    /// like the best one and attract all traffic. The next success removes the penalty.
-    pub fn observe(&self, sample: &Sample, now: Mono) {
-        let latency = sample.latency.as_secs_f32();
-        let bad = sample.outcome != super::classify::Outcome::Success;
-        let retry_after = sample.retry_after.unwrap_or_default().as_secs_f32();
-        let tick = tick(now);
-        let _ = self.0.fetch_update(Relaxed, Relaxed, |bits| {
-            let state = EwmaState::unpack(bits);
-            let estimate = state.decayed(tick);
-            let next = if bad {
-                let penalty = (estimate * PENALTY_FACTOR).clamp(MIN_PENALTY, MAX_PENALTY);
-                estimate.max(latency).max(penalty).max(retry_after)
-            } else if state.penalised || latency > estimate || !state.is_known() {
-                latency
-            } else {
-                let old = decay_factor(tick, state.tick, DECAY);
-                state.seconds * old + latency * (1.0 - old)
-            };
-            Some(
-                EwmaState { seconds: next.clamp(f32::MIN_POSITIVE, MAX_LATENCY), penalised: bad, tick }
-                    .pack(),
-            )
-        });
+/// One attempt, as the record knows it.
+#[derive(Clone, Copy, Debug)]
+pub struct Attempt {
+    /// When it began.
+    pub started: Mono,
+    /// Whether the service usually answers such a request promptly.
+    pub is_usual: bool,
+}
+
+/// What a caller should check before it relies on a response of an endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Caution {
+    /// Nothing: the endpoint has worked lately.
+    None,
+    /// The status: the endpoint has failed lately.
+    Status,
+    /// Also that the response comes and ends: the endpoint has lately stalled or broken off.
+    Whole,
+}
+
+/// An endpoint at one moment, for the comparison with another one.
+#[derive(Clone, Copy, Debug)]
+pub struct Standing {
+    /// Its best recent latency in seconds.
+    pub best: f32,
+    /// Its mean latency in seconds; infinite if it is not known.
+    pub mean: f32,
+    /// At least 1. Grows with its unanswered attempts and with the doubts about it.
+    pub burden: f32,
+}
+
+impl Standing {
+    /// An idle endpoint that always takes `latency` seconds.
+    pub const fn steady(latency: f32) -> Self {
+        Self { best: latency, mean: latency, burden: 1.0 }
     }
 
-    /// Adds an attempt that was abandoned after `waited`. It would have taken longer, so the value counts only if it is
-    /// above the current average.
-    pub fn observe_abandoned(&self, waited: Duration, now: Mono) {
-        let (waited, tick) = (waited.as_secs_f32().min(MAX_LATENCY), tick(now));
-        let _ = self.0.fetch_update(Relaxed, Relaxed, |bits| {
-            let state = EwmaState::unpack(bits);
-            let slower = waited > state.decayed(tick);
-            slower.then(|| EwmaState { seconds: waited, penalised: state.penalised, tick }.pack())
-        });
+    /// Returns the cost of one more request beside `other`, at least 1. A service with both fast and slow requests has
+    /// a high mean at every endpoint, so that none of them looks slow.
+    pub fn cost_beside(&self, other: &Self) -> f32 {
+        ((self.best + NOISE) / (TOLERANCE * (other.mean + NOISE))).max(1.0) * self.burden
     }
+}
 
-    /// Returns the cost of one more request in seconds: the latency times the requests in flight, including the new
-    /// one. Without new samples the latency decays, so that a slow endpoint is tried again eventually.
-    pub fn cost(&self, pending: u32, now: Mono) -> f32 {
-        let state = EwmaState::unpack(self.0.load(Relaxed));
-        if !state.is_known() {
-            // One request measures the endpoint; until it ends, others assume an average latency.
-            return if pending == 0 { 0.0 } else { DEFAULT_LATENCY * (pending as f32 + 1.0) };
+impl TrackRecord {
+    /// An attempt begins.
+    #[inline]
+    pub fn begin(&self, Attempt { started, is_usual }: Attempt) {
+        if add(&self.unanswered, 1) == 1 {
+            self.silent_since.set(started);
         }
-        state.decayed(tick(now)) * (pending as f32 + 1.0)
+        if is_usual {
+            add(&self.unanswered_usual, 1);
+        }
+        self.last_started.set(started);
     }
 
-    /// Returns the current average; `None` before the first sample.
-    pub fn latency(&self, now: Mono) -> Option<Duration> {
-        let state = EwmaState::unpack(self.0.load(Relaxed));
-        state.is_known().then(|| Duration::from_secs_f32(state.decayed(tick(now))))
-    }
-}
-
-#[derive(Clone, Copy)]
-struct EwmaState {
-    seconds: f32,
-    penalised: bool,
-    tick: u32,
-}
-
-impl EwmaState {
-    fn unpack(bits: u64) -> Self {
-        Self {
-            seconds: f32::from_bits((bits >> 32) as u32),
-            penalised: bits & PENALISED != 0,
-            tick: bits as u32 & TICK_MASK,
+    /// An attempt has ended in a way that shows neither an answer nor silence.
+    pub fn withdraw(&self, Attempt { started, is_usual }: Attempt) {
+        if started >= self.silent_since.get() {
+            add(&self.unanswered, -1);
+            add(&self.unanswered_usual, -i32::from(is_usual));
         }
     }
 
-    fn pack(self) -> u64 {
-        let penalised = if self.penalised { PENALISED } else { 0 };
-        (u64::from(self.seconds.to_bits()) << 32) | penalised | u64::from(self.tick)
+    /// The client has left before an answer. If it has waited, the attempt stays unanswered until another is answered.
+    pub fn give_up(&self, attempt: Attempt, now: Mono) {
+        if now.since(attempt.started).as_secs_f32() < MIN_PATIENCE.max(TOLERANCE * self.mean.get()) {
+            self.withdraw(attempt);
+        }
     }
 
-    fn is_known(self) -> bool {
-        self.seconds > 0.0
+    /// The attempt that began at `started` is answered.
+    #[inline]
+    pub fn answer(&self, started: Mono, now: Mono) {
+        let latency = now.since(started);
+        // A long poll from before the silence does not show that the endpoint takes new requests.
+        if latency < PROMPT || started >= self.silent_since.get() {
+            if self.is_overdue(now) {
+                self.unfinished_at.set(now);
+            }
+            self.unanswered.store(0, Relaxed);
+            self.unanswered_usual.store(0, Relaxed);
+        }
+        let (latency, mean) = (latency.as_secs_f32(), self.mean.get());
+        // If a later attempt was answered sooner, this request is slow and not the endpoint.
+        if started >= self.newest_answered.get() {
+            self.newest_answered.set(started);
+            self.best.set(latency.min(2.0 * (self.best.get() + NOISE)));
+            self.measured_at.set(now);
+        } else if latency > UNUSUAL_FACTOR * (mean + NOISE) {
+            return;
+        }
+        let mean = if mean > 0.0 { mean + (latency - mean) * MEAN_WEIGHT } else { latency };
+        self.mean.set(mean.max(f32::MIN_POSITIVE));
     }
 
-    /// Returns the average, decayed since the last sample.
-    fn decayed(self, now: u32) -> f32 {
-        let decay = if self.penalised { PENALTY_DECAY } else { DECAY };
-        self.seconds * decay_factor(now, self.tick, decay)
+    /// The attempt that began at `started` is over.
+    #[inline]
+    pub fn settle(&self, outcome: Outcome, started: Mono, now: Mono) {
+        if outcome == Outcome::Success {
+            let is_news = || now.since(started) < PROMPT || started >= self.failed_at.get();
+            if self.failures.load(Relaxed) != 0 && is_news() {
+                self.failures.store(0, Relaxed);
+            }
+            return;
+        }
+        self.failures.store(self.failures(now).saturating_add(1), Relaxed);
+        self.failed_at.set(now);
+        if outcome.is_failure() && self.failures(now) >= IN_DOUBT {
+            self.doubted_at.set(now);
+        }
+    }
+
+    /// The endpoint has asked for a pause. Call it after [`Self::settle`].
+    pub fn pause(&self) {
+        self.failures.fetch_max(MAX_DOUBT, Relaxed);
+    }
+
+    /// A response broke off, or did not come in time.
+    pub fn note_unfinished(&self, now: Mono) {
+        self.unfinished_at.set(now);
+    }
+
+    /// Attempts in a row that failed or were throttled.
+    pub fn failures(&self, now: Mono) -> u32 {
+        let failures = self.failures.load(Relaxed);
+        if failures > 0 && self.failed_at.is_within(MEMORY, now) { failures } else { 0 }
+    }
+
+    /// Returns how many usual requests are unanswered, and for how long the endpoint has answered nothing.
+    pub fn silence(&self, now: Mono) -> (u32, Duration) {
+        (self.unanswered_usual.load(Relaxed), now.since(self.silent_since.get()))
+    }
+
+    /// Whether the last attempts have failed, or are overdue.
+    #[inline]
+    pub fn is_in_doubt(&self, now: Mono) -> bool {
+        self.doubt(now) >= IN_DOUBT
+    }
+
+    /// What a caller should check in the next response. Caution outlasts the doubt, because an endpoint may flap.
+    #[inline]
+    pub fn caution(&self, now: Mono) -> Caution {
+        let has_failed = self.doubted_at.is_within(MEMORY, now);
+        if self.is_overdue(now) || self.unfinished_at.is_within(MEMORY, now) {
+            Caution::Whole
+        } else if has_failed {
+            Caution::Status
+        } else {
+            Caution::None
+        }
+    }
+
+    /// Returns the endpoint as the load balancer sees it at `now`.
+    #[inline]
+    pub fn standing(&self, now: Mono) -> Standing {
+        let fading = decay(now.since(self.last_started.get().max(self.failed_at.get())), DOUBT_DECAY);
+        let load = 1.0 + self.unanswered.load(Relaxed) as f32 * fading;
+        let doubt = (1_u32 << (2 * self.doubt(now))) as f32 * fading;
+        let mean = self.mean.get();
+        Standing {
+            best: self.best.get() * decay(now.since(self.measured_at.get()), LATENCY_DECAY),
+            mean: if mean > 0.0 { mean } else { f32::INFINITY },
+            burden: load.max(doubt),
+        }
+    }
+
+    /// Returns the mean latency; `None` before the first answer.
+    pub fn mean(&self) -> Option<Duration> {
+        Some(self.mean.get()).filter(|mean| *mean > 0.0).map(Duration::from_secs_f32)
+    }
+
+    #[inline]
+    fn doubt(&self, now: Mono) -> u32 {
+        let overdue = if self.is_overdue(now) { self.unanswered.load(Relaxed).saturating_sub(1) } else { 0 };
+        self.failures(now).saturating_add(overdue.saturating_mul(2)).min(MAX_DOUBT)
+    }
+
+    /// Whether several attempts have waited for much longer than such requests take.
+    #[inline]
+    fn is_overdue(&self, now: Mono) -> bool {
+        let (usual, silence) = self.silence(now);
+        let is_long = || silence >= LONG_SILENCE && silence.as_secs_f32() > UNUSUAL_FACTOR * self.mean.get();
+        silence >= PROMPT
+            && self.last_started.is_within(MEMORY, now)
+            && (usual >= 2 || (self.unanswered.load(Relaxed) >= 3 && is_long()))
     }
 }
 
-fn tick(now: Mono) -> u32 {
-    (now.as_nanos() >> TICK_BITS) as u32 & TICK_MASK
+/// Cheaper than an atomic addition. Returns the new count.
+#[inline]
+fn add(count: &AtomicU32, step: i32) -> u32 {
+    let next = count.load(Relaxed).saturating_add_signed(step);
+    count.store(next, Relaxed);
+    next
 }
 
-/// Another thread's sample may be one tick ahead of this clock: that counts as no time, not as 104 days.
-fn decay_factor(now: u32, then: u32, decay: f32) -> f32 {
-    let ticks = now.wrapping_sub(then) & TICK_MASK;
-    if ticks == 0 || ticks > TICK_MASK / 2 {
-        return 1.0;
+/// Returns the weight of something of this age. Under load nothing is old, which saves the exponential function.
+#[inline]
+fn decay(age: Duration, seconds: f32) -> f32 {
+    if age < Duration::from_millis(10) { 1.0 } else { (-age.as_secs_f32() / seconds).exp() }
+}
+
+#[derive(Debug, Default)]
+struct Seconds(AtomicU32);
+
+impl Seconds {
+    fn get(&self) -> f32 {
+        f32::from_bits(self.0.load(Relaxed))
     }
-    (-(ticks as f32) * SECONDS_PER_TICK / decay).exp()
+
+    fn set(&self, seconds: f32) {
+        self.0.store(seconds.to_bits(), Relaxed);
+    }
+}
+
+/// Zero means never.
+#[derive(Debug, Default)]
+struct Time(AtomicU64);
+
+impl Time {
+    fn get(&self) -> Mono {
+        Mono::from_nanos(self.0.load(Relaxed))
+    }
+
+    fn set(&self, time: Mono) {
+        self.0.store(time.as_nanos(), Relaxed);
+    }
+
+    fn is_within(&self, span: Duration, now: Mono) -> bool {
+        self.get() != Mono::ZERO && now.since(self.get()) < span
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::classify::Outcome;
 
     fn at(millis: u64) -> Mono {
-        Mono::from_nanos(millis * 1_000_000)
+        Mono::from_nanos((1000 + millis) * 1_000_000)
     }
 
-    fn sample(outcome: Outcome, millis: u64) -> Sample {
-        Sample { outcome, latency: Duration::from_millis(millis), retry_after: None }
+    fn begin(record: &TrackRecord, millis: u64, is_usual: bool) -> Attempt {
+        let attempt = Attempt { started: at(millis), is_usual };
+        record.begin(attempt);
+        attempt
     }
 
-    fn millis(ewma: &PeakEwma, now: Mono) -> f32 {
-        ewma.latency(now).unwrap().as_secs_f32() * 1e3
+    fn succeed(record: &TrackRecord, from: u64, to: u64) {
+        begin(record, from, true);
+        record.answer(at(from), at(to));
+        record.settle(Outcome::Success, at(from), at(to));
+    }
+
+    fn fail(record: &TrackRecord, millis: u64) {
+        record.withdraw(begin(record, millis, true));
+        record.settle(Outcome::GatewayError, at(millis), at(millis));
+    }
+
+    fn cost(record: &TrackRecord, millis: u64) -> f32 {
+        record.standing(at(millis)).cost_beside(&Standing::steady(0.001))
     }
 
     #[test]
-    fn a_latency_peak_applies_immediately_and_decays_slowly() {
-        let ewma = PeakEwma::default();
-        ewma.observe(&sample(Outcome::Success, 10), at(0));
-        ewma.observe(&sample(Outcome::Success, 100), at(5));
-        assert!((millis(&ewma, at(5)) - 100.0).abs() < 0.1);
-        // After one decay time of fast responses, about 1/e of the peak is left.
-        for second in 0..10_u64 {
-            for tenth in 0..10 {
-                ewma.observe(&sample(Outcome::Success, 1), at(second * 1000 + tenth * 100 + 105));
-            }
+    fn one_long_poll_costs_nothing_while_it_waits_or_afterwards() {
+        let record = TrackRecord::default();
+        begin(&record, 0, false);
+        assert!(cost(&record, 5000) < 1.01);
+        record.answer(at(0), at(20_000));
+        assert!(cost(&record, 20_000) < 1.01);
+        assert_eq!(record.caution(at(20_000)), Caution::None);
+    }
+
+    #[test]
+    fn long_polls_that_end_together_do_not_count_beside_short_requests() {
+        let record = TrackRecord::default();
+        let polls: Vec<_> = (0..50).map(|millis| begin(&record, millis, false)).collect();
+        succeed(&record, 100, 101);
+        for poll in polls {
+            record.answer(poll.started, at(20_000));
         }
-        let left = millis(&ewma, at(10_005));
-        assert!((30.0..45.0).contains(&left), "{left}");
+        assert!(cost(&record, 20_000) < 1.01);
+        assert!(record.mean() < Some(Duration::from_millis(2)));
     }
 
     #[test]
-    fn an_abandoned_attempt_can_only_raise_the_latency_estimate() {
-        let ewma = PeakEwma::default();
-        ewma.observe(&sample(Outcome::Success, 20), at(0));
-        ewma.observe_abandoned(Duration::from_millis(5), at(1));
-        assert!((millis(&ewma, at(1)) - 20.0).abs() < 0.1);
-        ewma.observe_abandoned(Duration::from_millis(80), at(2));
-        assert!((millis(&ewma, at(2)) - 80.0).abs() < 0.1);
+    fn an_endpoint_is_slow_after_several_slow_answers_and_fast_after_one_fast_answer() {
+        let record = TrackRecord::default();
+        (0..6).for_each(|turn| succeed(&record, turn * 200, turn * 200 + 200));
+        assert!(cost(&record, 1200) > 10.0);
+        succeed(&record, 1200, 1201);
+        assert!(cost(&record, 1201) < 1.01);
     }
 
     #[test]
-    fn without_samples_the_average_falls() {
-        let ewma = PeakEwma::default();
-        ewma.observe(&sample(Outcome::Success, 100), at(1_000));
-        assert!((millis(&ewma, at(11_000)) - 36.8).abs() < 1.0);
-        assert!(ewma.cost(0, at(61_000)) < 0.001);
+    fn two_failures_raise_a_doubt_that_a_success_ends_but_the_caution_stays() {
+        let record = TrackRecord::default();
+        fail(&record, 0);
+        assert_eq!((record.is_in_doubt(at(0)), record.caution(at(0))), (false, Caution::None));
+        fail(&record, 1);
+        assert!(record.is_in_doubt(at(1)) && cost(&record, 1) > 15.0);
+        assert!(cost(&record, 4000) < 1.01, "it is tried again");
+        succeed(&record, 4000, 4001);
+        assert_eq!((record.is_in_doubt(at(4001)), record.caution(at(4001))), (false, Caution::Status));
+        assert_eq!(record.caution(at(31_000)), Caution::None);
     }
 
     #[test]
-    fn a_fast_failure_is_penalized_and_one_success_clears_the_penalty() {
-        for outcome in [Outcome::LocalOrigin, Outcome::GatewayError, Outcome::ServerError, Outcome::Throttled]
-        {
-            let ewma = PeakEwma::default();
-            ewma.observe(&sample(Outcome::Success, 20), at(0));
-            ewma.observe(&sample(outcome, 0), at(10));
-            assert!(millis(&ewma, at(10)) > 150.0, "{outcome:?}");
-            for _ in 0..5 {
-                ewma.observe(&sample(outcome, 0), at(20));
-            }
-            assert!((millis(&ewma, at(20)) - 5_000.0).abs() < 50.0, "{outcome:?}");
-            ewma.observe(&sample(Outcome::Success, 2), at(30));
-            assert!((millis(&ewma, at(30)) - 2.0).abs() < 0.1, "{outcome:?}");
+    fn usual_requests_are_overdue_after_a_second_also_if_their_clients_leave() {
+        let record = TrackRecord::default();
+        let poll = begin(&record, 0, false);
+        succeed(&record, 1, 2);
+        for millis in [5000, 5100] {
+            record.give_up(begin(&record, millis, true), at(millis + 300));
         }
+        assert!(!record.is_in_doubt(at(5900)));
+        record.answer(poll.started, at(6000));
+        assert_eq!((record.is_in_doubt(at(6000)), record.caution(at(6000))), (true, Caution::Whole));
     }
 
     #[test]
-    fn the_failure_penalty_decays_within_seconds() {
-        let ewma = PeakEwma::default();
-        ewma.observe(&sample(Outcome::Success, 1), at(0));
-        ewma.observe(&sample(Outcome::LocalOrigin, 0), at(10));
-        assert!(millis(&ewma, at(10)) >= 30.0);
-        assert!(millis(&ewma, at(4_010)) < 1.0);
-    }
-
-    #[test]
-    fn the_retry_after_penalty_is_capped_at_five_minutes() {
-        let ewma = PeakEwma::default();
-        let throttled =
-            Sample { retry_after: Some(Duration::from_secs(3600)), ..sample(Outcome::Throttled, 1) };
-        ewma.observe(&throttled, at(0));
-        assert!((millis(&ewma, at(0)) - 300_000.0).abs() < 100.0);
-    }
-
-    #[test]
-    fn an_endpoint_without_samples_costs_nothing_until_a_request_is_in_flight() {
-        let ewma = PeakEwma::default();
-        assert!(ewma.cost(0, at(0)) == 0.0);
-        assert!(ewma.cost(1, at(0)) > 0.05);
-        assert_eq!(ewma.latency(at(0)), None);
-    }
-
-    #[test]
-    fn a_sample_with_a_slightly_future_timestamp_does_not_decay() {
-        let ewma = PeakEwma::default();
-        ewma.observe(&sample(Outcome::Success, 100), at(1_000));
-        assert!((millis(&ewma, at(990)) - 100.0).abs() < 0.1);
+    fn clients_that_leave_at_once_raise_no_doubt() {
+        let record = TrackRecord::default();
+        (0..100).for_each(|millis| record.give_up(begin(&record, millis, true), at(millis + 1)));
+        assert!(!record.is_in_doubt(at(2000)) && cost(&record, 100) < 1.01);
     }
 }

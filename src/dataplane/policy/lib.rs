@@ -25,4 +25,5 @@ pub mod retry;
 pub mod route;
 pub mod slow_start;
 pub mod traffic;
+pub mod usual;
 pub mod window;

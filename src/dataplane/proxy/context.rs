@@ -157,6 +157,8 @@ pub(crate) struct Downstream {
     pub(crate) worker: Rc<Worker>,
     pub(crate) side: Direction,
     pub(crate) peer: SocketAddr,
+    /// Whether the PROXY header says that the client has used TLS.
+    pub(crate) has_tls_before: bool,
     /// Verified identity of the client; `None` if there is none.
     pub(crate) caller: Option<Rc<Caller>>,
     /// Name of the client in metrics.
@@ -174,10 +176,9 @@ pub(crate) struct Downstream {
 }
 
 impl Downstream {
-    /// Returns the scheme of the requests from the client's point of view.
-    pub(crate) fn scheme(&self) -> &'static str {
-        let encrypted = self.side == Direction::Outbound && self.worker.edge.is_some();
-        if encrypted { "https" } else { "http" }
+    /// Whether the client has used TLS with this edge, or with the sender of its PROXY header.
+    pub(crate) fn is_https(&self) -> bool {
+        self.has_tls_before || (self.side == Direction::Outbound && self.worker.edge.is_some())
     }
 
     /// Returns the verified identity of the client.

@@ -14,7 +14,7 @@ use super::{
     Admission, ClusterParams, Endpoint, Selection, SelectionId, SubsetFallback, UpstreamTls,
     cluster_live::{ActiveRequest, ClusterLive},
 };
-use outrigger_policy::{affinity::SessionId, balance::Candidate as _};
+use outrigger_policy::{affinity::SessionId, balance::Candidate as _, ewma::Caution};
 use outrigger_telemetry::metrics::ClusterMetrics;
 use outrigger_types::{EndpointAddress, EndpointState, Mono, Tags};
 
@@ -64,12 +64,29 @@ impl Cluster {
         now: Mono,
         rng: &mut fastrand::Rng,
     ) -> Option<(usize, Admission)> {
+        self.admit_if(selection, tried, key, now, rng, |_| true)
+    }
+
+    /// Like [`Self::admit`], but passes over a few endpoints that `accepts` rejects.
+    #[must_use]
+    pub fn admit_if(
+        &self,
+        selection: SelectionId,
+        tried: &[usize],
+        key: Option<u64>,
+        now: Mono,
+        rng: &mut fastrand::Rng,
+        accepts: impl Fn(&Endpoint) -> bool,
+    ) -> Option<(usize, Admission)> {
         let mut excluded = [usize::MAX; MAX_TRIED + MAX_PROBE_RACES];
         let tried = &tried[..tried.len().min(MAX_TRIED)];
         excluded[..tried.len()].copy_from_slice(tried);
         for count in tried.len()..tried.len() + MAX_PROBE_RACES {
             let index = self.pick(selection, &excluded[..count], key, now, rng)?;
-            if let Some(admission) = self.endpoints[index].admit(now) {
+            let endpoint = &self.endpoints[index];
+            if accepts(endpoint)
+                && let Some(admission) = endpoint.admit(now)
+            {
                 return Some((index, admission));
             }
             excluded[count] = index;
@@ -111,15 +128,35 @@ impl Cluster {
         self.selection(selection).pick(tried, key, now, rng)
     }
 
-    /// Index of the endpoint of `selection` with session affinity to the client, if it is eligible at `now`.
+    /// Index of the endpoint of `selection` that holds the session of a client, unless it fails its health checks or
+    /// cannot be reached. An open circuit or an ejection does not count: they may be due to the requests of other clients.
     pub fn find_session(&self, selection: SelectionId, session: SessionId, now: Mono) -> Option<usize> {
+        let may_serve =
+            |one: &Endpoint| one.eligible(now) || (one.live.is_healthy() && one.live.is_reachable());
+        self.session_endpoint(selection, session).filter(|index| may_serve(&self.endpoints[*index]))
+    }
+
+    /// Index of the endpoint of `selection` that a session names, whatever its state.
+    pub fn session_endpoint(&self, selection: SelectionId, session: SessionId) -> Option<usize> {
         let selection = self.selection(selection);
-        let is_match = |endpoint: &Arc<Endpoint>| {
+        self.endpoints.iter().position(|endpoint| {
             // Cookies from before all members hashed by node name stay valid.
             let is_by_address = || endpoint.node.is_some() && SessionId::of(&endpoint.label) == session;
             (endpoint.session == session || is_by_address()) && selection.contains(endpoint)
-        };
-        self.endpoints.iter().position(is_match).filter(|index| self.endpoints[*index].eligible(now))
+        })
+    }
+
+    /// Whether `selection` has an available endpoint with a better track record than `endpoint`.
+    pub fn has_better(&self, selection: SelectionId, endpoint: &Endpoint, now: Mono) -> bool {
+        let is_in_doubt = endpoint.live.track_record().is_in_doubt(now);
+        self.selection(selection).endpoints().any(|one| {
+            let record = one.live.track_record();
+            one.live.id() != endpoint.live.id()
+                && one.is_usable()
+                && one.eligible(now)
+                && !record.is_in_doubt(now)
+                && (is_in_doubt || record.caution(now) == Caution::None)
+        })
     }
 
     /// The endpoints for requests with the selection `id`. An ID from another snapshot selects all endpoints.

@@ -8,7 +8,11 @@ use std::{
     time::Duration,
 };
 
-use outrigger_policy::{latency::Latencies, retry::RetryBudget};
+use outrigger_policy::{
+    latency::Latencies,
+    retry::RetryBudget,
+    usual::{RequestKind, UsualRequests},
+};
 use outrigger_types::Mono;
 
 /// State of a service that outlives snapshots.
@@ -22,15 +26,24 @@ pub struct ClusterLive {
     /// Requests in flight from this process to the service, including those that wait for a retry.
     pub(super) requests: AtomicU32,
     retries: AtomicU32,
-    /// Attempts that were cancelled before their outcome was known.
-    cancelled: AtomicU64,
+    /// Attempts that were cancelled before a response, and those that were cancelled after its head.
+    cancelled: [AtomicU64; 2],
     /// Requests that have ended, by [`RequestResult`]. The counters wrap.
     results: [AtomicU32; 5],
     budget: RetryBudget,
     /// Created at the first attempt: in a large mesh, a sidecar calls few of the services.
-    latencies: OnceLock<Box<Latencies>>,
+    answers: OnceLock<Box<Answers>>,
     /// When the service was first configured or discovered.
     known_since: Mono,
+}
+
+/// How a service has answered lately.
+#[derive(Debug, Default)]
+struct Answers {
+    latencies: Latencies,
+    usual: UsualRequests,
+    /// The second of the last request that could have tested an endpoint without a risk for its client, plus one.
+    last_testable: AtomicU64,
 }
 
 impl ClusterLive {
@@ -61,11 +74,16 @@ impl ClusterLive {
 
     /// Attempts that were cancelled before a response; a counter.
     pub fn cancelled(&self) -> u64 {
-        self.cancelled.load(Relaxed)
+        self.cancelled[0].load(Relaxed)
     }
 
-    pub(super) fn record_cancelled(&self) {
-        self.cancelled.fetch_add(1, Relaxed);
+    /// Attempts that were cancelled after the head of their response, so that they have no outcome; a counter.
+    pub fn cancelled_after_head(&self) -> u64 {
+        self.cancelled[1].load(Relaxed)
+    }
+
+    pub(super) fn record_cancelled(&self, has_head: bool) {
+        self.cancelled[usize::from(has_head)].fetch_add(1, Relaxed);
     }
 
     /// Requests that ended with `result`; a counter that wraps.
@@ -97,22 +115,49 @@ impl ClusterLive {
 
     /// A percentile of the recent latencies of its endpoints; `None` while there are too few.
     pub fn latency(&self, percent: u8, now: Mono) -> Option<Duration> {
-        self.latencies.get()?.percentile(percent, now)
+        self.answers.get()?.latencies.percentile(percent, now)
     }
 
     /// Records the latency of a response.
     pub fn observe_latency(&self, latency: Duration, now: Mono) {
-        self.latencies.get_or_init(Box::default).observe(latency, now);
+        self.answers().latencies.observe(latency, now);
+    }
+
+    /// Whether the service usually answers such a request promptly.
+    pub fn is_usual(&self, kind: RequestKind) -> bool {
+        self.answers().usual.contains(kind)
+    }
+
+    pub(super) fn observe_answer(&self, kind: RequestKind, latency: Duration) {
+        self.answers().usual.observe(kind, latency);
+    }
+
+    /// Records a request that could test an endpoint without a risk for its client.
+    pub fn note_testable_request(&self, now: Mono) {
+        let (last, second) = (&self.answers().last_testable, now.since(Mono::ZERO).as_secs() + 1);
+        if last.load(Relaxed) != second {
+            last.store(second, Relaxed);
+        }
+    }
+
+    /// Whether there was such a request in the last ten seconds, so that other requests need not test endpoints.
+    pub fn has_testable_requests(&self, now: Mono) -> bool {
+        let last = self.answers().last_testable.load(Relaxed);
+        last != 0 && now.since(Mono::ZERO).as_secs() < last + 10
+    }
+
+    fn answers(&self) -> &Answers {
+        self.answers.get_or_init(Box::default)
     }
 
     /// Records that an attempt begins.
     pub(super) fn mark_used(&self) {
-        self.latencies.get_or_init(Box::default);
+        self.answers();
     }
 
     /// Whether there has been any attempt at one of its endpoints.
     pub fn was_used(&self) -> bool {
-        self.latencies.get().is_some()
+        self.answers.get().is_some()
     }
 }
 

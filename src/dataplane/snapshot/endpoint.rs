@@ -17,8 +17,8 @@ use outrigger_policy::{
     affinity::SessionId,
     balance::Candidate,
     breaker::{Breaker, Transition},
-    classify::{Outcome, Sample},
-    ewma::PeakEwma,
+    classify::Outcome,
+    ewma::{Standing, TrackRecord},
     outlier::ConsecutiveParams,
     slow_start,
 };
@@ -59,9 +59,11 @@ pub struct EndpointLive {
     /// Set when no snapshot contains the endpoint any more, so that pools close its connections.
     retired: AtomicBool,
     in_flight: AtomicU32,
+    /// The TCP connections among them.
+    connections: AtomicU32,
     /// Attempts settled since the endpoint was discovered, by [`Outcome`].
     outcomes: [AtomicU64; Outcome::ALL.len()],
-    latency: PeakEwma,
+    track_record: TrackRecord,
     waits: Waits,
     /// Reasons to display; never read by requests.
     health_results: Mutex<HealthResults>,
@@ -169,9 +171,9 @@ impl EndpointLive {
         self.outcomes[outcome as usize].load(Relaxed)
     }
 
-    /// Its latency, as measured by the attempts of this process.
-    pub fn latency(&self) -> &PeakEwma {
-        &self.latency
+    /// What the latest attempts of this process have shown.
+    pub fn track_record(&self) -> &TrackRecord {
+        &self.track_record
     }
 
     /// How its latest attempts have waited for a response.
@@ -271,21 +273,19 @@ impl EndpointLive {
         self.in_flight.fetch_sub(1, Relaxed);
     }
 
-    pub(super) fn record_sample(&self, sample: &Sample, consecutive: &ConsecutiveParams, now: Mono) {
-        self.record_latency(sample, now);
-        self.count_outcome(sample.outcome, consecutive);
+    pub(super) fn begin_connection(&self) {
+        self.connections.fetch_add(1, Relaxed);
     }
 
-    /// Records the latency of an attempt, and that the endpoint is reachable.
-    pub(super) fn record_latency(&self, sample: &Sample, now: Mono) {
-        self.latency.observe(sample, now);
-        if sample.outcome != Outcome::LocalOrigin && !self.is_reachable() {
+    pub(super) fn end_connection(&self) {
+        self.connections.fetch_sub(1, Relaxed);
+    }
+
+    /// Records the outcome of an attempt. A response shows that the endpoint is reachable.
+    pub(super) fn count_outcome(&self, outcome: Outcome, consecutive: &ConsecutiveParams) {
+        if outcome != Outcome::LocalOrigin && !self.is_reachable() {
             self.unreachable.store(false, Relaxed);
         }
-    }
-
-    /// Records the outcome of an attempt.
-    pub(super) fn count_outcome(&self, outcome: Outcome, consecutive: &ConsecutiveParams) {
         self.outcomes[outcome as usize].fetch_add(1, Relaxed);
         if *consecutive != ConsecutiveParams::default() {
             self.consecutive_failures.count(outcome, consecutive);
@@ -355,11 +355,14 @@ pub struct Endpoint {
     pub protection: Arc<FailureProtection>,
 }
 
+/// A session stays through this many failures in a row,
+const SESSION_FAILURES: u32 = 7;
+/// and through a pause of this length, as for a garbage collection.
+const SESSION_SILENCE: Duration = Duration::from_secs(3);
 /// Length of the warm-up after an exclusion if no slow start is configured.
 const DEFAULT_WARM_UP: Duration = Duration::from_secs(10);
 /// Traffic share of a suspected endpoint, equal to the initial share of slow start. Most suspected endpoints are alive,
-/// and requests that fail there are retried elsewhere. Policies that compare costs treat the endpoint as ten times as
-/// costly. Hash policies keep keys in place, because a suspicion lasts for seconds and a moved key means a cold cache.
+/// and requests that fail there are retried elsewhere. Hash policies keep keys in place, because a suspicion lasts for seconds and a moved key means a cold cache.
 const SUSPECTED_SHARE: f32 = 0.1;
 /// Reason for an unhealthy endpoint whose checks by this sidecar pass.
 const REPORTED_UNHEALTHY: &str = "reported unhealthy by its sidecar";
@@ -368,6 +371,13 @@ impl Endpoint {
     /// Whether active checks pass and the endpoint is not ejected.
     pub fn is_usable(&self) -> bool {
         self.live.is_healthy() && self.live.ejected.load(Relaxed) == 0
+    }
+
+    /// Whether it has served nobody for a while, so that a session whose own request fails there may move.
+    pub fn cannot_serve(&self, now: Mono) -> bool {
+        let record = &self.live.track_record;
+        let (unanswered, silence) = record.silence(now);
+        record.failures(now) >= SESSION_FAILURES || (unanswered >= 2 && silence >= SESSION_SILENCE)
     }
 
     /// When its circuit breaker may allow an attempt again; `None` means now.
@@ -461,8 +471,9 @@ impl Candidate for Endpoint {
         self.live.in_flight()
     }
 
-    fn cost(&self, now: Mono) -> f32 {
-        self.live.latency.cost(self.live.in_flight(), now)
+    fn standing(&self, now: Mono) -> Standing {
+        let standing = self.live.track_record.standing(now);
+        Standing { burden: standing.burden * (1.0 + self.live.connections.load(Relaxed) as f32), ..standing }
     }
 
     fn hash_identity(&self) -> &str {
@@ -482,10 +493,7 @@ mod tests {
     #[test]
     fn an_error_response_marks_an_endpoint_reachable_again() {
         let live = EndpointLive::new(true, 0);
-        let record_sample = |outcome| {
-            let sample = Sample { outcome, latency: Duration::ZERO, retry_after: None };
-            live.record_sample(&sample, &ConsecutiveParams::default(), Mono::ZERO);
-        };
+        let record_sample = |outcome| live.count_outcome(outcome, &ConsecutiveParams::default());
         live.on_connect_failure();
         record_sample(Outcome::LocalOrigin);
         assert!(!live.is_reachable());

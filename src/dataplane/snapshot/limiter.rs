@@ -19,6 +19,8 @@ use outrigger_types::Mono;
 
 /// Number of shards. Two requests contend for a lock only if their keys are in the same shard.
 const SHARDS: usize = 64;
+/// About as many keys as a request sweeps.
+const MAX_SWEPT_KEYS: usize = 20_000;
 
 /// Shortest time between two sweeps of a full table by requests. A sweep is linear, and a client that sends new keys
 /// all the time would otherwise cause one per request.
@@ -28,6 +30,8 @@ const MIN_SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct KeyStore {
     shards: [Mutex<KeyTable>; SHARDS],
+    /// Where the next sweep of a request begins.
+    next_shard: AtomicUsize,
     /// Keys in all shards; never more than the limit's `max_keys`.
     keys: AtomicUsize,
     /// Last sweep by a request, in nanoseconds of [`Mono`].
@@ -42,6 +46,7 @@ impl Default for KeyStore {
     fn default() -> Self {
         Self {
             shards: std::array::from_fn(|_| Mutex::default()),
+            next_shard: AtomicUsize::new(0),
             keys: AtomicUsize::new(0),
             last_sweep: AtomicU64::new(0),
             overflow: Mutex::default(),
@@ -153,12 +158,14 @@ impl RateLimiter {
         Some(verdict)
     }
 
-    /// Sweeps, unless another request did so recently.
+    /// Sweeps a part of the table, unless another request did so recently. A large table would hold up the worker.
     fn maybe_sweep(&self, now: Mono) {
         let last = self.store.last_sweep.load(Relaxed);
         let due = now.since(Mono::from_nanos(last)) >= MIN_SWEEP_INTERVAL;
         if due && self.store.last_sweep.compare_exchange(last, now.as_nanos(), Relaxed, Relaxed).is_ok() {
-            self.sweep(now);
+            let count = (MAX_SWEPT_KEYS * SHARDS / self.keys().max(1)).clamp(1, SHARDS);
+            let first = self.store.next_shard.fetch_add(count, Relaxed) % SHARDS;
+            self.sweep_shards(self.store.shards.iter().cycle().skip(first).take(count), now);
         }
     }
 
@@ -176,7 +183,11 @@ impl RateLimiter {
 
     /// Removes all keys whose bucket is full again. Linear in the number of keys: not for the data plane.
     pub fn sweep(&self, now: Mono) {
-        for shard in &self.store.shards {
+        self.sweep_shards(self.store.shards.iter(), now);
+    }
+
+    fn sweep_shards<'s>(&self, shards: impl Iterator<Item = &'s Mutex<KeyTable>>, now: Mono) {
+        for shard in shards {
             let freed = lock(shard).sweep(now);
             self.store.keys.fetch_sub(freed, Relaxed);
         }

@@ -3,7 +3,7 @@
 //! that race may lose a step of a streak.
 
 use std::{
-    sync::atomic::{AtomicU16, AtomicU32, AtomicU64, Ordering::Relaxed},
+    sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
@@ -19,6 +19,7 @@ pub struct Waits {
     responded_at: AtomicU64,
     /// In nanoseconds.
     latency: AtomicU64,
+    was_usual: AtomicBool,
     alike: AtomicU32,
     failures: AtomicU32,
     status: AtomicU16,
@@ -32,10 +33,11 @@ pub struct Waits {
 /// How a wait ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitEnd {
-    /// With a response that is no failure.
-    Response,
-    /// With a failure that has this status; 0 if the connection failed.
-    Failure(u16),
+    /// With a response head, or with a failure of the connection.
+    Response {
+        /// Whether the service usually answers such a request promptly.
+        is_usual: bool,
+    },
     /// The client left, or a timer fired.
     GivenUp,
     /// In a way that says nothing about the endpoint.
@@ -51,11 +53,13 @@ pub struct WaitReading {
     pub responded_at: Option<Mono>,
     /// How long it took.
     pub latency: Duration,
+    /// Whether the service usually answers that request promptly.
+    pub was_usual: bool,
     /// Responses in a row that took about as long.
     pub alike: u32,
     /// Failures in a row.
     pub failures: u32,
-    /// Status of the last of them; 0 if the connection failed.
+    /// Status of the last of them; 0 without a response, or [`Waits::BROKEN_OFF`].
     pub status: u16,
     /// Attempts that were given up since the last response.
     pub given_up: u32,
@@ -70,6 +74,9 @@ pub struct WaitReading {
 }
 
 impl Waits {
+    /// Stands for the status of a response that did not end.
+    pub const BROKEN_OFF: u16 = u16::MAX;
+
     /// An attempt begins to wait.
     #[inline]
     pub fn begin(&self, started: Mono) {
@@ -81,14 +88,8 @@ impl Waits {
     #[inline]
     pub fn end(&self, started: Mono, end: WaitEnd, now: Mono) {
         self.waiting.fetch_sub(summand(started), Relaxed);
-        match end {
-            WaitEnd::Response => self.failures.store(0, Relaxed),
-            WaitEnd::Failure(status) => {
-                step(&self.failures);
-                self.status.store(status, Relaxed);
-            }
-            WaitEnd::GivenUp | WaitEnd::Unrelated => return self.end_unanswered(started, end, now),
-        }
+        let WaitEnd::Response { is_usual } = end else { return self.end_unanswered(started, end, now) };
+        self.was_usual.store(is_usual, Relaxed);
         let (latency, before) =
             (now.as_nanos().saturating_sub(started.as_nanos()), self.latency.load(Relaxed));
         if latency.max(before) / ALIKE_FACTOR > latency.min(before) {
@@ -99,6 +100,14 @@ impl Waits {
         self.responded_at.store(now.as_nanos().max(1), Relaxed);
         self.since_response.store(0, Relaxed);
         self.given_up.store(0, Relaxed);
+    }
+
+    /// An attempt is over. `failure` is its status if it has failed.
+    #[inline]
+    pub fn settle(&self, failure: Option<u16>) {
+        let Some(status) = failure else { return self.failures.store(0, Relaxed) };
+        step(&self.failures);
+        self.status.store(status, Relaxed);
     }
 
     /// A response has an announced length, and its next part is not there.
@@ -133,6 +142,7 @@ impl Waits {
             },
             responded_at: (responded_at != 0).then(|| Mono::from_nanos(responded_at)),
             latency: Duration::from_nanos(self.latency.load(Relaxed)),
+            was_usual: self.was_usual.load(Relaxed),
             alike: self.alike.load(Relaxed),
             failures: self.failures.load(Relaxed),
             status: self.status.load(Relaxed),
@@ -187,6 +197,8 @@ const OVERTAKEN_AFTER: Duration = Duration::from_secs(3);
 mod tests {
     use super::*;
 
+    const RESPONSE: WaitEnd = WaitEnd::Response { is_usual: true };
+
     fn at(millis: u64) -> Mono {
         Mono::from_nanos(millis * 1_000_000)
     }
@@ -201,8 +213,8 @@ mod tests {
     fn attempts_around_the_last_response_wait_but_overtaken_ones_do_not() {
         let waits = Waits::default();
         (0..8).for_each(|_| waits.begin(at(10_990)));
-        assert_eq!(attempt(&waits, 10_995, WaitEnd::Response, 11_000).waiting, 8);
-        assert_eq!(attempt(&waits, 30_000, WaitEnd::Response, 30_005).waiting, 0);
+        assert_eq!(attempt(&waits, 10_995, RESPONSE, 11_000).waiting, 8);
+        assert_eq!(attempt(&waits, 30_000, RESPONSE, 30_005).waiting, 0);
         waits.begin(at(31_000));
         assert_eq!(waits.read().waiting, 1);
         waits.end(at(10_990), WaitEnd::GivenUp, at(32_000));
@@ -212,12 +224,17 @@ mod tests {
     #[test]
     fn a_good_response_ends_every_streak() {
         let waits = Waits::default();
-        attempt(&waits, 0, WaitEnd::Failure(500), 500);
-        let reading = attempt(&waits, 500, WaitEnd::Failure(503), 900);
+        for (started, status) in [(0, 500), (450, 503)] {
+            attempt(&waits, started, RESPONSE, started + 450);
+            waits.settle(Some(status));
+        }
+        let reading = waits.read();
         assert_eq!((reading.failures, reading.status, reading.alike), (2, 503, 2));
         assert_eq!(attempt(&waits, 900, WaitEnd::GivenUp, 910).given_up, 0, "the client hardly waited");
         assert_eq!(attempt(&waits, 1000, WaitEnd::GivenUp, 2000).given_up, 1);
-        let reading = attempt(&waits, 2000, WaitEnd::Response, 2002);
+        assert_eq!(attempt(&waits, 2000, RESPONSE, 2002).failures, 2, "a head is no success");
+        waits.settle(None);
+        let reading = waits.read();
         assert_eq!((reading.failures, reading.given_up, reading.alike, reading.waiting), (0, 0, 1, 0));
     }
 }

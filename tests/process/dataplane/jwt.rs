@@ -277,6 +277,33 @@ async fn a_request_without_a_token_is_refused_where_one_is_required() {
 }
 
 #[tokio::test]
+async fn a_preflight_needs_no_token_where_a_rule_lists_its_method() {
+    let (app, folder) = (App::with_body("hello").await, Directory::new());
+    write(&folder.0.join("jwks.json"), &Key::new("one").jwks());
+    let mut sidecar = sidecar(&app, json!({ "jwks_file": folder.0.join("jwks.json") })).await;
+    sidecar.edit(json!({ "intentions": { "rules": [
+        { "name": "all", "source": "anonymous", "action": "allow" },
+        { "name": "preflights", "source": "anonymous", "action": "allow",
+          "permissions": [{ "methods": ["OPTIONS"], "path_prefix": "/api" }] },
+    ] } }));
+    let (status, result) = sidecar.reload().await;
+    assert_eq!(status, 200, "{result}");
+    let asks = "origin: https://shop.example\r\naccess-control-request-method: PUT\r\n";
+    for (start, fields, body, status) in [
+        ("OPTIONS /api/cart", asks, "", 200),
+        ("OPTIONS /admin", asks, "", 401),
+        ("OPTIONS /api/cart", "", "", 401),
+        ("OPTIONS /api/cart", asks, "data", 401),
+        ("GET /api/cart", asks, "", 401),
+    ] {
+        let length = body.len();
+        let request =
+            format!("{start} HTTP/1.1\r\nhost: web\r\n{fields}content-length: {length}\r\n\r\n{body}");
+        assert_eq!(send(sidecar.inbound(), request).await.status, status, "{start} {fields} {body}");
+    }
+}
+
+#[tokio::test]
 async fn a_rejected_grpc_call_gets_unauthenticated() {
     let (app, folder) = (App::with_body("hello").await, Directory::new());
     write(&folder.0.join("jwks.json"), &Key::new("one").jwks());

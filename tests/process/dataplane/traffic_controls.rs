@@ -32,7 +32,7 @@ async fn a_rate_limited_caller_gets_retry_after_and_other_callers_are_unaffected
     assert_eq!((refused.status, refused.flag()), (429, "rate_limited"));
     let wait: u64 = refused.field("retry-after").unwrap().parse().unwrap();
     assert!((3500..=3600).contains(&wait), "{wait}");
-    assert_eq!(refused.field("ratelimit-policy"), Some("\"all\";q=2;w=7200"));
+    assert_eq!(refused.field("ratelimit-policy"), Some("\"all\";q=1;w=3600"));
     assert_eq!(refused.field("ratelimit").unwrap(), format!("\"all\";r=0;t={wait}"));
     assert!(refused.field("proxy-status").unwrap().contains("http_request_denied"));
     assert_eq!(send(sidecar.outbound(), as_user("modest")).await.status, 200);

@@ -84,6 +84,16 @@ fn a_v2_header_yields_source_and_destination_and_its_tlvs_are_skipped() {
 }
 
 #[test]
+fn only_the_flag_in_the_ssl_extension_announces_tls() {
+    let has_tls = |extensions: &[u8]| announces_tls(&binary(0x21, 0x11, &[&[1; 12], extensions].concat()));
+    assert!(has_tls(&[0x01, 0, 2, b'h', b'2', 0x20, 0, 5, 1, 0, 0, 0, 0]));
+    for extensions in [&[][..], &[0x20, 0, 5, 0, 0, 0, 0, 0], &[0x01, 0, 4, 0x20, 0, 1, 1], &[0x20, 0, 9, 1]]
+    {
+        assert!(!has_tls(extensions), "{extensions:?}");
+    }
+}
+
+#[test]
 fn the_local_command_and_unsupported_families_yield_no_addresses() {
     // LOCAL without content, with a family but without its addresses, with an unknown family.
     for header in [binary(0x20, 0x00, b""), binary(0x20, 0x11, b""), binary(0x20, 0xff, b"junk")] {

@@ -101,6 +101,14 @@ impl CompiledRule {
         (self.claims.is_empty() && matching.any(is_plain)).then_some(true)
     }
 
+    /// Whether the rule matches a request by a permission that lists its method.
+    pub(super) fn names_method(&self, view: &View<'_>) -> bool {
+        let names = |one: &CompiledPermission| {
+            one.methods.contains(view.request.method) && one.matches(view, self.action)
+        };
+        self.permissions.iter().flatten().any(names) && self.claims_match(view.request.claims)
+    }
+
     /// What each way to match the rule needs.
     pub(super) fn ways(&self) -> Vec<Needs> {
         let Some(permissions) = &self.permissions else { return vec![Needs::default()] };

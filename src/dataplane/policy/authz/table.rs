@@ -160,6 +160,14 @@ impl Policy {
         }
     }
 
+    /// Whether an allow rule matches the request and lists its method, which a rule for all methods does not.
+    pub fn allows_method_by_name(&self, request: &Request<'_>) -> bool {
+        let view = View { request, sent: None, path: PathVariants::new(request.path) };
+        self.allow
+            .find(request.source, &self.trust_domain, Action::Allow, |rule| rule.names_method(&view))
+            .is_some()
+    }
+
     fn evaluate(&self, source: Option<&SpiffeId>, view: Option<&View<'_>>) -> Decision {
         for (action, table) in [(Action::Deny, &self.deny), (Action::Allow, &self.allow)] {
             let predicate = |condition: &CompiledRule| condition.matches(view);

@@ -23,6 +23,7 @@ use self::{
     maglev::MaglevTable, random::Weights, ring::Ring, round_robin::Cursor,
     slow_start_filter::with_slow_start, weighted::Schedule,
 };
+use super::ewma::Standing;
 use outrigger_types::Mono;
 
 /// A load balancing policy with its parameters.
@@ -40,7 +41,7 @@ pub enum BalanceParams {
         /// one.
         full_scan: bool,
     },
-    /// Of two random endpoints, the one with the lower cost of one more request: latency × requests in flight.
+    /// Of two random endpoints, the one with the better latencies, and fewer unanswered attempts and failures.
     PeakEwma,
     /// Consistent hashing on a ring with 160 points per unit of weight.
     RingHash(Hashing),
@@ -97,8 +98,8 @@ pub trait Candidate {
     fn weight(&self) -> u32;
     /// Requests in flight from this process to the endpoint.
     fn in_flight(&self) -> u32;
-    /// Cost of one more request at `now`, in seconds: latency times requests in flight, including the new one.
-    fn cost(&self, now: Mono) -> f32;
+    /// Its latencies, unanswered attempts and failures at `now`.
+    fn standing(&self, now: Mono) -> Standing;
     /// Hash ring key, stable across processes and reloads (the node name, or the address).
     fn hash_identity(&self) -> &str;
     /// Slow start factor at `now`, above 0 and at most 1: the share of its usual traffic that the endpoint gets.
@@ -121,8 +122,8 @@ impl<C: Candidate> Candidate for std::sync::Arc<C> {
         C::in_flight(self)
     }
 
-    fn cost(&self, now: Mono) -> f32 {
-        C::cost(self, now)
+    fn standing(&self, now: Mono) -> Standing {
+        C::standing(self, now)
     }
 
     fn hash_identity(&self) -> &str {

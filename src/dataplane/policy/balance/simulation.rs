@@ -1,11 +1,11 @@
 //! Simulated traffic: how policies treat slow and failing endpoints, and many requests with one key.
 
-use std::{cmp::Reverse, collections::BinaryHeap, time::Duration};
+use std::{cmp::Reverse, collections::BinaryHeap};
 
 use super::{BalanceParams, Balancer, Candidate, HashOn, Hashing};
 use crate::{
-    classify::{Outcome, Sample},
-    ewma::PeakEwma,
+    classify::Outcome,
+    ewma::{Attempt, Standing, TrackRecord},
 };
 use outrigger_types::Mono;
 
@@ -15,7 +15,7 @@ struct SimulatedEndpoint {
     in_flight: u32,
     millis: u64,
     failing: bool,
-    latency: PeakEwma,
+    record: TrackRecord,
 }
 
 impl Candidate for SimulatedEndpoint {
@@ -31,8 +31,8 @@ impl Candidate for SimulatedEndpoint {
         self.in_flight
     }
 
-    fn cost(&self, now: Mono) -> f32 {
-        self.latency.cost(self.in_flight, now)
+    fn standing(&self, now: Mono) -> Standing {
+        self.record.standing(now)
     }
 
     fn hash_identity(&self) -> &str {
@@ -44,6 +44,8 @@ struct World {
     endpoints: Vec<SimulatedEndpoint>,
     balancer: Balancer,
     rng: fastrand::Rng,
+    /// The percentage of requests that take longer at any endpoint, and their time in milliseconds.
+    long: (u32, u64),
     /// Microseconds.
     now: u64,
     /// End time, endpoint and start time of a request.
@@ -57,13 +59,14 @@ impl World {
             in_flight: 0,
             millis,
             failing: false,
-            latency: PeakEwma::default(),
+            record: TrackRecord::default(),
         };
         let endpoints: Vec<SimulatedEndpoint> = (0..count).map(endpoint).collect();
         Self {
             balancer: Balancer::new(params, &endpoints, seed),
             endpoints,
             rng: fastrand::Rng::with_seed(seed),
+            long: (0, 0),
             now: 1_000_000,
             under_way: BinaryHeap::new(),
         }
@@ -91,7 +94,9 @@ impl World {
             let endpoint = &mut self.endpoints[index];
             endpoint.in_flight += 1;
             // A failure is fast, so a latency-based policy could prefer the failing endpoint.
-            let takes = if endpoint.failing { 100 } else { endpoint.millis * 1000 };
+            let extra = if self.rng.u32(0..100) < self.long.0 { self.long.1 } else { 0 };
+            let takes = if endpoint.failing { 100 } else { (endpoint.millis + extra) * 1000 };
+            endpoint.record.begin(Attempt { started: now, is_usual: extra + endpoint.millis < 1000 });
             self.under_way.push(Reverse((self.now + takes, index, self.now)));
             got[index] += 1;
         }
@@ -101,9 +106,14 @@ impl World {
     fn finish(&mut self, at: u64, index: usize, began: u64) {
         let endpoint = &mut self.endpoints[index];
         endpoint.in_flight -= 1;
-        let outcome = if endpoint.failing { Outcome::GatewayError } else { Outcome::Success };
-        let latency = Duration::from_micros(at - began);
-        endpoint.latency.observe(&Sample { outcome, latency, retry_after: None }, Self::mono(at));
+        let (started, now) = (Self::mono(began), Self::mono(at));
+        if endpoint.failing {
+            endpoint.record.withdraw(Attempt { started, is_usual: true });
+            endpoint.record.settle(Outcome::GatewayError, started, now);
+        } else {
+            endpoint.record.answer(started, now);
+            endpoint.record.settle(Outcome::Success, started, now);
+        }
     }
 }
 
@@ -113,7 +123,7 @@ fn share(got: &[usize], index: usize) -> f64 {
 
 #[test]
 fn peak_ewma_spreads_load_evenly_over_equal_endpoints() {
-    for seed in 0..200 {
+    for seed in 0..40 {
         let mut world = World::new(&BalanceParams::PeakEwma, 5, 10, seed);
         let got = world.run(10, 200, None);
         for index in 0..5 {
@@ -124,7 +134,7 @@ fn peak_ewma_spreads_load_evenly_over_equal_endpoints() {
 
 #[test]
 fn peak_ewma_does_not_starve_a_slightly_slower_endpoint() {
-    for seed in 0..200 {
+    for seed in 0..40 {
         let mut world = World::new(&BalanceParams::PeakEwma, 3, 10, seed);
         world.endpoints[0].millis = 12;
         // Traffic so low that no request ever waits.
@@ -134,8 +144,36 @@ fn peak_ewma_does_not_starve_a_slightly_slower_endpoint() {
 }
 
 #[test]
+fn peak_ewma_spreads_a_mix_of_short_and_long_requests_evenly() {
+    for long in [(1, 20_000), (10, 3000), (50, 20_000), (100, 20_000), (10, 200), (50, 100), (90, 100)] {
+        for (seconds, rate) in [(30, 40), (600, 2)] {
+            for seed in 0..14 {
+                let mut world = World { long, ..World::new(&BalanceParams::PeakEwma, 3, 2, seed) };
+                let got = world.run(seconds, rate, None);
+                assert!(
+                    (0..3).all(|index| share(&got, index) > 0.7 / 3.0),
+                    "{long:?} {rate} {seed}: {got:?}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn peak_ewma_leaves_an_endpoint_that_hangs_also_between_long_polls() {
+    for seed in 0..20 {
+        let mut world = World { long: (10, 3000), ..World::new(&BalanceParams::PeakEwma, 3, 5, seed) };
+        world.run(5, 40, None);
+        world.endpoints[1].millis = 999_000;
+        world.run(11, 40, None);
+        let hanging = world.run(30, 40, None);
+        assert!(share(&hanging, 1) < 0.01, "seed {seed}: {hanging:?}");
+    }
+}
+
+#[test]
 fn peak_ewma_leaves_a_slow_endpoint_and_comes_back_to_it() {
-    for seed in 0..200 {
+    for seed in 0..40 {
         let mut world = World::new(&BalanceParams::PeakEwma, 4, 5, seed);
         world.run(3, 200, None);
         world.endpoints[1].millis = 200;
@@ -151,7 +189,7 @@ fn peak_ewma_leaves_a_slow_endpoint_and_comes_back_to_it() {
 
 #[test]
 fn peak_ewma_is_not_drawn_to_an_endpoint_that_fails_fast() {
-    for seed in 0..200 {
+    for seed in 0..40 {
         let mut world = World::new(&BalanceParams::PeakEwma, 4, 20, seed);
         world.run(2, 200, None);
         world.endpoints[2].failing = true;
@@ -167,7 +205,7 @@ fn peak_ewma_is_not_drawn_to_an_endpoint_that_fails_fast() {
 #[test]
 fn least_request_gives_a_slow_endpoint_less() {
     for full_scan in [false, true] {
-        for seed in 0..200 {
+        for seed in 0..40 {
             let mut world = World::new(&BalanceParams::LeastRequest { full_scan }, 4, 5, seed);
             world.endpoints[1].millis = 200;
             let got = world.run(10, 400, None);

@@ -23,7 +23,10 @@ pub(super) fn with_slow_start<C: Candidate>(
 
 #[cfg(test)]
 mod tests {
-    use crate::balance::{BalanceParams, Balancer, Candidate};
+    use crate::{
+        balance::{BalanceParams, Balancer, Candidate},
+        ewma::Standing,
+    };
     use outrigger_types::Mono;
 
     struct Warming(f32);
@@ -45,8 +48,8 @@ mod tests {
             "one"
         }
 
-        fn cost(&self, _now: Mono) -> f32 {
-            1.0
+        fn standing(&self, _now: Mono) -> Standing {
+            Standing::steady(1.0)
         }
 
         fn ramp(&self, _now: Mono) -> f32 {

@@ -24,8 +24,8 @@ impl Candidate for TestEndpoint {
         self.in_flight
     }
 
-    fn cost(&self, _now: Mono) -> f32 {
-        self.latency * (self.in_flight as f32 + 1.0)
+    fn standing(&self, _now: Mono) -> Standing {
+        Standing { burden: self.in_flight as f32 + 1.0, ..Standing::steady(self.latency) }
     }
 
     fn hash_identity(&self) -> &str {

@@ -173,11 +173,6 @@ impl RateLimitParams {
     pub fn interval(&self) -> Duration {
         (self.rate.per.duration() / self.rate.count.get()).max(Duration::from_nanos(1))
     }
-
-    /// Returns the time in which an empty bucket becomes full.
-    pub fn window(&self) -> Duration {
-        self.interval().saturating_mul(self.burst.get())
-    }
 }
 
 #[inline]

@@ -54,7 +54,9 @@ pub(crate) async fn run(worker: Rc<Worker>) {
         if worker.policy_changes.tick(worker.snapshot.peek().inbound.authz.fingerprint(), now) {
             worker.sweeper.wake_all();
         }
-        worker.pools.check_members(now);
+        if worker.pools.check_members(now) {
+            worker.sweeper.wake_all();
+        }
         count = count.wrapping_add(1);
         if count.is_multiple_of(POOL_TICKS) {
             worker.pools.sweep(now);

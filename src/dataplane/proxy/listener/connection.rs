@@ -63,9 +63,9 @@ pub(crate) async fn serve(
     let metrics = worker.listener_metrics(side);
     let origin = match limits.requires_proxy_header(side) {
         true => Box::pin(proxy_header::read(&mut stream, peer, limits.header_timeout)).await,
-        false => Ok(Origin { source: peer, destination: None }),
+        false => Ok((Origin { source: peer, destination: None }, false)),
     };
-    let Ok(origin) = origin else {
+    let Ok((origin, has_tls_before)) = origin else {
         metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
         return metrics.record_rejection("proxy_protocol");
     };
@@ -94,6 +94,7 @@ pub(crate) async fn serve(
     let Some(mut client) = identified.await else {
         return metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
     };
+    client.has_tls_before = has_tls_before;
     if client.only_probes {
         // Never forwarded as bytes.
         return serve_http(worker, limits, side, peer, client, intercepted, round).await;
@@ -206,7 +207,7 @@ async fn serve_http(
     intercepted: Option<Intercepted>,
     round: u32,
 ) {
-    let Identified { stream, caller, only_probes, .. } = client;
+    let Identified { stream, caller, only_probes, has_tls_before, .. } = client;
     // Without TCP_NODELAY the last small segment of a response waits for the client's delayed ACK.
     if let Some(Err(error)) = stream.tcp().map(|stream| stream.set_nodelay(true)) {
         tracing::debug!(%error, "client connection closed before the first request");
@@ -223,6 +224,7 @@ async fn serve_http(
         worker: Rc::clone(&worker),
         side,
         peer,
+        has_tls_before,
         caller,
         source,
         only_probes,
@@ -276,6 +278,7 @@ fn inside_tunnel(outer: &Downstream, round: u32) -> Rc<Downstream> {
         worker: Rc::clone(&outer.worker),
         side: outer.side,
         peer: outer.peer,
+        has_tls_before: false,
         caller: None,
         source: outer.source.clone(),
         only_probes: false,

@@ -20,7 +20,7 @@ enum OriginError {
 }
 
 /// Reads the header within `limit`. `peer` is the address that connected; it remains the client address if the header
-/// says so.
+/// says so. Also returns whether the client has used TLS with the sender.
 ///
 /// # Errors
 /// How the connection ends, for metrics; the cause is logged. The connection must not be used then.
@@ -28,7 +28,7 @@ pub(crate) async fn read(
     stream: &mut TcpStream,
     peer: SocketAddr,
     limit: Duration,
-) -> Result<Origin, TcpResult> {
+) -> Result<(Origin, bool), TcpResult> {
     let read = tokio::time::timeout(limit, read_header(stream, peer)).await;
     read.unwrap_or(Err(OriginError::Timeout)).map_err(|error| {
         tracing::debug!(%error, %peer, "client sent no valid PROXY header");
@@ -39,7 +39,7 @@ pub(crate) async fn read(
     })
 }
 
-async fn read_header(stream: &mut TcpStream, peer: SocketAddr) -> Result<Origin, OriginError> {
+async fn read_header(stream: &mut TcpStream, peer: SocketAddr) -> Result<(Origin, bool), OriginError> {
     let mut buffer = [0; MAX_HEADER];
     let mut consumed = 0;
     loop {
@@ -57,10 +57,11 @@ async fn read_header(stream: &mut TcpStream, peer: SocketAddr) -> Result<Origin,
         stream.read_exact(&mut buffer[consumed..end]).await?;
         consumed = end;
         if let Parsed::Complete { addresses, .. } = parsed {
-            return Ok(Origin {
+            let origin = Origin {
                 source: addresses.map_or(peer, |addresses| addresses.source),
                 destination: addresses.map(|addresses| addresses.destination),
-            });
+            };
+            return Ok((origin, proxy_protocol::announces_tls(&buffer[..end])));
         }
     }
 }

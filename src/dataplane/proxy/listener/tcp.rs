@@ -70,7 +70,7 @@ impl TcpListener {
         let mut early_data = Vec::new();
         let sni = async {
             if self.params.requires_proxy_header {
-                origin = proxy_header::read(&mut stream, peer, header_timeout).await?;
+                (origin, _) = proxy_header::read(&mut stream, peer, header_timeout).await?;
             }
             if self.params.routes.is_empty() {
                 return Ok(None);

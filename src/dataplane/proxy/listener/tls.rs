@@ -28,11 +28,13 @@ pub(super) struct Identified {
     pub(super) alpn: Option<Alpn>,
     /// Whether the client has no certificate although one is required, so that it may only send probes.
     pub(super) only_probes: bool,
+    /// Whether the PROXY header says that the client has used TLS.
+    pub(super) has_tls_before: bool,
 }
 
 impl Identified {
     pub(super) fn anonymous(stream: Stream) -> Self {
-        Self { stream, caller: None, alpn: None, only_probes: false }
+        Self { stream, caller: None, alpn: None, only_probes: false, has_tls_before: false }
     }
 }
 
@@ -146,7 +148,7 @@ async fn handshake(
     security.metrics.record_handshake(if accepted.resumed { "resumed" } else { "ok" }, elapsed);
     security.certificates.insert(&caller.id, peer.ip(), &caller.certificate, clock::wall());
     let caller = Some(Rc::new(caller));
-    Some(Identified { stream: accepted.stream, caller, alpn: accepted.alpn, only_probes: false })
+    Some(Identified { caller, alpn: accepted.alpn, ..Identified::anonymous(accepted.stream) })
 }
 
 /// Performs a TLS handshake with a client outside of the mesh, without a client certificate. Returns `None` if it

@@ -6,7 +6,7 @@ use http::StatusCode;
 
 use super::http1::ClientError;
 use outrigger_identity::{TlsRefusal, certificate_refusal_by_peer, refusal_by_peer};
-use outrigger_net::{DialError, tls::TlsError};
+use outrigger_net::{DialError, descriptors, tls::TlsError};
 use outrigger_policy::{classify::Outcome, retry::Failure};
 use outrigger_telemetry::metrics::RetryReason;
 use outrigger_types::Flag;
@@ -330,6 +330,7 @@ impl ProxyError {
     pub(crate) fn outcome(&self) -> Option<Outcome> {
         match self.flag {
             _ if self.was_stale
+                || self.source.as_ref().is_some_and(is_own_fault)
                 || self.error_type == UPGRADE_FAILED
                 || self.details == Some(HTTP2_UNSUPPORTED) =>
             {
@@ -364,6 +365,19 @@ pub(crate) fn causes<'a>(
 ) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
     // Dereferenced, because a reference to an error is an error, too, whose source would live shorter.
     std::iter::successors(Some(error), |error| (*error).source())
+}
+
+/// Whether this sidecar has ended an attempt itself: for lack of resources, or because it could not pass on the request body.
+fn is_own_fault(error: &BoxError) -> bool {
+    let is_own_reset = |error: &h2::Error| {
+        error.is_reset() && !error.is_remote() && error.reason() == Some(h2::Reason::INTERNAL_ERROR)
+    };
+    error.downcast_ref().is_some_and(is_own_shortage) || error.downcast_ref().is_some_and(is_own_reset)
+}
+
+/// Whether a connection attempt has failed because this machine has no descriptor or no port left.
+pub(crate) fn is_own_shortage(error: &DialError) -> bool {
+    matches!(error, DialError::Refused(error) if descriptors::is_shortage(error) || error.kind() == io::ErrorKind::AddrInUse)
 }
 
 /// Returns the failure reason of a connection attempt.

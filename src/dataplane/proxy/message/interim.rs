@@ -35,7 +35,7 @@ impl InterimSink {
                 body.client().map_or(Self::Discard, |client| Self::Http2(Rc::clone(client)))
             }
             Incoming::Http1(_) if version == Version::HTTP_11 => Self::Http1(Rc::clone(client), header_case),
-            Incoming::Http1(_) | Incoming::Buffered(_) | Incoming::Empty => Self::Discard,
+            Incoming::Http1(_) | Incoming::Buffered(_) | Incoming::Held(_) | Incoming::Empty => Self::Discard,
         }
     }
 

@@ -17,8 +17,8 @@ use outrigger_net::Stream;
 /// What a connection shares with its pool.
 #[derive(Default)]
 pub(crate) struct Lifeline {
-    /// Whether data was received since the pool last reset this.
-    pub(crate) has_received: Cell<bool>,
+    /// The number of reads that have returned. Wraps.
+    pub(crate) reads: Cell<u32>,
     /// Whether closing the connection cancels a request. It is then reset, because a close looks like a half-close.
     pub(crate) has_request: Cell<bool>,
     /// Whether the next write may go through [`Stream::queue`].
@@ -46,7 +46,7 @@ impl Lifeline {
     ) -> Poll<io::Result<T>> {
         if polled.is_pending() {
             if self.is_cut.get() {
-                let reason = "the member is dead, and its machine does not respond";
+                let reason = "the machine of the endpoint does not respond";
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionReset, reason)));
             }
             task.register(cx);
@@ -97,7 +97,7 @@ impl<S: BorrowMut<Stream> + Unpin> AsyncRead for Tethered<S> {
         let before = buf.filled().len();
         let read = self.io().poll_read(cx, buf);
         if read.is_ready() {
-            self.line.has_received.set(true);
+            self.line.reads.set(self.line.reads.get().wrapping_add(1));
             if buf.filled().len() == before && self.io().has_lost_message() {
                 self.line.has_lost_message.set(true);
             }

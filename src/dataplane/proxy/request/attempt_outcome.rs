@@ -3,20 +3,23 @@
 use std::time::Duration;
 
 use http::{HeaderValue, StatusCode, header};
+use http_body::Body as _;
 
 use crate::{
     message::{
         error::ProxyError,
         headers::{FLAG_HEADER, PROXY_STATUS},
     },
-    upstream::attempt::UpstreamResponse,
+    upstream::attempt::{UpstreamRequest, UpstreamResponse},
 };
 use outrigger_policy::{
-    classify::GRPC_STATUS,
+    classify::{GRPC_STATUS, Outcome},
     retry::{Failure, MAX_RETRY_AFTER},
+    usual::RequestKind,
 };
+use outrigger_snapshot::Admission;
 use outrigger_telemetry::metrics::RetryReason;
-use outrigger_types::Flag;
+use outrigger_types::{Flag, Mono};
 
 /// Returns the response as a failure, if a route may want to retry it.
 pub(super) fn classify(upstream: &UpstreamResponse, grpc: bool) -> Option<Failure> {
@@ -33,9 +36,29 @@ pub(super) fn classify(upstream: &UpstreamResponse, grpc: bool) -> Option<Failur
     (status.is_client_error() || status.is_server_error()).then_some(Failure::Status(status))
 }
 
-/// Whether the result of a gRPC call is only known at the end of its response.
-pub(super) fn has_status_in_trailers(upstream: &UpstreamResponse) -> bool {
-    upstream.response.status() == StatusCode::OK && !upstream.response.headers().contains_key(GRPC_STATUS)
+/// Returns the kind of a request, unless it is an upload, whose time is its client's.
+pub(super) fn timed_kind(outgoing: &UpstreamRequest) -> Option<RequestKind> {
+    /// Largest body that arrives in a moment on any usable link.
+    const MAX_SMALL_BODY: u64 = 64 * 1024;
+    let size = outgoing.body.as_ref().map_or(Some(0), |body| body.size_hint().upper());
+    // gRPC never announces a size.
+    let is_upload = !outgoing.grpc && size.is_none_or(|size| size > MAX_SMALL_BODY);
+    (!is_upload).then(|| RequestKind::of(&outgoing.method, &outgoing.head.uri))
+}
+
+/// Records the head of a response to a request of the sidecar itself. The caller records the end of the body.
+pub(super) fn record_head(admission: &mut Admission, upstream: &UpstreamResponse) {
+    let (status, headers) = (upstream.response.status(), upstream.response.headers());
+    admission.on_head(status, Outcome::of_response(status, headers), None, upstream.head_received_at);
+}
+
+/// Records an attempt without a response.
+pub(super) fn record_error(mut admission: Admission, error: &ProxyError, now: Mono) {
+    match error.outcome() {
+        Some(_) if error.is_timeout() => admission.on_timeout(now),
+        Some(_) => admission.on_failure(now),
+        None => admission.withdraw(now),
+    }
 }
 
 /// Returns the retry reason for the metric.

@@ -57,7 +57,7 @@ pub(super) fn select(
     };
     let roll = key.map_or_else(|| record.downstream.worker.rng.borrow_mut().u8(0..100), roll_of);
     let intended = versions.intended(cluster, roll, session, record.started);
-    let serving = versions.serving(cluster, intended, clock::now());
+    let serving = versions.serving(cluster, intended, session, clock::now());
     if intended == Version::New && serving != intended {
         versions.requests.new.record_diverted();
     }
@@ -85,6 +85,7 @@ pub(super) async fn fall_back<'a>(
     mut result: Option<AttemptResult>,
 ) -> Option<AttemptResult> {
     retries.preferred = None;
+    retries.has_lost_home.set(true);
     if let (Some(versions), Some((_, first))) = (&chosen.cluster.versions, &in_progress.record.canary) {
         let mut tried = vec![*first];
         while let Some(next) = untried_version(&chosen.cluster, versions, &tried) {

@@ -7,7 +7,7 @@ use http::{Response, StatusCode};
 
 use super::{
     client_request::ClientRequest,
-    rejection,
+    forwarded, rejection,
     reply::{self, Reason},
     response_body::ResponseBody,
     upgrade,
@@ -28,9 +28,10 @@ pub(super) fn respond(route: &Arc<Route>, request: ClientRequest) -> Response<Re
             reply::direct_response(direct.status, None, direct.body.clone(), record)
         }
         RouteAction::Redirect(redirect, _) => {
-            let host = String::from_utf8_lossy(info.authority.as_bytes());
+            let host = forwarded::client_host(&record.downstream, &head.headers, &info.authority);
+            let host = String::from_utf8_lossy(host.as_bytes());
             let target = head.uri.path_and_query().map_or("/", |target| target.as_str());
-            let scheme = record.downstream.scheme();
+            let scheme = record.client.scheme();
             let origin = RequestOrigin { scheme, authority: &host, path_and_query: target };
             let Ok(location) = route::redirect_location(redirect, &route.path, &origin) else {
                 let refused = Refused { status: StatusCode::BAD_REQUEST, reason: "host" };

@@ -13,7 +13,7 @@ use super::{
     by_name::{self, Named},
     canary,
     client_request::{Client, authority, view},
-    forward, forwarded, idempotency, jwt, limits, probe, record,
+    forward, forwarded, idempotency, jwt, limits, probe, record, session,
 };
 use crate::{
     context::resolved::ResolvedHosts,
@@ -95,8 +95,8 @@ impl<'a> DryRun<'a> {
             // There is no certificate to describe.
             hints::set_caller(&mut head.headers, &HeaderValue::from_static(""), &source);
         } else if let Some(hops) = listeners.trusted_hops(side) {
-            let scheme = listeners.listener(side).and_then(|listener| listener.tls.as_ref()).map(|_| "https");
-            forwarded::set_headers(&mut head.headers, CLIENT, scheme, &info.authority, hops);
+            let has_tls = listeners.listener(side).is_some_and(|listener| listener.tls.is_some());
+            forwarded::set_headers(&mut head.headers, CLIENT, has_tls, &info.authority, hops);
         }
         Ok(Self { snapshot, listeners, caller, sent, head, info })
     }
@@ -124,9 +124,10 @@ impl<'a> DryRun<'a> {
     /// Checks an inbound request. Returns whether it has a valid token, and the decision of the rules.
     pub fn authorize(&mut self) -> (Result<bool, Refusal>, Decision) {
         let inbound = &self.snapshot.inbound;
+        let is_exempt = jwt::is_allowed_preflight(self.snapshot, self.caller, &self.head, &self.info);
         let token = inbound.jwt.as_ref().map_or(Ok(None), |verifier| {
             jwt::exchange_token(verifier, &mut self.head.headers, |token| {
-                verifier.dry_run(token?, clock::wall())
+                if is_exempt { Ok(None) } else { verifier.dry_run(token?, clock::wall()) }
             })
         });
         let claims = token.as_ref().ok().and_then(Option::as_ref).map(|token| &*token.claims);
@@ -172,7 +173,8 @@ impl<'a> DryRun<'a> {
     /// The ways of its first attempt, after splits and canaries. `forward` is the action of `route`.
     pub fn ways(&self, route: &Route, forward: &Forward, now: Mono) -> Vec<Way> {
         let hash = |hash_on: &HashOn| self.hash(hash_on);
-        let keyed = forward::keyed_destination(route, forward, hash);
+        let (home, session) = session::find(forward, &self.head.headers, now).unzip();
+        let keyed = home.or_else(|| forward::keyed_destination(route, forward, hash));
         let mut ways: Vec<Way> = Vec::new();
         for (chosen, target) in forward.shares.iter().enumerate() {
             let share = match keyed {
@@ -180,7 +182,7 @@ impl<'a> DryRun<'a> {
                 None if target.weight > 0 => f64::from(target.weight) / f64::from(forward.total_weight),
                 Some(_) | None => continue,
             };
-            let destination = canary::serving_destination(forward, chosen, now);
+            let destination = home.unwrap_or_else(|| canary::serving_destination(forward, chosen, now));
             let Destination { cluster, selection, .. } = &forward.destinations[destination];
             let versions = cluster.versions.as_ref().filter(|_| *selection == SelectionId::ALL);
             let key = route
@@ -189,14 +191,13 @@ impl<'a> DryRun<'a> {
                 .as_ref()
                 .and_then(hash)
                 .or_else(|| forward::endpoint_key(cluster, CLIENT, hash));
-            let session = forward::requested_session(cluster, &self.head);
             let rolls: u8 = if versions.is_some() && key.is_none() { 100 } else { 1 };
             let share = share / f64::from(rolls);
             for roll in (0..rolls).rev() {
                 let selection = versions.map_or(*selection, |versions| {
                     let intended =
                         versions.intended(cluster, key.map_or(roll, canary::roll_of), session, now);
-                    versions.selection(versions.serving(cluster, intended, now))
+                    versions.selection(versions.serving(cluster, intended, session, now))
                 });
                 match ways.iter_mut().find(|way| (way.destination, way.selection) == (destination, selection))
                 {
@@ -209,8 +210,14 @@ impl<'a> DryRun<'a> {
     }
 
     /// The endpoints that may get its first attempt.
-    pub fn candidates<'c>(&self, cluster: &'c Cluster, id: SelectionId, now: Mono) -> Vec<&'c Arc<Endpoint>> {
-        let session = forward::requested_session(cluster, &self.head);
+    pub fn candidates<'c>(
+        &self,
+        forward: &Forward,
+        cluster: &'c Cluster,
+        id: SelectionId,
+        now: Mono,
+    ) -> Vec<&'c Arc<Endpoint>> {
+        let session = session::find(forward, &self.head.headers, now).map(|(_, session)| session);
         let key = forward::endpoint_key(cluster, CLIENT, |hash_on| self.hash(hash_on));
         // Only with a key: other picks take a turn of the balancer.
         let hashed = || cluster.pick(id, &[], Some(key?), now, &mut fastrand::Rng::with_seed(0));

@@ -14,7 +14,9 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, response};
 use http_body::Body;
 
-use super::{authorize, client_request::ClientRequest, rejection::Rejection, reply::Reason};
+use super::{
+    attempt_outcome, authorize, client_request::ClientRequest, forwarded, rejection::Rejection, reply::Reason,
+};
 use crate::{
     message::{
         body::RequestBody,
@@ -41,6 +43,7 @@ use outrigger_types::{Direction, Flag};
 const MAX_BODY: usize = 64 * 1024;
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const FORWARDED_METHOD: HeaderName = HeaderName::from_static("x-forwarded-method");
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 
@@ -128,6 +131,7 @@ async fn call_service(authz: &ExtAuthz, request: &ClientRequest) -> Result<ExtAu
     let mut deadline =
         Deadline::new(timeouts, started, None, Rc::clone(&worker.clock), SpareTimers::default());
     let mut outgoing = build_request(authz, request)?;
+    admission.send(attempt_outcome::timed_kind(&outgoing));
     let mut result = attempt::run(&pool, cluster, &mut outgoing, &mut deadline, started).await;
     if result.as_ref().is_err_and(|error| error.was_stale) {
         // The pooled connection was already closed: nothing was sent.
@@ -135,14 +139,17 @@ async fn call_service(authz: &ExtAuthz, request: &ClientRequest) -> Result<ExtAu
     }
     match result {
         Ok(upstream) => {
-            let outcome = Outcome::of_response(upstream.response.status(), upstream.response.headers());
-            admission.record_outcome(outcome, None, upstream.head_received_at);
-            read_decision(authz, *upstream, &mut deadline).await
+            attempt_outcome::record_head(&mut admission, &upstream);
+            let decision = read_decision(authz, *upstream, &mut deadline).await;
+            if decision.is_ok() {
+                admission.on_end(Outcome::Success, clock::now());
+            } else {
+                admission.on_broken_off(clock::now());
+            }
+            decision
         }
         Err(error) => {
-            if let Some(outcome) = error.outcome() {
-                admission.record_outcome(outcome, None, clock::now());
-            }
+            attempt_outcome::record_error(admission, &error, clock::now());
             Err(error)
         }
     }
@@ -169,8 +176,9 @@ fn build_request(authz: &ExtAuthz, original: &ClientRequest) -> Result<UpstreamR
     }
     // Reserved for the sidecar, even if `request_headers` lists them.
     let text = |text: &str| HeaderValue::from_str(text).map_err(ProxyError::bad_rewrite);
-    fields.insert(FORWARDED_FOR, text(&record.downstream.peer.ip().to_string())?);
-    fields.insert(FORWARDED_HOST, info.authority.clone());
+    fields.insert(FORWARDED_FOR, text(&record.client.ip.to_string())?);
+    fields.insert(FORWARDED_HOST, forwarded::client_host(&record.downstream, &head.headers, &info.authority));
+    fields.insert(FORWARDED_PROTO, HeaderValue::from_static(record.client.scheme()));
     fields.insert(FORWARDED_METHOD, text(method.as_str())?);
     fields.insert(FORWARDED_URI, text(target)?);
     let (head, ()) = request.into_parts();

@@ -1,18 +1,19 @@
 //! Forwards an admitted request: chooses the service of its route, rewrites the head, sends it with retries, and turns
 //! the result into the response for the client.
 
-use std::{rc::Rc, sync::Arc};
+use std::{cell::Cell, rc::Rc, sync::Arc};
 
 use http::{Extensions, HeaderValue, Response, StatusCode, Version, header, request::Parts};
 
 use super::{
-    canary,
+    attempt_outcome, canary,
     client_request::{ClientRequest, view},
     direct_response, mirror,
     record::RequestRecord,
     reply::{self, NotRun, Reason},
     response_body::{ResponseBody, UpstreamBody},
     retry::{RequestInProgress, RetryLoop},
+    session::{self, Session},
     stand_in, upgrade,
 };
 use crate::{
@@ -34,7 +35,6 @@ use crate::{
     },
 };
 use outrigger_policy::{
-    affinity::SessionId,
     balance::{HashOn, hash_key},
     retry::NonIdempotent,
     route::{self, TargetHeaders, pick_target},
@@ -55,9 +55,17 @@ pub(super) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
     let ClientRequest { head, info, record, .. } = &mut *request;
     let runs_once = runs_once(route, head);
     let downstream = Rc::clone(&record.downstream);
-    let hash = |hash_on: &HashOn| hash_key(hash_on, &view(head, info), downstream.peer.ip());
-    let chosen = canary::available_or_previous(forward, pick_destination(&downstream, route, forward, hash));
+    let client = record.client;
+    let hash = |hash_on: &HashOn| hash_key(hash_on, &view(head, info), client.ip);
+    let (chosen, session_id) = match session::find(forward, &head.headers, record.started) {
+        Some((chosen, id)) => (chosen, Some(id)),
+        None => (
+            canary::available_or_previous(forward, pick_destination(&downstream, route, forward, hash)),
+            None,
+        ),
+    };
     let destination @ Destination { cluster, metrics, .. } = &forward.destinations[chosen];
+    let session = Session::read(forward, destination, &head.headers, client.is_https);
     let called = downstream.intercepted.as_ref().filter(|_| downstream.side == Direction::Inbound);
     let at_port = called.map(|called| called.application(cluster));
     let cluster = at_port.as_ref().unwrap_or(cluster);
@@ -68,7 +76,7 @@ pub(super) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
         return overflow_response(cluster, request.record);
     }
 
-    let key = endpoint_key(cluster, downstream.peer.ip(), hash);
+    let key = endpoint_key(cluster, client.ip, hash);
     let sticky = cluster.versions.as_ref().and(route.traffic.sticky.as_ref()).and_then(hash);
     if let Err(error) = rewrite(forward, route, head, &mut info.authority) {
         return reply::error_response(&Reason::from(&error), request.record);
@@ -86,8 +94,7 @@ pub(super) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
     edits.inspect(|edits| edits.request.apply(&mut outgoing.head.headers));
     let mut deadline = build_deadline(route, &outgoing, &record);
     cluster.live.budget().deposit(record.started);
-    let session = requested_session(cluster, &outgoing.head);
-    let selection = canary::select(destination, sticky.or(key), session, &mut record);
+    let selection = canary::select(destination, sticky.or(key), session_id, &mut record);
     if destination.fallback.is_some() {
         stand_in::announce(&mut outgoing.head.headers, forward, chosen);
     }
@@ -95,13 +102,16 @@ pub(super) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
         downstream: &downstream,
         cluster,
         selection,
-        preferred: session.and_then(|id| cluster.find_session(selection, id, record.started)),
+        preferred: session_id.and_then(|id| cluster.find_session(selection, id, record.started)),
+        has_lost_home: Cell::new(false),
+        kind: attempt_outcome::timed_kind(&outgoing),
         policy: &route.retry,
         key,
         grpc: outgoing.grpc,
         runs_once,
         is_downstream_retry,
     };
+    let home = retries.preferred.map(|index| &*cluster.endpoints[index]);
     let mut in_progress =
         RequestInProgress { outgoing: &mut outgoing, deadline: &mut deadline, record: &mut record };
     let mut result = retries.run_while_allowed(&mut in_progress).await;
@@ -114,9 +124,13 @@ pub(super) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
     }
     let Some(result) = result else { return reply::error_response(&Reason::denied("intentions"), record) };
     copies.into_iter().for_each(mirror::MirrorRequest::send);
-    match result.map(|upstream| with_affinity_cookie(retries.cluster, session, upstream)) {
-        Ok(upstream) => into_response((route, edits), *upstream, &outgoing, deadline, record),
-        Err(error) => failure_response(route, &error, record),
+    let cookie = session.and_then(|session| session.cookie(home.map(|home| home.session), &retries, &result));
+    match result {
+        Ok(mut upstream) => {
+            set_cookie(&mut upstream.response, cookie);
+            into_response((route, edits), *upstream, &outgoing, deadline, record)
+        }
+        Err(error) => failure_response(route, &error, cookie, record),
     }
 }
 
@@ -206,26 +220,11 @@ fn strip_extensions(extensions: &mut Extensions, header_case: HeaderCase) {
     }
 }
 
-/// Returns the endpoint that the affinity cookie of a request names.
-pub(super) fn requested_session(cluster: &Cluster, head: &Parts) -> Option<SessionId> {
-    cluster.params.affinity.as_ref()?.requested_session(&head.headers)
-}
-
-/// Sets the affinity cookie if the client does not have it yet.
-fn with_affinity_cookie(
-    cluster: &Cluster,
-    requested: Option<SessionId>,
-    mut upstream: Box<UpstreamResponse>,
-) -> Box<UpstreamResponse> {
-    let admission = upstream.admission.as_ref().filter(|_| cluster.params.affinity.is_some());
-    let Some(session) = admission.map(|admission| admission.endpoint().session) else {
-        return upstream;
-    };
-    let affinity = cluster.params.affinity.as_ref().filter(|_| requested != Some(session));
-    if let Some(field) = affinity.and_then(|affinity| affinity.set_cookie(session)) {
-        upstream.response.headers_mut().append(header::SET_COOKIE, field);
+#[inline]
+fn set_cookie<B>(response: &mut Response<B>, cookie: Option<HeaderValue>) {
+    if let Some(cookie) = cookie {
+        response.headers_mut().append(header::SET_COOKIE, cookie);
     }
-    upstream
 }
 
 /// The key of a request for a balancer that hashes.
@@ -273,7 +272,12 @@ pub(super) fn keyed_destination(
 
 /// Returns the failure as a reply: the fault of an endpoint, of the proxy, or of the client if its body broke off or was
 /// malformed before the endpoint responded.
-fn failure_response(route: &Route, error: &ProxyError, record: Box<RequestRecord>) -> Response<ResponseBody> {
+fn failure_response(
+    route: &Route,
+    error: &ProxyError,
+    cookie: Option<HeaderValue>,
+    record: Box<RequestRecord>,
+) -> Response<ResponseBody> {
     let service = record.service.as_deref().unwrap_or_default();
     tracing::debug!(request_id = record.request_id_str(), service, %error, "request failed");
     let stalled =
@@ -288,7 +292,8 @@ fn failure_response(route: &Route, error: &ProxyError, record: Box<RequestRecord
             Reason::rejected(reject.status, reject.reason.as_str())
         }
     };
-    let response = reply::error_response(&reason, record);
+    let mut response = reply::error_response(&reason, record);
+    set_cookie(&mut response, cookie);
     // Earlier attempts were only retried if the request had not been processed, unless the route permits more.
     let is_unprocessed = error.is_unprocessed() && route.retry.retry_non_idempotent == NonIdempotent::Never;
     if fault.is_none() && is_unprocessed { mark_not_run(response) } else { response }

@@ -3,13 +3,15 @@
 
 use std::sync::Arc;
 
-use http::{HeaderMap, HeaderValue, StatusCode, header};
+use http::{HeaderMap, HeaderValue, StatusCode, header, request::Parts};
+use http_body::Body as _;
 
-use super::{client_request::ClientRequest, rejection::Rejection, reply::Reason};
-use crate::message::headers;
+use super::{authorize::rule_view, client_request::ClientRequest, rejection::Rejection, reply::Reason};
+use crate::message::headers::{self, RequestInfo};
 use outrigger_identity::jwt::{Refusal, Verified, Verifier};
+use outrigger_policy::cors::is_preflight;
 use outrigger_snapshot::MeshSnapshot;
-use outrigger_types::{Direction, Flag};
+use outrigger_types::{Direction, Flag, SpiffeId};
 
 /// Determines the end user of a request, for its record. Removes claim headers in any case, because only the sidecar may
 /// set them.
@@ -17,13 +19,31 @@ use outrigger_types::{Direction, Flag};
 /// # Errors
 /// The refusal if the token is invalid, or missing where one is required.
 pub(super) fn authenticate(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Result<(), Refusal> {
-    let ClientRequest { head, record, .. } = request;
+    let ClientRequest { head, info, record, body } = request;
     let downstream = &record.downstream;
     let verifier = snapshot.inbound.jwt.as_ref().filter(|_| downstream.side == Direction::Inbound);
     let Some(verifier) = verifier else { return Ok(()) };
     let now = downstream.worker.wall_at(record.started);
-    record.verified = exchange_token(verifier, &mut head.headers, |token| verifier.verify(token, now))?;
+    let is_exempt =
+        body.is_end_stream() && is_allowed_preflight(snapshot, downstream.caller_id(), head, info);
+    record.verified = exchange_token(verifier, &mut head.headers, |token| {
+        if is_exempt { Ok(None) } else { verifier.verify(token, now) }
+    })?;
     Ok(())
+}
+
+/// Whether the request is a CORS preflight that needs no token: browsers never send one with it. A rule must list the
+/// method, because many applications run the handler of a path for any method, and anybody can send such a request.
+pub(super) fn is_allowed_preflight(
+    snapshot: &MeshSnapshot,
+    caller: Option<&SpiffeId>,
+    head: &Parts,
+    info: &RequestInfo,
+) -> bool {
+    is_preflight(&head.method, &head.headers)
+        && !head.headers.contains_key(header::AUTHORIZATION)
+        && info.upgrade.is_none()
+        && snapshot.inbound.authz.allows_method_by_name(&rule_view(caller, head, info, None))
 }
 
 /// Checks the token in `fields` with `verify`, and leaves in them what the application gets.

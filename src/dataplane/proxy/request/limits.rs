@@ -54,9 +54,8 @@ pub(super) async fn check(route: &Arc<Route>, request: &ClientRequest) -> Result
     }
     let now = clock::now();
     for limit in &route.traffic.limits {
-        let downstream = &request.record.downstream;
-        let caller = downstream.caller.as_ref().map(|caller| &caller.id);
-        if let Err(limited) = limit.check(KeySource { headers, address: downstream.peer.ip(), caller }, now) {
+        let (address, caller) = (request.record.client.ip, request.record.downstream.caller_id());
+        if let Err(limited) = limit.check(KeySource { headers, address, caller }, now) {
             return Err(rate_limited(route, &limit.params, limited));
         }
     }
@@ -78,7 +77,8 @@ fn rate_limited(route: &Arc<Route>, limit: &RateLimitParams, limited: Limited) -
     let mut rejection =
         Rejection::for_route(route, reason).with_field(header::RETRY_AFTER, HeaderValue::from(seconds));
     // draft-ietf-httpapi-ratelimit-headers: quota and window, then the remaining requests and the time until the reset.
-    let mut policy = format!("\"{}\";q={};w={}", limit.name, limit.burst, whole_seconds(limit.window()));
+    let mut policy =
+        format!("\"{}\";q={};w={}", limit.name, limit.rate.count, limit.rate.per.duration().as_secs());
     if let Some(Share { fraction, .. }) = limited.share {
         // A decimal of a structured field has at most three places (RFC 9651).
         policy += &format!(";outrigger-scope=mesh;outrigger-share={fraction:.3}");

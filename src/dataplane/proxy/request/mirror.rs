@@ -7,6 +7,7 @@ use std::{future::poll_fn, pin::Pin, rc::Rc, sync::Arc, task::Poll, time::Durati
 use http::HeaderValue;
 use http_body::Body;
 
+use super::attempt_outcome;
 use super::record::RequestRecord;
 use crate::{
     context::{Downstream, Worker},
@@ -129,17 +130,20 @@ impl MirrorRequest {
         let timeouts = Timeouts { request: Some(timeout), caller: None, idle: timeout, upload: None };
         let mut deadline =
             Deadline::new(timeouts, started, None, Rc::clone(&self.worker.clock), SpareTimers::default());
+        admission.send(attempt_outcome::timed_kind(&self.outgoing));
         match attempt::run(&pool, cluster, &mut self.outgoing, &mut deadline, started).await {
             Ok(upstream) => {
-                let head = &upstream.response;
-                let outcome = Outcome::of_response(head.status(), head.headers());
-                admission.record_outcome(outcome, None, upstream.head_received_at);
-                discard(upstream.response.into_body(), upstream.lease, &mut deadline).await
+                attempt_outcome::record_head(&mut admission, &upstream);
+                let outcome = discard(upstream.response.into_body(), upstream.lease, &mut deadline).await;
+                if outcome == MirrorOutcome::Answered {
+                    admission.on_end(Outcome::Success, clock::now());
+                } else if deadline.check_expired(clock::now()).is_none() {
+                    admission.on_broken_off(clock::now());
+                }
+                outcome
             }
             Err(error) => {
-                if let Some(outcome) = error.outcome() {
-                    admission.record_outcome(outcome, None, clock::now());
-                }
+                attempt_outcome::record_error(admission, &error, clock::now());
                 tracing::debug!(service = %cluster.params.name, %error, "mirrored request failed");
                 MirrorOutcome::Failed
             }

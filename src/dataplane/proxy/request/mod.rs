@@ -29,7 +29,7 @@ pub(super) mod rejection;
 pub(super) mod reply;
 pub(super) mod response_body;
 pub(super) mod retry;
+mod session;
 mod stand_in;
 pub(super) mod tunnel;
 mod upgrade;
-mod waiting;

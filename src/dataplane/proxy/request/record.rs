@@ -12,7 +12,7 @@ use http_body::Frame;
 
 pub(super) use self::decision_log::Choice;
 use self::{journal::Trail, spans::Spans};
-use super::{attempt_outcome, permit::AuthorizedRequest};
+use super::{attempt_outcome, forwarded::ClientOrigin, permit::AuthorizedRequest};
 use crate::{
     context::{Downstream, pressure::Admitted},
     message::{
@@ -37,6 +37,8 @@ use outrigger_types::{Claims, Flag, GrpcStatus, Hop, Mono};
 /// by then, its client has disconnected.
 pub(crate) struct RequestRecord {
     pub(super) downstream: Rc<Downstream>,
+    /// Who has sent the request, also from behind trusted proxies.
+    pub(super) client: ClientOrigin,
     /// The request's state on its connection.
     pub(super) active: ActiveRequest,
     pub(super) started: Mono,
@@ -86,6 +88,8 @@ pub(crate) struct RequestRecord {
     is_store_full: bool,
     /// Whether the response was completed or has failed.
     pub(super) finished: bool,
+    /// Whether the attempt has failed after the head of its response.
+    pub(super) has_broken_off: bool,
     attempts: u32,
     pub(super) trail: Trail,
     pub(super) sent_bytes: u64,
@@ -111,6 +115,7 @@ impl RequestRecord {
             );
         }
         Box::new(Self {
+            client: ClientOrigin::of(&downstream, &head.headers),
             active: downstream.state.begin_request(),
             downstream,
             started,
@@ -145,6 +150,7 @@ impl RequestRecord {
             reported: None,
             is_store_full: false,
             finished: false,
+            has_broken_off: false,
             attempts: 0,
             trail: Trail::default(),
             sent_bytes: 0,
@@ -367,7 +373,7 @@ impl RequestRecord {
             return;
         };
         counters.observe(outcome);
-        if self.has_grpc_fault() || self.has_broken_off() {
+        if self.has_grpc_fault() || self.has_broken_off {
             counters.record_server_fault();
         }
     }
@@ -376,11 +382,9 @@ impl RequestRecord {
         self.grpc && self.grpc_status.is_some_and(GrpcStatus::is_server_fault)
     }
 
-    /// Whether the endpoint did not finish a response whose status tells of no failure.
-    fn has_broken_off(&self) -> bool {
-        matches!(self.flag, Flag::UpstreamReset | Flag::UpstreamTimeout)
-            && (200..400).contains(&self.status)
-            && !self.has_grpc_fault()
+    /// Whether the outcome of the attempt is a failure that its status does not tell of.
+    fn has_hidden_failure(&self) -> bool {
+        self.has_broken_off && !self.has_grpc_fault()
     }
 
     fn overhead(&self) -> Option<Duration> {
@@ -424,7 +428,7 @@ impl Drop for RequestRecord {
             };
             metrics.observe(&outcome);
             self.count_for_canary(&outcome);
-            if let Some(watched) = metrics.watched().filter(|_| self.has_broken_off()) {
+            if let Some(watched) = metrics.watched().filter(|_| self.has_hidden_failure()) {
                 watched.record_server_fault();
             }
             if self.grpc {
@@ -442,7 +446,7 @@ impl Drop for RequestRecord {
         worker.access_log.borrow_mut().record(&AccessRecord {
             at: worker.wall_at(now),
             direction: self.downstream.side,
-            client: Some(self.downstream.peer.ip()),
+            client: Some(self.client.ip),
             method: rejected_head.map_or(self.method.as_str(), |head| &head.method),
             host: self.host(),
             path: rejected_head.map_or(self.target.path(), |head| &head.path),

@@ -102,6 +102,7 @@ impl UpstreamBody {
             expired = ready!(self.deadline.poll(cx));
         }
         let flag = if expired == Expired::Caller { Flag::Deadline } else { Flag::UpstreamTimeout };
+        self.judge_timeout(expired);
         self.abort((flag, expired.reason()), "request timed out".into(), cx)
     }
 
@@ -145,14 +146,45 @@ impl UpstreamBody {
         Poll::Ready(Some(frame))
     }
 
+    /// A timeout is the endpoint's fault if the response has stalled. A stream or a download that is still flowing has
+    /// only outlasted the time that its request was given, and a caller may have set any deadline.
+    fn judge_timeout(&mut self, expired: Expired) {
+        let is_flowing = self.admission.as_ref().is_some_and(Admission::is_flowing);
+        let has_stalled = expired == Expired::Idle || self.has_stalled() || !is_flowing;
+        if has_stalled && !matches!(expired, Expired::Caller | Expired::Upload) {
+            self.blame_endpoint();
+        }
+    }
+
+    /// A response that breaks off is the endpoint's fault, unless the next hop has only acted on our deadline.
+    fn judge_error(&mut self) {
+        let is_due = self.deadline.remaining(clock::now()).is_some_and(|remaining| remaining < DEADLINE_SKEW);
+        match self.deadline.announced_timeout().filter(|_| is_due) {
+            Some(expired) => self.judge_timeout(expired),
+            None => self.blame_endpoint(),
+        }
+    }
+
+    /// Settles the attempt as failed, unless the client has caused that by not sending its body.
+    fn blame_endpoint(&mut self) {
+        let is_clients_fault = self.record.upload.as_ref().is_some_and(|upload| upload.fault().is_some());
+        if let Some(admission) = self.admission.as_mut().filter(|_| !is_clients_fault) {
+            self.record.has_broken_off = admission.on_broken_off(clock::now());
+        }
+    }
+
+    fn has_stalled(&self) -> bool {
+        self.owed_since.is_some_and(|since| self.deadline.coarse_now().since(since) >= MIN_STALL)
+    }
+
     /// Records the status at the end of a gRPC call. If the caller's deadline was too short, that does not count
     /// against the endpoint.
     fn settle_grpc(&mut self) {
         let status = self.record.grpc_status.unwrap_or(GrpcStatus::UNKNOWN);
-        let is_caller_deadline =
-            status == GrpcStatus::DEADLINE_EXCEEDED && self.deadline.has_caller_deadline();
-        if let Some(admission) = self.admission.as_mut().filter(|_| !is_caller_deadline) {
-            admission.record_outcome(Outcome::of_grpc(status), None, clock::now());
+        if status == GrpcStatus::DEADLINE_EXCEEDED && self.deadline.has_caller_deadline() {
+            self.admission = None;
+        } else if let Some(admission) = &mut self.admission {
+            admission.on_end(Outcome::of_grpc(status), self.deadline.coarse_now());
         }
     }
 
@@ -172,7 +204,11 @@ impl UpstreamBody {
     /// Completes the response and releases its connection.
     fn complete(&mut self) {
         self.record.finished = true;
-        self.release_admission();
+        self.end_wait();
+        if let Some(admission) = &mut self.admission {
+            admission.on_end(Outcome::Success, self.deadline.coarse_now());
+        }
+        self.admission = None;
         match self.lease.take() {
             Some(Lease::Http1(lease)) => lease.release(self.deadline.coarse_now()),
             Some(Lease::Http2(_)) | None => {}
@@ -181,30 +217,55 @@ impl UpstreamBody {
 
     fn fail(&mut self, flag: Flag, reason: &'static str) {
         self.record.fail_with_reason(flag, reason);
-        self.record.trail.has_stalled =
-            self.owed_since.is_some_and(|since| self.deadline.coarse_now().since(since) >= MIN_STALL);
-        if let Some(admission) =
-            self.admission.as_ref().filter(|_| self.record.trail.has_stalled || flag == Flag::UpstreamReset)
-        {
-            admission.endpoint().live.waits().count_broken_off();
+        self.record.trail.has_stalled = self.has_stalled();
+        self.end_wait();
+        if let Some(admission) = self.admission.take().filter(|_| self.record.trail.has_stalled) {
+            admission.give_up_stalled();
         }
         // Both keep the connection open.
         (self.lease, self.incoming) = (None, Incoming::Empty);
-        self.release_admission();
     }
 
-    /// Settles the attempt when nothing is in progress at the endpoint any more. A gRPC call without a status counts as
-    /// successful so far.
-    fn release_admission(&mut self) {
-        self.end_wait();
-        if let Some(mut admission) = self.admission.take()
-            && self.record.grpc
-        {
-            admission.record_outcome(Outcome::Success, None, clock::now());
+    /// Polls the endpoint for the next frame.
+    #[inline]
+    fn poll_incoming(&mut self, cx: &mut Context<'_>) -> Poll<Option<FrameResult>> {
+        let is_held = self.incoming.is_held();
+        match Pin::new(&mut self.incoming).poll_frame(cx) {
+            Poll::Ready(Some(Ok(mut frame))) => {
+                self.end_wait();
+                self.record.on_frame(&frame);
+                self.deadline.record_progress();
+                if let Some(trailers) = frame.trailers_mut().filter(|_| self.record.grpc) {
+                    self.record.add_id_if_failed(trailers);
+                    self.settle_grpc();
+                }
+                if frame.is_trailers() || self.incoming.is_end_stream() {
+                    // Nothing can follow, so the body may not be polled again.
+                    self.complete();
+                } else if let Some(admission) = self.admission.as_mut().filter(|_| !is_held) {
+                    admission.on_data(self.deadline.coarse_now());
+                }
+                Poll::Ready(Some(Ok(headers::clean_trailers(frame))))
+            }
+            Poll::Ready(Some(Err(error))) => {
+                self.judge_error();
+                self.abort((Flag::UpstreamReset, "answer_broke_off"), error, cx)
+            }
+            Poll::Ready(None) => {
+                self.complete();
+                Poll::Ready(None)
+            }
+            Poll::Pending => {
+                self.begin_wait();
+                let expired = ready!(self.deadline.poll(cx));
+                self.expire(expired, cx)
+            }
         }
     }
 }
 
+/// The next hop may act on our deadline this much sooner than we do.
+const DEADLINE_SKEW: Duration = Duration::from_millis(20);
 /// A response that is given up after such a pause has stalled.
 const MIN_STALL: Duration = Duration::from_millis(900);
 /// How a hop replies when its deadline expires: with 408 if it was waiting for the body of the request.
@@ -269,34 +330,7 @@ impl Body for ResponseBody {
             Self::Upstream(body) if body.record.is_forbidden() => {
                 body.abort((Flag::Denied, "intentions"), "access was revoked".into(), cx)
             }
-            Self::Upstream(body) => match Pin::new(&mut body.incoming).poll_frame(cx) {
-                Poll::Ready(Some(Ok(mut frame))) => {
-                    body.end_wait();
-                    body.record.on_frame(&frame);
-                    body.deadline.record_progress();
-                    if let Some(trailers) = frame.trailers_mut().filter(|_| body.record.grpc) {
-                        body.record.add_id_if_failed(trailers);
-                        body.settle_grpc();
-                    }
-                    if frame.is_trailers() || body.incoming.is_end_stream() {
-                        // Nothing can follow, so the body may not be polled again.
-                        body.complete();
-                    }
-                    Poll::Ready(Some(Ok(headers::clean_trailers(frame))))
-                }
-                Poll::Ready(Some(Err(error))) => {
-                    body.abort((Flag::UpstreamReset, "answer_broke_off"), error, cx)
-                }
-                Poll::Ready(None) => {
-                    body.complete();
-                    Poll::Ready(None)
-                }
-                Poll::Pending => {
-                    body.begin_wait();
-                    let expired = ready!(body.deadline.poll(cx));
-                    body.expire(expired, cx)
-                }
-            },
+            Self::Upstream(body) => body.poll_incoming(cx),
         }
     }
 

@@ -1,7 +1,10 @@
 //! The retry loop of one request: choose an endpoint, send, evaluate the result, wait, retry. policy/retry decides
 //! whether a retry is permitted; proxy/upstream/attempt.rs makes one attempt.
 
+mod trial;
+
 use std::{
+    cell::Cell,
     future::{Future, poll_fn},
     pin::pin,
     rc::Rc,
@@ -12,15 +15,19 @@ use std::{
 
 use http::{Method, StatusCode, header};
 
+use self::trial::Trial;
 use super::{
     attempt_outcome::{self, classify, is_flag, is_one_of, retry_after, sidecar_flag},
     record::{Choice, RequestRecord, decision_log},
     reply::GRPC_PUSHBACK,
-    waiting::Waiting,
 };
 use crate::{
     context::Downstream,
-    message::{body::RequestBody, deadline::Deadline, error::ProxyError},
+    message::{
+        body::RequestBody,
+        deadline::Deadline,
+        error::{Expired, ProxyError},
+    },
     upstream::{
         attempt::{self, UpstreamRequest, UpstreamResponse},
         pool::ConnectionOptions,
@@ -29,9 +36,10 @@ use crate::{
 use outrigger_policy::{
     classify::Outcome,
     retry::{self, Failure, HedgeParams, MAX_ATTEMPTS, NonIdempotent, RetryParams},
+    usual::RequestKind,
 };
 use outrigger_rt::{boxed, clock};
-use outrigger_snapshot::{ActiveRetry, Admission, Cluster, SelectionId};
+use outrigger_snapshot::{ActiveRetry, Admission, Cluster, Endpoint, SelectionId};
 use outrigger_telemetry::metrics::{HedgeOutcome, LimitKind};
 use outrigger_types::{Flag, Mono, RetryDenied, idempotency_key};
 
@@ -46,6 +54,10 @@ pub(super) struct RetryLoop<'a> {
     pub(super) selection: SelectionId,
     /// Endpoint from the affinity cookie, for the first attempt.
     pub(super) preferred: Option<usize>,
+    /// Set if that endpoint cannot serve the session any more.
+    pub(super) has_lost_home: Cell<bool>,
+    /// `None` for an upload.
+    pub(super) kind: Option<RequestKind>,
     pub(super) policy: &'a RetryParams,
     /// Key for hashing load balancers.
     pub(super) key: Option<u64>,
@@ -72,6 +84,8 @@ struct AttemptHistory {
     unsent: usize,
     /// Whether the last attempt never reached its endpoint.
     last_unsent: bool,
+    /// Whether the next attempt goes to the endpoint of the session again.
+    stays_home: bool,
     /// Whether a pooled connection was already found closed by its endpoint.
     stale: bool,
     /// Counts the request among those that are retried; `None` before the first retry.
@@ -130,7 +144,7 @@ impl RetryLoop<'_> {
             if let Some(expired) = in_progress.deadline.check_expired(now) {
                 return Err(ProxyError::timeout(expired));
             }
-            let Some(((index, admission), choice)) = self.choose(&history, now) else {
+            let Some(((index, admission), choice)) = self.choose(&history, in_progress.outgoing, now) else {
                 return Err(last_error.unwrap_or_else(|| self.no_endpoint_error(now)));
             };
             let endpoint = &self.cluster.endpoints[index];
@@ -138,14 +152,17 @@ impl RetryLoop<'_> {
             in_progress.outgoing.connection = self.connection_options(in_progress.outgoing, &history);
             in_progress.deadline.begin_attempt(self.policy.per_try_timeout);
             in_progress.outgoing.trace = in_progress.record.begin_attempt(self.cluster, endpoint, now);
-            let hedge =
-                self.policy.hedge.filter(|_| history.attempts == 0 && self.can_hedge(in_progress.outgoing));
+            let could_not_serve = choice == Choice::Affinity && endpoint.cannot_serve(now);
+            let (outgoing, deadline) = (&mut *in_progress.outgoing, &mut *in_progress.deadline);
+            let hedge = self.policy.hedge.filter(|_| history.attempts == 0 && self.can_hedge(outgoing));
+            let mut trial = match (history.attempts, hedge) {
+                (0, None) => self.begin_trial(index, outgoing, deadline, now),
+                _ => Trial::default(),
+            };
             let (responder, result) = match hedge {
-                None => (
-                    index,
-                    self.try_endpoint((index, admission), in_progress.outgoing, in_progress.deadline, now)
-                        .await,
-                ),
+                None => {
+                    (index, self.try_endpoint((index, admission), outgoing, deadline, &mut trial, now).await)
+                }
                 // Boxed, so that the future of every request does not include the size of two attempts.
                 Some(hedge) => boxed(|| self.hedged(hedge, (index, admission), in_progress, now)).await,
             };
@@ -177,21 +194,11 @@ impl RetryLoop<'_> {
             history.endpoints[history.attempts] = index;
             history.attempts += 1;
             history.last_unsent = failure.is_unsent();
-            let delay = match self.decide_retry(failure, &result, in_progress, &mut history) {
-                Ok(delay) => delay,
-                Err(denied) => {
-                    if let Some(denied) = denied {
-                        self.cluster.metrics.record_retry_denied(denied);
-                        decision_log::retry_denied(in_progress.record, self.cluster, denied);
-                    }
-                    return result;
-                }
-            };
-            let reason = attempt_outcome::retry_reason(&result, failure);
-            in_progress.record.on_retry(reason);
-            decision_log::retrying(in_progress.record, reason, delay);
-            history.retrying.get_or_insert_with(|| self.cluster.live.begin_retry());
-            in_progress.outgoing.attempt = u32::try_from(history.attempts).unwrap_or(u32::MAX) + 1;
+            let next = self.plan_retry(failure, &result, &mut trial, in_progress, &mut history);
+            if choice == Choice::Affinity {
+                self.judge_home(failure, &result, (could_not_serve, trial.has_failed), &mut history);
+            }
+            let Some(delay) = next else { return result };
             // Drops the unwanted response together with its connection.
             last_error = result.err();
             if !delay.is_zero() {
@@ -201,13 +208,88 @@ impl RetryLoop<'_> {
         }
     }
 
-    /// Chooses an endpoint, in this order: an available one that was not tried; an available one that was tried, if it
-    /// was reachable; any endpoint, even an ejected or unhealthy one, since failing without an attempt would be worse.
-    fn choose(&self, history: &AttemptHistory, now: Mono) -> Option<((usize, Admission), Choice)> {
+    /// Returns the wait before the next attempt, and records the retry; `None` if the last attempt is final.
+    fn plan_retry(
+        &self,
+        failure: Failure,
+        result: &AttemptResult,
+        trial: &mut Trial,
+        in_progress: &mut RequestInProgress<'_>,
+        history: &mut AttemptHistory,
+    ) -> Option<Duration> {
+        let index = *history.endpoints().last()?;
+        let decision = if trial.has_failed {
+            Ok(Duration::ZERO)
+        } else {
+            self.decide_retry(failure, result, in_progress, history)
+        };
+        let delay = match decision {
+            Ok(delay) => delay,
+            Err(_) if self.check_status(trial, index, outcome_of_result(result)) => Duration::ZERO,
+            Err(denied) => {
+                let denied = denied?;
+                self.cluster.metrics.record_retry_denied(denied);
+                decision_log::retry_denied(in_progress.record, self.cluster, denied);
+                return None;
+            }
+        };
+        let reason = attempt_outcome::retry_reason(result, failure);
+        in_progress.record.on_retry(reason);
+        decision_log::retrying(in_progress.record, reason, delay);
+        history.retrying.get_or_insert_with(|| self.cluster.live.begin_retry());
+        in_progress.outgoing.attempt = u32::try_from(history.attempts).unwrap_or(u32::MAX) + 1;
+        Some(delay)
+    }
+
+    /// Decides what a failed attempt at its own endpoint means for a session. The session moves if the endpoint cannot
+    /// be reached, or if it has served nobody for a while and fails a request that the service usually answers.
+    fn judge_home(
+        &self,
+        failure: Failure,
+        result: &AttemptResult,
+        (could_not_serve, has_failed_trial): (bool, bool),
+        history: &mut AttemptHistory,
+    ) {
+        let Some(home) = self.preferred.map(|index| &self.cluster.endpoints[index]) else { return };
+        let is_its_failure = outcome_of_result(result).is_some_and(Outcome::is_failure);
+        let is_down = could_not_serve
+            && is_its_failure
+            && self.is_usual()
+            && self.cluster.has_better(self.selection, home, clock::now());
+        let is_lost = has_failed_trial
+            || is_down
+            || (failure == Failure::NotConnected && (is_its_failure || result.is_ok()));
+        self.has_lost_home.set(is_lost);
+        history.stays_home = !is_lost && history.attempts == 1;
+    }
+
+    /// Whether the service usually answers such a request promptly.
+    fn is_usual(&self) -> bool {
+        self.kind.is_some_and(|kind| self.cluster.live.is_usual(kind))
+    }
+
+    /// Chooses an endpoint, in this order: that of the session; an available one that was not tried; an available one that
+    /// was tried, if it was reachable; any endpoint, even an ejected or unhealthy one, since failing without an attempt
+    /// would be worse.
+    fn choose(
+        &self,
+        history: &AttemptHistory,
+        outgoing: &UpstreamRequest,
+        now: Mono,
+    ) -> Option<((usize, Admission), Choice)> {
         let tried = history.endpoints();
-        if let Some(chosen) = self.choose_available(tried, now) {
-            let is_preferred = tried.is_empty() && self.preferred == Some(chosen.0);
-            return Some((chosen, if is_preferred { Choice::Affinity } else { Choice::Balanced }));
+        let is_first_choice = tried.is_empty() || (history.stays_home && tried.len() == 1);
+        if let Some(index) = self.preferred.filter(|_| is_first_choice) {
+            let home = &self.cluster.endpoints[index];
+            return Some((
+                (index, home.admit(now).unwrap_or_else(|| home.force_admit(now))),
+                Choice::Affinity,
+            ));
+        }
+        if let Some(chosen) =
+            self.choose_trusted(tried, outgoing, now).or_else(|| self.choose_available(tried, now))
+        {
+            return Some((chosen, Choice::Balanced));
         }
         let repeat =
             if tried.is_empty() || history.last_unsent { None } else { self.choose_available(&[], now) };
@@ -219,17 +301,33 @@ impl RetryLoop<'_> {
         any.map(|chosen| (chosen, Choice::LastResort))
     }
 
+    /// Passes over endpoints in doubt, unless this attempt can test them at no risk, or no other request can.
+    #[inline]
+    fn choose_trusted(
+        &self,
+        tried: &[usize],
+        outgoing: &UpstreamRequest,
+        now: Mono,
+    ) -> Option<(usize, Admission)> {
+        let live = &self.cluster.live;
+        if tried.is_empty() && self.is_testable(outgoing) && self.is_usual() {
+            live.note_testable_request(now);
+            return None;
+        }
+        if self.cluster.endpoints.len() < 2 || self.key.is_some() || !live.has_testable_requests(now) {
+            return None;
+        }
+        let rng = &mut *self.downstream.worker.rng.borrow_mut();
+        let is_trusted = |one: &Endpoint| !one.live.track_record().is_in_doubt(now);
+        self.cluster.admit_if(self.selection, tried, None, now, rng, is_trusted)
+    }
+
     fn choose_any(&self, tried: &[usize], now: Mono) -> Option<(usize, Admission)> {
         let rng = &mut *self.downstream.worker.rng.borrow_mut();
         self.cluster.admit_any(self.selection, tried, now, rng)
     }
 
     fn choose_available(&self, tried: &[usize], now: Mono) -> Option<(usize, Admission)> {
-        if let Some(index) = self.preferred.filter(|_| tried.is_empty())
-            && let Some(admission) = self.cluster.endpoints[index].admit(now)
-        {
-            return Some((index, admission));
-        }
         let rng = &mut *self.downstream.worker.rng.borrow_mut();
         self.cluster.admit(self.selection, tried, self.key, now, rng)
     }
@@ -271,51 +369,67 @@ impl RetryLoop<'_> {
         probe.map_or_else(ProxyError::no_endpoint, |at| ProxyError::circuit_open(at.since(now)))
     }
 
-    /// Makes one attempt and records its result for the endpoint.
+    /// Makes one attempt and tells its endpoint how far it got. The body of the response settles a success.
     async fn try_endpoint(
         &self,
         (index, mut admission): (usize, Admission),
         outgoing: &mut UpstreamRequest,
         deadline: &mut Deadline,
+        trial: &mut Trial,
         started: Mono,
     ) -> AttemptResult {
-        let endpoint = &self.cluster.endpoints[index];
-        let pool = self.downstream.worker.pools.for_endpoint(endpoint, self.cluster);
-        let waiting = Waiting::begin(endpoint, outgoing, started);
-        let result = attempt::run(&pool, self.cluster, outgoing, deadline, started).await;
-        match result {
-            Ok(mut upstream) => {
-                let now = upstream.head_received_at;
-                let outcome = self.outcome_of(&upstream);
-                waiting.end_with_response(upstream.response.status(), outcome, now);
-                if let Some(outcome) = outcome {
-                    if !outcome.is_failure() {
-                        self.cluster.live.observe_latency(now.since(upstream.started), now);
-                    }
-                    if self.grpc && attempt_outcome::has_status_in_trailers(&upstream) {
-                        admission.on_response_head(now);
-                    } else {
-                        admission.record_outcome(outcome, retry_after(&upstream), now);
-                    }
+        let pool = self.downstream.worker.pools.for_endpoint(&self.cluster.endpoints[index], self.cluster);
+        admission.send(self.kind);
+        let result = {
+            let mut work = pin!(attempt::run(&pool, self.cluster, outgoing, deadline, started));
+            poll_fn(|cx| match work.as_mut().poll(cx) {
+                Poll::Pending if self.gives_up(trial, (&pool, &admission), started, cx) => {
+                    Poll::Ready(Err(ProxyError::timeout(Expired::Try)))
                 }
-                upstream.admission = Some(admission);
-                Ok(upstream)
-            }
+                polled => polled,
+            })
+            .await
+        };
+        let mut upstream = match result {
+            Ok(upstream) => upstream,
             Err(error) => {
-                let now = clock::now();
-                waiting.end_with_error(&error, deadline, now);
-                let is_caller_deadline = error.is_caller_deadline();
-                let deadline_outcome =
-                    || if is_caller_deadline { self.deadline_outcome(now.since(started)) } else { None };
-                // A client that does not send its complete body is not the endpoint's fault; otherwise a few such
-                // clients could open its circuit for everyone.
-                if !deadline.waits_for_client()
-                    && let Some(outcome) = error.outcome().or_else(deadline_outcome)
-                {
-                    admission.record_outcome(outcome, None, now);
-                }
-                Err(error)
+                self.record_error(admission, &error, deadline, started);
+                return Err(error);
             }
+        };
+        let now = upstream.head_received_at;
+        upstream.outcome = self.outcome_of(&upstream);
+        match upstream.outcome {
+            // The endpoint's sidecar reports that our deadline has expired. Without an outcome, the attempt is given up.
+            None => return Ok(upstream),
+            Some(Outcome::LocalOrigin) => admission.on_timeout(now),
+            Some(outcome) => {
+                if !outcome.is_failure() {
+                    self.cluster.live.observe_latency(now.since(upstream.started), now);
+                }
+                admission.on_head(upstream.response.status(), outcome, retry_after(&upstream), now);
+            }
+        }
+        if upstream.outcome == Some(Outcome::Success) && Self::holds(trial, &upstream, &admission) {
+            boxed(|| self.hold(trial, upstream.response.body_mut(), &mut admission)).await;
+            if trial.has_failed {
+                return Err(ProxyError::broken_response("the response did not end".into()));
+            }
+        }
+        upstream.admission = Some(admission);
+        Ok(upstream)
+    }
+
+    fn record_error(&self, mut admission: Admission, error: &ProxyError, deadline: &Deadline, started: Mono) {
+        let now = clock::now();
+        if deadline.waits_for_client() {
+            // A client that does not send its complete body is not the endpoint's fault; otherwise a few such clients
+            // could open its circuit for everyone.
+            admission.withdraw(now);
+        } else if !error.is_caller_deadline() {
+            attempt_outcome::record_error(admission, error, now);
+        } else if self.deadline_outcome(now.since(started)).is_some() {
+            admission.on_timeout(now);
         }
     }
 
@@ -433,8 +547,9 @@ impl RetryLoop<'_> {
             (in_progress.outgoing.fork(), in_progress.deadline.fork());
         let threshold = live.latency(hedge.percentile, started);
         let delay = threshold.unwrap_or_default().max(hedge.min_delay);
-        let mut first =
-            pin!(self.try_endpoint((index, admission), in_progress.outgoing, in_progress.deadline, started));
+        let (first_trial, second_trial) = (&mut Trial::default(), &mut Trial::default());
+        let (outgoing, deadline) = (&mut *in_progress.outgoing, &mut *in_progress.deadline);
+        let mut first = pin!(self.try_endpoint((index, admission), outgoing, deadline, first_trial, started));
         if let Ok(result) = tokio::time::timeout(delay, first.as_mut()).await {
             return (index, result);
         }
@@ -448,8 +563,13 @@ impl RetryLoop<'_> {
         let _retrying = live.begin_retry();
         let started = clock::now();
         hedge_request.trace = in_progress.record.begin_attempt(self.cluster, &endpoints[other], started);
-        let mut second =
-            pin!(self.try_endpoint((other, admission), &mut hedge_request, &mut hedge_deadline, started));
+        let mut second = pin!(self.try_endpoint(
+            (other, admission),
+            &mut hedge_request,
+            &mut hedge_deadline,
+            second_trial,
+            started
+        ));
         let is_good = |result: &AttemptResult| matches!(result, Ok(upstream) if classify(upstream, self.grpc).is_none());
         let (winner, result) = tokio::select! {
             biased;
@@ -471,9 +591,10 @@ impl RetryLoop<'_> {
         (winner, result)
     }
 
-    /// Whether the request can be sent twice at the same time: it has no body, and may be processed twice.
+    /// Whether the request can be sent twice at the same time: it has no body and no session, and may be processed twice.
     fn can_hedge(&self, outgoing: &UpstreamRequest) -> bool {
         outgoing.may_retry
+            && self.preferred.is_none()
             && outgoing.upgrade.is_none()
             && matches!(outgoing.body, Some(RequestBody::Empty))
             && self.policy.may_process_twice(self.effective_method(outgoing))
@@ -486,4 +607,9 @@ impl RetryLoop<'_> {
         let is_deduplicated = self.policy.retry_non_idempotent == NonIdempotent::WithKey && has_key();
         if is_deduplicated { &Method::PUT } else { &outgoing.method }
     }
+}
+
+/// Returns what the result of an attempt says about its endpoint so far.
+fn outcome_of_result(result: &AttemptResult) -> Option<Outcome> {
+    result.as_ref().map_or_else(ProxyError::outcome, |upstream| upstream.outcome)
 }

@@ -33,6 +33,7 @@ use crate::message::{
     spelling,
     upgrade::Upgrade,
 };
+use outrigger_policy::classify::Outcome;
 use outrigger_rt::{boxed, clock};
 use outrigger_snapshot::{Admission, Cluster, Protocol, UpstreamTls, listeners::message::HeaderCase};
 use outrigger_telemetry::trace::NextHop;
@@ -86,6 +87,8 @@ pub(crate) struct UpstreamResponse {
     /// Set if the request asked for an upgrade.
     pub(crate) tunnel: Option<TunnelTransport>,
     pub(crate) admission: Option<Admission>,
+    /// What its head says about the endpoint; `None` if nothing, or if it was not judged yet.
+    pub(crate) outcome: Option<Outcome>,
     /// Start of the attempt.
     pub(crate) started: Mono,
     /// When the request was passed to the connection.
@@ -229,6 +232,7 @@ pub(crate) async fn run_http1(
         lease: Lease::Http1(lease),
         tunnel,
         admission: None,
+        outcome: None,
         started,
         request_sent_at,
         head_received_at: clock::now(),
@@ -294,6 +298,7 @@ async fn run_http2(
         lease: Lease::Http2(lease),
         tunnel: None,
         admission: None,
+        outcome: None,
         started,
         request_sent_at,
         head_received_at: clock::now(),

@@ -47,7 +47,7 @@ const MAX_HEADER_LIST: u32 =
 const PING_INTERVAL: Duration = Duration::from_secs(330);
 /// Interval of PINGs to the sidecar of an endpoint, which permits them. Many requests share its connection, and all of
 /// them wait if the network path is lost.
-const MESH_PING_INTERVAL: Duration = Duration::from_secs(10);
+const MESH_PING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Why a request has no response head.
 #[derive(Debug, thiserror::Error)]
@@ -212,6 +212,11 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
+    /// Whether a PING is not acknowledged yet.
+    pub(crate) fn awaits_pong(&self) -> bool {
+        self.monitor.awaits_pong()
+    }
+
     /// Drives the connection. Completes when it has closed. PINGs are only sent while there are requests.
     pub(crate) fn poll(
         &mut self,

@@ -99,9 +99,18 @@ impl Versions {
         }
     }
 
-    /// The version that serves a request that is meant for `intended`: the first with an available endpoint, or else
-    /// with any.
-    pub fn serving(&self, cluster: &Cluster, intended: Version, now: Mono) -> Version {
+    /// The version that serves a request that is meant for `intended`: that one if it holds the `session`, or else the
+    /// first with an available endpoint, or else with any.
+    pub fn serving(
+        &self,
+        cluster: &Cluster,
+        intended: Version,
+        session: Option<SessionId>,
+        now: Mono,
+    ) -> Version {
+        if session.is_some_and(|id| cluster.find_session(self.selection(intended), id, now).is_some()) {
+            return intended;
+        }
         let order = intended.order().into_iter();
         let available = order.clone().find(|one| cluster.has_available(self.selection(*one), now));
         let existing = || order.clone().find(|one| !cluster.selection(self.selection(*one)).is_empty());

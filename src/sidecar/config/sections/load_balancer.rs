@@ -1,9 +1,11 @@
 //! `load_balancer`, with what else decides about the endpoint for a request: tags and subsets, zones, session affinity.
 
+use std::sync::Arc;
+
 use serde_json::{Map, Value, json};
 
 use crate::{
-    codec::{Codec, Count, FLAG, LIMIT, Optional, Plain},
+    codec::{Codec, Count, FLAG, LIMIT, Optional, Plain, Words},
     codes, defaults,
     fields::{AllowMissing, Fields, named_entries},
     form,
@@ -14,7 +16,7 @@ use crate::{
     value,
 };
 use outrigger_policy::{
-    affinity::AffinityParams,
+    affinity::{AffinityParams, SameSite},
     balance::{BalanceParams, HashOn, Hashing},
     locality::ZoneParams,
 };
@@ -199,10 +201,7 @@ pub(crate) const FALLBACKS: [(&str, SubsetFallback); 2] =
 /// `zones`; nothing is inherited if it is set.
 pub(crate) const ZONE_ROUTING: Plain<ZoneParams> = Plain { read: zones, show: show_zones };
 /// `session_affinity`.
-pub(super) const AFFINITY: Plain<AffinityParams> = Plain {
-    read: affinity,
-    show: |AffinityParams { cookie, ttl, path }| json!({ "cookie": &**cookie, "ttl": LIMIT.show(ttl), "path": &**path }),
-};
+pub(super) const AFFINITY: Plain<AffinityParams> = Plain { read: affinity, show: show_affinity };
 /// A mapping of tag names to values.
 pub(super) const TAGS: Plain<Tags> = Plain { read: tags, show: |tags| json_mapping(tags.iter()) };
 /// Tags that endpoints must have; at least one.
@@ -286,7 +285,39 @@ keys! {
         "cookie"; aliases ["name", "cookie_name"],
         "ttl"; aliases ["max_age"],
         "path",
+        "domain",
+        "same_site",
+        "secure",
+        "http_only",
     }
+}
+
+const SAME_SITE: Words<SameSite> =
+    Words(&[("lax", SameSite::Lax), ("strict", SameSite::Strict), ("none", SameSite::None)]);
+
+fn show_affinity(params: &AffinityParams) -> Value {
+    let AffinityParams { cookie, ttl, path, domain, same_site, secure, http_only } = params;
+    // Older releases read what is shown here, so the keys that they lack appear only if they are set.
+    without_nulls(json!({
+        "cookie": &**cookie,
+        "ttl": LIMIT.show(ttl),
+        "path": &**path,
+        "domain": domain.as_deref(),
+        "same_site": (*same_site != SameSite::Lax).then(|| SAME_SITE.show(same_site)),
+        "secure": secure,
+        "http_only": (!http_only).then_some(false),
+    }))
+}
+
+fn cookie_domain(node: &Node, report: &mut Report) -> Option<Option<Arc<str>>> {
+    let domain = value::text(node, report)?;
+    if domain.is_empty() || !domain.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-".contains(&byte))
+    {
+        return error(codes::MALFORMED, node.span, "the domain of a cookie must be a host name")
+            .help("write a name such as `shop.example`, without a port")
+            .fail(report);
+    }
+    Some(Some(domain.into()))
 }
 
 fn affinity(node: &Node, report: &mut Report) -> Option<AffinityParams> {
@@ -303,8 +334,26 @@ fn affinity(node: &Node, report: &mut Report) -> Option<AffinityParams> {
             .label("`;` ends the attribute")
             .fail(report);
     }
-    let ttl = fields.value("ttl", &LIMIT, None, report);
-    Some(AffinityParams { cookie: name.into(), ttl, path: path.into() })
+    let params = AffinityParams {
+        ttl: fields.value("ttl", &LIMIT, None, report),
+        path: path.into(),
+        domain: fields.or("domain", None, report, cookie_domain),
+        same_site: fields.value("same_site", &SAME_SITE, SameSite::Lax, report),
+        secure: fields.or("secure", None, report, |node, report| value::flag(node, report).map(Some)),
+        http_only: fields.value("http_only", &FLAG, true, report),
+        ..AffinityParams::named(name)
+    };
+    if params.secure == Some(false) && params.needs_secure() {
+        return error(
+            codes::MALFORMED,
+            fields.span_of("secure"),
+            "browsers reject this cookie unless it is secure",
+        )
+        .label("`same_site: none` and names that begin with `__Secure-` or `__Host-` need it")
+        .help("remove `secure: false`")
+        .fail(report);
+    }
+    Some(params)
 }
 
 fn show_zones(zones: &ZoneParams) -> Value {

@@ -141,7 +141,7 @@ fn describe_forward(
         }
         let forwarded = Forwarded { head: Head::of(&head), caller: None, withheld };
         let cluster = &forward.destinations[way.destination].cluster;
-        let candidates = request.candidates(cluster, way.selection, clock::now());
+        let candidates = request.candidates(forward, cluster, way.selection, clock::now());
         service::describe_endpoints(local, cluster, way.selection, &candidates, answer);
         service::add_hops(local, (cluster, &name), &candidates, &forwarded, answer);
         answer.depth -= 1;

@@ -102,6 +102,11 @@ impl Monitor {
         }
     }
 
+    /// Whether a PING is not acknowledged yet.
+    pub(crate) fn awaits_pong(&self) -> bool {
+        self.ping_sent.is_some()
+    }
+
     /// Must be called after each poll of the connection, in which the peer may have acknowledged a smaller window.
     pub(crate) fn after_poll(&self) {
         // Not after each poll: h2 wakes the driver for windows of ended streams, which it never renews.

@@ -25,7 +25,6 @@ use outrigger_net::{
 };
 use outrigger_policy::{
     balance::{HashOn, Hashing, hash_key},
-    classify::Outcome,
     route::RequestView,
 };
 use outrigger_rt::clock;
@@ -409,7 +408,7 @@ pub(crate) async fn connect(
             .await
         {
             Ok(stream) => {
-                admission.record_outcome(Outcome::Success, None, clock::now());
+                admission.on_connected(clock::now());
                 return Ok((stream, admission));
             }
             Err(error) if error.reason == HTTP_ONLY => {
@@ -417,7 +416,7 @@ pub(crate) async fn connect(
             }
             Err(error) => {
                 tracing::debug!(service = %cluster.params.name, endpoint = %endpoint.label, %error, "cannot connect to endpoint");
-                admission.record_outcome(Outcome::LocalOrigin, None, clock::now());
+                admission.on_failure(clock::now());
                 last_failure = ConnectFailure { result: TcpResult::UpstreamConnect, reason: error.reason };
             }
         }

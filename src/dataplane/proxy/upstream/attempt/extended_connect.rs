@@ -89,6 +89,7 @@ pub(crate) async fn run(
         lease: Lease::Http2(lease),
         tunnel,
         admission: None,
+        outcome: None,
         started,
         request_sent_at,
         head_received_at: clock::now(),

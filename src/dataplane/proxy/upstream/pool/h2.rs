@@ -19,7 +19,11 @@ use tokio::{
 
 use super::{ConnectionOptions, EndpointPool, PeerExpiry};
 use crate::{
-    message::{error::ProxyError, lifeline::Tethered, waker::WakerSlot},
+    message::{
+        error::ProxyError,
+        lifeline::{Lifeline, Tethered},
+        waker::WakerSlot,
+    },
     upstream::{
         gauge::{ConnectionGauge, GaugeGuard},
         http2_client::{self, STREAM_LIMIT_UNKNOWN, Sender},
@@ -82,6 +86,9 @@ struct SharedState {
     /// Whether the pool has dropped it, so that no requests will follow.
     is_retired: Cell<bool>,
     driver: WakerSlot,
+    line: Rc<Lifeline>,
+    /// Since when a PING has been unanswered, and nothing else was received either.
+    silent_since: Cell<Option<Mono>>,
 }
 
 struct Connection {
@@ -156,6 +163,20 @@ pub(super) fn sweep(pool: &Rc<EndpointPool>, now: Mono, idle_timeout: Duration) 
 impl H2Pool {
     pub(super) fn is_empty(&self) -> bool {
         self.streams.get() == 0 && self.connections.borrow().is_empty()
+    }
+
+    /// Returns the connections that have ignored a PING for `time`.
+    pub(super) fn silent(&self, time: Duration, now: Mono) -> Vec<Rc<Lifeline>> {
+        let is_silent = |shared: &&SharedState| {
+            !shared.is_closed.get() && shared.silent_since.get().is_some_and(|since| now.since(since) >= time)
+        };
+        let connections = self.connections.borrow();
+        connections
+            .iter()
+            .map(|one| &*one.shared)
+            .filter(is_silent)
+            .map(|shared| Rc::clone(&shared.line))
+            .collect()
     }
 
     /// Returns a connection with a free stream. A silent or congested one is used only if no other may be opened.
@@ -392,10 +413,11 @@ async fn open(
 ) -> Result<H2Lease, ProxyError> {
     let epoch = cluster.tls.epoch();
     let to_sidecar = matches!(cluster.tls, UpstreamTls::Mesh(_));
+    let line = pool.lifeline();
     let opened = match pool.dial(cluster, Alpn::Http2, connect_timeout).await {
         Ok(stream) => {
             let peer_expiry = PeerExpiry::of(&stream, cluster);
-            let stream = Tethered::new(stream, pool.lifeline());
+            let stream = Tethered::new(stream, Rc::clone(&line));
             let started = http2_client::connect(stream, Rc::clone(&pool.flows), to_sidecar).await;
             started.map(|started| (started, peer_expiry)).map_err(ProxyError::handshake)
         }
@@ -405,7 +427,7 @@ async fn open(
     let ((sender, driver), peer_expiry) = opened?;
     let gauge = Rc::new(ConnectionGauge::new(&pool.metrics, ConnectionProtocol::Http2));
     let shared =
-        Rc::new(SharedState { max_streams: Cell::new(STREAM_LIMIT_UNKNOWN), ..SharedState::default() });
+        Rc::new(SharedState { max_streams: Cell::new(STREAM_LIMIT_UNKNOWN), line, ..SharedState::default() });
     tokio::task::spawn_local(drive(driver, Rc::clone(&shared), Rc::downgrade(pool), Rc::clone(&gauge)));
     let now = clock::now();
     let connection = Rc::new(Connection {
@@ -439,7 +461,10 @@ async fn drive(
             // The connection closes after the requests in progress.
             driver.requests = None;
         }
+        let reads = shared.line.reads.get();
         let polled = driver.poll(cx, || shared.streams.get() > 0);
+        let since = shared.silent_since.get().filter(|_| shared.line.reads.get() == reads);
+        shared.silent_since.set(driver.awaits_pong().then(|| since.unwrap_or_else(clock::now)));
         let Some(requests) = &mut driver.requests else { return polled };
         let is_closing = polled.is_ready() || matches!(requests.poll_ready(cx), Poll::Ready(Err(_)));
         let just_closed = is_closing && !shared.is_closed.replace(true);

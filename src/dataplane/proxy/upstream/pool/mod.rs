@@ -16,7 +16,12 @@ use rustc_hash::FxHashMap;
 use tokio::io::AsyncWriteExt;
 
 use super::sidecar_tunnel::{self, ForwardError, ForwardOutcome, ForwardResult, HTTP_ONLY};
-use crate::message::{error::ProxyError, http1::Settings, lifeline::Lifeline, stall_watchdog::StallWatchdog};
+use crate::message::{
+    error::{ProxyError, is_own_shortage},
+    http1::Settings,
+    lifeline::Lifeline,
+    stall_watchdog::StallWatchdog,
+};
 use outrigger_identity::{Alpn, TlsRefusal};
 use outrigger_net::{
     DialError, Stream, dial, dial_as_remote, dial_happy_eyeballs,
@@ -94,10 +99,12 @@ impl Pools {
             if !Arc::ptr_eq(&pool.endpoint.borrow(), endpoint) {
                 pool.endpoint.replace(Arc::clone(endpoint));
                 pool.tls.replace(cluster.tls.clone());
+                pool.lifelines.has_alternatives.set(cluster.endpoints.len() > 1);
             }
             return Rc::clone(pool);
         }
         let pool = Rc::new(EndpointPool::new(Arc::clone(endpoint), cluster, self));
+        pool.lifelines.has_alternatives.set(cluster.endpoints.len() > 1);
         self.endpoints.borrow_mut().insert(id, Rc::clone(&pool));
         pool
     }
@@ -122,9 +129,7 @@ impl Pools {
             pool.h1.sweep(now, idle_timeout, pool.epoch());
             h2::sweep(pool, now, idle_timeout);
             let is_empty = pool.h1.is_empty() && pool.h2.is_empty() && !pool.has_mtls_in_flight();
-            !((is_retired || is_unused)
-                && is_empty
-                && pool.lifelines.as_ref().is_none_or(vanished::Lifelines::is_empty))
+            !((is_retired || is_unused) && is_empty && pool.lifelines.is_empty())
         });
     }
 
@@ -136,9 +141,9 @@ impl Pools {
         }
     }
 
-    /// Ends the connections to members that have vanished.
-    pub(crate) fn check_members(&self, now: Mono) {
-        self.endpoints.borrow().values().for_each(|pool| vanished::check(pool, now));
+    /// Looks for endpoints whose machine has vanished. Returns whether waiting requests must be woken for one.
+    pub(crate) fn check_members(&self, now: Mono) -> bool {
+        self.endpoints.borrow().values().filter(|pool| vanished::check(pool, now)).count() > 0
     }
 }
 
@@ -165,8 +170,8 @@ pub(crate) struct EndpointPool {
     tls_failure: Cell<Option<TlsRefusal>>,
     /// Whether the endpoint accepted an HTTP/2 connection but never sent SETTINGS.
     lacks_http2: Cell<bool>,
-    /// `None` unless the endpoint is a member of the mesh.
-    lifelines: Option<vanished::Lifelines>,
+    is_member: bool,
+    lifelines: vanished::Lifelines,
     h1: h1::H1Pool,
     h2: h2::H2Pool,
 }
@@ -177,7 +182,8 @@ impl EndpointPool {
             endpoint: RefCell::new(endpoint),
             workers: pools.workers,
             idle_timeout: Cell::default(),
-            lifelines: (cluster.params.source == EndpointSource::Mesh).then(vanished::Lifelines::default),
+            is_member: cluster.params.source == EndpointSource::Mesh,
+            lifelines: vanished::Lifelines::default(),
             h1: h1::H1Pool::default(),
             h2: h2::H2Pool::default(),
             flows: Rc::clone(&pools.flows),
@@ -233,8 +239,14 @@ impl EndpointPool {
     /// Returns the lifeline for a new connection.
     pub(crate) fn lifeline(&self) -> Rc<Lifeline> {
         let line = Rc::default();
-        self.lifelines.iter().for_each(|lifelines| lifelines.add(&line));
+        self.lifelines.add(&line);
         line
+    }
+
+    /// Whether the machine of the endpoint has given no sign of life to a probe that began after `time`.
+    #[inline]
+    pub(crate) fn was_lost_after(&self, time: Mono) -> bool {
+        self.lifelines.was_lost_after(time)
     }
 
     /// Whether the endpoint was found not to support HTTP/2.
@@ -302,10 +314,12 @@ impl EndpointPool {
             Err(error) => Err(error),
         };
         let elapsed = clock::now().since(started);
+        let is_own_shortage = dialed.as_ref().is_err_and(is_own_shortage);
         let record = |result: ConnectResult, elapsed| {
             self.metrics.record_connect(result, elapsed);
             match result {
                 ConnectResult::Ok => endpoint.live.on_connected(),
+                _ if is_own_shortage => {}
                 _ => endpoint.live.on_connect_failure(),
             }
         };

@@ -1,5 +1,6 @@
-//! Ends the connections to a member that has vanished. Gossip alone does not decide that: a member that is dead or has
-//! left may still finish its requests. So its machine is asked for a new connection, and any reply is a sign of life.
+//! Finds endpoints whose machine has vanished, and ends their connections. Neither silence nor gossip alone decides that: an
+//! endpoint that is slow, dead or has left may still finish its requests. So its machine is asked for a new connection, and
+//! any reply is a sign of life.
 
 use std::{
     cell::{Cell, RefCell},
@@ -16,6 +17,7 @@ use outrigger_net::{
     DialError, dial,
     tls::{self, TlsTarget},
 };
+use outrigger_policy::usual::PROMPT;
 use outrigger_snapshot::UpstreamTls;
 use outrigger_types::Mono;
 
@@ -24,11 +26,25 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(1250);
 /// From the start of one probe to the next.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// All connections of a worker to one member of the mesh.
+/// The same after a sign of life, if only the silence of the endpoint has raised the doubt.
+const PROBE_PAUSE: Duration = Duration::from_secs(10);
+/// The connections to a sidecar are closed after probes have failed for this long. TCP gets over a shorter outage.
+const SIDECAR_GRACE: Duration = Duration::from_secs(8);
+/// The same for the only endpoint, and for other servers: one with a full backlog ignores new connections, too, but
+/// finishes its requests.
+const LONG_GRACE: Duration = Duration::from_secs(60);
+
+/// All connections of a worker to one endpoint.
 #[derive(Default)]
 pub(super) struct Lifelines {
     lines: RefCell<Vec<Weak<Lifeline>>>,
-    next_probe: Cell<Mono>,
+    /// Whether the service has other endpoints.
+    pub(super) has_alternatives: Cell<bool>,
+    last_probe: Cell<Mono>,
+    /// When the first and the last of the probes in a row have failed.
+    lost: Cell<Option<(Mono, Mono)>>,
+    /// Whether a probe has failed since the last check.
+    has_news: Cell<bool>,
 }
 
 impl Lifelines {
@@ -46,39 +62,88 @@ impl Lifelines {
     pub(super) fn is_empty(&self) -> bool {
         self.lines.borrow().iter().all(|line| line.strong_count() == 0)
     }
+
+    /// Whether the machine has given no sign of life to a probe that began after `time`.
+    #[inline]
+    pub(super) fn was_lost_after(&self, time: Mono) -> bool {
+        self.lost.get().is_some_and(|(_, last)| last >= time)
+    }
 }
 
-/// Probes the endpoint if the mesh has given it up while requests are in progress.
+/// Probes the endpoint if requests are in progress, and it is silent or the mesh has given it up. Returns whether a probe has
+/// failed since the last call.
 #[expect(
     clippy::disallowed_methods,
     reason = "one per endpoint at a time on the worker's runtime, with a timeout"
 )]
-pub(super) fn check(pool: &Rc<EndpointPool>, now: Mono) {
-    let Some(lifelines) = &pool.lifelines else { return };
-    let live = &pool.endpoint.borrow().live;
-    let is_doubted = (live.is_retired() || live.is_dead()) && live.in_flight() > 0;
-    if !is_doubted || now < lifelines.next_probe.get() || lifelines.is_empty() {
-        return;
+pub(super) fn check(pool: &Rc<EndpointPool>, now: Mono) -> bool {
+    let (lifelines, live) = (&pool.lifelines, &pool.endpoint.borrow().live);
+    let has_news = lifelines.has_news.take();
+    if live.in_flight() == 0 {
+        lifelines.lost.set(None);
+        return false;
     }
-    lifelines.next_probe.set(now.after(PROBE_INTERVAL));
-    let lines = lifelines.lines.borrow().clone();
-    lines.iter().filter_map(Weak::upgrade).for_each(|line| line.has_received.set(false));
-    let pool = Rc::clone(pool);
-    tokio::task::spawn_local(async move {
-        if tokio::time::timeout(PROBE_TIMEOUT, replies(&pool)).await == Ok(true) {
-            return;
-        }
-        let silent: Vec<_> =
-            lines.iter().filter_map(Weak::upgrade).filter(|line| !line.has_received.get()).collect();
-        if !silent.is_empty() {
-            let endpoint = pool.endpoint.borrow();
-            tracing::warn!(
-                service = %endpoint.service, endpoint = %endpoint.label, connections = silent.len(),
-                "closing connections: the member is gone, and its machine does not respond"
-            );
-            silent.iter().for_each(|line| line.cut());
-        }
-    });
+    let is_given_up = pool.is_member && (live.is_retired() || live.is_dead());
+    let (unanswered, silence) = live.track_record().silence(now);
+    let is_silent = unanswered > 0 && silence >= PROMPT && lifelines.has_alternatives.get();
+    let pause = if is_given_up
+        || lifelines.lost.get().is_some()
+        || (is_sidecar(pool) && !pool.h2.silent(PROMPT, now).is_empty())
+    {
+        PROBE_INTERVAL
+    } else if is_silent {
+        PROBE_PAUSE
+    } else {
+        return has_news;
+    };
+    let last_probe = lifelines.last_probe.get();
+    if (last_probe == Mono::ZERO || now.since(last_probe) >= pause) && !lifelines.is_empty() {
+        lifelines.last_probe.set(now);
+        tokio::task::spawn_local(probe(Rc::clone(pool), is_given_up, now));
+    }
+    has_news
+}
+
+async fn probe(pool: Rc<EndpointPool>, is_given_up: bool, started: Mono) {
+    let lifelines = &pool.lifelines;
+    let with_reads = |line: &Weak<Lifeline>| Some((Weak::clone(line), line.upgrade()?.reads.get()));
+    let lines: Vec<_> = lifelines.lines.borrow().iter().filter_map(with_reads).collect();
+    let has_replied = tokio::time::timeout(PROBE_TIMEOUT, replies(&pool)).await == Ok(true);
+    if has_replied && is_sidecar(&pool) {
+        // A sidecar that takes new connections also answers PINGs. So the network has forgotten these connections.
+        cut(&pool, &pool.h2.silent(SIDECAR_GRACE, started), "the endpoint responds only on new ones");
+    }
+    let open = || lines.iter().filter_map(|(line, reads)| Some((line.upgrade()?, *reads)));
+    let has_heard = open().any(|(line, reads)| line.reads.get() != reads);
+    if has_replied || (has_heard && !is_given_up) {
+        return lifelines.lost.set(None);
+    }
+    let since = lifelines.lost.get().map_or(started, |(since, _)| since);
+    if !has_heard {
+        lifelines.lost.set(Some((since, started)));
+        lifelines.has_news.set(true);
+    }
+    let silent: Vec<_> =
+        open().filter(|(line, reads)| line.reads.get() == *reads).map(|(line, _)| line).collect();
+    let grace =
+        if is_sidecar(&pool) && lifelines.has_alternatives.get() { SIDECAR_GRACE } else { LONG_GRACE };
+    if is_given_up {
+        cut(&pool, &silent, "the member is gone, and its machine does not respond");
+    } else if started.since(since) >= grace {
+        cut(&pool, &silent, "the machine of the endpoint does not respond");
+    }
+}
+
+fn is_sidecar(pool: &EndpointPool) -> bool {
+    matches!(*pool.tls.borrow(), UpstreamTls::Mesh(_))
+}
+
+fn cut(pool: &EndpointPool, lines: &[Rc<Lifeline>], cause: &str) {
+    if !lines.is_empty() {
+        let endpoint = pool.endpoint.borrow();
+        tracing::warn!(service = %endpoint.service, endpoint = %endpoint.label, connections = lines.len(), "closing connections: {cause}");
+        lines.iter().for_each(|line| line.cut());
+    }
 }
 
 /// Whether the endpoint accepts or refuses a connection. With mutual TLS its sidecar has to run, not only its kernel.

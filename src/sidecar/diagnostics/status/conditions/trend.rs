@@ -58,7 +58,7 @@ pub(super) struct Counts {
     pub(super) failures: u64,
     /// Cancelled attempts. They are not part of `attempts`, because their outcome is unknown.
     pub(super) cancelled: u64,
-    /// Attempts whose response broke off or stalled. They are not part of `failures`.
+    /// Attempts whose response broke off or stalled. Those whose client gave up are not part of `failures`.
     pub(super) broken_off: u64,
     /// Requests that were served, failed, were denied, limited and cancelled. The counters wrap.
     results: [u32; 5],
@@ -72,7 +72,10 @@ impl Counts {
         let failures =
             [Outcome::ServerError, Outcome::GatewayError, Outcome::LocalOrigin].map(sum).iter().sum();
         Self {
-            attempts: failures + sum(Outcome::Success) + sum(Outcome::Throttled),
+            attempts: failures
+                + sum(Outcome::Success)
+                + sum(Outcome::Throttled)
+                + cluster.live.cancelled_after_head(),
             failures,
             cancelled: cluster.live.cancelled(),
             broken_off: cluster

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use rustc_hash::FxHashMap;
 
-use outrigger_snapshot::{Endpoint, EndpointId, MeshSnapshot, WaitReading};
+use outrigger_policy::usual::PROMPT;
+use outrigger_snapshot::{Endpoint, EndpointId, MeshSnapshot, WaitReading, Waits};
 use outrigger_types::{Mono, counted, short_duration};
 
 /// What is wrong with an endpoint.
@@ -51,6 +52,9 @@ impl Trouble {
             Self::Failing { attempts, status: 0 } => {
                 format!("is failing: its last {attempts} requests got no response")
             }
+            Self::Failing { attempts, status: Waits::BROKEN_OFF } => {
+                format!("is failing: its last {attempts} requests failed, and the last response broke off")
+            }
             Self::Failing { attempts, status: 200 } => {
                 format!("is failing: its last {attempts} calls got a gRPC error")
             }
@@ -82,8 +86,7 @@ impl Troubles {
         for cluster in snapshot.all_clusters().filter(|cluster| cluster.live.was_used()) {
             let readings: Vec<_> =
                 cluster.endpoints.iter().map(|one| (&one.live, one.live.waits().read())).collect();
-            let pace =
-                Pace::of(readings.iter().map(|(live, reading)| (reading, live.latency().latency(now))));
+            let pace = Pace::of(readings.iter().map(|(live, reading)| (reading, live.track_record().mean())));
             let memory = if readings.len() > 1 { AVOIDED_MEMORY } else { MEMORY };
             for (live, mut reading) in readings {
                 if now.since(reading.given_up_at) > memory {
@@ -94,7 +97,8 @@ impl Troubles {
                 if reading.waiting > 0 || reading.given_up > 0 {
                     self.owing_since.insert(live.id(), owing);
                 }
-                let found = silent(&reading, now.since(owing)).map(|trouble| (trouble, owing));
+                let (usual, _) = live.track_record().silence(now);
+                let found = silent(&reading, usual > 0, now.since(owing)).map(|trouble| (trouble, owing));
                 let found = found.or_else(|| Some((stalled(&reading, now)?, reading.owing_since)));
                 if let Some((trouble, since)) = found.or_else(|| Some((worse(&reading, pace?, now)?, now))) {
                     self.found.insert(
@@ -117,8 +121,8 @@ impl Troubles {
 struct Pace {
     /// The lower median of their last latencies.
     latency: Duration,
-    /// The lower median of their recent peaks. A service with slow paths has them at every endpoint.
-    peak: Duration,
+    /// The lower median of their mean latencies. A service with slow paths has a high one at every endpoint.
+    mean: Duration,
     responded_at: Mono,
 }
 
@@ -130,16 +134,21 @@ impl Pace {
         let median = |mut all: Vec<Duration>| *all.select_nth_unstable((working.len() - 1) / 2).1;
         Some(Self {
             latency: median(working.iter().map(|(one, _)| one.latency).collect()),
-            peak: median(working.iter().map(|(_, peak)| peak.unwrap_or_default()).collect()),
+            mean: median(working.iter().map(|(_, mean)| mean.unwrap_or_default()).collect()),
             responded_at,
         })
     }
 }
 
-fn silent(reading: &WaitReading, silence: Duration) -> Option<Trouble> {
+/// `has_usual` says that the service usually answers one of the requests promptly. Otherwise they may be long polls, as
+/// long as no client gives up.
+fn silent(reading: &WaitReading, has_usual: bool, silence: Duration) -> Option<Trouble> {
     let WaitReading { waiting: stuck, given_up, .. } = *reading;
-    // An endpoint whose last response took long, such as that to a long poll, gets more time.
-    let patience = MIN_SILENCE.max(reading.latency.saturating_mul(2));
+    let patience = match (has_usual, given_up) {
+        (true, _) => MIN_SILENCE,
+        (false, 0) => MAX_LONG_POLL.max(reading.latency.saturating_mul(2)),
+        (false, _) => MIN_SILENCE.max(reading.latency.saturating_mul(2)),
+    };
     ((stuck > 0 || given_up > 0) && silence >= patience).then_some(Trouble::Silent {
         stuck,
         given_up,
@@ -161,14 +170,16 @@ fn worse(reading: &WaitReading, pace: Pace, now: Mono) -> Option<Trouble> {
     if reading.failures >= MIN_REQUESTS {
         return Some(Trouble::Failing { attempts: reading.failures, status: reading.status });
     }
-    let is_slow = reading.latency >= MIN_SLOW.max(pace.latency * SLOW_FACTOR).max(pace.peak * 2);
+    let is_slow = reading.latency >= MIN_SLOW.max(pace.latency * SLOW_FACTOR).max(pace.mean * SLOW_FACTOR);
+    let may_be_long_poll = !reading.was_usual && reading.latency >= PROMPT && pace.latency < PROMPT;
     let is_avoided = pace.responded_at.since(responded_at) >= MIN_AVOIDED;
     let slow = Trouble::Slow { responses: reading.alike, latency: reading.latency, others: pace.latency };
-    (is_slow && (is_avoided || slow.is_confirmed())).then_some(slow)
+    (is_slow && !may_be_long_poll && (is_avoided || slow.is_confirmed())).then_some(slow)
 }
 
 const MIN_REQUESTS: u32 = 3;
 const MIN_SILENCE: Duration = Duration::from_secs(5);
+const MAX_LONG_POLL: Duration = Duration::from_secs(130);
 const MIN_SLOW: Duration = Duration::from_millis(100);
 const SLOW_FACTOR: u32 = 5;
 /// An endpoint is avoided if others have been responding for this long since it last did.
@@ -195,8 +206,8 @@ mod tests {
         }
     }
 
-    fn beside(one: &WaitReading, other: &WaitReading, peak_millis: u64, now: u64) -> Option<Trouble> {
-        let both = [(one, Some(one.latency)), (other, Some(Duration::from_millis(peak_millis)))];
+    fn beside(one: &WaitReading, other: &WaitReading, mean_millis: u64, now: u64) -> Option<Trouble> {
+        let both = [(one, Some(one.latency)), (other, Some(Duration::from_millis(mean_millis)))];
         worse(one, Pace::of(both.into_iter())?, at(now))
     }
 
@@ -228,13 +239,18 @@ mod tests {
     }
 
     #[test]
-    fn long_polls_get_twice_the_time_of_the_last_one() {
+    fn long_polls_are_neither_a_hang_nor_slowness() {
         let waiting = |millis| WaitReading { waiting: 18, ..responded(100, millis) };
-        assert_eq!(silent(&waiting(2), Duration::from_secs(4)), None);
         assert_eq!(
-            silent(&waiting(2), Duration::from_secs(6)).unwrap().text(),
+            beside(&WaitReading { alike: 5, ..responded(100, 20_000) }, &responded(100, 2), 2, 100),
+            None
+        );
+        assert_eq!(silent(&waiting(2), false, Duration::from_secs(60)), None);
+        assert_eq!(silent(&waiting(2), true, Duration::from_secs(4)), None);
+        assert_eq!(
+            silent(&waiting(2), true, Duration::from_secs(6)).unwrap().text(),
             "hangs: no response for 6s, 18 requests stuck"
         );
-        assert_eq!(silent(&waiting(30_000), Duration::from_secs(50)), None);
+        assert_eq!(silent(&waiting(300_000), false, Duration::from_secs(400)), None);
     }
 }

@@ -54,7 +54,7 @@ pub(super) fn unhealthy(input: &ConditionInput<'_>) -> Option<Finding> {
 
 pub(super) fn failing(input: &ConditionInput<'_>) -> Option<Finding> {
     let counts = reachable(input).map(|_| input.history.trends.inbound().recent_counts())?;
-    let (part, fate) = if counts.broken_off > counts.failures {
+    let (part, fate) = if counts.broken_off >= counts.failures {
         (counts.broken_off, "responses broke off or stalled after their headers")
     } else {
         (counts.failures, "requests ended with a 5xx or without a response")
