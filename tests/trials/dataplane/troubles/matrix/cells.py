@@ -1,6 +1,6 @@
 """The cells of the matrix: a sickness of one instance, under one kind of traffic."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 INSTANCES = 3
@@ -75,12 +75,23 @@ TRAFFICS = {
 class Cell:
     sickness: Sickness
     traffic: Traffic
+    # Whether the sidecar has the same health check as HAProxy.
+    is_checked: bool = False
 
     def __str__(self) -> str:
-        return f"{self.sickness}:{self.traffic}"
+        return f"{self.sickness}:{self.traffic}{':checked' if self.is_checked else ''}"
+
+    @property
+    def is_tested_at_a_risk(self) -> bool:
+        """Whether only a request that may fail can show that the instance is well, unless there is a health check. A gRPC
+        call cannot be repeated, and neither can a stream that is cut off after a good beginning."""
+        if self.traffic == Traffic.GRPC:
+            return self.sickness not in (Sickness.NOBODY, Sickness.REFUSES, Sickness.SLOW, Sickness.FAILS_IN_TRAILERS)
+        return (self.sickness, self.traffic) == (Sickness.FLAPS, Traffic.STREAMS)
 
 
 CELLS = [Cell(sickness, traffic) for sickness, (_, traffics) in SICKNESSES.items() for traffic in traffics]
+CELLS += [replace(cell, is_checked=True) for cell in CELLS if cell.is_tested_at_a_risk]
 
 
 def select(names: list[str]) -> list[Cell]:

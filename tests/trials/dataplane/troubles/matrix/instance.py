@@ -21,6 +21,7 @@ WORK_SECONDS = 0.005
 PART, END = b"data: some news\n\n", b"data: the-end\n\n"
 SHORT_BODY = [PART, END]
 EVENTS = [PART] * 4 + [END]
+SERVING = b"\x08\x01"
 EVENT_SECONDS = 0.5
 # A reset discards what the peer has not read yet.
 READ_WITHIN_SECONDS = 0.02
@@ -124,7 +125,8 @@ class Instance:
 
     async def call(self, stream: Stream) -> None:
         assert isinstance(stream.connection, DecodingConnection)
-        self.arrive(stream.connection.fields.pop(stream.number))
+        fields = stream.connection.fields.pop(stream.number)
+        self.arrive(fields)
         with contextlib.suppress(ConnectionError):
             await stream.receive()
             await self.work("/")
@@ -132,7 +134,7 @@ class Instance:
                 return
             if self.sickness != Sickness.RESETS_BEFORE_HEAD:
                 stream.send_fields({":status": "200", **GRPC, "x-app": str(self.number)})
-                await stream.send(END)
+                await stream.send(SERVING if fields[":path"].startswith("/grpc.health.") else END)
             if self.sickness == Sickness.STALLS_IN_BODY:
                 await stall()
             if self.sickness == Sickness.RESETS_AFTER_HEAD:

@@ -37,6 +37,10 @@ class Ward(ProxyTrial):
     def sidecar(self, name: str, config: dict[str, Any]) -> None:
         if name == "caller" and self.cell.traffic == Traffic.STICKY:
             config["services"]["app"]["session_affinity"] = {"cookie": "instance"}
+        if name == "caller" and self.cell.is_checked:
+            check: dict[str, Any] = {"grpc": {}} if self.cell.traffic == Traffic.GRPC else {"path": "/health"}
+            check |= {"interval": "500ms", "timeout": "450ms", "unhealthy_threshold": 2, "healthy_threshold": 10}
+            config["services"]["app"]["health_check"] = check
         super().sidecar(name, config)
 
     def haproxy(self, addresses: list[str]) -> None:
