@@ -7,7 +7,7 @@ from harness.programs import echo_app
 from harness.sidecar import Sidecar, base_config
 
 # On a busy machine no request may end within the first duration. A failed one ends the trial at once.
-DURATIONS = (2, 10, 60)
+DURATIONS = (1, 10, 60)
 
 
 def completes(generator, url, *arguments):

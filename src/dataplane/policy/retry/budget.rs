@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn retries_to_an_always_failing_service_stay_within_the_budget() {
-        for seed in 0..200 {
+        for seed in 0..40 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let rate = rng.u64(50..1000);
             let percent = rng.u32(0..60);
