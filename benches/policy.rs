@@ -117,7 +117,7 @@ impl Candidate for Endpoint {
 
 fn measured(millis: u64) -> TrackRecord {
     let (latency, started) = (TrackRecord::default(), Mono::from_nanos(1_000_000_000));
-    latency.answer(started, started.after(Duration::from_millis(1 + millis)));
+    latency.answer(latency.begin(started, true), started.after(Duration::from_millis(1 + millis)));
     latency
 }
 

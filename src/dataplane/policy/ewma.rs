@@ -5,11 +5,14 @@
 //! response head alone is no answer.
 
 use std::{
-    sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
+    sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
-use super::{classify::Outcome, usual::PROMPT};
+use super::{
+    classify::Outcome,
+    usual::{PROMPT, Pace},
+};
 use outrigger_types::Mono;
 
 /// Added to each latency, in seconds, so that differences below the noise of a scheduler do not matter.
@@ -32,6 +35,10 @@ const IN_DOUBT: u32 = 2;
 const MEMORY: Duration = Duration::from_secs(30);
 /// Attempts that may be long polls raise doubts only after this silence.
 const LONG_SILENCE: Duration = Duration::from_secs(10);
+/// A session stays through this many failures in a row,
+const SESSION_FAILURES: u32 = 7;
+/// and through a pause of this length, as for a garbage collection.
+pub const SESSION_PAUSE: Duration = Duration::from_secs(3);
 /// A client that leaves sooner did not wait for the endpoint.
 const MIN_PATIENCE: f32 = 0.020;
 
@@ -45,7 +52,11 @@ pub struct TrackRecord {
     measured_at: Time,
     /// The latest start among the answered attempts.
     newest_answered: Time,
+    newest_was_prompt: AtomicBool,
     last_started: Time,
+    /// The number of the last attempt, and that of the one that began at `newest_answered`. Both wrap.
+    begun: AtomicU32,
+    passed: AtomicU32,
     /// Attempts that began after the last answer, and wait or were given up.
     unanswered: AtomicU32,
     /// Those among them that the service usually answers promptly.
@@ -54,7 +65,10 @@ pub struct TrackRecord {
     silent_since: Time,
     /// Attempts in a row that failed or were throttled.
     failures: AtomicU32,
+    failing_since: Time,
     failed_at: Time,
+    /// When another endpoint first answered one of these requests, and when one last did.
+    outdone: [Time; 2],
     /// When failures last put the endpoint in doubt.
     doubted_at: Time,
     /// When it last left responses unfinished.
@@ -68,6 +82,14 @@ pub struct Attempt {
     pub started: Mono,
     /// Whether the service usually answers such a request promptly.
     pub is_usual: bool,
+    number: u32,
+}
+
+impl Attempt {
+    /// An attempt that the record does not wait for.
+    pub const fn untracked(started: Mono) -> Self {
+        Self { started, is_usual: false, number: 0 }
+    }
 }
 
 /// What a caller should check before it relies on a response of an endpoint.
@@ -108,7 +130,7 @@ impl Standing {
 impl TrackRecord {
     /// An attempt begins.
     #[inline]
-    pub fn begin(&self, Attempt { started, is_usual }: Attempt) {
+    pub fn begin(&self, started: Mono, is_usual: bool) -> Attempt {
         if add(&self.unanswered, 1) == 1 {
             self.silent_since.set(started);
         }
@@ -116,10 +138,16 @@ impl TrackRecord {
             add(&self.unanswered_usual, 1);
         }
         self.last_started.set(started);
+        let number = self.begun.load(Relaxed).wrapping_add(1);
+        self.begun.store(number, Relaxed);
+        Attempt { started, is_usual, number }
     }
 
     /// An attempt has ended in a way that shows neither an answer nor silence.
-    pub fn withdraw(&self, Attempt { started, is_usual }: Attempt) {
+    pub fn withdraw(&self, Attempt { started, is_usual, .. }: Attempt) {
+        if started >= self.newest_answered.get() && self.waiting() > 0 {
+            self.passed.store(self.passed.load(Relaxed).wrapping_add(1), Relaxed);
+        }
         if started >= self.silent_since.get() {
             add(&self.unanswered, -1);
             add(&self.unanswered_usual, -i32::from(is_usual));
@@ -133,10 +161,15 @@ impl TrackRecord {
         }
     }
 
-    /// The attempt that began at `started` is answered.
+    /// An attempt is answered.
     #[inline]
-    pub fn answer(&self, started: Mono, now: Mono) {
-        let latency = now.since(started);
+    pub fn answer(&self, Attempt { started, number, .. }: Attempt, now: Mono) -> Pace {
+        let (latency, is_overtaken) = (now.since(started), started < self.newest_answered.get());
+        let pace = match (latency < PROMPT, is_overtaken && self.newest_was_prompt.load(Relaxed)) {
+            (true, _) => Pace::Prompt,
+            (false, false) => Pace::Late,
+            (false, true) => Pace::Overtaken,
+        };
         // A long poll from before the silence does not show that the endpoint takes new requests.
         if latency < PROMPT || started >= self.silent_since.get() {
             if self.is_overdue(now) {
@@ -147,15 +180,18 @@ impl TrackRecord {
         }
         let (latency, mean) = (latency.as_secs_f32(), self.mean.get());
         // If a later attempt was answered sooner, this request is slow and not the endpoint.
-        if started >= self.newest_answered.get() {
+        if !is_overtaken {
             self.newest_answered.set(started);
+            self.passed.store(number, Relaxed);
+            self.newest_was_prompt.store(pace == Pace::Prompt, Relaxed);
             self.best.set(latency.min(2.0 * (self.best.get() + NOISE)));
             self.measured_at.set(now);
         } else if latency > UNUSUAL_FACTOR * (mean + NOISE) {
-            return;
+            return pace;
         }
         let mean = if mean > 0.0 { mean + (latency - mean) * MEAN_WEIGHT } else { latency };
         self.mean.set(mean.max(f32::MIN_POSITIVE));
+        pace
     }
 
     /// The attempt that began at `started` is over.
@@ -167,6 +203,10 @@ impl TrackRecord {
                 self.failures.store(0, Relaxed);
             }
             return;
+        }
+        if self.failures(now) == 0 {
+            self.failing_since.set(now);
+            self.outdone.iter().for_each(|time| time.set(Mono::ZERO));
         }
         self.failures.store(self.failures(now).saturating_add(1), Relaxed);
         self.failed_at.set(now);
@@ -185,8 +225,34 @@ impl TrackRecord {
         self.unfinished_at.set(now);
     }
 
+    /// Another endpoint has answered a request that has failed here.
+    pub fn note_outdone(&self, now: Mono) {
+        let [first, last] = &self.outdone;
+        if first.get() == Mono::ZERO {
+            first.set(now);
+        }
+        last.set(now);
+    }
+
+    /// Whether the endpoint has served nobody for a while, so that a session whose own request fails there may move.
+    /// Unless the service usually answers that request, the fault is more likely the request's, and this takes longer.
+    pub fn cannot_serve(&self, is_usual: bool, now: Mono) -> bool {
+        let (unanswered, silence) = self.silence(now);
+        let is_failing = self.failures(now) >= SESSION_FAILURES
+            && (is_usual || now.since(self.failing_since.get()) >= LONG_SILENCE);
+        is_failing || (unanswered >= 2 && silence >= SESSION_PAUSE) || self.is_down(now)
+    }
+
+    /// Whether the fault is certainly the endpoint's, so that all its sessions move: it fails what other endpoints answer,
+    /// or it has answered no usual request for a long time.
+    pub fn is_down(&self, now: Mono) -> bool {
+        let ([first, last], (unanswered, silence)) = (&self.outdone, self.silence(now));
+        (self.failures(now) > 0 && last.get().since(first.get()) >= SESSION_PAUSE)
+            || (unanswered >= 3 && silence >= LONG_SILENCE && self.is_overdue(now))
+    }
+
     /// Attempts in a row that failed or were throttled.
-    pub fn failures(&self, now: Mono) -> u32 {
+    fn failures(&self, now: Mono) -> u32 {
         let failures = self.failures.load(Relaxed);
         if failures > 0 && self.failed_at.is_within(MEMORY, now) { failures } else { 0 }
     }
@@ -219,7 +285,7 @@ impl TrackRecord {
     #[inline]
     pub fn standing(&self, now: Mono) -> Standing {
         let fading = decay(now.since(self.last_started.get().max(self.failed_at.get())), DOUBT_DECAY);
-        let load = 1.0 + self.unanswered.load(Relaxed) as f32 * fading;
+        let load = 1.0 + self.waiting() as f32 * fading;
         let doubt = (1_u32 << (2 * self.doubt(now))) as f32 * fading;
         let mean = self.mean.get();
         Standing {
@@ -232,6 +298,12 @@ impl TrackRecord {
     /// Returns the mean latency; `None` before the first answer.
     pub fn mean(&self) -> Option<Duration> {
         Some(self.mean.get()).filter(|mean| *mean > 0.0).map(Duration::from_secs_f32)
+    }
+
+    /// Attempts that no later one has overtaken. Long polls and open streams are therefore no load.
+    #[inline]
+    fn waiting(&self) -> u32 {
+        (self.begun.load(Relaxed).wrapping_sub(self.passed.load(Relaxed)) as i32).max(0).unsigned_abs()
     }
 
     #[inline]
@@ -305,14 +377,11 @@ mod tests {
     }
 
     fn begin(record: &TrackRecord, millis: u64, is_usual: bool) -> Attempt {
-        let attempt = Attempt { started: at(millis), is_usual };
-        record.begin(attempt);
-        attempt
+        record.begin(at(millis), is_usual)
     }
 
     fn succeed(record: &TrackRecord, from: u64, to: u64) {
-        begin(record, from, true);
-        record.answer(at(from), at(to));
+        record.answer(begin(record, from, true), at(to));
         record.settle(Outcome::Success, at(from), at(to));
     }
 
@@ -328,9 +397,9 @@ mod tests {
     #[test]
     fn one_long_poll_costs_nothing_while_it_waits_or_afterwards() {
         let record = TrackRecord::default();
-        begin(&record, 0, false);
+        let poll = begin(&record, 0, false);
         assert!(cost(&record, 5000) < 1.01);
-        record.answer(at(0), at(20_000));
+        record.answer(poll, at(20_000));
         assert!(cost(&record, 20_000) < 1.01);
         assert_eq!(record.caution(at(20_000)), Caution::None);
     }
@@ -341,7 +410,7 @@ mod tests {
         let polls: Vec<_> = (0..50).map(|millis| begin(&record, millis, false)).collect();
         succeed(&record, 100, 101);
         for poll in polls {
-            record.answer(poll.started, at(20_000));
+            record.answer(poll, at(20_000));
         }
         assert!(cost(&record, 20_000) < 1.01);
         assert!(record.mean() < Some(Duration::from_millis(2)));
@@ -378,8 +447,35 @@ mod tests {
             record.give_up(begin(&record, millis, true), at(millis + 300));
         }
         assert!(!record.is_in_doubt(at(5900)));
-        record.answer(poll.started, at(6000));
+        record.answer(poll, at(6000));
         assert_eq!((record.is_in_doubt(at(6000)), record.caution(at(6000))), (true, Caution::Whole));
+    }
+
+    #[test]
+    fn an_endpoint_is_down_only_if_others_answer_what_it_fails() {
+        let record = TrackRecord::default();
+        (0..7).for_each(|millis| fail(&record, millis));
+        assert!(record.cannot_serve(true, at(7)) && !record.cannot_serve(false, at(7)));
+        fail(&record, 10_000);
+        assert!(record.cannot_serve(false, at(10_000)) && !record.is_down(at(10_000)));
+        for millis in [11_000, 14_000] {
+            assert!(!record.is_down(at(millis)));
+            fail(&record, millis);
+            record.note_outdone(at(millis));
+        }
+        assert!(record.is_down(at(14_000)));
+        succeed(&record, 15_000, 15_001);
+        fail(&record, 16_000);
+        assert!(!record.cannot_serve(true, at(16_000)));
+    }
+
+    #[test]
+    fn an_endpoint_that_leaves_usual_requests_unanswered_is_down_after_ten_seconds() {
+        let record = TrackRecord::default();
+        for millis in [0, 3000, 6000] {
+            record.give_up(begin(&record, millis, true), at(millis + 3000));
+        }
+        assert!(!record.is_down(at(9000)) && record.is_down(at(10_000)));
     }
 
     #[test]

@@ -81,7 +81,7 @@ impl Admission {
     fn new(endpoint: Arc<Endpoint>, ticket: Option<Ticket>, now: Mono) -> Self {
         endpoint.cluster.mark_used();
         endpoint.live.begin_request();
-        let attempt = Attempt { started: now, is_usual: false };
+        let attempt = Attempt::untracked(now);
         Self { endpoint, ticket, attempt, phase: Phase::Admitted, timed: None, status: 0, head_at: now }
     }
 
@@ -95,8 +95,8 @@ impl Admission {
     pub fn send(&mut self, timed: Option<RequestKind>) {
         (self.phase, self.timed) = (Phase::Waiting, timed);
         if let Some(kind) = timed {
-            self.attempt.is_usual = self.endpoint.cluster.is_usual(kind);
-            self.endpoint.live.track_record().begin(self.attempt);
+            let is_usual = self.endpoint.cluster.is_usual(kind);
+            self.attempt = self.endpoint.live.track_record().begin(self.attempt.started, is_usual);
             self.waits().begin(self.attempt.started);
         }
     }
@@ -142,6 +142,13 @@ impl Admission {
         true
     }
 
+    /// Like [`Self::on_broken_off`], for a response that is given up because it makes no progress.
+    pub fn on_stalled(&mut self, now: Mono) -> bool {
+        // The attempt stays unanswered.
+        self.timed = None;
+        self.on_broken_off(now)
+    }
+
     /// Records that the endpoint has not responded in time.
     pub fn on_timeout(&mut self, now: Mono) {
         self.end_wait(WaitEnd::GivenUp, now);
@@ -159,7 +166,7 @@ impl Admission {
 
     /// Records that a TCP connection is open. It counts as load until the admission is dropped.
     pub fn on_connected(&mut self, now: Mono) {
-        self.endpoint.live.track_record().answer(self.attempt.started, now);
+        self.endpoint.live.track_record().answer(self.attempt, now);
         self.settle(Outcome::Success, None, now);
         self.endpoint.live.begin_connection();
         self.phase = Phase::Connected;
@@ -212,8 +219,8 @@ impl Admission {
     #[inline]
     fn answer(&self, now: Mono) {
         if let Some(kind) = self.timed {
-            self.endpoint.live.track_record().answer(self.attempt.started, now);
-            self.endpoint.cluster.observe_answer(kind, now.since(self.attempt.started));
+            let pace = self.endpoint.live.track_record().answer(self.attempt, now);
+            self.endpoint.cluster.observe_answer(kind, pace);
         }
     }
 

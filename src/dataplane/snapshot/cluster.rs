@@ -128,11 +128,13 @@ impl Cluster {
         self.selection(selection).pick(tried, key, now, rng)
     }
 
-    /// Index of the endpoint of `selection` that holds the session of a client, unless it fails its health checks or
-    /// cannot be reached. An open circuit or an ejection does not count: they may be due to the requests of other clients.
+    /// Index of the endpoint of `selection` that holds the session of a client, unless it is unhealthy, unreachable or down.
+    /// An open circuit or an ejection does not count: they may be due to the requests of other clients.
     pub fn find_session(&self, selection: SelectionId, session: SessionId, now: Mono) -> Option<usize> {
-        let may_serve =
-            |one: &Endpoint| one.eligible(now) || (one.live.is_healthy() && one.live.is_reachable());
+        let may_serve = |one: &Endpoint| {
+            (one.eligible(now) || (one.live.is_healthy() && one.live.is_reachable()))
+                && !(one.live.track_record().is_down(now) && self.has_better(selection, one, now))
+        };
         self.session_endpoint(selection, session).filter(|index| may_serve(&self.endpoints[*index]))
     }
 

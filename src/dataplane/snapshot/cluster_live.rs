@@ -11,7 +11,7 @@ use std::{
 use outrigger_policy::{
     latency::Latencies,
     retry::RetryBudget,
-    usual::{RequestKind, UsualRequests},
+    usual::{Pace, RequestKind, UsualRequests},
 };
 use outrigger_types::Mono;
 
@@ -128,8 +128,8 @@ impl ClusterLive {
         self.answers().usual.contains(kind)
     }
 
-    pub(super) fn observe_answer(&self, kind: RequestKind, latency: Duration) {
-        self.answers().usual.observe(kind, latency);
+    pub(super) fn observe_answer(&self, kind: RequestKind, pace: Pace) {
+        self.answers().usual.observe(kind, pace);
     }
 
     /// Records a request that could test an endpoint without a risk for its client.

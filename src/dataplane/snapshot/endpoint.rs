@@ -355,10 +355,6 @@ pub struct Endpoint {
     pub protection: Arc<FailureProtection>,
 }
 
-/// A session stays through this many failures in a row,
-const SESSION_FAILURES: u32 = 7;
-/// and through a pause of this length, as for a garbage collection.
-const SESSION_SILENCE: Duration = Duration::from_secs(3);
 /// Length of the warm-up after an exclusion if no slow start is configured.
 const DEFAULT_WARM_UP: Duration = Duration::from_secs(10);
 /// Traffic share of a suspected endpoint, equal to the initial share of slow start. Most suspected endpoints are alive,
@@ -371,13 +367,6 @@ impl Endpoint {
     /// Whether active checks pass and the endpoint is not ejected.
     pub fn is_usable(&self) -> bool {
         self.live.is_healthy() && self.live.ejected.load(Relaxed) == 0
-    }
-
-    /// Whether it has served nobody for a while, so that a session whose own request fails there may move.
-    pub fn cannot_serve(&self, now: Mono) -> bool {
-        let record = &self.live.track_record;
-        let (unanswered, silence) = record.silence(now);
-        record.failures(now) >= SESSION_FAILURES || (unanswered >= 2 && silence >= SESSION_SILENCE)
     }
 
     /// When its circuit breaker may allow an attempt again; `None` means now.

@@ -34,6 +34,20 @@ async fn more_keep_alive_clients_than_descriptors_are_served_one_after_the_other
 }
 
 #[tokio::test]
+async fn connections_that_send_nothing_make_room_long_before_their_timeout() {
+    let app = App::with_body("served").await;
+    let patient =
+        json!({ "defaults": { "connect_timeout": "1m" }, "listeners": { "header_timeout": "10m" } });
+    let sidecar = Sidecar::start_with_descriptors(with(quiet(api(&[app.endpoint()])), patient), 100).await;
+    let mut silent = Vec::new();
+    for _ in 0..110 {
+        silent.push(Client::connect(sidecar.outbound()).await);
+    }
+    assert_eq!(Client::connect(sidecar.outbound()).await.get("h", "/").await.status, 200);
+    silent[0].closed().await;
+}
+
+#[tokio::test]
 async fn a_burst_of_more_clients_than_descriptors_is_served() {
     let app = App::with_body("served").await;
     let config = with(quiet(api(&[app.endpoint()])), json!({ "defaults": { "connect_timeout": "1m" } }));

@@ -22,7 +22,7 @@ pub fn shadowed_rules(rules: &[RuleParams], trust_domain: &TrustDomain) -> Vec<(
     for (index, rule) in rules.iter().enumerate() {
         let source = (source_key(&rule.source, trust_domain), rule.action);
         let earlier = record_first(&mut first_identical, (source.clone(), conditions_key(rule)), index)
-            .or_else(|| first_unconditional.get(&source).copied());
+            .or_else(|| first_unconditional.get(&source).copied().filter(|_| !allows_preflights(rule)));
         if is_unconditional(rule) {
             first_unconditional.entry(source).or_insert(index);
         }
@@ -68,6 +68,12 @@ fn record_first<K: Eq + Hash>(known: &mut FxHashMap<K, usize>, key: K, index: us
 
 fn is_unconditional(rule: &RuleParams) -> bool {
     matches!(rule.scope, Scope::Everything) && rule.claims.is_empty()
+}
+
+/// Such a rule lets CORS preflights pass without a token, which a rule for all methods does not.
+fn allows_preflights(rule: &RuleParams) -> bool {
+    let permissions = rule.scope.permissions().unwrap_or_default();
+    rule.action == Action::Allow && permissions.iter().any(|one| one.methods.contains(&http::Method::OPTIONS))
 }
 
 /// Gives both spellings of one identity the same key.

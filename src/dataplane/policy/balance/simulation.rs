@@ -48,8 +48,9 @@ struct World {
     long: (u32, u64),
     /// Microseconds.
     now: u64,
-    /// End time, endpoint and start time of a request.
-    under_way: BinaryHeap<Reverse<(u64, usize, u64)>>,
+    /// End time, endpoint and index in `attempts` of a request.
+    under_way: BinaryHeap<Reverse<(u64, usize, usize)>>,
+    attempts: Vec<Attempt>,
 }
 
 impl World {
@@ -69,6 +70,7 @@ impl World {
             long: (0, 0),
             now: 1_000_000,
             under_way: BinaryHeap::new(),
+            attempts: Vec::new(),
         }
     }
 
@@ -82,12 +84,12 @@ impl World {
         let end = self.now + seconds * 1_000_000;
         while self.now < end {
             self.now += self.rng.u64(0..=2_000_000 / per_second);
-            while let Some(Reverse((at, index, began))) = self.under_way.peek().copied() {
+            while let Some(Reverse((at, index, attempt))) = self.under_way.peek().copied() {
                 if at > self.now {
                     break;
                 }
                 self.under_way.pop();
-                self.finish(at, index, began);
+                self.finish(at, index, self.attempts[attempt]);
             }
             let (now, key) = (Self::mono(self.now), key.or(Some(self.rng.u64(..))));
             let index = self.balancer.pick(&self.endpoints, &[], key, now, &mut self.rng).unwrap();
@@ -96,22 +98,22 @@ impl World {
             // A failure is fast, so a latency-based policy could prefer the failing endpoint.
             let extra = if self.rng.u32(0..100) < self.long.0 { self.long.1 } else { 0 };
             let takes = if endpoint.failing { 100 } else { (endpoint.millis + extra) * 1000 };
-            endpoint.record.begin(Attempt { started: now, is_usual: extra + endpoint.millis < 1000 });
-            self.under_way.push(Reverse((self.now + takes, index, self.now)));
+            self.attempts.push(endpoint.record.begin(now, extra + endpoint.millis < 1000));
+            self.under_way.push(Reverse((self.now + takes, index, self.attempts.len() - 1)));
             got[index] += 1;
         }
         got
     }
 
-    fn finish(&mut self, at: u64, index: usize, began: u64) {
+    fn finish(&mut self, at: u64, index: usize, attempt: Attempt) {
         let endpoint = &mut self.endpoints[index];
         endpoint.in_flight -= 1;
-        let (started, now) = (Self::mono(began), Self::mono(at));
+        let (started, now) = (attempt.started, Self::mono(at));
         if endpoint.failing {
-            endpoint.record.withdraw(Attempt { started, is_usual: true });
+            endpoint.record.withdraw(attempt);
             endpoint.record.settle(Outcome::GatewayError, started, now);
         } else {
-            endpoint.record.answer(started, now);
+            endpoint.record.answer(attempt, now);
             endpoint.record.settle(Outcome::Success, started, now);
         }
     }
@@ -156,6 +158,14 @@ fn peak_ewma_spreads_a_mix_of_short_and_long_requests_evenly() {
                 );
             }
         }
+    }
+}
+
+#[test]
+fn peak_ewma_spreads_requests_that_overlap_more_evenly_than_chance() {
+    for seed in 0..100 {
+        let got = World::new(&BalanceParams::PeakEwma, 3, 500, seed).run(12, 20, None);
+        assert!((0..3).all(|index| share(&got, index) > 0.8 / 3.0), "seed {seed}: {got:?}");
     }
 }
 

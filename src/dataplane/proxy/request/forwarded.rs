@@ -14,7 +14,7 @@ const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 /// Headers of common proxies that name the client or its connection.
-const FORWARDING_HEADERS: [&str; 8] = [
+const FORWARDING_HEADERS: [&str; 9] = [
     "forwarded",
     "x-forwarded-for",
     "x-forwarded-proto",
@@ -22,6 +22,7 @@ const FORWARDING_HEADERS: [&str; 8] = [
     "x-forwarded-port",
     "x-forwarded-prefix",
     "x-forwarded-scheme",
+    "x-forwarded-ssl",
     "x-real-ip",
 ];
 

@@ -152,7 +152,7 @@ impl RetryLoop<'_> {
             in_progress.outgoing.connection = self.connection_options(in_progress.outgoing, &history);
             in_progress.deadline.begin_attempt(self.policy.per_try_timeout);
             in_progress.outgoing.trace = in_progress.record.begin_attempt(self.cluster, endpoint, now);
-            let could_not_serve = choice == Choice::Affinity && endpoint.cannot_serve(now);
+            let could_not_serve = choice == Choice::Affinity && self.cannot_serve(endpoint, now);
             let (outgoing, deadline) = (&mut *in_progress.outgoing, &mut *in_progress.deadline);
             let hedge = self.policy.hedge.filter(|_| history.attempts == 0 && self.can_hedge(outgoing));
             let mut trial = match (history.attempts, hedge) {
@@ -188,7 +188,10 @@ impl RetryLoop<'_> {
                 Err(error) => error.failure,
                 Ok(upstream) => match classify(upstream, self.grpc) {
                     Some(failure) => failure,
-                    None => return result,
+                    None => {
+                        self.note_outdone(&history, responder);
+                        return result;
+                    }
                 },
             };
             history.endpoints[history.attempts] = index;
@@ -242,7 +245,7 @@ impl RetryLoop<'_> {
     }
 
     /// Decides what a failed attempt at its own endpoint means for a session. The session moves if the endpoint cannot
-    /// be reached, or if it has served nobody for a while and fails a request that the service usually answers.
+    /// be reached, or if it has served nobody for a while and fails this request too.
     fn judge_home(
         &self,
         failure: Failure,
@@ -252,15 +255,25 @@ impl RetryLoop<'_> {
     ) {
         let Some(home) = self.preferred.map(|index| &self.cluster.endpoints[index]) else { return };
         let is_its_failure = outcome_of_result(result).is_some_and(Outcome::is_failure);
-        let is_down = could_not_serve
-            && is_its_failure
-            && self.is_usual()
-            && self.cluster.has_better(self.selection, home, clock::now());
+        let is_down =
+            could_not_serve && is_its_failure && self.cluster.has_better(self.selection, home, clock::now());
         let is_lost = has_failed_trial
             || is_down
             || (failure == Failure::NotConnected && (is_its_failure || result.is_ok()));
         self.has_lost_home.set(is_lost);
         history.stays_home = !is_lost && history.attempts == 1;
+    }
+
+    /// Tells the first endpoint of a request if `responder` has answered in its place.
+    #[inline]
+    fn note_outdone(&self, history: &AttemptHistory, responder: usize) {
+        if let Some(first) = history.endpoints().first().filter(|first| **first != responder) {
+            self.cluster.endpoints[*first].live.track_record().note_outdone(clock::now());
+        }
+    }
+
+    fn cannot_serve(&self, endpoint: &Endpoint, now: Mono) -> bool {
+        endpoint.live.track_record().cannot_serve(self.is_usual(), now)
     }
 
     /// Whether the service usually answers such a request promptly.

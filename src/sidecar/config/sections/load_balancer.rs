@@ -353,6 +353,11 @@ fn affinity(node: &Node, report: &mut Report) -> Option<AffinityParams> {
         .help("remove `secure: false`")
         .fail(report);
     }
+    if name.starts_with("__Host-") && params.domain.is_some() {
+        return error(codes::MALFORMED, cookie.span, "browsers reject this cookie because it has a domain")
+            .label("a name that begins with `__Host-` allows no `domain`")
+            .fail(report);
+    }
     Some(params)
 }
 

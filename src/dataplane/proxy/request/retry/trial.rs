@@ -20,7 +20,12 @@ use crate::{
         pool::EndpointPool,
     },
 };
-use outrigger_policy::{classify::Outcome, ewma::Caution, retry::Failure, usual::PROMPT};
+use outrigger_policy::{
+    classify::Outcome,
+    ewma::{Caution, SESSION_PAUSE},
+    retry::Failure,
+    usual::PROMPT,
+};
 use outrigger_rt::clock;
 use outrigger_snapshot::{Admission, Endpoint};
 use outrigger_types::Mono;
@@ -79,7 +84,7 @@ impl RetryLoop<'_> {
             return trial;
         }
         trial.is_usual = self.is_usual();
-        if self.is_bound() && !trial.is_usual || !self.may_leave(endpoint, now) {
+        if !self.may_leave(endpoint, now) {
             return trial;
         }
         trial.checks_status = true;
@@ -97,8 +102,11 @@ impl RetryLoop<'_> {
 
     /// Whether the request should rather go to another endpoint than fail at this one.
     pub(super) fn may_leave(&self, endpoint: &Endpoint, now: Mono) -> bool {
-        (!self.is_bound() || endpoint.cannot_serve(now))
-            && self.policy.attempts > 0
+        (!self.is_bound() || self.cannot_serve(endpoint, now)) && self.has_alternative(endpoint, now)
+    }
+
+    fn has_alternative(&self, endpoint: &Endpoint, now: Mono) -> bool {
+        self.policy.attempts > 0
             && self.policy.retry_on.matches(Failure::NoResponseByte)
             && self.cluster.has_better(self.selection, endpoint, now)
     }
@@ -132,7 +140,8 @@ impl RetryLoop<'_> {
         // The requests that were under way are repeated once, and need no retry budget.
         trial.has_failed = trial.is_repeatable
             && pool.was_lost_after(started)
-            && self.may_leave(admission.endpoint(), clock::now());
+            && (!self.is_bound() || clock::now().since(started) >= SESSION_PAUSE)
+            && self.has_alternative(admission.endpoint(), clock::now());
         trial.has_failed
     }
 
@@ -182,7 +191,12 @@ impl RetryLoop<'_> {
         if is_ended {
             admission.on_end(Outcome::Success, clock::now());
         } else if is_broken && self.fail(trial, admission.endpoint()) {
-            admission.on_broken_off(clock::now());
+            let has_error = frames.back().is_some_and(Result::is_err);
+            if has_error {
+                admission.on_broken_off(clock::now())
+            } else {
+                admission.on_stalled(clock::now())
+            };
         }
         body.put_back(frames, announced, is_ended);
     }

@@ -175,7 +175,7 @@ impl ConditionHistory {
 pub(super) fn condition_of(trouble: Trouble) -> &'static str {
     match trouble {
         _ if !trouble.is_confirmed() => "endpoint-late",
-        Trouble::Silent { .. } | Trouble::Stalled { .. } => "endpoint-hanging",
+        Trouble::Silent { .. } | Trouble::Stalled { .. } | Trouble::Unfinished { .. } => "endpoint-hanging",
         Trouble::Failing { .. } => "endpoint-failing",
         Trouble::Slow { .. } => "endpoint-slow",
     }

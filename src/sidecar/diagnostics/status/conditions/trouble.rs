@@ -15,6 +15,9 @@ pub(super) enum Trouble {
     Silent { stuck: u32, given_up: u32, silence: Duration },
     /// These responses have not continued for about `silence`.
     Stalled { stuck: u32, silence: Duration },
+    /// It has finished none of its last requests in `silence`, although the service usually answers them promptly. Their
+    /// clients may have left, and it may still send heads or continue old streams.
+    Unfinished { requests: u32, silence: Duration },
     /// Its last attempts failed, the very last with `status`, or 0 without a response.
     Failing { attempts: u32, status: u16 },
     /// Its last responses took about `latency`.
@@ -27,6 +30,7 @@ impl Trouble {
         let requests = match self {
             Self::Silent { stuck, given_up, .. } => stuck.saturating_add(given_up),
             Self::Stalled { stuck, .. } => stuck,
+            Self::Unfinished { requests, .. } => requests,
             Self::Failing { attempts, .. } => attempts,
             Self::Slow { responses, .. } => responses,
         };
@@ -49,11 +53,15 @@ impl Trouble {
                 let silence = short_duration(Duration::from_secs(silence.as_secs()));
                 format!("{verb}: no response for {silence}, {}", counts.join(", "))
             }
+            Self::Unfinished { requests, silence } => {
+                let silence = short_duration(Duration::from_secs(silence.as_secs()));
+                format!("{verb}: it has finished none of {} in {silence}", counted(requests, "request"))
+            }
             Self::Failing { attempts, status: 0 } => {
                 format!("is failing: its last {attempts} requests got no response")
             }
             Self::Failing { attempts, status: Waits::BROKEN_OFF } => {
-                format!("is failing: its last {attempts} requests failed, and the last response broke off")
+                format!("is failing: its last {attempts} requests failed, and the last response did not end")
             }
             Self::Failing { attempts, status: 200 } => {
                 format!("is failing: its last {attempts} calls got a gRPC error")
@@ -97,9 +105,17 @@ impl Troubles {
                 if reading.waiting > 0 || reading.given_up > 0 {
                     self.owing_since.insert(live.id(), owing);
                 }
-                let (usual, _) = live.track_record().silence(now);
+                let (usual, silence) = live.track_record().silence(now);
                 let found = silent(&reading, usual > 0, now.since(owing)).map(|trouble| (trouble, owing));
                 let found = found.or_else(|| Some((stalled(&reading, now)?, reading.owing_since)));
+                let is_overdue = silence >= MIN_SILENCE && live.track_record().is_in_doubt(now);
+                let found = match found {
+                    Some((trouble, _)) if trouble.is_confirmed() => found,
+                    _ if is_overdue && usual >= 2 => {
+                        Some((Trouble::Unfinished { requests: usual, silence }, now))
+                    }
+                    _ => found,
+                };
                 if let Some((trouble, since)) = found.or_else(|| Some((worse(&reading, pace?, now)?, now))) {
                     self.found.insert(
                         live.id(),

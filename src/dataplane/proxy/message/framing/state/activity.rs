@@ -90,6 +90,8 @@ impl ConnState {
         match self.phase.get() {
             Phase::Idle if self.requests() > 0 => Some(since),
             Phase::H2 if !self.wants_graceful() => Some(since),
+            // A client that has not sent its whole head gets more time, because it would lose that request.
+            Phase::Detect | Phase::Head => Some(since.after(std::time::Duration::from_secs(1))),
             _ => None,
         }
     }
