@@ -1,20 +1,29 @@
-//! The lock for tests that start a mesh, a store, an etcd or a demo. These have real timers, so two of them on a small
+//! The lock for tests that start a mesh, a store, an etcd or a demo. These have real timers, so too many of them on a small
 //! machine would make each other miss heartbeats.
 
-use std::{cell::OnceCell, env, fs::File};
+use std::{cell::OnceCell, env, fs::File, thread, time::Duration};
 
-/// Blocks until no other test of this test binary has a cluster. The calling test then holds the lock until its thread
-/// ends; further calls on that thread return at once.
-pub fn one_cluster_at_a_time() {
+/// Blocks until no other test of this test binary has a cluster, or only one if `OUTRIGGER_TWO_CLUSTERS` is set. The calling
+/// test then holds its slot until its thread ends; further calls on that thread return at once.
+pub fn take_cluster_slot() {
     thread_local! {
         static HELD: OnceCell<File> = const { OnceCell::new() };
     }
     HELD.with(|held| {
-        held.get_or_init(|| {
-            // A file lock also works with runners that give each test a process, and a panic does not poison it.
-            let file = env::current_exe().and_then(File::open).expect("open the test binary");
-            file.lock().expect("lock the test binary");
-            file
-        });
+        held.get_or_init(wait_for_slot);
     });
+}
+
+/// The slots are locks on the test binary and on its directory. A file lock also works with runners that give each test a
+/// process, and a panic does not poison it.
+fn wait_for_slot() -> File {
+    let binary = env::current_exe().expect("the path of the test binary");
+    let count = if env::var_os("OUTRIGGER_TWO_CLUSTERS").is_some() { 2 } else { 1 };
+    loop {
+        let mut slots = binary.ancestors().take(count).map(|path| File::open(path).expect("open a slot"));
+        if let Some(slot) = slots.find(|slot| slot.try_lock().is_ok()) {
+            return slot;
+        }
+        thread::sleep(Duration::from_millis(20));
+    }
 }

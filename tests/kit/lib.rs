@@ -12,7 +12,7 @@ mod seeds;
 use std::time::Duration;
 
 pub use address::free_address;
-pub use cluster::one_cluster_at_a_time;
+pub use cluster::take_cluster_slot;
 pub use frozen_clock::FrozenClock;
 pub use needs::{Need, has, has_if};
 pub use seeds::{for_each_seed, seeds};

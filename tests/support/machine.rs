@@ -9,7 +9,7 @@ use std::{
     sync::atomic::{AtomicU8, Ordering},
 };
 
-use outrigger_testkit::one_cluster_at_a_time;
+use outrigger_testkit::take_cluster_slot;
 use serde_json::Value;
 use tokio::net::TcpStream;
 
@@ -81,7 +81,7 @@ impl Machine {
     pub(crate) fn empty(node: &str) -> Self {
         static NEXT: AtomicU8 = AtomicU8::new(0);
         // The ports are fixed, so the machines of a test must differ in their addresses.
-        one_cluster_at_a_time();
+        take_cluster_slot();
         let [.., high, low] = std::process::id().to_be_bytes();
         let ip = [127, high, low, 2 + NEXT.fetch_add(1, Ordering::Relaxed) % 128].into();
         Self { node: node.to_owned(), ip, directory: Directory::new(), child: None, log_start: 0 }

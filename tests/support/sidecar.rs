@@ -13,7 +13,7 @@ use std::{
 
 use outrigger::app::demo::isolate;
 pub(crate) use outrigger_testkit::free_address;
-use outrigger_testkit::one_cluster_at_a_time;
+use outrigger_testkit::take_cluster_slot;
 use serde_json::{Value, json};
 
 use super::{Response, client, eventually};
@@ -99,7 +99,7 @@ impl Sidecar {
 
     fn launch_with(config: Value, command: impl Fn(&str) -> Command) -> Self {
         if config.get("mesh").or(config.get("store")).is_some() {
-            one_cluster_at_a_time();
+            take_cluster_slot();
         }
         let admin = free_address();
         let mut merged = base(admin);

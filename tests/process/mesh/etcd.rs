@@ -6,7 +6,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use outrigger_testkit::{Need, has, one_cluster_at_a_time};
+use outrigger_testkit::{Need, has, take_cluster_slot};
 use serde_json::{Value, json};
 
 use crate::{
@@ -40,7 +40,7 @@ impl Etcd {
         if !has(Need::Etcd) {
             return None;
         }
-        one_cluster_at_a_time();
+        take_cluster_slot();
         let (client, peer) = (free_address(), free_address());
         let mut etcd = Self { directory: Directory::new(), client, peer, files, child: None };
         etcd.restart();

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use outrigger_testkit::one_cluster_at_a_time;
+use outrigger_testkit::take_cluster_slot;
 
 use crate::support::{
     LIMIT,
@@ -33,7 +33,7 @@ struct Demo {
 
 impl Demo {
     fn start(arguments: &[&str]) -> Self {
-        one_cluster_at_a_time();
+        take_cluster_slot();
         let mut command = Command::new(binary_path());
         // Settings for the user's own mesh must not reach the processes of the demo.
         command

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use outrigger_testkit::{LIMIT, Need, free_address, has, one_cluster_at_a_time};
+use outrigger_testkit::{LIMIT, Need, free_address, has, take_cluster_slot};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -54,7 +54,7 @@ fn free_url() -> String {
 }
 
 fn start() -> Etcd {
-    one_cluster_at_a_time();
+    take_cluster_slot();
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     let name = format!("outrigger-etcd-{}-{}", std::process::id(), NEXT.fetch_add(1, Relaxed));
     let directory = std::env::temp_dir().join(name);

@@ -114,7 +114,7 @@ async fn gossip_stores(
 
 impl Far {
     async fn start() -> Self {
-        outrigger_testkit::one_cluster_at_a_time();
+        outrigger_testkit::take_cluster_slot();
         let (drain, mut tasks, mut links) = (Drain::default(), Tasks::default(), JoinSet::new());
         let (mut stores, mut founded) = (Vec::new(), Vec::new());
         let (mut addresses, mut peers) = (Vec::new(), Vec::new());
