@@ -225,6 +225,8 @@ impl Driver {
         self.keyring = keyring;
         tracing::info!(%primary, keys, sender, "gossip keyring changed");
         self.publish_facts();
+        // Before the sender learns of the change, so that this member does not list its old keys afterwards.
+        self.publish();
         Ok(())
     }
 }
