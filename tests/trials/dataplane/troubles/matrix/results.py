@@ -75,8 +75,7 @@ class Result:
                 not any(one.instance == SICK for one in ours.outcomes if one.request.at < 0),
             "HAProxy fails with healthy instances": is_well and theirs.failed > 0,
             f"more than {MOST_FAILED:.0%} fail": ours.failed > MOST_FAILED * ours.total,
-            "more fail than through HAProxy":
-                ours.failed > theirs.failed and (self.cell.is_checked or not self.cell.is_tested_at_a_risk),
+            "more fail than through HAProxy": ours.failed > theirs.failed,
             f"an instance gets only {ours.least_of_its_share:.2f} of its share":
                 is_well and ours.least_of_its_share < LEAST_OF_ITS_SHARE,
             f"{moved} sessions of healthy instances have moved": moved > 0,
