@@ -37,8 +37,9 @@ def wait_for_answers(process, address, certificates):
     wait_until(lambda: answers(address, context), 15, f"{process.command[0]} on {address}", process)
 
 
-def fail_unless_strict(address, certificates):
-    """Checks that plaintext, TLS 1.2 and clients without a certificate of the right authority are rejected."""
+def fail_unless_strict(address, certificates, allowed=()):
+    """Checks that plaintext, TLS 1.2 and clients without a certificate of the right authority are rejected, except for what
+    is `allowed`."""
     ca = certificates.ca
     refused = {
         "plain text": None,
@@ -47,7 +48,7 @@ def fail_unless_strict(address, certificates):
         "a client certificate of another authority": client_context(ca, certificates.foreign_client),
     }
     for what, context in refused.items():
-        if answers(address, context):
+        if what not in allowed and answers(address, context):
             raise Failure(f"the inbound listener {address} responds to {what}")
 
 

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from certificates import Certificates
 from processes import Failure, Process, free_ports, wait_until
 
 CONFIG = Path(__file__).parent / "config"
@@ -26,6 +27,9 @@ class Proxy:
     # For scenarios with mutual TLS: the sidecar of the service `web`, and that of its client.
     inbound_config = ""
     outbound_config = ""
+    # The same two for a TCP service.
+    tcp_inbound_config = ""
+    tcp_outbound_config = ""
 
     def __init__(self, binary):
         self.binary = binary
@@ -60,6 +64,13 @@ class Proxy:
         return self.launch(self.outbound_config, core, directory, {
             **address_fields("APP", app), **address_fields("PEER", peer), "HAPROXY_ALPN": alpn,
             **certificate_fields(certificates.ca, certificates.client)})
+
+    def start_tcp(self, app: str, peer: str | None, certificates: Certificates, core: int, directory: Path,
+                  buffer: int) -> tuple[Process, str]:
+        """Like `start_outbound` for a TCP service; without a `peer`, like `start_inbound`. `buffer` is for HAProxy."""
+        config, leaf = (self.tcp_outbound_config, certificates.client) if peer else (self.tcp_inbound_config, certificates.web)
+        return self.launch(config, core, directory, {
+            "APP": app, "PEER": peer, "HAPROXY_BUFFER": buffer, **certificate_fields(certificates.ca, leaf)})
 
     def launch(self, config, core, directory, fields):
         """Inserts `fields` into `config`, and writes it into `directory`, which is created if necessary."""
@@ -99,6 +110,7 @@ class Nginx(Proxy):
 class Haproxy(Proxy):
     name, config, tcp_config = "haproxy", "haproxy.cfg", "haproxy-tcp.cfg"
     inbound_config, outbound_config = "haproxy-inbound.cfg", "haproxy-outbound.cfg"
+    tcp_inbound_config, tcp_outbound_config = "haproxy-tcp-inbound.cfg", "haproxy-tcp-outbound.cfg"
 
     def command(self, config_path, directory):
         return [self.binary, "-db", "-f", config_path]
@@ -122,6 +134,7 @@ class Envoy(Proxy):
 class Outrigger(Proxy):
     name, config, tcp_config = "outrigger", "outrigger.yaml", "outrigger-tcp.yaml"
     inbound_config, outbound_config = "outrigger-inbound.yaml", "outrigger-outbound.yaml"
+    tcp_inbound_config, tcp_outbound_config = "outrigger-tcp-inbound.yaml", "outrigger-tcp-outbound.yaml"
 
     def command(self, config_path, directory):
         return [self.binary, "run", "--config", config_path]

@@ -22,6 +22,9 @@ TARGETS = [
     ("mesh-1m", "cpu_us", "haproxy", 1.15),
     ("tcp", "cpu_us", "haproxy", 1.1),
     ("tcp-64k", "cpu_us", "haproxy", 1.1),
+    ("tcp-mesh", "cpu_us", "haproxy", 1.0),
+    ("tcp-mesh-1m", "cpu_us", "haproxy", 1.0),
+    ("tcp-mesh-conn", "cpu_us", "haproxy", 1.0),
     ("h1", "cpu_us", "envoy", 0.45),
     ("h2", "cpu_us", "envoy", 0.6),
     ("mesh", "cpu_us", "envoy", 0.45),
@@ -32,6 +35,8 @@ TARGETS = [
     ("idle-mtls", "idle_kib", None, 16),
 ]
 UNIT = {"p99_us": "p99", "cpu_us": "µs CPU per request", "rss_mib": "MiB RSS when idle", "idle_kib": "KiB per idle connection"}
+# What one request is in these scenarios.
+COUNTED = {"handshake": "handshake", "tcp-mesh": "round trip", "tcp-mesh-1m": "MiB", "tcp-mesh-conn": "new connection"}
 NAMES = {"outrigger": "Outrigger", "haproxy": "HAProxy", "nginx": "nginx", "envoy": "Envoy"}
 
 
@@ -40,7 +45,7 @@ def headline(scenario):
 
 
 def unit(scenario, measure):
-    return "µs CPU per handshake" if scenario == "handshake" else UNIT[measure]
+    return f"µs CPU per {COUNTED[scenario]}" if scenario in COUNTED else UNIT[measure]
 
 
 def rows(results):

@@ -176,7 +176,7 @@ def measure_all(arguments: argparse.Namespace, contestants: list[proxies.Proxy])
 
 def groups(name: str, contestants: list[proxies.Proxy]) -> list[list[proxies.Proxy]]:
     """The proxies that run at the same time."""
-    able = [one for one in contestants if SCENARIOS[name].mode != "tcp" or one.tcp_config]
+    able = [one for one in contestants if not SCENARIOS[name].mode.startswith("tcp") or one.tcp_config]
     ours = [one for one in able if one.name == "outrigger"]
     if SCENARIOS[name].is_alone or able == ours:
         return [[one] for one in able]

@@ -16,6 +16,7 @@ from processes import Together
 @dataclass(frozen=True)
 class Scenario:
     # Of `Proxy.start`; or `inbound` for the sidecar of a service, and `mesh` for that of its client in front of it.
+    # `tcp-mesh` is `mesh` for a TCP service.
     mode: str = "http1"
     # `/` returns 52 bytes.
     path: str = "/"
@@ -27,6 +28,11 @@ class Scenario:
     is_alone: bool = False
     # Between two HAProxy.
     alpn: str = "h2"
+    # `tune.bufsize` of HAProxy in `tcp-mesh`.
+    buffer: int = 16_384
+    # Of wrk.
+    connections: int = 64
+    has_keep_alive: bool = True
 
 
 LARGE = "/bytes/65536"
@@ -38,9 +44,13 @@ SCENARIOS = {
     "h2": Scenario("http2"),
     "h1": Scenario(),
     "h1-64k": Scenario(path=LARGE),
-    "conn": Scenario(),
+    "conn": Scenario(has_keep_alive=False),
     "tcp": Scenario("tcp"),
     "tcp-64k": Scenario("tcp", LARGE),
+    # Few connections, so that their handshakes do not count.
+    "tcp-mesh": Scenario("tcp-mesh", connections=16),
+    "tcp-mesh-1m": Scenario("tcp-mesh", "/bytes/1048576", buffer=1_048_576, connections=4),
+    "tcp-mesh-conn": Scenario("tcp-mesh", connections=16, has_keep_alive=False),
     "handshake": Scenario("inbound"),
     "latency": Scenario(rate=4000, is_alone=True),
     "latency-64k": Scenario(path=LARGE, rate=1500, is_alone=True),
@@ -56,20 +66,23 @@ def started(scenario: Scenario, proxy: proxies.Proxy, app: str, keys: Any, core:
             place: Path) -> Iterator[tuple[Together, str]]:
     """Starts and checks the processes of one proxy; yields them, and the address for the load."""
     place.mkdir()
-    if scenario.mode not in ("inbound", "mesh"):
+    if scenario.mode not in ("inbound", "mesh", "tcp-mesh"):
         process, listen = proxy.start(app, scenario.mode, core, place)
         with process:
             proxies.wait_for_answers(process, listen, scenario.mode == "http2")
             yield Together([process]), listen
         return
-    inbound, inner = proxy.start_inbound(app, keys, core, place / "inbound")
+    is_tcp = scenario.mode == "tcp-mesh"
+    inbound, inner = (proxy.start_tcp(app, None, keys, core, place / "inbound", scenario.buffer) if is_tcp
+                      else proxy.start_inbound(app, keys, core, place / "inbound"))
     with inbound:
         mtls.wait_for_answers(inbound, inner, keys)
-        mtls.fail_unless_strict(inner, keys)
+        mtls.fail_unless_strict(inner, keys, ["TLS 1.2"] if is_tcp and proxy.name == "haproxy" else [])
         if scenario.mode == "inbound":
             yield Together([inbound]), inner
             return
-        outbound, listen = proxy.start_outbound(app, inner, keys, core, place / "outbound", scenario.alpn)
+        outbound, listen = (proxy.start_tcp(app, inner, keys, core, place / "outbound", scenario.buffer) if is_tcp
+                            else proxy.start_outbound(app, inner, keys, core, place / "outbound", scenario.alpn))
         with outbound:
             proxies.wait_for_answers(outbound, listen, False)
             yield Together([inbound, outbound]), listen
@@ -87,4 +100,4 @@ def drive(name: str, listen: str, keys: Any, arguments: argparse.Namespace, seco
     if scenario.count:
         size = int(scenario.path.rpartition("/")[2] or len(proxies.EXPECTED_BODY))
         return load.counted(core, url, scenario.count * seconds, size)
-    return load.wrk(core, url, seconds, headers=["Connection: close"] if name == "conn" else [])
+    return load.wrk(core, url, seconds, scenario.connections, [] if scenario.has_keep_alive else ["Connection: close"])

@@ -1,0 +1,25 @@
+# Outrigger as the sidecar of a caller of `web`, with its defaults: bytes in, mutual TLS out. @NAME@ is filled in by run.py.
+version: 1
+service: { name: client, address: "@APP@" }
+workers: 1
+mtls:
+  mode: strict
+  trust_domain: mesh.local
+  ca: { mode: files, cert_file: "@CERT_FILE@", key_file: "@KEY_FILE@", ca_file: "@CA_FILE@" }
+intentions:
+  rules:
+    - { source: "*", action: allow }
+listeners:
+  inbound: { address: "127.0.0.1:0" }
+  outbound: { address: "127.0.0.1:0" }
+  tcp:
+    - { name: web, address: "@LISTEN@", service: web }
+  max_connections: 12000
+services:
+  web:
+    endpoints: ["@PEER@"]
+    protocol: tcp
+admin: { address: "127.0.0.1:@ADMIN_PORT@", metrics_address: "127.0.0.1:@METRICS_PORT@" }
+telemetry:
+  access_log: { enabled: true, path: stdout, only: errors }
+shutdown: { grace: 0s, drain_timeout: 1s }
