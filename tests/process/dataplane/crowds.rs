@@ -48,6 +48,24 @@ async fn connections_that_send_nothing_make_room_long_before_their_timeout() {
 }
 
 #[tokio::test]
+async fn connections_that_stall_before_their_protocol_begins_make_room() {
+    let app = App::with_body("served").await;
+    let listeners = json!({ "header_timeout": "10m", "outbound": { "proxy_protocol": "required" } });
+    let patient = json!({ "defaults": { "connect_timeout": "1m" }, "listeners": listeners });
+    let sidecar = Sidecar::start_with_descriptors(with(quiet(api(&[app.endpoint()])), patient), 100).await;
+    let mut stalled = Vec::new();
+    for _ in 0..110 {
+        let mut client = Client::connect(sidecar.outbound()).await;
+        client.send("PROXY TCP4 ").await;
+        stalled.push(client);
+    }
+    let mut client = Client::connect(sidecar.outbound()).await;
+    client.send("PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n").await;
+    assert_eq!(client.get("h", "/").await.status, 200);
+    stalled[0].closed().await;
+}
+
+#[tokio::test]
 async fn a_burst_of_more_clients_than_descriptors_is_served() {
     let app = App::with_body("served").await;
     let config = with(quiet(api(&[app.endpoint()])), json!({ "defaults": { "connect_timeout": "1m" } }));

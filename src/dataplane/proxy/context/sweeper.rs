@@ -145,7 +145,7 @@ impl Sweeper {
             }
             true
         });
-        let mut idle_since = [None; 2];
+        let mut idle_since = self.room.oldest_arriving();
         self.connections.borrow_mut().retain(|watched| {
             let Some(state) = watched.state.upgrade() else { return false };
             match watched.permission.as_ref().map_or(Disposition::Keep, check) {

@@ -62,10 +62,13 @@ pub(crate) async fn serve(
     let limits = worker.limits.load();
     let metrics = worker.listener_metrics(side);
     let origin = match limits.requires_proxy_header(side) {
-        true => Box::pin(proxy_header::read(&mut stream, peer, limits.header_timeout)).await,
-        false => Ok((Origin { source: peer, destination: None }, false)),
+        true => {
+            let read = async { proxy_header::read(&mut stream, peer, limits.header_timeout).await.ok() };
+            Box::pin(worker.sweeper.while_arriving(&worker, side, read)).await
+        }
+        false => Some((Origin { source: peer, destination: None }, false)),
     };
-    let Ok((origin, has_tls_before)) = origin else {
+    let Some((origin, has_tls_before)) = origin else {
         metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
         return metrics.record_rejection("proxy_protocol");
     };
@@ -91,7 +94,7 @@ pub(crate) async fn serve(
     is_opaque |= called.is_some_and(|called| worker.snapshot.peek().is_opaque_port(called));
     // Boxed, as above.
     let identified = boxed(|| tls::identify(&worker, &limits, side, stream, peer, called.is_some()));
-    let Some(mut client) = identified.await else {
+    let Some(mut client) = worker.sweeper.while_arriving(&worker, side, identified).await else {
         return metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
     };
     client.has_tls_before = has_tls_before;

@@ -3,7 +3,10 @@
 use std::{
     cell::{Cell, RefCell},
     cmp::Reverse,
-    rc::Weak,
+    future::poll_fn,
+    pin::pin,
+    rc::{Rc, Weak},
+    task::Poll,
     time::Duration,
 };
 
@@ -32,9 +35,47 @@ pub(super) struct Room {
     candidates: RefCell<Option<[Candidates; 2]>>,
     /// The last value of [`descriptors::shortages`].
     shortages: Cell<u64>,
+    /// Connections in their PROXY header or TLS handshake. Their state serves only to close them.
+    arriving: RefCell<Vec<(Direction, Weak<ConnState>)>>,
+}
+
+impl Room {
+    /// Forgets the connections that have arrived. Returns, by side, since when the oldest of the others counts as idle.
+    pub(super) fn oldest_arriving(&self) -> [Option<Mono>; 2] {
+        let mut arriving = self.arriving.borrow_mut();
+        arriving.retain(|(_, state)| state.strong_count() > 0);
+        Direction::ALL.map(|side| {
+            arriving
+                .iter()
+                .filter(|(its, _)| *its == side)
+                .find_map(|(_, state)| state.upgrade()?.idle_since())
+        })
+    }
 }
 
 impl Sweeper {
+    /// Runs `step`, which waits for a new client on `side`. Returns `None` if the client is slow and must make room.
+    pub(crate) async fn while_arriving<T>(
+        &self,
+        worker: &Worker,
+        side: Direction,
+        step: impl Future<Output = Option<T>>,
+    ) -> Option<T> {
+        let (mut step, mut state) = (pin!(step), None);
+        poll_fn(|cx| {
+            if let Poll::Ready(done) = step.as_mut().poll(cx) {
+                return Poll::Ready(done);
+            }
+            let state = state.get_or_insert_with(|| {
+                let state = ConnState::new(Rc::clone(&worker.clock));
+                self.room.arriving.borrow_mut().push((side, Rc::downgrade(&state)));
+                state
+            });
+            state.poll_expired(cx).map(|()| None)
+        })
+        .await
+    }
+
     /// Closes one idle connection on `side`, whose listener is full. Returns false if there is none.
     pub(crate) fn make_room_on(&self, worker: &Worker, side: Direction) -> bool {
         let has_closed = self.close_longest_idle(&[side], MIN_IDLE, worker.clock.get());
@@ -47,7 +88,8 @@ impl Sweeper {
     /// Closes a portion of the connections if the process is short of descriptors or memory. Called in each tick.
     pub(super) fn relieve(&self, worker: &Worker, now: Mono) {
         self.room.candidates.take();
-        let portion = (self.connections.borrow().len() / PORTION_DIVISOR).max(MIN_PORTION);
+        let open = self.connections.borrow().len() + self.room.arriving.borrow().len();
+        let portion = (open / PORTION_DIVISOR).max(MIN_PORTION);
         let close = |min_idle| {
             (0..portion).take_while(|_| self.close_longest_idle(&Direction::ALL, min_idle, now)).count()
         };
@@ -83,12 +125,13 @@ impl Sweeper {
     }
 
     fn candidates(&self, side: Direction) -> Candidates {
-        let connections = self.connections.borrow();
-        let mut idle: Candidates = connections
-            .iter()
+        let (connections, arriving) = (self.connections.borrow(), self.room.arriving.borrow());
+        let served = connections.iter().map(|watched| (watched.side, &watched.state));
+        let mut idle: Candidates = served
+            .chain(arriving.iter().map(|(side, state)| (*side, state)))
             .rev()
-            .filter(|watched| watched.side == side)
-            .filter_map(|watched| Some((watched.state.upgrade()?.idle_since()?, Weak::clone(&watched.state))))
+            .filter(|(its, _)| *its == side)
+            .filter_map(|(_, state)| Some((state.upgrade()?.idle_since()?, Weak::clone(state))))
             .collect();
         // Stable, so that of those from the same tick the oldest connection is last.
         idle.sort_by_key(|(since, _)| Reverse(*since));
