@@ -90,6 +90,27 @@ async fn an_http2_endpoint_gets_no_head_and_no_trailers_above_its_limit() {
 }
 
 #[tokio::test]
+async fn a_far_too_large_response_head_of_an_http2_endpoint_fails_alone() {
+    let app = App::script(|connection| {
+        http2::serve_all(connection, h2::server::Builder::new(), |request, mut respond| async move {
+            if request.uri().path() != "/large" {
+                return http2::reply(&mut respond, "done");
+            }
+            let head = http::Response::builder().header("x-large", "~".repeat(700_000)).body(());
+            let _ = respond.send_response(head.expect("a response"), true);
+        })
+    })
+    .await;
+    let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http2" } } }));
+    let sidecar = Sidecar::start(config).await;
+    let mut client = Client::connect(sidecar.outbound()).await;
+    for (path, status) in [("/", 200), ("/large", 502), ("/", 200)] {
+        assert_eq!(client.get("api", path).await.status, status, "{path}");
+    }
+    assert_eq!(app.accepted(), 1);
+}
+
+#[tokio::test]
 async fn an_http2_client_gets_no_head_and_no_trailers_above_its_limit() {
     let app = App::responding(|request| {
         let large = format!("x-large: {}\r\n\r\n", "a".repeat(10_000));

@@ -15,7 +15,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Versio
 use http_body::Body;
 
 use super::{
-    http2_client::SendError,
+    http2_client::{MAX_HEADER_LIST, SendError},
     pool::{ConnectionOptions, EndpointPool, H1Lease, H2Lease},
 };
 use crate::message::{
@@ -288,6 +288,9 @@ async fn run_http2(
     lease.hold_until(upload);
     lease.on_response();
     outgoing.interims.on_response(response.status());
+    if head_limit::fields_size(response.headers()) > MAX_HEADER_LIST {
+        return Err(ProxyError::response_too_large());
+    }
     // h2 reads an empty length as zero, and would reject the body only after its head was forwarded.
     let is_unknown = response.body().size_hint().exact().is_none();
     if is_unknown && response.headers().contains_key(header::CONTENT_LENGTH) {

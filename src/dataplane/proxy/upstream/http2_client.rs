@@ -39,9 +39,11 @@ use outrigger_types::Mono;
 /// Maximum number of streams before the endpoint's SETTINGS were received: a number that no endpoint can send.
 pub(crate) const STREAM_LIMIT_UNKNOWN: usize = usize::MAX - 1;
 /// Maximum size of a response head: that of HTTP/1, HTTP/2's overhead per field, and room for the fields of a sidecar.
-const MAX_HEADER_LIST: u32 =
-    head_limit::max_list_size(HeadLimits { max_bytes: MAX_RESPONSE_HEAD, max_headers: MAX_RESPONSE_FIELDS })
-        as u32;
+pub(crate) const MAX_HEADER_LIST: usize =
+    head_limit::max_list_size(HeadLimits { max_bytes: MAX_RESPONSE_HEAD, max_headers: MAX_RESPONSE_FIELDS });
+/// The limit of `h2`, which ends the whole connection not far above it. It leaves room for a response that repeats the largest
+/// request head with every byte escaped, so that no client can end the requests of others.
+const MAX_DECODED_HEADER_LIST: u32 = 4 * 1024 * 1024;
 /// Interval of PINGs to an endpoint with open requests. gRPC servers close connections with more than one PING in five
 /// minutes without data (gRFC A8).
 const PING_INTERVAL: Duration = Duration::from_secs(330);
@@ -256,7 +258,7 @@ pub(crate) async fn connect(
         .initial_max_send_streams(STREAM_LIMIT_UNKNOWN)
         .initial_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_header_list_size(MAX_HEADER_LIST)
+        .max_header_list_size(MAX_DECODED_HEADER_LIST)
         .max_send_buffer_size(SEND_BUFFER)
         .data_frame_budget(SMALL_FRAME_BUDGET)
         .max_concurrent_reset_streams(REMEMBERED_RESETS.0)
