@@ -33,6 +33,9 @@ const MAX_DOUBT: u32 = 6;
 const IN_DOUBT: u32 = 2;
 /// How long failures are remembered.
 const MEMORY: Duration = Duration::from_secs(30);
+/// How long an endpoint that has lost several requests in a row gets no request that cannot be repeated. Shorter than
+/// [`MEMORY`], so that one more loss begins the next rest.
+const REST: Duration = Duration::from_secs(20);
 /// Attempts that may be long polls raise doubts only after this silence.
 const LONG_SILENCE: Duration = Duration::from_secs(10);
 /// A session stays through this many failures in a row,
@@ -67,6 +70,8 @@ pub struct TrackRecord {
     failures: AtomicU32,
     failing_since: Time,
     failed_at: Time,
+    /// Whether the last of them may have lost its request. An error of the application or a refusal has not.
+    has_lost: AtomicBool,
     /// When another endpoint first answered one of these requests, and when one last did.
     outdone: [Time; 2],
     /// When failures last put the endpoint in doubt.
@@ -210,6 +215,7 @@ impl TrackRecord {
         }
         self.failures.store(self.failures(now).saturating_add(1), Relaxed);
         self.failed_at.set(now);
+        self.has_lost.store(matches!(outcome, Outcome::LocalOrigin | Outcome::GatewayError), Relaxed);
         if outcome.is_failure() && self.failures(now) >= IN_DOUBT {
             self.doubted_at.set(now);
         }
@@ -218,6 +224,11 @@ impl TrackRecord {
     /// The endpoint has asked for a pause. Call it after [`Self::settle`].
     pub fn pause(&self) {
         self.failures.fetch_max(MAX_DOUBT, Relaxed);
+    }
+
+    /// The attempt that has just failed was certainly not processed, so another test of this endpoint risks nothing.
+    pub fn note_refused(&self) {
+        self.has_lost.store(false, Relaxed);
     }
 
     /// A response broke off, or did not come in time.
@@ -266,6 +277,14 @@ impl TrackRecord {
     #[inline]
     pub fn is_in_doubt(&self, now: Mono) -> bool {
         self.doubt(now) >= IN_DOUBT
+    }
+
+    /// Whether it is too early to risk another request that cannot be repeated.
+    #[inline]
+    pub fn needs_rest(&self, now: Mono) -> bool {
+        self.doubt(now) > IN_DOUBT
+            && now.since(self.last_started.get().max(self.failed_at.get())) < REST
+            && (self.has_lost.load(Relaxed) || self.is_overdue(now))
     }
 
     /// What a caller should check in the next response. Caution outlasts the doubt, because an endpoint may flap.
@@ -436,6 +455,31 @@ mod tests {
         succeed(&record, 4000, 4001);
         assert_eq!((record.is_in_doubt(at(4001)), record.caution(at(4001))), (false, Caution::Status));
         assert_eq!(record.caution(at(31_000)), Caution::None);
+    }
+
+    #[test]
+    fn an_endpoint_rests_after_three_lost_requests_and_again_after_each_failed_test() {
+        let record = TrackRecord::default();
+        (0..2).for_each(|millis| fail(&record, millis));
+        assert!(!record.needs_rest(at(2)));
+        fail(&record, 2000);
+        assert!(record.needs_rest(at(21_999)) && !record.needs_rest(at(22_000)));
+        fail(&record, 22_000);
+        assert!(record.needs_rest(at(41_999)));
+        succeed(&record, 42_000, 42_001);
+        assert!(!record.needs_rest(at(42_001)));
+    }
+
+    #[test]
+    fn a_stalled_endpoint_rests_but_not_one_that_refuses_or_answers_500() {
+        let [stalled, refusing, erring] = [(); 3].map(|()| TrackRecord::default());
+        for millis in 0..3 {
+            begin(&stalled, millis, true);
+            fail(&refusing, millis);
+            refusing.note_refused();
+            erring.settle(Outcome::ServerError, at(millis), at(millis));
+        }
+        assert_eq!([stalled, refusing, erring].map(|one| one.needs_rest(at(5000))), [true, false, false]);
     }
 
     #[test]

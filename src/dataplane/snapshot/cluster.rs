@@ -161,6 +161,15 @@ impl Cluster {
         })
     }
 
+    /// Whether at least half of `selection` is available and not in doubt, so that it can take the share of the others.
+    pub fn is_mostly_trusted(&self, selection: SelectionId, now: Mono) -> bool {
+        let selection = self.selection(selection);
+        let trusted = selection
+            .endpoints()
+            .filter(|one| one.is_usable() && one.eligible(now) && !one.live.track_record().is_in_doubt(now));
+        2 * trusted.count() >= selection.len()
+    }
+
     /// The endpoints for requests with the selection `id`. An ID from another snapshot selects all endpoints.
     pub fn selection(&self, id: SelectionId) -> &Selection {
         self.selections.get(id.0).unwrap_or(&self.selections.0)

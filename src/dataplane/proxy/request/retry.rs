@@ -1,6 +1,9 @@
 //! The retry loop of one request: choose an endpoint, send, evaluate the result, wait, retry. policy/retry decides
 //! whether a retry is permitted; proxy/upstream/attempt.rs makes one attempt.
 
+mod choice;
+mod decision;
+mod hedge;
 mod trial;
 
 use std::{
@@ -13,18 +16,14 @@ use std::{
     time::Duration,
 };
 
-use http::{Method, StatusCode, header};
-
 use self::trial::Trial;
 use super::{
     attempt_outcome::{self, classify, is_flag, is_one_of, retry_after, sidecar_flag},
     record::{Choice, RequestRecord, decision_log},
-    reply::GRPC_PUSHBACK,
 };
 use crate::{
     context::Downstream,
     message::{
-        body::RequestBody,
         deadline::Deadline,
         error::{Expired, ProxyError},
     },
@@ -35,13 +34,12 @@ use crate::{
 };
 use outrigger_policy::{
     classify::Outcome,
-    retry::{self, Failure, HedgeParams, MAX_ATTEMPTS, NonIdempotent, RetryParams},
+    retry::{MAX_ATTEMPTS, RetryParams},
     usual::RequestKind,
 };
 use outrigger_rt::{boxed, clock};
-use outrigger_snapshot::{ActiveRetry, Admission, Cluster, Endpoint, SelectionId};
-use outrigger_telemetry::metrics::{HedgeOutcome, LimitKind};
-use outrigger_types::{Flag, Mono, RetryDenied, idempotency_key};
+use outrigger_snapshot::{ActiveRetry, Admission, Cluster, SelectionId};
+use outrigger_types::{Flag, Mono};
 
 /// Result of an attempt, or of all of them.
 pub(super) type AttemptResult = Result<Box<UpstreamResponse>, ProxyError>;
@@ -98,14 +96,8 @@ impl AttemptHistory {
     }
 }
 
-/// Maximum wait before a retry of a request without a timeout. If a longer one is needed, the client gets the current
-/// response with its `Retry-After`.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Latency that counts as long while there are too few measurements of a service.
 const DEFAULT_SLOW_LATENCY: Duration = Duration::from_secs(1);
-/// Number of unreachable endpoints that one request may skip without using retries: half of a service can fail at once,
-/// and a refused connection costs the others nothing.
-const MAX_UNSENT: usize = 5;
 /// While there are untried endpoints, the connect timeout is divided by this,
 const CONNECT_TIMEOUT_DIVISOR: u32 = 5;
 /// but it is at least long enough for the kernel to send a lost SYN again.
@@ -197,6 +189,9 @@ impl RetryLoop<'_> {
             history.endpoints[history.attempts] = index;
             history.attempts += 1;
             history.last_unsent = failure.is_unsent();
+            if failure.is_unprocessed() {
+                endpoint.live.track_record().note_refused();
+            }
             let next = self.plan_retry(failure, &result, &mut trial, in_progress, &mut history);
             if choice == Choice::Affinity {
                 self.judge_home(failure, &result, (could_not_serve, trial.has_failed), &mut history);
@@ -209,145 +204,6 @@ impl RetryLoop<'_> {
                 tokio::time::sleep(delay).await;
             }
         }
-    }
-
-    /// Returns the wait before the next attempt, and records the retry; `None` if the last attempt is final.
-    fn plan_retry(
-        &self,
-        failure: Failure,
-        result: &AttemptResult,
-        trial: &mut Trial,
-        in_progress: &mut RequestInProgress<'_>,
-        history: &mut AttemptHistory,
-    ) -> Option<Duration> {
-        let index = *history.endpoints().last()?;
-        let decision = if trial.has_failed {
-            Ok(Duration::ZERO)
-        } else {
-            self.decide_retry(failure, result, in_progress, history)
-        };
-        let delay = match decision {
-            Ok(delay) => delay,
-            Err(_) if self.check_status(trial, index, outcome_of_result(result)) => Duration::ZERO,
-            Err(denied) => {
-                let denied = denied?;
-                self.cluster.metrics.record_retry_denied(denied);
-                decision_log::retry_denied(in_progress.record, self.cluster, denied);
-                return None;
-            }
-        };
-        let reason = attempt_outcome::retry_reason(result, failure);
-        in_progress.record.on_retry(reason);
-        decision_log::retrying(in_progress.record, reason, delay);
-        history.retrying.get_or_insert_with(|| self.cluster.live.begin_retry());
-        in_progress.outgoing.attempt = u32::try_from(history.attempts).unwrap_or(u32::MAX) + 1;
-        Some(delay)
-    }
-
-    /// Decides what a failed attempt at its own endpoint means for a session. The session moves if the endpoint cannot
-    /// be reached, or if it has served nobody for a while and fails this request too.
-    fn judge_home(
-        &self,
-        failure: Failure,
-        result: &AttemptResult,
-        (could_not_serve, has_failed_trial): (bool, bool),
-        history: &mut AttemptHistory,
-    ) {
-        let Some(home) = self.preferred.map(|index| &self.cluster.endpoints[index]) else { return };
-        let is_its_failure = outcome_of_result(result).is_some_and(Outcome::is_failure);
-        let is_down =
-            could_not_serve && is_its_failure && self.cluster.has_better(self.selection, home, clock::now());
-        let is_lost = has_failed_trial
-            || is_down
-            || (failure == Failure::NotConnected && (is_its_failure || result.is_ok()));
-        self.has_lost_home.set(is_lost);
-        history.stays_home = !is_lost && history.attempts == 1;
-    }
-
-    /// Tells the first endpoint of a request if `responder` has answered in its place.
-    #[inline]
-    fn note_outdone(&self, history: &AttemptHistory, responder: usize) {
-        if let Some(first) = history.endpoints().first().filter(|first| **first != responder) {
-            self.cluster.endpoints[*first].live.track_record().note_outdone(clock::now());
-        }
-    }
-
-    fn cannot_serve(&self, endpoint: &Endpoint, now: Mono) -> bool {
-        endpoint.live.track_record().cannot_serve(self.is_usual(), now)
-    }
-
-    /// Whether the service usually answers such a request promptly.
-    fn is_usual(&self) -> bool {
-        self.kind.is_some_and(|kind| self.cluster.live.is_usual(kind))
-    }
-
-    /// Chooses an endpoint, in this order: that of the session; an available one that was not tried; an available one that
-    /// was tried, if it was reachable; any endpoint, even an ejected or unhealthy one, since failing without an attempt
-    /// would be worse.
-    fn choose(
-        &self,
-        history: &AttemptHistory,
-        outgoing: &UpstreamRequest,
-        now: Mono,
-    ) -> Option<((usize, Admission), Choice)> {
-        let tried = history.endpoints();
-        let is_first_choice = tried.is_empty() || (history.stays_home && tried.len() == 1);
-        if let Some(index) = self.preferred.filter(|_| is_first_choice) {
-            let home = &self.cluster.endpoints[index];
-            return Some((
-                (index, home.admit(now).unwrap_or_else(|| home.force_admit(now))),
-                Choice::Affinity,
-            ));
-        }
-        if let Some(chosen) =
-            self.choose_trusted(tried, outgoing, now).or_else(|| self.choose_available(tried, now))
-        {
-            return Some((chosen, Choice::Balanced));
-        }
-        let repeat =
-            if tried.is_empty() || history.last_unsent { None } else { self.choose_available(&[], now) };
-        if let Some(chosen) = repeat {
-            return Some((chosen, Choice::Again));
-        }
-        let any = self.choose_any(tried, now);
-        let any = any.or_else(|| if tried.is_empty() { None } else { self.choose_any(&[], now) });
-        any.map(|chosen| (chosen, Choice::LastResort))
-    }
-
-    /// Passes over endpoints in doubt, unless this attempt can test them at no risk, or no other request can.
-    #[inline]
-    fn choose_trusted(
-        &self,
-        tried: &[usize],
-        outgoing: &UpstreamRequest,
-        now: Mono,
-    ) -> Option<(usize, Admission)> {
-        let live = &self.cluster.live;
-        if tried.is_empty() && self.is_testable(outgoing) && self.is_usual() {
-            live.note_testable_request(now);
-            return None;
-        }
-        if self.cluster.endpoints.len() < 2 || self.key.is_some() || !live.has_testable_requests(now) {
-            return None;
-        }
-        let rng = &mut *self.downstream.worker.rng.borrow_mut();
-        let is_trusted = |one: &Endpoint| !one.live.track_record().is_in_doubt(now);
-        self.cluster.admit_if(self.selection, tried, None, now, rng, is_trusted)
-    }
-
-    fn choose_any(&self, tried: &[usize], now: Mono) -> Option<(usize, Admission)> {
-        let rng = &mut *self.downstream.worker.rng.borrow_mut();
-        self.cluster.admit_any(self.selection, tried, now, rng)
-    }
-
-    fn choose_available(&self, tried: &[usize], now: Mono) -> Option<(usize, Admission)> {
-        let rng = &mut *self.downstream.worker.rng.borrow_mut();
-        self.cluster.admit(self.selection, tried, self.key, now, rng)
-    }
-
-    /// Whether there are untried endpoints, after `more` further attempts.
-    fn has_untried(&self, history: &AttemptHistory, more: usize) -> bool {
-        history.attempts + more < self.cluster.selection(self.selection).len()
     }
 
     /// Whether the request may be sent again after a keep-alive race, although the endpoint may have processed it.
@@ -374,12 +230,6 @@ impl RetryLoop<'_> {
             limit
         };
         ConnectionOptions { max_idle, connect_timeout, ..defaults }
-    }
-
-    /// Returns the error if no endpoint can be chosen.
-    fn no_endpoint_error(&self, now: Mono) -> ProxyError {
-        let probe = self.cluster.earliest_probe(self.selection, now);
-        probe.map_or_else(ProxyError::no_endpoint, |at| ProxyError::circuit_open(at.since(now)))
     }
 
     /// Makes one attempt and tells its endpoint how far it got. The body of the response settles a success.
@@ -466,159 +316,6 @@ impl RetryLoop<'_> {
             }
             _ => Some(Outcome::of_response(head.status(), head.headers())),
         }
-    }
-
-    /// Decides whether to retry, and after which wait.
-    fn decide_retry(
-        &self,
-        failure: Failure,
-        result: &AttemptResult,
-        in_progress: &RequestInProgress<'_>,
-        history: &mut AttemptHistory,
-    ) -> Result<Duration, Option<RetryDenied>> {
-        let outgoing = &*in_progress.outgoing;
-        // Evaluated now, because only after the attempt is it known how much of the body was read from the client.
-        let is_replayable = outgoing.body.as_ref().is_some_and(RequestBody::is_replayable);
-        if failure == Failure::Unprocessed && result.is_ok() && !self.has_untried(history, 0) {
-            // A retry would only add load to the single endpoint that just rejected the request.
-            return Err(None);
-        }
-        let method = self.effective_method(outgoing);
-        let skips_endpoint = failure.is_unsent()
-            && history.unsent < MAX_UNSENT
-            && history.attempts + (self.policy.attempts as usize) < MAX_ATTEMPTS
-            && self.has_untried(history, 0);
-        if skips_endpoint {
-            self.policy.should_retry(failure, method, is_replayable, 1)?;
-            history.unsent += 1;
-            return Ok(Duration::ZERO);
-        }
-        let attempts = u32::try_from(history.attempts - history.unsent).unwrap_or(u32::MAX);
-        self.policy.should_retry(failure, method, is_replayable, attempts)?;
-        if self.is_downstream_retry {
-            return Err(Some(RetryDenied::Attempts));
-        }
-        let now = clock::now();
-        let delay = self.retry_delay(failure, result, history)?;
-        let median_latency = self.cluster.live.latency(50, now).unwrap_or_default();
-        if in_progress.deadline.remaining(now).unwrap_or(MAX_RETRY_DELAY) <= delay + median_latency {
-            return Err(Some(RetryDenied::Deadline));
-        }
-        if history.retrying.is_none() && self.cluster.live.retries() >= self.cluster.params.limits.max_retries
-        {
-            self.cluster.metrics.record_rejection(LimitKind::Retries);
-            return Err(Some(RetryDenied::Overflow));
-        }
-        // Charged last, and before the wait.
-        if self.cluster.live.budget().withdraw(self.cluster.params.retry_budget, now) {
-            Ok(delay)
-        } else {
-            Err(Some(RetryDenied::Budget))
-        }
-    }
-
-    /// Returns the wait before the next attempt.
-    fn retry_delay(
-        &self,
-        failure: Failure,
-        result: &AttemptResult,
-        history: &AttemptHistory,
-    ) -> Result<Duration, Option<RetryDenied>> {
-        let has_untried = self.has_untried(history, 0);
-        let rng = &mut *self.downstream.worker.rng.borrow_mut();
-        if let Ok(upstream) = result {
-            let headers = upstream.response.headers();
-            if let Some(value) = headers.get(GRPC_PUSHBACK).filter(|_| self.grpc) {
-                return retry::pushback(value.as_bytes()).ok_or(None);
-            }
-            // The `Retry-After` of one endpoint does not apply to the others, unless it is about the caller's rate.
-            let is_binding = upstream.response.status() == StatusCode::TOO_MANY_REQUESTS || !has_untried;
-            let value = headers.get(header::RETRY_AFTER).filter(|_| is_binding);
-            if let Some(delay) = value.and_then(|value| retry::retry_after(value.as_bytes(), rng)) {
-                return Ok(delay);
-            }
-        }
-        if failure.is_unprocessed() && has_untried {
-            // The request caused no load: it is sent to another endpoint immediately, like Finagle's requeues.
-            return Ok(Duration::ZERO);
-        }
-        let retry = u32::try_from(history.attempts).unwrap_or(u32::MAX);
-        Ok(self.policy.backoff.delay(retry, rng))
-    }
-
-    /// Hedging: makes the first attempt, and a second one at another endpoint if the first is slow. The first good
-    /// response is used, or the result of the later one, and the other attempt is cancelled. Also returns the endpoint.
-    async fn hedged(
-        &self,
-        hedge: HedgeParams,
-        (index, admission): (usize, Admission),
-        in_progress: &mut RequestInProgress<'_>,
-        started: Mono,
-    ) -> (usize, AttemptResult) {
-        let Cluster { live, metrics, params, endpoints, .. } = &**self.cluster;
-        let (mut hedge_request, mut hedge_deadline) =
-            (in_progress.outgoing.fork(), in_progress.deadline.fork());
-        let threshold = live.latency(hedge.percentile, started);
-        let delay = threshold.unwrap_or_default().max(hedge.min_delay);
-        let (first_trial, second_trial) = (&mut Trial::default(), &mut Trial::default());
-        let (outgoing, deadline) = (&mut *in_progress.outgoing, &mut *in_progress.deadline);
-        let mut first = pin!(self.try_endpoint((index, admission), outgoing, deadline, first_trial, started));
-        if let Ok(result) = tokio::time::timeout(delay, first.as_mut()).await {
-            return (index, result);
-        }
-        let has_capacity = live.retries() < params.limits.max_retries;
-        let chosen = if has_capacity { self.choose_available(&[index], clock::now()) } else { None };
-        let chosen = chosen.filter(|_| live.budget().withdraw(params.retry_budget, clock::now()));
-        let Some((other, admission)) = chosen else {
-            metrics.record_hedge(HedgeOutcome::Denied);
-            return (index, first.await);
-        };
-        let _retrying = live.begin_retry();
-        let started = clock::now();
-        hedge_request.trace = in_progress.record.begin_attempt(self.cluster, &endpoints[other], started);
-        let mut second = pin!(self.try_endpoint(
-            (other, admission),
-            &mut hedge_request,
-            &mut hedge_deadline,
-            second_trial,
-            started
-        ));
-        let is_good = |result: &AttemptResult| matches!(result, Ok(upstream) if classify(upstream, self.grpc).is_none());
-        let (winner, result) = tokio::select! {
-            biased;
-            result = first.as_mut() => if is_good(&result) {
-                (index, result)
-            } else {
-                // Closes the connection of the unwanted response.
-                drop(result);
-                (other, second.await)
-            },
-            result = second.as_mut() => if is_good(&result) {
-                (other, result)
-            } else {
-                drop(result);
-                (index, first.await)
-            },
-        };
-        metrics.record_hedge(if winner == other { HedgeOutcome::Won } else { HedgeOutcome::Lost });
-        (winner, result)
-    }
-
-    /// Whether the request can be sent twice at the same time: it has no body and no session, and may be processed twice.
-    fn can_hedge(&self, outgoing: &UpstreamRequest) -> bool {
-        outgoing.may_retry
-            && self.preferred.is_none()
-            && outgoing.upgrade.is_none()
-            && matches!(outgoing.body, Some(RequestBody::Empty))
-            && self.policy.may_process_twice(self.effective_method(outgoing))
-    }
-
-    /// Returns the method by which retries are decided. Where each key runs once, a request with an idempotency key is
-    /// as idempotent as a PUT.
-    fn effective_method<'r>(&self, outgoing: &'r UpstreamRequest) -> &'r Method {
-        let has_key = || matches!(idempotency_key(&outgoing.head.headers), Ok(Some(_)));
-        let is_deduplicated = self.policy.retry_non_idempotent == NonIdempotent::WithKey && has_key();
-        if is_deduplicated { &Method::PUT } else { &outgoing.method }
     }
 }
 
