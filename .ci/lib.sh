@@ -23,6 +23,7 @@ has() {
     case $1 in
     venv) python3 -c 'import ensurepip, venv' ;;
     cc) type -P cc && [ -e /usr/include/stdio.h ] ;;
+    python3-etcd) /usr/bin/python3 -c 'import etcd' ;;
     arm64-libc) [ -e /usr/aarch64-linux-gnu/include/stdio.h ] ;;
     *) type -P "$1" ;;
     esac >/dev/null 2>&1

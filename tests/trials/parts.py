@@ -113,6 +113,7 @@ PARTS: dict[str, list[Entry]] = {
         quick(Lane.OTHERS, "captured"),
         Entry(Lane.OTHERS, "capture_rules"),
         Entry(Lane.CLUSTERS, "addresses"),
+        Entry(Lane.ALONE, "stateful", limit_seconds=1200),
     ],
     "packages": [
         Entry(Lane.OTHERS, "config_schema"),

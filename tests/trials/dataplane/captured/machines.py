@@ -15,7 +15,7 @@ from pathlib import Path
 
 from dataplane.apps.clients import APPLICATIONS, Missing, python_with
 from dataplane.transparent import UID, Namespace, echo, greet, host, name_caller, serve, sidecar
-from harness.checks import check, wait_for
+from harness.checks import check, check_quietly, wait_for
 from harness.hosts import ask
 from harness.needs import skip
 from harness.processes import end
@@ -33,17 +33,17 @@ QUICK = "--quick" in sys.argv
 
 
 @contextlib.contextmanager
-def lan():
+def lan(addresses=LAN):
     """A namespace for each machine, and one with the bridge that connects them."""
     made = {}
     try:
-        for name in ("switch", *LAN):
+        for name in ("switch", *addresses):
             made[name] = Namespace()
         switch = made.pop("switch")
         made["switch"] = switch
         commands = [(switch, ["link", "add", "bridge", "type", "bridge", "mcast_snooping", "0"]),
                     (switch, ["link", "set", "bridge", "up"])]
-        for name, (v4, v6) in LAN.items():
+        for name, (v4, v6) in addresses.items():
             wire = ["ip", "link", "add", "wire", "netns", str(made[name].pid), "type", "veth",
                     "peer", "name", f"to-{name}", "netns", str(switch.pid)]
             if (done := subprocess.run(wire, capture_output=True, text=True, check=False)).returncode != 0:
@@ -56,7 +56,7 @@ def lan():
             done = namespace.run("ip", *command)
             if "bridge" in command and done.returncode != 0:
                 skip("namespaces", f"cannot create a bridge: {done.stderr.strip()}")
-            check(done.returncode == 0, f"ip {' '.join(command)}", done.stderr)
+            check_quietly(done.returncode == 0, f"ip {' '.join(command)}", done.stderr)
         yield made
     finally:
         for namespace in made.values():

@@ -19,7 +19,7 @@ APP = "127.0.0.1:8080"
 
 
 class Machine:
-    def __init__(self, host: NetworkHost, folder: Path) -> None:
+    def __init__(self, host: NetworkHost, folder: Path, binary: Path | None = None) -> None:
         self.host, self.address = host, host.address
         self.folder = folder / host.address
         self.etc, self.var, self.log = self.folder / "etc", self.folder / "var", self.folder / "log"
@@ -30,12 +30,12 @@ class Machine:
         (self.etc / "resolv.conf").write_text("nameserver 127.0.0.1\n")
         (self.etc / "nsswitch.conf").write_text("hosts: files\n")
         (self.etc / "hosts").write_text("127.0.0.1 localhost\n")
-        (self.folder / "bin/outrigger").symlink_to(Path(outrigger_binary()).resolve())
+        (self.folder / "bin/outrigger").symlink_to(binary or Path(outrigger_binary()).resolve())
         self.config = self.etc / "outrigger/outrigger.yaml"
         self.sidecar: subprocess.Popen | None = None
 
     def command(self, line: str) -> list[str]:
-        path = f"{self.folder}/bin:{Path(sys.executable).parent}:{os.defpath}"
+        path = f"{self.folder}/bin:{Path(sys.executable).parent}:{os.defpath}:/usr/sbin:/sbin"
         mounts = f"mount --bind {self.etc} /etc && mount --bind {self.var} /var/lib && cd {self.folder} || exit 99"
         return ["env", "-i", f"PATH={path}", f"HOME={self.folder}", "OUTRIGGER_WORKERS=1",
                 "unshare", "--mount", "bash", "-c", f"{mounts}\n{line}"]
