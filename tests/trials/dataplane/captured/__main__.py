@@ -1,9 +1,9 @@
 """Runs real programs between two machines with strict sidecars, to a host without a sidecar, and to themselves, over
 both IP versions, in network namespaces: their traffic must arrive unchanged. Prints a table. Needs root, iproute2,
-curl, openssl, and iptables or nft. Also tests Java, Go, Redis, PostgreSQL, and grpcio and websockets in target/venv, if
-they are installed.
+curl, openssl, and iptables or nft. Also tests Java, Go, Redis, and grpcio and websockets in target/venv, if
+they are installed. The trial `stateful` has databases and clusters.
 
-`--quick` skips slow parts: PostgreSQL, some programs at the application's port, and most requests of Go.
+`--quick` skips slow parts: some programs at the application's port, and most requests of Go.
 
 A new case is a line in programs.py."""
 
@@ -20,7 +20,7 @@ from pathlib import Path
 
 from dataplane import transparent
 from dataplane.captured.datagrams import names_are_resolved, udp_passes
-from dataplane.captured.machines import (APP, CLOSED, ECHO, GREETER, HELD, LAN, NAMED, OTHER, POSTGRES, QUICK, REDIS, TLS, WHO,
+from dataplane.captured.machines import (APP, CLOSED, ECHO, GREETER, HELD, LAN, NAMED, OTHER, QUICK, REDIS, TLS, WHO,
                                          certificates, config, lan, servers, sidecars)
 from dataplane.captured.programs import Table, curl, python
 from dataplane.transparent import UID, End, Namespace, host, sidecar
@@ -72,7 +72,7 @@ func main() {
 def closed_to_strangers(machines):
     """A machine without a certificate gets responses only from the ports that permit it."""
     for address in LAN["b"]:
-        for port in (APP, OTHER, GREETER, ECHO, WHO, TLS, REDIS, POSTGRES, HELD, CLOSED):
+        for port in (APP, OTHER, GREETER, ECHO, WHO, TLS, REDIS, HELD, CLOSED):
             done = machines["c"].run(*python("s.sendall(b'\\r\\n'); print(s.recv(64))")(address, port))
             check("220" not in done.stdout and done.stdout.strip() in ("", "b''"),
                   f"a machine without a certificate gets no response from {host(address)}:{port}", done.stdout)

@@ -2,7 +2,6 @@
 of `a` and `b`. `c` has none."""
 
 import contextlib
-import glob
 import json
 import os
 import shutil
@@ -15,7 +14,7 @@ from pathlib import Path
 
 from dataplane.apps.clients import APPLICATIONS, Missing, python_with
 from dataplane.transparent import UID, Namespace, echo, greet, host, name_caller, serve, sidecar
-from harness.checks import check, check_quietly, wait_for
+from harness.checks import check_quietly, wait_for
 from harness.hosts import ask
 from harness.needs import skip
 from harness.processes import end
@@ -24,7 +23,7 @@ from harness.programs import echo_binary, outrigger, python_module
 # One address for each IP version.
 LAN = {name: (f"10.78.0.{number}", f"fd78::{number}") for number, name in enumerate("abc", 1)}
 APP, OTHER, CLOSED = 8080, 8081, 9
-GREETER, ECHO, WHO, TLS, REDIS, POSTGRES, NAMED = 2525, 9999, 7777, 8443, 6379, 5432, 9100
+GREETER, ECHO, WHO, TLS, REDIS, NAMED = 2525, 9999, 7777, 8443, 6379, 9100
 REQUESTS, GRPC, CHAT = 8082, 50051, 8765
 HELD = 9998
 # User of the databases, which do not run as root and need a user with a name.
@@ -125,13 +124,6 @@ def knows_both(end_):
     return len([member for member in members if member["state"] == "alive"]) == 2
 
 
-def postgres_program(name):
-    if QUICK:
-        return None
-    found = sorted(glob.glob(f"/usr/lib/postgresql/*/bin/{name}"))
-    return found[-1] if found else shutil.which(name)
-
-
 def start(children, command, user=None, **more):
     rights = {"user": user, "group": user, "extra_groups": []} if user else {}
     children.append(subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, **rights, **more))
@@ -141,19 +133,6 @@ def echo_back(connection, peer):
     """Ignores errors, because the test closes some connections."""
     with contextlib.suppress(OSError):
         echo(connection, peer)
-
-
-def start_postgres(namespace, children, data, name):
-    made = subprocess.run([postgres_program("initdb"), "--username=postgres", "--auth=trust", "--no-sync", "-D", data / "pg"],
-                          user=NOBODY, group=NOBODY, extra_groups=[], capture_output=True, text=True, check=False, cwd="/")
-    check(made.returncode == 0, f"PostgreSQL can be initialized on {name}", made.stderr)
-    # Passwords or certificates would make no difference; other machines are allowed by their addresses.
-    with open(data / "pg/pg_hba.conf", "a", encoding="utf-8") as rules:
-        rules.writelines(f"host all reader {net} trust\n" for net in ("10.78.0.0/24", "fd78::/64"))
-    start(children, [postgres_program("postgres"), "-D", data / "pg", "-k", data, "-h", "*", "-p", str(POSTGRES),
-                     "-c", "fsync=off"], user=NOBODY, cwd="/")
-    wait_for(lambda: namespace.run("psql", "-h", "127.0.0.1", "-U", "postgres", "-c",
-                                   "create role reader login").returncode == 0, f"PostgreSQL runs on {name}", 30)
 
 
 @contextlib.contextmanager
@@ -188,8 +167,6 @@ def servers(namespace, folder, name):
                 start(children, ["redis-server", "--port", str(REDIS), "--bind", "0.0.0.0", "::", "--save", "",
                                  "--protected-mode", "no", "--dir", data], user=NOBODY)
                 opened.append(REDIS)
-            if postgres_program("initdb"):
-                start_postgres(namespace, children, data, name)
         yield lambda: wait_until_open(namespace, name, opened)
     finally:
         for listener in listeners:

@@ -12,8 +12,7 @@ from pathlib import Path
 
 from dataplane.apps.clients import APPLICATIONS, Missing, python_with, read_notes, run, tool
 from dataplane.apps.differences import BROKEN_OFF, differences
-from dataplane.captured.machines import (APP, CHAT, ECHO, GREETER, GRPC, LAN, OTHER, POSTGRES, QUICK, REDIS, REQUESTS, TLS,
-                                         postgres_program)
+from dataplane.captured.machines import APP, CHAT, ECHO, GREETER, GRPC, LAN, OTHER, QUICK, REDIS, REQUESTS, TLS
 from dataplane.transparent import host
 from harness.checks import check
 from harness.needs import not_tried
@@ -57,12 +56,6 @@ def inline_redis(address, port):
     return python("s.sendall(b'GET nothing\\r\\n'); print(s.recv(64).decode())")(address, port)
 
 
-def psql(address, port):
-    if not postgres_program("postgres"):
-        raise Missing("postgres")
-    return [tool("psql"), "-h", address, "-p", str(port), "-U", "reader", "-d", "postgres", "-Atc", "select 'row'"]
-
-
 def java(folder):
     """Compiled in advance, so that it starts three times as fast. Offers an upgrade to HTTP/2 with its first request."""
     def command(address, port):
@@ -97,7 +90,6 @@ def programs(folder: Path) -> list[Program]:
         Program("TLS (openssl)", TLS, s_client),
         Program("redis-cli", REDIS, redis_cli),
         Program("redis, inline", REDIS, inline_redis),
-        Program("psql", POSTGRES, psql),
     ]
 
 

@@ -169,7 +169,12 @@ def switchover() -> None:
             switched.result()
         site.expect(seconds < WRITES_RESUME_WITHIN, f"writes work again {seconds:.1f} s after the promotion")
         later: list[str] = []
-        until(lambda: later.append(write()) or has_replicas(new), "the old primary is back as a replica")
+
+        def is_back() -> bool:
+            later.append(write())
+            return has_replicas(new)
+
+        until(is_back, "the old primary is back as a replica")
         later += [write() for _ in range(30)]
         failed = [said for said in later if said != "INSERT 0 1"]
         site.expect(not failed, f"{len(failed)} of {len(later)} later writes fail or reach a replica", failed[:1])

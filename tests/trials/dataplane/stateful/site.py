@@ -159,12 +159,14 @@ class Site:
             nonlocal status
             works()
             status = self.web.tries("outrigger status --all").stdout
-            return re.search(rf"\b{port}\b", status) and re.search(rf"outrigger intentions allow {caller} [^`\n]*", status)
+            problems = (" ".join(problem.split()) for problem in re.split(r"\n(?=\S)", status))
+            commands = (re.search(rf"\b{port}\b.*`(outrigger intentions allow {caller} [^`]*)`", problem) for problem in problems)
+            return next(filter(None, commands), None)
 
-        found = until(command, f"`status --all` names {caller}, port {port} and a command", lambda: status)
-        self.web.run(found[0])
-        until(works, f"`{found[0]}` mends it")
-        check(True, f"`status --all` names {caller} and port {port}, and `{found[0]}` mends it")
+        found = until(command, f"`status --all` names {caller}, port {port} and a command", lambda: status)[1]
+        self.web.run(found)
+        until(works, f"`{found}` mends it")
+        check(True, f"`status --all` names {caller} and port {port}, and `{found}` mends it")
 
 
 def until(condition: Callable[[], T | None], what: str, detail: Callable[[], object] = str, pause: float = 0.25) -> T:
@@ -185,7 +187,7 @@ def machines(service: str, port: int, count: int) -> Iterator[Site]:
         folder.chmod(0o755)
         # The user of sidecars may not be able to read the build directory.
         shutil.copy(outrigger_binary(), folder / "outrigger")
-        for address in ((f"{OUTSIDER[0]}/24",), (f"{OUTSIDER[1]}/64", "nodad")):
+        for address in ([f"{OUTSIDER[0]}/24"], [f"{OUTSIDER[1]}/64", "nodad"]):
             done = namespaces["switch"].run("ip", "addr", "add", "dev", "bridge", *address)
             check_quietly(done.returncode == 0, "the bridge gets an address", done.stderr)
         nodes = [Node(name, namespaces[name], addresses[name], folder) for name in names]
