@@ -13,7 +13,7 @@ pub struct ExplainRequest {
     pub from: Option<String>,
     /// Such as `GET`.
     pub method: String,
-    /// Such as `http://pay/charges`.
+    /// Such as `http://pay/charges`, or `tcp://db:5432` for a connection, which ignores method and headers.
     pub url: String,
     /// Names and values.
     #[serde(default)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use outrigger_telemetry::{access_log::Failure, trace::TraceId, truncate_str};
 use outrigger_types::{Direction, Flag, GrpcStatus, Mono, RetryDenied, public_path};
 
-/// A request that has ended.
+/// A request that has ended, or a connection that is forwarded as bytes.
 #[derive(Debug)]
 pub struct Entry {
     /// Its names.
@@ -39,6 +39,19 @@ pub struct Entry {
     pub answered: Mono,
     /// When it ended.
     pub ended: Mono,
+    /// Set for a connection. If that is still open, `ended` is when this entry was made.
+    pub transfer: Option<Box<Transfer>>,
+}
+
+/// What only a connection has.
+#[derive(Clone, Copy, Debug)]
+pub struct Transfer {
+    /// The called port; 0 if it is not known.
+    pub port: u16,
+    /// `open`, or how it ended.
+    pub state: &'static str,
+    /// Bytes from the client, and to it.
+    pub bytes: [u64; 2],
 }
 
 /// One attempt of a request.
@@ -142,7 +155,11 @@ impl Entry {
 
     /// Its memory in bytes, with the counts of its `Arc` and its place in a queue.
     pub(crate) fn size(&self) -> usize {
-        size_of::<Self>() + 6 * size_of::<usize>() + self.texts.text.len() + size_of_val(&*self.attempts)
+        size_of::<Self>()
+            + 6 * size_of::<usize>()
+            + self.texts.text.len()
+            + size_of_val(&*self.attempts)
+            + self.transfer.as_deref().map_or(0, size_of_val)
     }
 }
 

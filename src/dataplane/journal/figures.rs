@@ -10,7 +10,7 @@ use std::{
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 
-use crate::Call;
+use crate::{Call, OTHERS};
 use outrigger_types::{Direction, Mono};
 
 /// A request or TCP connection that has ended.
@@ -22,6 +22,8 @@ pub struct Sample<'a> {
     pub route: &'a str,
     /// The endpoint of its last attempt; empty if there was none.
     pub endpoint: &'a str,
+    /// The called port of a connection, or 0 if that is not known; `None` for a request.
+    pub port: Option<u16>,
     /// Why it failed, with a status that belongs to the reason, or 0.
     pub reason: Option<(&'static str, u16)>,
     /// Whether access control rejected it.
@@ -42,6 +44,8 @@ pub struct Row {
     pub route: Arc<str>,
     /// As in [`Sample`].
     pub endpoint: Arc<str>,
+    /// As in [`Sample`].
+    pub port: Option<u16>,
     /// Their sum.
     pub counts: Counts,
 }
@@ -133,20 +137,21 @@ impl Figures {
         let Some((_, slot)) = self.0.back_mut() else { return };
         let slot = Arc::make_mut(slot);
         let hash = |names| BuildHasherDefault::<DefaultHasher>::default().hash_one(names);
-        let mut names = (sample.call, sample.route, sample.endpoint);
+        let mut names = (sample.call, sample.route, sample.endpoint, sample.port);
         if slot.len() >= MAX_ROWS && !slot.contains_key(&hash(names)) {
-            names = (sample.call, OTHERS, OTHERS);
+            names = (sample.call, OTHERS, OTHERS, sample.port.map(|_| 0));
         }
         if slot.len() >= 2 * MAX_ROWS && !slot.contains_key(&hash(names)) {
             names.0 = Call { source: OTHERS, service: OTHERS, ..sample.call };
         }
-        let (call, route, endpoint) = names;
+        let (call, route, endpoint, port) = names;
         let row = slot.entry(hash(names)).or_insert_with(|| Row {
             direction: call.direction,
             source: call.source.into(),
             service: call.service.into(),
             route: route.into(),
             endpoint: endpoint.into(),
+            port,
             counts: Counts::default(),
         });
         row.counts.add(sample);
@@ -183,5 +188,3 @@ const SLOT_NANOS: u64 = 2_000_000_000;
 const BUCKETS_PER_DOUBLING: f64 = 8.0;
 /// Rows of a slot with their route and endpoint. As many more have only caller and service.
 pub(crate) const MAX_ROWS: usize = 500;
-/// Stands for the names beyond that.
-const OTHERS: &str = "(others)";

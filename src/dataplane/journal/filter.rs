@@ -30,7 +30,7 @@ pub struct Filter {
     pub status: Option<RangeInclusive<u16>>,
     /// Whether it must have failed.
     pub failed: bool,
-    /// The least time that it took.
+    /// The least time that it took. Connections are not slow, however long they last.
     pub slower: Duration,
 }
 
@@ -40,6 +40,7 @@ impl Filter {
         let texts = entry.texts();
         (!self.failed || entry.failure.is_some())
             && entry.ended.since(entry.started) >= self.slower
+            && (entry.transfer.is_none() || self.slower.is_zero())
             && self.status.as_ref().is_none_or(|range| range.contains(&entry.status))
             && self.matches_call(entry.call(), own)
             && self.route.as_ref().is_none_or(|route| route == texts.route)

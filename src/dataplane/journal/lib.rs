@@ -1,6 +1,7 @@
 //! What workers note about single requests, in bounded memory: a ring of failed and slow ones, and, only while somebody
-//! watches, taps and live figures. `diagnostics::observe` reads it.
+//! watches, taps and live figures. Also the counts of connections that are forwarded as bytes. `diagnostics::observe` reads it.
 
+mod connections;
 mod entry;
 mod figures;
 mod filter;
@@ -17,20 +18,24 @@ use std::{
     time::Duration,
 };
 
+use self::{connections::Connections, figures::Figures, ring::Ring, taps::Taps};
 pub use self::{
-    entry::{Attempt, AttemptResult, Call, Entry, PackedTexts, Texts},
+    connections::{CONNECTION_MEMORY, ConnectionRow, Ending, Ends, Meter, Totals},
+    entry::{Attempt, AttemptResult, Call, Entry, PackedTexts, Texts, Transfer},
     figures::{Counts, Row, Sample},
     filter::{ANONYMOUS, Filter},
     ring::Kept,
     taps::{TapOwner, TapPage, TapRequest},
 };
-use self::{figures::Figures, ring::Ring, taps::Taps};
+use outrigger_telemetry::metrics::{Registry, TcpResult};
 use outrigger_types::Mono;
 
 /// A request whose response takes this long to begin is kept.
 pub const SLOW: Duration = Duration::from_millis(250);
 /// How long after the last question taps and figures go on.
 pub const LEASE: Duration = Duration::from_secs(10);
+/// Stands for the names beyond a limit.
+const OTHERS: &str = "(others)";
 
 /// The journal of a sidecar.
 #[derive(Debug, Default)]
@@ -39,6 +44,8 @@ pub struct Journal {
     taps: Mutex<Taps>,
     /// One for each worker.
     figures: Mutex<Vec<Arc<Mutex<Figures>>>>,
+    /// One for each worker.
+    connections: Mutex<Vec<Arc<Connections>>>,
     tapped_until: AtomicU64,
     counted_since: AtomicU64,
     counted_until: AtomicU64,
@@ -49,7 +56,9 @@ impl Journal {
     pub fn writer(self: &Arc<Self>) -> Writer {
         let figures = Arc::default();
         lock(&self.figures).push(Arc::clone(&figures));
-        Writer { journal: Arc::clone(self), figures }
+        let connections = Arc::default();
+        lock(&self.connections).push(Arc::clone(&connections));
+        Writer { journal: Arc::clone(self), figures, connections }
     }
 
     /// The requests in the ring, in any order.
@@ -62,11 +71,29 @@ impl Journal {
         lock(&self.ring).latest().cloned().collect()
     }
 
-    /// Starts or extends a tap, and takes what it has caught; `None` if its owner has too many.
+    /// Starts or extends a tap, and takes what it has caught; `None` if its owner has too many. A new tap has caught the
+    /// connections that are open.
     pub fn tap(&self, request: TapRequest, now: Mono) -> Option<TapPage> {
-        let page = lock(&self.taps).take(request, now)?;
+        let new = (!lock(&self.taps).has(&request, now)).then(|| request.clone());
+        let mut page = lock(&self.taps).take(request, now)?;
         self.tapped_until.fetch_max(now.after(LEASE).as_nanos(), Relaxed);
+        if let Some(request) = new {
+            for entry in self.workers().iter().flat_map(|worker| worker.entries(now)) {
+                page.offer(&request, &Arc::new(entry));
+            }
+        }
         Some(page)
+    }
+
+    /// The groups of connections of all workers, with what happened in the last `span`, of at most 18 seconds. Several rows
+    /// may have the same ends.
+    pub fn connections(&self, span: Duration, now: Mono) -> Vec<ConnectionRow> {
+        self.workers().iter().flat_map(|worker| worker.rows(span, now)).collect()
+    }
+
+    /// Notes the counts of connections, from which [`Self::connections`] subtracts. Call it once a second.
+    pub fn sample_connections(&self, now: Mono) {
+        self.workers().iter().for_each(|worker| worker.sample(now));
     }
 
     /// Starts or extends the counting. Returns the rows, and the time that they cover.
@@ -87,6 +114,10 @@ impl Journal {
             lock(&self.figures).iter().for_each(|figures| *lock(figures) = Figures::default());
         }
     }
+
+    fn workers(&self) -> Vec<Arc<Connections>> {
+        lock(&self.connections).clone()
+    }
 }
 
 /// The access of one worker to the journal.
@@ -94,6 +125,7 @@ impl Journal {
 pub struct Writer {
     journal: Arc<Journal>,
     figures: Arc<Mutex<Figures>>,
+    connections: Arc<Connections>,
 }
 
 impl Writer {
@@ -124,6 +156,36 @@ impl Writer {
         }
         if let Some(kept) = kept {
             lock(&self.journal.ring).push(entry, kept);
+        }
+    }
+
+    /// Counts a connection as open until both meters are dropped. The first is for bytes from the client.
+    pub fn open_connection(&self, ends: Ends<'_>, registry: &Registry, started: Mono) -> [Meter; 2] {
+        let meters = self.connections.open(ends, registry, started);
+        if self.is_tapped(started) {
+            self.write(meters[0].entry(started), None);
+        }
+        meters
+    }
+
+    /// Counts the end of a connection, and keeps it if it has failed. Not for a tunnel, which ends as a request.
+    pub fn end_connection(&self, ends: Ends<'_>, registry: &Registry, ending: &Ending, now: Mono) {
+        self.connections.end(ends, registry, ending, now);
+        let failure = ending.failure();
+        let sample = Sample {
+            call: ends.call(),
+            route: "",
+            endpoint: ends.endpoint,
+            port: Some(ends.port),
+            reason: failure.map(|failure| (failure.reason, 0)),
+            is_denied: ending.result == TcpResult::Denied,
+            is_mutual: ends.is_mutual,
+            latency: None,
+        };
+        self.count(&sample, now);
+        if failure.is_some() || self.is_tapped(now) {
+            let entry = connections::entry(ends, Some(ending), ending.started, ending.bytes, now);
+            self.write(entry, failure.map(|_| Kept::Failed));
         }
     }
 

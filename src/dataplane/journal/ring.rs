@@ -33,7 +33,7 @@ struct Queue {
 
 impl Ring {
     pub(crate) fn push(&mut self, entry: Arc<Entry>, kept: Kept) {
-        let own = FxBuildHasher.hash_one((entry.call(), entry.flag, kept));
+        let own = FxBuildHasher.hash_one((entry.call(), entry.flag, entry.transfer.is_some(), kept));
         let queue = self.queues.entry(own).or_default();
         queue.bytes += entry.size();
         self.bytes += entry.size();

@@ -38,6 +38,19 @@ pub struct TapPage {
     pub skipped: u64,
 }
 
+impl TapPage {
+    pub(crate) fn offer(&mut self, request: &TapRequest, entry: &Arc<Entry>) {
+        if !request.filter.matches(entry, &request.service) {
+            return;
+        }
+        if self.entries.len() < request.limit.min(MAX_PAGE) {
+            self.entries.push(Arc::clone(entry));
+        } else {
+            self.skipped += 1;
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Taps(Vec<Tap>);
 
@@ -62,16 +75,15 @@ impl Taps {
         Some(page)
     }
 
+    /// Whether the tap of `request` is open at `now`.
+    pub(crate) fn has(&self, request: &TapRequest, now: Mono) -> bool {
+        let is_same = |other: &TapRequest| (other.owner, other.session) == (request.owner, request.session);
+        self.0.iter().any(|tap| now < tap.until && is_same(&tap.request))
+    }
+
     pub(crate) fn offer(&mut self, entry: &Arc<Entry>) {
         for Tap { request, page, .. } in &mut self.0 {
-            if !request.filter.matches(entry, &request.service) {
-                continue;
-            }
-            if page.entries.len() < request.limit.min(MAX_PAGE) {
-                page.entries.push(Arc::clone(entry));
-            } else {
-                page.skipped += 1;
-            }
+            page.offer(request, entry);
         }
     }
 

@@ -24,6 +24,7 @@ fn entry(texts: &Texts<'_>, now: Mono) -> Entry {
         sent: now,
         answered: now,
         ended: now,
+        transfer: None,
     }
 }
 
@@ -40,7 +41,7 @@ fn journal() -> (Arc<Journal>, Writer) {
 fn sample(endpoint: &str, millis: u64) -> Sample<'_> {
     let call = Call { direction: Direction::Outbound, source: "", service: "pay" };
     let latency = Some(Duration::from_millis(millis));
-    Sample { call, route: "", endpoint, reason: None, is_denied: false, is_mutual: true, latency }
+    Sample { call, route: "", endpoint, port: None, reason: None, is_denied: false, is_mutual: true, latency }
 }
 
 fn tap(owner: TapOwner, session: u64) -> TapRequest {
@@ -157,4 +158,45 @@ fn local_clients_cannot_use_up_the_taps_of_the_operator() {
     assert_eq!(opened.count(), taps::MAX_TAPS);
     assert!(journal.tap(tap(TapOwner::Operator, 0), at(0)).is_some());
     assert!(journal.tap(tap(TapOwner::Local, 99), at(10)).is_some());
+}
+
+fn ends(peer: &str, port: u16) -> Ends<'_> {
+    Ends { direction: Direction::Inbound, peer, port, endpoint: "", is_mutual: true, tunnel: None }
+}
+
+fn denial() -> Ending {
+    Ending { result: TcpResult::Denied, reason: "", was_open: false, bytes: [0; 2], started: at(1) }
+}
+
+#[test]
+fn an_open_connection_shows_its_bytes_while_they_flow_and_is_forgotten_after_its_end() {
+    let ((journal, writer), registry) = (journal(), Registry::new(100, 1));
+    let [up, down] = writer.open_connection(ends("cart", 5432), &registry, at(0));
+    for second in 1..=100 {
+        up.add(1);
+        down.add(10);
+        journal.sample_connections(at(second));
+    }
+    let row = journal.connections(Duration::from_secs(5), at(100)).remove(0);
+    assert_eq!((row.open, row.bytes, row.recent.bytes, row.recent.connections), (1, [100, 1000], [5, 50], 0));
+    let caught = journal.tap(tap(TapOwner::Local, 1), at(100)).unwrap().entries;
+    assert_eq!(caught[0].transfer.as_ref().map(|one| (one.state, one.bytes)), Some(("open", [100, 1000])));
+    assert!(journal.tap(tap(TapOwner::Local, 1), at(101)).unwrap().entries.is_empty());
+    assert!(registry.render(at(100)).contains(r#"open_connections{direction="inbound",peer="cart"} 1"#));
+    drop((up, down, row));
+    assert!(journal.tap(tap(TapOwner::Local, 2), at(101)).unwrap().entries.is_empty());
+    assert_eq!(journal.connections(Duration::ZERO, at(101))[0].open, 0);
+    journal.sample_connections(at(160));
+    assert!(journal.connections(Duration::ZERO, at(160)).is_empty());
+}
+
+#[test]
+fn a_scan_of_ports_takes_bounded_memory_and_hides_no_port_of_another_caller() {
+    let ((journal, writer), registry) = (journal(), Registry::new(100, 1));
+    (1..5000).for_each(|port| writer.end_connection(ends("scanner", port), &registry, &denial(), at(1)));
+    writer.end_connection(ends("cart", 16379), &registry, &denial(), at(1));
+    let rows = journal.connections(Duration::from_secs(5), at(2));
+    assert_eq!(rows.len(), connections::MAX_SHARE + 2);
+    assert_eq!(rows.iter().map(|row| row.recent.denied).sum::<u64>(), 5000);
+    assert!(rows.iter().any(|row| row.ends() == ends("cart", 16379)));
 }

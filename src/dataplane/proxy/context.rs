@@ -41,7 +41,7 @@ use outrigger_snapshot::{
 };
 use outrigger_telemetry::{
     access_log::AccessLogWriter,
-    metrics::{CallerLabel, ListenerMetrics, TcpMetrics},
+    metrics::{CallerLabel, ListenerMetrics, Registry, TcpMetrics},
     spans::SpanWriter,
 };
 use outrigger_types::{Direction, Live, Mono, SpiffeId};
@@ -66,6 +66,7 @@ pub(crate) struct Worker {
     pub(crate) access_log: RefCell<AccessLogWriter>,
     pub(crate) spans: RefCell<SpanWriter>,
     pub(crate) journal: outrigger_journal::Writer,
+    pub(crate) registry: Arc<Registry>,
     pub(crate) claims: RunClaims,
     pub(crate) drain: DrainWatch,
     pub(crate) clients: Arc<outrigger_snapshot::Clients>,

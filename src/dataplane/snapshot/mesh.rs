@@ -17,7 +17,7 @@ use outrigger_telemetry::{
     metrics::{ExtAuthzMetrics, HttpMetrics},
     trace::TraceParams,
 };
-use outrigger_types::{Direction, Live, SpiffeId};
+use outrigger_types::{Direction, EndpointAddress, Live, SpiffeId};
 
 /// The cell through which snapshots reach the data plane.
 pub type SnapshotCell = Arc<Live<MeshSnapshot>>;
@@ -97,6 +97,15 @@ impl InboundApp {
     #[must_use]
     pub fn stands_in_for(&self, service: &[u8]) -> bool {
         self.replaces.as_ref().is_none_or(|names| names.iter().any(|name| name.as_bytes() == service))
+    }
+
+    /// The port of the application; `None` if it has a Unix socket, or all ports of a pod.
+    #[must_use]
+    pub fn port(&self) -> Option<u16> {
+        match &self.cluster.endpoints.first()?.address {
+            EndpointAddress::Tcp(address) if !self.has_all_ports => Some(address.port()),
+            EndpointAddress::Tcp(_) | EndpointAddress::Unix(_) => None,
+        }
     }
 
     /// Whether raw connections may reach the application. False if every request must carry something, such as a token,

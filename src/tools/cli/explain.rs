@@ -25,10 +25,11 @@ use outrigger_console::{
                   request, 4 cannot reach the sidecar, 5 no such caller or ID, 6 access denied.\n\n\
                   Examples:\n  \
                   outrigger explain --from cart POST http://pay/charges -H 'x-tenant: a'\n  \
+                  outrigger explain --from cart tcp://db:5432\n  \
                   outrigger explain 01a2a8d9-9e02-7353-9b6e-62a173ef2f5b"
 )]
 pub(super) struct ExplainArgs {
-    /// A method (default: GET) and a URL; or a request ID or trace ID
+    /// A method (default: GET) and a URL; `tcp://HOST[:PORT]` for a connection; or a request ID or trace ID
     #[arg(value_name = "REQUEST", required = true)]
     words: Vec<String>,
     /// Calling service, or one node. Default: the sidecar that is asked

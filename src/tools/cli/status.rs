@@ -111,7 +111,7 @@ fn services(status: &RunningStatus) -> String {
     }
     let row = |call: &ServiceCalls| {
         let requests = &call.requests;
-        // TCP services and older sidecars count only attempts.
+        // Older sidecars count only attempts.
         let (failed, total) = match requests.total {
             0 => (call.failed, call.attempts),
             total => (requests.failed.into(), total.into()),
@@ -240,7 +240,8 @@ fn format_running(status: &RunningStatus) -> String {
         ("last reload", reload),
     ]);
     let problems = format_problems(&status.conditions);
-    format!("{}{problems}\n{}\n{}", answers(&status.answers), table(&lines), services(status))
+    let connections = crate::observe::connection_table(&status.connections);
+    format!("{}{problems}\n{}\n{}{connections}", answers(&status.answers), table(&lines), services(status))
 }
 
 /// Formats the status of a sidecar that is still waiting for its certificate.

@@ -8,6 +8,7 @@ mod canary_safety;
 mod change_preview;
 mod change_votes;
 pub(crate) mod conditions;
+mod connection_views;
 mod drain;
 mod explain;
 pub(crate) mod fixtures;

@@ -5,7 +5,7 @@ mod status;
 mod traffic;
 
 pub use self::{
-    requests::{RequestAttempt, RequestHop, RequestList, RequestTree, TreeHop},
+    requests::{ConnectionHop, RequestAttempt, RequestHop, RequestList, RequestTree, TreeHop},
     status::{Cause, Effect, InstanceStatus, MemberStatus, MeshStatus, ServiceStatus, Unanswered},
     traffic::{Traffic, TrafficRow},
 };

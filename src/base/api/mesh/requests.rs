@@ -115,6 +115,23 @@ pub struct RequestHop {
     pub wait_ms: f64,
     /// The part of `duration_ms` after the response headers.
     pub body_ms: f64,
+    /// Set if this is a connection that is forwarded as bytes. Its method is `TCP` or `TUNNEL`, and its status is 0.
+    pub connection: Option<ConnectionHop>,
+}
+
+/// A TCP connection or a tunnel at one sidecar.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ConnectionHop {
+    /// The called port, if it is known.
+    pub port: Option<u16>,
+    /// `open`, or how it ended, like `result` in the access log.
+    pub state: String,
+    /// Bytes from the caller so far.
+    pub bytes_in: u64,
+    /// Bytes to the caller so far.
+    pub bytes_out: u64,
 }
 
 /// One attempt of a request.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Document;
+use crate::{Document, sidecar::ConnectionCounts};
 
 /// What is wrong in the mesh, and the state of its members and services.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -17,6 +17,8 @@ pub struct MeshStatus {
     pub members: Vec<MemberStatus>,
     /// The services of the members, those of the asked sidecar, and those that were called recently, by name.
     pub services: Vec<ServiceStatus>,
+    /// At most 200 kinds of TCP connections and tunnels that are open or were used lately; those with problems come first.
+    pub connections: Vec<ConnectionCounts>,
     /// The members that did not answer.
     pub unanswered: Vec<Unanswered>,
 }

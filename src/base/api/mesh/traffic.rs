@@ -22,7 +22,7 @@ impl Document for Traffic {
     const KIND: Option<&'static str> = Some("Traffic");
 }
 
-/// The requests from one caller to one service.
+/// The requests from one caller to one service, or its TCP connections to one port.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
@@ -53,4 +53,12 @@ pub struct TrafficRow {
     pub mtls: bool,
     /// Whether the figures count TCP connections instead of requests.
     pub tcp: bool,
+    /// The port that the TCP connections are for, if it is known.
+    pub port: Option<u16>,
+    /// TCP connections that are open now, or tunnels that the requests have become.
+    pub open: u64,
+    /// Bytes per second that the callers send over these.
+    pub bytes_in_per_second: u64,
+    /// Bytes per second that the callers receive.
+    pub bytes_out_per_second: u64,
 }

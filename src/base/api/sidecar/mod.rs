@@ -3,6 +3,7 @@
 mod certificates;
 mod conditions;
 mod config;
+mod connections;
 mod drain;
 mod health;
 mod index;
@@ -16,6 +17,7 @@ pub use self::{
     certificates::{Certificates, IdentityStatus, Renewal, RenewalProblem},
     conditions::{Answers, Condition, ConditionName},
     config::{ConfigHash, ConfigStatus, EffectiveConfig, LogChange, LogLevel, ReloadAttempt, ReloadReport},
+    connections::ConnectionCounts,
     drain::DrainReport,
     health::{HealthCheck, HealthReport},
     index::{Index, IndexEntry},

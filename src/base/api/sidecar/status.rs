@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Answers, Condition, ConfigHash, ConfigStatus, EndpointCounts, IdentityStatus, MemberCounts, ServiceCalls,
+    Answers, Condition, ConfigHash, ConfigStatus, ConnectionCounts, EndpointCounts, IdentityStatus,
+    MemberCounts, ServiceCalls,
 };
 use crate::Document;
 
@@ -56,6 +57,8 @@ pub struct RunningStatus {
     pub services: usize,
     /// At most 20 upstream services; those with problems come first.
     pub calls: Vec<ServiceCalls>,
+    /// At most 50 kinds of TCP connections and tunnels that are open or were used lately; those with problems come first.
+    pub connections: Vec<ConnectionCounts>,
     /// Number of routes.
     pub routes: usize,
     /// Endpoints of all upstream services.

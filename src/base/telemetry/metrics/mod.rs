@@ -17,6 +17,7 @@ mod http;
 mod labels;
 mod listener;
 mod openmetrics;
+mod peers;
 mod process;
 mod protection;
 mod source;
@@ -52,6 +53,7 @@ pub use self::{
     labels::{LiveLabels, RouteLabels},
     listener::{ConnectionProtocol, ListenerMetrics, ListenerOutcome},
     openmetrics::MEDIA_TYPE as OPENMETRICS,
+    peers::PeerMetrics,
     protection::{
         ConcurrencyMetrics, FaultMetrics, LimitDecision, MirrorMetrics, MirrorOutcome, OverloadMetrics,
         RateLimitMetrics,
@@ -349,7 +351,7 @@ impl std::fmt::Debug for Registry {
 /// Returns all families.
 fn all_families() -> impl Iterator<Item = &'static Family> {
     let requests = family::FAMILIES.iter().chain(failures::FAMILIES).chain(protection::FAMILIES);
-    let access = access::FAMILIES.iter().chain(tls::FAMILIES);
+    let access = access::FAMILIES.iter().chain(tls::FAMILIES).chain(peers::FAMILIES);
     let mesh = gossip::FAMILIES.iter().chain(store::FAMILIES);
     requests.chain(access).chain(mesh).chain(control::FAMILIES).chain(spans::FAMILIES).copied()
 }

@@ -23,7 +23,10 @@ use crate::{
         intercepted::{CalledPort, Intercepted},
         security::Caller,
     },
-    stream::passthrough::{self, DEFAULT_HTTP_PORT, FirstBytes, PassthroughPlan},
+    stream::{
+        observed,
+        passthrough::{self, DEFAULT_HTTP_PORT, FirstBytes, PassthroughPlan},
+    },
     upstream::sidecar_tunnel::{
         self, ForwardedConnection, NEW_MEMBER_POLL_INTERVAL, NEW_MEMBER_TIMEOUT,
         wire::{self, ForwardRequest, ForwardResult},
@@ -110,6 +113,12 @@ pub(super) async fn admit_to(
     };
     if let InterceptAction::Refused = action {
         passthrough.for_direction(side).metrics.record_result(PassthroughResult::Forbidden);
+        let reason = match (passthrough.for_direction(side).allowed, side) {
+            (false, _) => "passthrough_off",
+            (true, Direction::Inbound) => "mtls_required",
+            (true, Direction::Outbound) => "routing_loop",
+        };
+        observed::deny(worker, side, None, destination.port(), reason);
         tracing::debug!(%destination, %peer, "redirected connection rejected");
     }
     action
@@ -396,6 +405,7 @@ pub(crate) async fn accept_forwarded(
         }
         (Some(passthrough), Some(_)) if !passthrough.inbound.allowed => {
             passthrough.inbound.metrics.record_result(PassthroughResult::Forbidden);
+            observed::deny(worker, Direction::Inbound, Some(caller), destination.port(), "passthrough_off");
             ForwardResult::Denied
         }
         (Some(passthrough), Some(_)) if accepts_other_ports(limits) => {

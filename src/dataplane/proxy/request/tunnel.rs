@@ -100,8 +100,15 @@ async fn run<C: TunnelIo>(
     };
     let permit = record.permit.take();
     let forbidden = permit::wait_until_denied(downstream, permit.as_ref());
-    let tunnel =
-        Tunnel { downstream, client: Client::new(client, is_websocket), early_data, expired, forbidden };
+    let meters = record.open_tunnel();
+    let tunnel = Tunnel {
+        downstream,
+        client: Client::new(client, is_websocket),
+        early_data,
+        meters,
+        expired,
+        forbidden,
+    };
     tunnel.run(upstream, |ended, up, down| record_end(&mut record, ended, up, down)).await;
     drop(admission);
 }

@@ -2,6 +2,7 @@
 
 pub mod tcp;
 
+pub(super) mod observed;
 pub(super) mod passthrough;
 pub(super) mod tunnel;
 pub(super) mod websocket;

@@ -7,6 +7,7 @@ use std::{io, net::SocketAddr, pin::pin, rc::Rc, sync::Arc, time::Duration};
 use http::{HeaderMap, Method};
 use tokio::{net::TcpStream, sync::Notify};
 
+use super::observed;
 use super::tcp::{
     FirstSender, Flow, RelayError, clear_readiness,
     first_line::{self, FirstLine},
@@ -25,6 +26,7 @@ use crate::{
         sidecar_tunnel::{self, ForwardError, ForwardOutcome, ForwardResult, ForwardedConnection},
     },
 };
+use outrigger_journal::{Ending, Ends};
 use outrigger_net::{self as net, DialError, Stream};
 use outrigger_policy::route::{self, RequestView};
 use outrigger_rt::{Phase, clock};
@@ -71,8 +73,12 @@ impl PassthroughPlan {
 struct Record<'a> {
     worker: &'a Worker,
     plan: &'a PassthroughPlan,
-    /// Verified name of the caller; empty if there is none.
-    source: &'a str,
+    /// The verified caller, if there is one.
+    caller: Option<&'a Caller>,
+    /// The destination as text.
+    endpoint: String,
+    /// The service at the other end, and whether the connection to it has mutual TLS.
+    peer: (&'a str, bool),
     started: Mono,
     up: Flow,
     down: Flow,
@@ -84,12 +90,17 @@ struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    fn new(worker: &'a Worker, plan: &'a PassthroughPlan, source: &'a str) -> Self {
+    fn new(worker: &'a Worker, plan: &'a PassthroughPlan, caller: Option<&'a Caller>) -> Self {
         // Default result if the connection is dropped.
         Self {
             worker,
             plan,
-            source,
+            caller,
+            endpoint: plan.intercepted.destination.to_string(),
+            peer: match plan.side {
+                Direction::Inbound => (observed::caller_name(worker, caller), caller.is_some()),
+                Direction::Outbound => observed::called_service(&plan.sidecars, plan.intercepted.destination),
+            },
             started: clock::now(),
             up: Flow::new(plan.metrics.received()),
             down: Flow::new(plan.metrics.sent()),
@@ -99,7 +110,15 @@ impl<'a> Record<'a> {
         }
     }
 
+    fn ends(&self) -> Ends<'_> {
+        let (direction, port, (peer, is_mutual)) =
+            (self.plan.side, self.plan.intercepted.destination.port(), self.peer);
+        Ends { direction, peer, port, endpoint: &self.endpoint, is_mutual, tunnel: None }
+    }
+
     fn on_connected(&mut self) {
+        let meters = observed::open(self.worker, self.ends(), self.started);
+        Flow::attach(&mut self.up, &mut self.down, meters);
         self.plan.metrics.record_result(PassthroughResult::Ok);
         self.open = Some(GaugeGuard::new(self.plan.metrics.open()));
     }
@@ -120,6 +139,13 @@ impl Drop for Record<'_> {
     fn drop(&mut self) {
         let Some(result) = self.result else { return };
         let now = clock::now();
+        let (was_open, bytes) = (self.up.is_metered(), [self.up.total(), self.down.total()]);
+        observed::end(
+            self.worker,
+            self.ends(),
+            Ending { result, reason: self.reason, was_open, bytes, started: self.started },
+            now,
+        );
         self.worker.access_log.borrow_mut().record_tcp(&TcpRecord {
             at: self.worker.wall_at(now),
             direction: self.plan.side,
@@ -134,7 +160,7 @@ impl Drop for Record<'_> {
             bytes_out: self.down.total(),
             duration: now.since(self.started),
             attempts: 1,
-            source: self.source,
+            source: self.caller.map_or("", Caller::name),
             client: self.plan.intercepted.client.ip(),
         });
     }
@@ -151,7 +177,7 @@ pub(crate) async fn run(
     client: TcpStream,
     plan: &PassthroughPlan,
 ) -> Option<TcpStream> {
-    let mut record = Record::new(worker, plan, "");
+    let mut record = Record::new(worker, plan, None);
     let (destination, idle_timeout) = (plan.intercepted.destination, limits.tcp_idle_timeout);
     let mut dialing = pin!(dial(worker, plan));
     let dialed = tokio::select! {
@@ -224,7 +250,7 @@ pub(crate) async fn serve_forwarded(
     forwarded: ForwardedConnection,
 ) {
     let generation = worker.policy_changes.generation.get();
-    let mut record = Record::new(worker, &plan, caller.name());
+    let mut record = Record::new(worker, &plan, Some(caller));
     let is_allowed = || worker.authz.may_connect(&worker.snapshot.load().inbound.authz, Some(&caller.id));
     if !is_allowed() {
         record.result = Some(TcpResult::Denied);

@@ -27,6 +27,7 @@ use crate::{
         pool::{H1Lease, TunnelParts},
     },
 };
+use outrigger_journal::Meter;
 use outrigger_net::Stream;
 
 /// The upstream side of a tunnel.
@@ -84,6 +85,7 @@ pub(crate) struct Tunnel<'a, C, X, F> {
     pub(crate) downstream: &'a Downstream,
     pub(crate) client: Client<C>,
     pub(crate) early_data: Bytes,
+    pub(crate) meters: [Meter; 2],
     /// Completes when a timeout has closed the client's connection.
     pub(crate) expired: X,
     /// Resolves when changed access rules deny the tunnel.
@@ -140,8 +142,9 @@ impl<C: TunnelIo, X: Future<Output = ()>, F: Future<Output = ()>> Tunnel<'_, C, 
         buffered: &Bytes,
         on_end: impl FnOnce(TunnelEnd, u64, u64),
     ) {
-        let Self { downstream, mut client, early_data, expired, forbidden } = self;
+        let Self { downstream, mut client, early_data, meters, expired, forbidden } = self;
         let (mut up, mut down) = (Flow::default(), Flow::default());
+        Flow::attach(&mut up, &mut down, meters);
         up.prepend(&early_data);
         down.prepend(buffered);
         let flows = (&mut up, &mut down);

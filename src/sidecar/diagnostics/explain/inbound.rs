@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     explain::{
         answer::{Answer, Outcome},
+        connection,
         members::Question,
         request::{Forwarded, PATH},
         settings::Local,
@@ -12,7 +13,7 @@ use crate::{
     },
     status::conditions,
 };
-use outrigger_policy::authz::{Action, Decision, EnforcementMode, Reason, Scope, is_header_alias};
+use outrigger_policy::authz::{Action, EnforcementMode, Reason, Scope, is_header_alias};
 use outrigger_proxy::dry_run::DryRun;
 use outrigger_snapshot::listeners::MtlsMode;
 use outrigger_types::{Direction, SpiffeId};
@@ -33,6 +34,11 @@ impl Question for Inbound {
         let caller =
             self.request.caller.as_ref().map(|name| local.config.directory.trust_domain.service(name));
         let caller = caller.transpose().map_err(|error| error.to_string())?;
+        if let Some((_, port)) = self.request.head.connection() {
+            let mut answer = connection::inbound(local, self.request.caller.as_deref(), port);
+            describe_application(local, &mut answer);
+            return Ok(answer);
+        }
         let head = self.request.head.to_parts()?;
         let mut request =
             match DryRun::new(&local.snapshot, listeners, Direction::Inbound, caller.as_ref(), head) {
@@ -113,7 +119,7 @@ impl Inbound {
             answer.reject("rule", 503, &format!("{service} has not read the shared rules yet"));
             return false;
         }
-        let text = self.describe(local, decision);
+        let text = local.describe_decision(self.request.caller.as_deref().unwrap_or("anonymous"), decision);
         let step = match decision.action {
             Action::Allow => answer.step("rule", text),
             Action::Deny if is_enforced => answer.reject("rule", 403, &text),
@@ -124,19 +130,6 @@ impl Inbound {
             Reason::Default => Some(section.place("default_action")),
         });
         decision.action == Action::Allow || !is_enforced
-    }
-
-    fn describe(&self, local: &Local, decision: Decision) -> String {
-        let (service, caller) =
-            (&local.config.directory.local.name, self.request.caller.as_deref().unwrap_or("anonymous"));
-        let verb = if decision.action == Action::Allow { "allows" } else { "denies" };
-        let why = match decision.reason {
-            Reason::Default => "as no rule matches".to_owned(),
-            Reason::Rule(index) => local
-                .rule_name(index)
-                .map_or_else(|| "by a rule of its file".to_owned(), |name| format!("by the rule {name}")),
-        };
-        format!("{service} {verb} {caller} {why}")
     }
 
     /// A part of the request that a check may read, and that the question lacks.

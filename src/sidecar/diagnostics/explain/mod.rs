@@ -1,10 +1,12 @@
 //! What would happen to a request that nobody sent, and who may call whom.
 //!
 //! `explanation` asks the sidecars of the caller, which answer in `outbound`, and then those behind its endpoints, which
-//! answer in `inbound`. Both only describe: `proxy::dry_run` decides. `tree` puts the answers together.
+//! answer in `inbound`. Both only describe: `proxy::dry_run` decides. `connection` has both answers for TCP.
+//! `tree` puts the answers together.
 
 mod access;
 mod answer;
+mod connection;
 mod explanation;
 mod inbound;
 mod members;

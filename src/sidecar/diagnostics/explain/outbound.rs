@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::explain::{
     answer::{Answer, Outcome},
+    connection,
     members::Question,
     request::{Forwarded, Head, PATH},
     service,
@@ -32,6 +33,9 @@ impl Question for Outbound {
     type Answer = Answer;
 
     fn answer(&self, local: &Local) -> Result<Answer, String> {
+        if let Some((host, port)) = self.head.connection() {
+            return Ok(connection::outbound(local, &host, port));
+        }
         let (mut answer, listeners) = (Answer::default(), &local.config.listeners);
         if listeners.outbound.is_none() {
             let why = format!("{} has no outbound listener", local.config.directory.local.name);

@@ -39,6 +39,13 @@ impl Head {
         if size > MAX_BYTES {
             return Err(format!("the request is larger than {MAX_BYTES} bytes"));
         }
+        if url.starts_with("tcp://") {
+            let head = Self { method: Method::CONNECT.to_string(), target: url, headers: Vec::new() };
+            return head
+                .connection()
+                .map(|_| head.clone())
+                .ok_or_else(|| "expected a URL like tcp://db:5432".to_owned());
+        }
         let uri = url.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
         let uri = uri.ok_or("expected a URL like http://pay/charges")?;
         let host = uri.authority().map(ToString::to_string).filter(|host| !host.contains('@'));
@@ -51,6 +58,25 @@ impl Head {
         let head = Self { method, target, headers };
         head.to_parts()?;
         Ok(head)
+    }
+
+    /// Stands for a TCP connection. Release 0.3 takes it for a tunnel, and answers that it cannot explain it.
+    pub(crate) fn of_connection(host: &str, port: Option<u16>) -> Self {
+        let port = port.map(|port| format!(":{port}")).unwrap_or_default();
+        Self {
+            method: Method::CONNECT.to_string(),
+            target: format!("tcp://{host}{port}"),
+            headers: Vec::new(),
+        }
+    }
+
+    /// The host and the port, if it stands for a TCP connection.
+    pub(crate) fn connection(&self) -> Option<(String, Option<u16>)> {
+        let uri: Uri = self.target.parse().ok().filter(|_| self.target.starts_with("tcp://"))?;
+        let (host, port) = (uri.host().filter(|host| !host.is_empty())?, uri.port_u16());
+        // No user, and no invalid port.
+        let is_plain = Self::of_connection(host, port).target == self.target.trim_end_matches('/');
+        is_plain.then(|| (host.to_ascii_lowercase(), port))
     }
 
     pub(crate) fn of(head: &Parts) -> Self {

@@ -8,7 +8,7 @@ use crate::status::{
 };
 use outrigger_config::{Base, Config, Place, RecordKind};
 use outrigger_membership::MembershipView;
-use outrigger_policy::authz::{Intentions, RuleParams};
+use outrigger_policy::authz::{Action, Decision, Intentions, Reason, RuleParams};
 use outrigger_process::records::{SharedRecord, SharedView};
 use outrigger_snapshot::{MeshSnapshot, Route};
 
@@ -76,6 +76,18 @@ impl Local {
         let name = &self.rules().get(index)?.name;
         let is_open = self.is_trusted || shared_rule(&self.shared, name).is_some();
         (is_open && !self.is_rule_substituted(index, "name")).then_some(name)
+    }
+
+    /// Says what the rules have decided about `caller`.
+    pub(crate) fn describe_decision(&self, caller: &str, decision: Decision) -> String {
+        let verb = if decision.action == Action::Allow { "allows" } else { "denies" };
+        let why = match decision.reason {
+            Reason::Default => "as no rule matches".to_owned(),
+            Reason::Rule(index) => self
+                .rule_name(index)
+                .map_or_else(|| "by a rule of its file".to_owned(), |name| format!("by the rule {name}")),
+        };
+        format!("{} {verb} {caller} {why}", self.config.directory.local.name)
     }
 
     /// Where the rule at `index` is written, if the asker may see it.

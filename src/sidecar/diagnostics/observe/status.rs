@@ -1,5 +1,6 @@
 //! The status of the mesh: collects the reports of the members. `diagnosis` finds the causes in them.
 
+mod connections;
 mod diagnosis;
 mod graph;
 mod instances;
@@ -43,6 +44,7 @@ pub(crate) async fn gather(observer: &Observer, token: Option<&Secret>) -> MeshS
         causes: diagnosis::causes(&node, &answers.given, &silent),
         members: members.collect(),
         services: instances::services(&answers, &silent, &view),
+        connections: connections::of_mesh(&answers.given).into_iter().take(MAX_CONNECTIONS).collect(),
         unanswered: answers.unanswered(),
         node,
     }
@@ -82,5 +84,7 @@ fn silence(Missing { named, member, error }: &Missing) -> Option<Cause> {
     })
 }
 
+/// Rows about connections in the status of the mesh.
+const MAX_CONNECTIONS: usize = 200;
 /// After this time a dead member is only a note: it was probably removed on purpose.
 const RECENTLY_DEAD: Duration = Duration::from_secs(300);

@@ -16,7 +16,7 @@ use crate::{
 };
 use outrigger_admin::{Problem, query::Query};
 use outrigger_api::mesh::{Traffic, TrafficRow};
-use outrigger_journal::{ANONYMOUS, Counts, Filter};
+use outrigger_journal::{ANONYMOUS, Call, ConnectionRow, Counts, Filter};
 use outrigger_rt::clock;
 use outrigger_types::{Direction, Secret};
 
@@ -42,6 +42,8 @@ pub(crate) enum Detail {
 pub(crate) struct Question {
     by: Detail,
     filter: Filter,
+    /// Whether the asker reads [`Report::lines`]. Release 0.3 does not.
+    takes_lines: bool,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -49,8 +51,31 @@ pub(crate) struct Question {
 pub(crate) struct Report {
     window_ms: u32,
     has_identity: bool,
+    /// The port of its application.
+    port: Option<u16>,
+    lines: Vec<(Key, Figures)>,
+    /// Instead of `lines`, from and to release 0.3.
     outbound: Vec<(Names, Counts)>,
     inbound: Vec<(Names, Counts)>,
+}
+
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+struct Key {
+    is_inbound: bool,
+    names: Names,
+    /// The port of TCP connections, or 0 if it is not known; `None` for requests.
+    port: Option<u16>,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Figures {
+    /// What has ended.
+    counts: Counts,
+    open: u64,
+    /// From the callers, and to them.
+    bytes_per_second: [u64; 2],
 }
 
 /// The other service, the route and the endpoint; the last two only if they were asked for.
@@ -65,9 +90,10 @@ pub(crate) async fn gather(
         .take_as("by", "`service`, `route` or `instance`", |text| serde_json::from_value(text.into()).ok())?;
     let filter = Filter { from: query.take("from"), to: query.take("to"), ..Filter::default() };
     query.finish()?;
-    let (question, audience) = (Question { by: by.unwrap_or_default(), filter }, Audience::everybody(token));
+    let (question, audience) =
+        (Question { by: by.unwrap_or_default(), filter, takes_lines: true }, Audience::everybody(token));
     let asking = observer.ask(&TOPIC, &question, &audience);
-    let reports = if question == Question::default() && token.is_none() {
+    let reports = if question == (Question { takes_lines: true, ..Question::default() }) && token.is_none() {
         observer.traffic.or_fetch(asking).await
     } else {
         asking.await.into()
@@ -82,50 +108,161 @@ pub(crate) async fn gather(
 }
 
 fn report(observer: &Observer, question: &Question, _: Role) -> Result<Report, String> {
-    let ((window, rows), own) = (observer.parts.state.journal.figures(clock::now()), observer.service());
-    let (mut outbound, mut inbound) = (BTreeMap::<_, Counts>::new(), BTreeMap::new());
+    let (journal, now, own) = (&observer.parts.state.journal, clock::now(), observer.service());
+    let (window, rows) = journal.figures(now);
+    let groups =
+        if question.takes_lines { journal.connections(window.max(MIN_SPAN), now) } else { Vec::new() };
+    let mut lines = BTreeMap::<Key, Figures>::new();
+    let key = |call: Call<'_>, route: &str, endpoint: &str, port| {
+        let ((from, to), is_inbound) = (call.ends(&own), call.direction == Direction::Inbound);
+        let route = if question.by >= Detail::Route { route } else { "" };
+        let endpoint = if question.by >= Detail::Instance && !is_inbound { endpoint } else { "" };
+        Key {
+            is_inbound,
+            names: [if is_inbound { from } else { to }, route, endpoint].map(str::to_owned),
+            port,
+        }
+    };
     for row in rows.iter().filter(|row| question.filter.matches_call(row.call(), &own)) {
-        let (from, to) = row.call().ends(&own);
-        let route = if question.by >= Detail::Route { &*row.route } else { "" };
-        let endpoint = if question.by >= Detail::Instance { &*row.endpoint } else { "" };
-        let sum = match row.call().direction {
-            Direction::Outbound => outbound.entry([to, route, endpoint]),
-            Direction::Inbound => inbound.entry([from, route, ""]),
-        };
-        sum.or_default().merge(&row.counts);
+        lines
+            .entry(key(row.call(), &row.route, &row.endpoint, row.port))
+            .or_default()
+            .counts
+            .merge(&row.counts);
     }
-    let [outbound, inbound] = [outbound, inbound]
-        .map(|rows| rows.into_iter().map(|(names, counts)| (names.map(str::to_owned), counts)).collect());
-    let window_ms = u32::try_from(window.as_millis()).unwrap_or(u32::MAX);
-    Ok(Report { window_ms, has_identity: observer.parts.identity.is_some(), outbound, inbound })
+    for group in groups.iter().filter(|group| group.open > 0 || group.recent.bytes != [0; 2]) {
+        let ends = group.ends();
+        if question.filter.matches_call(ends.call(), &own) {
+            // A tunnel belongs to the row of its request.
+            let port = ends.tunnel.is_none().then_some(ends.port);
+            let key = key(ends.call(), ends.tunnel.unwrap_or_default(), ends.endpoint, port);
+            lines.entry(key).or_default().merge(&Figures::of(group));
+        }
+    }
+    let mut report = Report {
+        window_ms: u32::try_from(window.as_millis()).unwrap_or(u32::MAX),
+        has_identity: observer.parts.identity.is_some(),
+        port: observer.parts.cell.load().inbound.port(),
+        ..Report::default()
+    };
+    if question.takes_lines {
+        report.lines = lines.into_iter().collect();
+        return Ok(report);
+    }
+    for (Key { is_inbound, names, .. }, Figures { counts, .. }) in lines {
+        let list = if is_inbound { &mut report.inbound } else { &mut report.outbound };
+        list.push((names, counts));
+    }
+    Ok(report)
+}
+
+impl Report {
+    /// Its rows, in whichever form it has them.
+    fn all_lines(&self) -> Vec<(Key, Figures)> {
+        let line = |is_inbound, (names, counts): &(Names, Counts)| {
+            let port = counts.percentile(50).is_none().then_some(0);
+            (
+                Key { is_inbound, names: names.clone(), port },
+                Figures { counts: counts.clone(), ..Figures::default() },
+            )
+        };
+        let earlier = self
+            .outbound
+            .iter()
+            .map(|one| line(false, one))
+            .chain(self.inbound.iter().map(|one| line(true, one)));
+        earlier.chain(self.lines.iter().cloned()).collect()
+    }
+}
+
+impl Figures {
+    fn of(group: &ConnectionRow) -> Self {
+        let mut counts = Counts::default();
+        // These two only say whether a row has such calls.
+        if group.ends().is_mutual {
+            counts.mutual = 1;
+        } else {
+            counts.plain = 1;
+        }
+        let rate = |bytes: u64| (bytes as f64 / group.span.as_secs_f64()).ceil() as u64;
+        Self { counts, open: group.open.into(), bytes_per_second: group.recent.bytes.map(rate) }
+    }
+
+    fn merge(&mut self, other: &Self) {
+        self.counts.merge(&other.counts);
+        self.open = self.open.saturating_add(other.open);
+        self.bytes_per_second =
+            [0, 1].map(|side| self.bytes_per_second[side].saturating_add(other.bytes_per_second[side]));
+    }
 }
 
 /// A request passes two sidecars and counts once: at its caller, or at the called sidecar if no caller reports it.
 fn sum(reports: &[Answer<Report>], by: Detail, names: &NodeNames) -> Vec<TrafficRow> {
+    let lines: Vec<_> = reports.iter().map(|one| (one, one.body.all_lines())).collect();
     let reporting: BTreeSet<&str> = reports.iter().map(|one| &*one.service).collect();
-    // Their requests arrive like those of clients outside the mesh.
-    let unproved = reports.iter().filter(|one| !one.body.has_identity).flat_map(|one| &one.body.outbound);
-    let called_anonymously: BTreeSet<&str> = unproved.map(|([to, ..], _)| &**to).collect();
-    let mut sums = BTreeMap::<[&str; 4], (f64, Counts)>::new();
-    for Answer { node, service, body } in reports {
-        let outbound = body.outbound.iter().map(|([to, route, endpoint], counts)| {
-            ([&**service, to, route, names.at(endpoint).unwrap_or(endpoint)], counts)
-        });
-        let is_reported = |from: &str| {
-            reporting.contains(from) || (from == ANONYMOUS && called_anonymously.contains(&**service))
-        };
-        let instance = if by == Detail::Instance { &**node } else { "" };
-        let inbound = body.inbound.iter().filter(|([from, ..], _)| !is_reported(from));
-        for (key, counts) in outbound
-            .chain(inbound.map(|([from, route, _], counts)| ([&**from, service, route, instance], counts)))
-        {
-            let (rate, sum) = sums.entry(key).or_default();
-            *rate += f64::from(counts.requests) * 1e3 / f64::from(body.window_ms.max(1));
-            sum.merge(counts);
+    let ports: BTreeMap<&str, u16> =
+        reports.iter().filter_map(|one| Some((&*one.service, one.body.port?))).collect();
+    // Without an identity, the calls of a member arrive like those of clients outside the mesh.
+    let (mut called_anonymously, mut connected) = (BTreeSet::new(), BTreeSet::new());
+    for (member, lines) in &lines {
+        for (Key { names: [to, ..], port, .. }, _) in lines.iter().filter(|(key, _)| !key.is_inbound) {
+            called_anonymously.extend((!member.body.has_identity).then_some(&**to));
+            connected.extend(port.map(|_| (&*member.service, &**to)));
         }
     }
-    let millis = |latency: Duration| latency.as_micros() as f64 / 1e3;
-    let row = |([from, to, route, instance], (rate, counts)): ([&str; 4], (f64, Counts))| TrafficRow {
+    let mut sums = BTreeMap::<([&str; 4], Option<u16>), (f64, Figures)>::new();
+    let mut denials = BTreeMap::<_, u64>::new();
+    for (Answer { node, service, body }, lines) in &lines {
+        let (service, instance) = (&**service, if by == Detail::Instance { &**node } else { "" });
+        for (Key { is_inbound, names: [other, route, endpoint], port }, figures) in lines {
+            let (other, route) = (&**other, &**route);
+            let ends = match *is_inbound {
+                true => [other, service, route, instance],
+                false => [service, other, route, names.at(endpoint).unwrap_or(endpoint)],
+            };
+            // A caller of a TCP service does not know the port of the application.
+            let key = (
+                ends,
+                port.map(|port| if port == 0 { ports.get(ends[1]).copied().unwrap_or(0) } else { port }),
+            );
+            // Release 0.3 reports only some of its connections.
+            let is_known = if port.is_some() {
+                connected.contains(&(other, service))
+            } else {
+                reporting.contains(other)
+            };
+            if *is_inbound && (is_known || (other == ANONYMOUS && called_anonymously.contains(service))) {
+                *denials.entry(key).or_default() += u64::from(figures.counts.denied);
+                continue;
+            }
+            let (rate, sum) = sums.entry(key).or_default();
+            *rate += f64::from(figures.counts.requests) * 1e3 / f64::from(body.window_ms.max(1));
+            sum.merge(figures);
+        }
+    }
+    let rows = sums.into_iter().map(|(key, (rate, figures))| {
+        let row = row(by, key, rate, &figures);
+        // The caller of a connection may take a denial for a reset.
+        match denials
+            .get(&key)
+            .map(|denied| row.failed.min(*denied))
+            .filter(|denied| row.tcp && *denied > row.denied)
+        {
+            Some(denied) => TrafficRow { denied, reason: Some("denied".to_owned()), ..row },
+            None => row,
+        }
+    });
+    rows.collect()
+}
+
+fn row(
+    by: Detail,
+    ([from, to, route, instance], port): ([&str; 4], Option<u16>),
+    rate: f64,
+    figures: &Figures,
+) -> TrafficRow {
+    let (counts, millis) = (&figures.counts, |latency: Duration| latency.as_micros() as f64 / 1e3);
+    TrafficRow {
         from: from.to_owned(),
         to: to.to_owned(),
         route: (by >= Detail::Route).then(|| route.to_owned()),
@@ -138,10 +275,16 @@ fn sum(reports: &[Answer<Report>], by: Detail, names: &NodeNames) -> Vec<Traffic
         p99_ms: counts.percentile(99).map(millis),
         reason: counts.reasons.iter().max_by_key(|(_, count)| **count).map(|(reason, _)| reason.clone()),
         mtls: counts.mutual > 0 && counts.plain == 0,
-        tcp: counts.percentile(50).is_none(),
-    };
-    sums.into_iter().map(row).collect()
+        tcp: port.is_some(),
+        port: port.filter(|port| *port != 0),
+        open: figures.open,
+        bytes_in_per_second: figures.bytes_per_second[0],
+        bytes_out_per_second: figures.bytes_per_second[1],
+    }
 }
+
+/// The least time that rates of bytes cover. Unlike requests, bytes were counted before the first question.
+const MIN_SPAN: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
@@ -182,5 +325,25 @@ mod tests {
             ["anonymous pay 10", "cart pay 60", "old pay 10"]
         );
         assert_eq!(rates(&[cart(10_000, false), pay()]), ["cart pay 10", "old pay 10"]);
+    }
+
+    #[test]
+    fn an_open_connection_counts_once_with_its_port_even_if_its_caller_has_release_0_3() {
+        let line = |is_inbound, other, port| {
+            let key = json!({ "is_inbound": is_inbound, "names": [other, "", ""], "port": port });
+            json!([key, { "open": 2, "bytes_per_second": [10, 20], "counts": { "latencies": { "3": 1 } } }])
+        };
+        let reports = [
+            answer("web", json!({ "has_identity": true, "lines": [line(false, "db", 0)] })),
+            answer("old", json!({ "has_identity": true })),
+            answer(
+                "db",
+                json!({ "port": 5432, "lines": [line(true, "web", 5432), line(true, "old", 8008)] }),
+            ),
+        ];
+        let rows = sum(&reports, Detail::Service, &NodeNames::default());
+        let rows: Vec<_> =
+            rows.iter().map(|row| (&*row.from, row.port, row.open, row.bytes_out_per_second)).collect();
+        assert_eq!(rows, [("old", Some(8008), 2, 20), ("web", Some(5432), 2, 20)]);
     }
 }

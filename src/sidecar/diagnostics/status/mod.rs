@@ -3,6 +3,8 @@
 
 pub mod authz_dry_run;
 pub mod conditions;
+pub mod connections;
+pub mod denial;
 pub mod endpoint_state;
 pub mod health;
 pub mod node_names;

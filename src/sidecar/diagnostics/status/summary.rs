@@ -2,7 +2,7 @@
 
 use crate::status::{
     conditions::{self, Conditions, Parts},
-    services,
+    connections, services,
 };
 use outrigger_admin::member_summary;
 use outrigger_api::{
@@ -24,6 +24,8 @@ pub fn running(parts: &Parts, conditions: &Conditions) -> Status {
     let (now, wall) = (clock::now(), clock::wall());
     let identity = parts.identity.as_ref();
     let expired = identity.and_then(|identity| identity.invalid_reason(wall)).map(|_| "certificate_invalid");
+    let rows = parts.state.journal.connections(connections::RECENT, now);
+    let connections = connections::summarise(&rows, &running.bundle.directory.local.name);
     Status::Running(Box::new(RunningStatus {
         version: VERSION.to_owned(),
         service: running.bundle.directory.local.name.to_string(),
@@ -43,7 +45,8 @@ pub fn running(parts: &Parts, conditions: &Conditions) -> Status {
             pending_restart: running.pending_restart,
         },
         services: snapshot.clusters.len(),
-        calls: conditions.calls(),
+        calls: conditions.calls(&connections),
+        connections: connections.into_iter().take(MAX_CONNECTIONS).collect(),
         routes: snapshot.routes.len(),
         endpoints: services::count_endpoints(&snapshot, now),
         store: parts.store.as_ref().and_then(Store::status).map(store_summary),
@@ -125,4 +128,6 @@ fn keyspace_usage(store: &Store) -> Option<KeyspaceUsage> {
     })
 }
 
+/// Rows about connections in one status.
+const MAX_CONNECTIONS: usize = 50;
 const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,6 +1,6 @@
 //! `outrigger explain ID`: the hops of a request as a tree.
 
-use super::{LOCAL_ONLY, get_as_operator, outcome, unanswered_lines, wrap};
+use super::{LOCAL_ONLY, connections, get_as_operator, outcome, unanswered_lines, wrap};
 use outrigger_api::{
     Received,
     mesh::{RequestTree, TreeHop},
@@ -75,9 +75,11 @@ fn lines(TreeHop { depth, is_cause, is_inferred, hop }: &TreeHop) -> String {
         });
     }
     let parts = [("before sending", hop.send_ms), ("waiting", hop.wait_ms), ("for the body", hop.body_ms)];
+    details.extend(hop.connection.as_ref().map(connections::describe));
     // A small part is not where the time went.
-    let parts =
-        parts.iter().filter(|(_, millis)| !hop.attempts.is_empty() && *millis * 10.0 >= hop.duration_ms);
+    let parts = parts.iter().filter(|(_, millis)| {
+        hop.connection.is_none() && !hop.attempts.is_empty() && *millis * 10.0 >= hop.duration_ms
+    });
     details.extend(parts.map(|(name, millis)| format!("{} {name}", format_millis(*millis))));
     details.extend(is_inferred.then(|| "matched by time, since the application passed no ID on".to_owned()));
     let indent = "  ".repeat((*depth).min(MAX_INDENT));

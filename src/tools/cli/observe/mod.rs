@@ -1,5 +1,6 @@
 //! The commands that show the whole mesh, one file each, and what they share.
 
+mod connections;
 mod explain;
 mod status;
 mod tap;
@@ -13,6 +14,7 @@ use std::{
 use serde::de::DeserializeOwned;
 
 pub(crate) use self::{
+    connections::connection_table,
     explain::explain_id,
     status::status_all,
     tap::{TapArgs, tap},
@@ -84,6 +86,9 @@ fn unanswered_lines(unanswered: &[Unanswered]) -> String {
 
 /// The status of a hop, with the reason of its failure: `503 no_endpoint`.
 fn outcome(hop: &RequestHop) -> String {
+    if let Some(connection) = &hop.connection {
+        return hop.reason.clone().unwrap_or_else(|| connection.state.clone());
+    }
     let status = hop.grpc_status.clone().unwrap_or_else(|| hop.status.to_string());
     match hop.reason.as_deref() {
         Some("downstream_closed") if hop.status == 0 => "cancelled".to_owned(),

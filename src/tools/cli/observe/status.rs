@@ -1,6 +1,6 @@
 //! `outrigger status --all`: the causes in the whole mesh, each with what follows from it.
 
-use super::{get, unanswered_lines, wrap};
+use super::{connection_table, get, unanswered_lines, wrap};
 use outrigger_api::{
     Received,
     mesh::{Cause, MeshStatus},
@@ -37,8 +37,9 @@ fn text(status: &MeshStatus) -> String {
     let causes: String = status.causes.iter().map(cause).collect();
     let gap = if status.unanswered.is_empty() { "" } else { "\n" };
     format!(
-        "{problems}; {} of {members} answered\n{causes}{gap}{}",
+        "{problems}; {} of {members} answered\n{causes}{}{gap}{}",
         status.members.len(),
+        connection_table(&status.connections),
         unanswered_lines(&status.unanswered)
     )
 }

@@ -1,8 +1,10 @@
-//! `outrigger tap`: prints requests as they end.
+//! `outrigger tap`: prints requests as they end, and connections as they open and end.
 
 use std::{num::NonZero, time::Duration};
 
-use super::{LOCAL_ONLY, get, get_as_operator, outcome, query, stream, terminal_size, unanswered_lines};
+use super::{
+    LOCAL_ONLY, connections, get, get_as_operator, outcome, query, stream, terminal_size, unanswered_lines,
+};
 use outrigger_api::mesh::{RequestHop, RequestList};
 use outrigger_console::{
     admin::{QueryArgs, printable},
@@ -15,7 +17,7 @@ use outrigger_journal::LEASE;
 use outrigger_rt::clock;
 use outrigger_types::counted;
 
-/// Show requests as they happen, without headers, bodies and queries
+/// Show requests and TCP connections as they happen, without headers, bodies and queries
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "A request has a line for each sidecar that it passes; with `-o json`, each line is a JSON object. To\n\
@@ -37,7 +39,7 @@ pub(crate) struct TapArgs {
     /// Only this route
     #[arg(long)]
     route: Option<String>,
-    /// Only this method
+    /// Only this method; `TCP` selects connections
     #[arg(long)]
     method: Option<String>,
     /// Only paths that begin like this
@@ -122,9 +124,13 @@ fn line(hop: &RequestHop, output: Output) -> String {
     if output == Output::Json {
         return serde_json::to_string(hop).unwrap_or_default() + "\n";
     }
-    let RequestHop { node, from, method, path, .. } = hop;
+    let RequestHop { node, from, method, .. } = hop;
+    let path = hop.connection.as_ref().map_or_else(|| hop.path.clone(), connections::describe);
     let time = hop.at.split_once('T').map_or("", |(_, time)| time);
-    let to = hop.attempts.last().and_then(|attempt| attempt.node.as_ref()).unwrap_or(&hop.to);
+    // The address of a connection says more than `passthrough` does.
+    let outside = hop.attempts.last().filter(|_| hop.connection.is_some() && hop.to == "passthrough");
+    let to = hop.attempts.last().and_then(|attempt| attempt.node.as_ref());
+    let to = to.or(outside.map(|attempt| &attempt.endpoint)).unwrap_or(&hop.to);
     let call = if hop.direction == "inbound" {
         format!("{node} ← {from}")
     } else {

@@ -7,7 +7,7 @@ use std::{
 
 use clap::ValueEnum as _;
 
-use super::{get, query, stream, terminal_size, unanswered_lines};
+use super::{connections::format_bytes, get, query, stream, terminal_size, unanswered_lines};
 use outrigger_api::{
     Received,
     mesh::{Traffic, TrafficRow},
@@ -115,47 +115,74 @@ fn text(traffic: &Traffic, by: Detail) -> String {
     let mut items: Vec<_> = traffic.items.iter().collect();
     items.sort_by_key(|row| row.failed == 0);
     let rows: Vec<_> = items.into_iter().map(cells).collect();
-    let table = match by {
-        Detail::Service => columns([0, 1, 4, 5, 6, 7, 8, 9], &rows),
-        Detail::Route => columns([0, 1, 2, 4, 5, 6, 7, 8, 9], &rows),
-        Detail::Instance => format_columns(HEADING, rows.clone()),
+    let (wide, narrow): (&[usize], &[usize]) = match by {
+        Detail::Service => (&[0, 1, 4, 5, 6, 7, 8], &[0, 1, 4, 5, 7]),
+        Detail::Route => (&[0, 1, 2, 4, 5, 6, 7, 8], &[0, 1, 2, 4, 5, 7]),
+        Detail::Instance => (&[0, 1, 2, 3, 4, 5, 6, 7, 8], &[0, 2, 3, 4, 5, 7]),
     };
-    // In a narrow terminal, the reason of a failure matters more than median and padlock.
+    let has_connections = traffic.items.iter().any(has_connections);
+    let (bytes, open): (&[usize], &[usize]) = if has_connections { (&[9, 10, 11], &[9]) } else { (&[], &[]) };
+    let table = columns(&[wide, bytes, &[12]].concat(), &rows);
+    // In a narrow terminal, the reason of a failure matters more than median, padlock and bytes.
     let fits =
         terminal_size().is_none_or(|(_, width)| table.lines().all(|line| line.chars().count() < width));
-    let table = match by {
-        _ if fits => table,
-        Detail::Service => columns([0, 1, 4, 5, 7, 9], &rows),
-        Detail::Route => columns([0, 1, 2, 4, 5, 7, 9], &rows),
-        Detail::Instance => columns([0, 2, 3, 4, 5, 7, 9], &rows),
+    let table = if fits { table } else { columns(&[narrow, open, &[12]].concat(), &rows) };
+    let what = if has_connections { "requests and connections" } else { "requests" };
+    format!("{what} of the last {seconds:.0}s\n{missing}\n{table}")
+}
+
+fn has_connections(row: &TrafficRow) -> bool {
+    row.tcp || row.open > 0
+}
+
+fn columns(shown: &[usize], rows: &[[String; 13]]) -> String {
+    // Columns without any text at the end of a line take no room.
+    let at = |column: usize| shown.get(column).copied();
+    let heading: [&str; 13] = std::array::from_fn(|column| at(column).map_or("", |at| HEADING[at]));
+    let row = |row: &[String; 13]| {
+        std::array::from_fn(|column| at(column).map_or_else(String::new, |at| row[at].clone()))
     };
-    format!("requests of the last {seconds:.0}s\n{missing}\n{table}")
+    format_columns(heading, rows.iter().map(row))
 }
 
-fn columns<const N: usize>(shown: [usize; N], rows: &[[String; 10]]) -> String {
-    format_columns(shown.map(|at| HEADING[at]), rows.iter().map(|row| shown.map(|at| row[at].clone())))
-}
-
-fn cells(row: &TrafficRow) -> [String; 10] {
+fn cells(row: &TrafficRow) -> [String; 13] {
     // Rounded down: 100 % means all.
     let success =
         (row.requests.saturating_sub(row.failed) as f64 * 1000.0 / row.requests.max(1) as f64).floor() / 10.0;
+    let port = row.port.map(|port| format!(":{port}")).unwrap_or_default();
+    let of_connections = |text: String| or_dash(has_connections(row).then_some(text));
     [
         cell(&row.from),
-        cell(&row.to) + if row.tcp { " (TCP)" } else { "" },
+        cell(&row.to) + &port + if row.tcp { " (TCP)" } else { "" },
         optional_cell(row.route.as_ref()),
         optional_cell(row.instance.as_ref()),
         format!("{:.1}/s", row.rate),
-        format!("{success} %"),
+        or_dash((row.requests > 0).then(|| format!("{success} %"))),
         or_dash(row.p50_ms.map(format_millis)),
         or_dash(row.p99_ms.map(format_millis)),
         if row.mtls { "yes" } else { "no" }.to_owned(),
+        of_connections(row.open.to_string()),
+        of_connections(format_bytes(row.bytes_in_per_second) + "/s"),
+        of_connections(format_bytes(row.bytes_out_per_second) + "/s"),
         optional_cell(row.reason.as_ref()),
     ]
 }
 
-const HEADING: [&str; 10] =
-    ["CALLER", "SERVICE", "ROUTE", "INSTANCE", "RATE", "SUCCESS", "P50", "P99", "MTLS", "TOP FAILURE"];
+const HEADING: [&str; 13] = [
+    "CALLER",
+    "SERVICE",
+    "ROUTE",
+    "INSTANCE",
+    "RATE",
+    "SUCCESS",
+    "P50",
+    "P99",
+    "MTLS",
+    "OPEN",
+    "UP",
+    "DOWN",
+    "TOP FAILURE",
+];
 
 #[cfg(test)]
 mod tests {

@@ -9,7 +9,8 @@ const PAGE: &str = include_str!("../../../../../docs/reference/metrics.md");
 const LOGS: &str = include_str!("../../../../../docs/reference/logs.md");
 
 /// Labels whose values do not come from the code.
-const OPEN: [&str; 11] = [
+const OPEN: [&str; 12] = [
+    "peer",
     "source",
     "service",
     "route",
@@ -136,6 +137,7 @@ fn resolve_others(registry: &Arc<Registry>) {
     drop(MirrorMetrics::resolve(registry, "shop"));
     drop(OverloadMetrics::resolve(registry));
     drop(PassthroughMetrics::resolve(registry, Direction::Outbound));
+    PeerMetrics::resolve(registry, Direction::Inbound, "web").record_end(registry, TcpResult::Denied);
     QuorumMetrics::resolve(registry).publish(&QuorumStats::default());
     QuorumMetrics::resolve(registry).set_disagreeing(0);
     drop(RateLimitMetrics::resolve(registry, "all"));

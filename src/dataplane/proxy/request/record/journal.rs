@@ -9,14 +9,15 @@ use super::RequestRecord;
 use crate::{
     context::authz_state::{DEFAULT_RULE, rule_name},
     message::{deadline::Deadline, error::ProxyError},
+    stream::observed,
     upstream::attempt::UpstreamResponse,
 };
-use outrigger_journal::{Attempt, AttemptResult, Call, Entry, Kept, SLOW, Sample, Texts};
+use outrigger_journal::{Attempt, AttemptResult, Call, Ends, Entry, Kept, Meter, SLOW, Sample, Texts};
 use outrigger_policy::authz::Decision;
 use outrigger_rt::clock;
-use outrigger_snapshot::{Endpoint, RequestResult};
+use outrigger_snapshot::{Endpoint, MeshSnapshot, RequestResult};
 use outrigger_telemetry::{access_log::Failure, request_id::RequestId};
-use outrigger_types::{Flag, Hop, Mono, RetryDenied};
+use outrigger_types::{Direction, Flag, Hop, Mono, RetryDenied};
 
 /// The part of a record that only the journal needs.
 #[derive(Default)]
@@ -105,6 +106,36 @@ impl RequestRecord {
         }
     }
 
+    /// Counts the tunnel that the request has become as open, until both meters are dropped.
+    pub(in crate::request) fn open_tunnel(&self) -> [Meter; 2] {
+        let (downstream, snapshot) = (&self.downstream, self.downstream.worker.snapshot.peek());
+        let caller = downstream.caller.as_deref();
+        let ends = Ends {
+            direction: downstream.side,
+            peer: match downstream.side {
+                Direction::Inbound => caller.map_or("", |caller| caller.name()),
+                Direction::Outbound => self.called_service(&snapshot),
+            },
+            port: 0,
+            endpoint: self.endpoint.as_ref().map_or("", |endpoint| &endpoint.label),
+            is_mutual: caller.is_some() || self.trail.is_mutual,
+            tunnel: Some(self.route_name()),
+        };
+        observed::open(&downstream.worker, ends, self.started)
+    }
+
+    /// The service of the request. One that passes through to the address of a member is for the service of that member.
+    fn called_service<'a>(&'a self, snapshot: &'a MeshSnapshot) -> &'a str {
+        let service = self.service.as_deref().unwrap_or_default();
+        match (&self.downstream.intercepted, &snapshot.passthrough) {
+            (Some(called), Some(passthrough)) if service == observed::OUTSIDE => {
+                observed::called_service(passthrough.sidecars.at(called.destination.ip()), called.destination)
+                    .0
+            }
+            _ => service,
+        }
+    }
+
     fn result(&self, failure: Failure) -> RequestResult {
         match self.reported.unwrap_or(self.flag) {
             Flag::Denied => RequestResult::Denied,
@@ -120,10 +151,11 @@ impl RequestRecord {
     fn write_entry(&self, kept: Option<Kept>, failure: Option<Failure>, latency: Duration, now: Mono) {
         let (downstream, trail) = (&self.downstream, &self.trail);
         let (worker, caller) = (&downstream.worker, downstream.caller.as_deref());
+        let snapshot = worker.snapshot.peek();
         let call = Call {
             direction: downstream.side,
             source: caller.map_or("", |caller| caller.name()),
-            service: self.service.as_deref().unwrap_or_default(),
+            service: self.called_service(&snapshot),
         };
         let is_mutual = caller.is_some() || trail.is_mutual;
         let reason = |Failure { reason, .. }| (reason, if reason == "status" { self.status } else { 0 });
@@ -131,6 +163,7 @@ impl RequestRecord {
             call,
             route: self.route_name(),
             endpoint: self.endpoint.as_ref().map_or("", |endpoint| &endpoint.label),
+            port: None,
             reason: failure.map(reason),
             is_denied: self.reported.unwrap_or(self.flag) == Flag::Denied,
             is_mutual,
@@ -140,7 +173,7 @@ impl RequestRecord {
         if kept.is_none() && !worker.journal.is_tapped(now) {
             return;
         }
-        let (rejected, snapshot) = (self.rejected_head.as_deref(), worker.snapshot.peek());
+        let rejected = self.rejected_head.as_deref();
         let rules = &snapshot.inbound.authz;
         let decision = trail.decision.filter(|(fingerprint, _)| *fingerprint == rules.fingerprint());
         let allowed_by =
@@ -177,6 +210,7 @@ impl RequestRecord {
             sent: self.request_sent_at.unwrap_or(self.started).max(trail.started),
             answered: self.head_sent_at.unwrap_or(now),
             ended: now,
+            transfer: None,
         };
         worker.journal.write(entry, kept);
     }

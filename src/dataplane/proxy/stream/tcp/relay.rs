@@ -14,6 +14,7 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use outrigger_journal::Meter;
 use outrigger_rt::clock;
 use outrigger_telemetry::metrics::HotCounter;
 use outrigger_types::Mono;
@@ -61,6 +62,7 @@ struct WriteState {
     unflushed: bool,
     total: u64,
     counter: Option<Arc<HotCounter>>,
+    meter: Option<Meter>,
 }
 
 impl RelayError {
@@ -85,6 +87,16 @@ impl Flow {
     pub(crate) fn new(counter: &Arc<HotCounter>) -> Self {
         let counter = Some(Arc::clone(counter));
         Self { written: WriteState { counter, ..WriteState::default() }, ..Self::default() }
+    }
+
+    /// Also reports the bytes of the two directions to their `meters`, which they keep until they are dropped.
+    pub(crate) fn attach(up: &mut Self, down: &mut Self, meters: [Meter; 2]) {
+        [up.written.meter, down.written.meter] = meters.map(Some);
+    }
+
+    /// Whether it has a meter.
+    pub(crate) fn is_metered(&self) -> bool {
+        self.written.meter.is_some()
     }
 
     /// Adds data that was already read at the start.
@@ -171,6 +183,9 @@ impl WriteState {
         self.total += count as u64;
         if let Some(counter) = &self.counter {
             counter.add(count as u64);
+        }
+        if let Some(meter) = &self.meter {
+            meter.add(count as u64);
         }
         Poll::Ready(Ok(count))
     }

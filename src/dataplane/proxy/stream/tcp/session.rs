@@ -12,13 +12,14 @@ use super::{
 use crate::{
     context::{Origin, Worker, security::Caller},
     message::lifeline::Tethered,
+    stream::observed,
     upstream::{
         gauge::GaugeGuard,
         sidecar_tunnel::{ForwardResult, ForwardedConnection, HTTP_ONLY},
     },
 };
 use outrigger_identity::Alpn;
-use outrigger_journal::{Call, Sample};
+use outrigger_journal::{Ending, Ends};
 use outrigger_net::{
     Stream,
     proxy_protocol::{self, Addresses},
@@ -100,26 +101,29 @@ impl<'a> Record<'a> {
         }
     }
 
-    fn count_for_viewers(&self, result: TcpResult, now: Mono) {
-        let Arrival { direction, caller, .. } = self.arrival;
+    fn ends(&self) -> Ends<'_> {
+        let Arrival { direction, caller, origin, .. } = self.arrival;
         let reached = self.service.as_ref().zip(self.endpoint.as_ref());
-        let call = Call {
-            direction,
-            source: caller.map_or("", Caller::name),
-            service: self.service.as_ref().map_or("", |cluster| &cluster.params.name),
+        let called = origin.destination.map(|called| called.port());
+        let (peer, port) = match direction {
+            Direction::Inbound => {
+                (observed::caller_name(self.worker, caller), observed::application_port(self.worker, called))
+            }
+            Direction::Outbound => {
+                // The destination in a PROXY header is that of a load balancer.
+                let called = called.filter(|_| self.arrival.listener == direction.as_str());
+                (self.service.as_ref().map_or("", |cluster| &*cluster.params.name), called.unwrap_or(0))
+            }
         };
-        let reason = if self.reason.is_empty() { result.as_str() } else { self.reason };
-        let sample = Sample {
-            call,
-            route: "",
-            endpoint: self.endpoint.as_ref().map_or("", |endpoint| &endpoint.label),
-            reason: result.is_failure().then_some((reason, 0)),
-            is_denied: result == TcpResult::Denied,
-            is_mutual: caller.is_some()
-                || reached.is_some_and(|(cluster, endpoint)| cluster.tls.is_mutual(&endpoint.address)),
-            latency: None,
-        };
-        self.worker.journal.count(&sample, now);
+        let is_mutual = caller.is_some()
+            || reached.is_some_and(|(cluster, endpoint)| cluster.tls.is_mutual(&endpoint.address));
+        let endpoint = self.endpoint.as_ref().map_or("", |endpoint| &endpoint.label);
+        Ends { direction, peer, port, endpoint, is_mutual, tunnel: None }
+    }
+
+    fn on_connected(&mut self) {
+        let meters = observed::open(self.worker, self.ends(), self.arrival.started);
+        Flow::attach(&mut self.up, &mut self.down, meters);
     }
 }
 
@@ -128,7 +132,9 @@ impl Drop for Record<'_> {
         let Some(result) = self.result else { return };
         self.metrics.record_close(result);
         let now = clock::now();
-        self.count_for_viewers(result, now);
+        let (was_open, bytes) = (self.up.is_metered(), [self.up.total(), self.down.total()]);
+        let ending = Ending { result, reason: self.reason, was_open, bytes, started: self.arrival.started };
+        observed::end(self.worker, self.ends(), ending, now);
         self.worker.access_log.borrow_mut().record_tcp(&TcpRecord {
             at: self.worker.wall_at(now),
             direction: self.arrival.direction,
@@ -224,6 +230,7 @@ async fn forward(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResu
     {
         return Some(TcpResult::DownstreamReset);
     }
+    record.on_connected();
     if let (true, Stream::Tcp(silent)) = (arrival.is_silent, &*client) {
         match wait_for_first_bytes(worker, &arrival, silent, endpoint.stream).await {
             Ok(Some(greeting)) => {

@@ -8,7 +8,7 @@ use crate::{
     observe::{Observer, members::Role},
     status::endpoint_state::wall_time,
 };
-use outrigger_api::mesh::{RequestAttempt, RequestHop};
+use outrigger_api::mesh::{ConnectionHop, RequestAttempt, RequestHop};
 use outrigger_journal::{Attempt, Entry, Filter, SLOW, TapOwner, TapRequest};
 use outrigger_rt::clock;
 use outrigger_types::{Direction, GrpcStatus, Mono};
@@ -152,6 +152,12 @@ fn hop(entry: &Entry, service: &str) -> RequestHop {
         send_ms: millis(entry.started, sent),
         wait_ms: millis(sent, entry.answered),
         body_ms: millis(entry.answered, entry.ended),
+        connection: entry.transfer.as_ref().map(|transfer| ConnectionHop {
+            port: (transfer.port != 0).then_some(transfer.port),
+            state: transfer.state.to_owned(),
+            bytes_in: transfer.bytes[0],
+            bytes_out: transfer.bytes[1],
+        }),
     }
 }
 

@@ -36,7 +36,8 @@ pub(super) fn judge(tree: &mut [TreeHop], id: &str) -> String {
         Some(next) if is_relayed && has_failed(hop) => format!("at or behind {next}"),
         _ => format!("at {}", hop.node),
     };
-    format!("the request {how} {doubt}{place}: {}{}", why(hop), timer.unwrap_or_default())
+    let what = if tree[root].hop.connection.is_some() { "connection" } else { "request" };
+    format!("the {what} {how} {doubt}{place}: {}{}", why(hop), timer.unwrap_or_default())
 }
 
 fn has_failed(hop: &RequestHop) -> bool {
@@ -71,6 +72,12 @@ fn why(hop: &RequestHop) -> String {
     let (waited, address) = (format_millis(hop.wait_ms), last.map_or("", |attempt| &attempt.endpoint));
     let answer = hop.grpc_status.clone().unwrap_or_else(|| status.to_string());
     match (hop.reason.as_deref().unwrap_or_default(), hop.failed_at.as_deref().unwrap_or_default()) {
+        ("denied", _) if hop.connection.is_some() => {
+            format!("{from} → {to} was denied; `outrigger explain --from {from} tcp://{to}` shows why")
+        }
+        (reason, "sidecar" | "client") if hop.connection.is_some() => {
+            format!("the sidecar closed the connection ({reason})")
+        }
         ("" | "status", _) if last.is_none() => format!("the sidecar answered {answer}, as configured"),
         ("", _) if !has_failed(hop) && hop.attempts.len() > 1 => format!(
             "it took {}; the first got {}",

@@ -1,9 +1,12 @@
 //! Decides which problems follow from which. Trouble travels from an instance to the calls of its service, and from a
 //! call to the instance that makes it, if it is of the same kind and large enough to explain what happens there.
 
+mod callers;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
+    connections,
     graph::{Graph, Vertex},
     report::Report,
 };
@@ -25,6 +28,7 @@ pub(super) fn causes(asker: &str, reports: &[Answer<Report>], silent: &[Cause]) 
     reports.iter().for_each(|member| diagnosis.add_member(member, reports));
     silent.iter().for_each(|cause| diagnosis.add_silent(asker, cause));
     diagnosis.add_complaints(reports);
+    diagnosis.add_callers(reports);
     let mut edges = BTreeMap::<_, Vec<_>>::new();
     for member in reports {
         for call in &member.body.calls {
@@ -32,7 +36,17 @@ pub(super) fn causes(asker: &str, reports: &[Answer<Report>], silent: &[Cause]) 
             edges.entry((&*member.service, &*call.service)).or_default().push((&member.body, call));
         }
     }
-    let mut causes = diagnosis.graph.causes(|from, to| describe(edges.get(&(from, to))?));
+    let counts = connections::of_mesh(reports);
+    let mut causes = diagnosis.graph.causes(|from, to| {
+        let calls = edges.get(&(from, to)).map(Vec::as_slice).unwrap_or_default();
+        let has_harmed_requests = calls.iter().any(|(_, call)| harmed(&call.requests) > 0);
+        match (describe(calls), connections::describe(&counts, from, to)) {
+            (Some(requests), Some(connections)) if has_harmed_requests => {
+                Some(format!("{requests}, {connections}"))
+            }
+            (requests, connections) => connections.or(requests),
+        }
+    });
     // A member that cannot be asked has had its problem since its callers noticed.
     let complaints = complaints(reports);
     for cause in causes.iter_mut().filter(|cause| cause.since.is_none()) {
@@ -83,7 +97,9 @@ impl<'a> Diagnosis<'a> {
     fn add_member(&mut self, member: &'a Answer<Report>, reports: &[Answer<Report>]) {
         let Answer { node, service, body } = member;
         self.instance(node, service);
-        let is_of_call = |one: &Condition| body.calls.iter().any(|call| is_about(one, call));
+        let is_of_call = |one: &Condition| {
+            callers::is_about_connections(one) || body.calls.iter().any(|call| is_about(one, call))
+        };
         for condition in body.conditions.iter().filter(|one| !is_of_call(one) && one.name != UNRESTRICTED) {
             let problem = self.graph.add(Vertex::Problem(cause(member, condition)));
             // A drained instance gets no requests while its service has another one.
@@ -265,13 +281,22 @@ fn denial(caller: &Answer<Report>, call: &CallReport, reports: &[Answer<Report>]
     let (first, by) = denying.first()?;
     let condition =
         caller.body.conditions.iter().find(|one| one.name == "calls-denied" && is_about(one, call));
+    let explain = format!("`outrigger explain --from {from} GET http://{to}/` shows the rule and its place");
+    let remedy = match first.body.denied_callers.iter().find(|one| one.from == known_as) {
+        Some(denied) => {
+            let port =
+                first.body.port.map(|port| format!("the calls are for port {port}; ")).unwrap_or_default();
+            format!("{port}{}; {explain}", denied.remedy)
+        }
+        None => explain,
+    };
     Some(Cause {
         condition: "calls-denied".to_owned(),
         severity: "note".to_owned(),
         nodes: denying.iter().map(|(one, _)| one.node.clone()).collect(),
         service: first.service.clone(),
         text: format!("{by} {from} → {to}"),
-        remedy: format!("`outrigger explain --from {from} GET http://{to}/` shows the rule and its place"),
+        remedy,
         since: condition.map(|one| one.since.clone()),
         effects: Vec::new(),
     })

@@ -1,6 +1,6 @@
 //! What one sidecar tells others about its status. Any member may ask, so it has no single request.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -9,18 +9,21 @@ use crate::{
     status::{
         authz_dry_run::shared_rule,
         conditions::calls::{CallReport, Coverage},
+        connections::on_ports,
+        denial::Rules,
         node_names::NodeNames,
         summary,
     },
 };
 use outrigger_api::{
     mesh::MemberStatus,
-    sidecar::{Condition, RequestCounts, Status},
+    sidecar::{Condition, ConnectionCounts, RequestCounts, Status},
 };
+use outrigger_journal::{ANONYMOUS, Entry};
 use outrigger_policy::authz::Intentions;
 use outrigger_process::records::SharedView;
 use outrigger_rt::clock;
-use outrigger_types::{Direction, Flag};
+use outrigger_types::{Direction, Flag, Mono};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -31,6 +34,20 @@ pub(crate) struct Report {
     pub(super) calls: Vec<CallReport>,
     /// Callers that were denied lately, each with what denied it.
     pub(super) denials: Vec<(String, String)>,
+    /// Those of them whose requests would all be denied again.
+    pub(super) denied_callers: Vec<DeniedCaller>,
+    pub(super) connections: Vec<ConnectionCounts>,
+    /// The port of its application.
+    pub(super) port: Option<u16>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct DeniedCaller {
+    pub(super) from: String,
+    pub(super) text: String,
+    pub(super) remedy: String,
+    pub(super) is_frequent: bool,
 }
 
 impl Report {
@@ -41,6 +58,8 @@ impl Report {
                 *address = name.to_owned();
             }
         }
+        self.denied_callers.truncate(MAX_DENIED_CALLERS);
+        self.connections.truncate(MAX_CONDITIONS);
         if self.conditions.len() > MAX_CONDITIONS {
             let text = format!("{} more conditions", self.conditions.len() - MAX_CONDITIONS);
             self.conditions.truncate(MAX_CONDITIONS + 1);
@@ -77,17 +96,53 @@ pub(super) fn own(observer: &Observer, (): &(), role: Role) -> Result<Report, St
         certificate_expires_at: status.identity.map(|identity| identity.not_after),
         ..MemberStatus::default()
     };
-    Ok(Report { member, conditions: status.conditions, inbound, calls, denials: denials(observer, &shared) })
+    Ok(Report {
+        member,
+        conditions: status.conditions,
+        inbound,
+        calls,
+        denials: denials(observer, &shared),
+        denied_callers: denied_callers(observer),
+        connections: status.connections,
+        port: observer.parts.cell.load().inbound.port(),
+    })
+}
+
+fn is_denied_request(entry: &Entry, now: Mono) -> bool {
+    entry.direction == Direction::Inbound
+        && entry.flag == Flag::Denied
+        && entry.transfer.is_none()
+        && now.since(entry.ended) < DENIAL_MEMORY
+}
+
+fn denied_callers(observer: &Observer) -> Vec<DeniedCaller> {
+    let (parts, now) = (&observer.parts, clock::now());
+    let (kept, running, snapshot) = (parts.state.journal.kept(), parts.state.running(), parts.cell.load());
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for entry in kept.iter().filter(|entry| is_denied_request(entry, now)) {
+        *counts.entry(entry.call().ends("").0).or_default() += 1;
+    }
+    let (own, policy) = (&running.bundle.directory.local.name, &snapshot.inbound.authz);
+    let rules =
+        Rules { config: &running.bundle, shared: &running.shared, policy, has_store: parts.store.is_some() };
+    let caller = |(from, count): (&str, usize)| {
+        let is_locked_out = from != ANONYMOUS && !policy.may_allow_requests(rules.identity(from).as_ref());
+        let denial = rules.denial(from).filter(|_| is_locked_out)?;
+        let text = format!("{} {from} → {own}{}", denial.by, on_ports(snapshot.inbound.port()));
+        Some(DeniedCaller {
+            from: from.to_owned(),
+            text,
+            remedy: denial.remedy,
+            is_frequent: count >= FREQUENT,
+        })
+    };
+    counts.into_iter().filter_map(caller).take(MAX_DENIED_CALLERS).collect()
 }
 
 /// The names of rules in the file are only for the operator, as in `intentions test`.
 fn denials(observer: &Observer, shared: &SharedView) -> Vec<(String, String)> {
     let (latest, now) = (observer.parts.state.journal.latest_kept(), clock::now());
-    let denied = latest.iter().filter(|one| {
-        one.direction == Direction::Inbound
-            && one.flag == Flag::Denied
-            && now.since(one.ended) < DENIAL_MEMORY
-    });
+    let denied = latest.iter().filter(|one| is_denied_request(one, now));
     let bundle = observer.parts.state.running().bundle;
     let is_in_force = |name: &str| match &bundle.directory.intentions {
         Intentions::Configured(params) => params.rules.iter().any(|rule| *rule.name == *name),
@@ -113,5 +168,8 @@ fn denials(observer: &Observer, shared: &SharedView) -> Vec<(String, String)> {
 
 /// They are sorted by severity.
 const MAX_CONDITIONS: usize = 60;
+const MAX_DENIED_CALLERS: usize = 20;
+/// As many denials as a caller needs for `calls-denied`.
+const FREQUENT: usize = 5;
 /// A little longer than callers count a request.
 const DENIAL_MEMORY: Duration = Duration::from_secs(25);

@@ -185,3 +185,33 @@ fn a_sidecar_without_a_valid_certificate_does_not_blame_the_others() {
         ["error web-1: certificate-revoked"]
     );
 }
+
+/// A member of `redis` whose connections to the cluster bus of the others are denied, and which has denied theirs.
+fn redis(node: &str, conditions: &[&str]) -> Answer<Report> {
+    let row = |direction| json!({ "direction": direction, "from": "redis", "to": "redis", "port": 16379, "total": 48, "denied": 48 });
+    let mut member = member(node, conditions, json!({ "connections": [row("inbound"), row("outbound")] }));
+    member.body.conditions[0].subject = Some("redis (TCP)".to_owned());
+    member
+}
+
+#[test]
+fn denied_connections_have_one_cause_at_the_called_sidecars_until_a_rule_allows_them() {
+    let denying = ["redis-1", "redis-2"]
+        .map(|node| redis(node, &["error calls-denied redis", "warning callers-denied redis"]));
+    assert_eq!(
+        lines(&denying, &[]),
+        ["error redis-1 redis-2: callers-denied; redis redis is denied 96 of 96 connections"]
+    );
+    assert_eq!(diagnosis::causes("redis-1", &denying, &[])[0].condition, "calls-denied");
+    let allowing = ["redis-1", "redis-2"].map(|node| redis(node, &["error calls-denied redis"]));
+    assert_eq!(lines(&allowing, &[]), [""; 0]);
+}
+
+#[test]
+fn requests_to_an_address_are_reported_by_the_sidecar_that_denies_them() {
+    let denied = json!({ "denied_callers": [{ "from": "web", "text": "no rule", "is_frequent": true }] });
+    assert_eq!(
+        lines(&[member("web-1", &[], json!({})), member("etcd-1", &[], denied)], &[]),
+        ["warning etcd-1: no rule"]
+    );
+}

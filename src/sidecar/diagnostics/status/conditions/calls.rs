@@ -12,11 +12,11 @@ use super::{
 use crate::status::endpoint_state::{state_reason, wall_time};
 use outrigger_api::{
     rfc3339,
-    sidecar::{RequestCounts, ServiceCalls},
+    sidecar::{ConnectionCounts, RequestCounts, ServiceCalls},
 };
 use outrigger_rt::clock;
-use outrigger_snapshot::{Cluster, Endpoint, EndpointSource};
-use outrigger_types::{EndpointState, Mono};
+use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, Protocol};
+use outrigger_types::{Direction, EndpointState, Mono};
 
 /// A called service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -55,7 +55,7 @@ pub enum Coverage {
 
 impl Conditions {
     /// State of the upstream services as seen by this sidecar; those with problems come first.
-    pub fn calls(&self) -> Vec<ServiceCalls> {
+    pub fn calls(&self, connections: &[ConnectionCounts]) -> Vec<ServiceCalls> {
         let (snapshot, now, history) = (self.parts.cell.load(), clock::now(), self.lock());
         let call = |cluster: &Arc<Cluster>| {
             let trend = history.trends.outbound(&cluster.params.name);
@@ -73,7 +73,10 @@ impl Conditions {
                 median_ms: trend.and_then(Trend::median).map(|median| median.as_secs_f64() * 1000.0),
                 attempts: recent.attempts,
                 failed: recent.failures,
-                requests: history.requests(cluster, trend),
+                requests: match cluster.params.protocol {
+                    Protocol::Tcp => as_requests(connections, &cluster.params.name),
+                    Protocol::Auto | Protocol::Http1 | Protocol::Http2 => history.requests(cluster, trend),
+                },
             }
         };
         let mut calls: Vec<_> = snapshot.clusters_in_use().map(call).collect();
@@ -113,6 +116,22 @@ impl Conditions {
         };
         let inbound = history.requests(&snapshot.inbound.cluster, Some(history.trends.inbound()));
         (inbound, snapshot.clusters_in_use().filter_map(report).collect())
+    }
+}
+
+/// What became of the recent connections to a TCP service.
+fn as_requests(connections: &[ConnectionCounts], service: &str) -> RequestCounts {
+    let sum = |count: fn(&ConnectionCounts) -> u64| {
+        let outbound =
+            connections.iter().filter(|one| one.direction.as_deref() == Some(Direction::Outbound.as_str()));
+        u32::try_from(outbound.filter(|one| one.to == service).map(count).sum::<u64>()).unwrap_or(u32::MAX)
+    };
+    let (failed, denied) = (sum(|one| one.failed), sum(|one| one.denied));
+    RequestCounts {
+        total: sum(|one| one.total).max(failed.saturating_add(denied)),
+        failed,
+        denied,
+        ..RequestCounts::default()
     }
 }
 

@@ -1,6 +1,7 @@
 //! All conditions, with their names, severities, texts and remedies. docs/reference/status.md lists them.
 
 mod application;
+mod connections;
 mod process;
 mod service;
 mod shared;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use self::shared::{FULL_PERCENT, LOW_PERCENT, keyspace_usage, quotas, without_disk};
 use super::{
     Concern::{self, Inbound, Outbound, Shared},
+    ConditionInput,
     Detector::{self, Each, Once, Service},
     Finding, Kind,
     Severity::{self, Error, Note, Warning},
@@ -31,7 +33,7 @@ const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/li
                             shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 61] = [
+pub(super) static ALL: [Kind; 63] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
@@ -94,8 +96,13 @@ pub(super) static ALL: [Kind; 61] = [
         "check the sidecars and applications at these addresses; the other endpoints get their \
          requests",
     ),
-    condition("calls-denied", Error, &[Outbound], Service(|input, cluster| service::unserved(input, cluster, |all| all.denied, LARGE_SHARE, "were denied")))
+    condition("calls-denied", Error, &[Outbound], Each(calls_denied))
         .remedy("`outrigger status --all` names the rule"),
+    // The access control logs each denial.
+    self_logged("callers-denied", Warning, &[], Each(connections::callers_denied))
+        .remedy("`outrigger tap --recent --failed` shows the connections"),
+    condition("connections-failing", Warning, &[Outbound], Each(connections::failing))
+        .remedy("`outrigger tap --recent --failed` shows the connections"),
     condition("calls-limited", Warning, &[Outbound], Service(|input, cluster| service::unserved(input, cluster, |all| all.limited, LARGE_SHARE, "exceeded its rate limit")))
         .remedy("send fewer requests, or raise the limit; `outrigger ratelimits ls` at the service shows it"),
     condition("calls-cancelled", Warning, &[Outbound], Service(|input, cluster| service::unserved(input, cluster, |all| all.cancelled, LARGE_SHARE, "were cancelled before a response")))
@@ -205,6 +212,14 @@ pub(super) static ALL: [Kind; 61] = [
         .remedy("check the collector and `telemetry.tracing.export`; requests are not affected"),
 ];
 
+/// The services that deny many requests of the application, and those that deny many of its connections.
+fn calls_denied(input: &ConditionInput<'_>) -> Vec<Finding> {
+    let clusters = input.snapshot.clusters_in_use();
+    let requests = clusters
+        .filter_map(|one| service::unserved(input, one, |all| all.denied, LARGE_SHARE, "were denied"));
+    requests.chain(connections::calls_denied(input)).collect()
+}
+
 /// Declares a condition that is logged here.
 const fn condition(
     name: &'static str,
@@ -238,7 +253,7 @@ fn finding(text: impl Into<String>) -> Finding {
 }
 
 fn finding_for(subject: &str, text: String) -> Finding {
-    Finding { subject: subject.to_owned(), text, since: None, has_no_concerns: false }
+    Finding { subject: subject.to_owned(), text, since: None, has_no_concerns: false, remedy: None }
 }
 
 /// Formats a duration with a short precision.

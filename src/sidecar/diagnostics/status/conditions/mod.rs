@@ -17,13 +17,17 @@ use std::{
 };
 
 use self::{catalogue::ALL, disk::DiskSpace, trend::Trends, trouble::Troubles};
-use crate::{span_export::collector::ExportProblem, status::node_names::NodeNames};
+use crate::{
+    span_export::collector::ExportProblem,
+    status::{connections::RECENT, node_names::NodeNames},
+};
 use outrigger_api::{
     rfc3339,
     sidecar::{Answers, Condition, ConditionName},
 };
 use outrigger_certificates::identity::Identity;
 use outrigger_directory::{FailedLookup, FailedLookups};
+use outrigger_journal::ConnectionRow;
 use outrigger_membership::{self as membership};
 use outrigger_net::SockDiag;
 use outrigger_process::state::{Process, ProcessState, Running};
@@ -33,6 +37,8 @@ use outrigger_store::{Store, StoreStatus};
 use outrigger_telemetry::metrics::ConditionMetrics;
 use outrigger_types::{Mono, text_enum};
 
+/// Follows the name of a service in the subject of a condition about its connections, not its requests.
+pub const TCP_SUBJECT: &str = " (TCP)";
 /// Interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive checks that must find a condition before it is logged and counted in the metric. Many problems last only
@@ -103,6 +109,8 @@ struct ConditionInput<'a> {
     store_status: Option<StoreStatus>,
     /// Names that cannot be resolved, by service.
     failed_lookups: BTreeMap<Arc<str>, FailedLookup>,
+    /// The connections that are forwarded as bytes.
+    connections: Vec<ConnectionRow>,
     /// Built only if an endpoint must be named.
     node_names: OnceCell<NodeNames>,
 }
@@ -131,6 +139,8 @@ pub(super) struct Finding {
     since: Option<SystemTime>,
     /// Whether the concerns of its condition do not apply to this object.
     has_no_concerns: bool,
+    /// Replaces the remedy of its condition.
+    remedy: Option<String>,
 }
 
 /// A condition that holds.
@@ -144,6 +154,10 @@ pub struct ActiveCondition {
 }
 
 impl ActiveCondition {
+    fn remedy(&self) -> &str {
+        self.finding.remedy.as_deref().unwrap_or(self.kind.remedy)
+    }
+
     fn concerns(&self) -> &'static [Concern] {
         if self.finding.has_no_concerns { &[] } else { self.kind.concerns }
     }
@@ -158,7 +172,7 @@ pub fn details(conditions: &[ActiveCondition]) -> Vec<Condition> {
             concerns: one.concerns().iter().map(|concern| concern.as_str().to_owned()).collect(),
             subject: (!subject.is_empty()).then(|| subject.clone()),
             text: text.clone(),
-            remedy: kind.remedy.to_owned(),
+            remedy: one.remedy().to_owned(),
             since: rfc3339(*since),
         },
     );
@@ -275,6 +289,7 @@ impl Conditions {
         let mut history = self.lock();
         history.trends.update(&self.parts.cell.load(), clock::now());
         history.troubles.update(&self.parts.cell.load(), clock::now());
+        self.parts.state.journal.sample_connections(clock::now());
         let before = history.active.clone();
         let conditions = self.evaluate(&mut history, true);
         for kind in &ALL {
@@ -284,7 +299,7 @@ impl Conditions {
         }
         for one in conditions.iter().filter(|one| !one.kind.is_self_logged) {
             if one.checks == DEBOUNCE_CHECKS {
-                let (condition, remedy, text) = (one.kind.name, one.kind.remedy, &one.finding.text);
+                let (condition, remedy, text) = (one.kind.name, one.remedy(), &one.finding.text);
                 match one.kind.severity {
                     Severity::Error => tracing::error!(condition, remedy, "{text}"),
                     Severity::Warning => tracing::warn!(condition, remedy, "{text}"),
@@ -314,6 +329,7 @@ impl Conditions {
             wall,
             store_status: self.parts.store.as_ref().and_then(Store::status),
             failed_lookups: self.parts.failed_lookups.all(),
+            connections: self.parts.state.journal.connections(RECENT, clock::now()),
             node_names: OnceCell::new(),
         };
         let mut conditions = Vec::new();
@@ -335,6 +351,7 @@ impl Conditions {
                     text,
                     since: None,
                     has_no_concerns: false,
+                    remedy: None,
                 });
             }
             for finding in findings {

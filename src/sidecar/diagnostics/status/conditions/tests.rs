@@ -7,8 +7,13 @@ use super::*;
 const PAGE: &str = include_str!("../../../../../docs/reference/status.md");
 
 fn condition(kind: &'static Kind) -> ActiveCondition {
-    let finding =
-        Finding { subject: String::new(), text: "it is so".to_owned(), since: None, has_no_concerns: false };
+    let finding = Finding {
+        subject: String::new(),
+        text: "it is so".to_owned(),
+        since: None,
+        has_no_concerns: false,
+        remedy: None,
+    };
     ActiveCondition { kind, finding, since: SystemTime::UNIX_EPOCH, checks: 0 }
 }
 

@@ -24,14 +24,14 @@ export function isFailing(call) {
 
 /**
  * @param {Api.TrafficRow[]} rows
- * @param {"rate" | "requests" | "failed" | "denied"} field
+ * @param {"rate" | "requests" | "failed" | "denied" | "open" | "bytes_in_per_second" | "bytes_out_per_second"} field
  */
 export function sum(rows, field) {
-  return rows.reduce((total, row) => total + row[field], 0);
+  return rows.reduce((total, row) => total + (row[field] ?? 0), 0);
 }
 
 /**
- * One row for each pair of services, which may use HTTP and TCP at once.
+ * One row for each pair of services, which may use HTTP and several TCP ports at once.
  * @param {Api.TrafficRow[]} rows
  */
 export function mergeRows(rows) {
@@ -41,6 +41,9 @@ export function mergeRows(rows) {
     requests: sum(group, "requests"),
     failed: sum(group, "failed"),
     denied: sum(group, "denied"),
+    open: sum(group, "open"),
+    bytes_in_per_second: sum(group, "bytes_in_per_second"),
+    bytes_out_per_second: sum(group, "bytes_out_per_second"),
     reason: group.find((row) => row.reason)?.reason ?? null,
     mtls: group.every((row) => row.mtls),
   }));
@@ -95,7 +98,7 @@ export function mostImportant(calls, limit, shown) {
   /** @param {Call} call */
   const urgency = (call) => Math.sign(call.causes.length) + Number(isFailing(call));
   /** @param {Call} call */
-  const weight = (call) => (call.traffic?.rate ?? 0) * (shown.has(call.id) ? 2 : 1);
+  const weight = (call) => ((call.traffic?.rate ?? 0) + (call.traffic?.open ?? 0)) * (shown.has(call.id) ? 2 : 1);
   const chosen = new Set(calls.toSorted((a, b) => urgency(b) - urgency(a) || weight(b) - weight(a)).slice(0, limit));
   return calls.filter((call) => chosen.has(call)).sort((a, b) => b.causes.length - a.causes.length);
 }

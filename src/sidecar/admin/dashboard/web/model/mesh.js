@@ -11,7 +11,8 @@ import { callId, mergeRows, sum } from "./calls.js";
 
 /** How long samples and idle calls are kept. Rare calls would otherwise come and go. */
 const MEMORY_MS = 120_000;
-const IDLE = { rate: 0, requests: 0, failed: 0, denied: 0, p50_ms: null, p99_ms: null, reason: null };
+const CLOSED = { open: 0, bytes_in_per_second: 0, bytes_out_per_second: 0 };
+const IDLE = { ...CLOSED, rate: 0, requests: 0, failed: 0, denied: 0, p50_ms: null, p99_ms: null, reason: null };
 const TRAFFIC = "/v1/mesh/traffic?by=service";
 
 /**

@@ -14,7 +14,7 @@ import { requestTable } from "./request_list.js";
 import { loaded, notice } from "./states.js";
 import { table } from "./table.js";
 import { operatorPrompt } from "./tokens.js";
-import { success, trafficColumns } from "./traffic.js";
+import { success, throughput, trafficColumns } from "./traffic.js";
 
 /** @import { Polled } from "../core/poll.js" */
 /** @import { Call } from "../model/calls.js" */
@@ -39,6 +39,7 @@ export function callPanel(mesh, calls, call) {
         [traffic.tcp ? "Connections" : "Rate"]: rate(traffic.rate),
         Success: success(traffic),
         p99: latency(traffic.p99_ms),
+        ...(throughput(traffic) ? { Open: number(traffic.open), Bytes: throughput(traffic) } : {}),
         "Mutual TLS": traffic.mtls ? "yes" : "no",
       }),
     section("By instance and route", instanceTable(call)),
@@ -68,13 +69,13 @@ function instanceTable({ from, to }) {
   /** @param {Api.TrafficRow} row */
   const cell = (row) => [
     h("strong", {}, row.instance || "(none chosen)"),
-    aside([row.route && `route ${row.route}`, row.reason].filter(Boolean).join(" · ")),
+    aside([row.route && `route ${row.route}`, row.port && `port ${row.port}`, throughput(row), row.reason].filter(Boolean).join(" · ")),
   ];
   return loaded(polled, (traffic) => {
     const none = isMeasuring(traffic) ? "Measuring…" : "No request has ended in the last seconds.";
     // An empty `to` is no filter for the API.
     const rows = traffic.items.filter((row) => row.to === to);
-    return table("Traffic by instance", rows, { key: (row) => `${row.route} ${row.instance}`, none, first: 10 }, [
+    return table("Traffic by instance", rows, { key: (row) => `${row.route} ${row.instance} ${row.tcp} ${row.port}`, none, first: 10 }, [
       { title: "Instance", kind: "long", cell },
       ...trafficColumns((/** @type {Api.TrafficRow} */ row) => row),
     ]);

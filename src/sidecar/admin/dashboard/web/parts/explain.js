@@ -29,7 +29,7 @@ export function explainCard(service) {
       explain,
       field("From", "from", { value: asked.from, placeholder: service }),
       field("Method", "method", { value: asked.method, required: true }),
-      field("URL", "url", { value: asked.url, placeholder: "http://service/path", required: true }),
+      field("URL", "url", { value: asked.url, placeholder: "http://service/path or tcp://service", required: true }),
       field(
         "Headers, one a line",
         "headers",

@@ -106,6 +106,7 @@ function edge(call, { line, arrow, label }) {
 function outcome({ traffic, effect }) {
   if (traffic?.failed) return `${percent(traffic.failed, traffic.requests)} fail`;
   if (effect) return "affected";
+  if (traffic?.open && (traffic.tcp || !traffic.requests)) return `${number(traffic.open)} open`;
   if (!traffic?.requests) return "idle";
   return traffic.tcp ? "TCP" : latency(traffic.p99_ms);
 }

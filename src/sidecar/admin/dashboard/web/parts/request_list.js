@@ -3,25 +3,36 @@
 import { h } from "../core/dom.js";
 import { linkHere, param } from "../core/location.js";
 import { callName } from "../model/calls.js";
-import { latency } from "../model/format.js";
+import { bytes, latency } from "../model/format.js";
 import { aside, badge, time } from "./labels.js";
 import { table } from "./table.js";
 
 /** @import { Child } from "../core/dom.js" */
 
 /** @param {Api.RequestHop} hop */
-export function statusBadge({ status, grpc_status, failed_at }) {
+export function statusBadge({ status, grpc_status, failed_at, connection }) {
+  if (connection) return badge(connection.state, failed_at ? "bad" : "good");
   const text = grpc_status ? `gRPC ${grpc_status}` : String(status || "none");
   if (failed_at || !status || status >= 500) return badge(text, "bad");
   return badge(text, status >= 400 ? "warn" : "good");
 }
 
 /**
+ * The path of a request, or the port and the bytes of a connection.
+ * @param {Api.RequestHop} hop
+ */
+export function subject({ path, connection }) {
+  if (!connection) return path;
+  const port = connection.port ? `port ${connection.port}, ` : "";
+  return `${port}${bytes(connection.bytes_in)} up, ${bytes(connection.bytes_out)} down`;
+}
+
+/**
  * Why it failed, unless the status says it all.
  * @param {Api.RequestHop} hop
  */
-export function failureReason({ reason }) {
-  return reason === "status" || reason === "grpc_status" ? null : reason;
+export function failureReason({ reason, connection }) {
+  return reason === connection?.state || reason === "status" || reason === "grpc_status" ? null : reason;
 }
 
 /**
@@ -32,11 +43,11 @@ export function failureReason({ reason }) {
 export function requestTable(name, hops, { none, isCompact, first }) {
   const selected = param("request");
   /** @param {Api.RequestHop} hop */
-  const key = (hop) => [hop.at, hop.node, hop.direction, hop.request_id].join();
+  const key = (hop) => [hop.at, hop.node, hop.direction, hop.request_id, hop.connection?.state].join();
   /** @param {Api.RequestHop} hop */
   const cell = (hop) => {
     const request = hop.request_id || hop.trace_id;
-    const text = `${hop.method} ${hop.path}`;
+    const text = `${hop.method} ${subject(hop)}`;
     return [
       request ? h("a.mono", { href: linkHere({ request }) }, text) : h("span.mono", {}, text),
       isCompact && aside([`${hop.node} ${hop.direction}`, failureReason(hop)].filter(Boolean).join(" · ")),

@@ -8,7 +8,7 @@ import { panel } from "./boxes.js";
 import { bar } from "./charts.js";
 import { commands } from "./commands.js";
 import { aside, badge, prose } from "./labels.js";
-import { failureReason, statusBadge } from "./request_list.js";
+import { failureReason, statusBadge, subject } from "./request_list.js";
 import { empty, loaded, notice, unanswered } from "./states.js";
 import { operatorPrompt } from "./tokens.js";
 
@@ -105,7 +105,7 @@ function hopItem({ hop, depth, is_cause, is_inferred }, longest) {
         ),
       ),
     ),
-    h("p.mono", {}, `${hop.method} ${hop.host}${hop.path}`),
+    h("p.mono", {}, `${hop.method} ${hop.host}${subject(hop)}`),
     aside(details.filter(Boolean).join(" · ")),
     hop.attempts.map(({ node, endpoint, result, duration_ms }, index) =>
       aside(

@@ -2,7 +2,7 @@
 
 import { h } from "../core/dom.js";
 import { callName, isFailing } from "../model/calls.js";
-import { latency, percent, rate } from "../model/format.js";
+import { bytes, latency, NONE, number, percent, rate } from "../model/format.js";
 import { isMeasuring } from "../model/mesh.js";
 import { aside } from "./labels.js";
 import { selectionLink } from "./map.js";
@@ -17,6 +17,14 @@ import { table } from "./table.js";
 export function success({ requests, failed }) {
   const text = percent(requests - failed, requests);
   return failed ? h("strong.toned.bad", {}, text) : text;
+}
+
+/**
+ * What flows over the TCP connections and tunnels of a row; empty if it has none.
+ * @param {Api.TrafficRow} row
+ */
+export function throughput({ tcp, open, bytes_in_per_second, bytes_out_per_second }) {
+  return tcp || open ? `${bytes(bytes_in_per_second)}/s up, ${bytes(bytes_out_per_second)}/s down` : "";
 }
 
 /**
@@ -60,6 +68,11 @@ export function trafficColumns(trafficOf) {
       (row) => latency(row.p99_ms),
       (row) => row.p99_ms,
     ),
+    column(
+      "Open",
+      (row) => (row.tcp || row.open ? number(row.open) : NONE),
+      (row) => row.open,
+    ),
   ];
 }
 
@@ -72,7 +85,7 @@ export function callTable(name, calls) {
   /** @param {Call} call */
   const cell = ({ from, to, traffic, effect }) => [
     h("a", { href: selectionLink({ from, to }) }, callName({ from, to })),
-    aside(traffic?.reason ?? effect),
+    aside(traffic?.reason ?? effect ?? (traffic && throughput(traffic))),
   ];
   return table(name, rows, { key: ({ id }) => id, none: "No calls seen.", first: 15 }, [
     { title: "Call", kind: "long", cell, sort: callName },
@@ -84,5 +97,5 @@ export function callTable(name, calls) {
 export function noTraffic(traffic) {
   return isMeasuring(traffic)
     ? empty("overview", "Measuring…", "Sidecars count calls only while somebody looks.")
-    : empty("topology", "No calls right now", "They appear here as soon as a request passes a sidecar.");
+    : empty("topology", "No calls right now", "They appear here as soon as a request or a connection passes a sidecar.");
 }

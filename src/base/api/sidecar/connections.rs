@@ -1,0 +1,32 @@
+//! Connections that are forwarded as bytes, in the status of a sidecar and in that of the mesh.
+
+use serde::{Deserialize, Serialize};
+
+/// The TCP connections and tunnels from one service to one port of another.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ConnectionCounts {
+    /// `inbound` or `outbound`; null in the status of the mesh.
+    pub direction: Option<String>,
+    /// The calling service; `anonymous` for clients without an identity.
+    pub from: String,
+    /// The called service; `passthrough` for hosts outside the mesh, and empty if none was chosen.
+    pub to: String,
+    /// The called port; null for tunnels, and if it is not known.
+    pub port: Option<u16>,
+    /// Connections that are open now.
+    pub open: u64,
+    /// Connections that were opened or refused in the last 15 seconds.
+    pub total: u64,
+    /// Connections that failed in that time, without the denied ones.
+    pub failed: u64,
+    /// Connections that were denied in that time.
+    pub denied: u64,
+    /// Bytes from the callers. The count starts again after a minute without a connection.
+    pub bytes_in: u64,
+    /// Bytes to the callers, in the same way.
+    pub bytes_out: u64,
+    /// Why one of the recent connections failed or was denied.
+    pub reason: Option<String>,
+}

@@ -1,0 +1,187 @@
+//! The answers of both sidecars about a TCP connection. It has no route and no headers: its address and the rules decide.
+
+use std::net::{IpAddr, SocketAddr};
+
+use crate::{
+    explain::{
+        answer::{Answer, Hop, Outcome, Step},
+        request::{Forwarded, Head},
+        service,
+        settings::Local,
+    },
+    status::denial::Rules,
+};
+use outrigger_policy::authz::{Action, EnforcementMode, Reason};
+use outrigger_rt::clock;
+use outrigger_snapshot::{
+    Cluster, Protocol, SelectionId,
+    listeners::{MtlsMode, TcpListenerParams},
+};
+use outrigger_types::EndpointState;
+
+/// What the caller's sidecar does with a connection to `host`.
+pub(crate) fn outbound(local: &Local, host: &str, port: Option<u16>) -> Answer {
+    let mut answer = Answer::default();
+    let (name, ip) =
+        (host.strip_suffix(".mesh").unwrap_or(host), host.trim_matches(['[', ']']).parse::<IpAddr>().ok());
+    let is_loopback = host == "localhost" || ip.is_some_and(|ip| ip.is_loopback());
+    let service_of = |listener: &TcpListenerParams| match is_loopback {
+        true => listener.service.clone().filter(|_| Some(listener.address.port()) == port),
+        false => listener
+            .service
+            .iter()
+            .chain(listener.routes.iter().map(|route| &route.service))
+            .find(|one| ***one == *name)
+            .cloned(),
+    };
+    let mut listeners = local.config.listeners.tcp.iter().enumerate();
+    let listener = listeners
+        .find_map(|(at, listener)| Some((at, listener, local.snapshot.cluster(&service_of(listener)?)?)));
+    if let Some((at, listener, cluster)) = listener {
+        let place = local.file.place(&["listeners", "tcp", &at.to_string()]);
+        answer.step("listener", format!("`listeners.tcp`, to {}", cluster.params.name)).at(place).state =
+            Some(listener.address.to_string());
+        to_service(local, cluster, &mut answer);
+    } else if local.snapshot.passthrough.is_none() || is_loopback {
+        let why =
+            format!("no entry of `listeners.tcp` leads to {host}, and such connections are not captured");
+        match ip {
+            Some(_) => answer.unknown("listener", &why),
+            None => reject(&mut answer, "listener", &why),
+        };
+    } else {
+        answer.step("listener", "captured").at(local.section(&["listeners"]).place("transparent"));
+        captured(local, name, ip, port, &mut answer);
+    }
+    answer
+}
+
+/// What the called sidecar does with a connection of `caller`. Without `port` it is for the application.
+pub(crate) fn inbound(local: &Local, caller: Option<&str>, port: Option<u16>) -> Answer {
+    let (mut answer, own, inbound) =
+        (Answer::default(), &local.config.directory.local.name, &local.snapshot.inbound);
+    let mode = local.config.listeners.mtls.mode;
+    let other_port = port.filter(|port| inbound.port().is_some_and(|own| own != *port));
+    if let Some(port) = other_port {
+        let place = local.section(&["listeners", "inbound"]).place("passthrough");
+        match &local.snapshot.passthrough {
+            Some(passthrough) if !passthrough.inbound.allowed => {
+                reject(&mut answer, "port", &format!("{own} closes all ports but that of its application"))
+                    .at(place);
+                return answer;
+            }
+            Some(_) if mode == MtlsMode::Strict => {
+                answer.step("port", format!("{port}, not that of the application")).at(place)
+            }
+            _ => {
+                answer.step("port", format!("{port} is reached without mutual TLS, and no rule applies"));
+                answer.end(Outcome::Forwarded, format!("forwarded to {own}"));
+                return answer;
+            }
+        };
+    }
+    let protocol = inbound.cluster.params.protocol;
+    if matches!((mode, caller), (MtlsMode::Strict, None) | (MtlsMode::Disabled, Some(_))) {
+        let why = format!("{own} {} mutual TLS", if caller.is_some() { "has no" } else { "requires" });
+        reject(&mut answer, "mtls", &why).at(local.section(&["mtls"]).place("mode"));
+    } else if other_port.is_none() && matches!(protocol, Protocol::Http1 | Protocol::Http2) {
+        reject(&mut answer, "protocol", &format!("{own} takes only HTTP"))
+            .at(local.section(&["service"]).place("protocol"));
+    } else if other_port.is_none() && !inbound.allows_raw_tcp() {
+        let why =
+            format!("{own} checks each request with a JWT or `ext_authz`, which a connection cannot pass");
+        reject(&mut answer, "rule", &why).at(local.file.place(&["intentions"]));
+    } else if is_allowed(local, caller.unwrap_or("anonymous"), &mut answer) {
+        answer.end(Outcome::Forwarded, format!("forwarded to {own}"));
+    }
+    answer
+}
+
+fn to_service(local: &Local, cluster: &Cluster, answer: &mut Answer) {
+    let all: Vec<_> = cluster.selection(SelectionId::ALL).endpoints().collect();
+    let healthy: Vec<_> =
+        all.iter().copied().filter(|one| one.state(clock::now()) == EndpointState::Healthy).collect();
+    let candidates =
+        if healthy.is_empty() && cluster.params.panic_threshold_percent > 0 { all } else { healthy };
+    let name = &*cluster.params.name;
+    service::describe_endpoints(local, cluster, SelectionId::ALL, &candidates, answer);
+    if candidates.is_empty() {
+        reject(answer, "endpoint", &format!("{name} has no endpoint for it"));
+        return;
+    }
+    let request = Forwarded { head: Head::of_connection(name, None), caller: None, withheld: Vec::new() };
+    service::add_hops(local, (cluster, name), &candidates, &request, answer);
+}
+
+/// A captured connection goes to the address that the client has chosen: `ip`, or that of any member of the service `name`.
+fn captured(local: &Local, name: &str, ip: Option<IpAddr>, port: Option<u16>, answer: &mut Answer) {
+    let Some(passthrough) = &local.snapshot.passthrough else { return };
+    let members = local
+        .view
+        .members
+        .iter()
+        .filter(|member| member.state.is_live())
+        .filter_map(|one| one.facts.as_ref());
+    let (service, addresses): (&str, Vec<SocketAddr>) = match ip.map(|ip| passthrough.sidecars.at(ip)) {
+        Some(sidecars) => {
+            sidecars.first().map_or((name, Vec::new()), |first| (&first.service, vec![first.address]))
+        }
+        None => (
+            name,
+            members.filter(|facts| *facts.service == *name).filter_map(|facts| facts.endpoint).collect(),
+        ),
+    };
+    let place = local.section(&["listeners", "outbound"]).place("passthrough");
+    if !passthrough.outbound.allowed {
+        reject(answer, "route", "connections that are not HTTP may not pass through").at(place);
+    } else if addresses.is_empty() {
+        answer.step("route", format!("{name} is outside the mesh; the connection passes through")).at(place);
+        answer.end(Outcome::Forwarded, format!("forwarded to {name}, outside the mesh"));
+    } else {
+        let caller = local.parts.identity.as_ref().map(|_| local.config.directory.local.name.to_string());
+        answer.step(
+            "service",
+            format!("{service}, {}", if caller.is_some() { "with mutual TLS" } else { "in plaintext" }),
+        );
+        let request = Forwarded { head: Head::of_connection(service, port), caller, withheld: Vec::new() };
+        answer.hops.push(Hop { service: service.to_owned(), request, addresses });
+    }
+}
+
+/// Describes the decision of the rules, and how to change a denial.
+fn is_allowed(local: &Local, caller: &str, answer: &mut Answer) -> bool {
+    let (own, policy) = (&local.config.directory.local.name, &local.snapshot.inbound.authz);
+    if policy.mode() == EnforcementMode::Enforce && !local.parts.state.opening.is_open() {
+        reject(answer, "rule", &format!("{own} has not read the shared rules yet"));
+        return false;
+    }
+    let rules = Rules {
+        config: &local.config,
+        shared: &local.shared,
+        policy,
+        has_store: local.parts.store.is_some(),
+    };
+    let (decision, denial) =
+        (policy.decide_connection(rules.identity(caller).as_ref()), rules.denial(caller));
+    let text = local.describe_decision(caller, decision);
+    let step = match decision.action {
+        Action::Allow => answer.step("rule", text),
+        Action::Deny if denial.is_some() => reject(answer, "rule", &text),
+        Action::Deny => answer.step("rule", format!("{text}; only logged, by `mode: audit`")).problem(),
+    };
+    step.at(match decision.reason {
+        Reason::Rule(index) => local.rule_place(index),
+        Reason::Default => Some(local.section(&["intentions"]).place("default_action")),
+    });
+    let Some(denial) = denial else { return true };
+    if decision.reason == Reason::Default {
+        answer.step("hint", denial.remedy);
+    }
+    false
+}
+
+/// Adds a step at which the connection is closed. TCP has no status.
+fn reject<'a>(answer: &'a mut Answer, topic: &str, why: &str) -> &'a mut Step {
+    answer.end(Outcome::Rejected, format!("rejected: {why}"));
+    answer.step(topic, why).problem()
+}

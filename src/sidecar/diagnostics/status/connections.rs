@@ -1,0 +1,78 @@
+//! Sums up the connections that the workers forward as bytes, by caller, service and port.
+
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
+
+use outrigger_api::sidecar::ConnectionCounts;
+use outrigger_journal::ConnectionRow;
+
+/// The time that the counts cover, about as long as for requests.
+pub const RECENT: Duration = Duration::from_secs(15);
+
+/// The active connections of a sidecar of the service `own`, sorted as by [`sort`].
+pub fn summarise(rows: &[ConnectionRow], own: &str) -> Vec<ConnectionCounts> {
+    let mut sums = BTreeMap::<_, ConnectionCounts>::new();
+    for row in rows.iter().filter(|row| row.is_active()) {
+        let (ends, recent) = (row.ends(), row.recent);
+        let (from, to) = ends.call().ends(own);
+        let sum =
+            sums.entry((ends.direction.as_str(), from, to, ends.port)).or_insert_with(|| ConnectionCounts {
+                direction: Some(ends.direction.as_str().to_owned()),
+                from: from.to_owned(),
+                to: to.to_owned(),
+                port: (ends.port != 0).then_some(ends.port),
+                ..ConnectionCounts::default()
+            });
+        let denial = row.denial.filter(|_| recent.denied > 0).map(|(_, reason)| reason);
+        let more = ConnectionCounts {
+            open: row.open.into(),
+            total: recent.connections,
+            failed: recent.failed,
+            denied: recent.denied,
+            bytes_in: row.bytes[0],
+            bytes_out: row.bytes[1],
+            reason: denial.or(row.failure.filter(|_| recent.failed > 0)).map(str::to_owned),
+            ..ConnectionCounts::default()
+        };
+        combine(sum, &more, u64::saturating_add);
+    }
+    let mut all: Vec<_> = sums.into_values().collect();
+    sort(&mut all);
+    all
+}
+
+/// Joins each figure of `sum` with that of `more`.
+pub fn combine(sum: &mut ConnectionCounts, more: &ConnectionCounts, join: fn(u64, u64) -> u64) {
+    sum.open = join(sum.open, more.open);
+    sum.total = join(sum.total, more.total);
+    sum.failed = join(sum.failed, more.failed);
+    sum.denied = join(sum.denied, more.denied);
+    sum.bytes_in = join(sum.bytes_in, more.bytes_in);
+    sum.bytes_out = join(sum.bytes_out, more.bytes_out);
+    if sum.reason.is_none() {
+        sum.reason.clone_from(&more.reason);
+    }
+}
+
+/// Puts the most failures and denials first, and then the most open connections. The ports of a scan have one denial each,
+/// so they come after all rows that have more to tell.
+pub fn sort(all: &mut [ConnectionCounts]) {
+    all.sort_by_key(|one| {
+        let harmed = one.failed.saturating_add(one.denied);
+        Reverse((if harmed > 1 { harmed } else { 0 }, one.open, one.total))
+    });
+}
+
+/// Names the known ones of `ports`, as in ` on ports 80, 443`; empty if there are none.
+pub fn on_ports(ports: impl IntoIterator<Item = u16>) -> String {
+    const MAX_LISTED: usize = 4;
+    let mut ports: Vec<_> = ports.into_iter().filter(|port| *port != 0).collect();
+    ports.sort_unstable();
+    ports.dedup();
+    let listed = ports.iter().take(MAX_LISTED).map(u16::to_string).collect::<Vec<_>>().join(", ");
+    match ports.len() {
+        0 => String::new(),
+        1 => format!(" on port {listed}"),
+        2..=MAX_LISTED => format!(" on ports {listed}"),
+        all => format!(" on ports {listed} and {} more", all - MAX_LISTED),
+    }
+}
