@@ -101,6 +101,9 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
       routes:
         - { sni: [db.example, "*.db.example"], service: postgres } # `*.` matches one or more labels
       # service: postgres # For other server names and connections without one; default: close the connection
+  # A loopback address, such as `127.0.0.1:15053`, at which the sidecar answers DNS queries for `NAME.mesh` over UDP and TCP.
+  # Needs `transparent`, `mesh.route_by_name` and `mesh.data_dir`. Run `outrigger iptables apply` after a change.     restart
+  dns: none
   # With `detect` or `transparent`, how long the sidecar waits for the first bytes of a client. If none arrive, the sidecar
   # assumes a protocol in which the server sends first, and forwards the connection as a byte stream. `0s` waits without a limit.
   # With `transparent` the default is 100ms

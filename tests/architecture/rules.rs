@@ -375,6 +375,7 @@ const EXTERNAL_CRATES: &[(&str, &[&str])] = &[
     ("clap", &["src/tools/"]),
     ("governor", &["src/dataplane/policy/limit"]),
     ("hashring", &["src/dataplane/policy/balance"]),
+    ("hickory_proto", &["src/sidecar/dns/"]),
     ("hickory_resolver", &["src/mesh/directory/dns"]),
     ("rcgen", &["src/base/identity/ca/"]),
     ("jsonwebtoken", &["src/base/identity/jwt/"]),

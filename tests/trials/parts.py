@@ -114,6 +114,7 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.OTHERS, "capture_rules"),
         Entry(Lane.CLUSTERS, "addresses"),
         Entry(Lane.ALONE, "stateful", limit_seconds=1200),
+        Entry(Lane.CLUSTERS, "capture_guide"),
     ],
     "packages": [
         Entry(Lane.OTHERS, "config_schema"),

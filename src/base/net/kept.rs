@@ -2,7 +2,7 @@
 //! holds them in between.
 
 use std::{
-    net::{SocketAddr, TcpListener},
+    net::{SocketAddr, TcpListener, UdpSocket},
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
@@ -14,6 +14,7 @@ pub struct KeptSockets {
     /// Whether somebody holds the sockets after this process has ended.
     pub has_keeper: bool,
     sockets: Mutex<Vec<TcpListener>>,
+    dns: Mutex<Option<UdpSocket>>,
 }
 
 impl KeptSockets {
@@ -25,6 +26,11 @@ impl KeptSockets {
     /// Removes all sockets.
     pub fn take_all(&self) -> Vec<TcpListener> {
         std::mem::take(&mut self.lock())
+    }
+
+    /// Replaces the UDP socket of the DNS server, and returns the former one.
+    pub fn replace_dns(&self, socket: Option<UdpSocket>) -> Option<UdpSocket> {
+        std::mem::replace(&mut self.dns.lock().unwrap_or_else(PoisonError::into_inner), socket)
     }
 
     /// As [`bind`](crate::bind), but takes kept sockets first.

@@ -27,6 +27,7 @@ mod tags;
 mod text_enum;
 mod time;
 mod versions;
+pub mod virtual_network;
 
 pub use address::{AddressError, BYPASS_SOURCE_PORTS, DNS_PORT, EndpointAddress};
 pub use backoff::Backoff;

@@ -13,6 +13,7 @@ use outrigger_policy::{
     retry::RetryBudget,
     usual::{Pace, RequestKind, UsualRequests},
 };
+use outrigger_telemetry::metrics::TcpMetrics;
 use outrigger_types::Mono;
 
 /// State of a service that outlives snapshots.
@@ -35,6 +36,8 @@ pub struct ClusterLive {
     answers: OnceLock<Box<Answers>>,
     /// When the service was first configured or discovered.
     known_since: Mono,
+    /// Metrics of connections to its virtual address. Resolved at the first one, because most services get none.
+    pub tcp_metrics: OnceLock<Arc<TcpMetrics>>,
 }
 
 /// How a service has answered lately.

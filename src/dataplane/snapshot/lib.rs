@@ -39,7 +39,7 @@ pub use kubernetes::{KubernetesService, KubernetesServices, Pods, ServicePort};
 pub use limit_shares::ShareTable;
 pub use limiter::{KeyStore, Limited, RateLimiter};
 pub use mesh::{ExtAuthz, ExtAuthzParams, InboundApp, MeshSnapshot, SnapshotCell, Unrouted};
-pub use names::{NamedService, ServiceNames};
+pub use names::{MESH_DOMAIN, NamedService, ServiceNames, VirtualAddresses};
 pub use params::{
     ClusterParams, EndpointParams, EndpointSource, FailureProtection, HealthCheckKind, HealthCheckParams,
     Limits, Protocol, StatusRange, SubsetFallback, UpstreamTlsParams,

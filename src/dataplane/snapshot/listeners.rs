@@ -8,7 +8,7 @@ use std::{net::SocketAddr, time::Duration};
 use crate::listeners::message::{HeaderCase, Http1Codec, Normalisation};
 use outrigger_identity::edge::EdgeParams;
 use outrigger_policy::limit::RateLimitParams;
-use outrigger_types::{DNS_PORT, Direction};
+use outrigger_types::{DNS_PORT, Direction, virtual_network};
 
 pub use self::tcp::{ServerNameRoute, TcpListenerParams};
 
@@ -28,6 +28,8 @@ pub struct ListenersParams {
     pub detect_timeout: Option<Duration>,
     /// Whether connections are redirected by a firewall, so that their original destination has to be determined.
     pub transparent: bool,
+    /// Address of the DNS server for the names of services; `None` disables it.
+    pub dns: Option<SocketAddr>,
     /// Maximum connections per listener; further ones are answered with 503 and closed.
     pub max_connections: u32,
     /// Maximum rate of new connections per listener; further ones are answered with 503 and closed. `None` is
@@ -134,6 +136,11 @@ impl ListenersParams {
     pub fn is_own_port(&self, port: u16) -> bool {
         let http = self.inbound.iter().chain(&self.outbound).map(|listener| listener.address);
         http.chain(self.tcp.iter().map(|listener| listener.address)).any(|own| own.port() == port)
+    }
+
+    /// Whether `destination` has an address of the kind that the DNS server gives to services.
+    pub fn is_virtual(&self, destination: SocketAddr) -> bool {
+        self.dns.is_some() && virtual_network::contains(destination.ip())
     }
 
     /// Whether connections on `side` may use protocols other than HTTP.

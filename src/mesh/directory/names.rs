@@ -2,7 +2,7 @@
 //! an entry in a table: it has no endpoints, health checks or metrics here, and no part in the status.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -18,10 +18,10 @@ use outrigger_policy::{
 };
 use outrigger_rt::clock;
 use outrigger_snapshot::{
-    ClusterParams, KubernetesServices, MeshSnapshot, NamedService, Protocol, RouteAction, ServiceNames,
-    SnapshotCell,
+    ClusterParams, EndpointSource, KubernetesServices, MeshSnapshot, NamedService, Protocol, RouteAction,
+    ServiceNames, SnapshotCell, VirtualAddresses,
 };
-use outrigger_types::{Mono, Tags};
+use outrigger_types::{Live, Mono, Tags};
 
 /// Name of the route to a service that is called by its name. No written route has a colon in its name.
 pub fn named_route(service: &str) -> String {
@@ -33,8 +33,9 @@ pub fn named_route(service: &str) -> String {
 pub(super) struct Names {
     /// The configuration as it was received; `None` without `mesh.route_by_name`.
     configured: Option<DirectoryParams>,
-    /// HTTP services that a member has proved.
-    announced: BTreeSet<Arc<str>>,
+    /// Services that a member has proved, and whether all their members have `protocol: tcp`.
+    announced: BTreeMap<Arc<str>, bool>,
+    addresses: Arc<Live<VirtualAddresses>>,
     /// Each of their ports is a service.
     kubernetes: Arc<KubernetesServices>,
     called: BTreeMap<Arc<str>, Called>,
@@ -60,11 +61,12 @@ pub(super) struct Called {
 impl Names {
     pub(super) fn new() -> Self {
         let (sender, wanted) = mpsc::channel(QUEUE_CAPACITY);
-        let (announced, called) = (BTreeSet::new(), BTreeMap::new());
+        let (announced, called) = (BTreeMap::new(), BTreeMap::new());
         let next_sweep = clock::now().after(SWEEP_INTERVAL);
         Self {
             configured: None,
             announced,
+            addresses: Arc::new(Live::new(Arc::default())),
             kubernetes: Arc::default(),
             called,
             has_new_settings: false,
@@ -102,15 +104,18 @@ impl Names {
         if self.configured.is_none() {
             return false;
         }
-        let services = view.members.iter().filter_map(|member| {
-            let facts = member.facts.as_ref().filter(|facts| facts.speaks != AppProtocol::Tcp)?;
+        let mut announced = BTreeMap::new();
+        for member in &view.members {
+            let Some(facts) = &member.facts else { continue };
             // A name stays known while its only member restarts.
-            let is_proved = member.is_identified
+            if member.is_identified
                 || view.own == Some(member.id)
-                || self.announced.contains(&facts.service);
-            is_proved.then(|| Arc::clone(&facts.service))
-        });
-        let announced: BTreeSet<Arc<str>> = services.collect();
+                || self.announced.contains_key(&facts.service)
+            {
+                *announced.entry(Arc::clone(&facts.service)).or_insert(true) &=
+                    facts.speaks == AppProtocol::Tcp;
+            }
+        }
         let mut has_changed = announced != self.announced;
         if let Some(new) = kubernetes.filter(|new| !Arc::ptr_eq(new, &self.kubernetes)) {
             let old = std::mem::replace(&mut self.kubernetes, Arc::clone(new));
@@ -191,8 +196,9 @@ impl Names {
 
     fn update_table(&mut self) {
         let Some(params) = &self.configured else { return };
+        let with_http = self.announced.iter().filter(|(_, is_tcp)| !**is_tcp).map(|(name, _)| name);
         let mut known: BTreeMap<&Arc<str>, Option<usize>> =
-            self.announced.iter().chain(self.kubernetes.port_names()).map(|name| (name, None)).collect();
+            with_http.chain(self.kubernetes.port_names()).map(|name| (name, None)).collect();
         known.extend(params.clusters.iter().map(|cluster| (&cluster.name, None)));
         // A service that a canary has replaced may have no members left.
         known.extend(params.canaries.iter().map(|canary| (&canary.service, None)));
@@ -200,13 +206,31 @@ impl Names {
         for cluster in params.clusters.iter().filter(|cluster| cluster.protocol == Protocol::Tcp) {
             known.remove(&cluster.name);
         }
+        let mut is_tcp: BTreeMap<_, _> =
+            self.announced.iter().map(|(name, is_tcp)| (name, *is_tcp)).collect();
+        // Settings such as a timeout do not say that a service of the mesh uses HTTP.
+        let declared = params
+            .clusters
+            .iter()
+            .filter(|one| one.protocol != Protocol::Auto || one.source != EndpointSource::Mesh);
+        is_tcp.extend(declared.map(|cluster| (&cluster.name, cluster.protocol == Protocol::Tcp)));
+        is_tcp.retain(|_, is_tcp| *is_tcp);
+        let tcp_services =
+            is_tcp.into_keys().map(|name| (name.to_ascii_lowercase().into(), Arc::clone(name)));
         // Of names that differ only in case the last one stays, which is the one in lower case.
         let services = known.into_iter().map(|(service, route)| {
             (service.to_ascii_lowercase().into(), NamedService { service: Arc::clone(service), route })
         });
         let (routes, wanted) = (self.called.len(), self.sender.clone());
         let namespace = params.by_name.as_ref().and_then(|by_name| by_name.namespace.clone());
-        self.table = Some(Arc::new(ServiceNames { services: services.collect(), namespace, routes, wanted }));
+        self.table = Some(Arc::new(ServiceNames {
+            services: services.collect(),
+            tcp_services: tcp_services.collect(),
+            addresses: Arc::clone(&self.addresses),
+            namespace,
+            routes,
+            wanted,
+        }));
     }
 }
 

@@ -183,6 +183,7 @@ async fn start(
     let span_export = exporter.problem();
     process.tasks.spawn("spans", exporter.run(process.drain.watch()));
     let (claims, claim_requests) = RunClaims::new();
+    start_dns(&bundle, &cell, &kept, process)?;
     let (plane, tcp, limits) =
         start_plane((&cell, &publisher), tls.clone(), &access_log, queue, claims, &kept, process)?;
     let failed_lookups = publisher.failed_lookups.clone();
@@ -293,6 +294,24 @@ fn share_trust(
         hosted.start(store, membership.map(Membership::handle), reviewer, process);
     }
     trust
+}
+
+/// Starts the DNS server, if there is one. Must come before the workers, which need the addresses that it has saved.
+fn start_dns(
+    bundle: &Config,
+    cell: &SnapshotCell,
+    kept: &KeptSockets,
+    process: &mut Process,
+) -> Result<(), RunError> {
+    let directory = bundle.mesh.as_ref().and_then(|mesh| mesh.data_dir.as_deref());
+    let Some((address, directory)) = bundle.listeners.dns.zip(directory) else {
+        kept.replace_dns(None);
+        return Ok(());
+    };
+    let server = outrigger_dns::Server::open(address, directory, Arc::clone(cell), kept);
+    let server = server.map_err(RunError::start("cannot start the DNS server"))?;
+    process.spawn_until(Phase::Stopped, "dns", server.run());
+    Ok(())
 }
 
 /// Binds the listeners and starts the workers. Also returns what a reload changes in them.

@@ -11,7 +11,7 @@ use outrigger_policy::route::RouteParams;
 use outrigger_snapshot::ClusterParams;
 
 /// Keys that are only read at startup.
-const RESTART_KEYS: [&str; 18] = [
+const RESTART_KEYS: [&str; 19] = [
     "workers",
     "mesh",
     "store",
@@ -22,6 +22,7 @@ const RESTART_KEYS: [&str; 18] = [
     "mtls.ca",
     "mtls.min_version",
     "mtls.max_handshakes",
+    "listeners.dns",
     "listeners.inbound",
     "listeners.outbound",
     "listeners.transparent",
@@ -86,6 +87,7 @@ impl Config {
         self.listeners.mtls.max_handshakes = running.listeners.mtls.max_handshakes;
         self.listeners.inbound.clone_from(&running.listeners.inbound);
         self.listeners.outbound.clone_from(&running.listeners.outbound);
+        self.listeners.dns = running.listeners.dns;
         self.listeners.transparent = running.listeners.transparent;
         self.directory.passthrough.clone_from(&running.directory.passthrough);
         self.admin.clone_from(&running.admin);

@@ -12,7 +12,7 @@ use super::{
     lint, lookalikes,
     report::{Report, error},
     sections::{
-        admin, ext_authz, intentions, jwt, kubernetes,
+        admin, dns, ext_authz, intentions, jwt, kubernetes,
         listeners::{self, BindAddress},
         mesh, mtls, process, routes,
         services::{self, Discovery},
@@ -205,14 +205,14 @@ pub(super) fn bundle(
     }
     services.valid.iter().for_each(|service| check_endpoints(service, &bound, report));
     let by_name = mesh::by_name(&fields, &inherited, &services, &routes, report);
-    let (local, _) = local?;
+    dns::check(&fields, &listeners, mesh.as_ref(), by_name.is_some(), report);
     Some(Config {
         workers,
-        identity: mtls.identity(&local.name),
+        identity: mtls.identity(&local.as_ref()?.0.name),
         mesh,
         kubernetes,
         directory: DirectoryParams {
-            local,
+            local: local?.0,
             intentions: rules,
             trust_domain: mtls.domain.clone(),
             jwt,

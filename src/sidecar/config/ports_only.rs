@@ -11,7 +11,7 @@ use super::{
 };
 
 /// The keys that the rules depend on. Items of a list have the path of the list.
-const PORT_KEYS: [&str; 15] = [
+const PORT_KEYS: [&str; 16] = [
     "/service/address",
     "/listeners/transparent",
     "/listeners/inbound/enabled",
@@ -20,6 +20,7 @@ const PORT_KEYS: [&str; 15] = [
     "/listeners/outbound/enabled",
     "/listeners/outbound/address",
     "/listeners/tcp/address",
+    "/listeners/dns",
     "/mtls/mode",
     "/mtls/open_ports",
     "/admin/address",

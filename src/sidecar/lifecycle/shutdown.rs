@@ -52,6 +52,7 @@ impl Lifecycle {
             let _ = timeout(WORKER_EXIT_TIMEOUT, workers).await;
         }
         systemd::store(&self.kept.take_all());
+        systemd::store(self.kept.replace_dns(None).as_slice());
         application.as_ref().map_or(0, Application::exit_code)
     }
 

@@ -1,7 +1,13 @@
 //! The service manager: notifications, and its store of file descriptors, which holds the listening sockets during a
 //! restart (<https://systemd.io/FILE_DESCRIPTOR_STORE/>). Without one, nothing here has an effect.
 
-use std::{net::TcpListener, os::fd::AsFd, pin::pin, sync::Arc, time::Duration};
+use std::{
+    net::{TcpListener, UdpSocket},
+    os::fd::AsFd,
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use listenfd::ListenFd;
 use sd_notify::NotifyState;
@@ -14,6 +20,7 @@ use outrigger_types::Direction;
 /// What the process got from the service manager.
 pub struct Launch {
     inherited: Vec<TcpListener>,
+    dns: Option<UdpSocket>,
     has_store: bool,
 }
 
@@ -24,13 +31,14 @@ impl Launch {
         let sockets = (0..passed.len()).filter_map(|index| passed.take_tcp_listener(index).ok().flatten());
         // systemd passes them in blocking mode.
         let inherited: Vec<_> = sockets.filter(|socket| socket.set_nonblocking(true).is_ok()).collect();
-        if !inherited.is_empty() {
+        let dns = (0..passed.len()).find_map(|index| passed.take_udp_socket(index).ok().flatten());
+        if !inherited.is_empty() || dns.is_some() {
             // A socket has to close when a reload removes its listener, or if this start fails.
             notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(SOCKET_NAME)]);
         }
         let has_store = std::env::var_os("NOTIFY_SOCKET").is_some()
             && std::env::var("FDSTORE").is_ok_and(|size| size.parse().is_ok_and(|size: u32| size > 0));
-        Self { inherited, has_store }
+        Self { inherited, dns, has_store }
     }
 
     /// Holds back the clients that the sidecar or its `application` cannot serve yet. Returns the sockets for the data
@@ -50,6 +58,7 @@ impl Launch {
         let mut kept = KeptSockets::default();
         kept.has_keeper = self.has_store;
         kept.keep(self.inherited);
+        kept.replace_dns(self.dns);
         Arc::new(kept)
     }
 }
@@ -77,7 +86,7 @@ async fn extend_start_by<T>(
 }
 
 /// Leaves `sockets` with the service manager. It closes them unless it starts the service again.
-pub(crate) fn store(sockets: &[TcpListener]) {
+pub(crate) fn store(sockets: &[impl AsFd]) {
     for batch in sockets.chunks(MAX_SOCKETS_PER_MESSAGE) {
         let batch: Vec<_> = batch.iter().map(AsFd::as_fd).collect();
         let message = [NotifyState::FdStore, NotifyState::FdName(SOCKET_NAME)];

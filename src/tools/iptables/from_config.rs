@@ -185,6 +185,7 @@ fn apply_config(
     let inbound = port(inbound, "inbound", reached_inbound, "\"0.0.0.0:15006\"")?;
     desired.outbound = port(outbound, "outbound", reached_outbound, "127.0.0.1:15001")?;
     desired.inbound = inbound.and_then(|port| desired.inbound.take().map(|(_, ports)| (port, ports)));
+    desired.has_virtual_addresses = listeners.dns.is_some();
     let tcp = listeners.tcp.iter().map(|listener| listener.address);
     let others = control_addresses(bundle).chain(tcp).map(|address| address.port());
     let own_ports = inbound.into_iter().chain(desired.outbound).chain(others).filter(|port| *port != 0);

@@ -7,7 +7,7 @@ use super::{
     ports::{InboundPorts, Ports},
     users::User,
 };
-use outrigger_types::{BYPASS_SOURCE_PORTS, DNS_PORT, text_enum};
+use outrigger_types::{BYPASS_SOURCE_PORTS, DNS_PORT, text_enum, virtual_network};
 
 /// Ports of the sidecar that are never redirected: gossip; listeners, admin API, metrics.
 pub(super) const OWN_PORTS: [RangeInclusive<u16>; 2] = [7946..=7947, 15000..=15020];
@@ -30,6 +30,8 @@ pub(super) struct RedirectRules {
     pub(super) inbound: Option<(u16, InboundPorts)>,
     /// Port of the outbound listener; `None` disables outbound redirection.
     pub(super) outbound: Option<u16>,
+    /// Whether the sidecar's DNS server gives out virtual addresses.
+    pub(super) has_virtual_addresses: bool,
     /// IP version of the inbound listener, if it accepts only one.
     pub(super) inbound_only: Option<Family>,
     /// Users whose connections are not redirected: the sidecar and others. Ascending, at least one.
@@ -163,6 +165,12 @@ impl RedirectRules {
         let Some(to) = self.outbound else { return Vec::new() };
         let sidecar_users = || RuleMatch::Users(self.users.clone());
         let mut rules = Vec::new();
+        if self.has_virtual_addresses {
+            // First, and for all users and ports: without it, a connection would reach a server of this machine.
+            let network = Network::new(virtual_network::FIRST, virtual_network::PREFIX_BITS);
+            let (conditions, comment) = (vec![RuleMatch::To(network)], "virtual addresses of services");
+            rules.push(Rule { conditions, verdict: RuleAction::Redirect(to), comment });
+        }
         if let Some((_, ports)) = &self.inbound {
             let application = self.application.map(|to| (to.ip(), Ports::new([to.port()..=to.port()])));
             // Connections for the application are not passed through, so this is not needed if only its port is
@@ -368,6 +376,7 @@ impl RedirectRules {
         Self {
             inbound: Some((15006, InboundPorts::All)),
             outbound: Some(15001),
+            has_virtual_addresses: false,
             inbound_only: None,
             users: vec![User(1337)],
             own_ports: Ports::new(OWN_PORTS),

@@ -25,6 +25,7 @@ pub(super) const AUTHORITY_KEY: &str = "ca.key";
 
 /// Without an offset.
 pub(super) const GOSSIP_PORT: u16 = 7946;
+pub(super) const DNS_PORT: u16 = 15053;
 
 /// All that decides the text.
 pub(super) struct ConfigFile<'a> {
@@ -41,7 +42,7 @@ impl ConfigFile<'_> {
         let first = vec![format!("# {heading}"), "version: 1".to_owned()];
         let sections = [
             first,
-            self.service(),
+            [self.service(), self.capture()].concat(),
             self.rules(),
             self.mesh(),
             self.store(),
@@ -81,6 +82,17 @@ impl ConfigFile<'_> {
                 "  outbound: {{ address: \"127.0.0.1:{}\" }} # the application's HTTP proxy",
                 self.port(15001)
             ),
+        ]
+    }
+
+    /// The last lines of `listeners`. A pod is always redirected, and has the names of its cluster.
+    fn capture(&self) -> Vec<String> {
+        if !self.machine.capture || self.machine.pod.is_some() {
+            return Vec::new();
+        }
+        vec![
+            "  transparent: true # `outrigger iptables apply` redirects connections".to_owned(),
+            format!("  dns: \"127.0.0.1:{}\" # answers for NAME.mesh", self.port(DNS_PORT)),
         ]
     }
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{
-    SERVER_SERVICE,
+    SERVER_SERVICE, capture,
     file::{AUTHORITY_KEY, ConfigFile, GOSSIP_KEY},
     machine::{self, Machine},
     setup::{Origin, Setup, new_secret, write_line},
@@ -51,7 +51,7 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
          add a machine:  outrigger invite SERVICE{dir}\n",
         layout.file().display(),
         layout.operator_token().display(),
-        args.machine.start_command(),
+        capture::prepare_start(&args.machine),
     ));
     Ok(())
 }

@@ -4,6 +4,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use super::{
+    capture,
     contact::Contact,
     file::{AUTHORITY_KEY, ConfigFile, GOSSIP_KEY, IDENTITY, MESH, STORE_KEY},
     machine::{self, Machine},
@@ -58,7 +59,7 @@ pub struct JoinArgs {
 /// # Errors
 /// Nothing was written.
 pub fn join(args: &JoinArgs) -> Result<(), Failure> {
-    let (layout, start) = (args.machine.layout(), args.machine.start_command());
+    let layout = args.machine.layout();
     let file = layout.file();
     if file.exists() {
         let config = read_configuration(&file).map_err(|_| in_the_way(&file, &layout))?;
@@ -72,6 +73,7 @@ pub fn join(args: &JoinArgs) -> Result<(), Failure> {
         return Ok(());
     }
     let Settings { service, node, role, .. } = become_member(args, Origin::Command)?;
+    let start = capture::prepare_start(&args.machine);
     let role = match (role, &args.machine.app) {
         (Role::Server, _) => ", and a server",
         (_, None) => "; without --app it only calls others",

@@ -1,6 +1,7 @@
 //! How a machine becomes a member: `outrigger init`, `invite` and `join`, and the same from variables at the start of a
 //! container. The side of the server is in `certificates`.
 
+mod capture;
 mod contact;
 mod file;
 mod init;

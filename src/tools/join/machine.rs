@@ -39,6 +39,10 @@ pub(super) struct Machine {
     /// application can use only the keys that begin with SERVICE/
     #[arg(long, env = "OUTRIGGER_RESTRICT_ADMIN", value_parser = clap::builder::BoolishValueParser::new())]
     pub(super) restrict_admin: bool,
+    /// Redirect the TCP connections of this machine through the sidecar, and answer DNS queries for NAME.mesh. With
+    /// systemd, the service then keeps the firewall rules
+    #[arg(long, env = "OUTRIGGER_CAPTURE", value_parser = clap::builder::BoolishValueParser::new())]
+    pub(super) capture: bool,
     /// `None` outside of Kubernetes.
     #[arg(skip)]
     pub(super) pod: Option<PodSettings>,

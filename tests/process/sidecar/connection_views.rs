@@ -23,12 +23,17 @@ async fn a_connection_is_in_every_view_while_it_is_open() {
     sidecar.until_metric("outrigger_peer_bytes_total", &["peer=\"postgres\"", "side=\"sent\""], 5.0).await;
 
     let row = json!({ "to": "postgres", "open": 1 });
-    for (path, list) in [("/v1/status", "connections"), ("/v1/mesh/status", "connections"), ("/v1/mesh/traffic", "items")] {
+    for (path, list) in
+        [("/v1/status", "connections"), ("/v1/mesh/status", "connections"), ("/v1/mesh/traffic", "items")]
+    {
         let first = sidecar.admin_json(path).await[list][0].clone();
         assert_eq!(json!({ "to": first["to"], "open": first["open"] }), row, "{path}");
     }
     let tapped = sidecar.admin_json("/v1/mesh/tap").await;
-    assert_eq!(tapped["items"][0]["connection"], json!({ "port": null, "state": "open", "bytes_in": 5, "bytes_out": 5 }));
+    assert_eq!(
+        tapped["items"][0]["connection"],
+        json!({ "port": null, "state": "open", "bytes_in": 5, "bytes_out": 5 })
+    );
     assert_eq!(explain(&sidecar, "tcp://postgres").await["outcome"], "forwarded");
     assert_eq!(explain(&sidecar, "tcp://other").await["outcome"], "rejected");
 }
@@ -37,7 +42,8 @@ async fn a_connection_is_in_every_view_while_it_is_open() {
 async fn one_denied_connection_is_reported_with_its_port_until_a_rule_allows_it() {
     let app = echo().await;
     let config = json!({ "service": { "address": app.endpoint(), "protocol": "tcp" } });
-    let mut sidecar = Sidecar::start(with(config, json!({ "intentions": { "default_action": "deny" } }))).await;
+    let mut sidecar =
+        Sidecar::start(with(config, json!({ "intentions": { "default_action": "deny" } }))).await;
     let _client = Client::connect(sidecar.inbound()).await;
     let cause = eventually("the denial is a cause", async || {
         let status = sidecar.admin_json("/v1/mesh/status").await;
@@ -46,7 +52,10 @@ async fn one_denied_connection_is_reported_with_its_port_until_a_rule_allows_it(
     .await;
     let (text, endpoint) = (cause["text"].as_str().expect("a text"), app.endpoint());
     let port = endpoint.rsplit(':').next().expect("a port");
-    assert!(text.starts_with("no rule allows anonymous") && text.ends_with(&format!("on port {port}")), "{cause}");
+    assert!(
+        text.starts_with("no rule allows anonymous") && text.ends_with(&format!("on port {port}")),
+        "{cause}"
+    );
 
     sidecar.edit(json!({ "intentions": { "rules": [{ "source": "anonymous", "action": "allow" }] } }));
     assert_eq!(sidecar.reload().await.0, 200);

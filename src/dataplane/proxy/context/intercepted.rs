@@ -28,6 +28,8 @@ pub(crate) enum CalledPort {
 pub(crate) struct Intercepted {
     pub(crate) destination: SocketAddr,
     pub(crate) client: SocketAddr,
+    /// The host that `destination` stands for, such as `shop.mesh`, if it is a virtual address.
+    pub(crate) host: Option<Arc<str>>,
     port: Cell<CalledPort>,
     /// The route that was last compared with the port, and whether it applies.
     compared: RefCell<Option<(Arc<str>, bool)>>,
@@ -41,6 +43,7 @@ impl Intercepted {
         Self {
             destination,
             client,
+            host: None,
             port: Cell::new(port),
             compared: RefCell::default(),
             route: OnceCell::new(),
@@ -87,6 +90,9 @@ impl Intercepted {
     /// Returns the fallback route to the original destination, for requests that no route matches; `None` if it is not
     /// permitted.
     pub(crate) fn route(&self, snapshot: &MeshSnapshot) -> Option<Arc<Route>> {
+        if self.host.is_some() {
+            return None;
+        }
         let passthrough = snapshot.passthrough.as_ref().filter(|passthrough| passthrough.outbound.allowed)?;
         let (route, _) = self.route.get_or_init(|| passthrough.route_to(self.destination, self.client));
         Some(Arc::clone(route))

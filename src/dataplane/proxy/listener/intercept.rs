@@ -60,7 +60,7 @@ pub(crate) enum InterceptAction {
     /// For the local application, whose protocol is not configured and has to be detected. With the called port,
     /// if the application has all of them.
     Detect(Option<Intercepted>),
-    /// Forward it as bytes to a pod of the Kubernetes Service that it is for.
+    /// Forward it as bytes to an instance of the service that its address stands for.
     Service(ServiceConnection),
     /// Forward it as bytes to its original destination.
     Raw(PassthroughPlan),
@@ -92,6 +92,13 @@ pub(super) async fn admit_to(
     side: Direction,
     destination: SocketAddr,
 ) -> InterceptAction {
+    if side == Direction::Outbound && limits.is_virtual(destination) {
+        return match service_connection::admit_virtual(worker, limits, stream, destination, peer).await {
+            Some(Carried::Http(intercepted)) => InterceptAction::Http(Some(intercepted)),
+            Some(Carried::Bytes(connection)) => InterceptAction::Service(connection),
+            None => InterceptAction::Refused,
+        };
+    }
     if side == Direction::Outbound {
         if !service_connection::until_services_are_known(worker).await {
             tracing::debug!(%destination, "redirected connection rejected: the Services of Kubernetes are not known");
@@ -319,6 +326,8 @@ fn original_destination(
     let original = net::original_destination(stream)?;
     let local = net::local_address(stream).ok()?;
     let is_own_port = original.port() == local.port() || limits.is_own_port(original.port());
+    // No listener has a virtual address, although it is a loopback address.
+    let is_own_port = is_own_port && !limits.is_virtual(original);
     is_redirected(original, local, net::canonical(peer), side, is_own_port).then_some(original)
 }
 

@@ -1,7 +1,13 @@
-//! Redirected connections to the ClusterIP of a Kubernetes Service: finds out whether they carry HTTP, and forwards the
-//! others as bytes to one of its pods. `request::by_name` routes the requests.
+//! Redirected connections to an address that stands for a service: the ClusterIP of a Kubernetes Service, or a virtual
+//! address from the DNS server. Finds out whether they carry HTTP, and forwards the others as bytes to an instance.
+//! `request::by_name` routes the requests.
 
-use std::{net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::net::TcpStream;
 
@@ -15,10 +21,13 @@ use crate::{
         tcp::session::{self, Arrival},
     },
 };
-use outrigger_net::Stream;
+use outrigger_net::{self as net, Stream};
 use outrigger_rt::clock;
-use outrigger_snapshot::{Cluster, MeshSnapshot, UpstreamTls, listeners::ListenersParams};
-use outrigger_types::Direction;
+use outrigger_snapshot::{
+    Cluster, EndpointSource, MESH_DOMAIN, MeshSnapshot, UpstreamTls, listeners::ListenersParams,
+};
+use outrigger_telemetry::metrics::TcpMetrics;
+use outrigger_types::{Direction, Mono};
 
 /// What a connection to a Service carries.
 pub(super) enum Carried {
@@ -60,22 +69,78 @@ pub(super) async fn admit(
 ) -> Option<Carried> {
     snapshot.names.as_ref()?;
     let port = snapshot.kubernetes.as_ref()?.at(destination).filter(|port| port.service.is_meshed)?;
-    let first_bytes = if port.service.ports[port.index].is_opaque {
-        FirstBytes::Other
-    } else if worker.server_first.contains(destination) {
-        FirstBytes::Silence
-    } else {
-        passthrough::sniff(stream, snapshot, limits.detect_timeout, limits.header_timeout).await
-    };
     let intercepted = Intercepted::new(destination, client, CalledPort::Service);
+    let first_bytes = match port.service.ports[port.index].is_opaque {
+        true => FirstBytes::Other,
+        false => first_bytes(worker, limits, snapshot, stream, destination).await,
+    };
+    carried(intercepted, Some(Arc::clone(port.name)), first_bytes)
+}
+
+/// Decides about a connection to a virtual address, on any port; `None` if it must be rejected. Consumes no data.
+/// Cancel-safe.
+pub(super) async fn admit_virtual(
+    worker: &Worker,
+    limits: &ListenersParams,
+    stream: &TcpStream,
+    destination: SocketAddr,
+    peer: SocketAddr,
+) -> Option<Carried> {
+    let (IpAddr::V4(address), client) = (destination.ip(), net::canonical(peer)) else { return None };
+    let host = worker.snapshot.peek().names.as_ref()?.addresses.peek().host(address).cloned()?;
+    if worker.is_own_connection(client, destination) {
+        // A service whose endpoint is its own name would be a loop.
+        tracing::debug!(%host, "connection rejected: the sidecar's own connections cannot use names of the mesh");
+        return None;
+    }
+    let name = host.strip_suffix(MESH_DOMAIN)?;
+    let (snapshot, service) = loop {
+        let snapshot = worker.snapshot.load();
+        let names = snapshot.names.as_ref()?;
+        let service =
+            names.tcp_services.get(name).or_else(|| Some(&names.services.get(name)?.service)).cloned();
+        // The client may have the address from the previous process.
+        if service.is_some() || snapshot.table.has_host(&host) || clock::now().since(Mono::ZERO) >= START_TIME
+        {
+            break (snapshot, service);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    let first_bytes = match snapshot.names.as_ref()?.tcp_services.contains_key(name) {
+        true => FirstBytes::Other,
+        // Only requests can be served, so a silent client gets time.
+        false if service.is_none() => {
+            passthrough::sniff(stream, &snapshot, None, limits.header_timeout).await
+        }
+        false => first_bytes(worker, limits, &snapshot, stream, destination).await,
+    };
+    let mut intercepted = Intercepted::new(destination, client, CalledPort::Service);
+    intercepted.host = Some(host);
+    carried(intercepted, service, first_bytes)
+}
+
+async fn first_bytes(
+    worker: &Worker,
+    limits: &ListenersParams,
+    snapshot: &MeshSnapshot,
+    stream: &TcpStream,
+    destination: SocketAddr,
+) -> FirstBytes {
+    if worker.server_first.contains(destination) {
+        return FirstBytes::Silence;
+    }
+    passthrough::sniff(stream, snapshot, limits.detect_timeout, limits.header_timeout).await
+}
+
+/// `None` for bytes without a `service`: routes only take requests.
+fn carried(intercepted: Intercepted, service: Option<Arc<str>>, first_bytes: FirstBytes) -> Option<Carried> {
     let is_silent = match first_bytes {
         FirstBytes::Http => return Some(Carried::Http(intercepted)),
         FirstBytes::Silence => true,
-        // The Service is a forward proxy.
+        // The service is a forward proxy.
         FirstBytes::Other | FirstBytes::ToProxy | FirstBytes::RoutedProxy => false,
     };
-    let service = Arc::clone(port.name);
-    Some(Carried::Bytes(ServiceConnection { intercepted, service, is_silent }))
+    Some(Carried::Bytes(ServiceConnection { intercepted, service: service?, is_silent }))
 }
 
 impl ServiceConnection {
@@ -87,8 +152,13 @@ impl ServiceConnection {
         client: TcpStream,
     ) -> Option<TcpStream> {
         let started = clock::now();
-        let cluster = self.pods(worker).await?;
-        let UpstreamTls::Pods(pods) = &cluster.tls else { return None };
+        let cluster = self.instances(worker).await?;
+        let resolve = || TcpMetrics::resolve(&worker.registry, Direction::Outbound, &self.service);
+        let metrics = match &cluster.tls {
+            UpstreamTls::Pods(pods) => &pods.tcp,
+            _ if self.intercepted.host.is_some() => cluster.live.tcp_metrics.get_or_init(resolve),
+            _ => return None,
+        };
         let arrival = Arrival {
             direction: Direction::Outbound,
             listener: Direction::Outbound.as_str(),
@@ -106,8 +176,7 @@ impl ServiceConnection {
             is_silent: self.is_silent,
             forwarded: None,
         };
-        match session::serve(worker, arrival, Stream::Tcp(client), Some(Arc::clone(&cluster)), &pods.tcp)
-            .await
+        match session::serve(worker, arrival, Stream::Tcp(client), Some(Arc::clone(&cluster)), metrics).await
         {
             Some(Stream::Tcp(client)) => Some(client),
             _ => None,
@@ -115,11 +184,16 @@ impl ServiceConnection {
     }
 
     /// Waits until the directory has built the service, which it does at the first call.
-    async fn pods(&self, worker: &Worker) -> Option<Arc<Cluster>> {
+    async fn instances(&self, worker: &Worker) -> Option<Arc<Cluster>> {
         let started = clock::now();
         while clock::now().since(started) < TIMEOUT {
             let snapshot = worker.snapshot.load();
-            if let Some(cluster) = snapshot.cluster(&self.service) {
+            // After a start, the name of a service can be known before its instances are.
+            let is_early = self.intercepted.host.is_some() && clock::now().since(Mono::ZERO) < START_TIME;
+            let is_pending = |cluster: &Cluster| {
+                is_early && cluster.endpoints.is_empty() && cluster.params.source == EndpointSource::Mesh
+            };
+            if let Some(cluster) = snapshot.cluster(&self.service).filter(|cluster| !is_pending(cluster)) {
                 return Some(Arc::clone(cluster));
             }
             // If the queue is full, the next turn asks again.
@@ -133,4 +207,6 @@ impl ServiceConnection {
 
 /// Covers an election in the store, and a reload that waits for DNS.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// After this time, a new process knows the members of its mesh.
+const START_TIME: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -15,7 +15,7 @@ use crate::{
 };
 use outrigger_policy::route::{RequestView, host_without_port, normalise_host};
 use outrigger_rt::clock;
-use outrigger_snapshot::{MeshSnapshot, NamedService, Route, ServiceNames, ServicePort};
+use outrigger_snapshot::{MESH_DOMAIN, MeshSnapshot, NamedService, Route, ServiceNames, ServicePort};
 use outrigger_types::Direction;
 
 /// What a host means.
@@ -43,12 +43,12 @@ impl<'s> Named<'s> {
         if let Some(port) = service_port(snapshot, client, authority).filter(is_ours) {
             return named(port.name);
         }
-        let host = normalise_host(host_without_port(authority));
+        let host = normalise_host(virtual_host(client).unwrap_or_else(|| host_without_port(authority)));
         // A redirected client has found its host in DNS. If that is `intranet`, no member may take the name over.
         let is_short = || {
             client.intercepted.is_none() && !host.contains(['.', '[']) && !matches!(&*host, "" | "localhost")
         };
-        match host.strip_suffix(DOMAIN).or_else(|| is_short().then_some(&*host)) {
+        match host.strip_suffix(MESH_DOMAIN).or_else(|| is_short().then_some(&*host)) {
             Some(name) => named(name),
             None => Self::Outside,
         }
@@ -86,10 +86,10 @@ pub(super) fn outbound_route(
 }
 
 /// The parts of a request that routes read. If routes name the port of a Kubernetes Service that it is for, that name
-/// replaces its host.
+/// replaces its host. So does the name of a virtual address.
 pub(super) fn routed_view<'a>(
     snapshot: &'a MeshSnapshot,
-    client: &Client<'_>,
+    client: &Client<'a>,
     head: &'a Parts,
     info: &'a RequestInfo,
 ) -> RequestView<'a> {
@@ -100,7 +100,19 @@ pub(super) fn routed_view<'a>(
     {
         view.host = port.name;
     }
+    // A client with the search domain `mesh` sends the short name, which may have routes of its own.
+    if let Some(host) = virtual_host(client)
+        && !(host.strip_suffix(MESH_DOMAIN) == Some(view.host) && snapshot.table.has_host(view.host))
+    {
+        view.host = host;
+    }
     view
+}
+
+/// The host whose virtual address the client has connected to. It has chosen that service, whatever its requests say: a
+/// reverse proxy passes on the host of its own clients.
+fn virtual_host<'a>(client: &Client<'a>) -> Option<&'a str> {
+    client.intercepted?.host.as_deref()
 }
 
 /// The port of a Kubernetes Service that a request is for. A redirected client has chosen it by its ClusterIP, whatever
@@ -163,7 +175,6 @@ pub(super) async fn wait(
     }
 }
 
-pub(super) const DOMAIN: &str = ".mesh";
 /// Time for the first instance of a service to become known here after it is ready.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The directory builds a route at once, unless a reload keeps it waiting for DNS for a few seconds.

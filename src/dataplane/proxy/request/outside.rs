@@ -9,15 +9,12 @@ use std::{
 use http::StatusCode;
 use tokio::{net::lookup_host, time::timeout};
 
-use super::{
-    by_name::{DOMAIN, Named},
-    reply::Reason,
-};
+use super::{by_name::Named, reply::Reason};
 use crate::{context::Downstream, stream::passthrough::DEFAULT_HTTP_PORT};
 use outrigger_net as net;
 use outrigger_policy::route::{host_without_port, normalise_host};
 use outrigger_rt::clock;
-use outrigger_snapshot::MeshSnapshot;
+use outrigger_snapshot::{MESH_DOMAIN, MeshSnapshot};
 use outrigger_types::{Flag, kubernetes::is_port_name};
 
 /// Adds the address of `authority` to [`Downstream::resolved`], if the client is a pod and the host no service of the mesh.
@@ -65,7 +62,7 @@ async fn addresses(
     // Without the Services, a request for a pod of the mesh would leave in plaintext.
     if !(is_pod && may_pass && is_proxy)
         || snapshot.awaits_kubernetes()
-        || normalise_host(host).ends_with(DOMAIN)
+        || normalise_host(host).ends_with(MESH_DOMAIN)
     {
         return Ok(Vec::new());
     }

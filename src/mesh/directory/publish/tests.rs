@@ -481,3 +481,21 @@ async fn of_many_proved_names_only_called_ones_are_built_until_they_are_gone_and
     assert_eq!(next_routes(&mut mesh).await, ["mesh:S2"]);
     assert_eq!(mesh.addresses(), ["10.0.0.1:2"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_name_is_that_of_a_tcp_service_only_if_all_its_members_say_so() {
+    let instance = |port: u16, service: &str, speaks| {
+        member(port.into(), Routable::Yes, outrigger_membership::Facts { speaks, ..facts(service, port) })
+    };
+    let (tcp, usual) = (outrigger_membership::AppProtocol::Tcp, facts("any", 1).speaks);
+    let members = vec![instance(1, "Db", tcp), instance(2, "mixed", tcp), instance(3, "mixed", usual)];
+    let mut mesh = Mesh::start(of_mesh("api"), members).await;
+    let (route, service) = (RouteParams::clone(&route("", "")), of_mesh(""));
+    let by_name = crate::ByNameParams { route, service, in_file: Vec::new(), namespace: None };
+    let configured = DirectoryParams { by_name: Some(Arc::new(by_name)), ..params(Vec::new()) };
+    mesh.directory.params = mesh.directory.names.configure(configured);
+    mesh.directory.refresh_members();
+    let names = mesh.cell.load().names.clone().unwrap();
+    assert_eq!(names.tcp_services.iter().collect::<Vec<_>>(), [(&"db".into(), &"Db".into())]);
+    assert_eq!(names.services.keys().map(|name| &**name).collect::<Vec<_>>(), ["mixed"]);
+}

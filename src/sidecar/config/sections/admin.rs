@@ -29,7 +29,7 @@ keys! {
         "operator_token" in all.access.operator: text(operator_key),
         "restricted" in all.access.is_restricted: FLAG,
         "hosts" in all.access.hosts: OptionalList("host names", text(form::host)); aliases ["allowed_hosts"],
-        "metrics_address" => metrics_address: METRICS_ADDRESS; aliases ["prometheus_address"],
+        "metrics_address" => metrics_address: OPTIONAL_ADDRESS; aliases ["prometheus_address"],
     }
     rest { access: _ }
     later ["dashboard"];
@@ -38,7 +38,7 @@ keys! {
 const TOKEN: Plain<Secret> = Plain { read: token, show: |token| token.expose().into() };
 
 /// An address, or `none`.
-const METRICS_ADDRESS: Plain<Option<SocketAddr>> = Plain {
+pub(super) const OPTIONAL_ADDRESS: Plain<Option<SocketAddr>> = Plain {
     read: |node, report| {
         if value::is_word(node, "none", report) {
             Some(None)

@@ -6,6 +6,7 @@ use rustc_hash::FxHashSet;
 use serde_json::Value;
 
 use super::{
+    admin::OPTIONAL_ADDRESS,
     mtls::VERSIONS,
     route_match::HOST_PATTERN,
     services::{ServiceRef, Services},
@@ -62,6 +63,7 @@ pub(crate) fn read(
         tcp_idle_timeout: defaults::TCP_IDLE_TIMEOUT,
         detect_timeout: None,
         transparent: fields.value("transparent", &FLAG, false, report),
+        dns: None,
         max_connections: defaults::MAX_LISTENER_CONNECTIONS,
         connection_rate: None,
         max_requests: 0,
@@ -86,6 +88,11 @@ pub(crate) fn read(
         params.tcp_idle_timeout = defaults::REDIRECTED_SILENCE_TIMEOUT;
     }
     LISTENERS.fill(&mut params, &fields, report);
+    bound.extend(params.dns.map(|address| BindAddress {
+        name: "listeners.dns",
+        address,
+        span: fields.span_of("dns"),
+    }));
     if let Some(node) = fields.get("tcp") {
         params.tcp = tcp_listeners(node, &params, bound, forwards, report);
     }
@@ -111,6 +118,7 @@ keys! {
         "inbound"; aliases ["ingress"],
         "outbound"; aliases ["egress"],
         "tcp",
+        "dns" => dns: OPTIONAL_ADDRESS,
         "tcp_idle_timeout" => tcp_idle_timeout: WAIT,
         "detect_timeout" => detect_timeout: LIMIT; aliases ["sniff_timeout"],
         "transparent"; aliases ["original_dst", "use_original_dst"],

@@ -198,3 +198,12 @@ fn a_listener_of_one_ip_version_gets_nothing_of_the_other() {
     assert_eq!(lines(&only, Family::V4), lines(&RedirectRules::everything(), Family::V4));
     assert!(only.nft(true).contains("  chain inbound {\n    meta nfproto ipv6 return comment"));
 }
+
+#[test]
+fn virtual_addresses_are_redirected_before_every_exception() {
+    let desired = RedirectRules { has_virtual_addresses: true, ..RedirectRules::everything() };
+    let first = "-A OUTRIGGER_OUTBOUND -p tcp -d 127.128.0.0/10 -j REDIRECT --to-ports 15001";
+    assert_eq!(desired.iptables(Chain::Outbound, Family::V4)[0], first);
+    assert!(!lines(&desired, Family::V6).contains("127.128"));
+    assert!(!lines(&RedirectRules::everything(), Family::V4).contains("127.128"));
+}

@@ -115,6 +115,7 @@ impl Cluster {
             dir: Some(self.dir.join(name)),
             port_offset: self.address.port() - ServerAddress::DEFAULT_PORT,
             restrict_admin: false,
+            capture: false,
             pod: None,
         };
         let join = self.address.to_string();
