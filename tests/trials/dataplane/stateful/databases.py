@@ -11,13 +11,8 @@ from harness.checks import check
 POSTGRES, MARIADB, PATRONI, ETCD, LISTENER = 5432, 3306, 8008, 2379, 15432
 # Debian's `psql` in the search path is a script that needs files in /etc.
 BIN = max(Path("/usr/lib/postgresql").glob("*/bin"), default=Path())
-FOLLOW_THE_PRIMARY = f"""
-services:
-  db:
-    only_healthy: true
-    health_check:
-      {{ port: {PATRONI}, path: /primary, interval: 1s, timeout: 900ms, healthy_threshold: 1, unhealthy_threshold: 1 }}
-"""
+# As in docs/guides/traffic/tcp.md.
+FOLLOW_THE_PRIMARY = {"policies": {"db": {"only_healthy": True, "health_check": {"port": PATRONI, "path": "/primary"}}}}
 WRITES_RESUME_WITHIN = 3
 
 
@@ -129,9 +124,12 @@ def start_patroni(site: Site, node: Node) -> None:
 
 def switchover() -> None:
     with machines("db", POSTGRES, 3) as site:
-        site.start_mesh(("db", "db"), ("db", "web"), edit=lambda text: text + FOLLOW_THE_PRIMARY)
+        site.start_mesh(("db", "db"), ("db", "web"))
         site.resolve_mesh_names()
         web, (old, new, _) = site.web, site.servers
+        if not DIRECT:
+            web.write("db.yaml", json.dumps(FOLLOW_THE_PRIMARY))
+            web.run("outrigger apply -f data/db.yaml")
         web.launch("etcd", f"etcd --listen-client-urls http://0.0.0.0:{ETCD} --advertise-client-urls http://{web.address}:{ETCD}")
         web.until_listens(ETCD)
         target = (f"host={','.join(node.address for node in site.servers)} target_session_attrs=read-write" if DIRECT

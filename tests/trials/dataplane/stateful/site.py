@@ -134,11 +134,10 @@ class Site:
         """Lets dnsmasq on `web` ask the sidecar for the names of the mesh."""
         if DIRECT:
             return
-        found = re.search(r"dns:.*?127\.0\.0\.1:(\d+)", self.web.config.read_text(), re.DOTALL)
         (self.web.etc / "nsswitch.conf").write_text("hosts: files dns\n")
         self.web.host.spawn(["dnsmasq", "--keep-in-foreground", "--conf-file=/dev/null", "--pid-file=", "--no-resolv",
                              "--no-hosts", "--log-facility=-", "--listen-address=127.0.0.1", "--bind-interfaces",
-                             f"--server=/mesh/127.0.0.1#{found[1] if found else 15053}"], log=self.web.folder / "dnsmasq.log")
+                             "--server=/mesh/127.0.0.1#15053"], log=self.web.folder / "dnsmasq.log")
         self.web.until_listens(53)
 
     def expect(self, holds: object, what: str, detail: object = "") -> None:
