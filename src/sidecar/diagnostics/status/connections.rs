@@ -22,7 +22,10 @@ pub fn summarise(rows: &[ConnectionRow], own: &str) -> Vec<ConnectionCounts> {
                 port: (ends.port != 0).then_some(ends.port),
                 ..ConnectionCounts::default()
             });
-        let denial = row.denial.filter(|_| recent.denied > 0).map(|(_, reason)| reason);
+        let denial = row
+            .denial
+            .filter(|_| recent.denied > 0 && recent.denied >= recent.failed)
+            .map(|(_, reason)| reason);
         let more = ConnectionCounts {
             open: row.open.into(),
             total: recent.connections,
@@ -42,22 +45,22 @@ pub fn summarise(rows: &[ConnectionRow], own: &str) -> Vec<ConnectionCounts> {
 
 /// Joins each figure of `sum` with that of `more`.
 pub fn combine(sum: &mut ConnectionCounts, more: &ConnectionCounts, join: fn(u64, u64) -> u64) {
+    if sum.reason.is_none() || harmed(more) > harmed(sum) {
+        sum.reason.clone_from(&more.reason);
+    }
     sum.open = join(sum.open, more.open);
     sum.total = join(sum.total, more.total);
     sum.failed = join(sum.failed, more.failed);
     sum.denied = join(sum.denied, more.denied);
     sum.bytes_in = join(sum.bytes_in, more.bytes_in);
     sum.bytes_out = join(sum.bytes_out, more.bytes_out);
-    if sum.reason.is_none() {
-        sum.reason.clone_from(&more.reason);
-    }
 }
 
 /// Puts the most failures and denials first, and then the most open connections. The ports of a scan have one denial each,
 /// so they come after all rows that have more to tell.
 pub fn sort(all: &mut [ConnectionCounts]) {
     all.sort_by_key(|one| {
-        let harmed = one.failed.saturating_add(one.denied);
+        let harmed = harmed(one);
         Reverse((if harmed > 1 { harmed } else { 0 }, one.open, one.total))
     });
 }
@@ -75,4 +78,8 @@ pub fn on_ports(ports: impl IntoIterator<Item = u16>) -> String {
         2..=MAX_LISTED => format!(" on ports {listed}"),
         all => format!(" on ports {listed} and {} more", all - MAX_LISTED),
     }
+}
+
+fn harmed(counts: &ConnectionCounts) -> u64 {
+    counts.failed.saturating_add(counts.denied)
 }

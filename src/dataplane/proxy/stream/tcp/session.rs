@@ -29,12 +29,12 @@ use outrigger_policy::{
     route::RequestView,
 };
 use outrigger_rt::clock;
-use outrigger_snapshot::{Admission, Cluster, Endpoint, SelectionId};
+use outrigger_snapshot::{Admission, Cluster, Endpoint, SelectionId, UpstreamTls};
 use outrigger_telemetry::{
     access_log::TcpRecord,
     metrics::{TcpMetrics, TcpResult},
 };
-use outrigger_types::{Direction, Mono};
+use outrigger_types::{Direction, EndpointAddress, Mono};
 
 /// Maximum number of endpoints that are tried for one connection. Nothing is sent before one accepts, so more would be
 /// safe, but the client is waiting.
@@ -110,9 +110,15 @@ impl<'a> Record<'a> {
                 (observed::caller_name(self.worker, caller), observed::application_port(self.worker, called))
             }
             Direction::Outbound => {
-                // The destination in a PROXY header is that of a load balancer.
-                let called = called.filter(|_| self.arrival.listener == direction.as_str());
-                (self.service.as_ref().map_or("", |cluster| &*cluster.params.name), called.unwrap_or(0))
+                // Other endpoints may be sidecars, and the client may have used any port for the name of the service.
+                let port = match reached.map(|(cluster, endpoint)| (&cluster.tls, &endpoint.address)) {
+                    Some((
+                        UpstreamTls::Pods(_) | UpstreamTls::External(_),
+                        EndpointAddress::Tcp(address),
+                    )) => address.port(),
+                    _ => 0,
+                };
+                (self.service.as_ref().map_or("", |cluster| &*cluster.params.name), port)
             }
         };
         let is_mutual = caller.is_some()

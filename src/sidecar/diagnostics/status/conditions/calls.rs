@@ -15,7 +15,7 @@ use outrigger_api::{
     sidecar::{ConnectionCounts, RequestCounts, ServiceCalls},
 };
 use outrigger_rt::clock;
-use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, Protocol};
+use outrigger_snapshot::{Cluster, Endpoint, EndpointSource};
 use outrigger_types::{Direction, EndpointState, Mono};
 
 /// A called service.
@@ -73,9 +73,11 @@ impl Conditions {
                 median_ms: trend.and_then(Trend::median).map(|median| median.as_secs_f64() * 1000.0),
                 attempts: recent.attempts,
                 failed: recent.failures,
-                requests: match cluster.params.protocol {
-                    Protocol::Tcp => as_requests(connections, &cluster.params.name),
-                    Protocol::Auto | Protocol::Http1 | Protocol::Http2 => history.requests(cluster, trend),
+                requests: match history.requests(cluster, trend) {
+                    RequestCounts { total: 0, stuck: 0, .. } => {
+                        as_requests(connections, &cluster.params.name)
+                    }
+                    requests => requests,
                 },
             }
         };
@@ -119,7 +121,7 @@ impl Conditions {
     }
 }
 
-/// What became of the recent connections to a TCP service.
+/// What became of the recent connections to a service that gets no requests.
 fn as_requests(connections: &[ConnectionCounts], service: &str) -> RequestCounts {
     let sum = |count: fn(&ConnectionCounts) -> u64| {
         let outbound =
