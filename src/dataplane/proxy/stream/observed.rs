@@ -6,7 +6,7 @@ use std::{net::SocketAddr, sync::Arc};
 use crate::context::{Worker, security::Caller};
 use outrigger_journal::{ANONYMOUS, Ending, Ends, Meter};
 use outrigger_rt::clock;
-use outrigger_snapshot::Sidecar;
+use outrigger_snapshot::{AcceptedPorts, Sidecar};
 use outrigger_telemetry::metrics::TcpResult;
 use outrigger_types::{Direction, Mono};
 
@@ -61,13 +61,17 @@ pub(crate) fn application_port(worker: &Worker, called: Option<u16>) -> u16 {
 }
 
 /// The service that has `destination`, among the `sidecars` of its machine, and whether a connection goes through its sidecar.
+/// Relies on their last responses, which a connection to them renews.
 pub(crate) fn called_service(sidecars: &[Arc<Sidecar>], destination: SocketAddr) -> (&str, bool) {
-    let now = clock::now();
-    let accepts = |sidecar: &&Arc<Sidecar>| {
-        sidecar.live.accepted_ports(now).is_none_or(|ports| ports.accepts(destination.port()))
+    let (port, now) = (destination.port(), clock::now());
+    let rank = |sidecar: &Sidecar| match sidecar.live.accepted_ports(now) {
+        Some(AcceptedPorts::Ports { application: Some(own), .. }) if own == port => Some(0),
+        Some(ports) => ports.accepts(port).then_some(1),
+        None => Some(2),
     };
-    match (sidecars.iter().find(accepts), sidecars) {
-        (Some(sidecar), _) => (&sidecar.service, true),
+    let ranked = sidecars.iter().filter_map(|sidecar| Some((rank(sidecar)?, sidecar)));
+    match (ranked.min_by_key(|(rank, _)| *rank), sidecars) {
+        (Some((_, sidecar)), _) => (&sidecar.service, true),
         (None, [only]) => (&only.service, false),
         (None, _) => (OUTSIDE, false),
     }

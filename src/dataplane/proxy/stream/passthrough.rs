@@ -77,8 +77,8 @@ struct Record<'a> {
     caller: Option<&'a Caller>,
     /// The destination as text.
     endpoint: String,
-    /// The service at the other end, and whether the connection to it has mutual TLS.
-    peer: (&'a str, bool),
+    /// The service at the other end, and whether the connection to it has mutual TLS. Known after connecting.
+    peer: Option<(&'a str, bool)>,
     started: Mono,
     up: Flow,
     down: Flow,
@@ -97,10 +97,7 @@ impl<'a> Record<'a> {
             plan,
             caller,
             endpoint: plan.intercepted.destination.to_string(),
-            peer: match plan.side {
-                Direction::Inbound => (observed::caller_name(worker, caller), caller.is_some()),
-                Direction::Outbound => observed::called_service(&plan.sidecars, plan.intercepted.destination),
-            },
+            peer: None,
             started: clock::now(),
             up: Flow::new(plan.metrics.received()),
             down: Flow::new(plan.metrics.sent()),
@@ -110,14 +107,19 @@ impl<'a> Record<'a> {
         }
     }
 
-    fn ends(&self) -> Ends<'_> {
-        let (direction, port, (peer, is_mutual)) =
-            (self.plan.side, self.plan.intercepted.destination.port(), self.peer);
-        Ends { direction, peer, port, endpoint: &self.endpoint, is_mutual, tunnel: None }
+    fn ends(&mut self) -> Ends<'_> {
+        let (worker, plan, caller) = (self.worker, self.plan, self.caller);
+        let (direction, destination) = (plan.side, plan.intercepted.destination);
+        let (peer, is_mutual) = *self.peer.get_or_insert_with(|| match direction {
+            Direction::Inbound => (observed::caller_name(worker, caller), caller.is_some()),
+            Direction::Outbound => observed::called_service(&plan.sidecars, destination),
+        });
+        Ends { direction, peer, port: destination.port(), endpoint: &self.endpoint, is_mutual, tunnel: None }
     }
 
     fn on_connected(&mut self) {
-        let meters = observed::open(self.worker, self.ends(), self.started);
+        let (worker, started) = (self.worker, self.started);
+        let meters = observed::open(worker, self.ends(), started);
         Flow::attach(&mut self.up, &mut self.down, meters);
         self.plan.metrics.record_result(PassthroughResult::Ok);
         self.open = Some(GaugeGuard::new(self.plan.metrics.open()));
@@ -140,12 +142,8 @@ impl Drop for Record<'_> {
         let Some(result) = self.result else { return };
         let now = clock::now();
         let (was_open, bytes) = (self.up.is_metered(), [self.up.total(), self.down.total()]);
-        observed::end(
-            self.worker,
-            self.ends(),
-            Ending { result, reason: self.reason, was_open, bytes, started: self.started },
-            now,
-        );
+        let ending = Ending { result, reason: self.reason, was_open, bytes, started: self.started };
+        observed::end(self.worker, self.ends(), ending, now);
         self.worker.access_log.borrow_mut().record_tcp(&TcpRecord {
             at: self.worker.wall_at(now),
             direction: self.plan.side,
