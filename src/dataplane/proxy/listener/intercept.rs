@@ -96,7 +96,10 @@ pub(super) async fn admit_to(
         return match service_connection::admit_virtual(worker, limits, stream, destination, peer).await {
             Some(Carried::Http(intercepted)) => InterceptAction::Http(Some(intercepted)),
             Some(Carried::Bytes(connection)) => InterceptAction::Service(connection),
-            None => InterceptAction::Refused,
+            None => {
+                observed::no_route(worker, destination.port());
+                InterceptAction::Refused
+            }
         };
     }
     if side == Direction::Outbound {

@@ -46,6 +46,19 @@ pub(crate) fn deny(
     );
 }
 
+/// Counts a connection to `port` of a virtual address that stands for no service.
+pub(crate) fn no_route(worker: &Worker, port: u16) {
+    let ends =
+        Ends { direction: Direction::Outbound, peer: "", port, endpoint: "", is_mutual: false, tunnel: None };
+    let now = clock::now();
+    end(
+        worker,
+        ends,
+        Ending { result: TcpResult::NoRoute, reason: "", was_open: false, bytes: [0; 2], started: now },
+        now,
+    );
+}
+
 /// The name by which an access rule means `caller`; empty without one. A service of another trust domain, or one that is
 /// called like all clients without an identity, must not appear as somebody else.
 pub(crate) fn caller_name<'a>(worker: &Worker, caller: Option<&'a Caller>) -> &'a str {

@@ -42,6 +42,11 @@ pub(crate) fn outbound(local: &Local, host: &str, port: Option<u16>) -> Answer {
         answer.step("listener", format!("`listeners.tcp`, to {}", cluster.params.name)).at(place).state =
             Some(listener.address.to_string());
         to_service(local, cluster, &mut answer);
+    } else if local.config.listeners.dns.is_some() && name != host {
+        answer
+            .step("listener", "captured at the address of the name")
+            .at(local.section(&["listeners"]).place("dns"));
+        by_name(local, name, &mut answer);
     } else if local.snapshot.passthrough.is_none() || is_loopback {
         let why =
             format!("no entry of `listeners.tcp` leads to {host}, and such connections are not captured");
@@ -113,23 +118,53 @@ fn to_service(local: &Local, cluster: &Cluster, answer: &mut Answer) {
     service::add_hops(local, (cluster, name), &candidates, &request, answer);
 }
 
-/// A captured connection goes to the address that the client has chosen: `ip`, or that of any member of the service `name`.
-fn captured(local: &Local, name: &str, ip: Option<IpAddr>, port: Option<u16>, answer: &mut Answer) {
-    let Some(passthrough) = &local.snapshot.passthrough else { return };
+/// A connection to `NAME.mesh` goes to the application of the service, whatever its port is.
+fn by_name(local: &Local, name: &str, answer: &mut Answer) {
+    // A service is built when it is first called.
+    match (local.snapshot.cluster(name), inbound_listeners(local, name)) {
+        (Some(cluster), _) => to_service(local, cluster, answer),
+        (None, addresses) if addresses.is_empty() => {
+            reject(answer, "service", &format!("no service is called {name}"));
+        }
+        (None, addresses) => to_sidecars(local, name, addresses, None, answer),
+    }
+}
+
+/// Where the sidecars of the live members of `service` listen.
+fn inbound_listeners(local: &Local, service: &str) -> Vec<SocketAddr> {
     let members = local
         .view
         .members
         .iter()
         .filter(|member| member.state.is_live())
         .filter_map(|one| one.facts.as_ref());
+    members.filter(|facts| *facts.service == *service).filter_map(|facts| facts.endpoint).collect()
+}
+
+fn to_sidecars(
+    local: &Local,
+    service: &str,
+    addresses: Vec<SocketAddr>,
+    port: Option<u16>,
+    answer: &mut Answer,
+) {
+    let caller = local.parts.identity.as_ref().map(|_| local.config.directory.local.name.to_string());
+    answer.step(
+        "service",
+        format!("{service}, {}", if caller.is_some() { "with mutual TLS" } else { "in plaintext" }),
+    );
+    let request = Forwarded { head: Head::of_connection(service, port), caller, withheld: Vec::new() };
+    answer.hops.push(Hop { service: service.to_owned(), request, addresses });
+}
+
+/// A captured connection goes to the address that the client has chosen: `ip`, or that of any member of the service `name`.
+fn captured(local: &Local, name: &str, ip: Option<IpAddr>, port: Option<u16>, answer: &mut Answer) {
+    let Some(passthrough) = &local.snapshot.passthrough else { return };
     let (service, addresses): (&str, Vec<SocketAddr>) = match ip.map(|ip| passthrough.sidecars.at(ip)) {
         Some(sidecars) => {
             sidecars.first().map_or((name, Vec::new()), |first| (&first.service, vec![first.address]))
         }
-        None => (
-            name,
-            members.filter(|facts| *facts.service == *name).filter_map(|facts| facts.endpoint).collect(),
-        ),
+        None => (name, inbound_listeners(local, name)),
     };
     let place = local.section(&["listeners", "outbound"]).place("passthrough");
     if !passthrough.outbound.allowed {
@@ -138,13 +173,7 @@ fn captured(local: &Local, name: &str, ip: Option<IpAddr>, port: Option<u16>, an
         answer.step("route", format!("{name} is outside the mesh; the connection passes through")).at(place);
         answer.end(Outcome::Forwarded, format!("forwarded to {name}, outside the mesh"));
     } else {
-        let caller = local.parts.identity.as_ref().map(|_| local.config.directory.local.name.to_string());
-        answer.step(
-            "service",
-            format!("{service}, {}", if caller.is_some() { "with mutual TLS" } else { "in plaintext" }),
-        );
-        let request = Forwarded { head: Head::of_connection(service, port), caller, withheld: Vec::new() };
-        answer.hops.push(Hop { service: service.to_owned(), request, addresses });
+        to_sidecars(local, service, addresses, port, answer);
     }
 }
 
