@@ -69,16 +69,22 @@ function instanceTable({ from, to }) {
   /** @param {Api.TrafficRow} row */
   const cell = (row) => [
     h("strong", {}, row.instance || "(none chosen)"),
-    aside([row.route && `route ${row.route}`, row.port && `port ${row.port}`, throughput(row), row.reason].filter(Boolean).join(" · ")),
+    aside(
+      [row.route && `route ${row.route}`, row.port && `port ${row.port}`, throughput(row), row.reason]
+        .filter(Boolean)
+        .join(" · "),
+    ),
   ];
   return loaded(polled, (traffic) => {
     const none = isMeasuring(traffic) ? "Measuring…" : "No request has ended in the last seconds.";
     // An empty `to` is no filter for the API.
     const rows = traffic.items.filter((row) => row.to === to);
-    return table("Traffic by instance", rows, { key: (row) => `${row.route} ${row.instance} ${row.tcp} ${row.port}`, none, first: 10 }, [
-      { title: "Instance", kind: "long", cell },
-      ...trafficColumns((/** @type {Api.TrafficRow} */ row) => row),
-    ]);
+    return table(
+      "Traffic by instance",
+      rows,
+      { key: (row) => `${row.route} ${row.instance} ${row.tcp} ${row.port}`, none, first: 10 },
+      [{ title: "Instance", kind: "long", cell }, ...trafficColumns((/** @type {Api.TrafficRow} */ row) => row)],
+    );
   });
 }
 

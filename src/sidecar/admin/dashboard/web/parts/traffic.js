@@ -97,5 +97,9 @@ export function callTable(name, calls) {
 export function noTraffic(traffic) {
   return isMeasuring(traffic)
     ? empty("overview", "Measuring…", "Sidecars count calls only while somebody looks.")
-    : empty("topology", "No calls right now", "They appear here as soon as a request or a connection passes a sidecar.");
+    : empty(
+        "topology",
+        "No calls right now",
+        "They appear here as soon as a request or a connection passes a sidecar.",
+      );
 }
