@@ -29,6 +29,11 @@ pub(super) fn of_mesh(reports: &[Answer<Report>]) -> Vec<ConnectionCounts> {
         (&str, &str, Option<u16>),
         [ConnectionCounts; 2],
     )| {
+        if outbound.total > 0 {
+            // The caller knows whether another instance has taken a connection that failed here.
+            inbound.total = inbound.total.saturating_sub(std::mem::take(&mut inbound.failed));
+            inbound.reason = (inbound.denied > 0).then(|| "denied".to_owned());
+        }
         // A caller may take a denial for a reset.
         outbound.failed = outbound.failed.saturating_sub(inbound.denied.saturating_sub(outbound.denied));
         combine(&mut inbound, &outbound, u64::max);

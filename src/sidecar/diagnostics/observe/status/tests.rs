@@ -215,3 +215,16 @@ fn requests_to_an_address_are_reported_by_the_sidecar_that_denies_them() {
         ["warning etcd-1: no rule"]
     );
 }
+
+#[test]
+fn a_connection_that_another_instance_took_has_not_failed() {
+    let row = |direction, total, failed| json!({ "port": 5432, "connections": [{ "direction": direction, "from": "web", "to": "db", "total": total, "failed": failed }] });
+    let reports = [
+        member("web-1", &[], row("outbound", 10, 0)),
+        member("db-1", &[], row("inbound", 10, 0)),
+        member("db-2", &[], row("inbound", 4, 4)),
+    ];
+    let counts: Vec<_> =
+        connections::of_mesh(&reports).iter().map(|one| (one.port, one.total, one.failed)).collect();
+    assert_eq!(counts, [(Some(5432), 10, 0)]);
+}
