@@ -83,8 +83,8 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
       min_version: "1.2" # The oldest accepted version of TLS
     trusted_hops: 0 # See `listeners.inbound`. A number above 0 also works without `tls`.     restart
     # detect: # Not allowed on this listener. Use `listeners.tcp` for services that are not HTTP
-  # Listeners for connections from the application to services with `protocol: tcp`. Open connections continue when their listener
-  # is removed. Default: none
+  # Listeners for connections from the application to TCP services. In a mesh, such a service needs no entry under `services`.
+  # Open connections continue when their listener is removed. Default: none
   tcp:
     - name: db # Required. The name of the listener in logs; example
       address: 127.0.0.1:15432 # Required. The address, as `ip:port`; example
@@ -92,12 +92,13 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
       # The service that receives the connections. If `routes` is set, this service receives only the connections that match no
       # route. If `service` is not set, those connections are closed; example
       service: postgres
+      # subset: { zone: eu-1 } # Only endpoints of `service` with these tags, as in `routes[].subset`. Default: all endpoints
       idle_timeout: 1h # Timeout for connections without traffic. Default: `listeners.tcp_idle_timeout`
       max_connections: 100000 # The most open connections; further ones are closed at once. Default: `listeners.max_connections`
     - name: tls
       address: 127.0.0.1:15443
       # Selects the service by the server name (SNI) in the TLS handshake. The sidecar does not terminate TLS. In a name, `*.`
-      # matches one or more labels
+      # matches one or more labels. Each item can have a `subset`
       routes:
         - { sni: [db.example, "*.db.example"], service: postgres } # `*.` matches one or more labels
       # service: postgres # For other server names and connections without one; default: close the connection
@@ -314,6 +315,9 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
         # Default: none; example. The tags of the endpoint. `zones` uses the tag `zone`, and `routes[].subset` selects by any tag
         tags: { zone: eu-1, version: v1 }
       - { address: 10.0.0.2:8443, tags: { zone: eu-2, version: v2 } }
+    # The service of the mesh whose instances this service has, and whose identity they prove. It gives the same instances a
+    # second name with other settings, such as another health check. Default: the name of this service; example
+    instances_of: api
     # The protocol of the endpoints. `auto` uses HTTP/2 for gRPC and between sidecars of the mesh, and otherwise HTTP/1.1. With
     # `http2`, WebSockets use extended CONNECT if the endpoint supports it, and otherwise HTTP/1.1. `tcp` forwards connections as
     # a byte stream
@@ -390,6 +394,8 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
       max_connection_age: 0s # No new requests on a connection after this time; `0s` means never
     health_check: # Active health checks of the endpoints. Default: none, and every endpoint counts as healthy
       path: /healthz # The path that the sidecar requests. Use only one of `path`, `tcp` and `grpc`; example
+      # The port that is asked on the machine of each endpoint. Default: the endpoint itself; example
+      port: 8008
       host: api.internal # The Host header of a check. Default: the name of the service
       headers: { x-probe: outrigger } # Further headers of a check. Default: none
       expected_statuses: ["200-299"] # The statuses that count as healthy
@@ -397,6 +403,10 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
       timeout: 1s # The timeout for one check; it must be shorter than `interval`
       healthy_threshold: 2 # Consecutive successes until an endpoint is healthy
       unhealthy_threshold: 3 # Consecutive failures until an endpoint is unhealthy
+    # With `true`, the sidecar uses only endpoints that have passed their health check, and closes its connections to the
+    # others. The defaults of `health_check` are then `interval: 1s`, `timeout: 900ms`, `healthy_threshold: 1` and
+    # `unhealthy_threshold: 2`
+    only_healthy: false
     # If less than this percentage of the endpoints is healthy, the sidecar uses all endpoints, including the unhealthy ones.
     # Circuit breakers leave at least this percentage of the endpoints available, and never block the last endpoint. With 0,
     # circuit breakers can block all endpoints

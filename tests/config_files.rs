@@ -181,7 +181,7 @@ fn the_values_in_reference_yaml_are_the_defaults_of_the_code() {
     let optional =
         ["protocol", "load_balancer", "connect_timeout", "idle_timeout", "limits", "panic_threshold"];
     strip(&mut stripped, &["services", "api"], &optional);
-    let optional = ["outlier_detection", "slow_start", "zones", "subset_fallback"];
+    let optional = ["outlier_detection", "slow_start", "zones", "subset_fallback", "only_healthy"];
     strip(&mut stripped, &["services", "api"], &optional);
     strip(&mut stripped, &["services", "api", "endpoints", "1"], &["weight", "priority"]);
     strip(

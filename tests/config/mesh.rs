@@ -212,6 +212,41 @@ services:
 }
 
 #[test]
+fn a_tcp_listener_needs_no_protocol_and_selects_a_subset() {
+    let listener =
+        "listeners: { tcp: [{ name: db, address: '127.0.0.1:1', service: db, subset: { zone: a } }] }";
+    let bundle = valid(&with_mesh(&format!("{listener}\nservices: {{ db: {{ connect_timeout: 1s }} }}")));
+    let [(service, subset)] = &bundle.directory.tcp_subsets[..] else {
+        panic!("{:?}", bundle.directory.tcp_subsets)
+    };
+    assert_eq!((&**service, subset.zone()), ("db", Some("a")));
+    assert_eq!(Diff::between(&bundle, &round_trip(&bundle)), Diff::default());
+    let findings =
+        |service: &str| findings_of(&with_mesh(&format!("{listener}\nservices: {{ db: {service} }}")));
+    assert_eq!(findings("{ protocol: http1 }"), ["OR230 5:65"]);
+    assert_eq!(findings("{ endpoints: ['10.0.0.1:1'] }").len(), 1, "no endpoint has the tags");
+}
+
+#[test]
+fn only_healthy_makes_checks_quicker_unless_the_file_says_otherwise() {
+    for (keys, expected) in [
+        ("", (1000, 900, 2)),
+        ("timeout: 2s, unhealthy_threshold: 5", (2100, 2000, 5)),
+        ("interval: 3s", (3000, 1000, 2)),
+    ] {
+        let bundle = valid(&with_mesh(&format!(
+            "services: {{ db: {{ only_healthy: true, health_check: {{ port: 8008, path: /, {keys} }} }} }}"
+        )));
+        let check = bundle.directory.clusters[0].health_check.as_ref().expect("a health check");
+        assert_eq!(
+            (check.interval.as_millis(), check.timeout.as_millis(), check.unhealthy_threshold),
+            expected
+        );
+        assert_eq!(Diff::between(&bundle, &round_trip(&bundle)), Diff::default());
+    }
+}
+
+#[test]
 fn mesh_service_config_errors_are_reported_at_their_position() {
     let cases = [
         ("services: { api: { dns_refresh: 5s } }", "OR114 5:33"),

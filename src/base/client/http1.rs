@@ -9,6 +9,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
 
+use crate::minor_version::KnownVersion;
 use outrigger_net::Stream;
 use outrigger_types::{error_chain, short_duration};
 
@@ -21,7 +22,7 @@ pub struct Connection {
     driver: Option<Pin<Box<Driver>>>,
 }
 
-type Driver = http1::Connection<TokioIo<Stream>, Full<Bytes>>;
+type Driver = http1::Connection<TokioIo<KnownVersion>, Full<Bytes>>;
 
 /// Limits of one request.
 #[derive(Clone, Copy, Debug)]
@@ -80,8 +81,13 @@ impl Connection {
     /// # Errors
     /// None that is known.
     pub async fn open(stream: Stream) -> Result<Self, HttpError> {
-        let (sender, driver) =
-            http1::Builder::new().max_buf_size(MAX_HEAD).handshake(TokioIo::new(stream)).await?;
+        // As tolerant as the proxy is of the responses of applications.
+        let (sender, driver) = http1::Builder::new()
+            .max_buf_size(MAX_HEAD)
+            .allow_spaces_after_header_name_in_responses(true)
+            .allow_obsolete_multiline_headers_in_responses(true)
+            .handshake(TokioIo::new(KnownVersion::new(stream)))
+            .await?;
         Ok(Self { sender, driver: Some(Box::pin(driver)) })
     }
 
@@ -227,6 +233,16 @@ mod tests {
             assert_eq!(connection.is_open(), stays_open);
         }
         assert!(matches!(get(&mut connection, WHOLE).await, Err(HttpError::Closed(_))));
+    }
+
+    #[tokio::test]
+    async fn a_later_minor_version_and_old_forms_of_fields_are_accepted() {
+        const LATER: &str = "HTTP/1.2 200 OK\r\na : b\r\n c\r\ncontent-length: 5\r\n\r\nhello";
+        let mut connection = serving(&[LATER, LATER, "HTTP/2.2 200 OK\r\n\r\n"]).await;
+        for _ in 0..2 {
+            assert_eq!(get(&mut connection, WHOLE).await.unwrap(), "hello");
+        }
+        assert!(matches!(get(&mut connection, WHOLE).await, Err(HttpError::Malformed(_))));
     }
 
     #[tokio::test]

@@ -44,6 +44,10 @@ pub enum Alpn {
     /// A redirected connection to any port of the other machine. It starts with its original destination
     /// (`proxy/upstream/sidecar_tunnel.rs`).
     Tunnel,
+    /// Like [`Alpn::Bytes`], but the server first says whether its application has accepted the connection.
+    Stream,
+    /// A health check: the server says whether its application accepts connections, and closes.
+    Check,
 }
 
 impl Alpn {
@@ -55,22 +59,33 @@ impl Alpn {
             // No registered names exist for these.
             Self::Bytes => b"outrigger/bytes",
             Self::Tunnel => b"outrigger/onward",
+            Self::Stream => b"outrigger/stream",
+            Self::Check => b"outrigger/check",
         }
     }
 
     /// All protocols, in the order of their declaration.
-    const ALL: [Self; 4] = [Self::Http1, Self::Http2, Self::Bytes, Self::Tunnel];
+    const ALL: [Self; 6] = [Self::Http1, Self::Http2, Self::Bytes, Self::Tunnel, Self::Stream, Self::Check];
 
     /// Returns the negotiated protocol; `None` if there is none, or an unknown one.
     pub fn negotiated(protocol: Option<&[u8]>) -> Option<Self> {
         Self::ALL.into_iter().find(|known| Some(known.as_bytes()) == protocol)
     }
 
-    /// Returns the protocols that a client offers. A sidecar without support for [`Alpn::Tunnel`] selects the
-    /// alternative. Its certificate authenticates this choice, so that an attacker on the network cannot force it.
+    /// Returns what a client offers besides this protocol, for sidecars that do not support it. The certificate of the
+    /// server authenticates its choice, so that an attacker on the network cannot force it.
+    pub fn fallbacks(self) -> &'static [Self] {
+        match self {
+            Self::Http1 | Self::Http2 | Self::Bytes => &[],
+            Self::Tunnel => &[Self::Http1],
+            Self::Stream => &[Self::Bytes],
+            Self::Check => &[Self::Http1, Self::Http2, Self::Bytes],
+        }
+    }
+
+    /// Returns the protocols that a client offers.
     fn offered(self) -> Vec<Vec<u8>> {
-        let fallback = (self == Self::Tunnel).then_some(Self::Http1);
-        std::iter::once(self).chain(fallback).map(|alpn| alpn.as_bytes().to_vec()).collect()
+        [self].iter().chain(self.fallbacks()).map(|alpn| alpn.as_bytes().to_vec()).collect()
     }
 }
 
@@ -183,7 +198,7 @@ pub struct PeerTls {
 #[derive(Clone, Debug)]
 pub struct AnyMemberTls {
     /// The rustls configurations, by [`Alpn`]. They send no server name.
-    pub by_alpn: [Arc<ClientConfig>; 4],
+    pub by_alpn: [Arc<ClientConfig>; Alpn::ALL.len()],
     generation: Arc<AtomicU64>,
     /// The trust domain that determines the service of a member.
     pub domain: TrustDomain,
@@ -200,7 +215,7 @@ impl AnyMemberTls {
 #[derive(Debug)]
 struct Configs {
     generation: u64,
-    by_alpn: [Arc<ClientConfig>; 4],
+    by_alpn: [Arc<ClientConfig>; Alpn::ALL.len()],
 }
 
 impl Configs {
@@ -225,6 +240,14 @@ impl PeerTls {
     /// The server name for SNI.
     pub fn server_name(&self) -> ServerName<'static> {
         self.name.clone()
+    }
+
+    /// Returns the same settings with a session store of their own, for one instance of the service. An instance cannot
+    /// resume the sessions of another one.
+    #[must_use]
+    pub fn with_own_sessions(&self) -> Self {
+        let configs = self.configs.load().renewed(self.epoch());
+        Self { configs: Arc::new(Live::new(Arc::new(configs))), ..self.clone() }
     }
 
     /// The rustls configuration for `alpn`.
@@ -259,7 +282,7 @@ impl MeshTls {
             let verifier =
                 ClientVerifier { material: Arc::clone(&material), accepts_federated, is_mandatory: true };
             let resolver = CertResolver { material: Arc::clone(&material), names: server_names(&own) };
-            let alpn = [Alpn::Tunnel, Alpn::Http2, Alpn::Http1, Alpn::Bytes];
+            let alpn = [Alpn::Tunnel, Alpn::Stream, Alpn::Check, Alpn::Http2, Alpn::Http1, Alpn::Bytes];
             let mut server = server_config(version, verifier, resolver, &alpn)?;
             server.ticketer = ticketer();
             // A sidecar resumes one session per connection.
@@ -407,7 +430,7 @@ impl MeshTls {
         verifier: ServerVerifier,
         name: &ServerName<'_>,
         resumption: Resumption,
-    ) -> Result<[Arc<ClientConfig>; 4], rustls::Error> {
+    ) -> Result<[Arc<ClientConfig>; Alpn::ALL.len()], rustls::Error> {
         let resolver = CertResolver { material: Arc::clone(&self.material), names: Vec::new() };
         let mut config =
             client_builder(self.version, verifier)?.with_client_cert_resolver(Arc::new(resolver));

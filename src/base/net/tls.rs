@@ -142,7 +142,7 @@ pub async fn connect(
         TlsTarget::Peer(_) | TlsTarget::Authority(_) => {
             unexpired_facts(peer_certificate(session)?)?;
             // Sidecars always negotiate a protocol.
-            negotiated == Some(alpn)
+            negotiated.is_some_and(|chosen| chosen == alpn || alpn.fallbacks().contains(&chosen))
         }
         // Many HTTP/1.1 servers do not negotiate a protocol. HTTP/2 must be negotiated (RFC 9113 §3.2).
         TlsTarget::External(_) => negotiated == Some(alpn) || (negotiated.is_none() && alpn != Alpn::Http2),
@@ -171,7 +171,7 @@ pub async fn connect_onward(
     unexpired_facts(peer_certificate(session)?)?;
     match Alpn::negotiated(session.alpn_protocol()) {
         Some(Alpn::Tunnel) => Ok(Some(Stream::tls(connected.into()))),
-        Some(Alpn::Http1 | Alpn::Http2 | Alpn::Bytes) => Ok(None),
+        Some(Alpn::Http1 | Alpn::Http2 | Alpn::Bytes | Alpn::Stream | Alpn::Check) => Ok(None),
         None => Err(TlsError::no_alpn()),
     }
 }
@@ -219,6 +219,12 @@ pub async fn terminate(stream: Stream, tls: &EdgeTls, timeout: Duration) -> Resu
         with_timeout(timeout, TlsAcceptor::from(Arc::clone(&tls.config)).accept(ReadAhead::new(stream)))
             .await?;
     Ok(Stream::tls(accepted.into()))
+}
+
+/// Returns the protocol that was negotiated with ALPN; `None` without TLS.
+pub fn negotiated(stream: &Stream) -> Option<Alpn> {
+    let Stream::Tls(stream) = stream else { return None };
+    Alpn::negotiated(stream.get_ref().1.alpn_protocol())
 }
 
 /// Returns when the certificate of a peer in the mesh expires; `None` if the stream has none.

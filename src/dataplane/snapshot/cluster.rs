@@ -1,6 +1,6 @@
 //! One service as the data plane sees it: the choice of an endpoint for an attempt, and the division of the traffic.
 //! Health checks, outlier detection and circuit breakers exclude endpoints, but a request never fails only because all
-//! endpoints are excluded.
+//! endpoints are excluded, unless the service has `only_healthy`.
 
 mod versions;
 
@@ -95,7 +95,7 @@ impl Cluster {
     }
 
     /// Picks any endpoint of `selection` that is not in `tried`, available or not. Returns `None` if there is none, and
-    /// always with `panic_threshold: 0`, where requests are rejected instead.
+    /// always with `panic_threshold: 0`, where requests are rejected instead. With `only_healthy` it is a healthy one.
     #[must_use]
     pub fn admit_any(
         &self,
@@ -110,9 +110,28 @@ impl Cluster {
         }
         let selection = self.selection(selection);
         let start = rng.usize(0..total);
-        let is_match = |index: &usize| !tried.contains(index) && selection.contains(&self.endpoints[*index]);
+        let is_match = |index: &usize| {
+            let endpoint = &self.endpoints[*index];
+            !tried.contains(index) && selection.contains(endpoint) && self.permits(endpoint)
+        };
         let index = (start..total).chain(0..start).find(is_match)?;
         Some((index, self.endpoints[index].force_admit(now)))
+    }
+
+    /// Whether `endpoint` may be used as the last resort.
+    pub fn permits(&self, endpoint: &Endpoint) -> bool {
+        !self.params.only_healthy || endpoint.live.is_healthy()
+    }
+
+    /// Whether `endpoint` is unhealthy beside a healthy one in a service with `only_healthy`. That is the usual state of a
+    /// replica, and no problem.
+    pub fn is_standby(&self, endpoint: &Endpoint) -> bool {
+        !self.permits(endpoint) && self.endpoints.iter().any(|other| other.live.is_healthy())
+    }
+
+    /// Whether an endpoint is only left out because its first health check has not ended.
+    pub fn awaits_checks(&self) -> bool {
+        self.endpoints.iter().any(|endpoint| endpoint.live.awaits_check() && !endpoint.live.is_retired())
     }
 
     /// Index of the endpoint of `selection` for the next attempt: eligible and not in `tried`. Returns `None` only if

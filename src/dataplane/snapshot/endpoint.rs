@@ -3,13 +3,16 @@
 use std::{
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
+        atomic::{
+            AtomicBool, AtomicU8, AtomicU32, AtomicU64,
+            Ordering::{Acquire, Relaxed, Release},
+        },
     },
     time::{Duration, SystemTime},
 };
 
 use super::{
-    ClusterLive, FailureProtection, Waits,
+    ClusterLive, ClusterParams, FailureProtection, Waits,
     consecutive_failures::ConsecutiveFailures,
     recovery::{EndpointRecovery, HealthView},
 };
@@ -36,6 +39,10 @@ pub struct EndpointLive {
     id: EndpointId,
     /// Result of the active checks of this sidecar.
     healthy: AtomicBool,
+    /// Whether it only counts as unhealthy because its first check has not ended.
+    awaits_check: AtomicBool,
+    /// [`ClusterParams::only_healthy`](super::ClusterParams::only_healthy), for connections that outlive their snapshot.
+    only_healthy: AtomicBool,
     /// Whether its sidecar reports the application as unhealthy.
     reported_unhealthy: AtomicBool,
     /// Whether its sidecar did not respond to some member of the mesh.
@@ -110,15 +117,52 @@ impl EndpointLive {
 
     /// Records the result of the active checks of this sidecar, obtained at `at`.
     pub fn record_health_check(&self, healthy: bool, reason: Option<String>, at: SystemTime) {
+        let mut results = self.lock();
+        results.local = HealthResult { reason, since: Some(at) };
         self.healthy.store(healthy, Relaxed);
-        self.lock().local = HealthResult { reason, since: Some(at) };
+        self.awaits_check.store(false, Release);
+    }
+
+    /// Whether a check of this sidecar has ended.
+    pub fn is_checked(&self) -> bool {
+        self.lock().local.since.is_some()
+    }
+
+    /// Counts the endpoint as unhealthy until its first check has ended. Does nothing after that.
+    pub fn require_check(&self) {
+        let mut results = self.lock();
+        if results.local.since.is_none() {
+            results.local.reason = Some(NOT_CHECKED.to_owned());
+            self.awaits_check.store(true, Relaxed);
+            self.healthy.store(false, Release);
+        }
+    }
+
+    /// Whether it waits for the check of [`Self::require_check`].
+    pub fn awaits_check(&self) -> bool {
+        self.awaits_check.load(Acquire)
+    }
+
+    /// Takes over the setting of its service that [`Self::is_cut_off`] depends on.
+    pub fn follow(&self, service: &ClusterParams) {
+        self.only_healthy.store(service.only_healthy, Relaxed);
+    }
+
+    /// Whether open connections must close: its service uses only healthy endpoints, and this one was found unhealthy, or
+    /// has left the service, so that nobody checks it any more.
+    pub fn is_cut_off(&self) -> bool {
+        // `awaits_check` is read on both sides of `healthy`, which changes after its start and before its end.
+        let has_failed = || !self.awaits_check() && !self.healthy.load(Acquire) && !self.awaits_check();
+        self.only_healthy.load(Relaxed)
+            && (self.is_retired() || self.reported_unhealthy.load(Relaxed) || has_failed())
     }
 
     /// Counts the endpoint as healthy, because this sidecar does not check it any more.
     pub fn assume_healthy(&self) {
-        if !self.healthy.swap(true, Relaxed) {
-            self.lock().local = HealthResult::default();
-        }
+        let mut results = self.lock();
+        results.local = HealthResult::default();
+        self.healthy.store(true, Relaxed);
+        self.awaits_check.store(false, Release);
     }
 
     /// Records what the mesh reports about the endpoint since `at`. Returns the previous report.
@@ -362,6 +406,8 @@ const DEFAULT_WARM_UP: Duration = Duration::from_secs(10);
 const SUSPECTED_SHARE: f32 = 0.1;
 /// Reason for an unhealthy endpoint whose checks by this sidecar pass.
 const REPORTED_UNHEALTHY: &str = "reported unhealthy by its sidecar";
+/// Reason for an endpoint that waits for its first check.
+const NOT_CHECKED: &str = "not checked yet";
 
 impl Endpoint {
     /// Whether active checks pass and the endpoint is not ejected.
@@ -478,6 +524,21 @@ impl Candidate for Endpoint {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_endpoint_is_cut_off_by_a_failed_check_but_not_while_it_waits_for_the_first() {
+        let live = EndpointLive::new(true, 0);
+        live.only_healthy.store(true, Relaxed);
+        live.require_check();
+        assert_eq!((live.is_healthy(), live.is_cut_off()), (false, false));
+        live.record_health_check(true, None, SystemTime::UNIX_EPOCH);
+        live.require_check();
+        assert_eq!((live.is_healthy(), live.is_cut_off()), (true, false));
+        live.record_health_check(false, None, SystemTime::UNIX_EPOCH);
+        assert!(live.is_cut_off());
+        live.only_healthy.store(false, Relaxed);
+        assert!(!live.is_cut_off());
+    }
 
     #[test]
     fn an_error_response_marks_an_endpoint_reachable_again() {

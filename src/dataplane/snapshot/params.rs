@@ -22,6 +22,8 @@ pub struct ClusterParams {
     pub name: Arc<str>,
     /// Source of its endpoints.
     pub source: EndpointSource,
+    /// The service of the mesh whose instances it has, if that has another name.
+    pub instances_of: Option<Arc<str>>,
     /// Protocol of its endpoints.
     pub protocol: Protocol,
     /// TLS of its connections.
@@ -40,6 +42,8 @@ pub struct ClusterParams {
     pub retry_budget: BudgetParams,
     /// Active health checks; `None` assumes that every endpoint is healthy.
     pub health_check: Option<HealthCheckParams>,
+    /// Whether only endpoints that are known to be healthy are used, and connections to the others are closed.
+    pub only_healthy: bool,
     /// Circuit breaker; `None` disables it.
     pub circuit_breaker: Option<BreakerParams>,
     /// Outlier detection, which ejects endpoints that do worse than the others; `None` disables it.
@@ -55,6 +59,13 @@ pub struct ClusterParams {
     pub subset_fallback: SubsetFallback,
     /// Cookie for session affinity; `None` disables it.
     pub affinity: Option<AffinityParams>,
+}
+
+impl ClusterParams {
+    /// The name under which its instances are members of the mesh, and which their certificates have.
+    pub fn member_service(&self) -> &Arc<str> {
+        self.instances_of.as_ref().unwrap_or(&self.name)
+    }
 }
 
 /// TLS between this sidecar and the endpoints of a service.
@@ -159,6 +170,8 @@ pub struct Limits {
 pub struct HealthCheckParams {
     /// The probe.
     pub kind: HealthCheckKind,
+    /// The port that is asked on the machine of the endpoint; `None` asks the endpoint itself.
+    pub port: Option<u16>,
     /// Time between checks of one endpoint, with a jitter of ±10 %. The first checks are spread over one interval.
     pub interval: Duration,
     /// Timeout of one check, including the connection.

@@ -203,8 +203,9 @@ impl Selection {
             }
         });
         let states: Vec<GroupState<'_>> = states.collect();
+        let panic_threshold = if params.only_healthy { 0 } else { params.panic_threshold_percent };
         let LoadSplit { shares, panic } =
-            locality::split_load(&states, &params.zones, local_zone, params.panic_threshold_percent);
+            locality::split_load(&states, &params.zones, local_zone, panic_threshold);
         self.groups.iter().zip(shares).for_each(|(group, share)| group.share.store(share, Relaxed));
         panic
     }

@@ -47,7 +47,7 @@ pub fn build(
 ) -> MeshSnapshot {
     let DirectoryParams { routes: route_params, clusters: cluster_params, .. } = inputs.params;
     let mut builder = Builder { inputs, live, registry };
-    let (subsets, mut rebuilt) = (subsets(route_params), FxHashSet::default());
+    let (subsets, mut rebuilt) = (subsets(inputs.params), FxHashSet::default());
     let mut clusters: Vec<Arc<Cluster>> = Vec::with_capacity(cluster_params.len());
     for params in cluster_params {
         let subsets = subsets.get(&params.name).map(Vec::as_slice).unwrap_or_default();
@@ -110,16 +110,16 @@ pub(super) fn detached_route(
     builder.route(route, &clusters)
 }
 
-/// The tags by which routes select endpoints, by service.
-fn subsets(routes: &[Arc<RouteParams>]) -> FxHashMap<&Arc<str>, Vec<Tags>> {
+/// The tags by which routes and TCP listeners select endpoints, by service.
+fn subsets(params: &DirectoryParams) -> FxHashMap<&Arc<str>, Vec<Tags>> {
     let mut subsets: FxHashMap<&Arc<str>, Vec<Tags>> = FxHashMap::default();
-    for route in routes {
-        let Action::Forward { targets, .. } = &route.action else { continue };
-        for Target { service, subset, .. } in targets.iter().filter(|target| !target.subset.is_empty()) {
-            let known = subsets.entry(service).or_default();
-            if !known.contains(subset) {
-                known.push(subset.clone());
-            }
+    let targets = params.routes.iter().flat_map(|route| route.targets());
+    let of_listeners = params.tcp_subsets.iter().map(|(service, subset)| (service, subset));
+    let selected = targets.map(|target| (&target.service, &target.subset)).chain(of_listeners);
+    for (service, subset) in selected.filter(|(_, subset)| !subset.is_empty()) {
+        let known = subsets.entry(service).or_default();
+        if !known.contains(subset) {
+            known.push(subset.clone());
         }
     }
     subsets
@@ -190,6 +190,11 @@ impl Builder<'_> {
             slow_start: params.slow_start,
         });
         let serves_external_clients = local && self.inputs.params.passthrough.is_some();
+        // A check of another port may ask for a role, which the application must not announce before it has the answer.
+        let needs_check = params
+            .health_check
+            .as_ref()
+            .is_some_and(|check| params.only_healthy || (local && check.port.is_some()));
         let mut endpoints: Vec<Arc<Endpoint>> = found
             .into_iter()
             .zip(alternates)
@@ -197,6 +202,10 @@ impl Builder<'_> {
                 let label: Arc<str> = endpoint.address.to_string().into();
                 let (endpoint_live, is_new) =
                     self.live.endpoint(local, &params.name, &endpoint.address, self.inputs.seed);
+                endpoint_live.follow(params);
+                if needs_check {
+                    endpoint_live.require_check();
+                }
                 if let Some(discovered_at) =
                     self.inputs.discovered_at.filter(|_| is_new && !params.slow_start.is_zero())
                 {
@@ -268,7 +277,7 @@ impl Builder<'_> {
     /// TLS to the endpoints of a service.
     fn tls(&mut self, params: &ClusterParams) -> UpstreamTls {
         match (&params.tls, self.inputs.mesh) {
-            (UpstreamTlsParams::Mesh, Some(mesh)) => self.live.peer(&params.name, mesh),
+            (UpstreamTlsParams::Mesh, Some(mesh)) => self.live.peer(params.member_service(), mesh),
             (UpstreamTlsParams::Workload(id), Some(mesh)) => self.live.workload(id, mesh),
             // Never fall back to plaintext.
             (UpstreamTlsParams::Workload(_), None) => UpstreamTls::Unusable,

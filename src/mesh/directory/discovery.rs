@@ -102,7 +102,11 @@ impl Discovery {
         if let Some(views) = &mut self.views {
             self.view = Arc::clone(&views.borrow_and_update());
         }
-        let demand = Demand { routes: &params.routes, versions: Some(&params.versions) };
+        let demand = Demand {
+            routes: &params.routes,
+            tcp_subsets: &params.tcp_subsets,
+            versions: Some(&params.versions),
+        };
         let DiscoveredEndpoints { mut instances, mismatches } =
             discover_endpoints(&params.clusters, &demand, &self.view);
         let before = std::mem::replace(&mut self.services, self.latest_services.borrow().clone());

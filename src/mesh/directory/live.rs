@@ -150,7 +150,7 @@ impl LiveTable {
             let UpstreamTls::Mesh(tls) = &cluster.tls else { continue };
             for endpoint in &cluster.endpoints {
                 if let EndpointAddress::Tcp(address) = endpoint.address {
-                    add(address, &cluster.params.name, Arc::clone(tls), None, self);
+                    add(address, cluster.params.member_service(), Arc::clone(tls), None, self);
                 }
             }
         }

@@ -33,6 +33,8 @@ pub struct DirectoryParams {
     pub ext_authz: Option<ExtAuthzParams>,
     /// Routes of the outbound listener, in the order of the file. Routes that are the same in memory are not rebuilt.
     pub routes: Vec<Arc<RouteParams>>,
+    /// The subsets that TCP listeners select, each with its service.
+    pub tcp_subsets: Vec<(Arc<str>, Tags)>,
     /// Services that routes may refer to. Services that are the same in memory are not rebuilt.
     pub clusters: Vec<Arc<ClusterParams>>,
     /// Settings of services that are called by their name; `None` without `mesh.route_by_name`.
@@ -154,6 +156,7 @@ impl LocalServiceParams {
         ClusterParams {
             name: Arc::clone(&self.name),
             source: EndpointSource::Static(vec![EndpointParams::new(self.address.clone())]),
+            instances_of: None,
             protocol: self.protocol,
             tls: UpstreamTlsParams::Disabled,
             send_proxy: None,
@@ -172,6 +175,7 @@ impl LocalServiceParams {
                 max_connection_age: None,
             },
             health_check: self.health_check.clone(),
+            only_healthy: false,
             // The client's sidecar runs outlier detection and can use another instance; this one cannot.
             circuit_breaker: None,
             outlier_detection: None,

@@ -33,7 +33,7 @@ pub fn preview_named_route(
             None => new.push(configured.unwrap_or_else(|| Called::new(name, by_name, &kubernetes).service)),
         }
     }
-    let demand = Demand { routes: &[], versions: Some(&params.versions) };
+    let demand = Demand { versions: Some(&params.versions), ..Demand::default() };
     let mut members = discover_endpoints(&new, &demand, view).instances;
     members.extend(discover_pods(&new, &kubernetes, view));
     let inputs = Inputs {

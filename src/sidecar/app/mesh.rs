@@ -152,10 +152,10 @@ impl FactSources {
         }
         let snapshot = self.cell.load();
         let endpoint = snapshot.inbound.cluster.endpoints.first();
-        let health = match (&local.health_check, endpoint) {
-            (Some(_), Some(endpoint)) if endpoint.live.is_healthy() => Health::Healthy,
-            (Some(_), Some(_)) => Health::Unhealthy,
-            (None, _) | (_, None) => Health::Unchecked,
+        let health = match endpoint.map(|endpoint| &endpoint.live) {
+            Some(live) if !live.is_healthy() || snapshot.inbound.refuses_streams() => Health::Unhealthy,
+            Some(live) if live.is_checked() => Health::Healthy,
+            Some(_) | None => Health::Unchecked,
         };
         // Without an address while clients are rejected, so that no requests are sent here.
         let inbound =

@@ -192,10 +192,20 @@ pub(super) const LOCAL_HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 /// The kind has no default and must be set.
 pub(super) const HEALTH_CHECK: HealthCheckParams = HealthCheckParams {
     kind: HealthCheckKind::Tcp,
+    port: None,
     interval: HEALTH_INTERVAL,
     timeout: Duration::from_secs(1),
     healthy_threshold: 2,
     unhealthy_threshold: 3,
+};
+/// With `only_healthy`, callers follow a change of roles within 3 s, and one lost check closes no connection.
+pub(super) const STRICT_HEALTH_CHECK: HealthCheckParams = HealthCheckParams {
+    kind: HealthCheckKind::Tcp,
+    port: None,
+    interval: Duration::from_secs(1),
+    timeout: Duration::from_millis(900),
+    healthy_threshold: 1,
+    unhealthy_threshold: 2,
 };
 
 pub(super) const LOG_LEVEL: &str = "info";

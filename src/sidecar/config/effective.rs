@@ -76,6 +76,7 @@ pub(super) fn document(bundle: &Config) -> Value {
         clusters,
         by_name,
         passthrough: _,
+        tcp_subsets: _,
         // Canaries are not a key of the file.
         canaries: _,
         versions: _,

@@ -192,17 +192,15 @@ pub(super) fn bundle(
     }
     listeners::check_clashes(&bound, report);
     routes.check_references(&services.names, report);
-    listeners::check_forwards(&forwards, &services, report);
+    listeners::check_forwards(&forwards, routes.service_refs(), &services, report);
     if let Some((params, span)) = &ext_authz {
         ext_authz::check(params, *span, &services, report);
     }
     routes.check_protocols(&services.valid, report);
     routes.check_subsets(&services.valid, report);
+    listeners::check_subsets(&fields, &services, report);
     lint::shadowed_routes(&routes, report);
-    if let Some((local, span)) = &local {
-        check_needs_http(local, &fields, report);
-        check_loop(&local.address, *span, &bound, report);
-    }
+    check_application(local.as_ref(), &fields, &bound, report);
     services.valid.iter().for_each(|service| check_endpoints(service, &bound, report));
     let by_name = mesh::by_name(&fields, &inherited, &services, &routes, report);
     dns::check(&fields, &listeners, mesh.as_ref(), by_name.is_some(), report);
@@ -218,6 +216,7 @@ pub(super) fn bundle(
             jwt,
             ext_authz: ext_authz.map(|(params, _)| params),
             routes: into_arcs(routes.params),
+            tcp_subsets: listeners::tcp_subsets(&listeners),
             clusters: into_arcs(services.valid.into_iter().map(|service| service.params)),
             by_name,
             passthrough: listeners::passthrough(&listeners),
@@ -242,6 +241,17 @@ fn into_arcs<T>(items: impl IntoIterator<Item = T>) -> Vec<Arc<T>> {
     let mut all = Vec::new();
     all.extend(items.into_iter().map(Arc::new));
     all
+}
+
+fn check_application(
+    local: Option<&(LocalServiceParams, Span)>,
+    root: &Fields<'_>,
+    bound: &[BindAddress],
+    report: &mut Report,
+) {
+    let Some((local, span)) = local else { return };
+    check_needs_http(local, root, report);
+    check_loop(&local.address, *span, bound, report);
 }
 
 fn check_endpoints(service: &services::Service, bound: &[BindAddress], report: &mut Report) {

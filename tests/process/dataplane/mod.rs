@@ -51,6 +51,7 @@ mod spellings;
 pub(crate) mod tcp;
 pub(crate) mod tcp_connect;
 mod tcp_detect;
+mod tcp_failover;
 mod tcp_proxy_protocol;
 mod tcp_reload;
 mod tcp_smuggling;

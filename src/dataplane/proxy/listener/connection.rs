@@ -16,7 +16,7 @@ use std::{
 use tokio::{io::AsyncWriteExt, net::TcpStream};
 
 use super::{
-    http2_server,
+    confirmed, http2_server,
     intercept::{self, InterceptAction},
     proxy_header,
     tcp::{InboundArrival, is_opaque, serve_inbound},
@@ -42,7 +42,7 @@ use crate::{
     upstream::gauge::GaugeGuard,
 };
 use outrigger_identity::{Alpn, TlsRefusal};
-use outrigger_net::Stream;
+use outrigger_net::{Stream, tls::negotiated};
 use outrigger_rt::boxed;
 use outrigger_snapshot::listeners::ListenersParams;
 use outrigger_telemetry::metrics::{ConnectionProtocol, ListenerOutcome};
@@ -50,6 +50,8 @@ use outrigger_types::{Direction, Flag};
 
 /// Pipelined requests after which the other connections of the worker get their turn.
 const REQUESTS_PER_TURN: u64 = 8;
+/// Why a byte stream from a sidecar of an older release is rejected.
+const NO_BYTES: &str = "a byte stream from this caller needs `service.protocol: tcp`";
 
 /// Serves one connection until it closes. It was accepted in `round` of [`outrigger_snapshot::Clients`].
 pub(crate) async fn serve(
@@ -112,11 +114,14 @@ pub(crate) async fn serve(
     }
     let mut is_silent = false;
     match (client.alpn, &client.stream) {
+        (Some(Alpn::Stream | Alpn::Check), _) => {
+            return Box::pin(confirmed::serve(&worker, client, origin, called)).await;
+        }
         (Some(Alpn::Bytes), _) if is_opaque || detects_protocol => is_opaque = true,
         (Some(Alpn::Bytes), _) => {
             // An HTTP application must not be reachable without the checks for HTTP requests.
             if let Some(security) = &worker.mesh_tls {
-                security.refuse(TlsRefusal::Alpn, Duration::ZERO, peer, &"the application uses HTTP");
+                security.refuse(TlsRefusal::Alpn, Duration::ZERO, peer, &NO_BYTES);
             }
             return;
         }
@@ -291,12 +296,6 @@ fn inside_tunnel(outer: &Downstream, round: u32) -> Rc<Downstream> {
         intercepted: None,
         resolved: ResolvedHosts::default(),
     })
-}
-
-/// Returns the protocol that was negotiated with ALPN, in the mesh or at the edge.
-fn negotiated(stream: &Stream) -> Option<Alpn> {
-    let Stream::Tls(tls) = stream else { return None };
-    Alpn::negotiated(tls.get_ref().1.alpn_protocol())
 }
 
 /// Runs `serving`, which serves the connection with this `state`. Pipelined requests that the sidecar answers itself would

@@ -1,6 +1,7 @@
 //! Client connections, from accept to close: listeners, TLS, protocol detection, limits, graceful shutdown.
 
 mod balance;
+mod confirmed;
 pub(super) mod connection;
 pub(super) mod data_plane;
 pub(super) mod http2_server;

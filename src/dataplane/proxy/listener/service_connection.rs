@@ -24,7 +24,7 @@ use crate::{
 use outrigger_net::{self as net, Stream};
 use outrigger_rt::clock;
 use outrigger_snapshot::{
-    Cluster, EndpointSource, MESH_DOMAIN, MeshSnapshot, UpstreamTls, listeners::ListenersParams,
+    Cluster, EndpointSource, MESH_DOMAIN, MeshSnapshot, SelectionId, UpstreamTls, listeners::ListenersParams,
 };
 use outrigger_telemetry::metrics::TcpMetrics;
 use outrigger_types::{Direction, Mono};
@@ -168,6 +168,7 @@ impl ServiceConnection {
             },
             caller: None,
             server_name: "",
+            selection: SelectionId::ALL,
             started,
             early_data: b"",
             idle_timeout: limits.tcp_idle_timeout,

@@ -21,7 +21,7 @@ use outrigger_net::Stream;
 use outrigger_policy::route::HostPattern;
 use outrigger_rt::clock;
 use outrigger_snapshot::{
-    Cluster, MeshSnapshot, Protocol,
+    Cluster, MeshSnapshot, Protocol, SelectionId,
     listeners::{ServerNameRoute, TcpListenerParams},
 };
 use outrigger_telemetry::metrics::{Registry, TcpMetrics, TcpResult};
@@ -80,7 +80,7 @@ impl TcpListener {
         };
         let sni = sni.await;
         let server_name = sni.as_ref().ok().and_then(Option::as_deref);
-        let arrival = Arrival {
+        let mut arrival = Arrival {
             abort: None,
             is_silent: false,
             forwarded: None,
@@ -89,6 +89,7 @@ impl TcpListener {
             origin,
             caller: None,
             server_name: server_name.unwrap_or_default(),
+            selection: SelectionId::ALL,
             started,
             early_data: &early_data,
             idle_timeout: self.params.idle_timeout,
@@ -97,11 +98,18 @@ impl TcpListener {
         if let Err(result) = sni {
             return session::refuse(&worker, arrival, &self.unrouted, result);
         }
-        let (service, metrics) = match server_name.and_then(|name| self.names.find(name)) {
-            Some(route) => (Some(&self.params.routes[route].service), &self.routed[route]),
-            None => (self.params.service.as_ref(), &self.unrouted),
+        let (service, subset, metrics) = match server_name.and_then(|name| self.names.find(name)) {
+            Some(route) => {
+                let ServerNameRoute { service, subset, .. } = &self.params.routes[route];
+                (Some(service), subset, &self.routed[route])
+            }
+            None => (self.params.service.as_ref(), &self.params.subset, &self.unrouted),
         };
         let cluster = service.and_then(|service| find_service(&worker.snapshot.load(), service));
+        // Without the subset, which a reload may just have removed, the connection would go to any endpoint.
+        let cluster =
+            cluster.filter(|cluster| cluster.selections.iter().any(|selection| selection.tags == *subset));
+        arrival.selection = cluster.as_ref().map_or(SelectionId::ALL, |cluster| cluster.subset(subset));
         session::serve(&worker, arrival, Stream::Tcp(stream), cluster, metrics).await;
     }
 }
@@ -127,9 +135,12 @@ async fn read_hello(stream: &mut TcpStream, early_data: &mut Vec<u8>) -> Result<
     }
 }
 
-/// Returns the service of this name if it is a TCP service: a reload changes services slightly before listeners.
+/// Returns the service of this name unless it uses HTTP: a reload changes services slightly before listeners.
 fn find_service(snapshot: &MeshSnapshot, name: &str) -> Option<Arc<Cluster>> {
-    snapshot.cluster(name).filter(|cluster| cluster.params.protocol == Protocol::Tcp).cloned()
+    snapshot
+        .cluster(name)
+        .filter(|cluster| matches!(cluster.params.protocol, Protocol::Tcp | Protocol::Auto))
+        .cloned()
 }
 
 /// Origin of a connection to the application.
@@ -187,6 +198,7 @@ pub(crate) async fn serve_inbound(
         origin,
         caller: caller.as_deref(),
         server_name: "",
+        selection: SelectionId::ALL,
         started: clock::now(),
         early_data: b"",
         idle_timeout: worker.limits.peek().tcp_idle_timeout,
@@ -263,7 +275,11 @@ mod tests {
     fn the_exact_name_wins_then_the_longest_suffix_then_the_first_route() {
         let exact = |name: &str| HostPattern::Exact(name.to_owned());
         let suffix = |name: &str| HostPattern::Suffix(name.to_owned());
-        let route = |names: Vec<HostPattern>| ServerNameRoute { names, service: "s".into() };
+        let route = |names: Vec<HostPattern>| ServerNameRoute {
+            names,
+            service: "s".into(),
+            subset: outrigger_types::Tags::default(),
+        };
         let names = ServerNames::new(&[
             route(vec![suffix(".example")]),
             route(vec![suffix(".db.example"), exact("db.example")]),

@@ -1,4 +1,5 @@
-//! Lets the pool end a connection to an endpoint whose machine has vanished. The kernel would take a minute or more.
+//! Lets the pool end a connection to an endpoint whose machine has vanished, which the kernel would notice only after a
+//! minute or more, or to an endpoint that must not be used any more.
 
 use std::{
     borrow::BorrowMut,
@@ -38,6 +39,11 @@ impl Lifeline {
         self.writer.wake();
     }
 
+    /// Whether it was cut.
+    pub(crate) fn is_cut(&self) -> bool {
+        self.is_cut.get()
+    }
+
     fn check<T>(
         &self,
         task: &WakerSlot,
@@ -46,7 +52,7 @@ impl Lifeline {
     ) -> Poll<io::Result<T>> {
         if polled.is_pending() {
             if self.is_cut.get() {
-                let reason = "the machine of the endpoint does not respond";
+                let reason = "the endpoint was given up";
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionReset, reason)));
             }
             task.register(cx);

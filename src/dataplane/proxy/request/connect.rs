@@ -60,7 +60,7 @@ pub(crate) async fn serve(
             }
         }
     }
-    let (route, Destination { cluster, metrics, .. }) = match found {
+    let (route, Destination { cluster, selection, metrics, .. }) = match found {
         Ok(found) => found,
         Err(_) if carries_requests(&downstream, head, snapshot) => {
             return accept_here(snapshot, record, None);
@@ -80,10 +80,11 @@ pub(crate) async fn serve(
     };
     // The endpoint does not know the listener's address: the client means the service.
     let client = Addresses { source: downstream.peer, destination: downstream.peer };
-    let (stream, admission) = match tcp::connect(&downstream.worker, cluster, client, on_attempt).await {
-        Ok(connected) => connected,
-        Err(failed) => return reply::error_response(&with_close(failure_reason(failed)), record),
-    };
+    let (stream, admission) =
+        match tcp::connect(&downstream.worker, cluster, *selection, client, on_attempt).await {
+            Ok(connected) => connected,
+            Err(failed) => return reply::error_response(&with_close(failure_reason(failed)), record),
+        };
     if head.version != Version::HTTP_2
         && let Err(reason) = grant(&record)
     {
@@ -211,7 +212,9 @@ fn find_destination<'s>(
 
 fn failure_reason(ConnectFailure { result, reason }: ConnectFailure) -> Reason {
     match result {
-        TcpResult::UpstreamConnect => Reason { cause: reason, ..Reason::from(&ProxyError::shared_dial()) },
+        TcpResult::UpstreamConnect | TcpResult::Denied => {
+            Reason { cause: reason, ..Reason::from(&ProxyError::shared_dial()) }
+        }
         TcpResult::UpstreamOverflow => Reason::from(&ProxyError::overflow()),
         _ => Reason::from(&ProxyError::no_endpoint()),
     }

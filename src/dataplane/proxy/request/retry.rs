@@ -29,6 +29,7 @@ use crate::{
     },
     upstream::{
         attempt::{self, UpstreamRequest, UpstreamResponse},
+        health,
         pool::ConnectionOptions,
     },
 };
@@ -98,10 +99,6 @@ impl AttemptHistory {
 
 /// Latency that counts as long while there are too few measurements of a service.
 const DEFAULT_SLOW_LATENCY: Duration = Duration::from_secs(1);
-/// While there are untried endpoints, the connect timeout is divided by this,
-const CONNECT_TIMEOUT_DIVISOR: u32 = 5;
-/// but it is at least long enough for the kernel to send a lost SYN again.
-const MIN_CONNECT_TIMEOUT: Duration = Duration::from_millis(1050);
 
 impl RetryLoop<'_> {
     /// Like [`Self::run`], but returns `None` if the request is denied while it waits for a response, because the
@@ -137,6 +134,11 @@ impl RetryLoop<'_> {
                 return Err(ProxyError::timeout(expired));
             }
             let Some(((index, admission), choice)) = self.choose(&history, in_progress.outgoing, now) else {
+                if self.cluster.awaits_checks()
+                    && boxed(|| health::until_checked(self.cluster, self.selection)).await
+                {
+                    continue;
+                }
                 return Err(last_error.unwrap_or_else(|| self.no_endpoint_error(now)));
             };
             let endpoint = &self.cluster.endpoints[index];
@@ -224,11 +226,8 @@ impl RetryLoop<'_> {
             ConnectionOptions::SAFE_IDLE
         };
         let limit = defaults.connect_timeout;
-        let connect_timeout = if self.has_untried(history, 1) {
-            (limit / CONNECT_TIMEOUT_DIVISOR).max(MIN_CONNECT_TIMEOUT).min(limit)
-        } else {
-            limit
-        };
+        let connect_timeout =
+            if self.has_untried(history, 1) { ConnectionOptions::shortened(limit) } else { limit };
         ConnectionOptions { max_idle, connect_timeout, ..defaults }
     }
 

@@ -1,6 +1,7 @@
 //! Forwards redirected connections to another machine of the mesh with mutual TLS between the sidecars, for any
 //! protocol and port. The connection starts with its original destination, followed by a response (ADR 0041).
-//! proxy/listener/intercept.rs selects these connections.
+//! proxy/listener/intercept.rs selects these connections. A connection to a TCP service names no destination, and gets the
+//! same response (ADR 0067).
 
 pub mod wire;
 
@@ -8,7 +9,7 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use outrigger_identity::TlsRefusal;
+use outrigger_identity::{Alpn, PeerTls, TlsRefusal};
 use outrigger_net::{
     self as net, DialError, Stream,
     proxy_protocol::Addresses,
@@ -36,6 +37,8 @@ pub(crate) const NEW_MEMBER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The reason of a connection that failed because the other sidecar lets this caller send only HTTP requests.
 pub(crate) const HTTP_ONLY: &str = "http_only";
+/// The reason of a connection that the rules of the other sidecar deny.
+pub(crate) const DENIED: &str = "denied";
 
 /// Result of forwarding through a sidecar.
 pub(crate) enum ForwardOutcome {
@@ -120,6 +123,44 @@ pub(crate) async fn connect(
         last_error.map_or(Ok(ForwardOutcome::Bypass), Err)
     };
     tokio::time::timeout(limit, attempts).await.map_err(|_| DialError::TimedOut(limit))?
+}
+
+/// Waits until the sidecar at the other end of `stream` has connected to its application. Returns at once if that sidecar is
+/// too old to tell. Takes at most `limit`.
+///
+/// # Errors
+/// See [`ForwardError`].
+pub(crate) async fn confirmation(stream: &mut Stream, limit: Duration) -> Result<(), ForwardError> {
+    if !matches!(tls::negotiated(stream), Some(Alpn::Stream | Alpn::Check)) {
+        return Ok(());
+    }
+    let response =
+        tokio::time::timeout(limit, read_response(stream)).await.map_err(|_| DialError::TimedOut(limit))?;
+    match response.map_err(DialError::Refused)?.result {
+        ForwardResult::Accepted => Ok(()),
+        refusal => Err(ForwardError::Refused(refusal)),
+    }
+}
+
+/// Like [`connect`], for a connection of this sidecar itself. `stream` leads to a sidecar that has to prove `peer`. Has no
+/// limit for the response.
+///
+/// # Errors
+/// See [`ForwardError`].
+pub(crate) async fn connect_over(
+    stream: Stream,
+    peer: &PeerTls,
+    request: ForwardRequest,
+    limit: Duration,
+) -> Result<ForwardOutcome, ForwardError> {
+    let Some(mut stream) = tls::connect_onward(stream, peer, limit).await? else {
+        return Ok(ForwardOutcome::Bypass);
+    };
+    match exchange(&mut stream, request).await.map_err(DialError::Refused)?.result {
+        ForwardResult::Accepted => Ok(ForwardOutcome::Connected(stream)),
+        ForwardResult::Bypass => Ok(ForwardOutcome::Bypass),
+        refusal => Err(ForwardError::Refused(refusal)),
+    }
 }
 
 /// Waits until a member of another service has proved that it has the address of `sidecar` now. The client has called
@@ -239,6 +280,10 @@ async fn send_request(
 async fn exchange(stream: &mut Stream, request: ForwardRequest) -> io::Result<ForwardResponse> {
     stream.write_all(&request.encode()).await?;
     stream.flush().await?;
+    read_response(stream).await
+}
+
+async fn read_response(stream: &mut Stream) -> io::Result<ForwardResponse> {
     let mut buffer = [0; wire::RESPONSE_LEN];
     stream.read_exact(&mut buffer).await?;
     Ok(ForwardResponse::decode(buffer))

@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use outrigger_policy::route::HostPattern;
+use outrigger_types::Tags;
 
 /// Parameters of one listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,10 +18,20 @@ pub struct TcpListenerParams {
     pub routes: Vec<ServerNameRoute>,
     /// Service of all other connections; `None` closes them.
     pub service: Option<Arc<str>>,
+    /// Tags that the endpoints of `service` must have.
+    pub subset: Tags,
     /// Idle timeout.
     pub idle_timeout: Duration,
     /// Maximum connections; further ones are closed immediately.
     pub max_connections: u32,
+}
+
+impl TcpListenerParams {
+    /// The services that it forwards to, each with the tags that select among its endpoints.
+    pub fn targets(&self) -> impl Iterator<Item = (&Arc<str>, &Tags)> {
+        let routed = self.routes.iter().map(|route| (&route.service, &route.subset));
+        routed.chain(self.service.iter().map(|service| (service, &self.subset)))
+    }
 }
 
 /// Maps server names to a service.
@@ -30,4 +41,6 @@ pub struct ServerNameRoute {
     pub names: Vec<HostPattern>,
     /// Name of the service.
     pub service: Arc<str>,
+    /// Tags that its endpoints must have.
+    pub subset: Tags,
 }

@@ -11,6 +11,8 @@ use outrigger_types::Tags;
 pub struct Demand<'a> {
     /// The routes, with their subsets.
     pub routes: &'a [Arc<RouteParams>],
+    /// The subsets of TCP listeners, each with its service.
+    pub tcp_subsets: &'a [(Arc<str>, Tags)],
     /// The canaries by tags, by service.
     pub versions: Option<&'a BTreeMap<Arc<str>, VersionSplit>>,
 }
@@ -18,6 +20,10 @@ pub struct Demand<'a> {
 impl Demand<'_> {
     /// Whether the instances with the tags `others` can take all requests of the one with the tags `leaving`.
     pub(super) fn is_met(&self, service: &ClusterParams, leaving: &Tags, others: &[&Tags]) -> bool {
+        // Only the checks of this sidecar will tell whether another instance can take over.
+        if service.only_healthy && service.health_check.is_some() {
+            return false;
+        }
         let split = self.versions.and_then(|versions| versions.get(&service.name));
         // Neither a version on trial nor one that was rolled back may get the requests of another.
         let is_trusted = |tags: &Tags| {
@@ -26,9 +32,11 @@ impl Demand<'_> {
             })
         };
         let targets = self.routes.iter().flat_map(|route| route.targets());
+        let of_listeners = self.tcp_subsets.iter().filter(|(name, _)| *name == service.name);
         let mut subsets = targets
             .filter(|target| target.service == service.name && target.weight > 0)
             .map(|target| &target.subset)
+            .chain(of_listeners.map(|(_, subset)| subset))
             .filter(|subset| service.subset_fallback == SubsetFallback::None && leaving.contains_all(subset));
         others.iter().any(|other| is_trusted(other) || !is_trusted(leaving))
             && subsets.all(|subset| others.iter().any(|other| other.contains_all(subset)))

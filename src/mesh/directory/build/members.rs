@@ -46,7 +46,7 @@ pub fn discover_endpoints<C: Borrow<ClusterParams>>(
         .iter()
         .map(Borrow::borrow)
         .filter(|cluster: &&ClusterParams| cluster.source == EndpointSource::Mesh)
-        .map(|cluster| (&*cluster.name, Vec::new()))
+        .map(|cluster| (&**cluster.member_service(), Vec::new()))
         .collect();
     for candidate in view.members.iter().chain(&view.restarting).filter_map(|member| Candidate::new(member)) {
         if let Some(of_service) = candidates.get_mut(&*candidate.facts.service) {
@@ -56,7 +56,9 @@ pub fn discover_endpoints<C: Borrow<ClusterParams>>(
     let hashes_by_node = all_support(view, Feature::HashByNode);
     let mut discovered = DiscoveredEndpoints::default();
     for cluster in clusters.iter().map(Borrow::borrow) {
-        let Some(mut found) = candidates.remove(&*cluster.name) else { continue };
+        let of_service =
+            candidates.get(&**cluster.member_service()).filter(|_| cluster.source == EndpointSource::Mesh);
+        let Some(mut found) = of_service.cloned() else { continue };
         let wants_secured = matches!(cluster.tls, UpstreamTlsParams::Mesh | UpstreamTlsParams::Workload(_));
         found.retain(|candidate| {
             let tls_matches = candidate.facts.secured == wants_secured;
@@ -87,11 +89,25 @@ pub fn discover_endpoints<C: Borrow<ClusterParams>>(
         };
         let instances = Instances {
             endpoints: found.iter().map(endpoint).collect(),
-            reported_health: found.iter().map(Candidate::health).collect(),
+            reported_health: reported_health(cluster, &found),
         };
         discovered.instances.insert(Arc::clone(&cluster.name), instances);
     }
     discovered
+}
+
+/// What the mesh reports about the instances of `service`. If only healthy ones may be used, and this sidecar has no check
+/// of its own, a report must be recent: an instance that is dead, or has no result while others have, counts as unhealthy.
+fn reported_health(service: &ClusterParams, instances: &[Candidate<'_>]) -> Vec<ReportedHealth> {
+    let is_unchecked = |one: &Candidate<'_>| one.facts.health == Health::Unchecked;
+    let needs_report =
+        service.only_healthy && service.health_check.is_none() && !instances.iter().all(is_unchecked);
+    let report = |one: &Candidate<'_>| {
+        let mut health = one.health();
+        health.is_unhealthy |= needs_report && (health.is_dead || is_unchecked(one));
+        health
+    };
+    instances.iter().map(report).collect()
 }
 
 /// Whether all running members announce `feature`. A member that has not described itself yet does not count, or each
@@ -193,6 +209,7 @@ pub(crate) fn failed_instances(
 }
 
 /// A member that takes requests.
+#[derive(Clone)]
 struct Candidate<'a> {
     member: &'a Member,
     facts: &'a Facts,

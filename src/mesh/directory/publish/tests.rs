@@ -44,6 +44,7 @@ fn params(clusters: Vec<ClusterParams>) -> DirectoryParams {
         jwt: None,
         ext_authz: None,
         routes: Vec::new(),
+        tcp_subsets: Vec::new(),
         clusters: clusters.into_iter().map(Arc::new).collect(),
         by_name: None,
         passthrough: None,

@@ -7,8 +7,8 @@ use crate::{
 };
 
 /// Keys of a service that shared policies cannot set: its address, its protocol and the identity for connections.
-const FILE_ONLY_KEYS: [&str; 6] =
-    ["endpoints", "dns", "dns_refresh", "protocol", "tls", "send_proxy_protocol"];
+const FILE_ONLY_KEYS: [&str; 7] =
+    ["endpoints", "dns", "dns_refresh", "instances_of", "protocol", "tls", "send_proxy_protocol"];
 
 /// Returns whether shared policies can set this key of a service.
 pub fn is_policy(key: &str) -> bool {

@@ -180,8 +180,11 @@ impl Base {
             let old = &directory.clusters[old];
             let is_member = matches!(old.tls, UpstreamTlsParams::Mesh | UpstreamTlsParams::Disabled);
             if old.source == EndpointSource::Mesh && is_member {
-                directory.clusters[at] =
-                    Arc::new(ClusterParams { name: Arc::clone(new), ..ClusterParams::clone(old) });
+                directory.clusters[at] = Arc::new(ClusterParams {
+                    name: Arc::clone(new),
+                    instances_of: None,
+                    ..ClusterParams::clone(old)
+                });
             }
         }
     }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{http_edits, load_balancer::only_true};
 use crate::{
-    codec::{Codec, Count, Plain, WAIT, at_least},
+    codec::{Codec, Count, PORT, Plain, WAIT, at_least},
     codes, defaults,
     fields::{AllowMissing, Fields, each, named_entries},
     form,
@@ -36,11 +36,30 @@ fn read(node: &Node, interval: Duration, report: &mut Report) -> Option<HealthCh
     Some(HealthCheckParams { kind: kind(&fields, report)?, ..params })
 }
 
+/// Gives the keys that `node` does not have the defaults of a service with `only_healthy`.
+pub(super) fn use_strict_defaults(check: &mut HealthCheckParams, node: &Node) {
+    let (strict, lacks) = (defaults::STRICT_HEALTH_CHECK, |key| node.get(key).is_none());
+    if lacks("interval") {
+        if lacks("timeout") {
+            check.timeout = strict.timeout;
+        }
+        // The interval stays longer than the timeout.
+        check.interval = strict.interval.max(check.timeout + strict.interval.saturating_sub(strict.timeout));
+    }
+    if lacks("healthy_threshold") {
+        check.healthy_threshold = strict.healthy_threshold;
+    }
+    if lacks("unhealthy_threshold") {
+        check.unhealthy_threshold = strict.unhealthy_threshold;
+    }
+}
+
 keys! {
     static HEALTH_CHECK: HealthCheckParams = "health_check", "path: /healthz, interval: 10s" {
         "path"; aliases ["uri", "http"],
         "tcp",
         "grpc",
+        "port" => port: PORT,
         "host",
         "headers",
         "expected_statuses"; aliases ["status", "codes"],

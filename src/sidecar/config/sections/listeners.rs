@@ -7,9 +7,10 @@ use serde_json::Value;
 
 use super::{
     admin::OPTIONAL_ADDRESS,
+    load_balancer::SUBSET,
     mtls::VERSIONS,
     route_match::HOST_PATTERN,
-    services::{ServiceRef, Services},
+    services::{ServiceRef, Services, check_subset},
     traffic::CONNECTION_RATE,
 };
 use crate::{
@@ -36,6 +37,7 @@ use outrigger_snapshot::{
         message::{EscapedSlashes, HeaderCase, Http1Codec, Normalisation, Underscores},
     },
 };
+use outrigger_types::Tags;
 
 /// The read buffer of hyper needs at least 8 KiB.
 const MIN_HEAD_BYTES: u32 = 8 * 1024;
@@ -321,6 +323,7 @@ keys! {
         "address" => address: ADDRESS; needs "127.0.0.1:15432"; aliases ["bind", "listen", "port"],
         "proxy_protocol" => requires_proxy_header: PROXY_PROTOCOL,
         "service" => service: text(form::service_name); aliases ["cluster", "upstream"],
+        "subset" => subset: SUBSET,
         "routes" => routes: OptionalList("routes", SERVER_NAME),
         "idle_timeout" => idle_timeout: WAIT; aliases ["timeout"],
         "max_connections" => max_connections: Count(1..=1_000_000); aliases ["maxconn"],
@@ -341,6 +344,7 @@ fn tcp_listener(
         requires_proxy_header: false,
         routes: Vec::new(),
         service: None,
+        subset: Tags::default(),
         idle_timeout: common.tcp_idle_timeout,
         max_connections: common.max_connections,
     };
@@ -363,6 +367,9 @@ fn tcp_listener(
     if !matches!(node.get("routes"), Some(Node { content: Content::List(_), .. })) {
         fields.require("service", "service: postgres", report)?;
     }
+    if fields.get("service").is_none() {
+        fields.reject_key("subset", "without `service`", "set it in the items of `routes`", report);
+    }
     is_complete.map(|()| (listener, fields.span_of("name")))
 }
 
@@ -372,23 +379,60 @@ keys! {
         "sni" => names: List("names", HOST_PATTERN); needs "[db.example]";
             aliases ["server_names", "hosts", "names"],
         "service" => service: text(form::service_name); needs "postgres"; aliases ["cluster"],
+        "subset" => subset: SUBSET,
     }
 }
 
 const SERVER_NAME: Plain<ServerNameRoute> = Plain {
     read: |node, report| {
-        let empty = ServerNameRoute { names: Vec::new(), service: "".into() };
+        let empty = ServerNameRoute { names: Vec::new(), service: "".into(), subset: Tags::default() };
         SERVER_NAME_ROUTE.read(node, &empty, report)
     },
     show: |route| SERVER_NAME_ROUTE.show(route),
 };
 
-/// Reports references to services that are unknown or do not use `protocol: tcp`.
-pub(crate) fn check_forwards(forwards: &[ServiceRef], services: &Services, report: &mut Report) {
+/// Returns the subsets that the TCP listeners select, each with its service.
+pub(crate) fn tcp_subsets(listeners: &ListenersParams) -> Vec<(Arc<str>, Tags)> {
+    let selected =
+        listeners.tcp.iter().flat_map(TcpListenerParams::targets).filter(|(_, tags)| !tags.is_empty());
+    selected.map(|(service, tags)| (Arc::clone(service), tags.clone())).collect()
+}
+
+/// Warns about subsets of TCP listeners without endpoints.
+pub(crate) fn check_subsets(root: &Fields<'_>, services: &Services, report: &mut Report) {
+    let listeners = root.get("listeners").and_then(|section| section.get("tcp")).map_or(&[][..], Node::items);
+    let routes = listeners.iter().filter_map(|listener| listener.get("routes")).flat_map(Node::items);
+    for (service, subset) in
+        listeners.iter().chain(routes).filter_map(|one| one.get("service").zip(one.get("subset")))
+    {
+        // Errors have already been reported.
+        let quiet = &mut Report::default();
+        if let (Some(name), Some(tags)) = (form::service_name(service, quiet), (SUBSET.read)(subset, quiet)) {
+            check_subset(&services.valid, &name, &tags, service.span, report);
+        }
+    }
+}
+
+/// Reports references to services that are unknown, or known to use HTTP: by their `protocol`, or by one of the
+/// references in `routed`.
+pub(crate) fn check_forwards(
+    forwards: &[ServiceRef],
+    routed: impl Iterator<Item = ServiceRef>,
+    services: &Services,
+    report: &mut Report,
+) {
+    if forwards.is_empty() {
+        return;
+    }
+    let requested: FxHashSet<_> = routed.filter(|one| !one.is_tcp).map(|one| one.service).collect();
     for ServiceRef { service, span, .. } in forwards {
         let message = "the listener forwards to an unknown service";
-        let protocol = services.protocol_of(service, *span, message, report);
-        if protocol.is_some_and(|protocol| protocol != Protocol::Tcp) {
+        let is_http = match services.protocol_of(service, *span, message, report) {
+            Some(Protocol::Http1 | Protocol::Http2) => true,
+            Some(Protocol::Auto) => requested.contains(service),
+            Some(Protocol::Tcp) | None => false,
+        };
+        if is_http {
             error(codes::NOT_TCP, *span, format!("`{service}` is not a TCP service"))
                 .label("this listener forwards a byte stream")
                 .help(format!("set `protocol: tcp` in `services.{service}`"))

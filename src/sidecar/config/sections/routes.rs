@@ -41,7 +41,7 @@ use outrigger_policy::{
     },
     traffic::{MirrorParams, TrafficParams},
 };
-use outrigger_snapshot::{EndpointSource, Protocol};
+use outrigger_snapshot::Protocol;
 use outrigger_types::Tags;
 
 const MAX_WEIGHT: u32 = 1000;
@@ -498,22 +498,7 @@ impl Routes {
         for Reference { service, subset, span, .. } in
             self.references.iter().filter(|one| !one.subset.is_empty())
         {
-            let Some(found) = services.iter().find(|found| found.params.name == *service) else { continue };
-            let (has_match, help) = match &found.params.source {
-                EndpointSource::Static(endpoints) => (
-                    endpoints.iter().any(|endpoint| endpoint.tags.contains_all(subset)),
-                    "add tags to the endpoints: `{ address: 10.0.0.1:80, tags: { version: v2 } }`",
-                ),
-                EndpointSource::Dns { .. } => (false, "endpoints discovered with DNS have no tags"),
-                // The tags of members are only known at run time.
-                EndpointSource::Mesh => continue,
-            };
-            if !has_match {
-                warning(codes::EMPTY_SUBSET, *span, format!("no endpoint of `{service}` matches the subset"))
-                    .label("no endpoint has these tags")
-                    .help(help)
-                    .add_to(report);
-            }
+            services::check_subset(services, service, subset, *span, report);
         }
     }
 }

@@ -9,7 +9,7 @@ use std::{
 use serde_json::Value;
 
 use super::{
-    health_check::{CHECKS, LOCAL_CHECKS},
+    health_check::{CHECKS, LOCAL_CHECKS, use_strict_defaults},
     load_balancer::{AFFINITY, BALANCER, FALLBACKS, TAGS, ZONE_ROUTING},
     process::POOL_IDLE_TIMEOUT,
     resilience::{BREAKER, OUTLIERS},
@@ -24,7 +24,7 @@ use crate::{
     fields::{AllowMissing, Fields, list, named_entries},
     form,
     keys::{all, keys},
-    report::{Report, error},
+    report::{Report, error, warning},
     show::put,
     span::Span,
     suggest::closest,
@@ -164,6 +164,32 @@ impl Services {
     }
 }
 
+/// Warns if no endpoint of `service` can have the tags of `subset`. `span` is the reference to the service.
+pub(super) fn check_subset(
+    services: &[Service],
+    service: &str,
+    subset: &Tags,
+    span: Span,
+    report: &mut Report,
+) {
+    let Some(found) = services.iter().find(|found| *found.params.name == *service) else { return };
+    let (has_match, help) = match &found.params.source {
+        EndpointSource::Static(endpoints) => (
+            endpoints.iter().any(|endpoint| endpoint.tags.contains_all(subset)),
+            "add tags to the endpoints: `{ address: 10.0.0.1:80, tags: { version: v2 } }`",
+        ),
+        EndpointSource::Dns { .. } => (false, "endpoints discovered with DNS have no tags"),
+        // The tags of members are only known at run time.
+        EndpointSource::Mesh => return,
+    };
+    if !has_match {
+        warning(codes::EMPTY_SUBSET, span, format!("no endpoint of `{service}` matches the subset"))
+            .label("no endpoint has these tags")
+            .help(help)
+            .add_to(report);
+    }
+}
+
 /// Reads the service `name` from `fields`.
 fn read_service(
     name: &str,
@@ -177,6 +203,11 @@ fn read_service(
     let mut params =
         ClusterParams { name: name.into(), protocol: default_protocol, ..default_service(inherited) };
     CLUSTER.fill(&mut params, fields, report);
+    if let (true, Some(check), Some(node)) =
+        (params.only_healthy, &mut params.health_check, fields.get("health_check"))
+    {
+        use_strict_defaults(check, node);
+    }
     let (source, endpoints) = source?;
     if let (EndpointSource::Mesh, UpstreamTlsParams::External(_)) = (&source, &params.tls) {
         let message = "members of the mesh only support the mutual TLS of the mesh";
@@ -195,6 +226,7 @@ pub(crate) fn default_service(inherited: &Inherited) -> ClusterParams {
     ClusterParams {
         name: "".into(),
         source: EndpointSource::Mesh,
+        instances_of: None,
         protocol: Protocol::Auto,
         tls: inherited.tls.clone(),
         send_proxy: None,
@@ -204,6 +236,7 @@ pub(crate) fn default_service(inherited: &Inherited) -> ClusterParams {
         limits: defaults::LIMITS,
         retry_budget: inherited.retry_budget,
         health_check: None,
+        only_healthy: false,
         circuit_breaker: inherited.circuit_breaker,
         outlier_detection: inherited.outlier_detection,
         slow_start: inherited.slow_start,
@@ -219,6 +252,7 @@ keys! {
         "endpoints"; aliases ["servers", "backends", "hosts", "instances", "addresses"],
         "dns"; aliases ["hostname"],
         "dns_refresh",
+        "instances_of" => instances_of: text(form::service_name),
         "protocol" => protocol: Words(&PROTOCOLS),
         "tls" => tls: UPSTREAM,
         "send_proxy_protocol" => send_proxy: PROXY_VERSION,
@@ -228,6 +262,7 @@ keys! {
         "limits" => limits: LIMITS; aliases ["circuit_breakers"],
         "retry_budget" => retry_budget: RETRY_BUDGET,
         "health_check" => health_check: CHECKS; aliases ["health_checks"],
+        "only_healthy" => only_healthy: FLAG,
         "circuit_breaker" => circuit_breaker: BREAKER,
         "outlier_detection" => outlier_detection: OUTLIERS,
         "slow_start" => slow_start: DURATION,

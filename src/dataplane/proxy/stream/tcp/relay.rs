@@ -21,6 +21,9 @@ use outrigger_types::Mono;
 
 /// Maximum bytes per read and write. Larger blocks would not stay in the second-level cache between the two.
 const BUFFER_SIZE: usize = 64 * 1024;
+/// The largest record of TLS (RFC 8446 §5.1). A read returns at most one, so a read of this size is followed by another
+/// before the write.
+const TLS_RECORD_SIZE: usize = 16 * 1024;
 /// Bytes that one direction reads before the other direction and other connections get their turn.
 const BYTES_PER_TURN: usize = 8 * BUFFER_SIZE;
 /// Maximum delay of the coarse clock that marks progress; the idle timeout may expire this much later.
@@ -50,7 +53,9 @@ pub(crate) struct Flow {
     pending_written: usize,
     /// Whether the reading side has sent the end of its data.
     read_eof: bool,
-    /// Whether that end was passed on to the writing side.
+    /// An error of the reading side, which is reported when the data before it is written.
+    read_error: Option<io::Error>,
+    /// Whether the end of the data was passed on to the writing side.
     is_shut_down: bool,
     written: WriteState,
 }
@@ -141,8 +146,7 @@ impl Flow {
                 outrigger_rt::end_turn(cx);
                 return Poll::Pending;
             }
-            let mut read_buf = ReadBuf::new(buffer);
-            match Pin::new(&mut *from).poll_read(cx, &mut read_buf) {
+            let length = match self.poll_read(cx, from, buffer) {
                 Poll::Ready(read) => read.map_err(CopyError::Read)?,
                 Poll::Pending => {
                     if self.written.unflushed {
@@ -151,12 +155,11 @@ impl Flow {
                     }
                     return Poll::Pending;
                 }
-            }
-            let read = read_buf.filled();
-            if read.is_empty() {
-                self.read_eof = true;
+            };
+            if length == 0 {
                 continue;
             }
+            let read = &buffer[..length];
             moved += read.len();
             let count = match self.written.poll_write(cx, to, read) {
                 Poll::Ready(count) => count?,
@@ -164,6 +167,33 @@ impl Flow {
             };
             self.pending.extend_from_slice(&read[count..]);
         }
+    }
+
+    /// Reads the available data into `buffer`, and returns its length. Notes the end of the data.
+    fn poll_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &mut (impl AsyncRead + Unpin),
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        if let Some(error) = self.read_error.take() {
+            return Poll::Ready(Err(error));
+        }
+        let mut length = 0;
+        while length < buffer.len() {
+            let mut rest = ReadBuf::new(&mut buffer[length..]);
+            match Pin::new(&mut *from).poll_read(cx, &mut rest) {
+                Poll::Ready(Ok(())) => self.read_eof = rest.filled().is_empty(),
+                failed_or_pending if length == 0 => return failed_or_pending.map_ok(|()| 0),
+                Poll::Ready(Err(error)) => self.read_error = Some(error),
+                Poll::Pending => {}
+            }
+            length += rest.filled().len();
+            if rest.filled().len() < TLS_RECORD_SIZE {
+                break;
+            }
+        }
+        Poll::Ready(Ok(length))
     }
 }
 

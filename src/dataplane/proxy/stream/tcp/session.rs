@@ -15,7 +15,9 @@ use crate::{
     stream::observed,
     upstream::{
         gauge::GaugeGuard,
-        sidecar_tunnel::{ForwardResult, ForwardedConnection, HTTP_ONLY},
+        health,
+        pool::ConnectionOptions,
+        sidecar_tunnel::{DENIED, ForwardResult, ForwardedConnection, HTTP_ONLY},
     },
 };
 use outrigger_identity::Alpn;
@@ -26,6 +28,7 @@ use outrigger_net::{
 };
 use outrigger_policy::{
     balance::{HashOn, Hashing, hash_key},
+    retry::MAX_ATTEMPTS,
     route::RequestView,
 };
 use outrigger_rt::clock;
@@ -36,9 +39,11 @@ use outrigger_telemetry::{
 };
 use outrigger_types::{Direction, EndpointAddress, Mono};
 
-/// Maximum number of endpoints that are tried for one connection. Nothing is sent before one accepts, so more would be
+/// No further endpoint is tried after this many connect timeouts. Nothing is sent before one accepts, so more would be
 /// safe, but the client is waiting.
-const MAX_ATTEMPTS: usize = 3;
+const MAX_CONNECT_TIMEOUTS: u32 = 3;
+/// The reason of a connection that was closed because of `only_healthy`.
+const UNHEALTHY: &str = "unhealthy";
 
 /// Origin of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +56,8 @@ pub(crate) struct Arrival<'a> {
     pub(crate) caller: Option<&'a Caller>,
     /// Server name from the client; empty if it was not read or not sent.
     pub(crate) server_name: &'a str,
+    /// The endpoints of the service that it may go to.
+    pub(crate) selection: SelectionId,
     /// When it was accepted.
     pub(crate) started: Mono,
     /// Data that was already read from the client to determine its service.
@@ -216,7 +223,8 @@ async fn forward(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResu
         record.attempts += 1;
         record.endpoint = Some(Arc::clone(endpoint));
     };
-    let connected = connect(worker, &cluster, addresses(&arrival, client), on_attempt).await;
+    let connected =
+        connect(worker, &cluster, arrival.selection, addresses(&arrival, client), on_attempt).await;
     let (mut connected, admission) = match connected {
         Ok(connected) => connected,
         Err(ConnectFailure { result, reason }) => {
@@ -252,6 +260,11 @@ async fn forward(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResu
             }
         }
     }
+    // A silent client may have waited for hours.
+    if admission.endpoint().live.is_cut_off() {
+        record.reason = UNHEALTHY;
+        return Some(TcpResult::UpstreamReset);
+    }
     record.up.prepend(arrival.early_data);
     let flows = (&mut record.up, &mut record.down);
     let is_used = Cell::new(false);
@@ -265,25 +278,35 @@ async fn forward(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResu
         () = wait_until_denied(worker, generation, &arrival) => return Some(TcpResult::Denied),
     };
     drop(tethered);
-    let result = match copied {
+    let result = result_of(copied, filtered.was_http, record);
+    endpoint.is_orderly = is_orderly(result);
+    Some(result)
+}
+
+/// Returns how a connection has ended whose relay has returned `copied`.
+fn result_of(copied: Result<(), RelayError>, was_http: bool, record: &mut Record<'_>) -> TcpResult {
+    let peer = record.arrival.origin.source;
+    match copied {
         Ok(()) => TcpResult::Closed,
         Err(RelayError::Idle) => TcpResult::Idle,
         Err(error) if error.is_reset_after_close(&record.up, &record.down) => TcpResult::ResetAfterEnd,
-        Err(RelayError::Client(_)) if filtered.was_http => {
-            tracing::debug!(peer = %arrival.origin.source, "connection rejected: HTTP must not be forwarded to this application as TCP bytes");
+        Err(RelayError::Client(_)) if was_http => {
+            tracing::debug!(%peer, "connection rejected: HTTP must not be forwarded to this application as TCP bytes");
             TcpResult::Http
         }
         Err(RelayError::Client(error)) => {
-            tracing::debug!(%error, peer = %arrival.origin.source, "client connection failed");
+            tracing::debug!(%error, %peer, "client connection failed");
             TcpResult::DownstreamReset
         }
         Err(RelayError::Endpoint(error)) => {
-            tracing::debug!(%error, service = %cluster.params.name, "upstream connection failed");
+            let endpoint = record.endpoint.as_ref();
+            tracing::debug!(%error, service = endpoint.map(|one| &*one.service), "upstream connection failed");
+            if endpoint.is_some_and(|one| one.live.is_cut_off()) {
+                record.reason = UNHEALTHY;
+            }
             TcpResult::UpstreamReset
         }
-    };
-    endpoint.is_orderly = is_orderly(result);
-    Some(result)
+    }
 }
 
 /// Whether a silent application, whose connection has failed for `reason`, goes on to send HTTP. Some clients open
@@ -379,14 +402,15 @@ pub(crate) struct ConnectFailure {
     pub(crate) reason: &'static str,
 }
 
-/// Connects to an endpoint of the service, and to another one if that fails. Endpoints with the PROXY protocol get the
-/// addresses in `client`. `on_attempt` is called for each endpoint that is tried.
+/// Connects to an endpoint in `selection`, and to another one if that or the application behind its sidecar does not accept.
+/// Endpoints with the PROXY protocol get the addresses in `client`. `on_attempt` is called for each endpoint that is tried.
 ///
 /// # Errors
 /// The error of the last endpoint, if any was tried.
 pub(crate) async fn connect(
     worker: &Rc<Worker>,
     cluster: &Arc<Cluster>,
+    selection: SelectionId,
     client: Addresses,
     on_attempt: &mut dyn FnMut(&Arc<Endpoint>),
 ) -> Result<(Stream, Admission), ConnectFailure> {
@@ -395,14 +419,24 @@ pub(crate) async fn connect(
     let header = header.unwrap_or_default();
     let mut tried = [usize::MAX; MAX_ATTEMPTS];
     let mut last_failure = ConnectFailure { result: TcpResult::NoHealthyEndpoint, reason: "" };
+    if cluster.params.only_healthy
+        && cluster.awaits_checks()
+        && !cluster.has_available(selection, clock::now())
+    {
+        health::until_checked(cluster, selection).await;
+    }
+    let (started, limit) = (clock::now(), cluster.params.connect_timeout);
     for attempt in 0..MAX_ATTEMPTS {
         let now = clock::now();
+        if now.since(started) >= limit * MAX_CONNECT_TIMEOUTS {
+            break;
+        }
         let chosen = {
             let rng = &mut *worker.rng.borrow_mut();
             let tried = &tried[..attempt];
             cluster
-                .admit(SelectionId::ALL, tried, key, now, rng)
-                .or_else(|| cluster.admit_any(SelectionId::ALL, tried, now, rng))
+                .admit(selection, tried, key, now, rng)
+                .or_else(|| cluster.admit_any(selection, tried, now, rng))
         };
         let Some((index, mut admission)) = chosen else { return Err(last_failure) };
         tried[attempt] = index;
@@ -413,7 +447,9 @@ pub(crate) async fn connect(
             continue;
         }
         on_attempt(endpoint);
-        let connect_timeout = cluster.params.connect_timeout;
+        let others = cluster.selection(selection).endpoints().filter(|one| cluster.permits(one));
+        let has_untried = others.take(attempt + 2).count() > attempt + 1;
+        let connect_timeout = if has_untried { ConnectionOptions::shortened(limit) } else { limit };
         match worker
             .pools
             .for_endpoint(endpoint, cluster)
@@ -424,8 +460,12 @@ pub(crate) async fn connect(
                 admission.on_connected(clock::now());
                 return Ok((stream, admission));
             }
-            Err(error) if error.reason == HTTP_ONLY => {
-                return Err(ConnectFailure { result: TcpResult::UpstreamConnect, reason: HTTP_ONLY });
+            // The other instances have the same rules.
+            Err(error) if [HTTP_ONLY, DENIED].contains(&error.reason) => {
+                admission.withdraw(clock::now());
+                let result =
+                    if error.reason == DENIED { TcpResult::Denied } else { TcpResult::UpstreamConnect };
+                return Err(ConnectFailure { result, reason: error.reason });
             }
             Err(error) => {
                 tracing::debug!(service = %cluster.params.name, endpoint = %endpoint.label, %error, "cannot connect to endpoint");

@@ -150,6 +150,8 @@ fn cluster(address: SocketAddr, registry: &Arc<Registry>) -> Cluster {
         circuit_breaker: None,
         outlier_detection: None,
         slow_start: Duration::ZERO,
+        instances_of: None,
+        only_healthy: false,
         panic_threshold_percent: 0,
         zones: ZoneParams::None,
         subset_fallback: SubsetFallback::None,

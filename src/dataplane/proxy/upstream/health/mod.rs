@@ -4,6 +4,7 @@
 mod ejector;
 mod grpc;
 mod http;
+mod other_port;
 mod runner;
 mod schedule;
 
@@ -11,15 +12,17 @@ pub use ejector::watch_outliers;
 pub(crate) use grpc::PATH as GRPC_CHECK;
 pub use grpc::ServingStatus;
 pub use runner::run;
+pub(crate) use runner::until_checked;
 pub use schedule::Schedule;
 
 use std::time::Duration;
 
 use tokio::net::{TcpStream, UnixStream};
 
+use super::sidecar_tunnel::{self, ForwardError};
 use outrigger_identity::Alpn;
 use outrigger_net::{
-    Stream,
+    DialError, Stream,
     tls::{self, TlsTarget},
 };
 use outrigger_snapshot::{HealthCheckKind, Protocol, StatusRange, UpstreamTls};
@@ -56,6 +59,9 @@ pub enum CheckFailure {
     /// The TLS handshake failed.
     #[error("TLS handshake failed: {0}")]
     Tls(#[source] tls::TlsError),
+    /// The sidecar of the endpoint has not connected the check.
+    #[error("its sidecar says: {0}")]
+    NotForwarded(&'static str),
     /// The service cannot have an identity, so its endpoints cannot be verified.
     #[error("the service cannot have an identity")]
     NoIdentity,
@@ -68,6 +74,19 @@ pub enum CheckFailure {
     /// The response to a gRPC check is not a health message.
     #[error("not a grpc health response: {0}")]
     InvalidGrpcResponse(String),
+}
+
+impl From<ForwardError> for CheckFailure {
+    fn from(error: ForwardError) -> Self {
+        match error {
+            ForwardError::Dial(DialError::Refused(error)) => Self::Connect(error),
+            ForwardError::Dial(DialError::TimedOut(after)) => {
+                Self::TimedOut { stage: Stage::Connecting, after }
+            }
+            ForwardError::Tls(error) => Self::Tls(error),
+            ForwardError::Refused(refusal) => Self::NotForwarded(refusal.reason()),
+        }
+    }
 }
 
 text_enum! {
@@ -103,17 +122,7 @@ pub async fn check_once(
     }
     let mut stage = Stage::Connecting;
     let check = async {
-        let stream = match address {
-            EndpointAddress::Tcp(address) => {
-                let stream = TcpStream::connect(address).await.map_err(CheckFailure::Connect)?;
-                // Only avoids a delay between two small writes; if an error matters, the request fails too.
-                let _ = stream.set_nodelay(true);
-                Stream::Tcp(stream)
-            }
-            EndpointAddress::Unix(path) => {
-                Stream::Unix(UnixStream::connect(path).await.map_err(CheckFailure::Connect)?)
-            }
-        };
+        let stream = connect(address).await?;
         let target = match upstream_tls {
             UpstreamTls::None => None,
             UpstreamTls::Mesh(peer) => Some(TlsTarget::Peer(peer)),
@@ -123,12 +132,16 @@ pub async fn check_once(
                 return Err(CheckFailure::NoIdentity);
             }
         };
-        let stream = match target {
-            None => stream,
-            Some(target) => tls::connect(stream, target, alpn_for(kind, protocol), timeout)
-                .await
-                .map_err(CheckFailure::Tls)?,
+        let alpn = match (kind, upstream_tls) {
+            // That a sidecar accepts the connection says nothing about its application.
+            (HealthCheckKind::Tcp, UpstreamTls::Mesh(_)) => Alpn::Check,
+            _ => alpn_for(kind, protocol),
         };
+        let mut stream = match target {
+            None => stream,
+            Some(target) => tls::connect(stream, target, alpn, timeout).await.map_err(CheckFailure::Tls)?,
+        };
+        sidecar_tunnel::confirmation(&mut stream, timeout).await?;
         stage = Stage::Waiting;
         send_check(kind, protocol, service_name, stream).await
     };
@@ -136,12 +149,26 @@ pub async fn check_once(
     outcome.unwrap_or(Err(CheckFailure::TimedOut { stage, after: timeout }))
 }
 
+async fn connect(address: &EndpointAddress) -> Result<Stream, CheckFailure> {
+    match address {
+        EndpointAddress::Tcp(address) => {
+            let stream = TcpStream::connect(address).await.map_err(CheckFailure::Connect)?;
+            // Only avoids a delay between two small writes; if an error matters, the request fails too.
+            let _ = stream.set_nodelay(true);
+            Ok(Stream::Tcp(stream))
+        }
+        EndpointAddress::Unix(path) => {
+            Ok(Stream::Unix(UnixStream::connect(path).await.map_err(CheckFailure::Connect)?))
+        }
+    }
+}
+
 /// Returns the protocol of a check.
 fn alpn_for(kind: &HealthCheckKind, protocol: Protocol) -> Alpn {
     match (kind, protocol) {
         (HealthCheckKind::Grpc { .. }, _) | (HealthCheckKind::Http { .. }, Protocol::Http2) => Alpn::Http2,
         (HealthCheckKind::Http { .. }, Protocol::Auto | Protocol::Http1 | Protocol::Tcp) => Alpn::Http1,
-        // The check sends no data, but an inbound HTTP listener only accepts clients that announce HTTP.
+        // The check sends no data, but a server may only accept clients that announce its protocol.
         (HealthCheckKind::Tcp, Protocol::Tcp) => Alpn::Bytes,
         (HealthCheckKind::Tcp, Protocol::Auto | Protocol::Http1) => Alpn::Http1,
         (HealthCheckKind::Tcp, Protocol::Http2) => Alpn::Http2,

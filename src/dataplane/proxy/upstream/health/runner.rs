@@ -1,25 +1,67 @@
 //! Runs one task for each endpoint with health checks, and stores the results for the data plane and the admin API.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use rustc_hash::FxHashMap;
 use tokio::{sync::watch, task::AbortHandle};
 
-use super::{Schedule, check_once};
+use super::{CheckFailure, Schedule, check_once, other_port};
 use outrigger_policy::health::{CheckResult, HealthState, Thresholds, Transition};
 use outrigger_rt::clock;
-use outrigger_snapshot::{Cluster, Endpoint, EndpointId, HealthCheckParams, SnapshotCell};
+use outrigger_snapshot::{Cluster, Endpoint, EndpointId, HealthCheckParams, SelectionId, SnapshotCell};
+
+/// Time between two connections to an application that has refused one.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two looks at the result of a first check.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Runs the health checks of the snapshot in `cell`, and updates them with every generation from `published`. Returns
 /// when the sender is dropped; dropping the future ends all checks.
 pub async fn run(cell: SnapshotCell, mut published: watch::Receiver<u64>, mut rng: fastrand::Rng) {
     let mut running = FxHashMap::default();
+    let mut reconnecting = std::pin::pin!(reconnect_loop(&cell));
     loop {
         let snapshot = cell.load();
         reconcile(&mut running, snapshot.all_clusters(), &mut rng);
         drop(snapshot);
-        if published.changed().await.is_err() {
-            return;
+        tokio::select! {
+            changed = published.changed() => if changed.is_err() { return },
+            () = &mut reconnecting => {}
+        }
+    }
+}
+
+/// Waits for the first checks of a service with `only_healthy`, at most for its connect timeout. Returns whether
+/// `selection` has an available endpoint now. Cancel-safe.
+pub(crate) async fn until_checked(cluster: &Cluster, selection: SelectionId) -> bool {
+    let started = clock::now();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let (is_over, now) = (!cluster.awaits_checks(), clock::now());
+        let is_available = cluster.has_available(selection, now);
+        if is_available || is_over || now.since(started) >= cluster.params.connect_timeout {
+            return is_available;
+        }
+    }
+}
+
+/// Notices when an application that refuses connections is back: its callers avoid it, so they would not. Never returns.
+async fn reconnect_loop(cell: &SnapshotCell) {
+    loop {
+        tokio::time::sleep(RECONNECT_INTERVAL).await;
+        let snapshot = cell.load();
+        let refusing = snapshot
+            .inbound
+            .cluster
+            .endpoints
+            .first()
+            .filter(|_| snapshot.inbound.refuses_streams())
+            .cloned();
+        drop(snapshot);
+        if let Some(endpoint) = refusing
+            && outrigger_net::dial(&endpoint.address, RECONNECT_INTERVAL).await.is_ok()
+        {
+            endpoint.live.on_connected();
         }
     }
 }
@@ -49,7 +91,10 @@ fn reconcile<'a>(
 ) {
     let mut updated = FxHashMap::default();
     for cluster in clusters {
-        let fingerprint = format!("{:?} {:?}", cluster.params.health_check, cluster.params.protocol);
+        let fingerprint = format!(
+            "{:?}",
+            (&cluster.params.health_check, cluster.params.protocol, cluster.params.only_healthy)
+        );
         let count = cluster.endpoints.len();
         for (index, endpoint) in cluster.endpoints.iter().enumerate() {
             let Some(params) = &cluster.params.health_check else {
@@ -59,7 +104,10 @@ fn reconcile<'a>(
             let id = endpoint.live.id();
             let existing = running.remove(&id).filter(|check| check.fingerprint == fingerprint);
             let check = existing.unwrap_or_else(|| {
-                let schedule = Schedule::new(params.interval, index, count, clock::now(), rng);
+                let schedule = match cluster.params.only_healthy || endpoint.live.awaits_check() {
+                    true => Schedule::at_once(params.interval, clock::now()),
+                    false => Schedule::new(params.interval, index, count, clock::now(), rng),
+                };
                 let (sender, receiver) = watch::channel(Arc::clone(cluster));
                 let work = check_loop(receiver, Arc::clone(endpoint), params.clone(), schedule, rng.fork());
                 let task = tokio::spawn(work).abort_handle();
@@ -87,23 +135,25 @@ async fn check_loop(
         tokio::time::sleep_until(clock::instant(schedule.due())).await;
         let current = Arc::clone(&cluster.borrow());
         let service = &current.params.name;
-        let checked = check_once(
-            &params.kind,
-            current.params.protocol,
-            service,
-            &endpoint.address,
-            &current.tls,
-            params.timeout,
-        )
-        .await;
+        let HealthCheckParams { ref kind, port, timeout, .. } = params;
+        let checked = match port {
+            Some(port) => {
+                other_port::check(kind, service, (&endpoint.address, port), &current.tls, timeout).await
+            }
+            None => {
+                check_once(kind, current.params.protocol, service, &endpoint.address, &current.tls, timeout)
+                    .await
+            }
+        };
         let passed = checked.is_ok();
+        let has_declined = matches!(checked, Err(CheckFailure::Status { .. } | CheckFailure::NotServing(_)));
         current.metrics.record_health_check(passed);
         if passed {
             endpoint.live.signal_recovery();
         }
         match state.observe(if passed { CheckResult::Passed } else { CheckResult::Failed }) {
             Some(Transition::BecameHealthy) => {
-                if !endpoint.live.passes_checks() {
+                if !endpoint.live.passes_checks() && !endpoint.live.awaits_check() {
                     tracing::info!(%service, endpoint = %endpoint.label, "endpoint is healthy again");
                 }
                 endpoint.live.record_health_check(true, None, clock::wall());
@@ -118,5 +168,9 @@ async fn check_loop(
             None => {}
         }
         schedule.schedule_next(!passed || !endpoint.live.passes_checks(), clock::now(), &mut rng);
+        // A former primary may be back as a replica within a second.
+        if has_declined && current.params.only_healthy && endpoint.live.passes_checks() {
+            schedule.confirm_soon(clock::now());
+        }
     }
 }

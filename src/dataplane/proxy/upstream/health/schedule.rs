@@ -11,6 +11,9 @@ const JITTER: f64 = 0.1;
 /// Maximum wait between two checks while the state of an endpoint is uncertain, to detect recovery and failure quickly.
 const UNCERTAIN_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Maximum wait for a check that confirms a result.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Schedule of one endpoint.
 #[derive(Clone, Debug)]
 pub struct Schedule {
@@ -27,6 +30,12 @@ impl Schedule {
         Self { interval, due: now.after(interval.mul_f64(fraction)) }
     }
 
+    /// Plans the first check for `now`, because traffic waits for its result.
+    #[must_use]
+    pub const fn at_once(interval: Duration, now: Mono) -> Self {
+        Self { interval, due: now }
+    }
+
     /// Returns when the next check is due.
     pub const fn due(&self) -> Mono {
         self.due
@@ -39,6 +48,11 @@ impl Schedule {
         let interval = if is_uncertain { self.interval.min(UNCERTAIN_INTERVAL) } else { self.interval };
         let factor = 1.0 - JITTER + 2.0 * JITTER * rng.f64();
         self.due = now.after(interval.mul_f64(factor));
+    }
+
+    /// Brings the next check forward, to confirm the result of the one that ended at `now`.
+    pub fn confirm_soon(&mut self, now: Mono) {
+        self.due = self.due.min(now.after(CONFIRM_INTERVAL));
     }
 
     /// Applies a new interval after a reload. The next check is due within one new interval from now.

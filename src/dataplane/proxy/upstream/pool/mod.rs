@@ -15,14 +15,14 @@ use std::{
 use rustc_hash::FxHashMap;
 use tokio::io::AsyncWriteExt;
 
-use super::sidecar_tunnel::{self, ForwardError, ForwardOutcome, ForwardResult, HTTP_ONLY};
+use super::sidecar_tunnel::{self, DENIED, ForwardError, ForwardOutcome, ForwardResult, HTTP_ONLY};
 use crate::message::{
     error::{ProxyError, is_own_shortage},
     http1::Settings,
     lifeline::Lifeline,
     stall_watchdog::StallWatchdog,
 };
-use outrigger_identity::{Alpn, TlsRefusal};
+use outrigger_identity::{Alpn, PeerTls, TlsRefusal};
 use outrigger_net::{
     DialError, Stream, dial, dial_as_remote, dial_happy_eyeballs,
     tls::{self, TlsTarget},
@@ -54,6 +54,12 @@ impl ConnectionOptions {
     /// Accepts any pooled connection, or a new one within the service's connect timeout.
     pub(crate) fn any(cluster: &Cluster, http1: Settings) -> Self {
         Self { max_idle: Duration::MAX, connect_timeout: cluster.params.connect_timeout, http1 }
+    }
+
+    /// Returns the connect timeout while other endpoints are left to try: a fifth of `limit`, but long enough for the
+    /// kernel to send a lost SYN again.
+    pub(crate) fn shortened(limit: Duration) -> Duration {
+        (limit / 5).max(Duration::from_millis(1050)).min(limit)
     }
 }
 
@@ -141,8 +147,15 @@ impl Pools {
         }
     }
 
-    /// Looks for endpoints whose machine has vanished. Returns whether waiting requests must be woken for one.
+    /// Closes the connections to endpoints that are cut off, and looks for endpoints whose machine has vanished. Returns
+    /// whether waiting requests must be woken for one.
     pub(crate) fn check_members(&self, now: Mono) -> bool {
+        for pool in self.endpoints.borrow().values().filter(|pool| pool.endpoint.borrow().live.is_cut_off()) {
+            // Idle ones first: they would fail their next request if the endpoint returned.
+            pool.h1.sweep(now, Duration::ZERO, pool.epoch());
+            h2::sweep(pool, now, Duration::ZERO);
+            vanished::cut_all(pool, "the service has `only_healthy`, and the endpoint is not healthy");
+        }
         self.endpoints.borrow().values().filter(|pool| vanished::check(pool, now)).count() > 0
     }
 }
@@ -161,6 +174,8 @@ pub(crate) struct EndpointPool {
     idle_timeout: Cell<Duration>,
     flows: Rc<StallWatchdog>,
     tls: RefCell<UpstreamTls>,
+    /// The TLS of the service, and its copy with the sessions of byte streams to this endpoint.
+    stream_tls: RefCell<Option<(Arc<PeerTls>, Arc<PeerTls>)>>,
     handshakes: Arc<TlsMetrics>,
     /// The certificate that was last presented to the endpoint.
     presented_epoch: Cell<TlsEpoch>,
@@ -188,6 +203,7 @@ impl EndpointPool {
             h2: h2::H2Pool::default(),
             flows: Rc::clone(&pools.flows),
             tls: RefCell::new(cluster.tls.clone()),
+            stream_tls: RefCell::default(),
             handshakes: Arc::clone(&pools.handshakes),
             presented_epoch: Cell::new(cluster.tls.epoch()),
             next_present_at: Cell::new(Mono::ZERO),
@@ -280,7 +296,8 @@ impl EndpointPool {
     }
 
     /// Like [`EndpointPool::dial`], but sends `header` with the client's addresses. Outside of the mesh it precedes
-    /// TLS, as the PROXY protocol requires; for a sidecar of the mesh it is sent within TLS, for its application.
+    /// TLS, as the PROXY protocol requires; for a sidecar of the mesh it is sent within TLS, for its application. With
+    /// [`Alpn::Bytes`], it also waits until such a sidecar has connected to its application.
     pub(crate) async fn dial_with(
         &self,
         cluster: &Cluster,
@@ -294,7 +311,12 @@ impl EndpointPool {
         {
             return send_header(header, stream, limit).await.map_err(ProxyError::dial);
         }
+        let stream_tls;
         let target = match &cluster.tls {
+            UpstreamTls::Mesh(peer) if alpn == Alpn::Bytes => {
+                stream_tls = self.stream_tls(peer);
+                Some(TlsTarget::Peer(&stream_tls))
+            }
             UpstreamTls::None | UpstreamTls::Onward(_) | UpstreamTls::Pods(_) => None,
             UpstreamTls::Mesh(peer) => Some(TlsTarget::Peer(peer)),
             UpstreamTls::External(external) => Some(TlsTarget::External(external)),
@@ -335,27 +357,54 @@ impl EndpointPool {
                 return dialed.map_err(ProxyError::dial);
             }
         };
-        let secured = tls::connect(stream, target, alpn, limit.saturating_sub(elapsed)).await;
-        let now = clock::now();
-        record(if secured.is_ok() { ConnectResult::Ok } else { ConnectResult::Tls }, now.since(started));
+        let alpn = if is_inside_tls && alpn == Alpn::Bytes { Alpn::Stream } else { alpn };
+        let secured = self.secure(stream, (target, alpn), cluster, limit.saturating_sub(elapsed)).await;
+        let elapsed = clock::now().since(started);
+        let mut stream = secured.inspect_err(|_| record(ConnectResult::Tls, elapsed))?;
+        if alpn == Alpn::Stream {
+            let confirmed = sidecar_tunnel::confirmation(&mut stream, limit.saturating_sub(elapsed)).await;
+            confirmed.map_err(|error| self.not_forwarded(error, &endpoint, started))?;
+        }
+        record(ConnectResult::Ok, clock::now().since(started));
+        send_header(inside_tls, stream, limit).await.map_err(ProxyError::dial)
+    }
+
+    /// Performs the TLS handshake with the endpoint, counts it, and logs a failure.
+    async fn secure(
+        &self,
+        stream: Stream,
+        (target, alpn): (TlsTarget<'_>, Alpn),
+        cluster: &Cluster,
+        limit: Duration,
+    ) -> Result<Stream, ProxyError> {
+        let started = clock::now();
+        let secured = tls::connect(stream, target, alpn, limit).await;
         let outcome = secured.as_ref().map_or_else(|error| error.reason.as_str(), |_| "ok");
-        self.handshakes.record_handshake(outcome, now.since(started).saturating_sub(elapsed));
+        self.handshakes.record_handshake(outcome, clock::now().since(started));
         let tls_failure = secured.as_ref().err().map(|error| error.reason);
         let previous = self.tls_failure.replace(tls_failure);
         if secured.is_ok() {
             self.presented_epoch.set(cluster.tls.epoch());
         }
-        let stream = secured.map_err(|error| {
+        secured.map_err(|error| {
             // Logged at the first failure, not for every attempt.
             if previous != tls_failure {
                 tracing::warn!(
-                    service = %cluster.params.name, endpoint = %endpoint.label, reason = error.reason.as_str(),
+                    service = %cluster.params.name, endpoint = %self.endpoint.borrow().label, reason = error.reason.as_str(),
                     error = %error.source, "upstream TLS handshake failed"
                 );
             }
             ProxyError::tls(error)
-        })?;
-        send_header(inside_tls, stream, limit).await.map_err(ProxyError::dial)
+        })
+    }
+
+    /// Returns the TLS for byte streams. Each of them has a handshake, which resumes a session only if that is from the
+    /// same endpoint.
+    fn stream_tls(&self, of_service: &Arc<PeerTls>) -> Arc<PeerTls> {
+        let mut known = self.stream_tls.borrow_mut();
+        known.take_if(|(origin, _)| !Arc::ptr_eq(origin, of_service));
+        let new = || (Arc::clone(of_service), Arc::new(of_service.with_own_sessions()));
+        Arc::clone(&known.get_or_insert_with(new).1)
     }
 
     /// Connects through the sidecar in front of `endpoint`; `None` if that says to connect directly.
@@ -367,29 +416,40 @@ impl EndpointPool {
         limit: Duration,
     ) -> Result<Option<Stream>, ProxyError> {
         let started = clock::now();
-        let reached = sidecar_tunnel::connect(onward, alpn != Alpn::Bytes, &self.handshakes, limit).await;
-        let (result, dialed) = match reached {
-            Ok(ForwardOutcome::Bypass) => return Ok(None),
-            Ok(ForwardOutcome::Connected(stream)) => (ConnectResult::Ok, Ok(Some(stream))),
-            // No fault of the endpoint.
-            Err(refused @ ForwardError::Refused(ForwardResult::HttpOnly)) => {
-                let mut error = ProxyError::dial(refused.into_dial());
-                error.reason = HTTP_ONLY;
-                return Err(error);
+        match sidecar_tunnel::connect(onward, alpn != Alpn::Bytes, &self.handshakes, limit).await {
+            Ok(ForwardOutcome::Bypass) => Ok(None),
+            Ok(ForwardOutcome::Connected(stream)) => {
+                self.metrics.record_connect(ConnectResult::Ok, clock::now().since(started));
+                endpoint.live.on_connected();
+                Ok(Some(stream))
             }
-            Err(ForwardError::Tls(error)) => (ConnectResult::Tls, Err(ProxyError::tls(error))),
-            Err(error) => match error.into_dial() {
-                error @ DialError::Refused(_) => (ConnectResult::Refused, Err(ProxyError::dial(error))),
-                error @ DialError::TimedOut(_) => (ConnectResult::Timeout, Err(ProxyError::dial(error))),
+            // A denied request stays a failed connection, which has no other way to be reported.
+            Err(ForwardError::Refused(ForwardResult::Denied)) if alpn != Alpn::Bytes => {
+                let denied = ForwardError::Refused(ForwardResult::Denied).into_dial();
+                Err(self.not_forwarded(denied.into(), endpoint, started))
+            }
+            Err(error) => Err(self.not_forwarded(error, endpoint, started)),
+        }
+    }
+
+    /// Records that the sidecar in front of `endpoint` has not connected to its application, and returns the error.
+    fn not_forwarded(&self, error: ForwardError, endpoint: &Endpoint, started: Mono) -> ProxyError {
+        let (result, error) = match error {
+            // No fault of the endpoint.
+            ForwardError::Refused(refusal @ (ForwardResult::HttpOnly | ForwardResult::Denied)) => {
+                let mut error = ProxyError::dial(error.into_dial());
+                error.reason = if refusal == ForwardResult::Denied { DENIED } else { HTTP_ONLY };
+                return error;
+            }
+            ForwardError::Tls(error) => (ConnectResult::Tls, ProxyError::tls(error)),
+            error => match error.into_dial() {
+                error @ DialError::Refused(_) => (ConnectResult::Refused, ProxyError::dial(error)),
+                error @ DialError::TimedOut(_) => (ConnectResult::Timeout, ProxyError::dial(error)),
             },
         };
         self.metrics.record_connect(result, clock::now().since(started));
-        if dialed.is_ok() {
-            endpoint.live.on_connected();
-        } else {
-            endpoint.live.on_connect_failure();
-        }
-        dialed
+        endpoint.live.on_connect_failure();
+        error
     }
 }
 

@@ -138,6 +138,19 @@ fn is_sidecar(pool: &EndpointPool) -> bool {
     matches!(*pool.tls.borrow(), UpstreamTls::Mesh(_))
 }
 
+/// Ends all connections of `pool`.
+pub(super) fn cut_all(pool: &EndpointPool, cause: &str) {
+    let open = pool
+        .lifelines
+        .lines
+        .borrow()
+        .iter()
+        .filter_map(Weak::upgrade)
+        .filter(|line| !line.is_cut())
+        .collect::<Vec<_>>();
+    cut(pool, &open, cause);
+}
+
 fn cut(pool: &EndpointPool, lines: &[Rc<Lifeline>], cause: &str) {
     if !lines.is_empty() {
         let endpoint = pool.endpoint.borrow();

@@ -42,6 +42,8 @@ fn cluster(name: &str, source: EndpointSource, tls: UpstreamTlsParams) -> Cluste
         circuit_breaker: None,
         outlier_detection: None,
         slow_start: std::time::Duration::ZERO,
+        instances_of: None,
+        only_healthy: false,
         panic_threshold_percent: 50,
         zones: ZoneParams::None,
         subset_fallback: SubsetFallback::None,
@@ -139,6 +141,39 @@ fn a_draining_member_gives_way_only_to_a_healthy_one() {
     assert_eq!(api(vec![draining(), other(Health::Unhealthy)]), ["1", "2u"]);
 }
 
+#[test]
+fn with_only_healthy_an_instance_needs_a_recent_report_if_others_have_one() {
+    let unhealthy = |members| {
+        let service = ClusterParams { only_healthy: true, ..of_mesh("api") };
+        let found = discover_endpoints(&[service], &Demand::default(), &view(members));
+        found.instances["api"].reported_health.iter().map(|health| health.is_unhealthy).collect::<Vec<_>>()
+    };
+    let with = |port: u16, health| member(port.into(), Routable::Yes, Facts { health, ..facts("api", port) });
+    assert_eq!(unhealthy(vec![with(1, Health::Healthy), with(2, Health::Unchecked)]), [false, true]);
+    assert_eq!(unhealthy(vec![with(1, Health::Unchecked), with(2, Health::Unchecked)]), [false, false]);
+    let dead =
+        Member { state: MemberState::Dead, routable: Routable::LastResort, ..with(1, Health::Healthy) };
+    assert_eq!(unhealthy(vec![dead]), [true]);
+}
+
+#[test]
+fn a_second_name_has_the_instances_of_the_first() {
+    let readers = ClusterParams { instances_of: Some("api".into()), ..of_mesh("api-read") };
+    let members =
+        vec![member(1, Routable::Yes, facts("api", 1)), member(2, Routable::Yes, facts("api-read", 2))];
+    let found = discover_endpoints(&[of_mesh("api"), readers], &Demand::default(), &view(members));
+    assert_eq!(found.instances["api"].endpoints.len(), 1);
+    assert_eq!(found.instances["api-read"], found.instances["api"]);
+}
+
+#[test]
+fn a_draining_member_stays_while_it_is_the_last_of_the_subset_of_a_tcp_listener() {
+    let subsets = [("api".into(), version("v1"))];
+    let demand = Demand { tcp_subsets: &subsets, ..Demand::default() };
+    assert!(is_v1_kept(of_mesh("api"), &demand, "v2"));
+    assert!(!is_v1_kept(of_mesh("api"), &demand, "v1"));
+}
+
 /// Whether a draining `v1` stays an endpoint beside a healthy instance of the version `other`.
 fn is_v1_kept(service: ClusterParams, demand: &Demand<'_>, other: &str) -> bool {
     let draining = Facts { is_draining: true, tags: version("v1"), ..facts("api", 1) };
@@ -159,7 +194,7 @@ fn a_draining_member_stays_while_it_is_the_last_of_a_subset_that_gets_requests()
         [Arc::new(RouteParams { action, ..(*crate::publish::tests::route("r", "api")).clone() })]
     };
     let (used, unused) = (routes(1), routes(0));
-    let demand = Demand { routes: &used, versions: None };
+    let demand = Demand { routes: &used, ..Demand::default() };
     assert!(is_v1_kept(of_mesh("api"), &demand, "v2"));
     assert!(!is_v1_kept(of_mesh("api"), &demand, "v1"));
     assert!(!is_v1_kept(
@@ -167,7 +202,7 @@ fn a_draining_member_stays_while_it_is_the_last_of_a_subset_that_gets_requests()
         &demand,
         "v2"
     ));
-    assert!(!is_v1_kept(of_mesh("api"), &Demand { routes: &unused, versions: None }, "v2"));
+    assert!(!is_v1_kept(of_mesh("api"), &Demand { routes: &unused, ..Demand::default() }, "v2"));
 }
 
 #[test]
@@ -177,7 +212,7 @@ fn a_draining_member_does_not_give_way_to_a_version_on_trial_or_rolled_back() {
         let split = VersionSplit { tags: tags.clone(), percent, step: "step".into() };
         is_v1_kept(
             of_mesh("api"),
-            &Demand { routes: &[], versions: Some(&[("api".into(), split)].into()) },
+            &Demand { versions: Some(&[("api".into(), split)].into()), ..Demand::default() },
             other,
         )
     };

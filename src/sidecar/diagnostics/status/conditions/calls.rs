@@ -91,12 +91,17 @@ impl Conditions {
     pub fn call_reports(&self, coverage: Coverage) -> (RequestCounts, Vec<CallReport>) {
         let (snapshot, now, history) = (self.parts.cell.load(), clock::now(), self.lock());
         let report = |cluster: &Arc<Cluster>| {
-            let (name, is_discovered) =
-                (&cluster.params.name, matches!(cluster.params.source, EndpointSource::Mesh));
+            let (name, is_discovered) = (
+                &cluster.params.name,
+                matches!(cluster.params.source, EndpointSource::Mesh)
+                    && cluster.params.instances_of.is_none(),
+            );
             let trend = history.trends.outbound(name);
             let requests = history.requests(cluster, trend);
-            let is_needed =
-                |one: &Endpoint| cluster.versions.as_ref().is_none_or(|versions| !versions.keeps_out(one));
+            let is_needed = |one: &Endpoint| {
+                !cluster.is_standby(one)
+                    && cluster.versions.as_ref().is_none_or(|versions| !versions.keeps_out(one))
+            };
             let mut endpoints: Vec<_> = cluster
                 .endpoints
                 .iter()

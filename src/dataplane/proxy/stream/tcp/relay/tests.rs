@@ -41,6 +41,22 @@ fn noise(seed: u64, length: usize) -> Vec<u8> {
 }
 
 #[test]
+fn full_records_are_read_together_and_an_error_comes_after_them() {
+    struct Broken;
+    impl AsyncRead for Broken {
+        fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()))
+        }
+    }
+    let (record, mut buffer) = (vec![7; TLS_RECORD_SIZE], vec![0; BUFFER_SIZE]);
+    let mut from = record.as_slice().chain(record.as_slice()).chain(Broken);
+    let (mut flow, mut cx) = (Flow::default(), Context::from_waker(std::task::Waker::noop()));
+    let mut read = || flow.poll_read(&mut cx, &mut from, &mut buffer).map_err(|error| error.kind());
+    assert_eq!(read(), Poll::Ready(Ok(2 * TLS_RECORD_SIZE)));
+    assert_eq!(read(), Poll::Ready(Err(io::ErrorKind::ConnectionReset)));
+}
+
+#[test]
 fn bytes_arrive_complete_and_in_order_through_a_pipe_smaller_than_them() {
     on_a_worker(async {
         for seed in 0..20 {

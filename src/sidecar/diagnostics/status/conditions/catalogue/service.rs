@@ -108,6 +108,9 @@ fn unavailable_summary(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<
         // A version to which a canary leaves no requests may be stopped.
         unavailable.retain(|(endpoint, _)| !versions.keeps_out(endpoint));
     }
+    if unavailable.len() < cluster.endpoints.len() {
+        unavailable.retain(|(endpoint, _)| !cluster.is_standby(endpoint));
+    }
     let reasons: Vec<String> = unavailable.into_iter().map(|(_, reason)| reason).collect();
     (!reasons.is_empty()).then(|| (reasons.len(), first_of(&reasons, ", ")))
 }
