@@ -24,6 +24,7 @@ const NAMING: [&str; 3] = ["fuse-ld=", "ld-path=", "linker="];
 fn main() -> io::Result<()> {
     #[cfg(feature = "jemalloc")]
     link_allocator_settings();
+    link_debug_build_at_a_fixed_address();
     println!("cargo::rerun-if-env-changed={SWITCH}");
     let target = env::var("TARGET").unwrap_or_default().to_uppercase().replace(['-', '.'], "_");
     println!("cargo::rerun-if-env-changed=CARGO_TARGET_{target}_LINKER");
@@ -52,6 +53,15 @@ fn link_allocator_settings() {
     println!("cargo::rerun-if-changed={SETTINGS}");
     for object in cc::Build::new().file(SETTINGS).compile_intermediates() {
         println!("cargo::rustc-link-arg-bins={}", object.display());
+    }
+}
+
+/// The loader would otherwise adjust 400,000 addresses at each start, and the tests start the binary thousands of times.
+fn link_debug_build_at_a_fixed_address() {
+    if profile_dir().is_some_and(|dir| dir == "debug")
+        && env::var("TARGET").is_ok_and(|target| target.ends_with("-linux-gnu"))
+    {
+        println!("cargo::rustc-link-arg-bins=-no-pie");
     }
 }
 

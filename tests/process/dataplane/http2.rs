@@ -288,7 +288,7 @@ async fn a_flood_of_resets_ends_the_connection_that_sends_it_and_no_other() {
     })
     .await;
     let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http1" } } }));
-    let sidecar = Sidecar::start(config).await;
+    let sidecar = Sidecar::start(with(config, json!({ "listeners": { "header_timeout": "10m" } }))).await;
     let mut other = Client::connect(sidecar.outbound()).await;
     let cancelled = |stream: u32| [frames::get(stream, "/slow"), frames::reset(stream, CANCEL)].concat();
     let requests = |count: u32| (0..count).flat_map(|number| cancelled(2 * number + 1)).collect::<Vec<u8>>();

@@ -231,6 +231,7 @@ fn a_manually_started_instance_gets_traffic_and_all_members_discover_each_other(
 }
 
 #[test]
+#[ignore = "full level: runs a mesh under load for half a minute"]
 fn instances_die_fail_and_slow_down_without_a_failed_request() {
     let output = Demo::start(&["--seconds", "6"]).assert_clean_exit();
     assert!(output.lines().next().unwrap().ends_with("/ui") && output.lines().count() <= 24, "{output}");
