@@ -22,8 +22,8 @@ RUN if [ "$PROFILE" = pgo ]; then build/pgo.sh; \
 
 FROM ${RUNTIME_IMAGE}
 # A new volume at /var/lib/outrigger gets the owner of this directory. No program may gain privileges.
-RUN (dpkg --status ca-certificates iptables nftables >/dev/null 2>&1 \
-    || (apt-get update && apt-get install --yes --no-install-recommends ca-certificates iptables nftables)) \
+RUN (dpkg --status ca-certificates iproute2 iptables nftables >/dev/null 2>&1 \
+    || (apt-get update && apt-get install --yes --no-install-recommends ca-certificates iproute2 iptables nftables)) \
     && apt-get clean && rm -rf /var/lib/apt/lists/* \
     && useradd --uid 1337 --user-group --no-create-home --home-dir /var/lib/outrigger --shell /usr/sbin/nologin outrigger \
     && install -d -m 0700 -o outrigger -g outrigger /var/lib/outrigger \

@@ -113,6 +113,9 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
   tcp_idle_timeout: 1h
   # With `true`, the sidecar accepts connections that `outrigger iptables` redirects, for IPv4 and IPv6.     restart
   transparent: false
+  # With `true` and `transparent`, servers on this machine see the addresses of their callers, and `connect()` fails if the
+  # destination does not accept. Needs the capability CAP_NET_RAW, and `outrigger iptables apply -c` with this file.     restart
+  preserve_source: false
   # The most open connections per listener. A further one replaces an idle one, or is closed; plaintext HTTP first gets 503
   max_connections: 100000
   # The most new connections per listener, such as `1000/s`. Further ones are closed as with `max_connections`

@@ -56,7 +56,7 @@ pub(crate) use self::{
 pub(crate) type Property = (&'static str, fn(&[u8]));
 
 /// All properties.
-pub(crate) const ALL: [Property; 33] = [
+pub(crate) const ALL: [Property; 34] = [
     ("h1_head", h1_head),
     ("h1_chunked", h1_chunked),
     ("h1_guard", h1_guard),
@@ -66,6 +66,7 @@ pub(crate) const ALL: [Property; 33] = [
     ("client_hello", client_hello),
     ("proxy_protocol", proxy_protocol),
     ("onward", onward),
+    ("held_syn", held_syn),
     ("first_line", first_line),
     ("path", path),
     ("trace", trace),
@@ -325,6 +326,9 @@ pub(crate) fn onward(bytes: &[u8]) {
     let again = ForwardRequest::decode(&request.encode()).expect("an encoded ForwardRequest must decode");
     match (request, again) {
         (ForwardRequest::Query, ForwardRequest::Query) => {}
+        (ForwardRequest::Check(addresses), ForwardRequest::Check(again)) => {
+            assert_eq!(addresses.destination.port(), again.destination.port());
+        }
         (
             ForwardRequest::Connect { addresses, is_http },
             ForwardRequest::Connect { addresses: again, is_http: decoded_is_http },
@@ -334,6 +338,14 @@ pub(crate) fn onward(bytes: &[u8]) {
             assert_eq!(addresses.destination.ip().to_canonical(), again.destination.ip().to_canonical());
         }
         other => unreachable!("{other:?}"),
+    }
+}
+
+/// Parses a packet on the loopback interface: a SYN stays the same when it is sent again.
+pub(crate) fn held_syn(bytes: &[u8]) {
+    use outrigger::net::syn::{Seen, parse};
+    if let Some(Seen::Syn(syn) | Seen::Answer { original: syn, .. }) = parse(bytes) {
+        assert_eq!(parse(&syn.packet()), Some(Seen::Syn(syn)));
     }
 }
 

@@ -2,10 +2,10 @@
 
 use std::{
     io,
-    net::SocketAddr,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     ops::RangeInclusive,
     pin::pin,
-    sync::atomic::{AtomicU16, Ordering},
+    sync::atomic::{AtomicUsize, Ordering},
     time::Duration,
 };
 
@@ -15,6 +15,7 @@ use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use super::{
     Stream, descriptors, keepalive,
     local_ip::{is_local_ip, routable_address},
+    sock_diag,
 };
 use outrigger_types::{BYPASS_SOURCE_PORTS, EndpointAddress, short_duration};
 
@@ -22,6 +23,12 @@ use outrigger_types::{BYPASS_SOURCE_PORTS, EndpointAddress, short_duration};
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of ports tried for one connection. If so many in a row are in use, nearly all are.
 const MAX_PORT_ATTEMPTS: usize = 64;
+/// From one port that is tried to the next: a prime, and large, because connections that stay open have adjacent ports.
+const PORT_STRIDE: usize = 2741;
+/// The firewall redirects no connection to loopback, whatever its source port is. Only servers that listen on all addresses
+/// have this one, and none gives it the special meaning that `127.0.0.1` may have.
+const OVERFLOW_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 6));
+const OVERFLOW_PORTS: RangeInclusive<u16> = 32768..=60999;
 
 /// The connection failed. No socket stays open, and nothing was sent.
 #[derive(Debug, thiserror::Error)]
@@ -68,76 +75,117 @@ pub async fn dial_from_ports(
     ports: RangeInclusive<u16>,
     timeout: Duration,
 ) -> Result<Stream, DialError> {
-    /// Offset of the next port to try. It advances with each call, because recently used ports are probably still in
-    /// use.
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let count = ports.end() - ports.start() + 1;
-    let connecting = || async {
-        let mut last_error = io::ErrorKind::AddrInUse.into();
-        for _ in 0..MAX_PORT_ATTEMPTS {
-            let mut source = destination;
-            source.set_port(ports.start() + NEXT.fetch_add(1, Ordering::Relaxed) % count);
-            match connect_from(source, destination).await {
-                Ok(stream) => return configure_stream(stream),
-                Err(error) if error.kind() == io::ErrorKind::AddrInUse => last_error = error,
-                Err(error) => return Err(error),
-            }
+    with_timeout(timeout, || connect_from_ports(Source::Own(destination.ip()), ports.clone(), destination))
+        .await
+}
+
+/// Connects to `destination`, an address of this machine, so that the firewall does not redirect the connection and the server
+/// does not see a loopback client. Cancel-safe as [`dial`].
+///
+/// # Errors
+/// As [`dial`]; `AddrInUse` if the server has no more room for such connections.
+pub async fn dial_own_address(destination: SocketAddr, timeout: Duration) -> Result<Stream, DialError> {
+    let overflow = SocketAddr::new(OVERFLOW_ADDRESS, destination.port());
+    match dial_from_ports(destination, BYPASS_SOURCE_PORTS, timeout).await {
+        Err(DialError::Refused(error))
+            if error.kind() == io::ErrorKind::AddrInUse
+                && destination.is_ipv4()
+                && sock_diag::has_same_listener(destination, overflow) =>
+        {
+            let connect = || connect_from_ports(Source::Own(destination.ip()), OVERFLOW_PORTS, overflow);
+            with_timeout(timeout, connect).await
         }
-        Err(last_error)
-    };
-    with_timeout(timeout, connecting).await
+        dialed => dialed,
+    }
 }
 
 /// Connects to `address` as if from another machine. For a loopback address, the source is an address under which other
 /// machines reach this one, since the program may trust loopback clients; without such an address of that IP version,
-/// the kernel chooses the source. For another address of this machine, the source port is one that the firewall does
-/// not redirect, which prevents a loop. Cancel-safe as [`dial`].
+/// the kernel chooses the source. For another address of this machine, see [`dial_own_address`]. Cancel-safe as [`dial`].
 ///
 /// # Errors
 /// As [`dial`].
 pub async fn dial_as_remote(address: &EndpointAddress, timeout: Duration) -> Result<Stream, DialError> {
-    let source = match address {
-        EndpointAddress::Tcp(to) if to.ip().is_loopback() => routable_address(*to).map(|own| (own, *to)),
-        EndpointAddress::Tcp(to) if is_local_ip(to.ip()) => {
-            return match dial_from_ports(*to, BYPASS_SOURCE_PORTS, timeout).await {
-                // All ports are in use. Most firewall rules also match the address.
-                Err(DialError::Refused(error)) if error.kind() == io::ErrorKind::AddrInUse => {
-                    dial(address, timeout).await
-                }
-                dialed => dialed,
-            };
+    match *address {
+        EndpointAddress::Tcp(to) if to.ip().is_loopback() => {
+            dial_from(routable_address(to), to, timeout).await
         }
-        EndpointAddress::Tcp(_) | EndpointAddress::Unix(_) => None,
-    };
-    let Some((source, to)) = source else { return dial(address, timeout).await };
-    let connecting = || async {
-        let mut tries = 0;
-        loop {
-            // The kernel may choose a port that already has a connection to this destination.
-            match connect_from(SocketAddr::new(source, 0), to).await {
-                Err(error) if error.kind() == io::ErrorKind::AddrInUse && tries < MAX_PORT_ATTEMPTS => {
-                    tries += 1;
-                }
-                connected => return configure_stream(connected?),
+        EndpointAddress::Tcp(to) if is_local_ip(to.ip()) => match dial_own_address(to, timeout).await {
+            // All ports are in use. Most firewall rules also match the address.
+            Err(DialError::Refused(error)) if error.kind() == io::ErrorKind::AddrInUse => {
+                dial(address, timeout).await
             }
-        }
-    };
-    with_timeout(timeout, connecting).await
+            dialed => dialed,
+        },
+        EndpointAddress::Tcp(_) | EndpointAddress::Unix(_) => dial(address, timeout).await,
+    }
 }
 
-/// Connects from `source`. Fails with `AddrInUse` if the port is in use, even if only for this destination.
-async fn connect_from(source: SocketAddr, destination: SocketAddr) -> io::Result<TcpStream> {
+/// Connects from `source`, an address of this machine. The kernel chooses the source if that is `None`, or of another IP
+/// version. Cancel-safe as [`dial`].
+///
+/// # Errors
+/// As [`dial`].
+pub async fn dial_from(
+    source: Option<IpAddr>,
+    to: SocketAddr,
+    timeout: Duration,
+) -> Result<Stream, DialError> {
+    match source.filter(|source| source.is_ipv4() == to.is_ipv4()) {
+        // The kernel may choose a port that already has a connection to this destination, and then chooses again.
+        Some(source) => with_timeout(timeout, || connect_from_ports(Source::Own(source), 0..=0, to)).await,
+        None => dial(&EndpointAddress::Tcp(to), timeout).await,
+    }
+}
+
+/// The source address of a connection.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Source {
+    /// One of this machine.
+    Own(IpAddr),
+    /// One of another machine, which needs CAP_NET_RAW.
+    Foreign(IpAddr),
+}
+
+/// Connects from one of `ports`. Fails with `AddrInUse` if nearly all of them have a connection to `destination`.
+pub(super) async fn connect_from_ports(
+    source: Source,
+    ports: RangeInclusive<u16>,
+    destination: SocketAddr,
+) -> io::Result<Stream> {
+    /// Offset of the next port to try. It advances with each call, because recently used ports are probably still in
+    /// use.
+    static NEXT: AtomicUsize = AtomicUsize::new(0);
+    let first = NEXT.fetch_add(1, Ordering::Relaxed);
+    for attempt in 0..MAX_PORT_ATTEMPTS {
+        let offset = first.wrapping_add(attempt * PORT_STRIDE) % ports.len();
+        match connect_from(source, ports.start() + offset as u16, destination).await {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+            connected => return configure_stream(connected?),
+        }
+    }
+    Err(io::ErrorKind::AddrInUse.into())
+}
+
+/// Fails with `AddrInUse` if the port is in use, even if only for this destination.
+async fn connect_from(source: Source, port: u16, destination: SocketAddr) -> io::Result<TcpStream> {
     let socket = if destination.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     // Allows connections to different destinations to share a port, and reuse after a connection has ended.
     socket.set_reuseaddr(true)?;
-    socket.bind(source)?;
+    match source {
+        Source::Own(_) => {}
+        Source::Foreign(IpAddr::V4(_)) => SockRef::from(&socket).set_ip_transparent_v4(true)?,
+        Source::Foreign(IpAddr::V6(_)) => SockRef::from(&socket).set_ip_transparent_v6(true)?,
+    }
+    let (Source::Own(ip) | Source::Foreign(ip)) = source;
+    socket.bind(SocketAddr::new(ip, port))?;
     socket.connect(destination).await.map_err(|error| match error.kind() {
         io::ErrorKind::AddrNotAvailable => io::ErrorKind::AddrInUse.into(),
         _ => error,
     })
 }
 
-async fn with_timeout<F: Future<Output = io::Result<Stream>>>(
+pub(super) async fn with_timeout<F: Future<Output = io::Result<Stream>>>(
     timeout: Duration,
     connect: impl Fn() -> F,
 ) -> Result<Stream, DialError> {
@@ -242,6 +290,24 @@ mod tests {
                 assert!(peer.ip() == address.ip() && ports.contains(&peer.port()), "{peer}");
                 open.push((dialed.unwrap(), accepted));
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_long_run_of_used_ports_does_not_hide_the_free_ones() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut open = Vec::new();
+        for port in 62000..=62199 {
+            if let Ok(dialed) = dial_from_ports(address, port..=port, LIMIT).await {
+                open.push((dialed, listener.accept().await.unwrap()));
+            }
+        }
+        // Each of the 400 ports is the first to be tried at least once.
+        for _ in 0..400 {
+            let dialed = dial_from_ports(address, 62000..=62399, LIMIT).await.unwrap();
+            dialed.reset_on_close().unwrap();
+            let _accepted = listener.accept().await.unwrap();
         }
     }
 

@@ -14,13 +14,18 @@ mod original;
 pub mod proxy_protocol;
 mod read_ahead;
 mod sock_diag;
+mod source;
 mod stream;
+pub mod syn;
+mod syn_gate;
 pub mod tls;
 mod unix;
 
 pub use accept::TcpAcceptor;
 pub use batch::{BatchedTcp, send_batches};
-pub use dial::{DialError, dial, dial_as_remote, dial_from_ports, dial_happy_eyeballs};
+pub use dial::{
+    DialError, dial, dial_as_remote, dial_from, dial_from_ports, dial_happy_eyeballs, dial_own_address,
+};
 pub use kept::KeptSockets;
 pub use listen::{BindError, bind, bind_other_family, bind_overlapping, probe};
 pub use local_ip::{
@@ -29,5 +34,7 @@ pub use local_ip::{
 pub use original::{canonical, local_address, original_destination};
 pub use read_ahead::{BULK_IO_SIZE, ReadAhead};
 pub use sock_diag::{SockDiag, SocketOwner};
+pub use source::{SourceProblem, dial_as_caller, source_problem};
 pub use stream::{MAX_COALESCED, Stream, coalesce};
+pub use syn_gate::{HeldSyn, SynGate};
 pub use unix::{SocketFile, UnixError, bind_unix};

@@ -52,7 +52,7 @@ pub fn routable_address(family_of: SocketAddr) -> Option<IpAddr> {
         .or_else(|| local_addresses().into_iter().find(|ip| ip.is_ipv4() == family_of.is_ipv4()))
 }
 
-fn is_routable(ip: &IpAddr) -> bool {
+pub(super) fn is_routable(ip: &IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
         IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),

@@ -53,6 +53,15 @@ impl SockDiag {
         Ok(Self(socket))
     }
 
+    /// Whether the kernel answers these requests. gVisor does not, and neither does Linux without the module `tcp_diag`.
+    pub fn is_available() -> bool {
+        let ask = || {
+            let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).ok()?;
+            Self::new().ok()?.has_listener(listener.local_addr().ok()?)
+        };
+        ask() == Some(true)
+    }
+
     /// Returns the user whose process has a connection from `source`, a local address, to `destination`. `None` if
     /// there is no such connection, or if the kernel does not respond. Takes a few microseconds.
     pub fn owner_uid(&self, source: SocketAddr, destination: SocketAddr) -> Option<u32> {
@@ -97,13 +106,17 @@ impl SockDiag {
     /// Whether a program listens at `address`, a local address. `None` if the kernel does not respond. Opens no
     /// connection. Takes a few microseconds.
     pub fn has_listener(&self, address: SocketAddr) -> Option<bool> {
-        let unspecified = match address {
-            SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
-            SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
-        };
         let mut response = [0; 512];
-        let length = self.query(address, unspecified, &mut response)?;
+        let length = self.query(address, no_peer(address), &mut response)?;
         parse_listening(&response[..length])
+    }
+
+    /// Returns the user whose program listens at `address`; `None` if none does, or if the kernel does not respond.
+    pub fn listener_uid(&self, address: SocketAddr) -> Option<u32> {
+        let mut response = [0; 512];
+        let length = self.query(address, no_peer(address), &mut response)?;
+        let uid = response[..length].get(UID_OFFSET..)?.first_chunk().copied().map(u32::from_ne_bytes);
+        uid.filter(|_| parse_listening(&response[..length]) == Some(true))
     }
 
     /// Writes the kernel's response about a socket to `response` and returns its length.
@@ -112,6 +125,20 @@ impl SockDiag {
         while (&self.0).read(response).is_ok() {}
         (&self.0).write_all(&encode_request(source, destination)).ok()?;
         (&self.0).read(response).ok()
+    }
+}
+
+/// Whether programs of the same user listen at both addresses. False if the kernel does not tell.
+pub(super) fn has_same_listener(one: SocketAddr, other: SocketAddr) -> bool {
+    let Ok(kernel) = SockDiag::new() else { return false };
+    kernel.listener_uid(one).is_some_and(|user| kernel.listener_uid(other) == Some(user))
+}
+
+/// The peer address of a listener at `address`.
+fn no_peer(address: SocketAddr) -> SocketAddr {
+    match address {
+        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     }
 }
 

@@ -12,6 +12,9 @@ pub const ZONE: &str = "zone";
 /// Tag for a member's second address, of the other IP version.
 pub const ALT_ADDRESS: &str = "outrigger.also_at";
 
+/// Tag for the ports of a member on a machine whose connections are redirected.
+pub const PORTS_TAG: &str = "outrigger.ports";
+
 /// Tag with which the sidecar that holds the certificate authority announces the hash of its trust bundle.
 pub const TRUST_TAG: &str = "outrigger.trust";
 

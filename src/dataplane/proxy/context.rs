@@ -1,6 +1,7 @@
 //! State of a worker thread ([`Worker`]) and of a client connection ([`Downstream`]), shared by listeners, requests and streams.
 
 pub(super) mod authz_state;
+pub(super) mod caller_address;
 pub(super) mod caller_samples;
 pub(super) mod intercepted;
 pub(super) mod log_throttle;
@@ -22,6 +23,7 @@ use http::Version;
 
 use self::{
     authz_state::{AuthzState, CallerState},
+    caller_address::CallerAddress,
     intercepted::{Intercepted, ServerFirstDestinations},
     pressure::Pressure,
     run_claims::RunClaims,
@@ -35,7 +37,7 @@ use crate::{
 use outrigger_net::SockDiag;
 use outrigger_rt::{self as rt, DrainWatch, Phase};
 use outrigger_snapshot::{
-    SnapshotCell,
+    Cluster, SnapshotCell,
     listeners::{ListenersParams, MtlsMode},
     recent_requests::Recorder,
 };
@@ -84,7 +86,7 @@ pub(crate) struct Worker {
     /// Samples requests of the application.
     pub(crate) recorder: Recorder,
     /// Destinations whose servers speak first.
-    pub(crate) server_first: ServerFirstDestinations,
+    pub(crate) server_first: Arc<ServerFirstDestinations>,
     /// Whether inbound traffic has ended, and the application no longer needs to call other services.
     pub(crate) is_outbound_draining: Cell<bool>,
     /// Names of clients without a verified identity in metrics: from the network, and from the application.
@@ -106,6 +108,13 @@ impl Worker {
             .as_ref()
             .and_then(|socket_owners| socket_owners.owner_uid(source, destination));
         user.is_some() && user == rt::uid()
+    }
+
+    /// Whether another sidecar of this machine listens at `destination`. It identifies its clients itself.
+    pub(crate) fn is_neighbour(&self, destination: SocketAddr) -> bool {
+        let user = || self.socket_owners.as_ref()?.listener_uid(destination);
+        self.snapshot.peek().inbound.neighbours.listeners.contains(&destination.port())
+            && user().is_some_and(|user| Some(user) == rt::uid())
     }
 
     /// Whether clients on `side` are asked to close their connections. The application may continue to call other
@@ -173,10 +182,23 @@ pub(crate) struct Downstream {
     pub(crate) limits: Arc<ListenersParams>,
     /// Original destination of a redirected connection.
     pub(crate) intercepted: Option<Intercepted>,
+    /// Set if the application gets the requests of this inbound connection from the caller's address.
+    pub(crate) caller_address: Option<Box<CallerAddress>>,
     pub(crate) resolved: resolved::ResolvedHosts,
 }
 
 impl Downstream {
+    /// Returns the local application as this inbound connection reaches it, if that differs from `cluster`.
+    #[inline]
+    pub(crate) fn application(&self, cluster: &Arc<Cluster>) -> Option<Arc<Cluster>> {
+        let called = self.intercepted.as_ref().filter(|_| self.side == Direction::Inbound);
+        let at_port = called.map(|called| called.application(cluster));
+        match &self.caller_address {
+            Some(caller) => Some(caller.application(at_port.as_ref().unwrap_or(cluster))),
+            None => at_port,
+        }
+    }
+
     /// Whether the client has used TLS with this edge, or with the sender of its PROXY header.
     pub(crate) fn is_https(&self) -> bool {
         self.has_tls_before || (self.side == Direction::Outbound && self.worker.edge.is_some())

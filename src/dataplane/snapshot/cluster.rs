@@ -11,7 +11,7 @@ use std::{
 
 pub use self::versions::{Version, VersionSplit, Versions};
 use super::{
-    Admission, ClusterParams, Endpoint, Selection, SelectionId, SubsetFallback, UpstreamTls,
+    Admission, ClusterParams, Endpoint, OnBehalfOf, Selection, SelectionId, SubsetFallback, UpstreamTls,
     cluster_live::{ActiveRequest, ClusterLive},
 };
 use outrigger_policy::{affinity::SessionId, balance::Candidate as _, ewma::Caution};
@@ -27,11 +27,23 @@ impl Cluster {
     /// The local application at `address` in place of its own. Both count into the same live state.
     #[must_use]
     pub fn at(&self, address: SocketAddr) -> Self {
-        let moved = |endpoint: &Arc<Endpoint>| {
+        self.with_endpoints(|endpoint| {
             let (label, address) = (address.to_string().into(), EndpointAddress::Tcp(address));
-            Arc::new(Endpoint { address, label, ..Endpoint::clone(endpoint) })
-        };
-        let endpoints: Vec<_> = self.endpoints.iter().map(moved).collect();
+            Endpoint { address, label, ..endpoint.clone() }
+        })
+    }
+
+    /// Returns the local application with connections that are only for `caller`. Limits, health and metrics are shared.
+    #[must_use]
+    pub fn for_caller(&self, caller: OnBehalfOf) -> Self {
+        self.with_endpoints(|endpoint| {
+            let on_behalf_of = matches!(endpoint.address, EndpointAddress::Tcp(_)).then(|| Box::new(caller));
+            Endpoint { on_behalf_of, ..endpoint.clone() }
+        })
+    }
+
+    fn with_endpoints(&self, change: impl Fn(&Endpoint) -> Endpoint) -> Self {
+        let endpoints: Vec<_> = self.endpoints.iter().map(|endpoint| Arc::new(change(endpoint))).collect();
         Self {
             params: Arc::clone(&self.params),
             selections: Selections::new(&self.params, &[], &endpoints, 0),

@@ -1,6 +1,7 @@
 //! One endpoint of a service, and its live state.
 
 use std::{
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{
@@ -365,6 +366,25 @@ pub struct HealthResult {
     pub since: Option<SystemTime>,
 }
 
+/// The client whose address the connections to an endpoint have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum OnBehalfOf {
+    /// A caller of the local application.
+    Caller {
+        /// The address that its TCP connection comes from.
+        address: IpAddr,
+        /// The address of this machine that it has called.
+        called: IpAddr,
+    },
+    /// A redirected connection of a local program.
+    Program {
+        /// Its address.
+        client: SocketAddr,
+        /// As in [`Onward`](super::Onward).
+        source: Option<IpAddr>,
+    },
+}
+
 /// One endpoint in a snapshot.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
@@ -375,6 +395,8 @@ pub struct Endpoint {
     /// Whether programs on other machines connect to it without going through a sidecar. Connections that it closes to
     /// them stay closed, so it must not treat them as programs on its own machine.
     pub serves_external_clients: bool,
+    /// Set in a copy of the endpoint whose connections are for one client only.
+    pub on_behalf_of: Option<Box<OnBehalfOf>>,
     /// `address` as text, formatted once.
     pub label: Arc<str>,
     /// As in [`EndpointParams`](super::EndpointParams).

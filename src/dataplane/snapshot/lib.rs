@@ -16,6 +16,7 @@ mod limiter;
 pub mod listeners;
 mod mesh;
 mod names;
+mod neighbours;
 mod params;
 mod passthrough;
 pub mod recent_callers;
@@ -34,12 +35,13 @@ pub use admission::Admission;
 pub use clients::{Clients, OpenConnection, Remaining};
 pub use cluster::{Cluster, LoadChanges, Selections, Version, VersionSplit, Versions};
 pub use cluster_live::{ActiveRequest, ActiveRetry, ClusterLive, RequestResult};
-pub use endpoint::{Endpoint, EndpointId, EndpointLive, HealthResult, ReportedHealth};
+pub use endpoint::{Endpoint, EndpointId, EndpointLive, HealthResult, OnBehalfOf, ReportedHealth};
 pub use kubernetes::{KubernetesService, KubernetesServices, Pods, ServicePort};
 pub use limit_shares::ShareTable;
 pub use limiter::{KeyStore, Limited, RateLimiter};
 pub use mesh::{ExtAuthz, ExtAuthzParams, InboundApp, MeshSnapshot, SnapshotCell, Unrouted};
 pub use names::{MESH_DOMAIN, NamedService, ServiceNames, VirtualAddresses};
+pub use neighbours::{AnnouncedPorts, Neighbours, Redirection};
 pub use params::{
     ClusterParams, EndpointParams, EndpointSource, FailureProtection, HealthCheckKind, HealthCheckParams,
     Limits, Protocol, StatusRange, SubsetFallback, UpstreamTlsParams,

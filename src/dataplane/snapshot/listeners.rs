@@ -30,6 +30,8 @@ pub struct ListenersParams {
     pub transparent: bool,
     /// Address of the DNS server for the names of services; `None` disables it.
     pub dns: Option<SocketAddr>,
+    /// Whether servers see the addresses of their callers, and `connect()` fails as it would directly. Only with `transparent`.
+    pub preserve_source: bool,
     /// Maximum connections per listener; further ones are answered with 503 and closed.
     pub max_connections: u32,
     /// Maximum rate of new connections per listener; further ones are answered with 503 and closed. `None` is

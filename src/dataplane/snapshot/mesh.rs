@@ -78,6 +78,8 @@ pub struct InboundApp {
     /// Whether every port of this machine is the application's. Then a client names the port, and the address of that
     /// endpoint is never called.
     pub has_all_ports: bool,
+    /// The other sidecars on this machine.
+    pub neighbours: super::Neighbours,
     /// Verifies JWTs of end users; `None` disables that.
     pub jwt: Option<Arc<Verifier>>,
     /// External authorization of requests; `None` disables it.

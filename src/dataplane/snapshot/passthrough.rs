@@ -2,14 +2,14 @@
 //! service, so that metrics, pools and the access log need no special case.
 
 use std::{
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 
 use super::{
-    Cluster, Destination, Endpoint, EndpointLive, FailureProtection, Forward, Onward, Route, RouteAction,
-    SelectionId, Selections, Sidecars, Traffic, UpstreamTls,
+    Cluster, Destination, Endpoint, EndpointLive, FailureProtection, Forward, OnBehalfOf, Onward, Route,
+    RouteAction, SelectionId, Selections, Sidecars, Traffic, UpstreamTls,
 };
 use outrigger_policy::{
     affinity::SessionId,
@@ -65,8 +65,14 @@ impl Passthrough {
     }
 
     /// Returns a route to `destination` for the requests of one connection of `client`, and the live state of its only
-    /// endpoint. Mark that state as retired at the end of the connection, so that pools close theirs.
-    pub fn route_to(&self, destination: SocketAddr, client: SocketAddr) -> (Arc<Route>, Arc<EndpointLive>) {
+    /// endpoint. Mark that state as retired at the end of the connection, so that pools close theirs. `source` is as in
+    /// [`Onward`].
+    pub fn route_to(
+        &self,
+        destination: SocketAddr,
+        client: SocketAddr,
+        source: Option<IpAddr>,
+    ) -> (Arc<Route>, Arc<EndpointLive>) {
         let address = EndpointAddress::Tcp(destination);
         // The endpoint exists for one connection only, too short for a circuit breaker or outlier detection.
         let protection = FailureProtection {
@@ -81,6 +87,7 @@ impl Passthrough {
             node: None,
             alternate: None,
             serves_external_clients: false,
+            on_behalf_of: Some(Box::new(OnBehalfOf::Program { client, source })),
             weight: 1,
             priority: 0,
             tags: Tags::default(),
@@ -95,7 +102,7 @@ impl Passthrough {
         let name = Arc::clone(&params.name);
         let endpoints = vec![endpoint];
         let cluster = Cluster {
-            tls: self.tls_to(destination, client),
+            tls: self.tls_to(destination, client, source),
             selections: Selections::new(&params, &[], &endpoints, 0),
             zone: None,
             versions: None,
@@ -130,12 +137,15 @@ impl Passthrough {
         (Arc::new(route), live)
     }
 
-    fn tls_to(&self, destination: SocketAddr, client: SocketAddr) -> UpstreamTls {
+    fn tls_to(&self, destination: SocketAddr, client: SocketAddr, source: Option<IpAddr>) -> UpstreamTls {
         match self.sidecars.at(destination.ip()) {
             [] => UpstreamTls::None,
-            sidecars => {
-                UpstreamTls::Onward(Arc::new(Onward { sidecars: sidecars.to_vec(), client, destination }))
-            }
+            sidecars => UpstreamTls::Onward(Arc::new(Onward {
+                sidecars: sidecars.to_vec(),
+                client,
+                source,
+                destination,
+            })),
         }
     }
 }

@@ -63,6 +63,12 @@ pub enum AcceptedPorts {
 }
 
 impl AcceptedPorts {
+    /// Whether the application of the sidecar has `port`.
+    #[must_use]
+    pub fn is_application(self, port: u16) -> bool {
+        matches!(self, Self::Ports { application: Some(own), .. } if own == port)
+    }
+
     /// Whether a connection to `port` goes through the sidecar.
     #[must_use]
     pub fn accepts(self, port: u16) -> bool {

@@ -34,6 +34,8 @@ pub struct Onward {
     pub sidecars: Vec<Arc<Sidecar>>,
     /// Client address of the connection.
     pub client: SocketAddr,
+    /// The address to connect from, if the client has chosen another one than the kernel would.
+    pub source: Option<IpAddr>,
     /// Original destination.
     pub destination: SocketAddr,
 }
@@ -97,7 +99,7 @@ impl UpstreamTls {
             (Self::Onward(onward), _) => Some(Arc::clone(onward)),
             (Self::Pods(pods), &EndpointAddress::Tcp(destination)) => {
                 let sidecars = vec![Arc::clone(pods.sidecars.get(&destination.ip())?)];
-                Some(Arc::new(Onward { sidecars, client: Onward::THIS_MACHINE, destination }))
+                Some(Arc::new(Onward { sidecars, client: Onward::THIS_MACHINE, source: None, destination }))
             }
             _ => None,
         }

@@ -214,6 +214,7 @@ impl Builder<'_> {
                 Arc::new(Endpoint {
                     alternate,
                     serves_external_clients,
+                    on_behalf_of: None,
                     live: endpoint_live,
                     session: SessionId::of(endpoint.node.as_ref().unwrap_or(&label)),
                     label,
@@ -434,6 +435,7 @@ impl Builder<'_> {
             route,
             cluster,
             has_all_ports,
+            neighbours: self.inputs.neighbours.clone(),
             jwt,
             ext_authz,
             concurrency,

@@ -14,11 +14,12 @@ use super::{
         vacancies,
     },
     build::pods::discover_pods,
-    inputs::Instances,
+    inputs::{Instances, SidecarListener},
+    neighbours::NeighbourWatch,
 };
 use outrigger_membership::{Member, MemberState, MembershipView};
 use outrigger_rt::clock;
-use outrigger_snapshot::{Cluster, KubernetesServices, MeshSnapshot, ReportedHealth};
+use outrigger_snapshot::{Cluster, KubernetesServices, MeshSnapshot, Neighbours, ReportedHealth};
 use outrigger_types::Mono;
 
 /// Shortest time between two snapshots caused by members. A thousand members that join one by one would otherwise cause
@@ -49,7 +50,9 @@ pub(super) struct Discovery {
     pub(super) instances: FxHashMap<Arc<str>, Instances>,
     /// Inbound listeners of the sidecars of the mesh, with their services; empty if no connections are redirected to
     /// this one.
-    pub(super) sidecars: Vec<(SocketAddr, Arc<str>)>,
+    pub(super) sidecars: Vec<SidecarListener>,
+    pub(super) neighbours: Neighbours,
+    neighbour_watch: NeighbourWatch,
     /// Those of members that have gone or are not proved yet.
     pub(super) vacancies: Vec<(Mono, SocketAddr)>,
     /// Addresses of failed instances as of the last snapshot. Empty for the first snapshot: this process has not seen
@@ -131,11 +134,13 @@ impl Discovery {
         if !is_same(before.as_ref(), self.services.as_ref()) {
             change = ViewChange::Endpoints;
         }
+        let neighbours = self.neighbour_watch.update(&self.view);
         if sidecars != self.sidecars
+            || neighbours != self.neighbours
             || vacancies != self.vacancies
             || (params.passthrough.is_some() && was_awaiting != self.awaits_members())
         {
-            (self.sidecars, self.vacancies) = (sidecars, vacancies);
+            (self.sidecars, self.vacancies, self.neighbours) = (sidecars, vacancies, neighbours);
             change = ViewChange::Endpoints;
         }
         change

@@ -6,9 +6,12 @@ use rustc_hash::FxHashMap;
 
 use super::DirectoryParams;
 use outrigger_identity::MeshTls;
-use outrigger_snapshot::{EndpointParams, KubernetesServices, ReportedHealth, ServiceNames};
+use outrigger_snapshot::{EndpointParams, KubernetesServices, Neighbours, ReportedHealth, ServiceNames};
 use outrigger_telemetry::trace::TraceParams;
 use outrigger_types::{EndpointAddress, Mono};
+
+/// The inbound listener of a member, its service, and what it announces about its ports.
+pub type SidecarListener = (SocketAddr, Arc<str>, Option<Box<str>>);
 
 /// Inputs of a snapshot.
 #[derive(Debug)]
@@ -24,7 +27,9 @@ pub struct Inputs<'a> {
     /// Endpoints from the mesh, by service.
     pub members: &'a FxHashMap<Arc<str>, Instances>,
     /// Inbound listeners of sidecars that use mutual TLS, with their services.
-    pub sidecars: &'a [(SocketAddr, Arc<str>)],
+    pub sidecars: &'a [SidecarListener],
+    /// The other sidecars on this machine.
+    pub neighbours: &'a Neighbours,
     /// Inbound listeners of other members that use mutual TLS, with the time of their last change; the latest last.
     pub vacancies: &'a [(Mono, SocketAddr)],
     /// Whether gossip may still discover more members.

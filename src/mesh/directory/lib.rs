@@ -8,6 +8,7 @@ mod failed_lookups;
 mod inputs;
 mod live;
 mod names;
+mod neighbours;
 mod params;
 mod preview;
 mod publish;
@@ -21,7 +22,7 @@ pub use build::{
     members::{DiscoveredEndpoints, Mismatch, discover_endpoints},
 };
 pub use failed_lookups::{FailedLookup, FailedLookups};
-pub use inputs::{Inputs, Instances};
+pub use inputs::{Inputs, Instances, SidecarListener};
 pub use live::LiveTable;
 pub use names::named_route;
 pub use params::{ByNameParams, CanaryShare, DirectoryParams, LocalServiceParams, PASSTHROUGH};

@@ -43,7 +43,8 @@ pub struct LiveTable {
     /// Those with usable files.
     externals: FxHashMap<Arc<str>, (ExternalTlsParams, Arc<ExternalTls>)>,
     issuers: FxHashMap<Arc<str>, Arc<IssuerKeys>>,
-    sidecars: FxHashMap<(SocketAddr, Arc<str>), Arc<SidecarLive>>,
+    /// What a sidecar has replied is forgotten when it announces other ports.
+    sidecars: FxHashMap<crate::inputs::SidecarListener, Arc<SidecarLive>>,
     occupants: FxHashMap<SocketAddr, Arc<Live<PeerTls>>>,
     vacancies: FxHashMap<IpAddr, Arc<Vacancy>>,
     /// Parts of the last snapshot, for reuse.
@@ -107,7 +108,7 @@ impl LiveTable {
     pub(super) fn pod(&mut self, ip: IpAddr, identity: &str, mesh: &MeshTls) -> Option<Arc<Sidecar>> {
         let (address, service) = (SocketAddr::new(ip, kubernetes::INBOUND_PORT), Arc::from(identity));
         let UpstreamTls::Mesh(tls) = self.peer(&service, mesh) else { return None };
-        let live = Arc::clone(self.sidecars.entry((address, Arc::clone(&service))).or_default());
+        let live = Arc::clone(self.sidecars.entry((address, Arc::clone(&service), None)).or_default());
         Some(Arc::new(Sidecar { address, service, tls, occupant: None, live }))
     }
 
@@ -129,21 +130,24 @@ impl LiveTable {
             known.vacancies.insert(address.ip(), kept.unwrap_or_else(new));
         }
         self.vacancies.clone_from(&known.vacancies);
-        let mut add =
-            |address: SocketAddr, service: &Arc<str>, tls: Arc<PeerTls>, occupant, live: &mut Self| {
-                let live = live.sidecars.entry((address, Arc::clone(service))).or_default();
-                let live = Arc::clone(live);
-                let sidecar =
-                    Arc::new(Sidecar { address, service: Arc::clone(service), tls, occupant, live });
-                known.add(address.ip(), &sidecar);
-            };
+        let mut add = |address: SocketAddr,
+                       service: &Arc<str>,
+                       tls: Arc<PeerTls>,
+                       member: Option<(_, Option<Box<str>>)>,
+                       live: &mut Self| {
+            let (occupant, ports) = member.unzip();
+            let live = live.sidecars.entry((address, Arc::clone(service), ports.flatten())).or_default();
+            let live = Arc::clone(live);
+            let sidecar = Arc::new(Sidecar { address, service: Arc::clone(service), tls, occupant, live });
+            known.add(address.ip(), &sidecar);
+        };
         // Members first: their own data is newer than the configuration.
-        for (address, service) in inputs.sidecars {
+        for (address, service, ports) in inputs.sidecars {
             if let UpstreamTls::Mesh(tls) = self.peer(service, mesh) {
                 let occupant =
                     self.occupants.entry(*address).or_insert_with(|| Arc::new(Live::new(Arc::clone(&tls))));
                 drop(occupant.swap(Arc::clone(&tls)));
-                add(*address, service, tls, Some(Arc::clone(occupant)), self);
+                add(*address, service, tls, Some((Arc::clone(occupant), ports.clone())), self);
             }
         }
         for cluster in clusters {

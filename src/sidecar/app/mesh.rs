@@ -23,8 +23,8 @@ use outrigger_membership::{
 use outrigger_net::{self as net, advertised_address};
 use outrigger_process::state::{Process, ProcessState};
 use outrigger_rt::{Phase, clock};
-use outrigger_snapshot::{Protocol, SnapshotCell};
-use outrigger_types::{ALT_ADDRESS, CERTIFICATE_TAG, EndpointAddress, FEATURES, Feature, Mono};
+use outrigger_snapshot::{AnnouncedPorts, Protocol, Redirection, SnapshotCell};
+use outrigger_types::{ALT_ADDRESS, CERTIFICATE_TAG, EndpointAddress, FEATURES, Feature, Mono, PORTS_TAG};
 
 /// Interval at which the announced facts are updated.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
@@ -126,6 +126,28 @@ impl FactSources {
         own.map(|own| own.to_string())
     }
 
+    /// The ports of this sidecar, if the connections of its machine are redirected to it or to a neighbour.
+    fn ports(&self) -> Option<AnnouncedPorts> {
+        let bundle = self.state.running().bundle;
+        let (listeners, local) = (&bundle.listeners, &bundle.directory.local);
+        let redirection = match listeners.transparent {
+            // A pod has no neighbours, and no port that could move.
+            _ if local.all_ports => return None,
+            true if listeners.mtls.is_strict() => Redirection::All,
+            true => Redirection::Application,
+            false if self.cell.load().inbound.neighbours.is_captured => Redirection::Nothing,
+            false => return None,
+        };
+        let application = match local.address {
+            EndpointAddress::Tcp(address) => address.port(),
+            EndpointAddress::Unix(_) => 0,
+        };
+        let others = [bundle.authority_address(), bundle.admin.metrics_address].into_iter().flatten();
+        let listeners =
+            others.filter(|address| !address.ip().is_loopback()).map(|address| address.port()).collect();
+        Some(AnnouncedPorts { redirection, application, listeners })
+    }
+
     /// The current facts, with `load`. `second_address` is the machine's address in the other IP version.
     fn facts(&self, gossip: SocketAddr, second_address: Option<&str>, load: u8) -> Facts {
         let bundle = self.state.running().bundle;
@@ -136,16 +158,21 @@ impl FactSources {
         let features =
             if self.store.is_some() { Feature::known() } else { Feature::HashByNode.as_str().to_owned() };
         let invalidity = self.identity.as_ref().and_then(|identity| identity.invalidity(clock::wall()));
+        let ports = self.ports().map(|ports| ports.to_string());
         let own_tags = [
             trust.as_deref().map(|mark| (TRUST_TAG, mark)),
             invalidity.map(|why| (CERTIFICATE_TAG, why.as_str())),
             second_address.map(|at| (ALT_ADDRESS, at)),
             Some((FEATURES, features.as_str())),
+            ports.as_deref().map(|ports| (PORTS_TAG, ports)),
         ];
         let announced = |own_tags: &[Option<_>]| {
             announced_tags(&local.tags, &own_tags.iter().flatten().copied().collect::<Vec<_>>())
         };
         let mut tags = announced(&own_tags);
+        if !tags.contains_all(&local.tags) {
+            tags = announced(&own_tags[..4]);
+        }
         if self.store.is_none() && !tags.contains_all(&local.tags) {
             // The user's tags come first; the mesh then goes on hashing by address.
             tags = announced(&own_tags[..3]);

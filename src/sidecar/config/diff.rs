@@ -11,7 +11,7 @@ use outrigger_policy::route::RouteParams;
 use outrigger_snapshot::ClusterParams;
 
 /// Keys that are only read at startup.
-const RESTART_KEYS: [&str; 19] = [
+const RESTART_KEYS: [&str; 20] = [
     "workers",
     "mesh",
     "store",
@@ -26,6 +26,7 @@ const RESTART_KEYS: [&str; 19] = [
     "listeners.inbound",
     "listeners.outbound",
     "listeners.transparent",
+    "listeners.preserve_source",
     "admin",
     "service.name",
     "telemetry.access_log.path",
@@ -89,6 +90,7 @@ impl Config {
         self.listeners.outbound.clone_from(&running.listeners.outbound);
         self.listeners.dns = running.listeners.dns;
         self.listeners.transparent = running.listeners.transparent;
+        self.listeners.preserve_source = running.listeners.preserve_source;
         self.directory.passthrough.clone_from(&running.directory.passthrough);
         self.admin.clone_from(&running.admin);
         self.directory.trust_domain.clone_from(&running.directory.trust_domain);

@@ -11,9 +11,10 @@ use super::{
 };
 
 /// The keys that the rules depend on. Items of a list have the path of the list.
-const PORT_KEYS: [&str; 16] = [
+const PORT_KEYS: [&str; 17] = [
     "/service/address",
     "/listeners/transparent",
+    "/listeners/preserve_source",
     "/listeners/inbound/enabled",
     "/listeners/inbound/address",
     "/listeners/inbound/passthrough",

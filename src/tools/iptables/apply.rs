@@ -29,6 +29,8 @@ pub(super) enum Ipv6 {
 pub(super) struct ChangeSummary {
     /// IP versions that are redirected now.
     pub(super) families: Vec<Family>,
+    /// Where the new rules are.
+    pub(super) backend: Option<FirewallBackend>,
     /// Whether the removed rules redirected connections.
     pub(super) was_redirecting: bool,
     /// Reason why IPv6 is not redirected although it was requested if possible.
@@ -137,6 +139,7 @@ pub(super) fn apply(desired: &RedirectRules, tool: Tool, ipv6: Ipv6) -> Result<C
     let failed = commit(&steps, FirewallBackend::write)?;
     summary.open_connections = remove_leftovers(leftovers)?;
     summary.ipv6_skip_reason = summary.ipv6_skip_reason.or_else(|| failed.first().map(ToString::to_string));
+    summary.backend = Some(primary);
     summary.families.push(Family::V4);
     if ipv6 != Ipv6::Never && summary.ipv6_skip_reason.is_none() {
         summary.families.push(Family::V6);

@@ -175,6 +175,7 @@ fn apply_config(
                 .to_owned(),
         );
     }
+    desired.preserves_source = listeners.preserve_source;
     let inbound = listeners.inbound.as_ref().map(|listener| listener.address);
     let outbound = listeners.outbound.as_ref().map(|listener| listener.address);
     let reached_inbound = |address: SocketAddr| !address.ip().is_loopback();

@@ -10,6 +10,7 @@ mod from_config;
 mod networks;
 mod parse;
 mod ports;
+mod preserve;
 mod rules;
 mod sockets;
 mod status;
@@ -26,7 +27,7 @@ use self::{
     ports::{InboundPorts, Ports},
     rules::RedirectRules,
     sockets::Sockets,
-    tools::Tool,
+    tools::{FirewallBackend, Flavor, Tool},
     users::User,
 };
 use outrigger_console::{
@@ -168,6 +169,12 @@ fn run(command: &IptablesCommand, warnings: &mut Vec<String>) -> Result<(String,
             let replaced = |tool| format!("removed additional rules that were made with {tool}");
             warnings.extend(summary.replaced.iter().map(replaced));
             warnings.extend(open_connections_warning(&summary));
+            // The redirection works without them, and so the sidecar must be able to start.
+            let changed = match summary.backend.filter(|_| desired.preserves_source) {
+                Some(backend) => preserve::install(&desired, backend, &summary.families),
+                None => preserve::remove(),
+            };
+            warnings.extend(changed.err().map(|error| preserve_warning(&error)));
             describe_changes(&desired, &summary)
         }
         IptablesCommand::Remove(tool) => {
@@ -176,11 +183,21 @@ fn run(command: &IptablesCommand, warnings: &mut Vec<String>) -> Result<(String,
                 warnings.push("IPv6 is still redirected because of --no-ipv6".to_owned());
             }
             warnings.extend(open_connections_warning(&summary));
+            if summary.open_connections == 0 && !summary.ipv6_kept {
+                warnings.extend(preserve::remove().err().map(|error| preserve_warning(&error)));
+            }
             if summary.was_redirecting { "removed\n" } else { "nothing to remove\n" }.to_owned()
         }
         IptablesCommand::Status(args) => return status::status(args, warnings),
     };
     Ok((text, 0))
+}
+
+fn preserve_warning(error: &tools::ToolError) -> String {
+    format!(
+        "the rules for `listeners.preserve_source` were not changed completely: {error}; {}",
+        error.hint()
+    )
 }
 
 /// Describes the rules that remain for open connections.
@@ -206,7 +223,10 @@ fn describe_changes(desired: &RedirectRules, summary: &ChangeSummary) -> String 
 fn iptables_script(desired: &RedirectRules, ipv6: bool) -> String {
     let print = |(family, tool): (Family, &str)| {
         let script = FirewallRules::Chains(Chains::default()).script(&FirewallRules::wanted(desired, family));
-        format!("# {family}: {tool} --noflush\n{script}")
+        let place = FirewallBackend::Iptables(Flavor::Default, family);
+        let more =
+            if desired.preserves_source { preserve::print(desired, place, &[family]) } else { String::new() };
+        format!("# {family}: {tool} --noflush\n{script}{more}")
     };
     let tools = [(Family::V4, "iptables-restore"), (Family::V6, "ip6tables-restore")];
     tools.into_iter().filter(|(family, _)| ipv6 || *family == Family::V4).map(print).collect()
@@ -214,7 +234,13 @@ fn iptables_script(desired: &RedirectRules, ipv6: bool) -> String {
 
 /// Formats the rules for `nft -f`, for a machine with or without Outrigger rules.
 fn nft_script(desired: &RedirectRules, ipv6: bool) -> String {
-    FirewallRules::Table(String::new()).script(&FirewallRules::Table(desired.nft(ipv6)))
+    let script = FirewallRules::Table(String::new()).script(&FirewallRules::Table(desired.nft(ipv6)));
+    let families = if ipv6 { &Family::ALL[..] } else { &[Family::V4] };
+    if desired.preserves_source {
+        script + &preserve::print(desired, FirewallBackend::Nft, families)
+    } else {
+        script
+    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,9 @@ use super::{
     ports::{InboundPorts, Ports},
     users::User,
 };
-use outrigger_types::{BYPASS_SOURCE_PORTS, DNS_PORT, text_enum, virtual_network};
+use outrigger_types::{
+    BYPASS_SOURCE_PORTS, DNS_PORT, preserve_source::CALLER_MARK, text_enum, virtual_network,
+};
 
 /// Ports of the sidecar that are never redirected: gossip; listeners, admin API, metrics.
 pub(super) const OWN_PORTS: [RangeInclusive<u16>; 2] = [7946..=7947, 15000..=15020];
@@ -19,7 +21,7 @@ pub(super) const TABLE: &str = "outrigger";
 /// Matches the first packet of a connection, for nft. Without this condition, the next packet of an already open
 /// connection would look like a new connection to a kernel that did not track it before, and would be redirected to a
 /// sidecar that does not know the connection.
-const SYN_MATCH: &str = "tcp flags & (fin | syn | rst | ack) == syn";
+pub(super) const SYN_MATCH: &str = "tcp flags & (fin | syn | rst | ack) == syn";
 /// Maximum number of ports in one iptables rule; a range counts as two.
 const MAX_MULTIPORT: usize = 15;
 
@@ -50,6 +52,8 @@ pub(super) struct RedirectRules {
     pub(super) skip_inbound_networks: Vec<Network>,
     /// Excluded destination networks of outbound connections.
     pub(super) skip_networks: Vec<Network>,
+    /// Whether the sidecar connects to local servers from the addresses of their callers; see preserve.rs.
+    pub(super) preserves_source: bool,
     /// Port of the application, if known.
     pub(super) app_port: Option<u16>,
     /// Address of the application, if the sidecar reaches it by an address other than loopback.
@@ -103,6 +107,7 @@ enum RuleMatch {
     Version(Family),
     Users(Vec<User>),
     ToLoopbackDevice,
+    ForCaller,
     FromPorts(RangeInclusive<u16>),
     From(Network),
     To(Network),
@@ -172,6 +177,12 @@ impl RedirectRules {
             rules.push(Rule { conditions, verdict: RuleAction::Redirect(to), comment });
         }
         if let Some((_, ports)) = &self.inbound {
+            if self.preserves_source {
+                rules.push(return_rule(
+                    "from the sidecar, with the address of a caller",
+                    vec![RuleMatch::ForCaller],
+                ));
+            }
             let application = self.application.map(|to| (to.ip(), Ports::new([to.port()..=to.port()])));
             // Connections for the application are not passed through, so this is not needed if only its port is
             // redirected.
@@ -265,6 +276,7 @@ impl Rule {
             RuleMatch::From(net) | RuleMatch::To(net) | RuleMatch::NotTo(net) => Some(net.family()),
             RuleMatch::Users(_)
             | RuleMatch::ToLoopbackDevice
+            | RuleMatch::ForCaller
             | RuleMatch::FromPorts(_)
             | RuleMatch::Ports(_) => None,
         })
@@ -282,6 +294,7 @@ impl Rule {
                     owners = users.iter().map(|user| format!(" -m owner --uid-owner {}", user.0)).collect();
                 }
                 RuleMatch::ToLoopbackDevice => middle += " -o lo",
+                RuleMatch::ForCaller => middle += &format!(" -m connmark --mark {CALLER_MARK:#x}"),
                 RuleMatch::FromPorts(from) => middle += &format!(" --sport {}:{}", from.start(), from.end()),
                 RuleMatch::From(net) => middle += &format!(" -s {net}"),
                 RuleMatch::To(net) => middle += &format!(" -d {net}"),
@@ -330,6 +343,7 @@ impl RuleMatch {
                 }
             },
             Self::ToLoopbackDevice => "oifname \"lo\"".to_owned(),
+            Self::ForCaller => format!("ct mark {CALLER_MARK:#010x}"),
             Self::FromPorts(ports) => format!("tcp sport {}-{}", ports.start(), ports.end()),
             Self::From(net) => format!("{} saddr {net}", ip(net)),
             Self::To(net) => format!("{} daddr {net}", ip(net)),
@@ -386,6 +400,7 @@ impl RedirectRules {
             redirects_dns: false,
             skip_inbound_networks: Vec::new(),
             skip_networks: Vec::new(),
+            preserves_source: false,
             app_port: None,
             application: None,
         }

@@ -9,6 +9,7 @@ use super::{
     from_config::{desired_rules, format_users, sidecar_users},
     networks::Family,
     parse::ParsedRules,
+    preserve,
     rules::RedirectRules,
     sockets::Sockets,
     tools::{FirewallBackend, Tool},
@@ -104,6 +105,7 @@ fn compare(
     let tools: Vec<&str> = readings.iter().map(|(backend, _)| backend.name()).collect();
     // Compare in the format of the tool that made the rules, because each tool splits them differently.
     let is_nft = readings.first().map_or(tool == Tool::Nft, |(backend, _)| *backend == FirewallBackend::Nft);
+    let preserved = wanted.filter(|wanted| wanted.preserves_source);
     let wanted = wanted.map(|wanted| {
         let with_ipv6 = true;
         let rules = if is_nft {
@@ -127,7 +129,9 @@ fn compare(
         ([(backend, _)], Some(_)) if tool == Tool::Nft && *backend != FirewallBackend::Nft => {
             Some(format!("the rules were made with {}, not with nft", backend.name()))
         }
-        ([_], Some(_)) => None,
+        ([(backend, _)], Some(_)) => {
+            preserved.and_then(|wanted| preserve::difference(wanted, *backend, family)).map(str::to_owned)
+        }
     };
     Comparison {
         family,

@@ -54,6 +54,7 @@ impl ToolError {
     pub(super) fn hint(&self) -> &'static str {
         match self {
             Self::Missing("nft") => "install the package nftables, or remove --nft to use iptables",
+            Self::Missing("ip") => "install the package iproute2",
             Self::Missing(_) => "install the package iptables, or nftables (--nft)",
             Self::Denied { .. } => {
                 "the command needs CAP_NET_ADMIN (and CAP_NET_RAW): run it as root, or as an init container with these \
@@ -118,7 +119,7 @@ impl FirewallBackend {
     }
 
     /// Returns the commands that read and write the rules.
-    const fn commands(self) -> (&'static str, &'static str) {
+    pub(super) const fn commands(self) -> (&'static str, &'static str) {
         match self {
             Self::Iptables(Flavor::Default, Family::V4) => ("iptables-save", "iptables-restore"),
             Self::Iptables(Flavor::Default, Family::V6) => ("ip6tables-save", "ip6tables-restore"),
@@ -186,7 +187,7 @@ fn has_legacy_table(family: Family) -> bool {
     fs::read_to_string(tables).is_ok_and(|names| names.lines().any(|name| name == "nat"))
 }
 
-fn run(tool: &'static str, arguments: &[&str], input: &str) -> Result<String, ToolError> {
+pub(super) fn run(tool: &'static str, arguments: &[&str], input: &str) -> Result<String, ToolError> {
     let unusable = |source| ToolError::Unusable { tool, source };
     let started = Command::new(tool)
         .args(arguments)

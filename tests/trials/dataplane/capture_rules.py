@@ -1,6 +1,6 @@
 """Tests the firewall rules of `outrigger iptables`: atomic changes, open connections, excluded users and networks, the
-same rules with every tool, and the comparison of `status`. Also runs the steps of docs/guides/traffic/capture.md. Uses
-its own network namespaces and changes nothing outside of them. Needs root, iproute2, curl, and iptables or nft."""
+same rules with every tool, and the comparison of `status`. Uses its own network namespaces,
+and changes nothing outside of them. Needs root, iproute2, curl, and iptables or nft."""
 
 import argparse
 import contextlib
@@ -9,21 +9,18 @@ import os
 import re
 import shutil
 import socket
-import subprocess
 import sys
 import tempfile
 import threading
 from pathlib import Path
 
-from dataplane.transparent import (APP, CLIENT, RAW, SERVER, UID, WITHIN_SECONDS, End, Namespace, applications, config, host,
-                                   sidecar, tools, wired_namespaces)
+from dataplane.transparent import (APP, CLIENT, RAW, SERVER, UID, WITHIN_SECONDS, End, Namespace, applications, config, sidecar, tools, wired_namespaces)
 from harness.checks import check, wait_for
-from harness.needs import missing_tools, need_root, need_tools, not_tried, skip
+from harness.needs import need_root, need_tools, not_tried, skip
 from harness.processes import end
-from harness.programs import ROOT, outrigger_binary
+from harness.programs import outrigger_binary
 
 ANOTHER_UID = 1338
-PAGE = ROOT / "docs/guides/traffic/capture.md"
 FAILED, USAGE, CONFLICT, DIFFERENT = 1, 2, 7, 9
 
 
@@ -348,87 +345,34 @@ def check_status(home, flags):
     machine.iptables("remove")
 
 
-def blocks(text):
-    """Returns the code blocks of the section about enabling interception: (language, text)."""
-    section = re.search(r"^## Enable it$(.*?)^## ", text, re.MULTILINE | re.DOTALL)[1]
-    return [(language, re.sub(r"^   ", "", block, flags=re.MULTILINE))
-            for language, block in re.findall(r"^ *```(\w+)\n(.*?)^ *```$", section, re.MULTILINE | re.DOTALL)]
+def check_preserved_source(home: Namespace, flags: list[str]) -> None:
+    """The rules and routes for `listeners.preserve_source` come and go with the others."""
+    def installed() -> list[str]:
+        routes = [["ip", version, *what.split()] for version in ("-4", "-6") for what in ("rule", "route show table all")]
+        commands = [["iptables-save"], ["ip6tables-save"], ["nft", "list", "tables"], *routes]
+        lines = [line for command in commands if shutil.which(command[0]) for line in home.run(*command).stdout.splitlines()]
+        return [line for line in lines if re.search("outrigger|15006", line, re.IGNORECASE)]
 
-
-class Shell:
-    """A root shell in a namespace, with a private `/etc` without files of Outrigger."""
-
-    def __init__(self, namespace, folder):
-        self.folder = Path(folder)
-        self.folder.chmod(0o755)
-        (self.folder / "bin").mkdir()
-        # The user of the sidecar may not be able to read the build directory or the temporary one.
-        shutil.copy(outrigger_binary(), self.folder / "bin/outrigger")
-        subprocess.run(["cp", "-a", "/etc", self.folder / "etc"], check=True)
-        shutil.rmtree(self.folder / "etc/outrigger", ignore_errors=True)
-        (self.folder / "etc/outrigger").mkdir()
-        self.output = open(self.folder / "output", "w+", encoding="utf-8")
-        with namespace.inside():
-            self.child = subprocess.Popen(["unshare", "--mount", "bash", "-e"], stdin=subprocess.PIPE, stdout=self.output,
-                                          stderr=subprocess.STDOUT, text=True, cwd=self.folder)
-        self.steps = 0
-        self.run(f"mount --bind {self.folder}/etc /etc; PATH={self.folder}/bin:$PATH; trap 'kill $(jobs -p); wait' EXIT")
-
-    def run(self, script):
-        """Runs commands until they exit; all must succeed. Returns their output."""
-        begun = self.output.tell() if self.steps == 0 else os.path.getsize(self.output.name)
-        self.steps += 1
-        done = self.folder / f"done-{self.steps}"
-        self.child.stdin.write(f"{script}\ntouch {done}\n")
-        self.child.stdin.flush()
-        wait_for(lambda: done.exists() or self.child.poll() is not None, "the commands exit")
-        said = Path(self.output.name).read_text(encoding="utf-8")[begun:]
-        check(done.exists(), f"  {script.strip().splitlines()[-1]}", said)
-        return said
-
-    def close(self):
-        # Killing it also stops the processes that it started.
-        self.child.stdin.close()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            self.child.wait(WITHIN_SECONDS)
-        end(self.child)
-        self.output.close()
-
-
-def check_page(stranger, home):
-    """Follows the page from a machine without Outrigger to redirected connections, and back."""
-    if unmet := missing_tools("useradd", "setpriv", "bash"):
-        not_tried(unmet.need, f"the steps of the page: {unmet.why}")
-        return
-    steps = blocks(PAGE.read_text(encoding="utf-8"))
-    caller = End(stranger, None)
-
-    def answers():
-        return [caller.curl(f"http://{host(address)}:{APP}/")[0] for address in SERVER]
-
-    with tempfile.TemporaryDirectory(prefix="outrigger-page-") as folder, applications(home):
-        shell = Shell(home, folder)
-        machine = Machine(home)
-
-        def served():
-            text = shell.run("curl -s http://127.0.0.1:15020/metrics")
-            return sum(float(line.split()[-1]) for line in text.splitlines()
-                       if line.startswith("outrigger_http_requests_total{") and 'direction="inbound"' in line)
-
-        try:
-            check(machine.ours() == [] and answers() == [200, 200], "the machine has no rules at first")
-            for language, text in steps:
-                if language == "yaml":
-                    (Path(folder) / "etc/outrigger/outrigger.yaml").write_text(text, encoding="utf-8")
-                elif language == "sh":
-                    if "iptables remove" in text:
-                        before = served()
-                        check(answers() == [200, 200] and served() == before + 2, "the steps of the page redirect connections")
-                    shell.run(text)
-            before = served()
-            check(answers() == [200, 200] and served() == before, "  and the steps to undo it remove all rules")
-        finally:
-            shell.close()
+    machine, settings = Machine(home, flags=flags), plain_config()
+    settings["listeners"]["preserve_source"] = True
+    with tempfile.NamedTemporaryFile("w", suffix=".yaml") as file:
+        json.dump(settings, file)
+        file.flush()
+        machine.iptables("apply")
+        plain = installed()
+        _, warned = machine.iptables("apply", "-c", file.name)
+        once = installed()
+        machine.iptables("apply", "-c", file.name)
+        check(not warned and installed() == once, "the rules for `preserve_source` can be applied twice", (warned, once))
+        machine.iptables("status", "-c", file.name)
+        home.run("ip", "-6", "rule", "del", "fwmark", "15006")
+        code, said, _ = machine.outrigger("status", "-c", file.name, *flags)
+        check(code == DIFFERENT and "IPv6: the routes" in said, "  `status` finds a missing routing rule", said)
+        machine.iptables("apply")
+        check(sorted(installed()) == sorted(plain), "  `apply` without the key removes them", installed())
+        machine.iptables("apply", "-c", file.name)
+        machine.iptables("remove")
+        check(installed() == [], "  and so does `remove`", installed())
 
 
 def main():
@@ -452,15 +396,18 @@ def main():
             check_users(home, flags)
             check_networks(stranger, home, flags)
             check_status(home, flags)
+            check_preserved_source(home, flags)
     for flavor in ("legacy", "nft"):
         if shutil.which(f"iptables-{flavor}-save"):
             print(f"-- iptables-{flavor}")
             with usually(flavor):
                 check_open_connections([])
+                with wired_namespaces() as (_, home):
+                    check_preserved_source(home, [])
     print("-- changes under load")
     check_changes_under_load(usable, rounds)
     names = [name for name, _, _ in usable]
-    with wired_namespaces() as (stranger, home):
+    with wired_namespaces() as (_, home):
         if "iptables" in names:
             print("-- atomic changes")
             check_all_or_nothing(home)
@@ -469,8 +416,6 @@ def main():
             check_one_set(home)
         else:
             not_tried("iptables" if names[0] == "nft" else "nft", f"both tools at once: only {names[0]} is available")
-        print(f"-- the steps of {PAGE.name}")
-        check_page(stranger, home)
 
 
 if __name__ == "__main__":

@@ -2,16 +2,20 @@
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
-    net::SocketAddr,
-    sync::Arc,
+    hash::BuildHasher,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
 };
 
-use rustc_hash::FxHashSet;
+use rustc_hash::FxBuildHasher;
 
-use outrigger_snapshot::{Cluster, EndpointLive, MeshSnapshot, Route};
+use outrigger_snapshot::{Cluster, EndpointLive, MeshSnapshot, Route, listeners::ListenersParams};
 
-/// Maximum number of destinations that each worker remembers.
-const MAX_SERVER_FIRST: usize = 4096;
+/// Maximum number of destinations that are remembered.
+const SERVER_FIRST_SLOTS: usize = 2048;
 
 /// What is known about the port of the original destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +35,8 @@ pub(crate) struct Intercepted {
     /// The host that `destination` stands for, such as `shop.mesh`, if it is a virtual address.
     pub(crate) host: Option<Arc<str>>,
     port: Cell<CalledPort>,
+    /// The address to connect from, if the client has chosen another one than the kernel would.
+    pub(crate) source: Option<IpAddr>,
     /// The route that was last compared with the port, and whether it applies.
     compared: RefCell<Option<(Arc<str>, bool)>>,
     route: OnceCell<(Arc<Route>, Arc<EndpointLive>)>,
@@ -45,10 +51,31 @@ impl Intercepted {
             client,
             host: None,
             port: Cell::new(port),
+            source: None,
             compared: RefCell::default(),
             route: OnceCell::new(),
             application: RefCell::default(),
         }
+    }
+
+    /// With `preserve_source`, lets the destination see the address that the local client has bound its socket to.
+    pub(crate) fn choose_source(&mut self, limits: &ListenersParams) {
+        let own = self.client.ip();
+        let is_chosen = limits.preserve_source
+            && !own.is_loopback()
+            && outrigger_net::source_towards(self.destination) != Some(own)
+            && outrigger_net::is_local_ip(own);
+        self.source = is_chosen.then_some(own);
+    }
+
+    /// Records that the port has become that of the application at the destination.
+    pub(crate) fn mark_as_service(&self) {
+        self.port.set(CalledPort::Service);
+    }
+
+    /// Whether `route` is the one to the original destination.
+    pub(crate) fn has_route(&self, route: &Arc<Route>) -> bool {
+        self.route.get().is_some_and(|(own, _)| Arc::ptr_eq(own, route))
     }
 
     /// Returns the local `application` at the port that this inbound connection is for.
@@ -94,7 +121,8 @@ impl Intercepted {
             return None;
         }
         let passthrough = snapshot.passthrough.as_ref().filter(|passthrough| passthrough.outbound.allowed)?;
-        let (route, _) = self.route.get_or_init(|| passthrough.route_to(self.destination, self.client));
+        let (route, _) =
+            self.route.get_or_init(|| passthrough.route_to(self.destination, self.client, self.source));
         Some(Arc::clone(route))
     }
 }
@@ -107,25 +135,61 @@ impl Drop for Intercepted {
     }
 }
 
-/// Destinations whose servers speak first. Only the first connection to each waits until that is known.
-#[derive(Default)]
-pub(crate) struct ServerFirstDestinations(RefCell<FxHashSet<SocketAddr>>);
+/// Destinations whose servers speak first, for all workers. Only the first connection to each waits until that is known. Each
+/// slot has the hash of one destination; a mistake costs a wait or an early connection.
+pub(crate) struct ServerFirstDestinations([AtomicU64; SERVER_FIRST_SLOTS]);
 
 impl ServerFirstDestinations {
+    /// Stands for the local application, if it has only one port.
+    pub(crate) const APPLICATION: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+
     pub(crate) fn contains(&self, destination: SocketAddr) -> bool {
-        self.0.borrow().contains(&destination)
+        let (slot, hash) = self.slot(destination);
+        slot.load(Relaxed) == hash
     }
 
-    /// Records whether the server at `destination` sent data before the client did.
-    pub(crate) fn record(&self, destination: SocketAddr, is_server_first: bool) {
-        let mut known = self.0.borrow_mut();
-        if !is_server_first {
-            known.remove(&destination);
-            return;
+    /// Records what the server at `destination` has sent before the client did; empty if nothing. An HTTP server that gives up
+    /// on a silent client does not speak first.
+    pub(crate) fn record(&self, destination: SocketAddr, greeting: &[u8]) {
+        let (slot, hash) = self.slot(destination);
+        if greeting.is_empty() || greeting.starts_with(b"HTTP/1.") || starts_with_settings(greeting) {
+            let _ = slot.compare_exchange(hash, 0, Relaxed, Relaxed);
+        } else {
+            slot.store(hash, Relaxed);
         }
-        if known.len() >= MAX_SERVER_FIRST {
-            known.clear();
+    }
+
+    fn slot(&self, destination: SocketAddr) -> (&AtomicU64, u64) {
+        let hash = FxBuildHasher.hash_one(destination);
+        (&self.0[hash as usize % SERVER_FIRST_SLOTS], hash | 1)
+    }
+}
+
+impl Default for ServerFirstDestinations {
+    fn default() -> Self {
+        Self([const { AtomicU64::new(0) }; SERVER_FIRST_SLOTS])
+    }
+}
+
+/// Whether `greeting` is the preface of an HTTP/2 server: a short SETTINGS frame without flags, on stream 0 (RFC 9113 §3.4).
+pub(crate) fn starts_with_settings(greeting: &[u8]) -> bool {
+    matches!(greeting, [0, 0, length, 4, 0, 0, 0, 0, 0, ..] if length.is_multiple_of(6))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_greeting_of_another_protocol_than_http_makes_a_server_speak_first() {
+        let (known, server) = (ServerFirstDestinations::default(), "10.0.0.2:7233".parse().unwrap());
+        for not_a_greeting in
+            [&b""[..], b"HTTP/1.1 408 Request Timeout\r\n", b"\0\0\x06\x04\0\0\0\0\0\0\x05\0\0\x40\0"]
+        {
+            known.record(server, b"220 ready\r\n");
+            assert!(known.contains(server) && !known.contains("10.0.0.2:7234".parse().unwrap()));
+            known.record(server, not_a_greeting);
+            assert!(!known.contains(server), "{not_a_greeting:?}");
         }
-        known.insert(destination);
     }
 }

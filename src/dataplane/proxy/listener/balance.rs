@@ -32,6 +32,11 @@ impl Load {
         (Arc::new(Self { per_worker, total: AtomicU32::new(0), balance, handovers }), receivers)
     }
 
+    /// Returns the number of workers.
+    pub(super) fn workers(&self) -> usize {
+        self.per_worker.len()
+    }
+
     /// Whether any connection is open.
     pub(super) fn is_in_use(&self) -> bool {
         self.total.load(Relaxed) > 0

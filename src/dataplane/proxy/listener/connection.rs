@@ -16,7 +16,7 @@ use std::{
 use tokio::{io::AsyncWriteExt, net::TcpStream};
 
 use super::{
-    confirmed, http2_server,
+    confirmed, forwarded, hold, http2_server,
     intercept::{self, InterceptAction},
     proxy_header,
     tcp::{InboundArrival, is_opaque, serve_inbound},
@@ -24,8 +24,12 @@ use super::{
 };
 use crate::{
     context::{
-        Downstream, Origin, Worker, authz_state::CallerState, intercepted::Intercepted,
-        resolved::ResolvedHosts, sweeper::ConnectionPermission,
+        Downstream, Origin, Worker,
+        authz_state::CallerState,
+        caller_address::CallerAddress,
+        intercepted::{Intercepted, ServerFirstDestinations},
+        resolved::ResolvedHosts,
+        sweeper::ConnectionPermission,
     },
     message::{
         framing::{ConnState, Detected, GuardedIo, Work},
@@ -85,7 +89,9 @@ pub(crate) async fn serve(
         if matches!(action, InterceptAction::Raw(_)) {
             record_caller(&worker, side, socket_peer, None);
         }
-        let Some(left) = Box::pin(forward_bytes(&worker, &limits, stream, action)).await else { return };
+        let Some(left) = Box::pin(forward_bytes(&worker, &limits, (stream, side), action)).await else {
+            return;
+        };
         (stream, intercepted) = left;
     }
     if side == Direction::Inbound && worker.authz.is_awaiting_rules(&worker.snapshot.peek().inbound.authz) {
@@ -107,8 +113,7 @@ pub(crate) async fn serve(
     record_caller(&worker, side, socket_peer, Some(&client));
     if let (Some(Alpn::Tunnel), Some(caller)) = (client.alpn, &client.caller) {
         // Boxed, as above.
-        let http_stream =
-            Box::pin(intercept::accept_forwarded(&worker, &limits, client.stream, peer, caller)).await;
+        let http_stream = Box::pin(forwarded::accept(&worker, &limits, client.stream, peer, caller)).await;
         let Some((http_stream, called)) = http_stream else { return };
         (client.stream, client.alpn, intercepted) = (http_stream, Some(Alpn::Http1), called);
     }
@@ -126,7 +131,7 @@ pub(crate) async fn serve(
             return;
         }
         (None, Stream::Tcp(plain)) if !is_opaque && detects_protocol => {
-            let detected = Box::pin(tcp::detect(plain, limits.detect_timeout, limits.header_timeout)).await;
+            let detected = Box::pin(detect(&worker, &limits, plain, origin)).await;
             is_silent = detected == DetectedProtocol::Silent;
             is_opaque = detected != DetectedProtocol::Http;
         }
@@ -144,16 +149,33 @@ pub(crate) async fn serve(
     serve_http(worker, limits, side, peer, client, intercepted, round).await;
 }
 
+/// Finds out what a client sends to the application. Does not wait for it if the application is known to speak first.
+async fn detect(
+    worker: &Worker,
+    limits: &ListenersParams,
+    client: &TcpStream,
+    origin: Origin,
+) -> DetectedProtocol {
+    let application = origin.destination.unwrap_or(ServerFirstDestinations::APPLICATION);
+    if !worker.snapshot.peek().inbound.has_all_ports && worker.server_first.contains(application) {
+        return DetectedProtocol::Silent;
+    }
+    tcp::detect(client, limits.detect_timeout, limits.header_timeout).await
+}
+
 /// Serves a redirected connection until it closes, if `action` is to forward or close it. Returns it, with its destination,
 /// if it is left to the listener.
 async fn forward_bytes(
     worker: &Rc<Worker>,
     limits: &ListenersParams,
-    stream: TcpStream,
+    (stream, side): (TcpStream, Direction),
     action: InterceptAction,
 ) -> Option<(TcpStream, Option<Intercepted>)> {
     // Boxed, so that no connection has the size of both.
     match action {
+        InterceptAction::Http(Some(called)) if side == Direction::Outbound => {
+            if_reachable(worker, stream, called).await
+        }
         InterceptAction::Http(called) | InterceptAction::Detect(called) => Some((stream, called)),
         InterceptAction::Service(plan) => {
             let stream = Box::pin(plan.serve(worker, limits, stream)).await?;
@@ -161,7 +183,7 @@ async fn forward_bytes(
         }
         InterceptAction::Raw(plan) => {
             let stream = Box::pin(passthrough::run(worker, limits, stream, &plan)).await?;
-            Some((stream, Some(plan.intercepted)))
+            if_reachable(worker, stream, plan.intercepted).await
         }
         InterceptAction::Refused => {
             // Reset, as a closed port would do. If that fails, the connection is already gone.
@@ -169,6 +191,19 @@ async fn forward_bytes(
             None
         }
     }
+}
+
+/// Returns the HTTP connection of a local program, or resets it as its destination would have.
+async fn if_reachable(
+    worker: &Worker,
+    stream: TcpStream,
+    called: Intercepted,
+) -> Option<(TcpStream, Option<Intercepted>)> {
+    if Box::pin(hold::may_serve(worker, &stream, &called)).await {
+        return Some((stream, Some(called)));
+    }
+    let _ = Stream::Tcp(stream).reset_on_close();
+    None
 }
 
 /// Serves the tunnel that `io` has become as if it were a redirected connection to `destination`.
@@ -187,7 +222,9 @@ async fn serve_as_redirected(
     outer.state.ends_by_close.set(false);
     drop((io, outer));
     let action = intercept::admit_to(&worker, &limits, &stream, peer, side, destination).await;
-    let Some((stream, called)) = forward_bytes(&worker, &limits, stream, action).await else { return };
+    let Some((stream, called)) = forward_bytes(&worker, &limits, (stream, side), action).await else {
+        return;
+    };
     let client = Identified::anonymous(Stream::Tcp(stream));
     Box::pin(serve_http(worker, limits, side, peer, client, called, round)).await;
 }
@@ -228,6 +265,8 @@ async fn serve_http(
         Some(caller) => caller.label.clone(),
         None => worker.anonymous_label(side).clone(),
     };
+    let socket = stream.tcp().filter(|_| side == Direction::Inbound);
+    let caller_address = socket.and_then(|socket| CallerAddress::of(&limits, socket)).map(Box::new);
     let mut downstream = Rc::new(Downstream {
         worker: Rc::clone(&worker),
         side,
@@ -240,6 +279,7 @@ async fn serve_http(
         state: Rc::clone(&state),
         limits: Arc::clone(&limits),
         intercepted,
+        caller_address,
         resolved: ResolvedHosts::default(),
     });
     let mut io = GuardedIo::on_socket(stream.batched(), state, Rc::new((&*limits).into()));
@@ -294,6 +334,7 @@ fn inside_tunnel(outer: &Downstream, round: u32) -> Rc<Downstream> {
         state: watched_state(&outer.worker, &outer.limits, outer.side, None, round),
         limits: Arc::clone(&outer.limits),
         intercepted: None,
+        caller_address: None,
         resolved: ResolvedHosts::default(),
     })
 }

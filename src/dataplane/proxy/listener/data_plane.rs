@@ -8,10 +8,11 @@ use tokio::sync::{mpsc, watch};
 
 pub use super::worker::PlaneParams;
 use super::{
+    hold,
     tcp::TcpListener,
     worker::{self, ListenerKind, ListenerSocket, Shared},
 };
-use outrigger_net::{self as net, BindError, KeptSockets};
+use outrigger_net::{self as net, BindError, KeptSockets, SockDiag, SynGate};
 use outrigger_snapshot::listeners::{ListenersParams, TcpListenerParams};
 use outrigger_telemetry::metrics::{CallerLabel, ListenerMetrics, Registry, TcpMetrics};
 use outrigger_types::{Direction, Live};
@@ -69,6 +70,17 @@ impl DataPlane {
         let is_edge = listeners.trusted_hops(Direction::Outbound).is_some();
         let unknown = CallerLabel::unknown(&registry);
         let caller = if is_edge { unknown.clone() } else { CallerLabel::resolve(&registry, &application) };
+        log_missing_sock_diag(&listeners);
+        let (senders, syns): (Vec<_>, Vec<_>) =
+            (0..params.workers).map(|_| mpsc::channel(hold::MAX_HELD)).unzip();
+        let outbound_sockets =
+            || sockets_by_worker.iter().flatten().flat_map(ListenerSocket::outbound_sockets);
+        outbound_sockets().for_each(SynGate::reset);
+        let gate = (listeners.preserve_source && outbound.is_some()).then(|| {
+            let sockets =
+                outbound_sockets().map(std::net::TcpListener::try_clone).collect::<io::Result<_>>()?;
+            hold::start(sockets, senders, params.drain.clone())
+        });
         let shared = Shared {
             params,
             listener_metrics: Direction::ALL.map(|side| ListenerMetrics::resolve(&registry, side)),
@@ -76,11 +88,13 @@ impl DataPlane {
             denial_log: Arc::default(),
             certificates: Arc::default(),
             anonymous_labels: [unknown, caller],
+            server_first: Arc::default(),
         };
-        let starts = sockets_by_worker.into_iter().zip(updates).enumerate();
-        let workers =
-            starts.map(|(index, (sockets, updates))| worker::start(index, shared.clone(), sockets, updates));
-        let workers = workers.collect::<io::Result<_>>().map_err(StartError::Thread)?;
+        let starts = sockets_by_worker.into_iter().zip(updates).zip(syns).enumerate();
+        let workers = starts.map(|(index, ((sockets, updates), syns))| {
+            worker::start(index, shared.clone(), sockets, updates, syns)
+        });
+        let workers = workers.chain(gate).collect::<io::Result<_>>().map_err(StartError::Thread)?;
         tcp.commit(initial);
         Ok((Self { inbound, outbound, workers }, tcp))
     }
@@ -96,6 +110,22 @@ impl DataPlane {
                 tracing::error!("worker thread panicked");
             }
         }
+    }
+}
+
+/// Says what does not work if the kernel does not tell who has a socket.
+fn log_missing_sock_diag(listeners: &ListenersParams) {
+    const LOST: &str =
+        "the kernel has no sock_diag: a stop waits only 1 or 5 s for clients that still receive a response";
+    if SockDiag::is_available() {
+        return;
+    }
+    if listeners.transparent {
+        tracing::warn!(
+            "{LOST}. Routing loops, closed ports and other sidecars on this machine are not detected"
+        );
+    } else {
+        tracing::info!("{LOST}");
     }
 }
 

@@ -1,48 +1,35 @@
-//! Decides what happens to redirected connections, by their original destination: those that a firewall redirected to a
-//! listener, and those that other sidecars forward (proxy/upstream/sidecar_tunnel.rs). They are served as HTTP, forwarded as
-//! bytes, or rejected. proxy/stream/passthrough.rs copies the bytes, tools/iptables sets up the firewall; the reasons are in
-//! ADR 0014.
+//! Decides what happens to connections that a firewall has redirected, by their original destination. They are served as HTTP,
+//! forwarded as bytes, or rejected. proxy/stream/passthrough.rs copies the bytes, tools/iptables sets up the firewall; the
+//! reasons are in ADR 0014.
 
 use std::{
-    io,
     net::SocketAddr,
-    rc::Rc,
     sync::{Arc, Once, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
-use tokio::{io::AsyncReadExt, net::TcpStream};
+use tokio::net::TcpStream;
 
-use super::{
-    service_connection::{self, Carried, ServiceConnection},
-    tcp::{self, InboundArrival},
-};
+use super::service_connection::{self, Carried, ServiceConnection};
 use crate::{
     context::{
-        Origin, Worker,
+        Worker,
         intercepted::{CalledPort, Intercepted},
-        security::Caller,
     },
     stream::{
         observed,
         passthrough::{self, DEFAULT_HTTP_PORT, FirstBytes, PassthroughPlan},
     },
-    upstream::sidecar_tunnel::{
-        self, ForwardedConnection, NEW_MEMBER_POLL_INTERVAL, NEW_MEMBER_TIMEOUT,
-        wire::{self, ForwardRequest, ForwardResult},
-    },
+    upstream::sidecar_tunnel::{self, NEW_MEMBER_POLL_INTERVAL, NEW_MEMBER_TIMEOUT},
 };
-use outrigger_net::{self as net, Stream};
+use outrigger_net as net;
 use outrigger_rt::{self as rt, clock};
 use outrigger_snapshot::{
-    AcceptedPorts, MeshSnapshot, Onward, Passthrough, PassthroughSide, Protocol, Sidecar, Sidecars,
-    listeners::ListenersParams,
+    AcceptedPorts, MeshSnapshot, Passthrough, Protocol, Sidecar, Sidecars, listeners::ListenersParams,
 };
 use outrigger_telemetry::metrics::PassthroughResult;
 use outrigger_types::{BYPASS_SOURCE_PORTS, Direction, EndpointAddress, Mono};
 
-/// Never forwarded through a sidecar: SSH is needed when something is broken, and is not redirected either.
-const SSH_PORT: u16 = 22;
 /// Maximum wait after the start for the other members of the mesh; seeds respond within a second.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long after a member came or went connections to its address look for a sidecar that is not known yet.
@@ -80,7 +67,19 @@ pub(crate) async fn admit(
     let Some(destination) = original_destination(limits, stream, peer, side) else {
         return InterceptAction::Http(None);
     };
+    if side == Direction::Inbound && limits.preserve_source && is_on_behalf_of_caller(stream, peer) {
+        return InterceptAction::Refused;
+    }
     admit_to(worker, limits, stream, peer, side, destination).await
+}
+
+/// Whether this sidecar has opened `stream` from the address of a caller, and incomplete rules have redirected it. Only local
+/// connections are redirected to loopback. Forwarding it would be a loop.
+fn is_on_behalf_of_caller(stream: &TcpStream, peer: SocketAddr) -> bool {
+    let peer = net::canonical(peer).ip();
+    net::local_address(stream).is_ok_and(|own| own.ip().is_loopback())
+        && !peer.is_loopback()
+        && !net::is_local_ip(peer)
 }
 
 /// Like [`admit`], for a connection whose `destination` is known.
@@ -107,14 +106,13 @@ pub(super) async fn admit_to(
             tracing::debug!(%destination, "redirected connection rejected: the Services of Kubernetes are not known");
             return InterceptAction::Refused;
         }
-        wait_for_members(worker).await;
-        wait_for_new_member(worker, destination).await;
+        wait_for_sidecars(worker, destination).await;
     }
     let snapshot = worker.snapshot.load();
     let Some(passthrough) = &snapshot.passthrough else { return InterceptAction::Http(None) };
     let client = net::canonical(peer);
     let action = match side {
-        Direction::Inbound => admit_inbound(limits, &snapshot, passthrough, destination, client),
+        Direction::Inbound => admit_inbound(worker, limits, &snapshot, passthrough, destination, client),
         Direction::Outbound if worker.is_own_connection(client, destination) => {
             log_routing_loop(destination);
             InterceptAction::Refused
@@ -132,6 +130,12 @@ pub(super) async fn admit_to(
         tracing::debug!(%destination, %peer, "redirected connection rejected");
     }
     action
+}
+
+/// Waits until it is known whether `destination` has a sidecar. Takes a few seconds at most, and mostly no time.
+pub(super) async fn wait_for_sidecars(worker: &Worker, destination: SocketAddr) {
+    wait_for_members(worker).await;
+    wait_for_new_member(worker, destination).await;
 }
 
 /// Waits until the other members of the mesh are known, at most during the first seconds of the process. Otherwise
@@ -185,6 +189,7 @@ fn log_routing_loop(destination: SocketAddr) {
 }
 
 fn admit_inbound(
+    worker: &Worker,
     limits: &ListenersParams,
     snapshot: &MeshSnapshot,
     passthrough: &Passthrough,
@@ -196,6 +201,13 @@ fn admit_inbound(
     if client.ip() == destination.ip() && BYPASS_SOURCE_PORTS.contains(&client.port()) {
         log_routing_loop(destination);
         return InterceptAction::Refused;
+    }
+    if worker.is_neighbour(destination) {
+        return InterceptAction::Raw(PassthroughPlan::inbound(
+            destination,
+            client,
+            &passthrough.inbound.metrics,
+        ));
     }
     let application = &snapshot.inbound.cluster;
     let Some(endpoint) = application.endpoints.first() else { return InterceptAction::Http(None) };
@@ -232,28 +244,33 @@ async fn admit_outbound(
         Some(Carried::Bytes(connection)) => return InterceptAction::Service(connection),
         None => {}
     }
-    let PassthroughSide { allowed, metrics } = &passthrough.outbound;
+    let allowed = &passthrough.outbound.allowed;
     let sidecars = passthrough.sidecars.at(destination.ip());
     let accepted_ports = match sidecars {
         [] => None,
         _ if destination.port() == DEFAULT_HTTP_PORT => None,
-        sidecars => sidecar_tunnel::query_accepted_ports(worker.pools.handshakes(), sidecars).await,
+        sidecars => {
+            sidecar_tunnel::query_accepted_ports(worker.pools.handshakes(), sidecars, destination.port())
+                .await
+        }
     };
     let is_cluster_ip = snapshot.kubernetes.as_ref().is_some_and(|all| all.at(destination).is_some());
     let port = match is_cluster_ip {
         true => CalledPort::Service,
         false => called_port(&passthrough.sidecars, accepted_ports, destination),
     };
+    let intercepted = || {
+        let mut intercepted = Intercepted::new(destination, client, port);
+        intercepted.choose_source(limits);
+        intercepted
+    };
     let raw = |is_silent| {
         if !allowed {
             return InterceptAction::Refused;
         }
         InterceptAction::Raw(PassthroughPlan {
-            intercepted: Intercepted::new(destination, client, port),
-            side: Direction::Outbound,
-            metrics: Arc::clone(metrics),
-            sidecars: sidecars.to_vec(),
             is_silent,
+            ..PassthroughPlan::outbound(intercepted(), passthrough)
         })
     };
     // No route applies, whatever the protocol is, so there is no need to wait for data from the client.
@@ -282,7 +299,7 @@ async fn admit_outbound(
         FirstBytes::Other => false,
     };
     if is_http {
-        let intercepted = Intercepted::new(destination, client, port);
+        let intercepted = intercepted();
         if first_bytes == FirstBytes::RoutedProxy {
             intercepted.mark_as_proxy();
         }
@@ -361,103 +378,6 @@ pub(crate) fn is_application(application: &EndpointAddress, destination: SocketA
         EndpointAddress::Tcp(address) => address.port() == destination.port(),
         EndpointAddress::Unix(_) => true,
     }
-}
-
-/// Receives a forwarded connection from `caller`. Returns it if it carries HTTP requests for the application, with
-/// the called port if that has all of them. All others are served here until they close.
-pub(crate) async fn accept_forwarded(
-    worker: &Rc<Worker>,
-    limits: &ListenersParams,
-    mut stream: Stream,
-    peer: SocketAddr,
-    caller: &Rc<Caller>,
-) -> Option<(Stream, Option<Intercepted>)> {
-    let request = match tokio::time::timeout(limits.header_timeout, read_forward_request(&mut stream)).await {
-        Ok(Ok(request)) => request,
-        Ok(Err(error)) => {
-            tracing::debug!(%peer, %error, "invalid header on a connection forwarded by another sidecar");
-            worker.listener_metrics(Direction::Inbound).record_rejection("onward");
-            return None;
-        }
-        Err(_) => return None,
-    };
-    let snapshot = worker.snapshot.load();
-    let forwarded = ForwardedConnection { peer, accepted_ports: own_accepted_ports(limits, &snapshot) };
-    let ForwardRequest::Connect { mut addresses, is_http } = request else {
-        let _ = forwarded.reply(&mut stream, ForwardResult::Bypass).await;
-        return None;
-    };
-    if net::canonical(addresses.source) == Onward::THIS_MACHINE {
-        addresses.source = peer;
-    }
-    let (destination, has_all_ports) =
-        (net::canonical(addresses.destination), snapshot.inbound.has_all_ports);
-    // Ports that only listen on loopback are closed to other machines.
-    let is_reserved =
-        (destination.port() == SSH_PORT && !has_all_ports) || limits.is_own_port(destination.port());
-    let is_local = !is_reserved && net::is_local_ip(destination.ip());
-    let cluster = &snapshot.inbound.cluster;
-    let result = match (snapshot.passthrough.as_ref().filter(|_| is_local), cluster.endpoints.first()) {
-        (Some(_), Some(application))
-            if has_all_ports || is_application(&application.address, destination) =>
-        {
-            let (protocol, called) = (cluster.params.protocol, has_all_ports.then_some(destination));
-            if is_http && protocol != Protocol::Tcp {
-                forwarded.reply(&mut stream, ForwardResult::Accepted).await.ok()?;
-                return Some((stream, called.map(|at| Intercepted::new(at, peer, CalledPort::Other))));
-            }
-            if !matches!(protocol, Protocol::Http1 | Protocol::Http2) {
-                drop(snapshot);
-                let origin = Origin { source: addresses.source, destination: Some(addresses.destination) };
-                let arrival = InboundArrival { origin, called, is_silent: false, forwarded: Some(forwarded) };
-                tcp::serve_inbound(worker, stream, Some(Rc::clone(caller)), arrival).await;
-                return None;
-            }
-            ForwardResult::HttpOnly
-        }
-        (Some(passthrough), Some(_)) if !passthrough.inbound.allowed => {
-            passthrough.inbound.metrics.record_result(PassthroughResult::Forbidden);
-            observed::deny(worker, Direction::Inbound, Some(caller), destination.port(), "passthrough_off");
-            ForwardResult::Denied
-        }
-        (Some(passthrough), Some(_)) if accepts_other_ports(limits) => {
-            let plan = PassthroughPlan::inbound(destination, addresses.source, &passthrough.inbound.metrics);
-            drop(snapshot);
-            passthrough::serve_forwarded(worker, limits, stream, plan, caller, forwarded).await;
-            return None;
-        }
-        _ => ForwardResult::Bypass,
-    };
-    let _ = forwarded.reply(&mut stream, result).await;
-    None
-}
-
-async fn read_forward_request(stream: &mut Stream) -> io::Result<ForwardRequest> {
-    let mut fixed = [0; wire::FIXED_LEN];
-    stream.read_exact(&mut fixed).await?;
-    let mut header = fixed.to_vec();
-    header.resize(ForwardRequest::length(&fixed).map_err(io::Error::other)?, 0);
-    stream.read_exact(&mut header[wire::FIXED_LEN..]).await?;
-    ForwardRequest::decode(&header).map_err(io::Error::other)
-}
-
-/// Returns what this sidecar accepts.
-fn own_accepted_ports(limits: &ListenersParams, snapshot: &MeshSnapshot) -> AcceptedPorts {
-    let endpoint = snapshot.inbound.cluster.endpoints.first();
-    let Some(endpoint) = endpoint.filter(|_| snapshot.passthrough.is_some()) else {
-        return AcceptedPorts::Nothing;
-    };
-    let application = match &endpoint.address {
-        EndpointAddress::Tcp(address) if !snapshot.inbound.has_all_ports => Some(address.port()),
-        EndpointAddress::Tcp(_) | EndpointAddress::Unix(_) => None,
-    };
-    AcceptedPorts::Ports { application, other_ports: accepts_other_ports(limits) }
-}
-
-/// Whether connections for other ports than the application's are accepted. Not if these ports are also open to clients
-/// without a certificate: their servers may identify callers by address, and must continue to see it.
-fn accepts_other_ports(limits: &ListenersParams) -> bool {
-    limits.mtls.is_strict()
 }
 
 #[cfg(test)]

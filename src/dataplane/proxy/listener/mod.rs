@@ -4,6 +4,8 @@ mod balance;
 mod confirmed;
 pub(super) mod connection;
 pub(super) mod data_plane;
+mod forwarded;
+mod hold;
 pub(super) mod http2_server;
 pub(super) mod intercept;
 pub(super) mod proxy_header;

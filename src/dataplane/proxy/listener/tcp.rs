@@ -8,7 +8,9 @@ use tokio::{io::AsyncReadExt, net::TcpStream, sync::Notify};
 
 use super::proxy_header;
 use crate::{
-    context::{Origin, Worker, security::Caller, sweeper::ConnectionPermission},
+    context::{
+        Origin, Worker, caller_address::CallerAddress, security::Caller, sweeper::ConnectionPermission,
+    },
     stream::tcp::{
         DetectedProtocol, HttpDetector,
         client_hello::HelloReader,
@@ -218,6 +220,8 @@ pub(crate) async fn serve_inbound(
         false => Some(Arc::clone(&application.cluster)),
     };
     drop(snapshot);
+    let address = stream.tcp().and_then(|socket| CallerAddress::of(&worker.limits.peek(), socket));
+    let cluster = cluster.map(|shared| address.map(|address| address.application(&shared)).unwrap_or(shared));
     session::serve(worker, arrival, stream, cluster, &worker.inbound_tcp).await
 }
 

@@ -8,16 +8,19 @@ use tokio::{net::TcpStream, time::timeout};
 use super::reject;
 use crate::context::{
     Worker,
+    intercepted::ServerFirstDestinations,
     security::{Caller, Edge, MeshTlsAcceptor},
 };
 use outrigger_identity::{Alpn, TlsRefusal};
-use outrigger_net::{Stream, tls};
+use outrigger_net::{Stream, local_address, original_destination, tls};
 use outrigger_rt::clock;
-use outrigger_snapshot::listeners::ListenersParams;
+use outrigger_snapshot::{Protocol, listeners::ListenersParams};
 use outrigger_types::Direction;
 
 /// Content type of a handshake record, the first byte of every TLS connection (RFC 8446 §5.1).
 const HANDSHAKE_RECORD: u8 = 0x16;
+/// Long enough for a lost ClientHello to be sent again: a sidecar may have the port of the application as its endpoint.
+const UNKNOWN_GREETING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connection with the identity of its client.
 pub(super) struct Identified {
@@ -81,7 +84,11 @@ async fn authenticate(
     stream: TcpStream,
     peer: SocketAddr,
 ) -> Option<Identified> {
-    let first = match first_byte(&stream, limits.header_timeout).await {
+    let patience = greeting_timeout(worker, limits, &stream);
+    let first = match first_byte(&stream, patience.unwrap_or(limits.header_timeout)).await {
+        Err(TlsRefusal::Timeout) if patience.is_some() => {
+            return Some(accept_plaintext(security, stream, peer));
+        }
         Ok(HANDSHAKE_RECORD) => return handshake(security, limits, stream, peer).await,
         Ok(first) => first,
         Err(reason) => {
@@ -104,6 +111,21 @@ async fn authenticate(
         Box::pin(reject::reply_tls_required(worker, stream, peer)).await;
     }
     None
+}
+
+/// Returns after how much silence a client is taken for one without TLS that waits for the greeting of the application. `None`
+/// if it cannot be one.
+fn greeting_timeout(worker: &Worker, limits: &ListenersParams, stream: &TcpStream) -> Option<Duration> {
+    let short = limits.detect_timeout.filter(|_| limits.transparent && !limits.mtls.is_strict())?;
+    // Sidecars call the listener itself.
+    original_destination(stream)
+        .filter(|called| !limits.is_own_port(called.port()) && Some(*called) != local_address(stream).ok())?;
+    match worker.snapshot.peek().inbound.cluster.params.protocol {
+        Protocol::Tcp => Some(short),
+        Protocol::Auto if worker.server_first.contains(ServerFirstDestinations::APPLICATION) => Some(short),
+        Protocol::Auto => Some(short.max(UNKNOWN_GREETING_TIMEOUT)),
+        Protocol::Http1 | Protocol::Http2 => None,
+    }
 }
 
 fn accept_plaintext(security: &MeshTlsAcceptor, stream: TcpStream, peer: SocketAddr) -> Identified {

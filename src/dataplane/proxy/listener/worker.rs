@@ -21,7 +21,7 @@ use tokio::{
 
 use super::{
     balance::{ConnectionGuard, Handover, Load},
-    connection, reject,
+    connection, hold, reject,
     tcp::TcpListener,
 };
 use crate::{
@@ -38,7 +38,7 @@ use crate::{
     upstream::pool::Pools,
 };
 use outrigger_identity::{MeshTls, edge::EdgeTls};
-use outrigger_net::{KeptSockets, SockDiag, TcpAcceptor, descriptors};
+use outrigger_net::{HeldSyn, KeptSockets, SockDiag, TcpAcceptor, descriptors};
 use outrigger_rt::{DrainWatch, Phase, clock, random};
 use outrigger_snapshot::{
     Clients, SnapshotCell, StartupGate, listeners::ListenersParams, recent_requests::RecentRequests,
@@ -105,6 +105,7 @@ pub(super) struct Shared {
     pub(super) denial_log: Arc<DenialLog>,
     pub(super) certificates: Arc<CertificateCache>,
     pub(super) anonymous_labels: [CallerLabel; 2],
+    pub(super) server_first: Arc<ServerFirstDestinations>,
 }
 
 /// Starts the thread of worker `index`, which accepts on `sockets` and on listeners that are added later.
@@ -120,11 +121,12 @@ pub(super) fn start(
     shared: Shared,
     sockets: Vec<ListenerSocket>,
     updates: mpsc::Receiver<Vec<ListenerSocket>>,
+    syns: mpsc::Receiver<HeldSyn>,
 ) -> io::Result<thread::JoinHandle<()>> {
     thread::Builder::new().name(format!("worker-{index}")).spawn(move || {
         match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
             Ok(runtime) => {
-                runtime.block_on(run(index, shared, sockets, updates));
+                runtime.block_on(run(index, shared, sockets, updates, syns));
                 // A drop would wait for lookups of names, which cannot be cancelled.
                 runtime.shutdown_background();
             }
@@ -135,7 +137,15 @@ pub(super) fn start(
 
 /// Creates the state of worker `index`.
 fn build_worker(index: usize, shared: Shared) -> Worker {
-    let Shared { params, listener_metrics, inbound_tcp, denial_log, certificates, anonymous_labels } = shared;
+    let Shared {
+        params,
+        listener_metrics,
+        inbound_tcp,
+        denial_log,
+        certificates,
+        anonymous_labels,
+        server_first,
+    } = shared;
     let PlaneParams { workers, listeners: limits, snapshot, registry, .. } = params;
     let sweeper = Rc::<Sweeper>::default();
     let max_handshakes = limits.peek().mtls.max_handshakes / u32::try_from(workers).unwrap_or(1);
@@ -170,7 +180,7 @@ fn build_worker(index: usize, shared: Shared) -> Worker {
         policy_changes: PolicyChanges::new(snapshot.peek().inbound.authz.fingerprint()),
         journal: params.journal.writer(),
         recorder: params.recent.recorder(),
-        server_first: ServerFirstDestinations::default(),
+        server_first,
         is_outbound_draining: Cell::default(),
         anonymous_labels,
         registry,
@@ -189,10 +199,12 @@ async fn run(
     shared: Shared,
     initial: Vec<ListenerSocket>,
     mut updates: mpsc::Receiver<Vec<ListenerSocket>>,
+    syns: mpsc::Receiver<HeldSyn>,
 ) {
     let worker = Rc::new(build_worker(index, shared));
     let sweeper_task = tokio::task::spawn_local(sweeper::run(Rc::clone(&worker)));
     let batch_task = tokio::task::spawn_local(outrigger_net::send_batches());
+    let hold_task = tokio::task::spawn_local(hold::run(Rc::clone(&worker), syns));
     // Dropped when the application no longer needs to call other services.
     let (outbound_open, outbound_closed) = watch::channel(());
     let mut listeners = WorkerListeners::new(&worker, outbound_closed);
@@ -222,6 +234,7 @@ async fn run(
     }
     sweeper_task.abort();
     batch_task.abort();
+    hold_task.abort();
 }
 
 /// During a drain, lets the application call other services until all inbound traffic has ended. All workers use the
@@ -273,6 +286,12 @@ pub(super) struct ListenerSocket {
 }
 
 impl ListenerSocket {
+    /// Returns the sockets, if it belongs to the outbound listener.
+    pub(super) fn outbound_sockets(&self) -> impl Iterator<Item = &std::net::TcpListener> {
+        let is_outbound = matches!(self.kind, ListenerKind::Http(Direction::Outbound));
+        std::iter::once(&self.listener).chain(&self.other_family).filter(move |_| is_outbound)
+    }
+
     /// Creates the doors of one listener, whose sockets are for one worker each. `removed` is set to true when a reload
     /// removes the listener. If it is dropped, the listener is permanent.
     pub(super) fn for_workers(
@@ -455,6 +474,11 @@ impl AcceptLoop {
             }
             if self.load.is_full(limits.max_connections) {
                 chosen = worker.pressure.longest_idle_worker(side);
+            } else if side == Direction::Outbound
+                && limits.preserve_source
+                && !peer.ip().to_canonical().is_loopback()
+            {
+                chosen = Some(hold::worker_of(peer, self.load.workers()));
             }
         }
         let Some(permit) = self.load.reserve_handover(worker.index, chosen) else {

@@ -5,7 +5,10 @@ use std::sync::Arc;
 
 use crate::{
     context::{Downstream, Worker},
-    upstream::sidecar_tunnel,
+    upstream::{
+        prepared::{self, Key},
+        sidecar_tunnel,
+    },
 };
 use outrigger_snapshot::{
     AcceptedPorts, Cluster, Destination, MeshSnapshot, Route, RouteAction, Sidecars, UpstreamTls,
@@ -37,12 +40,24 @@ pub(super) async fn check(
         }
         intercepted.record_comparison(&route, applies);
     }
+    if applies && downstream.state.requests() <= 1 && !intercepted.has_route(&route) {
+        // A server that takes one connection at a time may be an endpoint of the route.
+        drop(prepared::take(&Key::Direct {
+            client: intercepted.client,
+            destination: intercepted.destination,
+        }));
+    }
     if applies { Some(route) } else { intercepted.route(snapshot) }
 }
 
 /// Whether an endpoint of `service`, or the application behind one, has `port`. True if that cannot be learned: a
 /// request that is meant for the service must not leave without its TLS.
-async fn may_have_port(worker: &Worker, sidecars: &Sidecars, service: &Cluster, port: u16) -> bool {
+pub(crate) async fn may_have_port(
+    worker: &Worker,
+    sidecars: &Sidecars,
+    service: &Cluster,
+    port: u16,
+) -> bool {
     let has_port = |address: &EndpointAddress| match address {
         EndpointAddress::Tcp(address) => address.port() == port,
         EndpointAddress::Unix(_) => true,
@@ -65,7 +80,7 @@ async fn may_have_port(worker: &Worker, sidecars: &Sidecars, service: &Cluster, 
     let mut has_other_port = false;
     for sidecar in asked.take(MAX_QUERIES) {
         let sidecar = std::slice::from_ref(sidecar);
-        match sidecar_tunnel::query_accepted_ports(worker.pools.handshakes(), sidecar).await {
+        match sidecar_tunnel::query_accepted_ports(worker.pools.handshakes(), sidecar, port).await {
             Some(AcceptedPorts::Ports { application: Some(own), .. }) if own == port => return true,
             Some(AcceptedPorts::Ports { application: Some(_), .. }) => has_other_port = true,
             Some(AcceptedPorts::Ports { application: None, .. } | AcceptedPorts::Nothing) | None => {}

@@ -45,7 +45,7 @@ use outrigger_snapshot::{
     listeners::message::HeaderCase,
 };
 use outrigger_telemetry::metrics::LimitKind;
-use outrigger_types::{Direction, idempotency_key};
+use outrigger_types::idempotency_key;
 
 /// Sends a request to the service of its route, or answers it as the route is configured.
 pub(super) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>) -> Response<ResponseBody> {
@@ -66,9 +66,8 @@ pub(super) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
     };
     let destination @ Destination { cluster, metrics, .. } = &forward.destinations[chosen];
     let session = Session::read(forward, destination, &head.headers, client.is_https);
-    let called = downstream.intercepted.as_ref().filter(|_| downstream.side == Direction::Inbound);
-    let at_port = called.map(|called| called.application(cluster));
-    let cluster = at_port.as_ref().unwrap_or(cluster);
+    let application = downstream.application(cluster);
+    let cluster = application.as_ref().unwrap_or(cluster);
     record.set_route(route, Some(&cluster.params.name));
     record.set_metrics(metrics);
     record.service_permit = cluster.try_begin_request();

@@ -16,6 +16,7 @@ use super::tcp::{
 use crate::{
     context::{
         Worker,
+        caller_address::CallerAddress,
         intercepted::{CalledPort, Intercepted},
         security::Caller,
         sweeper::ConnectionPermission,
@@ -23,6 +24,7 @@ use crate::{
     message::error,
     upstream::{
         gauge::GaugeGuard,
+        prepared::{self, Key},
         sidecar_tunnel::{self, ForwardError, ForwardOutcome, ForwardResult, ForwardedConnection},
     },
 };
@@ -30,12 +32,14 @@ use outrigger_journal::{Ending, Ends};
 use outrigger_net::{self as net, DialError, Stream};
 use outrigger_policy::route::{self, RequestView};
 use outrigger_rt::{Phase, clock};
-use outrigger_snapshot::{MeshSnapshot, Onward, Sidecar, listeners::ListenersParams};
+use outrigger_snapshot::{
+    MeshSnapshot, OnBehalfOf, Onward, Passthrough, Sidecar, listeners::ListenersParams,
+};
 use outrigger_telemetry::{
     access_log::TcpRecord,
     metrics::{PassthroughMetrics, PassthroughResult, TcpResult},
 };
-use outrigger_types::{BYPASS_SOURCE_PORTS, Direction, EndpointAddress, Mono};
+use outrigger_types::{Direction, EndpointAddress, Mono};
 
 /// Connect timeout: at least as long as programs usually wait. A lost SYN is sent again after 1, 3 and 7 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,6 +70,27 @@ impl PassthroughPlan {
         let (intercepted, metrics) =
             (Intercepted::new(destination, client, CalledPort::Other), Arc::clone(metrics));
         Self { intercepted, side: Direction::Inbound, metrics, sidecars: Vec::new(), is_silent: false }
+    }
+
+    /// Creates the plan for a connection of a local program.
+    pub(crate) fn outbound(intercepted: Intercepted, passthrough: &Passthrough) -> Self {
+        let sidecars = passthrough.sidecars.at(intercepted.destination.ip()).to_vec();
+        let metrics = Arc::clone(&passthrough.outbound.metrics);
+        Self { intercepted, side: Direction::Outbound, metrics, sidecars, is_silent: false }
+    }
+
+    fn onward(&self) -> Onward {
+        let Intercepted { destination, client, source, .. } = self.intercepted;
+        Onward { sidecars: self.sidecars.clone(), client, source, destination }
+    }
+
+    /// Whether the port was taken for that of another program, and the sidecar there has just said that it is its application's.
+    fn has_application_moved(&self) -> bool {
+        let is_application = |sidecar: &Arc<Sidecar>| {
+            let ports = sidecar.live.accepted_ports(clock::now());
+            ports.is_some_and(|ports| ports.is_application(self.intercepted.destination.port()))
+        };
+        !self.intercepted.is_routed() && self.sidecars.iter().any(is_application)
     }
 }
 
@@ -177,7 +202,8 @@ pub(crate) async fn run(
 ) -> Option<TcpStream> {
     let mut record = Record::new(worker, plan, None);
     let (destination, idle_timeout) = (plan.intercepted.destination, limits.tcp_idle_timeout);
-    let mut dialing = pin!(dial(worker, plan));
+    let caller = (plan.side == Direction::Inbound).then(|| CallerAddress::of(limits, &client)).flatten();
+    let mut dialing = pin!(dial(worker, plan, caller));
     let dialed = tokio::select! {
         biased;
         dialed = &mut dialing => dialed,
@@ -189,13 +215,18 @@ pub(crate) async fn run(
             dialing.await
         }
     };
+    let has_moved = plan.has_application_moved();
+    if has_moved {
+        plan.intercepted.mark_as_service();
+    }
+    let is_silent = plan.is_silent || has_moved;
     let mut upstream = match dialed {
         Ok(upstream) => upstream,
         Err(error) => {
             let may_be_http = destination.port() == DEFAULT_HTTP_PORT
                 || matches!(error, ForwardError::Refused(ForwardResult::HttpOnly));
             // The destination may not exist if service names resolve to it: the requests are routed elsewhere.
-            if plan.is_silent && may_be_http {
+            if is_silent && may_be_http {
                 let readable = wait_for_data(worker, idle_timeout, wait_readable(&client)).await;
                 if readable.is_some() && is_http(worker, plan, &client, limits.header_timeout).await {
                     record.result = None;
@@ -209,14 +240,15 @@ pub(crate) async fn run(
         }
     };
     record.on_connected();
-    if plan.is_silent {
+    if is_silent {
         match wait_for_data(worker, idle_timeout, first_sender(&client, &mut upstream)).await {
-            Some(FirstSender::Client) if is_http(worker, plan, &client, limits.header_timeout).await => {
+            Some(FirstSender::Client(_)) if is_http(worker, plan, &client, limits.header_timeout).await => {
+                worker.server_first.record(destination, b"");
                 record.result = None;
                 return Some(client);
             }
             Some(FirstSender::Endpoint(bytes)) => {
-                worker.server_first.record(destination, !bytes.is_empty());
+                worker.server_first.record(destination, &bytes);
                 record.down.prepend(&bytes);
             }
             Some(FirstSender::Reset(error)) => {
@@ -225,7 +257,7 @@ pub(crate) async fn run(
                 let _ = Stream::Tcp(client).reset_on_close();
                 return None;
             }
-            Some(FirstSender::Client) => {}
+            Some(FirstSender::Client(settings)) => record.down.prepend(&settings),
             None => {
                 record.result = Some(TcpResult::Idle);
                 return None;
@@ -256,7 +288,8 @@ pub(crate) async fn serve_forwarded(
         let _ = forwarded.reply(&mut client, ForwardResult::Denied).await;
         return;
     }
-    let (upstream, result) = match dial(worker, &plan).await {
+    let address = client.tcp().and_then(|socket| CallerAddress::of(limits, socket));
+    let (upstream, result) = match dial(worker, &plan, address).await {
         Ok(upstream) => (Some(upstream), ForwardResult::Accepted),
         Err(error) => {
             let error = error.into_dial();
@@ -313,20 +346,50 @@ async fn relay_until(
     }
 }
 
-async fn dial(worker: &Worker, plan: &PassthroughPlan) -> Result<Stream, ForwardError> {
-    let &Intercepted { destination, client, .. } = &plan.intercepted;
+/// Finds out whether the destination of `plan` accepts connections, and keeps what it opens for that. Cancel-safe.
+///
+/// # Errors
+/// Why the client could not have connected by itself.
+pub(crate) async fn prepare(worker: &Worker, plan: &PassthroughPlan) -> Result<(), DialError> {
+    let Intercepted { destination, client, source, .. } = plan.intercepted;
+    if !sidecar_tunnel::check(&plan.onward(), worker.pools.handshakes(), CONNECT_TIMEOUT).await? {
+        let stream = prepared::take_or_dial((client, source), destination, CONNECT_TIMEOUT).await?;
+        prepared::keep(Key::Direct { client, destination }, stream);
+    }
+    Ok(())
+}
+
+/// Counts and logs a connection that has failed in [`prepare`].
+pub(crate) fn record_unreached(worker: &Worker, plan: &PassthroughPlan, error: &DialError) {
+    Record::new(worker, plan, None).on_connect_error(error);
+}
+
+/// `caller` is set if a server of this machine gets the connection from that address.
+async fn dial(
+    worker: &Worker,
+    plan: &PassthroughPlan,
+    caller: Option<CallerAddress>,
+) -> Result<Stream, ForwardError> {
+    let Intercepted { destination, client, source, .. } = plan.intercepted;
     if plan.side == Direction::Inbound {
-        return Ok(net::dial_from_ports(destination, BYPASS_SOURCE_PORTS, CONNECT_TIMEOUT).await?);
+        let server = EndpointAddress::Tcp(destination);
+        if let Some(OnBehalfOf::Caller { address, .. }) = caller.map(|caller| caller.addresses)
+            && let Some(dialed) =
+                Box::pin(net::dial_as_caller(&server, address, destination.ip(), CONNECT_TIMEOUT)).await
+        {
+            return Ok(dialed?);
+        }
+        return Ok(net::dial_own_address(destination, CONNECT_TIMEOUT).await?);
     }
     if !plan.sidecars.is_empty() {
-        let onward = Onward { sidecars: plan.sidecars.clone(), client, destination };
         let reached =
-            sidecar_tunnel::connect(&onward, false, worker.pools.handshakes(), CONNECT_TIMEOUT).await?;
+            sidecar_tunnel::connect(&plan.onward(), false, worker.pools.handshakes(), CONNECT_TIMEOUT)
+                .await?;
         if let ForwardOutcome::Connected(stream) = reached {
             return Ok(stream);
         }
     }
-    Ok(net::dial(&EndpointAddress::Tcp(destination), CONNECT_TIMEOUT).await?)
+    Ok(prepared::take_or_dial((client, source), destination, CONNECT_TIMEOUT).await?)
 }
 
 /// Result of waiting for the first data; `None` if there is none within the idle timeout, or before clients are asked

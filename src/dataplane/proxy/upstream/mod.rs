@@ -8,3 +8,4 @@ pub(super) mod attempt;
 pub(super) mod gauge;
 pub(super) mod http2_client;
 pub(super) mod pool;
+pub(super) mod prepared;

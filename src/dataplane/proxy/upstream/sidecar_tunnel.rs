@@ -5,7 +5,12 @@
 
 pub mod wire;
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -18,9 +23,9 @@ use outrigger_net::{
 use outrigger_rt::clock;
 use outrigger_snapshot::{AcceptedPorts, Onward, Sidecar};
 use outrigger_telemetry::metrics::TlsMetrics;
-use outrigger_types::EndpointAddress;
 
 pub use self::wire::{ForwardRequest, ForwardResponse, ForwardResult};
+use super::prepared::{self, Key};
 
 /// Timeout for sending a refusal.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -74,7 +79,8 @@ impl ForwardError {
                 ForwardResult::Refused
                 | ForwardResult::HttpOnly
                 | ForwardResult::Accepted
-                | ForwardResult::Bypass,
+                | ForwardResult::Bypass
+                | ForwardResult::Neighbour,
             ) => io::ErrorKind::ConnectionRefused,
         };
         DialError::Refused(kind.into())
@@ -96,25 +102,24 @@ pub(crate) async fn connect(
     let addresses = Addresses { source: onward.client, destination: onward.destination };
     let attempts = async {
         let mut last_error = None;
-        for sidecar in &onward.sidecars {
-            let known = sidecar.live.accepted_ports(clock::now());
-            if known.is_some_and(|accepted_ports| !accepted_ports.accepts(onward.destination.port())) {
-                continue;
-            }
+        for sidecar in candidates(onward) {
             let request = ForwardRequest::Connect { addresses, is_http };
-            let mut sent = send_request(sidecar, request, handshakes, limit).await;
+            let mut sent = send_request(sidecar, request, onward.source, handshakes, limit).await;
             // A sidecar rejects the server name of another service before it shows its certificate.
             if let Err(ForwardError::Tls(error)) = &sent
                 && matches!(error.reason, TlsRefusal::WrongService | TlsRefusal::RefusedByPeer)
                 && let Some(successor) = successor(sidecar).await
             {
-                sent = send_request(&successor, request, handshakes, limit).await;
+                sent = send_request(&successor, request, onward.source, handshakes, limit).await;
             }
             match sent {
                 Ok(Some((stream, ForwardResponse { result: ForwardResult::Accepted, .. }))) => {
                     return Ok(ForwardOutcome::Connected(stream));
                 }
                 Ok(None | Some((_, ForwardResponse { result: ForwardResult::Bypass, .. }))) => {}
+                Ok(Some((_, ForwardResponse { result: result @ ForwardResult::Neighbour, .. }))) => {
+                    last_error = Some(ForwardError::Refused(result));
+                }
                 Ok(Some((_, refused))) => return Err(ForwardError::Refused(refused.result)),
                 // Another sidecar may be reachable.
                 Err(error) => last_error = Some(error),
@@ -163,6 +168,65 @@ pub(crate) async fn connect_over(
     }
 }
 
+/// Asks the sidecars of the destination whether something listens there, and keeps the connection for [`connect`]. Returns false
+/// if none of them takes connections for it. True is also the answer if only [`connect`] can find out more, or would report it
+/// better. Takes at most `limit`. Cancel-safe.
+///
+/// # Errors
+/// If nothing listens, or no sidecar can be reached.
+pub(crate) async fn check(
+    onward: &Onward,
+    handshakes: &TlsMetrics,
+    limit: Duration,
+) -> Result<bool, DialError> {
+    let request = ForwardRequest::Check(Addresses { source: onward.client, destination: onward.destination });
+    let attempts = async {
+        let mut last_error = None;
+        for sidecar in candidates(onward) {
+            let (stream, response) =
+                match send_request(sidecar, request, onward.source, handshakes, limit).await {
+                    Ok(Some(reply)) => reply,
+                    Ok(None) => continue,
+                    Err(ForwardError::Dial(error)) => {
+                        last_error = Some(error);
+                        continue;
+                    }
+                    Err(ForwardError::Tls(_) | ForwardError::Refused(_)) => return Ok(true),
+                };
+            match response.result {
+                ForwardResult::Accepted => prepared::keep(Key::tunnel(sidecar, onward.source), stream),
+                ForwardResult::Refused => return Err(ForwardError::Refused(response.result).into_dial()),
+                ForwardResult::Neighbour => {
+                    last_error = Some(ForwardError::Refused(response.result).into_dial());
+                    continue;
+                }
+                ForwardResult::Bypass if !response.accepted_ports.accepts(onward.destination.port()) => {
+                    continue;
+                }
+                ForwardResult::Bypass
+                | ForwardResult::TimedOut
+                | ForwardResult::Denied
+                | ForwardResult::HttpOnly => {}
+            }
+            return Ok(true);
+        }
+        last_error.map_or(Ok(false), Err)
+    };
+    tokio::time::timeout(limit, attempts).await.map_err(|_| DialError::TimedOut(limit))?
+}
+
+/// Returns the sidecars that may accept a connection, as far as their last responses say. One whose application has the port
+/// comes first.
+fn candidates(onward: &Onward) -> Vec<&Sidecar> {
+    let (port, now) = (onward.destination.port(), clock::now());
+    let mut found: Vec<&Sidecar> = onward.sidecars.iter().map(|sidecar| &**sidecar).collect();
+    found.retain(|sidecar| sidecar.live.accepted_ports(now).is_none_or(|known| known.accepts(port)));
+    found.sort_by_cached_key(|sidecar| {
+        !sidecar.live.accepted_ports(now).is_some_and(|known| known.is_application(port))
+    });
+    found
+}
+
 /// Waits until a member of another service has proved that it has the address of `sidecar` now. The client has called
 /// the address, not the service.
 async fn successor(sidecar: &Sidecar) -> Option<Sidecar> {
@@ -183,17 +247,19 @@ async fn successor(sidecar: &Sidecar) -> Option<Sidecar> {
     })
 }
 
-/// Returns what the sidecars of a machine accept: the answer of the first that accepts anything. `None` if it is
-/// unknown. Takes at most a second for each, and no time if they were queried recently. Cancel-safe.
+/// Returns what the sidecars of a machine accept: the answer of the one whose application has `port`, or else of the first that
+/// accepts anything. `None` if it is unknown. Takes at most a second for each, and no time if they were queried recently.
+/// Cancel-safe.
 pub(crate) async fn query_accepted_ports(
     handshakes: &TlsMetrics,
     sidecars: &[Arc<Sidecar>],
+    port: u16,
 ) -> Option<AcceptedPorts> {
     let mut last = None;
     for sidecar in sidecars {
         let mut accepted_ports = sidecar.live.accepted_ports(clock::now());
         if accepted_ports.is_none() && sidecar.live.may_query(clock::now()) {
-            let query = send_request(sidecar, ForwardRequest::Query, handshakes, QUERY_TIMEOUT);
+            let query = send_request(sidecar, ForwardRequest::Query, None, handshakes, QUERY_TIMEOUT);
             match tokio::time::timeout(QUERY_TIMEOUT, query).await {
                 Ok(Ok(reply)) => {
                     accepted_ports =
@@ -210,10 +276,12 @@ pub(crate) async fn query_accepted_ports(
                 sidecar.live.record_failure(clock::now());
             }
         }
-        if let Some(AcceptedPorts::Ports { .. }) = accepted_ports {
+        if accepted_ports.is_some_and(|ports| ports.is_application(port)) {
             return accepted_ports;
         }
-        last = last.or(accepted_ports);
+        if !matches!(last, Some(AcceptedPorts::Ports { .. })) {
+            last = accepted_ports.or(last);
+        }
     }
     last
 }
@@ -236,7 +304,7 @@ pub(crate) async fn present_certificate(sidecars: &[Arc<Sidecar>], handshakes: &
     for sidecar in sidecars.iter().filter(|sidecar| sidecar.live.claim_proof(sidecar.tls.epoch())) {
         let query = tokio::time::timeout(
             PRESENT_TIMEOUT,
-            send_request(sidecar, ForwardRequest::Query, handshakes, PRESENT_TIMEOUT),
+            send_request(sidecar, ForwardRequest::Query, None, handshakes, PRESENT_TIMEOUT),
         );
         if !matches!(query.await, Ok(Ok(_))) {
             sidecar.live.release_proof();
@@ -249,10 +317,19 @@ pub(crate) async fn present_certificate(sidecars: &[Arc<Sidecar>], handshakes: &
 async fn send_request(
     sidecar: &Sidecar,
     request: ForwardRequest,
+    source: Option<IpAddr>,
     handshakes: &TlsMetrics,
     limit: Duration,
 ) -> Result<Option<(Stream, ForwardResponse)>, ForwardError> {
-    let stream = net::dial(&EndpointAddress::Tcp(sidecar.address), limit).await?;
+    // A query may be for presenting a new certificate. The sidecar may have closed a prepared connection meanwhile.
+    if request != ForwardRequest::Query
+        && let Some(mut stream) = prepared::take(&Key::tunnel(sidecar, source))
+        && let Ok(response) = exchange(&mut stream, request).await
+    {
+        sidecar.live.record_response(response.accepted_ports, clock::now());
+        return Ok(Some((stream, response)));
+    }
+    let stream = net::dial_from(source, sidecar.address, limit).await?;
     let started = clock::now();
     let secured = tls::connect_onward(stream, &sidecar.tls, limit).await;
     let result = secured.as_ref().map_or_else(|error| error.reason.as_str(), |_| "ok");

@@ -8,7 +8,7 @@ use super::demand::Demand;
 use crate::inputs::Instances;
 use outrigger_membership::{Facts, Health, Member, MemberId, MemberState, MembershipView, Routable};
 use outrigger_snapshot::{ClusterParams, EndpointParams, EndpointSource, ReportedHealth, UpstreamTlsParams};
-use outrigger_types::{ALT_ADDRESS, EndpointAddress, Feature, Mono, Tags};
+use outrigger_types::{ALT_ADDRESS, EndpointAddress, Feature, Mono, PORTS_TAG, Tags};
 
 /// A member that is no endpoint of its service, because only one of the two uses mutual TLS.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -123,7 +123,7 @@ fn all_support(view: &MembershipView, feature: Feature) -> bool {
 }
 
 /// Inbound listeners of the sidecars that use mutual TLS, with the service in their certificate. Sorted.
-pub(crate) fn sidecars(view: &MembershipView) -> Vec<(SocketAddr, Arc<str>)> {
+pub(crate) fn sidecars(view: &MembershipView) -> Vec<crate::inputs::SidecarListener> {
     let secured = |member: &Arc<Member>| {
         let facts = member.facts.as_deref().filter(|facts| facts.secured)?;
         // Connections are still redirected to a sidecar that is draining.
@@ -133,11 +133,12 @@ pub(crate) fn sidecars(view: &MembershipView) -> Vec<(SocketAddr, Arc<str>)> {
         let alt_address = facts.tags.get(ALT_ADDRESS).and_then(|address| address.parse().ok());
         let alt_address = alt_address.map(|ip| SocketAddr::new(ip, endpoint.port()));
         let (service, age) = (Arc::clone(&facts.service), (member.state, Reverse(member.since)));
+        let ports: Option<Box<str>> = facts.tags.get(PORTS_TAG).map(Box::from);
         Some(
             [Some(endpoint), alt_address]
                 .into_iter()
                 .flatten()
-                .map(move |at| (at, age, Arc::clone(&service))),
+                .map(move |at| (at, age, Arc::clone(&service), ports.clone())),
         )
     };
     let mut found: Vec<_> =
@@ -145,20 +146,20 @@ pub(crate) fn sidecars(view: &MembershipView) -> Vec<(SocketAddr, Arc<str>)> {
     found.sort();
     // A member that was killed seems alive for some seconds after another has got its address.
     found.dedup_by_key(|(at, ..)| *at);
-    found.into_iter().map(|(at, _, service)| (at, service)).collect()
+    found.into_iter().map(|(at, _, service, ports)| (at, service, ports)).collect()
 }
 
 /// Inbound listeners of the members that use mutual TLS and are not among `sidecars`, after the time of their last
 /// change of state. Sorted.
 pub(crate) fn vacancies(
     view: &MembershipView,
-    sidecars: &[(SocketAddr, Arc<str>)],
+    sidecars: &[crate::inputs::SidecarListener],
 ) -> Vec<(Mono, SocketAddr)> {
     let listener = |member: &Arc<Member>| {
         Some((member.since, member.facts.as_deref().filter(|facts| facts.secured)?.endpoint?))
     };
     let mut found: Vec<_> = view.members.iter().filter_map(listener).collect();
-    found.retain(|(_, address)| sidecars.binary_search_by_key(address, |(at, _)| *at).is_err());
+    found.retain(|(_, address)| sidecars.binary_search_by_key(address, |(at, ..)| *at).is_err());
     found.sort_unstable();
     found
 }

@@ -66,6 +66,7 @@ pub(crate) fn read(
         detect_timeout: None,
         transparent: fields.value("transparent", &FLAG, false, report),
         dns: None,
+        preserve_source: false,
         max_connections: defaults::MAX_LISTENER_CONNECTIONS,
         connection_rate: None,
         max_requests: 0,
@@ -95,6 +96,16 @@ pub(crate) fn read(
         address,
         span: fields.span_of("dns"),
     }));
+    if params.preserve_source && !params.transparent {
+        error(
+            codes::CHOICE,
+            fields.span_of("preserve_source"),
+            "`preserve_source` needs redirected connections",
+        )
+        .label("only with `transparent`")
+        .help("set `listeners.transparent: true`, or delete this key")
+        .add_to(report);
+    }
     if let Some(node) = fields.get("tcp") {
         params.tcp = tcp_listeners(node, &params, bound, forwards, report);
     }
@@ -124,6 +135,7 @@ keys! {
         "tcp_idle_timeout" => tcp_idle_timeout: WAIT,
         "detect_timeout" => detect_timeout: LIMIT; aliases ["sniff_timeout"],
         "transparent"; aliases ["original_dst", "use_original_dst"],
+        "preserve_source" => preserve_source: FLAG,
         "max_connections" => max_connections: Count(1..=1_000_000); aliases ["maxconn"],
         "connection_rate" => connection_rate: CONNECTION_RATE,
         "max_requests" => max_requests: Count(0..=1_000_000),

@@ -19,6 +19,7 @@ import time
 from pathlib import Path
 
 from dataplane import transparent
+from dataplane.captured import unnoticed
 from dataplane.captured.datagrams import names_are_resolved, udp_passes
 from dataplane.captured.machines import (APP, CLOSED, ECHO, GREETER, HELD, LAN, NAMED, OTHER, QUICK, REDIS, TLS, WHO,
                                          certificates, config, lan, servers, sidecars)
@@ -322,7 +323,7 @@ def calls_go_on_until_the_last_request_is_done(machines, folder, flags):
 
 def main():
     need_root("create network namespaces and firewall rules")
-    need_tools("ip", "unshare", "nsenter", "curl", "openssl")
+    need_tools("ip", "unshare", "nsenter", "setpriv", "curl", "openssl")
     tools = transparent.tools()
     if not tools:
         skip("nft", "not installed: iptables, nft")
@@ -364,6 +365,7 @@ def main():
             loops_end_at_once(machines, folder, flags)
             an_application_at_the_machines_address_is_no_loop(machines, folder, flags)
             calls_go_on_until_the_last_request_is_done(machines, folder, flags)
+        unnoticed.run(machines, folder, flags)
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ use tokio::{
     net::TcpStream,
 };
 
+use crate::context::intercepted::starts_with_settings;
 use outrigger_net::Stream;
 
 /// Maximum number of peeked bytes: enough for every registered method, its space and the first byte of the target.
@@ -210,8 +211,8 @@ fn is_token(byte: u8) -> bool {
 /// The side that spoke first.
 #[derive(Debug)]
 pub(crate) enum FirstSender {
-    /// The client; its data stays in the socket.
-    Client,
+    /// The client; its data stays in the socket. With the SETTINGS that the endpoint has sent meanwhile, if any.
+    Client(Vec<u8>),
     /// The endpoint, with the start of its data; empty if it has closed the connection.
     Endpoint(Vec<u8>),
     /// The endpoint reset the connection. Reading again would look like a regular close.
@@ -219,20 +220,28 @@ pub(crate) enum FirstSender {
 }
 
 /// Waits until either side sends data or closes. Has no timeout of its own. Cancel-safe.
+///
+/// The SETTINGS of an HTTP/2 server are no greeting: its client does not wait for them, and the requests that it will send must
+/// be served as HTTP.
 pub(crate) async fn first_sender(client: &TcpStream, endpoint: &mut Stream) -> FirstSender {
     let mut greeting = vec![0; GREETING_BUFFER_LEN];
-    let mut byte = [0];
-    let read = tokio::select! {
-        biased;
-        _ = client.peek(&mut byte) => return FirstSender::Client,
-        read = endpoint.read(&mut greeting) => read,
-    };
-    match read {
-        Ok(count) => {
-            greeting.truncate(count);
-            FirstSender::Endpoint(greeting)
+    let (mut byte, mut length) = ([0], 0);
+    loop {
+        let read = tokio::select! {
+            biased;
+            _ = client.peek(&mut byte) => None,
+            read = endpoint.read(&mut greeting[length..]) => Some(read),
+        };
+        let count = match read {
+            None => return FirstSender::Client(greeting[..length].to_vec()),
+            Some(Ok(count)) => count,
+            Some(Err(error)) => return FirstSender::Reset(error),
+        };
+        length += count;
+        if count == 0 || length == greeting.len() || !starts_with_settings(&greeting[..length]) {
+            greeting.truncate(length);
+            return FirstSender::Endpoint(greeting);
         }
-        Err(error) => FirstSender::Reset(error),
     }
 }
 
@@ -385,6 +394,23 @@ mod tests {
             detector.on_server_data();
             assert_eq!(detector.push(text.as_bytes()), Some(DetectedProtocol::Http), "{text}");
         }
+    }
+
+    #[tokio::test]
+    async fn the_settings_of_an_http2_server_wait_for_the_client() {
+        use tokio::io::AsyncWriteExt;
+        const SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (accepted, _) = listener.accept().await.unwrap();
+        let (endpoint, mut server) = tokio::net::UnixStream::pair().unwrap();
+        server.write_all(SETTINGS).await.unwrap();
+        endpoint.readable().await.unwrap();
+        let mut endpoint = Stream::Unix(endpoint);
+        let mut first = std::pin::pin!(first_sender(&accepted, &mut endpoint));
+        assert!(std::future::poll_fn(|cx| Poll::Ready(first.as_mut().poll(cx))).await.is_pending());
+        client.write_all(b"PRI ").await.unwrap();
+        assert!(matches!(first.await, FirstSender::Client(held) if held == SETTINGS));
     }
 
     #[test]

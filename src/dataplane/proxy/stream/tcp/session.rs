@@ -10,7 +10,7 @@ use super::{
     relay::{Flow, RelayError, relay},
 };
 use crate::{
-    context::{Origin, Worker, security::Caller},
+    context::{Origin, Worker, intercepted::ServerFirstDestinations, security::Caller},
     message::lifeline::Tethered,
     stream::observed,
     upstream::{
@@ -247,13 +247,11 @@ async fn forward(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResu
     record.on_connected();
     if let (true, Stream::Tcp(silent)) = (arrival.is_silent, &*client) {
         match wait_for_first_bytes(worker, &arrival, silent, endpoint.stream).await {
-            Ok(Some(greeting)) => {
-                if let (Direction::Outbound, Some(called)) = (arrival.direction, arrival.origin.destination) {
-                    worker.server_first.record(called, !greeting.is_empty());
-                }
-                record.down.prepend(&greeting);
+            Ok(greeting) => {
+                let called = arrival.origin.destination.unwrap_or(ServerFirstDestinations::APPLICATION);
+                worker.server_first.record(called, greeting.as_deref().unwrap_or_default());
+                record.down.prepend(&greeting?);
             }
-            Ok(None) => return None,
             Err(error) => {
                 tracing::debug!(%error, service = %cluster.params.name, "upstream connection failed");
                 return Some(TcpResult::UpstreamReset);
@@ -339,9 +337,9 @@ async fn wait_for_first_bytes(
     match tokio::time::timeout(arrival.idle_timeout, first).await {
         Ok(FirstSender::Endpoint(greeting)) => Ok(Some(greeting)),
         Ok(FirstSender::Reset(error)) => Err(error),
-        Ok(FirstSender::Client) => {
+        Ok(FirstSender::Client(settings)) => {
             let header_timeout = worker.limits.peek().header_timeout;
-            Ok((detect(client, None, header_timeout).await != DetectedProtocol::Http).then(Vec::new))
+            Ok((detect(client, None, header_timeout).await != DetectedProtocol::Http).then_some(settings))
         }
         Err(_) => Ok(Some(Vec::new())),
     }

@@ -167,6 +167,7 @@ fn cluster(address: SocketAddr, registry: &Arc<Registry>) -> Cluster {
         address: EndpointAddress::Tcp(address),
         alternate: None,
         serves_external_clients: false,
+        on_behalf_of: None,
         label: "one".into(),
         node: None,
         weight: 1,

@@ -15,7 +15,10 @@ use std::{
 use rustc_hash::FxHashMap;
 use tokio::io::AsyncWriteExt;
 
-use super::sidecar_tunnel::{self, DENIED, ForwardError, ForwardOutcome, ForwardResult, HTTP_ONLY};
+use super::{
+    prepared,
+    sidecar_tunnel::{self, DENIED, ForwardError, ForwardOutcome, ForwardResult, HTTP_ONLY},
+};
 use crate::message::{
     error::{ProxyError, is_own_shortage},
     http1::Settings,
@@ -24,11 +27,13 @@ use crate::message::{
 };
 use outrigger_identity::{Alpn, PeerTls, TlsRefusal};
 use outrigger_net::{
-    DialError, Stream, dial, dial_as_remote, dial_happy_eyeballs,
+    DialError, Stream, dial, dial_as_caller, dial_as_remote, dial_happy_eyeballs,
     tls::{self, TlsTarget},
 };
 use outrigger_rt::clock;
-use outrigger_snapshot::{Cluster, Endpoint, EndpointId, EndpointSource, Onward, TlsEpoch, UpstreamTls};
+use outrigger_snapshot::{
+    Cluster, Endpoint, EndpointId, EndpointSource, OnBehalfOf, Onward, TlsEpoch, UpstreamTls,
+};
 use outrigger_telemetry::metrics::{ClusterMetrics, ConnectResult, Registry, TlsMetrics};
 use outrigger_types::{Direction, EndpointAddress, Mono};
 
@@ -69,10 +74,18 @@ const PRESENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between two attempts to present it to one endpoint.
 const PRESENT_RETRY_DELAY: Duration = Duration::from_secs(10);
 
+/// How long idle connections to the application stay after their caller has gone, with `preserve_source`.
+const GONE_CALLER_TIMEOUT: Duration = Duration::from_secs(1);
+/// After this many new callers, those connections are closed at once: the application may have room for only a few hundred.
+const CALLERS_PER_SWEEP: u32 = 64;
+
+/// An endpoint. For a local application also its port, of which it may have many, and its caller; otherwise 0 and `None`.
+type PoolKey = (EndpointId, u16, Option<OnBehalfOf>);
+
 /// All upstream connections of one worker.
 pub(crate) struct Pools {
-    /// With the port for a local application, which may have many, and 0 for all others.
-    endpoints: RefCell<FxHashMap<(EndpointId, u16), Rc<EndpointPool>>>,
+    endpoints: RefCell<FxHashMap<PoolKey, Rc<EndpointPool>>>,
+    new_callers: Cell<u32>,
     workers: u32,
     flows: Rc<StallWatchdog>,
     handshakes: Arc<TlsMetrics>,
@@ -84,7 +97,7 @@ impl Pools {
     pub(crate) fn new(workers: usize, flows: Rc<StallWatchdog>, registry: &Arc<Registry>) -> Self {
         let workers = u32::try_from(workers).unwrap_or(u32::MAX).max(1);
         let handshakes = handshake_metrics(registry, Direction::Outbound);
-        Self { endpoints: RefCell::default(), workers, flows, handshakes }
+        Self { endpoints: RefCell::default(), new_callers: Cell::default(), workers, flows, handshakes }
     }
 
     /// Returns the metrics of outbound handshakes.
@@ -96,9 +109,9 @@ impl Pools {
     pub(crate) fn for_endpoint(&self, endpoint: &Arc<Endpoint>, cluster: &Cluster) -> Rc<EndpointPool> {
         let id = match &endpoint.address {
             EndpointAddress::Tcp(address) if endpoint.serves_external_clients => {
-                (endpoint.live.id(), address.port())
+                (endpoint.live.id(), address.port(), endpoint.on_behalf_of.as_deref().copied())
             }
-            EndpointAddress::Tcp(_) | EndpointAddress::Unix(_) => (endpoint.live.id(), 0),
+            EndpointAddress::Tcp(_) | EndpointAddress::Unix(_) => (endpoint.live.id(), 0, None),
         };
         if let Some(pool) = self.endpoints.borrow().get(&id) {
             // Updates the endpoint's configuration from this snapshot.
@@ -109,10 +122,26 @@ impl Pools {
             }
             return Rc::clone(pool);
         }
+        if id.2.is_some() {
+            self.count_caller();
+        }
         let pool = Rc::new(EndpointPool::new(Arc::clone(endpoint), cluster, self));
         pool.lifelines.has_alternatives.set(cluster.endpoints.len() > 1);
         self.endpoints.borrow_mut().insert(id, Rc::clone(&pool));
         pool
+    }
+
+    /// Makes room for the connections of a new caller.
+    fn count_caller(&self) {
+        self.new_callers.set((self.new_callers.get() + 1) % CALLERS_PER_SWEEP);
+        if self.new_callers.get() == 0 {
+            // Zero would also close the connections that are reserved for a client.
+            let (now, idle_timeout) = (clock::now(), Duration::from_nanos(1));
+            for pool in self.endpoints.borrow().values().filter(|pool| pool.has_lost_caller()) {
+                pool.h1.sweep(now, idle_timeout, pool.epoch());
+                h2::sweep(pool, now, idle_timeout);
+            }
+        }
     }
 
     /// Closes connections that were idle for too long, and removes endpoints that left the configuration. Connections
@@ -122,8 +151,9 @@ impl Pools {
         reason = "handshakes with a new certificate on the worker's runtime, bounded in number and time"
     )]
     pub(crate) fn sweep(&self, now: Mono) {
+        prepared::sweep(now);
         let mut presents = 0;
-        self.endpoints.borrow_mut().retain(|(_, port), pool| {
+        self.endpoints.borrow_mut().retain(|(_, port, _), pool| {
             let is_retired = pool.is_retired();
             // Clients choose the port, so its pool does not stay for ever.
             let is_unused = *port != 0 && Rc::strong_count(pool) == 1;
@@ -131,7 +161,11 @@ impl Pools {
                 presents += 1;
                 tokio::task::spawn_local(Rc::clone(pool).present_certificate(now));
             }
-            let idle_timeout = if is_retired { Duration::ZERO } else { pool.idle_timeout.get() };
+            let idle_timeout = match pool.idle_timeout.get() {
+                _ if is_retired => Duration::ZERO,
+                configured if pool.has_lost_caller() => configured.min(GONE_CALLER_TIMEOUT),
+                configured => configured,
+            };
             pool.h1.sweep(now, idle_timeout, pool.epoch());
             h2::sweep(pool, now, idle_timeout);
             let is_empty = pool.h1.is_empty() && pool.h2.is_empty() && !pool.has_mtls_in_flight();
@@ -270,6 +304,13 @@ impl EndpointPool {
         self.lacks_http2.get()
     }
 
+    /// Whether it is for one caller, and the last connection of that caller to use it has closed.
+    fn has_lost_caller(&self) -> bool {
+        let endpoint = self.endpoint.borrow();
+        matches!(endpoint.on_behalf_of.as_deref(), Some(OnBehalfOf::Caller { .. }))
+            && Arc::strong_count(&endpoint) == 1
+    }
+
     /// Whether the endpoint left the configuration.
     fn is_retired(&self) -> bool {
         self.endpoint.borrow().live.is_retired()
@@ -326,12 +367,7 @@ impl EndpointPool {
         let is_inside_tls = matches!(cluster.tls, UpstreamTls::Mesh(_));
         let (before_tls, inside_tls): (&[u8], &[u8]) =
             if is_inside_tls { (b"", header) } else { (header, b"") };
-        let dialed = match &endpoint.alternate {
-            None if endpoint.serves_external_clients => dial_as_remote(&endpoint.address, limit).await,
-            None => dial(&endpoint.address, limit).await,
-            Some(alternate) => dial_happy_eyeballs(&endpoint.address, alternate, limit).await,
-        };
-        let dialed = match dialed {
+        let dialed = match connect(&endpoint, limit).await {
             Ok(stream) => send_header(before_tls, stream, limit).await,
             Err(error) => Err(error),
         };
@@ -467,6 +503,26 @@ impl PeerExpiry {
 
     fn has_passed(self, now: Mono) -> bool {
         self.0.is_some_and(|at| now > at)
+    }
+}
+
+/// Opens a TCP or Unix connection to `endpoint`, from the address that it has to see.
+async fn connect(endpoint: &Endpoint, limit: Duration) -> Result<Stream, DialError> {
+    match (endpoint.on_behalf_of.as_deref(), &endpoint.address) {
+        (Some(&OnBehalfOf::Caller { address, called }), server) => {
+            if let Some(dialed) = Box::pin(dial_as_caller(server, address, called, limit)).await {
+                return dialed;
+            }
+        }
+        (Some(&OnBehalfOf::Program { client, source }), &EndpointAddress::Tcp(destination)) => {
+            return prepared::take_or_dial((client, source), destination, limit).await;
+        }
+        (Some(OnBehalfOf::Program { .. }) | None, _) => {}
+    }
+    match &endpoint.alternate {
+        None if endpoint.serves_external_clients => dial_as_remote(&endpoint.address, limit).await,
+        None => dial(&endpoint.address, limit).await,
+        Some(alternate) => dial_happy_eyeballs(&endpoint.address, alternate, limit).await,
     }
 }
 

@@ -11,6 +11,9 @@ pub const FIXED_LEN: usize = 16;
 pub const RESPONSE_LEN: usize = 4;
 /// Length of the signature.
 const SIGNATURE_LEN: usize = 12;
+/// The commands: a header with `LOCAL` asks for no connection.
+const LOCAL: u8 = 0x20;
+const PROXY: u8 = 0x21;
 /// The TLV with the protocol of the connection (PP2_TYPE_ALPN): type, length in two bytes, value.
 const HTTP_TLV: [u8; 7] = [0x01, 0, 4, b'h', b't', b't', b'p'];
 /// A header without addresses: only a query.
@@ -24,6 +27,9 @@ const FLAG_OTHER_PORTS: u8 = 2;
 pub enum ForwardRequest {
     /// A query of what the sidecar accepts, without a connection.
     Query,
+    /// Whether something listens at the destination. After `Accepted`, another request may follow. Sidecars before 0.4 take it
+    /// for a query.
+    Check(Addresses),
     /// A connection to a destination.
     Connect {
         /// Addresses of the client and the original destination.
@@ -36,9 +42,14 @@ pub enum ForwardRequest {
 impl ForwardRequest {
     /// Encodes the request.
     pub fn encode(self) -> Vec<u8> {
-        let Self::Connect { addresses, is_http } = self else { return QUERY_HEADER.to_vec() };
+        let (Self::Connect { addresses, .. } | Self::Check(addresses)) = self else {
+            return QUERY_HEADER.to_vec();
+        };
         let mut header = proxy_protocol::write(ProxyVersion::V2, addresses);
-        if is_http {
+        if let Self::Check(_) = self {
+            header[SIGNATURE_LEN] = LOCAL;
+        }
+        if let Self::Connect { is_http: true, .. } = self {
             header.extend_from_slice(&HTTP_TLV);
             let length = (header.len() - FIXED_LEN) as u16;
             header[FIXED_LEN - 2..FIXED_LEN].copy_from_slice(&length.to_be_bytes());
@@ -66,8 +77,13 @@ impl ForwardRequest {
     /// # Errors
     /// If it is not of version 2, or has addresses other than TCP.
     pub fn decode(header: &[u8]) -> Result<Self, HeaderError> {
-        if header.get(12) == Some(&0x20) {
-            return Ok(Self::Query);
+        if header.get(SIGNATURE_LEN) == Some(&LOCAL) {
+            let mut with_addresses = header.to_vec();
+            with_addresses[SIGNATURE_LEN] = PROXY;
+            return Ok(match proxy_protocol::parse(&with_addresses) {
+                Ok(Parsed::Complete { addresses: Some(addresses), .. }) => Self::Check(addresses),
+                Ok(_) | Err(_) => Self::Query,
+            });
         }
         let Parsed::Complete { length, addresses: Some(addresses) } = proxy_protocol::parse(header)? else {
             return Err(HeaderError::Malformed);
@@ -99,6 +115,8 @@ pub enum ForwardResult {
     HttpOnly = 4,
     /// Not accepted: the caller should connect directly, as if there were no sidecar.
     Bypass = 5,
+    /// The port belongs to the application of another sidecar on this machine.
+    Neighbour = 6,
 }
 
 impl ForwardResult {
@@ -109,6 +127,7 @@ impl ForwardResult {
             Self::Refused => "the destination does not listen",
             Self::TimedOut => "the destination did not answer in time",
             Self::Denied => "access denied",
+            Self::Neighbour => "the port belongs to another sidecar",
             Self::HttpOnly => "only HTTP requests are accepted",
         }
     }
@@ -145,6 +164,7 @@ impl ForwardResponse {
             3 => ForwardResult::Denied,
             4 => ForwardResult::HttpOnly,
             5 => ForwardResult::Bypass,
+            6 => ForwardResult::Neighbour,
             _ => ForwardResult::Refused,
         };
         let port = u16::from_be_bytes([high, low]);
@@ -171,6 +191,10 @@ mod tests {
     fn a_forward_request_round_trips() {
         for wish in [
             ForwardRequest::Query,
+            ForwardRequest::Check(Addresses {
+                source: "10.0.0.1:1".parse().unwrap(),
+                destination: "10.0.0.2:2".parse().unwrap(),
+            }),
             go("10.0.0.1:40000", "10.0.0.2:5432", false),
             go("10.0.0.1:40000", "10.0.0.2:8080", true),
             go("[fd00::1]:40000", "[fd00::2]:6379", false),

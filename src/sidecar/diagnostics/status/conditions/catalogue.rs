@@ -33,7 +33,7 @@ const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/li
                             shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 63] = [
+pub(super) static ALL: [Kind; 64] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
@@ -53,6 +53,10 @@ pub(super) static ALL: [Kind; 63] = [
         .remedy("raise the hard limit of open files, for example with `LimitNOFILE` or `ulimit -n`"),
     condition("listener-full", Warning, &[Inbound, Outbound], Once(process::listener_full))
         .remedy("raise `max_connections` of the listener, or find the client that keeps so many connections"),
+    condition("capture-incomplete", Warning, &[], Once(process::capture_incomplete)).remedy(
+        "give the sidecar CAP_NET_RAW, and run `outrigger iptables apply -c FILE`; `outrigger iptables status -c FILE` shows \
+         what is missing",
+    ),
     self_logged("starting", Warning, &[], Once(process::starting))
         .remedy("if this lasts, fix the reported cause; the sidecar then becomes ready by itself"),
     self_logged("drained", Warning, &[Inbound], Once(process::drained))

@@ -29,7 +29,7 @@ use outrigger_certificates::identity::Identity;
 use outrigger_directory::{FailedLookup, FailedLookups};
 use outrigger_journal::ConnectionRow;
 use outrigger_membership::{self as membership};
-use outrigger_net::SockDiag;
+use outrigger_net::{self as net, SockDiag, SourceProblem};
 use outrigger_process::state::{Process, ProcessState, Running};
 use outrigger_rt::{Phase, clock, run_blocking};
 use outrigger_snapshot::{Cluster, MeshSnapshot, SnapshotCell};
@@ -237,6 +237,8 @@ pub struct Conditions {
 struct ConditionHistory {
     /// Why the application refuses connections; `None` if nothing indicates that.
     application_error: Option<String>,
+    /// Why `listeners.preserve_source` does not work.
+    source_problem: Option<SourceProblem>,
     /// Free space on the disks that the sidecar writes to.
     disks: Vec<DiskSpace>,
     /// Recent failures and latencies of services.
@@ -266,10 +268,13 @@ impl Conditions {
                 None => None,
             };
             drop(snapshot);
+            let preserves_source = self.parts.state.running().bundle.listeners.preserve_source;
+            let source_problem = if preserves_source { net::source_problem().await } else { None };
             let spaces = disks.poll_measurement(&self.parts.state.running().bundle).await;
             {
                 let mut history = self.lock();
                 history.application_error = application_error;
+                history.source_problem = source_problem;
                 if let Some(spaces) = spaces {
                     history.disks = spaces;
                 }

@@ -6,6 +6,7 @@ use outrigger_api::rfc3339;
 use outrigger_authority::validity_period;
 use outrigger_certificates::identity::Invalidity;
 use outrigger_identity::{CertificateStatus, ChainRole, Validity};
+use outrigger_net::{SourceProblem, SynGate};
 use outrigger_process::state::CertificateFiles;
 use outrigger_rt::Phase;
 use outrigger_types::EndpointAddress;
@@ -29,6 +30,28 @@ pub(super) fn descriptors_low(input: &ConditionInput<'_>) -> Option<Finding> {
 pub(super) fn listener_full(input: &ConditionInput<'_>) -> Option<Finding> {
     let text = "a listener has reached `max_connections`: new clients replace idle HTTP connections, or are rejected";
     input.running.has_full_listener.then(|| finding(text))
+}
+
+pub(super) fn capture_incomplete(input: &ConditionInput<'_>) -> Option<Finding> {
+    const SOURCE: &str = "servers see the address of this machine instead of their callers'";
+    const CONNECT: &str =
+        "`connect()` succeeds for closed ports and absent hosts, so clients may not fail over";
+    let listeners = &input.running.bundle.listeners;
+    let needs_gate = listeners.preserve_source
+        && listeners.outbound.is_some()
+        && input.parts.state.drain.phase() == Phase::Running;
+    Some(finding(match input.history.source_problem {
+        Some(SourceProblem::Capability) => format!("the sidecar lacks CAP_NET_RAW: {SOURCE}, and {CONNECT}"),
+        Some(SourceProblem::Rules) => {
+            format!(
+                "the rules for `listeners.preserve_source` are missing or do not work: {SOURCE}, and {CONNECT}"
+            )
+        }
+        None if needs_gate && !SynGate::exists() => {
+            format!("the sidecar cannot hold new connections, for the reason in its log: {CONNECT}")
+        }
+        None => return None,
+    }))
 }
 
 pub(super) fn starting(input: &ConditionInput<'_>) -> Option<Finding> {

@@ -1,0 +1,297 @@
+//! The rules and routes for `listeners.preserve_source`: creates, installs, compares and removes them. They redirect nothing,
+//! and have no effect unless a sidecar uses them, so they are changed apart from the rules of rules.rs. See ADR 0014.
+
+use std::fmt::Write as _;
+
+use super::{
+    networks::Family,
+    rules::{RedirectRules, SYN_MATCH},
+    tools::{FirewallBackend, ToolError, backends, run},
+};
+use outrigger_types::preserve_source::{CALLER_MARK, HELD_MARK, TEST_ADDRESS_V6};
+
+const NFT_TABLE: &str = "inet outrigger_source";
+/// The chains of iptables: table, built-in chain, own chain. The sidecar tests the zone, so that one is written last.
+const CHAINS: [(&str, &str, &str); 4] = [
+    ("mangle", "INPUT", "OUTRIGGER_HELD"),
+    ("mangle", "POSTROUTING", "OUTRIGGER_HOLD"),
+    ("mangle", "OUTPUT", "OUTRIGGER_SOURCE"),
+    ("raw", "OUTPUT", "OUTRIGGER_ZONE"),
+];
+/// Before the routing rules of VPNs and of machines with several uplinks.
+const RULE_PRIORITY: &str = "10";
+
+/// Installs the routes and the rules for `families`, with the tool of `backend`, and removes all others.
+///
+/// # Errors
+/// If a tool fails. What has been installed stays; the sidecar finds out what is missing.
+pub(super) fn install(
+    wanted: &RedirectRules,
+    backend: FirewallBackend,
+    families: &[Family],
+) -> Result<(), ToolError> {
+    let places = places(backend, families);
+    for &place in &places {
+        place.write(&script(place, &listed(place)?, Some(wanted)))?;
+    }
+    for &family in families {
+        for command in route_commands(family, &listed_rules(family)) {
+            run("ip", &command.split(' ').collect::<Vec<_>>(), "")?;
+        }
+    }
+    remove_except(&places, families)
+}
+
+/// Removes the rules and the routes.
+///
+/// # Errors
+/// If a tool that has listed some cannot remove them.
+pub(super) fn remove() -> Result<(), ToolError> {
+    remove_except(&[], &[])
+}
+
+/// Returns how the rules and routes of `family` differ from the `wanted` ones, which the tool of `backend` would have made.
+pub(super) fn difference(
+    wanted: &RedirectRules,
+    backend: FirewallBackend,
+    family: Family,
+) -> Option<&'static str> {
+    let place = places(backend, &[family])[0];
+    let listed = listed(place).unwrap_or_default();
+    let has_rules = match place {
+        // The versions of nft print rules differently, but not their comments.
+        FirewallBackend::Nft => comments(&listed) == comments(&nft_table(wanted)),
+        FirewallBackend::Iptables(..) => CHAINS.iter().all(|&(_, hook, chain)| {
+            let prefix = format!("-A {chain} ");
+            let rules = listed.lines().filter_map(|line| line.strip_prefix(&prefix));
+            jumps(&listed, hook, chain) == 1 && rules.eq(iptables_rules(wanted, chain, family))
+        }),
+    };
+    let routes = ip(family, &format!("route show table {CALLER_MARK}")).unwrap_or_default();
+    let rules = listed_rules(family);
+    if !has_rules {
+        Some("the firewall rules for `listeners.preserve_source` are missing or differ")
+    } else if !routes.contains("local default")
+        || !routing_rules(family).iter().all(|rule| rules.contains(rule))
+    {
+        Some("the routes for `listeners.preserve_source` are missing")
+    } else {
+        None
+    }
+}
+
+/// Returns the script for the tool of `place`, for a machine without these rules. The routes are in comments.
+pub(super) fn print(wanted: &RedirectRules, place: FirewallBackend, families: &[Family]) -> String {
+    let commands = families.iter().flat_map(|family| route_commands(*family, ""));
+    commands
+        .fold(script(place, "", Some(wanted)), |text, command| format!("{text}# also run: ip {command}\n"))
+}
+
+fn places(backend: FirewallBackend, families: &[Family]) -> Vec<FirewallBackend> {
+    match backend {
+        FirewallBackend::Nft => vec![backend],
+        FirewallBackend::Iptables(flavor, _) => {
+            families.iter().map(|family| FirewallBackend::Iptables(flavor, *family)).collect()
+        }
+    }
+}
+
+fn remove_except(places: &[FirewallBackend], families: &[Family]) -> Result<(), ToolError> {
+    for place in backends().into_iter().filter(|place| !places.contains(place)) {
+        // A tool that does not work here has no rules here.
+        let listed = listed(place).unwrap_or_default();
+        if listed.contains(NFT_TABLE) || CHAINS.iter().any(|(.., chain)| listed.contains(chain)) {
+            place.write(&script(place, &listed, None))?;
+        }
+    }
+    for family in Family::ALL.into_iter().filter(|family| !families.contains(family)) {
+        let listed = listed_rules(family);
+        for rule in routing_rules(family).iter().filter(|rule| listed.contains(*rule)) {
+            ip(family, &format!("rule del {rule}"))?;
+        }
+        // Fails if there is none.
+        let _ = ip(family, &format!("route del local default dev lo table {CALLER_MARK}"));
+    }
+    Ok(())
+}
+
+/// Returns what the tool prints about these rules, and maybe about others.
+fn listed(place: FirewallBackend) -> Result<String, ToolError> {
+    let (tool, _) = place.commands();
+    match place {
+        // With the name of a table, iptables-legacy would create it.
+        FirewallBackend::Iptables(..) => run(tool, &[], ""),
+        FirewallBackend::Nft if run(tool, &["list", "tables"], "")?.contains(NFT_TABLE) => {
+            run(tool, &format!("list table {NFT_TABLE}").split(' ').collect::<Vec<_>>(), "")
+        }
+        FirewallBackend::Nft => Ok(String::new()),
+    }
+}
+
+/// Returns the script that replaces the `listed` rules, or removes them.
+fn script(place: FirewallBackend, listed: &str, wanted: Option<&RedirectRules>) -> String {
+    let FirewallBackend::Iptables(_, family) = place else {
+        let table = wanted.map(nft_table).unwrap_or_default();
+        return format!("table {NFT_TABLE} {{}}\ndelete table {NFT_TABLE}\n{table}");
+    };
+    let mut text = String::new();
+    for chains in CHAINS.chunk_by(|one, next| one.0 == next.0) {
+        let _ = writeln!(text, "*{}", chains[0].0);
+        // Declaring a chain creates it, or flushes it.
+        text.extend(chains.iter().map(|(.., chain)| format!(":{chain} - [0:0]\n")));
+        for &(_, hook, chain) in chains {
+            text += &format!("-D {hook} -j {chain}\n").repeat(jumps(listed, hook, chain));
+            let Some(wanted) = wanted else {
+                let _ = writeln!(text, "-X {chain}");
+                continue;
+            };
+            text.extend(
+                iptables_rules(wanted, chain, family).iter().map(|rule| format!("-A {chain} {rule}\n")),
+            );
+            // First, or a rule of another program could accept the packet.
+            let _ = writeln!(text, "-I {hook} 1 -j {chain}");
+        }
+        text += "COMMIT\n";
+    }
+    text
+}
+
+fn jumps(listed: &str, hook: &str, chain: &str) -> usize {
+    let jump = format!("-A {hook} -j {chain}");
+    listed.lines().filter(|line| *line == jump).count()
+}
+
+/// Returns the rules of a chain as `iptables-save` prints them. [`nft_table`] says what they are for.
+fn iptables_rules(wanted: &RedirectRules, chain: &str, family: Family) -> Vec<String> {
+    const SYN: &str = "--tcp-flags FIN,SYN,RST,ACK SYN";
+    const FOREIGN: &str = "-m addrtype ! --src-type LOCAL";
+    let owners = wanted.users.iter().map(|user| format!("-m owner --uid-owner {}", user.0));
+    let (caller, held) = (format!("{CALLER_MARK:#x}"), format!("{HELD_MARK:#x}"));
+    match (chain, wanted.outbound) {
+        ("OUTRIGGER_ZONE", _) => vec![format!("-o lo -p tcp {FOREIGN} -j CT --zone-orig {CALLER_MARK}")],
+        ("OUTRIGGER_SOURCE", _) => owners
+            .map(|owner| format!("-o lo -p tcp -m tcp {SYN} {owner} {FOREIGN} -j CONNMARK --set-xmark {caller}/0xffffffff"))
+            .chain([format!("-m connmark --mark {caller} -m conntrack --ctdir REPLY -j MARK --set-xmark {caller}/0xffffffff")])
+            .collect(),
+        ("OUTRIGGER_HOLD", Some(port)) => {
+            let listener = if family == Family::V4 { "127.0.0.1/32" } else { "::1/128" };
+            let addresses = format!("! -s {} -d {listener}", family.loopback());
+            let mark = format!("{addresses} -p tcp -m tcp --dport {port} {SYN} -j MARK --set-xmark {held}/0xffffffff");
+            owners.map(|owner| format!("{owner} -j RETURN")).chain([mark]).collect()
+        }
+        ("OUTRIGGER_HELD", Some(_)) => vec![format!("-m mark --mark {held} -m socket --transparent --nowildcard -j DROP")],
+        _ => Vec::new(),
+    }
+}
+
+fn nft_table(wanted: &RedirectRules) -> String {
+    let users = wanted.users.iter().map(|user| user.0.to_string()).collect::<Vec<_>>().join(", ");
+    let foreign = "oifname \"lo\" meta l4proto tcp fib saddr type != local";
+    // The caller may have a real connection with the same addresses and ports. Any user can send from a foreign IPv6 address,
+    // but gets no reply without the mark.
+    let mut text = format!(
+        "table {NFT_TABLE} {{
+  chain zone {{
+    type filter hook output priority -300; policy accept;
+    {foreign} ct original zone set {CALLER_MARK} comment \"tracked apart from the caller's own connections\"
+  }}
+  chain source {{
+    type route hook output priority -150; policy accept;
+    {SYN_MATCH} meta skuid {{ {users} }} {foreign} ct mark set {CALLER_MARK} comment \"user {users} connects for a caller\"
+    ct mark {CALLER_MARK} ct direction reply meta mark set {CALLER_MARK} comment \"the replies stay on this machine\"
+  }}
+"
+    );
+    if let Some(port) = wanted.outbound {
+        let syn =
+            format!("tcp dport {port} {SYN_MATCH} meta skuid != {{ {users} }} meta mark set {HELD_MARK}");
+        let _ = write!(
+            text,
+            "  chain hold {{
+    type filter hook postrouting priority -150; policy accept;
+    ip daddr 127.0.0.1 ip saddr != 127.0.0.0/8 {syn} comment \"redirected to port {port}\"
+    ip6 daddr ::1 ip6 saddr != ::1 {syn} comment \"redirected to port {port}\"
+  }}
+  chain held {{
+    type filter hook input priority -150; policy accept;
+    meta mark {HELD_MARK} socket transparent 1 drop comment \"the sidecar sends it again when the destination has accepted\"
+  }}
+"
+        );
+    }
+    text + "}\n"
+}
+
+fn comments(table: &str) -> Vec<&str> {
+    table.lines().filter_map(|line| Some(line.split_once(" comment ")?.1)).collect()
+}
+
+/// Returns the routing rules as `ip rule` prints them.
+fn routing_rules(family: Family) -> [String; 2] {
+    // IPv4 has no route for a reply from loopback, so the firewall never gets to mark it. The sidecar also tests this rule.
+    let loopback = match family {
+        Family::V4 => "from 127.0.0.0/8".to_owned(),
+        Family::V6 => format!("from ::1 to {TEST_ADDRESS_V6}"),
+    };
+    [
+        format!("from all fwmark {CALLER_MARK:#x} lookup {CALLER_MARK}"),
+        format!("{loopback} iif lo lookup {CALLER_MARK}"),
+    ]
+}
+
+/// Returns the arguments of `ip` that add the route, and the rules that are not `listed`. systemd-networkd deletes the routes
+/// and rules that it does not know, unless their protocol is `kernel`.
+fn route_commands(family: Family, listed: &str) -> Vec<String> {
+    let route = format!("route replace local default dev lo table {CALLER_MARK}");
+    let missing = routing_rules(family).into_iter().filter(|rule| !listed.contains(rule));
+    let commands =
+        [route].into_iter().chain(missing.map(|rule| format!("rule add priority {RULE_PRIORITY} {rule}")));
+    commands.map(|command| format!("{} {command} protocol kernel", ip_option(family))).collect()
+}
+
+fn listed_rules(family: Family) -> String {
+    ip(family, "rule show").unwrap_or_default()
+}
+
+fn ip(family: Family, command: &str) -> Result<String, ToolError> {
+    run("ip", &[ip_option(family)].into_iter().chain(command.split(' ')).collect::<Vec<_>>(), "")
+}
+
+const fn ip_option(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "-4",
+        Family::V6 => "-6",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tools::Flavor;
+
+    const V4: FirewallBackend = FirewallBackend::Iptables(Flavor::Default, Family::V4);
+
+    #[test]
+    fn each_chain_keeps_exactly_one_jump_and_removal_leaves_none() {
+        let listed = "-A OUTPUT -j OUTRIGGER_ZONE\n-A OUTPUT -j OTHER\n-A OUTPUT -j OUTRIGGER_ZONE\n";
+        let deleted =
+            "*raw\n:OUTRIGGER_ZONE - [0:0]\n-D OUTPUT -j OUTRIGGER_ZONE\n-D OUTPUT -j OUTRIGGER_ZONE\n";
+        let rule = "-A OUTRIGGER_ZONE -o lo -p tcp -m addrtype ! --src-type LOCAL -j CT --zone-orig 15006\n";
+        let applied = script(V4, listed, Some(&RedirectRules::everything()));
+        assert!(
+            applied.ends_with(&format!("{deleted}{rule}-I OUTPUT 1 -j OUTRIGGER_ZONE\nCOMMIT\n")),
+            "{applied}"
+        );
+        assert!(script(V4, listed, None).ends_with(&format!("{deleted}-X OUTRIGGER_ZONE\nCOMMIT\n")));
+    }
+
+    #[test]
+    fn routing_rules_that_exist_are_not_added_again() {
+        let commands = route_commands(Family::V4, "10:\tfrom all fwmark 0x3a9e lookup 15006\n");
+        let expected = [
+            "-4 route replace local default dev lo table 15006 protocol kernel",
+            "-4 rule add priority 10 from 127.0.0.0/8 iif lo lookup 15006 protocol kernel",
+        ];
+        assert_eq!(commands, expected);
+    }
+}
