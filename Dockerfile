@@ -22,12 +22,15 @@ RUN if [ "$PROFILE" = pgo ]; then build/pgo.sh; \
 
 FROM ${RUNTIME_IMAGE}
 # A new volume at /var/lib/outrigger gets the owner of this directory. No program may gain privileges.
-RUN (dpkg --status ca-certificates iproute2 iptables nftables >/dev/null 2>&1 \
-    || (apt-get update && apt-get install --yes --no-install-recommends ca-certificates iproute2 iptables nftables)) \
+RUN (dpkg --status ca-certificates iproute2 iptables libcap2-bin nftables >/dev/null 2>&1 \
+    || (apt-get update && apt-get install --yes --no-install-recommends ca-certificates iproute2 iptables libcap2-bin nftables)) \
     && apt-get clean && rm -rf /var/lib/apt/lists/* \
     && useradd --uid 1337 --user-group --no-create-home --home-dir /var/lib/outrigger --shell /usr/sbin/nologin outrigger \
     && install -d -m 0700 -o outrigger -g outrigger /var/lib/outrigger \
     && find /usr -type f -perm /6000 -exec chmod ug-s {} +
+# A runtime gives no effective capability to a user other than root, except through the capabilities of a file. The chart starts
+# the sidecar through this copy for `sidecar.preserveSource`. Only group 1338 may run it, and only if the container has NET_RAW.
+RUN install -D -m 0750 -g 1338 /usr/bin/setpriv /usr/lib/outrigger/setpriv && setcap cap_net_raw=ep /usr/lib/outrigger/setpriv
 COPY --from=build /out/ /usr/
 # A number, because Kubernetes' runAsNonRoot cannot verify names. Interception rules exclude the traffic of this user.
 USER 1337:1337

@@ -16,6 +16,8 @@ storage:
 sidecar:
   # Added to the requests in sidecar.yaml, for both injected containers. A ResourceQuota may need limits.
   resources: {}
+  # Whether servers see the address of their caller (`listeners.preserve_source`). The sidecar then gets the capability NET_RAW.
+  preserveSource: false
 
 servers:
   resources:

@@ -39,6 +39,7 @@ pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Resu
         skip_outbound: args.skip_outbound.clone().unwrap_or_default(),
         redirects_ssh: args.redirect_ssh,
         redirects_dns: args.redirect_dns,
+        preserves_source: args.preserve_source,
         skip_inbound_networks: args.skip_inbound_networks.clone(),
         skip_networks: args.skip_networks.clone(),
         ..RedirectRules::default()

@@ -104,6 +104,9 @@ pub struct RuleArgs {
     /// Also redirect outbound TCP to port 53, as in a pod
     #[arg(long)]
     redirect_dns: bool,
+    /// Also write the rules for `listeners.preserve_source`, as in a pod, which has no file for -c
+    #[arg(long, conflicts_with = "config")]
+    preserve_source: bool,
     /// Destination networks to exclude, such as `10.8.0.0/16,2001:db8::/32`
     #[arg(long, value_name = "NETWORKS", value_delimiter = ',')]
     skip_networks: Vec<Network>,

@@ -87,13 +87,17 @@ impl ConfigFile<'_> {
 
     /// The last lines of `listeners`. A pod is always redirected, and has the names of its cluster.
     fn capture(&self) -> Vec<String> {
-        if !self.machine.capture || self.machine.pod.is_some() {
-            return Vec::new();
+        let source =
+            "  preserve_source: true # servers see the address of their caller; needs CAP_NET_RAW".to_owned();
+        match (self.machine.capture, &self.machine.pod) {
+            (true, None) => vec![
+                "  transparent: true # `outrigger iptables apply` redirects connections".to_owned(),
+                source,
+                format!("  dns: \"127.0.0.1:{}\" # answers for NAME.mesh", self.port(DNS_PORT)),
+            ],
+            (true, Some(_)) if self.sidecar_pod().is_some() => vec![source],
+            _ => Vec::new(),
         }
-        vec![
-            "  transparent: true # `outrigger iptables apply` redirects connections".to_owned(),
-            format!("  dns: \"127.0.0.1:{}\" # answers for NAME.mesh", self.port(DNS_PORT)),
-        ]
     }
 
     fn rules(&self) -> Vec<String> {

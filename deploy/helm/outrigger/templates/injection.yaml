@@ -180,6 +180,16 @@ spec:
             + ['skip-inbound', 'skip-outbound'].filter(key, 'outrigger.dev/' + key in variables.annotations).map(key,
               JSONPatch{op: 'add', path: '/spec/initContainers/0/args/-',
                 value: '--' + key + '=' + string(variables.annotations['outrigger.dev/' + key]).replace(' ', '')}))
+          {{- if .Values.sidecar.preserveSource }}
+          {{- /* The Dockerfile says why the sidecar needs another command and group. */}}
+          + (!variables.captures ? [] : [
+            JSONPatch{op: 'add', path: '/spec/initContainers/0/args/-', value: '--preserve-source'},
+            JSONPatch{op: 'add', path: '/spec/initContainers/1/env/-', value: {'name': 'OUTRIGGER_CAPTURE', 'value': 'true'}},
+            JSONPatch{op: 'add', path: '/spec/initContainers/1/securityContext/capabilities/add', value: ['NET_RAW']},
+            JSONPatch{op: 'replace', path: '/spec/initContainers/1/securityContext/runAsGroup', value: 1338},
+            JSONPatch{op: 'add', path: '/spec/initContainers/1/command',
+              value: ['/usr/lib/outrigger/setpriv', '--inh-caps=+net_raw', '--ambient-caps=+net_raw', '/usr/bin/outrigger']}])
+          {{- end }}
 ---
 apiVersion: admissionregistration.k8s.io/{{ $version }}
 kind: MutatingAdmissionPolicyBinding

@@ -54,6 +54,8 @@ def trial(work: Path) -> None:
 def check_sidecar(work: Path) -> None:
     check(wait_for(lambda: is_healthy("sidecar"), "healthy", 60), "the health check passes with admin.token")
     check(run("podman", "exec", "sidecar", "id", "-u") == "1337\n", "the sidecar runs as user 1337")
+    granted = run("podman", "exec", "sidecar", "/usr/sbin/getcap", "/usr/lib/outrigger/setpriv")
+    check("cap_net_raw=ep" in granted, "the image keeps the file capability that the chart needs", granted)
     check("every user" not in run("sh", "-c", "podman logs sidecar 2>&1"), "a secret with mode 0440 causes no warning")
     run("podman", "run", "-d", "--name=idle", "--entrypoint=sleep", "outrigger", "600")
     check(not is_healthy("idle"), "without a sidecar, the health check fails")
