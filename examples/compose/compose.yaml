@@ -48,6 +48,11 @@ services:
       OUTRIGGER_JOIN: mesh
       OUTRIGGER_JOIN_TOKEN_FILE: /var/lib/outrigger/invitation
       OUTRIGGER_APP: 127.0.0.1:8080
+      # Any other keys of the configuration.
+      OUTRIGGER_SETTINGS: |
+        service:
+          tags: { zone: a }
+          health_check: { path: / }
     volumes: [shop:/var/lib/outrigger]
 
   web:

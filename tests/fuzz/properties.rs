@@ -550,6 +550,7 @@ impl config::Environment for FakeEnvironment {
 /// be loaded again.
 pub(crate) fn configuration(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
+    settings(text);
     let lines = text.split('\n').count();
     match config::parse("fuzzed.yaml", text, &FakeEnvironment) {
         Ok((bundle, _)) => {
@@ -573,6 +574,25 @@ pub(crate) fn configuration(bytes: &[u8]) {
             let rendered = findings.render_text(config::Style::Plain);
             assert!(!rendered.is_empty());
         }
+    }
+}
+
+/// Merges the text over a valid file, as the variable `OUTRIGGER_SETTINGS`.
+fn settings(text: &str) {
+    struct Variable<'a>(&'a str);
+    impl config::Environment for Variable<'_> {
+        fn variable(&self, name: &str) -> Option<String> {
+            (name == config::SETTINGS_VARIABLE).then(|| self.0.to_owned())
+        }
+
+        fn file(&self, _: &std::path::Path) -> std::io::Result<String> {
+            Err(std::io::ErrorKind::NotFound.into())
+        }
+    }
+    let file = "version: 1\nservice: { name: web, address: 127.0.0.1:8080 }\n";
+    let Ok(file) = config::Text::read("file.yaml", file.as_bytes()) else { return };
+    if let Err(findings) = config::load(&file, &Variable(text)) {
+        assert!(!findings.is_empty() && !findings.render_text(config::Style::Plain).is_empty());
     }
 }
 

@@ -16,10 +16,14 @@ storage:
 sidecar:
   # Added to the requests in sidecar.yaml, for both injected containers. A ResourceQuota may need limits.
   resources: {}
+  # Keys of the configuration for each injected sidecar. The annotation outrigger.dev/settings of a pod is merged over them.
+  settings: {}
 
 servers:
   resources:
     requests: { cpu: 100m, memory: 128Mi }
+  # Keys of the configuration for the servers, such as `mtls: { ca: { leaf_ttl: 11d } }`.
+  settings: {}
   # For pulling the image of the servers; pods with sidecars use their own.
   imagePullSecrets: []
   nodeSelector: {}

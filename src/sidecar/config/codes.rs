@@ -119,6 +119,10 @@ codes! {
     STORE_EXPOSED = "OR218", "Anyone who can reach the port of the store can change the configuration that \
         all sidecars share. With mutual TLS only members of the mesh have access; without it everyone on the \
         network has. Enable `mtls`, or let the store listen on loopback, which only this machine can reach.";
+    FIXED_IN_POD = "OR219", "The settings of a pod change its identity, its role in the mesh, or an address that \
+        its firewall rules and probes rely on. The identity follows from the ServiceAccount, and other members \
+        accept no other one. Remove the key from the annotation `outrigger.dev/settings`, or from \
+        `sidecar.settings` of the chart.";
     NOT_TCP = "OR230", "A service with `protocol: tcp` receives a byte stream, so requests cannot be routed \
         to it. A listener under `listeners.tcp` forwards a byte stream, so it cannot use an HTTP service, \
         which has its own retries, limits and timeouts. Correct the name, or the `protocol` of the service.";

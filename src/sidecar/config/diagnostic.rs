@@ -96,6 +96,8 @@ pub struct Findings {
     file: String,
     /// Text of the file without its secrets; empty if there are no findings.
     text: Arc<str>,
+    /// Name and text of the variable that is merged over the file, if it has findings.
+    settings: Option<(String, Arc<str>)>,
     items: Vec<Diagnostic>,
     dropped: usize,
 }
@@ -111,13 +113,35 @@ pub enum Style {
 
 impl Findings {
     pub(super) fn new(file: &str, text: &str, root: Option<&Node>, report: Report) -> Self {
+        Self::placed(file, text, root, Self::redacted(root, report))
+    }
+
+    /// The findings of `report` without the substituted values of `root`, and the number of dropped ones.
+    pub(super) fn redacted(root: Option<&Node>, report: Report) -> (Vec<Finding>, usize) {
         let (findings, dropped) = report.finish();
-        let lines = Lines::of(text);
         let substituted = root.filter(|_| !findings.is_empty()).map(redact::substituted).unwrap_or_default();
-        let findings = findings.into_iter().map(|finding| redact::finding(finding, &substituted));
-        let items: Vec<_> = findings.map(|finding| diagnostic(finding, file, &lines, text, root)).collect();
+        (findings.into_iter().map(|finding| redact::finding(finding, &substituted)).collect(), dropped)
+    }
+
+    /// Gives the result of [`Self::redacted`] its lines in `text`, whose tree is `root`.
+    pub(super) fn placed(
+        file: &str,
+        text: &str,
+        root: Option<&Node>,
+        (findings, dropped): (Vec<Finding>, usize),
+    ) -> Self {
+        let lines = Lines::of(text);
+        let items: Vec<_> =
+            findings.into_iter().map(|finding| diagnostic(finding, file, &lines, text, root)).collect();
         let text = if items.is_empty() { String::new() } else { redact::secrets(text, root) };
-        Self { file: file.to_owned(), text: text.into(), items, dropped }
+        Self { file: file.to_owned(), text: text.into(), settings: None, items, dropped }
+    }
+
+    /// Puts the findings in the variable before those in the file.
+    pub(super) fn with_settings(mut self, settings: Self) -> Self {
+        self.settings = (!settings.is_empty()).then_some((settings.file, settings.text));
+        self.items.splice(..0, settings.items);
+        self
     }
 
     /// Merges the findings of the same text.
@@ -155,7 +179,11 @@ impl Findings {
         let lines = Lines::of(&self.text);
         let mut out = String::new();
         for item in self.items.iter().take(MAX_SHOWN) {
-            out.push_str(&renderer.render(&[self.group(item, &lines)]));
+            let group = match self.settings.as_ref().filter(|(name, _)| *name == item.file) {
+                Some((_, text)) => Self::group(item, text, &Lines::of(text)),
+                None => Self::group(item, &self.text, &lines),
+            };
+            out.push_str(&renderer.render(&[group]));
             out.push_str("\n\n");
         }
         let more = self.items.len().saturating_sub(MAX_SHOWN) + self.dropped;
@@ -180,7 +208,8 @@ impl Findings {
             .collect();
         let counts = if counts.is_empty() { "ok".to_owned() } else { counts.join(", ") };
         let more = if self.dropped == 0 { String::new() } else { format!(" and {} more", self.dropped) };
-        format!("{}: {counts}{more}", self.file)
+        let settings = self.settings.as_ref().map(|(name, _)| format!(" with {name}")).unwrap_or_default();
+        format!("{}{settings}: {counts}{more}", self.file)
     }
 
     /// Returns the findings as one document, for tools.
@@ -197,7 +226,7 @@ impl Findings {
     }
 
     /// Formats `item` with only the affected lines, because rendering a large file for each finding would be slow.
-    fn group<'a>(&'a self, item: &'a Diagnostic, lines: &Lines<'_>) -> Group<'a> {
+    fn group<'a>(item: &'a Diagnostic, text: &'a str, lines: &Lines<'_>) -> Group<'a> {
         let spans = || std::iter::once(&item.span).chain(item.related.iter().map(|related| &related.span));
         let first = spans().map(|span| lines.position(span.start).line).min().unwrap_or(1);
         let last = spans().map(|span| lines.position(span.end).line).max().unwrap_or(first);
@@ -206,14 +235,14 @@ impl Findings {
             let clamp = |at: usize| at.clamp(excerpt.start, excerpt.end) - excerpt.start;
             clamp(span.start)..clamp(span.end)
         };
-        let source = self.text.get(excerpt.start..excerpt.end).unwrap_or_default();
+        let source = text.get(excerpt.start..excerpt.end).unwrap_or_default();
         let primary = AnnotationKind::Primary.span(relative(&item.span)).label(item.label.as_deref());
         let related = item.related.iter().map(|related| {
             AnnotationKind::Context.span(relative(&related.span)).label(related.label.as_str())
         });
         let snippet = Snippet::source(source)
             .line_start(first)
-            .path(self.file.as_str())
+            .path(item.file.as_str())
             .annotation(primary)
             .annotations(related);
         let level = match item.severity {

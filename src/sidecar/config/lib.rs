@@ -36,6 +36,7 @@ mod report;
 mod reuse;
 mod schema;
 mod sections;
+mod settings;
 mod shape;
 mod show;
 mod source;
@@ -69,6 +70,7 @@ pub use ports_only::load_ports;
 pub use precedence::{masked_targets, precedence, routes_in_order};
 pub use report::Severity;
 pub use sections::otel_variables::span_batches;
+pub use settings::SETTINGS_VARIABLE;
 pub use source::{Debounce, FileSource, Fingerprint, Text};
 
 /// A parsed and validated configuration file.

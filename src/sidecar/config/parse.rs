@@ -18,6 +18,7 @@ use super::{
         services::{self, Discovery},
         store, telemetry, traffic,
     },
+    settings::{SETTINGS_VARIABLE, Sources},
     source,
     span::Span,
     tree::Node,
@@ -27,12 +28,13 @@ use outrigger_directory::{DirectoryParams, LocalServiceParams};
 use outrigger_snapshot::{EndpointSource, Protocol};
 use outrigger_types::{EncodingError, EndpointAddress, decode_text};
 
-/// Like [`parse`], for raw bytes.
+/// Like [`parse`], for raw bytes, and with the variable [`SETTINGS_VARIABLE`] merged over them.
 ///
 /// # Errors
 /// All findings, sorted by position, if there are errors.
 pub fn load(text: &Text, environment: &dyn Environment) -> Result<(Config, Findings), Findings> {
-    decode(text).and_then(|content| parse(text.name(), &content, environment))
+    let parsed = read(text.name(), &decode(text)?, environment.variable(SETTINGS_VARIABLE), environment)?;
+    Ok((parsed.bundle, parsed.findings))
 }
 
 /// Returns the keys in `text` that are accepted but have no effect. They are no findings, because a file that has passed
@@ -73,7 +75,7 @@ pub(super) fn decode(text: &Text) -> Result<Cow<'_, str>, Findings> {
 /// # Errors
 /// All findings, sorted by position, if there are errors.
 pub fn parse(file: &str, text: &str, environment: &dyn Environment) -> Result<(Config, Findings), Findings> {
-    let parsed = read(file, text, environment)?;
+    let parsed = read(file, text, None, environment)?;
     Ok((parsed.bundle, parsed.findings))
 }
 
@@ -82,13 +84,20 @@ pub fn parse(file: &str, text: &str, environment: &dyn Environment) -> Result<(C
 pub(super) struct ParsedFile {
     /// Tree with all substitutions.
     pub(super) root: Node,
+    pub(super) sources: Sources,
     pub(super) bundle: Config,
     pub(super) findings: Findings,
 }
 
-/// Like [`parse`], but keeps the tree.
-pub(super) fn read(file: &str, text: &str, environment: &dyn Environment) -> Result<ParsedFile, Findings> {
+/// Like [`parse`], but merges `settings` over the text, and keeps the tree.
+pub(super) fn read(
+    file: &str,
+    text: &str,
+    settings: Option<String>,
+    environment: &dyn Environment,
+) -> Result<ParsedFile, Findings> {
     let (text, mut root, mut report) = tree(file, text)?;
+    let sources = Sources::merge((file, text), &mut root, settings)?;
     lint::yaml_words(&root, &mut report);
     lookalikes::warn(&root, &mut report);
     let masked = environment::substitute(&mut root, environment, &mut report);
@@ -99,9 +108,9 @@ pub(super) fn read(file: &str, text: &str, environment: &dyn Environment) -> Res
         lint::unannounced_tags(bundle, tags, &mut report);
     }
     let failed = report.failed();
-    let findings = Findings::new(file, text, Some(&root), report);
+    let findings = sources.findings(&root, report);
     match bundle {
-        Some(bundle) if !failed => Ok(ParsedFile { root, bundle, findings }),
+        Some(bundle) if !failed => Ok(ParsedFile { root, sources, bundle, findings }),
         _ => Err(findings),
     }
 }

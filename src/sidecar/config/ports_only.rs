@@ -6,6 +6,7 @@ use std::{io, path::Path};
 use super::{
     Config, Environment, Findings, Text, codes, environment, parse,
     sections::mtls::AGENT_SOCKET,
+    settings::{SETTINGS_VARIABLE, Sources},
     span::Span,
     tree::{Content, Node},
 };
@@ -38,6 +39,7 @@ const PORT_KEYS: [&str; 16] = [
 pub fn load_ports(text: &Text, environment: &dyn Environment) -> Result<Config, Findings> {
     let content = parse::decode(text)?;
     let (content, mut root, mut report) = parse::tree(text.name(), &content)?;
+    let sources = Sources::merge((text.name(), content), &mut root, environment.variable(SETTINGS_VARIABLE))?;
     let is_valid_yaml = !report.failed();
     let mut values = Values::default();
     values.sort_out(&mut root, "");
@@ -49,9 +51,7 @@ pub fn load_ports(text: &Text, environment: &dyn Environment) -> Result<Config, 
             values.used.contains(&finding.span) || (is_misshapen && !values.left_out.contains(&finding.span))
         });
     }
-    config
-        .filter(|_| !report.failed())
-        .ok_or_else(|| Findings::new(text.name(), content, Some(&root), report))
+    config.filter(|_| !report.failed()).ok_or_else(|| sources.findings(&root, report))
 }
 
 #[derive(Default)]

@@ -3,6 +3,7 @@
 use std::{error::Error as _, ffi::OsString, path::PathBuf};
 
 use outrigger_app::{self as app, RunError, RunParams};
+use outrigger_config::SETTINGS_VARIABLE;
 use outrigger_console::{
     exit,
     failure::{Failure, ensure},
@@ -11,7 +12,8 @@ use outrigger_console::{
 /// Run the sidecar
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Signals: SIGHUP reloads the configuration, SIGUSR1 reopens the access log, SIGTERM and SIGINT\n\
+    after_help = "The variable OUTRIGGER_SETTINGS holds YAML that is merged over the configuration file.\n\n\
+                        Signals: SIGHUP reloads the configuration, SIGUSR1 reopens the access log, SIGTERM and SIGINT\n\
                         drain connections and exit; a second SIGTERM or SIGINT exits immediately.\n\n\
                         Exit codes: 0 clean shutdown, 1 startup failed, 2 usage error, 3 invalid configuration; with a\n\
                         COMMAND, its exit code."
@@ -47,8 +49,10 @@ pub(super) fn run(args: &RunArgs) -> Result<(), Failure> {
     };
     let code = app::run_with_command(&params, &args.command).map_err(|error| {
         if let RunError::Invalid(findings) = &error {
+            let has_settings = findings.contains(SETTINGS_VARIABLE);
+            let settings = if has_settings { format!(" with {SETTINGS_VARIABLE}") } else { String::new() };
             let text = format!(
-                "{findings}\nerror: {} is invalid; the sidecar was not started",
+                "{findings}\nerror: {}{settings} is invalid; the sidecar was not started",
                 params.config.display()
             );
             return Failure { code: exit::INVALID, text };

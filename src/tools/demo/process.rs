@@ -29,7 +29,13 @@ const SIGKILL: i32 = 9;
 /// Removes the environment variables that configure a sidecar or a command. They are meant for the user's own mesh, not
 /// for the child processes of the demo and the tests.
 pub fn isolate(command: &mut std::process::Command) -> &mut std::process::Command {
-    let named = ["OUTRIGGER_WORKERS", "OUTRIGGER_ADMIN", "OUTRIGGER_TOKEN_FILE", "NOTIFY_SOCKET"];
+    let named = [
+        "OUTRIGGER_WORKERS",
+        "OUTRIGGER_ADMIN",
+        "OUTRIGGER_TOKEN_FILE",
+        "OUTRIGGER_SETTINGS",
+        "NOTIFY_SOCKET",
+    ];
     let otel = std::env::vars_os()
         .map(|(name, _)| name)
         .filter(|name| name.as_encoded_bytes().starts_with(b"OTEL_"));

@@ -32,7 +32,8 @@ use outrigger_types::{decode_text, sanitise_char};
                   the sidecar.\n\n\
                   Annotations of a pod:\n  \
                   outrigger.dev/skip-inbound, outrigger.dev/skip-outbound: ports that bypass the sidecar\n  \
-                  outrigger.dev/mtls: `permissive` also accepts callers without a sidecar\n\n\
+                  outrigger.dev/mtls: `permissive` also accepts callers without a sidecar\n  \
+                  outrigger.dev/settings: YAML that is merged over the configuration of its sidecar\n\n\
                   Exit codes: 0 success, 1 cannot read a file, 2 usage error, 3 a manifest is invalid or cannot be\n\
                   injected. After an error, standard output is empty.\n\n\
                   Example:\n  \
@@ -54,6 +55,9 @@ pub struct InjectArgs {
     /// Address of the servers. Default: outrigger.NAMESPACE.svc
     #[arg(long, value_name = "ADDRESS", conflicts_with = "servers_namespace", value_parser = word)]
     join: Option<String>,
+    /// Keys of the configuration for each sidecar, like `sidecar.settings` of the chart
+    #[arg(long, value_name = "YAML")]
+    settings: Option<String>,
     /// Redirect no connections, and set `http_proxy` instead; for namespaces that forbid NET_ADMIN
     #[arg(long)]
     without_capture: bool,
@@ -102,6 +106,7 @@ impl InjectArgs {
             pull_policy: &self.image_pull_policy,
             join: self.join.clone().unwrap_or_else(|| format!("outrigger.{}.svc", self.servers_namespace)),
             capture: if self.without_capture { Capture::Off } else { Capture::On },
+            settings: self.settings.as_deref().unwrap_or_default(),
             added: read::yaml(ADDED).map_err(|error| Failure::failed(error.message))?,
         };
         let (mut filtered, mut errors) = (Filtered { documents: Vec::new(), pods: 0 }, Vec::new());

@@ -4,7 +4,7 @@
 use crate::{
     handlers,
     node::Node,
-    problems::{self, MTLS, SKIPPED_PORTS},
+    problems::{self, MTLS, SETTINGS, SKIPPED_PORTS},
 };
 use outrigger_probes::{Probe, VARIABLE as PROBES};
 
@@ -13,6 +13,8 @@ pub(crate) struct Params<'a> {
     pub(crate) pull_policy: &'a str,
     pub(crate) join: String,
     pub(crate) capture: Capture,
+    /// YAML for all sidecars, which the annotation of a pod is merged over.
+    pub(crate) settings: &'a str,
     /// The content of sidecar.yaml.
     pub(crate) added: Node,
 }
@@ -41,6 +43,13 @@ pub(crate) fn inject(pod: &mut Node, params: &Params<'_>) -> Vec<String> {
     variables.push(Node::pair("OUTRIGGER_JOIN", &params.join));
     if !annotations[MTLS].is_null() {
         variables.push(Node::pair(MTLS_VARIABLE, annotations[MTLS].as_str()));
+    }
+    let settings =
+        [params.settings, annotations[SETTINGS].as_str()].into_iter().filter(|text| !text.is_empty());
+    let settings = settings.collect::<Vec<_>>().join("\n---\n");
+    if !settings.is_empty() {
+        // The kubelet expands `$(NAME)`, and turns `$$` into `$`.
+        variables.push(Node::pair(SETTINGS_VARIABLE, &settings.replace('$', "$$")));
     }
     let mut added = Vec::new();
     if params.capture == Capture::On {
@@ -140,8 +149,10 @@ fn keep_additions(new: &mut Node, old: &Node) {
         match key.as_str() {
             key if key == "resources" || new[key].is_null() => *new.entry(key) = value.clone(),
             key @ ("env" | "volumeMounts") => {
-                let is_addition =
-                    |name| ![MTLS_VARIABLE, PROBES].contains(&name) && new[key].named(name).is_null();
+                let is_addition = |name| {
+                    ![MTLS_VARIABLE, SETTINGS_VARIABLE, PROBES].contains(&name)
+                        && new[key].named(name).is_null()
+                };
                 let additions = value.items().iter().filter(|item| is_addition(item["name"].as_str()));
                 let additions: Vec<Node> = additions.cloned().collect();
                 new.entry(key).list().extend(additions);
@@ -167,6 +178,7 @@ fn outlast_drain(spec: &mut Node) {
 /// The default of `shutdown.grace`, the longest wait of a drain for its callers, in seconds.
 const PAUSE: u64 = 5;
 const MTLS_VARIABLE: &str = "OUTRIGGER_MTLS";
+const SETTINGS_VARIABLE: &str = "OUTRIGGER_SETTINGS";
 /// The variable that leads to the outbound listener without capture.
 const PROXY: (&str, &str) = ("http_proxy", "http://127.0.0.1:15001");
 /// What the sidecar would not forward: the pod itself, and metadata services.

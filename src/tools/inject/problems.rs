@@ -6,6 +6,7 @@ use crate::node::Node;
 pub(crate) const SKIPPED_PORTS: [(&str, &str); 2] =
     [("outrigger.dev/skip-inbound", "--skip-inbound"), ("outrigger.dev/skip-outbound", "--skip-outbound")];
 pub(crate) const MTLS: &str = "outrigger.dev/mtls";
+pub(crate) const SETTINGS: &str = "outrigger.dev/settings";
 
 /// Whether the lists and maps that injection extends have their types. It would replace anything else.
 pub(crate) fn of_structure(pod: &Node) -> Vec<String> {
@@ -57,6 +58,9 @@ pub(crate) fn of_any_pod(pod: &Node, added: &Node) -> Vec<String> {
                 "the annotation `{key}` is invalid: write ports and ranges, such as \"5432,9000-9010\""
             ));
         }
+    }
+    if matches!(annotations[SETTINGS], Node::Map(_) | Node::List(_)) {
+        problems.push(format!("the annotation `{SETTINGS}` is no text: begin its value with `|`"));
     }
     if !annotations[MTLS].is_null() && !matches!(annotations[MTLS].as_str(), "strict" | "permissive") {
         problems.push(format!("the annotation `{MTLS}` is invalid: write `strict` or `permissive`"));

@@ -55,6 +55,17 @@ fn a_second_run_changes_nothing() {
 }
 
 #[test]
+fn the_annotation_follows_the_settings_for_all_sidecars_and_reaches_no_other_container() {
+    let pod = include_str!("../../../tests/fixtures/kubernetes/injected/settings.yaml");
+    let containers = spec(pod, r#"--settings {"workers":1}"#)["initContainers"].clone();
+    let value = |name| containers.named(name)["env"].named("OUTRIGGER_SETTINGS")["value"].as_str();
+    let expected = "{\"workers\":1}\n---\nservice:\n  tags: { zone: \"$${env:ZONE}\" } # $$(POD)\n";
+    assert_eq!((value("outrigger"), value("outrigger-rules")), (expected, ""));
+    let injected = run(BARE, "--settings {}").unwrap();
+    assert!(!run(injected, "").unwrap().contains("OUTRIGGER_SETTINGS"));
+}
+
+#[test]
 fn other_options_replace_the_earlier_injection() {
     let new = "--image other:2 --join mesh.example";
     for text in fixtures("injected") {

@@ -136,6 +136,12 @@ spec:
           + ',"headers":[' + p.action.?httpHeaders.orValue([])
             .map(h, '[' + strings.quote(h.name) + ',' + strings.quote(h.?value.orValue('')) + ']').join(',')
           + '],"timeout_seconds":' + string(p.timeout) + '}').join(',') + ']').replace('$', '\\u0024')
+    # The documents of OUTRIGGER_SETTINGS. The kubelet expands `$(NAME)`, and turns `$$` into `$`.
+    - name: settings
+      expression: >-
+        [{{ with .Values.sidecar.settings }}{{ toYaml . | toJson }},{{ end }}
+        string(variables.annotations[?'outrigger.dev/settings'].orValue(''))]
+        .filter(text, text != '').join('\n---\n').replace('$', '$$')
     # Seconds for which the application outlasts the drain.
     - name: pause
       expression: "[5, int(object.spec.?terminationGracePeriodSeconds.orValue(30)) / 2].min()"
@@ -173,6 +179,8 @@ spec:
             JSONPatch{op: 'add', path: '/spec/initContainers/0', value: {{ include "outrigger.injection.literal" $added.sidecar }}}]
           + ['outrigger.dev/mtls'].filter(key, key in variables.annotations).map(key, JSONPatch{op: 'add',
               path: '/spec/initContainers/0/env/-', value: {'name': 'OUTRIGGER_MTLS', 'value': string(variables.annotations[key])}})
+          + (variables.settings == '' ? [] : [JSONPatch{op: 'add',
+              path: '/spec/initContainers/0/env/-', value: {'name': 'OUTRIGGER_SETTINGS', 'value': string(variables.settings)}}])
           + (size(variables.probes) == 0 ? [] : [JSONPatch{op: 'add',
               path: '/spec/initContainers/0/env/-', value: {'name': 'OUTRIGGER_PROBES', 'value': string(variables.probeList)}}])
           + (!variables.captures ? [] :

@@ -73,6 +73,10 @@ spec:
             - { name: OUTRIGGER_NODE_ADDRESS, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
             - { name: OUTRIGGER_JOIN, value: outrigger.{{ .Release.Namespace }}.svc }
             - { name: OUTRIGGER_TRUST_DOMAIN, value: {{ quote .Values.trustDomain }} }
+            {{- with .Values.servers.settings }}
+            # The kubelet turns `$$` into `$`.
+            - { name: OUTRIGGER_SETTINGS, value: {{ toYaml . | replace "$" "$$" | toJson }} }
+            {{- end }}
           ports:
             - { name: gossip, containerPort: 7946 }
             - { name: gossip-udp, containerPort: 7946, protocol: UDP }

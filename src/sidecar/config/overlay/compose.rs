@@ -14,7 +14,7 @@ use crate::{
     Config, codes, diagnostic, lint, parse,
     report::{Finding, Report, Severity},
     sections::intentions::ACTIONS,
-    span::{Lines, Span},
+    span::Span,
     tree::{Content, Node},
 };
 use outrigger_policy::authz::Intentions;
@@ -180,7 +180,8 @@ impl Base {
 
     /// Formats a position in the file for messages.
     fn location(&self, span: Span) -> String {
-        format!("{}:{}", diagnostic::shorten(&self.name), Lines::of(&self.text).position(span.start).line)
+        let (name, line) = self.parsed.sources.line_of(span);
+        format!("{}:{line}", diagnostic::shorten(name))
     }
 }
 

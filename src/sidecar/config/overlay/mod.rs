@@ -53,7 +53,7 @@ use self::{
     record::Candidate,
 };
 use super::{
-    Config, Environment, Findings, Severity, Text, codes,
+    Config, Environment, Findings, SETTINGS_VARIABLE, Severity, Text, codes,
     parse::{self, ParsedFile},
     report::{Report, error},
     sections::mesh,
@@ -109,8 +109,6 @@ pub enum RecordStatus {
 /// A valid file, as the base for records.
 #[derive(Clone, Debug)]
 pub struct Base {
-    name: String,
-    text: Arc<str>,
     parsed: ParsedFile,
     environment: SavedEnvironment,
     /// Created when the first record is added.
@@ -205,18 +203,13 @@ impl Base {
     /// All findings, sorted by position, if there are errors.
     pub fn load(text: &Text, environment: &dyn Environment) -> Result<Self, Findings> {
         let content = parse::decode(text)?;
-        let parsed = parse::read(text.name(), &content, environment)?;
+        let parsed =
+            parse::read(text.name(), &content, environment.variable(SETTINGS_VARIABLE), environment)?;
         let environment = SavedEnvironment {
             host: environment.public_file(Path::new(mesh::HOST_NAME_FILE)).ok(),
             agent_socket: environment.variable(AGENT_SOCKET),
         };
-        Ok(Self {
-            name: text.name().to_owned(),
-            text: content.as_ref().into(),
-            parsed,
-            environment,
-            index: OnceLock::new(),
-        })
+        Ok(Self { parsed, environment, index: OnceLock::new() })
     }
 
     /// Like [`Base::load`], for the next version of this file. Both share the routes and services that are unchanged.
@@ -301,7 +294,7 @@ impl Base {
             let size = (record.kind == RecordKind::Policy).then(|| record.size());
             Some((is_no_rule, record.kind as u8, size, Arc::clone(&record.name)))
         });
-        let (mut live, mut offset) = (Vec::new(), self.text.len() + GAP);
+        let (mut live, mut offset) = (Vec::new(), self.parsed.sources.end() + GAP);
         let [mut quota, mut foreign_quota, mut parse_quota]: [RecordQuota; 3] = Default::default();
         let succession = Succession::of(records);
         for index in order {

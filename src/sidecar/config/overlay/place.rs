@@ -16,11 +16,8 @@ impl Base {
     /// The place of the value at `path`, which has keys and positions in lists; `None` if the file does not have it.
     pub fn place(&self, path: &[&str]) -> Option<Place> {
         let node = descend(self.root(), path)?;
-        let line = 1 + self.text.bytes().take(node.span.start).filter(|byte| *byte == b'\n').count();
-        Some(Place {
-            text: format!("{}:{line}", self.name),
-            is_substituted: !redact::substituted(node).is_empty(),
-        })
+        let (name, line) = self.parsed.sources.line_of(node.span);
+        Some(Place { text: format!("{name}:{line}"), is_substituted: !redact::substituted(node).is_empty() })
     }
 }
 

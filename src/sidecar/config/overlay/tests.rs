@@ -479,7 +479,7 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
 
 /// The records that are valid on their own for `base`, in order.
 fn candidates(base: &Base, stored: &BTreeMap<String, String>) -> Vec<Candidate> {
-    let (mut live, mut offset) = (Vec::new(), base.text.len() + GAP);
+    let (mut live, mut offset) = (Vec::new(), base.parsed.sources.end() + GAP);
     for (key, text) in stored {
         if let Ok(candidate) =
             Candidate::read(&record(key, text), (live.len(), offset), base, &Succession::default())

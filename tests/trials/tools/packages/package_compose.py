@@ -54,6 +54,8 @@ def check_example() -> None:
     call = r"exec 3<>/dev/tcp/127.0.0.1/15001; printf 'GET / HTTP/1.1\r\nHost: shop\r\n\r\n' >&3; head -1 <&3"
     answer = compose("exec", "-T", "mesh", "bash", "-c", call)
     check(" 403 " in answer, "another service may not call shop", answer)
+    config = json.loads(compose("exec", "-T", "shop", "outrigger", "check", "--print", "-o", "json"))
+    check(config["service"]["tags"] == {"zone": "a"} and "health_check" in config["service"], "shop has its settings", config)
     for service in MEMBERS:
         # Not `restart`, for which podman keeps the network namespace, unlike Docker.
         for verb in ("stop", "kill"):
