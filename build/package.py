@@ -3,6 +3,7 @@
 the container image for this machine's architecture, and SHA256SUMS. docs/internals/releasing.md lists the tools that it needs."""
 
 import argparse
+import email.utils
 import gzip
 import hashlib
 import os
@@ -27,6 +28,7 @@ NATIVE = "arm64" if platform.machine() == "aarch64" else "amd64"
 COMPLETIONS = {"bash": "bash-completion/completions/outrigger", "zsh": "zsh/vendor-completions/_outrigger",
                "fish": "fish/vendor_completions.d/outrigger.fish"}
 DOC = "share/doc/outrigger"
+UNITS = ("outrigger.service", "outrigger@.service")
 
 # Contents by relative path.
 Files = dict[str, bytes]
@@ -135,15 +137,28 @@ class Release:
             "-C", self.work, "-czf", self.out / f"{name}.tar.gz", name)
 
     def debian_package(self, architecture: str, binary: Path, files: Files) -> None:
-        files = files | {"lib/systemd/system/outrigger.service": self.manual["examples/systemd/outrigger.service"]}
+        # For dpkg, 1.0.0~rc.1 comes before 1.0.0.
+        version = f"{VERSION.replace('-', '~')}-{self.given.revision}"
+        files = files | self.debian_documents(version)
+        files |= {f"lib/systemd/system/{unit}": self.manual[f"examples/systemd/{unit}"] for unit in UNITS}
         glibc = max(map(int, re.findall(rb"GLIBC_2\.(\d+)", run("readelf", "--version-info", binary))))
         control = read(ROOT / "build/debian") | {"md5sums": checksums("md5", files)}
         control["control"] = control["control"].decode().format(
-            # For dpkg, 1.0.0~rc.1 comes before 1.0.0.
-            version=f"{VERSION.replace('-', '~')}-{self.given.revision}", architecture=architecture, glibc=f"2.{glibc}",
+            version=version, architecture=architecture, glibc=f"2.{glibc}",
             maintainer=self.given.maintainer, kibibytes=sum(map(len, files.values())) // 1024).encode()
         write(self.work / architecture, files | below("DEBIAN", control))
         run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z6", "--build", self.work / architecture, self.out)
+
+    def debian_documents(self, version: str) -> Files:
+        """What Debian's policy asks of each package."""
+        date = email.utils.formatdate(int(os.environ["SOURCE_DATE_EPOCH"])).replace("-0000", "+0000")
+        changes = (f"outrigger ({version}) unstable; urgency=medium\n\n  * Release {VERSION}; see changelog.gz.\n\n"
+                   f" -- {self.given.maintainer}  {date}\n")
+        written = read(ROOT / "build/debian-doc")
+        return {f"usr/{DOC}/copyright": written["copyright"],
+                f"usr/{DOC}/changelog.gz": gzip.compress(self.manual["CHANGELOG.md"], mtime=0),
+                f"usr/{DOC}/changelog.Debian.gz": gzip.compress(changes.encode(), mtime=0),
+                "usr/share/lintian/overrides/outrigger": written["lintian-overrides"]}
 
     def image(self, name: str, usr: Files) -> Path:
         context, id_file = self.work / "image", self.work / "image-id"

@@ -32,6 +32,17 @@ impl Layout {
         Self::below(&Self::system().state)
     }
 
+    /// The parent of the directories of the sidecars `outrigger@NAME`. Their systemd unit has the same path.
+    pub fn instances_dir() -> PathBuf {
+        Self::system().state.join("instances")
+    }
+
+    /// Of the sidecars `outrigger@NAME` on this machine, whether they run or not.
+    pub fn instances() -> Vec<Self> {
+        let entries = std::fs::read_dir(Self::instances_dir()).into_iter().flatten().flatten();
+        entries.map(|entry| Self::below(&entry.path())).collect()
+    }
+
     /// Below `dir` or [`DIR_VARIABLE`], or else where a configuration is.
     pub fn find(dir: Option<&Path>) -> Self {
         let variable = std::env::var_os(DIR_VARIABLE).filter(|dir| !dir.is_empty()).map(PathBuf::from);

@@ -18,6 +18,7 @@ use outrigger_config::{self as config, Config, FileSource, ProcessEnvironment, S
 use outrigger_console::{
     exit,
     failure::{Failure, context},
+    layout::Layout,
 };
 use outrigger_types::{DNS_PORT, EndpointAddress};
 
@@ -46,6 +47,10 @@ pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Resu
     if let Some(file) = &args.config {
         let bundle = read(file)?;
         apply_config(&mut desired, &bundle, warnings)?;
+        if *file == Layout::system().file() {
+            desired.skip_inbound =
+                desired.skip_inbound.with(instance_ports(warnings).into_iter().map(|port| port..=port));
+        }
         // Strict mTLS closes all local ports to clients without a certificate, except the open ones.
         let mtls = &bundle.listeners.mtls;
         let is_strict = mtls.is_strict();
@@ -195,6 +200,22 @@ fn apply_config(
         desired.application = non_loopback(*address);
     }
     Ok(())
+}
+
+/// Returns the ports on which the sidecars `outrigger@NAME` of this machine listen for other members.
+fn instance_ports(warnings: &mut Vec<String>) -> Vec<u16> {
+    let mut addresses = Vec::new();
+    for file in Layout::instances().iter().map(Layout::file).filter(|file| file.exists()) {
+        let Ok(bundle) = read(&file) else {
+            warnings
+                .push(format!("{} is invalid, so the ports of that sidecar are redirected", file.display()));
+            continue;
+        };
+        addresses.extend(
+            control_addresses(&bundle).chain(bundle.listeners.inbound.as_ref().map(|one| one.address)),
+        );
+    }
+    addresses.iter().filter(|at| !at.ip().is_loopback() && at.port() != 0).map(SocketAddr::port).collect()
 }
 
 /// Returns where the sidecar listens for operators and for other sidecars.

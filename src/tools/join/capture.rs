@@ -35,7 +35,7 @@ pub(super) fn prepare_start(machine: &Machine) -> String {
             Err(error) => note_text(&format!("warning: cannot install {UNITS}/{DROP_IN}: {error}\n")),
         }
     }
-    let port = DNS_PORT.saturating_add(machine.port_offset);
+    let port = machine.port(DNS_PORT);
     format!(
         "{start}\nresolve names:  send the DNS queries for `mesh` to 127.0.0.1:{port}; see the guide \"Capture\""
     )

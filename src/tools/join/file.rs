@@ -1,6 +1,7 @@
 //! The text of the configuration that `init` and `join` write.
 
 use std::{
+    collections::BTreeMap,
     fmt::Display,
     net::{IpAddr, SocketAddr},
     path::Path,
@@ -72,9 +73,14 @@ impl ConfigFile<'_> {
                 "  inbound: { enabled: false } # no application is offered here".to_owned(),
             ),
         };
+        let tags: BTreeMap<_, _> = self.machine.tags.iter().cloned().collect();
+        let tags: Vec<_> =
+            tags.iter().map(|(name, value)| format!("{}: {}", quote(name), quote(value))).collect();
+        let tags =
+            if tags.is_empty() { String::new() } else { format!("\n  tags: {{ {} }}", tags.join(", ")) };
         vec![
             "service:".to_owned(),
-            format!("  name: {}", quote(&self.settings.service)),
+            format!("  name: {}{tags}", quote(&self.settings.service)),
             application,
             "\nlisteners:".to_owned(),
             inbound,
@@ -170,8 +176,9 @@ impl ConfigFile<'_> {
             lines.insert(1, format!("  mode: {mtls}"));
             lines.push(format!("    pod_volume: {}", quote(volume.display())));
         }
-        lines.extend(self.common("/mtls/ca/", "    "));
         if self.is_server() {
+            // Other members follow the lifetime of the servers, also when it changes.
+            lines.extend(self.common("/mtls/ca/", "    "));
             lines.push("    authority:\n      replicated: true # every server signs".to_owned());
             lines.push(format!("      dir: {}", quote(self.layout.authority().display())));
             lines.push(format!(
@@ -228,7 +235,7 @@ impl ConfigFile<'_> {
     }
 
     fn port(&self, default: u16) -> u16 {
-        default.saturating_add(self.machine.port_offset)
+        self.machine.port(default)
     }
 
     /// The address of a listener for other members. A mesh on loopback opens nothing to the network.

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{
     SERVER_SERVICE, capture,
     file::{AUTHORITY_KEY, ConfigFile, GOSSIP_KEY},
+    instance::Placed,
     machine::{self, Machine},
     setup::{Origin, Setup, new_secret, write_line},
 };
@@ -15,7 +16,7 @@ use outrigger_rt::{clock, files::Existing};
 use outrigger_types::{OperatorKey, TrustDomain};
 
 /// Create a mesh, with this machine as its first server
-#[derive(clap::Args, Debug)]
+#[derive(clap::Args, Clone, Debug)]
 #[command(
     after_help = "Creates the certificate authority, the gossip key, the operator token and outrigger.yaml. Run it\n\
                         once for a mesh: all other machines use `outrigger join`. It overwrites nothing.\n\n\
@@ -40,14 +41,17 @@ pub struct InitArgs {
 /// # Errors
 /// Nothing was written.
 pub fn init(args: &InitArgs) -> Result<(), Failure> {
+    let placed = Placed::new(&args.machine)?;
+    let args = &InitArgs { machine: placed.machine.clone(), ..args.clone() };
     let Settings { service, node, .. } = found(args, Origin::Command)?;
+    let ports = placed.write_environment()?;
     let layout = args.machine.layout();
     let dir = args.machine.dir.as_ref().map(|dir| format!(" --dir {}", dir.display())).unwrap_or_default();
     print_text(&format!(
         "founded a mesh; this machine is `{node}`, of the service `{service}`\n  \
          configuration   {}\n  \
          operator token  {} (keep a copy elsewhere)\n\
-         start it:       {}\n\
+         {ports}start it:       {}\n\
          add a machine:  outrigger invite SERVICE{dir}\n",
         layout.file().display(),
         layout.operator_token().display(),

@@ -7,6 +7,7 @@ use super::{
     capture,
     contact::Contact,
     file::{AUTHORITY_KEY, ConfigFile, GOSSIP_KEY, IDENTITY, MESH, STORE_KEY},
+    instance::Placed,
     machine::{self, Machine},
     setup::{Origin, Setup, in_the_way, new_secret, read_configuration, write_line},
     token::TokenArgs,
@@ -26,7 +27,7 @@ use outrigger_rt::{clock, files::Existing};
 use outrigger_types::error_chain;
 
 /// Join a mesh with a token from `outrigger invite`
-#[derive(clap::Args, Debug)]
+#[derive(clap::Args, Clone, Debug)]
 #[command(
     after_help = "Writes outrigger.yaml, the certificate and the keys of the mesh. It writes all of them or none, and\n\
                   overwrites no file. On a member whose certificate has expired, it replaces only the certificate and\n\
@@ -59,6 +60,8 @@ pub struct JoinArgs {
 /// # Errors
 /// Nothing was written.
 pub fn join(args: &JoinArgs) -> Result<(), Failure> {
+    let placed = Placed::new(&args.machine)?;
+    let args = &JoinArgs { machine: placed.machine.clone(), ..args.clone() };
     let layout = args.machine.layout();
     let file = layout.file();
     if file.exists() {
@@ -74,6 +77,7 @@ pub fn join(args: &JoinArgs) -> Result<(), Failure> {
     }
     let Settings { service, node, role, .. } = become_member(args, Origin::Command)?;
     let start = capture::prepare_start(&args.machine);
+    let ports = placed.write_environment()?;
     let role = match (role, &args.machine.app) {
         (Role::Server, _) => ", and a server",
         (_, None) => "; without --app it only calls others",
@@ -82,7 +86,7 @@ pub fn join(args: &JoinArgs) -> Result<(), Failure> {
     print_text(&format!(
         "joined the mesh; this machine is `{node}`, of the service `{service}`{role}\n  \
          configuration   {}\n\
-         start it:       {start}\n",
+         {ports}start it:       {start}\n",
         file.display(),
     ));
     Ok(())

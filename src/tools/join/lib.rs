@@ -5,6 +5,7 @@ mod capture;
 mod contact;
 mod file;
 mod init;
+mod instance;
 mod invite;
 mod join;
 mod machine;

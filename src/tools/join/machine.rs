@@ -31,10 +31,15 @@ pub(super) struct Machine {
     /// Keep all files below this directory, instead of /etc/outrigger and /var/lib/outrigger
     #[arg(long, value_name = "DIR", env = DIR_VARIABLE)]
     pub(super) dir: Option<PathBuf>,
-    /// Add this to all ports of the sidecar: 100, 200, … for further sidecars on one machine
-    #[arg(long, value_name = "N", env = "OUTRIGGER_PORT_OFFSET", default_value_t = 0,
-          value_parser = clap::value_parser!(u16).range(..=50_000))]
-    pub(super) port_offset: u16,
+    /// Set up one of several sidecars on this machine, with free ports, for the systemd unit outrigger@NAME
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["dir", "capture"], value_parser = instance_name)]
+    pub(super) instance: Option<String>,
+    /// Add this to all ports of the sidecar. Default: 0; with --instance, the first free one of 100, 200, …
+    #[arg(long, value_name = "N", env = "OUTRIGGER_PORT_OFFSET", value_parser = clap::value_parser!(u16).range(..=50_000))]
+    pub(super) port_offset: Option<u16>,
+    /// A tag of this instance of the service, such as zone=a or version=v2; can be repeated
+    #[arg(long = "tag", value_name = "NAME=VALUE", value_parser = tag)]
+    pub(super) tags: Vec<(String, String)>,
     /// Only root, the sidecar's user and holders of a token can make changes through the admin API. In the store, the
     /// application can use only the keys that begin with SERVICE/
     #[arg(long, env = "OUTRIGGER_RESTRICT_ADMIN", value_parser = clap::builder::BoolishValueParser::new())]
@@ -71,12 +76,19 @@ impl Machine {
         self.dir.as_deref().map_or_else(Layout::system, Layout::below)
     }
 
+    /// The port that is `default` without an offset.
+    pub(super) fn port(&self, default: u16) -> u16 {
+        default.saturating_add(self.port_offset.unwrap_or(0))
+    }
+
     /// The name that this machine asks for.
     pub(super) fn node_name(&self) -> String {
         self.node.clone().unwrap_or_else(|| {
             let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-            let short: String = host.trim().chars().take_while(|c| *c != '.').take(MAX_HOST_NAME).collect();
-            name(&short).unwrap_or_else(|_| "node".to_owned())
+            let suffix = self.instance.as_ref().map(|name| format!("-{name}")).unwrap_or_default();
+            let short: String =
+                host.trim().chars().take_while(|c| *c != '.').take(MAX_HOST_NAME - suffix.len()).collect();
+            name(&(short + &suffix)).unwrap_or_else(|_| "node".to_owned())
         })
     }
 
@@ -87,7 +99,7 @@ impl Machine {
         let Some(ip) = given.filter(|ip| !ip.is_loopback() && !is_local_ip(*ip)) else { return Ok(()) };
         let problem =
             format!("{ip} is no address of this machine, which has {}", listed(&usable_addresses()));
-        if self.port_offset == 0 && servers.iter().any(|server| server.ip() == Some(ip)) {
+        if self.port_offset.unwrap_or(0) == 0 && servers.iter().any(|server| server.ip() == Some(ip)) {
             return Err(Failure::new(exit::USAGE, format!("{problem}; it is that of a server"))
                 .with_hint("--address is where others reach this machine; leave it out to have it guessed"));
         }
@@ -121,6 +133,9 @@ impl Machine {
 
     /// The command that starts the sidecar.
     pub(super) fn start_command(&self) -> String {
+        if let Some(name) = &self.instance {
+            return format!("systemctl enable --now outrigger@{name}");
+        }
         match &self.dir {
             Some(dir) => format!("outrigger run --dir {}", dir.display()),
             None => "systemctl enable --now outrigger    (or: outrigger run)".to_owned(),
@@ -145,6 +160,21 @@ pub(super) fn name(text: &str) -> Result<String, &'static str> {
     is_valid.then(|| text.to_owned()).ok_or("a name has 1 to 64 letters, digits, `.`, `-` and `_`")
 }
 
+/// Parses the name of an instance, which is part of a path and of the name of a unit.
+fn instance_name(text: &str) -> Result<String, &'static str> {
+    let is_valid =
+        is_name(text, "") && text.len() <= 32 && text.starts_with(|c: char| c.is_ascii_alphanumeric());
+    let expected =
+        "a name has up to 32 letters, digits, `.`, `-` and `_`, and begins with a letter or a digit";
+    is_valid.then(|| text.to_owned()).ok_or(expected)
+}
+
+fn tag(text: &str) -> Result<(String, String), &'static str> {
+    let tag = text.split_once('=').filter(|(name, value)| is_name(name, "/") && is_name(value, "/"));
+    let expected = "expected NAME=VALUE, each with 1 to 64 letters, digits, `.`, `-`, `_` and `/`";
+    tag.map(|(name, value)| (name.to_owned(), value.to_owned())).ok_or(expected)
+}
+
 fn application(text: &str) -> Result<EndpointAddress, &'static str> {
     let text = text.strip_prefix("http://").map_or(text, |rest| rest.trim_end_matches('/'));
     let port = text.strip_prefix("localhost:").or_else(|| text.strip_prefix(':')).unwrap_or(text).parse();
@@ -163,3 +193,20 @@ fn host(text: &str) -> Result<ServerAddress, &'static str> {
 
 /// Leaves room for a number in the name of a member.
 const MAX_HOST_NAME: usize = 56;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_an_instance_stays_inside_its_directory() {
+        let names = ["shop-2", "..", "a/b", "", "a b"];
+        assert_eq!(names.map(|text| instance_name(text).is_ok()), [true, false, false, false, false]);
+    }
+
+    #[test]
+    fn a_tag_has_a_name_and_a_value() {
+        assert_eq!(tag("version=1.10"), Ok(("version".to_owned(), "1.10".to_owned())));
+        assert!(["zone", "zone=", "=a", "zone=a b"].iter().all(|text| tag(text).is_err()));
+    }
+}

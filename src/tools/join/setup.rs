@@ -40,7 +40,9 @@ impl Origin {
             Self::Command => {
                 "Yours to change; most changes apply when you save. `outrigger check FILE` finds mistakes."
             }
-            Self::Variables => "Written at each start from the OUTRIGGER_* variables. Changes here are lost.",
+            Self::Variables => {
+                "Written anew at each start. To change a key, set it in the variable OUTRIGGER_SETTINGS."
+            }
         }
     }
 }
@@ -228,7 +230,7 @@ pub(super) fn in_the_way(path: &Path, layout: &Layout) -> Failure {
         format!("{} and {}", config.display(), state.display())
     };
     let hint = format!(
-        "if this machine is set up already, start its sidecar. For a second sidecar use --dir and --port-offset. To begin \
+        "if this machine is set up already, start its sidecar. For a second sidecar use --instance NAME. To begin \
          anew, stop the sidecar and empty {dirs}; on the only server, that deletes the mesh"
     );
     Failure::new(exit::CONFLICT, format!("{} already exists; nothing was changed", path.display()))

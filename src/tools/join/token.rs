@@ -11,7 +11,7 @@ use outrigger_identity::ca::JoinToken;
 use outrigger_types::{Secret, counted};
 
 /// Where the token is.
-#[derive(clap::Args, Debug)]
+#[derive(clap::Args, Clone, Debug)]
 pub(super) struct TokenArgs {
     /// The token from `outrigger invite`. Other users of this machine can see it while the command runs
     #[arg(long, env = "OUTRIGGER_JOIN_TOKEN", hide_env_values = true, value_parser = secret)]

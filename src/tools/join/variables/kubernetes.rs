@@ -183,7 +183,7 @@ impl Pod {
         let ip: Option<IpAddr> =
             self.machine.advertised_ip(None)?.or_else(|| usable_addresses().first().copied());
         let ip = ip.ok_or_else(|| Failure::failed("this pod has no address"))?;
-        Ok(SocketAddr::new(ip, default.saturating_add(self.machine.port_offset)))
+        Ok(SocketAddr::new(ip, self.machine.port(default)))
     }
 }
 

@@ -1,5 +1,5 @@
-"""Checks the files that packages.py built: checksums, bills of materials, completions in real shells, man pages, and that
-the binary of each archive proxies a request, that for arm64 under qemu-user."""
+"""Checks the files that packages.py built: checksums, bills of materials, lintian, completions in real shells, man pages, and
+that the binary of each archive proxies a request, that for arm64 under qemu-user."""
 
 import json
 import os
@@ -9,7 +9,7 @@ from pathlib import Path
 from harness.checks import check
 from harness.hosts import instance
 from harness.needs import need_packages, need_root, need_tools, not_tried
-from harness.programs import echo_app
+from harness.programs import ROOT, echo_app
 from harness.sidecar import Sidecar, base_config
 from tools.packages.packages import RELEASE, built, native, run
 
@@ -27,6 +27,16 @@ def check_lists() -> None:
         names = {component["name"] for component in json.loads(path.read_bytes())["components"]}
         check({"rustls", "tikv-jemalloc-sys"} <= names and "proptest" not in names, "  with the crates of the binary only", names)
         check(("iptables" in names) == ("image" in path.name), "  and with Debian's packages only for the image", names)
+
+
+def check_policy() -> None:
+    for package in RELEASE.glob("*.deb"):
+        said = run("lintian", "--fail-on", "error", package)
+        check("unused-override" not in said, f"lintian finds no error in {package.name}", said)
+    plain, template = ({line for line in (ROOT / "examples/systemd" / name).read_text().splitlines() if line[:1] != "#"}
+                       for name in ("outrigger.service", "outrigger@.service"))
+    different = {line for line in plain ^ template if not any(word in line for word in ("outrigger", "Directory", "Description"))}
+    check(not different, "both units differ only in their paths", different)
 
 
 def unpack(architecture: str, folder: Path) -> Path:
@@ -53,8 +63,9 @@ def check_proxying(unpacked: Path, *launcher: str) -> None:
 
 def main() -> None:
     need_root("build the packages")
-    need_tools("zsh", "fish", "groff", "qemu-aarch64")
+    need_tools("zsh", "fish", "groff", "qemu-aarch64", "lintian")
     check_lists()
+    check_policy()
     with tempfile.TemporaryDirectory(prefix="outrigger-") as folder:
         unpacked = unpack(native(), Path(folder))
         check_help(unpacked / "share")

@@ -112,6 +112,14 @@ def check_joining(shop: Machine, web: Machine) -> None:
     check(web.call("shop") == 200, "with a rule, web reaches shop")
 
 
+def check_instance(shop: Machine, web: Machine) -> None:
+    """A second service on the machine of web. It stays for the upgrade and the removal."""
+    line = shop.run("outrigger invite cart 2>/dev/null").strip()
+    web.run(f"{line} --instance cart --app 127.0.0.1:8081; systemctl enable --now outrigger@cart")
+    said = web.run("set -a; . /var/lib/outrigger/instances/cart/environment; outrigger status -o json")
+    check("service/cart" in said, "outrigger@cart runs beside outrigger", said)
+
+
 def check_reload(web: Machine) -> None:
     # The file is not watched, so only the signal can apply a change. The name of the node must come from /proc.
     web.run(f"test ! -e /bin/kill; sed -i '/^  node:/d' {CONFIG}; echo 'reload: {{ watch: false }}' >>{CONFIG}; "
@@ -131,7 +139,8 @@ def check_upgrade(machine: Machine, caller: Machine) -> None:
     before = machine.sidecar()
     with no_request_fails(caller, f"during the upgrade of the only sidecar of {machine.name}"):
         said = machine.follow("Update", NEXT_RELEASE)
-    program = machine.run(f"readlink /proc/{machine.sidecar()}/exe")
+    program = machine.run("for pid in $(systemctl show --value -p MainPID outrigger 'outrigger@*'); do "
+                          "readlink /proc/$pid/exe; done | sort -u")
     check(machine.sidecar() != before and program == "/usr/bin/outrigger\n", "  which then runs the new binary", said + program)
 
 
@@ -159,6 +168,7 @@ def trial(work: Path) -> None:
     try:
         check_installation(shop, web)
         check_joining(shop, web)
+        check_instance(shop, web)
         check_reload(web)
         for machine in (web, shop):
             check_upgrade(machine, web)
