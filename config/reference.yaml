@@ -521,7 +521,7 @@ mtls:
   #   # With `builtin`, the directory for the certificate, its key, the roots and the revocation lists; example
   #   dir: /var/lib/outrigger/identity
   #   # With `builtin`, the lifetime of the certificate, at least 1m. If this sidecar runs the CA (`authority`), it is also the
-  #   # longest lifetime of the certificates that the CA signs
+  #   # longest lifetime of the certificates that the CA signs. Other sidecars without this key get that lifetime
   #   leaf_ttl: 24h
   #   node: web-1 # With `builtin`, the name of this instance of the service. Default: the host name
 
@@ -707,6 +707,9 @@ admin: # The admin API, and the port for metrics and probes
   # # The names that a request may have in its Host header, in addition to localhost and `address`. Default: none.     restart
   # hosts: [admin.internal]
   metrics_address: "0.0.0.0:15020" # A second address that serves only /metrics, /livez and /readyz, without a token.     restart
+  # With `true`, `metrics_address` also serves /v1/members/targets for the service discovery of Prometheus. Everybody who reaches
+  # that address can then read the addresses, names, services and zones of all members.     restart
+  public_targets: false
 
 telemetry: # Logs, metrics and tracing
   log: # Log of the sidecar

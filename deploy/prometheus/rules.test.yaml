@@ -390,6 +390,25 @@ tests:
               summary: "A root certificate expires in 20d 0h 0m 0s"
               runbook: docs/reference/troubleshooting.md#outriggerrootexpires
 
+  - name: no server renews two of three certificates
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_tls_certificate_expiry_timestamp_seconds{instance="a",kind="leaf"}', values: 61200x40 }
+      - { series: 'outrigger_tls_certificate_expiry_timestamp_seconds{instance="b",kind="leaf"}', values: 72000x40 }
+      - { series: 'outrigger_tls_certificate_expiry_timestamp_seconds{instance="c",kind="leaf"}', values: 36000x40 }
+      - { series: 'outrigger_condition{instance="a",condition="certificate-not-renewed",severity="warning"}', values: 1x40 }
+      - { series: 'outrigger_condition{instance="b",condition="certificate-not-renewed",severity="warning"}', values: 1x40 }
+      - { series: 'outrigger_condition{instance="c",condition="certificate-not-renewed",severity="warning"}', values: 0x40 }
+    alert_rule_test:
+      - { alertname: OutriggerCertificatesNotRenewed, eval_time: 5m, exp_alerts: [] }
+      - alertname: OutriggerCertificatesNotRenewed
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "Certificates are not renewed, and the first expires in 16h 30m 0s"
+              runbook: docs/reference/troubleshooting.md#outriggercertificatesnotrenewed
+
   - name: a fifth of a day is left, eight days of a year, 31 days of a root, and half of a short root
     interval: 1m
     input_series:

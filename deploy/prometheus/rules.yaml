@@ -161,7 +161,20 @@ groups:
           summary: "Sidecars that reject their configuration file: {{ $value }}"
           runbook: docs/reference/troubleshooting.md#outriggerreloadfailed
 
-      # Renewal is due when a fifth is left. A sixth is four hours of the default lifetime.
+      # Begins when the servers are lost. With the default lifetime, more than 16 hours are left then.
+      - alert: OutriggerCertificatesNotRenewed
+        expr: |
+          min(
+            outrigger_tls_certificate_expiry_timestamp_seconds{kind="leaf"} - time()
+            and on (instance) outrigger_condition{condition="certificate-not-renewed"} > 0
+          )
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Certificates are not renewed, and the first expires in {{ $value | humanizeDuration }}"
+          runbook: docs/reference/troubleshooting.md#outriggercertificatesnotrenewed
+
+      # Every source has renewed long before. A sixth is four hours of the default lifetime.
       - alert: OutriggerCertificatesExpire
         expr: |
           count(count without (kind) (

@@ -76,7 +76,7 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.OTHERS, "network"),
         Entry(Lane.OTHERS, "rotation"),
         Entry(Lane.CLUSTERS, "identity"),
-        Entry(Lane.CLUSTERS, "joining --timed"),
+        Entry(Lane.CLUSTERS, "joining --timed", limit_seconds=1200),
         quick(Lane.CLUSTERS, "membership"),
         Entry(Lane.ALONE, "rate_limits"),
         quick(Lane.CLUSTERS, "faults"),

@@ -27,4 +27,6 @@ pub struct Access {
     /// Whether other users of the machine than root and the sidecar's need a token for changes, and for the keys of
     /// other services.
     pub is_restricted: bool,
+    /// Whether the metrics listener also lists the members, as targets for Prometheus.
+    pub has_public_targets: bool,
 }

@@ -8,6 +8,7 @@ pub mod descriptors;
 mod dial;
 mod keepalive;
 mod kept;
+mod knock;
 mod listen;
 mod local_ip;
 mod original;
@@ -22,6 +23,7 @@ pub use accept::TcpAcceptor;
 pub use batch::{BatchedTcp, send_batches};
 pub use dial::{DialError, dial, dial_as_remote, dial_from_ports, dial_happy_eyeballs};
 pub use kept::KeptSockets;
+pub use knock::knock;
 pub use listen::{BindError, bind, bind_other_family, bind_overlapping, probe};
 pub use local_ip::{
     advertised_address, default_route_source, is_local_ip, local_addresses, routable_address, source_towards,

@@ -1,6 +1,6 @@
 //! Tags of an endpoint: version, zone and others that routes can select by.
 
-use std::sync::Arc;
+use std::{net::SocketAddr, sync::Arc};
 
 /// Names with values; each name is unique. Clones share the data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,6 +17,14 @@ pub const TRUST_TAG: &str = "outrigger.trust";
 
 /// Tag with which a sidecar announces why its certificate is not valid, while that is so.
 pub const CERTIFICATE_TAG: &str = "outrigger.cert";
+
+/// Tag with the port or the address of a member's metrics, or `none`. Without it, they are at [`usual_metrics_address`].
+pub const METRICS_TAG: &str = "outrigger.metrics";
+
+/// Where the member at `gossip` has its metrics, if its ports are the default ones or all have the same offset.
+pub fn usual_metrics_address(gossip: SocketAddr) -> SocketAddr {
+    SocketAddr::new(gossip.ip(), gossip.port().saturating_add(15020 - 7946))
+}
 
 impl Tags {
     /// Sorts the tags by name. Of several with the same name, the last is kept.

@@ -7,10 +7,13 @@ use outrigger_types::Backoff;
 use super::MeshPhase;
 use outrigger_identity::{CertificateInfo, ca::SKEW};
 
-/// Part of its lifetime after which a certificate is renewed. The rest is a reserve for an unavailable authority.
-const RENEWAL_SHARE: f64 = 0.7;
+/// Part of its lifetime after which a certificate is renewed. The rest is the time for which a mesh outlives its
+/// servers: with the jitter, more than 16 hours of a day.
+const RENEWAL_SHARE: f64 = 0.25;
 /// Part of the lifetime over which renewals are spread, for meshes that were started at once.
-const JITTER: f64 = 0.1;
+const JITTER: f64 = 0.05;
+/// Part of the lifetime after which a renewal is overdue: its holder has tried all servers by then.
+const OVERDUE_SHARE: f64 = 0.32;
 /// Upper limit of the wait before a retry.
 const BACKOFF: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
 /// Interval at which a sidecar fetches the trust bundle.
@@ -36,6 +39,12 @@ pub fn validity_period(facts: &CertificateInfo) -> (SystemTime, Duration) {
 pub fn renew_at(facts: &CertificateInfo, jitter: f64) -> SystemTime {
     let (from, lifetime) = validity_period(facts);
     from + lifetime.mul_f64(RENEWAL_SHARE + JITTER * jitter.clamp(0.0, 1.0))
+}
+
+/// Whether the renewal of a certificate should have succeeded before `now`.
+pub(crate) fn is_overdue(facts: &CertificateInfo, now: SystemTime) -> bool {
+    let (from, lifetime) = validity_period(facts);
+    now >= from + lifetime.mul_f64(OVERDUE_SHARE)
 }
 
 /// Whether a certificate must be renewed now: because of its age, or because it is not valid yet, which happens if a
@@ -74,13 +83,24 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_renewed_at_70_to_80_percent_of_its_lifetime() {
+    fn a_certificate_is_renewed_at_25_to_30_percent_of_its_lifetime() {
         let day = facts(SKEW + Duration::from_secs(100_000));
         let signed = day.not_before + SKEW;
-        assert_eq!(renew_at(&day, 0.0), signed + Duration::from_secs(70_000));
-        assert_eq!(renew_at(&day, 1.0), signed + Duration::from_secs(80_000));
+        assert_eq!(renew_at(&day, 0.0), signed + Duration::from_secs(25_000));
+        assert_eq!(renew_at(&day, 1.0), signed + Duration::from_secs(30_000));
         let foreign = facts(Duration::from_secs(100));
-        assert_eq!(renew_at(&foreign, 0.0), foreign.not_before + Duration::from_secs(70));
+        assert_eq!(renew_at(&foreign, 0.0), foreign.not_before + Duration::from_secs(25));
+    }
+
+    #[test]
+    fn a_certificate_of_a_day_always_has_16_hours_left_and_one_of_11_days_a_week() {
+        let hours = |count: u64| Duration::from_secs(count * 3600);
+        for (lifetime, reserve) in [(24, 16), (11 * 24, 7 * 24)] {
+            let facts = facts(SKEW + hours(lifetime));
+            let latest = facts.not_after - hours(reserve) - BACKOFF.max;
+            // Also from a server without a quorum, which waits until the renewal is overdue.
+            assert!(is_overdue(&facts, latest) && !is_overdue(&facts, renew_at(&facts, 1.0)));
+        }
     }
 
     #[test]

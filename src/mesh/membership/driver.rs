@@ -24,12 +24,13 @@ use tokio::{
 };
 
 use super::{
-    Facts, GossipKeyUsage, JoinState, KeyringRequest, MemberId, MemberState, MembershipView,
+    Facts, GossipKeyUsage, JoinState, KeyringRequest, MemberId, MemberState, MembershipView, UdpTest,
     connection::{MemberConnector, MemberInfo, SessionLimiter},
     core::{
         encryption::{Keyring, MAX_SEALED, Opener, Sealer},
         machine::{Event, Machine, Output},
         message::Twin,
+        packet,
     },
     data_dir::{DataDir, NodeGeneration},
     event_log::EventLog,
@@ -91,6 +92,7 @@ struct Driver {
     /// The revision of the view that `remembered` has seen; `None` while it is being written.
     remembered_revision: Option<u64>,
     udp: UdpSocket,
+    udp_test: UdpTest,
     journal: EventLog,
     connector: MemberConnector,
     peer_sync: PeerSync,
@@ -188,6 +190,7 @@ impl Driver {
                 Ok((sender, packet)) => {
                     self.dirty |= self.unreached.take().is_some();
                     self.heard_at = clock::now();
+                    self.udp_test.record_packet(sender, self.heard_at);
                     if self.machine.receive(sender, &packet, clock::now()).is_err() {
                         self.journal.metrics.record_drop(GossipDrop::Decode);
                     }
@@ -206,13 +209,7 @@ impl Driver {
             match output {
                 // Not even its leave, which would end the original for the others.
                 _ if self.twins.own.is_copy => {}
-                Output::Send { to, packet } => {
-                    let sealed = self.sealer.seal(&packet, &self.keyring);
-                    // A packet that the kernel rejects counts as lost.
-                    if self.udp.try_send_to(&sealed, to).is_ok() {
-                        self.journal.metrics.record_message(GossipKind::Udp, GossipSide::Sent, sealed.len());
-                    }
-                }
+                Output::Send { to, packet } => self.send_packet(&packet, to),
                 Output::Event(event) => {
                     has_changed |= matches!(event, Event::Member { .. } | Event::Fact { .. });
                     self.dirty = true;
@@ -229,6 +226,14 @@ impl Driver {
             self.publish();
         }
         has_changed
+    }
+
+    fn send_packet(&mut self, packet: &[u8], to: SocketAddr) {
+        let sealed = self.sealer.seal(packet, &self.keyring);
+        // A packet that the kernel rejects counts as lost.
+        if self.udp.try_send_to(&sealed, to).is_ok() {
+            self.journal.metrics.record_message(GossipKind::Udp, GossipSide::Sent, sealed.len());
+        }
     }
 
     /// Stores a new generation, and starts the packets anew: members drop those of a start that is earlier than a copy's.
@@ -276,6 +281,7 @@ impl Driver {
     fn publish(&mut self) {
         self.removed.retain(|id| self.machine.state(*id).is_some());
         self.revoked.retain(|id| self.machine.state(*id).is_some());
+        self.udp_test.retain(|id| self.machine.state(id).is_some());
         let is_live = |id: &MemberId| {
             self.machine.roster.believed_status(*id).is_some_and(|status| status.state.is_live())
         };
@@ -344,6 +350,11 @@ impl Driver {
         self.tend_twins();
         if self.twins.own.is_copy {
             return;
+        }
+        for member in self.udp_test.tick() {
+            if let Some(address) = self.machine.roster.believed_status(member).map(|status| status.address) {
+                self.send_packet(&packet::with_swim(&[]), address);
+            }
         }
         self.remember_members();
         self.start_handshakes();

@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
     GossipKey, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport, MemberId, MembershipView,
-    Queries,
+    Queries, UdpTest,
     connection::CallError,
     core::{
         encryption::Keyring,
@@ -43,6 +43,7 @@ pub struct Handle {
     pub(super) serials: Arc<Mutex<BTreeMap<MemberId, Arc<str>>>>,
     pub(super) keyring: Option<watch::Receiver<Keyring>>,
     pub(super) queries: Queries,
+    pub(super) udp_test: UdpTest,
 }
 
 impl Handle {
@@ -52,13 +53,18 @@ impl Handle {
         keys: watch::Receiver<Arc<Vec<GossipKeyUsage>>>,
         commands: mpsc::Sender<KeyringRequest>,
     ) -> Self {
-        let (pending_handshakes, serials) = Default::default();
-        Self { view, keys, commands, pending_handshakes, serials, keyring: None, queries: Queries::default() }
+        let (pending_handshakes, serials, queries, udp_test) = Default::default();
+        Self { view, keys, commands, pending_handshakes, serials, keyring: None, queries, udp_test }
     }
 
     /// Returns the interface for queries between members.
     pub fn queries(&self) -> Queries {
         self.queries.clone()
+    }
+
+    /// Returns the interface for tests of UDP between members.
+    pub fn udp_test(&self) -> &UdpTest {
+        &self.udp_test
     }
 
     /// Returns the latest view of the mesh.

@@ -17,6 +17,7 @@ mod queries;
 mod remembered;
 mod seeds;
 mod sockets;
+mod udp_test;
 
 pub use self::{
     core::{
@@ -35,4 +36,5 @@ pub use self::{
     params::{GossipKey, GossipKeyError, Params, Profile, Seed},
     queries::{MAX_ANSWER, MAX_QUERY, Queries, Query, QueryError, QueryServer},
     seeds::{Lookup, VotingSeeds},
+    udp_test::UdpTest,
 };

@@ -24,6 +24,7 @@ pub(super) struct Context {
     pub(super) auth: TokenAuthenticator,
     /// See `local_users.rs`.
     pub(super) is_restricted: bool,
+    pub(super) has_public_targets: bool,
     pub(super) granted_leases: GrantedLeases,
     pub(super) probes: Arc<Probes>,
     pub(super) metrics: AdminMetrics,

@@ -13,7 +13,7 @@ use super::{
     caller::Caller,
     context::Context,
     dashboard,
-    endpoints::{ENDPOINTS, EXPLAIN, Handler, INTENTIONS, NAME},
+    endpoints::{ENDPOINTS, EXPLAIN, Handler, INTENTIONS, NAME, TARGETS},
     guard, inspect, keyring, kv, local_users,
     query::parse_flag,
     raft,
@@ -68,7 +68,12 @@ async fn route(
     if !is_probe && let Err(denied) = context.auth.authenticate(request.headers(), caller).await {
         return Ok(denied);
     }
-    let matched = endpoints_in(context.scope).find(|(path, ..)| matches_pattern(path, request.uri().path()));
+    let scope = if context.has_public_targets && request.uri().path() == TARGETS {
+        Scope::Full
+    } else {
+        context.scope
+    };
+    let matched = endpoints_in(scope).find(|(path, ..)| matches_pattern(path, request.uri().path()));
     let Some((pattern, handler, methods, _)) = matched else {
         return Err(Problem::not_found("path not found; GET / lists all paths"));
     };

@@ -55,7 +55,7 @@ impl Handler {
 }
 
 /// Path, handler, methods, purpose.
-pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 50] = [
+pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 51] = [
     ("/", Index, READ, "list of all paths"),
     ("/livez", Live, READ, "liveness probe; ?verbose"),
     ("/readyz", Ready, READ, "readiness probe; ?verbose"),
@@ -187,6 +187,12 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 50] = [
     ),
     ("/v1/members", Members, READ, "members of the mesh"),
     (
+        TARGETS,
+        Document(|own| Ok(own.scrape_targets.read()?.to_json())),
+        READ,
+        "members as targets for Prometheus",
+    ),
+    (
         "/v1/members/remove",
         RemoveMember,
         "POST",
@@ -250,6 +256,9 @@ const READ: &str = "GET, HEAD";
 pub(super) const INTENTIONS: &str = "/v1/intentions";
 /// Its POST changes nothing either.
 pub(super) const EXPLAIN: &str = "/v1/explain";
+
+/// `admin.public_targets` opens it on the metrics listener.
+pub(super) const TARGETS: &str = "/v1/members/targets";
 
 /// Placeholder for a name in the list of paths.
 pub(super) const NAME: &str = "{name}";

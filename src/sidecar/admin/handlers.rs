@@ -18,7 +18,7 @@ use outrigger_api::{
     shared::{DryRunReport, IntentionList, PolicyList, RateLimitList, RouteList},
     sidecar::{
         Certificates, ConditionName, DrainReport, EffectiveConfig, GossipKeyList, HealthCheck, KeyringReport,
-        MemberList, ReloadReport, RemovalReport, RemovalRequest, Renewal, ServiceList, Status,
+        MemberList, ReloadReport, RemovalReport, RemovalRequest, Renewal, ScrapeTargets, ServiceList, Status,
     },
 };
 use outrigger_membership::KeyringCommand;
@@ -78,6 +78,8 @@ pub struct Handlers {
     // `admin` itself, for the crates that it imports
     /// The members of the mesh; 404 without a mesh.
     pub members: View<Result<MemberList, Problem>>,
+    /// The members as targets for Prometheus; 404 without a mesh.
+    pub scrape_targets: View<Result<ScrapeTargets, Problem>>,
     /// The gossip keys, by their marks; 404 without a mesh.
     pub keyring: View<Result<GossipKeyList, Problem>>,
     /// Changes the keyrings of all members, signed with the operator's token. Continues if the client disconnects.
@@ -131,6 +133,7 @@ impl Handlers {
             drain: Action::unavailable(reason),
             cancel_drain: Action::unavailable(reason),
             members: View::unavailable(reason),
+            scrape_targets: View::unavailable(reason),
             keyring: View::unavailable(reason),
             keyring_command: Action::unavailable(reason),
             reload: Action::unavailable(reason),

@@ -31,6 +31,7 @@ mod raft;
 mod reload;
 pub mod response;
 mod server;
+mod targets;
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;
 #[cfg(test)]

@@ -80,7 +80,7 @@ pub(super) async fn serve_with_head_timeout(
     head_timeout: Duration,
 ) {
     let ServeParams { handlers, scope, access, probes, metrics } = config;
-    let Access { token, hosts, operator, is_restricted } = access;
+    let Access { token, hosts, operator, is_restricted, has_public_targets } = access;
     // A Unix socket has its file mode, and metrics need no token.
     let needs_token = scope == Scope::Full && matches!(listener, Listener::Tcp(_));
     let auth = TokenAuthenticator::new(token.filter(|_| needs_token), operator);
@@ -91,6 +91,7 @@ pub(super) async fn serve_with_head_timeout(
         hosts,
         auth,
         is_restricted,
+        has_public_targets,
         granted_leases: GrantedLeases::default(),
         probes,
         metrics,

@@ -82,7 +82,8 @@ async fn readiness_is_503_while_a_check_fails_and_names_it_when_asked() {
 #[tokio::test]
 async fn the_metrics_listener_returns_404_for_admin_paths() {
     let api = start(Scope::MetricsOnly).await;
-    for path in ["/v1/status", "/v1/config", "/v1/log", "/metrics/", "/Metrics", "/x"] {
+    for path in ["/v1/status", "/v1/config", "/v1/log", "/v1/members/targets", "/metrics/", "/Metrics", "/x"]
+    {
         let reply = api.get(path).await;
         assert_eq!(reply.status, 404, "{path}");
         assert!(reply.has("content-type: application/problem+json"), "{}", reply.head);

@@ -50,6 +50,11 @@ impl AdminSockets {
         Ok(Self { admin, metrics: bundle.admin.metrics_address.map(bind_one).transpose()?, probes })
     }
 
+    /// The bound address of the metrics.
+    pub(super) fn metrics_address(&self) -> Option<std::net::SocketAddr> {
+        self.metrics.as_ref()?.local_addr().ok()
+    }
+
     /// Duplicates the sockets.
     pub(super) fn try_clone(&self) -> Result<Self, RunError> {
         let admin = match &self.admin {

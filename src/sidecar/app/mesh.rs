@@ -24,7 +24,10 @@ use outrigger_net::{self as net, advertised_address};
 use outrigger_process::state::{Process, ProcessState};
 use outrigger_rt::{Phase, clock};
 use outrigger_snapshot::{Protocol, SnapshotCell};
-use outrigger_types::{ALT_ADDRESS, CERTIFICATE_TAG, EndpointAddress, FEATURES, Feature, Mono};
+use outrigger_types::{
+    ALT_ADDRESS, CERTIFICATE_TAG, EndpointAddress, FEATURES, Feature, METRICS_TAG, Mono,
+    usual_metrics_address,
+};
 
 /// Interval at which the announced facts are updated.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
@@ -60,6 +63,8 @@ pub(super) async fn open(
 pub(super) struct FactSources {
     /// Address of the inbound listener.
     pub(super) inbound: Option<SocketAddr>,
+    /// Address of the metrics listener.
+    pub(super) metrics: Option<SocketAddr>,
     pub(super) store: Option<StoreFacts>,
     pub(super) state: Arc<ProcessState>,
     pub(super) cell: SnapshotCell,
@@ -69,8 +74,14 @@ pub(super) struct FactSources {
 }
 
 /// Starts gossip, and the task that announces facts about this sidecar.
-pub(super) fn start(mut membership: Membership, sources: FactSources, process: &mut Process) -> Handle {
+pub(super) fn start(mut membership: Membership, mut sources: FactSources, process: &mut Process) -> Handle {
     let (handle, gossip) = (membership.handle(), membership.address());
+    if let Some(bound) =
+        sources.metrics.filter(|at| at.ip().is_unspecified() && at.is_ipv4() != gossip.is_ipv4())
+    {
+        // It accepts no connections at the address of the gossip.
+        sources.metrics = net::routable_address(bound).map(|own| SocketAddr::new(own, bound.port()));
+    }
     let tags = &sources.state.running().bundle.directory.local.tags;
     let second_address = sources.second_address(gossip);
     let first = sources.facts(gossip, second_address.as_deref(), 0);
@@ -91,6 +102,17 @@ pub(super) fn start(mut membership: Membership, sources: FactSources, process: &
     let running = membership.run(facts, process.drain.watch());
     process.tasks.spawn_on(&process.mesh_thread, "membership", running);
     handle
+}
+
+/// The value of [`METRICS_TAG`] for the listener at `bound`; `None` if it is where others expect it.
+fn metrics_tag(bound: Option<SocketAddr>, gossip: SocketAddr) -> Option<String> {
+    let reachable = bound.filter(|bound| !bound.ip().is_loopback() || gossip.ip().is_loopback());
+    match reachable.map(|bound| advertised_address(bound, gossip)) {
+        None => Some("none".to_owned()),
+        Some(address) if address == usual_metrics_address(gossip) => None,
+        Some(address) if address.ip() == gossip.ip() => Some(address.port().to_string()),
+        Some(address) => Some(address.to_string()),
+    }
 }
 
 fn lookup(resolver: Arc<Resolver>) -> Lookup {
@@ -136,16 +158,22 @@ impl FactSources {
         let features =
             if self.store.is_some() { Feature::known() } else { Feature::HashByNode.as_str().to_owned() };
         let invalidity = self.identity.as_ref().and_then(|identity| identity.invalidity(clock::wall()));
+        let metrics = metrics_tag(self.metrics, gossip).filter(|_| local.tags.get(METRICS_TAG).is_none());
         let own_tags = [
             trust.as_deref().map(|mark| (TRUST_TAG, mark)),
             invalidity.map(|why| (CERTIFICATE_TAG, why.as_str())),
             second_address.map(|at| (ALT_ADDRESS, at)),
             Some((FEATURES, features.as_str())),
+            metrics.as_deref().map(|at| (METRICS_TAG, at)),
         ];
         let announced = |own_tags: &[Option<_>]| {
             announced_tags(&local.tags, &own_tags.iter().flatten().copied().collect::<Vec<_>>())
         };
         let mut tags = announced(&own_tags);
+        if !tags.contains_all(&local.tags) {
+            // The user's tags come first; Prometheus then looks for the metrics at the usual address.
+            tags = announced(&own_tags[..4]);
+        }
         if self.store.is_none() && !tags.contains_all(&local.tags) {
             // The user's tags come first; the mesh then goes on hashing by address.
             tags = announced(&own_tags[..3]);
@@ -211,5 +239,18 @@ impl FactSources {
                 before != *current
             });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_address_of_the_metrics_is_announced_only_if_it_is_unusual() {
+        let tag =
+            |bound: &str| metrics_tag(bound.parse().ok(), ([10, 0, 0, 1], 8046).into()).unwrap_or_default();
+        let bound = ["0.0.0.0:15120", "0.0.0.0:15020", "10.9.0.1:15120", "127.0.0.1:15120", "none"];
+        assert_eq!(bound.map(tag), ["", "15020", "10.9.0.1:15120", "none", "none"]);
     }
 }

@@ -197,8 +197,13 @@ async fn start(
     let trust = share_trust(authority, tls, &renewal, mesh, kubernetes.reviewer(), process);
     let membership = membership.map(|membership| {
         let (state, cell, identity) = (Arc::clone(&state), Arc::clone(&cell), identity.clone());
-        let (inbound, store) = (plane.inbound, store_facts.flatten());
-        mesh::start(membership, FactSources { inbound, store, state, cell, identity, trust }, process)
+        let (inbound, metrics, store) =
+            (plane.inbound, admin_sockets.metrics_address(), store_facts.flatten());
+        mesh::start(
+            membership,
+            FactSources { inbound, metrics, store, state, cell, identity, trust },
+            process,
+        )
     });
     state.update(|running| running.tcp = tcp.addresses());
     let reloader = Reloader {

@@ -36,6 +36,8 @@ const MAX_ANNOUNCED: usize = 3;
 const SPARE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval at which a sidecar without a mesh fetches the trust bundle, because it gets no notification.
 const STANDALONE_FETCH_INTERVAL: Duration = Duration::from_secs(4);
+/// The most that `leaf_ttl` can be. A server that is asked for it grants its own `leaf_ttl`.
+const LONGEST_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 /// File with the host name.
 const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
 
@@ -223,7 +225,7 @@ impl CertificateFetcher {
             domain: self.params.domain.clone(),
             own: self.params.own.clone(),
             node: self.config.node.clone().or_else(host_name),
-            ttl: self.config.leaf_ttl,
+            ttl: if self.config.takes_servers_ttl { LONGEST_TTL } else { self.config.leaf_ttl },
         };
         let source = self.source().await?;
         if self.local.is_some() {
@@ -348,8 +350,10 @@ impl CertificateRenewal {
             self.fetcher.reporter.warn_if_expiring(&self.mesh, clock::wall());
             let mut is_asked = request.is_some();
             if let Some(MaintenanceRequest::Servers(servers)) = &request {
+                let has_lost_all = servers.is_empty() && !self.fetcher.announced.is_empty();
                 self.fetcher.announced.clone_from(servers);
-                (is_asked, self.next_retry) = (self.has_failed(Duty::Trust), Mono::ZERO);
+                // A failed fetch starts the countdown in the status.
+                (is_asked, self.next_retry) = (has_lost_all || self.has_failed(Duty::Trust), Mono::ZERO);
             }
             if is_asked || clock::now() >= self.next_fetch || self.authority_changed().await {
                 self.update_trust().await;
@@ -517,6 +521,7 @@ impl CertificateRenewal {
         }
         self.problems[duty as usize] = problem;
         let reported = &self.fetcher.reporter.problem;
+        reported.set_blocks_renewal(self.has_failed(Duty::Renewal) || self.has_failed(Duty::Trust));
         match self.problems.iter().flatten().next() {
             Some(first) => _ = reported.record(first, clock::wall()),
             None => reported.clear(),

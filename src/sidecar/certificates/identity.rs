@@ -2,7 +2,10 @@
 //! keys. `certificates` maintains the certificates.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, SystemTime},
 };
 
@@ -18,13 +21,16 @@ use outrigger_types::text_enum;
 /// The last renewal problem, until a renewal succeeds. Shared by the task that maintains the certificates and the admin
 /// API.
 #[derive(Clone, Debug, Default)]
-pub struct LastProblem(Arc<Mutex<Option<(SystemTime, String)>>>);
+pub struct LastProblem {
+    last: Arc<Mutex<Option<(SystemTime, String)>>>,
+    blocks_renewal: Arc<AtomicBool>,
+}
 
 impl LastProblem {
     /// Records a problem; returns whether it differs from the last one.
     pub(crate) fn record(&self, problem: &str, now: SystemTime) -> bool {
         // Replaced as a whole, so a panic elsewhere leaves the old value.
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         if last.as_ref().is_some_and(|(_, known)| known == problem) {
             return false;
         }
@@ -34,12 +40,21 @@ impl LastProblem {
 
     /// Removes the problem.
     pub(crate) fn clear(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
     /// The problem and when it began.
     pub fn last(&self) -> Option<(SystemTime, String)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_blocks_renewal(&self, is_blocked: bool) {
+        self.blocks_renewal.store(is_blocked, Ordering::Relaxed);
+    }
+
+    /// Whether the built-in authority cannot be reached, or refuses to renew the certificate.
+    pub fn blocks_renewal(&self) -> bool {
+        self.blocks_renewal.load(Ordering::Relaxed)
     }
 
     fn to_document(&self) -> Option<RenewalProblem> {

@@ -22,6 +22,7 @@ fn sidecar() -> Vec<Operation> {
         get("/v1/certificates", "Read the certificates").returns::<Certificates>(),
         post("/v1/certificates/renew", "Renew the certificates").returns::<Renewal>(),
         get("/v1/members", "List the members of the mesh").returns::<MemberList>(),
+        get("/v1/members/targets", "List the members as targets for Prometheus").returns::<ScrapeTargets>(),
         post("/v1/members/remove", "Remove a machine from the mesh")
             .takes::<RemovalRequest>()
             .returns::<RemovalReport>(),

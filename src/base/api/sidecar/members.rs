@@ -78,6 +78,25 @@ pub struct MeshMember {
     pub load: Option<u8>,
 }
 
+/// The members as targets for the HTTP service discovery of Prometheus.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ScrapeTargets(pub Vec<ScrapeTarget>);
+
+impl Document for ScrapeTargets {
+    const KIND: Option<&'static str> = None;
+}
+
+/// One member as a target for Prometheus.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ScrapeTarget {
+    /// The address of its metrics.
+    pub targets: Vec<String>,
+    /// `service`, `node`, and `zone` if it has one.
+    pub labels: BTreeMap<String, String>,
+}
+
 /// Number of members by state.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

@@ -22,7 +22,9 @@ pub use self::{
     health::{HealthCheck, HealthReport},
     index::{Index, IndexEntry},
     keyring::{GossipKeyItem, GossipKeyList, KeyringChange, KeyringFailure, KeyringReport},
-    members::{MemberCounts, MemberList, MeshMember, RemovalReport, RemovalRequest},
+    members::{
+        MemberCounts, MemberList, MeshMember, RemovalReport, RemovalRequest, ScrapeTarget, ScrapeTargets,
+    },
     problem::ProblemDocument,
     services::{
         EndpointCounts, EndpointGroup, RequestCounts, Service, ServiceCalls, ServiceEndpoint, ServiceList,

@@ -292,7 +292,7 @@ fn params(leaf: &Leaf) -> Result<CertificateParams, rcgen::Error> {
 /// Maximum length of a common name (RFC 5280, appendix A.1).
 const MAX_COMMON_NAME: usize = 64;
 
-/// Maximum number of unexpired certificates of one instance. A healthy instance has two; one that renews in a loop must
+/// Maximum number of unexpired certificates of one instance. A healthy instance has four; one that renews in a loop must
 /// not use up the authority's capacity.
 pub(super) const MAX_LIVE_PER_INSTANCE: usize = 32;
 

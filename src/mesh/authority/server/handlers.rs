@@ -20,7 +20,7 @@ use crate::{
         BUNDLE_PATH, BundleResponse, CERTIFICATES_PATH, IN_USE_PARAM, JOIN_PATH, MAX_REQUEST, PODS_PATH,
         SigningRequest, SigningResponse,
     },
-    schedule::validity_period,
+    schedule::is_overdue,
     with_cause,
 };
 use outrigger_identity::{
@@ -32,9 +32,6 @@ use outrigger_telemetry::metrics::{CaRequest, CaResult};
 
 /// Minimum lifetime that an authority signs.
 const MIN_TTL: Duration = Duration::from_secs(60);
-/// A replica without the store may not know of a revocation. It renews a certificate only when this part of the lifetime
-/// is left: by then its holder has long tried the other replicas.
-const URGENT_SHARE: f64 = 0.15;
 
 /// Reason why a request was rejected.
 struct CaRejection {
@@ -175,7 +172,8 @@ async fn handle_certificate(
             shared.orders.decide(Candidate { request, token, node, ttl, member: None }).await?.0
         }
         CertificateAuthorization::Certificate(presented) => {
-            let is_urgent = caller.is_some_and(is_about_to_expire);
+            // A replica without the store may not know of a revocation, so the others get their chance first.
+            let is_urgent = caller.is_some_and(|caller| is_overdue(caller, clock::wall()));
             // Before, to learn of revocations; after, so that the other replicas will renew the new certificate.
             let sync = async || match shared.orders.sync().await {
                 Err(reason) if !is_urgent => Err(CaRejection::unavailable(reason)),
@@ -206,11 +204,6 @@ fn limit_rate(
         return Ok(());
     }
     Err(CaRejection::new(StatusCode::TOO_MANY_REQUESTS, CaResult::Overflow, "too many requests per second"))
-}
-
-fn is_about_to_expire(certificate: &CertificateInfo) -> bool {
-    let (from, lifetime) = validity_period(certificate);
-    clock::wall() >= from + lifetime.mul_f64(1.0 - URGENT_SHARE)
 }
 
 fn parse_node(text: &str) -> Result<NodeName, CaRejection> {

@@ -131,6 +131,8 @@ pub struct MembershipView {
     pub join_state: JoinState,
     /// Members whose listeners stay open while they restart, as they were before.
     pub restarting: Vec<Arc<Member>>,
+    /// Members that have not themselves answered the last probe of this node, sorted.
+    pub unanswered: Vec<MemberId>,
     /// Members that the operator has removed. They are not among `members`.
     pub removed: Vec<Arc<Member>>,
     /// Members that have presented a revoked certificate.

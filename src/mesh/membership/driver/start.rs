@@ -269,6 +269,7 @@ impl Membership {
             remembered: self.remembered,
             remembered_revision: Some(0),
             udp: self.sockets.udp,
+            udp_test: self.handle.udp_test,
             journal: EventLog::new(self.metrics, self.node.id),
             connector: self.connector,
             peer_sync,

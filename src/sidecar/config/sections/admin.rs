@@ -30,6 +30,7 @@ keys! {
         "restricted" in all.access.is_restricted: FLAG,
         "hosts" in all.access.hosts: OptionalList("host names", text(form::host)); aliases ["allowed_hosts"],
         "metrics_address" => metrics_address: OPTIONAL_ADDRESS; aliases ["prometheus_address"],
+        "public_targets" in all.access.has_public_targets: FLAG,
     }
     rest { access: _ }
     later ["dashboard"];

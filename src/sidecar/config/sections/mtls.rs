@@ -259,7 +259,7 @@ keys! {
         "node" => node: text(node_name),
         "socket"; aliases ["workload_api", "endpoint"],
     }
-    rest { authority: _, servers: _ }
+    rest { authority: _, servers: _, takes_servers_ttl: _ }
 }
 
 fn ca(node: &Node, environment: &dyn Environment, report: &mut Report) -> Option<IdentitySource> {
@@ -308,6 +308,7 @@ fn builtin(fields: &Fields<'_>, report: &mut Report) -> Option<IdentitySource> {
         token_file: None,
         pod_volume: None,
         leaf_ttl: defaults::LEAF_TTL,
+        takes_servers_ttl: key == "servers" && fields.get("leaf_ttl").is_none(),
         node: None,
     };
     CA.fill(&mut builtin, fields, report);

@@ -7,7 +7,7 @@ mod requests;
 mod status;
 mod traffic;
 
-use std::{future::ready, sync::Arc};
+use std::sync::Arc;
 
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -93,9 +93,21 @@ impl Observer {
         let answering =
             answer_members(mesh, Arc::clone(&self.parts.state), topic.name, move |question: Q, asker| {
                 let role = if asker.is_operator { members::Role::Operator } else { members::Role::Member };
-                ready((topic.answer)(&own, &question, role))
+                let own = Arc::clone(&own);
+                async move {
+                    if topic.name == status::TOPIC.name {
+                        own.refresh_ports().await;
+                    }
+                    (topic.answer)(&own, &question, role)
+                }
             });
         process.spawn_until(Phase::Stopped, topic.name, answering);
+    }
+
+    async fn refresh_ports(&self) {
+        if let Some(checks) = &self.conditions.ports {
+            checks.refresh().await;
+        }
     }
 
     fn service(&self) -> Arc<str> {

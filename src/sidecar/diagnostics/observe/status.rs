@@ -4,6 +4,7 @@ mod connections;
 mod diagnosis;
 mod graph;
 mod instances;
+mod network;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -30,18 +31,37 @@ use outrigger_types::Secret;
 pub(crate) static TOPIC: Topic<(), Report> = Topic { name: "observe/status", answer: report::own };
 
 pub(crate) async fn gather(observer: &Observer, token: Option<&Secret>) -> MeshStatus {
-    let mut answers = observer.ask(&TOPIC, &(), &Audience::everybody(token)).await;
+    let audience = Audience::everybody(token);
+    let (mut answers, ()) = tokio::join!(observer.ask(&TOPIC, &(), &audience), observer.refresh_ports());
     let (node, names) = (observer.node(), observer.node_names());
     answers.given.iter_mut().for_each(|answer| answer.body.prepare(&names));
     let silent: Vec<_> = answers.missing.iter().filter_map(silence).collect();
     let view = observer.parts.membership.as_ref().map(Handle::view).unwrap_or_default();
+    if let Some(own) = answers.given.iter_mut().find(|answer| answer.node == node) {
+        // Its report was made before its ports were tested.
+        own.body.blocked = report::blocked_ports(observer);
+    }
+    if let Some(checks) = &observer.conditions.ports {
+        let missing = answers.missing.iter().filter_map(|one| one.member.as_ref());
+        checks.doubt(missing.filter(|member| member.state.is_live()).map(|member| member.id));
+    }
+    network::share_countdown(&mut answers.given, clock::wall());
+    let [for_calls, for_servers] = network::take_blocked_ports(&mut answers.given, &view);
+    let is_explained = |cause: &&Cause| {
+        cause.condition == "member-silent"
+            && for_calls.iter().any(|port| cause.nodes.iter().all(|node| port.nodes.contains(node)))
+    };
+    let unreachable: Vec<_> =
+        silent.iter().filter(|cause| !is_explained(cause)).chain(&for_calls).cloned().collect();
+    let mut causes = diagnosis::causes(&node, &answers.given, &unreachable);
+    network::put_first(&mut causes, for_calls.into_iter().chain(for_servers));
     let members = answers.given.iter().map(|answer| MemberStatus {
         node: answer.node.clone(),
         service: answer.service.clone(),
         ..answer.body.member.clone()
     });
     MeshStatus {
-        causes: diagnosis::causes(&node, &answers.given, &silent),
+        causes,
         members: members.collect(),
         services: instances::services(&answers, &silent, &view),
         connections: connections::of_mesh(&answers.given).into_iter().take(MAX_CONNECTIONS).collect(),

@@ -8,5 +8,6 @@ pub mod denial;
 pub mod endpoint_state;
 pub mod health;
 pub mod node_names;
+pub(crate) mod ports;
 pub mod services;
 pub mod summary;

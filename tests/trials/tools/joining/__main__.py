@@ -17,6 +17,7 @@ from harness.needs import need_tools, skip
 from harness.programs import ROOT
 from harness.testnet import Network, faketime_library, missing
 from tools.joining.machines import APP, LIMIT, Machine
+from tools.joining.setups import firewalls, instances, outlive, settings
 
 SHOP = f"outrigger init --service shop --app {APP}"
 
@@ -347,7 +348,7 @@ def check_logs(machines: list[Machine]) -> None:
 # With the number of machines.
 CASES: dict[Callable[..., None], int] = {
     first_mesh: 3, bad_input: 3, clocks: 2, killed: 2, variables: 2, twenty: 25, production: 7, no_quorum: 5,
-    restored: 2, recovered: 3, wrong_address: 2, late_replica: 3,
+    restored: 2, recovered: 3, wrong_address: 2, late_replica: 3, settings: 3, instances: 2, outlive: 3, firewalls: 3,
 }
 
 

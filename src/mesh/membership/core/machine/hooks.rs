@@ -79,6 +79,8 @@ pub(super) struct Hooks {
     /// Refutations for the sender of the current packet, which suspects members that have refuted it.
     refutations: Option<(MemberId, Vec<Item>)>,
     pub(super) round_trips: BTreeMap<MemberId, Duration>,
+    /// Members whose last probe got no direct answer in time, or later.
+    pub(super) unanswered: BTreeSet<MemberId>,
     pub(super) own_incarnation: u16,
     /// Members whose state may have changed since the last check.
     pub(super) touched: BTreeSet<MemberId>,
@@ -244,7 +246,10 @@ impl Hooks {
     fn on_received(&mut self, header: &Header<Identity>) {
         let source = header.src.id;
         match &header.message {
-            Message::Ack(number) => self.on_ack(source, *number),
+            Message::Ack(number) => {
+                self.unanswered.remove(&source);
+                self.on_ack(source, *number);
+            }
             Message::ForwardedAck { origin, probe_number } => self.on_ack(origin.id, *probe_number),
             Message::PingReq { target, probe_number } => {
                 let after = self.tuning.probe_timeout * NACK_PERCENT / 100;
@@ -292,6 +297,7 @@ impl Hooks {
             Message::PingReq { .. } => {
                 if let Some(probe) = &mut self.probe {
                     probe.relays = probe.relays.saturating_add(1);
+                    self.unanswered.insert(probe.target);
                 }
             }
             Message::ForwardedAck { origin, probe_number } => {
@@ -314,6 +320,7 @@ impl Hooks {
         });
         self.health.degrade(missed);
         self.round_trips.remove(&target.id);
+        self.unanswered.insert(target.id);
         self.touched.insert(target.id);
         self.out.push(Output::Event(Event::ProbeFailed(target.id)));
     }

@@ -183,6 +183,7 @@ impl Machine {
             };
             if !self.swim.iter_members().any(is_alive) {
                 self.roster.remove(gone.id, gone.generation);
+                self.hooks.unanswered.remove(&gone.id);
             }
         }
         let is_gossip = matches!(timer, Timer::PeriodicGossip(_));

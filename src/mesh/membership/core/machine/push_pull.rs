@@ -183,6 +183,7 @@ impl Machine {
             self.hooks.accusers.get(&(id, generation, incarnation)).cloned()
         };
         let mut view = self.roster.view(&own, &self.own_record, &accusers, &self.hooks.round_trips, now);
+        view.unanswered = self.hooks.unanswered.iter().copied().collect();
         view.health_score = self.hooks.health.score;
         view
     }

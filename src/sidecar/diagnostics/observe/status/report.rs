@@ -12,6 +12,7 @@ use crate::{
         connections::on_ports,
         denial::Rules,
         node_names::NodeNames,
+        ports::Port,
         summary,
     },
 };
@@ -34,6 +35,8 @@ pub(crate) struct Report {
     pub(super) calls: Vec<CallReport>,
     /// Callers that were denied lately, each with what denied it.
     pub(super) denials: Vec<(String, String)>,
+    /// The ports of other members, by their IDs, that it does not reach.
+    pub(super) blocked: Vec<(u64, Port)>,
     /// Those of them whose requests would all be denied again.
     pub(super) denied_callers: Vec<DeniedCaller>,
     pub(super) connections: Vec<ConnectionCounts>,
@@ -103,6 +106,7 @@ pub(super) fn own(observer: &Observer, (): &(), role: Role) -> Result<Report, St
         calls,
         denials: denials(observer, &shared),
         denied_callers: denied_callers(observer),
+        blocked: blocked_ports(observer),
         connections: status.connections,
         port: observer.parts.cell.load().inbound.port(),
     })
@@ -137,6 +141,11 @@ fn denied_callers(observer: &Observer) -> Vec<DeniedCaller> {
         })
     };
     counts.into_iter().filter_map(caller).take(MAX_DENIED_CALLERS).collect()
+}
+
+pub(super) fn blocked_ports(observer: &Observer) -> Vec<(u64, Port)> {
+    let found = observer.conditions.ports.iter().flat_map(|checks| checks.outgoing());
+    found.map(|(member, port)| (member.0, port)).collect()
 }
 
 /// The names of rules in the file are only for the operator, as in `intentions test`.

@@ -2,6 +2,7 @@
 
 mod application;
 mod connections;
+mod network;
 mod process;
 mod service;
 mod shared;
@@ -18,6 +19,7 @@ use super::{
     disk::DiskSpace,
     trend::LARGE_SHARE,
 };
+use crate::status::ports;
 use outrigger_store::{
     DiskProblem::{self, Full, InUse, OtherRelease, Unusable},
     QuotaUse,
@@ -33,7 +35,7 @@ const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/li
                             shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 63] = [
+pub(super) static ALL: [Kind; 66] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
@@ -80,6 +82,8 @@ pub(super) static ALL: [Kind; 63] = [
         "renew it with `outrigger cert renew`, or write new files; for a root of the built-in authority, run \
          `outrigger ca rotate`",
     ),
+    condition("certificate-not-renewed", Warning, &[], Once(process::certificate_not_renewed))
+        .remedy("start or restore a server before then, or fix the cause that `certificate-renewal-failed` names"),
     self_logged("certificate-renewal-failed", Warning, &[], Each(process::certificate_renewal_failed))
         .remedy("fix the reported cause; the current certificate is used while it is valid"),
     condition("certificate-untrusted", Note, &[], Once(process::certificate_untrusted))
@@ -134,6 +138,8 @@ pub(super) static ALL: [Kind; 63] = [
          with a sidecar that has joined, and check that others reach this one at `mesh.advertise`"),
     self_logged("mesh-cut-off", Error, &[Outbound, Shared], Once(shared::mesh_cut_off))
         .remedy("check this machine's network and firewall (UDP and TCP on the port of `mesh.bind`)"),
+    condition("port-blocked-in", Warning, &[Inbound], Each(network::blocked_in)).remedy(ports::REMEDY),
+    condition("port-blocked-out", Warning, &[Outbound], Each(network::blocked_out)).remedy(ports::REMEDY),
     condition("rate-limit-cut-off", Warning, &[], Each(shared::rate_limits_cut_off))
         .remedy("start the other instances, or restore the network; within 5 minutes this side takes the whole limit"),
     self_logged("store-split", Error, &[Shared], Once(shared::store_split)).remedy(

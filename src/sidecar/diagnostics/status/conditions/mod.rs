@@ -19,7 +19,7 @@ use std::{
 use self::{catalogue::ALL, disk::DiskSpace, trend::Trends, trouble::Troubles};
 use crate::{
     span_export::collector::ExportProblem,
-    status::{connections::RECENT, node_names::NodeNames},
+    status::{connections::RECENT, node_names::NodeNames, ports::PortChecks},
 };
 use outrigger_api::{
     rfc3339,
@@ -33,7 +33,7 @@ use outrigger_net::SockDiag;
 use outrigger_process::state::{Process, ProcessState, Running};
 use outrigger_rt::{Phase, clock, run_blocking};
 use outrigger_snapshot::{Cluster, MeshSnapshot, SnapshotCell};
-use outrigger_store::{Store, StoreStatus};
+use outrigger_store::{Replicated as _, Store, StoreStatus};
 use outrigger_telemetry::metrics::ConditionMetrics;
 use outrigger_types::{Mono, text_enum};
 
@@ -44,6 +44,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive checks that must find a condition before it is logged and counted in the metric. Many problems last only
 /// for a moment, especially at the start.
 const DEBOUNCE_CHECKS: u32 = 3;
+/// Silence of the store after which the ports of its servers are tested. An election is shorter.
+const STORE_SILENCE: Duration = Duration::from_secs(10);
 /// Most findings per condition that are listed. The rest is counted.
 const MAX_FINDINGS: usize = 20;
 
@@ -101,6 +103,7 @@ enum Detector {
 struct ConditionInput<'a> {
     parts: &'a Parts,
     history: &'a ConditionHistory,
+    ports: Option<&'a PortChecks>,
     running: &'a Running,
     snapshot: &'a MeshSnapshot,
     now: Mono,
@@ -225,10 +228,21 @@ pub struct Parts {
     pub span_export: tokio::sync::watch::Receiver<Option<ExportProblem>>,
 }
 
+impl Parts {
+    /// Whether the certificate authority or the store does not respond.
+    fn lacks_servers(&self) -> bool {
+        let silence = self.store.as_ref().map(|store| store.progress().since_contact);
+        self.identity.as_ref().is_some_and(|own| own.problem.blocks_renewal())
+            || silence.is_some_and(|silence| silence.is_none_or(|silence| silence >= STORE_SILENCE))
+    }
+}
+
 /// Detects conditions.
 pub struct Conditions {
     parts: Arc<Parts>,
     metrics: ConditionMetrics,
+    /// `None` without a mesh.
+    pub(crate) ports: Option<Arc<PortChecks>>,
     history: Mutex<ConditionHistory>,
 }
 
@@ -250,7 +264,11 @@ impl Conditions {
     /// Starts the checks.
     pub fn start(parts: Arc<Parts>, process: &mut Process) -> Arc<Self> {
         let metrics = ConditionMetrics::resolve(&process.registry);
-        let conditions = Arc::new(Self { parts, metrics, history: Mutex::default() });
+        let ports = parts.membership.clone().map(|mesh| {
+            let own = Arc::clone(&parts);
+            PortChecks::start(mesh, Arc::clone(&parts.cell), move || own.lacks_servers(), process)
+        });
+        let conditions = Arc::new(Self { parts, metrics, ports, history: Mutex::default() });
         process.spawn_until(Phase::Draining, "conditions", Arc::clone(&conditions).run());
         conditions
     }
@@ -323,6 +341,7 @@ impl Conditions {
         let input = ConditionInput {
             parts: &self.parts,
             history,
+            ports: self.ports.as_deref(),
             running: &running,
             snapshot: &snapshot,
             now: clock::now(),

@@ -8,7 +8,7 @@ use outrigger_certificates::identity::Invalidity;
 use outrigger_identity::{CertificateStatus, ChainRole, Validity};
 use outrigger_process::state::CertificateFiles;
 use outrigger_rt::Phase;
-use outrigger_types::EndpointAddress;
+use outrigger_types::{EndpointAddress, short_duration};
 
 /// Share of a certificate's lifetime that is left when a missing renewal is reported: one part in this many.
 const EXPIRY_WARN_DIVISOR: u32 = 5;
@@ -131,6 +131,17 @@ pub(super) fn certificate_expiring(input: &ConditionInput<'_>) -> Vec<Finding> {
     });
     let due = issuers.chain(outside_validities(input)).filter(|(_, one)| is_due(one));
     own.into_iter().chain(due.map(|due| end_of(due, input))).collect()
+}
+
+pub(super) fn certificate_not_renewed(input: &ConditionInput<'_>) -> Option<Finding> {
+    let identity = input
+        .parts
+        .identity
+        .as_ref()
+        .filter(|own| own.problem.blocks_renewal() && !input.lacks_identity())?;
+    let end = identity.mesh.material().leaf.valid_until;
+    let left = short_duration(end.duration_since(input.wall).ok()?);
+    Some(finding(format!("no server renews the certificate; it expires in {left}, at {}", rfc3339(end))))
 }
 
 pub(super) fn certificate_file_expired(input: &ConditionInput<'_>) -> Vec<Finding> {
