@@ -10,7 +10,7 @@ use schemars::{
 };
 use serde_json::{Map, Value, json};
 
-use self::parameters::{NAME, NOT_A_FORM, Parameter};
+use self::parameters::{NOT_A_FORM, Parameter, name_in};
 use crate::{API, Document, OPENAPI, sidecar::ProblemDocument};
 
 #[test]
@@ -22,6 +22,20 @@ fn the_openapi_file_is_derived_from_the_types() {
         assert!(
             derived == OPENAPI,
             "src/base/api/openapi.json is stale: OUTRIGGER_UPDATE=1 cargo test -p outrigger-api"
+        );
+    }
+}
+
+#[test]
+fn every_number_in_a_parameter_has_bounds() {
+    let document = document();
+    let operations =
+        document["paths"].as_object().unwrap().values().flat_map(|path| path.as_object().unwrap().values());
+    for parameter in operations.filter_map(|operation| operation["parameters"].as_array()).flatten() {
+        let schema = &parameter["schema"];
+        assert!(
+            schema["type"] != "integer" || (schema["minimum"].is_u64() && schema["maximum"].is_u64()),
+            "{parameter}"
         );
     }
 }
@@ -91,7 +105,7 @@ impl Operation {
             json["requestBody"] = json!({ "required": true, "content": content(&self.requests, requests) });
         }
         let mut parameters = self.parameters.clone();
-        parameters.extend(self.path.ends_with("{name}").then(|| NAME.required()));
+        parameters.extend(self.path.ends_with("{name}").then(|| name_in(self.path)));
         if self.method != "get" {
             let is_json = matches!(self.requests[..], [Body { media_type: JSON, .. }]);
             parameters.push(if is_json { NOT_A_FORM } else { NOT_A_FORM.required() });

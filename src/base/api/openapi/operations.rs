@@ -125,11 +125,11 @@ fn store() -> Vec<Operation> {
             .returns::<KeyValueList>()
             .returns::<KeyChangeList>(),
         put(kv, "Write a key; needs `value` or `value_base64`")
-            .parameters(&[LEVEL, SESSION, IDEMPOTENCY_KEY])
+            .parameters(&[WRITE_LEVEL, SESSION, IDEMPOTENCY_KEY])
             .takes::<Put>()
             .returns::<WriteReport>(),
         delete(kv, "Delete a key")
-            .parameters(&[KEY.required(), IF_REVISION, LEVEL, SESSION, IDEMPOTENCY_KEY])
+            .parameters(&[KEY.required(), IF_REVISION, WRITE_LEVEL, SESSION, IDEMPOTENCY_KEY])
             .returns::<WriteReport>(),
         post(kv, "Run a transaction")
             .parameters(&[IDEMPOTENCY_KEY])
