@@ -88,7 +88,7 @@ pub struct Texts<'a> {
     pub service: &'a str,
     /// Its route.
     pub route: &'a str,
-    /// The access rule that decided.
+    /// The access rule that decided, or the rate limit that rejected it.
     pub rule: &'a str,
     /// Its method.
     pub method: &'a str,
@@ -138,6 +138,12 @@ impl Entry {
                 text
             });
         Texts { source, service, route, rule, method, host, path, request_id, response_id }
+    }
+
+    /// Whether a rate limit rejected it, here or at the called sidecar.
+    pub fn is_limited(&self) -> bool {
+        self.flag == Flag::RateLimited
+            || self.failure.is_some_and(|failure| failure.reason == Flag::RateLimited.as_str())
     }
 
     /// Who called whom.

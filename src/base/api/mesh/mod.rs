@@ -6,6 +6,8 @@ mod traffic;
 
 pub use self::{
     requests::{ConnectionHop, RequestAttempt, RequestHop, RequestList, RequestTree, TreeHop},
-    status::{Cause, Effect, InstanceStatus, MemberStatus, MeshStatus, ServiceStatus, Unanswered},
+    status::{
+        Cause, Consequence, Effect, InstanceStatus, MemberStatus, MeshStatus, ServiceStatus, Unanswered,
+    },
     traffic::{Traffic, TrafficRow},
 };

@@ -91,6 +91,8 @@ pub struct RequestHop {
     pub route: Option<String>,
     /// The access rule that decided about it.
     pub rule: Option<String>,
+    /// The rate limit that rejected it.
+    pub rate_limit: Option<String>,
     /// Status of the response; 0 if none was sent.
     pub status: u16,
     /// Status of a gRPC call.

@@ -48,6 +48,21 @@ pub struct Cause {
     pub since: Option<String>,
     /// The affected calls, starting with those closest to the cause.
     pub effects: Vec<Effect>,
+    /// The problems of the store and of shared rate limits that follow from it, each once.
+    pub consequences: Vec<Consequence>,
+}
+
+/// A problem that follows from a cause, and is not about calls.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Consequence {
+    /// Name of the condition.
+    pub condition: String,
+    /// Description of the problem.
+    pub text: String,
+    /// How to fix it if the cause stays.
+    pub remedy: String,
 }
 
 /// Calls between two services that are affected by a problem.
@@ -108,7 +123,7 @@ pub struct InstanceStatus {
     pub name: String,
     /// Its address for requests.
     pub address: Option<String>,
-    /// `healthy`, `degraded`, `down`, `draining` or `unknown`.
+    /// `healthy`, `affected` (by the problem of a service that it calls), `degraded`, `down`, `draining` or `unknown`.
     pub state: String,
     /// Why it is not healthy.
     pub reason: Option<String>,

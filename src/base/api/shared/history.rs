@@ -65,6 +65,9 @@ pub struct EntryChange {
     pub revision: u64,
     /// `put` or `delete`.
     pub change: String,
+    /// For a canary or a rollout, its state after the write, such as `running` or `rolled_back`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state: Option<String>,
     /// Time of the write (RFC 3339).
     pub at: Option<String>,
     /// Who wrote it.

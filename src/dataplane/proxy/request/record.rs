@@ -288,6 +288,9 @@ impl RequestRecord {
         let value = if may_be_reported { attempt_outcome::sidecar_flag(upstream, self.grpc) } else { None };
         let flag = |value| Flag::ALL.into_iter().find(|flag| attempt_outcome::is_flag(value, *flag));
         self.reported = value.and_then(flag).filter(|flag| !matches!(flag, Flag::None | Flag::Direct));
+        if self.reported == Some(Flag::RateLimited) {
+            self.trail.note_limit(headers);
+        }
         self.is_store_full = self.reported.is_some() && attempt_outcome::reports_full_store(upstream);
     }
 

@@ -15,7 +15,7 @@ use super::{
 use crate::context::Downstream;
 use outrigger_snapshot::{MeshSnapshot, Route, RouteAction, listeners::MtlsMode};
 use outrigger_telemetry::request_id::REQUEST_ID;
-use outrigger_types::{Direction, Mono};
+use outrigger_types::{Direction, Flag, Mono};
 
 /// Why a request is not forwarded, and what its client gets.
 pub(super) struct Rejection {
@@ -62,6 +62,9 @@ impl Rejection {
     pub(super) fn into_response(self, mut record: Box<RequestRecord>) -> Response<ResponseBody> {
         if let Some(route) = &self.route {
             attribute(route, &mut record);
+        }
+        if self.reason.flag == Flag::RateLimited {
+            record.trail.note_limit(&self.fields);
         }
         let mut response = reply::error_response(&self.reason, record);
         response.headers_mut().extend(self.fields);

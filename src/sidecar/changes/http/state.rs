@@ -68,6 +68,8 @@ struct HistoryEntry {
     author: Arc<str>,
     key: Key,
     is_put: bool,
+    /// The new state of a canary or a rollout.
+    state: Option<String>,
 }
 
 /// Handles a request.
@@ -226,7 +228,13 @@ async fn history_of(
 impl HistoryEntry {
     fn of(change: Change) -> Self {
         let Change { revision, at_ms, author, key, after, .. } = change;
-        Self { revision, at_ms, author, key, is_put: after.is_some() }
+        let has_state = ["canaries/", "rollouts/"].iter().any(|prefix| key.as_str().starts_with(prefix));
+        let state = after.as_ref().filter(|_| has_state).and_then(|entry| {
+            Some(
+                serde_json::from_slice::<serde_json::Value>(&entry.value).ok()?["state"].as_str()?.to_owned(),
+            )
+        });
+        Self { revision, at_ms, author, key, is_put: after.is_some(), state }
     }
 }
 

@@ -9,7 +9,7 @@ mod report;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use self::report::Report;
 use crate::{
@@ -53,17 +53,22 @@ pub(crate) async fn gather(observer: &Observer, token: Option<&Secret>) -> MeshS
     };
     let unreachable: Vec<_> =
         silent.iter().filter(|cause| !is_explained(cause)).chain(&for_calls).cloned().collect();
-    let mut causes = diagnosis::causes(&node, &answers.given, &unreachable);
+    let servers = view.members.iter().filter_map(|member| member.facts.as_deref());
+    let servers = servers.filter(|facts| facts.store.is_some_and(|role| role.is_server));
+    let servers: BTreeSet<&str> = servers.map(|facts| &*facts.node).collect();
+    let mut causes = diagnosis::causes(&node, &answers.given, &unreachable, &servers);
     network::put_first(&mut causes, for_calls.into_iter().chain(for_servers));
     let members = answers.given.iter().map(|answer| MemberStatus {
         node: answer.node.clone(),
         service: answer.service.clone(),
         ..answer.body.member.clone()
     });
+    let mut services = instances::services(&answers, &silent, &view);
+    instances::mark_affected(&mut services, &answers.given, &causes);
     MeshStatus {
         causes,
         members: members.collect(),
-        services: instances::services(&answers, &silent, &view),
+        services,
         connections: connections::of_mesh(&answers.given).into_iter().take(MAX_CONNECTIONS).collect(),
         unanswered: answers.unanswered(),
         node,
@@ -100,7 +105,7 @@ fn silence(Missing { named, member, error }: &Missing) -> Option<Cause> {
         text,
         remedy: remedy.to_owned(),
         since: (member.state != MemberState::Alive).then(|| rfc3339(wall_time(member.since))),
-        effects: Vec::new(),
+        ..Cause::default()
     })
 }
 

@@ -57,6 +57,7 @@ fn lines(TreeHop { depth, is_cause, is_inferred, hop }: &TreeHop) -> String {
     let settings = [
         ("route", &hop.route),
         ("access rule", &hop.rule),
+        ("rate limit", &hop.rate_limit),
         ("timer:", &hop.timer),
         (if hop.attempts.len() > 1 { "no further retry:" } else { "no retry:" }, &not_retried),
     ];

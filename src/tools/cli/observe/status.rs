@@ -63,7 +63,12 @@ fn cause(cause: &Cause) -> String {
     if cause.effects.len() > MAX_LISTED {
         text += &line("", &format!("and {} more; `-o json` has all", cause.effects.len() - MAX_LISTED));
     }
-    text + &line("         -> ", &cause.remedy)
+    let consequences = || cause.consequences.iter().take(MAX_LISTED);
+    text.extend(consequences().map(|one| line("", &format!("therefore {} ({})", one.text, one.condition))));
+    let mut remedies: Vec<_> = consequences().map(|one| &one.remedy).collect();
+    remedies.dedup();
+    text.extend([&cause.remedy].into_iter().chain(remedies).map(|remedy| line("         -> ", remedy)));
+    text
 }
 
 /// Most members and effects of one cause, so that the next fits on the screen.

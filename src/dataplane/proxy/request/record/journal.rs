@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use http::HeaderValue;
+use http::{HeaderMap, HeaderValue};
 
 use super::RequestRecord;
 use crate::{
@@ -34,6 +34,8 @@ pub(crate) struct Trail {
     ended: Option<(Mono, AttemptResult)>,
     earlier: Vec<Attempt>,
     response_id: Option<Box<str>>,
+    /// The rate limit that rejected the request, here or at the called sidecar.
+    limit: Option<Box<str>>,
 }
 
 impl Trail {
@@ -55,6 +57,15 @@ impl Trail {
 
     pub(super) fn set_response_id(&mut self, id: &HeaderValue) {
         self.response_id = id.to_str().ok().map(Box::from);
+    }
+
+    /// Takes the name of a rate limit from the `headers` of its 429, such as `ratelimit: "shop";r=0;t=1`.
+    #[cold]
+    pub(crate) fn note_limit(&mut self, headers: &HeaderMap) {
+        let quoted = headers.get("ratelimit").and_then(|value| value.to_str().ok()?.split('"').nth(1));
+        let is_name =
+            |name: &&str| name.chars().all(|one| one.is_ascii_alphanumeric() || "._-/#".contains(one));
+        self.limit = quoted.filter(is_name).map(Box::from);
     }
 
     fn current(&self, endpoint: &Endpoint) -> Attempt {
@@ -178,11 +189,13 @@ impl RequestRecord {
         let decision = trail.decision.filter(|(fingerprint, _)| *fingerprint == rules.fingerprint());
         let allowed_by =
             decision.map(|(_, decision)| rule_name(rules, decision).map_or(DEFAULT_RULE, |name| name));
+        let is_limited = self.reported.unwrap_or(self.flag) == Flag::RateLimited;
+        let rule = if is_limited { trail.limit.as_deref() } else { self.rule.as_deref().or(allowed_by) };
         let texts = Texts {
             source: call.source,
             service: call.service,
             route: sample.route,
-            rule: self.rule.as_deref().or(allowed_by).unwrap_or_default(),
+            rule: rule.unwrap_or_default(),
             method: rejected.map_or(self.method.as_str(), |head| &head.method),
             host: &String::from_utf8_lossy(self.host()),
             path: rejected.map_or(self.target.path(), |head| &head.path),

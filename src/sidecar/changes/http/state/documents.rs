@@ -75,6 +75,7 @@ fn step(step: &HistoryEntry, bundles: &HashMap<Revision, ChangeNote>) -> EntryCh
     EntryChange {
         revision: step.revision.0,
         change: if step.is_put { "put" } else { "delete" }.to_owned(),
+        state: step.state.clone(),
         at: json::time(step.at_ms),
         author: step.author.to_string(),
         bundle: bundles.get(&step.revision).cloned(),

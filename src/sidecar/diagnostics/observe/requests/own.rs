@@ -139,7 +139,8 @@ fn hop(entry: &Entry, service: &str) -> RequestHop {
         request_id: texts.request_id.to_owned(),
         trace_id: entry.trace.map(|trace| String::from_utf8_lossy(&trace.hex()).into_owned()),
         route: present(texts.route).filter(|_| entry.direction == Direction::Outbound),
-        rule: present(texts.rule),
+        rule: present(texts.rule).filter(|_| !entry.is_limited()),
+        rate_limit: present(texts.rule).filter(|_| entry.is_limited()),
         status: entry.status,
         grpc_status: entry.grpc_status.map(|status| GrpcStatus::NAMES[usize::from(status.code())].to_owned()),
         failed_at: entry.failure.map(|failure| failure.hop.as_str().to_owned()),
@@ -165,7 +166,7 @@ fn hop(entry: &Entry, service: &str) -> RequestHop {
 fn timer(reason: &str, direction: Direction) -> Option<&'static str> {
     Some(match reason {
         "request_timeout" if direction == Direction::Inbound => "service.timeout",
-        "request_timeout" => "timeout of the route",
+        "request_timeout" => "timeout of the route or service",
         "try_timeout" => "retry.per_try_timeout",
         "callers_deadline" => "deadline of the caller",
         "connect_timeout" | "tls_timeout" => "connect_timeout",

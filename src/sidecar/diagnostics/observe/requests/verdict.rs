@@ -63,6 +63,9 @@ fn culprit(tree: &[TreeHop], at: usize) -> Option<usize> {
 
 fn why(hop: &RequestHop) -> String {
     let RequestHop { from, to, status, .. } = hop;
+    if let Some(limit) = &hop.rate_limit {
+        return format!("{from} → {to} exceeded the rate limit `{limit}`");
+    }
     let last = hop.attempts.last();
     let target = match last {
         _ if is_inbound(hop) => "the application".to_owned(),
@@ -147,6 +150,13 @@ mod tests {
             verdict(&chain),
             "the request failed at n1: the application took 900ms; the timer at n0 fired: t"
         );
+    }
+
+    #[test]
+    fn a_rejection_by_a_rate_limit_names_the_limit() {
+        let hop = json!({ "from": "web", "to": "pay", "status": 429, "reason": "rate_limit", "rate_limit": "pay/all" });
+        let expected = "the request failed at n1: web → pay exceeded the rate limit `pay/all`";
+        assert_eq!(verdict(&[hop.clone(), hop]), expected);
     }
 
     #[test]

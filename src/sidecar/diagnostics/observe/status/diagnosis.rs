@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     connections,
-    graph::{Graph, Vertex},
+    graph::{Graph, OF_PEERS, Vertex},
     report::Report,
 };
 use crate::{
@@ -22,11 +22,16 @@ use outrigger_journal::ANONYMOUS;
 use outrigger_types::counted;
 
 /// The causes in what `reports` say and in the silence of other members, as the sidecar `asker` sees it. Endpoints in
-/// the reports have the names of their members.
-pub(super) fn causes(asker: &str, reports: &[Answer<Report>], silent: &[Cause]) -> Vec<Cause> {
+/// the reports have the names of their members. `servers` are the members that hold the store.
+pub(super) fn causes(
+    asker: &str,
+    reports: &[Answer<Report>],
+    silent: &[Cause],
+    servers: &BTreeSet<&str>,
+) -> Vec<Cause> {
     let mut diagnosis = Diagnosis::default();
     reports.iter().for_each(|member| diagnosis.add_member(member, reports));
-    silent.iter().for_each(|cause| diagnosis.add_silent(asker, cause));
+    silent.iter().for_each(|cause| diagnosis.add_silent(asker, cause, servers));
     diagnosis.add_complaints(reports);
     diagnosis.add_callers(reports);
     let mut edges = BTreeMap::<_, Vec<_>>::new();
@@ -65,6 +70,8 @@ struct Diagnosis<'a> {
     instances: BTreeMap<&'a str, Instance<'a>>,
     /// The vertex that everything leads to which harms the callers of a service.
     services: BTreeMap<&'a str, usize>,
+    /// The problems that lost members explain. Each has the service of those members, or `None` for servers of the store.
+    of_peers: Vec<(Option<&'a str>, usize)>,
 }
 
 struct Instance<'a> {
@@ -78,7 +85,7 @@ struct Instance<'a> {
 
 impl<'a> Diagnosis<'a> {
     fn instance(&mut self, name: &'a str, service: &'a str) -> &mut Instance<'a> {
-        let Self { graph, instances, services } = self;
+        let Self { graph, instances, services, .. } = self;
         instances.entry(name).or_insert_with(|| {
             let service = *services.entry(service).or_insert_with(|| graph.add(Vertex::Junction));
             let vertex = graph.add(Vertex::Junction);
@@ -100,6 +107,7 @@ impl<'a> Diagnosis<'a> {
         let is_of_call = |one: &Condition| {
             callers::is_about_connections(one) || body.calls.iter().any(|call| is_about(one, call))
         };
+        let mut of_peers = Vec::new();
         for condition in body.conditions.iter().filter(|one| !is_of_call(one) && one.name != UNRESTRICTED) {
             let problem = self.graph.add(Vertex::Problem(cause(member, condition)));
             // A drained instance gets no requests while its service has another one.
@@ -111,13 +119,27 @@ impl<'a> Diagnosis<'a> {
             if ISOLATING.contains(&&*condition.name) {
                 self.instance(node, service).isolation.push(problem);
             }
+            if OF_PEERS.contains(&&*condition.name) {
+                of_peers.push(((!condition.name.starts_with("store-")).then_some(&**service), problem));
+            }
         }
+        for (_, problem) in &of_peers {
+            self.link_isolation(node, *problem);
+        }
+        self.of_peers.extend(of_peers);
     }
 
-    fn add_silent(&mut self, asker: &str, cause: &'a Cause) {
+    fn add_silent(&mut self, asker: &str, cause: &'a Cause, servers: &BTreeSet<&str>) {
         let problem = self.graph.add(Vertex::Problem(cause.clone()));
         self.link_isolation(asker, problem);
-        // One that died long ago explains nothing.
+        // A member that is alive, and only does not answer this question, may still do its part.
+        let is_server = cause.nodes.iter().any(|node| servers.contains(&**node));
+        for (service, effect) in self.of_peers.iter().filter(|_| cause.since.is_some()) {
+            if service.map_or(is_server, |service| service == cause.service) {
+                self.graph.link(problem, *effect);
+            }
+        }
+        // One that died long ago explains no failed call.
         for node in cause.nodes.iter().filter(|_| cause.severity != "note") {
             self.add_inbound((node, &cause.service), &cause.condition, problem);
         }
@@ -155,7 +177,7 @@ impl<'a> Diagnosis<'a> {
                 text: format!("it {}", complaint.text),
                 remedy: format!("check its application, and the network from {witnesses}"),
                 since: all.iter().filter_map(|(.., one)| one.since.clone()).min(),
-                effects: Vec::new(),
+                ..Cause::default()
             }));
             self.add_inbound((name, service), &complaint.condition, problem);
         }
@@ -185,7 +207,10 @@ impl<'a> Diagnosis<'a> {
         for condition in member.body.conditions.iter().filter(|one| is_about(one, call)) {
             let source = match &*condition.name {
                 "calls-denied" => denial,
-                "calls-limited" | "name-unresolved" => None,
+                "calls-limited" => {
+                    Some(self.graph.add(Vertex::Problem(limit(member, call, condition, reports))))
+                }
+                "name-unresolved" => None,
                 // The complaints have these, for each instance.
                 name if name.starts_with("endpoint") => continue,
                 _ => Some(called),
@@ -264,7 +289,7 @@ fn cause(member: &Answer<Report>, condition: &Condition) -> Cause {
         text: condition.text.clone(),
         remedy,
         since: Some(condition.since.clone()),
-        effects: Vec::new(),
+        ..Cause::default()
     }
 }
 
@@ -298,8 +323,33 @@ fn denial(caller: &Answer<Report>, call: &CallReport, reports: &[Answer<Report>]
         text: format!("{by} {from} → {to}"),
         remedy,
         since: condition.map(|one| one.since.clone()),
-        effects: Vec::new(),
+        ..Cause::default()
     })
+}
+
+/// The rate limit that rejects the calls of `caller`. It is the same cause for all callers.
+fn limit(
+    caller: &Answer<Report>,
+    call: &CallReport,
+    condition: &Condition,
+    reports: &[Answer<Report>],
+) -> Cause {
+    let to = &call.service;
+    // A caller of an earlier release does not know the name.
+    let mut calls = std::iter::once(call).chain(reports.iter().flat_map(|one| &one.body.calls));
+    let name = calls.find_map(|one| one.limit.as_ref().filter(|_| one.service == *to));
+    let limit = name.map_or_else(|| "a rate limit".to_owned(), |name| format!("the rate limit `{name}`"));
+    let mut nodes: Vec<_> =
+        reports.iter().filter(|one| one.service == *to).map(|one| one.node.clone()).collect();
+    if nodes.is_empty() {
+        nodes.extend(call.endpoints.iter().map(|(name, _)| name.clone()));
+    }
+    Cause {
+        nodes,
+        service: to.clone(),
+        text: format!("{limit} of `{to}` rejects requests"),
+        ..cause(caller, condition)
+    }
 }
 
 /// What happens to the calls of all instances of one service to another; `None` if there are no calls.
@@ -335,6 +385,11 @@ fn describe(calls: &[(&Report, &CallReport)]) -> Option<String> {
         _ => "depends on the other instances",
     };
     Some(text.to_owned())
+}
+
+/// Whether an instance may have this condition only because of a service that it calls.
+pub(super) fn may_be_passed_on(condition: &str) -> bool {
+    FAILURES.contains(&condition) || DELAYS.contains(&condition)
 }
 
 const LATE: &str = "endpoint-late";

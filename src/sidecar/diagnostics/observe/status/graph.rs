@@ -3,7 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use outrigger_api::mesh::{Cause, Effect};
+use outrigger_api::mesh::{Cause, Consequence, Effect};
+
+/// Conditions that come from the loss of other members. A cause names those that it explains, because no call shows them.
+pub(super) const OF_PEERS: [&str; 4] =
+    ["store-no-quorum", "store-unreachable", "store-few-voters", "rate-limit-cut-off"];
 
 #[derive(Default)]
 pub(super) struct Graph<'a> {
@@ -45,28 +49,38 @@ impl<'a> Graph<'a> {
             let nodes: BTreeSet<_> = group.iter().flat_map(|(_, problem)| &problem.nodes).collect();
             cause.nodes = nodes.into_iter().cloned().collect();
             cause.since = group.iter().filter_map(|(_, problem)| problem.since.clone()).min();
-            let mut calls = BTreeSet::new();
+            let (mut calls, mut consequences) = (BTreeSet::new(), BTreeMap::new());
             for (vertex, depth) in self.reach(group.iter().map(|(root, _)| *root)) {
                 match &self.vertices[vertex] {
-                    // A cause is as severe as the worst that it hides.
-                    Vertex::Problem(problem) if rank(&problem.severity) < rank(&cause.severity) => {
-                        cause.severity.clone_from(&problem.severity);
+                    Vertex::Problem(Cause { condition, severity, text, remedy, .. }) => {
+                        // A cause is as severe as the worst that it hides.
+                        if rank(severity) < rank(&cause.severity) {
+                            cause.severity.clone_from(severity);
+                        }
+                        if OF_PEERS.contains(&&**condition) && *condition != cause.condition {
+                            let (condition, text, remedy) = (condition.clone(), text.clone(), remedy.clone());
+                            consequences.insert(
+                                (condition.clone(), text.clone()),
+                                Consequence { condition, text, remedy },
+                            );
+                        }
                     }
                     Vertex::Call(from, to) if calls.insert((from, to)) => {
                         let effect =
                             |text| Effect { from: (*from).to_owned(), to: (*to).to_owned(), text, depth };
                         cause.effects.extend(describe(from, to).map(effect));
                     }
-                    Vertex::Problem(_) | Vertex::Call(..) | Vertex::Junction => {}
+                    Vertex::Call(..) | Vertex::Junction => {}
                 }
             }
             cause.effects = as_tree(cause.effects);
+            cause.consequences = consequences.into_values().collect();
             cause
         };
         let mut causes: Vec<_> = groups.into_values().map(cause).collect();
         causes.sort_by_cached_key(|cause| {
             let depth = cause.effects.iter().map(|effect| effect.depth).max();
-            // A lost member is often behind the problems of the store and of rate limits.
+            // A lost member is often behind other problems.
             let is_silent = cause.condition == "member-silent";
             (
                 cause.severity == "note",

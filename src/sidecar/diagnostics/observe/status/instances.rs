@@ -2,8 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{diagnosis::complaints, report::Report};
-use crate::observe::members::Answers;
+use super::{
+    diagnosis::{complaints, may_be_passed_on},
+    report::Report,
+};
+use crate::observe::members::{Answer, Answers};
 use outrigger_api::mesh::{Cause, InstanceStatus, ServiceStatus};
 use outrigger_membership::MembershipView;
 
@@ -45,6 +48,28 @@ pub(super) fn services(
         ServiceStatus { name: name.to_owned(), instances: instances.into_iter().map(instance).collect() }
     };
     services.into_iter().map(service).collect()
+}
+
+/// Marks the instances that only pass on the trouble of a service that they call, so that the cause looks worst.
+pub(super) fn mark_affected(services: &mut [ServiceStatus], reports: &[Answer<Report>], causes: &[Cause]) {
+    let reports: BTreeMap<_, _> = reports.iter().map(|one| (&one.node, &one.body)).collect();
+    for ServiceStatus { name, instances } in services {
+        let further_on = causes.iter().find(|cause| cause.effects.iter().any(|effect| effect.from == *name));
+        let Some(further_on) = further_on else { continue };
+        for instance in instances.iter_mut().filter(|one| matches!(&*one.state, "degraded" | "down")) {
+            let Some(report) = reports.get(&instance.name) else { continue };
+            let mut own = report.conditions.iter().filter(|one| {
+                one.name == "starting" || one.concerns.iter().any(|concern| concern == "inbound")
+            });
+            let is_cause =
+                |cause: &Cause| may_be_passed_on(&cause.condition) && cause.nodes.contains(&instance.name);
+            if own.all(|one| may_be_passed_on(&one.name)) && !causes.iter().any(is_cause) {
+                let reason = instance.reason.take().unwrap_or_default();
+                instance.reason = Some(format!("{reason}; the cause is at `{}`", further_on.service));
+                "affected".clone_into(&mut instance.state);
+            }
+        }
+    }
 }
 
 /// The instances that are not healthy. Each source replaces what the less direct ones before it say.

@@ -45,7 +45,7 @@ pub(super) fn take_blocked_ports(reports: &mut [Answer<Report>], view: &Membersh
             text: describe(&name, &from, &to),
             remedy: REMEDY.to_owned(),
             since: since.clone(),
-            effects: Vec::new(),
+            ..Cause::default()
         });
     }
     reports.iter_mut().for_each(|one| one.body.conditions.retain(|one| !is_about_port(&one.name)));

@@ -11,7 +11,7 @@ fn member(node: &str, conditions: &[&str], mut report: Value) -> Answer<Report> 
         let words: Vec<_> = text.split(' ').collect();
         let concern = if words.len() > 2 {
             "outbound"
-        } else if words[1].starts_with("store") {
+        } else if words[1].starts_with("store") || words[1].starts_with("rate") {
             "shared"
         } else {
             "inbound"
@@ -35,9 +35,13 @@ fn lines(reports: &[Answer<Report>], silent: &[Cause]) -> Vec<String> {
     let line = |cause: &Cause| {
         let effects: String =
             cause.effects.iter().map(|one| format!("; {} {} {}", one.from, one.to, one.text)).collect();
+        let effects = cause.consequences.iter().fold(effects, |all, one| format!("{all}; {}", one.text));
         format!("{} {}: {}{effects}", cause.severity, cause.nodes.join(" "), cause.text)
     };
-    diagnosis::causes(&reports[0].node, reports, silent).iter().map(line).collect()
+    diagnosis::causes(&reports[0].node, reports, silent, &["store-1", "store-2"].into())
+        .iter()
+        .map(line)
+        .collect()
 }
 
 #[test]
@@ -202,7 +206,7 @@ fn denied_connections_have_one_cause_at_the_called_sidecars_until_a_rule_allows_
         lines(&denying, &[]),
         ["error redis-1 redis-2: callers-denied; redis redis is denied 96 of 96 connections"]
     );
-    assert_eq!(diagnosis::causes("redis-1", &denying, &[])[0].condition, "calls-denied");
+    assert_eq!(diagnosis::causes("redis-1", &denying, &[], &[].into())[0].condition, "calls-denied");
     let allowing = ["redis-1", "redis-2"].map(|node| redis(node, &["error calls-denied redis"]));
     assert_eq!(lines(&allowing, &[]), [""; 0]);
 }
@@ -214,4 +218,68 @@ fn requests_to_an_address_are_reported_by_the_sidecar_that_denies_them() {
         lines(&[member("web-1", &[], json!({})), member("etcd-1", &[], denied)], &[]),
         ["warning etcd-1: no rule"]
     );
+}
+
+#[test]
+fn all_callers_that_exceed_a_rate_limit_have_one_cause_with_its_name() {
+    let mut named = calling(0, "pay", "limited", 50);
+    named["calls"][0]["limit"] = "pay/all".into();
+    let reports = [
+        member("cart-1", &["warning calls-limited pay"], named),
+        member("web-1", &["warning calls-limited pay"], calling(0, "pay", "limited", 30)),
+        member("pay-1", &[], json!({})),
+    ];
+    let cause = "warning pay-1: the rate limit `pay/all` of `pay` rejects requests";
+    assert_eq!(
+        lines(&reports, &[]),
+        [format!("{cause}; cart pay is rate-limited 50 %; web pay is rate-limited 30 %")]
+    );
+}
+
+#[test]
+fn a_dead_member_is_the_cause_of_what_the_store_and_its_rate_limits_lack() {
+    let dead = |node: &str, service: &str| Cause {
+        severity: "warning".into(),
+        nodes: vec![node.into()],
+        service: service.into(),
+        text: "silent".into(),
+        since: Some(String::new()),
+        ..Cause::default()
+    };
+    let reports = [
+        member("store-1", &["error store-no-quorum"], json!({})),
+        member("pay-1", &["error store-unreachable", "warning rate-limit-cut-off"], json!({})),
+    ];
+    assert_eq!(
+        lines(&reports, &[dead("store-2", "store"), dead("pay-2", "pay")]),
+        [
+            "error store-2: silent; store-no-quorum; store-unreachable",
+            "warning pay-2: silent; rate-limit-cut-off"
+        ]
+    );
+    assert_eq!(
+        lines(&reports, &[dead("web-2", "web")]).len(),
+        4,
+        "a client of another service explains none of it"
+    );
+}
+
+#[test]
+fn an_instance_that_passes_failures_on_is_only_affected() {
+    let states = |failed_calls| {
+        let reports = [
+            member("cart-1", &["warning application-failing"], calling(90, "pay", "failed", failed_calls)),
+            member("pay-1", &["warning application-failing"], json!({})),
+        ];
+        let service = |name| json!({ "name": name, "instances": [{ "name": format!("{name}-1"), "state": "degraded" }] });
+        let mut services: Vec<_> = serde_json::from_value(json!([service("cart"), service("pay")])).unwrap();
+        instances::mark_affected(
+            &mut services,
+            &reports,
+            &diagnosis::causes("cart-1", &reports, &[], &[].into()),
+        );
+        services.iter().map(|service| service.instances[0].state.clone()).collect::<Vec<_>>()
+    };
+    assert_eq!(states(90), ["affected", "degraded"]);
+    assert_eq!(states(2), ["degraded", "degraded"]);
 }

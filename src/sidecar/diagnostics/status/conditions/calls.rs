@@ -14,6 +14,7 @@ use outrigger_api::{
     rfc3339,
     sidecar::{ConnectionCounts, RequestCounts, ServiceCalls},
 };
+use outrigger_journal::Journal;
 use outrigger_rt::clock;
 use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, Protocol};
 use outrigger_types::{Direction, EndpointState, Mono};
@@ -28,6 +29,8 @@ pub struct CallReport {
     pub is_discovered: bool,
     /// The recent requests to it.
     pub requests: RequestCounts,
+    /// The rate limit that last rejected one of them.
+    pub limit: Option<String>,
     /// Its endpoints with a complaint, and then the others unless they are discovered.
     pub endpoints: Vec<(String, Option<Complaint>)>,
 }
@@ -110,6 +113,7 @@ impl Conditions {
             (is_notable || coverage == Coverage::All).then(|| CallReport {
                 service: name.to_string(),
                 is_discovered,
+                limit: (requests.limited > 0).then(|| last_limit(&self.parts.state.journal, name)).flatten(),
                 requests,
                 endpoints: endpoints.collect(),
             })
@@ -133,6 +137,18 @@ fn as_requests(connections: &[ConnectionCounts], service: &str) -> RequestCounts
         denied,
         ..RequestCounts::default()
     }
+}
+
+/// The name of the rate limit of `service` that last rejected a request of this sidecar.
+pub(super) fn last_limit(journal: &Journal, service: &str) -> Option<String> {
+    // Without an attempt it was the limit of a route here.
+    let limited = journal.kept().into_iter().filter(|one| {
+        one.direction == Direction::Outbound
+            && one.is_limited()
+            && !one.attempts.is_empty()
+            && one.texts().service == service
+    });
+    Some(limited.max_by_key(|one| one.ended)?.texts().rule.to_owned()).filter(|name| !name.is_empty())
 }
 
 /// The number of requests that were not served.

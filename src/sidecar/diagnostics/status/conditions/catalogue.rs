@@ -107,7 +107,7 @@ pub(super) static ALL: [Kind; 66] = [
         .remedy("`outrigger tap --recent --failed` shows the connections"),
     condition("connections-failing", Warning, &[Outbound], Each(connections::failing))
         .remedy("`outrigger tap --recent --failed` shows the connections"),
-    condition("calls-limited", Warning, &[Outbound], Service(|input, cluster| service::unserved(input, cluster, |all| all.limited, LARGE_SHARE, "exceeded its rate limit")))
+    condition("calls-limited", Warning, &[Outbound], Service(service::limited))
         .remedy("send fewer requests, or raise the limit; `outrigger ratelimits ls` at the service shows it"),
     condition("calls-cancelled", Warning, &[Outbound], Service(|input, cluster| service::unserved(input, cluster, |all| all.cancelled, LARGE_SHARE, "were cancelled before a response")))
         .remedy("compare the application's timeout with the latency in `outrigger top`"),

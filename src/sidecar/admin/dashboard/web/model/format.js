@@ -85,3 +85,22 @@ export function shellLine(words) {
     .map((word) => (/^[\w@%+:,./-][\w@%+=:,./-]*$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`))
     .join(" ");
 }
+
+/** The codes whose own words do not say what happened. */
+const REASONS = new Map([
+  ["answer_broke_off", "the response broke off"],
+  ["bad_answer", "invalid response"],
+  ["callers_deadline", "the caller's deadline passed"],
+  ["downstream_closed", "the caller gave up"],
+  ["intentions", "denied by the access rules"],
+  ["ext_authz", "denied by external authorization"],
+  ["try_timeout", "timeout of an attempt"],
+]);
+
+/**
+ * Why a request or an attempt failed.
+ * @param {string} code As in the access log.
+ */
+export function reasonText(code) {
+  return REASONS.get(code) ?? code.replaceAll("_", " ").replace(/^tls\b/, "TLS");
+}

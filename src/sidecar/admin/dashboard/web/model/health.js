@@ -21,9 +21,10 @@ const STATES = [
       "candidate",
       "searching",
       "no answer",
+      "behind",
     ],
   ],
-  ["info", ["note", "running", "starting", "draining", "leader", "answered"]],
+  ["info", ["note", "affected", "running", "starting", "draining", "leader", "answered"]],
   ["good", ["healthy", "ready", "alive", "promoted", "done", "allow", "forwarded"]],
 ];
 
@@ -48,12 +49,24 @@ export function countHealthy(instances) {
   return instances.filter(({ state }) => state === "healthy").length;
 }
 
+/**
+ * An instance that only passes on the failures of another service is not counted against its own.
+ * @param {Api.InstanceStatus[]} instances
+ */
+export function healthSummary(instances) {
+  const affected = instances.filter(({ state }) => state === "affected").length;
+  const healthy = countHealthy(instances);
+  if (affected && affected + healthy === instances.length) return `${affected} affected`;
+  return `${healthy + affected} of ${instances.length} healthy`;
+}
+
 /** @param {Api.ServiceStatus} service */
 export function serviceState({ instances }) {
   const states = instances.map(({ state }) => state);
   if (states.every((state) => state === "down")) return "down";
   if (states.every((state) => state === states[0])) return states[0];
-  return states.every((state) => state === "healthy" || state === "draining") ? "healthy" : "degraded";
+  if (states.some((state) => !["healthy", "draining", "affected"].includes(state))) return "degraded";
+  return states.includes("affected") ? "affected" : "healthy";
 }
 
 /**
@@ -71,6 +84,11 @@ export function causesAt(mesh, name) {
 /** @param {Api.Cause} cause */
 export function isAboutStore(cause) {
   return cause.condition.startsWith("store-");
+}
+
+/** @param {Api.Cause} cause */
+export function harmsStore(cause) {
+  return [cause, ...(cause.consequences ?? [])].some(({ condition }) => condition.startsWith("store-"));
 }
 
 /** @param {Api.Cause} cause */

@@ -6,7 +6,7 @@ import { ONCE, poll, SLOW } from "../core/poll.js";
 import { card, facts, panel, section, split } from "../parts/boxes.js";
 import { commands } from "../parts/commands.js";
 import { filterBox, filtered } from "../parts/forms.js";
-import { aside, badge, prose, time } from "../parts/labels.js";
+import { aside, badge, prose, stateBadge, time } from "../parts/labels.js";
 import { canaryItem, rolloutItem } from "../parts/releases.js";
 import { empty, loaded } from "../parts/states.js";
 import { limited, table } from "../parts/table.js";
@@ -118,7 +118,7 @@ function history(selected) {
               title: "Change",
               kind: "state",
               cell: (row) => [
-                badge(row.change === "put" ? "written" : "removed"),
+                row.state ? stateBadge(row.state) : badge(row.change === "put" ? "written" : "removed"),
                 row.bundle?.forced && badge("forced", "warn"),
               ],
             },

@@ -3,7 +3,7 @@
 import { h } from "../core/dom.js";
 import { poll, SLOW } from "../core/poll.js";
 import { bytes, duration, latency, names, number } from "../model/format.js";
-import { isAboutStore, stateRank } from "../model/health.js";
+import { harmsStore, stateRank } from "../model/health.js";
 import { pollMesh } from "../model/mesh.js";
 import { card, facts } from "../parts/boxes.js";
 import { causeList } from "../parts/causes.js";
@@ -20,13 +20,18 @@ import { table } from "../parts/table.js";
 export function membersPage(own) {
   /** @type {Polled<Pick<Api.MemberList, "items">>} */
   const gossip = own.members ? poll("/v1/members", SLOW) : { data: { items: [] } };
-  const storeCauses = pollMesh().data?.causes.filter(isAboutStore) ?? [];
+  const storeCauses = pollMesh().data?.causes.filter(harmsStore) ?? [];
+  // Revisions cannot be compared, because other keys of the store raise them too.
+  /** @type {Polled<Api.SidecarList>} */
+  const standings = own.answers.shared ? poll("/v1/state/sidecars?wait=1s", SLOW) : {};
   return [
     own.members?.isolated && notice("bad", "This sidecar has lost most members at once. It is probably cut off."),
     card(
       "Sidecars",
       filterBox("Filter members"),
-      loaded(pollMesh(), (mesh) => loaded(gossip, ({ items }) => memberTable(mesh, items))),
+      loaded(pollMesh(), (mesh) =>
+        loaded(gossip, ({ items }) => memberTable(mesh, items, standings.data?.items ?? [])),
+      ),
       !own.members && h("div.legend", {}, "This sidecar is not in a mesh."),
     ),
     h(
@@ -62,14 +67,25 @@ function memberRows(mesh, members) {
       version: (own ?? gossip)?.version ?? "",
     };
   });
-  return rows.sort((a, b) => stateRank(a.state) - stateRank(b.state));
+  return rows.sort((a, b) => memberRank(a) - memberRank(b));
+}
+
+/**
+ * Problems come first. A member that has left is none.
+ * @param {{ state: string }} row
+ */
+function memberRank({ state }) {
+  return state === "left" ? stateRank("healthy") + 1 : stateRank(state);
 }
 
 /**
  * @param {Api.MeshStatus} mesh
  * @param {Api.MeshMember[]} members
+ * @param {Api.SidecarStanding[]} standings
  */
-function memberTable(mesh, members) {
+function memberTable(mesh, members, standings) {
+  const known = standings.filter(({ state }) => state === "current" || state === "behind");
+  const shared = new Map(known.map(({ node, state }) => [node, state]));
   const rows = filtered(memberRows(mesh, members), (row) => [
     row.node,
     row.service,
@@ -89,7 +105,7 @@ function memberTable(mesh, members) {
         reason && aside(prose(reason)),
       ],
     },
-    { title: "State", kind: "state", cell: (row) => stateBadge(row.state), sort: (row) => stateRank(row.state) },
+    { title: "State", kind: "state", cell: (row) => stateBadge(row.state), sort: memberRank },
     { title: "Service", cell: (row) => row.service && serviceLink(row.service), sort: (row) => row.service },
     { title: "Address", cell: ({ gossip }) => gossip && [gossip.address, aside(gossip.zone)] },
     { title: "Version", cell: (row) => row.version, sort: (row) => row.version },
@@ -103,10 +119,9 @@ function memberTable(mesh, members) {
       sort: ({ own }) => own?.certificate_expires_at ?? "",
     },
     {
-      title: "Revision",
-      kind: "number",
-      cell: ({ own }) => own?.shared_revision,
-      sort: ({ own }) => own?.shared_revision ?? 0,
+      title: "Shared entries",
+      cell: ({ node }) => (shared.get(node) === "behind" ? stateBadge("behind") : shared.get(node)),
+      sort: ({ node }) => shared.get(node) ?? "",
     },
     {
       title: "Round trip",

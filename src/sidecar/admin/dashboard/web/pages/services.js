@@ -4,7 +4,7 @@ import { h } from "../core/dom.js";
 import { linkHere, param } from "../core/location.js";
 import { joinCalls, sum } from "../model/calls.js";
 import { count, latency, rate } from "../model/format.js";
-import { countHealthy, serviceState, stateRank, toneOf } from "../model/health.js";
+import { healthSummary, serviceState, stateRank, toneOf } from "../model/health.js";
 import { pollMesh, pollTraffic } from "../model/mesh.js";
 import { card, split } from "../parts/boxes.js";
 import { filterBox, filtered } from "../parts/forms.js";
@@ -81,7 +81,7 @@ function dots(instances) {
   const worst = instances.toSorted((a, b) => stateRank(a.state) - stateRank(b.state)).slice(0, MAX_DOTS);
   return [
     worst.map(({ name, state }) => h("i.dot", { class: toneOf(state), title: `${name}: ${state}` })),
-    ` ${countHealthy(instances)} of ${instances.length} healthy`,
+    ` ${healthSummary(instances)}`,
   ];
 }
 

@@ -4,7 +4,7 @@ import { h } from "../core/dom.js";
 import { link, withQuery } from "../core/location.js";
 import { poll } from "../core/poll.js";
 import { callName, causesBehind } from "../model/calls.js";
-import { latency, number, rate } from "../model/format.js";
+import { latency, number, rate, reasonText } from "../model/format.js";
 import { causesAt, isProblem } from "../model/health.js";
 import { isMeasuring } from "../model/mesh.js";
 import { facts, panel, section } from "./boxes.js";
@@ -57,7 +57,7 @@ export function callPanel(mesh, calls, call) {
 function unexplained({ failed, requests, reason }) {
   return notice(
     "bad",
-    h("strong", {}, `${number(failed)} of ${number(requests)} failed`, reason && `, most often with ${reason}`),
+    h("strong", {}, `${number(failed)} of ${number(requests)} failed`, reason && `, most often: ${reasonText(reason)}`),
     h("p", {}, "No member reports a cause for it. A request below shows where it failed."),
   );
 }
@@ -69,16 +69,27 @@ function instanceTable({ from, to }) {
   /** @param {Api.TrafficRow} row */
   const cell = (row) => [
     h("strong", {}, row.instance || "(none chosen)"),
-    aside([row.route && `route ${row.route}`, row.port && `port ${row.port}`, throughput(row), row.reason].filter(Boolean).join(" · ")),
+    aside(
+      [
+        row.route && `route ${row.route}`,
+        row.port && `port ${row.port}`,
+        throughput(row),
+        row.reason && reasonText(row.reason),
+      ]
+        .filter(Boolean)
+        .join(" · "),
+    ),
   ];
   return loaded(polled, (traffic) => {
     const none = isMeasuring(traffic) ? "Measuring…" : "No request has ended in the last seconds.";
     // An empty `to` is no filter for the API.
     const rows = traffic.items.filter((row) => row.to === to);
-    return table("Traffic by instance", rows, { key: (row) => `${row.route} ${row.instance} ${row.tcp} ${row.port}`, none, first: 10 }, [
-      { title: "Instance", kind: "long", cell },
-      ...trafficColumns((/** @type {Api.TrafficRow} */ row) => row),
-    ]);
+    return table(
+      "Traffic by instance",
+      rows,
+      { key: (row) => `${row.route} ${row.instance} ${row.tcp} ${row.port}`, none, first: 10 },
+      [{ title: "Instance", kind: "long", cell }, ...trafficColumns((/** @type {Api.TrafficRow} */ row) => row)],
+    );
   });
 }
 

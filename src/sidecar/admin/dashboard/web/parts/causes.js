@@ -20,6 +20,9 @@ function causeItem(cause) {
   const tone = toneOf(cause.severity);
   const key = `${cause.condition} ${cause.nodes[0]}`;
   const [effects, more] = limited(key, cause.effects, 6);
+  const consequences = cause.consequences ?? [];
+  const allEffects = [...effects.map(effectItem), ...consequences.map(({ text }) => h("li", {}, prose(text)))];
+  const remedies = [...new Set([cause, ...consequences].map(({ remedy }) => remedy))].filter(Boolean);
   const nodes = h(
     "a.name",
     {
@@ -46,8 +49,8 @@ function causeItem(cause) {
       h(
         "dl",
         {},
-        effects.length > 0 && [h("dt", {}, "Effect"), h("dd", {}, h("ul.effects", {}, effects.map(effectItem)), more)],
-        cause.remedy && [h("dt", {}, "Remedy"), h("dd", {}, prose(cause.remedy))],
+        allEffects.length > 0 && [h("dt", {}, "Effect"), h("dd", {}, h("ul.effects", {}, allEffects), more)],
+        remedies.length > 0 && [h("dt", {}, "Remedy"), h("dd", {}, prose(remedies.join("; also: ")))],
       ),
     ),
   );

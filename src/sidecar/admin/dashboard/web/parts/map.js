@@ -4,7 +4,7 @@ import { h } from "../core/dom.js";
 import { currentPage, link, linkHere, param } from "../core/location.js";
 import { callName, isFailing, mostImportant, serviceName } from "../model/calls.js";
 import { latency, number, percent, rate } from "../model/format.js";
-import { causesAt, countHealthy, isProblem, serviceState, toneOf } from "../model/health.js";
+import { causesAt, healthSummary, isProblem, serviceState, toneOf } from "../model/health.js";
 import { LABEL, NODE, place } from "../model/geometry.js";
 import { icon } from "./icons.js";
 
@@ -123,7 +123,7 @@ function node(mesh, name, [x, y]) {
   const title = serviceName(name);
   const lines = wrap(title);
   const stranger = name === "anonymous" ? "no identity" : "no instances";
-  const health = service ? `${countHealthy(service.instances)} of ${service.instances.length} healthy` : stranger;
+  const health = service ? healthSummary(service.instances) : stranger;
   const props = { key: name, class: tone, transform: `translate(${x - NODE.width / 2} ${y - NODE.height / 2})` };
   const target = name && {
     href: selectionLink({ service: name }),

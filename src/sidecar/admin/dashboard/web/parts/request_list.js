@@ -3,7 +3,7 @@
 import { h } from "../core/dom.js";
 import { linkHere, param } from "../core/location.js";
 import { callName } from "../model/calls.js";
-import { bytes, latency } from "../model/format.js";
+import { bytes, latency, reasonText } from "../model/format.js";
 import { aside, badge, time } from "./labels.js";
 import { table } from "./table.js";
 
@@ -31,8 +31,9 @@ export function subject({ path, connection }) {
  * Why it failed, unless the status says it all.
  * @param {Api.RequestHop} hop
  */
-export function failureReason({ reason, connection }) {
-  return reason === connection?.state || reason === "status" || reason === "grpc_status" ? null : reason;
+export function failureReason({ reason, connection, rate_limit }) {
+  if (rate_limit) return `rate limit ${rate_limit}`;
+  return !reason || [connection?.state, "status", "grpc_status"].includes(reason) ? null : reasonText(reason);
 }
 
 /**

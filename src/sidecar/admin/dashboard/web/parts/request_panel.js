@@ -3,7 +3,7 @@
 import { h } from "../core/dom.js";
 import { ONCE, poll } from "../core/poll.js";
 import { callName } from "../model/calls.js";
-import { latency } from "../model/format.js";
+import { latency, reasonText } from "../model/format.js";
 import { panel } from "./boxes.js";
 import { bar } from "./charts.js";
 import { commands } from "./commands.js";
@@ -78,7 +78,7 @@ function hopItem({ hop, depth, is_cause, is_inferred }, longest) {
   const problems = [
     failureReason(hop),
     hop.timer && `${hop.timer} ran out`,
-    hop.not_retried && `not retried: ${hop.not_retried}`,
+    hop.not_retried && `not retried: ${reasonText(hop.not_retried)}`,
   ];
   const times = `${latency(hop.send_ms)} until sent, ${latency(hop.wait_ms)} waiting, ${latency(hop.body_ms)} body`;
   return h(
@@ -110,7 +110,7 @@ function hopItem({ hop, depth, is_cause, is_inferred }, longest) {
     hop.attempts.map(({ node, endpoint, result, duration_ms }, index) =>
       aside(
         hop.direction === "inbound" ? "application" : `attempt ${index + 1}`,
-        ` at ${node ?? endpoint}: ${result} after ${latency(duration_ms)}`,
+        ` at ${node ?? endpoint}: ${reasonText(result)} after ${latency(duration_ms)}`,
       ),
     ),
     h("small", { class: is_cause && "toned" }, problems.filter(Boolean).join(" · ")),

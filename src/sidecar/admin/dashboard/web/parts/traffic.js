@@ -2,7 +2,7 @@
 
 import { h } from "../core/dom.js";
 import { callName, isFailing } from "../model/calls.js";
-import { bytes, latency, NONE, number, percent, rate } from "../model/format.js";
+import { bytes, latency, NONE, number, percent, rate, reasonText } from "../model/format.js";
 import { isMeasuring } from "../model/mesh.js";
 import { aside } from "./labels.js";
 import { selectionLink } from "./map.js";
@@ -85,7 +85,7 @@ export function callTable(name, calls) {
   /** @param {Call} call */
   const cell = ({ from, to, traffic, effect }) => [
     h("a", { href: selectionLink({ from, to }) }, callName({ from, to })),
-    aside(traffic?.reason ?? effect ?? (traffic && throughput(traffic))),
+    aside(traffic?.reason ? reasonText(traffic.reason) : (effect ?? (traffic && throughput(traffic)))),
   ];
   return table(name, rows, { key: ({ id }) => id, none: "No calls seen.", first: 15 }, [
     { title: "Call", kind: "long", cell, sort: callName },
@@ -97,5 +97,9 @@ export function callTable(name, calls) {
 export function noTraffic(traffic) {
   return isMeasuring(traffic)
     ? empty("overview", "Measuring…", "Sidecars count calls only while somebody looks.")
-    : empty("topology", "No calls right now", "They appear here as soon as a request or a connection passes a sidecar.");
+    : empty(
+        "topology",
+        "No calls right now",
+        "They appear here as soon as a request or a connection passes a sidecar.",
+      );
 }

@@ -4,7 +4,11 @@ use std::time::Duration;
 
 use super::{finding, finding_for, format_duration};
 use crate::status::{
-    conditions::{ConditionInput, Finding, calls::condition_of, trend::FAILING_SHARE},
+    conditions::{
+        ConditionInput, Finding,
+        calls::{condition_of, last_limit},
+        trend::{FAILING_SHARE, LARGE_SHARE},
+    },
     endpoint_state::wall_time,
     node_names::NodeNames,
 };
@@ -97,6 +101,14 @@ pub(super) fn unserved(
         .many_requests(count, share)
         .filter(|_| !input.lacks_identity())?;
     Some(finding_for(name, format!("{part} of the last {all} requests to `{name}` {fate}")))
+}
+
+pub(super) fn limited(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
+    let mut finding = unserved(input, cluster, |all| all.limited, LARGE_SHARE, "exceeded its rate limit")?;
+    finding.text.extend(
+        last_limit(&input.parts.state.journal, &cluster.params.name).map(|name| format!(" `{name}`")),
+    );
+    Some(finding)
 }
 
 /// The number of unavailable endpoints, and the first of them with the reasons; `None` if all are available.
