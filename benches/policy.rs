@@ -33,6 +33,7 @@ fn route(host: HostPattern, path: PathPattern) -> RouteParams {
         action: Action::Direct(DirectResponse { status: StatusCode::OK, body: Bytes::new() }),
         timeout: None,
         retry: RetryParams::none(),
+        own_keys: Vec::new(),
         request_headers: HeaderEdits::default(),
         response_headers: HeaderEdits::default(),
         traffic: TrafficParams::default(),

@@ -155,19 +155,23 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
     # mistaken for one that only sidecars may set is always dropped
     headers_with_underscores: allow
 
-defaults: # Values for all routes and services that do not set these keys
+# Values for all services that do not set these keys. The shared policy for `*` replaces single keys for outbound calls
+defaults:
   timeout: 0s # The timeout for a whole request, including its response and retries; `0s` means none
   # The timeout for one connection attempt. If there are other endpoints, the sidecar tries the next endpoint after a fifth of
   # this time or after 1s, whichever is longer
   connect_timeout: 5s
   idle_timeout: 10s # Idle timeout of pooled connections; it must be shorter than the idle timeout of the endpoints
   load_balancer: { policy: peak_ewma } # See `services.NAME.load_balancer`
-  retry: { attempts: 2 } # See `routes[].retry`. A route inherits each key that it does not set
+  retry: { attempts: 2 } # See `routes[].retry`. A service inherits each key that it does not set
   retry_budget: { percent: 20, min_per_second: 3 } # See `services.NAME.retry_budget`
   circuit_breaker: { errors: gateway, consecutive_errors: 7 } # See `services.NAME.circuit_breaker`; `none` disables it
   outlier_detection: { interval: 10s, base_ejection_time: 30s } # See `services.NAME.outlier_detection`; `none` disables it
   slow_start: 0s # See `services.NAME.slow_start`
   zones: { mode: none } # See `services.NAME.zones`
+  limits: { max_requests: 100000 } # See `services.NAME.limits`
+  panic_threshold: 50 # See `services.NAME.panic_threshold`
+  subset_fallback: none # See `services.NAME.subset_fallback`
 
 # Routes decide where outbound requests go; there are none by default. A request that matches no route gets 404, unless
 # `mesh.route_by_name` or `listeners.outbound.passthrough` applies. If several routes match, the route with the most specific host
@@ -198,8 +202,8 @@ routes:
     rewrite: # Changes to the forwarded request. Default: none
       path_prefix: / # Replaces the matched prefix. The key `path` replaces the whole path instead; example
       host: api.internal # Replaces the Host header; example
-    timeout: 0s # The timeout for the whole request; `0s` means none. Default: `defaults.timeout`
-    retry: # Retries of failed attempts, if possible at another endpoint. Default: `defaults.retry`
+    timeout: 0s # The timeout for the whole request; `0s` means none. Default: `services.NAME.timeout`
+    retry: # Retries of failed attempts, if possible at another endpoint. Default for each key: `services.NAME.retry`
       attempts: 2 # Maximum number of retries, 0 to 10
       # The failures that cause a retry. `connect-failure`, `refused-stream` and `reset-before-request` apply to all methods,
       # because the request was not processed. `reset`, `gateway-error` (502 to 504), `5xx`, `retriable-4xx` (409) and statuses
@@ -325,6 +329,9 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
       # turn by weight, and `random` randomly by weight. `ring_hash`, `maglev` and `jump_hash` choose by `hash_on`. `jump_hash`
       # has no weights, and needs a list of endpoints that grows only at its end
       policy: peak_ewma
+    # The timeout for a whole request to this service, unless its route has one; `0s` means none. Default: `defaults.timeout`
+    timeout: 0s
+    retry: { attempts: 2 } # See `routes[].retry`. Each key holds unless the route sets it. Default for each key: `defaults.retry`
     connect_timeout: 5s # The timeout for one connection attempt. Default: `defaults.connect_timeout`
     idle_timeout: 10s # The idle timeout of pooled connections. Default: `defaults.idle_timeout`
     retry_budget: # Limits the additional traffic of retries. Default: `defaults.retry_budget`
@@ -406,7 +413,7 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
       # With fewer, the requests that exceed the capacity of the zone go to other zones. `aware` keeps as many requests in the
       # sidecar's zone as it can without loading the endpoints unequally; it assumes that all zones have equally many callers.
       # `weighted` divides the requests among the zones by `weights`. A weight is 0 to 1000, and a zone that is not listed has the
-      # weight 1
+      # weight 1. `zones: local` is short for `zones: { mode: local }`
       mode: none
       # min_endpoints: 6 # With `aware`, zones are ignored if the service has fewer endpoints
     # What happens if the `subset` of a route has no endpoints. With `none` the request fails, and `any` uses all endpoints

@@ -11,7 +11,7 @@ text_enum! {
         /// An authorization rule: an item of `intentions.rules`, with an optional `destination`: the services whose
         /// callers it applies to, such as `shop`, `batch-*` or `*` (the default).
         Intention = "intention",
-        /// Keys of `services.NAME`: settings for calls to this service.
+        /// Keys of `services.NAME`: settings for calls to this service. Under the name `*`, keys of `defaults`.
         Policy = "policy",
         /// An item of `service.rate_limit`, with an optional `destination` as in a rule: the services whose requests
         /// are limited.

@@ -5,6 +5,7 @@ pub mod affinity;
 pub mod authz;
 pub mod balance;
 pub mod breaker;
+pub mod call;
 pub mod classify;
 pub mod concurrency;
 pub mod cors;

@@ -9,6 +9,7 @@ use outrigger_policy::{
     affinity::AffinityParams,
     balance::BalanceParams,
     breaker::BreakerParams,
+    call::CallParams,
     locality::ZoneParams,
     outlier::{ConsecutiveParams, OutlierParams},
     retry::BudgetParams,
@@ -30,6 +31,8 @@ pub struct ClusterParams {
     pub send_proxy: Option<ProxyVersion>,
     /// Load balancing policy.
     pub balance: BalanceParams,
+    /// Timeout and retries of its requests, unless their route sets them.
+    pub calls: CallParams,
     /// Timeout of one connection attempt.
     pub connect_timeout: Duration,
     /// A pooled connection that is idle for this long is closed.

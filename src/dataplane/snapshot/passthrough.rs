@@ -14,7 +14,6 @@ use super::{
 use outrigger_policy::{
     affinity::SessionId,
     outlier::ConsecutiveParams,
-    retry::RetryParams,
     route::{HeaderEdits, PathPattern, Rewrite, Target},
 };
 use outrigger_telemetry::metrics::{HttpMetrics, PassthroughMetrics};
@@ -36,8 +35,6 @@ pub struct Passthrough {
     pub cluster: Cluster,
     /// Metrics of its HTTP requests.
     pub http: Arc<HttpMetrics>,
-    /// Retry policy.
-    pub retry: RetryParams,
     /// Connections from the network.
     pub inbound: PassthroughSide,
     /// Connections from the application.
@@ -111,6 +108,7 @@ impl Passthrough {
                 shares: vec![Target { service: name, subset: Tags::default(), weight: 1, headers: None }],
                 destinations: vec![Destination {
                     fallback: None,
+                    calls: self.cluster.params.calls.clone(),
                     cluster: Arc::new(cluster),
                     selection: SelectionId::ALL,
                     metrics: Arc::clone(&self.http),
@@ -118,9 +116,7 @@ impl Passthrough {
                 total_weight: 1,
                 rewrite: Rewrite::default(),
             }),
-            // The right timeout of an unknown service is unknown, too.
             timeout: None,
-            retry: self.retry.clone(),
             request_headers: HeaderEdits::default(),
             response_headers: HeaderEdits::default(),
             traffic: Traffic::default(),

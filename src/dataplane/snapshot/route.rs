@@ -13,11 +13,11 @@ use http::HeaderName;
 use super::{Cluster, RateLimiter, SelectionId};
 use outrigger_policy::{
     balance::HashOn,
+    call::CallParams,
     cors::CorsParams,
     fault::FaultParams,
     idempotency::IdempotencyParams,
     percent::Percent,
-    retry::RetryParams,
     route::{DirectResponse, HeaderEdits, PathPattern, Redirect, Rewrite, Target},
 };
 use outrigger_telemetry::metrics::{FaultMetrics, HttpMetrics, MirrorMetrics};
@@ -31,10 +31,8 @@ pub struct Route {
     pub path: PathPattern,
     /// What happens to the requests.
     pub action: RouteAction,
-    /// Timeout of the whole request, including retries.
+    /// The longest timeout of its destinations, for the time before one of them is chosen.
     pub timeout: Option<Duration>,
-    /// Retry policy.
-    pub retry: RetryParams,
     /// Header changes of requests.
     pub request_headers: HeaderEdits,
     /// Header changes of responses.
@@ -97,6 +95,8 @@ pub struct Destination {
     pub cluster: Arc<Cluster>,
     /// The subset of its endpoints.
     pub selection: SelectionId,
+    /// Timeout and retries: those of the route, and else those of the service.
+    pub calls: CallParams,
     /// Metrics of this route with this service.
     pub metrics: Arc<HttpMetrics>,
     /// Index of the fallback target if no endpoint of this one is available: for a canary, the previous version.
@@ -144,6 +144,8 @@ pub struct Fault {
 pub struct Mirror {
     /// The service.
     pub cluster: Arc<Cluster>,
+    /// Timeout of a copy: that of the route, or else that of this service.
+    pub timeout: Option<Duration>,
     /// Share of the requests that are mirrored.
     pub percent: Percent,
     /// Counters.

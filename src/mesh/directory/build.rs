@@ -5,7 +5,7 @@ pub(super) mod demand;
 pub(super) mod members;
 pub(super) mod pods;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use http::HeaderName;
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -15,6 +15,7 @@ use super::{DirectoryParams, LiveTable, inputs::Inputs, params::PASSTHROUGH, reu
 use outrigger_policy::{
     affinity::SessionId,
     balance::BalanceParams,
+    call::CallParams,
     concurrency::ConcurrencyMode,
     limit::KeyHasher,
     route::{Action, HeaderEdits, PathPattern, Rewrite, RouteParams, Target},
@@ -292,12 +293,14 @@ impl Builder<'_> {
                             let destination = Destination {
                                 cluster: Arc::clone(cluster),
                                 selection: cluster.subset(&target.subset),
+                                calls: params.calls_to(&cluster.params.calls),
                                 metrics: metrics(&target.service),
                                 fallback,
                             };
                             Some((target, destination))
                         })
                         .unzip();
+                inherit_from_previous_versions(params, &mut destinations);
                 shares.shrink_to_fit();
                 destinations.shrink_to_fit();
                 RouteAction::Forward(Forward {
@@ -310,27 +313,28 @@ impl Builder<'_> {
             Action::Redirect(redirect) => RouteAction::Redirect(redirect.clone(), metrics(NO_ROUTE)),
             Action::Direct(direct) => RouteAction::Direct(direct.clone(), metrics(NO_ROUTE)),
         };
+        let timeout_at = |service: &CallParams| params.calls_to(service).timeout;
         Route {
             hits: self.live.hits(&params.name),
             name: Arc::clone(&params.name),
             path: params.matcher.path.clone(),
+            timeout: longest_timeout(params, &action),
             action,
-            timeout: params.timeout,
-            retry: params.retry.clone(),
             request_headers: params.request_headers.clone(),
             response_headers: params.response_headers.clone(),
-            traffic: self.traffic(&params.name, Direction::Outbound, &params.traffic, clusters),
+            traffic: self.traffic(&params.name, Direction::Outbound, &params.traffic, clusters, timeout_at),
             reserved_headers: Arc::default(),
         }
     }
 
-    /// Resolves the traffic tools of a route.
+    /// Resolves the traffic tools of a route. `timeout_at` gives its timeout at a service with these settings.
     fn traffic(
         &mut self,
         route: &Arc<str>,
         side: Direction,
         params: &TrafficParams,
         clusters: &[Arc<Cluster>],
+        timeout_at: impl Fn(&CallParams) -> Option<Duration>,
     ) -> Traffic {
         let TrafficParams { limits, fault, mirrors, cors, sticky, max_request_bytes, idempotency } = params;
         let limits = limits.iter().map(|limit| {
@@ -347,7 +351,8 @@ impl Builder<'_> {
         let mirrors = mirrors.iter().filter_map(|mirror| {
             let cluster = find(clusters, &mirror.service)?;
             let metrics = MirrorMetrics::resolve(self.registry, &mirror.service);
-            Some(Mirror { cluster: Arc::clone(cluster), percent: mirror.percent, metrics })
+            let timeout = timeout_at(&cluster.params.calls);
+            Some(Mirror { cluster: Arc::clone(cluster), timeout, percent: mirror.percent, metrics })
         });
         let (sticky, max_request_bytes, idempotency) =
             (sticky.clone(), *max_request_bytes, idempotency.clone());
@@ -366,7 +371,6 @@ impl Builder<'_> {
         Passthrough {
             cluster,
             http,
-            retry: local.retry(),
             inbound: side(Direction::Inbound, params.inbound),
             outbound: side(Direction::Outbound, params.outbound),
             sidecars: self.live.sidecars(self.inputs, clusters),
@@ -378,7 +382,7 @@ impl Builder<'_> {
         let cluster = Arc::new(self.cluster(&Arc::new(local.cluster()), &[], true));
         let metrics = HttpMetrics::resolve(self.registry, Direction::Inbound, &local.name, INBOUND_ROUTE);
         let name: Arc<str> = INBOUND_ROUTE.into();
-        let traffic = self.traffic(&name, Direction::Inbound, &local.traffic, &[]);
+        let traffic = self.traffic(&name, Direction::Inbound, &local.traffic, &[], |_| None);
         let route = Arc::new(Route {
             hits: self.live.hits(&name),
             name,
@@ -393,6 +397,7 @@ impl Builder<'_> {
                 destinations: vec![Destination {
                     cluster: Arc::clone(&cluster),
                     selection: SelectionId::ALL,
+                    calls: cluster.params.calls.clone(),
                     metrics,
                     fallback: None,
                 }],
@@ -400,7 +405,6 @@ impl Builder<'_> {
                 rewrite: Rewrite::default(),
             }),
             timeout: local.timeout,
-            retry: local.retry(),
             request_headers: HeaderEdits::default(),
             response_headers: HeaderEdits::default(),
             traffic,
@@ -433,6 +437,23 @@ impl Builder<'_> {
             related_services,
         }
     }
+}
+
+/// A request that a canary sends to a new version is still a call to the old service. So the timeout and the retries of
+/// that service hold, unless the new one has its own.
+fn inherit_from_previous_versions(route: &RouteParams, destinations: &mut [Destination]) {
+    for at in 0..destinations.len() {
+        if let Some(previous) = destinations[at].fallback.and_then(|previous| destinations.get(previous)) {
+            destinations[at].calls =
+                route.calls_to(&destinations[at].cluster.params.calls.over(&previous.calls));
+        }
+    }
+}
+
+fn longest_timeout(route: &RouteParams, action: &RouteAction) -> Option<Duration> {
+    let RouteAction::Forward(forward) = action else { return route.timeout };
+    let timeouts = forward.destinations.iter().map(|one| one.calls.timeout);
+    timeouts.max_by_key(|timeout| timeout.unwrap_or(Duration::MAX)).flatten()
 }
 
 /// Headers of inbound requests that a client cannot set.

@@ -189,6 +189,16 @@ impl Names {
         // A new version may itself have a canary.
         while params.canaries.iter().any(|one| needed.contains(&one.service) && needed.insert(&one.to)) {}
         params.clusters.retain(|cluster| needed.remove(&cluster.name));
+        // A policy that only sets a timeout must not end the affinity that Kubernetes asks for.
+        let default_balance = params.by_name.as_ref().map(|by_name| &by_name.service.balance);
+        for cluster in params.clusters.iter_mut().filter(|cluster| Some(&cluster.balance) == default_balance)
+        {
+            if let Some(called) =
+                self.called.get(&cluster.name).filter(|called| called.service.balance != cluster.balance)
+            {
+                Arc::make_mut(cluster).balance = called.service.balance.clone();
+            }
+        }
         let without_settings = self.called.iter().filter(|(name, _)| needed.contains(name));
         params.clusters.extend(without_settings.map(|(_, called)| Arc::clone(&called.service)));
         params

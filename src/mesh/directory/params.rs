@@ -6,6 +6,7 @@ use outrigger_identity::jwt::JwtParams;
 use outrigger_policy::{
     authz::{Intentions, Policy},
     balance::BalanceParams,
+    call::CallParams,
     concurrency::ConcurrencyParams,
     locality::ZoneParams,
     retry::{Backoff, BudgetParams, NonIdempotent, RetryOn, RetryParams},
@@ -50,7 +51,7 @@ pub struct DirectoryParams {
 }
 
 /// Settings of services that are called by their name.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct ByNameParams {
     /// The route of each, except for name and action.
     pub route: RouteParams,
@@ -122,7 +123,7 @@ impl DirectoryParams {
 impl LocalServiceParams {
     /// Retry policy for the application: only if it certainly did not process the request. A keep-alive race gets a
     /// new connection under any policy. All other retries are made by the sidecar of the client.
-    pub(super) fn retry(&self) -> RetryParams {
+    fn retry(&self) -> RetryParams {
         RetryParams {
             attempts: 1,
             retry_on: RetryOn::unprocessed(),
@@ -145,6 +146,8 @@ impl LocalServiceParams {
             source: EndpointSource::Static(Vec::new()),
             protocol: Protocol::Auto,
             health_check: None,
+            // The right timeout of an unknown service is unknown, too.
+            calls: CallParams::unlimited(self.retry()),
             ..self.cluster()
         }
     }
@@ -160,6 +163,7 @@ impl LocalServiceParams {
             balance: BalanceParams::RoundRobin,
             connect_timeout: self.connect_timeout,
             idle_timeout: self.idle_timeout,
+            calls: CallParams { timeout: self.timeout, ..CallParams::unlimited(self.retry()) },
             retry_budget: LOCAL_RETRY_BUDGET,
             limits: Limits {
                 // The listener limits the connections already.

@@ -182,6 +182,7 @@ mod tests {
             ("intentions/a", "destination: [", "-"),
             ("ratelimits/a", "{ rate: 5/s, destination: shop }", "shop"),
             ("policies/shop", "{ slow_start: 5s }", "shop"),
+            ("policies/*", "{ timeout: 5s, only: { services: [shop] } }", "-"),
             ("canaries/shop", "{ to: shop-v2, percent: 5 }", "-"),
             ("intentions/a", "{ source: x, action: deny, destination: 7 }", "-"),
             ("intentions/a", "{ source: x, action: deny, destination: '7' }", "7"),

@@ -26,16 +26,20 @@ pub(super) fn list(snapshot: &MeshSnapshot, running: Running) -> RouteList {
         })
     });
     RouteList {
-        items: items.chain(routes_by_name(snapshot)).collect(),
+        items: items.chain(routes_by_name(snapshot, &running.bundle)).collect(),
         elsewhere: Some(shared::routes_elsewhere(&shared)),
         status: Some(shared::list_status(&shared, RecordKind::Route)),
     }
 }
 
 /// Describes the routes to the services that can be called by their name, also those that nobody has called yet.
-fn routes_by_name(snapshot: &MeshSnapshot) -> Vec<RouteItem> {
+fn routes_by_name(snapshot: &MeshSnapshot, bundle: &Config) -> Vec<RouteItem> {
     let services: BTreeMap<_, _> = snapshot.names.iter().flat_map(|names| &names.services).collect();
+    let configured: BTreeMap<_, _> =
+        bundle.directory.clusters.iter().map(|one| (&one.name, &**one)).collect();
+    let default = bundle.directory.by_name.as_ref().map(|by_name| &by_name.service);
     let items = services.into_iter().map(|(host, named)| {
+        let service = configured.get(&named.service).copied().or(default);
         let route = named.route.and_then(|index| snapshot.routes.get(index));
         let target = RouteTarget { service: named.service.to_string(), weight: 1, subset: BTreeMap::new() };
         RouteItem {
@@ -48,7 +52,9 @@ fn routes_by_name(snapshot: &MeshSnapshot) -> Vec<RouteItem> {
             path: "any".to_owned(),
             conditions: String::new(),
             action: RouteItemAction { forward: Some(vec![target]), ..RouteItemAction::default() },
-            timeout_seconds: route.and_then(|route| route.timeout).map(|timeout| timeout.as_secs_f64()),
+            timeout_seconds: service
+                .and_then(|service| service.calls.timeout)
+                .map(|timeout| timeout.as_secs_f64()),
             hits: route.map_or(0, |route| route.hits.load(Relaxed)),
         }
     });

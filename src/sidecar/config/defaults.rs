@@ -22,7 +22,7 @@ use outrigger_policy::{
 };
 use outrigger_rt::ShutdownParams;
 use outrigger_snapshot::{
-    HealthCheckKind, HealthCheckParams, Limits, UpstreamTlsParams,
+    HealthCheckKind, HealthCheckParams, Limits, SubsetFallback, UpstreamTlsParams,
     listeners::{MtlsMode, MtlsParams},
 };
 
@@ -221,6 +221,9 @@ pub(super) struct Inherited {
     pub(super) outlier_detection: Option<OutlierParams>,
     pub(super) slow_start: Duration,
     pub(super) zones: ZoneParams,
+    pub(super) limits: Limits,
+    pub(super) panic_threshold_percent: u8,
+    pub(super) subset_fallback: SubsetFallback,
     pub(super) tls: UpstreamTlsParams,
 }
 
@@ -250,6 +253,9 @@ impl Inherited {
             outlier_detection: Some(OUTLIER_DETECTION),
             slow_start: Duration::ZERO,
             zones: ZoneParams::None,
+            limits: LIMITS,
+            panic_threshold_percent: PANIC_THRESHOLD_PERCENT,
+            subset_fallback: SubsetFallback::None,
             tls: UpstreamTlsParams::Disabled,
         }
     }

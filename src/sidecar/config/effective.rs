@@ -84,6 +84,7 @@ pub(super) fn document(bundle: &Config) -> Value {
     } = directory;
     let services: Map<String, Value> =
         clusters.iter().map(|cluster| (cluster.name.to_string(), services::show(cluster))).collect();
+    let calls = clusters.iter().map(|cluster| (&*cluster.name, &cluster.calls)).collect();
     without_nulls(json!({
         "version": 1,
         "service": SERVICE.show(local),
@@ -93,7 +94,7 @@ pub(super) fn document(bundle: &Config) -> Value {
             "connect_timeout": DURATION.show(&local.connect_timeout),
             "idle_timeout": DURATION.show(&local.idle_timeout),
         },
-        "routes": routes.iter().map(|route| routes::show(route)).collect::<Value>(),
+        "routes": routes.iter().map(|route| routes::show(route, &calls)).collect::<Value>(),
         "services": services,
         "mtls": mtls::show(&listeners.mtls, identity.as_ref()),
         "admin": ADMIN.show(admin),

@@ -26,12 +26,27 @@ pub(super) fn value_at(document: &mut Value, pointer: &str) {
         value(document, pointer);
         return;
     }
+    if let Some((service, key)) = pointer.strip_prefix("/services/").and_then(|rest| rest.split_once('/'))
+        && (key == "timeout" || key.starts_with("retry/"))
+    {
+        in_routes_to(document, service, key);
+    }
     // Header names are shown in lower case. If the structure differs, mask a larger part instead of nothing.
     let mut pointer = pointer;
     while !value(document, pointer) && !value(document, &pointer.to_lowercase()) {
         match pointer.rsplit_once('/') {
             Some((parent, _)) if !parent.is_empty() => pointer = parent,
             _ => return,
+        }
+    }
+}
+
+/// Masks `key` in the routes that may have inherited it from `service`.
+fn in_routes_to(document: &mut Value, service: &str, key: &str) {
+    let is_target = |target: &Value| target["service"] == service || target["service"] == MASK;
+    for route in document.get_mut("routes").and_then(Value::as_array_mut).into_iter().flatten() {
+        if is_target(route) || route["split"].as_array().is_some_and(|split| split.iter().any(is_target)) {
+            value(route, &format!("/{key}"));
         }
     }
 }
@@ -103,6 +118,14 @@ mod tests {
         let masked =
             json!({ "routes": [{ "timeout": MASK }], "service": { "timeout": MASK, "name": "web" } });
         assert_eq!(document, masked);
+    }
+
+    #[test]
+    fn a_masked_timeout_of_a_service_is_masked_in_its_routes() {
+        let route = |service, timeout| json!({ "service": service, "timeout": timeout });
+        let mut document = json!({ "routes": [route("a", "1s"), route("b", "2s")], "services": { "a": { "timeout": "1s" } } });
+        value_at(&mut document, "/services/a/timeout");
+        assert_eq!(document["routes"], json!([route("a", MASK), route("b", "2s")]));
     }
 
     #[test]

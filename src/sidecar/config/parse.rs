@@ -205,8 +205,7 @@ pub(super) fn bundle(
     if let Some((params, span)) = &ext_authz {
         ext_authz::check(params, *span, &services, report);
     }
-    routes.check_protocols(&services.valid, report);
-    routes.check_subsets(&services.valid, report);
+    routes.check_against(&services.valid, report);
     lint::shadowed_routes(&routes, report);
     if let Some((local, span)) = &local {
         check_needs_http(local, &fields, report);

@@ -12,6 +12,9 @@ impl Config {
     pub fn reuse(&mut self, previous: &Self) {
         reuse(&mut self.directory.routes, &previous.directory.routes, |route| &route.name);
         reuse(&mut self.directory.clusters, &previous.directory.clusters, |cluster| &cluster.name);
+        if self.directory.by_name == previous.directory.by_name {
+            self.directory.by_name.clone_from(&previous.directory.by_name);
+        }
     }
 }
 

@@ -55,7 +55,7 @@ mod tests {
             services::ENDPOINT.section,
             &load_balancer::LOAD_BALANCER,
             &load_balancer::HASH_ON,
-            services::LIMITS.section,
+            resilience::LIMITS.section,
             retry::RETRY.section,
             retry::BACKOFF.section,
             retry::HEDGE.section,

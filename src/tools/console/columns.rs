@@ -107,6 +107,8 @@ pub fn state_cell(state: &str) -> String {
         "silent" => "no-response",
         "thinned" => "reduced",
         "untold" => "older-version",
+        // A phrase may have names in it.
+        phrase if phrase.contains(' ') => return cell(phrase),
         other => other,
     })
     .replace('_', "-")

@@ -140,6 +140,34 @@ async fn changed_defaults_apply_to_a_service_that_is_already_called() {
     assert_eq!(get(caller.web.outbound(), "old", "/hangs").await.status, 504);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_timeout_of_a_service_holds_under_all_its_names_and_wins_over_the_default_of_the_mesh() {
+    let app = App::script(async |mut connection| while connection.request().await.is_some() {}).await;
+    let route = json!({ "name": "alias", "match": { "hosts": ["alias"] }, "service": "pay" });
+    let caller =
+        Caller::start(json!({ "services": { "pay": { "endpoints": [app.endpoint()] } }, "routes": [route] }))
+            .await;
+    crate::sidecar::state::until_current(&caller.web, 1).await;
+    caller.run(&["policies", "set", "*", "timeout=1h", "retry.attempts=0"]);
+    caller.run(&["policies", "set", "pay", "circuit_breaker=none"]);
+    caller.run(&["policies", "set", "pay", "timeout=50ms"]);
+    let explained = async |text: &str, source: &str| {
+        eventually(text, async || {
+            let (_, output) = outrigger(&caller.web, &["explain", "http://alias/"]);
+            output.lines().any(|line| line.contains(text) && line.contains(source)).then_some(())
+        })
+        .await;
+    };
+    explained("50ms for the request", "policies/pay").await;
+    explained("never", "policies/*").await;
+    for host in ["pay", "pay.mesh", "alias"] {
+        assert_eq!(get(caller.web.outbound(), host, "/").await.status, 504, "{host}");
+    }
+    caller.run(&["policies", "unset", "pay", "timeout"]);
+    explained("1h for the request", "policies/*").await;
+    assert_eq!(caller.run(&["kv", "get", "policies/pay"]).trim(), "circuit_breaker: none");
+}
+
 // Several threads, because the applications respond while a command runs.
 #[tokio::test(flavor = "multi_thread")]
 async fn shared_entries_apply_and_only_called_services_are_built() {

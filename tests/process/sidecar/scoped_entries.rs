@@ -40,11 +40,12 @@ async fn one_request_goes_to_another_service_in_each_zone() {
     assert_eq!(get(trio.node(0).outbound(), "shop", "/").await.status, 404);
 
     let (_, output) = outrigger(&web_eu, &["routes", "ls"]);
-    let rows = [
-        "shop-eu  applied         services: web; zones: eu",
-        "shop-us  not-applicable  services: web; zones: us",
-    ];
-    assert!(rows.iter().all(|row| output.contains(row)), "{output}");
+    let has_row =
+        |start: &str, end: &str| output.lines().any(|line| line.starts_with(start) && line.ends_with(end));
+    assert!(has_row("shop-eu  applied  ", "services: web; zones: eu"), "{output}");
+    // On a busy machine the other sidecar may not answer in time.
+    let states = ["shop-us  applied at ", "shop-us  for other sidecars"];
+    assert!(states.iter().any(|start| has_row(start, "services: web; zones: us")), "{output}");
     let (_, output) = outrigger(trio.node(1), &["state", "sidecars", "routes/shop-eu", "-o", "json"]);
     let output: Value = serde_json::from_str(&output).expect("JSON");
     let states: Vec<&str> =

@@ -18,7 +18,7 @@ use outrigger_types::RetryDenied;
 /// Maximum attempts of one request, including the first.
 pub const MAX_ATTEMPTS: usize = 11;
 
-/// Retry settings of a route.
+/// Retry settings of a route or a service.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RetryParams {
     /// Number of retries, 0 to 10; 0 disables them.

@@ -37,7 +37,11 @@ use std::{sync::Arc, time::Duration};
 
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 
-use super::{retry::RetryParams, traffic::TrafficParams};
+use super::{
+    call::{CallKey, CallParams},
+    retry::RetryParams,
+    traffic::TrafficParams,
+};
 use outrigger_types::Tags;
 
 /// One configured route: what it matches and what it does.
@@ -53,6 +57,8 @@ pub struct RouteParams {
     pub timeout: Option<Duration>,
     /// Retry settings.
     pub retry: RetryParams,
+    /// The keys of `timeout` and `retry` that the route sets itself. For the others, the values of its services count.
+    pub own_keys: Vec<CallKey>,
     /// Edits of the request headers.
     pub request_headers: HeaderEdits,
     /// Edits of the response headers.
@@ -62,6 +68,12 @@ pub struct RouteParams {
 }
 
 impl RouteParams {
+    /// Returns the timeout and the retries of its requests to a service with the settings `service`.
+    pub fn calls_to(&self, service: &CallParams) -> CallParams {
+        let (timeout, retry, own_keys) = (self.timeout, self.retry.clone(), self.own_keys.clone());
+        CallParams { timeout, retry, own_keys }.over(service)
+    }
+
     /// Returns the targets; empty if the route replies by itself.
     pub fn targets(&self) -> &[Target] {
         match &self.action {

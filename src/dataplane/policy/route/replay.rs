@@ -140,6 +140,7 @@ mod tests {
             action,
             timeout: None,
             retry: RetryParams::none(),
+            own_keys: Vec::new(),
             request_headers: HeaderEdits::default(),
             response_headers: HeaderEdits::default(),
             traffic: TrafficParams::default(),

@@ -1,7 +1,7 @@
 //! Forwards an admitted request: chooses the service of its route, rewrites the head, sends it with retries, and turns
 //! the result into the response for the client.
 
-use std::{cell::Cell, rc::Rc, sync::Arc};
+use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
 
 use http::{Extensions, HeaderValue, Response, StatusCode, Version, header, request::Parts};
 
@@ -36,7 +36,7 @@ use crate::{
 };
 use outrigger_policy::{
     balance::{HashOn, hash_key},
-    retry::NonIdempotent,
+    retry::{NonIdempotent, RetryParams},
     route::{self, TargetHeaders, pick_target},
 };
 use outrigger_rt::{boxed, clock};
@@ -64,7 +64,7 @@ pub(super) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
             None,
         ),
     };
-    let destination @ Destination { cluster, metrics, .. } = &forward.destinations[chosen];
+    let destination @ Destination { cluster, metrics, calls, .. } = &forward.destinations[chosen];
     let session = Session::read(forward, destination, &head.headers, client.is_https);
     let called = downstream.intercepted.as_ref().filter(|_| downstream.side == Direction::Inbound);
     let at_port = called.map(|called| called.application(cluster));
@@ -86,13 +86,13 @@ pub(super) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
     let mirrors = mirror::select(&downstream, route, info.upgrade.as_deref());
     let is_downstream_retry = info.hints.attempt > 1;
     // The braces free the box now, for the next request.
-    let (mut outgoing, mut record) = into_upstream(*{ request }, route, cluster, &mirrors);
+    let (mut outgoing, mut record) = into_upstream(*{ request }, (route, &calls.retry), cluster, &mirrors);
     record.on_forward(cluster.tls.scheme(), &outgoing);
     let copies = mirror::begin(route, mirrors, &outgoing, &record);
     // After the copies were made: these fields may be secrets for this service.
     let edits = forward.shares[chosen].headers.as_deref();
     edits.inspect(|edits| edits.request.apply(&mut outgoing.head.headers));
-    let mut deadline = build_deadline(route, &outgoing, &record);
+    let mut deadline = build_deadline(calls.timeout, &outgoing, &record);
     cluster.live.budget().deposit(record.started);
     let selection = canary::select(destination, sticky.or(key), session_id, &mut record);
     if destination.fallback.is_some() {
@@ -105,7 +105,7 @@ pub(super) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
         preferred: session_id.and_then(|id| cluster.find_session(selection, id, record.started)),
         has_lost_home: Cell::new(false),
         kind: attempt_outcome::timed_kind(&outgoing),
-        policy: &route.retry,
+        policy: &calls.retry,
         key,
         grpc: outgoing.grpc,
         runs_once,
@@ -130,7 +130,7 @@ pub(super) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
             set_cookie(&mut upstream.response, cookie);
             into_response((route, edits), *upstream, &outgoing, deadline, record)
         }
-        Err(error) => failure_response(route, &error, cookie, record),
+        Err(error) => failure_response(&calls.retry, &error, cookie, record),
     }
 }
 
@@ -138,7 +138,7 @@ pub(super) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
 #[inline]
 fn into_upstream(
     request: ClientRequest,
-    route: &Route,
+    (route, retry): (&Route, &RetryParams),
     cluster: &Cluster,
     mirrors: &[usize],
 ) -> (UpstreamRequest, Box<RequestRecord>) {
@@ -149,8 +149,8 @@ fn into_upstream(
     let expects_continue = body.forward_expectation();
     // An HTTP/2 endpoint, or the sidecar of an endpoint, can signal that it did not process a request that it has
     // received. Then it can be retried whatever its method.
-    let may_retry = route.retry.attempts > 0;
-    let body = wrap_body(body, route, mirrors, &mut record);
+    let may_retry = retry.attempts > 0;
+    let body = wrap_body(body, (route, retry), mirrors, &mut record);
     strip_extensions(&mut head.extensions, http1.header_case);
     let downstream = &record.downstream;
     let outgoing = UpstreamRequest {
@@ -181,10 +181,15 @@ fn runs_once(route: &Route, head: &Parts) -> bool {
 
 /// Returns the body to send, with the size limit and the reserved fields of its route. It is buffered if retries or `mirrors`
 /// need it.
-fn wrap_body(body: ClientBody, route: &Route, mirrors: &[usize], record: &mut RequestRecord) -> RequestBody {
+fn wrap_body(
+    body: ClientBody,
+    (route, retry): (&Route, &RetryParams),
+    mirrors: &[usize],
+    record: &mut RequestRecord,
+) -> RequestBody {
     let is_mirrored = !mirrors.is_empty();
-    let max_buffered = route.retry.max_body.max(if is_mirrored { mirror::MAX_BODY } else { 0 });
-    let (body, upload) = RequestBody::new(body, route.retry.attempts > 0 || is_mirrored, max_buffered);
+    let max_buffered = retry.max_body.max(if is_mirrored { mirror::MAX_BODY } else { 0 });
+    let (body, upload) = RequestBody::new(body, retry.attempts > 0 || is_mirrored, max_buffered);
     record.upload = upload.inspect(|upload| {
         upload.limit_bytes(route.traffic.max_request_bytes);
         upload.reserve_trailers(&route.reserved_headers);
@@ -273,7 +278,7 @@ pub(super) fn keyed_destination(
 /// Returns the failure as a reply: the fault of an endpoint, of the proxy, or of the client if its body broke off or was
 /// malformed before the endpoint responded.
 fn failure_response(
-    route: &Route,
+    retry: &RetryParams,
     error: &ProxyError,
     cookie: Option<HeaderValue>,
     record: Box<RequestRecord>,
@@ -294,8 +299,8 @@ fn failure_response(
     };
     let mut response = reply::error_response(&reason, record);
     set_cookie(&mut response, cookie);
-    // Earlier attempts were only retried if the request had not been processed, unless the route permits more.
-    let is_unprocessed = error.is_unprocessed() && route.retry.retry_non_idempotent == NonIdempotent::Never;
+    // Earlier attempts were only retried if the request had not been processed, unless `retry` permits more.
+    let is_unprocessed = error.is_unprocessed() && retry.retry_non_idempotent == NonIdempotent::Never;
     if fault.is_none() && is_unprocessed { mark_not_run(response) } else { response }
 }
 
@@ -317,12 +322,12 @@ pub(super) fn rewrite(
     Ok(())
 }
 
-fn build_deadline(route: &Route, outgoing: &UpstreamRequest, record: &RequestRecord) -> Deadline {
+fn build_deadline(timeout: Option<Duration>, outgoing: &UpstreamRequest, record: &RequestRecord) -> Deadline {
     let (downstream, started) = (&record.downstream, record.started);
     let caller = hints::caller_timeout(&outgoing.head.headers, outgoing.grpc)
         .map(|remaining| started.after(remaining));
     let timeouts = Timeouts {
-        request: route.timeout,
+        request: timeout,
         caller,
         idle: downstream.limits.silence_timeout,
         upload: downstream.limits.request_timeout,

@@ -126,7 +126,7 @@ impl MirrorRequest {
         let chosen = picked.and_then(|index| Some((index, cluster.endpoints[index].admit(started)?)));
         let Some((index, mut admission)) = chosen else { return MirrorOutcome::Failed };
         let pool = self.worker.pools.for_endpoint(&cluster.endpoints[index], cluster);
-        let timeout = self.route.timeout.map_or(MAX_TIMEOUT, |timeout| timeout.min(MAX_TIMEOUT));
+        let timeout = mirror.timeout.map_or(MAX_TIMEOUT, |timeout| timeout.min(MAX_TIMEOUT));
         let timeouts = Timeouts { request: Some(timeout), caller: None, idle: timeout, upload: None };
         let mut deadline =
             Deadline::new(timeouts, started, None, Rc::clone(&self.worker.clock), SpareTimers::default());

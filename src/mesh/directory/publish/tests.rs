@@ -106,6 +106,7 @@ pub(crate) fn route(name: &str, service: &str) -> Arc<RouteParams> {
         action: Action::Forward { targets, rewrite: Rewrite::default() },
         timeout: None,
         retry: RetryParams::none(),
+        own_keys: Vec::new(),
         request_headers: HeaderEdits::default(),
         response_headers: HeaderEdits::default(),
         traffic: TrafficParams::default(),
@@ -498,4 +499,33 @@ async fn a_name_is_that_of_a_tcp_service_only_if_all_its_members_say_so() {
     let names = mesh.cell.load().names.clone().unwrap();
     assert_eq!(names.tcp_services.iter().collect::<Vec<_>>(), [(&"db".into(), &"Db".into())]);
     assert_eq!(names.services.keys().map(|name| &**name).collect::<Vec<_>>(), ["mixed"]);
+}
+
+#[tokio::test]
+async fn each_destination_has_the_timeout_of_its_route_or_service_or_previous_version() {
+    use outrigger_policy::call::{CallKey, CallParams};
+    let service = |name, seconds: Option<u64>| {
+        let (timeout, own_keys) = (seconds.map(Duration::from_secs), seconds.map(|_| CallKey::Timeout));
+        let calls =
+            CallParams { timeout, retry: RetryParams::none(), own_keys: own_keys.into_iter().collect() };
+        ClusterParams { calls, ..of_mesh(name) }
+    };
+    let canary =
+        |service: &str, to: &str| crate::CanaryShare { service: service.into(), to: to.into(), percent: 10 };
+    let unlimited =
+        RouteParams { own_keys: vec![CallKey::Timeout], ..RouteParams::clone(&route("own", "pay")) };
+    let params = DirectoryParams {
+        routes: vec![route("plain", "pay"), Arc::new(unlimited)],
+        canaries: vec![canary("pay", "pay-v2"), canary("pay-v2", "pay-v3")],
+        ..params(vec![service("pay", Some(1)), service("pay-v2", None), service("pay-v3", Some(3))])
+    };
+    let (registry, resolver) = (Registry::new(100, 1), Arc::new(Resolver::new().unwrap()));
+    let (_directory, cell, _publisher) =
+        Directory::start(params, no_tracing(), registry, resolver, None, None, 7).await;
+    let seconds = |at: usize| -> Vec<Option<u64>> {
+        let snapshot = cell.load();
+        let outrigger_snapshot::RouteAction::Forward(forward) = &snapshot.routes[at].action else { panic!() };
+        forward.destinations.iter().map(|one| one.calls.timeout.map(|timeout| timeout.as_secs())).collect()
+    };
+    assert_eq!((seconds(0), seconds(1)), (vec![Some(1), Some(1), Some(3)], vec![None; 3]));
 }

@@ -67,7 +67,9 @@ pub(super) fn is_selected(filter: &RequestFilter, service: &str, route: &RouteLa
     match route.direction {
         Direction::Inbound => filter.inbound.contains(service),
         Direction::Outbound => {
-            filter.routes.contains(&*route.route) || filter.services.contains(&*route.service)
+            filter.routes.contains(&*route.route)
+                || filter.services.contains(&*route.service)
+                || filter.services.contains(outrigger_config::ALL_SERVICES)
         }
     }
 }

@@ -79,7 +79,7 @@ fn encode(records: &SharedRecords, service: &str) -> serde_json::Result<Vec<u8>>
     let mut items: Vec<&StoredRecord> = records.items.iter().collect();
     // Like sidecars, leave out the largest policies.
     items.sort_by_key(|StoredRecord { record, .. }| {
-        (record.kind == RecordKind::Policy).then(|| record.text.len())
+        (record.kind == RecordKind::Policy && !record.is_default()).then(|| record.text.len())
     });
     let mut used = HashMap::<_, (usize, usize)>::new();
     let to_copy_record = |StoredRecord { record, revision }: &StoredRecord| {

@@ -73,10 +73,16 @@ pub fn intentions(bundle: &Config, view: &SharedView) -> IntentionList {
     }
 }
 
-/// Policies of upstream services, key by key, then policies of services that are not used here.
+/// The default of the mesh, the policies of upstream services, key by key, then policies of services that are not used here.
 pub fn policies(bundle: &Config, view: &SharedView) -> PolicyList {
     let services: Map<String, Value> = effective(bundle, "/services");
-    let applied = services.into_iter().map(|(name, service)| {
+    let default =
+        view.applied(RecordKind::Policy, config::ALL_SERVICES).map(|SharedRecord { record, .. }| {
+            let written = record.to_json().unwrap_or_default();
+            let keys = record.keys().into_iter().map(|key| (key.clone(), written[&key].clone()));
+            (config::ALL_SERVICES.to_owned(), Value::Object(keys.collect()))
+        });
+    let applied = default.into_iter().chain(services).map(|(name, service)| {
         let policy = match service {
             Value::Object(keys) => keys.into_iter().filter(|(key, _)| config::is_policy(key)).collect(),
             _ => Map::new(),

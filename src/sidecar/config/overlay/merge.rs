@@ -11,7 +11,7 @@ use super::{
     record::Candidate,
 };
 use crate::Config;
-use outrigger_directory::DirectoryParams;
+use outrigger_directory::{ByNameParams, DirectoryParams};
 use outrigger_policy::route::RouteParams;
 use outrigger_snapshot::{ClusterParams, Protocol};
 
@@ -21,7 +21,8 @@ impl Base {
     pub(super) fn merge(&self, composed: Config, live: &[Candidate], scope: ParseScope) -> Option<Config> {
         let base = self.bundle().clone();
         let has_kind = |kind: RecordKind| live.iter().any(|candidate| candidate.kind == kind);
-        let DirectoryParams { intentions, routes, clusters, local: with_limits, .. } = composed.directory;
+        let DirectoryParams { intentions, routes, clusters, local: with_limits, by_name, .. } =
+            composed.directory;
         let mut local = base.directory.local;
         let file_limits = local.traffic.limits.len();
         local.traffic.limits = with_limits.traffic.limits;
@@ -30,7 +31,14 @@ impl Base {
         for (limit, candidate) in added.zip(live.iter().filter(|one| one.kind == RecordKind::Limit)) {
             limit.name = Arc::clone(&candidate.name);
         }
+        let by_name = match (base.directory.by_name, by_name) {
+            (Some(file), Some(new)) if live.iter().any(Candidate::is_default) => {
+                Some(Arc::new(ByNameParams { service: new.service.clone(), ..ByNameParams::clone(&file) }))
+            }
+            (file, _) => file,
+        };
         let directory = DirectoryParams {
+            by_name,
             intentions: if has_kind(RecordKind::Intention) { intentions } else { base.directory.intentions },
             clusters: self.merged_clusters(&clusters, live, scope)?,
             routes: self.merged_routes(routes, live),
@@ -64,13 +72,13 @@ impl Base {
     ) -> Option<Vec<Arc<ClusterParams>>> {
         let (index, file_clusters) = (self.index(), &self.bundle().directory.clusters);
         let policies: FxHashSet<&str> = names(live, RecordKind::Policy).collect();
-        let replaced = self.replaced_uses(live);
+        let (replaced, has_default) = (self.replaced_uses(live), live.iter().any(Candidate::is_default));
         let by_name: FxHashMap<&str, &Arc<ClusterParams>> =
             composed.iter().map(|cluster| (&*cluster.name, cluster)).collect();
         let mut clusters = Vec::with_capacity(file_clusters.len() + live.len());
         for cluster in file_clusters {
             let new = by_name.get(&*cluster.name).copied();
-            if policies.contains(&*cluster.name) {
+            if has_default || policies.contains(&*cluster.name) {
                 clusters.extend(new.cloned());
                 continue;
             }

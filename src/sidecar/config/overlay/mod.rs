@@ -7,6 +7,7 @@ mod change;
 mod compose;
 mod deny_rules;
 mod document;
+mod edit;
 mod index;
 mod merge;
 mod namespaces;
@@ -40,7 +41,7 @@ pub use self::{
     namespaces::PodNeeds,
     older_sidecars::OlderSidecar,
     place::Place,
-    policy_keys::is_policy,
+    policy_keys::{ALL_SERVICES, is_policy},
     references::KnownServices,
     shared_file::{Document, SharedFile, parse_document},
     subject::{Approval, CanaryTarget},
@@ -146,6 +147,11 @@ impl Record {
         Some(Self::new(kind, name.into(), text))
     }
 
+    /// Returns whether this is the policy for all services.
+    pub fn is_default(&self) -> bool {
+        self.kind == RecordKind::Policy && &*self.name == ALL_SERVICES
+    }
+
     /// Returns the key in the store.
     pub fn key(&self) -> String {
         format!("{}{}", self.kind.prefix(), self.name)
@@ -237,8 +243,8 @@ impl Base {
     /// A route replaces the route with the same name in the file. Other routes are added after those of the file,
     /// sorted by name, so that among equally specific routes those of the file match first. Rules are added to the
     /// rules of the file; a rule that denies still overrides all rules that allow, and the default action is that of
-    /// the file. Each key of a policy overrides the same key of the service. Rate limits are added to those of the
-    /// file; a request must pass all of them.
+    /// the file. Each key of a policy overrides the same key of the service, or of `defaults`. Rate limits are added
+    /// to those of the file; a request must pass all of them.
     pub fn overlay(&self, records: &[Record]) -> CombinedConfig {
         self.apply_records(records, &[])
     }
@@ -287,11 +293,11 @@ impl Base {
         let mut statuses: Vec<RecordStatus> = records.iter().map(|_| RecordStatus::NotApplicable).collect();
         let mut order: Vec<usize> = (0..records.len()).collect();
         // If the limits of a kind are exceeded, its records are accepted in the order of their names. Each service may
-        // write a policy, so of those the largest are left out.
+        // write a policy, so of those the largest are left out, but never the default of the mesh.
         order.sort_by_key(|index| {
             let record = records.get(*index)?;
             let is_no_rule = record.kind != RecordKind::Intention;
-            let size = (record.kind == RecordKind::Policy).then(|| record.size());
+            let size = (record.kind == RecordKind::Policy && !record.is_default()).then(|| record.size());
             Some((is_no_rule, record.kind as u8, size, Arc::clone(&record.name)))
         });
         let (mut live, mut offset) = (Vec::new(), self.parsed.sources.end() + GAP);
@@ -342,6 +348,7 @@ impl Base {
     /// Returns whether `candidate` affects this sidecar; `live` has the records before it, routes first.
     fn affects(&self, candidate: &Candidate, live: &[Candidate], succession: &Succession) -> bool {
         match candidate.kind {
+            RecordKind::Policy if candidate.is_default() => candidate.is_selected,
             RecordKind::Policy | RecordKind::Canary => {
                 let is_called =
                     |name: &str| self.may_call(name) || live.iter().any(|other| other.sends_to(name));
@@ -357,8 +364,11 @@ impl Base {
             if live.is_empty() {
                 return self.bundle().clone();
             }
-            let mut composed = self.compose(&live, ParseScope::Needed);
-            if composed.bundle.is_none() {
+            // A default may change every service.
+            let scope =
+                if live.iter().any(Candidate::is_default) { ParseScope::Whole } else { ParseScope::Needed };
+            let mut composed = self.compose(&live, scope);
+            if composed.bundle.is_none() && scope == ParseScope::Needed {
                 composed = self.compose(&live, ParseScope::Whole);
             }
             let ComposeResult { bundle, record_reports, .. } = composed;

@@ -1,14 +1,14 @@
-//! Rejects a shared entry whose rate limit or pattern an older sidecar cannot read. That sidecar would leave out the whole
+//! Rejects a shared entry whose rate limit, pattern or key an older sidecar cannot read. That sidecar would leave out the whole
 //! entry, or deny too much.
 
 use std::sync::Arc;
 
-use super::{PodNeeds, Record, RecordKind, Succession, only};
+use super::{PodNeeds, Record, RecordKind, Succession, UnknownNames, only, record::NAME};
 use crate::{
     Config, codes,
     report::{Report, error, warning},
     sections::traffic::{SOURCE_SERVICE, has_word},
-    tree::Node,
+    tree::{Entry, Node},
 };
 use outrigger_types::{
     NamespacePattern, Tags,
@@ -111,6 +111,55 @@ pub(super) fn check_namespaces(
     finding.help("upgrade them first").add_to(report);
 }
 
+/// Checks `node`, the text of `record`, if that is a policy. It gets only a warning if the `older` sidecars lose nothing
+/// that they could have used, or if the change is forced.
+pub(super) fn check_policy(
+    record: &Record,
+    node: &Node,
+    older: &[OlderSidecar],
+    unknown_names: UnknownNames,
+    report: &mut Report,
+) {
+    if record.kind != RecordKind::Policy {
+        return;
+    }
+    let keys = || node.entries().iter().filter(|entry| entry.key != NAME && entry.key != only::ONLY);
+    let (what, span) = match keys().find_map(|entry| Some((unknown_part(entry)?, entry.key_span))) {
+        _ if record.is_default() => ("a policy for `*`".to_owned(), node.span),
+        Some((part, span)) => (format!("{part} in a policy"), span),
+        None => return,
+    };
+    let is_affected = |OlderSidecar { node: name, service, tags }: &&OlderSidecar| {
+        only::Sidecar { service, node: name, tags, namespace: None }.is_target(node, &mut Report::default())
+    };
+    let mut names: Vec<&str> = older.iter().filter(is_affected).map(|sidecar| &*sidecar.node).collect();
+    if names.is_empty() {
+        return;
+    }
+    names.sort_unstable();
+    let message = format!("sidecars of an older release do not know {what}: {}", names.join(", "));
+    let lost = keys().filter(|entry| !record.is_default() && !matches!(&*entry.key, "timeout" | "retry"));
+    let lost: Vec<String> = lost.map(|entry| format!("`{}`", entry.key)).collect();
+    let finding = match (lost.is_empty(), unknown_names) {
+        (true, _) => warning(codes::RECORD, span, message).label("it has no effect on their calls"),
+        (false, UnknownNames::Accepted) => warning(codes::RECORD, span, message)
+            .label(format!("they ignore the whole policy, with {}", lost.join(", "))),
+        (false, UnknownNames::Refused) => error(codes::RECORD, span, message)
+            .label(format!("they would ignore the whole policy, with {}", lost.join(", "))),
+    };
+    finding.help("upgrade them first; until then, a route can have `timeout` and `retry`").add_to(report);
+}
+
+/// Returns what release 0.3 cannot read in this key of a policy.
+fn unknown_part(Entry { key, value, .. }: &Entry) -> Option<String> {
+    match key.as_str() {
+        "timeout" | "retry" | "only_healthy" => Some(format!("`{key}`")),
+        "health_check" => value.get("port").map(|_| "`health_check.port`".to_owned()),
+        "zones" => value.scalar().map(|_| "`zones` without `mode`".to_owned()),
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -145,6 +194,33 @@ mod tests {
             assert_eq!(report.failed(), is_error, "{text}");
             let (findings, _) = report.finish();
             assert_eq!(findings.first().and_then(|one| one.message.rsplit(": ").next()), names, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_new_key_does_not_take_the_rest_of_a_policy_from_older_sidecars() {
+        let older = [OlderSidecar { node: "web-1".into(), service: "web".into(), tags: Tags::default() }];
+        let (usual, forced) = (UnknownNames::Refused, UnknownNames::Accepted);
+        for (key, text, unknown_names, expected) in [
+            ("policies/pay", "{ slow_start: 1s, timeout: 1s }", usual, "error"),
+            ("policies/pay", "{ slow_start: 1s, timeout: 1s }", forced, "warning"),
+            ("policies/pay", "{ zones: local }", usual, "error"),
+            ("policies/pay", "{ timeout: 1s, retry: { attempts: 1 } }", usual, "warning"),
+            ("policies/*", "{ slow_start: 1s }", usual, "warning"),
+            ("policies/pay", "{ slow_start: 1s, timeout: 1s, only: { services: [cart] } }", usual, ""),
+            ("policies/pay", "{ zones: { mode: local } }", usual, ""),
+            ("routes/pay", "{ service: pay, timeout: 1s }", usual, ""),
+        ] {
+            let (record, mut report) = (Record::from_key(key, text.into()).unwrap(), Report::default());
+            check_policy(&record, record.node().unwrap(), &older, unknown_names, &mut report);
+            let found = if report.is_empty() {
+                ""
+            } else if report.failed() {
+                "error"
+            } else {
+                "warning"
+            };
+            assert_eq!(found, expected, "{key}: {text}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Shared policies: each key overrides the same key of the service in the file.
+//! Shared policies: each key overrides the same key of the service in the file, or of `defaults` if it is for `*`.
 
 use super::{
     Base,
@@ -30,6 +30,13 @@ impl Base {
         masked: &mut Vec<String>,
     ) {
         let Content::Map(keys) = candidate.entry().content else { return };
+        if candidate.is_default() {
+            // Secrets of `defaults` stay masked, because the local application keeps the values of the file.
+            if let Some(defaults) = ensure_map(root, "defaults") {
+                replace_keys(defaults, keys);
+            }
+            return;
+        }
         let Some(services) = ensure_map(root, "services") else { return };
         let name = &*candidate.name;
         let at = services.iter().position(|service| service.key == name).unwrap_or_else(|| {
@@ -44,16 +51,13 @@ impl Base {
             service.value.content = Content::Map(Vec::new());
         }
         let Content::Map(fields) = &mut service.value.content else { return };
-        for key in keys {
+        for key in &keys {
             let prefix = format!("/services/{name}/{}", key.key);
             masked.retain(|pointer| {
                 pointer.strip_prefix(&prefix).is_none_or(|rest| !rest.is_empty() && !rest.starts_with('/'))
             });
-            match fields.iter_mut().find(|field| field.key == key.key) {
-                Some(field) => *field = key,
-                None => fields.push(key),
-            }
         }
+        replace_keys(fields, keys);
     }
 
     /// Returns the implied protocol of a service that the file only refers to, so that the policy does not change it.
@@ -62,3 +66,15 @@ impl Base {
         (found.protocol == Protocol::Tcp).then(|| text_entry("protocol", "tcp", Span::default()))
     }
 }
+
+fn replace_keys(fields: &mut Vec<Entry>, keys: Vec<Entry>) {
+    for key in keys {
+        match fields.iter_mut().find(|field| field.key == key.key) {
+            Some(field) => *field = key,
+            None => fields.push(key),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,10 +1,15 @@
 //! The keys of a service that a shared policy may set. Address and protocol can only be set in the file.
 
+use super::Record;
 use crate::{
     codes,
     report::{Report, error},
+    sections::{process::DEFAULTS, services::CLUSTER},
     tree::{Content, Node},
 };
+
+/// The name of the policy that is the default of the mesh.
+pub const ALL_SERVICES: &str = "*";
 
 /// Keys of a service that shared policies cannot set: its address, its protocol and the identity for connections.
 const FILE_ONLY_KEYS: [&str; 6] =
@@ -16,7 +21,7 @@ pub fn is_policy(key: &str) -> bool {
 }
 
 /// Checks everything that does not depend on the file.
-pub(super) fn check(node: &Node, report: &mut Report) {
+pub(super) fn check(record: &Record, node: &Node, report: &mut Report) {
     let Content::Map(entries) = &node.content else {
         error(codes::RECORD, node.span, format!("expected keys of a service, found {}", node.type_name()))
             .help("for example `circuit_breaker: { consecutive_errors: 5 }`")
@@ -27,6 +32,15 @@ pub(super) fn check(node: &Node, report: &mut Report) {
         error(codes::RECORD, entry.key_span, format!("`{}` cannot be set in a shared policy", entry.key))
             .label("can only be set in files")
             .help("a policy cannot change the address or the protocol of a service")
+            .add_to(report);
+    }
+    let has_no_default = |key: &str| {
+        is_policy(key) && CLUSTER.section.known.contains(&key) && !DEFAULTS.section.known.contains(&key)
+    };
+    for entry in entries.iter().filter(|entry| record.is_default() && has_no_default(&entry.key)) {
+        error(codes::RECORD, entry.key_span, format!("`{}` cannot be set for all services", entry.key))
+            .label("depends on the application")
+            .help("set it in the policy of each service that needs it")
             .add_to(report);
     }
 }

@@ -75,8 +75,8 @@ impl Candidate {
                     && !namespaces::strays_into(&node, base.bundle().directory.namespace())
             }
             RecordKind::Policy => {
-                policy_keys::check(&node, &mut report);
-                base.may_call(&record.name)
+                policy_keys::check(record, &node, &mut report);
+                record.is_default() || base.may_call(&record.name)
             }
             RecordKind::Canary => {
                 canary::check(&record.name, &node, &mut report);
@@ -124,6 +124,11 @@ impl Candidate {
             }
         }
         node
+    }
+
+    /// Returns whether this is the policy for all services.
+    pub(super) fn is_default(&self) -> bool {
+        self.kind == RecordKind::Policy && &*self.name == policy_keys::ALL_SERVICES
     }
 
     /// Returns the text as a tree.
@@ -184,7 +189,7 @@ impl Candidate {
 
 fn check_name(record: &Record, node: &Node, report: &mut Report) {
     let (what, extra_chars) = (record.kind.noun(), record.kind.extra_name_chars());
-    if !form::is_name(&record.name, extra_chars) {
+    if !form::is_name(&record.name, extra_chars) && !record.is_default() {
         form::bad_name(Span::default(), what, extra_chars).add_to(report);
     }
     let Some(name) = node.get(NAME) else { return };

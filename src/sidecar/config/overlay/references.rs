@@ -12,7 +12,7 @@ use std::{
 };
 
 use super::{
-    Base, Record, RecordKind, UnknownNames, canary,
+    ALL_SERVICES, Base, Record, RecordKind, UnknownNames, canary,
     older_sidecars::{self, OlderSidecar},
     only,
 };
@@ -39,7 +39,7 @@ pub struct KnownServices {
     pub is_complete: bool,
     /// Live members that cannot read all entries.
     pub older: Vec<OlderSidecar>,
-    /// Live members that cannot read patterns with a namespace.
+    /// Live members of release 0.3 or older. They cannot read patterns with a namespace, and some keys of policies.
     pub before_namespaces: Vec<OlderSidecar>,
 }
 
@@ -102,6 +102,13 @@ impl Base {
         }
         if let Some(node) = &node {
             older_sidecars::check(record, node, after, &known_services.older, &mut report);
+            older_sidecars::check_policy(
+                record,
+                node,
+                &known_services.before_namespaces,
+                unknown_names,
+                &mut report,
+            );
             older_sidecars::check_namespaces(
                 record,
                 node,
@@ -226,8 +233,13 @@ impl Base {
 
     /// Returns whether requests for an empty subset go to all instances.
     fn falls_back(&self, others: &[Record], service: &str) -> bool {
-        let policy = others.iter().find(|other| other.kind == RecordKind::Policy && &*other.name == service);
-        match policy.and_then(|policy| policy.field("subset_fallback")) {
+        const KEY: &str = "subset_fallback";
+        let of_policy = |name: &str| {
+            others.iter().find(|other| other.kind == RecordKind::Policy && &*other.name == name)?.field(KEY)
+        };
+        let default =
+            || of_policy(ALL_SERVICES).filter(|_| self.place(&["services", service, KEY]).is_none());
+        match of_policy(service).or_else(default) {
             Some(word) => word == "any",
             None => self.cluster(service).is_some_and(|one| one.subset_fallback == SubsetFallback::Any),
         }
@@ -287,6 +299,7 @@ fn references<'n>(record: &'n Record, node: &'n Node) -> Vec<ServiceReference<'n
             };
             [(node, true)].into_iter().chain(shares).chain(mirrors).filter_map(to_reference).collect()
         }
+        RecordKind::Policy if record.is_default() => Vec::new(),
         RecordKind::Policy => {
             vec![ServiceReference { name: &record.name, span: node.span, subset: None, is_called: false }]
         }

@@ -544,7 +544,7 @@ fn a_reload_reuses_exactly_the_unchanged_routes_and_services() {
         ("9000", "9002", "first second raw"),
         ("/b+", "/b*", "first api raw"),
         ("routes:\n", "routes:\n  - { name: new, service: api }\n", "first second api raw"),
-        ("routes:", "defaults: { timeout: 3s }\nroutes:", "api raw"),
+        ("routes:", "defaults: { timeout: 3s }\nroutes:", ""),
         ("routes:", "defaults: { connect_timeout: 3s }\nroutes:", "first second"),
     ] {
         let text = Text::read("outrigger.yaml", file.replace(old, new).as_bytes()).unwrap();

@@ -246,8 +246,12 @@ keys! {
 }
 
 fn zones(node: &Node, report: &mut Report) -> Option<ZoneParams> {
-    let fields = Fields::open(node, &ZONES, report)?;
-    let mode_node = fields.require("mode", "mode: aware", report)?;
+    // `zones: local` is short for `zones: { mode: local }`.
+    let is_short =
+        MODES.iter().any(|(word, mode)| *mode != ZoneMode::Weighted && value::is_word(node, word, report));
+    let fields =
+        if is_short { Fields::empty(&ZONES, node.span) } else { Fields::open(node, &ZONES, report)? };
+    let mode_node = if is_short { node } else { fields.require("mode", "mode: aware", report)? };
     let mode = value::word(mode_node, &MODES, &[], report)?;
     for (key, key_mode) in [("min_endpoints", ZoneMode::Aware), ("weights", ZoneMode::Weighted)] {
         let Some(node) = fields.get(key).filter(|_| key_mode != mode) else { continue };

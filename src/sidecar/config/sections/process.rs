@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use super::{
-    load_balancer::{BALANCER, ZONE_ROUTING},
+    load_balancer::{BALANCER, FALLBACKS, ZONE_ROUTING},
     mtls::Mtls,
-    resilience::{BREAKER, OUTLIERS},
+    resilience::{BREAKER, LIMITS, OUTLIERS},
     retry::{self, RETRY, RETRY_BUDGET},
 };
 use crate::{
     ReloadParams,
-    codec::{Codec, Count, DURATION, FLAG, LIMIT, Optional, Plain, WAIT, at_least},
+    codec::{Codec, Count, DURATION, FLAG, LIMIT, Optional, Plain, WAIT, Words, at_least},
     codes,
     defaults::Inherited,
     fields::Fields,
@@ -51,10 +51,13 @@ keys! {
         "outlier_detection" => outlier_detection: OUTLIERS,
         "slow_start" => slow_start: DURATION,
         "zones" => zones: ZONE_ROUTING,
+        "limits" => limits: LIMITS,
+        "panic_threshold" => panic_threshold_percent: Count(0..=100),
+        "subset_fallback" => subset_fallback: Words(&FALLBACKS),
     }
     rest { tls: _ }
     check |params, fields, report| {
-        retry::check_per_try(fields.get("retry"), &params.retry, params.timeout, report);
+        retry::check_per_try(fields, &params.retry, params.timeout, report);
     };
 }
 

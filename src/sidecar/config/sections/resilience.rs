@@ -1,9 +1,9 @@
-//! `circuit_breaker` and `outlier_detection` of services and of `defaults`.
+//! `circuit_breaker`, `outlier_detection` and `limits` of services and of `defaults`.
 
 use serde_json::Value;
 
 use crate::{
-    codec::{Codec, Count, DURATION, OrNone, WAIT, Words, is_off},
+    codec::{Codec, Count, DURATION, LIMIT, OrNone, OrZero, WAIT, Words, is_off},
     codes, defaults,
     fields::Fields,
     keys::{OptionalMapping, all, keys},
@@ -15,6 +15,7 @@ use outrigger_policy::{
     classify::CountedErrors,
     outlier::{FailurePercentageParams, OutlierParams, SuccessRateParams},
 };
+use outrigger_snapshot::Limits;
 
 const MAX_COUNT: u32 = 1_000_000;
 /// In thousandths, as in Envoy. No endpoint deviates by more than ten standard deviations.
@@ -100,6 +101,18 @@ keys! {
         params.success_rate = params.success_rate.filter(|rate| rate.stdev_factor > 0);
         params.failure_percentage = params.failure_percentage.filter(|failures| failures.threshold > 0);
     };
+}
+
+keys! {
+    static LIMITS: Limits = "limits", "max_connections: 1024" {
+        "max_requests" => max_requests: Count(1..=MAX_COUNT),
+        "max_retries" => max_retries: Count(0..=MAX_COUNT),
+        "max_connections" => max_connections: Count(1..=MAX_COUNT); aliases ["maxconn"],
+        "max_pending_requests" => max_pending_requests: Count(0..=MAX_COUNT); aliases ["max_pending"],
+        "queue_timeout" => queue_timeout: WAIT,
+        "max_requests_per_connection" => max_requests_per_connection: OrZero(Count(0..=u32::MAX)),
+        "max_connection_age" => max_connection_age: LIMIT; aliases ["max_connection_duration"],
+    }
 }
 
 /// Counts every 5xx if `errors` is not set but one of `thresholds` is, for compatibility with older files.

@@ -1,4 +1,4 @@
-//! `retry` of routes and of `defaults`, and `retry_budget` of services.
+//! `retry` of routes, services and `defaults`, and `retry_budget` of services.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::{
     codec::{Count, DURATION, LIMIT, Plain, Size, WAIT},
     codes, defaults,
-    fields::list,
+    fields::{Fields, list},
     keys::{OptionalMapping, keys},
     report::{Report, error},
     shape::Shape,
@@ -16,6 +16,7 @@ use crate::{
     tree::{Kind, Node},
     value,
 };
+use outrigger_policy::call::CallKey;
 use outrigger_policy::retry::{
     Backoff, BudgetParams, HedgeParams, MAX_ATTEMPTS, NonIdempotent, RetryCondition, RetryOn, RetryParams,
 };
@@ -84,13 +85,24 @@ const NON_IDEMPOTENT: Plain<NonIdempotent> = Plain {
     },
 };
 
-/// Reports a timeout per attempt that is longer than the timeout of the whole request and can never expire.
+/// Returns which keys of `timeout` and `retry` a route or a service sets.
+pub(crate) fn own_keys(fields: &Fields<'_>) -> Vec<CallKey> {
+    let is_set = |key: &CallKey| match key.as_str().split_once('.') {
+        Some((section, key)) => fields.get(section).is_some_and(|section| section.get(key).is_some()),
+        None => fields.get(key.as_str()).is_some(),
+    };
+    CallKey::ALL.into_iter().filter(is_set).collect()
+}
+
+/// Reports a timeout per attempt that is longer than the timeout of the whole request beside it, and can never expire. An
+/// inherited timeout makes nothing invalid: it may change at any time.
 pub(crate) fn check_per_try(
-    node: Option<&Node>,
+    fields: &Fields<'_>,
     params: &RetryParams,
     timeout: Option<Duration>,
     report: &mut Report,
 ) {
+    let node = fields.get("timeout").and(fields.get("retry"));
     let (Some(node), Some(per_try), Some(timeout)) = (node, params.per_try_timeout, timeout) else { return };
     let Some(node) = node.get("per_try_timeout").filter(|_| per_try > timeout) else { return };
     let message = "the timeout of one attempt is longer than that of the whole request";

@@ -35,6 +35,7 @@ use crate::{
     value,
 };
 use outrigger_policy::{
+    call::{CallKey, CallParams},
     route::{
         Action, DirectResponse, HeaderEdits, PathPattern, PathRewrite, Redirect, Rewrite, RouteMatch,
         RouteParams, Target, TargetHeaders,
@@ -121,9 +122,10 @@ keys! {
             aliases ["max_request_bytes", "client_max_body_size", "max_body_size"],
         "idempotency" in all.traffic.idempotency: IDEMPOTENCY_SECTION,
     }
-    rest { action: _, request_headers: _, response_headers: _, traffic: _ }
+    rest { action: _, own_keys: _, request_headers: _, response_headers: _, traffic: _ }
     check |route, fields, report| {
-        retry::check_per_try(fields.get("retry"), &route.retry, route.timeout, report);
+        route.own_keys = retry::own_keys(fields);
+        retry::check_per_try(fields, &route.retry, route.timeout, report);
     };
 }
 
@@ -168,14 +170,15 @@ pub(crate) fn default_route(inherited: &Inherited) -> RouteParams {
         action: Action::Forward { targets: Vec::new(), rewrite: Rewrite::default() },
         timeout: inherited.timeout,
         retry: inherited.retry.clone(),
+        own_keys: Vec::new(),
         request_headers: HeaderEdits::default(),
         response_headers: HeaderEdits::default(),
         traffic: TrafficParams::default(),
     }
 }
 
-/// Formats the route as in the file.
-pub(crate) fn show(route: &RouteParams) -> Value {
+/// Formats the route as in the file. `services` has the timeouts and retries of services, by name.
+pub(crate) fn show(route: &RouteParams, services: &HashMap<&str, &CallParams>) -> Value {
     let mut fields = ROUTE.to_map(route);
     put(&mut fields, "rate_limit", RATE_LIMITS.show(&route.traffic.limits));
     put(&mut fields, "mirror", traffic::show_mirrors(&route.traffic.mirrors));
@@ -192,6 +195,7 @@ pub(crate) fn show(route: &RouteParams) -> Value {
             put_path(&mut rewrite, path.as_ref());
             put(&mut rewrite, "host", host.as_ref().map(header_text));
             put(&mut fields, "rewrite", (!rewrite.is_empty()).then_some(rewrite));
+            put_calls(&mut fields, route, services);
             return Value::Object(fields);
         }
         Action::Redirect(to) => {
@@ -207,6 +211,30 @@ pub(crate) fn show(route: &RouteParams) -> Value {
     // Only forwarded requests are repeated.
     fields.remove("retry");
     Value::Object(fields)
+}
+
+/// Puts the timeout and the retries that the requests of `route` get. A key that it inherits is left out if its services
+/// differ in it, or if one of them is not in `services`.
+fn put_calls(fields: &mut Map<String, Value>, route: &RouteParams, services: &HashMap<&str, &CallParams>) {
+    let shown = |service: &&CallParams| {
+        let calls = route.calls_to(service);
+        json!({ "timeout": LIMIT.show(&calls.timeout), "retry": RETRY.show(&calls.retry) })
+    };
+    let all: Vec<Value> =
+        route.targets().iter().map(|one| services.get(&*one.service).map_or(Value::Null, shown)).collect();
+    for key in CallKey::ALL.into_iter().filter(|key| !route.own_keys.contains(key)) {
+        let pointer = format!("/{}", key.as_str().replace('.', "/"));
+        let mut values = all.iter().map(|one| one.pointer(&pointer));
+        let common = values.next().flatten().filter(|first| values.all(|other| other == Some(*first)));
+        let (section, name) = match key.as_str().split_once('.') {
+            Some((section, name)) => (fields.get_mut(section).and_then(Value::as_object_mut), name),
+            None => (Some(&mut *fields), key.as_str()),
+        };
+        if let Some(section) = section {
+            section.remove(name);
+            put(section, name, common.cloned());
+        }
+    }
 }
 
 fn show_target(Target { service, subset, weight, headers }: &Target) -> Value {
@@ -475,8 +503,15 @@ impl Routes {
         }
     }
 
+    /// Reports what does not fit the settings of the `services` to which the routes lead.
+    pub(crate) fn check_against(&self, services: &[Service], report: &mut Report) {
+        self.check_protocols(services, report);
+        self.check_subsets(services, report);
+        self.check_attempts(services, report);
+    }
+
     /// Reports routes that would send requests to a TCP service.
-    pub(crate) fn check_protocols(&self, services: &[Service], report: &mut Report) {
+    fn check_protocols(&self, services: &[Service], report: &mut Report) {
         let is_tcp = |service: &&Service| service.params.protocol == Protocol::Tcp;
         let tcp: HashSet<&str> =
             services.iter().filter(is_tcp).map(|service| &*service.params.name).collect();
@@ -493,8 +528,35 @@ impl Routes {
         }
     }
 
+    /// Warns about a timeout per attempt that the timeouts of all services of its route cut short.
+    fn check_attempts(&self, services: &[Service], report: &mut Report) {
+        for (route, span) in self.params.iter().zip(&self.spans) {
+            let is_own = |key| route.own_keys.contains(&key);
+            let per_try = route.retry.per_try_timeout;
+            let Some(per_try) =
+                per_try.filter(|_| is_own(CallKey::PerTryTimeout) && !is_own(CallKey::Timeout))
+            else {
+                continue;
+            };
+            let is_shorter = |target: &Target| {
+                let service = services.iter().find(|found| found.params.name == target.service);
+                service.and_then(|found| found.params.calls.timeout).is_some_and(|timeout| timeout < per_try)
+            };
+            if !route.targets().is_empty() && route.targets().iter().all(is_shorter) {
+                warning(
+                    codes::PER_TRY_TOO_LONG,
+                    *span,
+                    "the timeout of one attempt is longer than that of the service",
+                )
+                .label("`per_try_timeout` can never expire")
+                .help("shorten it, or give the route a `timeout` of its own")
+                .add_to(report);
+            }
+        }
+    }
+
     /// Warns about subsets without endpoints.
-    pub(crate) fn check_subsets(&self, services: &[Service], report: &mut Report) {
+    fn check_subsets(&self, services: &[Service], report: &mut Report) {
         for Reference { service, subset, span, .. } in
             self.references.iter().filter(|one| !one.subset.is_empty())
         {

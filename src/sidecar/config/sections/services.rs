@@ -12,13 +12,13 @@ use super::{
     health_check::{CHECKS, LOCAL_CHECKS},
     load_balancer::{AFFINITY, BALANCER, FALLBACKS, TAGS, ZONE_ROUTING},
     process::POOL_IDLE_TIMEOUT,
-    resilience::{BREAKER, OUTLIERS},
-    retry::RETRY_BUDGET,
+    resilience::{BREAKER, LIMITS, OUTLIERS},
+    retry::{self, RETRY, RETRY_BUDGET},
     traffic::{CONCURRENCY, IDEMPOTENCY_SECTION, MAX_REQUEST, RATE_LIMITS},
     upstream_tls::{self, UPSTREAM},
 };
 use crate::{
-    codec::{Codec, Count, DURATION, FLAG, LIMIT, OrZero, Plain, WAIT, Words, text},
+    codec::{Codec, Count, DURATION, FLAG, LIMIT, Plain, WAIT, Words, text},
     codes,
     defaults::{self, Inherited},
     fields::{AllowMissing, Fields, list, named_entries},
@@ -32,14 +32,13 @@ use crate::{
     value,
 };
 use outrigger_directory::LocalServiceParams;
-use outrigger_policy::{balance::BalanceParams, locality::MAX_PRIORITY, traffic::TrafficParams};
-use outrigger_snapshot::{
-    ClusterParams, EndpointParams, EndpointSource, Limits, Protocol, SubsetFallback, UpstreamTlsParams,
+use outrigger_policy::{
+    balance::BalanceParams, call::CallParams, locality::MAX_PRIORITY, traffic::TrafficParams,
 };
+use outrigger_snapshot::{ClusterParams, EndpointParams, EndpointSource, Protocol, UpstreamTlsParams};
 use outrigger_types::{EndpointAddress, ProxyVersion, Tags};
 
 pub(super) const MAX_WEIGHT: u32 = 1000;
-const MAX_LIMIT: u32 = 1_000_000;
 /// Values of `protocol`.
 const PROTOCOLS: [(&str, Protocol); 4] = [
     ("auto", Protocol::Auto),
@@ -199,17 +198,22 @@ pub(crate) fn default_service(inherited: &Inherited) -> ClusterParams {
         tls: inherited.tls.clone(),
         send_proxy: None,
         balance: inherited.balance.clone(),
+        calls: CallParams {
+            timeout: inherited.timeout,
+            retry: inherited.retry.clone(),
+            own_keys: Vec::new(),
+        },
         connect_timeout: inherited.connect_timeout,
         idle_timeout: inherited.idle_timeout,
-        limits: defaults::LIMITS,
+        limits: inherited.limits.clone(),
         retry_budget: inherited.retry_budget,
         health_check: None,
         circuit_breaker: inherited.circuit_breaker,
         outlier_detection: inherited.outlier_detection,
         slow_start: inherited.slow_start,
-        panic_threshold_percent: defaults::PANIC_THRESHOLD_PERCENT,
+        panic_threshold_percent: inherited.panic_threshold_percent,
         zones: inherited.zones.clone(),
-        subset_fallback: SubsetFallback::None,
+        subset_fallback: inherited.subset_fallback,
         affinity: None,
     }
 }
@@ -223,6 +227,8 @@ keys! {
         "tls" => tls: UPSTREAM,
         "send_proxy_protocol" => send_proxy: PROXY_VERSION,
         "load_balancer" => balance: BALANCER; aliases ["lb_policy", "balance"],
+        "timeout" in all.calls.timeout: LIMIT; aliases ["request_timeout"],
+        "retry" in all.calls.retry: RETRY; aliases ["retries", "retry_policy"],
         "connect_timeout" => connect_timeout: WAIT,
         "idle_timeout" => idle_timeout: POOL_IDLE_TIMEOUT,
         "limits" => limits: LIMITS; aliases ["circuit_breakers"],
@@ -236,8 +242,12 @@ keys! {
         "subset_fallback" => subset_fallback: Words(&FALLBACKS),
         "session_affinity" => affinity: AFFINITY; aliases ["sticky", "stateful_session"],
     }
-    rest { name: _, source: _ }
-    check |params, fields, report| check_protocol(params, fields, report);
+    rest { name: _, source: _, calls: _ }
+    check |params, fields, report| {
+        params.calls.own_keys = retry::own_keys(fields);
+        retry::check_per_try(fields, &params.calls.retry, params.calls.timeout, report);
+        check_protocol(params, fields, report);
+    };
 }
 
 /// Reports keys that have no effect with the protocol, and selects the load balancer for it.
@@ -258,11 +268,18 @@ fn check_protocol(params: &mut ClusterParams, fields: &Fields<'_>, report: &mut 
         params.balance = BalanceParams::LeastRequest { full_scan: false };
     }
     fields.reject_key("session_affinity", "on a TCP service", "TCP connections have no cookies", report);
+    // Only a warning: one policy reaches the sidecars that send requests to a service, and those that tunnel to it.
+    for key in ["timeout", "retry"] {
+        fields.warn_ignored(key, "on a TCP service", "only for requests; see `connect_timeout`", report);
+    }
 }
 
 /// Formats the service as in the file.
 pub(crate) fn show(cluster: &ClusterParams) -> Value {
     let mut fields = CLUSTER.to_map(cluster);
+    if cluster.protocol == Protocol::Tcp {
+        fields.retain(|key, _| key != "timeout" && key != "retry");
+    }
     match &cluster.source {
         EndpointSource::Static(endpoints) => {
             put(&mut fields, "endpoints", endpoints.iter().map(show_endpoint).collect::<Value>());
@@ -377,18 +394,6 @@ fn show_endpoint(endpoint: &EndpointParams) -> Value {
 /// Stands for a required address until it is read.
 const NO_ADDRESS: EndpointAddress =
     EndpointAddress::Tcp(SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0));
-
-keys! {
-    static LIMITS: Limits = "limits", "max_connections: 1024" {
-        "max_requests" => max_requests: Count(1..=MAX_LIMIT),
-        "max_retries" => max_retries: Count(0..=MAX_LIMIT),
-        "max_connections" => max_connections: Count(1..=MAX_LIMIT); aliases ["maxconn"],
-        "max_pending_requests" => max_pending_requests: Count(0..=MAX_LIMIT); aliases ["max_pending"],
-        "queue_timeout" => queue_timeout: WAIT,
-        "max_requests_per_connection" => max_requests_per_connection: OrZero(Count(0..=u32::MAX)),
-        "max_connection_age" => max_connection_age: LIMIT; aliases ["max_connection_duration"],
-    }
-}
 
 keys! {
     static SERVICE: LocalServiceParams = "service", "name: web, address: 127.0.0.1:8080" {

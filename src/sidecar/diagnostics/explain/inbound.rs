@@ -63,7 +63,7 @@ impl Question for Inbound {
             _ if self.authorize(local, caller.as_ref(), &mut request, &mut answer)
                 && traffic::admit(local, &section, &request, &inbound.route, &mut answer) =>
             {
-                traffic::describe_timeout(&section, &inbound.route, &mut answer);
+                traffic::describe_timeout(&section, inbound.route.timeout, &mut answer);
                 describe_application(local, &mut answer);
                 if inbound.ext_authz.is_some() && inbound.authz.mode() == EnforcementMode::Enforce {
                     let why = format!("{service} asks an external service about each request");

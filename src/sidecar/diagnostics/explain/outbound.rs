@@ -85,10 +85,7 @@ fn find_route(local: &Local, request: &DryRun<'_>, answer: &mut Answer) -> Optio
 
 fn describe_route(local: &Local, request: &DryRun<'_>, route: &Route, answer: &mut Answer) {
     let section = local.route(route);
-    // A route without a name is named after its service.
-    let key =
-        ["name", "service"].into_iter().find(|key| section.own(key).is_some()).unwrap_or("split.0.service");
-    let name = section.shown(key, &*route.name);
+    let name = section.shown(traffic::name_key(&section), &*route.name);
     if let Some(service) = route.name.strip_prefix(&named_route("")) {
         let is_kubernetes =
             local.snapshot.kubernetes.as_ref().is_some_and(|all| all.named(service).is_some());
@@ -122,8 +119,18 @@ fn describe_forward(
     answer: &mut Answer,
 ) {
     let section = local.route(route);
-    traffic::describe_timeout(&section, route, answer);
-    traffic::describe_retries(&section, request, route, answer);
+    let describe_calls = |destination: usize, answer: &mut Answer| {
+        let (section, calls) =
+            (local.calls(route, forward, destination), &forward.destinations[destination].calls);
+        traffic::describe_timeout(&section, calls.timeout, answer);
+        traffic::describe_retries(&section, request, &calls.retry, answer);
+    };
+    // Timeouts and retries stand below each service only if that makes a difference.
+    let has_own_calls = forward.destinations.len() > 1
+        && forward.destinations.iter().any(|one| !one.cluster.params.calls.own_keys.is_empty());
+    if !has_own_calls && !forward.destinations.is_empty() {
+        describe_calls(0, answer);
+    }
     for mirror in &route.traffic.mirrors {
         let text = format!("{} % are copied to {}", mirror.percent.get(), mirror.cluster.params.name);
         answer.setting("mirror", &section, "mirror", text);
@@ -137,6 +144,9 @@ fn describe_forward(
         };
         let name = service::describe(local, &section, forward, &way, answer);
         answer.depth += 1;
+        if has_own_calls {
+            describe_calls(way.destination, answer);
+        }
         let mut withheld = describe_rewrite(&section, forward, &mut head, answer);
         let of_target =
             forward.shares[way.destination].headers.as_deref().map(|edits| ("split", &edits.request));

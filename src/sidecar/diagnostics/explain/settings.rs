@@ -6,11 +6,11 @@ use crate::status::{
     authz_dry_run::shared_rule,
     conditions::{Conditions, Parts},
 };
-use outrigger_config::{Base, Config, Place, RecordKind};
+use outrigger_config::{ALL_SERVICES, Base, Config, Place, RecordKind};
 use outrigger_membership::MembershipView;
 use outrigger_policy::authz::{Action, Decision, Intentions, Reason, RuleParams};
 use outrigger_process::records::{SharedRecord, SharedView};
-use outrigger_snapshot::{MeshSnapshot, Route};
+use outrigger_snapshot::{Forward, MeshSnapshot, Route};
 
 /// The state of this sidecar for one answer.
 pub(crate) struct Local {
@@ -32,6 +32,8 @@ pub(crate) struct Section<'a> {
     pub(crate) shared: Option<&'a SharedRecord>,
     /// Its path in the file; empty if it is not there.
     path: Vec<String>,
+    /// The sections from which it inherits keys, the nearest first.
+    parents: Vec<Self>,
 }
 
 impl Local {
@@ -40,17 +42,34 @@ impl Local {
         let shared = self.shared.applied(RecordKind::Route, &route.name);
         let position = self.file.bundle().directory.routes.iter().position(|one| one.name == route.name);
         let path = position.filter(|_| shared.is_none()).map(|at| vec!["routes".to_owned(), at.to_string()]);
-        Section { file: &self.file, shared, path: path.unwrap_or_default() }
+        Section { shared, path: path.unwrap_or_default(), ..self.section(&[]) }
     }
 
     /// A called service. A shared policy replaces single keys.
     pub(crate) fn service(&self, name: &str) -> Section<'_> {
-        Section { shared: self.shared.applied(RecordKind::Policy, name), ..self.section(&["services", name]) }
+        let policy = |name: &str| self.shared.applied(RecordKind::Policy, name);
+        let defaults = Section { shared: policy(ALL_SERVICES), ..self.in_file(&["defaults"]) };
+        Section { shared: policy(name), parents: vec![defaults], ..self.in_file(&["services", name]) }
+    }
+
+    /// The timeout and the retries of `route` at one of its destinations, which may be the new version of another.
+    pub(crate) fn calls(&self, route: &Route, forward: &Forward, destination: usize) -> Section<'_> {
+        let previous = |at: &usize| forward.destinations[*at].fallback.filter(|previous| previous < at);
+        let versions = std::iter::successors(Some(destination), previous);
+        let mut parents: Vec<_> = versions.map(|at| self.service(&forward.shares[at].service)).collect();
+        let defaults = parents.last_mut().and_then(|service| service.parents.pop());
+        parents.extend(defaults);
+        Section { parents, ..self.route(route) }
     }
 
     /// A section that only the file has.
     pub(crate) fn section(&self, path: &[&str]) -> Section<'_> {
-        Section { file: &self.file, shared: None, path: path.iter().map(|part| (*part).to_owned()).collect() }
+        Section { parents: vec![self.in_file(&["defaults"])], ..self.in_file(path) }
+    }
+
+    fn in_file(&self, path: &[&str]) -> Section<'_> {
+        let path = path.iter().map(|part| (*part).to_owned()).collect();
+        Section { file: &self.file, shared: None, path, parents: Vec::new() }
     }
 
     /// A shared entry that is applied.
@@ -101,17 +120,17 @@ impl Section<'_> {
     /// Where this section has `key`, such as `retry.attempts`. The empty key is the section itself.
     pub(crate) fn own(&self, key: &str) -> Option<Place> {
         let key: Vec<_> = key.split_terminator('.').collect();
-        if let Some(shared) = self.shared.filter(|shared| shared.record.has(&key)) {
-            return Some(entry_place(shared));
+        // A policy with `retry` replaces all of that key in the file.
+        if let Some(shared) = self.shared.filter(|shared| shared.record.has(&key[..key.len().min(1)])) {
+            return shared.record.has(&key).then(|| entry_place(shared));
         }
         let path: Vec<_> = self.path.iter().map(String::as_str).chain(key).collect();
         self.path.first().and_then(|_| self.file.place(&path))
     }
 
-    /// Where the value of `key` comes from: this section, `defaults`, or nowhere.
+    /// Where the value of `key` comes from: this section, one that it inherits from, or nowhere.
     pub(crate) fn place(&self, key: &str) -> Place {
-        let inherited =
-            || self.file.place(&["defaults"].into_iter().chain(key.split('.')).collect::<Vec<_>>());
+        let inherited = || self.parents.iter().find_map(|parent| parent.own(key));
         self.own(key)
             .or_else(inherited)
             .unwrap_or_else(|| Place { text: "default".to_owned(), is_substituted: false })

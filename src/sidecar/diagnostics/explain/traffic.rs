@@ -1,6 +1,6 @@
 //! Describes the limits, faults, timeouts and retries of a route, inbound or outbound.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use crate::explain::{
     answer::Answer,
@@ -10,7 +10,7 @@ use outrigger_config::RecordKind;
 use outrigger_policy::{
     limit::{LimitKey, RateLimitParams},
     percent::Percent,
-    retry::NonIdempotent,
+    retry::{NonIdempotent, RetryParams},
 };
 use outrigger_proxy::dry_run::DryRun;
 use outrigger_snapshot::Route;
@@ -60,8 +60,8 @@ pub(crate) fn admit(
     has_key
 }
 
-pub(crate) fn describe_timeout(section: &Section<'_>, route: &Route, answer: &mut Answer) {
-    let limit = route.timeout.map_or_else(|| "none".to_owned(), short_duration);
+pub(crate) fn describe_timeout(section: &Section<'_>, timeout: Option<Duration>, answer: &mut Answer) {
+    let limit = timeout.map_or_else(|| "none".to_owned(), short_duration);
     answer.setting("timeout", section, "timeout", format!("{limit} for the request"));
 }
 
@@ -69,10 +69,10 @@ pub(crate) fn describe_timeout(section: &Section<'_>, route: &Route, answer: &mu
 pub(crate) fn describe_retries(
     section: &Section<'_>,
     request: &DryRun<'_>,
-    route: &Route,
+    retry: &RetryParams,
     answer: &mut Answer,
 ) {
-    let (retry, head) = (&route.retry, request.head());
+    let head = request.head();
     if let Some(limit) = retry.per_try_timeout {
         answer.setting(
             "timeout",
@@ -106,6 +106,11 @@ pub(crate) fn describe_retries(
     }
 }
 
+/// The key from which a route has its name. One without a name is named after its service.
+pub(crate) fn name_key(route: &Section<'_>) -> &'static str {
+    ["name", "service"].into_iter().find(|key| route.own(key).is_some()).unwrap_or("split.0.service")
+}
+
 fn describe_rate_limits(local: &Local, section: &Section<'_>, route: &Route, answer: &mut Answer) {
     let is_inbound = std::ptr::eq(route, Arc::as_ptr(&local.snapshot.inbound.route));
     for (position, limit) in route.traffic.limits.iter().enumerate() {
@@ -122,6 +127,11 @@ fn describe_rate_limits(local: &Local, section: &Section<'_>, route: &Route, ans
             (short_duration(rate.per.duration()), if *shadow { ", not enforced" } else { "" });
         let text =
             format!("{}/{} {scope}, burst {burst}{key}{shadow}", rate.count, period.trim_start_matches('1'));
+        // The limit of a route is named after it.
+        let text = format!(
+            "{text} (`{}`)",
+            if is_inbound { name.to_string() } else { section.shown(name_key(section), &**name) }
+        );
         let step = answer.setting("rate_limit", section, &format!("rate_limit.{position}"), text);
         step.state = share.map(|share| format!("share {:.0} %", share * 100.0));
         if let Some(entry) = local.entry(RecordKind::Limit, name).filter(|_| is_inbound) {

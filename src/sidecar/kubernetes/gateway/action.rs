@@ -201,8 +201,7 @@ fn timing(Timeouts { request, backend_request }: &Timeouts, retry: Option<&Retry
         "per_try_timeout": per_try,
         "backoff": backoff.as_ref().map(|min| json!({ "min": min })),
     }));
-    // A sidecar would reject the route if its default timeout is shorter than one attempt.
-    present(json!({ "timeout": request.or(per_try.map(|_| "0s")), "retry": retry }))
+    present(json!({ "timeout": request, "retry": retry }))
 }
 
 fn header_edits(HeaderModifier { set, add, remove }: &HeaderModifier) -> Value {

@@ -8,6 +8,7 @@ use super::{
 };
 use crate::change::json::sorted;
 use outrigger_api::shared::{IntentionItem, IntentionList};
+use outrigger_config::RecordKind;
 use outrigger_console::{
     admin::{AdminArgs, QueryArgs},
     columns::{cell, format_columns, optional_cell},
@@ -79,7 +80,11 @@ struct OwnService {
 /// Runs the command.
 pub(crate) fn intentions(command: &IntentionsCommand) -> Result<(), Failure> {
     match command {
-        IntentionsCommand::Ls(args) => args.show(API_PATH, format_table),
+        IntentionsCommand::Ls(args) => {
+            super::elsewhere::show(args, (API_PATH, RecordKind::Intention), format_table, |list| {
+                list.items.iter_mut().map(|item| (&mut item.entry, Some(&*item.destination))).collect()
+            })
+        }
         IntentionsCommand::Allow(args) => write(args, "allow"),
         IntentionsCommand::Deny(args) => write(args, "deny"),
         IntentionsCommand::Put(args) => shared::put(args, API_PATH),

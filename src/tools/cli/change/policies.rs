@@ -2,37 +2,49 @@
 
 use serde::Deserialize;
 
-use super::shared::{self, PutArgs, RmArgs, notes, origin};
+use super::{
+    elsewhere,
+    policy_keys::{self, SetArgs, UnsetArgs},
+    shared::{self, PutArgs, RmArgs, notes, origin},
+};
 use outrigger_api::shared::{PolicyItem, PolicyList};
+use outrigger_config::RecordKind;
 use outrigger_console::{
     admin::QueryArgs,
     columns::{cell, format_columns, optional_cell, words},
     failure::Failure,
 };
 
-/// List and change how calls to a service are balanced and protected
+/// List and change the timeouts, retries, balancing and protection of calls to a service
 #[derive(clap::Subcommand, Debug)]
 #[command(
-    after_help = "Each key of a policy in the store overrides the same key of `services.NAME` in the files.\n\n\
+    after_help = "Each key of a policy in the store overrides the same key of `services.NAME` in the files. The\n\
+                  policy for `*` overrides `defaults`. A route wins over its service, and a service over `*`.\n\n\
                   Exit codes: 0 success, 1 failed, 2 usage error, 3 invalid policy, 4 cannot reach the sidecar, 5\n\
                   no such policy, or no store, 6 access denied, 7 --cas does not match, 8 timeout: the write may\n\
                   have happened.\n\n\
                   Examples:\n  \
                   outrigger policies ls\n  \
+                  outrigger policies set api timeout=1s retry.attempts=1\n  \
+                  outrigger policies set '*' timeout=10s\n  \
+                  outrigger policies unset api timeout\n  \
                   outrigger policies put api -f api.yaml\n  \
-                  echo 'circuit_breaker: { consecutive_errors: 3 }' | outrigger policies put api -f -\n  \
                   outrigger policies rm api"
 )]
 pub(crate) enum PoliciesCommand {
     /// List the services with their shared settings, and the rejected policies
     Ls(QueryArgs),
-    /// Write the shared policy of a service
+    /// Set some keys of the shared policy of a service, and keep the others
+    Set(SetArgs),
+    /// Remove some keys from the shared policy of a service, and keep the others
+    Unset(UnsetArgs),
+    /// Replace the whole shared policy of a service
     #[command(
         after_help = "The file contains keys of `services.NAME`, as in the configuration, in YAML or JSON:\n\n  \
                       load_balancer: { policy: least_request }\n  \
                       circuit_breaker: { consecutive_errors: 3, open_time: 5s }\n\n\
                       The address and protocol of a service (`endpoints`, `dns`, `dns_refresh`, `protocol`, `tls`,\n\
-                      `send_proxy_protocol`) can only be set in the configuration file. NAME is the service."
+                      `send_proxy_protocol`) can only be set in the configuration file. NAME is the service, or `*`."
     )]
     Put(PutArgs),
     /// Remove the shared policy of a service
@@ -42,7 +54,13 @@ pub(crate) enum PoliciesCommand {
 /// Runs the command.
 pub(crate) fn policies(command: &PoliciesCommand) -> Result<(), Failure> {
     match command {
-        PoliciesCommand::Ls(args) => args.show(API_PATH, format_table),
+        PoliciesCommand::Ls(args) => {
+            elsewhere::show(args, (API_PATH, RecordKind::Policy), format_table, |list| {
+                list.items.iter_mut().map(|item| (&mut item.entry, None)).collect()
+            })
+        }
+        PoliciesCommand::Set(args) => policy_keys::set(args, API_PATH),
+        PoliciesCommand::Unset(args) => policy_keys::unset(args, API_PATH),
         PoliciesCommand::Put(args) => shared::put(args, API_PATH),
         PoliciesCommand::Rm(args) => shared::remove(args, API_PATH),
     }
@@ -50,15 +68,26 @@ pub(crate) fn policies(command: &PoliciesCommand) -> Result<(), Failure> {
 
 /// Formats the policies as a table.
 fn format_table(response: &PolicyList) -> String {
-    format_columns(["SERVICE", "FROM", "BALANCER", "SHARED", "STATE"], response.items.iter().map(row))
-        + &notes(response.items.iter().map(|item| &item.entry), response.status.as_ref())
+    format_columns(
+        ["SERVICE", "FROM", "BALANCER", "SHARED", "STATE", "TIMEOUT"],
+        response.items.iter().map(row),
+    ) + &notes(response.items.iter().map(|item| &item.entry), response.status.as_ref())
 }
 
-fn row(PolicyItem { entry, applied, .. }: &PolicyItem) -> [String; 5] {
+fn row(PolicyItem { entry, applied, .. }: &PolicyItem) -> [String; 6] {
     let shared = applied.iter().flat_map(|applied| applied.shared.iter().flatten()).map(cell);
     let shown = applied.as_ref().and_then(|applied| ShownPolicy::deserialize(&applied.policy).ok());
     let balancer = optional_cell(shown.map(|shown| shown.load_balancer.policy));
-    [cell(&entry.name), origin(entry), balancer, words(shared), shared::entry_state(entry)]
+    let timeout = applied.as_ref().and_then(|applied| applied.policy.get("timeout")?.as_str());
+    let timeout = timeout.map(|timeout| if timeout == "0s" { "none" } else { timeout });
+    [
+        cell(&entry.name),
+        origin(entry),
+        balancer,
+        words(shared),
+        shared::entry_state(entry),
+        optional_cell(timeout),
+    ]
 }
 
 /// The keys of a policy that the table shows.
@@ -86,17 +115,17 @@ mod tests {
         let response = json!({
             "items": [
                 { "name": "api", "from": "store", "revision": 4, "state": "applied",
-                  "policy": { "load_balancer": { "policy": "maglev" } }, "shared": ["load_balancer", "limits"] },
+                  "policy": { "load_balancer": { "policy": "maglev" }, "timeout": "1s" }, "shared": ["load_balancer", "limits"] },
                 { "name": "db", "from": "file", "state": "applied", "policy": {}, "shared": null },
                 { "name": "far", "from": "store", "revision": 5, "state": "elsewhere" },
             ],
         });
         assert_eq!(
             format_table(&parsed(&response)),
-            "SERVICE  FROM     BALANCER  SHARED                STATE\n\
-             api      store@4  maglev    load_balancer,limits  applied\n\
-             db       file     -         -                     applied\n\
-             far      store@5  -         -                     not-applicable\n"
+            "SERVICE  FROM     BALANCER  SHARED                STATE           TIMEOUT\n\
+             api      store@4  maglev    load_balancer,limits  applied         1s\n\
+             db       file     -         -                     applied         -\n\
+             far      store@5  -         -                     not-applicable  -\n"
         );
     }
 }

@@ -2,6 +2,7 @@
 
 use super::shared::{self, PutArgs, RmArgs, notes, origin};
 use outrigger_api::shared::{RateLimitItem, RateLimitKey, RateLimitList};
+use outrigger_config::RecordKind;
 use outrigger_console::{
     admin::QueryArgs,
     columns::{cell, format_columns, optional_cell},
@@ -41,7 +42,11 @@ pub(crate) enum RateLimitsCommand {
 /// Runs the command.
 pub(crate) fn rate_limits(command: &RateLimitsCommand) -> Result<(), Failure> {
     match command {
-        RateLimitsCommand::Ls(args) => args.show(API_PATH, format_table),
+        RateLimitsCommand::Ls(args) => {
+            super::elsewhere::show(args, (API_PATH, RecordKind::Limit), format_table, |list| {
+                list.items.iter_mut().map(|item| (&mut item.entry, Some(&*item.destination))).collect()
+            })
+        }
         RateLimitsCommand::Put(args) => shared::put(args, API_PATH),
         RateLimitsCommand::Rm(args) => shared::remove(args, API_PATH),
     }

@@ -2,6 +2,7 @@
 
 use super::shared::{self, PutArgs, RmArgs, notes, origin, tag};
 use outrigger_api::shared::{RouteItem, RouteItemAction, RouteList, RouteTarget};
+use outrigger_config::RecordKind;
 use outrigger_console::{
     admin::QueryArgs,
     columns::{cell, format_columns},
@@ -41,7 +42,11 @@ pub(crate) enum RoutesCommand {
 /// Runs the command.
 pub(crate) fn routes(command: &RoutesCommand) -> Result<(), Failure> {
     match command {
-        RoutesCommand::Ls(args) => args.show(API_PATH, format_table),
+        RoutesCommand::Ls(args) => {
+            super::elsewhere::show(args, (API_PATH, RecordKind::Route), format_table, |list| {
+                list.elsewhere.iter_mut().flatten().map(|item| (&mut item.entry, None)).collect()
+            })
+        }
         RoutesCommand::Put(args) => shared::put(args, API_PATH),
         RoutesCommand::Rm(args) => shared::remove(args, API_PATH),
     }

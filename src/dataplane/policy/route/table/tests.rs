@@ -22,6 +22,7 @@ fn route(matcher: RouteMatch) -> RouteParams {
         action: Action::Direct(DirectResponse { status: StatusCode::OK, body: Bytes::new() }),
         timeout: None,
         retry: crate::retry::RetryParams::none(),
+        own_keys: Vec::new(),
         request_headers: HeaderEdits::default(),
         response_headers: HeaderEdits::default(),
         traffic: TrafficParams::default(),

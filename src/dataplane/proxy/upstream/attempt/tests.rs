@@ -145,6 +145,7 @@ fn cluster(address: SocketAddr, registry: &Arc<Registry>) -> Cluster {
             max_requests_per_connection: None,
             max_connection_age: None,
         },
+        calls: outrigger_policy::call::CallParams::unlimited(outrigger_policy::retry::RetryParams::none()),
         retry_budget: BudgetParams { percent: 0, min_per_second: 0 },
         health_check: None,
         circuit_breaker: None,

@@ -10,8 +10,9 @@ use outrigger_identity::{
 use outrigger_membership::AppProtocol;
 use outrigger_policy::{
     balance::BalanceParams,
+    call::CallParams,
     locality::ZoneParams,
-    retry::BudgetParams,
+    retry::{BudgetParams, RetryParams},
     route::{Action, Rewrite, RouteParams, Target},
 };
 use outrigger_snapshot::{Limits, Protocol, SubsetFallback, VersionSplit};
@@ -37,6 +38,7 @@ fn cluster(name: &str, source: EndpointSource, tls: UpstreamTlsParams) -> Cluste
             max_requests_per_connection: None,
             max_connection_age: None,
         },
+        calls: CallParams::unlimited(RetryParams::none()),
         retry_budget: BudgetParams { percent: 20, min_per_second: 3 },
         health_check: None,
         circuit_breaker: None,

@@ -52,6 +52,7 @@ fn only_the_namespace_of_the_servers_may_affect_others() {
         "intentions: { a: { source: x, action: allow, destination: shortened_.prod } }",
         "intentions: { a: '{ source: x, action: allow, destination: web.test }' }",
         "ratelimits: { a: { rate: 1/h, only: { services: [web.prod] } } }",
+        "policies: { '*': { timeout: 1s } }",
         "policies: { api.test_80: { slow_start: 1s } }",
         "routes: { a: { service: api.prod_80 } }",
         "routes: { a: { match: { hosts: [api.prod_80, api.test_80] }, service: api.prod_80 } }",
