@@ -283,3 +283,16 @@ fn an_instance_that_passes_failures_on_is_only_affected() {
     assert_eq!(states(90), ["affected", "degraded"]);
     assert_eq!(states(2), ["degraded", "degraded"]);
 }
+
+#[test]
+fn a_connection_that_another_instance_took_has_not_failed() {
+    let row = |direction, total, failed| json!({ "port": 5432, "connections": [{ "direction": direction, "from": "web", "to": "db", "total": total, "failed": failed }] });
+    let reports = [
+        member("web-1", &[], row("outbound", 10, 0)),
+        member("db-1", &[], row("inbound", 10, 0)),
+        member("db-2", &[], row("inbound", 4, 4)),
+    ];
+    let counts: Vec<_> =
+        connections::of_mesh(&reports).iter().map(|one| (one.port, one.total, one.failed)).collect();
+    assert_eq!(counts, [(Some(5432), 10, 0)]);
+}

@@ -16,7 +16,7 @@ use outrigger_api::{
 };
 use outrigger_journal::Journal;
 use outrigger_rt::clock;
-use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, Protocol};
+use outrigger_snapshot::{Cluster, Endpoint, EndpointSource};
 use outrigger_types::{Direction, EndpointState, Mono};
 
 /// A called service.
@@ -76,9 +76,11 @@ impl Conditions {
                 median_ms: trend.and_then(Trend::median).map(|median| median.as_secs_f64() * 1000.0),
                 attempts: recent.attempts,
                 failed: recent.failures,
-                requests: match cluster.params.protocol {
-                    Protocol::Tcp => as_requests(connections, &cluster.params.name),
-                    Protocol::Auto | Protocol::Http1 | Protocol::Http2 => history.requests(cluster, trend),
+                requests: match history.requests(cluster, trend) {
+                    RequestCounts { total: 0, stuck: 0, .. } => {
+                        as_requests(connections, &cluster.params.name)
+                    }
+                    requests => requests,
                 },
             }
         };
@@ -92,12 +94,17 @@ impl Conditions {
     pub fn call_reports(&self, coverage: Coverage) -> (RequestCounts, Vec<CallReport>) {
         let (snapshot, now, history) = (self.parts.cell.load(), clock::now(), self.lock());
         let report = |cluster: &Arc<Cluster>| {
-            let (name, is_discovered) =
-                (&cluster.params.name, matches!(cluster.params.source, EndpointSource::Mesh));
+            let (name, is_discovered) = (
+                &cluster.params.name,
+                matches!(cluster.params.source, EndpointSource::Mesh)
+                    && cluster.params.instances_of.is_none(),
+            );
             let trend = history.trends.outbound(name);
             let requests = history.requests(cluster, trend);
-            let is_needed =
-                |one: &Endpoint| cluster.versions.as_ref().is_none_or(|versions| !versions.keeps_out(one));
+            let is_needed = |one: &Endpoint| {
+                !cluster.is_standby(one)
+                    && cluster.versions.as_ref().is_none_or(|versions| !versions.keeps_out(one))
+            };
             let mut endpoints: Vec<_> = cluster
                 .endpoints
                 .iter()
@@ -123,7 +130,7 @@ impl Conditions {
     }
 }
 
-/// What became of the recent connections to a TCP service.
+/// What became of the recent connections to a service that gets no requests.
 fn as_requests(connections: &[ConnectionCounts], service: &str) -> RequestCounts {
     let sum = |count: fn(&ConnectionCounts) -> u64| {
         let outbound =
