@@ -18,10 +18,14 @@ sidecar:
   resources: {}
   # Whether servers see the address of their caller (`listeners.preserve_source`). The sidecar then gets the capability NET_RAW.
   preserveSource: false
+  # Keys of the configuration for each injected sidecar. The annotation outrigger.dev/settings of a pod is merged over them.
+  settings: {}
 
 servers:
   resources:
     requests: { cpu: 100m, memory: 128Mi }
+  # Keys of the configuration for the servers, such as `mtls: { ca: { leaf_ttl: 11d } }`.
+  settings: {}
   # For pulling the image of the servers; pods with sidecars use their own.
   imagePullSecrets: []
   nodeSelector: {}

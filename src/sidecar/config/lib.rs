@@ -36,6 +36,7 @@ mod report;
 mod reuse;
 mod schema;
 mod sections;
+mod settings;
 mod shape;
 mod show;
 mod source;
@@ -60,15 +61,16 @@ pub use inherited::common_settings;
 pub use json_schema::json_schema;
 pub use mask::is_secret_header;
 pub use overlay::{
-    Approval, Base, CanaryTarget, CombinedConfig, Document, KnownServices, MAX_RECORD_BYTES, MAX_RECORDS,
-    OlderSidecar, Place, PodNeeds, Record, RecordKind, RecordStatus, SharedFile, Succession, UnknownNames,
-    findings_of, is_policy, is_version_of, parse_document, parse_rules, shared_yaml,
+    ALL_SERVICES, Approval, Base, CanaryTarget, CombinedConfig, Document, KnownServices, MAX_RECORD_BYTES,
+    MAX_RECORDS, OlderSidecar, Place, PodNeeds, Record, RecordKind, RecordStatus, SharedFile, Succession,
+    UnknownNames, findings_of, is_policy, is_version_of, parse_document, parse_rules, shared_yaml,
 };
 pub use parse::{load, obsolete_keys, parse};
 pub use ports_only::load_ports;
 pub use precedence::{masked_targets, precedence, routes_in_order};
 pub use report::Severity;
 pub use sections::otel_variables::span_batches;
+pub use settings::SETTINGS_VARIABLE;
 pub use source::{Debounce, FileSource, Fingerprint, Text};
 
 /// A parsed and validated configuration file.

@@ -22,6 +22,7 @@ fn sidecar() -> Vec<Operation> {
         get("/v1/certificates", "Read the certificates").returns::<Certificates>(),
         post("/v1/certificates/renew", "Renew the certificates").returns::<Renewal>(),
         get("/v1/members", "List the members of the mesh").returns::<MemberList>(),
+        get("/v1/members/targets", "List the members as targets for Prometheus").returns::<ScrapeTargets>(),
         post("/v1/members/remove", "Remove a machine from the mesh")
             .takes::<RemovalRequest>()
             .returns::<RemovalReport>(),
@@ -124,11 +125,11 @@ fn store() -> Vec<Operation> {
             .returns::<KeyValueList>()
             .returns::<KeyChangeList>(),
         put(kv, "Write a key; needs `value` or `value_base64`")
-            .parameters(&[LEVEL, SESSION, IDEMPOTENCY_KEY])
+            .parameters(&[WRITE_LEVEL, SESSION, IDEMPOTENCY_KEY])
             .takes::<Put>()
             .returns::<WriteReport>(),
         delete(kv, "Delete a key")
-            .parameters(&[KEY.required(), IF_REVISION, LEVEL, SESSION, IDEMPOTENCY_KEY])
+            .parameters(&[KEY.required(), IF_REVISION, WRITE_LEVEL, SESSION, IDEMPOTENCY_KEY])
             .returns::<WriteReport>(),
         post(kv, "Run a transaction")
             .parameters(&[IDEMPOTENCY_KEY])

@@ -7,6 +7,7 @@ mod change;
 mod compose;
 mod deny_rules;
 mod document;
+mod edit;
 mod index;
 mod merge;
 mod namespaces;
@@ -40,7 +41,7 @@ pub use self::{
     namespaces::PodNeeds,
     older_sidecars::OlderSidecar,
     place::Place,
-    policy_keys::is_policy,
+    policy_keys::{ALL_SERVICES, is_policy},
     references::KnownServices,
     shared_file::{Document, SharedFile, parse_document},
     subject::{Approval, CanaryTarget},
@@ -53,7 +54,7 @@ use self::{
     record::Candidate,
 };
 use super::{
-    Config, Environment, Findings, Severity, Text, codes,
+    Config, Environment, Findings, SETTINGS_VARIABLE, Severity, Text, codes,
     parse::{self, ParsedFile},
     report::{Report, error},
     sections::mesh,
@@ -109,8 +110,6 @@ pub enum RecordStatus {
 /// A valid file, as the base for records.
 #[derive(Clone, Debug)]
 pub struct Base {
-    name: String,
-    text: Arc<str>,
     parsed: ParsedFile,
     environment: SavedEnvironment,
     /// Created when the first record is added.
@@ -146,6 +145,11 @@ impl Record {
     pub fn from_key(key: &str, text: Bytes) -> Option<Self> {
         let (kind, name) = RecordKind::from_key(key)?;
         Some(Self::new(kind, name.into(), text))
+    }
+
+    /// Returns whether this is the policy for all services.
+    pub fn is_default(&self) -> bool {
+        self.kind == RecordKind::Policy && &*self.name == ALL_SERVICES
     }
 
     /// Returns the key in the store.
@@ -205,18 +209,13 @@ impl Base {
     /// All findings, sorted by position, if there are errors.
     pub fn load(text: &Text, environment: &dyn Environment) -> Result<Self, Findings> {
         let content = parse::decode(text)?;
-        let parsed = parse::read(text.name(), &content, environment)?;
+        let parsed =
+            parse::read(text.name(), &content, environment.variable(SETTINGS_VARIABLE), environment)?;
         let environment = SavedEnvironment {
             host: environment.public_file(Path::new(mesh::HOST_NAME_FILE)).ok(),
             agent_socket: environment.variable(AGENT_SOCKET),
         };
-        Ok(Self {
-            name: text.name().to_owned(),
-            text: content.as_ref().into(),
-            parsed,
-            environment,
-            index: OnceLock::new(),
-        })
+        Ok(Self { parsed, environment, index: OnceLock::new() })
     }
 
     /// Like [`Base::load`], for the next version of this file. Both share the routes and services that are unchanged.
@@ -244,8 +243,8 @@ impl Base {
     /// A route replaces the route with the same name in the file. Other routes are added after those of the file,
     /// sorted by name, so that among equally specific routes those of the file match first. Rules are added to the
     /// rules of the file; a rule that denies still overrides all rules that allow, and the default action is that of
-    /// the file. Each key of a policy overrides the same key of the service. Rate limits are added to those of the
-    /// file; a request must pass all of them.
+    /// the file. Each key of a policy overrides the same key of the service, or of `defaults`. Rate limits are added
+    /// to those of the file; a request must pass all of them.
     pub fn overlay(&self, records: &[Record]) -> CombinedConfig {
         self.apply_records(records, &[])
     }
@@ -294,14 +293,14 @@ impl Base {
         let mut statuses: Vec<RecordStatus> = records.iter().map(|_| RecordStatus::NotApplicable).collect();
         let mut order: Vec<usize> = (0..records.len()).collect();
         // If the limits of a kind are exceeded, its records are accepted in the order of their names. Each service may
-        // write a policy, so of those the largest are left out.
+        // write a policy, so of those the largest are left out, but never the default of the mesh.
         order.sort_by_key(|index| {
             let record = records.get(*index)?;
             let is_no_rule = record.kind != RecordKind::Intention;
-            let size = (record.kind == RecordKind::Policy).then(|| record.size());
+            let size = (record.kind == RecordKind::Policy && !record.is_default()).then(|| record.size());
             Some((is_no_rule, record.kind as u8, size, Arc::clone(&record.name)))
         });
-        let (mut live, mut offset) = (Vec::new(), self.text.len() + GAP);
+        let (mut live, mut offset) = (Vec::new(), self.parsed.sources.end() + GAP);
         let [mut quota, mut foreign_quota, mut parse_quota]: [RecordQuota; 3] = Default::default();
         let succession = Succession::of(records);
         for index in order {
@@ -349,6 +348,7 @@ impl Base {
     /// Returns whether `candidate` affects this sidecar; `live` has the records before it, routes first.
     fn affects(&self, candidate: &Candidate, live: &[Candidate], succession: &Succession) -> bool {
         match candidate.kind {
+            RecordKind::Policy if candidate.is_default() => candidate.is_selected,
             RecordKind::Policy | RecordKind::Canary => {
                 let is_called =
                     |name: &str| self.may_call(name) || live.iter().any(|other| other.sends_to(name));
@@ -364,8 +364,11 @@ impl Base {
             if live.is_empty() {
                 return self.bundle().clone();
             }
-            let mut composed = self.compose(&live, ParseScope::Needed);
-            if composed.bundle.is_none() {
+            // A default may change every service.
+            let scope =
+                if live.iter().any(Candidate::is_default) { ParseScope::Whole } else { ParseScope::Needed };
+            let mut composed = self.compose(&live, scope);
+            if composed.bundle.is_none() && scope == ParseScope::Needed {
                 composed = self.compose(&live, ParseScope::Whole);
             }
             let ComposeResult { bundle, record_reports, .. } = composed;

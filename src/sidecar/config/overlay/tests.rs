@@ -479,7 +479,7 @@ intentions: { rules: [{ name: own, source: shop, action: allow }] }
 
 /// The records that are valid on their own for `base`, in order.
 fn candidates(base: &Base, stored: &BTreeMap<String, String>) -> Vec<Candidate> {
-    let (mut live, mut offset) = (Vec::new(), base.text.len() + GAP);
+    let (mut live, mut offset) = (Vec::new(), base.parsed.sources.end() + GAP);
     for (key, text) in stored {
         if let Ok(candidate) =
             Candidate::read(&record(key, text), (live.len(), offset), base, &Succession::default())
@@ -544,7 +544,7 @@ fn a_reload_reuses_exactly_the_unchanged_routes_and_services() {
         ("9000", "9002", "first second raw"),
         ("/b+", "/b*", "first api raw"),
         ("routes:\n", "routes:\n  - { name: new, service: api }\n", "first second api raw"),
-        ("routes:", "defaults: { timeout: 3s }\nroutes:", "api raw"),
+        ("routes:", "defaults: { timeout: 3s }\nroutes:", ""),
         ("routes:", "defaults: { connect_timeout: 3s }\nroutes:", "first second"),
     ] {
         let text = Text::read("outrigger.yaml", file.replace(old, new).as_bytes()).unwrap();

@@ -4,7 +4,7 @@ import { h } from "../core/dom.js";
 import { link, withQuery } from "../core/location.js";
 import { poll } from "../core/poll.js";
 import { callName, causesBehind } from "../model/calls.js";
-import { latency, number, rate } from "../model/format.js";
+import { latency, number, rate, reasonText } from "../model/format.js";
 import { causesAt, isProblem } from "../model/health.js";
 import { isMeasuring } from "../model/mesh.js";
 import { facts, panel, section } from "./boxes.js";
@@ -57,7 +57,7 @@ export function callPanel(mesh, calls, call) {
 function unexplained({ failed, requests, reason }) {
   return notice(
     "bad",
-    h("strong", {}, `${number(failed)} of ${number(requests)} failed`, reason && `, most often with ${reason}`),
+    h("strong", {}, `${number(failed)} of ${number(requests)} failed`, reason && `, most often: ${reasonText(reason)}`),
     h("p", {}, "No member reports a cause for it. A request below shows where it failed."),
   );
 }
@@ -70,7 +70,12 @@ function instanceTable({ from, to }) {
   const cell = (row) => [
     h("strong", {}, row.instance || "(none chosen)"),
     aside(
-      [row.route && `route ${row.route}`, row.port && `port ${row.port}`, throughput(row), row.reason]
+      [
+        row.route && `route ${row.route}`,
+        row.port && `port ${row.port}`,
+        throughput(row),
+        row.reason && reasonText(row.reason),
+      ]
         .filter(Boolean)
         .join(" · "),
     ),
