@@ -95,10 +95,8 @@ class Node(Machine):
         self.run(f"install -d -o {UID} -g {UID} /etc/outrigger /var/lib/outrigger")
         self.run(f"{line} --node {self.name} --address {self.address} {'--capture' if has_capture_option() else ''}")
         if not has_capture_option():
-            self.edit("listeners:\n", "listeners:\n  transparent: true\n  preserve_source: true\n")
-            if self.tries(f"outrigger check {CONFIG}").returncode != 0:
-                self.edit("  preserve_source: true\n", "")
-            self.config.write_text(self.config.read_text().replace(f"{self.address}:15006", "0.0.0.0:15006"))
+            # So that the trial can run with a release before that option, with which it must fail.
+            self.edit("listeners:\n", "listeners:\n  transparent: true\n")
         self.config.write_text(edit(self.config.read_text()))
         self.run(f"outrigger iptables apply -c {CONFIG} --uid outrigger --ipv6")
         self.start(f"{AS_SIDECAR} outrigger run")
