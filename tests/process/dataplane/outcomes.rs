@@ -65,13 +65,26 @@ async fn is_served(sidecar: &Sidecar, request: &str) -> bool {
 async fn an_endpoint_that_breaks_off_its_responses_is_taken_out() {
     for bytes in [PART, "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n5\r\nhello\r\n"] {
         let (bad, good) = (sick(Sickness::Closes(bytes)).await, App::with_body("fine").await);
-        let sidecar = in_turn(&[bad.endpoint(), good.endpoint()], stays_open()).await;
+        // After three losses the endpoint rests, and the circuit breaker would see no more.
+        let breaker = json!({ "circuit_breaker": { "errors": "gateway", "consecutive_errors": 3 } });
+        let sidecar = in_turn(&[bad.endpoint(), good.endpoint()], with(stays_open(), breaker)).await;
         let mut broken = 0;
         for _ in 0..30 {
             broken += usize::from(!is_served(&sidecar, POST).await);
         }
-        assert_eq!((broken, sidecar.metric(OPENED.0, OPENED.1).await), (7, 1.0));
+        assert_eq!((broken, sidecar.metric(OPENED.0, OPENED.1).await), (3, 1.0));
     }
+}
+
+#[tokio::test]
+async fn an_endpoint_that_has_lost_three_requests_gets_none_that_cannot_be_repeated() {
+    let (bad, good) = (sick(Sickness::Closes(PART)).await, App::with_body("fine").await);
+    let sidecar = in_turn(&[bad.endpoint(), good.endpoint()], json!({ "circuit_breaker": "none" })).await;
+    let mut broken = 0;
+    for _ in 0..16 {
+        broken += usize::from(!is_served(&sidecar, POST).await);
+    }
+    assert_eq!(broken, 3);
 }
 
 #[tokio::test]

@@ -1,8 +1,6 @@
 //! `admin`: addresses of the admin API and the metrics, and access control.
 
-use std::net::SocketAddr;
-
-use super::listeners::BindAddress;
+use super::listeners::{BindAddress, OPTIONAL_ADDRESS};
 use crate::{
     codec::{FLAG, OptionalList, Plain, text},
     codes, defaults,
@@ -37,18 +35,6 @@ keys! {
 }
 
 const TOKEN: Plain<Secret> = Plain { read: token, show: |token| token.expose().into() };
-
-/// An address, or `none`.
-pub(super) const OPTIONAL_ADDRESS: Plain<Option<SocketAddr>> = Plain {
-    read: |node, report| {
-        if value::is_word(node, "none", report) {
-            Some(None)
-        } else {
-            form::listen_address(node, report).map(Some)
-        }
-    },
-    show: |address| address.map_or_else(|| "none".to_owned(), |address| address.to_string()).into(),
-};
 
 pub(crate) fn read(root: &Fields<'_>, bound: &mut Vec<BindAddress>, report: &mut Report) -> AdminParams {
     let mut params = AdminParams {

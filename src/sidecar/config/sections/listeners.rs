@@ -6,7 +6,6 @@ use rustc_hash::FxHashSet;
 use serde_json::Value;
 
 use super::{
-    admin::OPTIONAL_ADDRESS,
     load_balancer::SUBSET,
     mtls::VERSIONS,
     route_match::HOST_PATTERN,
@@ -125,6 +124,18 @@ pub(crate) fn show(listeners: &ListenersParams) -> Value {
     put(&mut fields, "tcp", json_list(tcp.iter().map(|listener| TCP_LISTENER.show(listener))));
     Value::Object(fields)
 }
+
+/// An address, or `none`.
+pub(super) const OPTIONAL_ADDRESS: Plain<Option<SocketAddr>> = Plain {
+    read: |node, report| {
+        if value::is_word(node, "none", report) {
+            Some(None)
+        } else {
+            form::listen_address(node, report).map(Some)
+        }
+    },
+    show: |address| address.map_or_else(|| "none".to_owned(), |address| address.to_string()).into(),
+};
 
 keys! {
     static LISTENERS: ListenersParams = "listeners", "inbound: { address: \"0.0.0.0:15006\" }" {

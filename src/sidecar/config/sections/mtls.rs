@@ -197,6 +197,9 @@ fn show_source(source: &IdentitySource) -> Value {
         })),
         IdentitySource::Builtin(builtin) => {
             let mut fields = CA.to_map(builtin);
+            if builtin.takes_servers_ttl {
+                fields.retain(|key, _| key != "leaf_ttl");
+            }
             put(&mut fields, "mode", "builtin");
             put(&mut fields, "servers", json_list(builtin.servers.iter().map(ToString::to_string)));
             put(
