@@ -33,7 +33,7 @@ pub use listen::{BindError, bind, bind_other_family, bind_overlapping, probe};
 pub use local_ip::{
     advertised_address, default_route_source, is_local_ip, local_addresses, routable_address, source_towards,
 };
-pub use original::{canonical, local_address, original_destination};
+pub use original::{canonical, local_address, original_destination, redirects_virtual_addresses};
 pub use read_ahead::{BULK_IO_SIZE, ReadAhead};
 pub use sock_diag::{SockDiag, SocketOwner};
 pub use source::{SourceProblem, dial_as_caller, source_problem};

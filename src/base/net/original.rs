@@ -1,9 +1,29 @@
-//! The original destination of a connection that the firewall redirected.
+//! The original destination of a connection that the firewall redirected, and whether it redirects at all.
 
-use std::{io, net::SocketAddr};
+use std::{io, net::SocketAddr, time::Duration};
 
 use socket2::SockRef;
-use tokio::net::TcpStream;
+use tokio::{net::TcpStream, time::timeout};
+
+use outrigger_types::virtual_network;
+
+/// The kernel answers at once, unless a rule drops the packet.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Whether the firewall redirects virtual addresses; `None` if that stays unknown. Connects to the one that stands for no
+/// service. Nothing may listen there at `port`, so that only a redirection can accept. Cancel-safe.
+pub async fn redirects_virtual_addresses(port: u16) -> Option<bool> {
+    let Err(error) = timeout(PROBE_TIMEOUT, TcpStream::connect((virtual_network::FIRST, port))).await.ok()?
+    else {
+        return Some(true);
+    };
+    match error.kind() {
+        // The outbound listener resets the connection, and may be quicker than this task.
+        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => Some(true),
+        io::ErrorKind::ConnectionRefused => Some(false),
+        _ => None,
+    }
+}
 
 /// Returns the destination that the client of an accepted connection dialed, from the kernel's connection tracking
 /// (SO_ORIGINAL_DST; needs no capability). IPv4 addresses are returned as such, also on a dual-stack socket. For a

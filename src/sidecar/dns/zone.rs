@@ -1,29 +1,23 @@
 //! Decides which hosts below `mesh` exist, from the snapshot, and whether their addresses may be given out.
 
 use std::{
-    io::ErrorKind,
-    net::SocketAddr,
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
-use tokio::{
-    net::TcpStream,
-    time::{sleep, timeout},
-};
+use tokio::time::sleep;
 
 use super::{addresses::AddressBook, message::Answer};
 use outrigger_rt::clock;
 use outrigger_snapshot::{MESH_DOMAIN, MeshSnapshot, SnapshotCell};
-use outrigger_types::{Mono, virtual_network};
+use outrigger_types::Mono;
 
 /// The names of the services.
 pub(crate) struct Zone {
     cell: SnapshotCell,
     book: AddressBook,
-    /// A virtual address with the port of the DNS server. Nothing listens there, so it accepts a connection only if the
-    /// firewall redirects that.
-    probe: SocketAddr,
+    /// The port of the DNS server.
+    port: u16,
     /// Until when the last successful probe counts, in nanoseconds.
     redirected_until: AtomicU64,
     is_failure_logged: AtomicBool,
@@ -32,11 +26,10 @@ pub(crate) struct Zone {
 impl Zone {
     /// `port` is that of the DNS server.
     pub(crate) fn new(cell: SnapshotCell, book: AddressBook, port: u16) -> Self {
-        let probe = SocketAddr::from((virtual_network::FIRST, port));
         Self {
             cell,
             book,
-            probe,
+            port,
             redirected_until: AtomicU64::new(0),
             is_failure_logged: AtomicBool::new(false),
         }
@@ -69,12 +62,7 @@ impl Zone {
         if clock::now().as_nanos() < self.redirected_until.load(Relaxed) {
             return true;
         }
-        let is_redirected = match timeout(PROBE_TIMEOUT, TcpStream::connect(self.probe)).await {
-            Ok(Ok(_)) => true,
-            // The outbound listener resets the connection, and may be quicker than this task.
-            Ok(Err(error)) => matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe),
-            Err(_) => false,
-        };
+        let is_redirected = outrigger_net::redirects_virtual_addresses(self.port).await == Some(true);
         if is_redirected {
             self.redirected_until.store(clock::now().after(PROBE_INTERVAL).as_nanos(), Relaxed);
         }
@@ -112,6 +100,4 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After this time, even a large mesh has proved all its services to a new process.
 const START_TIME: Duration = Duration::from_secs(60);
-/// The kernel answers at once, unless a rule drops the packet.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);

@@ -178,6 +178,15 @@ fn run(command: &IptablesCommand, warnings: &mut Vec<String>) -> Result<(String,
                 None => preserve::remove(),
             };
             warnings.extend(changed.err().map(|error| preserve_warning(&error)));
+            let forwards_all = matches!(desired.inbound, Some((_, ports::InboundPorts::All)));
+            if desired.preserves_source && forwards_all && tools::filters_input() {
+                warnings.push(
+                    "this machine filters inbound packets. Callers that the access rules allow arrive on the loopback interface, \
+                     so they reach every port that the filter leaves open to it. `listeners.inbound.passthrough: false` closes \
+                     all ports but the application's"
+                        .to_owned(),
+                );
+            }
             describe_changes(&desired, &summary)
         }
         IptablesCommand::Remove(tool) => {

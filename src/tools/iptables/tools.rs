@@ -177,6 +177,21 @@ pub(super) fn backends() -> Vec<FirewallBackend> {
     backends
 }
 
+/// Whether another firewall on this machine rejects some inbound packets.
+pub(super) fn filters_input() -> bool {
+    // Without a table as an argument, the tools create none.
+    let saved = ["iptables-save", "ip6tables-save"].map(|tool| run(tool, &[], "").unwrap_or_default());
+    let listed = run("nft", &["list", "chains"], "").unwrap_or_default();
+    saved.iter().map(String::as_str).chain([&*listed]).flat_map(str::lines).any(is_input_filter)
+}
+
+fn is_input_filter(line: &str) -> bool {
+    let rejects = line.contains("-j DROP") || line.contains("-j REJECT");
+    line.starts_with(":INPUT DROP")
+        || (line.starts_with("-A INPUT ") && rejects)
+        || (line.contains("hook input") && line.contains("policy drop"))
+}
+
 /// Listing the rules of iptables-legacy would create its table, which then processes every connection. So they are only
 /// listed if the table exists.
 fn has_legacy_table(family: Family) -> bool {

@@ -113,6 +113,7 @@ def check_restarts(shop: BootedMachine, web: BootedMachine) -> None:
     web.run("outrigger iptables remove")
     wait_for(lambda: not web.succeeds("getent hosts shop.mesh"), "the name stops resolving", 30)
     check("are not redirected" in web.run("journalctl -u outrigger"), "without rules, no address is given out")
+    wait_for(lambda: "redirects nothing" in web.attempt("outrigger status").stdout, "the status says that the machine is open", 30)
     web.run(f"systemctl restart outrigger; {CURL} http://shop.mesh/")
     add_service(web, "nftables", "true", "Type=oneshot\nRemainAfterExit=yes\nExecReload=nft flush ruleset")
     web.run("systemctl reload nftables")

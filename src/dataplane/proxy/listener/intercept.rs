@@ -95,6 +95,8 @@ pub(super) async fn admit_to(
         return match service_connection::admit_virtual(worker, limits, stream, destination, peer).await {
             Some(Carried::Http(intercepted)) => InterceptAction::Http(Some(intercepted)),
             Some(Carried::Bytes(connection)) => InterceptAction::Service(connection),
+            // The sidecar's own test of the rules.
+            None if destination.ip() == outrigger_types::virtual_network::FIRST => InterceptAction::Refused,
             None => {
                 observed::no_route(worker, destination.port());
                 InterceptAction::Refused

@@ -164,6 +164,14 @@ pub(crate) fn add_hops(
         answer.reject("endpoint", 503, &format!("{name} has no endpoint for it"));
         return;
     }
+    if cluster.params.only_healthy && !candidates.iter().any(|endpoint| endpoint.live.is_healthy()) {
+        answer.reject(
+            "endpoint",
+            503,
+            &format!("{name} has `only_healthy`, and no endpoint passes its health check"),
+        );
+        return;
+    }
     if candidates.iter().all(|endpoint| endpoint.state(clock::now()) != EndpointState::Healthy) {
         answer.unknown("endpoint", &format!("{name} has no healthy endpoint; one is tried anyway")).problem();
     }

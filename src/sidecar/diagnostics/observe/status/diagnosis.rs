@@ -72,6 +72,8 @@ struct Diagnosis<'a> {
     services: BTreeMap<&'a str, usize>,
     /// The problems that lost members explain. Each has the service of those members, or `None` for servers of the store.
     of_peers: Vec<(Option<&'a str>, usize)>,
+    /// The denials by calling and called service.
+    denials: BTreeMap<(&'a str, &'a str), Vec<usize>>,
 }
 
 struct Instance<'a> {
@@ -200,6 +202,11 @@ impl<'a> Diagnosis<'a> {
             self.graph.link(suspect, called);
         }
         self.link_isolation(&member.node, called);
+        if callers::is_denied(&member.service, &call.service, reports) {
+            for denial in self.denials.get(&(&*member.service, &*call.service)).into_iter().flatten() {
+                self.graph.link(*denial, called);
+            }
+        }
         self.graph.link(called, vertex);
         let denial = (denied > 0).then(|| denial(member, call, reports)).flatten();
         let denial = denial.map(|denial| self.graph.add(Vertex::Problem(denial)));
@@ -244,7 +251,11 @@ pub(super) fn complaints(reports: &[Answer<Report>]) -> BTreeMap<&str, Vec<(&str
     let can_judge =
         |member: &&Answer<Report>| !member.body.conditions.iter().any(|one| ISOLATING.contains(&&*one.name));
     for member in reports.iter().filter(can_judge) {
-        for call in &member.body.calls {
+        // A caller whose connections are denied finds its health checks failing, too.
+        for call in member.body.calls.iter().filter(|call| {
+            call.endpoints.iter().any(|(_, one)| one.is_some())
+                && !callers::is_denied(&member.service, &call.service, reports)
+        }) {
             for (name, complaint) in
                 call.endpoints.iter().filter_map(|(name, one)| Some((name, one.as_ref()?)))
             {

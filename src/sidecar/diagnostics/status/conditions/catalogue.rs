@@ -35,7 +35,7 @@ const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/li
                             shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 67] = [
+pub(super) static ALL: [Kind; 68] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
@@ -51,6 +51,9 @@ pub(super) static ALL: [Kind; 67] = [
         .remedy("check what the application waits for, or increase the timeouts of its clients; long polls look the same until one is answered"),
     self_logged("overloaded", Error, &[Inbound, Outbound], Once(process::overloaded))
         .remedy("give the sidecar more memory or CPU, or reduce its load; `overload` has the limits"),
+    condition("capture-missing", Error, &[Outbound], Once(process::capture_missing)).remedy(
+        "restart the sidecar's unit, or run `outrigger iptables apply -c FILE`; then find the program that removes firewall rules",
+    ),
     condition("descriptors-low", Warning, &[Inbound, Outbound], Once(process::descriptors_low))
         .remedy("raise the hard limit of open files, for example with `LimitNOFILE` or `ulimit -n`"),
     condition("listener-full", Warning, &[Inbound, Outbound], Once(process::listener_full))

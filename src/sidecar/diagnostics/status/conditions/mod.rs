@@ -253,6 +253,8 @@ struct ConditionHistory {
     application_error: Option<String>,
     /// Why `listeners.preserve_source` does not work.
     source_problem: Option<SourceProblem>,
+    /// Whether a sidecar that `--capture` has set up finds its firewall rules gone.
+    lacks_redirection: bool,
     /// Free space on the disks that the sidecar writes to.
     disks: Vec<DiskSpace>,
     /// Recent failures and latencies of services.
@@ -288,11 +290,17 @@ impl Conditions {
             drop(snapshot);
             let preserves_source = self.parts.state.running().bundle.listeners.preserve_source;
             let source_problem = if preserves_source { net::source_problem().await } else { None };
+            let dns = self.parts.state.running().bundle.listeners.dns;
+            let is_redirected = match dns {
+                Some(dns) => net::redirects_virtual_addresses(dns.port()).await,
+                None => None,
+            };
             let spaces = disks.poll_measurement(&self.parts.state.running().bundle).await;
             {
                 let mut history = self.lock();
                 history.application_error = application_error;
                 history.source_problem = source_problem;
+                history.lacks_redirection = is_redirected == Some(false);
                 if let Some(spaces) = spaces {
                     history.disks = spaces;
                 }

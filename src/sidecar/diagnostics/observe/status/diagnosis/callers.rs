@@ -14,6 +14,12 @@ pub(super) fn is_about_connections(condition: &Condition) -> bool {
     denied_caller(condition).or_else(|| called_service(condition)).is_some()
 }
 
+/// Whether an instance of the service `to` denies connections of the service `from`.
+pub(super) fn is_denied(from: &str, to: &str, reports: &[Answer<Report>]) -> bool {
+    let called = reports.iter().filter(|one| one.service == to);
+    called.flat_map(|one| &one.body.conditions).any(|one| denied_caller(one) == Some(from))
+}
+
 impl<'a> Diagnosis<'a> {
     pub(super) fn add_callers(&mut self, reports: &'a [Answer<Report>]) {
         let mut denials = BTreeMap::<(&str, &str), Vec<usize>>::new();
@@ -50,6 +56,7 @@ impl<'a> Diagnosis<'a> {
                 }
             }
         }
+        self.denials = denials;
     }
 
     fn add_connections(

@@ -56,6 +56,8 @@ pub(super) fn failing(input: &ConditionInput<'_>) -> Option<Finding> {
     let counts = reachable(input).map(|_| input.history.trends.inbound().recent_counts())?;
     let (part, fate) = if counts.broken_off >= counts.failures {
         (counts.broken_off, "responses broke off or stalled after their headers")
+    } else if reachable(input).is_some_and(|one| !one.live.is_reachable()) {
+        (counts.failures, "calls found no application that accepts connections")
     } else {
         (counts.failures, "requests ended with a 5xx or without a response")
     };

@@ -32,10 +32,21 @@ pub(super) fn listener_full(input: &ConditionInput<'_>) -> Option<Finding> {
     input.running.has_full_listener.then(|| finding(text))
 }
 
+pub(super) fn capture_missing(input: &ConditionInput<'_>) -> Option<Finding> {
+    let text = "the firewall redirects nothing: other machines reach this one without mutual TLS and access rules, its programs \
+                call others in plaintext, and names of the mesh do not resolve";
+    // A sidecar that stops has closed the listener to which the rules lead.
+    (input.history.lacks_redirection && input.parts.state.drain.phase() == Phase::Running)
+        .then(|| finding(text))
+}
+
 pub(super) fn capture_incomplete(input: &ConditionInput<'_>) -> Option<Finding> {
-    const SOURCE: &str = "servers see the address of this machine instead of their callers'";
+    const SOURCE: &str = "servers see the address of this machine instead of their callers', and may admit or refuse the wrong ones";
     const CONNECT: &str =
         "`connect()` succeeds for closed ports and absent hosts, so clients may not fail over";
+    if input.history.lacks_redirection {
+        return None;
+    }
     let listeners = &input.running.bundle.listeners;
     let needs_gate = listeners.preserve_source
         && listeners.outbound.is_some()
