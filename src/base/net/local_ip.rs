@@ -25,6 +25,20 @@ pub fn local_addresses() -> Vec<IpAddr> {
     addresses
 }
 
+/// Returns the other addresses of the interface that has `own`, in the order of the kernel, and none that is link-local.
+pub fn interface_addresses(own: IpAddr) -> impl Iterator<Item = IpAddr> {
+    // An address with a label, such as `eth0:1`, is listed under that name.
+    fn device(interface: &Interface) -> Option<&str> {
+        interface.name.split(':').next()
+    }
+    let all = if_addrs::get_if_addrs().unwrap_or_default();
+    let name = all.iter().find(|one| one.ip() == own).and_then(device).map(str::to_owned);
+    all.into_iter()
+        .filter(move |one| device(one) == name.as_deref())
+        .map(|one| one.ip())
+        .filter(move |ip| *ip != own && is_routable(ip) && is_local_ip(*ip))
+}
+
 /// Whether `ip` is a non-loopback address of this machine. Asks the kernel, which takes a few microseconds.
 pub fn is_local_ip(ip: IpAddr) -> bool {
     let is_candidate = !ip.is_unspecified() && !ip.is_multicast() && !ip.is_loopback();

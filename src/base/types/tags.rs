@@ -12,6 +12,18 @@ pub const ZONE: &str = "zone";
 /// Tag for a member's second address, of the other IP version.
 pub const ALT_ADDRESS: &str = "outrigger.also_at";
 
+/// Tags for the further addresses of a member's network interface, such as floating ones. Each has one address.
+pub const ADDRESS_TAGS: [&str; 8] = [
+    "outrigger.ip1",
+    "outrigger.ip2",
+    "outrigger.ip3",
+    "outrigger.ip4",
+    "outrigger.ip5",
+    "outrigger.ip6",
+    "outrigger.ip7",
+    "outrigger.ip8",
+];
+
 /// Tag for the ports of a member on a machine whose connections are redirected.
 pub const PORTS_TAG: &str = "outrigger.ports";
 

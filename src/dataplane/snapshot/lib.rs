@@ -49,7 +49,9 @@ pub use params::{
 pub use passthrough::{Passthrough, PassthroughParams, PassthroughSide};
 pub use route::{Destination, Fault, Forward, Mirror, Route, RouteAction, Traffic};
 pub use selection::{Group, Selection, SelectionId};
-pub use sidecars::{AcceptedPorts, Sidecar, SidecarLive, Sidecars, Vacancy};
+pub use sidecars::{
+    AcceptedPorts, Sidecar, SidecarLive, Sidecars, UnannouncedCall, UnannouncedCalls, Vacancy,
+};
 pub use startup_gate::StartupGate;
 pub use upstream_tls::{Onward, TlsEpoch, UpstreamTls};
 pub use waits::{WaitEnd, WaitReading, Waits};

@@ -4,7 +4,7 @@
 use std::{
     net::{IpAddr, SocketAddr},
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -21,6 +21,11 @@ const RESPONSE_TTL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Most sidecars per machine that are kept. Connections can be redirected to one of them only.
 const MAX_PER_MACHINE: usize = 4;
+/// Most claims to one address that are kept.
+const MAX_CLAIMS: usize = 8;
+/// Shortest and longest pause between two tests of a claim, in milliseconds.
+const MIN_TEST_PAUSE: u64 = 500;
+const MAX_TEST_PAUSE: u64 = 30_000;
 
 /// A sidecar of the mesh as a route to its machine.
 #[derive(Debug)]
@@ -90,6 +95,9 @@ pub struct SidecarLive {
     presented_epoch: AtomicU64,
     /// When it last failed to respond, in milliseconds.
     failed_at: AtomicU64,
+    /// When its claim to its address was first tested, and when it may be tested again, in milliseconds.
+    first_test: AtomicU64,
+    next_test: AtomicU64,
 }
 
 const KNOWN: u64 = 1;
@@ -134,6 +142,13 @@ impl SidecarLive {
         self.failed_at.store(millis(now).max(1), Relaxed);
     }
 
+    /// Records that its claim to its address was tested at `now`. The pauses double, so that a false claim costs little.
+    pub fn record_test(&self, now: Mono) {
+        let now = millis(now).max(1);
+        let first = self.first_test.compare_exchange(0, now, Relaxed, Relaxed).err().unwrap_or(now);
+        self.next_test.store(now + now.saturating_sub(first).clamp(MIN_TEST_PAUSE, MAX_TEST_PAUSE), Relaxed);
+    }
+
     /// Returns true to one caller if our certificate of this epoch was not presented yet; that caller presents it.
     pub fn claim_proof(&self, epoch: u64) -> bool {
         self.presented_epoch.swap(epoch, Relaxed) != epoch
@@ -161,10 +176,29 @@ fn millis(at: Mono) -> u64 {
     at.as_nanos() / 1_000_000
 }
 
+/// A connection without mutual TLS from a member to an address of this machine that the mesh does not know.
+#[derive(Clone, Debug)]
+pub struct UnannouncedCall {
+    /// The service of the member.
+    pub caller: Arc<str>,
+    /// What it has called.
+    pub destination: SocketAddr,
+    /// When it was rejected.
+    pub at: Mono,
+}
+
+/// The last such connection; outlives snapshots.
+#[derive(Debug, Default)]
+pub struct UnannouncedCalls(Mutex<Option<UnannouncedCall>>);
+
 /// The sidecars of the mesh by the address of their machine, and the ports of services that have no sidecar.
 #[derive(Debug, Default)]
 pub struct Sidecars {
     by_machine: FxHashMap<IpAddr, Vec<Arc<Sidecar>>>,
+    /// Sidecars at the further addresses that their members announce. Any member can announce any address.
+    claims: FxHashMap<IpAddr, Vec<Arc<Sidecar>>>,
+    /// Calls that have failed because an address of this machine is not among these.
+    pub unannounced: Arc<UnannouncedCalls>,
     plain: FxHashMap<IpAddr, Vec<u16>>,
     /// Machines without a usable sidecar that had a member, or are getting one.
     pub vacancies: FxHashMap<IpAddr, Arc<Vacancy>>,
@@ -173,9 +207,57 @@ pub struct Sidecars {
 }
 
 impl Sidecars {
-    /// The sidecars at `ip`.
+    /// The sidecars at `ip`. Of those that only claim it, the one that has last responded there counts.
     pub fn at(&self, ip: IpAddr) -> &[Arc<Sidecar>] {
-        self.by_machine.get(&ip).map(Vec::as_slice).unwrap_or_default()
+        match self.by_machine.get(&ip) {
+            Some(sidecars) => sidecars,
+            None => self.holder(ip).map(std::slice::from_ref).unwrap_or_default(),
+        }
+    }
+
+    fn holder(&self, ip: IpAddr) -> Option<&Arc<Sidecar>> {
+        let responses = self.claims.get(&ip)?.iter().map(|one| (one.live.response.load(Relaxed), one));
+        responses.filter(|(bits, _)| *bits != 0).max_by_key(|(bits, _)| *bits).map(|(_, one)| one)
+    }
+
+    /// The sidecars that claim `ip` and should be asked at `now` to prove it.
+    pub fn claims_to_test(&self, ip: IpAddr, now: Mono) -> Vec<Arc<Sidecar>> {
+        let Some(claims) = self.claims.get(&ip) else { return Vec::new() };
+        let holder = self.holder(ip);
+        let others = claims.iter().filter(|one| holder.is_none_or(|holder| !Arc::ptr_eq(holder, one)));
+        others.filter(|one| one.live.next_test.load(Relaxed) <= millis(now)).cloned().collect()
+    }
+
+    /// Adds a sidecar at a further address of its member, unless that is a main address. Those must be added first.
+    pub fn add_claim(&mut self, sidecar: Sidecar) {
+        let ip = sidecar.address.ip();
+        if !ip.is_loopback() && !ip.is_unspecified() && !self.by_machine.contains_key(&ip) {
+            let claims = self.claims.entry(ip).or_default();
+            if claims.len() < MAX_CLAIMS {
+                claims.push(Arc::new(sidecar));
+            }
+        }
+    }
+
+    /// The sidecars that announce `ip`, with or without proof.
+    fn announcing(&self, ip: IpAddr) -> Option<&Vec<Arc<Sidecar>>> {
+        self.by_machine.get(&ip).or_else(|| self.claims.get(&ip))
+    }
+
+    /// Notes that a connection from `client` to `destination` on this machine came without mutual TLS, if the reason is that
+    /// a member could not know the address.
+    pub fn record_plaintext(&self, client: IpAddr, destination: SocketAddr, at: Mono) {
+        let caller = self.announcing(client).and_then(|sidecars| sidecars.first());
+        if let Some(caller) = caller.filter(|_| self.announcing(destination.ip()).is_none()) {
+            let call = UnannouncedCall { caller: Arc::clone(&caller.service), destination, at };
+            *self.unannounced.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(call);
+        }
+    }
+
+    /// The last connection that was noted, unless its address has been announced since.
+    pub fn unannounced_call(&self) -> Option<UnannouncedCall> {
+        let last = self.unannounced.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        last.filter(|call| self.announcing(call.destination.ip()).is_none())
     }
 
     /// Whether services are known at the address of `destination`, but none at its port, so another program listens

@@ -10,8 +10,8 @@ use super::{
     DirectoryParams,
     build::demand::Demand,
     build::members::{
-        DiscoveredEndpoints, FailedInstances, Mismatch, discover_endpoints, failed_instances, sidecars,
-        vacancies,
+        DiscoveredEndpoints, FailedInstances, Mismatch, claims, discover_endpoints, failed_instances,
+        sidecars, vacancies,
     },
     build::pods::discover_pods,
     inputs::{Instances, SidecarListener},
@@ -51,6 +51,8 @@ pub(super) struct Discovery {
     /// Inbound listeners of the sidecars of the mesh, with their services; empty if no connections are redirected to
     /// this one.
     pub(super) sidecars: Vec<SidecarListener>,
+    /// The same at the further addresses of their machines.
+    pub(super) claims: Vec<SidecarListener>,
     pub(super) neighbours: Neighbours,
     neighbour_watch: NeighbourWatch,
     /// Those of members that have gone or are not proved yet.
@@ -129,6 +131,7 @@ impl Discovery {
         }
         self.instances = instances;
         let sidecars = if params.passthrough.is_some() { sidecars(&self.view) } else { Vec::new() };
+        let claims = if params.passthrough.is_some() { claims(&self.view) } else { Vec::new() };
         let vacancies =
             if params.passthrough.is_some() { vacancies(&self.view, &sidecars) } else { Vec::new() };
         if !is_same(before.as_ref(), self.services.as_ref()) {
@@ -136,11 +139,13 @@ impl Discovery {
         }
         let neighbours = self.neighbour_watch.update(&self.view);
         if sidecars != self.sidecars
+            || claims != self.claims
             || neighbours != self.neighbours
             || vacancies != self.vacancies
             || (params.passthrough.is_some() && was_awaiting != self.awaits_members())
         {
             (self.sidecars, self.vacancies, self.neighbours) = (sidecars, vacancies, neighbours);
+            self.claims = claims;
             change = ViewChange::Endpoints;
         }
         change

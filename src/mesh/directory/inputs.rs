@@ -28,6 +28,8 @@ pub struct Inputs<'a> {
     pub members: &'a FxHashMap<Arc<str>, Instances>,
     /// Inbound listeners of sidecars that use mutual TLS, with their services.
     pub sidecars: &'a [SidecarListener],
+    /// The same listeners at the further addresses that their members announce.
+    pub claims: &'a [SidecarListener],
     /// The other sidecars on this machine.
     pub neighbours: &'a Neighbours,
     /// Inbound listeners of other members that use mutual TLS, with the time of their last change; the latest last.

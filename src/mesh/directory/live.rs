@@ -16,7 +16,7 @@ use outrigger_identity::{
 use outrigger_policy::limit::{LimitKey, LimitScope, Period, RateLimitParams};
 use outrigger_snapshot::{
     AdaptiveLive, Cluster, ClusterLive, ClusterParams, EndpointLive, KeyStore, Sidecar, SidecarLive,
-    Sidecars, UpstreamTls, UpstreamTlsParams, Vacancy,
+    Sidecars, UnannouncedCalls, UpstreamTls, UpstreamTlsParams, Vacancy,
 };
 use outrigger_telemetry::metrics::Registry;
 use outrigger_types::{Direction, EndpointAddress, Live, Mono, SpiffeId, error_chain, kubernetes};
@@ -47,6 +47,7 @@ pub struct LiveTable {
     sidecars: FxHashMap<crate::inputs::SidecarListener, Arc<SidecarLive>>,
     occupants: FxHashMap<SocketAddr, Arc<Live<PeerTls>>>,
     vacancies: FxHashMap<IpAddr, Arc<Vacancy>>,
+    unannounced: Arc<UnannouncedCalls>,
     /// Parts of the last snapshot, for reuse.
     pub(super) last: SnapshotCache,
     /// Includes the cache of verified tokens.
@@ -168,6 +169,14 @@ impl LiveTable {
                 known.add(pod.ip, &sidecar);
             }
         }
+        for claim @ (address, service, _) in inputs.claims {
+            if let UpstreamTls::Mesh(tls) = self.peer(service, mesh) {
+                let (live, service) =
+                    (Arc::clone(self.sidecars.entry(claim.clone()).or_default()), Arc::clone(service));
+                known.add_claim(Sidecar { address: *address, service, tls, occupant: None, live });
+            }
+        }
+        known.unannounced = Arc::clone(&self.unannounced);
         self.occupants.retain(|_, occupant| Arc::strong_count(occupant) > 1);
         known
     }

@@ -43,6 +43,7 @@ pub fn preview_named_route(
         resolved: &FxHashMap::default(),
         members: &members,
         sidecars: &[],
+        claims: &[],
         neighbours: &outrigger_snapshot::Neighbours::default(),
         vacancies: &[],
         awaits_members: false,

@@ -18,19 +18,24 @@ use outrigger_directory::dns::Resolver;
 use outrigger_identity::MeshTls;
 use outrigger_membership::{
     AppProtocol, Facts, Handle, Health, Lookup, Membership, Seed,
-    core::{announced_tags::announced_tags, fact},
+    core::{
+        announced_tags::{announced_tags, with_addresses},
+        fact,
+    },
 };
 use outrigger_net::{self as net, advertised_address};
 use outrigger_process::state::{Process, ProcessState};
 use outrigger_rt::{Phase, clock};
 use outrigger_snapshot::{AnnouncedPorts, Protocol, Redirection, SnapshotCell};
 use outrigger_types::{
-    ALT_ADDRESS, CERTIFICATE_TAG, EndpointAddress, FEATURES, Feature, METRICS_TAG, Mono, PORTS_TAG,
-    usual_metrics_address,
+    ADDRESS_TAGS, ALT_ADDRESS, CERTIFICATE_TAG, EndpointAddress, FEATURES, Feature, METRICS_TAG, Mono,
+    PORTS_TAG, usual_metrics_address,
 };
 
 /// Interval at which the announced facts are updated.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
+/// Shortest interval between two looks at the addresses of the machine.
+const ADDRESS_UPDATE_INTERVAL: Duration = Duration::from_millis(400);
 /// Shortest interval between updates of the load, which changes all the time and is sent to all members.
 const LOAD_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -84,7 +89,7 @@ pub(super) fn start(mut membership: Membership, mut sources: FactSources, proces
     }
     let tags = &sources.state.running().bundle.directory.local.tags;
     let second_address = sources.second_address(gossip);
-    let first = sources.facts(gossip, second_address.as_deref(), 0);
+    let first = sources.facts(gossip, second_address.as_deref(), &[], 0);
     if !first.tags.contains_all(tags) {
         tracing::warn!(
             "too many tags to announce in the mesh; `outrigger check` names those that are left out"
@@ -148,6 +153,21 @@ impl FactSources {
         own.map(|own| own.to_string())
     }
 
+    /// The other addresses of the interface that has `gossip`, if connections to them are redirected here.
+    fn further_addresses(&self, gossip: SocketAddr, second_address: Option<&str>) -> Vec<IpAddr> {
+        let bundle = self.state.running().bundle;
+        let listens_everywhere = self.inbound.is_some_and(|bound| bound.ip().is_unspecified());
+        // The addresses of a pod do not change.
+        if !bundle.listeners.transparent || !listens_everywhere || bundle.directory.local.all_ports {
+            return Vec::new();
+        }
+        let second: Option<IpAddr> = second_address.and_then(|address| address.parse().ok());
+        net::interface_addresses(gossip.ip())
+            .filter(|ip| Some(*ip) != second)
+            .take(ADDRESS_TAGS.len())
+            .collect()
+    }
+
     /// The ports of this sidecar, if the connections of its machine are redirected to it or to a neighbour.
     fn ports(&self) -> Option<AnnouncedPorts> {
         let bundle = self.state.running().bundle;
@@ -171,7 +191,7 @@ impl FactSources {
     }
 
     /// The current facts, with `load`. `second_address` is the machine's address in the other IP version.
-    fn facts(&self, gossip: SocketAddr, second_address: Option<&str>, load: u8) -> Facts {
+    fn facts(&self, gossip: SocketAddr, second_address: Option<&str>, further: &[IpAddr], load: u8) -> Facts {
         let bundle = self.state.running().bundle;
         let local = &bundle.directory.local;
         let trust = self.trust.as_ref().map(|authority| authority.tag(gossip, bundle.mesh.as_ref()));
@@ -231,7 +251,7 @@ impl FactSources {
             },
             secured: bundle.identity.is_some(),
             weight: mesh.map_or(1, |mesh| mesh.weight),
-            tags,
+            tags: with_addresses(tags, further),
             health,
             is_draining: self.state.is_draining(),
             load,
@@ -254,13 +274,17 @@ impl FactSources {
         sender: watch::Sender<Facts>,
     ) {
         let (mut load, mut load_updated) = (0, Mono::ZERO);
+        let (mut further, mut further_updated) = (Vec::new(), Mono::ZERO);
         loop {
             let _ = timeout(UPDATE_INTERVAL, self.state.facts_changed.notified()).await;
             let now = clock::now();
             if now.since(load_updated) >= LOAD_UPDATE_INTERVAL {
                 (load, load_updated) = (self.load(), now);
             }
-            let facts = self.facts(gossip, second_address.as_deref(), load);
+            if now.since(further_updated) >= ADDRESS_UPDATE_INTERVAL {
+                (further, further_updated) = (self.further_addresses(gossip, second_address.as_deref()), now);
+            }
+            let facts = self.facts(gossip, second_address.as_deref(), &further, load);
             sender.send_if_modified(|current| {
                 let before = std::mem::replace(current, facts);
                 before != *current

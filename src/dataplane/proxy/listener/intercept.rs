@@ -137,6 +137,16 @@ pub(super) async fn admit_to(
 /// Waits until it is known whether `destination` has a sidecar. Takes a few seconds at most, and mostly no time.
 pub(super) async fn wait_for_sidecars(worker: &Worker, destination: SocketAddr) {
     wait_for_members(worker).await;
+    let claims = worker
+        .snapshot
+        .peek()
+        .passthrough
+        .as_ref()
+        .map(|known| known.sidecars.claims_to_test(destination.ip(), clock::now()))
+        .unwrap_or_default();
+    if !claims.is_empty() {
+        Box::pin(sidecar_tunnel::test_claims(&claims, worker.pools.handshakes())).await;
+    }
     wait_for_new_member(worker, destination).await;
 }
 
@@ -225,6 +235,9 @@ fn admit_inbound(
         // An application with a configured protocol must not be reachable without the checks of that protocol.
         let is_undeclared = application.params.protocol == Protocol::Auto;
         return if is_undeclared { InterceptAction::Detect(called) } else { InterceptAction::Http(called) };
+    }
+    if passthrough.inbound.allowed && !is_open {
+        passthrough.sidecars.record_plaintext(client.ip(), destination, clock::now());
     }
     if !passthrough.inbound.allowed || !is_open {
         return InterceptAction::Refused;

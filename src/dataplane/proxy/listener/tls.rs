@@ -60,9 +60,25 @@ pub(super) async fn identify(
         Some(security) if is_for_pod && !limits.mtls.is_strict() => {
             Some(accept_plaintext(security, stream, peer))
         }
-        Some(security) => Box::pin(authenticate(worker, security, limits, stream, peer)).await,
+        Some(security) => {
+            let called =
+                if limits.transparent && limits.mtls.is_strict() { redirected_from(&stream) } else { None };
+            let identified = Box::pin(authenticate(worker, security, limits, stream, peer)).await;
+            if let Some(called) =
+                called.filter(|_| identified.as_ref().is_none_or(|client| client.only_probes))
+                && let Some(passthrough) = &worker.snapshot.peek().passthrough
+            {
+                passthrough.sidecars.record_plaintext(peer.ip().to_canonical(), called, clock::now());
+            }
+            identified
+        }
         None => Some(Identified::anonymous(Stream::Tcp(stream))),
     }
+}
+
+/// Returns what the client has called, unless that is the listener itself.
+fn redirected_from(stream: &TcpStream) -> Option<SocketAddr> {
+    original_destination(stream).filter(|called| Some(*called) != local_address(stream).ok())
 }
 
 /// Returns the client's first byte, which stays in the socket.
@@ -118,8 +134,7 @@ async fn authenticate(
 fn greeting_timeout(worker: &Worker, limits: &ListenersParams, stream: &TcpStream) -> Option<Duration> {
     let short = limits.detect_timeout.filter(|_| limits.transparent && !limits.mtls.is_strict())?;
     // Sidecars call the listener itself.
-    original_destination(stream)
-        .filter(|called| !limits.is_own_port(called.port()) && Some(*called) != local_address(stream).ok())?;
+    redirected_from(stream).filter(|called| !limits.is_own_port(called.port()))?;
     match worker.snapshot.peek().inbound.cluster.params.protocol {
         Protocol::Tcp => Some(short),
         Protocol::Auto if worker.server_first.contains(ServerFirstDestinations::APPLICATION) => Some(short),

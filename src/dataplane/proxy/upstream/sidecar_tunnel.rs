@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use outrigger_identity::{Alpn, PeerTls, TlsRefusal};
@@ -284,6 +285,19 @@ pub(crate) async fn query_accepted_ports(
         }
     }
     last
+}
+
+/// Asks each of `claims` at the address that it claims. A response proves the claim, because the sidecar has shown its
+/// certificate there. Takes at most a second. Cancel-safe.
+pub(crate) async fn test_claims(claims: &[Arc<Sidecar>], handshakes: &TlsMetrics) {
+    join_all(claims.iter().map(|sidecar| async move {
+        let query = send_request(sidecar, ForwardRequest::Query, None, handshakes, QUERY_TIMEOUT);
+        if !matches!(tokio::time::timeout(QUERY_TIMEOUT, query).await, Ok(Ok(_))) {
+            tracing::debug!(sidecar = %sidecar.address, service = %sidecar.service, "no member responds at an address that it announces");
+        }
+        sidecar.live.record_test(clock::now());
+    }))
+    .await;
 }
 
 /// Presents each new certificate of this sidecar to the sidecars of a machine: otherwise they would close open

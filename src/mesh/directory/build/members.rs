@@ -8,7 +8,7 @@ use super::demand::Demand;
 use crate::inputs::Instances;
 use outrigger_membership::{Facts, Health, Member, MemberId, MemberState, MembershipView, Routable};
 use outrigger_snapshot::{ClusterParams, EndpointParams, EndpointSource, ReportedHealth, UpstreamTlsParams};
-use outrigger_types::{ALT_ADDRESS, EndpointAddress, Feature, Mono, PORTS_TAG, Tags};
+use outrigger_types::{ADDRESS_TAGS, ALT_ADDRESS, EndpointAddress, Feature, Mono, PORTS_TAG, Tags};
 
 /// A member that is no endpoint of its service, because only one of the two uses mutual TLS.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -125,11 +125,7 @@ fn all_support(view: &MembershipView, feature: Feature) -> bool {
 /// Inbound listeners of the sidecars that use mutual TLS, with the service in their certificate. Sorted.
 pub(crate) fn sidecars(view: &MembershipView) -> Vec<crate::inputs::SidecarListener> {
     let secured = |member: &Arc<Member>| {
-        let facts = member.facts.as_deref().filter(|facts| facts.secured)?;
-        // Connections are still redirected to a sidecar that is draining.
-        let is_reachable = member.routable != Routable::No || (facts.is_draining && member.is_confirmed);
-        let is_reachable = is_reachable && member.state != MemberState::Left;
-        let endpoint = facts.endpoint.filter(|_| is_reachable)?;
+        let (facts, endpoint) = secured_listener(member)?;
         let alt_address = facts.tags.get(ALT_ADDRESS).and_then(|address| address.parse().ok());
         let alt_address = alt_address.map(|ip| SocketAddr::new(ip, endpoint.port()));
         let (service, age) = (Arc::clone(&facts.service), (member.state, Reverse(member.since)));
@@ -147,6 +143,30 @@ pub(crate) fn sidecars(view: &MembershipView) -> Vec<crate::inputs::SidecarListe
     // A member that was killed seems alive for some seconds after another has got its address.
     found.dedup_by_key(|(at, ..)| *at);
     found.into_iter().map(|(at, _, service, ports)| (at, service, ports)).collect()
+}
+
+/// The same listeners at the further addresses that their members announce. Nobody has proved these. Sorted.
+pub(crate) fn claims(view: &MembershipView) -> Vec<crate::inputs::SidecarListener> {
+    let mut found = Vec::new();
+    for (facts, endpoint) in
+        view.members.iter().chain(&view.restarting).filter_map(|one| secured_listener(one))
+    {
+        for ip in ADDRESS_TAGS.iter().filter_map(|name| facts.tags.get(name)?.parse().ok()) {
+            let ports: Option<Box<str>> = facts.tags.get(PORTS_TAG).map(Box::from);
+            found.push((SocketAddr::new(ip, endpoint.port()), Arc::clone(&facts.service), ports));
+        }
+    }
+    found.sort();
+    found.dedup_by(|later, first| later.0 == first.0 && later.1 == first.1);
+    found
+}
+
+/// The facts and the inbound listener of `member`, if it can be reached with mutual TLS.
+fn secured_listener(member: &Member) -> Option<(&Facts, SocketAddr)> {
+    let facts = member.facts.as_deref().filter(|facts| facts.secured)?;
+    // Connections are still redirected to a sidecar that is draining.
+    let is_reachable = member.routable != Routable::No || (facts.is_draining && member.is_confirmed);
+    Some((facts, facts.endpoint.filter(|_| is_reachable && member.state != MemberState::Left)?))
 }
 
 /// Inbound listeners of the members that use mutual TLS and are not among `sidecars`, after the time of their last

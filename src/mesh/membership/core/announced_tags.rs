@@ -1,7 +1,9 @@
 //! Chooses the tags that a member announces. All members receive them, and one packet must hold all facts about a member.
 
+use std::net::IpAddr;
+
 use super::fact::{MAX_NAME, MAX_TAGS};
-use outrigger_types::{Tags, ZONE};
+use outrigger_types::{ADDRESS_TAGS, Tags, ZONE};
 
 /// Maximum length of the names and values of the user's tags together. Those of the sidecar come on top.
 pub const MAX_TAG_BYTES: usize = 512;
@@ -28,6 +30,23 @@ pub fn announced_tags(user: &Tags, own: &[(&str, &str)]) -> Tags {
     Tags::new(tags.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())))
 }
 
+/// Adds as many of a member's further `addresses` to its `tags` as there is room for.
+pub fn with_addresses(tags: Tags, addresses: &[IpAddr]) -> Tags {
+    if addresses.is_empty() {
+        return tags;
+    }
+    let mut all: Vec<_> = tags.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+    for (name, address) in ADDRESS_TAGS.into_iter().filter(|name| tags.get(name).is_none()).zip(addresses) {
+        all.push((name.to_owned(), address.to_string()));
+        let bytes: usize = all.iter().map(|(name, value)| name.len() + value.len()).sum();
+        if all.len() > MAX_TAGS || bytes > MAX_TAG_BYTES + 3 * MAX_NAME {
+            all.pop();
+            break;
+        }
+    }
+    Tags::new(all)
+}
+
 #[cfg(test)]
 mod tests {
     use outrigger_types::{ALT_ADDRESS, FEATURES, Feature};
@@ -50,6 +69,17 @@ mod tests {
             let tags = announced_tags(&Tags::new([others, routing.to_vec()].concat()), &[(FEATURES, "a")]);
             assert!(tags.contains_all(&Tags::new(routing.clone())) && tags.iter().count() <= MAX_TAGS);
             assert_eq!(tags.get(FEATURES), Some("a"));
+        }
+    }
+
+    #[test]
+    fn further_addresses_take_only_the_room_that_other_tags_leave() {
+        let addresses = [IpAddr::from([0xfd00_u16; 8]); 20];
+        for (others, expected) in [(numbered(2, 1), 8), (numbered(15, 1), 1), (numbered(10, 62), 1)] {
+            let (count, others) = (others.len(), Tags::new(others));
+            let tags = with_addresses(others.clone(), &addresses);
+            assert!(tags.contains_all(&others));
+            assert_eq!(tags.iter().count() - count, expected);
         }
     }
 

@@ -24,6 +24,8 @@ from harness.sidecar import Config, Sidecar
 Machines = dict[str, Namespace]
 WEB, LOCAL_WEB, MOVED_WEB, WHO, COUNTED, GREETER, SETTINGS_FIRST, MANY, CLOSED = range(6001, 6010)
 SECOND = ("10.78.0.11", "fd78::11")  # more addresses of `a`
+FLOATING = ("10.78.0.50", "fd78::50")
+LATER, HIDDEN = "10.78.0.51", "10.78.0.52"
 ABSENT = "10.78.0.99"
 REQUEST = b"GET / HTTP/1.1\r\nHost: elsewhere\r\nConnection: close\r\n\r\n"
 SETTINGS = b"\0\0\0\x04\0\0\0\0\0"
@@ -142,10 +144,10 @@ def outcome(namespace: Namespace, address: str, port: int) -> str:
     return "connected"
 
 
-def problem(end: End) -> str:
+def problem(end: End, name: str = "capture-incomplete") -> str:
     with end.namespace.inside():
         conditions = json.loads(ask(end.sidecar.admin, "/v1/status")[1])["conditions"]
-    return "".join(one["text"] for one in conditions if one["name"] == "capture-incomplete")
+    return "".join(one["text"] for one in conditions if one["name"] == name)
 
 
 def move_application(b: End, port: int) -> None:
@@ -167,6 +169,39 @@ def servers_see_their_callers(a: End, b: End) -> None:
     seen = said(a.namespace, LAN["b"][0], LOCAL_WEB, REQUEST, SECOND[0])
     check(seen == f"{SECOND[0]} to 127.0.0.1", "an application on loopback sees its caller", seen)
     move_application(b, WEB)
+
+
+def further_addresses_are_reached(site: Site, a: End, b: End) -> None:
+    def change(name: str, verb: str, address: str, device: str = "wire") -> None:
+        options = ["nodad", "preferred_lft", "0"] if ":" in address and verb == "add" else []
+        site.machines[name].run("ip", "addr", verb, f"{address}/{64 if ':' in address else 32}", "dev", device, *options)
+
+    def answers(caller: End, address: str, port: int = WHO, sent: bytes = b"") -> bool:
+        with contextlib.suppress(OSError):
+            return said(caller.namespace, address, port, sent).endswith(f" to {address}")
+        return False
+
+    for address in FLOATING:
+        change("b", "add", address)
+        wait_for(lambda address=address: answers(a, address), f"the new address {address} of a member is reached")
+        check(answers(a, address, WEB, REQUEST), f"the application is reached at the further address {address}")
+        change("b", "del", address)
+    # Now `b` announces an address at which `c` answers.
+    change("c", "add", FLOATING[0])
+    a.namespace.run("ip", "route", "add", FLOATING[0], "via", LAN["c"][0])
+    wait_for(lambda: answers(a, FLOATING[0]), "  and after it has moved to a host without a sidecar")
+    change("b", "add", FLOATING[0])
+    change("b", "add", LATER)
+    wait_for(lambda: answers(a, LATER), "  the next announcement arrives")
+    for _ in range(2):
+        check(answers(a, FLOATING[0]), "a false claim to the address of another host changes nothing")
+    a.namespace.run("ip", "route", "del", FLOATING[0])
+    for name, address in (("b", FLOATING[0]), ("c", FLOATING[0]), ("b", LATER)):
+        change(name, "del", address)
+    change("b", "add", HIDDEN, "lo")
+    check(not answers(a, HIDDEN), "an address of another interface stays closed")
+    wait_for(lambda: f"`a` called {HIDDEN}:{WHO}" in problem(b, "address-unannounced"), "  and `status` says why")
+    change("b", "del", HIDDEN, "lo")
 
 
 def a_member_cannot_choose_its_address(site: Site) -> None:
@@ -306,6 +341,7 @@ def run(machines: Machines, folder: Path, flags: list[str]) -> None:
     with listening(machines["a"]), listening(machines["b"]), listening(machines["c"]):
         with site.pair(WEB, CAPABILITY, preserve_source=True) as (a, b):
             servers_see_their_callers(a, b)
+            further_addresses_are_reached(site, a, b)
             a_member_cannot_choose_its_address(site)
             connect_fails_as_it_would_directly(site, a, b)
             nothing_else_is_lost_without_rules(site, a, b)

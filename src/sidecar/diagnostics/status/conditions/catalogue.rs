@@ -112,6 +112,10 @@ pub(super) static ALL: [Kind; 68] = [
     // The access control logs each denial.
     self_logged("callers-denied", Warning, &[], Each(connections::callers_denied))
         .remedy("`outrigger tap --recent --failed` shows the connections"),
+    condition("address-unannounced", Warning, &[Inbound], Once(connections::address_unannounced)).remedy(
+        "call another address, or move this one to the interface that has the gossip address; a member announces up to 8 \
+         further addresses of that interface, and fewer if it has many tags",
+    ),
     condition("connections-failing", Warning, &[Outbound], Each(connections::failing))
         .remedy("`outrigger tap --recent --failed` shows the connections"),
     condition("calls-limited", Warning, &[Outbound], Service(service::limited))

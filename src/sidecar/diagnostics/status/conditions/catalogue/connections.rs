@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::finding_for;
+use super::{finding, finding_for};
 use crate::status::{
     conditions::{
         ConditionInput, Finding, TCP_SUBJECT,
@@ -62,6 +62,18 @@ pub(super) fn callers_denied(input: &ConditionInput<'_>) -> Vec<Finding> {
         findings.push(Finding { remedy: Some(remedy), ..finding_for(caller, text) });
     }
     findings
+}
+
+/// A member has lately called an address of this machine without mutual TLS, because it cannot know whose address that is.
+pub(super) fn address_unannounced(input: &ConditionInput<'_>) -> Option<Finding> {
+    let call = input.snapshot.passthrough.as_ref()?.sidecars.unannounced_call()?;
+    (input.now.since(call.at) < CONNECTION_MEMORY).then(|| {
+        finding(format!(
+            "`{}` called {} in plaintext, which strict mutual TLS rejects: the mesh does not know that this machine has \
+             that address",
+            call.caller, call.destination
+        ))
+    })
 }
 
 /// The services that deny many connections of the application.
