@@ -240,14 +240,14 @@ impl Sidecars {
     }
 
     /// The sidecars that announce `ip`, with or without proof.
-    fn announcing(&self, ip: IpAddr) -> Option<&Vec<Arc<Sidecar>>> {
-        self.by_machine.get(&ip).or_else(|| self.claims.get(&ip))
+    pub fn announcing(&self, ip: IpAddr) -> Option<&[Arc<Sidecar>]> {
+        self.by_machine.get(&ip).or_else(|| self.claims.get(&ip)).map(Vec::as_slice)
     }
 
     /// Notes that a connection from `client` to `destination` on this machine came without mutual TLS, if the reason is that
     /// a member could not know the address.
     pub fn record_plaintext(&self, client: IpAddr, destination: SocketAddr, at: Mono) {
-        let caller = self.announcing(client).and_then(|sidecars| sidecars.first());
+        let caller = self.announcing(client).and_then(<[_]>::first);
         if let Some(caller) = caller.filter(|_| self.announcing(destination.ip()).is_none()) {
             let call = UnannouncedCall { caller: Arc::clone(&caller.service), destination, at };
             *self.unannounced.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(call);

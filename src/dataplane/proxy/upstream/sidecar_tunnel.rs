@@ -293,7 +293,7 @@ pub(crate) async fn test_claims(claims: &[Arc<Sidecar>], handshakes: &TlsMetrics
     join_all(claims.iter().map(|sidecar| async move {
         let query = send_request(sidecar, ForwardRequest::Query, None, handshakes, QUERY_TIMEOUT);
         if !matches!(tokio::time::timeout(QUERY_TIMEOUT, query).await, Ok(Ok(_))) {
-            tracing::debug!(sidecar = %sidecar.address, service = %sidecar.service, "no member responds at an address that it announces");
+            tracing::debug!(sidecar = %sidecar.address, service = %sidecar.service, "an announced address is not proved");
         }
         sidecar.live.record_test(clock::now());
     }))

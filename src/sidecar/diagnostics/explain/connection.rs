@@ -169,6 +169,10 @@ fn captured(local: &Local, name: &str, ip: Option<IpAddr>, port: Option<u16>, an
     let place = local.section(&["listeners", "outbound"]).place("passthrough");
     if !passthrough.outbound.allowed {
         reject(answer, "route", "connections that are not HTTP may not pass through").at(place);
+    } else if addresses.is_empty() && ip.is_some_and(|ip| passthrough.sidecars.announcing(ip).is_some()) {
+        answer.step("route", format!("a member announces {name}, but has not answered there yet")).at(place);
+        answer
+            .end(Outcome::Unknown, format!("unknown: the next connection shows whether a member has {name}"));
     } else if addresses.is_empty() {
         answer.step("route", format!("{name} is outside the mesh; the connection passes through")).at(place);
         answer.end(Outcome::Forwarded, format!("forwarded to {name}, outside the mesh"));

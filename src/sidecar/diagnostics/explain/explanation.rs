@@ -37,11 +37,13 @@ pub(crate) async fn explain(
     let mut questions = Vec::new();
     for Hop { service, request, addresses } in hops {
         let mut addresses = BTreeSet::from_iter(addresses);
-        let called: Vec<_> = nodes
+        let mut called: Vec<_> = nodes
             .iter()
             .filter(|node| node.inbound.is_some_and(|at| addresses.remove(&at)))
             .cloned()
             .collect();
+        let others = nodes.iter().filter(|node| *node.service == *service);
+        called.extend(others.filter(|node| node.also_at.iter().any(|at| addresses.remove(at))).cloned());
         match (addresses.is_empty(), &request.caller) {
             (true, _) => {}
             (false, None) => tree.end(Outcome::Forwarded, format!("forwarded to {service}")),

@@ -10,14 +10,14 @@ use crate::{
     status::conditions::{Conditions, Parts},
 };
 use outrigger_api::mesh::Unanswered;
-use outrigger_membership::{Handle, Member, MemberState, MembershipView, QueryError};
+use outrigger_membership::{Facts, Handle, Member, MemberState, MembershipView, QueryError};
 use outrigger_process::{
     queries::{Asker, answer_members, ask_members},
     reload::ReloadHandle,
     state::Process,
 };
 use outrigger_rt::{Phase, clock};
-use outrigger_types::{Mono, Secret};
+use outrigger_types::{ADDRESS_TAGS, ALT_ADDRESS, Mono, Secret};
 
 /// A question between members. It and its answer are JSON that other releases read: add fields only with defaults.
 pub(crate) trait Question: Serialize + DeserializeOwned + Send + Sync + 'static {
@@ -43,6 +43,8 @@ pub(crate) struct Node {
     pub(crate) service: Arc<str>,
     /// Its inbound listener, as the mesh knows it.
     pub(crate) inbound: Option<SocketAddr>,
+    /// The same at the other addresses that it announces.
+    pub(crate) also_at: Vec<SocketAddr>,
     /// `None` for this sidecar.
     member: Option<Arc<Member>>,
 }
@@ -58,10 +60,12 @@ impl Sidecar {
     /// This sidecar, then the live members, then the dead ones that have not come back.
     pub(crate) fn nodes(&self) -> Vec<Node> {
         let (running, view) = (self.parts.state.running(), self.view());
-        let announced = view.own.and_then(|own| view.member(own)?.facts.as_ref()?.endpoint);
+        let facts = view.own.and_then(|own| view.member(own)?.facts.as_deref());
+        let also_at = facts.map(other_listeners).unwrap_or_default();
+        let inbound = facts.and_then(|facts| facts.endpoint).or(running.inbound);
         let (name, service) =
             (Arc::clone(running.bundle.node()), Arc::clone(&running.bundle.directory.local.name));
-        let mut nodes = vec![Node { name, service, inbound: announced.or(running.inbound), member: None }];
+        let mut nodes = vec![Node { name, service, inbound, also_at, member: None }];
         // A question may have credentials, so it goes only to members that have proved their service.
         let live = view
             .members
@@ -153,10 +157,22 @@ impl Sidecar {
     }
 }
 
+fn other_listeners(facts: &Facts) -> Vec<SocketAddr> {
+    let listener =
+        |name: &str| Some(SocketAddr::new(facts.tags.get(name)?.parse().ok()?, facts.endpoint?.port()));
+    ADDRESS_TAGS.into_iter().chain([ALT_ADDRESS]).filter_map(listener).collect()
+}
+
 impl Node {
     fn of(member: &Arc<Member>) -> Option<Self> {
         let facts = member.facts.as_ref()?;
         let (name, service) = (Arc::clone(&facts.node), Arc::clone(&facts.service));
-        Some(Self { name, service, inbound: facts.endpoint, member: Some(Arc::clone(member)) })
+        Some(Self {
+            name,
+            service,
+            inbound: facts.endpoint,
+            also_at: other_listeners(facts),
+            member: Some(Arc::clone(member)),
+        })
     }
 }
