@@ -45,6 +45,8 @@ pub struct LiveTable {
     issuers: FxHashMap<Arc<str>, Arc<IssuerKeys>>,
     /// What a sidecar has replied is forgotten when it announces other ports.
     sidecars: FxHashMap<crate::inputs::SidecarListener, Arc<SidecarLive>>,
+    /// Only the claims of the last snapshot: one that was withdrawn and comes back needs a new proof.
+    claims: FxHashMap<crate::inputs::SidecarListener, Arc<SidecarLive>>,
     occupants: FxHashMap<SocketAddr, Arc<Live<PeerTls>>>,
     vacancies: FxHashMap<IpAddr, Arc<Vacancy>>,
     unannounced: Arc<UnannouncedCalls>,
@@ -169,10 +171,12 @@ impl LiveTable {
                 known.add(pod.ip, &sidecar);
             }
         }
+        let before = std::mem::take(&mut self.claims);
         for claim @ (address, service, _) in inputs.claims {
             if let UpstreamTls::Mesh(tls) = self.peer(service, mesh) {
-                let (live, service) =
-                    (Arc::clone(self.sidecars.entry(claim.clone()).or_default()), Arc::clone(service));
+                let live = before.get(claim).cloned().unwrap_or_default();
+                self.claims.insert(claim.clone(), Arc::clone(&live));
+                let service = Arc::clone(service);
                 known.add_claim(Sidecar { address: *address, service, tls, occupant: None, live });
             }
         }
