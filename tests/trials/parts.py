@@ -121,6 +121,7 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.OTHERS, "package_files"),
         Entry(Lane.CLUSTERS, "package_image"),
         Entry(Lane.CLUSTERS, "package_compose"),
+        Entry(Lane.CLUSTERS, "package_compose_hosts"),
         Entry(Lane.ALONE, "package_systemd"),
     ],
     "kubernetes": [
@@ -137,6 +138,7 @@ PARTS: dict[str, list[Entry]] = {
     "docs": [
         Entry(Lane.OTHERS, "generated_pages"),
         Entry(Lane.ALONE, "start_path", limit_seconds=1200),
+        Entry(Lane.ALONE, "guides", limit_seconds=1200),
     ],
     "week": [
         Entry(Lane.ALONE, "week", "week --minutes 20 --seed 1 2 3 4 5"),
