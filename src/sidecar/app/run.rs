@@ -197,13 +197,9 @@ async fn start(
     let trust = share_trust(authority, tls, &renewal, mesh, kubernetes.reviewer(), process);
     let membership = membership.map(|membership| {
         let (state, cell, identity) = (Arc::clone(&state), Arc::clone(&cell), identity.clone());
-        let (inbound, metrics, store) =
-            (plane.inbound, admin_sockets.metrics_address(), store_facts.flatten());
-        mesh::start(
-            membership,
-            FactSources { inbound, metrics, store, state, cell, identity, trust },
-            process,
-        )
+        let (metrics, store) = (admin_sockets.metrics_address(), store_facts.flatten());
+        let sources = FactSources { inbound: plane.inbound, metrics, store, state, cell, identity, trust };
+        mesh::start(membership, sources, process)
     });
     state.update(|running| running.tcp = tcp.addresses());
     let reloader = Reloader {

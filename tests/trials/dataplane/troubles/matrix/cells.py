@@ -89,6 +89,11 @@ class Cell:
             return self.sickness not in (Sickness.NOBODY, Sickness.REFUSES, Sickness.SLOW, Sickness.FAILS_IN_TRAILERS)
         return (self.sickness, self.traffic) == (Sickness.FLAPS, Traffic.STREAMS)
 
+    @property
+    def can_miss_the_comparison(self) -> bool:
+        """Until it falls again, an instance that flaps looks like one that has restarted. That fall cuts what it is serving."""
+        return self.sickness == Sickness.FLAPS and self.is_tested_at_a_risk and not self.is_checked
+
 
 CELLS = [Cell(sickness, traffic) for sickness, (_, traffics) in SICKNESSES.items() for traffic in traffics]
 CELLS += [replace(cell, is_checked=True) for cell in CELLS if cell.is_tested_at_a_risk]

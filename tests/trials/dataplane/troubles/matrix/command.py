@@ -11,7 +11,8 @@ if it starts five seconds or more after the sickness. A cell passes if all of th
 
 - At most 2 % of the requests fail, and no more than through HAProxy.
   Without a health check, the sidecar must risk a gRPC call or a stream from time to time to find out whether an instance is
-  well again. Such a cell can miss this comparison. It runs a second time as `checked`, with a health check like HAProxy's.
+  well again. Such a cell runs a second time as `checked`, with a health check like HAProxy's. If the instance flaps, the
+  unchecked cell can miss the comparison; the table then says `missed`, and the 2 % still apply.
 - With nobody sick, each instance gets at least 0.7 of its share.
 - No session of a healthy instance moves.
 - An instance that is slow for all paths gets less than half of its share, unless the traffic is sticky.

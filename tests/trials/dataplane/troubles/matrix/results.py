@@ -75,7 +75,7 @@ class Result:
                 not any(one.instance == SICK for one in ours.outcomes if one.request.at < 0),
             "HAProxy fails with healthy instances": is_well and theirs.failed > 0,
             f"more than {MOST_FAILED:.0%} fail": ours.failed > MOST_FAILED * ours.total,
-            "more fail than through HAProxy": ours.failed > theirs.failed,
+            "more fail than through HAProxy": ours.failed > theirs.failed and not self.cell.can_miss_the_comparison,
             f"an instance gets only {ours.least_of_its_share:.2f} of its share":
                 is_well and ours.least_of_its_share < LEAST_OF_ITS_SHARE,
             f"{moved} sessions of healthy instances have moved": moved > 0,
@@ -103,7 +103,8 @@ class Result:
             traffic = ["never" if seconds is None else f"{seconds:.1f} s", f"{ours.sick_share:.1%}", "-"]
         moved = f"{ours.moved(sickness)} / {theirs.moved(sickness)}" if self.cell.traffic == Traffic.STICKY else "-"
         return [str(self.cell), f"{ours.failed / ours.total:.1%}", f"{theirs.failed / theirs.total:.1%}", *traffic, moved,
-                "TOO BUSY" if self.lag > MOST_LAG_SECONDS else "FAILED" if self.faults() else "ok"]
+                "TOO BUSY" if self.lag > MOST_LAG_SECONDS else "FAILED" if self.faults()
+                else "missed" if ours.failed > theirs.failed else "ok"]
 
 
 LEGEND = f"""
