@@ -115,6 +115,7 @@ async fn traffic_stays_in_the_own_zone_until_that_is_gone() {
 }
 
 #[tokio::test]
+#[ignore = "full level: needs many requests"]
 async fn zones_get_traffic_by_their_weights() {
     let (one, two) = (App::with_body("one").await, App::with_body("two").await);
     let three = App::with_body("three").await;

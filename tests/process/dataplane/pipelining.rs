@@ -38,6 +38,7 @@ fn requests() -> String {
 }
 
 #[tokio::test]
+#[ignore = "full level: needs many requests"]
 async fn a_client_that_reads_late_gets_no_408() {
     let (app, sidecar) = start(json!({ "listeners": { "header_timeout": SHORT_TIMEOUT } })).await;
     let mut client = Client::connect(sidecar.outbound()).await;

@@ -134,6 +134,7 @@ async fn a_copy_with_another_id_and_name_is_known_by_its_certificate() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts a mesh for a variant of the first test"]
 async fn a_removed_member_and_its_copy_say_why_they_cannot_use_the_store() {
     let (app, other) = (App::with_body("original").await, App::with_body("copy").await);
     let [server, shop, web] = mesh(&app).await;

@@ -34,6 +34,7 @@ async fn until_voters(server: &Machine, count: usize) {
 }
 
 #[tokio::test]
+#[ignore = "full level: keeps a mesh under load"]
 async fn a_removed_member_can_call_nobody_and_learns_nothing_while_the_others_lose_no_request() {
     let (good, stolen_app) = (App::with_body("good").await, App::with_body("stolen").await);
     let server = Machine::init("s1", &[]).await;

@@ -185,6 +185,7 @@ async fn a_server_with_different_keyspaces_is_reported_until_they_match() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_session_reads_its_own_writes_across_servers() {
     let trio = trio().await;
     wait_ready(&trio).await;

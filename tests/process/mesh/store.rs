@@ -183,6 +183,7 @@ async fn three_servers_bootstrap_a_store_and_a_write_is_readable_on_all() {
 }
 
 #[tokio::test]
+#[ignore = "full level: starts three servers of the store"]
 async fn a_killed_leader_is_replaced_and_rejoins_with_its_data() {
     let mut trio = Trio::start().await;
     put(trio.node(0), "before", "1");

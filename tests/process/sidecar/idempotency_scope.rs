@@ -160,6 +160,7 @@ async fn the_keys_of_a_route_belong_to_a_user_of_the_calling_service() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_request_with_a_refreshed_token_does_not_run_again() {
     let (mut shop, app, key, folder) =
         (Shop::start().await, payments("paid").await, Key::new("1"), Directory::new());
@@ -187,6 +188,7 @@ async fn a_request_with_a_refreshed_token_does_not_run_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_key_with_an_unknown_outcome_is_explained_shown_and_released() {
     let mut shop = Shop::start().await;
     let app = App::script(|mut connection: Connection| async move {

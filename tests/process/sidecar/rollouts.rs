@@ -62,6 +62,7 @@ fn has_body(responses: &BTreeSet<(u16, String)>, body: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: keeps a mesh under load"]
 async fn a_good_change_reaches_one_sidecar_and_then_all() {
     let (old, new) = (App::with_body("old").await, App::with_body("new").await);
     let mesh = Mesh::start(&old, &new).await;

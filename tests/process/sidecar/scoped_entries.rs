@@ -12,6 +12,7 @@ use crate::{
 };
 
 #[tokio::test]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn one_request_goes_to_another_service_in_each_zone() {
     let apps = [App::with_body("of eu").await, App::with_body("of us").await];
     let [eu, us] = apps.each_ref().map(App::endpoint);
