@@ -34,7 +34,7 @@ use outrigger_api::{
     sidecar::{
         Certificates, ConditionName, ConfigFindings, DrainReport, EffectiveConfig, GossipKeyList,
         HealthCheck, KeyringReport, MemberList, RejectionFindings, ReloadReport, Renewal, RunningStatus,
-        Status,
+        ScrapeTargets, Status,
     },
 };
 use outrigger_membership::{self as membership, KeyringCommand, KeyringError};
@@ -127,6 +127,7 @@ impl Fake {
         handlers.config.register(self, |_| Ok(EffectiveConfig(json!({ "token": "***" }))));
         handlers.certificates.register(self, |_| Ok(Certificates::default()));
         handlers.members.register(self, |fake| fake.meshed(MemberList::default()));
+        handlers.scrape_targets.register(self, |fake| fake.meshed(ScrapeTargets::default()));
         handlers.keyring.register(self, |fake| fake.meshed(GossipKeyList::default()));
         handlers.store.register(self, Self::store);
         handlers.applied_revision.register(self, Self::applied_revision);
