@@ -333,6 +333,12 @@ impl Session {
 
     /// Reads an encrypted message of at most `max_size` bytes; `None` after the last one.
     pub(super) async fn read_frame(&mut self, max_size: usize) -> Result<Option<Vec<u8>>, CallError> {
+        let Some(length) = self.read_length(max_size).await? else { return Ok(None) };
+        self.read_sealed(length).await.map(Some)
+    }
+
+    /// The first half of [`Self::read_frame`]: returns the size of the next message.
+    pub(super) async fn read_length(&mut self, max_size: usize) -> Result<Option<u32>, CallError> {
         let mut length = [0; 4];
         match self.stream.read_exact(&mut length).await {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
@@ -342,6 +348,11 @@ impl Session {
         if length as usize > max_size {
             return Err(CallError::Decrypt(DropReason::Size));
         }
+        Ok(Some(length))
+    }
+
+    /// The second half of [`Self::read_frame`].
+    pub(super) async fn read_sealed(&mut self, length: u32) -> Result<Vec<u8>, CallError> {
         // Reads without allocating the announced length in advance.
         let mut sealed = Vec::new();
         let read = (&mut self.stream).take(length.into()).read_to_end(&mut sealed).await?;
@@ -349,7 +360,7 @@ impl Session {
             return Err(CallError::Io(io::ErrorKind::UnexpectedEof.into()));
         }
         self.bytes.1 += read + 4;
-        Ok(Some(sealed))
+        Ok(sealed)
     }
 
     /// Decrypts and decodes the message that was read last.

@@ -34,7 +34,9 @@ pub use self::{
     },
     notices::{Notifier, Receipt, ReceivedNotice},
     params::{GossipKey, GossipKeyError, Params, Profile, Seed},
-    queries::{MAX_ANSWER, MAX_QUERY, Queries, Query, QueryError, QueryServer},
+    queries::{
+        MAX_ANSWER, MAX_LARGE_QUERY, MAX_QUERY, Queries, Query, QueryError, QueryServer, UNKNOWN_TOPIC,
+    },
     seeds::{Lookup, VotingSeeds},
     udp_test::UdpTest,
 };

@@ -18,7 +18,7 @@ pub(super) use self::server::Handover;
 pub use self::server::QueryServer;
 use self::{pool::Pool, topics::Topics};
 use super::{
-    MemberId, MembershipView,
+    Member, MemberId, MembershipView,
     connection::{MemberConnector, MemberInfo},
     core::encryption::Keyring,
 };
@@ -26,6 +26,10 @@ use outrigger_identity::TlsRefusal;
 
 /// Maximum size of the body of a query.
 pub const MAX_QUERY: usize = 256 * 1024;
+/// The same for a topic of [`Queries::subscribe_large`]: what a message of the gossip port can carry.
+pub const MAX_LARGE_QUERY: usize = 8 * 1024 * 1024 - ENVELOPE;
+/// The reason for which a member refuses a topic without a subscriber.
+pub const UNKNOWN_TOPIC: &str = "it does not answer such queries";
 /// Maximum size of an answer.
 pub const MAX_ANSWER: usize = 1024 * 1024;
 
@@ -43,7 +47,7 @@ pub struct Query {
     pub from: MemberId,
     /// Its service: proved by its certificate, or without mTLS by no more than the gossip key.
     pub service: Arc<str>,
-    /// At most [`MAX_QUERY`] bytes.
+    /// At most [`MAX_QUERY`] bytes, or [`MAX_LARGE_QUERY`] for a large topic.
     pub body: Vec<u8>,
     reply: oneshot::Sender<Result<Vec<u8>, String>>,
 }
@@ -87,7 +91,7 @@ impl Queries {
     /// Cancel-safe: the connection is closed.
     ///
     /// # Errors
-    /// See [`QueryError`]. A `body` above [`MAX_QUERY`] is refused, and so is a topic without a subscriber.
+    /// See [`QueryError`]. A `body` that is too large for its topic is refused, and so is a topic without a subscriber.
     pub async fn ask(
         &self,
         member: MemberId,
@@ -95,15 +99,35 @@ impl Queries {
         body: Vec<u8>,
         limit: Duration,
     ) -> Result<Vec<u8>, QueryError> {
-        if body.len() > MAX_QUERY {
-            return Err(QueryError::Refused(format!("the query is larger than {MAX_QUERY} bytes")));
-        }
         let pool = self.pool.as_ref().ok_or_else(not_a_member)?;
         let asking = async {
             let (own, service) = pool.identity().await?;
             if member == own {
                 return self.topics.deliver(topic, own, service, body).await.map_err(QueryError::Refused);
             }
+            let member = pool.driver.view.borrow().member(member).cloned();
+            let member =
+                member.ok_or_else(|| QueryError::Unreachable("it is not a known member".to_owned()))?;
+            pool.ask(&member, topic, body).await
+        };
+        timeout(limit, asking).await.unwrap_or(Err(QueryError::TimedOut))
+    }
+
+    /// As [`Self::ask`], for another member. It gets the query only if it proves the service in the facts of `member`,
+    /// whatever it has announced since.
+    ///
+    /// # Errors
+    /// As [`Self::ask`].
+    pub async fn ask_as_known(
+        &self,
+        member: &Member,
+        topic: &'static str,
+        body: Vec<u8>,
+        limit: Duration,
+    ) -> Result<Vec<u8>, QueryError> {
+        let pool = self.pool.as_ref().ok_or_else(not_a_member)?;
+        let asking = async {
+            pool.identity().await?;
             pool.ask(member, topic, body).await
         };
         timeout(limit, asking).await.unwrap_or(Err(QueryError::TimedOut))
@@ -111,7 +135,12 @@ impl Queries {
 
     /// Returns the queries on `topic`, in place of an earlier subscriber. While the channel is full, they wait.
     pub fn subscribe(&self, topic: &'static str) -> mpsc::Receiver<Query> {
-        self.topics.subscribe(topic)
+        self.topics.subscribe(topic, MAX_QUERY)
+    }
+
+    /// As [`Self::subscribe`], for queries of up to [`MAX_LARGE_QUERY`] bytes.
+    pub fn subscribe_large(&self, topic: &'static str) -> mpsc::Receiver<Query> {
+        self.topics.subscribe(topic, MAX_LARGE_QUERY)
     }
 }
 
@@ -120,6 +149,11 @@ impl Query {
     pub fn answer(self, answer: Result<Vec<u8>, String>) {
         // The member may have given up.
         let _ = self.reply.send(answer);
+    }
+
+    /// Returns when the member no longer waits for the answer. Cancel-safe.
+    pub async fn abandoned(&mut self) {
+        self.reply.closed().await;
     }
 }
 

@@ -180,6 +180,11 @@ async fn write(
     {
         return Ok(response::with_outcome(&description, Err(problem)));
     }
+    if let Err(problem) =
+        store.embedded().map_or(Ok(()), |_| entry_warnings::check_store_settings(&transaction))
+    {
+        return Ok(response::with_detail(problem.to_response(), format!("{description}: invalid value")));
+    }
     // Before the write, after which the entries would vouch for their own names.
     let if_held = entry_warnings::collect(handlers, &transaction.then).await;
     let otherwise = entry_warnings::collect(handlers, &transaction.otherwise).await;

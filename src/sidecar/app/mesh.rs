@@ -24,7 +24,10 @@ use outrigger_membership::{
     },
 };
 use outrigger_net::{self as net, advertised_address};
-use outrigger_process::state::{Process, ProcessState};
+use outrigger_process::{
+    calls::etcd_feature,
+    state::{Process, ProcessState},
+};
 use outrigger_rt::{Phase, clock};
 use outrigger_snapshot::{AnnouncedPorts, Protocol, Redirection, SnapshotCell};
 use outrigger_types::{
@@ -196,9 +199,12 @@ impl FactSources {
         let local = &bundle.directory.local;
         let trust = self.trust.as_ref().map(|authority| authority.tag(gossip, bundle.mesh.as_ref()));
         let mesh = bundle.mesh.as_ref();
-        // The other features concern the store.
-        let features =
-            if self.store.is_some() { Feature::known() } else { Feature::HashByNode.as_str().to_owned() };
+        // The other features concern the built-in store.
+        let features = match etcd_feature(&bundle) {
+            Some(etcd) => format!("{} {etcd}", Feature::HashByNode.as_str()),
+            None if self.store.is_some() => Feature::known(),
+            None => Feature::HashByNode.as_str().to_owned(),
+        };
         let invalidity = self.identity.as_ref().and_then(|identity| identity.invalidity(clock::wall()));
         let ports = self.ports().map(|ports| ports.to_string());
         let metrics = metrics_tag(self.metrics, gossip).filter(|_| local.tags.get(METRICS_TAG).is_none());

@@ -1,54 +1,83 @@
-//! RPC methods of this sidecar on the port of the store, besides those of the store itself. Bodies are JSON.
+//! The questions about changes and rules that this sidecar answers: on the gossip port, and for release 0.3 and earlier
+//! ones also on the port of the store. Bodies are JSON.
 
-use std::{future::ready, sync::Arc};
+use std::sync::Arc;
+
+use bytes::Bytes;
 
 use outrigger_changes::{
-    leader::{
-        Leader, canary, health, judges, progress,
-        touched::{self, TrafficSurvey},
-    },
+    Changes,
+    leader::{canary, health, judges, progress, touched},
     shared::{self, Voter},
 };
-use outrigger_diagnostics::status::authz_dry_run::RequestEvaluator;
+use outrigger_diagnostics::status::authz_dry_run::{self, RequestEvaluator};
 use outrigger_process::{
-    reload::ReloadHandle,
-    rpc::{admit_tenant, reply},
+    queries::{Question, answer_concurrently, reply},
+    state::Process,
+    store_port,
 };
-use outrigger_rt::clock;
-use outrigger_store::EmbeddedStore;
+use outrigger_rpc::Refusal;
+use outrigger_rt::{Phase, clock};
+use outrigger_store::Store;
 
-/// Registers the methods.
-pub(super) fn register(store: &EmbeddedStore, leader: &Leader, reload: &ReloadHandle) {
-    let (state, registry) = (Arc::clone(&leader.state), Arc::clone(&leader.registry));
-    let observations = Arc::clone(&leader.observations);
-    let evaluator = RequestEvaluator { state: Arc::clone(&state), reload: reload.clone() };
-    let voter = Voter::new(Arc::clone(&state), reload.clone());
-    let survey = TrafficSurvey {
-        state: Arc::clone(&state),
-        reload: reload.clone(),
-        registry: Arc::clone(&registry),
-        observations: Arc::clone(&observations),
-    };
+/// Starts to answer other members, if there is a mesh.
+pub(super) fn serve(changes: &Arc<Changes>, process: &mut Process) {
+    let Some(mesh) = &changes.membership else { return };
+    let voter = Voter::new(Arc::clone(&changes.state), changes.reload.clone());
+    let answers = Arc::new(Answers { changes: Arc::clone(changes), voter });
+    let embedded = changes.store.as_ref().and_then(Store::embedded);
+    let mut topics = vec![authz_dry_run::METHOD];
+    topics.extend(changes.store.iter().flat_map(|_| [shared::STATUS_METHOD, shared::VOTE_METHOD]));
+    topics.extend(embedded.iter().flat_map(|_| OF_LEADER));
+    for topic in topics {
+        let (own, state) = (Arc::clone(&answers), Arc::clone(&changes.state));
+        let answer = move |question| Arc::clone(&own).answer(topic, question);
+        process.spawn_until(Phase::Stopped, topic, answer_concurrently(mesh.clone(), state, topic, answer));
+    }
+    let Some(store) = embedded else { return };
+    // The answers have the store, which must not keep itself alive.
+    let answers = Arc::downgrade(&answers);
     store.set_other_handler(Box::new(move |call| {
-        if let Err(refusal) = admit_tenant(&state, &call) {
-            return Box::pin(ready(Err(refusal)));
-        }
-        match call.method.as_str() {
-            shared::STATUS_METHOD => Box::pin(shared::handle_status_rpc(Arc::clone(&state), call)),
-            shared::VOTE_METHOD => Box::pin(voter.clone().handle_rpc(call)),
+        let answers = answers.upgrade();
+        Box::pin(async move {
+            let answers = answers.ok_or_else(shared::shutting_down)?;
+            let question = store_port::admit(&answers.changes.state, &call)?;
+            answers.answer(call.method.as_str(), question).await
+        })
+    }));
+}
+
+/// The questions about canaries and rollouts, which need the built-in store.
+const OF_LEADER: [&str; 5] = [
+    canary::COUNTS_METHOD,
+    health::HEALTH_METHOD,
+    judges::CALLERS_METHOD,
+    touched::TOUCHED_METHOD,
+    progress::PROGRESS_METHOD,
+];
+
+struct Answers {
+    changes: Arc<Changes>,
+    voter: Voter,
+}
+
+impl Answers {
+    async fn answer(self: Arc<Self>, topic: &str, question: Question) -> Result<Bytes, Refusal> {
+        let Changes { state, reload, registry, observations, .. } = &*self.changes;
+        match topic {
+            shared::STATUS_METHOD => shared::answer_status(state, &question).await,
+            shared::VOTE_METHOD => self.voter.answer(question).await,
             canary::COUNTS_METHOD => {
                 observations.progress.record_query(clock::now());
-                Box::pin(ready(canary::handle_counts_rpc(&registry, &call)))
+                canary::answer_counts(registry, &question)
             }
-            health::HEALTH_METHOD => {
-                Box::pin(ready(health::handle_rpc(&state, &registry, &observations, &call)))
+            health::HEALTH_METHOD => health::answer(state, registry, observations, &question),
+            judges::CALLERS_METHOD => judges::answer_callers(state, &observations.callers, &question),
+            touched::TOUCHED_METHOD => self.changes.survey().answer(&question).await,
+            progress::PROGRESS_METHOD => reply(&*observations.progress.steps()),
+            _ => {
+                RequestEvaluator { state: Arc::clone(state), reload: reload.clone() }.answer(&question).await
             }
-            judges::CALLERS_METHOD => {
-                Box::pin(ready(judges::handle_callers_rpc(&state, &observations.callers, &call)))
-            }
-            touched::TOUCHED_METHOD => Box::pin(survey.clone().handle_rpc(call)),
-            progress::PROGRESS_METHOD => Box::pin(ready(reply(&*observations.progress.steps()))),
-            _ => Box::pin(evaluator.clone().handle_rpc(call)),
         }
-    }));
+    }
 }

@@ -29,10 +29,10 @@ use outrigger_directory::{Directory, Publisher, dns::Resolver};
 use outrigger_idempotency::ClaimManager;
 use outrigger_identity::{MeshTls, ca::Authority, edge::EdgeTls};
 use outrigger_lifecycle::{self as lifecycle, Application, Launch, Lifecycle, MeshLink, Signals};
-use outrigger_membership::Membership;
+use outrigger_membership::{Handle, Membership};
 use outrigger_net::KeptSockets;
 use outrigger_process::{
-    Members,
+    calls::MemberCalls,
     records::SharedRecords,
     reload::ReloadHandle,
     state::{Process, ProcessState},
@@ -188,7 +188,7 @@ async fn start(
         start_plane((&cell, &publisher), tls.clone(), &access_log, queue, claims, &kept, process)?;
     let failed_lookups = publisher.failed_lookups.clone();
     let (store, store_facts) = store.map(|store| store::start(store, process)).unzip();
-    if let Some(claims) = store.clone().map(|store| ClaimManager { store, members: members.clone() }) {
+    if let Some(claims) = store.clone().map(|store| ClaimManager { store, members }) {
         process.spawn_until(Phase::Stopped, "idempotency keys", claims.run(claim_requests));
     }
     kubernetes::follow_services(store.as_ref(), &publisher, &cell, process);
@@ -228,7 +228,7 @@ async fn start(
     });
     let observations = Arc::default();
     if let Some(store) = store.clone() {
-        follow_store(store, shared, &reload, &observations, members, process);
+        follow_store(store, shared, &reload, &observations, membership.clone(), process);
     }
     let parts =
         Parts { state: Arc::clone(&state), cell, identity, membership, store, failed_lookups, span_export };
@@ -268,8 +268,10 @@ fn register_features(
         reload: reload.clone(),
         registry: Arc::clone(&process.registry),
         observations,
+        calls: MemberCalls::new(&parts.state.running().bundle, membership.clone(), parts.store.clone()),
     });
     changes.register(handlers);
+    rpc_methods::serve(&changes, process);
     admin::register_reload(handlers, reload.clone());
     admin::register_mesh(handlers, membership.clone());
     CertificateHandlers { identity: identity.clone(), renewal, authority, membership }.register(handlers);
@@ -356,16 +358,15 @@ fn follow_store(
     shared: (Arc<SharedRecords>, bool),
     reload: &ReloadHandle,
     observations: &Arc<Observations>,
-    members: Option<Members>,
+    mesh: Option<Handle>,
     process: &mut Process,
 ) {
-    if let (Some(embedded), Some(members)) = (store.embedded(), members) {
-        let view = members.clone();
-        embedded.set_exclusion(move || view.borrow().exclusion());
+    if let (Some(embedded), Some(mesh)) = (store.embedded(), mesh) {
         let (state, registry) = (Arc::clone(&process.state), Arc::clone(&process.registry));
+        let calls = MemberCalls::new(&state.running().bundle, Some(mesh.clone()), Some(store.clone()));
+        embedded.set_exclusion(move || mesh.view().exclusion());
         let leader =
-            Leader { store: store.clone(), members, registry, state, observations: Arc::clone(observations) };
-        rpc_methods::register(embedded, &leader, reload);
+            Leader { store: store.clone(), calls, registry, state, observations: Arc::clone(observations) };
         process.spawn_until(Phase::Stopped, "canaries", canary::CanaryDriver::new(leader.clone()).run());
         process.spawn_until(Phase::Stopped, "rollouts", rollout::RolloutDriver::new(leader).run());
     }

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use crate::{
     backend::{EntryWarnings, MinuteCounts, SharedBackend, SidecarsQuery, Silence, VoteResult},
+    http::state::rollout::ended_by_write,
     leader::{Observations, health, touched::TrafficSurvey},
     route_list,
     shared::{self, Voter},
@@ -19,7 +20,7 @@ use outrigger_admin::{EntryCheck, EntryText, Handlers, Problem, ReportFuture};
 use outrigger_api::shared::{RequestFilter, SidecarList, SidecarTraffic, StepProgress};
 use outrigger_config::{Findings, Record, RecordKind, Style};
 use outrigger_membership::{self as membership, MembershipView};
-use outrigger_process::{reload::ReloadHandle, state::ProcessState};
+use outrigger_process::{calls::MemberCalls, reload::ReloadHandle, state::ProcessState};
 use outrigger_snapshot::SnapshotCell;
 use outrigger_store::Store;
 use outrigger_store_core::key::Revision;
@@ -42,6 +43,8 @@ pub struct Changes {
     pub registry: Arc<Registry>,
     /// What this sidecar has observed for canaries and rollouts.
     pub observations: Arc<Observations>,
+    /// Asks other members.
+    pub calls: MemberCalls,
 }
 
 impl Changes {
@@ -69,13 +72,29 @@ impl Changes {
         self: Arc<Self>,
         EntryText { kind, name, text }: EntryText,
     ) -> Result<EntryCheck, Problem> {
+        let ended = match &self.store {
+            Some(store) => ended_by_write(store, &format!("{}{name}", kind.prefix())).await,
+            None => None,
+        };
         match self.check_shared(kind, name.clone(), text.clone(), UnknownNames::Accepted).await {
-            Ok(warnings) => Ok(EntryCheck::Valid(warnings)),
+            Ok(warnings) => {
+                Ok(EntryCheck::Valid(warnings.into_iter().chain(ended).reduce(|all, more| all + &more)))
+            }
             Err(problem) if problem.document().status == StatusCode::UNPROCESSABLE_ENTITY => {
                 let effect = Record::new(kind, name.into(), text).effect_if_invalid();
                 Ok(EntryCheck::Invalid { effect, detail: problem.detail().to_owned() })
             }
             Err(problem) => Err(problem),
+        }
+    }
+
+    /// What finds the requests that a change touches.
+    pub fn survey(&self) -> TrafficSurvey {
+        TrafficSurvey {
+            state: Arc::clone(&self.state),
+            reload: self.reload.clone(),
+            registry: Arc::clone(&self.registry),
+            observations: Arc::clone(&self.observations),
         }
     }
 
@@ -134,8 +153,7 @@ impl SharedBackend for Changes {
     ) -> ReportFuture<VoteResult> {
         Box::pin(async move {
             let voter = Voter::new(Arc::clone(&self.state), self.reload.clone());
-            let (members, store) = (self.membership.as_ref(), self.store.as_ref());
-            Ok(voter.collect_votes(members, store, (entries, changed), silence).await)
+            Ok(voter.collect_votes(&self.calls, (entries, changed), silence).await)
         })
     }
 
@@ -146,12 +164,12 @@ impl SharedBackend for Changes {
 
     fn sidecars(self: Arc<Self>, query: SidecarsQuery) -> ReportFuture<SidecarList> {
         Box::pin(async move {
-            Ok(shared::query_sidecars(&self.state, self.view(), self.store.as_ref(), query).await)
+            Ok(shared::query_sidecars(&self.state, &self.calls, self.store.as_ref(), query).await)
         })
     }
 
     fn canary_progress(self: Arc<Self>) -> ReportFuture<BTreeMap<String, StepProgress>> {
-        Box::pin(async move { Ok(self.observations.progress.fetch(self.view(), self.store.as_ref()).await) })
+        Box::pin(async move { Ok(self.observations.progress.fetch(&self.calls, self.store.as_ref()).await) })
     }
 
     fn instances(&self, service: &str) -> Vec<Tags> {
@@ -168,13 +186,7 @@ impl SharedBackend for Changes {
     ) -> ReportFuture<BTreeMap<String, SidecarTraffic>> {
         Box::pin(async move {
             let Some(store) = &self.store else { return Ok(BTreeMap::new()) };
-            let survey = TrafficSurvey {
-                state: Arc::clone(&self.state),
-                reload: self.reload.clone(),
-                registry: Arc::clone(&self.registry),
-                observations: Arc::clone(&self.observations),
-            };
-            Ok(survey.query_all(store, &self.view().unwrap_or_default(), &changes).await)
+            Ok(self.survey().query_all(store, &self.calls, &changes).await)
         })
     }
 
@@ -183,10 +195,12 @@ impl SharedBackend for Changes {
         filter: Option<RequestFilter>,
     ) -> ReportFuture<BTreeMap<String, MinuteCounts>> {
         Box::pin(async move {
-            let view = self.view().unwrap_or_default();
-            let Some(store) = &self.store else { return Ok(BTreeMap::new()) };
+            if self.store.is_none() {
+                return Ok(BTreeMap::new());
+            }
+            let members = self.calls.store_users(&self.calls.view(), |_| true);
             let own = health::local(&self.state, &self.registry, &self.observations, filter.as_slice());
-            let all = health::collect_all(store, &view, (&self.state, own), filter.as_slice()).await;
+            let all = health::collect_all(&self.calls, members, (&self.state, own), filter.as_slice()).await;
             Ok(all.into_iter().map(|(node, health)| (node.to_string(), health.into_minute())).collect())
         })
     }

@@ -39,7 +39,7 @@ pub trait SharedBackend: Send + Sync + 'static {
         changed: HashSet<String>,
         unknown: UnknownNames,
     ) -> ReportFuture<EntryWarnings>;
-    /// Lets all reachable sidecars vote on a change: the entries with the keys `changed`, as if `entries` were the
+    /// Lets the sidecars that it concerns vote on a change: the entries with the keys `changed`, as if `entries` were the
     /// whole shared configuration.
     fn vote(
         self: Arc<Self>,
@@ -79,6 +79,8 @@ pub struct SidecarsQuery {
     pub revision: Option<Revision>,
     /// How long to wait for that revision.
     pub wait: Duration,
+    /// Whether to ask only the sidecars that the change at `revision` concerns.
+    pub is_for_change: bool,
 }
 
 /// The result of [`SharedBackend::check_all_shared`].

@@ -1,4 +1,4 @@
-//! Changing the mesh: shared entries, `apply` and `revert` with the votes of all sidecars, rollouts and canaries.
+//! Changing the mesh: shared entries, `apply` and `revert` with the votes of the sidecars, rollouts and canaries.
 //!
 //! A change goes from the admin API through [`http`] into the store. [`shared`] brings it from there to this sidecar. The
 //! [`leader`] of the store advances canaries and rollouts as [`core`] decides.
@@ -6,6 +6,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
 
 mod admin_handlers;
+mod audience;
 mod backend;
 pub mod core;
 pub mod http;
@@ -13,6 +14,7 @@ mod json;
 pub mod leader;
 mod ownership;
 mod pods;
+pub mod preview;
 mod refusal;
 mod route_list;
 pub mod shared;

@@ -19,8 +19,8 @@ use outrigger_admin::{
     response::{AdminResponse, document},
 };
 use outrigger_api::shared::DryRunReport;
-use outrigger_membership as membership;
 use outrigger_process::{
+    calls::MemberCalls,
     reload::ReloadHandle,
     state::{Process, ProcessState},
 };
@@ -64,14 +64,12 @@ impl Diagnostics {
         (body, token): (Bytes, Option<Secret>),
     ) -> Result<DryRunReport, Problem> {
         let trial = parse_dry_run(&body)?;
-        let store = self.parts.store.clone().map(|store| match token {
-            Some(token) => store.with_token(token),
-            None => store,
-        });
-        let evaluator =
-            RequestEvaluator { state: Arc::clone(&self.parts.state), reload: self.reload.clone() };
-        let view = self.parts.membership.as_ref().map(membership::Handle::view);
-        evaluator.query_all(trial, view, store.as_ref()).await
+        let Parts { state, membership, store, .. } = &*self.parts;
+        let calls =
+            MemberCalls::new(&state.running().bundle, membership.clone(), store.clone()).with_token(token);
+        RequestEvaluator { state: Arc::clone(state), reload: self.reload.clone() }
+            .query_all(trial, &calls)
+            .await
     }
 
     async fn inspect(self: Arc<Self>, request: InspectRequest) -> Result<AdminResponse, Problem> {

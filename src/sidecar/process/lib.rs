@@ -3,11 +3,12 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
 
+pub mod calls;
 pub mod queries;
 pub mod records;
 pub mod reload;
-pub mod rpc;
 pub mod state;
+pub mod store_port;
 pub mod tenants;
 
 /// The members of the mesh, with later changes.

@@ -4,19 +4,24 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::future::join_all;
-use http::HeaderValue;
+use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use http::{HeaderValue, StatusCode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{state::ProcessState, tenants::NOT_FOR_PODS};
 use outrigger_api::mesh::Unanswered;
-use outrigger_membership::{Handle, Member, MembershipView, QueryError};
-use outrigger_rpc::{OperatorSignature, sign_call};
+use outrigger_membership::{Handle, Member, MembershipView, Query, QueryError};
+use outrigger_rpc::{OperatorSignature, Refusal, sign_call};
 use outrigger_rt::clock;
 use outrigger_types::{Mono, Secret};
 
 /// How long members have for an answer. It leaves time to respond within two seconds.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// The reason for which a member refuses a question that it cannot read.
+pub(crate) const UNKNOWN_QUESTION: &str = "it does not know this question";
+/// The longest time that a member is believed to wait for an answer.
+const MAX_WAIT: Duration = Duration::from_secs(60);
 
 /// The member that asks.
 #[derive(Clone, Debug)]
@@ -27,11 +32,41 @@ pub struct Asker {
     pub is_operator: bool,
 }
 
+/// A question of a member that may ask it.
+#[derive(Debug)]
+pub struct Question {
+    /// JSON.
+    pub body: Bytes,
+    /// Who asks.
+    pub asker: Asker,
+    /// The ID that the member claims. Only its service is proved.
+    pub member: u64,
+    /// When the member stops waiting.
+    pub deadline: Mono,
+}
+
+impl Question {
+    /// Parses the body.
+    pub fn parse<T: DeserializeOwned>(&self) -> Result<T, Refusal> {
+        serde_json::from_slice(&self.body)
+            .map_err(|_| Refusal::new(StatusCode::BAD_REQUEST, UNKNOWN_QUESTION))
+    }
+}
+
+/// Creates the body of an answer.
+pub fn reply(body: &impl Serialize) -> Result<Bytes, Refusal> {
+    let body = serde_json::to_vec(body).map(Bytes::from);
+    body.map_err(|error| Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+}
+
 #[derive(Serialize, Deserialize)]
 struct Envelope {
     /// JSON as a string, since the signature covers its bytes.
     question: String,
     signature: Option<String>,
+    /// How long the member waits for the answer. Release 0.3 does not say.
+    #[serde(default)]
+    wait_ms: Option<u64>,
 }
 
 /// The other members that may answer: those that are alive or suspected, and have described themselves.
@@ -48,14 +83,10 @@ pub async fn ask_members<A: DeserializeOwned>(
     token: Option<&Secret>,
     deadline: Mono,
 ) -> Vec<(Arc<Member>, Result<A, QueryError>)> {
-    let question = serde_json::to_string(question).unwrap_or_default();
-    let (signed, queries) = (Bytes::from(question.clone()), &mesh.queries());
+    let question = Bytes::from(serde_json::to_vec(question).unwrap_or_default());
+    let queries = &mesh.queries();
     let ask = |member: Arc<Member>| {
-        let signature =
-            token.and_then(|token| sign_call(token, member.id.0, topic, &signed, clock::wall_ms()));
-        let signature = signature.and_then(|value| value.to_str().ok().map(str::to_owned));
-        let body =
-            serde_json::to_vec(&Envelope { question: question.clone(), signature }).unwrap_or_default();
+        let body = envelope(&member, (topic, &question), token, deadline.since(clock::now()));
         async move {
             let answer = queries.ask(member.id, topic, body, deadline.since(clock::now())).await;
             let unreadable = |_| QueryError::Refused("its answer cannot be read".to_owned());
@@ -66,6 +97,22 @@ pub async fn ask_members<A: DeserializeOwned>(
     join_all(asked).await
 }
 
+/// Wraps a question about a topic for `member`, which has `limit` for its answer.
+pub(crate) fn envelope(
+    member: &Member,
+    (topic, question): (&str, &Bytes),
+    token: Option<&Secret>,
+    limit: Duration,
+) -> Vec<u8> {
+    let signature = token.and_then(|token| sign_call(token, member.id.0, topic, question, clock::wall_ms()));
+    let envelope = Envelope {
+        question: String::from_utf8_lossy(question).into_owned(),
+        signature: signature.and_then(|value| value.to_str().ok().map(str::to_owned)),
+        wait_ms: u64::try_from(limit.as_millis()).ok(),
+    };
+    serde_json::to_vec(&envelope).unwrap_or_default()
+}
+
 /// Answers the questions about `topic`, one after the other, until the membership ends.
 pub async fn answer_members<Q: DeserializeOwned, A: Serialize, F: Future<Output = Result<A, String>>>(
     mesh: Handle,
@@ -74,26 +121,71 @@ pub async fn answer_members<Q: DeserializeOwned, A: Serialize, F: Future<Output 
     answer: impl Fn(Q, Asker) -> F,
 ) {
     let mut queries = mesh.queries().subscribe(topic);
-    while let Some(query) = queries.recv().await {
-        let parsed = serde_json::from_slice::<Envelope>(&query.body)
-            .and_then(|envelope| Ok((serde_json::from_str(&envelope.question)?, envelope)));
-        let Ok((question, envelope)) = parsed else {
-            query.answer(Err("it does not know this question".to_owned()));
-            continue;
+    while let Some(mut query) = queries.recv().await {
+        let parsed = admit(&mut query, topic, &mesh, &state)
+            .and_then(|question| Ok((question.parse().map_err(|refusal| refusal.text)?, question.asker)));
+        let result = match parsed {
+            Ok((question, asker)) => answer(question, asker).await,
+            Err(reason) => Err(reason),
         };
-        let is_operator = is_signed(envelope, topic, &mesh, &state).unwrap_or(false);
-        if !is_operator
-            && !state.tenants.may_ask(&query.service, &state.running().bundle.directory.local.name)
-        {
-            query.answer(Err(NOT_FOR_PODS.to_owned()));
-            continue;
-        }
-        let result = answer(question, Asker { service: Arc::clone(&query.service), is_operator }).await;
         query
             .answer(result.and_then(|answer| serde_json::to_vec(&answer).map_err(|error| error.to_string())));
         // Health checks and the admin API share this thread.
         tokio::task::yield_now().await;
     }
+}
+
+/// Answers the questions about `topic` side by side, so that one may wait for something, until the membership ends. They
+/// may be large. An answer is dropped when its member stops waiting, so the connections of the gossip port limit their
+/// number.
+pub fn answer_concurrently<F: Future<Output = Result<Bytes, Refusal>>>(
+    mesh: Handle,
+    state: Arc<ProcessState>,
+    topic: &'static str,
+    answer: impl Fn(Question) -> F,
+) -> impl Future<Output = ()> {
+    // Before the task first runs, since a member takes a topic without a subscriber for one of another release.
+    let mut queries = mesh.queries().subscribe_large(topic);
+    async move {
+        let mut answers = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                query = queries.recv() => {
+                    let Some(mut query) = query else { return };
+                    match admit(&mut query, topic, &mesh, &state) {
+                        Ok(question) => answers.push(answer_unless_abandoned(query, answer(question))),
+                        Err(reason) => query.answer(Err(reason)),
+                    }
+                }
+                // Health checks and the admin API share this thread.
+                Some(()) = answers.next() => tokio::task::yield_now().await,
+            }
+        }
+    }
+}
+
+async fn answer_unless_abandoned(mut query: Query, answer: impl Future<Output = Result<Bytes, Refusal>>) {
+    let answer = tokio::select! {
+        biased;
+        () = query.abandoned() => return,
+        answer = answer => answer,
+    };
+    query.answer(answer.map(Vec::from).map_err(|refusal| refusal.text));
+}
+
+/// Takes the question out of `query`, or says why the member gets no answer.
+fn admit(query: &mut Query, topic: &str, mesh: &Handle, state: &ProcessState) -> Result<Question, String> {
+    let Envelope { question, signature, wait_ms } =
+        serde_json::from_slice(&std::mem::take(&mut query.body)).map_err(|_| UNKNOWN_QUESTION)?;
+    let body = Bytes::from(question);
+    let is_operator =
+        signature.and_then(|signature| is_signed(&signature, (topic, &body), mesh, state)) == Some(true);
+    if !is_operator && !state.tenants.may_ask(&query.service, &state.running().bundle.directory.local.name) {
+        return Err(NOT_FOR_PODS.to_owned());
+    }
+    let deadline = clock::now().after(wait_ms.map_or(ANSWER_TIMEOUT, Duration::from_millis).min(MAX_WAIT));
+    let asker = Asker { service: Arc::clone(&query.service), is_operator };
+    Ok(Question { body, asker, member: query.from.0, deadline })
 }
 
 /// Names a member whose answer is missing.
@@ -105,8 +197,13 @@ pub fn unanswered(member: &Member, reason: &impl ToString) -> Unanswered {
     Unanswered { node, service, reason: reason.to_string() }
 }
 
-fn is_signed(envelope: Envelope, topic: &str, mesh: &Handle, state: &ProcessState) -> Option<bool> {
-    let value = HeaderValue::from_str(&envelope.signature?).ok()?;
-    let signature = OperatorSignature::parse(&value, mesh.view().own?.0, topic, &envelope.question.into())?;
+fn is_signed(
+    signature: &str,
+    (topic, body): (&str, &Bytes),
+    mesh: &Handle,
+    state: &ProcessState,
+) -> Option<bool> {
+    let value = HeaderValue::from_str(signature).ok()?;
+    let signature = OperatorSignature::parse(&value, mesh.view().own?.0, topic, body)?;
     Some(signature.is_signed_by(&state.running().bundle.admin.access.operator?, clock::wall_ms()))
 }

@@ -30,8 +30,8 @@ async fn one_request_goes_to_another_service_in_each_zone() {
     std::fs::write(&file, document.to_string()).expect("the file is writable");
     until_current(trio.node(0), 5).await;
     let (code, output) = outrigger(trio.node(0), &[&["apply", "-f", &file][..], &WAIT].concat());
-    assert!(code == Some(0) && output.contains("4 of 4 other sidecars agreed"), "{output}");
-    assert!(output.contains("applied by 5 of 5"), "{output}");
+    assert!(code == Some(0) && output.contains("2 of 2 other sidecars agreed"), "{output}");
+    assert!(output.contains("applied by 2 of 2"), "{output}");
     for (sidecar, answer) in [(&web_eu, "of eu"), (&web_us, "of us")] {
         eventually("the sidecar uses the route of its zone", async || {
             (get(sidecar.outbound(), "shop", "/").await.text() == answer).then_some(())

@@ -379,10 +379,16 @@ async fn a_shared_write_reports_the_sidecars_that_apply_it_and_unknown_service_n
     assert!(code == Some(0) && output.ends_with("applied by 4 of 4\n"), "{output}");
 
     // One sidecar rejects it, because its file has a rule with this name.
-    let (code, output) = outrigger(
-        trio.node(2),
-        &[&["intentions", "allow", "tested", "--to", "*", "--name", "mine"][..], &WAIT].concat(),
-    );
+    let allow = |flags: &[&str]| {
+        let command = ["intentions", "allow", "tested", "--to", "*", "--name", "mine"];
+        outrigger(trio.node(2), &[&command[..], &WAIT, flags].concat())
+    };
+    until_current(trio.node(2), 4).await;
+    for flags in [&["--dry-run"][..], &[]] {
+        let (code, output) = allow(flags);
+        assert!(code == Some(7) && output.contains("shop-1") && output.contains("OR250"), "{output}");
+    }
+    let (code, output) = allow(&["--force"]);
     assert!(code == Some(0) && output.contains("applied by 3 of 4; rejected by shop-1: OR250: "), "{output}");
     let (_, sidecars) = outrigger(trio.node(0), &["state", "sidecars"]);
     assert!(sidecars.contains("shop-1  intentions/mine"), "{sidecars}");

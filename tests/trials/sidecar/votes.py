@@ -19,15 +19,15 @@ from harness import testnet
 from harness.checks import check
 from harness.cluster import Cluster, Server
 from harness.needs import not_tried, skip
-from harness.network_mesh import ADMIN, STORE_PORT, Load
+from harness.network_mesh import ADMIN, GOSSIP_PORT, STORE_PORT, Load
 from harness.programs import echo_binary
 from harness.sidecar import CHANGE
 from harness.trial import Trial
 
 SERVERS, WATCHERS = 3, 2
-# A live sidecar is asked for 6 s, in attempts of 2 s, and a suspected one for up to 11 s more. The store has the timeout
+# A live sidecar is asked for 6 s, in attempts of 3 s, and a suspected one for up to 11 s more. The store has the timeout
 # of a write. The rest is for a loaded machine.
-REFUSED_SECONDS = 6 + 2 + 11 + 3
+REFUSED_SECONDS = 6 + 3 + 11 + 3
 UNDECIDED_SECONDS = 4 + 3
 SERVED_SECONDS = 10
 BACK_SECONDS = 30
@@ -220,7 +220,7 @@ def lost_quorum(cluster):
 
     nft("add table inet trial; add chain inet trial out { type filter hook output priority 0; }")
     # Keeps one vote pending.
-    nft(f"add rule inet trial out ip daddr {cluster.nodes['w2'].host.address} tcp dport {STORE_PORT} drop")
+    nft(f"add rule inet trial out ip daddr {cluster.nodes['w2'].host.address} tcp dport {GOSSIP_PORT} drop")
     before = leader.log().count(SAID)
     asking = threading.Thread(target=lambda: answers.append(ask(leader, "without-quorum")))
     asking.start()

@@ -76,11 +76,13 @@ fn entries() -> Vec<Operation> {
             IF_MATCH,
             IF_REVISION,
             FORCE,
+            DRY_RUN,
+            MESSAGE,
         ]);
         operations.push(write.takes_text("application/yaml").takes_text(JSON).returns::<SharedEntry>());
         operations.push(
             delete(path, "Remove a shared entry")
-                .parameters(&[IF_MATCH, IF_REVISION])
+                .parameters(&[IF_MATCH, IF_REVISION, FORCE, DRY_RUN, MESSAGE])
                 .returns::<SharedEntry>(),
         );
     }
@@ -99,7 +101,7 @@ fn changes() -> Vec<Operation> {
         get("/v1/state/diff", "Compare two revisions").parameters(&[FROM, TO]).returns::<SharedDiff>(),
         get("/v1/state/log", "List the latest changes").parameters(&[LIMIT]).returns::<SharedLog>(),
         get("/v1/state/sidecars", "List which revision of the shared configuration each sidecar uses")
-            .parameters(&[ENTRY, REVISION, WAIT])
+            .parameters(&[ENTRY, REVISION, WAIT, CONCERNED])
             .returns::<SidecarList>(),
         post("/v1/state/apply", "Change several entries atomically")
             .takes::<ApplyRequest>()

@@ -73,7 +73,15 @@ pub(super) const FORCE: Parameter = Parameter::new(
     "query",
     "force",
     "boolean",
-    "Also writes an entry that names services which are not in the mesh.",
+    "Makes the change even if a sidecar rejects it, or if it names services that are not in the mesh.",
+);
+pub(super) const MESSAGE: Parameter =
+    Parameter::new("query", "message", "string", "Reason for the change, for the history.");
+pub(super) const CONCERNED: Parameter = Parameter::new(
+    "query",
+    "concerned",
+    "boolean",
+    "Asks only the sidecars that the change at `revision` concerns. The others have the state `elsewhere`.",
 );
 pub(super) const FORCE_REMOVAL: Parameter = Parameter::new(
     "query",

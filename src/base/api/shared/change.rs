@@ -97,6 +97,9 @@ pub struct SharedChange {
     /// Conflicts that a dry run found, or that `force` overrode.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<EntryConflict>,
+    /// The running rollouts that the change ends.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ends: Vec<EndedRollout>,
     /// The votes, if any entry differs.
     #[serde(flatten)]
     pub poll: Option<Poll>,
@@ -146,6 +149,17 @@ pub struct EntryConflict {
     pub key: String,
     /// The reason; it does not quote the entry.
     pub reason: String,
+}
+
+/// A rollout that a change ends. The sidecars that have its entries lose them.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct EndedRollout {
+    /// Name of the rollout.
+    pub name: String,
+    /// A key that both write, or the key of the rollout if a new one replaces it.
+    pub key: String,
 }
 
 /// Reads `rollout`. Without this, serde would take a list for the values of its keys.

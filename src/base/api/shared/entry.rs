@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::SharedChange;
 use crate::{Document, findings::ConfigFindings};
 
 /// Name and origin of an item of a list.
@@ -68,7 +69,7 @@ pub struct QuarantinedEntry {
 pub struct SharedEntry {
     /// Key of the entry in the store.
     pub key: String,
-    /// Revision of the write.
+    /// Revision of the write. If nothing was written, that of the entry as it is, or 0 if it does not exist.
     pub revision: u64,
     /// Warnings about the entry, as text.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -76,6 +77,9 @@ pub struct SharedEntry {
     /// Why this sidecar does not use the written entries yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pending: Option<String>,
+    /// For a route, rule, policy or rate limit: the difference, the votes and the effect, as `POST /v1/state/apply` reports them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub change: Option<SharedChange>,
 }
 
 impl Document for SharedEntry {

@@ -72,7 +72,7 @@ pub struct EntryChange {
     pub at: Option<String>,
     /// Who wrote it.
     pub author: String,
-    /// The note of the apply or revert that it was part of.
+    /// The note of the change that it was part of. A direct write to the store has none.
     pub bundle: Option<ChangeNote>,
 }
 

@@ -18,7 +18,9 @@ mod votes;
 
 pub use self::{
     canaries::{CanaryItem, CanaryList, CanarySettings, StartRequest},
-    change::{AppliedFiles, ApplyRequest, EntryConflict, RevertRequest, SharedChange, SharedRevert},
+    change::{
+        AppliedFiles, ApplyRequest, EndedRollout, EntryConflict, RevertRequest, SharedChange, SharedRevert,
+    },
     dry_run::{DryRunDecision, DryRunItem, DryRunOutcome, DryRunReport, DryRunRequest, DryRunSidecar},
     entry::{EntryDestination, ListStatus, ListedEntry, QuarantinedEntry, SharedEntry},
     history::{EntryChange, EntryDifference, SharedDiff, SharedLog, SharedLogItem, SharedState},
@@ -34,5 +36,5 @@ pub use self::{
         StepCounts, StepProgress,
     },
     touched::{RequestFilter, SidecarTraffic, TouchedRequests, Usage},
-    votes::{AccessEffect, AccessShift, Poll, TrafficEffect, TrafficShift, Vote},
+    votes::{AccessEffect, AccessShift, Poll, RouteCapture, TrafficEffect, TrafficShift, Vote},
 };

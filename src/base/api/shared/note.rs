@@ -10,7 +10,7 @@ use super::{PassedRing, RequestFigures};
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct ChangeNote {
-    /// `apply` or `revert`.
+    /// `revert`, or `apply` for any other change.
     pub order: String,
     /// Owner of the applied files.
     pub owner: Option<String>,
@@ -70,7 +70,7 @@ pub struct RolloutNote {
     pub passed: Vec<PassedRing>,
 }
 
-/// Outcome of the requests at all sidecars around a change.
+/// Outcome of the requests around a change, at the sidecars that it concerns.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]

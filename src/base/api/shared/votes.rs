@@ -98,6 +98,20 @@ pub struct TrafficEffect {
     pub items: Vec<TrafficShift>,
     /// Headers and query parameters that only the new routes match on, and that were therefore not recorded with the requests.
     pub unseen: Vec<String>,
+    /// The changed routes that would take calls of other services, with or without recent requests.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub captures: Vec<RouteCapture>,
+}
+
+/// A route that matches the names of services to which it sends no requests, although it does not list these names.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct RouteCapture {
+    /// Name of the route.
+    pub route: String,
+    /// The services that would lose calls to it.
+    pub services: Vec<String>,
 }
 
 /// Where the new routes would send the requests that now go to one destination.

@@ -2,6 +2,8 @@
 
 use std::sync::{Arc, Weak};
 
+use tokio::sync::Semaphore;
+
 use crate::MemberId;
 
 /// The member at the other end of a connection. It counts against the budget until it is dropped.
@@ -9,6 +11,8 @@ use crate::MemberId;
 pub(super) struct Caller {
     pub(super) id: MemberId,
     pub(super) service: Arc<str>,
+    /// Turns for large queries. All callers of one service share them, which bounds the memory that it can occupy.
+    pub(super) large_queries: Arc<Semaphore>,
 }
 
 /// The callers of the open connections.
@@ -16,18 +20,20 @@ pub(super) struct Caller {
 pub(super) struct Budget(Vec<Weak<Caller>>);
 
 impl Budget {
-    /// Counts a connection of `caller`; `None` above a limit. A service holds no more connections than remain free, so
+    /// Counts a connection of the member `id`; `None` above a limit. A service holds no more connections than remain free, so
     /// that several greedy ones still leave some.
-    pub(super) fn admit(&mut self, caller: Caller) -> Option<Arc<Caller>> {
+    pub(super) fn admit(&mut self, id: MemberId, service: Arc<str>) -> Option<Arc<Caller>> {
         self.0.retain(|other| other.strong_count() > 0);
         // Only the service is proved, so a member is counted within it.
-        let of_service =
-            self.0.iter().filter_map(Weak::upgrade).filter(|other| other.service == caller.service);
-        let of_member = of_service.clone().filter(|other| other.id == caller.id);
-        if of_member.count() >= MAX_PER_MEMBER || of_service.count() >= MAX_CONNECTIONS - self.0.len() {
+        let of_service = self.0.iter().filter_map(Weak::upgrade).filter(|other| other.service == service);
+        let of_member = of_service.clone().filter(|other| other.id == id);
+        if of_member.count() >= MAX_PER_MEMBER || of_service.clone().count() >= MAX_CONNECTIONS - self.0.len()
+        {
             return None;
         }
-        let caller = Arc::new(caller);
+        let shared = of_service.map(|other| Arc::clone(&other.large_queries)).next();
+        let large_queries = shared.unwrap_or_else(|| Arc::new(Semaphore::new(MAX_LARGE_PER_SERVICE)));
+        let caller = Arc::new(Caller { id, service, large_queries });
         self.0.push(Arc::downgrade(&caller));
         Some(caller)
     }
@@ -37,14 +43,25 @@ impl Budget {
 const MAX_CONNECTIONS: usize = 1024;
 /// Enough for eight topics whose queries are all slow.
 const MAX_PER_MEMBER: usize = 32;
+/// Large queries are changes of the whole configuration, which a sidecar checks one at a time anyway.
+const MAX_LARGE_PER_SERVICE: usize = 2;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn fill(budget: &mut Budget, service: &str, id: impl Fn(u64) -> u64) -> Vec<Arc<Caller>> {
-        let caller = |number| Caller { id: MemberId(id(number)), service: service.into() };
-        (0..2000).map_while(|number| budget.admit(caller(number))).collect()
+        (0..2000).map_while(|number| budget.admit(MemberId(id(number)), service.into())).collect()
+    }
+
+    #[test]
+    fn a_service_gets_no_more_turns_for_large_queries_by_opening_more_connections() {
+        let mut budget = Budget::default();
+        let [greedy, other] = ["a", "b"].map(|service| fill(&mut budget, service, |id| id));
+        let turns: Vec<_> =
+            greedy.iter().filter_map(|caller| caller.large_queries.try_acquire().ok()).collect();
+        assert_eq!(turns.len(), MAX_LARGE_PER_SERVICE);
+        assert!(other[0].large_queries.try_acquire().is_ok());
     }
 
     #[test]

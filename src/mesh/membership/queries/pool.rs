@@ -9,7 +9,7 @@ use std::{
 
 use tokio::sync::Semaphore;
 
-use super::{DriverState, ENVELOPE, IDLE_TIMEOUT, MAX_ANSWER, QueryError, not_a_member};
+use super::{DriverState, ENVELOPE, IDLE_TIMEOUT, MAX_ANSWER, MAX_LARGE_QUERY, QueryError, not_a_member};
 use crate::{
     Member, MemberId,
     connection::{CallError, MemberConnector, Session, SyncReply, SyncRequest},
@@ -57,13 +57,14 @@ impl Pool {
     /// As [`super::Queries::ask`], without a time limit.
     pub(super) async fn ask(
         &self,
-        id: MemberId,
+        member: &Member,
         topic: &'static str,
         body: Vec<u8>,
     ) -> Result<Vec<u8>, QueryError> {
-        let member = self.driver.view.borrow().member(id).cloned();
-        let member = member.ok_or_else(|| QueryError::Unreachable("it is not a known member".to_owned()))?;
-        let key = (id, member.generation);
+        if body.len() > MAX_LARGE_QUERY {
+            return Err(QueryError::Refused(format!("the query is larger than {MAX_LARGE_QUERY} bytes")));
+        }
+        let key = (member.id, member.generation);
         let turns = {
             let mut peers = self.peers();
             let peer = peers.entry(key).or_default();
@@ -77,14 +78,14 @@ impl Pool {
         let kept = self.peers().get_mut(&key).and_then(|peer| peer.idle.pop());
         if let Some((session, _)) = kept
             && self.connector.is_current(&session)
-            && has_proved(&session, &member)
-            && let Ok(answer) = self.exchange(session, &member, &request).await
+            && has_proved(&session, member)
+            && let Ok(answer) = self.exchange(session, member, &request).await
         {
             return answer;
         }
         // Boxed, because a handshake is large and rare.
-        let session = Box::pin(self.connect(&member)).await?;
-        self.exchange(session, &member, &request).await?
+        let session = Box::pin(self.connect(member)).await?;
+        self.exchange(session, member, &request).await?
     }
 
     /// Closes unused connections, and forgets members that nobody asks.

@@ -9,7 +9,7 @@ use tokio::{
 };
 
 use super::{
-    ENVELOPE, IDLE_TIMEOUT, MAX_QUERY, Queries,
+    ENVELOPE, IDLE_TIMEOUT, MAX_LARGE_QUERY, MAX_QUERY, Queries,
     budget::{Budget, Caller},
     pool::Pool,
     topics::Topics,
@@ -41,7 +41,7 @@ impl QueryServer {
             tokio::select! {
                 admitted = self.admitted.recv() => {
                     let Some((session, info)) = admitted else { return };
-                    let caller = budget.admit(Caller { id: info.seen.id, service: info.record.facts.service });
+                    let caller = budget.admit(info.seen.id, info.record.facts.service);
                     connections.push(serve(session, caller, pool, &self.queries.topics));
                 }
                 Some(ended) = connections.next() => if let Err(error) = ended {
@@ -67,8 +67,16 @@ async fn serve(
     reply(&mut session, SyncReply::Done, pool).await?;
     loop {
         // The other side closes first, so that it rarely meets a closed connection.
-        let next = timeout(IDLE_TIMEOUT + 2 * SWEEP_INTERVAL, session.read_frame(MAX_QUERY + ENVELOPE));
-        let Some(sealed) = next.await.unwrap_or(Ok(None))? else { return Ok(()) };
+        let next =
+            timeout(IDLE_TIMEOUT + 2 * SWEEP_INTERVAL, session.read_length(MAX_LARGE_QUERY + ENVELOPE));
+        let Some(length) = next.await.unwrap_or(Ok(None))? else { return Ok(()) };
+        let reading = async {
+            let is_large = length as usize > MAX_QUERY + ENVELOPE;
+            let turn = if is_large { caller.large_queries.acquire().await.ok() } else { None };
+            session.read_sealed(length).await.map(|sealed| (sealed, turn))
+        };
+        let read = timeout(IDLE_TIMEOUT, reading).await;
+        let (sealed, _turn) = read.map_err(|_| CallError::TimedOut(IDLE_TIMEOUT))??;
         if !pool.connector.is_current(&session) {
             // The member connects again, and the handshake judges its certificate.
             return Ok(());

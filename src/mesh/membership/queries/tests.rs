@@ -134,6 +134,22 @@ async fn queries_and_answers_have_a_maximum_size_also_for_the_node_itself() {
 }
 
 #[tokio::test]
+async fn only_a_large_topic_takes_large_queries() {
+    let (asking, asked) = pair().await;
+    let mut queries = asked.queries.subscribe_large("ballot");
+    let answering = async {
+        let query = queries.recv().await.unwrap();
+        assert_eq!(query.body.len(), MAX_LARGE_QUERY);
+        query.answer(Ok(Vec::new()));
+    };
+    let ask = |topic, size| asking.queries.ask(asked.id, topic, vec![0; size], LIMIT);
+    assert_eq!(tokio::join!(ask("ballot", MAX_LARGE_QUERY), answering).0, Ok(Vec::new()));
+    for (topic, size) in [("echo", 2 * MAX_QUERY), ("ballot", MAX_LARGE_QUERY + 1)] {
+        assert!(matches!(ask(topic, size).await, Err(QueryError::Refused(_))), "{topic}");
+    }
+}
+
+#[tokio::test]
 async fn slow_queries_hold_up_no_other_topic_and_end_when_they_are_cancelled() {
     let (asking, asked) = pair().await;
     let mut queries = asked.queries.subscribe("slow");

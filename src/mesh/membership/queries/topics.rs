@@ -7,17 +7,20 @@ use std::{
 
 use tokio::sync::{mpsc, oneshot};
 
-use super::{MAX_ANSWER, Query};
+use super::{MAX_ANSWER, Query, UNKNOWN_TOPIC};
 use crate::MemberId;
 
 /// The subscriber of each topic.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Topics(Arc<Mutex<BTreeMap<&'static str, mpsc::Sender<Query>>>>);
+pub(super) struct Topics(Arc<Mutex<BTreeMap<&'static str, Subscriber>>>);
+
+/// Where the queries go, and their maximum size.
+type Subscriber = (mpsc::Sender<Query>, usize);
 
 impl Topics {
-    pub(super) fn subscribe(&self, topic: &'static str) -> mpsc::Receiver<Query> {
+    pub(super) fn subscribe(&self, topic: &'static str, max_size: usize) -> mpsc::Receiver<Query> {
         let (sender, queries) = mpsc::channel(QUEUE_CAPACITY);
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(topic, sender);
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(topic, (sender, max_size));
         queries
     }
 
@@ -30,7 +33,10 @@ impl Topics {
         body: Vec<u8>,
     ) -> Result<Vec<u8>, String> {
         let subscriber = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(topic).cloned();
-        let subscriber = subscriber.ok_or("it does not answer such queries")?;
+        let (subscriber, max_size) = subscriber.ok_or(UNKNOWN_TOPIC)?;
+        if body.len() > max_size {
+            return Err(format!("the query is larger than {max_size} bytes"));
+        }
         let (reply, answer) = oneshot::channel();
         // A failure drops `reply`.
         let _ = subscriber.send(Query { from, service, body, reply }).await;

@@ -67,12 +67,17 @@ impl SharedBackend for Fake {
                 changed.contains(key)
                     && (text == "wrong" || (text == "nobody" && unknown == UnknownNames::Refused))
             };
-            match entries.iter().any(is_wrong) {
-                true => {
-                    Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "wrong").with_findings(one_error()))
-                }
-                false => Ok(EntryWarnings::default()),
+            if entries.iter().any(is_wrong) {
+                return Err(
+                    Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "wrong").with_findings(one_error())
+                );
             }
+            let warning = |(key, text): &(String, Bytes)| match text == "nobody" {
+                true => Some("nobody is called so".to_owned()),
+                false => key.starts_with(RecordKind::Intention.prefix()).then(|| "beware".to_owned()),
+            };
+            let text = entries.iter().filter(|(key, _)| changed.contains(key)).find_map(warning);
+            Ok(EntryWarnings { text, findings: Vec::new() })
         })
     }
 

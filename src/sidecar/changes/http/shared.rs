@@ -1,5 +1,5 @@
-//! Shared configuration, one entry at a time: writes and deletes routes, authorization rules, policies and rate limits
-//! in the store. Each entry is validated first.
+//! Shared configuration, one entry at a time: reads the requests that write and delete routes, authorization rules,
+//! policies and rate limits. `state::entry` carries them out.
 
 use std::sync::Arc;
 
@@ -7,19 +7,18 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, Request, header::IF_MATCH};
 use hyper::body::Incoming;
 
+use super::state::entry::{self, EntryRequest};
 use crate::backend::SharedBackend;
 use outrigger_admin::{
     Problem, await_applied,
     body::read_body,
-    kv,
     query::{Query, number, parse_flag, percent_decode},
     response::{self, AdminResponse},
 };
 use outrigger_api::{shared::SharedEntry, store::WriteReport};
-use outrigger_rt::clock;
 use outrigger_store::Store;
 use outrigger_store_core::key::{Key, Revision};
-use outrigger_types::{Mono, RecordKind, UnknownNames, decode_text};
+use outrigger_types::{Mono, RecordKind, decode_text};
 
 /// Writes or deletes the entry in `path`, which is percent-encoded.
 pub(super) async fn handle(
@@ -29,12 +28,14 @@ pub(super) async fn handle(
     path: &str,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
-    let started = clock::now();
     let name =
         percent_decode(path).ok_or_else(|| Problem::bad_request("the name is not percent-encoded UTF-8"))?;
     let mut query = Query::parse(request.uri().query())?;
     let from_query = query.take_as("if_revision", "a revision", number)?;
-    let is_forced = query.take_as("force", "`true`, `false` or empty", parse_flag)?.unwrap_or(false);
+    let mut flag =
+        |name| query.take_as(name, "`true`, `false` or empty", parse_flag).map(Option::unwrap_or_default);
+    let (is_forced, is_dry_run) = (flag("force")?, flag("dry_run")?);
+    let message = query.take("message");
     query.finish()?;
     let if_revision = match (from_query, if_match(request.headers())?) {
         (Some(_), Some(_)) => {
@@ -45,22 +46,11 @@ pub(super) async fn handle(
     let is_delete = *request.method() == Method::DELETE;
     let text = as_utf8(read_body(request).await?);
     let key = Key::new(&format!("{}{name}", kind.prefix())).map_err(Problem::invalid)?;
-    if is_delete {
-        let written = kv::write_key(store, &key, None, if_revision).await?;
-        if written.0.deleted == Some(Some(false)) {
-            return Err(Problem::not_found(format!(
-                "there is no {kind} `{name}` in the store; entries of the configuration file are changed there"
-            )));
-        }
-        return Ok(respond_when_applied(backend, started, &key, written, None).await);
-    }
-    let unknown = if is_forced { UnknownNames::Accepted } else { UnknownNames::Refused };
-    let warnings = match Arc::clone(backend).check_shared(kind, name, Bytes::clone(&text), unknown).await {
-        Ok(warnings) => warnings,
-        Err(problem) => return Ok(invalid_entry(&key, &problem)),
-    };
-    let written = kv::write_key(store, &key, Some(text), if_revision).await?;
-    Ok(respond_when_applied(backend, started, &key, written, warnings).await)
+    let request =
+        EntryRequest { key, text: (!is_delete).then_some(text), if_revision, message, is_dry_run, is_forced };
+    let (result, outcome) = entry::change(backend, store, &request).await?;
+    let response = result.map_or_else(|problem| problem.to_response(), |entry| response::document(&entry));
+    Ok(response::with_detail(response, format!("{}: {outcome}", request.key)))
 }
 
 /// Responds that the entry is invalid.
@@ -78,7 +68,7 @@ fn as_utf8(text: Bytes) -> Bytes {
     }
 }
 
-/// Responds to a write that began at `started`, as soon as this sidecar applies it.
+/// Responds to a write of a canary or rollout that began at `started`, as soon as this sidecar applies it.
 pub(super) async fn respond_when_applied(
     backend: &Arc<dyn SharedBackend>,
     started: Mono,
@@ -88,7 +78,7 @@ pub(super) async fn respond_when_applied(
 ) -> AdminResponse {
     let revision = result.revision.unwrap_or_default();
     let pending = await_applied::wait(backend.applied_revision(), Revision(revision), started).await;
-    let document = SharedEntry { key: key.as_str().to_owned(), revision, warnings, pending };
+    let document = SharedEntry { key: key.as_str().to_owned(), revision, warnings, pending, change: None };
     response::with_detail(response::document(&document), format!("{key}: {detail}"))
 }
 

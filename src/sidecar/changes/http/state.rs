@@ -4,6 +4,7 @@
 mod apply;
 mod bundle;
 mod documents;
+pub(super) mod entry;
 mod ownership;
 mod plan;
 mod proposal;
@@ -34,7 +35,7 @@ use crate::backend::{SharedBackend, SidecarsQuery};
 use outrigger_admin::{
     Problem,
     kv::with_timeout,
-    query::Query,
+    query::{Query, parse_flag},
     response::{self, AdminResponse},
 };
 use outrigger_store::{Historical as _, Level, Readable as _, Scan, Store, StoreError};
@@ -102,6 +103,9 @@ pub(super) async fn handle(
                 key: query.take("key"),
                 revision: query.take_as("revision", "a revision", |text| text.parse().ok())?.map(Revision),
                 wait: query.take_wait()?.unwrap_or(DEFAULT_WAIT),
+                is_for_change: query
+                    .take_as("concerned", "`true`, `false` or empty", parse_flag)?
+                    .unwrap_or(false),
             };
             query.finish()?;
             response::document(&Arc::clone(backend).sidecars(params).await?)
@@ -170,6 +174,14 @@ async fn resolve(store: &Store, moment: Moment) -> Result<Revision, Problem> {
 }
 
 async fn entries(store: &Store, revision: Revision) -> Result<Entries, Problem> {
+    entries_within(store, revision, (MAX_ENTRIES, MAX_BYTES)).await
+}
+
+async fn entries_within(
+    store: &Store,
+    revision: Revision,
+    (max_entries, max_bytes): (usize, usize),
+) -> Result<Entries, Problem> {
     let mut entries = Entries { revision, items: BTreeMap::new() };
     let (mut count, mut bytes) = (0, 0);
     for kind in RecordKind::ALL {
@@ -181,10 +193,10 @@ async fn entries(store: &Store, revision: Revision) -> Result<Entries, Problem> 
                 (count, bytes) = (count + 1, bytes + key.as_str().len() + entry.value.len());
             }
             entries.items.extend(page.entries);
-            if count > MAX_ENTRIES || bytes > MAX_BYTES {
+            if count > max_entries || bytes > max_bytes {
                 let detail = format!(
-                    "the shared configuration has more than {MAX_ENTRIES} entries or {} MiB",
-                    MAX_BYTES >> 20
+                    "the shared configuration has more than {max_entries} entries or {} MiB",
+                    max_bytes >> 20
                 );
                 return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
             }

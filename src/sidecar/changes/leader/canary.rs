@@ -1,4 +1,4 @@
-//! Canaries. The sidecar that leads the store collects the outcome of requests from all others and writes each next step
+//! Canaries. The sidecar that leads the store collects the outcome of requests from their judges and writes each next step
 //! into the log. A new leader takes over and restarts the observation of the current step. A step is written only if the
 //! previous one is unchanged, so each happens once. `core::canary` evaluates the counts.
 
@@ -13,7 +13,6 @@ use super::{
     entries::{Entries, Stage, StoredEntry},
     judges::Judges,
     progress::Progress,
-    query_all,
     recent_counts::numbers,
 };
 use crate::{
@@ -27,19 +26,22 @@ use crate::{
     shared::sidecars_without,
 };
 use outrigger_config::RecordKind;
-use outrigger_membership::{MemberId, MembershipView};
-use outrigger_process::rpc::{parse_request, reply};
-use outrigger_rpc::{Call, Refusal};
+use outrigger_membership::{Facts, Member, MemberId};
+use outrigger_process::{
+    calls::CallError,
+    queries::{Question, reply},
+};
+use outrigger_rpc::Refusal;
 use outrigger_rt::clock;
 use outrigger_snapshot::VersionSplit;
-use outrigger_store::{NodeCallError, Replicated as _, Role, StoreError};
+use outrigger_store::{Replicated as _, Role, StoreError};
 use outrigger_store_core::{command::Transaction, key::Revision};
 use outrigger_telemetry::metrics::Registry;
 use outrigger_types::{Direction, Feature, VersionTags};
 
 /// Interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// RPC method: counts of a sidecar.
+/// Question to a member: counts of a sidecar.
 pub const COUNTS_METHOD: &str = "canary/numbers";
 /// Most versions in one response, which is two for each canary. More canaries take several calls.
 const MAX_COUNTED: usize = 200;
@@ -99,10 +101,15 @@ impl CanaryDriver {
         };
         let watched: Vec<WatchedCanary> = canaries.iter().map(watch).collect();
         let counted: Vec<CountedVersion> = canaries.iter().zip(&watched).flat_map(counted_versions).collect();
-        let queries: Vec<_> = counted.chunks(MAX_COUNTED).map(|batch| self.collect_counts(batch)).collect();
-        let view = Arc::clone(&self.leader.members.borrow());
-        let judges: Vec<_> = canaries.iter().map(|one| self.judges(one, &view)).collect();
-        let (batches, judges) = tokio::join!(join_all(queries), join_all(judges));
+        let judges: Vec<_> = canaries.iter().map(|one| self.judges(one)).collect();
+        let (judges, view) = (join_all(judges).await, self.leader.calls.view());
+        let asked = self
+            .leader
+            .calls
+            .store_users(&view, |facts| judges.iter().any(|one| one.include(&facts.service)));
+        let queries: Vec<_> =
+            counted.chunks(MAX_COUNTED).map(|batch| self.collect_counts(asked.clone(), batch)).collect();
+        let batches = join_all(queries).await;
         let outdated =
             if canaries.is_empty() { Vec::new() } else { sidecars_without(&view, Feature::CanaryByTags) };
         let mut progresses = BTreeMap::new();
@@ -125,6 +132,7 @@ impl CanaryDriver {
                 });
             let decision = watched.failure.or(watched.monitor.evaluate(canary, reports, clock::now()));
             let mut progress = Progress::new(watched.monitor.totals(), &decision);
+            progress.explain_idle(canary.min_requests, &view, |facts| is_new_version(stored, facts));
             if let Some(next) = canary.apply(&decision) {
                 let before = watched.monitor.old_results(canary).filter(|_| next.state.is_in_progress());
                 if let Err(error) = self.write(stored, &Canary { before, ..next }).await {
@@ -137,27 +145,31 @@ impl CanaryDriver {
         progresses
     }
 
-    async fn judges(&self, stored: &StoredEntry<Canary>, view: &MembershipView) -> Judges {
+    async fn judges(&self, stored: &StoredEntry<Canary>) -> Judges {
         let other = (!stored.entry.is_by_tags()).then(|| stored.entry.to.clone());
         let services = other.into_iter().chain([stored.name.clone()]).collect();
-        let Leader { store, state, observations, .. } = &self.leader;
-        Judges::of_calls_to(services, store, view, (state, &observations.callers)).await
+        let Leader { store, calls, state, observations, .. } = &self.leader;
+        Judges::of_calls_to(services, store, calls, (state, &observations.callers)).await
     }
 
-    /// Collects the outcome of requests from every sidecar that may send any.
-    async fn collect_counts(&self, versions: &[CountedVersion]) -> Vec<NodeCounts> {
-        let Leader { store, members, registry, state: _, observations } = &self.leader;
+    /// Collects the outcome of requests from this sidecar and `members`.
+    async fn collect_counts(
+        &self,
+        members: Vec<Arc<Member>>,
+        versions: &[CountedVersion],
+    ) -> Vec<NodeCounts> {
+        let Leader { calls, registry, observations, .. } = &self.leader;
         observations.progress.record_query(clock::now());
-        let request = Bytes::from(serde_json::to_vec(versions).unwrap_or_default());
-        let view = Arc::clone(&members.borrow());
-        let own = view.own.unwrap_or_default().0;
+        let own = calls.view().own.unwrap_or_default().0;
         let mut reports = vec![(own, Arc::from("this sidecar"), Some(local_counts(registry, versions)))];
-        for (node, id, response) in query_all(store, &view, COUNTS_METHOD, request).await {
+        for (node, id, response) in calls.ask_all(members, COUNTS_METHOD, versions).await {
             match response {
-                Ok(response) => reports.push((id, node, serde_json::from_slice(&response).ok())),
+                Ok(counts) => reports.push((id, node, Some(counts))),
                 // An older version without canaries, which sends no requests to them.
-                Err(NodeCallError::Unknown) => {}
-                Err(NodeCallError::Unverified | NodeCallError::Failed(_)) => reports.push((id, node, None)),
+                Err(CallError::Unknown) => {}
+                Err(CallError::Unverified | CallError::LockedOut | CallError::Failed(_)) => {
+                    reports.push((id, node, None));
+                }
             }
         }
         reports
@@ -187,6 +199,13 @@ impl CanaryDriver {
             Err(error) => tracing::warn!(service, %error, "cannot write the next canary step; retrying"),
         }
         written.map(drop)
+    }
+}
+
+fn is_new_version(StoredEntry { name, entry: canary, .. }: &StoredEntry<Canary>, facts: &Facts) -> bool {
+    match canary.is_by_tags() {
+        true => *facts.service == **name && canary.version_tags().is_new(&facts.tags),
+        false => *facts.service == *canary.to,
     }
 }
 
@@ -228,8 +247,8 @@ fn counted_versions((stored, watched): (&StoredEntry<Canary>, &WatchedCanary)) -
 }
 
 /// Responds to another sidecar, in the order of its request.
-pub fn handle_counts_rpc(registry: &Registry, call: &Call) -> Result<Bytes, Refusal> {
-    reply(&local_counts(registry, &parse_request::<Vec<CountedVersion>>(call)?))
+pub fn answer_counts(registry: &Registry, question: &Question) -> Result<Bytes, Refusal> {
+    reply(&local_counts(registry, &question.parse::<Vec<CountedVersion>>()?))
 }
 
 /// Outcome of the requests that this sidecar has sent: to a service since the first query, to instances since the step

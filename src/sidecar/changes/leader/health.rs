@@ -7,24 +7,24 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Observations, query_all,
+    Observations,
     recent_counts::{by_route, is_selected, numbers},
 };
 use crate::backend::MinuteCounts;
 use crate::core::rollout::RequestStats;
 use outrigger_api::shared::RequestFilter;
-use outrigger_membership::MembershipView;
+use outrigger_membership::Member;
 use outrigger_process::{
+    calls::MemberCalls,
+    queries::{Question, reply},
     records::RecordState,
-    rpc::{parse_request, reply},
     state::{ProcessState, Running},
 };
-use outrigger_rpc::{Call, Refusal};
+use outrigger_rpc::Refusal;
 use outrigger_rt::clock;
-use outrigger_store::Store;
 use outrigger_telemetry::metrics::{Registry, RouteLabels};
 
-/// RPC method: health of a sidecar.
+/// Question to a member: health of a sidecar.
 pub const HEALTH_METHOD: &str = "health";
 /// Most rejected entries in a response.
 const MAX_REJECTED: usize = 50;
@@ -101,28 +101,24 @@ pub fn local(
 }
 
 /// Responds to another sidecar. One of release 0.2 sends no filters.
-pub fn handle_rpc(
+pub fn answer(
     state: &ProcessState,
     registry: &Registry,
     observations: &Observations,
-    call: &Call,
+    question: &Question,
 ) -> Result<Bytes, Refusal> {
-    let filters: Vec<RequestFilter> = if call.body.is_empty() { Vec::new() } else { parse_request(call)? };
+    let filters: Vec<RequestFilter> = if question.body.is_empty() { Vec::new() } else { question.parse()? };
     reply(&local(state, registry, observations, &filters))
 }
 
-/// Health of all sidecars by name, with `own` for this one. Those that did not respond are missing.
+/// Health of `members` by name, with `own` for this one. Those that did not respond are missing.
 pub async fn collect_all(
-    store: &Store,
-    view: &MembershipView,
+    calls: &MemberCalls,
+    members: Vec<Arc<Member>>,
     (state, own): (&ProcessState, Health),
     filters: &[RequestFilter],
 ) -> BTreeMap<Arc<str>, Health> {
-    let request = Bytes::from(serde_json::to_vec(filters).unwrap_or_default());
-    let responses = query_all(store, view, HEALTH_METHOD, request).await;
-    let parse = |(node, _, response): (_, _, Result<Bytes, _>)| {
-        Some((node, serde_json::from_slice(&response.ok()?).ok()?))
-    };
+    let responses = calls.ask_all::<Health>(members, HEALTH_METHOD, filters).await;
     let own = (Arc::clone(state.running().bundle.node()), own);
-    responses.into_iter().filter_map(parse).chain([own]).collect()
+    responses.into_iter().filter_map(|(node, _, health)| Some((node, health.ok()?))).chain([own]).collect()
 }

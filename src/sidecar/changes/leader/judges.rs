@@ -9,25 +9,26 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{query_each, shared_rules::SharedRules};
+use super::shared_rules::SharedRules;
 use crate::OWNERSHIP_RULES;
 use outrigger_config::{Config, Record, RecordKind, Succession};
-use outrigger_membership::{Member, MembershipView};
+use outrigger_membership::Member;
 use outrigger_policy::authz::{EnforcementMode, Policy};
 use outrigger_process::{
-    rpc::{parse_request, queryable_members, reply},
+    calls::{CallError, MemberCalls},
+    queries::{Question, reply},
     state::ProcessState,
 };
-use outrigger_rpc::{Call, Refusal};
+use outrigger_rpc::Refusal;
 use outrigger_rt::clock;
-use outrigger_store::{Level, NodeCallError, Readable as _, Store, Subject};
+use outrigger_store::{Level, Readable as _, Store, Subject};
 use outrigger_store_core::key::Key;
 use outrigger_types::{
     Mono,
     kubernetes::{SERVICES_PREFIX, Service},
 };
 
-/// RPC method: which of these services a sidecar admits as callers.
+/// Question to a member: which of these services a sidecar admits as callers.
 pub const CALLERS_METHOD: &str = "rules/callers";
 
 /// How long the answer of a service is kept after its last use.
@@ -73,27 +74,26 @@ impl Judges {
     pub(super) async fn of_calls_to(
         mut services: Names,
         store: &Store,
-        view: &MembershipView,
+        calls: &MemberCalls,
         (state, known): (&ProcessState, &KnownCallers),
     ) -> Self {
         let asked = services.clone();
         for service in &asked {
             services.extend(accounts_behind(service, store).await);
         }
+        let view = calls.view();
         let names: Names = view.members.iter().filter_map(service_of).map(str::to_owned).collect();
-        let request = Bytes::from(serde_json::to_vec(&names).unwrap_or_default());
-        let is_instance =
-            |member: &&Arc<Member>| service_of(member).is_some_and(|one| services.contains(one));
-        let instances: Vec<_> = queryable_members(view).filter(is_instance).collect();
+        let mut instances = calls.store_users(&view, |facts| services.contains(&*facts.service));
+        instances.retain(|member| member.is_identified);
         let running = state.running();
         let is_own = services.contains(&*running.bundle.directory.local.name);
         let mut answers = Vec::from_iter(is_own.then(|| known.admitted(state, names.clone())));
         let mut has_old_instance = false;
-        for (_, _, response) in query_each(store, &instances, CALLERS_METHOD, request).await {
+        for (_, _, response) in calls.ask_all::<Names>(instances, CALLERS_METHOD, &names).await {
             match response {
-                Ok(response) => answers.extend(serde_json::from_slice::<Names>(&response)),
-                Err(NodeCallError::Unknown) => has_old_instance = true,
-                Err(NodeCallError::Unverified | NodeCallError::Failed(_)) => {}
+                Ok(admitted) => answers.push(admitted),
+                Err(CallError::Unknown) => has_old_instance = true,
+                Err(CallError::Unverified | CallError::LockedOut | CallError::Failed(_)) => {}
             }
         }
         let answer = (!answers.is_empty()).then(|| answers.into_iter().flatten().collect());
@@ -111,7 +111,7 @@ impl Judges {
     pub(super) async fn of_changes(
         changes: Vec<(&str, Option<&str>)>,
         store: &Store,
-        view: &MembershipView,
+        calls: &MemberCalls,
         (state, known): (&ProcessState, &KnownCallers),
     ) -> Self {
         let present: Vec<Record> =
@@ -127,7 +127,7 @@ impl Judges {
                     succession.later_versions(&service).iter().map(ToString::to_string).collect();
                 services.insert(service);
                 if record.kind == RecordKind::Policy {
-                    let Self(Some(callers)) = Self::of_calls_to(services, store, view, (state, known)).await
+                    let Self(Some(callers)) = Self::of_calls_to(services, store, calls, (state, known)).await
                     else {
                         return Self::ALL;
                     };
@@ -200,8 +200,12 @@ impl KnownCallers {
 }
 
 /// Responds to another sidecar.
-pub fn handle_callers_rpc(state: &ProcessState, known: &KnownCallers, call: &Call) -> Result<Bytes, Refusal> {
-    reply(&known.admitted(state, parse_request(call)?))
+pub fn answer_callers(
+    state: &ProcessState,
+    known: &KnownCallers,
+    question: &Question,
+) -> Result<Bytes, Refusal> {
+    reply(&known.admitted(state, question.parse()?))
 }
 
 /// Returns the accounts of the pods behind a port of a Kubernetes Service, such as `web.prod_80`.

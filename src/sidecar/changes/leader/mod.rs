@@ -1,8 +1,9 @@
-//! The leader of the store advances canaries and rollouts, by the counts that all sidecars report to it.
+//! The leader of the store advances canaries and rollouts, by the counts that the sidecars report to it.
 
 pub mod canary;
 mod entries;
 pub mod health;
+mod idle;
 pub mod judges;
 pub mod progress;
 mod recent_counts;
@@ -12,11 +13,8 @@ pub mod touched;
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-
-use outrigger_membership::{Member, MembershipView};
-use outrigger_process::{Members, rpc, state::ProcessState};
-use outrigger_store::{NodeCallError, Store};
+use outrigger_process::{calls::MemberCalls, state::ProcessState};
+use outrigger_store::Store;
 use outrigger_telemetry::metrics::Registry;
 
 /// What the leader of the store needs to advance canaries and rollouts.
@@ -24,8 +22,8 @@ use outrigger_telemetry::metrics::Registry;
 pub struct Leader {
     /// The replicated store.
     pub store: Store,
-    /// The members of the mesh.
-    pub members: Members,
+    /// Asks the members of the mesh.
+    pub calls: MemberCalls,
     /// The metrics.
     pub registry: Arc<Registry>,
     /// The state of the process.
@@ -45,28 +43,4 @@ pub struct Observations {
     pub callers: judges::KnownCallers,
     /// Lets one survey of a change run at a time, because each builds a whole configuration.
     survey: tokio::sync::Mutex<()>,
-}
-
-/// Sends `request` to all other sidecars that use the store, in batches. Returns their names, member IDs and responses.
-async fn query_all(
-    store: &Store,
-    view: &MembershipView,
-    method: &'static str,
-    request: Bytes,
-) -> Vec<(Arc<str>, u64, Result<Bytes, NodeCallError>)> {
-    query_each(store, &Vec::from_iter(rpc::queryable_members(view)), method, request).await
-}
-
-/// The same for these sidecars.
-async fn query_each(
-    store: &Store,
-    members: &[&Arc<Member>],
-    method: &'static str,
-    request: Bytes,
-) -> Vec<(Arc<str>, u64, Result<Bytes, NodeCallError>)> {
-    let mut responses = Vec::new();
-    for batch in members.chunks(rpc::MAX_QUERIED) {
-        responses.extend(rpc::query_members(store, batch.iter().copied(), method, request.clone()).await);
-    }
-    responses
 }

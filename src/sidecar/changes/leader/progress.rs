@@ -3,23 +3,21 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::core::step_analysis::{Decision, Tally, VersionTallies};
 use outrigger_api::shared::{StepCounts, StepProgress};
-use outrigger_membership::MembershipView;
-use outrigger_process::rpc;
+use outrigger_process::calls::MemberCalls;
 use outrigger_store::{Store, StoreError};
 use outrigger_types::Mono;
 
-/// RPC method of servers of the store: progress of the steps that they observe.
+/// Question to the servers of the store: progress of the steps that they observe.
 pub const PROGRESS_METHOD: &str = "canary/progress";
 
 /// Counting stops if no leader has asked for this long. Longer than a change of leader takes.
@@ -98,21 +96,16 @@ impl ProgressBoard {
     }
 
     /// Progress of all canaries and rollouts, from this sidecar or from the leader of the store.
-    pub async fn fetch(
-        &self,
-        view: Option<Arc<MembershipView>>,
-        store: Option<&Store>,
-    ) -> BTreeMap<String, StepProgress> {
+    pub async fn fetch(&self, calls: &MemberCalls, store: Option<&Store>) -> BTreeMap<String, StepProgress> {
         let own = self.steps().clone();
-        let (Some(view), Some(store)) = (view, store) else { return BTreeMap::new() };
+        let Some(store) = store.and_then(Store::embedded) else { return BTreeMap::new() };
         if !own.is_empty() {
             return own.into_iter().map(|(name, progress)| (name, progress.into())).collect();
         }
-        let servers = rpc::queryable_members(&view)
-            .filter(|member| store.embedded().is_some_and(|store| store.is_server(member.id.0)));
-        let responses = rpc::query_members(store, servers, PROGRESS_METHOD, Bytes::new()).await;
-        let mut progress =
-            responses.into_iter().filter_map(|(_, _, response)| serde_json::from_slice(&response.ok()?).ok());
+        let mut servers = calls.store_users(&calls.view(), |_| true);
+        servers.retain(|member| store.is_server(member.id.0));
+        let responses = calls.ask_all(servers, PROGRESS_METHOD, &()).await;
+        let mut progress = responses.into_iter().filter_map(|(_, _, response)| response.ok());
         // Only the leader reports any.
         progress.find(|steps: &BTreeMap<_, _>| !steps.is_empty()).unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! Advances rollouts. The sidecar that leads the store collects the health of all others, and writes each next ring
+//! Advances rollouts. The sidecar that leads the store collects the health of their judges, and writes each next ring
 //! into the log or withdraws the change. A new leader takes over and restarts the observation of the current ring. For
 //! changes outside of rollouts, it adds the outcome of requests before and after each to the history.
 
@@ -19,6 +19,7 @@ use super::{
     recent_counts::by_route,
 };
 use crate::{
+    audience::Audience,
     core::{
         rollout::{
             RequestStats, Rollout, RolloutChange, RolloutState, StatsSummary,
@@ -34,7 +35,7 @@ use crate::{
 };
 use outrigger_api::shared::{ChangeNumbers, RequestFilter};
 use outrigger_config::Record;
-use outrigger_membership::{MemberState, MembershipView};
+use outrigger_membership::{Facts, MemberState, MembershipView};
 use outrigger_rt::clock;
 use outrigger_store::{Level, Readable as _, Replicated as _, Role, Store, StoreError, Writable as _};
 use outrigger_store_core::{
@@ -59,7 +60,7 @@ pub struct RolloutDriver {
     watched: BTreeMap<String, (RingMonitor, FirstFailure)>,
 }
 
-/// The health of all sidecars by name, for one rollout.
+/// The health of the sidecars by name, for one rollout.
 struct Reports<'r> {
     healths: &'r BTreeMap<Arc<str>, Health>,
     /// Position of its filter for sidecars without the change. That for the others follows.
@@ -84,7 +85,9 @@ impl RolloutDriver {
             let observations = Arc::clone(&self.leader.observations);
             observations.last_minute.sample(|| by_route(&self.leader.registry), clock::now());
             let rollouts = if self.leader.store.role() == Role::Leader {
-                change_stats.record_if_due(&self.leader.store, clock::now(), || self.last_minute()).await;
+                change_stats
+                    .record_if_due(&self.leader.store, clock::now(), |revision| self.last_minute(revision))
+                    .await;
                 let Ok(rollouts) = self.entries.in_progress(&self.leader.store).await else { continue };
                 rollouts
             } else {
@@ -96,21 +99,18 @@ impl RolloutDriver {
             if !rollouts.is_empty() {
                 let touched = rollouts.iter().map(|one| one.entry.touched.clone().unwrap_or_default());
                 let filters: Vec<_> = touched.flat_map(|touched| [touched.without, touched.with]).collect();
-                let (view, healths) = self.collect_health(&filters).await;
-                for (index, one) in rollouts.iter().enumerate() {
-                    let changes = one
-                        .entry
-                        .changes
-                        .iter()
-                        .map(|(key, change)| (&**key, change.text.as_deref()))
-                        .collect();
-                    let judges = Judges::of_changes(
-                        changes,
-                        &self.leader.store,
-                        &view,
-                        (&self.leader.state, &observations.callers),
-                    )
-                    .await;
+                let mut judges = Vec::new();
+                for one in &rollouts {
+                    judges.push(self.judges(&one.entry).await);
+                }
+                let is_concerned = |facts: &Facts| {
+                    judges.iter().any(|one| one.include(&facts.service))
+                        || rollouts
+                            .iter()
+                            .any(|one| one.entry.sidecars.iter().any(|node| **node == *facts.node))
+                };
+                let (view, healths) = self.collect_health(is_concerned, &filters).await;
+                for (index, (one, judges)) in rollouts.iter().zip(judges).enumerate() {
                     let reports = Reports { healths: &healths, filter: index * 2, judges };
                     progresses.insert(one.key.to_string(), self.evaluate(one, &view, &reports).await);
                 }
@@ -119,22 +119,35 @@ impl RolloutDriver {
         }
     }
 
-    /// The members, and the health of all sidecars by name.
-    async fn collect_health(
-        &self,
-        filters: &[RequestFilter],
-    ) -> (Arc<MembershipView>, BTreeMap<Arc<str>, Health>) {
-        let Leader { store, members, registry, state, observations } = &self.leader;
-        let view = Arc::clone(&members.borrow());
-        let own = health::local(state, registry, observations, filters);
-        let healths = health::collect_all(store, &view, (state, own), filters).await;
-        (view, healths)
+    async fn judges(&self, rollout: &Rollout) -> Judges {
+        let Leader { store, calls, state, observations, .. } = &self.leader;
+        let changes = rollout.changes.iter().map(|(key, change)| (&**key, change.text.as_deref())).collect();
+        Judges::of_changes(changes, store, calls, (state, &observations.callers)).await
     }
 
-    /// Outcome of the requests at all sidecars in the last minute.
-    async fn last_minute(&self) -> StatsSummary {
+    /// The members, and the health of this sidecar and of those that `is_concerned` selects, by name.
+    async fn collect_health(
+        &self,
+        is_concerned: impl Fn(&Facts) -> bool,
+        filters: &[RequestFilter],
+    ) -> (Arc<MembershipView>, BTreeMap<Arc<str>, Health>) {
+        let Leader { calls, registry, state, observations, .. } = &self.leader;
+        let (view, own) = (calls.view(), health::local(state, registry, observations, filters));
+        let members = calls.store_users(&view, is_concerned);
+        (view, health::collect_all(calls, members, (state, own), filters).await)
+    }
+
+    /// Outcome of the requests in the last minute, at the sidecars that the change at `revision` concerns.
+    async fn last_minute(&self, revision: Revision) -> StatsSummary {
+        let running = self.leader.state.running();
+        let audience = Audience::of_revision(&self.leader.store, revision, None, &running.shared).await;
+        let (view, mut healths) = self.collect_health(|facts| audience.includes(facts), &[]).await;
+        let own = view.own.and_then(|own| view.member(own)?.facts.as_ref());
+        if own.is_some_and(|facts| !audience.includes(facts)) {
+            healths.remove(running.bundle.node());
+        }
         let mut all = RequestStats::default();
-        self.collect_health(&[]).await.1.values().for_each(|health| all.add(&health.minute));
+        healths.values().for_each(|health| all.add(&health.minute));
         all.figures()
     }
 
@@ -157,6 +170,9 @@ impl RolloutDriver {
         let decision = monitor.evaluate(rollout, reports.sidecars(view, rollout), now);
         let decision = failure.or(conflict.map_or(decision, Decision::RollBack));
         let mut progress = Progress::new(monitor.totals(), &decision);
+        progress.explain_idle(rollout.min_requests, view, |facts| {
+            rollout.applies_to(&facts.node) && rollout.sidecars.iter().any(|node| **node == *facts.node)
+        });
         if let Some(mut next) = rollout.apply(&decision, monitor.figures()) {
             if next.state.is_in_progress() {
                 // Sidecars that do not respond now are left out of the next ring, so that their failure is not
@@ -314,12 +330,12 @@ struct PendingChange {
 
 impl ChangeStats {
     /// Checks for a new change, and writes the result of one that is due. `minute` returns the counts of the last
-    /// minute.
+    /// minute for a change.
     async fn record_if_due<F: Future<Output = StatsSummary>>(
         &mut self,
         store: &Store,
         now: Mono,
-        minute: impl Fn() -> F,
+        minute: impl Fn(Revision) -> F,
     ) {
         let Ok(key) = Key::new(BUNDLE_KEY) else { return };
         if let Ok(note) = store.get(&key, Level::Eventual).await {
@@ -333,14 +349,14 @@ impl ChangeStats {
                 self.pending.push_back(PendingChange {
                     revision,
                     due: now.after(MEASURE_DELAY),
-                    before: minute().await,
+                    before: minute(revision).await,
                 });
             }
         }
         if self.pending.front().is_some_and(|pending| pending.due <= now)
             && let Some(PendingChange { revision, before, .. }) = self.pending.pop_front()
         {
-            let after = minute().await;
+            let after = minute(revision).await;
             if before.requests + after.requests > 0
                 && let Err(error) = write_stats(store, revision, before, after).await
             {
@@ -432,7 +448,7 @@ mod tests {
             store.put(Store::next_op().unwrap(), key, text.into(), Lifetime::Forever).await.unwrap()
         };
         let requests = Cell::new(0);
-        let minute = || {
+        let minute = |_| {
             requests.set(requests.get() + 5);
             std::future::ready(StatsSummary { requests: requests.get(), ..StatsSummary::default() })
         };

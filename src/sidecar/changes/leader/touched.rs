@@ -4,7 +4,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -18,23 +17,21 @@ use super::{
 use outrigger_api::shared::{RequestFilter, SidecarTraffic, TouchedRequests, Usage};
 use outrigger_config::{Record, RecordKind, RecordStatus, Succession};
 use outrigger_directory::{NO_ROUTE, PASSTHROUGH, named_route};
-use outrigger_membership::MembershipView;
 use outrigger_policy::route::{RouteMatch, RouteParams, RouteTable, Sample};
 use outrigger_process::{
+    calls::{CALL_TIMEOUT, MemberCalls},
+    queries::{Question, reply},
     records::RecordState,
     reload::ReloadHandle,
-    rpc::{MAX_QUERIED, parse_request, queryable_members, reply},
     state::ProcessState,
 };
-use outrigger_rpc::{Call, Refusal};
+use outrigger_rpc::Refusal;
 use outrigger_rt::run_blocking;
 use outrigger_store::Store;
 use outrigger_telemetry::metrics::{Registry, RouteLabels};
 
-/// RPC method: what a change touches at a sidecar.
+/// Question to a member: what a change touches at a sidecar.
 pub const TOUCHED_METHOD: &str = "rollout/touched";
-/// Timeout for the response of one sidecar.
-const RPC_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// New texts of entries by key; `None` deletes one.
 type Changes = BTreeMap<String, Option<String>>;
@@ -54,41 +51,38 @@ pub struct TrafficSurvey {
 
 impl TrafficSurvey {
     /// Responds to another sidecar.
-    pub async fn handle_rpc(self, call: Call) -> Result<Bytes, Refusal> {
-        reply(&self.local(&parse_request(&call)?).await)
+    pub async fn answer(self, question: &Question) -> Result<Bytes, Refusal> {
+        reply(&self.local(&question.parse()?).await)
     }
 
     /// What `changes` touch at this sidecar and at the others that respond, by name.
     pub async fn query_all(
         &self,
         store: &Store,
-        view: &MembershipView,
+        calls: &MemberCalls,
         changes: &Changes,
     ) -> BTreeMap<String, SidecarTraffic> {
         let texts = changes.iter().map(|(key, text)| (&**key, text.as_deref())).collect();
-        let (judges, mut requests) = (
-            Judges::of_changes(texts, store, view, (&self.state, &self.observations.callers)).await,
-            BTreeMap::new(),
-        );
-        let members = queryable_members(view).filter_map(|one| {
-            let facts = one.facts.as_ref().filter(|facts| judges.include(&facts.service))?;
-            let request = requests.entry(&facts.service).or_insert_with(|| {
+        let judges = Judges::of_changes(texts, store, calls, (&self.state, &self.observations.callers)).await;
+        let (members, mut questions) =
+            (calls.store_users(&calls.view(), |facts| judges.include(&facts.service)), BTreeMap::new());
+        let mut queries = Vec::new();
+        for member in &members {
+            let Some(facts) = &member.facts else { continue };
+            let question = questions.entry(&facts.service).or_insert_with(|| {
                 let part = crate::pods::part_of_changes(&self.state, &facts.service, changes);
                 Bytes::from(serde_json::to_vec(&part).unwrap_or_default())
             });
-            Some((one.id.0, facts.node.to_string(), request.clone()))
-        });
-        let members: Vec<(u64, String, Bytes)> = members.collect();
+            let question = question.clone();
+            queries.push(async move {
+                let traffic =
+                    calls.ask::<SidecarTraffic>(member, TOUCHED_METHOD, &question, CALL_TIMEOUT).await;
+                Some((facts.node.to_string(), traffic.ok()?))
+            });
+        }
         let mut found =
             BTreeMap::from([(self.state.running().bundle.node().to_string(), self.local(changes).await)]);
-        for batch in members.chunks(MAX_QUERIED) {
-            let query = |(id, node, request): (u64, String, Bytes)| async move {
-                let response = store.embedded()?.call_node(id, TOUCHED_METHOD, request, RPC_TIMEOUT).await;
-                Some((node, serde_json::from_slice(&response.ok()?).ok()?))
-            };
-            let queries: Vec<_> = batch.iter().cloned().map(query).collect();
-            found.extend(join_all(queries).await.into_iter().flatten());
-        }
+        found.extend(join_all(queries).await.into_iter().flatten());
         found
     }
 

@@ -24,9 +24,9 @@ use tokio::sync::watch;
 use self::{client_admission::SavedRules, store_to_workers::Follower};
 pub use self::{
     neighbours::{instances, known_services, sidecars_without},
-    sidecar_status::{STATUS_METHOD, handle_rpc as handle_status_rpc, query_all as query_sidecars},
+    sidecar_status::{STATUS_METHOD, answer as answer_status, query_all as query_sidecars},
     view::{applied_entry, intentions, list_status, policies, rate_limits, routes_elsewhere},
-    vote::{VOTE_METHOD, Voter},
+    vote::{VOTE_METHOD, Voter, shutting_down},
 };
 use outrigger_config::Config;
 use outrigger_process::{records::SharedRecords, reload::ReloadHandle, state::Process};

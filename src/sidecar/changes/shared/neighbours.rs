@@ -66,11 +66,11 @@ pub fn sidecars_without(view: &MembershipView, feature: Feature) -> Vec<String> 
     names
 }
 
-/// Member IDs and facts of all other reachable sidecars. Includes suspected members: they may only be slow, and would
+/// All other reachable sidecars. Includes suspected members: they may only be slow, and would
 /// apply a change without having voted.
-pub(super) fn other_sidecars(view: &MembershipView) -> Vec<(u64, Arc<Facts>)> {
+pub(super) fn other_sidecars(view: &MembershipView) -> Vec<(Arc<Member>, Arc<Facts>)> {
     let others = view.members.iter().filter(|one| view.own != Some(one.id) && is_present(one));
-    others.filter_map(|one| Some((one.id.0, Arc::clone(one.facts.as_ref()?)))).collect()
+    others.filter_map(|one| Some((Arc::clone(one), Arc::clone(one.facts.as_ref()?)))).collect()
 }
 
 /// Whether a member runs 0.2 or older. The tag of features has no room for more words, and builds after 0.2 still have its

@@ -1,14 +1,21 @@
 //! Predicts the effect of route changes: each sidecar replays its recent requests on the new routes, and shares only
 //! counts by service.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet},
+    sync::Arc,
+};
+
+use http::{HeaderMap, Method};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use outrigger_api::shared::{TrafficEffect, TrafficShift};
+use outrigger_api::shared::{RouteCapture, TrafficEffect, TrafficShift};
 use outrigger_config::{Config, RecordKind};
-use outrigger_policy::route::{RouteDestination, Routing};
+use outrigger_policy::route::{
+    Action, HostPattern, RequestView, RouteDestination, RouteMatch, RouteParams, RouteTable, Routing,
+};
 use outrigger_snapshot::recent_requests::RecentRequests;
 use outrigger_types::Tags;
 
@@ -45,6 +52,54 @@ enum RequestDestination {
 /// Whether a change of these keys can reroute requests.
 pub(super) fn reroutes<'k>(mut changed: impl Iterator<Item = &'k String>) -> bool {
     changed.any(|key| key.starts_with(RecordKind::Route.prefix()))
+}
+
+/// The routes with `changed` keys that would take calls of `services` without naming their hosts. It needs no requests, so
+/// it also finds a mistake in a mesh that is idle.
+pub(super) fn captures(
+    [current, proposed]: [&Config; 2],
+    changed: &HashSet<String>,
+    services: &BTreeSet<Arc<str>>,
+) -> Vec<RouteCapture> {
+    let is_changed =
+        |route: &RouteParams| changed.contains(&format!("{}{}", RecordKind::Route.prefix(), route.name));
+    // A route that takes only some paths or methods of a service takes too much as well.
+    let by_host = |route: &Arc<RouteParams>| match is_changed(route) {
+        true => {
+            let matcher = RouteMatch { hosts: route.matcher.hosts.clone(), ..RouteMatch::default() };
+            Arc::new(RouteParams { matcher, ..RouteParams::clone(route) })
+        }
+        false => Arc::clone(route),
+    };
+    let [now, then] = [current, proposed].map(|config| {
+        let routes: Vec<_> = config.directory.routes.iter().map(by_host).collect();
+        (RouteTable::compile(&routes), routes)
+    });
+    let mut found: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for service in services {
+        let thief = [service.to_string(), format!("{service}.mesh")].into_iter().find_map(|host| {
+            let arrives = route_of(&now, &host)
+                .map_or(current.directory.by_name.is_some(), |route| sends_to(route, service));
+            let route = route_of(&then, &host)
+                .filter(|route| arrives && is_changed(route) && !sends_to(route, service))?;
+            (!route.matcher.hosts.contains(&HostPattern::Exact(host))).then_some(route)
+        });
+        thief.into_iter().for_each(|route| found.entry(&route.name).or_default().push(service.to_string()));
+    }
+    found.into_iter().map(|(route, services)| RouteCapture { route: route.to_owned(), services }).collect()
+}
+
+fn route_of<'r>(
+    (table, routes): &'r (RouteTable, Vec<Arc<RouteParams>>),
+    host: &str,
+) -> Option<&'r RouteParams> {
+    let headers = &HeaderMap::new();
+    let request = RequestView { host, path: "/", query: None, method: &Method::GET, headers, upgrade: None };
+    routes.get(table.find(&request)?).map(AsRef::as_ref)
+}
+
+fn sends_to(route: &RouteParams, service: &str) -> bool {
+    matches!(&route.action, Action::Forward { targets, .. } if targets.iter().any(|target| *target.service == *service))
 }
 
 impl Effect {
@@ -103,12 +158,13 @@ impl TotalEffect {
     }
 
     /// The effect for the admin API.
-    pub(super) fn to_document(&self) -> TrafficEffect {
+    pub(super) fn to_document(&self, captures: Vec<RouteCapture>) -> TrafficEffect {
         TrafficEffect {
             sidecars: self.sidecars,
             requests: rounded(self.by_destination.values().flat_map(BTreeMap::values).sum()),
             items: self.by_destination.iter().map(|(from, to)| item(from, to)).collect(),
             unseen: self.unseen.iter().cloned().collect(),
+            captures,
         }
     }
 }
@@ -149,6 +205,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use outrigger_config::{Base, ProcessEnvironment, Record, Text};
 
     #[test]
     fn traffic_effects_from_sidecars_are_summed_by_service() {
@@ -156,7 +213,7 @@ mod tests {
             |from: Value, to: Value, requests: f64| json!({ "from": from, "to": to, "requests": requests });
         let (shop, canary) = (json!({ "service": "shop" }), json!({ "service": "shop (version=v2)" }));
         let mut total = TotalEffect::default();
-        assert_eq!(json!(total.to_document())["requests"].to_string(), "0.0");
+        assert_eq!(json!(total.to_document(Vec::new()))["requests"].to_string(), "0.0");
         let ways = [flow(shop.clone(), shop.clone(), 8.0), flow(shop.clone(), canary.clone(), 1.25)];
         total.add(json!({ "ways": ways, "unseen": ["x-canary"] }));
         let ways = [flow(shop, canary, 1.0), flow(json!("no_route"), json!("answered"), 3.0)];
@@ -164,7 +221,7 @@ mod tests {
         total.add(json!({ "ways": [flow(json!("moon"), json!("no_route"), 1.0)], "unseen": [] }));
         total.add(Value::Null);
         assert_eq!(
-            json!(total.to_document()),
+            json!(total.to_document(Vec::new())),
             json!({
                 "sidecars": 2,
                 "requests": 13.3,
@@ -177,6 +234,36 @@ mod tests {
                 ],
             })
         );
+    }
+
+    #[test]
+    fn a_route_that_does_not_name_its_hosts_captures_the_other_services() {
+        let file = format!(
+            "version: 1\nservice: {{ name: web }}\nmtls: {{ mode: disabled }}\n\
+             mesh: {{ node: a, gossip_key: '{}', data_dir: none, route_by_name: true }}",
+            "0123456789abcdef".repeat(4)
+        );
+        let base = Base::load(&Text::read("a.yaml", file.as_bytes()).unwrap(), &ProcessEnvironment).unwrap();
+        let config = |text: &'static str| {
+            base.overlay(&Vec::from_iter(Record::from_key("routes/pay", text.into()))).bundle
+        };
+        let (services, changed) =
+            (["cart", "pay", "shop"].map(Arc::from).into(), ["routes/pay".to_owned()].into());
+        let own = "{ service: pay, match: { hosts: [pay] } }";
+        for (before, after, expected) in [
+            (own, "{ service: pay, timeout: 1s }", "cart shop"),
+            (own, "{ service: pay, match: { path_prefix: /api } }", "cart shop"),
+            (own, "{ service: pay, match: { hosts: ['*.mesh'] } }", "cart shop"),
+            (own, "{ service: pay, match: { hosts: [pay, cart] } }", ""),
+            ("{ service: pay }", "{ service: pay, timeout: 1s }", ""),
+        ] {
+            let found = captures([&config(before), &config(after)], &changed, &services);
+            assert_eq!(
+                found.iter().map(|one| one.services.join(" ")).collect::<String>(),
+                expected,
+                "{after}"
+            );
+        }
     }
 
     #[test]

@@ -7,21 +7,23 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::neighbours::other_sidecars;
-use crate::backend::SidecarsQuery;
-use crate::pods::PodView;
+use crate::{audience::Audience, backend::SidecarsQuery, pods::PodView};
 use outrigger_api::shared::{LeftOutEntry, SidecarList, SidecarStanding};
-use outrigger_membership::{Facts, MembershipView};
+use outrigger_membership::{Facts, Member};
 use outrigger_process::{
+    calls::{CallError, MemberCalls},
+    queries::{Question, reply},
     records::{RecordState, SharedRecord, SharedView},
-    rpc::{MAX_QUERIED, parse_request, reply},
     state::ProcessState,
 };
-use outrigger_rpc::{Call, Refusal};
-use outrigger_store::{EmbeddedStore, NodeCallError, Store};
+use outrigger_rpc::Refusal;
+use outrigger_rt::run_blocking;
+use outrigger_store::Store;
 use outrigger_store_core::key::Revision;
 
-/// RPC method: status of the shared configuration.
+/// Question to a member: status of the shared configuration.
 pub const STATUS_METHOD: &str = "shared/standing";
+const ELSEWHERE: &str = "elsewhere";
 /// Most rejected entries in a response.
 const MAX_REJECTED: usize = 50;
 /// Reserve for the network, taken from the wait.
@@ -70,8 +72,8 @@ struct SidecarStatus {
 }
 
 /// Responds to another sidecar.
-pub async fn handle_rpc(state: Arc<ProcessState>, call: Call) -> Result<Bytes, Refusal> {
-    reply(&wait_for_status(&state, &parse_request(&call)?).await)
+pub async fn answer(state: &ProcessState, question: &Question) -> Result<Bytes, Refusal> {
+    reply(&wait_for_status(state, &question.parse()?).await)
 }
 
 async fn wait_for_status(state: &ProcessState, request: &StatusRequest) -> SidecarStatus {
@@ -105,63 +107,81 @@ fn local_status(view: &SharedView, key: Option<&str>) -> SidecarStatus {
     }
 }
 
-/// Queries all reachable sidecars. They are listed by name.
+/// Lists all reachable sidecars by name, and asks those that the query concerns.
 pub async fn query_all(
     state: &ProcessState,
-    view: Option<Arc<MembershipView>>,
+    calls: &MemberCalls,
     store: Option<&Store>,
     query: SidecarsQuery,
 ) -> SidecarList {
-    let SidecarsQuery { key, revision, wait } = query;
+    let audience = audience(state, store, &query).await;
+    let SidecarsQuery { key, revision, wait, .. } = query;
     let entries = revision.is_none().then(|| summary(&state.running().shared.records));
     let revision = revision.unwrap_or_else(|| *state.served().borrow());
     let wait_ms = u64::try_from(wait.saturating_sub(NETWORK_MARGIN).as_millis()).unwrap_or(u64::MAX);
-    let request = StatusRequest { key: key.clone(), revision, wait_ms, entries };
-    let (view, store) = (view.unwrap_or_default(), store.and_then(Store::embedded));
-    let (mut others, bundle) = (other_sidecars(&view), state.running().bundle);
+    let request = &StatusRequest { key: key.clone(), revision, wait_ms, entries };
+    let (view, bundle) = (calls.view(), state.running().bundle);
+    let mut others = other_sidecars(&view);
     let all = others.len();
     others.retain(|(_, facts)| state.tenants.may_ask(&bundle.directory.local.name, &facts.service));
-    others.truncate(MAX_QUERIED);
-    let query_member = |(id, facts): &(u64, Arc<Facts>)| {
-        let (request, body, id, facts) =
-            (&request, request_for(state, &facts.service, &request), *id, Arc::clone(facts));
-        async move {
-            let result = match store.filter(|_| facts.store.is_some()) {
-                Some(store) => Some(query_node(store, id, body, wait.max(NETWORK_MARGIN)).await),
-                None => None,
-            };
-            item((&facts.node, &facts.service), request, result.as_ref())
-        }
+    let not_asked = all - others.len();
+    let (asked, spared): (Vec<_>, Vec<_>) = run_blocking(|| {
+        others.into_iter().partition(|(_, facts)| !calls.shares_store(facts) || audience.includes(facts))
+    });
+    let query_member = |(member, facts): (Arc<Member>, Arc<Facts>)| async move {
+        let result = if calls.shares_store(&facts) {
+            let body = request_for(state, &facts.service, request);
+            Some(calls.ask(&member, STATUS_METHOD, &body, wait.max(NETWORK_MARGIN)).await)
+        } else {
+            calls.cannot_tell_store(&facts).then_some(Err(CallError::Unknown))
+        };
+        item((&facts.node, &facts.service), request, result.as_ref())
     };
-    let queries: Vec<_> = others.iter().map(query_member).collect();
-    let (own, mut items) = tokio::join!(wait_for_status(state, &request), join_all(queries));
-    items.push(item((bundle.node(), &bundle.directory.local.name), &request, Some(&Ok(own))));
+    let queries: Vec<_> = asked.into_iter().map(query_member).collect();
+    let (own, mut items) = tokio::join!(wait_for_status(state, request), join_all(queries));
+    items.extend(spared.iter().map(|(_, facts)| elsewhere(facts)));
+    let own = item((bundle.node(), &bundle.directory.local.name), request, Some(&Ok(own)));
+    let own_facts = view.own.and_then(|own| view.member(own)?.facts.as_ref());
+    let is_spared = own_facts.is_some_and(|facts| !audience.includes(facts))
+        && matches!(&*own.state, "absent" | "current");
+    items.push(if is_spared { SidecarStanding { state: ELSEWHERE.to_owned(), ..own } } else { own });
     items.sort_by(|one, other| one.node.cmp(&other.node));
-    SidecarList { key, revision: revision.0, not_asked: all - others.len(), items }
+    SidecarList { key, revision: revision.0, not_asked, items }
 }
 
-async fn query_node(
-    store: &EmbeddedStore,
-    id: u64,
-    body: Bytes,
-    timeout: Duration,
-) -> Result<SidecarStatus, NodeCallError> {
-    let response = store.call_node(id, STATUS_METHOD, body, timeout).await?;
-    serde_json::from_slice(&response).map_err(|error| NodeCallError::Failed(error.to_string()))
+async fn audience(state: &ProcessState, store: Option<&Store>, query: &SidecarsQuery) -> Audience {
+    let (shared, key) = (state.running().shared, query.key.as_deref());
+    let entry = key.and_then(|key| shared.records.iter().find(|one| one.record.key() == key));
+    let entry = entry.filter(|_| query.revision.is_none_or(|revision| revision <= shared.revision));
+    match (entry, store.zip(query.revision).filter(|_| query.is_for_change)) {
+        (Some(entry), _) => Audience::of_entries(vec![entry.record.clone()], &shared),
+        (None, Some((store, revision))) => {
+            let reading =
+                tokio::time::timeout(query.wait, Audience::of_revision(store, revision, key, &shared));
+            reading.await.unwrap_or_else(|_| Audience::everybody())
+        }
+        (None, None) => Audience::everybody(),
+    }
+}
+
+/// Status of a sidecar that is not asked, because the entries are for others.
+fn elsewhere(facts: &Facts) -> SidecarStanding {
+    let (node, service) = (facts.node.to_string(), facts.service.to_string());
+    SidecarStanding { node, service, state: ELSEWHERE.to_owned(), ..SidecarStanding::default() }
 }
 
 /// Status of one sidecar. `result` is `None` if it does not use the store.
 fn item(
     (node, service): (&str, &str),
     request: &StatusRequest,
-    result: Option<&Result<SidecarStatus, NodeCallError>>,
+    result: Option<&Result<SidecarStatus, CallError>>,
 ) -> SidecarStanding {
     let mut item =
         SidecarStanding { node: node.to_owned(), service: service.to_owned(), ..SidecarStanding::default() };
     let state = match result {
         None => "no_store",
-        Some(Err(NodeCallError::Unknown)) => "untold",
-        Some(Err(error @ (NodeCallError::Unverified | NodeCallError::Failed(_)))) => {
+        Some(Err(CallError::Unknown)) => "untold",
+        Some(Err(error @ (CallError::Unverified | CallError::LockedOut | CallError::Failed(_)))) => {
             item.reason = Some(error.to_string());
             "silent"
         }
@@ -213,11 +233,7 @@ services: { api: { endpoints: [127.0.0.1:9000] } }
         SharedView::new(&records, &base.overlay(&records.records()).statuses)
     }
 
-    fn state(
-        key: Option<&str>,
-        revision: u64,
-        result: Option<&Result<SidecarStatus, NodeCallError>>,
-    ) -> Value {
+    fn state(key: Option<&str>, revision: u64, result: Option<&Result<SidecarStatus, CallError>>) -> Value {
         let request = StatusRequest {
             key: key.map(str::to_owned),
             revision: Revision(revision),
@@ -250,8 +266,8 @@ services: { api: { endpoints: [127.0.0.1:9000] } }
 
     #[test]
     fn a_silent_sidecar_is_distinguished_from_one_that_does_not_support_the_call() {
-        let silent = NodeCallError::Failed("no answer in time".to_owned());
-        assert_eq!(state(None, 1, Some(&Err(NodeCallError::Unknown)))["state"], "untold");
+        let silent = CallError::Failed("no answer in time".to_owned());
+        assert_eq!(state(None, 1, Some(&Err(CallError::Unknown)))["state"], "untold");
         assert_eq!(state(None, 1, Some(&Err(silent)))["reason"], "no answer in time");
         assert_eq!(state(None, 1, None)["state"], "no_store");
     }

@@ -1,9 +1,9 @@
-//! Votes on changes of shared configuration: before a change is written, each sidecar checks it with its own
+//! Votes on changes of shared configuration: before a change is written, each sidecar that it concerns checks it with its own
 //! configuration file and predicts the effect. Ballots are short: a sidecar that has the rest already only gets the
 //! changes. Each sidecar evaluates one ballot at a time, because each evaluation processes the whole configuration.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeSet, HashMap, HashSet},
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -20,32 +20,38 @@ use xxhash_rust::xxh64::Xxh64;
 
 use super::{
     neighbours::other_sidecars,
-    route_effect::{Effect, TotalEffect, reroutes},
+    route_effect::{Effect, TotalEffect, captures, reroutes},
     rule_effect::{self, changes_rules},
     verdict::{MAX_WAIT, Verdict, judge},
 };
-use crate::backend::{Silence, VoteResult};
+use crate::{
+    audience::Audience,
+    backend::{Silence, VoteResult},
+};
 use outrigger_api::{
-    shared::{AccessShift, Poll, Vote},
+    shared::{AccessShift, Poll, RouteCapture, Vote},
     sidecar::ConfigFindings,
 };
-use outrigger_config::{KnownServices, Record, RecordStatus, Succession, UnknownNames};
-use outrigger_membership::{self as membership, Facts, Profile};
+use outrigger_config::{KnownServices, Record, RecordStatus, UnknownNames};
+use outrigger_membership::{Facts, Member, MembershipView, Profile};
 use outrigger_process::{
+    calls::{CALL_TIMEOUT, CallError, MemberCalls},
+    queries::{Question, reply},
     records::{RecordState, SharedRecord, SharedRecords},
     reload::{ReloadError, ReloadHandle},
-    rpc::{MAX_QUERIED, parse_request, reply},
     state::ProcessState,
 };
-use outrigger_rpc::{Call, Refusal};
+use outrigger_rpc::Refusal;
 use outrigger_rt::{clock, run_blocking};
-use outrigger_store::{EmbeddedStore, NodeCallError, Store};
 use outrigger_types::{Feature, short_duration};
 
-/// RPC method: vote on a change.
+/// Question to a member: vote on a change.
 pub const VOTE_METHOD: &str = "shared/vote";
-/// Timeout for one attempt to ask a sidecar, and its increase for each entry that the sidecar has to check.
-const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+/// Most sidecars that vote.
+const MAX_VOTERS: usize = 200;
+/// A sidecar that has just joined is usually verified within a second.
+const VERIFICATION_TIME: Duration = Duration::from_secs(2);
+/// What each entry that a sidecar has to check adds to the timeout of an attempt.
 const TIME_PER_ENTRY: Duration = Duration::from_millis(10);
 /// Pause before a sidecar is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -87,6 +93,11 @@ const fn usually() -> bool {
     true
 }
 
+/// The refusal of a sidecar that can no longer check anything. It is no vote against the change.
+pub fn shutting_down() -> Refusal {
+    Refusal::new(StatusCode::SERVICE_UNAVAILABLE, ReloadError::ShuttingDown.to_string())
+}
+
 /// Evaluates ballots.
 #[derive(Clone)]
 pub struct Voter {
@@ -102,13 +113,11 @@ impl Voter {
     }
 
     /// Responds to another sidecar.
-    pub async fn handle_rpc(self, call: Call) -> Result<Bytes, Refusal> {
-        let ballot: Ballot = parse_request(&call)?;
-        let _permit = self.queue.acquire(call.from).await?;
+    pub async fn answer(&self, question: Question) -> Result<Bytes, Refusal> {
+        let _permit = self.queue.acquire(question.member).await?;
+        let ballot: Ballot = question.parse()?;
         let started = clock::now();
-        let current = self.reload.current().await;
-        let (_, own) =
-            current.map_err(|error| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+        let (_, own) = self.reload.current().await.map_err(|_| shutting_down())?;
         let (changed, reroutes) = (ballot.changed.clone(), ballot.effect);
         let Some(records) = ballot.records(&own) else {
             return reply(&VoteResponse { lacks: true, concerned: true, ..VoteResponse::default() });
@@ -122,11 +131,12 @@ impl Voter {
                 Some(rendered.chars().take(MAX_REASON_CHARS).collect()),
                 findings.into_list().into_iter().take(MAX_REJECTED).collect(),
             ),
+            Err(ReloadError::ShuttingDown) => return Err(shutting_down()),
             Err(error) => (Some(error.to_string()), Vec::new()),
         };
         // The vote is more important, so predict the effect only if there is time for as much work again.
         let now = clock::now();
-        let has_time = call.deadline.since(now) > 2 * now.since(started);
+        let has_time = question.deadline.since(now) > 2 * now.since(started);
         let (effect, concerned) = if has_time {
             self.predict_effect(&records, &changed, reroutes).await
         } else {
@@ -166,12 +176,27 @@ impl Voter {
         })
     }
 
-    /// Lets the other reachable sidecars that use the store vote: all of them, unless the change is for some services
-    /// only. The effect on requests includes those of this sidecar.
+    /// The changed routes that would take calls of other services in `view` at this sidecar.
+    async fn captures(
+        &self,
+        records: &[Record],
+        changed: &HashSet<String>,
+        view: &MembershipView,
+    ) -> Vec<RouteCapture> {
+        let live = view.members.iter().filter(|one| one.state.is_live()).filter_map(|one| one.facts.as_ref());
+        let services: BTreeSet<_> =
+            live.filter(|facts| facts.endpoint.is_some()).map(|facts| Arc::clone(&facts.service)).collect();
+        let Ok((base, _)) = self.reload.current().await else { return Vec::new() };
+        run_blocking(|| {
+            captures([&self.state.running().bundle, &base.overlay(records).bundle], changed, &services)
+        })
+    }
+
+    /// Lets the other reachable sidecars vote that use the store and that the change concerns. The effect on requests
+    /// includes those of this sidecar.
     pub async fn collect_votes(
         &self,
-        members: Option<&membership::Handle>,
-        store: Option<&Store>,
+        calls: &MemberCalls,
         (entries, changed): (Vec<(String, Bytes)>, HashSet<String>),
         silence: Silence,
     ) -> VoteResult {
@@ -179,15 +204,10 @@ impl Voter {
         let records: Vec<Record> =
             entries.iter().filter_map(|(key, text)| Record::from_key(key, text.clone())).collect();
         let own = self.predict_effect(&records, &changed, reroutes);
-        let view = members.map(membership::Handle::view).unwrap_or_default();
-        let embedded = store.and_then(Store::embedded);
-        let mut others = if embedded.is_some() { other_sidecars(&view) } else { Vec::new() };
-        let shared = self.state.running().shared;
-        let electorate = electorate(shared.records.iter().map(|one| &one.record), &records, &changed);
-        others.retain(|(_, facts)| {
-            facts.store.is_some()
-                && electorate.as_ref().is_none_or(|services| services.contains(&facts.service))
-        });
+        let (view, shared) = (calls.view(), self.state.running().shared);
+        let audience = Audience::of_change(shared.records.iter().map(|one| &one.record), &records, &changed);
+        let mut others = other_sidecars(&view);
+        run_blocking(|| others.retain(|(_, facts)| calls.shares_store(facts) && audience.includes(facts)));
         let ballots = self.ballots(&others, (&entries, &records), &changed);
         others.retain(|(_, facts)| ballots.contains_key(&facts.service));
         let (voters, service) = (others.len(), Arc::clone(&self.state.running().bundle.directory.local.name));
@@ -199,23 +219,15 @@ impl Voter {
             *count += 1;
             *count
         });
-        others.truncate(MAX_QUERIED);
+        others.truncate(MAX_VOTERS);
         let not_asked = voters - others.len();
         let mut queries = JoinSet::new();
-        if let (Some(store), Some(members), Some(mesh)) =
-            (embedded, members, &self.state.running().bundle.mesh)
-        {
-            let count = u32::try_from(entries.len()).unwrap_or(u32::MAX);
-            let canvass = Arc::new(Canvass {
-                store: store.clone(),
-                members: members.clone(),
-                profile: mesh.profile,
-                ballots,
-                timeout: (RPC_TIMEOUT + TIME_PER_ENTRY * count).min(MAX_WAIT / 4),
-                silence,
-            });
-            for (id, facts) in others {
-                queries.spawn(Arc::clone(&canvass).vote_of(id, facts));
+        if let Some(mesh) = &self.state.running().bundle.mesh {
+            let timeout = attempt_timeout(entries.len(), changed.len(), silence);
+            let canvass =
+                Arc::new(Canvass { calls: calls.clone(), profile: mesh.profile, ballots, timeout, silence });
+            for (member, facts) in others {
+                queries.spawn(Arc::clone(&canvass).vote_of(member, facts));
             }
         }
         let ((own, concerned), responses) = tokio::join!(own, queries.join_all());
@@ -235,14 +247,19 @@ impl Voter {
         let (votes, effects): (Vec<Vote>, Vec<Prediction>) = responses.into_iter().unzip();
         let mut total = TotalEffect::default();
         effects.into_iter().chain([own]).for_each(|effect| total.add(effect.routes));
-        let poll = Poll { votes, not_asked, effect: reroutes.then(|| total.to_document()), access };
+        let effect = if reroutes {
+            Some(total.to_document(self.captures(&records, &changed, &view).await))
+        } else {
+            None
+        };
+        let poll = Poll { votes, not_asked, effect, access };
         VoteResult { poll, own_node, is_concerned: concerned }
     }
 
     /// Returns the ballots for `voters`. That of a pod has only its entries, and it gets none if those stay as they are.
     fn ballots(
         &self,
-        voters: &[(u64, Arc<Facts>)],
+        voters: &[(Arc<Member>, Arc<Facts>)],
         (entries, records): (&[(String, Bytes)], &[Record]),
         changed: &HashSet<String>,
     ) -> Ballots {
@@ -265,21 +282,15 @@ impl Voter {
     }
 }
 
-/// The services that may vote on a change from the records `before` to those `after`; `None` for all. No service has a
-/// say in the rules and rate limits of another.
-fn electorate<'r>(
-    before: impl Iterator<Item = &'r Record>,
-    after: &'r [Record],
-    changed: &HashSet<String>,
-) -> Option<HashSet<Arc<str>>> {
-    let (succession, mut services) = (Succession::of(after), HashSet::new());
-    for record in before.chain(after).filter(|record| changed.contains(&record.key())) {
-        let service = record.sole_destination()?;
-        services.extend(succession.later_versions(&service));
-        services.insert(service.into());
-    }
-    // This sidecar may not have the entries that are deleted.
-    Some(services).filter(|services| !services.is_empty())
+/// Timeout for one attempt to ask a sidecar about a change of `changed` among so many `entries`.
+fn attempt_timeout(entries: usize, changed: usize, silence: Silence) -> Duration {
+    // The clients of a single write expect their response within five seconds, also while a sidecar hangs.
+    let count = if changed == 1 && silence == Silence::Report {
+        0
+    } else {
+        u32::try_from(entries).unwrap_or(u32::MAX)
+    };
+    (CALL_TIMEOUT + TIME_PER_ENTRY * count).min(MAX_WAIT / 4)
 }
 
 /// The short and the full ballot, by service.
@@ -291,8 +302,7 @@ fn encode(ballot: &Ballot) -> Bytes {
 
 /// What is needed to ask the sidecars about one change.
 struct Canvass {
-    store: EmbeddedStore,
-    members: membership::Handle,
+    calls: MemberCalls,
     profile: Profile,
     ballots: Ballots,
     /// Timeout for one attempt.
@@ -302,13 +312,13 @@ struct Canvass {
 
 impl Canvass {
     /// Returns the vote of a sidecar and the effect there; `None` if it turns out to have no vote.
-    async fn vote_of(self: Arc<Self>, id: u64, facts: Arc<Facts>) -> Option<(Vote, Prediction)> {
+    async fn vote_of(self: Arc<Self>, member: Arc<Member>, facts: Arc<Facts>) -> Option<(Vote, Prediction)> {
         let started = clock::now();
-        let (vote, response) = match self.ask_until_verdict(id, &facts).await? {
+        let (vote, response) = match self.ask_until_verdict(member, &facts).await? {
             Ok(response) => (if response.against.is_none() { "yes" } else { "no" }, response),
-            Err(NodeCallError::Unknown) => ("untold", VoteResponse::default()),
+            Err(CallError::Unknown) => ("untold", VoteResponse::default()),
             // A member that this node has not verified may be verified by the servers, and would apply the change.
-            Err(error @ (NodeCallError::Unverified | NodeCallError::Failed(_))) => {
+            Err(error @ (CallError::Unverified | CallError::LockedOut | CallError::Failed(_))) => {
                 let against = Some(error.to_string());
                 ("silent", VoteResponse { against, concerned: true, ..VoteResponse::default() })
             }
@@ -321,15 +331,20 @@ impl Canvass {
     }
 
     /// Returns the response, or the last failure; `None` if the sidecar is gone, or locked out of the store.
-    async fn ask_until_verdict(&self, id: u64, facts: &Facts) -> Option<Result<VoteResponse, NodeCallError>> {
+    async fn ask_until_verdict(
+        &self,
+        mut member: Arc<Member>,
+        facts: &Facts,
+    ) -> Option<Result<VoteResponse, CallError>> {
         let (started, mut is_first) = (clock::now(), true);
         loop {
-            let error = match self.ask(id, facts).await {
-                Err(error @ (NodeCallError::Unverified | NodeCallError::Failed(_))) => error,
+            let error = match self.ask(&member, facts).await {
+                Err(error) if error != CallError::Unknown => error,
                 response => return Some(response),
             };
-            if let Some(role) = facts.store.filter(|_| std::mem::take(&mut is_first))
-                && self.store.is_locked_out(role.address, RPC_TIMEOUT).await
+            let may_check = std::mem::take(&mut is_first) && clock::now().since(started) < self.timeout;
+            if error == CallError::LockedOut
+                || (may_check && self.calls.is_locked_out(facts, VERIFICATION_TIME).await)
             {
                 tracing::info!(
                     node = &*facts.node,
@@ -338,9 +353,13 @@ impl Canvass {
                 return None;
             }
             let waited = clock::now().since(started);
-            // A sidecar that has just joined is usually verified within a second.
-            let is_new = error == NodeCallError::Unverified && waited < RPC_TIMEOUT;
-            let state = self.members.view().members.iter().find(|one| one.id.0 == id).map(|one| one.state);
+            let is_new = error == CallError::Unverified && waited < VERIFICATION_TIME;
+            let latest = self.calls.view().member(member.id).cloned();
+            let state = latest.as_ref().map(|one| one.state);
+            // It may have restarted at another address. The ballot is only for the service that it had.
+            let is_same =
+                |one: &Arc<Member>| one.facts.as_ref().is_some_and(|now| now.service == facts.service);
+            member = latest.filter(is_same).unwrap_or(member);
             match judge(state, waited, self.profile) {
                 _ if self.silence == Silence::Report && !is_new => return Some(Err(error)),
                 Verdict::Pending => tokio::time::sleep(RETRY_DELAY).await,
@@ -351,22 +370,15 @@ impl Canvass {
     }
 
     /// Asks once: with the short ballot, or with the full one if the sidecar does not have the other entries.
-    async fn ask(&self, id: u64, facts: &Facts) -> Result<VoteResponse, NodeCallError> {
-        let deadline = clock::now().after(self.timeout);
-        let send = async |ballot: &Bytes| {
-            let response =
-                self.store.call_node(id, VOTE_METHOD, ballot.clone(), deadline.since(clock::now())).await?;
-            serde_json::from_slice::<VoteResponse>(&response)
-                .map_err(|error| NodeCallError::Failed(error.to_string()))
-        };
-        let [short, full] = self.ballots.get(&facts.service).ok_or(NodeCallError::Unknown)?;
+    async fn ask(&self, member: &Member, facts: &Facts) -> Result<VoteResponse, CallError> {
+        let [short, full] = self.ballots.get(&facts.service).ok_or(CallError::Unknown)?;
         if Feature::from_tags(&facts.tags).contains(&Feature::ShortBallots) {
-            let response = send(short).await?;
+            let response = self.calls.ask::<VoteResponse>(member, VOTE_METHOD, short, self.timeout).await?;
             if !response.lacks {
                 return Ok(response);
             }
         }
-        send(full).await
+        self.calls.ask(member, VOTE_METHOD, full, self.timeout).await
     }
 }
 
@@ -531,26 +543,6 @@ mod tests {
         // The shared configuration was changed meanwhile, or this sidecar is behind.
         assert_eq!(result(&short, &shared(&own[..2])), None);
         assert_eq!(result(&Ballot::full(&proposed, &changed, false), &shared(&[])).unwrap(), all);
-    }
-
-    #[test]
-    fn only_their_services_and_its_new_versions_vote_on_rules_and_limits() {
-        let stored = [("canaries/shop", "{ to: shop-v2, percent: 5 }"), ("ratelimits/a", "destination: pay")];
-        let before = shared(&stored).records();
-        for (key, text, expected) in [
-            ("intentions/a", "destination: shop", Some(vec!["shop", "shop-v2"])),
-            ("ratelimits/a", "destination: web", Some(vec!["pay", "web"])),
-            ("intentions/a", "destination: 'sh*'", None),
-            ("policies/shop", "destination: shop", None),
-        ] {
-            let after = shared(&[stored[0], (key, text)]).records();
-            let voters = electorate(before.iter(), &after, &[key.to_owned()].into());
-            assert_eq!(
-                voters,
-                expected.map(|names| names.into_iter().map(Arc::from).collect()),
-                "{key}: {text}"
-            );
-        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use outrigger_api::sidecar::ConfigFindings;
 
 impl Base {
     /// Checks the change from the records `before` to those `after`; `is_changed` selects the new and changed ones.
-    /// Returns warnings about names that are not in the mesh.
+    /// Returns the warnings about them, such as those about names that are not in the mesh.
     ///
     /// # Errors
     /// The findings for each invalid record, and for each other record that the change would displace.
@@ -22,7 +22,13 @@ impl Base {
         unknown_names: UnknownNames,
     ) -> Result<Vec<Findings>, Vec<Findings>> {
         let changed: Vec<&Record> = after.iter().filter(|record| is_changed(record)).collect();
-        let rejected = rejections(after, self.apply_records(after, &changed).statuses);
+        let statuses = self.apply_records(after, &changed).statuses;
+        let warnings = |(record, status): (&Record, &RecordStatus)| match status {
+            RecordStatus::Applied(warnings) => is_changed(record).then(|| Some(warnings.clone())),
+            _ => is_changed(record).then_some(None),
+        };
+        let warnings: Vec<Option<Findings>> = after.iter().zip(&statuses).filter_map(warnings).collect();
+        let rejected = rejections(after, statuses);
         let (invalid, others): (Vec<_>, Vec<_>) = rejected.partition(|(record, _)| is_changed(record));
         let mut found: Vec<Findings> = invalid.into_iter().map(|(_, findings)| findings).collect();
         if found.is_empty() && !others.is_empty() {
@@ -34,9 +40,15 @@ impl Base {
             found.extend(displaced.map(|(record, findings)| displacement(record, findings)));
         }
         if found.is_empty() {
-            let names =
-                |record: &&Record| self.check_names_after((before, after), record, services, unknown_names);
-            found.extend(changed.iter().map(names).filter(|findings| !findings.is_empty()));
+            let with_names = |(record, warnings): (&&Record, Option<Findings>)| {
+                let names = self.check_names_after((before, after), record, services, unknown_names);
+                match warnings {
+                    Some(warnings) => warnings.merge(names),
+                    None => names,
+                }
+            };
+            found
+                .extend(changed.iter().zip(warnings).map(with_names).filter(|findings| !findings.is_empty()));
         }
         if found.iter().any(|findings| findings.count(Severity::Error) > 0) { Err(found) } else { Ok(found) }
     }

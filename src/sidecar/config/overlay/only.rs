@@ -1,5 +1,6 @@
 //! `only`: limits a shared entry to some sidecars. Files do not have this key, because each file is for one sidecar.
 
+use super::{Record, RecordKind, Succession};
 use crate::{
     Config, codes,
     fields::{Fields, list},
@@ -10,7 +11,7 @@ use crate::{
     tree::Node,
     value,
 };
-use outrigger_types::{NamespacePattern, Tags};
+use outrigger_types::{NamespacePattern, Tags, kubernetes::namespace_of};
 
 pub(super) const ONLY: &str = "only";
 
@@ -34,6 +35,30 @@ pub(super) fn applies_as(node: &Node, service: &str, bundle: &Config, report: &m
     let sidecar =
         Sidecar { service, node: bundle.node(), tags: &local.tags, namespace: bundle.directory.namespace() };
     sidecar.is_target(node, report)
+}
+
+impl Record {
+    /// Whether this entry may apply to another sidecar, by what it announces: its `service`, `node` and `tags`. True if the
+    /// text does not tell.
+    pub fn may_apply_to(&self, succession: &Succession, service: &str, node: &str, tags: &Tags) -> bool {
+        let Some(entry) = self.node().filter(|_| self.kind != RecordKind::Canary) else { return true };
+        if let Some(sole) = self.sole_destination()
+            && sole != service
+            && succession.later_versions(&sole).iter().all(|later| **later != *service)
+        {
+            return false;
+        }
+        let destination = self.field("destination").unwrap_or_else(|| "*".to_owned());
+        let is_meant = |service: &str, namespace: Option<&str>| {
+            let mut report = Report::default();
+            own_name_matches(&destination, service, namespace) != Some(false)
+                && (Sidecar { service, node, tags, namespace }.is_target(entry, &mut report)
+                    || report.failed())
+        };
+        // Only the sidecar itself knows whether the end of its name is a namespace.
+        let mut names = succession.names(service).into_iter();
+        names.any(|name| is_meant(name, None) || is_meant(name, namespace_of(service)))
+    }
 }
 
 keys! {

@@ -1,10 +1,9 @@
 //! Evaluates a request against the authorization rules without sending it: here, and on all sidecars of the target
 //! service.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 
 use outrigger_admin::Problem;
@@ -14,25 +13,23 @@ use outrigger_api::shared::{
 use outrigger_config::{
     self as config, CombinedConfig, Config, Record, RecordKind, RecordStatus, Succession,
 };
-use outrigger_membership::{Facts, MemberState, MembershipView};
+use outrigger_membership::{Member, MemberId, MemberState};
 use outrigger_policy::authz::{Action, EnforcementMode, Policy, Reason, Request};
 use outrigger_process::{
+    calls::MemberCalls,
+    queries::{Asker, Question},
     records::{SharedRecord, SharedView},
     reload::ReloadHandle,
-    rpc::{MAX_QUERIED, parse_request},
     state::ProcessState,
 };
 use outrigger_proxy::path;
-use outrigger_rpc::{Call, OperatorSignature, Refusal};
-use outrigger_rt::{clock, run_blocking};
+use outrigger_rpc::Refusal;
+use outrigger_rt::run_blocking;
 use outrigger_snapshot::listeners::MtlsMode;
-use outrigger_store::Store;
 use outrigger_types::{Claims, SpiffeId};
 
-/// RPC method: evaluate a request.
-pub(crate) const METHOD: &str = "rules/try";
-/// Timeout for the response of one sidecar.
-const RPC_TIMEOUT: Duration = Duration::from_secs(3);
+/// Question to a member: evaluate a request.
+pub const METHOD: &str = "rules/try";
 
 /// Evaluates requests.
 #[derive(Clone)]
@@ -145,8 +142,7 @@ impl RequestEvaluator {
     pub async fn query_all(
         &self,
         trial: DryRunRequest,
-        members: Option<Arc<MembershipView>>,
-        store: Option<&Store>,
+        calls: &MemberCalls,
     ) -> Result<DryRunReport, Problem> {
         let running = self.state.running();
         let own_service = Arc::clone(&running.bundle.directory.local.name);
@@ -157,26 +153,21 @@ impl RequestEvaluator {
         if is_asked(&own_service) {
             items.push(self.decide_locally(&trial, true).await);
         }
-        let view = members.unwrap_or_default();
-        let others = view
-            .members
-            .iter()
-            .filter(|member| view.own != Some(member.id) && member.state == MemberState::Alive);
-        let others = others.filter_map(|member| Some((member.id.0, member.facts.as_ref()?)));
-        let body = Bytes::from(serde_json::to_vec(&trial).unwrap_or_default());
-        let query_member = |(id, facts): (u64, &Arc<Facts>)| {
-            let (facts, body) = (Arc::clone(facts), body.clone());
-            async move {
-                let item = query_node(store, id, body).await.unwrap_or_else(failed_item);
-                let sidecar =
-                    DryRunSidecar { node: Some(facts.node.to_string()), service: facts.service.to_string() };
-                DryRunItem { sidecar: Some(sidecar), ..item }
-            }
+        let view = calls.view();
+        let is_concerned = |member: &&Arc<Member>| {
+            view.own != Some(member.id)
+                && member.state == MemberState::Alive
+                && member.facts.as_ref().is_some_and(|facts| is_asked(&facts.service))
         };
-        let asked: Vec<_> = others.filter(|(_, facts)| is_asked(&facts.service)).collect();
-        for batch in asked.chunks(MAX_QUERIED) {
-            let queries: Vec<_> = batch.iter().copied().map(query_member).collect();
-            items.extend(join_all(queries).await);
+        let asked = view.members.iter().filter(is_concerned).cloned().collect();
+        for (node, id, answer) in calls.ask_all::<DryRunItem>(asked, METHOD, &trial).await {
+            let facts = view.member(MemberId(id)).and_then(|member| member.facts.as_ref());
+            let service = facts.map(|facts| facts.service.to_string()).unwrap_or_default();
+            let item = answer.unwrap_or_else(|error| failed_item(error.to_string()));
+            items.push(DryRunItem {
+                sidecar: Some(DryRunSidecar { node: Some(node.to_string()), service }),
+                ..item
+            });
         }
         if items.is_empty() {
             let detail = format!("no sidecar of `{to}` is known here; send the request to one of them");
@@ -187,25 +178,14 @@ impl RequestEvaluator {
     }
 
     /// Responds to another sidecar.
-    pub async fn handle_rpc(self, call: Call) -> Result<Bytes, Refusal> {
-        let trial: DryRunRequest = parse_request(&call)?;
-        let bundle = self.state.running().bundle;
-        let is_operator = |signature: &OperatorSignature| {
-            bundle.admin.access.operator.is_some_and(|key| signature.is_signed_by(&key, clock::wall_ms()))
-        };
-        let is_own = call.caller.as_ref().and_then(SpiffeId::service) == Some(&bundle.directory.local.name);
+    pub async fn answer(&self, question: &Question) -> Result<Bytes, Refusal> {
+        let trial: DryRunRequest = question.parse()?;
+        let (bundle, Asker { service, is_operator }) = (self.state.running().bundle, &question.asker);
         let show_local_rules =
-            is_own || call.operator_signature.as_ref().is_some_and(is_operator) || bundle.identity.is_none();
+            *service == bundle.directory.local.name || *is_operator || bundle.identity.is_none();
         let item = self.decide_locally(&trial, show_local_rules).await;
         Ok(serde_json::to_value(item).unwrap_or_default().to_string().into())
     }
-}
-
-async fn query_node(store: Option<&Store>, id: u64, body: Bytes) -> Result<DryRunItem, String> {
-    let store = store.and_then(Store::embedded);
-    let store = store.ok_or("other sidecars can only be queried through a shared store")?;
-    let response = store.call_node(id, METHOD, body, RPC_TIMEOUT).await.map_err(|error| error.to_string())?;
-    serde_json::from_slice(&response).map_err(|error| error.to_string())
 }
 
 /// Decision of the rules in `bundle`.

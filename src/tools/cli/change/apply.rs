@@ -1,5 +1,5 @@
-//! `outrigger apply`: applies shared configuration from files. All entries change in one transaction, after every
-//! sidecar has accepted them. `files` reads the entries, `watch` applies them repeatedly.
+//! `outrigger apply`: applies shared configuration from files. All entries change in one transaction, after the
+//! sidecars that they concern have accepted them. `files` reads the entries, `watch` applies them repeatedly.
 
 mod files;
 mod listing;
@@ -12,9 +12,9 @@ use serde_json::Value;
 
 pub(crate) use self::files::SharedFiles;
 use super::{
-    effect, rollout,
-    shared::{Confirmed, confirm},
-    state,
+    outcome::{Confirmed, confirm},
+    question::QuestionArgs,
+    rollout, state,
     votes::{self, Rejection, objections},
 };
 use crate::change::json::sorted;
@@ -22,6 +22,7 @@ use outrigger_api::{
     Received,
     shared::{AppliedFiles, ApplyRequest, RolloutStart, SharedChange, Vote},
 };
+use outrigger_changes::preview;
 use outrigger_config::Record;
 use outrigger_console::columns::cell;
 use outrigger_console::{
@@ -36,8 +37,8 @@ use outrigger_types::counted;
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "A file has `routes`, `intentions`, `policies` and `ratelimits`, each with its entries by name, as\n\
-                  printed by `outrigger state at`. With `rollout`, a few sidecars get the change first. First, up to\n\
-                  200 other sidecars check the entries against their own configuration; if one rejects them or does\n\
+                  printed by `outrigger state at`. With `rollout`, a few sidecars get the change first. First, the\n\
+                  sidecars that the entries concern check them against their own files; if one rejects them or does\n\
                   not respond, nothing is changed. Entries that are already up to date are left alone. A dry run exits\n\
                   like the real run. `outrigger check PATH` checks the files without a mesh.\n\n\
                   Exit codes: 0 applied, or nothing to do, 1 failed, 2 usage error, 3 invalid entry, 4 cannot reach\n\
@@ -67,6 +68,8 @@ pub(crate) struct ApplyArgs {
     /// Show the changes, and whether each sidecar would accept them, without applying them
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    question: QuestionArgs,
     /// With --dry-run: exit with 2 if there are differences, like `terraform plan`
     #[arg(long, requires = "dry_run")]
     detailed_exitcode: bool,
@@ -125,7 +128,13 @@ pub(crate) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
 
 fn apply_once(args: &ApplyArgs) -> Result<Received<SharedChange>, Failure> {
     let (desired, files) = read_desired(args)?;
-    let response = send_apply(args, &desired).map_err(|rejection| explain(rejection, &files))?;
+    let send = |mode| send_apply(args, &desired, mode).map_err(|rejection| explain(rejection, &files));
+    if !args.dry_run {
+        let tried =
+            || Ok(Some(send(Run::Dry)?.document).filter(|change| args.force || !change.has_objections()));
+        args.question.ask(args.output, tried)?;
+    }
+    let response = send(if args.dry_run { Run::Dry } else { Run::Real })?;
     print_result(args, &response, &files);
     votes::ensure_accepted(&response, args.force)?;
     Ok(response)
@@ -169,7 +178,18 @@ struct ApplyBody<'b> {
     rollout: &'b Value,
 }
 
-fn send_apply(args: &ApplyArgs, desired: &DesiredState) -> Result<Received<SharedChange>, Rejection> {
+/// Whether a request may change anything.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Run {
+    Dry,
+    Real,
+}
+
+fn send_apply(
+    args: &ApplyArgs,
+    desired: &DesiredState,
+    run: Run,
+) -> Result<Received<SharedChange>, Rejection> {
     let send = |files: Option<AppliedFiles>, dry_run: bool| {
         let request = ApplyRequest {
             entries: desired.entries.clone(),
@@ -183,7 +203,7 @@ fn send_apply(args: &ApplyArgs, desired: &DesiredState) -> Result<Received<Share
         let body = sorted(&ApplyBody { request, rollout: &desired.rollout });
         votes::propose::<SharedChange>(&args.admin, "/v1/state/apply", &body)
     };
-    let result = send(desired.files.clone(), args.dry_run);
+    let result = send(desired.files.clone(), run == Run::Dry);
     let is_unknown = |rejection: &Rejection| rejection.problem.detail.contains("unknown field `files`");
     let Some(files) = desired.files.as_ref().filter(|_| result.as_ref().is_err_and(is_unknown)) else {
         return result;
@@ -198,7 +218,7 @@ fn send_apply(args: &ApplyArgs, desired: &DesiredState) -> Result<Received<Share
             }
         }
     }
-    send(None, args.dry_run)
+    send(None, run == Run::Dry)
 }
 
 /// Describes a rejection, with the findings of the sidecars at their places in the files.
@@ -240,7 +260,7 @@ fn print_result(args: &ApplyArgs, response: &Received<SharedChange>, files: &Sha
 }
 
 /// Returns the votes of the sidecars and the result.
-fn summary(change: &SharedChange, files: &SharedFiles, is_forced: bool) -> String {
+pub(super) fn summary(change: &SharedChange, files: &SharedFiles, is_forced: bool) -> String {
     let votes = change.votes();
     let yes_votes = votes.iter().filter(|vote| vote.is_yes()).count();
     let agreed = |verb: &str| match votes.len() {
@@ -260,7 +280,7 @@ fn summary(change: &SharedChange, files: &SharedFiles, is_forced: bool) -> Strin
         (None, None) => format!("would be applied{}\n", agreed(agree)),
     };
     objections(change, |vote| reason(vote, files))
-        + &change.poll.as_ref().map(effect::format_effect).unwrap_or_default()
+        + &change.poll.as_ref().map(preview::format_effect).unwrap_or_default()
         + &last
 }
 

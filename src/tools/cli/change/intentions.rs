@@ -21,8 +21,8 @@ use outrigger_console::{
     after_help = "Rules in the store are added to the rules in the files. A rule that denies overrides all rules\n\
                   that allow.\n\n\
                   Exit codes: 0 success, 1 failed, 2 usage error, 3 invalid rule, 4 cannot reach the sidecar, 5 no\n\
-                  such rule, or no store, 6 access denied, 7 --cas does not match, 8 timeout: the write may have\n\
-                  happened.\n\n\
+                  such rule, or no store, 6 access denied, 7 a sidecar rejected the change, or --cas does not match, 8\n\
+                  timeout: the write may have happened.\n\n\
                   Examples:\n  \
                   outrigger intentions ls\n  \
                   outrigger intentions allow web --to shop\n  \

@@ -2,13 +2,14 @@
 
 pub(crate) mod apply;
 pub(crate) mod canary;
-mod effect;
 mod elsewhere;
 pub(crate) mod intentions;
 mod intentions_test;
 mod json;
+pub(crate) mod outcome;
 pub(crate) mod policies;
 mod policy_keys;
+mod question;
 pub(crate) mod ratelimits;
 pub(crate) mod rollout;
 pub(crate) mod routes;

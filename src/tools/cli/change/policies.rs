@@ -20,9 +20,9 @@ use outrigger_console::{
 #[command(
     after_help = "Each key of a policy in the store overrides the same key of `services.NAME` in the files. The\n\
                   policy for `*` overrides `defaults`. A route wins over its service, and a service over `*`.\n\n\
-                  Exit codes: 0 success, 1 failed, 2 usage error, 3 invalid policy, 4 cannot reach the sidecar, 5\n\
-                  no such policy, or no store, 6 access denied, 7 --cas does not match, 8 timeout: the write may\n\
-                  have happened.\n\n\
+                  Exit codes: 0 success, 1 failed, 2 usage error, 3 invalid policy, 4 cannot reach the sidecar, 5 no\n\
+                  such policy, or no store, 6 access denied, 7 a sidecar rejected the change, or --cas does not match,\n\
+                  8 timeout: the write may have happened.\n\n\
                   Examples:\n  \
                   outrigger policies ls\n  \
                   outrigger policies set api timeout=1s retry.attempts=1\n  \

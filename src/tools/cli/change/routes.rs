@@ -14,8 +14,8 @@ use outrigger_console::{
 #[command(
     after_help = "A route in the store replaces the route with the same name in the file, on every sidecar.\n\n\
                   Exit codes: 0 success, 1 failed, 2 usage error, 3 invalid route, 4 cannot reach the sidecar, 5 no\n\
-                  such route, or no store, 6 access denied, 7 --cas does not match, 8 timeout: the write may have\n\
-                  happened.\n\n\
+                  such route, or no store, 6 access denied, 7 a sidecar rejected the change, or --cas does not match,\n\
+                  8 timeout: the write may have happened.\n\n\
                   Examples:\n  \
                   outrigger routes ls\n  \
                   outrigger routes put -f canary.yaml\n  \

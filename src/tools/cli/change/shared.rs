@@ -3,15 +3,21 @@
 
 use std::{io, path::Path, time::Duration};
 
-use serde::Serialize;
 use serde_json::Value;
 
-use super::sidecars;
+use super::{
+    apply::{self, SharedFiles},
+    outcome::{Confirmed, check_applied, format_revision, print_warnings},
+    question::QuestionArgs,
+    state,
+    votes::VOTE_TIMEOUT,
+};
 use crate::change::json::sorted;
 use outrigger_api::{
     Received,
-    shared::{ListStatus, ListedEntry, QuarantinedEntry, SharedChange, SharedEntry, SidecarList},
+    shared::{ListStatus, ListedEntry, QuarantinedEntry, SharedChange, SharedEntry},
 };
+use outrigger_changes::preview;
 use outrigger_config::{Record, Style};
 use outrigger_console::{
     admin::{AdminArgs, AdminError, percent_encode, printable, printable_lines},
@@ -19,7 +25,7 @@ use outrigger_console::{
     exit,
     failure::{Failure, context},
     input::read_file_or_stdin,
-    output::{Output, note, note_text, print_text},
+    output::{Output, note_text, print_text},
 };
 use outrigger_types::decode_text;
 
@@ -30,6 +36,9 @@ pub(crate) struct RmArgs {
     admin: AdminArgs,
     #[command(flatten)]
     writing: WriteArgs,
+    /// Remove the entry even if a sidecar rejects the change
+    #[arg(long)]
+    force: bool,
     /// Name of the entry
     name: String,
 }
@@ -50,17 +59,25 @@ pub(crate) struct PutArgs {
     name: Option<String>,
 }
 
-/// Whether to write entries that refer to unknown services.
+/// Whether to write an entry despite objections.
 #[derive(clap::Args, Clone, Copy, Debug)]
 pub(super) struct ForceArgs {
-    /// Write the entry even if it refers to a service or instances that are not in the mesh
+    /// Write the entry even if a sidecar rejects it, or if it refers to a service or instances that are not in the mesh
     #[arg(long)]
     pub(super) force: bool,
 }
 
 /// Options for writing an entry.
-#[derive(clap::Args, Clone, Copy, Debug)]
+#[derive(clap::Args, Clone, Debug)]
 pub(super) struct WriteArgs {
+    /// Show the change, its effect on recent calls, and whether each sidecar would accept it, without making it
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    question: QuestionArgs,
+    /// Reason for the change, shown by `outrigger state log`
+    #[arg(short, long, value_name = "TEXT")]
+    message: Option<String>,
     /// Time to wait for sidecars to confirm the change; 0s: do not wait
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
     wait: Duration,
@@ -72,43 +89,44 @@ pub(super) struct WriteArgs {
     output: Output,
 }
 
-/// The response to a change as the commands print it: with the sidecars that have applied it.
-#[derive(Serialize)]
-#[serde(bound = "")]
-pub(super) struct Confirmed<'r, T> {
-    #[serde(flatten)]
-    pub(super) response: &'r Received<T>,
-    /// `None` if nothing was written.
-    #[serde(flatten)]
-    pub(super) applied_by: Option<AppliedBy>,
-}
-
-/// The sidecars that have applied a change.
-#[derive(Serialize)]
-pub(super) struct AppliedBy {
-    /// `None` if they were not asked, or the query failed.
-    sidecars: Option<Received<SidecarList>>,
-}
-
 impl WriteArgs {
     /// Returns the path and query for writing an entry; `base_path` is the path of its list.
-    pub(super) fn path(self, base_path: &str, name: &str, force_args: Option<ForceArgs>) -> String {
+    pub(super) fn path(&self, base_path: &str, name: &str, force_args: Option<ForceArgs>) -> String {
         let revision = self.cas.map(|revision| format!("if_revision={revision}"));
         let force = force_args.filter(|force_args| force_args.force).map(|_| "force".to_owned());
-        let query: Vec<String> = revision.into_iter().chain(force).collect();
+        let message = self.message.as_ref().map(|text| format!("message={}", percent_encode(text)));
+        let query: Vec<String> = revision.into_iter().chain(force).chain(message).collect();
         let separator = if query.is_empty() { "" } else { "?" };
         format!("{base_path}/{}{separator}{}", percent_encode(name), query.join("&"))
     }
 
     /// Writes an entry, and prints the result and the sidecars that have applied it.
     pub(super) fn write(
-        self,
+        &self,
         admin: &AdminArgs,
         (method, path): (&str, &str),
         body: impl std::fmt::Display,
     ) -> Result<(), Failure> {
-        let written: Received<SharedEntry> = admin.send(method, path, body)?;
-        print_warnings(written.warnings.as_deref(), written.pending.as_deref());
+        let (voting, body) = (admin.with_extra_timeout(VOTE_TIMEOUT), body.to_string());
+        let query = path.split_once('?').map(|(_, query)| query);
+        let is_forced = query.is_some_and(|query| query.split('&').any(|parameter| parameter == "force"));
+        let dry_run = format!("{path}{}dry_run", if query.is_some() { '&' } else { '?' });
+        let is_rejected =
+            |change: &SharedChange| !is_forced && change.votes().iter().any(|vote| vote.vote == "no");
+        if self.dry_run {
+            let tried: Received<SharedEntry> = voting.send(method, &dry_run, &body)?;
+            let change = tried.change.clone().unwrap_or_default();
+            return self.print_dry_run(&tried, &change, is_rejected(&change));
+        }
+        let shown =
+            self.question.ask(self.output, || match voting.send::<SharedEntry>(method, &dry_run, &body) {
+                // Release 0.3 has no dry run. Otherwise the real request fails in the same way.
+                Err(AdminError::Rejected(400, _)) => Ok(None),
+                tried => Ok(tried?.change.filter(|change| !is_rejected(change))),
+            })?;
+        let written: Received<SharedEntry> = voting.send(method, path, &body).map_err(explain)?;
+        let warnings = written.warnings.as_deref().unwrap_or_default();
+        print_warnings(Some(warnings.strip_suffix(&shown).unwrap_or(warnings)), written.pending.as_deref());
         if self.output == Output::Text {
             print_text(&format_revision(&written));
         }
@@ -119,58 +137,35 @@ impl WriteArgs {
         }
         Ok(())
     }
-}
 
-/// Formats the key and the revision of a write.
-pub(super) fn format_revision(written: &SharedEntry) -> String {
-    format!("{} revision {}\n", cell(&written.key), written.revision)
-}
-
-/// Queries which sidecars have applied the change at `revision`, and prints a summary for text output; returns the
-/// response.
-fn check_applied(
-    admin: &AdminArgs,
-    key: Option<&str>,
-    revision: u64,
-    wait: Duration,
-    output: Output,
-) -> AppliedBy {
-    if wait.is_zero() {
-        return AppliedBy { sidecars: None };
-    }
-    let response = sidecars::query(admin, key, Some(revision), wait);
-    if output == Output::Text {
-        let unknown = "cannot check which sidecars have applied the change";
-        note(match &response {
-            Ok(response) => sidecars::summary(response),
-            Err(AdminError::Rejected(404, _)) => {
-                format!("{unknown}: the queried sidecar runs an older version")
+    fn print_dry_run(
+        &self,
+        tried: &Received<SharedEntry>,
+        change: &SharedChange,
+        is_rejected: bool,
+    ) -> Result<(), Failure> {
+        print_warnings(change.warnings.as_deref(), None);
+        note_text(&preview::side_effects(change));
+        self.output.print(tried, |_| match change.items.is_empty() {
+            true => "nothing to do: the entry is up to date\n".to_owned(),
+            false => {
+                state::entries(&change.items) + &apply::summary(change, &SharedFiles::default(), !is_rejected)
             }
-            Err(error) => format!("{unknown}: {error}"),
         });
+        match is_rejected {
+            true => Err(Failure::new(exit::CONFLICT, "the change would be rejected without --force")),
+            false => Ok(()),
+        }
     }
-    AppliedBy { sidecars: response.ok() }
 }
 
-/// Prints the warnings about a change of several entries, and returns the sidecars that have applied it.
-pub(super) fn confirm(
-    change: &SharedChange,
-    admin: &AdminArgs,
-    wait: Duration,
-    output: Output,
-) -> Option<AppliedBy> {
-    print_warnings(change.warnings.as_deref(), change.pending.as_deref());
-    change
-        .written
-        .filter(|_| !change.items.is_empty())
-        .map(|written| check_applied(admin, None, written, wait, output))
-}
-
-/// Prints the warnings about a write, and the parts that the sidecar does not serve yet.
-pub(crate) fn print_warnings(warnings: Option<&str>, pending: Option<&str>) {
-    note_text(&printable_lines(warnings.unwrap_or_default()));
-    if let Some(pending) = pending {
-        note(format!("warning: {}", printable(pending)));
+/// Adds the remedy to a rejection by other sidecars.
+fn explain(error: AdminError) -> Failure {
+    let summary = outrigger_changes::refusal_summary(["no"].into_iter());
+    match matches!(&error, AdminError::Rejected(409, detail) if detail.starts_with(&summary)) {
+        true => Failure::from(error)
+            .with_hint("--force makes the change anyway; these sidecars then ignore the entry"),
+        false => error.into(),
     }
 }
 
@@ -210,7 +205,11 @@ const MAX_TEXT: u64 = 512 << 10;
 
 /// Removes an entry.
 pub(super) fn remove(args: &RmArgs, base_path: &str) -> Result<(), Failure> {
-    args.writing.write(&args.admin, ("DELETE", &args.writing.path(base_path, &args.name, None)), "")
+    args.writing.write(
+        &args.admin,
+        ("DELETE", &args.writing.path(base_path, &args.name, Some(ForceArgs { force: args.force }))),
+        "",
+    )
 }
 
 /// Returns the notes below a list: entries that apply to some sidecars only, and rejected entries.
@@ -274,7 +273,14 @@ mod tests {
 
     #[test]
     fn the_request_path_has_the_encoded_entry_name_and_write_options() {
-        let writing = WriteArgs { cas: Some(7), output: Output::Text, wait: Duration::ZERO };
+        let writing = WriteArgs {
+            cas: Some(7),
+            output: Output::Text,
+            wait: Duration::ZERO,
+            dry_run: false,
+            question: QuestionArgs::default(),
+            message: None,
+        };
         assert_eq!(writing.path("/v1/routes", "a/b ü", None), "/v1/routes/a/b%20%C3%BC?if_revision=7");
         let forced = Some(ForceArgs { force: true });
         assert_eq!(writing.path("/v1/routes", "a", forced), "/v1/routes/a?if_revision=7&force");

@@ -14,6 +14,20 @@ use outrigger_console::{
 /// Maximum number of sidecars named per state in the summary.
 const MAX_NAMED: usize = 5;
 
+/// Like [`query`], and asks only the sidecars that the change at `revision` concerns.
+pub(super) fn query_concerned(
+    admin: &AdminArgs,
+    key: Option<&str>,
+    revision: u64,
+    wait: Duration,
+) -> Result<Received<SidecarList>, AdminError> {
+    match admin.with_extra_timeout(wait).get(&(path(key, Some(revision), wait) + "&concerned")) {
+        // Release 0.3 does not know the parameter.
+        Err(AdminError::Rejected(400, _)) => query(admin, key, Some(revision), wait),
+        response => response,
+    }
+}
+
 /// Queries all sidecars about `key`, or about all shared entries, at `revision`. They have `wait` to reach that
 /// revision.
 ///
@@ -25,11 +39,13 @@ pub(super) fn query(
     revision: Option<u64>,
     wait: Duration,
 ) -> Result<Received<SidecarList>, AdminError> {
+    admin.with_extra_timeout(wait).get(&path(key, revision, wait))
+}
+
+fn path(key: Option<&str>, revision: Option<u64>, wait: Duration) -> String {
     let key = key.map(|key| format!("&key={}", percent_encode(key))).unwrap_or_default();
     let revision = revision.map(|revision| format!("&revision={revision}")).unwrap_or_default();
-    admin
-        .with_extra_timeout(wait)
-        .get(&format!("/v1/state/sidecars?wait={}ms{key}{revision}", wait.as_millis()))
+    format!("/v1/state/sidecars?wait={}ms{key}{revision}", wait.as_millis())
 }
 
 /// Returns a summary: `applied by 5 of 6; rejected by web-2: OR201: …`.

@@ -8,7 +8,8 @@ use bytes::Bytes;
 
 pub(super) use self::format::entries;
 use super::{
-    shared::{Confirmed, confirm},
+    outcome::{Confirmed, confirm},
+    question::QuestionArgs,
     sidecars, votes,
 };
 use crate::change::json::sorted;
@@ -123,6 +124,8 @@ pub(crate) struct RevertArgs {
     /// Show the changes, and whether each sidecar would accept them, without applying them
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    question: QuestionArgs,
     /// Apply even if sidecars reject the change or do not respond (each sidecar ignores the entries that are invalid for
     /// it), or if a service is not
     /// in the mesh
@@ -237,7 +240,15 @@ fn revert(args: &RevertArgs) -> Result<(), Failure> {
         dry_run: args.dry_run,
         force: args.force,
     };
-    let response: Received<SharedRevert> = votes::propose(admin, "/v1/state/revert", &sorted(&request))?;
+    let send =
+        |request: &RevertRequest| votes::propose::<SharedRevert>(admin, "/v1/state/revert", &sorted(request));
+    if !args.dry_run {
+        args.question.ask(*output, || {
+            let change = send(&RevertRequest { dry_run: true, ..request.clone() })?.document.change;
+            Ok(Some(change).filter(|change| args.force || !change.has_objections()))
+        })?;
+    }
+    let response = send(&request)?;
     let applied_by = confirm(&response.change, admin, args.wait, *output);
     output.print(&Confirmed { response: &response, applied_by }, |_| format::revert(&response));
     votes::ensure_accepted(&response.change, args.force)

@@ -5,7 +5,7 @@ use std::{thread, time::Duration};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
-use super::shared::{format_revision, print_warnings};
+use super::outcome::{format_revision, print_warnings};
 use crate::change::json::sorted;
 use outrigger_api::{
     Received,

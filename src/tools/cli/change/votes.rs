@@ -19,7 +19,7 @@ use outrigger_console::{
 };
 
 /// Extra time for a change: the wait for a silent sidecar, the last attempt to ask it, and a large write.
-const VOTE_TIMEOUT: Duration = MAX_VOTE_WAIT.saturating_add(Duration::from_secs(30));
+pub(super) const VOTE_TIMEOUT: Duration = MAX_VOTE_WAIT.saturating_add(Duration::from_secs(30));
 
 /// Why a change has failed.
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use std::{fs::File, time::Duration};
 use serde_json::Value;
 
 use super::{SessionArgs, StoredValue, parse_ttl, path, print_session, put_body, remove, write_stdout};
-use crate::change::shared::print_warnings;
+use crate::change::outcome::print_warnings;
 use outrigger_api::{
     Document as _, Received,
     store::{OperationReport, Put, TransactionReport, WriteReport},

@@ -184,6 +184,10 @@ pub(super) async fn can_ask(mesh: &Mesh, party: Party, topic: &str, subject: &st
         "observe/requests" => json!({ "ids": ["1"] }),
         "explain/inbound" => json!({ "request": { "head": head, "caller": "web", "withheld": [] } }),
         "explain/outbound" => json!({ "head": head }),
+        "rules/try" => json!({ "from": "web" }),
+        "rules/callers" | "health" | "canary/numbers" => json!([]),
+        "shared/standing" => json!({ "revision": 0, "wait_ms": 0 }),
+        "shared/vote" => json!({ "entries": [], "changed": [] }),
         _ => json!({}),
     }
     .to_string();

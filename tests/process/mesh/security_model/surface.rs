@@ -45,7 +45,11 @@ pub(super) fn gossip_requests() -> BTreeSet<String> {
 }
 
 pub(super) fn questions() -> BTreeSet<String> {
-    matches(r#"(?:const TOPIC: &(?:'static )?str =|Topic \{\s+name:) "([^"]+)""#, &source(""))
+    let pattern =
+        r#"(?:const TOPIC: &(?:'static )?str =|const \w*METHOD: &str =|Topic \{\s+name:) "([^"]+)""#;
+    let mut topics = matches(pattern, &source(""));
+    topics.retain(|topic| !topic.starts_with("store/") && !topic.starts_with("raft/"));
+    topics
 }
 
 pub(super) fn authority_routes() -> BTreeSet<String> {

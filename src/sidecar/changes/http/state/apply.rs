@@ -1,4 +1,4 @@
-//! Applies several entries of shared configuration atomically. All reachable sidecars validate them first, and none
+//! Applies several entries of shared configuration atomically. The sidecars that they concern validate them first, and none
 //! ever serves a part of them.
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -8,7 +8,7 @@ use http::Request;
 use hyper::body::Incoming;
 
 use super::{
-    Entries, Moment, bundle, entries,
+    Moment, bundle, entries,
     ownership::EntryOwnership,
     plan::Plan,
     proposal::{self, ApplyMode, Proposal, Vetoes},
@@ -16,14 +16,11 @@ use super::{
     rollout::{self, RolloutDecision, RolloutsByKey},
     with_timeout,
 };
-use crate::backend::SharedBackend;
+use crate::{backend::SharedBackend, preview};
 use outrigger_admin::{Problem, UnknownNames, response::AdminResponse};
 use outrigger_api::shared::{ApplyRequest, ChangeNote, SharedChange};
 use outrigger_store::Store;
-use outrigger_store_core::{
-    key::{Key, Revision},
-    outcome::Versioned,
-};
+use outrigger_store_core::key::Key;
 use outrigger_types::RecordKind;
 
 const EXPECTED: &str = "{\"entries\": {\"routes/shop\": \"...\"}}, optionally with `owner`, `message`, `rollout`, `files`, `dry_run` and `force`";
@@ -51,10 +48,18 @@ pub async fn apply_owned(
     entries: BTreeMap<String, String>,
     vetoes: Vetoes,
 ) -> Result<(), Problem> {
-    let request = ApplyRequest { entries, owner: Some(owner), ..ApplyRequest::default() };
+    let request = ApplyRequest { entries, owner: Some(owner.clone()), ..ApplyRequest::default() };
     let mut proposal = with_timeout(propose(backend, store, request)).await?;
     (proposal.mode.unknown_names, proposal.mode.vetoes) = (UnknownNames::Accepted, vetoes);
-    proposal.execute(backend, store).await?.0.map(drop)
+    let change = proposal.execute(backend, store).await?.0?;
+    for line in preview::warnings(&change).lines() {
+        tracing::warn!(
+            owner,
+            effect = line.trim_start_matches("warning: "),
+            "shared entries changed, and current calls are affected"
+        );
+    }
+    Ok(())
 }
 
 /// Determines the differences and conflicts.
@@ -70,32 +75,22 @@ async fn propose(
         Some(owner) => Some(EntryOwnership::read(store, owner).await?),
         None => None,
     };
-    let mut target = Entries { revision, items: current.items.clone() };
-    let mut changed = Vec::new();
-    for (key, value) in &desired {
-        let entry = current.items.get(key);
-        if entry.is_none_or(|entry| !backend.is_equivalent(key.as_str(), &entry.value, value)) {
-            let new = Revision(0);
-            let entry =
-                Versioned { value: value.clone(), created: new, modified: new, version: 0, lease: None };
-            target.items.insert(key.clone(), entry);
-            changed.push(key.clone());
+    let mut plan = Plan::new(current);
+    for (key, text) in &desired {
+        if !plan.has(backend, key, text) {
+            plan.set(key, Some(text.clone()));
         }
     }
-    let (mut dropped, mut conflicts, mut extra) = (Vec::new(), Vec::new(), None);
+    let (mut conflicts, mut extra) = (Vec::new(), None);
     if let Some(ownership) = ownership {
         let (names, files) =
             (desired.keys().map(Key::as_str).collect(), request.files.clone().unwrap_or_default());
-        dropped = ownership.dropped(&names, &current);
-        dropped.iter().for_each(|key| drop(target.items.remove(key)));
-        conflicts = ownership.conflicts(store, &current, (&dropped, &changed)).await;
+        let dropped = ownership.dropped(&names, &plan.current);
+        conflicts = ownership.conflicts(store, &plan.current, (&dropped, &plan.keys)).await;
         conflicts.extend(ownership.skipped(&dropped, &files));
-        extra =
-            ownership.list_update((&names, &files), &current, !(dropped.is_empty() && changed.is_empty()));
+        dropped.iter().for_each(|key| plan.set(key, None));
+        extra = ownership.list_update((&names, &files), &plan.current, !plan.keys.is_empty());
     }
-    let mut keys = [dropped, changed].concat();
-    keys.sort();
-    let mut plan = Plan { current, target, keys };
     plan.validate()?;
     let (mut start, mut running) = (None, None);
     let key = request
@@ -114,7 +109,11 @@ async fn propose(
             }
         }
     }
-    let document = SharedChange { rollout: running, ..plan.to_document() };
+    let ends = match &start {
+        Some(start) => rollouts.replaced_by(start),
+        None => rollouts.ended_by(plan.keys.iter().chain(extra.iter().map(|extra| &extra.key))),
+    };
+    let document = SharedChange { rollout: running, ends, ..plan.to_document() };
     let message = bundle::validate_message(request.message.as_ref())?;
     let bundle =
         ChangeNote { order: "apply".to_owned(), owner: request.owner, message, ..ChangeNote::default() };

@@ -1,4 +1,4 @@
-//! A change of several entries of shared configuration: the differences, written in one transaction that fails if any
+//! A change of entries of shared configuration: the differences, written in one transaction that fails if any
 //! of the entries has changed meanwhile.
 
 use std::{collections::HashSet, sync::Arc};
@@ -18,7 +18,7 @@ use outrigger_store_core::{
         Relation, Transaction,
     },
     key::{Key, Revision},
-    outcome::CommandResult,
+    outcome::{CommandResult, Versioned},
 };
 
 /// Most entries in one change. The rest of a transaction is for the list of the owner, a rollout and the note.
@@ -29,7 +29,20 @@ pub(super) struct Plan {
     pub(super) current: Entries,
     pub(super) target: Entries,
     pub(super) keys: Vec<Key>,
+    pub(super) race: Race,
 }
+
+/// What happens if somebody else writes one of the entries between the checks and the transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Race {
+    /// The change fails with [`RACE_LOST`].
+    Fail,
+    /// The later write wins.
+    Overwrite,
+}
+
+/// Why a transaction has changed nothing.
+pub(super) const RACE_LOST: &str = "some entries were changed meanwhile; nothing was written. Try again";
 
 /// An additional key of the transaction.
 pub(super) struct ExtraWrite {
@@ -40,6 +53,35 @@ pub(super) struct ExtraWrite {
 }
 
 impl Plan {
+    /// A plan that changes nothing yet.
+    pub(super) fn new(current: Entries) -> Self {
+        let target = Entries { revision: current.revision, items: current.items.clone() };
+        Self { current, target, keys: Vec::new(), race: Race::Fail }
+    }
+
+    /// Whether the entry `key` says the same as `text` already, and will stay.
+    pub(super) fn has(&self, backend: &Arc<dyn SharedBackend>, key: &Key, text: &Bytes) -> bool {
+        let is_same = |entry: &Versioned| {
+            entry.lease.is_none() && backend.is_equivalent(key.as_str(), &entry.value, text)
+        };
+        self.current.items.get(key).is_some_and(is_same)
+    }
+
+    /// Adds the write of an entry, or its deletion.
+    pub(super) fn set(&mut self, key: &Key, text: Option<Bytes>) {
+        let new = Revision(0);
+        match text {
+            Some(value) => self.target.items.insert(
+                key.clone(),
+                Versioned { value, created: new, modified: new, version: 0, lease: None },
+            ),
+            None => self.target.items.remove(key),
+        };
+        if let Err(position) = self.keys.binary_search(key) {
+            self.keys.insert(position, key.clone());
+        }
+    }
+
     /// Checks that one transaction can make the change, and that the result can be read again.
     pub(super) fn validate(&self) -> Result<(), Problem> {
         let too_large = |detail: String| Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
@@ -90,7 +132,13 @@ impl Plan {
         (extra, bundle): (Option<ExtraWrite>, &ChangeNote),
     ) -> Result<Revision, Problem> {
         let started = clock::now();
-        let revision = transact(store, self.transaction(extra.as_ref(), bundle)).await?;
+        let revision = match transact(store, self.transaction(extra.as_ref(), Some(bundle))).await {
+            // A full store still takes a change that needs no more room, such as a deletion.
+            Err(problem) if problem.document().status == StatusCode::INSUFFICIENT_STORAGE => {
+                transact(store, self.transaction(extra.as_ref(), None)).await?
+            }
+            written => written?,
+        };
         (document.applied, document.written) = (true, Some(revision.0));
         // Sidecars do not follow the list of an owner.
         if !self.keys.is_empty() {
@@ -104,10 +152,11 @@ impl Plan {
     pub(super) async fn rehearse(
         &self,
         store: &Store,
-        (extra, bundle): (Option<&ExtraWrite>, &ChangeNote),
+        extra: Option<&ExtraWrite>,
         rollout: Option<Operation>,
     ) -> Result<(), Problem> {
-        let mut transaction = self.transaction(extra, bundle);
+        // Without the note, which the change can do without.
+        let mut transaction = self.transaction(extra, None);
         transaction.then.extend(rollout);
         // The store has a deadline of its own, which grows with the size.
         store.rehearse(transaction.enlarged()).await.map_err(|error| match error {
@@ -117,7 +166,7 @@ impl Plan {
         })
     }
 
-    fn transaction(&self, extra: Option<&ExtraWrite>, bundle: &ChangeNote) -> Transaction {
+    fn transaction(&self, extra: Option<&ExtraWrite>, bundle: Option<&ChangeNote>) -> Transaction {
         let prev_revision =
             |key: &Key| self.current.items.get(key).map_or(Revision(0), |entry| entry.modified);
         let operation = |key: &Key| match self.target.items.get(key) {
@@ -125,7 +174,12 @@ impl Plan {
             None => Operation::Delete(key.clone()),
         };
         let mut transaction = Transaction {
-            compare: self.keys.iter().map(|key| compare(key, prev_revision(key))).collect(),
+            compare: self
+                .keys
+                .iter()
+                .filter(|_| self.race == Race::Fail)
+                .map(|key| compare(key, prev_revision(key)))
+                .collect(),
             then: self.keys.iter().map(operation).collect(),
             otherwise: Vec::new(),
         };
@@ -135,7 +189,7 @@ impl Plan {
         }
         let mut transaction = transaction.enlarged();
         // The note is optional, so it must not make a transaction large, which earlier releases would refuse.
-        if let (Ok(key), Ok(value)) = (Key::new(BUNDLE_KEY), serde_json::to_vec(bundle))
+        if let (Ok(key), Some(Ok(value))) = (Key::new(BUNDLE_KEY), bundle.map(serde_json::to_vec))
             && !self.keys.is_empty()
             && (transaction.is_large()
                 || (transaction.then.len() < MAX_OPERATIONS
@@ -164,7 +218,7 @@ pub(super) async fn transact(store: &Store, transaction: Transaction) -> Result<
     let outcome = tokio::time::timeout(timeout, written).await.map_err(|_| StoreError::TimedOut)??;
     match outcome.result {
         CommandResult::Transacted { held: true, .. } => Ok(outcome.revision),
-        _ => Err(Problem::conflict("some entries were changed meanwhile; nothing was written. Try again")),
+        _ => Err(Problem::conflict(RACE_LOST)),
     }
 }
 

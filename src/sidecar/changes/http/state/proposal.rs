@@ -1,5 +1,5 @@
-//! Carries out a change of several entries, for `apply` and `revert`: validates it here, lets all other sidecars vote,
-//! and writes it if none objects.
+//! Carries out every change of routes, rules, policies and rate limits: validates it here, lets the sidecars that it
+//! concerns vote, and writes it with its note if none objects.
 
 use std::sync::Arc;
 
@@ -24,8 +24,8 @@ use outrigger_api::shared::{ChangeNote, SharedChange, SharedRevert, Vote};
 use outrigger_store::Store;
 use outrigger_store_core::key::Key;
 
-/// A response or a rejection, and the result for the audit log: keys and nodes, but no text of an entry.
-type AuditedResponse = (Result<AdminResponse, Problem>, String);
+/// The change or its rejection, and the result for the audit log: keys and nodes, but no text of an entry.
+type AuditedResponse = (Result<SharedChange, Problem>, String);
 
 /// Parses a command, carries out what `propose` makes of it, and describes it with `describe` for the audit log.
 /// `expected` describes the body in errors.
@@ -42,9 +42,13 @@ pub(super) async fn handle<O: DeserializeOwned, F: Future<Output = Result<Propos
     }
     let command: O = parse(&read_escaped_body(request).await?, expected)?;
     let description = describe(&command);
-    let result = async { with_timeout(propose(command)).await?.execute(backend, store).await }.await;
-    let result =
-        result.map(|(response, outcome)| (response.unwrap_or_else(|problem| problem.to_response()), outcome));
+    let result = async {
+        let proposal = with_timeout(propose(command)).await?;
+        let to = proposal.bundle.to;
+        let (change, outcome) = proposal.execute(backend, store).await?;
+        Ok((change.map_or_else(|problem| problem.to_response(), |change| respond(change, to)), outcome))
+    };
+    let result = result.await;
     Ok(response::with_outcome(&description, result))
 }
 
@@ -109,11 +113,11 @@ impl Proposal {
             Err(problem) => return Ok((Err(problem), "rejected by this sidecar".to_owned())),
         }
         if plan.keys.is_empty() && extra.is_none() {
-            return Ok((Ok(respond(document, &bundle)), "no changes".to_owned()));
+            return Ok((Ok(document), "no changes".to_owned()));
         }
         // Also before a real change: it then fails for the same reason as its dry run, and before all sidecars work.
         let rollout = start.as_ref().map(PreparedRollout::write).transpose()?;
-        plan.rehearse(store, (extra.as_ref(), &bundle), rollout).await?;
+        plan.rehearse(store, extra.as_ref(), rollout).await?;
         let may_object = !mode.is_dry_run && vetoes != Vetoes::None;
         if may_object && !conflicts.is_empty() {
             return Err(conflict_problem(&conflicts));
@@ -131,12 +135,12 @@ impl Proposal {
         if may_object && !objections.is_empty() {
             // If this sidecar has lost the quorum during the vote, that is the cause, not those that it cannot reach.
             if document.votes().iter().all(|vote| vote.vote != "no") {
-                plan.rehearse(store, (extra.as_ref(), &bundle), None).await?;
+                plan.rehearse(store, extra.as_ref(), None).await?;
             }
             return Ok(rejection(&objections, document.votes()));
         }
         if mode.is_dry_run {
-            return Ok((Ok(respond(document, &bundle)), "tried".to_owned()));
+            return Ok((Ok(document), "tried".to_owned()));
         }
         bundle.votes = count_votes(document.votes());
         (bundle.entries, bundle.forced) = (plan.keys.len(), mode.is_forced);
@@ -147,7 +151,7 @@ impl Proposal {
             None => (plan.commit(backend, store, &mut document, (extra, &bundle)).await?, ""),
         };
         let keys = abridged(plan.keys.iter().map(Key::to_string).collect(), ", ");
-        Ok((Ok(respond(document, &bundle)), format!("{prefix}revision {revision}: {keys}")))
+        Ok((Ok(document), format!("{prefix}revision {revision}: {keys}")))
     }
 }
 
@@ -163,9 +167,9 @@ fn abridged(mut items: Vec<String>, separator: &str) -> String {
 /// Most keys in a line of the audit log. The history has all.
 const MAX_LISTED: usize = 128;
 
-/// Responds with the result of an apply, or of a revert if the note has a target revision.
-fn respond(change: SharedChange, note: &ChangeNote) -> AdminResponse {
-    match note.to {
+/// Responds with the result of an apply, or of a revert if there is a target revision.
+fn respond(change: SharedChange, to: Option<u64>) -> AdminResponse {
+    match to {
         Some(to) => response::document(&SharedRevert { to, change }),
         None => response::document(&change),
     }

@@ -8,13 +8,14 @@ use hyper::body::Incoming;
 
 use super::{
     Entries, Moment, bundle, entries, history,
-    plan::Plan,
+    plan::{Plan, Race},
     proposal::{self, ApplyMode, Proposal, Vetoes},
     resolve,
+    rollout::RolloutsByKey,
 };
 use crate::backend::SharedBackend;
 use outrigger_admin::{Problem, UnknownNames, response::AdminResponse};
-use outrigger_api::shared::{ChangeNote, RevertRequest};
+use outrigger_api::shared::{ChangeNote, RevertRequest, SharedChange};
 use outrigger_store::Store;
 use outrigger_store_core::key::{Key, Revision};
 use outrigger_types::RecordKind;
@@ -35,7 +36,8 @@ pub(super) async fn handle(
 async fn propose(store: &Store, request: RevertRequest) -> Result<Proposal, Problem> {
     let message = bundle::validate_message(request.message.as_ref())?;
     let plan = plan(store, &request).await?;
-    let (document, to) = (plan.to_document(), Some(plan.target.revision.0));
+    let ends = RolloutsByKey::read(store).await?.ended_by(plan.keys.iter());
+    let (document, to) = (SharedChange { ends, ..plan.to_document() }, Some(plan.target.revision.0));
     let bundle = ChangeNote { order: "revert".to_owned(), message, to, ..ChangeNote::default() };
     let mode = ApplyMode {
         is_dry_run: request.dry_run,
@@ -70,7 +72,7 @@ async fn plan(store: &Store, request: &RevertRequest) -> Result<Plan, Problem> {
     let mut keys: Vec<Key> =
         all.into_iter().filter(|key| is_selected(key) && differs(key)).cloned().collect();
     keys.sort();
-    let plan = Plan { current, target, keys };
+    let plan = Plan { current, target, keys, race: Race::Fail };
     plan.validate()?;
     if let Some(seen) = request.if_revision {
         let events = history(store, Revision(seen), plan.current.revision).await?;

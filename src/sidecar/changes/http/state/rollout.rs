@@ -1,7 +1,11 @@
 //! Starts a rollout: the change is not applied to all, but stored where a few sidecars take it from first. The leader
 //! advances it; `http::canary` pauses or aborts it.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use serde_json::Value;
 use xxhash_rust::xxh64::xxh64;
@@ -16,11 +20,13 @@ use crate::{
     core::rollout::{RequestStats, Ring, Rollout, RolloutChange, RolloutState},
     http::canary::{ROLLOUTS, parse_millis},
     json::sorted,
+    preview::ended_line,
     stored::read_all,
 };
 use outrigger_admin::Problem;
 use outrigger_api::shared::{
-    ChangeNote, RolloutRequest, RolloutStart, SharedChange, SidecarTraffic, TouchedRequests, Usage,
+    ChangeNote, EndedRollout, RolloutRequest, RolloutStart, SharedChange, SidecarTraffic, TouchedRequests,
+    Usage,
 };
 use outrigger_store::{Level, Store};
 use outrigger_store_core::{
@@ -50,17 +56,41 @@ pub(super) struct RolloutsByKey(BTreeMap<Key, (Revision, Option<Rollout>)>);
 
 impl RolloutsByKey {
     pub(super) async fn read(store: &Store) -> Result<Self, Problem> {
-        let entries = read_all(store, ROLLOUTS, Level::Strong).await?;
+        Self::read_at(store, Level::Strong).await
+    }
+
+    async fn read_at(store: &Store, level: Level) -> Result<Self, Problem> {
+        let entries = read_all(store, ROLLOUTS, level).await?;
         let read = |(key, entry): (Key, Versioned)| {
             (key, (entry.modified, serde_json::from_slice(&entry.value).ok()))
         };
         Ok(Self(entries.into_iter().map(read).collect()))
     }
 
+    /// The rollouts that a write of `keys` ends: the leader withdraws one as soon as any of its keys changes.
+    pub(super) fn ended_by<'k>(&self, keys: impl Iterator<Item = &'k Key>) -> Vec<EndedRollout> {
+        let keys: BTreeSet<&str> = keys.map(Key::as_str).collect();
+        let ended = self.in_progress().filter_map(|(own, rollout)| {
+            let key = rollout.changes.keys().find(|key| keys.contains(key.as_str()))?;
+            Some(EndedRollout { name: name(own).to_owned(), key: key.clone() })
+        });
+        ended.collect()
+    }
+
+    /// The rollout whose place `new` takes.
+    pub(super) fn replaced_by(&self, new: &PreparedRollout) -> Vec<EndedRollout> {
+        let replaced = self.in_progress().filter(|(key, _)| **key == new.key);
+        replaced.map(|(key, _)| EndedRollout { name: name(key).to_owned(), key: key.to_string() }).collect()
+    }
+
+    fn in_progress(&self) -> impl Iterator<Item = (&Key, &Rollout)> {
+        let valid = self.0.iter().filter_map(|(key, (_, one))| Some((key, one.as_ref()?)));
+        valid.filter(|(_, one)| one.state.is_in_progress())
+    }
+
     /// Conflicts between `plan` and running rollouts other than `own`.
     pub(super) fn conflicts(&self, plan: &Plan, own: Option<&Key>) -> Vec<Conflict> {
-        let valid = self.0.iter().filter_map(|(key, (_, one))| Some((key, one.as_ref()?)));
-        let others = valid.filter(|(key, one)| Some(*key) != own && one.state.is_in_progress());
+        let others = self.in_progress().filter(|(key, _)| Some(*key) != own);
         let conflict = |(name, rollout): (&Key, &Rollout)| {
             let touched = plan.keys.iter().filter(|key| rollout.changes.contains_key(key.as_str()));
             let reason = format!("`{name}` is running and changes it, too");
@@ -69,6 +99,17 @@ impl RolloutsByKey {
         others.flat_map(conflict).collect()
     }
 }
+
+/// Warnings about the rollouts that a direct write of `key` ends; `None` if none are known.
+pub(crate) async fn ended_by_write(store: &Store, key: &str) -> Option<String> {
+    store.embedded()?;
+    let reading = tokio::time::timeout(LOOKUP_TIMEOUT, RolloutsByKey::read_at(store, Level::Eventual));
+    let ended = reading.await.ok()?.ok()?.ended_by([&Key::new(key).ok()?].into_iter());
+    (!ended.is_empty()).then(|| ended.iter().map(ended_line).collect())
+}
+
+/// A direct write must not wait long for what is only a warning.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The key of the rollout.
 pub(super) fn key(request: &RolloutRequest, store: &Store, owner: Option<&str>) -> Result<Key, Problem> {

@@ -286,6 +286,106 @@ async fn an_unknown_service_needs_force_also_in_a_dry_run() {
     assert_eq!(state(&api, "").await, "");
 }
 
+/// The verdict on a change, and what it has left in the state and in the history.
+async fn outcome(api: &Running, reply: &Reply, change: &Value) -> Value {
+    let mut log = api.get("/v1/state/log").await.json();
+    log["items"].as_array_mut().unwrap().iter_mut().for_each(|item| item["at"] = Value::Null);
+    let verdict = ["items", "written", "votes", "warnings"].map(|field| change[field].clone());
+    json!({ "status": reply.status, "verdict": verdict, "state": state(api, "").await, "log": log })
+}
+
+#[tokio::test]
+async fn the_same_entries_by_put_and_by_apply_get_the_same_verdicts_and_the_same_history() {
+    for seed in 0..4 {
+        let (mut random, mut statuses) = (fastrand::Rng::with_seed(seed), std::collections::BTreeSet::new());
+        let (one, other) =
+            (start_with(crate::http::fake::register).await, start_with(crate::http::fake::register).await);
+        for step in 0..40 {
+            let key = random
+                .choice(["routes/a", "routes/b", "intentions/a/b", "policies/a", "ratelimits/a"])
+                .unwrap();
+            let text =
+                random.choice(["1", " 1 ", "2", "wrong", "nobody", "refused", "refused again"]).unwrap();
+            let (force, dry_run, message) = (random.u8(..4) == 0, random.u8(..4) == 0, format!("step{step}"));
+            let path = format!("PUT /v1/{key}?force={force}&dry_run={dry_run}&message={message}");
+            let by_put = one.send(&path, "X-Outrigger: 1\r\n", text).await;
+            let body =
+                json!({ "entries": { key: text }, "force": force, "dry_run": dry_run, "message": message });
+            let by_apply = other.send("POST /v1/state/apply", JSON, &body.to_string()).await;
+            let change = if by_put.status == 200 { by_put.json()["change"].take() } else { by_put.json() };
+            assert_eq!(
+                outcome(&one, &by_put, &change).await,
+                outcome(&other, &by_apply, &by_apply.json()).await,
+                "seed {seed}: {path} with `{text}`"
+            );
+            statuses.insert(by_put.status);
+        }
+        assert_eq!(Vec::from_iter(statuses), [200, 409, 422], "seed {seed}");
+    }
+}
+
+#[tokio::test]
+async fn each_kind_of_change_names_the_rollout_that_it_would_end() {
+    let api = start_with(crate::http::fake::register).await;
+    let first = put(&api, "routes/a", "0").await;
+    apply(&api, "team", json!({ "routes/a": "1" }), json!({})).await;
+    let changes = json!({ "routes/a": { "text": "2", "seen": 2 }, "outrigger/applied/team": { "text": "[]", "seen": 2 } });
+    let rollout = json!({
+        "changes": changes, "mark": "m", "rings": ["1"], "ring": 0, "sidecars": [], "every_ms": 1, "max_error_percent": 1.0,
+        "min_requests": 0, "author": "alice", "before": { "requests": 0, "errors": 0, "refused": 0, "waits": {} },
+        "state": "running",
+    });
+    put(&api, "rollouts/team", &rollout.to_string()).await;
+    let single = async |request: &str, text: &str| api.send(request, "X-Outrigger: 1\r\n", text).await.json();
+    let ends = |key: &str| json!([{ "name": "team", "key": key }]);
+    // The text of the store is not that of the ring.
+    for (request, text) in [("PUT /v1/routes/a?dry_run", "1"), ("DELETE /v1/routes/a?dry_run", "")] {
+        let entry = single(request, text).await;
+        assert_eq!(entry["change"]["ends"], ends("routes/a"), "{request}");
+        assert!(
+            entry["warnings"].as_str().unwrap().contains("would end the running rollout `team`"),
+            "{entry}"
+        );
+    }
+    assert_eq!(single("PUT /v1/routes/b?dry_run", "1").await["warnings"], Value::Null);
+    assert_eq!(
+        revert(&api, json!({ "revision": first, "dry_run": true })).await.json()["ends"],
+        ends("routes/a")
+    );
+    let more = json!({ "routes/a": "1", "routes/b": "1" });
+    assert_eq!(
+        apply(&api, "team", more, json!({ "dry_run": true })).await.json()["ends"],
+        ends("outrigger/applied/team")
+    );
+    assert_eq!(state(&api, "").await, "routes/a=1");
+}
+
+#[tokio::test]
+async fn single_entries_can_be_changed_in_a_configuration_that_is_too_large_for_apply() {
+    let api = start_with(crate::http::fake::register).await;
+    for number in 0..9 {
+        put(&api, &format!("routes/{number}"), &"x".repeat(MAX_VALUE)).await;
+    }
+    assert_eq!(apply(&api, "team", json!({ "routes/a": "1" }), json!({})).await.status, 413);
+    for request in ["PUT /v1/intentions/a", "DELETE /v1/routes/0"] {
+        assert_eq!(api.send(request, "X-Outrigger: 1\r\n", "1").await.status, 200, "{request}");
+    }
+}
+
+#[tokio::test]
+async fn writes_of_one_entry_at_the_same_time_all_succeed_and_only_one_deletion_does() {
+    let api = start_with(crate::http::fake::register).await;
+    for (request, succeeding) in [("PUT /v1/routes/a", 8), ("DELETE /v1/routes/a", 1)] {
+        let texts: Vec<String> = (0..8).map(|number| number.to_string()).collect();
+        let replies = futures_util::future::join_all(
+            texts.iter().map(|text| api.send(request, "X-Outrigger: 1\r\n", text)),
+        )
+        .await;
+        assert!(replies.iter().all(|reply| [200, 404].contains(&reply.status)), "{request}");
+        assert_eq!(replies.iter().filter(|reply| reply.status == 200).count(), succeeding, "{request}");
+    }
+}
+
 #[tokio::test]
 async fn an_empty_owner_is_rejected() {
     let api = start_with(crate::http::fake::register).await;

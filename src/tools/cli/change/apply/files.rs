@@ -15,7 +15,7 @@ use super::listing::{FileId, Listing, file_id, unreadable};
 use outrigger_api::{shared::AppliedFiles, sidecar::ConfigFindings};
 use outrigger_changes::check_rollout;
 use outrigger_config::{FileSource, Findings, Record, SharedFile, Style, Text};
-use outrigger_console::{admin::printable_lines, exit, failure::Failure};
+use outrigger_console::{admin::printable_lines, exit, failure::Failure, input::stdin_for_input};
 
 /// How often a directory is read if it changes meanwhile.
 const MAX_READS: usize = 3;
@@ -44,7 +44,7 @@ impl SharedFiles {
         let mut all = Self::default();
         for source in sources.iter().map(AsRef::as_ref) {
             if source == Path::new("-") {
-                all.add("-", &Text::read("<stdin>", io::stdin().lock()).map_err(unreadable(source))?);
+                all.add("-", &Text::read("<stdin>", stdin_for_input().lock()).map_err(unreadable(source))?);
                 continue;
             }
             let metadata = fs::metadata(source).map_err(unreadable(source))?;

@@ -8,7 +8,7 @@ use tokio::{
     signal::unix::{Signal, SignalKind, signal},
 };
 
-use super::{ApplyArgs, DesiredState, SharedFiles, explain, print_result, read_desired, send_apply};
+use super::{ApplyArgs, DesiredState, Run, SharedFiles, explain, print_result, read_desired, send_apply};
 use outrigger_api::shared::SharedState;
 use outrigger_console::{
     admin::AdminError,
@@ -100,9 +100,9 @@ impl WatchState {
         if self.is_backing_off(&inputs) {
             return self.last_error.clone().map_or(Ok(()), Err);
         }
-        match send_apply(args, &inputs.0) {
+        match send_apply(args, &inputs.0, Run::Real) {
             Ok(response) => {
-                if !response.items.is_empty() {
+                if !response.items.is_empty() || !response.ends.is_empty() {
                     print_result(args, &response, files);
                 }
                 (self.last_applied, self.rejected) = (Some(inputs), None);

@@ -8,6 +8,7 @@ use outrigger_api::shared::{
     ChangeNote, EntryDifference, RequestFigures, RolloutNote, SharedDiff, SharedLog, SharedLogItem,
     SharedRevert,
 };
+use outrigger_changes::preview;
 use outrigger_config::Record;
 use outrigger_console::{
     admin::printable,
@@ -96,7 +97,8 @@ pub(super) fn revert(SharedRevert { to, change }: &SharedRevert) -> String {
         Some(written) => format!("\nreverted to revision {to}: revision {written}\n"),
         None => format!("\nwould be reverted to revision {to}; current revision {}\n", change.revision),
     };
-    entries(&change.items) + &last + &objections(change, reason)
+    let effect = change.poll.as_ref().map(preview::format_effect).unwrap_or_default();
+    entries(&change.items) + &effect + &last + &objections(change, reason)
 }
 
 /// Formats the change of each entry.

@@ -1,20 +1,61 @@
-//! Describes the effect of changed routes and access rules on recent requests. The sidecars do the counting.
+//! Describes what a change would do to recent requests and to running rollouts, in the same words for the admin API, the
+//! log and the command line. The sidecars do the counting.
 
-use outrigger_api::shared::{AccessEffect, Poll, TrafficShift};
-use outrigger_console::admin::printable;
-use outrigger_console::columns::{cell, optional_cell};
-use outrigger_types::counted;
+use outrigger_api::shared::{
+    AccessEffect, AccessShift, EndedRollout, Poll, RouteCapture, SharedChange, TrafficShift,
+};
+use outrigger_types::{counted, sanitise_char};
+
+/// What its author must know about a change: the calls that it would deny or send elsewhere, and its [`side_effects`]. Each
+/// line is a warning.
+pub fn warnings(change: &SharedChange) -> String {
+    let poll = change.poll.as_ref();
+    let denied =
+        poll.and_then(|poll| poll.access.as_ref()).into_iter().flat_map(|access| &access.items).flat_map(
+            |item| [access_line(item, item.denied, DENIED), access_line(item, item.undecided, UNDECIDED)],
+        );
+    // Requests that have no route now can only gain.
+    let moved = poll.and_then(|poll| poll.effect.as_ref()).into_iter().flat_map(|effect| &effect.items);
+    let lines = denied.flatten().chain(moved.filter(|item| item.from != "no_route").filter_map(line));
+    side_effects(change) + &lines.map(|line| format!("warning: {line}")).collect::<String>()
+}
+
+/// The warnings that [`format_effect`] does not have: routes that would take the calls of other services, and the rollouts
+/// that the change would end.
+pub fn side_effects(change: &SharedChange) -> String {
+    let effect = change.poll.as_ref().and_then(|poll| poll.effect.as_ref());
+    let captures = effect.into_iter().flat_map(|effect| &effect.captures).map(capture_line);
+    captures.chain(change.ends.iter().map(ended_line)).collect()
+}
+
+fn capture_line(RouteCapture { route, services }: &RouteCapture) -> String {
+    let (named, more) = services.split_at(services.len().min(MAX_NAMED));
+    let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
+    format!(
+        "warning: the route `{}` would take the calls of other services: {}{more}; limit it with `match.hosts`\n",
+        printable(route),
+        printable(&named.join(", "))
+    )
+}
+
+pub(crate) fn ended_line(EndedRollout { name, key }: &EndedRollout) -> String {
+    format!(
+        "warning: this change of `{}` would end the running rollout `{}`\n",
+        printable(key),
+        printable(name)
+    )
+}
 
 /// Formats `effect` and `not_asked` of a response to `outrigger apply`, with one line per service whose requests would
 /// be routed differently.
-pub(super) fn format_effect(poll: &Poll) -> String {
+pub fn format_effect(poll: &Poll) -> String {
     let mut text = match poll.not_asked {
         0 => String::new(),
         more => format!("{} not queried\n", counted(more, "more sidecar")),
     };
     text.extend(poll.access.as_ref().map(format_access));
     let Some(effect) = &poll.effect else { return text };
-    for name in effect.unseen.iter().map(cell) {
+    for name in effect.unseen.iter().map(|name| printable(name)) {
         text.push_str(&format!(
             "no route has matched on `{name}` so far; recent requests are evaluated without it\n"
         ));
@@ -32,15 +73,8 @@ pub(super) fn format_effect(poll: &Poll) -> String {
 /// Formats lines such as `50 % of recent calls cart → pay would be denied`.
 fn format_access(AccessEffect { items, missing }: &AccessEffect) -> String {
     let lines = items.iter().flat_map(|item| {
-        let fates = [
-            (item.denied, "be denied"),
-            (item.allowed, "be allowed"),
-            (item.undecided, "depend on their headers or claims"),
-        ];
-        fates.into_iter().filter_map(|(calls, fate)| {
-            let share = percent(calls as f64, item.calls as f64)?;
-            Some(format!("{share} of recent calls {} → {} would {fate}\n", cell(&item.from), cell(&item.to)))
-        })
+        let fates = [(item.denied, DENIED), (item.allowed, "be allowed"), (item.undecided, UNDECIDED)];
+        fates.into_iter().filter_map(move |(calls, fate)| access_line(item, calls, fate))
     });
     let mut text: String = lines.collect();
     if items.is_empty() {
@@ -52,6 +86,15 @@ fn format_access(AccessEffect { items, missing }: &AccessEffect) -> String {
         text.push_str(&format!("not included: calls to {}\n", printable(&missing.join(", "))));
     }
     text
+}
+
+fn access_line(item: &AccessShift, calls: u64, fate: &str) -> Option<String> {
+    let share = percent(calls as f64, item.calls as f64)?;
+    Some(format!(
+        "{share} of recent calls {} → {} would {fate}\n",
+        printable(&item.from),
+        printable(&item.to)
+    ))
 }
 
 /// Formats a line such as `12 % of recent requests to shop would go to shop-v2; 0 would find no route`; `None` if
@@ -75,7 +118,7 @@ fn line(item: &TrafficShift) -> Option<String> {
     }
     let lost = share(item.no_route).filter(|_| from != "no_route");
     let which = match from {
-        "service" => format!("to {}", optional_cell(item.service.as_ref())),
+        "service" => format!("to {}", printable(item.service.as_deref().unwrap_or("-"))),
         "answered" => "with a response from their sidecar".to_owned(),
         "passed_on" => "that pass through without a route".to_owned(),
         _ => "that match no route".to_owned(),
@@ -102,12 +145,22 @@ fn percent(part: f64, total: f64) -> Option<String> {
     }
 }
 
+/// Names come from other machines, and must not send commands to a terminal.
+fn printable(text: &str) -> String {
+    text.chars().map(sanitise_char).take(MAX_CHARS).collect()
+}
+
+const DENIED: &str = "be denied";
+const UNDECIDED: &str = "depend on their headers or claims";
+const MAX_NAMED: usize = 10;
+const MAX_CHARS: usize = 1000;
+
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::change::json::parsed;
+    use crate::json::parsed;
 
     fn item(from: &str, service: Option<&str>, to: &Value, others: [f64; 3]) -> Value {
         let [answered, passed_on, no_route] = others;
@@ -145,6 +198,27 @@ mod tests {
         ] {
             assert_eq!(line(&parsed(&item)).as_deref(), expected, "{item}");
         }
+    }
+
+    #[test]
+    fn only_calls_that_may_be_lost_or_moved_and_ended_rollouts_are_warnings() {
+        let calls = |from: &str, fate: &str| json!({ "from": from, "to": "pay", "calls": 4, fate: 2 });
+        let mut change = json!({
+            "access": { "items": [calls("web", "allowed")] },
+            "effect": { "items": [item("no_route", None, &json!({ "pay": 200.0 }), [0.0; 3])] },
+        });
+        assert_eq!(warnings(&parsed(&change)), "");
+        change["access"]["items"][0] = calls("cart", "denied");
+        change["effect"]["items"][0] = item("service", Some("shop"), &json!({ "pay": 200.0 }), [0.0; 3]);
+        change["effect"]["captures"] = json!([{ "route": "pay", "services": ["cart", "shop"] }]);
+        change["ends"] = json!([{ "name": "team", "key": "routes/pay" }]);
+        assert_eq!(
+            warnings(&parsed(&change)),
+            "warning: the route `pay` would take the calls of other services: cart, shop; limit it with `match.hosts`\n\
+             warning: this change of `routes/pay` would end the running rollout `team`\n\
+             warning: 50 % of recent calls cart → pay would be denied\n\
+             warning: 100 % of recent requests to shop would go to pay; 0 would match no route\n"
+        );
     }
 
     #[test]

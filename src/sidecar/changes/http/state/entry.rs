@@ -1,0 +1,139 @@
+//! Makes a proposal of the write or deletion of one entry, so that it passes what every change passes.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{
+    Moment, bundle, entries_within,
+    plan::{Plan, RACE_LOST, Race},
+    proposal::{ApplyMode, Proposal, Vetoes},
+    resolve,
+    rollout::RolloutsByKey,
+    with_timeout,
+};
+use crate::{backend::SharedBackend, preview};
+use outrigger_admin::{Problem, UnknownNames};
+use outrigger_api::{
+    shared::{ChangeNote, SharedChange, SharedEntry},
+    sidecar::RejectionFindings,
+};
+use outrigger_store::Store;
+use outrigger_store_core::key::Key;
+use outrigger_types::RecordKind;
+
+/// The write or deletion of one entry.
+pub(in crate::http) struct EntryRequest {
+    pub(in crate::http) key: Key,
+    /// `None` deletes the entry.
+    pub(in crate::http) text: Option<Bytes>,
+    /// The revision that the entry must have; 0 if it must not exist.
+    pub(in crate::http) if_revision: Option<u64>,
+    pub(in crate::http) message: Option<String>,
+    pub(in crate::http) is_dry_run: bool,
+    pub(in crate::http) is_forced: bool,
+}
+
+/// Carries out `request`. The second value is the result for the audit log.
+pub(in crate::http) async fn change(
+    backend: &Arc<dyn SharedBackend>,
+    store: &Store,
+    request: &EntryRequest,
+) -> Result<(Result<SharedEntry, Problem>, String), Problem> {
+    let mut attempts = 1..=MAX_ATTEMPTS;
+    loop {
+        let proposal = with_timeout(propose(backend, store, request)).await?;
+        let present = proposal.plan.current.items.get(&request.key).map_or(0, |entry| entry.modified.0);
+        let (change, outcome) = match proposal.execute(backend, store).await {
+            // The next attempt finds the entry gone, or at another revision, and says so.
+            Err(problem) if problem.detail() == RACE_LOST && attempts.next().is_some() => continue,
+            executed => executed?,
+        };
+        return Ok(match change {
+            Ok(change) => {
+                let outcome = change.written.map_or(outcome, |revision| format!("revision {revision}"));
+                (Ok(document(&request.key, present, change)), outcome)
+            }
+            Err(problem) => (Err(of_one_entry(problem)), format!("not written: {outcome}")),
+        });
+    }
+}
+
+async fn propose(
+    backend: &Arc<dyn SharedBackend>,
+    store: &Store,
+    request: &EntryRequest,
+) -> Result<Proposal, Problem> {
+    let EntryRequest { key, text, if_revision, message, is_dry_run, is_forced } = request;
+    let message = bundle::validate_message(message.as_ref())?;
+    // Without the limits of `apply`: no service may fill the configuration so that others cannot change their entries, and
+    // a deletion must be able to mend it. The quota of the store limits what is read.
+    let current = entries_within(store, resolve(store, Moment::Now).await?, (usize::MAX, usize::MAX)).await?;
+    let mut plan = Plan::new(current);
+    check_present(request, plan.current.items.get(key).map_or(0, |entry| entry.modified.0))?;
+    let ends = RolloutsByKey::read(store).await?.ended_by([key].into_iter());
+    // The sidecars in the ring of a rollout have another text than the store.
+    let is_unchanged = ends.is_empty() && text.as_ref().is_some_and(|text| plan.has(backend, key, text));
+    plan.set(key, text.clone());
+    if is_unchanged {
+        // Whoever may not write the entry must not be told that it is written.
+        plan.rehearse(store, None, None).await?;
+        plan.keys.clear();
+    }
+    if text.is_some() && if_revision.is_none() {
+        plan.race = Race::Overwrite;
+    }
+    let mode = ApplyMode {
+        is_dry_run: *is_dry_run,
+        is_forced: *is_forced,
+        unknown_names: UnknownNames::Refused,
+        // A rule that denies must not wait for a sidecar that hangs.
+        vetoes: Vetoes::Rejection,
+    };
+    let bundle = ChangeNote { order: "apply".to_owned(), message, ..ChangeNote::default() };
+    let document = SharedChange { ends, ..plan.to_document() };
+    Ok(Proposal { plan, extra: None, conflicts: Vec::new(), bundle, document, start: None, mode })
+}
+
+/// Checks what `request` expects of the entry, whose revision is `present`.
+fn check_present(
+    EntryRequest { key, text, if_revision, .. }: &EntryRequest,
+    present: u64,
+) -> Result<(), Problem> {
+    if if_revision.is_some_and(|expected| expected != present) {
+        let detail = match present {
+            0 => format!("there is no key `{key}`"),
+            _ => format!("the last change of `{key}` was at revision {present}"),
+        };
+        return Err(Problem::conflict(detail).with_revision(present));
+    }
+    match RecordKind::from_key(key.as_str()).filter(|_| text.is_none() && present == 0) {
+        Some((kind, name)) => Err(Problem::not_found(format!(
+            "there is no {kind} `{name}` in the store; entries of the configuration file are changed there"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// The warnings include those of the preview, so that every client that prints them shows it.
+fn document(key: &Key, present: u64, change: SharedChange) -> SharedEntry {
+    let warnings = change.warnings.clone().unwrap_or_default() + &preview::warnings(&change);
+    SharedEntry {
+        key: key.as_str().to_owned(),
+        revision: change.written.unwrap_or(present),
+        warnings: Some(warnings).filter(|text| !text.is_empty()),
+        pending: change.pending.clone(),
+        change: Some(change),
+    }
+}
+
+/// The paths of single entries report the findings of one entry, not a list.
+fn of_one_entry(problem: Problem) -> Problem {
+    match problem.document().findings.clone().and_then(|findings| findings.into_list().into_iter().next()) {
+        Some(first) => problem.with_findings(RejectionFindings::One(Box::new(first))),
+        None => problem,
+    }
+}
+
+/// How often a change starts again because somebody else has written the entry at the same time.
+const MAX_ATTEMPTS: u32 = 5;

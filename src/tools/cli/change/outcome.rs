@@ -1,0 +1,89 @@
+//! What the commands print after a change: its warnings, and the sidecars that have applied it.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::sidecars;
+use outrigger_api::{
+    Received,
+    shared::{SharedChange, SharedEntry, SidecarList},
+};
+use outrigger_changes::preview;
+use outrigger_console::{
+    admin::{AdminArgs, AdminError, printable, printable_lines},
+    columns::cell,
+    output::{Output, note, note_text},
+};
+
+/// The response to a change as the commands print it: with the sidecars that have applied it.
+#[derive(Serialize)]
+#[serde(bound = "")]
+pub(super) struct Confirmed<'r, T> {
+    #[serde(flatten)]
+    pub(super) response: &'r Received<T>,
+    /// `None` if nothing was written.
+    #[serde(flatten)]
+    pub(super) applied_by: Option<AppliedBy>,
+}
+
+/// The sidecars that have applied a change.
+#[derive(Serialize)]
+pub(super) struct AppliedBy {
+    /// `None` if they were not asked, or the query failed.
+    sidecars: Option<Received<SidecarList>>,
+}
+
+/// Formats the key and the revision of a write.
+pub(super) fn format_revision(written: &SharedEntry) -> String {
+    format!("{} revision {}\n", cell(&written.key), written.revision)
+}
+
+/// Queries which sidecars have applied the change at `revision`, and prints a summary for text output; returns the
+/// response.
+pub(super) fn check_applied(
+    admin: &AdminArgs,
+    key: Option<&str>,
+    revision: u64,
+    wait: Duration,
+    output: Output,
+) -> AppliedBy {
+    if wait.is_zero() {
+        return AppliedBy { sidecars: None };
+    }
+    let response = sidecars::query_concerned(admin, key, revision, wait);
+    if output == Output::Text {
+        let unknown = "cannot check which sidecars have applied the change";
+        note(match &response {
+            Ok(response) => sidecars::summary(response),
+            Err(AdminError::Rejected(404, _)) => {
+                format!("{unknown}: the queried sidecar runs an older version")
+            }
+            Err(error) => format!("{unknown}: {error}"),
+        });
+    }
+    AppliedBy { sidecars: response.ok() }
+}
+
+/// Prints the warnings about a change of several entries, and returns the sidecars that have applied it.
+pub(super) fn confirm(
+    change: &SharedChange,
+    admin: &AdminArgs,
+    wait: Duration,
+    output: Output,
+) -> Option<AppliedBy> {
+    print_warnings(change.warnings.as_deref(), change.pending.as_deref());
+    note_text(&preview::side_effects(change));
+    change
+        .written
+        .filter(|_| !change.items.is_empty())
+        .map(|written| check_applied(admin, None, written, wait, output))
+}
+
+/// Prints the warnings about a write, and the parts that the sidecar does not serve yet.
+pub(crate) fn print_warnings(warnings: Option<&str>, pending: Option<&str>) {
+    note_text(&printable_lines(warnings.unwrap_or_default()));
+    if let Some(pending) = pending {
+        note(format!("warning: {}", printable(pending)));
+    }
+}
