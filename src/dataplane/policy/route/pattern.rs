@@ -42,6 +42,16 @@ impl Pattern {
         })))
     }
 
+    /// Estimates the bytes that [`Pattern::compile`] builds for `text`. The time that it takes grows with them.
+    pub fn estimated_bytes(text: &str) -> usize {
+        let Ok(parsed) = regex_syntax::parse(text) else { return 0 };
+        BASE_BYTES
+            + match program_bytes(&parsed) {
+                bytes if bytes <= MAX_UNICODE_BYTES => bytes,
+                _ => MAX_UNICODE_BYTES + program_bytes(&map_leaves(&parsed, &narrow_class)).min(MAX_BYTES),
+            }
+    }
+
     /// Returns the expression as written, without the anchors.
     pub fn written(&self) -> &str {
         let whole = self.as_str();
@@ -103,6 +113,24 @@ fn anchored(text: &str, max_bytes: usize) -> Result<Regex, regex::Error> {
     RegexBuilder::new(&format!("{ANCHOR_START}{text}{ANCHOR_END}")).size_limit(max_bytes).build()
 }
 
+/// A repetition is compiled as that many copies. The parser limits the depth.
+fn program_bytes(hir: &Hir) -> usize {
+    match hir.kind() {
+        HirKind::Concat(all) | HirKind::Alternation(all) => {
+            all.iter().map(program_bytes).fold(0, usize::saturating_add)
+        }
+        HirKind::Capture(group) => program_bytes(&group.sub).saturating_add(STATE_BYTES),
+        HirKind::Repetition(Repetition { min, max, sub, .. }) => {
+            program_bytes(sub).saturating_mul(max.unwrap_or(*min).max(1) as usize)
+        }
+        HirKind::Literal(literal) => STATE_BYTES * literal.0.len(),
+        HirKind::Class(Class::Unicode(class)) if !class.is_ascii() => {
+            STATE_BYTES * (class.ranges().len() + UTF8_STATES)
+        }
+        HirKind::Class(_) | HirKind::Look(_) | HirKind::Empty => STATE_BYTES,
+    }
+}
+
 /// Replaces the literals and classes for which `change` returns something. The parser limits the depth.
 fn map_leaves(hir: &Hir, change: &dyn Fn(&HirKind) -> Option<Hir>) -> Hir {
     let each = |all: &[Hir]| all.iter().map(|one| map_leaves(one, change)).collect();
@@ -146,12 +174,29 @@ const MAX_BYTES: usize = 5 * 1024 * 1024;
 const MAX_UNICODE_BYTES: usize = 1024 * 1024;
 /// A class with more ranges beyond ASCII is large: `\d` has 70, and `\w` ten times as many.
 const MAX_UNICODE_RANGES: usize = 16;
+/// What any expression takes.
+const BASE_BYTES: usize = 4096;
+/// With these two, `\w` is estimated at 50 kB and `.` at 1 kB.
+const STATE_BYTES: usize = 64;
+const UTF8_STATES: usize = 16;
 const ANCHOR_START: &str = "^(?:";
 const ANCHOR_END: &str = ")$";
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_estimate_grows_with_classes_and_repetitions() {
+        for (text, range) in [
+            ("/v[0-9]+/.*", 4 << 10..8 << 10),
+            (r"\w+", 40 << 10..70 << 10),
+            (r"/.{1,4096}", 4 << 20..7 << 20),
+            ("((.{1000}){1000}){1000}", 6 << 20..7 << 20),
+        ] {
+            assert!(range.contains(&Pattern::estimated_bytes(text)), "{text}");
+        }
+    }
 
     #[test]
     fn long_repetitions_of_classes_compile_and_keep_their_text() {

@@ -109,7 +109,12 @@ impl RouteTable {
     /// Returns the index of the matching route in the compiled slice. Allocates only for hosts in mixed case, for
     /// conditions on repeated fields, and in long lists.
     pub fn find(&self, request: &RequestView<'_>) -> Option<usize> {
-        self.candidates(&normalise_host(request.host)).find_map(|routes| self.find_in_host(routes, request))
+        self.find_for(request.host, request)
+    }
+
+    /// Like [`RouteTable::find`], among the routes for `host`. Conditions on the header `Host` see that of `request`.
+    pub fn find_for(&self, host: &str, request: &RequestView<'_>) -> Option<usize> {
+        self.candidates(&normalise_host(host)).find_map(|routes| self.find_in_host(routes, request))
     }
 
     /// Whether a route names exactly `host`, which is in lower case.
@@ -120,7 +125,12 @@ impl RouteTable {
     /// Whether the path of `request` matters: another path might select another route, or its route rewrites the path.
     /// The result does not depend on the path itself.
     pub fn reads_path(&self, request: &RequestView<'_>) -> bool {
-        let host = normalise_host(request.host);
+        self.reads_path_for(request.host, request)
+    }
+
+    /// Like [`RouteTable::reads_path`], among the routes for `host`.
+    pub fn reads_path_for(&self, host: &str, request: &RequestView<'_>) -> bool {
+        let host = normalise_host(host);
         let decide = |routes: &HostRoutes| {
             let may_match = |route: &usize| conditions::all_match(&self.routes[*route].matcher, request);
             if routes.selective.iter().any(may_match) {

@@ -3,7 +3,10 @@
 
 use http::request::Parts;
 
-use super::{by_name::routed_view, client_request::Client};
+use super::{
+    by_name::routed_view,
+    client_request::{Client, view},
+};
 use crate::{
     context::intercepted::Intercepted,
     message::{
@@ -42,8 +45,9 @@ fn is_read(snapshot: &MeshSnapshot, client: &Client<'_>, head: &Parts, info: &Re
                 || snapshot.inbound.authz.reads_path(client.id)
         }
         Direction::Outbound => {
+            let sent = view(head, info);
             client.intercepted.is_none_or(Intercepted::is_routed)
-                && snapshot.table.reads_path(&routed_view(snapshot, client, head, info))
+                && snapshot.table.reads_path_for(routed_view(snapshot, client, sent, info).host, &sent)
         }
     }
 }

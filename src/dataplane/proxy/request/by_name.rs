@@ -72,7 +72,10 @@ pub(super) fn outbound_route(
     info: &RequestInfo,
 ) -> Option<Arc<Route>> {
     let is_routed = client.intercepted.is_none_or(Intercepted::is_routed);
-    let found = is_routed.then(|| snapshot.table.find(&routed_view(snapshot, client, head, info))).flatten();
+    let sent = view(head, info);
+    let found = is_routed
+        .then(|| snapshot.table.find_for(routed_view(snapshot, client, sent, info).host, &sent))
+        .flatten();
     let found = found.and_then(|index| snapshot.routes.get(index)).map(Arc::clone);
     found.or_else(|| {
         let named = Named::find(snapshot, client, authority(info));
@@ -90,10 +93,9 @@ pub(super) fn outbound_route(
 pub(super) fn routed_view<'a>(
     snapshot: &'a MeshSnapshot,
     client: &Client<'a>,
-    head: &'a Parts,
+    mut view: RequestView<'a>,
     info: &'a RequestInfo,
 ) -> RequestView<'a> {
-    let mut view = view(head, info);
     if snapshot.kubernetes.as_ref().is_some_and(|services| !services.is_empty())
         && let Some(port) = service_port(snapshot, client, authority(info))
         && snapshot.table.has_host(port.name)

@@ -17,7 +17,7 @@ use super::{
     ambiguous_path, authorize,
     by_name::{self, Named, routed_view},
     called_port,
-    client_request::{ClientRequest, authority},
+    client_request::{ClientRequest, authority, view},
     connect, cors, discovery, ext_authz,
     forward::forward,
     forwarded, idempotency, jwt, limits, outside, probe,
@@ -291,7 +291,8 @@ fn sample_request(snapshot: &MeshSnapshot, request: &ClientRequest) {
     if is_routed && worker.recorder.should_sample(request.record.started) {
         let is_passthrough = intercepted.is_some()
             && snapshot.passthrough.as_ref().is_some_and(|passthrough| passthrough.outbound.allowed);
-        let view = routed_view(snapshot, &request.record.downstream.client(), &request.head, &request.info);
+        let sent = view(&request.head, &request.info);
+        let view = routed_view(snapshot, &request.record.downstream.client(), sent, &request.info);
         let named =
             Named::find(snapshot, &request.record.downstream.client(), authority(&request.info)).service();
         let named = named.map(|named| Arc::clone(&named.service));
