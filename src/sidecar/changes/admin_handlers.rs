@@ -180,6 +180,11 @@ impl SharedBackend for Changes {
         shared::sidecars_without(&self.view().unwrap_or_default(), feature)
     }
 
+    fn older_sidecars(&self) -> Vec<String> {
+        let older = shared::known_services(self.view().as_deref()).before_namespaces;
+        older.iter().map(|sidecar| sidecar.node.to_string()).collect()
+    }
+
     fn touched_traffic(
         self: Arc<Self>,
         changes: BTreeMap<String, Option<String>>,

@@ -57,6 +57,8 @@ pub trait SharedBackend: Send + Sync + 'static {
     fn instances(&self, service: &str) -> Vec<Tags>;
     /// Names of the sidecars that use the store and lack `feature`.
     fn sidecars_without(&self, feature: Feature) -> Vec<String>;
+    /// Names of the live sidecars of release 0.3 or earlier.
+    fn older_sidecars(&self) -> Vec<String>;
     /// What these new texts of entries, or their deletion, touch at each sidecar that can tell, by name.
     fn touched_traffic(
         self: Arc<Self>,

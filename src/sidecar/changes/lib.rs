@@ -26,7 +26,8 @@ pub use self::{
     http::{
         canary::ROLLOUTS,
         state::{
-            APPLIED_PREFIX, BUNDLE_KEY, NUMBERS_KEY, Vetoes, apply_owned, rollout::check as check_rollout,
+            APPLIED_PREFIX, BUNDLE_KEY, NO_ROOM, NUMBERS_KEY, OwnedChange, apply_owned,
+            rollout::check as check_rollout,
         },
     },
     ownership::{KUBERNETES_OWNERSHIP_RULES, OWNERSHIP_RULES},

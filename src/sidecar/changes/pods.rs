@@ -245,6 +245,6 @@ fn parse_once<T: Clone>(parsed: &Parsed<T>, key: &Key, entry: &Versioned, parse:
     new
 }
 
-/// Twice the entries that sidecars take of all kinds together.
-const MAX_PARSED: usize = 2 * RecordKind::ALL.len() * outrigger_config::MAX_RECORDS;
+/// Twice the entries that a cluster may have.
+const MAX_PARSED: usize = 2 * outrigger_config::CLUSTER_FACTOR * outrigger_config::MAX_RECORDS;
 const TENANTS_INTERVAL: Duration = Duration::from_millis(50);

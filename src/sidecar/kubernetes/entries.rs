@@ -1,6 +1,7 @@
-//! Keeps the shared entries equal to the routes and rules of the cluster, and tells each object the result. The crate
-//! `gateway` translates them; `schedule` decides what is applied next.
+//! Keeps the shared entries equal to the routes and rules of the cluster, and tells each object the result. `namespaces` has
+//! `gateway` translate them; `schedule` decides what is applied next.
 
+mod namespaces;
 mod report;
 mod schedule;
 #[cfg(test)]
@@ -13,37 +14,34 @@ use serde_json::Value;
 use tokio::{sync::mpsc, time::timeout};
 
 use self::{
+    namespaces::{Message, Objects},
     report::Reporter,
-    schedule::{Outcome, Schedule},
+    schedule::{Outcome, Schedule, namespace_of},
 };
 use crate::{
     api_server::{Kind, Selector},
     cluster::{Cluster, MAX_UPDATES, Watch},
-    gateway::{
-        self as gateway, Entries, OWNER_PREFIX, ROUTE_OWNERS, RULE_OWNERS, RULES_LABEL, Rules, Translation,
-    },
-    objects::{Mirror, Update},
+    gateway::{self as gateway, Entries, OWNER_PREFIX, RULE_OWNERS, RULES_LABEL},
+    outbox::TURN,
     stored::read_all,
     table::sources,
 };
 use outrigger_admin::Problem;
-use outrigger_changes::{APPLIED_PREFIX, SharedBackend, Vetoes, apply_owned};
+use outrigger_changes::{APPLIED_PREFIX, OwnedChange, SharedBackend, apply_owned};
 use outrigger_rt::{Tasks, clock, run_blocking};
 use outrigger_store::{Level, Store, StoreError};
-use outrigger_types::RecordKind;
+use outrigger_types::{Mono, RecordKind};
 
 /// Where entries go.
 pub(crate) trait Mesh {
     /// The entries from the cluster, by their owners.
     fn stored(&self) -> impl Future<Output = Result<BTreeMap<String, Entries>, StoreError>> + Send;
 
-    /// Makes `entries` those of `owner`.
+    /// Returns the result of each change.
     fn apply(
         &self,
-        owner: String,
-        entries: Entries,
-        vetoes: Vetoes,
-    ) -> impl Future<Output = Result<(), Problem>> + Send;
+        changes: &[OwnedChange],
+    ) -> impl Future<Output = Result<Vec<Result<(), Problem>>, Problem>> + Send;
 }
 
 impl Mesh for (Arc<dyn SharedBackend>, Store) {
@@ -62,141 +60,80 @@ impl Mesh for (Arc<dyn SharedBackend>, Store) {
             let entries = keys.iter().filter_map(|key| Some((key.clone(), all.get(key)?.clone())));
             (format!("{OWNER_PREFIX}{owner}"), entries.collect::<Entries>())
         });
-        Ok(owned.filter(|(_, entries)| !entries.is_empty()).collect())
+        Ok(owned.collect())
     }
 
-    async fn apply(&self, owner: String, entries: Entries, vetoes: Vetoes) -> Result<(), Problem> {
-        apply_owned(&self.0, &self.1, owner, entries, vetoes).await
+    async fn apply(&self, changes: &[OwnedChange]) -> Result<Vec<Result<(), Problem>>, Problem> {
+        Box::pin(apply_owned(&self.0, &self.1, changes)).await
     }
 }
 
 /// Never returns. The servers are in the namespace `own`.
-pub(crate) async fn keep(cluster: Cluster, own: Arc<str>, mesh: impl Mesh) {
+pub(crate) async fn keep(cluster: Cluster, own: Arc<str>, mesh: impl Mesh + Sync) {
     let (mut watches, (sender, mut messages)) = (Tasks::default(), mpsc::channel(MAX_UPDATES));
     watches.spawn("watch of ports", cluster.clone().follow(SERVICES, sender.clone()));
     watches.spawn("watch of HTTPRoutes", cluster.clone().follow(HTTP_ROUTES, sender.clone()));
     watches.spawn("watch of GRPCRoutes", cluster.clone().follow(GRPC_ROUTES, sender.clone()));
     watches.spawn("watch of rules", cluster.clone().follow(CONFIG_MAPS, sender));
-    let mut schedule = loop {
-        match mesh.stored().await {
-            Ok(stored) => break Schedule::new(stored),
-            Err(error) => cluster.problems.report(&format_args!("cannot read the shared entries: {error}")),
-        }
-        tokio::time::sleep(CHECK_INTERVAL).await;
-    };
-    let (mut objects, mut reporter) = (Objects::default(), Reporter::new(cluster.clone()));
-    let (mut received, mut wait) = (Vec::new(), CHECK_INTERVAL);
+    let (mut objects, mut schedule) = (Objects::default(), Schedule::default());
+    let (mut reporter, mut received) = (Reporter::new(cluster.clone()), Vec::new());
+    let (mut wait, mut next_comparison) = (Duration::ZERO, Mono::ZERO);
     loop {
         let _ = timeout(wait, messages.recv_many(&mut received, MAX_UPDATES)).await;
         received.drain(..).for_each(|message| objects.update(message));
         wait = CHECK_INTERVAL;
-        run_blocking(|| objects.translate(&own, &mut schedule));
-        // One at a time, so that a change of the cluster never waits behind a long queue of old ones.
-        if let Some((owner, entries)) = schedule.next(clock::now()) {
-            // A sidecar must not keep a caller allowed, or a route that was deleted. Nor may a namespace hold up the operator.
-            let vetoes = if objects.translation.groups.contains_key(&owner) {
-                Vetoes::Rejection
-            } else if owner.starts_with(&format!("{RULE_OWNERS}{own}/")) {
-                Vetoes::None
-            } else {
-                Vetoes::Conflict
-            };
-            let outcome = mesh
-                .apply(owner.clone(), entries, vetoes)
-                .await
-                .as_ref()
-                .map_or_else(failure, |()| Outcome::Applied);
-            if let Outcome::Failed(cause) = &outcome {
-                cluster.problems.report(&format_args!("cannot apply the entries of `{owner}`: {cause}"));
+        if clock::now() >= next_comparison {
+            match mesh.stored().await {
+                Ok(stored) => schedule.compare(stored).into_iter().for_each(|name| objects.distrust(name)),
+                Err(error) => {
+                    cluster.problems.report(&format_args!("cannot read the shared entries: {error}"));
+                    tokio::time::sleep(CHECK_INTERVAL).await;
+                    continue;
+                }
             }
-            let has_changed = schedule.record(&owner, outcome, clock::now());
-            // A ConfigMap that was over the share of its namespace may fit now.
-            objects.are_rules_translated &=
-                !has_changed || objects.rules.iter().all(|one| one.entries.is_ok());
+            objects.forget_empty();
+            next_comparison = clock::now().after(COMPARISON_INTERVAL);
+        }
+        run_blocking(|| objects.translate(&own, &mut schedule));
+        let change = |(owner, entries): (String, Entries)| {
+            let is_privileged = owner.starts_with(RULE_OWNERS) && namespace_of(&owner) == &*own;
+            OwnedChange { owner, entries, is_privileged }
+        };
+        let changes: Vec<OwnedChange> = schedule.next(clock::now()).into_iter().map(change).collect();
+        let outcomes = apply(&mesh, &changes).await;
+        for (OwnedChange { owner, .. }, outcome) in changes.iter().zip(outcomes) {
+            if let Outcome::Failed(cause) = &outcome {
+                cluster.problems.report(&format_args!("cannot apply the entries of the cluster: {cause}"));
+                // It may have been written all the same.
+                next_comparison = Mono::ZERO;
+            }
+            let has_changed = schedule.record(owner, outcome, clock::now());
+            objects.record_attempt(namespace_of(owner), has_changed, clock::now());
+        }
+        let has_more = run_blocking(|| reporter.report(&objects, &schedule));
+        if !changes.is_empty() {
             wait = Duration::ZERO;
+        } else if has_more || objects.has_stale() {
+            wait = TURN;
         }
-        if !schedule.has_untried() {
-            reporter.report(&objects, &schedule.verdicts()).await;
+    }
+}
+
+async fn apply(mesh: &(impl Mesh + Sync), changes: &[OwnedChange]) -> Vec<Outcome> {
+    match mesh.apply(changes).await {
+        Ok(results) => {
+            results.iter().map(|result| result.as_ref().map_or_else(failure, |()| Outcome::Applied)).collect()
         }
+        Err(problem) => vec![Outcome::Failed(problem.detail().to_owned()); changes.len()],
     }
 }
 
 fn failure(problem: &Problem) -> Outcome {
     let document = problem.document();
-    let is_verdict = document.votes.is_some() || document.conflicts.is_some() || document.findings.is_some();
+    let is_verdict = document.conflicts.is_some() || document.findings.is_some();
     match is_verdict || matches!(document.status, 400 | 413 | 422) {
         true => Outcome::Rejected(problem.detail().to_owned()),
         false => Outcome::Failed(problem.detail().to_owned()),
-    }
-}
-
-enum Message {
-    Service(Update<gateway::Service>),
-    HttpRoute(Update<Value>),
-    GrpcRoute(Update<Value>),
-    ConfigMap(Update<Value>),
-}
-
-/// The objects of the cluster, and their last translation.
-#[derive(Default)]
-struct Objects {
-    services: Mirror<gateway::Service>,
-    http_routes: Mirror<Value>,
-    grpc_routes: Mirror<Value>,
-    config_maps: Mirror<Value>,
-    are_routes_translated: bool,
-    are_rules_translated: bool,
-    translation: Translation,
-    rules: Vec<Rules>,
-    /// Counts the translations.
-    version: u64,
-}
-
-impl Objects {
-    fn update(&mut self, message: Message) {
-        match message {
-            Message::Service(update) => {
-                let is_same = self.services.update(update).is_empty();
-                self.are_routes_translated &= is_same;
-                self.are_rules_translated &= is_same;
-            }
-            Message::HttpRoute(update) => {
-                self.are_routes_translated &= self.http_routes.update(update).is_empty();
-            }
-            Message::GrpcRoute(update) => {
-                self.are_routes_translated &= self.grpc_routes.update(update).is_empty();
-            }
-            Message::ConfigMap(update) => {
-                self.are_rules_translated &= self.config_maps.update(update).is_empty();
-            }
-        }
-    }
-
-    /// Translates what has changed, unless one of its watches is behind. Routes and rules do not wait for each other.
-    fn translate(&mut self, own: &str, schedule: &mut Schedule) {
-        let routes =
-            !self.are_routes_translated && self.http_routes.is_current && self.grpc_routes.is_current;
-        let rules = !self.are_rules_translated && self.config_maps.is_current;
-        if !self.services.is_current || !(routes || rules) {
-            return;
-        }
-        let services = self.services.objects.iter();
-        let services: BTreeMap<_, _> =
-            services.map(|(name, one)| ((name.namespace.clone(), name.name.clone()), one.clone())).collect();
-        if rules {
-            self.rules = gateway::rules(self.config_maps.objects.values(), &services, own, &schedule.stored);
-            let wanted = self.rules.iter().map(|one| (&*one.owner, one.entries.as_ref().ok()));
-            schedule.want(RULE_OWNERS, wanted.collect(), clock::now());
-            self.are_rules_translated = true;
-        }
-        if routes {
-            let all = self.http_routes.objects.values().chain(self.grpc_routes.objects.values());
-            self.translation = gateway::translate(all, &services);
-            let wanted = self.translation.groups.iter().map(|(owner, entries)| (&**owner, Some(entries)));
-            schedule.want(ROUTE_OWNERS, wanted.collect(), clock::now());
-            self.are_routes_translated = true;
-        }
-        self.version += 1;
     }
 }
 
@@ -245,3 +182,5 @@ const CONFIG_MAPS: Watch<Value, Message> = Watch {
 
 const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// All entries are compared with the store this often, because an operator may have changed them.
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(10);

@@ -13,6 +13,7 @@ mod cluster;
 mod entries;
 pub mod gateway;
 mod objects;
+mod outbox;
 mod problems;
 mod review;
 mod roots;

@@ -1,7 +1,9 @@
-//! Keeps the table of Services in the store equal to the cluster. `model` decides what is in it.
+//! Keeps the table of Services in the store equal to the cluster. `model` decides what is in it, and `shares` how much of
+//! that fits.
 
 mod entry;
 mod model;
+mod shares;
 pub(crate) mod sources;
 #[cfg(test)]
 mod tests;
@@ -11,10 +13,14 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use tokio::{sync::mpsc, time::timeout_at};
 
-use self::model::{Message, Model};
+use self::{
+    model::{Message, Model},
+    shares::Shares,
+};
 use crate::{
     api_server::{Kind, Selector},
     cluster::{Cluster, MAX_UPDATES, Watch},
+    outbox::{Outbox, TURN},
     stored::read_all,
 };
 use outrigger_rt::{Tasks, clock, run_blocking};
@@ -32,22 +38,27 @@ pub(crate) async fn keep(cluster: Cluster, store: Store) {
     watches.spawn("watch of EndpointSlices", cluster.clone().follow(SLICES, sender.clone()));
     watches.spawn("watch of Pods", cluster.clone().follow(PODS, sender));
     let (mut model, mut received) = (Model::default(), Vec::new());
+    let (mut shares, mut outbox) = (Shares::default(), Outbox::new(cluster.clone()));
     let (mut next_comparison, mut wake_at) = (Mono::ZERO, Mono::ZERO);
     loop {
         let _ = timeout_at(clock::instant(wake_at), messages.recv_many(&mut received, MAX_UPDATES)).await;
         let changes = run_blocking(|| {
             received.drain(..).for_each(|message| model.update(message));
-            model.take_changes()
+            let changes = model.take_changes()?;
+            Some((
+                shares.admit(changes, &model, clock::now()),
+                shares.report(&model, &mut outbox, clock::now()),
+            ))
         });
         wake_at = clock::now().after(COMPARISON_INTERVAL);
-        let Some(changes) = changes else { continue };
+        let Some((changes, has_more)) = changes else { continue };
         let result = if clock::now() < next_comparison {
             write(&store, changes).await
         } else {
             next_comparison = wake_at;
-            repair(&store, model.values()).await
+            repair(&store, shares.values()).await
         };
-        wake_at = next_comparison;
+        wake_at = if has_more { clock::now().after(TURN) } else { next_comparison };
         if let Err(error) = result {
             cluster.problems.report(&format_args!("cannot write the table of Services: {error}"));
             (next_comparison, wake_at) = (Mono::ZERO, clock::now().after(RETRY_DELAY));

@@ -132,6 +132,10 @@ impl SharedBackend for Fake {
         Vec::new()
     }
 
+    fn older_sidecars(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     fn touched_traffic(
         self: Arc<Self>,
         _: BTreeMap<String, Option<String>>,

@@ -5,6 +5,7 @@ mod apply;
 mod bundle;
 mod documents;
 pub(super) mod entry;
+mod owned;
 mod ownership;
 mod plan;
 mod proposal;
@@ -25,10 +26,9 @@ use http::{Request, StatusCode};
 use hyper::body::Incoming;
 
 pub use self::{
-    apply::apply_owned,
     bundle::{BUNDLE_KEY, NUMBERS_KEY},
+    owned::{NO_ROOM, OwnedChange, apply_owned},
     ownership::APPLIED_PREFIX,
-    proposal::Vetoes,
 };
 use super::canary::ROLLOUTS;
 use crate::backend::{SharedBackend, SidecarsQuery};
@@ -38,6 +38,7 @@ use outrigger_admin::{
     query::{Query, parse_flag},
     response::{self, AdminResponse},
 };
+use outrigger_config::{CLUSTER_FACTOR, MAX_RECORD_BYTES, MAX_RECORDS};
 use outrigger_store::{Historical as _, Level, Readable as _, Scan, Store, StoreError};
 use outrigger_store_core::{
     key::{Key, Revision},
@@ -174,7 +175,7 @@ async fn resolve(store: &Store, moment: Moment) -> Result<Revision, Problem> {
 }
 
 async fn entries(store: &Store, revision: Revision) -> Result<Entries, Problem> {
-    entries_within(store, revision, (MAX_ENTRIES, MAX_BYTES)).await
+    entries_within(store, revision, MAX_READ).await
 }
 
 async fn entries_within(
@@ -273,8 +274,11 @@ const DEFAULT_WAIT: Duration = Duration::from_secs(2);
 const EXPECTED_MOMENT: &str = "a revision, or a time such as 2026-01-31T14:02:00Z";
 /// Entries per page.
 const PAGE_SIZE: usize = 500;
-/// Limits on the entries that are read; sidecars apply fewer.
-const MAX_ENTRIES: usize = 4000;
-const MAX_BYTES: usize = 4 << 20;
+/// Most entries and bytes, apart from those for a Kubernetes cluster; sidecars apply fewer.
+const MAX_GENERAL: (usize, usize) = (4000, 4 << 20);
+/// Most entries and bytes up to which the objects of a cluster may add more.
+const MAX_OF_CLUSTER: (usize, usize) = (CLUSTER_FACTOR * MAX_RECORDS, CLUSTER_FACTOR * MAX_RECORD_BYTES);
+/// Most entries and bytes that are read. A full cluster leaves room for the operator.
+const MAX_READ: (usize, usize) = (MAX_GENERAL.0 + MAX_OF_CLUSTER.0, MAX_GENERAL.1 + MAX_OF_CLUSTER.1);
 /// Default number of changes in a list.
 const DEFAULT_LOG_LIMIT: usize = 50;

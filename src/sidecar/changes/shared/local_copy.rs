@@ -12,7 +12,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use outrigger_config::{Config, MAX_RECORD_BYTES, MAX_RECORDS, Record, RecordKind, Succession};
+use outrigger_config::{
+    CLUSTER_FACTOR, Config, MAX_RECORD_BYTES, MAX_RECORDS, Record, RecordKind, Succession,
+};
 use outrigger_process::records::{SharedRecords, StoredRecord};
 use outrigger_rt::{DrainWatch, Phase, files::replace_private};
 use outrigger_store_core::key::Revision;
@@ -24,7 +26,7 @@ pub(super) type LatestRecords = watch::Receiver<Option<Arc<SharedRecords>>>;
 const FORMAT: u32 = 1;
 const FILE_NAME: &str = "shared.json";
 /// Largest file that is read: each byte of the records may be escaped as six.
-const MAX_FILE_SIZE: u64 = 64 * MAX_RECORD_BYTES as u64;
+const MAX_FILE_SIZE: u64 = (64 + 6 * CLUSTER_FACTOR as u64) * MAX_RECORD_BYTES as u64;
 
 #[derive(Serialize, Deserialize)]
 struct LocalCopy {
@@ -85,11 +87,12 @@ fn encode(records: &SharedRecords, service: &str) -> serde_json::Result<Vec<u8>>
     let to_copy_record = |StoredRecord { record, revision }: &StoredRecord| {
         let (key, is_for_others) = (record.key(), succession.is_for_others(record, service));
         if is_for_others || !(record.denies() || record.kind == RecordKind::Canary) {
-            let pool = (record.kind, is_for_others, record.sole_destination().is_some());
+            let factor = if record.is_for_cluster() { CLUSTER_FACTOR } else { 1 };
+            let pool = (record.kind, is_for_others, record.sole_destination().is_some(), factor);
             let (count, size) = used.entry(pool).or_default();
             *count += 1;
             *size += key.len() + record.text.len();
-            if *count > MAX_RECORDS || *size > MAX_RECORD_BYTES + MAX_FILE_KEYS {
+            if *count > factor * MAX_RECORDS || *size > factor * (MAX_RECORD_BYTES + MAX_FILE_KEYS) {
                 return None;
             }
         }

@@ -38,10 +38,11 @@ use bytes::Bytes;
 pub use self::{
     change::findings_of,
     document::{parse_rules, shared_yaml},
-    namespaces::PodNeeds,
+    namespaces::{CONSUMER_ROUTES, PodNeeds},
     older_sidecars::OlderSidecar,
     place::Place,
     policy_keys::{ALL_SERVICES, is_policy},
+    quota::CLUSTER_FACTOR,
     references::KnownServices,
     shared_file::{Document, SharedFile, parse_document},
     subject::{Approval, CanaryTarget},
@@ -246,7 +247,9 @@ impl Base {
     /// the file. Each key of a policy overrides the same key of the service, or of `defaults`. Rate limits are added
     /// to those of the file; a request must pass all of them.
     pub fn overlay(&self, records: &[Record]) -> CombinedConfig {
-        self.apply_records(records, &[])
+        let mut combined = self.apply_records(records, &[]);
+        namespaces::prefer_consumers(&mut combined.bundle, self.bundle().directory.routes.len());
+        combined
     }
 
     /// Checks whether `record` is valid together with `others`, replacing an earlier record with the same key. Returns

@@ -1,18 +1,25 @@
 //! What the namespaces of Kubernetes mean for shared entries: which of them a pod needs, and how far a rule reaches whose
 //! patterns name no namespace. `policy` confines the sources of all other rules.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
     Record, RecordKind,
     only::{self, ONLY},
 };
 use crate::{Config, tree::Node};
-use outrigger_policy::authz::{Action, Intentions, RuleSource};
+use outrigger_policy::{
+    authz::{Action, Intentions, RuleSource},
+    route::{HostPattern, RouteParams},
+};
 use outrigger_types::{
     NamespacePattern,
     kubernetes::{is_of_cluster, is_port_name, namespace_of},
 };
+
+/// Begins the names of the routes that a namespace has for its own calls to a Service of another one. No name in Kubernetes
+/// has a `_`.
+pub const CONSUMER_ROUTES: &str = "_consumer/";
 
 /// The shared entries that the pods of one account need.
 #[derive(Debug)]
@@ -156,6 +163,34 @@ pub(super) fn confine_config_maps(bundle: &mut Config) {
             rule.source = RuleSource::InNamespace(pattern);
         }
     }
+}
+
+/// Takes the hosts that have routes of a consumer from all other shared routes, because the Gateway API never merges the two.
+/// The first `in_file` routes are those of the file, and stay.
+pub(super) fn prefer_consumers(bundle: &mut Config, in_file: usize) {
+    let routes = &mut bundle.directory.routes;
+    let is_consumer = |route: &RouteParams| route.name.starts_with(CONSUMER_ROUTES);
+    let of_consumers =
+        routes.iter().filter(|route| is_consumer(route)).flat_map(|route| &route.matcher.hosts);
+    let taken: BTreeSet<String> = of_consumers.filter_map(exact).map(str::to_owned).collect();
+    if taken.is_empty() {
+        return;
+    }
+    let is_taken = |host: &HostPattern| exact(host).is_some_and(|host| taken.contains(host));
+    let mut position = 0;
+    routes.retain_mut(|route| {
+        position += 1;
+        if position <= in_file || is_consumer(route) || !route.matcher.hosts.iter().any(is_taken) {
+            return true;
+        }
+        Arc::make_mut(route).matcher.hosts.retain(|host| !is_taken(host));
+        // Without hosts, it would match all.
+        !route.matcher.hosts.is_empty()
+    });
+}
+
+fn exact(host: &HostPattern) -> Option<&str> {
+    if let HostPattern::Exact(host) = host { Some(host.as_str()) } else { None }
 }
 
 #[cfg(test)]

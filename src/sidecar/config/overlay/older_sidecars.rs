@@ -111,6 +111,25 @@ pub(super) fn check_namespaces(
     finding.help("upgrade them first").add_to(report);
 }
 
+/// Checks `node`, the text of `record`, if that is a route of a Service with a condition on the header `Host`. The `older`
+/// sidecars compare the name of the Service's port instead.
+pub(super) fn check_host(record: &Record, node: &Node, older: &[OlderSidecar], report: &mut Report) {
+    let headers = node.get("match").and_then(|matcher| matcher.get("headers")).map_or(&[][..], Node::items);
+    let mut names = headers.iter().filter_map(|header| header.get(NAME));
+    let host = names.find(|name| name.scalar().is_some_and(|name| name.text.eq_ignore_ascii_case("host")));
+    let Some(host) = host.filter(|_| !older.is_empty() && record.is_for_cluster()) else { return };
+    let mut names: Vec<&str> = older.iter().map(|sidecar| &*sidecar.node).collect();
+    names.sort_unstable();
+    let message = format!(
+        "sidecars of an older release do not see the `Host` of a call to a Service: {}",
+        names.join(", ")
+    );
+    error(codes::RECORD, host.span, message)
+        .label("it would never match there")
+        .help("upgrade them first")
+        .add_to(report);
+}
+
 /// Checks `node`, the text of `record`, if that is a policy. It gets only a warning if the `older` sidecars lose nothing
 /// that they could have used, or if the change is forced.
 pub(super) fn check_policy(
@@ -194,6 +213,23 @@ mod tests {
             assert_eq!(report.failed(), is_error, "{text}");
             let (findings, _) = report.finish();
             assert_eq!(findings.first().and_then(|one| one.message.rsplit(": ").next()), names, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_match_on_the_host_of_a_service_waits_for_older_sidecars() {
+        let older = [OlderSidecar { node: "web-1".into(), service: "web".into(), tags: Tags::default() }];
+        for (host, header, older, is_error) in [
+            ("api.prod_80", "Host", &older[..], true),
+            ("api.prod_80", "Host", &[], false),
+            ("api.prod_80", "x-host", &older, false),
+            ("api", "Host", &older, false),
+        ] {
+            let text = format!("match: {{ hosts: [{host}], headers: [{{ name: {header}, exact: a }}] }}");
+            let (record, mut report) =
+                (Record::from_key("routes/a", text.into()).unwrap(), Report::default());
+            check_host(&record, record.node().unwrap(), older, &mut report);
+            assert_eq!(report.failed(), is_error, "{host} {header}");
         }
     }
 

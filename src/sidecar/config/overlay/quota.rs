@@ -7,7 +7,13 @@ use crate::{
     Findings, codes,
     report::{Report, error},
     span::Span,
+    tree::Node,
 };
+use outrigger_policy::route::Pattern;
+use outrigger_types::kubernetes::{is_of_cluster, is_port_name};
+
+/// The entries for a Kubernetes cluster have this multiple of the limits. Its servers divide that between the namespaces.
+pub const CLUSTER_FACTOR: usize = 32;
 
 /// Entries are parsed up to this multiple of the limits, because most of them are for other services.
 pub(super) const PARSE_QUOTA_FACTOR: usize = 16;
@@ -16,9 +22,9 @@ pub(super) const PARSE_QUOTA_FACTOR: usize = 16;
 /// allowed. So are canaries: finished ones must not displace anything, and a service has only one.
 ///
 /// Each kind has its own limits, and so have the entries for one service: it may write those itself, and must not
-/// displace those of the operator.
+/// displace those of the operator. Neither must the entries for a cluster.
 #[derive(Default)]
-pub(super) struct RecordQuota(HashMap<(RecordKind, bool), (usize, usize)>);
+pub(super) struct RecordQuota(HashMap<(RecordKind, bool, bool), (usize, usize)>);
 
 impl RecordQuota {
     /// Adds `record` and returns whether it is within `factor` the limits.
@@ -26,18 +32,54 @@ impl RecordQuota {
         if record.kind == RecordKind::Canary || record.denies() {
             return true;
         }
-        let (records, bytes) = self.0.entry((record.kind, record.sole_destination().is_some())).or_default();
+        let is_for_cluster = record.is_for_cluster();
+        let factor = if is_for_cluster { CLUSTER_FACTOR } else { factor };
+        let pool = (record.kind, record.sole_destination().is_some(), is_for_cluster);
+        let (records, bytes) = self.0.entry(pool).or_default();
         *records += 1;
         *bytes += record.size();
         *records <= factor * MAX_RECORDS && *bytes <= factor * MAX_RECORD_BYTES
     }
 }
 
+impl Record {
+    /// Whether it is about accounts or Services of Kubernetes, as is all that a namespace can write.
+    pub fn is_for_cluster(&self) -> bool {
+        match self.kind {
+            // By its words, because a sidecar should not keep the trees of thousands of routes.
+            RecordKind::Route => std::str::from_utf8(&self.text).is_ok_and(|text| {
+                text.split(|letter: char| {
+                    !letter.is_ascii_alphanumeric() && !matches!(letter, '.' | '_' | '-')
+                })
+                .any(is_port_name)
+            }),
+            RecordKind::Intention | RecordKind::Limit => {
+                let destination = self.node().and_then(|node| node.get("destination")?.scalar());
+                destination.is_some_and(|name| is_of_cluster(&name.text))
+            }
+            RecordKind::Policy => is_of_cluster(&self.name),
+            RecordKind::Canary => false,
+        }
+    }
+
+    /// Estimates the memory of its regular expressions, without compiling them.
+    pub fn regex_bytes(&self) -> usize {
+        fn below(node: &Node) -> usize {
+            let of_entries = node.entries().iter().map(|entry| match entry.value.scalar() {
+                Some(regex) if entry.key.ends_with("regex") => Pattern::estimated_bytes(&regex.text),
+                _ => below(&entry.value),
+            });
+            of_entries.chain(node.items().iter().map(below)).sum()
+        }
+        self.node().map_or(0, below)
+    }
+}
+
 /// Returns the finding for a record that exceeds the limits.
 pub(super) fn quota_exceeded(record: &Record) -> Findings {
-    let max_mib = MAX_RECORD_BYTES / 1024 / 1024;
-    let message =
-        format!("more than {MAX_RECORDS} shared entries or {max_mib} MiB in `{}`", record.kind.prefix());
+    let factor = if record.is_for_cluster() { CLUSTER_FACTOR } else { 1 };
+    let (count, mib) = (factor * MAX_RECORDS, (factor * MAX_RECORD_BYTES) >> 20);
+    let message = format!("more than {count} shared entries or {mib} MiB in `{}`", record.kind.prefix());
     let mut report = Report::default();
     error(codes::RECORD, Span::default(), message).add_to(&mut report);
     Findings::new(&record.key(), "", None, report)

@@ -86,6 +86,8 @@ impl Base {
         let (text, mut report) = (std::str::from_utf8(&record.text).unwrap_or_default(), Report::default());
         let node = yaml::read(text, &mut Report::default());
         let services = node.iter().flat_map(|node| references(record, node));
+        // They only decide whether a name is a mistake, and each unknown name reads all of them.
+        let others = if unknown_names == UnknownNames::Refused { others } else { &[] };
         let services = services.filter_map(|reference| {
             Some((reference.span, self.check_service((others, after), &reference, known_services)?))
         });
@@ -102,6 +104,7 @@ impl Base {
         }
         if let Some(node) = &node {
             older_sidecars::check(record, node, after, &known_services.older, &mut report);
+            older_sidecars::check_host(record, node, &known_services.before_namespaces, &mut report);
             older_sidecars::check_policy(
                 record,
                 node,

@@ -212,6 +212,24 @@ fn no_number_of_entries_of_one_service_displaces_those_of_another_or_of_the_oper
 }
 
 #[test]
+fn the_entries_for_a_cluster_have_larger_limits_and_displace_no_others() {
+    let limit = |name: &str, to: &str| {
+        let padding = "x".repeat(MAX_RECORD_BYTES - 100);
+        record(&format!("ratelimits/{name}"), &format!("{{ rate: 1/s, destination: '{to}' }} #{padding}"))
+    };
+    let overlaid = base(FILE).overlay(&[limit("a", "*.*"), limit("b", "*.*"), limit("c", "*")]);
+    assert_eq!(reasons(&overlaid), ["applied"; 3]);
+    for (key, text, expected) in [
+        ("routes/a", "match: { hosts: [api.prod_80] }", true),
+        ("routes/a", "{ match: { hosts: [example.org], path_prefix: /a }, service: api_80 }", false),
+        ("policies/api.prod_80", "slow_start: 1s", true),
+        ("intentions/a", "destination: api", false),
+    ] {
+        assert_eq!(record(key, text).is_for_cluster(), expected, "{key}: {text}");
+    }
+}
+
+#[test]
 fn the_name_of_a_rule_in_the_file_is_free_for_other_services() {
     let rule = |to: &str| {
         record("intentions/own", &format!("{{ name: own, source: x, action: allow, destination: {to} }}"))

@@ -1,15 +1,19 @@
-//! Which owner's entries are applied next, and what came of the last attempts. Pure.
+//! Which owners' entries are applied next, and what came of the last attempts. Pure.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+    time::Duration,
+};
 
-use crate::gateway::{Entries, RULE_OWNERS};
+use crate::gateway::{Entries, ROUTE_OWNERS, RULE_OWNERS};
 use outrigger_types::Mono;
 
 /// By owner: whether its present entries were applied, or why not. One without a verdict yet is missing.
 pub(super) type Verdicts = BTreeMap<String, Result<(), String>>;
 
 /// The result of an attempt.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum Outcome {
     Applied,
     /// The entries were refused.
@@ -18,19 +22,16 @@ pub(super) enum Outcome {
     Failed(String),
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Schedule {
     owners: BTreeMap<String, Owner>,
-    /// What the store has, by owner.
+    /// What the store has, by owner. An owner without entries still has its list there.
     pub(super) stored: BTreeMap<String, Entries>,
-    /// When entries that were applied or rejected are next tried again.
-    next_check: Mono,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Owner {
-    /// `None` leaves what is in the store.
-    entries: Option<Entries>,
+    entries: Entries,
     /// Whether its object is gone.
     is_gone: bool,
     /// Of the last attempt with these entries.
@@ -40,85 +41,137 @@ struct Owner {
 }
 
 impl Schedule {
-    pub(super) fn new(stored: BTreeMap<String, Entries>) -> Self {
-        let owners = stored.keys().map(|name| (name.clone(), Owner::default())).collect();
-        Self { owners, stored, next_check: Mono::ZERO }
+    /// Takes what the store has, which an operator or an attempt without a result may have changed. Returns the namespaces where
+    /// that is news; [`Self::want`] then mends them.
+    pub(super) fn compare(&mut self, stored: BTreeMap<String, Entries>) -> BTreeSet<String> {
+        let before = std::mem::replace(&mut self.stored, stored);
+        let changed = before
+            .keys()
+            .chain(self.stored.keys())
+            .filter(|name| before.get(*name) != self.stored.get(*name));
+        changed.map(|name| namespace_of(name).to_owned()).collect()
     }
 
     /// Takes all owners whose names begin with `prefix`. The entries of those that are missing are removed; an owner with
     /// `None` keeps what it has.
-    pub(super) fn want(&mut self, prefix: &str, wanted: BTreeMap<&str, Option<&Entries>>, now: Mono) {
-        for (name, owner) in &mut self.owners {
-            if name.starts_with(prefix) && !owner.is_gone && !wanted.contains_key(&**name) {
-                *owner = Owner { entries: Some(Entries::new()), is_gone: true, outcome: None, since: now };
-            }
-        }
-        for (name, entries) in wanted {
-            let owner = self.owners.entry(name.to_owned()).or_default();
-            if owner.is_gone || owner.entries.as_ref() != entries {
-                *owner = Owner { entries: entries.cloned(), is_gone: false, outcome: None, since: now };
-            }
+    pub(super) fn want(&mut self, prefix: &str, wanted: &BTreeMap<&str, Option<&Entries>>, now: Mono) {
+        let known: Vec<String> = with_prefix(&self.owners, prefix).map(|(name, _)| name.clone()).collect();
+        let mut before: BTreeMap<String, Owner> =
+            known.iter().filter_map(|name| self.owners.remove_entry(name)).collect();
+        let nothing = Entries::new();
+        let gone = with_prefix(&self.stored, prefix).filter(|(name, _)| !wanted.contains_key(name.as_str()));
+        let present = wanted.iter().filter_map(|(name, entries)| Some((*name, (*entries)?, false)));
+        for (name, entries, is_gone) in gone.map(|(name, _)| (name.as_str(), &nothing, true)).chain(present) {
+            let is_stored = self
+                .stored
+                .get(name)
+                .map_or(entries.is_empty(), |stored| stored == entries && !stored.is_empty());
+            // One that waits keeps its place, and one that was rejected its verdict.
+            let waiting = before
+                .remove(name)
+                .filter(|old| !is_stored && !matches!(old.outcome, Some(Outcome::Applied)));
+            let (outcome, since) = match waiting {
+                Some(old) if old.entries == *entries || old.outcome.is_none() => (old.outcome, old.since),
+                _ => (is_stored.then_some(Outcome::Applied), now),
+            };
+            self.owners.insert(name.to_owned(), Owner { entries: entries.clone(), is_gone, outcome, since });
         }
     }
 
-    /// What to apply now: rules before routes, and what has waited longest. When nothing is due, one owner is checked from
-    /// time to time, because an operator may have changed its entries, or the cause of a rejection may be gone.
-    pub(super) fn next(&mut self, now: Mono) -> Option<(String, Entries)> {
-        let owners = || self.owners.iter().filter(|(_, owner)| owner.entries.is_some());
+    /// What to apply now. The namespaces take turns; in each, rules come before routes, and then what has waited longest.
+    pub(super) fn next(&self, now: Mono) -> Vec<(String, Entries)> {
         let is_due = |owner: &Owner| match owner.outcome {
             None => true,
             Some(Outcome::Failed(_)) => now.since(owner.since) >= RETRY_DELAY,
             Some(Outcome::Rejected(_)) => now.since(owner.since) >= REJECTED_DELAY,
             Some(Outcome::Applied) => false,
         };
-        let due = owners().filter(|(_, owner)| is_due(owner));
-        let (name, owner) = due
-            .min_by_key(|(name, owner)| {
-                (owner.outcome.is_some(), !name.starts_with(RULE_OWNERS), owner.since)
-            })
-            .or_else(|| owners().filter(|_| now >= self.next_check).min_by_key(|(_, owner)| owner.since))?;
-        self.next_check = now.after(CHECK_INTERVAL);
-        Some((name.clone(), owner.entries.clone()?))
+        let mut due: Vec<(&String, &Owner)> = self.owners.iter().filter(|(_, owner)| is_due(owner)).collect();
+        due.sort_by_key(|(name, owner)| {
+            (owner.outcome.is_some(), !name.starts_with(RULE_OWNERS), owner.since)
+        });
+        let (mut counts, mut turns) = (BTreeMap::<&str, usize>::new(), Vec::new());
+        for (name, owner) in due {
+            let count = counts.entry(namespace_of(name)).or_default();
+            *count += 1;
+            turns.extend((*count <= MAX_OF_NAMESPACE).then_some((*count, name, owner)));
+        }
+        turns.sort_by_key(|(turn, ..)| *turn);
+        let (mut batch, mut entries) = (Vec::new(), 0);
+        for (_, name, owner) in turns {
+            if batch.len() == MAX_OWNERS || entries >= MAX_ENTRIES {
+                break;
+            }
+            entries += owner.entries.len();
+            batch.push((name.clone(), owner.entries.clone()));
+        }
+        batch
     }
 
-    /// Records the attempt for what [`Self::next`] has returned last. Returns whether it has changed the store.
+    /// Records the attempt for one of those that [`Self::next`] has returned last. Returns whether it has changed the store.
     pub(super) fn record(&mut self, name: &str, outcome: Outcome, now: Mono) -> bool {
         let Some(owner) = self.owners.get_mut(name) else { return false };
         owner.since = now;
         match (outcome, &owner.outcome) {
-            (Outcome::Applied, _) if owner.is_gone => {
-                self.owners.remove(name);
-                return self.stored.remove(name).is_some();
-            }
             (Outcome::Applied, _) => {
                 owner.outcome = Some(Outcome::Applied);
-                return self.stored.insert(name.to_owned(), owner.entries.clone().unwrap_or_default())
-                    != owner.entries;
+                if !owner.entries.is_empty() {
+                    return self.stored.insert(name.to_owned(), owner.entries.clone()).as_ref()
+                        != Some(&owner.entries);
+                }
+                if owner.is_gone {
+                    self.owners.remove(name);
+                }
+                return self.stored.remove(name).is_some();
             }
             // The verdict still holds.
-            (Outcome::Failed(_), Some(Outcome::Applied | Outcome::Rejected(_))) => {}
+            (Outcome::Failed(_), Some(Outcome::Rejected(_))) => {}
             (outcome, _) => owner.outcome = Some(outcome),
         }
         false
     }
 
-    /// Whether some entries wait for their first attempt.
-    pub(super) fn has_untried(&self) -> bool {
-        self.owners.values().any(|owner| owner.entries.is_some() && owner.outcome.is_none())
+    /// Whether some entries of `namespace` wait for their first attempt.
+    pub(super) fn has_untried(&self, namespace: &str) -> bool {
+        self.in_namespace(namespace).any(|(_, owner)| owner.outcome.is_none())
     }
 
-    pub(super) fn verdicts(&self) -> Verdicts {
+    pub(super) fn verdicts(&self, namespace: &str) -> Verdicts {
         let verdict = |owner: &Owner| match owner.outcome.as_ref()? {
             Outcome::Applied => Some(Ok(())),
             Outcome::Rejected(cause) => Some(Err(cause.clone())),
             Outcome::Failed(_) => None,
         };
-        self.owners.iter().filter_map(|(name, owner)| Some((name.clone(), verdict(owner)?))).collect()
+        self.in_namespace(namespace)
+            .filter_map(|(name, owner)| Some((name.clone(), verdict(owner)?)))
+            .collect()
+    }
+
+    fn in_namespace(&self, namespace: &str) -> impl Iterator<Item = (&String, &Owner)> {
+        let [routes, rules] = [ROUTE_OWNERS, RULE_OWNERS]
+            .map(|start| with_prefix(&self.owners, &format!("{start}{namespace}/")));
+        routes.chain(rules)
     }
 }
 
+/// The namespace whose objects `owner` stands for.
+pub(super) fn namespace_of(owner: &str) -> &str {
+    owner.split('/').nth(2).unwrap_or_default()
+}
+
+fn with_prefix<'a, T>(
+    all: &'a BTreeMap<String, T>,
+    prefix: &str,
+) -> impl Iterator<Item = (&'a String, &'a T)> + use<'a, T> {
+    let (rest, prefix) =
+        (all.range::<str, _>((Bound::Included(prefix), Bound::Unbounded)), prefix.to_owned());
+    rest.take_while(move |(name, _)| name.starts_with(&prefix))
+}
+
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Each attempt asks all sidecars.
+/// Each attempt reads all shared entries.
 const REJECTED_DELAY: Duration = Duration::from_secs(30);
-/// Each check reads all shared entries.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The size of one batch, for which a new change may have to wait: its owners in one namespace and in all, and its entries.
+const MAX_OF_NAMESPACE: usize = 64;
+const MAX_OWNERS: usize = 256;
+const MAX_ENTRIES: usize = 1000;

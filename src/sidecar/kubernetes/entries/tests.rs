@@ -17,8 +17,10 @@ const ALLOW: &str = "intentions: { web: { source: web.prod, destination: api.pro
 #[derive(Default)]
 struct FakeMesh {
     entries: Mutex<BTreeMap<String, Entries>>,
-    /// A sidecar votes against everything.
-    rejects: Mutex<bool>,
+    /// Why all changes are refused.
+    rejection: Mutex<Option<String>>,
+    /// The owners of each batch.
+    batches: Mutex<Vec<Vec<String>>>,
 }
 
 impl Mesh for Arc<FakeMesh> {
@@ -26,14 +28,20 @@ impl Mesh for Arc<FakeMesh> {
         Ok(self.entries.lock().unwrap().clone())
     }
 
-    async fn apply(&self, owner: String, entries: Entries, vetoes: Vetoes) -> Result<(), Problem> {
-        if *self.rejects.lock().unwrap() && vetoes == Vetoes::Rejection {
-            return Err(Problem::conflict("web-1: no").with_votes(Vec::new()));
+    async fn apply(&self, changes: &[OwnedChange]) -> Result<Vec<Result<(), Problem>>, Problem> {
+        if !changes.is_empty() {
+            self.batches.lock().unwrap().push(changes.iter().map(|change| change.owner.clone()).collect());
         }
-        let mut all = self.entries.lock().unwrap();
-        all.insert(owner, entries);
-        all.retain(|_, entries| !entries.is_empty());
-        Ok(())
+        let apply = |OwnedChange { owner, entries, .. }: &OwnedChange| {
+            if let Some(cause) = &*self.rejection.lock().unwrap() {
+                return Err(Problem::invalid(cause));
+            }
+            let mut all = self.entries.lock().unwrap();
+            all.insert(owner.clone(), entries.clone());
+            all.retain(|_, entries| !entries.is_empty());
+            Ok(())
+        };
+        Ok(changes.iter().map(apply).collect())
     }
 }
 
@@ -77,30 +85,74 @@ async fn accepted(api: &FakeApi) -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_route_gets_the_verdict_of_the_sidecars_and_is_tried_again() {
-    let (api, mesh) = start(&[]);
-    *mesh.rejects.lock().unwrap() = true;
-    api.put(route());
-    let condition = accepted(&api).await;
-    assert!(
-        condition["status"] == "False" && text(&condition["message"]).ends_with("web-1: no"),
-        "{condition}"
-    );
-    *mesh.rejects.lock().unwrap() = false;
-    assert_eq!(accepted(&api).await["status"], "True");
-    assert_eq!(mesh.names(), [ROUTES]);
+async fn a_route_gets_the_verdict_of_the_mesh_and_is_tried_again() {
+    for (cause, reason) in
+        [("web-1: no", "RejectedBySidecars"), (outrigger_changes::NO_ROOM, "QuotaExceeded")]
+    {
+        let (api, mesh) = start(&[]);
+        *mesh.rejection.lock().unwrap() = Some(cause.to_owned());
+        api.put(route());
+        let condition = accepted(&api).await;
+        assert!(condition["reason"] == reason && text(&condition["message"]).ends_with(cause), "{condition}");
+        *mesh.rejection.lock().unwrap() = None;
+        assert_eq!(accepted(&api).await["status"], "True");
+        assert_eq!(mesh.names(), [ROUTES]);
+    }
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_sidecar_can_hold_up_rules_or_the_end_of_a_route() {
+async fn entries_end_with_their_objects_and_a_new_leader_writes_nothing() {
     let (api, mesh) = start(&[]);
     api.put(route());
-    mesh.until(&[ROUTES]).await;
-    *mesh.rejects.lock().unwrap() = true;
-    api.delete("HTTPRoute", "prod/all");
     api.put(rules(ALLOW));
-    mesh.until(&[RULES]).await;
+    mesh.until(&[ROUTES, RULES]).await;
+    let next =
+        Arc::new(FakeMesh { entries: mesh.entries.lock().unwrap().clone().into(), ..FakeMesh::default() });
+    tokio::spawn(keep(api.cluster(), "mesh".into(), Arc::clone(&next)));
+    tokio::time::sleep(3 * COMPARISON_INTERVAL).await;
+    assert!(next.batches.lock().unwrap().is_empty());
+    api.delete("HTTPRoute", "prod/all");
     api.delete("ConfigMap", "prod/rules");
+    mesh.until(&[]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_greedy_namespace_delays_neither_the_entries_nor_the_status_of_another() {
+    let (api, mesh) = start(&[]);
+    for number in 0..300 {
+        let data = json!({ "data": { "a.yaml": ALLOW.replace("api.prod", "api.greedy") } });
+        api.put(object("ConfigMap", &format!("greedy/r{number:03}"), data));
+    }
+    api.put(route());
+    api.respond("/greedy/", Err(refused(503)));
+    assert_eq!(accepted(&api).await["status"], "True");
+    assert!(mesh.batches.lock().unwrap()[0].contains(&ROUTES.to_owned()));
+    api.respond("/greedy/", Ok(json!({})));
+    let events = api.writes(50).await;
+    assert!(events.iter().all(|(_, event)| event["reason"] == "QuotaExceeded"), "{events:?}");
+    assert_eq!((events.len(), mesh.names().len()), (50, 251));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_namespace_that_changes_without_end_is_applied_twice_a_second() {
+    let (api, mesh) = start(&[]);
+    for number in 0..200 {
+        api.put(rules(&ALLOW.replace("web.prod", &format!("w{number}.prod"))));
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    eventually(async || format!("{:?}", mesh.entries.lock().unwrap()).contains("w199.prod")).await;
+    assert!(mesh.batches.lock().unwrap().len() <= 6);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_route_of_a_consumer_follows_the_service_of_the_other_namespace() {
+    let (api, mesh) = start(&[]);
+    let mut route = route();
+    route["metadata"]["namespace"] = json!("test");
+    route["spec"]["parentRefs"][0]["namespace"] = json!("prod");
+    api.put(route);
+    mesh.until(&["kubernetes/routes/test/api.prod"]).await;
+    api.delete("Service", "prod/api");
     mesh.until(&[]).await;
 }
 

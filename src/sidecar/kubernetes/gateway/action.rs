@@ -1,5 +1,7 @@
 //! Translates what a rule does with its requests: backends, filters, timeouts and retries become keys of a route.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Map, Value, json};
 
 use crate::gateway::{
@@ -17,6 +19,10 @@ pub(crate) struct Actions<'a> {
     pub(crate) kind: Kind,
     pub(crate) namespace: &'a str,
     pub(crate) services: &'a Services,
+    /// Whether all parents are in other namespaces, so that the route only applies to callers in its own.
+    pub(crate) is_of_consumer: bool,
+    /// The other namespaces in which backends were looked for.
+    pub(crate) others: BTreeSet<String>,
     /// The first reference that leads nowhere.
     pub(crate) unresolved: Option<Cause>,
 }
@@ -120,6 +126,13 @@ impl Actions<'_> {
                 return Err(Cause::new("IncompatibleFilters", "only a mirror can be repeated"));
             }
         }
+        // Routes set the host with `rewrite`. If that has one already, sidecars name the conflict.
+        if filters.keys.get("rewrite").is_none_or(|rewrite| rewrite["host"].is_null())
+            && let Some(host) =
+                headers.get_mut("request").and_then(|edits| edits["set"].as_object_mut()?.remove("host"))
+        {
+            filters.keys.entry("rewrite").or_insert_with(|| json!({}))["host"] = host;
+        }
         filters.keys.extend((!headers.is_empty()).then(|| ("headers".into(), headers.into())));
         Ok(filters)
     }
@@ -136,11 +149,12 @@ impl Actions<'_> {
 
     /// Returns the service of the mesh that `backend` names.
     fn resolve(&mut self, backend: &Backend) -> Option<String> {
+        self.others.extend(backend.namespace.clone().filter(|_| self.is_of_consumer));
         self.find(backend).map_err(|cause| self.unresolved.get_or_insert(cause)).ok()
     }
 
     /// A backend in another namespace is refused: it would get requests that the route has chosen and changed, with the
-    /// identity of the callers.
+    /// identity of the callers. A consumer only redirects the requests of its own pods.
     fn find(&self, Backend { group, kind, namespace, name, port, .. }: &Backend) -> Result<String, Cause> {
         let (kind, namespace) =
             (kind.as_deref().unwrap_or("Service"), namespace.as_deref().unwrap_or(self.namespace));
@@ -151,7 +165,7 @@ impl Actions<'_> {
         }
         let cause =
             |reason, what: &str| Cause::new(reason, format!("the Service `{namespace}/{name}` {what}"));
-        if namespace != self.namespace {
+        if namespace != self.namespace && !self.is_of_consumer {
             return Err(cause("RefNotPermitted", "is in another namespace"));
         }
         let service = self.services.get(&(namespace.to_owned(), name.clone()));
@@ -187,8 +201,16 @@ fn forward(mut split: Vec<Share>) -> Map<String, Value> {
 
 /// Returns `timeout` and `retry`.
 fn timing(Timeouts { request, backend_request }: &Timeouts, retry: Option<&Retry>) -> Map<String, Value> {
-    let is_limit = |duration: &&str| duration.contains(|digit| matches!(digit, '1'..='9'));
-    let (request, per_try) = (request.as_deref(), backend_request.as_deref().filter(is_limit));
+    // Routes take no duration above a year, and whoever writes one means no limit.
+    let is_endless = |duration: &str| {
+        duration
+            .split_once('h')
+            .is_some_and(|(hours, _)| hours.parse().is_ok_and(|hours: u32| hours >= MAX_AGE_SECONDS / 3600))
+    };
+    let is_limit =
+        |duration: &&str| duration.contains(|digit| matches!(digit, '1'..='9')) && !is_endless(duration);
+    let request = request.as_deref().map(|duration| if is_endless(duration) { "0s" } else { duration });
+    let per_try = backend_request.as_deref().filter(is_limit);
     let Some(Retry { codes, attempts, backoff }) = retry else {
         // Nobody asked to try again after a timeout, so the shorter limit ends the request.
         return present(json!({ "timeout": per_try.or(request) }));
@@ -215,6 +237,9 @@ fn header_edits(HeaderModifier { set, add, remove }: &HeaderModifier) -> Value {
 fn redirect(Redirect { scheme, hostname, port, path, status_code }: &Redirect) -> Value {
     // A scheme brings its port, even if the request has the same scheme.
     let port = port.or(scheme.as_deref().map(|scheme| if scheme == "https" { 443 } else { 80 }));
+    // A route must name some part of the new URL. Only calls in plain HTTP meet routes, so this one changes nothing.
+    let is_same_url = hostname.is_none() && port.is_none() && path.is_none();
+    let scheme = scheme.as_deref().or(is_same_url.then_some("http"));
     with_path(
         json!({ "status": status_code, "scheme": scheme, "host": hostname, "port": port }),
         path.as_ref(),

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
 
-use outrigger_config::{MAX_RECORD_BYTES, MAX_RECORDS, Record, findings_of};
+use outrigger_changes::NO_ROOM;
+use outrigger_config::{Record, findings_of};
 
 /// Returns `name`, or its start and a hash if it is too long for an entry.
 pub(crate) fn fit(name: String) -> String {
@@ -30,39 +31,104 @@ pub(crate) fn first_invalid(records: &[Record]) -> Option<(usize, String)> {
     })
 }
 
-/// The entries and bytes that each namespace uses. Sidecars take a limited number of entries, and one namespace must not
-/// use them all.
-#[derive(Default)]
-pub(crate) struct Quota<'a>(BTreeMap<&'a str, (usize, usize)>);
+/// What entries cost the sidecars.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Size {
+    pub(crate) entries: usize,
+    /// Of their keys and texts.
+    pub(crate) bytes: usize,
+    /// The estimated bytes of their compiled regular expressions.
+    pub(crate) regexes: usize,
+}
 
-impl<'a> Quota<'a> {
-    /// Counts entries and bytes that are in use, whether they fit or not.
-    pub(crate) fn add(&mut self, namespace: &'a str, (entries, bytes): (usize, usize)) {
-        let used = self.0.entry(namespace).or_default();
-        *used = (used.0 + entries, used.1 + bytes);
+impl Size {
+    /// What it has more than `other`.
+    pub(crate) fn beyond(self, other: Self) -> Self {
+        Self {
+            entries: self.entries.saturating_sub(other.entries),
+            bytes: self.bytes.saturating_sub(other.bytes),
+            regexes: self.regexes.saturating_sub(other.regexes),
+        }
     }
 
-    /// Counts the entries of an object.
-    ///
-    /// # Errors
-    /// The cause, if they do not fit. Then nothing is counted.
-    pub(crate) fn take(&mut self, namespace: &'a str, entries: usize, bytes: usize) -> Result<(), String> {
-        let used = self.0.entry(namespace).or_default();
-        if (entries > 0 && used.0 + entries > MAX_ENTRIES) || (bytes > 0 && used.1 + bytes > MAX_BYTES) {
-            return Err(format!(
-                "the namespace would have more than {MAX_ENTRIES} shared entries or {} KiB; older objects come first",
-                MAX_BYTES / 1024
-            ));
-        }
-        *used = (used.0 + entries, used.1 + bytes);
-        Ok(())
+    fn add(&mut self, more: Self) {
+        self.entries += more.entries;
+        self.bytes += more.bytes;
+        self.regexes += more.regexes;
     }
 }
 
+/// What each namespace uses of its share, for routes or for ConfigMaps.
+#[derive(Default)]
+pub(crate) struct Quota<'a> {
+    used: BTreeMap<&'a str, Size>,
+    /// Also the objects that were refused, each as one entry. Reading them takes time from all namespaces.
+    read: BTreeMap<&'a str, Size>,
+}
+
+impl<'a> Quota<'a> {
+    /// Counts what is in use, whether it fits or not.
+    pub(crate) fn add(&mut self, namespace: &'a str, size: Size) {
+        self.used.entry(namespace).or_default().add(size);
+    }
+
+    /// # Errors
+    /// The cause, if `more` does not fit.
+    pub(crate) fn check(&self, namespace: &str, more: Size) -> Result<(), String> {
+        let used = self.used.get(namespace).copied().unwrap_or_default();
+        let exceeds = |part: fn(Size) -> usize| part(more) > 0 && part(used) + part(more) > part(SHARE);
+        let what = if exceeds(|size| size.entries) {
+            format!("{MAX_ENTRIES} shared entries")
+        } else if exceeds(|size| size.bytes) {
+            format!("{} KiB of shared entries", SHARE.bytes >> 10)
+        } else if exceeds(|size| size.regexes) {
+            format!("{} MiB of compiled regular expressions", SHARE.regexes >> 20)
+        } else {
+            return Ok(());
+        };
+        Err(format!("{OVER_SHARE} would have more than {what}; older objects come first"))
+    }
+
+    /// Counts an object that is about to be read.
+    ///
+    /// # Errors
+    /// The cause, if enough was read in its namespace.
+    pub(crate) fn begin_reading(&mut self, namespace: &'a str) -> Result<(), String> {
+        let read = self.read.entry(namespace).or_default();
+        if read.entries >= MAX_READ.entries
+            || read.bytes >= MAX_READ.bytes
+            || read.regexes >= MAX_READ.regexes
+        {
+            return Err(format!(
+                "{OVER_SHARE} has far more such objects than fit into its {MAX_ENTRIES} shared entries, so this one is not read; \
+                 delete older ones that are not in use"
+            ));
+        }
+        read.entries += 1;
+        Ok(())
+    }
+
+    /// Counts what is read of an object.
+    pub(crate) fn add_read(&mut self, namespace: &'a str, size: Size) {
+        self.read.entry(namespace).or_default().add(size);
+    }
+}
+
+/// Whether the `cause` of a refusal is the share of a namespace, or a full mesh.
+pub(crate) fn is_about_quota(cause: &str) -> bool {
+    cause.starts_with(OVER_SHARE) || cause.starts_with(NO_ROOM)
+}
+
+/// The reason of a condition or an event about a share.
+pub(crate) const QUOTA_EXCEEDED: &str = "QuotaExceeded";
+/// Begins each cause that [`Quota`] gives.
+const OVER_SHARE: &str = "the namespace";
 /// Longest name of an entry or a service.
 pub(crate) const MAX_NAME: usize = 64;
 /// Enough that nobody finds a name with the hash of another.
 const HASH_BYTES: usize = 10;
-/// A quarter for routes and one for ConfigMaps, so that a namespace leaves at least half to the others.
-pub(crate) const MAX_ENTRIES: usize = MAX_RECORDS / 4;
-const MAX_BYTES: usize = MAX_RECORD_BYTES / 4;
+/// A namespace has this many for routes, and as many for ConfigMaps. The mesh has room for 64 that use all of both.
+pub(crate) const MAX_ENTRIES: usize = 250;
+/// The expressions take some tenths of a second to compile.
+const SHARE: Size = Size { entries: MAX_ENTRIES, bytes: 256 << 10, regexes: 32 << 20 };
+const MAX_READ: Size = Size { entries: 4 * MAX_ENTRIES, bytes: 16 * SHARE.bytes, regexes: 2 * SHARE.regexes };

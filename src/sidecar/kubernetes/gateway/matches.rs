@@ -37,6 +37,11 @@ impl Match {
         }
     }
 
+    /// Whether it matches every request.
+    pub(crate) fn is_for_all(&self) -> bool {
+        self.place() == (PathType::PathPrefix, "") && self.conditions.is_empty()
+    }
+
     pub(crate) fn is_regex(&self) -> bool {
         self.path.0 == PathType::RegularExpression
     }
@@ -68,7 +73,8 @@ fn http(HttpMatch { path, method, headers, query_params }: HttpMatch) -> Result<
     if method.as_deref() == Some("CONNECT") {
         return Err("the method CONNECT is not supported".to_owned());
     }
-    let (headers, query) = (header_conditions(&headers)?, conditions(&query_params, str::to_owned));
+    let (headers, query) =
+        (conditions(&headers, str::to_ascii_lowercase), conditions(&query_params, str::to_owned));
     Ok(Match {
         path: (path.r#type, path.value.unwrap_or_else(|| "/".to_owned())),
         rank: [usize::from(method.is_some()), headers.len(), query.len()],
@@ -93,7 +99,7 @@ fn grpc(
         (ValueType::Exact, "", method) => (PathType::RegularExpression, format!("/{ANY_NAME}/{method}")),
         (ValueType::Exact, service, method) => (PathType::Exact, format!("/{service}/{method}")),
     };
-    let headers = header_conditions(headers)?;
+    let headers = conditions(headers, str::to_ascii_lowercase);
     Ok(Match {
         path,
         rank: [service.len(), method.len(), headers.len()],
@@ -108,14 +114,6 @@ fn segment(regex: &str) -> String {
         "" => ANY_NAME.to_owned(),
         regex => format!("(?:{regex})"),
     }
-}
-
-fn header_conditions(headers: &[ValueMatch]) -> Result<Vec<Value>, String> {
-    // Routes see the name of the Service's port in its place.
-    if headers.iter().any(|header| header.name.eq_ignore_ascii_case("host")) {
-        return Err("a match on the header `Host` is not supported".to_owned());
-    }
-    Ok(conditions(headers, str::to_ascii_lowercase))
 }
 
 /// Of conditions whose names are the same after `normalise`, only the first counts.

@@ -18,7 +18,9 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+pub(crate) use entry::{QUOTA_EXCEEDED, is_about_quota};
 pub use routes::{Translation, translate};
+pub(crate) use rules::rules_after;
 pub use rules::{Rules, rules};
 
 /// Keys of the store with their texts, as `outrigger apply` sends them.
@@ -53,7 +55,8 @@ pub const CONTROLLER: &str = "outrigger.dev/mesh";
 pub const RULES_LABEL: &str = "outrigger.dev/rules";
 /// Begins the name of every owner of entries that this module returns.
 pub const OWNER_PREFIX: &str = "kubernetes/";
-/// Begins the owner of the routes of a Service; `NAMESPACE/NAME` follows.
+/// Begins the owner of the routes of a Service; `NAMESPACE/NAME` follows. For those of a consumer, the namespace of the routes
+/// and `/NAME.NAMESPACE` of the Service follow.
 pub const ROUTE_OWNERS: &str = "kubernetes/routes/";
 /// Begins the owner of the entries of a ConfigMap; `NAMESPACE/NAME` follows.
 pub const RULE_OWNERS: &str = "kubernetes/rules/";

@@ -14,8 +14,8 @@ use crate::gateway::{
 pub(crate) struct Parent {
     /// As written.
     pub(crate) reference: Value,
-    /// Name of the Service.
-    pub(crate) service: String,
+    /// Namespace and name of the Service.
+    pub(crate) service: (String, String),
     /// At least one port, or why the route is not accepted here.
     pub(crate) ports: Result<Vec<u16>, Cause>,
 }
@@ -27,19 +27,17 @@ pub(crate) fn parents(route: &Value, services: &Services) -> Vec<Parent> {
         names.is_some_and(|(group, kind)| is_service(group, kind))
     };
     let parent = |reference: &Value| {
-        let service = reference["name"].as_str().unwrap_or_default().to_owned();
-        let ports = ports(reference, (Metadata::of(route).namespace, &service), services);
+        let namespace = reference["namespace"].as_str().unwrap_or(Metadata::of(route).namespace);
+        let service = (namespace.to_owned(), reference["name"].as_str().unwrap_or_default().to_owned());
+        let ports = ports(reference, &service, services);
         Parent { reference: reference.clone(), service, ports }
     };
     items(&route["spec"]["parentRefs"]).iter().filter(is_ours).map(parent).collect()
 }
 
-fn ports(reference: &Value, (namespace, name): (&str, &str), services: &Services) -> Result<Vec<u16>, Cause> {
-    if reference["namespace"].as_str().is_some_and(|other| other != namespace) {
-        return Err(Cause::unsupported("a route must be in the namespace of its parent Service"));
-    }
+fn ports(reference: &Value, key: &(String, String), services: &Services) -> Result<Vec<u16>, Cause> {
     let missing = |message: String| Cause::new("NoMatchingParent", message);
-    let service = services.get(&(namespace.to_owned(), name.to_owned()));
+    let (service, name) = (services.get(key), &key.1);
     let service = service.ok_or_else(|| missing(format!("the Service `{name}` does not exist")))?;
     if service.is_headless {
         return Err(Cause::unsupported(format!(

@@ -1,4 +1,5 @@
-//! Turns all routes of the cluster into one group of entries for each parent Service, in the Gateway API's order of precedence.
+//! Turns routes into one group of entries for each parent Service and each namespace with routes for it, in the Gateway API's
+//! order of precedence.
 
 use std::{
     cmp::Reverse,
@@ -11,14 +12,14 @@ use serde_json::{Map, Value, json};
 use crate::gateway::{
     Entries, ROUTE_OWNERS, Services,
     action::Actions,
-    entry::{self, MAX_NAME, Quota},
+    entry::{self, MAX_NAME, QUOTA_EXCEEDED, Quota, Size, is_about_quota},
     matches::Match,
     object::{Metadata, items, oldest_first},
     parent::{self, Parent},
     spec::{Kind, Rule},
     status::{self, Cause, Condition},
 };
-use outrigger_config::{Record, RecordKind};
+use outrigger_config::{CONSUMER_ROUTES, Record, RecordKind};
 use outrigger_types::kubernetes::port_name;
 
 /// The routes of a cluster, as shared entries.
@@ -26,6 +27,8 @@ use outrigger_types::kubernetes::port_name;
 pub struct Translation {
     /// By owner, the entries of one Service. No group is empty, and no two have the same key.
     pub groups: BTreeMap<String, Entries>,
+    /// The namespaces whose Services it depends on, apart from those of the routes.
+    pub(crate) others: BTreeSet<String>,
     /// By kind, namespace and name.
     outcomes: BTreeMap<(Kind, String, String), Outcome>,
 }
@@ -35,22 +38,27 @@ type Outcome = (Vec<Parent>, Option<Cause>);
 
 /// Translates HTTPRoutes and GRPCRoutes, whose order does not matter. One that cannot be expressed is left out.
 pub fn translate<'a>(routes: impl IntoIterator<Item = &'a Value>, services: &Services) -> Translation {
-    let mut routes: Vec<Route<'_>> =
-        oldest_first(routes).into_iter().filter_map(|object| Route::read(object, services)).collect();
-    enforce_quota(&mut routes);
+    let mut usage = Usage::default();
+    let read =
+        oldest_first(routes).into_iter().filter_map(|object| Route::read(object, services, &mut usage));
+    let mut routes: Vec<Route<'_>> = read.collect();
     prefer_grpc(&mut routes);
-    let mut by_service: BTreeMap<(&str, &str), Vec<Attached<'_>>> = BTreeMap::new();
+    let mut by_service: BTreeMap<(&str, &ServiceName), Vec<Attached<'_>>> = BTreeMap::new();
     for route in &routes {
         for (service, ports) in route.ports() {
             by_service.entry((route.metadata.namespace, service)).or_default().push((route, ports));
         }
     }
-    let groups =
-        by_service.iter().map(|(service, attached)| (owner(*service), group(*service, attached))).collect();
+    let groups = by_service
+        .iter()
+        .map(|(&(namespace, service), attached)| {
+            (owner(namespace, service), group(namespace, service, attached))
+        })
+        .collect();
     let outcome = |Route { kind, metadata, parents, unresolved, .. }: Route<'_>| {
         ((kind, metadata.namespace.to_owned(), metadata.name.to_owned()), (parents, unresolved))
     };
-    Translation { groups, outcomes: routes.into_iter().map(outcome).collect() }
+    Translation { groups, others: usage.others, outcomes: routes.into_iter().map(outcome).collect() }
 }
 
 impl Translation {
@@ -67,7 +75,7 @@ impl Translation {
         let outcome = self.outcomes.get(&(Kind::of(route), namespace.to_owned(), name.to_owned()));
         let own = outcome.into_iter().flat_map(|(parents, unresolved)| {
             parents.iter().map(move |parent| {
-                let verdict = verdicts.get(&owner((namespace, &parent.service)));
+                let verdict = verdicts.get(&owner(namespace, &parent.service));
                 (&parent.reference, [accepted(parent, verdict), resolved(unresolved.as_ref())])
             })
         });
@@ -96,24 +104,86 @@ struct Draft {
 
 /// A route and its ports at one Service.
 type Attached<'a> = (&'a Route<'a>, BTreeSet<u16>);
+/// Namespace and name.
+type ServiceName = (String, String);
+
+/// What the routes have used that were read so far.
+#[derive(Default)]
+struct Usage<'a> {
+    quota: Quota<'a>,
+    /// The owners whose entry for requests that match nothing is counted.
+    with_unmatched: BTreeSet<String>,
+    others: BTreeSet<String>,
+}
 
 impl<'a> Route<'a> {
-    fn read(object: &'a Value, services: &Services) -> Option<Self> {
+    fn read(object: &'a Value, services: &Services, usage: &mut Usage<'a>) -> Option<Self> {
         let parents = Some(parent::parents(object, services)).filter(|parents| !parents.is_empty())?;
         let (kind, metadata) = (Kind::of(object), Metadata::of(object));
-        let mut actions = Actions { kind, namespace: metadata.namespace, services, unresolved: None };
+        let mut route = Self { kind, metadata, parents, drafts: Vec::new(), unresolved: None };
+        if let Err(message) = usage.quota.begin_reading(metadata.namespace) {
+            let cause = Cause::new(QUOTA_EXCEEDED, message);
+            route.reject(&cause);
+            return Some(Self { unresolved: Some(cause), ..route });
+        }
+        let namespaces = route.parents.iter().map(|parent| parent.service.0.clone());
+        let mut others: BTreeSet<String> = namespaces.collect();
+        let (namespace, is_of_consumer) = (metadata.namespace, !others.remove(metadata.namespace));
+        let mut actions = Actions { kind, namespace, services, is_of_consumer, others, unresolved: None };
         let drafts = drafts(items(&object["spec"]["rules"]), &mut actions);
-        let mut route = Self { kind, metadata, parents, drafts: Vec::new(), unresolved: actions.unresolved };
-        match drafts {
+        route.unresolved = actions.unresolved;
+        usage.others.extend(actions.others);
+        match drafts.and_then(|drafts| route.admit(&drafts, usage).map(|()| drafts)) {
             Ok(drafts) => route.drafts = drafts,
             Err(cause) => route.reject(&cause),
         }
         Some(route)
     }
 
+    /// Counts `drafts` if they fit into the share of the namespace, and if sidecars will accept them. The cheapest check comes
+    /// first.
+    fn admit(&self, drafts: &[Draft], usage: &mut Usage<'a>) -> Result<(), Cause> {
+        let (namespace, quota) = (self.metadata.namespace, &mut usage.quota);
+        let record = |(at, draft): (usize, &Draft)| {
+            Record::new(
+                RecordKind::Route,
+                at.to_string().into(),
+                draft.text(&["any".to_owned()], MAX_PRECEDENCE, None).into(),
+            )
+        };
+        let records: Vec<Record> = drafts.iter().enumerate().map(record).collect();
+        let texts: usize = records.iter().map(|record| record.text.len()).sum();
+        quota.add_read(namespace, Size { bytes: texts, ..Size::default() });
+        let (mut size, mut with_unmatched) = (Size::default(), Vec::new());
+        let takes_all = drafts.iter().any(|draft| draft.matcher.is_for_all());
+        for (service, ports) in self.ports() {
+            let owner = Some(owner(namespace, service))
+                .filter(|owner| !takes_all && !usage.with_unmatched.contains(owner));
+            size.entries += drafts.len() + usize::from(owner.is_some());
+            // Each entry has a key and its hosts, and that of a consumer its `only`.
+            let names = ports.len() + 1 + 2 * usize::from(service.0 != namespace);
+            size.bytes += texts + (drafts.len() + 1) * names * (MAX_NAME + "\"\",".len());
+            with_unmatched.extend(owner);
+        }
+        if size.entries == 0 {
+            return Ok(());
+        }
+        let over = |message| Cause::new(QUOTA_EXCEEDED, message);
+        quota.check(namespace, size).map_err(over)?;
+        size.regexes = records.iter().map(Record::regex_bytes).sum();
+        quota.check(namespace, size).map_err(over)?;
+        quota.add_read(namespace, Size { regexes: size.regexes, ..Size::default() });
+        if let Some((at, message)) = entry::first_invalid(&records) {
+            return Err(in_rule(drafts[at].position.0, &Cause::unsupported(message)));
+        }
+        quota.add(namespace, size);
+        usage.with_unmatched.extend(with_unmatched);
+        Ok(())
+    }
+
     /// By Service, the ports at which the route is accepted.
-    fn ports(&self) -> BTreeMap<&str, BTreeSet<u16>> {
-        let mut by_service: BTreeMap<&str, BTreeSet<u16>> = BTreeMap::new();
+    fn ports(&self) -> BTreeMap<&ServiceName, BTreeSet<u16>> {
+        let mut by_service: BTreeMap<&ServiceName, BTreeSet<u16>> = BTreeMap::new();
         for Parent { service, ports, .. } in &self.parents {
             if let Ok(ports) = ports {
                 by_service.entry(service).or_default().extend(ports);
@@ -130,27 +200,33 @@ impl<'a> Route<'a> {
 }
 
 impl Draft {
-    /// Returns the text of the entry.
-    fn text(&self, hosts: &[String], precedence: usize) -> String {
+    /// Returns the text of the entry, which is only for the pods of the namespace `consumer` if there is one.
+    fn text(&self, hosts: &[String], precedence: usize, consumer: Option<&str>) -> String {
         let (mut keys, mut matcher) = (self.action.clone(), self.matcher.to_json());
         matcher.insert("hosts".into(), json!(hosts));
         matcher.extend((precedence > 0).then(|| ("precedence".into(), precedence.into())));
         keys.insert("match".into(), matcher.into());
+        keys.extend(consumer.map(only));
         // Otherwise it would begin a substitution.
         Value::Object(keys).to_string().replace("${", "$${")
     }
 }
 
-/// Translates all rules of a route, and checks the result as sidecars will.
+fn only(namespace: &str) -> (String, Value) {
+    ("only".to_owned(), json!({ "services": [format!("*.{namespace}")] }))
+}
+
+fn in_rule(rule: usize, cause: &Cause) -> Cause {
+    Cause::new(cause.reason, format!("spec.rules[{rule}]: {}", cause.message))
+}
+
+/// Translates all rules of a route.
 fn drafts(rules: &[Value], actions: &mut Actions<'_>) -> Result<Vec<Draft>, Cause> {
-    let in_rule = |rule: usize, cause: Cause| {
-        Cause::new(cause.reason, format!("spec.rules[{rule}]: {}", cause.message))
-    };
     let mut drafts = Vec::new();
     for (index, rule) in rules.iter().enumerate() {
-        let unsupported = |message: String| in_rule(index, Cause::unsupported(message));
+        let unsupported = |message: String| in_rule(index, &Cause::unsupported(message));
         let mut rule = Rule::deserialize(rule).map_err(|error| unsupported(error.to_string()))?;
-        let action = actions.translate(&rule).map_err(|cause| in_rule(index, cause))?;
+        let action = actions.translate(&rule).map_err(|cause| in_rule(index, &cause))?;
         if rule.matches.is_empty() {
             rule.matches.push(json!({}));
         }
@@ -159,34 +235,7 @@ fn drafts(rules: &[Value], actions: &mut Actions<'_>) -> Result<Vec<Draft>, Caus
             drafts.push(Draft { position: (index, at), matcher, action: action.clone() });
         }
     }
-    let record = |(at, draft): (usize, &Draft)| {
-        Record::new(RecordKind::Route, at.to_string().into(), draft.text(&["any".to_owned()], 0).into())
-    };
-    match entry::first_invalid(&drafts.iter().enumerate().map(record).collect::<Vec<_>>()) {
-        Some((at, message)) => Err(in_rule(drafts[at].position.0, Cause::unsupported(message))),
-        None => Ok(drafts),
-    }
-}
-
-/// Rejects the routes that do not fit into the share of their namespace.
-fn enforce_quota(routes: &mut [Route<'_>]) {
-    let (mut quota, mut counted) = (Quota::default(), BTreeSet::new());
-    for route in routes {
-        let namespace = route.metadata.namespace;
-        let texts: usize = route.drafts.iter().map(|draft| draft.text(&[], usize::MAX).len()).sum();
-        let (mut entries, mut bytes, mut services) = (0, 0, Vec::new());
-        for (service, ports) in route.ports() {
-            let service = (namespace, service.to_owned());
-            // The first route of a Service brings the entry for requests that match nothing.
-            entries += route.drafts.len() + usize::from(!counted.contains(&service));
-            bytes += texts + (route.drafts.len() + 1) * (ports.len() + 1) * (MAX_NAME + r#""","#.len());
-            services.push(service);
-        }
-        match quota.take(namespace, entries, bytes) {
-            Ok(()) => counted.extend(services),
-            Err(message) => route.reject(&Cause::new("QuotaExceeded", message)),
-        }
-    }
+    Ok(drafts)
 }
 
 /// Takes the ports that have a GRPCRoute from all HTTPRoutes (GEP-1294, "Route types").
@@ -194,7 +243,7 @@ fn prefer_grpc(routes: &mut [Route<'_>]) {
     let mut taken = BTreeSet::new();
     for route in routes.iter().filter(|route| route.kind == Kind::Grpc) {
         for (service, ports) in route.ports() {
-            taken.extend(ports.into_iter().map(|port| (route.metadata.namespace, service.to_owned(), port)));
+            taken.extend(ports.into_iter().map(|port| (route.metadata.namespace, service.clone(), port)));
         }
     }
     for route in routes.iter_mut().filter(|route| route.kind == Kind::Http) {
@@ -209,12 +258,14 @@ fn prefer_grpc(routes: &mut [Route<'_>]) {
     }
 }
 
-/// Returns the entries of a Service, whose routes are `attached`, oldest first.
-fn group((namespace, service): (&str, &str), attached: &[Attached<'_>]) -> Entries {
+/// Returns the entries for a Service, whose routes in the namespace `of_routes` are `attached`, oldest first.
+fn group(of_routes: &str, (namespace, service): &ServiceName, attached: &[Attached<'_>]) -> Entries {
     let hosts = |ports: &BTreeSet<u16>| -> Vec<String> {
         ports.iter().map(|port| port_name(service, namespace, *port)).collect()
     };
-    let key = |name: &str| format!("routes/{}", entry::fit(format!("{service}.{namespace}/{name}")));
+    let consumer = (of_routes != namespace).then_some(of_routes);
+    let start = consumer.map(|consumer| format!("{CONSUMER_ROUTES}{consumer}/")).unwrap_or_default();
+    let key = |name: &str| format!("routes/{}", entry::fit(format!("{start}{service}.{namespace}/{name}")));
     let mut drafts: Vec<(&Attached<'_>, Draft)> =
         attached.iter().flat_map(|one| one.0.drafts.iter().map(move |draft| (one, draft.clone()))).collect();
     if drafts.iter().any(|((route, _), draft)| route.kind == Kind::Grpc && draft.matcher.is_regex()) {
@@ -228,28 +279,41 @@ fn group((namespace, service): (&str, &str), attached: &[Attached<'_>]) -> Entri
         let precedence: &mut usize = weaker.entry(draft.matcher.place()).or_default();
         let (kind, (rule, at)) = (if route.kind == Kind::Grpc { "grpc/" } else { "" }, draft.position);
         let name = format!("{kind}{}/{rule}.{at}", route.metadata.name);
-        entries.insert(key(&name), draft.text(&hosts(ports), *precedence));
+        entries.insert(key(&name), draft.text(&hosts(ports), *precedence, consumer));
         *precedence += 1;
     }
-    // Without a path, it comes after all others.
-    let all_ports = attached.iter().flat_map(|(_, ports)| ports).copied().collect();
-    let unmatched = json!({ "match": { "hosts": hosts(&all_ports) }, "direct_response": { "status": 404, "body": UNMATCHED } });
-    entries.insert(key("unmatched"), unmatched.to_string());
+    let mut open: BTreeSet<u16> = attached.iter().flat_map(|(_, ports)| ports).copied().collect();
+    for ((_, ports), _) in drafts.iter().filter(|(_, draft)| draft.matcher.is_for_all()) {
+        open.retain(|port| !ports.contains(port));
+    }
+    if !open.is_empty() {
+        // Without a path, it comes after all others.
+        let response = json!({ "status": 404, "body": UNMATCHED });
+        let mut unmatched = json!({ "match": { "hosts": hosts(&open) }, "direct_response": response });
+        if let Some((key, only)) = consumer.map(only) {
+            unmatched[key] = only;
+        }
+        entries.insert(key("unmatched"), unmatched.to_string());
+    }
     entries
 }
 
-fn owner((namespace, service): (&str, &str)) -> String {
-    format!("{ROUTE_OWNERS}{namespace}/{service}")
+/// The name of a Service has no dot, so the owners of consumers differ from all others.
+fn owner(of_routes: &str, (namespace, service): &ServiceName) -> String {
+    match of_routes == namespace {
+        true => format!("{ROUTE_OWNERS}{namespace}/{service}"),
+        false => format!("{ROUTE_OWNERS}{of_routes}/{service}.{namespace}"),
+    }
 }
 
 fn accepted(parent: &Parent, verdict: Option<&Result<(), String>>) -> Condition {
     let (status, cause) = match (&parent.ports, verdict) {
         (Err(cause), _) => ("False", cause.clone()),
         (Ok(_), None) => ("Unknown", Cause::new("Pending", "the sidecars have not checked the route yet")),
-        (Ok(_), Some(Err(why))) => (
-            "False",
-            Cause::new("RejectedBySidecars", format!("the Service keeps its previous routes: {why}")),
-        ),
+        (Ok(_), Some(Err(why))) => {
+            let reason = if is_about_quota(why) { QUOTA_EXCEEDED } else { "RejectedBySidecars" };
+            ("False", Cause::new(reason, format!("the Service keeps its previous routes: {why}")))
+        }
         (Ok(ports), Some(Ok(()))) => {
             let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
             ("True", Cause::new("Accepted", format!("in use at port {}", ports.join(", "))))
@@ -260,10 +324,13 @@ fn accepted(parent: &Parent, verdict: Option<&Result<(), String>>) -> Condition 
 
 fn resolved(unresolved: Option<&Cause>) -> Condition {
     let (status, cause) = match unresolved {
+        Some(cause) if cause.reason == QUOTA_EXCEEDED => ("Unknown", cause.clone()),
         Some(cause) => ("False", cause.clone()),
         None => ("True", Cause::new("ResolvedRefs", "no reference is invalid")),
     };
     Condition { name: "ResolvedRefs", status, cause }
 }
 
+/// The largest that a route can have.
+const MAX_PRECEDENCE: usize = u16::MAX as usize;
 const UNMATCHED: &str = "no route of this Service matches the request\n";

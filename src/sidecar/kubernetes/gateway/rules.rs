@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::gateway::{
     Entries, RULE_OWNERS, Services,
-    entry::{self, MAX_NAME, Quota},
+    entry::{self, MAX_NAME, Quota, Size},
     object::{Metadata, items, oldest_first},
 };
 use outrigger_config::{Record, RecordKind, parse_document};
@@ -44,28 +44,39 @@ pub fn rules<'a>(
     servers_namespace: &str,
     stored: &BTreeMap<String, Entries>,
 ) -> Vec<Rules> {
+    rules_after(BTreeMap::new(), config_maps, services, servers_namespace, stored)
+}
+
+/// Like [`rules`], if other ConfigMaps come first. `sources` has their `NAMESPACE/NAME`, by the keys of their entries.
+pub(crate) fn rules_after<'a>(
+    mut sources: BTreeMap<String, String>,
+    config_maps: impl IntoIterator<Item = &'a Value>,
+    services: &Services,
+    servers_namespace: &str,
+    stored: &BTreeMap<String, Entries>,
+) -> Vec<Rules> {
     let mut config_maps: Vec<(usize, &Value)> = oldest_first(config_maps).into_iter().enumerate().collect();
     config_maps.sort_by_key(|(_, object)| Metadata::of(object).namespace != servers_namespace);
-    let (mut quota, mut sources, mut by_age) = (Quota::default(), BTreeMap::new(), BTreeMap::new());
-    let stored_size = |object| stored.get(&owner(Metadata::of(object))).map(size).unwrap_or_default();
-    for (_, object) in &config_maps {
-        quota.add(Metadata::of(object).namespace, stored_size(object));
+    let (mut quota, mut by_age, mut stored_sizes) = (Quota::default(), BTreeMap::new(), BTreeMap::new());
+    for (age, object) in
+        config_maps.iter().filter(|(_, object)| Metadata::of(object).namespace != servers_namespace)
+    {
+        let entries = stored.get(&owner(Metadata::of(object))).into_iter().flatten();
+        let records: Vec<Record> =
+            entries.filter_map(|(key, text)| Record::from_key(key, text.clone().into())).collect();
+        quota.add(Metadata::of(object).namespace, *stored_sizes.entry(*age).or_insert(size(&records)));
     }
     for (age, object) in config_maps {
         let Metadata { namespace, name, .. } = Metadata::of(object);
-        let scope = (namespace != servers_namespace).then_some(Scope { namespace, services });
-        let entries = read(object, scope.as_ref()).and_then(|entries| {
-            if let Some((key, first)) = entries.keys().find_map(|key| sources.get_key_value(key)) {
-                return Err(format!("`{key}` is already in the ConfigMap `{first}`"));
+        let entries = match stored_sizes.get(&age) {
+            Some(stored) => {
+                read_within(object, &Scope { namespace, services }, (&mut quota, *stored), &sources)
             }
-            if scope.is_some() {
-                // What it gives up is free only once that is applied.
-                let (new, old) = (size(&entries), stored_size(object));
-                quota.take(namespace, new.0.saturating_sub(old.0), new.1.saturating_sub(old.1))?;
-            }
-            sources.extend(entries.keys().map(|key| (key.clone(), format!("{namespace}/{name}"))));
-            Ok(entries)
-        });
+            None => read(object, None).and_then(|written| written.into_entries(&sources)),
+        };
+        sources.extend(
+            entries.iter().flat_map(Entries::keys).map(|key| (key.clone(), format!("{namespace}/{name}"))),
+        );
         let owner = owner(Metadata::of(object));
         let remark = entries.as_ref().ok().and_then(|entries| remark(entries, namespace));
         let (namespace, name) = (namespace.to_owned(), name.to_owned());
@@ -96,12 +107,62 @@ fn owner(Metadata { namespace, name, .. }: Metadata<'_>) -> String {
     format!("{RULE_OWNERS}{namespace}/{name}")
 }
 
-/// Their number and their bytes.
-fn size(entries: &Entries) -> (usize, usize) {
-    (entries.len(), entries.iter().map(|(key, text)| key.len() + text.len()).sum())
+fn size(records: &[Record]) -> Size {
+    Size {
+        entries: records.len(),
+        bytes: records.iter().map(|record| record.key().len() + record.text.len()).sum(),
+        regexes: records.iter().map(Record::regex_bytes).sum(),
+    }
 }
 
-fn read(config_map: &Value, scope: Option<&Scope<'_>>) -> Result<Entries, String> {
+/// Returns the entries of the ConfigMap of a tenant, and counts them if they fit. The store has `stored` of it.
+fn read_within<'a>(
+    config_map: &Value,
+    scope: &Scope<'a, '_>,
+    (quota, stored): (&mut Quota<'a>, Size),
+    sources: &BTreeMap<String, String>,
+) -> Result<Entries, String> {
+    let namespace = scope.namespace;
+    quota.begin_reading(namespace)?;
+    let files = config_map["data"].as_object().into_iter().flatten();
+    let bytes = files.map(|(_, text)| text.as_str().map_or(0, str::len)).sum();
+    quota.add_read(namespace, Size { bytes, ..Size::default() });
+    let written = read(config_map, Some(scope))?;
+    // What it gives up is free only once that is applied.
+    let size = size(&written.records);
+    quota.check(namespace, size.beyond(stored))?;
+    quota.add_read(namespace, Size { regexes: size.regexes, ..Size::default() });
+    let entries = written.into_entries(sources)?;
+    quota.add(namespace, size.beyond(stored));
+    Ok(entries)
+}
+
+/// The entries of a ConfigMap as they will be stored, and where each of them is written.
+struct Written {
+    records: Vec<Record>,
+    places: Vec<String>,
+}
+
+impl Written {
+    /// Checks them as sidecars will. `sources` has the ConfigMaps that come first, by the keys of their entries.
+    fn into_entries(self, sources: &BTreeMap<String, String>) -> Result<Entries, String> {
+        let mut entries = Entries::new();
+        for (record, place) in self.records.iter().zip(&self.places) {
+            if entries.insert(record.key(), String::from_utf8_lossy(&record.text).into_owned()).is_some() {
+                return Err(format!("{place} is in two files"));
+            }
+        }
+        if let Some((at, cause)) = entry::first_invalid(&self.records) {
+            return Err(format!("{}: {cause}", self.places[at]));
+        }
+        match entries.keys().find_map(|key| sources.get_key_value(key)) {
+            Some((key, first)) => Err(format!("`{key}` is already in the ConfigMap `{first}`")),
+            None => Ok(entries),
+        }
+    }
+}
+
+fn read(config_map: &Value, scope: Option<&Scope<'_, '_>>) -> Result<Written, String> {
     if config_map["binaryData"].as_object().is_some_and(|files| !files.is_empty()) {
         return Err("`binaryData` is not read; write the files in UTF-8, below `data`".to_owned());
     }
@@ -118,20 +179,15 @@ fn read(config_map: &Value, scope: Option<&Scope<'_>>) -> Result<Entries, String
             places.push(place);
         }
     }
-    let mut entries = Entries::new();
-    for (record, place) in records.iter().zip(&places) {
-        if entries.insert(record.key(), String::from_utf8_lossy(&record.text).into_owned()).is_some() {
-            return Err(format!("{place} is in two files"));
-        }
-    }
-    match entry::first_invalid(&records) {
-        Some((at, cause)) => Err(format!("{}: {cause}", places[at])),
-        None => Ok(entries),
-    }
+    Ok(Written { records, places })
 }
 
 /// Returns the entry as it is stored.
-fn stored(written: &Record, config_map: Metadata<'_>, scope: Option<&Scope<'_>>) -> Result<Record, String> {
+fn stored(
+    written: &Record,
+    config_map: Metadata<'_>,
+    scope: Option<&Scope<'_, '_>>,
+) -> Result<Record, String> {
     let keys = written.to_json().filter(Value::is_object).ok_or("expected a mapping in valid YAML")?;
     let mut record = written.clone();
     record.name = match (written.kind, scope) {
@@ -153,19 +209,25 @@ fn stored(written: &Record, config_map: Metadata<'_>, scope: Option<&Scope<'_>>)
             let destination = keys["destination"].as_str().ok_or("`destination` is missing")?;
             record = record.with_field("destination", &scope.destination(destination)?);
         }
-        (RecordKind::Route, Some(scope)) => scope.check_route(&keys)?,
+        (RecordKind::Route, Some(scope)) => {
+            scope.check_route(&keys)?;
+            // Sidecars would count it among the routes of the operator.
+            if !record.is_for_cluster() {
+                return Err("write `match.hosts` without escapes".to_owned());
+            }
+        }
         (RecordKind::Policy | RecordKind::Canary, _) | (_, None) => {}
     }
     Ok(record)
 }
 
 /// The names that belong to a namespace.
-struct Scope<'a> {
+struct Scope<'a, 's> {
     namespace: &'a str,
-    services: &'a Services,
+    services: &'s Services,
 }
 
-impl Scope<'_> {
+impl Scope<'_, '_> {
     /// Returns an account as it is called in the mesh, or a pattern with this namespace.
     fn destination(&self, written: &str) -> Result<String, String> {
         // With a dot, its author probably meant another namespace.
@@ -188,7 +250,9 @@ impl Scope<'_> {
         let find = || {
             let (name, port) = written.rsplit_once('_')?;
             let port: u16 = port.parse().ok()?;
-            let own = self.services.keys().filter(|(namespace, _)| namespace == self.namespace);
+            let from_own =
+                self.services.range((self.namespace.to_owned(), String::new())..).map(|(key, _)| key);
+            let own = from_own.take_while(|(namespace, _)| namespace == self.namespace);
             let name = self.local_name(name).or_else(|| {
                 own.map(|(_, name)| name.as_str())
                     .find(|name| port_name(name, self.namespace, port) == written)

@@ -1,5 +1,6 @@
 //! What the tests of the crate share: a cluster with a few Services, and a sidecar that reads the entries.
 
+mod consumers;
 mod precedence;
 mod routes;
 mod rules;
@@ -60,10 +61,14 @@ struct Sidecar {
 }
 
 impl Sidecar {
-    /// Panics unless it accepts all entries.
     fn new<'a>(groups: impl IntoIterator<Item = &'a Entries>) -> Self {
+        Self::in_namespace("prod", groups)
+    }
+
+    /// Panics unless it accepts all entries.
+    fn in_namespace<'a>(namespace: &str, groups: impl IntoIterator<Item = &'a Entries>) -> Self {
         let file = format!(
-            "{{ version: 1, service: {{ name: web.prod, address: '127.0.0.1:8080' }}, mtls: {{ mode: disabled }}, \
+            "{{ version: 1, service: {{ name: web.{namespace}, address: '127.0.0.1:8080' }}, mtls: {{ mode: disabled }}, \
              mesh: {{ node: a, gossip_key: '{}', data_dir: none }} }}",
             "0123456789abcdef".repeat(4)
         );
@@ -81,7 +86,7 @@ impl Sidecar {
         Self::new(translate(routes, &services()).groups.values())
     }
 
-    /// Routes a request such as `GET /a?b`; each of `headers` has the value `1`.
+    /// Routes a request such as `GET /a?b`; each of `headers` has the value `1`, and `Host` is `api`.
     fn find(&self, host: &str, request: &str, headers: &[&'static str]) -> Option<&Arc<RouteParams>> {
         let (method, target) = request.split_once(' ').unwrap();
         let (path, query) =
@@ -89,14 +94,14 @@ impl Sidecar {
         let field = |name: &&'static str| (HeaderName::from_static(name), HeaderValue::from_static("1"));
         let headers: HeaderMap = headers.iter().map(field).collect();
         let view = RequestView {
-            host,
+            host: "api",
             path,
             query,
             method: &method.parse().unwrap(),
             headers: &headers,
             upgrade: None,
         };
-        self.table.find(&view).map(|index| &self.config.directory.routes[index])
+        self.table.find_for(host, &view).map(|index| &self.config.directory.routes[index])
     }
 
     /// The name of the entry that takes a request for port 80 of `api`, without the Service.

@@ -73,8 +73,8 @@ impl Model {
             let (key, value) = (name.to_string(), value.map(Bytes::from));
             if left_out.unwrap_or(0) == 0 {
                 self.truncated.remove(&name);
-            } else if self.truncated.insert(name) {
-                tracing::warn!(service = key, left_out, "too many pods in a Service; some get no requests");
+            } else {
+                self.truncated.insert(name);
             }
             let before = match &value {
                 Some(value) => self.values.insert(key.clone(), value.clone()),
@@ -87,7 +87,17 @@ impl Model {
         Some(changes)
     }
 
+    pub(super) fn service(&self, name: &Name) -> Option<&Service> {
+        self.services.objects.get(name)
+    }
+
+    /// Whether some pods of a Service are missing in its entry.
+    pub(super) fn is_truncated(&self, name: &Name) -> bool {
+        self.truncated.contains(name)
+    }
+
     /// All entries by `NAMESPACE/NAME`, as of the last [`Model::take_changes`].
+    #[cfg(test)]
     pub(super) fn values(&self) -> &BTreeMap<String, Bytes> {
         &self.values
     }

@@ -15,6 +15,16 @@ pub(crate) struct Service {
     pub(crate) ports: Vec<(String, Port)>,
     pub(super) is_sticky: bool,
     selector: Labels,
+    pub(super) origin: Origin,
+}
+
+/// What the share of a namespace and the events need of a Service.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Origin {
+    /// RFC 3339 in UTC, so that the order of the texts is that of the times.
+    pub(super) created: String,
+    pub(super) uid: String,
+    pub(super) has_too_many_ports: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -57,14 +67,16 @@ impl Service {
                 Port { number, is_opaque: port["appProtocol"].as_str().is_some_and(|name| !is_http(name)) },
             )
         };
-        if tcp_ports(&spec["ports"]).nth(MAX_PORTS).is_some() {
-            tracing::warn!(service = %Name::of(service), "a Service has more than {MAX_PORTS} ports; the mesh carries only the first");
-        }
         (spec["type"] != "ExternalName").then(|| Self {
             cluster_ips: items(&spec["clusterIPs"]).filter_map(ip).collect(),
             ports: tcp_ports(&spec["ports"]).take(MAX_PORTS).map(port).collect(),
             is_sticky: spec["sessionAffinity"] == "ClientIP",
             selector: labels(&spec["selector"]),
+            origin: Origin {
+                created: text(&service["metadata"]["creationTimestamp"]).to_owned(),
+                uid: text(&service["metadata"]["uid"]).to_owned(),
+                has_too_many_ports: tcp_ports(&spec["ports"]).nth(MAX_PORTS).is_some(),
+            },
         })
     }
 

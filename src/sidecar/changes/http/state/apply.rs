@@ -14,9 +14,8 @@ use super::{
     proposal::{self, ApplyMode, Proposal, Vetoes},
     resolve,
     rollout::{self, RolloutDecision, RolloutsByKey},
-    with_timeout,
 };
-use crate::{backend::SharedBackend, preview};
+use crate::backend::SharedBackend;
 use outrigger_admin::{Problem, UnknownNames, response::AdminResponse};
 use outrigger_api::shared::{ApplyRequest, ChangeNote, SharedChange};
 use outrigger_store::Store;
@@ -37,38 +36,13 @@ pub(super) async fn handle(
     proposal::handle(backend, store, request, EXPECTED, describe, |body| propose(backend, store, body)).await
 }
 
-/// Makes `entries` those of `owner`, like `outrigger apply`, but they may name services that have no member yet.
-///
-/// # Errors
-/// As the admin API reports them. Nothing has changed, except perhaps after a timeout.
-pub async fn apply_owned(
-    backend: &Arc<dyn SharedBackend>,
-    store: &Store,
-    owner: String,
-    entries: BTreeMap<String, String>,
-    vetoes: Vetoes,
-) -> Result<(), Problem> {
-    let request = ApplyRequest { entries, owner: Some(owner.clone()), ..ApplyRequest::default() };
-    let mut proposal = with_timeout(propose(backend, store, request)).await?;
-    (proposal.mode.unknown_names, proposal.mode.vetoes) = (UnknownNames::Accepted, vetoes);
-    let change = proposal.execute(backend, store).await?.0?;
-    for line in preview::warnings(&change).lines() {
-        tracing::warn!(
-            owner,
-            effect = line.trim_start_matches("warning: "),
-            "shared entries changed, and current calls are affected"
-        );
-    }
-    Ok(())
-}
-
 /// Determines the differences and conflicts.
 async fn propose(
     backend: &Arc<dyn SharedBackend>,
     store: &Store,
     request: ApplyRequest,
 ) -> Result<Proposal, Problem> {
-    let desired = desired_entries(&request)?;
+    let desired = desired_entries(&request.entries)?;
     let revision = resolve(store, Moment::Now).await?;
     let (current, rollouts) = (entries(store, revision).await?, RolloutsByKey::read(store).await?);
     let ownership = match &request.owner {
@@ -127,9 +101,9 @@ async fn propose(
 }
 
 /// The entries by their keys.
-fn desired_entries(request: &ApplyRequest) -> Result<BTreeMap<Key, Bytes>, Problem> {
+pub(super) fn desired_entries(entries: &BTreeMap<String, String>) -> Result<BTreeMap<Key, Bytes>, Problem> {
     let mut desired = BTreeMap::new();
-    for (name, text) in &request.entries {
+    for (name, text) in entries {
         // Canaries advance by themselves, so applying one again would set it back.
         let is_shared = RecordKind::from_key(name)
             .is_some_and(|(kind, name)| kind != RecordKind::Canary && !name.is_empty());

@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+
 use super::{Entries, history, plan::ExtraWrite};
 use crate::json::sorted;
 use outrigger_admin::Problem;
@@ -14,7 +16,8 @@ use outrigger_store_core::key::{Key, Revision};
 pub const APPLIED_PREFIX: &str = "outrigger/applied/";
 /// Prefix of the items of a list that name a file with entries. Earlier releases take them for keys that do not exist.
 const FILE_PREFIX: &str = "file:";
-const PAGE_SIZE: usize = 100;
+/// A cluster has a list for each Service with routes.
+const PAGE_SIZE: usize = 1000;
 
 /// The list of an owner.
 #[derive(Debug, Default)]
@@ -71,6 +74,30 @@ impl EntryOwnership {
         }
         let own = others.remove(owner).unwrap_or_default();
         Ok(Self { owner: owner.to_owned(), key, own, others })
+    }
+
+    /// Takes the point of view of `owner`.
+    pub(super) fn turn_to(&mut self, owner: &str) -> Result<(), Problem> {
+        self.key = Key::new(&format!("{APPLIED_PREFIX}{owner}")).map_err(Problem::bad_request)?;
+        let before = std::mem::replace(&mut self.owner, owner.to_owned());
+        self.others.insert(before, std::mem::take(&mut self.own));
+        self.own = self.others.remove(owner).unwrap_or_default();
+        Ok(())
+    }
+
+    /// The keys in the own list.
+    pub(super) fn listed(&self) -> impl Iterator<Item = Key> {
+        self.own.entries.iter().filter_map(|key| Key::new(key).ok())
+    }
+
+    /// The deletion of the own list, if there is one.
+    pub(super) fn list_deletion(&self) -> Option<ExtraWrite> {
+        let prev_revision = self.own.applied_at;
+        (prev_revision > Revision(0)).then(|| ExtraWrite {
+            key: self.key.clone(),
+            value: Bytes::new(),
+            prev_revision,
+        })
     }
 
     /// Existing entries of the own list that are not `desired` any more, except those of another owner.

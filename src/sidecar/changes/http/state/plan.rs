@@ -6,10 +6,11 @@ use std::{collections::HashSet, sync::Arc};
 use bytes::Bytes;
 use http::StatusCode;
 
-use super::{Entries, MAX_BYTES, MAX_ENTRIES, bundle::BUNDLE_KEY, documents::difference};
+use super::{Entries, MAX_GENERAL, MAX_READ, bundle::BUNDLE_KEY, documents::difference};
 use crate::backend::SharedBackend;
 use outrigger_admin::{Problem, STORE_TIMEOUT, await_applied};
 use outrigger_api::shared::{ChangeNote, SharedChange};
+use outrigger_config::Record;
 use outrigger_rt::clock;
 use outrigger_store::{Store, StoreError, Transactional as _, transfer_time};
 use outrigger_store_core::{
@@ -47,6 +48,7 @@ pub(super) const RACE_LOST: &str = "some entries were changed meanwhile; nothing
 /// An additional key of the transaction.
 pub(super) struct ExtraWrite {
     pub(super) key: Key,
+    /// An empty one deletes the key.
     pub(super) value: Bytes,
     /// Revision of the value that it replaces; 0 if there is none.
     pub(super) prev_revision: Revision,
@@ -91,10 +93,8 @@ impl Plan {
                 self.keys.len()
             ));
         }
-        let (entries, _) = self.result_entries();
-        let bytes: usize = entries.iter().map(|(key, text)| key.len() + text.len()).sum();
-        if entries.len() > MAX_ENTRIES || bytes > MAX_BYTES {
-            let limit = format!("{MAX_ENTRIES} entries or {} MiB", MAX_BYTES >> 20);
+        if let Some((entries, bytes)) = exceeded_limit(self.result_entries().0) {
+            let limit = format!("{entries} entries or {} MiB", bytes >> 20);
             return too_large(format!("the shared configuration would have more than {limit}"));
         }
         let leased = |key: &&Key| self.target.items.get(*key).is_some_and(|entry| entry.lease.is_some());
@@ -132,19 +132,29 @@ impl Plan {
         (extra, bundle): (Option<ExtraWrite>, &ChangeNote),
     ) -> Result<Revision, Problem> {
         let started = clock::now();
-        let revision = match transact(store, self.transaction(extra.as_ref(), Some(bundle))).await {
-            // A full store still takes a change that needs no more room, such as a deletion.
-            Err(problem) if problem.document().status == StatusCode::INSUFFICIENT_STORAGE => {
-                transact(store, self.transaction(extra.as_ref(), None)).await?
-            }
-            written => written?,
-        };
+        let revision = self.write(store, extra.as_ref(), bundle).await?;
         (document.applied, document.written) = (true, Some(revision.0));
         // Sidecars do not follow the list of an owner.
         if !self.keys.is_empty() {
             document.pending = await_applied::wait(backend.applied_revision(), revision, started).await;
         }
         Ok(revision)
+    }
+
+    /// Like [`Plan::commit`], but does not wait for this sidecar to apply the change.
+    pub(super) async fn write(
+        &self,
+        store: &Store,
+        extra: Option<&ExtraWrite>,
+        bundle: &ChangeNote,
+    ) -> Result<Revision, Problem> {
+        match transact(store, self.transaction(extra, Some(bundle))).await {
+            // A full store still takes a change that needs no more room, such as a deletion.
+            Err(problem) if problem.document().status == StatusCode::INSUFFICIENT_STORAGE => {
+                transact(store, self.transaction(extra, None)).await
+            }
+            written => written,
+        }
     }
 
     /// Fails as the change would for a lack of permission or for its size, but changes nothing. `rollout` is the write
@@ -185,7 +195,11 @@ impl Plan {
         };
         if let Some(ExtraWrite { key, value, prev_revision }) = extra {
             transaction.compare.push(compare(key, *prev_revision));
-            transaction.then.push(put(key, value.clone()));
+            transaction.then.push(if value.is_empty() {
+                Operation::Delete(key.clone())
+            } else {
+                put(key, value.clone())
+            });
         }
         let mut transaction = transaction.enlarged();
         // The note is optional, so it must not make a transaction large, which earlier releases would refuse.
@@ -209,6 +223,22 @@ impl Plan {
             ..SharedChange::default()
         }
     }
+}
+
+/// Returns the number of entries and bytes that a whole shared configuration exceeds.
+fn exceeded_limit(mut entries: Vec<(String, Bytes)>) -> Option<(usize, usize)> {
+    let exceeded = |entries: &[(String, Bytes)], limit: (usize, usize)| {
+        let bytes: usize = entries.iter().map(|(key, text)| key.len() + text.len()).sum();
+        (entries.len() > limit.0 || bytes > limit.1).then_some(limit)
+    };
+    // Only a large one is parsed.
+    exceeded(&entries, MAX_GENERAL)?;
+    exceeded(&entries, MAX_READ).or_else(|| {
+        entries.retain(|(key, text)| {
+            Record::from_key(key, text.clone()).is_none_or(|one| !one.is_for_cluster())
+        });
+        exceeded(&entries, MAX_GENERAL)
+    })
 }
 
 /// Carries out a transaction, and fails if its conditions do not hold.

@@ -82,13 +82,11 @@ pub(super) struct ApplyMode {
 
 /// What stops a change. A conflict with another writer does, except for [`Vetoes::None`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Vetoes {
+pub(super) enum Vetoes {
     /// A sidecar rejects it, or is alive and does not respond.
     RejectionOrSilence,
     /// A sidecar rejects it.
     Rejection,
-    /// No vote does.
-    Conflict,
     /// Nothing does.
     None,
 }
@@ -175,7 +173,7 @@ fn respond(change: SharedChange, to: Option<u64>) -> AdminResponse {
     }
 }
 
-fn conflict_problem(conflicts: &[Conflict]) -> Problem {
+pub(super) fn conflict_problem(conflicts: &[Conflict]) -> Problem {
     let lines: Vec<String> = conflicts.iter().map(Conflict::describe).collect();
     let detail = format!(
         "nothing was changed because of conflicts (to override, use `--force`, or `force` in a request): {}",
@@ -201,7 +199,7 @@ fn collect_objections(votes: &[Vote], vetoes: Vetoes) -> Vec<Objection> {
     let is_veto = |vote: &&Vote| match vetoes {
         Vetoes::RejectionOrSilence => vote.is_against(),
         Vetoes::Rejection => vote.vote == "no",
-        Vetoes::Conflict | Vetoes::None => false,
+        Vetoes::None => false,
     };
     votes.iter().filter(is_veto).map(objection).collect()
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::gateway::entry::MAX_ENTRIES;
-use outrigger_policy::route::{Action, PathRewrite};
+use outrigger_policy::route::{Action, PathRewrite, RequestOrigin, redirect_location};
 
 /// The route that a sidecar has for an HTTPRoute with this rule.
 fn params(rule: Value) -> Arc<RouteParams> {
@@ -135,11 +135,39 @@ fn a_redirect_to_a_scheme_goes_to_its_port() {
 }
 
 #[test]
+fn a_redirect_may_have_only_a_status() {
+    for status in [303, 307, 308] {
+        let filter = json!({ "type": "RequestRedirect", "requestRedirect": { "statusCode": status } });
+        let route = params(json!({ "filters": [filter] }));
+        let Action::Redirect(to) = &route.action else { panic!("{route:?}") };
+        let origin = RequestOrigin { scheme: "http", authority: "api:8080", path_and_query: "/a?b" };
+        assert_eq!(redirect_location(to, &route.matcher.path, &origin).unwrap(), "http://api:8080/a?b");
+        assert_eq!(to.status.as_u16(), status);
+    }
+}
+
+#[test]
+fn the_host_can_be_matched_and_set() {
+    let rule = |host: &str| json!({ "matches": [{ "headers": [{ "name": "Host", "value": host }] }] });
+    let sidecar = Sidecar::of(&[route("HTTPRoute", "r", json!([rule("api.prod_80"), rule("api")]))]);
+    assert_eq!(sidecar.winner("GET /", &[]), "r/1.0");
+    let edits = json!({ "set": [{ "name": "Host", "value": "b:81" }] });
+    let filter = json!({ "type": "RequestHeaderModifier", "requestHeaderModifier": edits });
+    let route = params(json!({ "filters": [filter], "backendRefs": [to("v1", 1)] }));
+    let Action::Forward { rewrite, .. } = &route.action else { panic!("{route:?}") };
+    assert_eq!(rewrite.host.as_ref().unwrap(), "b:81");
+}
+
+#[test]
 fn the_timeout_of_a_backend_ends_the_request_unless_the_rule_retries() {
     let seconds = |seconds| Some(Duration::from_secs(seconds));
     let mut rule =
         json!({ "backendRefs": [to("v1", 1)], "timeouts": { "request": "1m", "backendRequest": "0s" } });
     assert_eq!(params(rule.clone()).timeout, seconds(60));
+    assert_eq!(
+        params(json!({ "backendRefs": [to("v1", 1)], "timeouts": { "request": "9999h" } })).timeout,
+        None
+    );
     rule["timeouts"]["backendRequest"] = json!("2s");
     assert_eq!(params(rule.clone()).timeout, seconds(2));
     rule["retry"] = json!({ "codes": [503], "attempts": 4, "backoff": "1s" });
@@ -162,7 +190,6 @@ fn a_route_that_cannot_be_expressed_is_rejected_with_its_cause_and_the_others_st
         ),
         (json!({ "matches": [{ "path": { "type": "Glob" } }] }), "`Glob`"),
         (json!({ "matches": [{ "method": "CONNECT" }] }), "CONNECT"),
-        (json!({ "matches": [{ "headers": [{ "name": "Host", "value": "a" }] }] }), "`Host`"),
         (json!({ "filters": [{ "type": "ExternalAuth" }] }), "`ExternalAuth`"),
         (json!({ "filters": [host] }), "cannot be edited"),
         (json!({ "filters": [rewrite, rewrite] }), "repeated"),
@@ -185,9 +212,9 @@ fn a_route_that_cannot_be_expressed_is_rejected_with_its_cause_and_the_others_st
 }
 
 #[test]
-fn a_route_attaches_only_to_http_ports_of_a_service_in_its_namespace() {
+fn a_route_attaches_only_to_http_ports_of_a_service() {
     for (key, value, reason) in [
-        ("namespace", json!("test"), "False UnsupportedValue"),
+        ("namespace", json!("gone"), "False NoMatchingParent"),
         ("name", json!("headless"), "False UnsupportedValue"),
         ("port", json!(5432), "False UnsupportedValue"),
         ("name", json!("gone"), "False NoMatchingParent"),
@@ -211,12 +238,12 @@ fn long_names_give_valid_and_distinct_entries() {
         route["spec"]["parentRefs"][0]["name"] = json!("l".repeat(63));
         route
     });
-    assert_eq!(Sidecar::of(&routes).config.directory.routes.len(), 3);
+    assert_eq!(Sidecar::of(&routes).config.directory.routes.len(), 2);
 }
 
 #[test]
 fn a_namespace_cannot_use_all_entries_of_the_mesh() {
-    let rules = |count: usize| json!([{ "matches": vec![json!({}); count] }]);
+    let rules = |count: usize| json!([{ "matches": vec![json!({ "method": "GET" }); count] }]);
     let (first, second) =
         (route("HTTPRoute", "a", rules(MAX_ENTRIES - 1)), route("HTTPRoute", "b", rules(1)));
     let mut elsewhere = second.clone();
@@ -224,4 +251,22 @@ fn a_namespace_cannot_use_all_entries_of_the_mesh() {
     let translation = translate([&first, &second, &elsewhere], &services());
     assert_eq!(translation.groups.values().map(Entries::len).collect::<Vec<_>>(), [MAX_ENTRIES, 2]);
     assert_eq!(condition(&translation, &second, "Accepted").0, "False QuotaExceeded");
+}
+
+#[test]
+fn a_namespace_has_a_share_of_regular_expressions_and_of_routes_that_are_read() {
+    let matches = vec![json!({ "path": { "type": "RegularExpression", "value": "/.{1,4096}" } }); 10];
+    let large = route("HTTPRoute", "a", json!([{ "matches": matches }]));
+    let (status, message) = condition(&translate([&large], &services()), &large, "Accepted");
+    assert!(
+        status == "False QuotaExceeded" && message.contains("regular expressions"),
+        "{status}: {message}"
+    );
+
+    let broken =
+        (0..4 * MAX_ENTRIES).map(|at| route("HTTPRoute", &format!("a{at}"), json!([{ "ofTomorrow": 1 }])));
+    let routes: Vec<Value> = broken.chain([simple("z")]).collect();
+    let (translation, last) = (translate(&routes, &services()), &routes[4 * MAX_ENTRIES]);
+    assert_eq!(condition(&translation, last, "Accepted").0, "False QuotaExceeded");
+    assert_eq!(condition(&translation, last, "ResolvedRefs").0, "Unknown QuotaExceeded");
 }

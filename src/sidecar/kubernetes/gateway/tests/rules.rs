@@ -111,6 +111,10 @@ fn an_invalid_file_is_refused_with_its_cause_and_the_others_stay() {
         (format!("intentions: {{ a: {{ {rule}, rol: x }} }}"), "a.yaml: `intentions/a`: unknown key `rol`"),
         (format!("intentions: {{ a: '{{ {rule}, destination: web.test }}' }}"), "valid YAML"),
         (format!("intentions: {{ {many} }}"), "more than 250"),
+        (
+            r#"routes: { a: '{ match: { hosts: ["api.prod\x5f80"] }, service: web.prod }' }"#.to_owned(),
+            "escapes",
+        ),
     ] {
         let results = read(&[config_map("prod", "m", &file), good.clone()]);
         assert!(results[0].as_ref().unwrap_err().contains(cause) && results[1].is_ok(), "{results:?}");
@@ -119,7 +123,7 @@ fn an_invalid_file_is_refused_with_its_cause_and_the_others_stay() {
 
 #[test]
 fn what_a_refused_config_map_keeps_counts_for_its_namespace() {
-    let kept = (0..MAX_ENTRIES).map(|at| (at.to_string(), String::new())).collect();
+    let kept = (0..MAX_ENTRIES).map(|at| (format!("intentions/{at}"), String::new())).collect();
     let stored = BTreeMap::from([("kubernetes/rules/prod/broken".to_owned(), kept)]);
     let new =
         config_map("prod", "a", "intentions: { a: { source: x, action: deny, destination: web.prod } }");

@@ -1,0 +1,297 @@
+//! Applies the objects of a Kubernetes cluster: the entries of many owners at once, each in a transaction of its own. Only this
+//! sidecar checks them. With votes, a pod could reject or delay the changes of other namespaces.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use futures_util::{StreamExt as _, stream};
+use http::StatusCode;
+
+use super::{
+    Entries, MAX_GENERAL, MAX_OF_CLUSTER, MAX_READ, Moment,
+    apply::desired_entries,
+    entries_within,
+    ownership::EntryOwnership,
+    plan::{ExtraWrite, Plan},
+    proposal::conflict_problem,
+    resolve,
+    rollout::RolloutsByKey,
+    with_timeout,
+};
+use crate::backend::SharedBackend;
+use outrigger_admin::{Problem, UnknownNames};
+use outrigger_api::shared::{AppliedFiles, ChangeNote};
+use outrigger_config::{MAX_RECORD_BYTES, MAX_RECORDS};
+use outrigger_store::Store;
+use outrigger_store_core::key::Key;
+use outrigger_types::RecordKind;
+
+/// Begins the detail of a problem if the shared configuration is full.
+pub const NO_ROOM: &str = "the mesh has no room";
+
+/// All entries that an owner is to have.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OwnedChange {
+    /// The owner.
+    pub owner: String,
+    /// Texts by key.
+    pub entries: BTreeMap<String, String>,
+    /// Whether they come from the operator. They then replace those of other owners, and still fit into a full cluster.
+    pub is_privileged: bool,
+}
+
+/// Makes `changes` like `outrigger apply`, but they may name services that have no member yet. Returns the result of each.
+///
+/// # Errors
+/// If the store cannot be read. Nothing has changed then. Neither has the owner of a failed change, except perhaps after a
+/// timeout.
+pub async fn apply_owned(
+    backend: &Arc<dyn SharedBackend>,
+    store: &Store,
+    changes: &[OwnedChange],
+) -> Result<Vec<Result<(), Problem>>, Problem> {
+    let Some(first) = changes.first() else { return Ok(Vec::new()) };
+    let mut stored = with_timeout(Stored::read(store, &first.owner)).await?;
+    let (mut room, mut drafts) = (Room::new(&stored.entries, backend.older_sidecars()), Vec::new());
+    for change in changes {
+        let draft = with_timeout(stored.draft(backend, store, change)).await;
+        drafts.push(draft.and_then(|draft| room.take(&draft.plan, change).map(|()| draft)));
+    }
+    // One check is enough unless it fails.
+    let all: Vec<&Draft> = drafts.iter().flatten().collect();
+    if stored.check(backend, &all).await.is_err() {
+        for result in &mut drafts {
+            let Ok(draft) = &*result else { continue };
+            let checked = stored.check(backend, &[draft]).await;
+            if let Err(problem) = checked {
+                *result = Err(problem);
+            }
+        }
+    }
+    let writes: Vec<_> = drafts.into_iter().map(|draft| write(store, draft)).collect();
+    Ok(stream::iter(writes).buffered(AT_ONCE).collect().await)
+}
+
+/// What the store has.
+struct Stored {
+    entries: Entries,
+    rollouts: RolloutsByKey,
+    ownership: EntryOwnership,
+}
+
+/// The change of one owner. Its plan knows only the entries that the owner has or wants.
+struct Draft {
+    plan: Plan,
+    list: Option<ExtraWrite>,
+    note: ChangeNote,
+    is_privileged: bool,
+}
+
+impl Stored {
+    async fn read(store: &Store, owner: &str) -> Result<Self, Problem> {
+        let revision = resolve(store, Moment::Now).await?;
+        // Without limits, because a deletion must be able to mend a configuration that is too large.
+        let entries = entries_within(store, revision, (usize::MAX, usize::MAX)).await?;
+        let (rollouts, ownership) =
+            (RolloutsByKey::read(store).await?, EntryOwnership::read(store, owner).await?);
+        Ok(Self { entries, rollouts, ownership })
+    }
+
+    async fn draft(
+        &mut self,
+        backend: &Arc<dyn SharedBackend>,
+        store: &Store,
+        OwnedChange { owner, entries, is_privileged }: &OwnedChange,
+    ) -> Result<Draft, Problem> {
+        self.ownership.turn_to(owner)?;
+        let (ownership, desired) = (&self.ownership, desired_entries(entries)?);
+        let keys = ownership.listed().chain(desired.keys().cloned());
+        let items =
+            keys.filter_map(|key| self.entries.items.get(&key).cloned().map(|entry| (key, entry))).collect();
+        let mut plan = Plan::new(Entries { revision: self.entries.revision, items });
+        for (key, text) in &desired {
+            if !plan.has(backend, key, text) {
+                plan.set(key, Some(text.clone()));
+            }
+        }
+        let names = desired.keys().map(Key::as_str).collect();
+        let dropped = ownership.dropped(&names, &plan.current);
+        let mut conflicts = ownership.conflicts(store, &plan.current, (&dropped, &plan.keys)).await;
+        dropped.iter().for_each(|key| plan.set(key, None));
+        conflicts.extend(self.rollouts.conflicts(&plan, None));
+        if !conflicts.is_empty() && !is_privileged {
+            return Err(conflict_problem(&conflicts));
+        }
+        plan.validate()?;
+        // Objects come and go without end, and must leave nothing behind.
+        let list = match desired.is_empty() {
+            true => ownership.list_deletion(),
+            false => ownership.list_update(
+                (&names, &AppliedFiles::default()),
+                &plan.current,
+                !plan.keys.is_empty(),
+            ),
+        };
+        let (order, owner, entries) = ("apply".to_owned(), Some(owner.clone()), plan.keys.len());
+        let note = ChangeNote { order, owner, entries, ..ChangeNote::default() };
+        Ok(Draft { plan, list, note, is_privileged: *is_privileged })
+    }
+
+    /// Checks the new texts with the file of this sidecar, and against the releases of the members. What a namespace writes
+    /// cannot displace other entries, so of those only the canaries are needed.
+    async fn check(&self, backend: &Arc<dyn SharedBackend>, drafts: &[&Draft]) -> Result<(), Problem> {
+        let needs_all = drafts.iter().any(|draft| draft.is_privileged);
+        let is_needed = |key: &Key| needs_all || key.as_str().starts_with(RecordKind::Canary.prefix());
+        let mut entries: BTreeMap<&Key, _> =
+            self.entries.items.iter().filter(|(key, _)| is_needed(key)).collect();
+        for Draft { plan, .. } in drafts {
+            entries.retain(|key, _| plan.keys.binary_search(key).is_err());
+            entries.extend(plan.keys.iter().filter_map(|key| plan.target.items.get_key_value(key)));
+        }
+        let entries =
+            entries.into_iter().map(|(key, entry)| (key.to_string(), entry.value.clone())).collect();
+        let changed = drafts.iter().flat_map(|draft| &draft.plan.keys).map(Key::to_string).collect();
+        Arc::clone(backend).check_all_shared(entries, changed, UnknownNames::Accepted).await.map(drop)
+    }
+}
+
+async fn write(store: &Store, draft: Result<Draft, Problem>) -> Result<(), Problem> {
+    let Draft { plan, list, note, .. } = draft?;
+    if !plan.keys.is_empty() || list.is_some() {
+        plan.write(store, list.as_ref(), &note).await?;
+    }
+    Ok(())
+}
+
+/// The entries and bytes that are in use: of all kinds, of routes, and of policies.
+struct Room {
+    used: [(usize, usize); 3],
+    /// The sidecars that take only what release 0.3 did.
+    older: Vec<String>,
+}
+
+impl Room {
+    fn new(entries: &Entries, older: Vec<String>) -> Self {
+        Self { used: sizes(entries), older }
+    }
+
+    /// Counts `plan` if it fits. It always does if it adds nothing.
+    fn take(&mut self, plan: &Plan, change: &OwnedChange) -> Result<(), Problem> {
+        let (before, freed, added) = (self.used, sizes(&plan.current), sizes(&plan.target));
+        let after: [(usize, usize); 3] = std::array::from_fn(|at| {
+            (
+                (before[at].0 + added[at].0).saturating_sub(freed[at].0),
+                (before[at].1 + added[at].1).saturating_sub(freed[at].1),
+            )
+        });
+        let exceeds = |size: (usize, usize), limit: (usize, usize)| size.0 > limit.0 || size.1 > limit.1;
+        let refusal = |(entries, bytes): (usize, usize), what: &str| {
+            let detail =
+                format!("{NO_ROOM} for more than {entries} shared entries or {} MiB{what}", bytes >> 20);
+            Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail))
+        };
+        let limit = if change.is_privileged { MAX_READ } else { MAX_OF_CLUSTER };
+        if exceeds(after[0], (limit.0.max(before[0].0), limit.1.max(before[0].1))) {
+            return refusal(limit, "; ask the operator of the cluster");
+        }
+        // Beyond their limits it is too late, and a pod that starts with an old image must not hold up everybody.
+        let is_crossed =
+            |at: &usize| !exceeds(before[*at], OLDER_LIMITS[*at]) && exceeds(after[*at], OLDER_LIMITS[*at]);
+        if let Some(at) = (0..OLDER_LIMITS.len()).find(is_crossed).filter(|_| !self.older.is_empty()) {
+            let names = self.older[..self.older.len().min(MAX_NAMED)].join(", ");
+            return refusal(
+                OLDER_LIMITS[at],
+                &format!(" until the sidecars of an older release are upgraded, such as {names}"),
+            );
+        }
+        self.used = after;
+        Ok(())
+    }
+}
+
+/// As in [`Room::used`].
+fn sizes(entries: &Entries) -> [(usize, usize); 3] {
+    ["", RecordKind::Route.prefix(), RecordKind::Policy.prefix()].map(|prefix| {
+        let is_counted = |key: &Key| {
+            key.as_str().starts_with(prefix) && !key.as_str().starts_with(RecordKind::Canary.prefix())
+        };
+        let counted = entries.items.iter().filter(|(key, _)| is_counted(key));
+        counted.fold((0, 0), |(count, bytes), (key, entry)| {
+            (count + 1, bytes + key.as_str().len() + entry.value.len())
+        })
+    })
+}
+
+/// What release 0.3 takes, as in [`Room::used`]. Of rules and rate limits, a sidecar counts only its own.
+const OLDER_LIMITS: [(usize, usize); 3] =
+    [MAX_GENERAL, (MAX_RECORDS, MAX_RECORD_BYTES), (MAX_RECORDS, MAX_RECORD_BYTES)];
+/// Transactions that wait for the store together, so that it writes them to its disks together.
+const AT_ONCE: usize = 16;
+const MAX_NAMED: usize = 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{APPLIED_PREFIX, stored::read_all};
+    use outrigger_admin::testing::Fake;
+    use outrigger_store::{Level, MemoryStore};
+    use outrigger_store_core::key::Revision;
+
+    fn change(owner: &str, entries: &[(&str, &str)]) -> OwnedChange {
+        let entries = entries.iter().map(|(key, text)| ((*key).to_owned(), (*text).to_owned())).collect();
+        OwnedChange { owner: owner.to_owned(), entries, is_privileged: false }
+    }
+
+    async fn apply(store: &Store, changes: &[OwnedChange]) -> Vec<u16> {
+        let backend: Arc<dyn SharedBackend> = Arc::new(Fake::default());
+        let results = apply_owned(&backend, store, changes).await.unwrap();
+        results
+            .iter()
+            .map(|result| result.as_ref().map_or_else(|problem| problem.document().status, |()| 200))
+            .collect()
+    }
+
+    async fn keys(store: &Store, prefix: &str) -> Vec<String> {
+        read_all(store, prefix, Level::Strong)
+            .await
+            .unwrap()
+            .into_iter()
+            .map(|(key, _)| key.to_string())
+            .collect()
+    }
+
+    #[tokio::test]
+    async fn each_owner_has_its_own_result_and_no_sidecar_has_a_vote() {
+        let store = Store::Memory(MemoryStore::new("tests"));
+        let first = [change("a", &[("routes/a", "refused")]), change("b", &[("routes/b", "wrong")])];
+        assert_eq!(apply(&store, &first).await, [200, 422]);
+        let mut second = [change("c", &[("routes/c", "1")]), change("d", &[("routes/a", "2")])];
+        assert_eq!(apply(&store, &second).await, [200, 409]);
+        second[1].is_privileged = true;
+        assert_eq!(apply(&store, &second).await, [200, 200]);
+        assert_eq!(keys(&store, "routes/").await, ["routes/a", "routes/c"]);
+    }
+
+    #[tokio::test]
+    async fn an_owner_without_entries_leaves_no_list() {
+        let store = Store::Memory(MemoryStore::new("tests"));
+        apply(&store, &[change("a", &[("routes/a", "1")])]).await;
+        assert_eq!(apply(&store, &[change("a", &[]), change("b", &[])]).await, [200, 200]);
+        assert!(keys(&store, APPLIED_PREFIX).await.is_empty() && keys(&store, "routes/").await.is_empty());
+    }
+
+    #[test]
+    fn only_growth_is_refused_and_older_sidecars_keep_the_mesh_within_their_limits() {
+        let mut plan = Plan::new(Entries { revision: Revision(1), items: BTreeMap::new() });
+        let nothing = Plan::new(Entries { revision: Revision(1), items: BTreeMap::new() });
+        plan.set(&Key::new("routes/a").unwrap(), Some("1".into()));
+        let fits = |plan: &Plan, routes: usize, older: &[&str], is_privileged: bool| {
+            let older = older.iter().map(|name| (*name).to_owned()).collect();
+            let mut room = Room { used: [(routes, 0), (routes, 0), (0, 0)], older };
+            room.take(plan, &OwnedChange { is_privileged, ..change("a", &[]) }).is_ok()
+        };
+        assert!(fits(&plan, 999, &["old"], false) && !fits(&plan, 1000, &["old"], false));
+        assert!(fits(&plan, 1000, &[], false) && fits(&plan, 1001, &["old"], false));
+        assert!(fits(&plan, 31_999, &[], false) && !fits(&plan, 32_000, &[], false));
+        assert!(fits(&plan, 32_000, &[], true) && fits(&nothing, 33_000, &[], false));
+    }
+}
