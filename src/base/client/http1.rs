@@ -81,9 +81,23 @@ impl Connection {
     /// # Errors
     /// None that is known.
     pub async fn open(stream: Stream) -> Result<Self, HttpError> {
+        Self::open_with(stream, http1::Builder::new().max_buf_size(MAX_HEAD)).await
+    }
+
+    /// Like [`Connection::open`], for a caller that wants little more than the status: skips fields that are not valid,
+    /// and takes a much longer head.
+    ///
+    /// # Errors
+    /// None that is known.
+    pub async fn open_lenient(stream: Stream) -> Result<Self, HttpError> {
+        let mut builder = http1::Builder::new();
+        builder.max_buf_size(4 * MAX_HEAD).max_headers(1000).ignore_invalid_headers_in_responses(true);
+        Self::open_with(stream, &mut builder).await
+    }
+
+    async fn open_with(stream: Stream, builder: &mut http1::Builder) -> Result<Self, HttpError> {
         // As tolerant as the proxy is of the responses of applications.
-        let (sender, driver) = http1::Builder::new()
-            .max_buf_size(MAX_HEAD)
+        let (sender, driver) = builder
             .allow_spaces_after_header_name_in_responses(true)
             .allow_obsolete_multiline_headers_in_responses(true)
             .handshake(TokioIo::new(KnownVersion::new(stream)))

@@ -153,6 +153,21 @@ pub async fn connect(
     Ok(Stream::tls(connected.into()))
 }
 
+/// Starts TLS on `stream`, and accepts any protocol that `tls` offers, or none; [`negotiated`] tells which. Takes at most
+/// `timeout`. Cancel-safe: dropping the future closes the connection.
+///
+/// # Errors
+/// As [`connect`].
+pub async fn connect_with_any_protocol(
+    stream: Stream,
+    tls: &ExternalTls,
+    timeout: Duration,
+) -> Result<Stream, TlsError> {
+    let connecting =
+        TlsConnector::from(tls.config(Alpn::Http1)).connect(tls.name.clone(), ReadAhead::new(stream));
+    Ok(Stream::tls(with_timeout(timeout, connecting).await?.into()))
+}
+
 /// Starts TLS on `stream` to a service of the mesh, for a connection that first names its original destination
 /// ([`Alpn::Tunnel`]). `None` if the server is authenticated but does not support that. Takes at most `timeout`.
 /// Cancel-safe as [`connect`].

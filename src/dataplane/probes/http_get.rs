@@ -1,18 +1,18 @@
 //! `httpGet` probes and hooks, with the kubelet's rules for headers, redirects and statuses (`pkg/probe/http` of Kubernetes).
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, pin::pin};
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, Uri, header};
 
 use crate::{
     connection::{self, ProbeError},
     location::{Location, Scheme},
     probe::{Probe, Protocol},
 };
-use outrigger_client::http1::{self, BodyLimit, Limits};
+use outrigger_client::http1::{BodyLimit, Connection, Limits};
 use outrigger_identity::{Alpn, external::ExternalTls};
-use outrigger_net::tls::{self, TlsTarget};
+use outrigger_net::{Stream, tls};
 
 pub(crate) async fn check(probe: &Probe, address: SocketAddr, user_agent: &str) -> Result<(), ProbeError> {
     let mut headers = headers(probe, user_agent)?;
@@ -61,22 +61,53 @@ async fn follow(probe: &Probe, mut location: Location, headers: &HeaderMap) -> R
     Err(ProbeError::Redirects)
 }
 
-async fn get(probe: &Probe, location: &Location, headers: &HeaderMap) -> Result<Response<Bytes>, ProbeError> {
+async fn get(probe: &Probe, location: &Location, headers: &HeaderMap) -> Result<Response<()>, ProbeError> {
     let (address, timeout) = (location.address, probe.timeout());
-    let mut request = match &location.host {
-        Some(host) => Request::get(&location.target).header(header::HOST, host),
-        None => Request::get(&location.target).header(header::HOST, address.to_string()),
+    let host = match &location.host {
+        Some(host) => host.clone(),
+        None => HeaderValue::try_from(address.to_string()).map_err(http::Error::from)?,
     };
+    let mut request = Request::get(&location.target);
     for (name, value) in headers {
         request = request.header(name, value);
     }
-    let request = request.body(Bytes::new())?;
     let mut stream = connection::open(address, timeout).await?;
     if location.scheme == Scheme::Https {
         let settings = ExternalTls::unverified(address.ip())?;
-        stream = Box::pin(tls::connect(stream, TlsTarget::External(&settings), Alpn::Http1, timeout)).await?;
+        stream = Box::pin(tls::connect_with_any_protocol(stream, &settings, timeout)).await?;
     }
-    Ok(http1::send_once(stream, request, Limits { timeout, body: BodyLimit::Start(MAX_BODY) }).await?)
+    if tls::negotiated(&stream) == Some(Alpn::Http2) {
+        let uri = Uri::builder().scheme("https").authority(host.as_bytes()).path_and_query(&*location.target);
+        return Ok(Box::pin(send_http2(stream, request.uri(uri.build()?).body(())?)).await?);
+    }
+    let request = request.header(header::HOST, host).header(header::CONNECTION, "close").body(Bytes::new())?;
+    let limits = Limits { timeout, body: BodyLimit::Start(MAX_BODY) };
+    Ok(Connection::open_lenient(stream).await?.send(request, limits).await?.map(drop))
+}
+
+/// The caller limits the time.
+async fn send_http2(stream: Stream, mut request: Request<()>) -> Result<Response<()>, h2::Error> {
+    // HTTP/2 forbids the fields about the connection (RFC 9113 §8.2.2).
+    for name in ["connection", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade"] {
+        request.headers_mut().remove(name);
+    }
+    let (sender, connection) = h2::client::handshake(stream).await?;
+    let mut exchange = pin!(async {
+        let mut sender = sender.ready().await?;
+        let (head, mut body) = sender.send_request(request, true)?.0.await?.into_parts();
+        let mut length = 0;
+        while length < MAX_BODY
+            && let Some(Ok(data)) = body.data().await
+        {
+            length += data.len();
+        }
+        Ok(Response::from_parts(head, ()))
+    });
+    tokio::select! {
+        result = &mut exchange => result,
+        // The response may have arrived before the end.
+        _ = connection => exchange.await,
+    }
 }
 
 /// The limits of the kubelet.

@@ -34,7 +34,7 @@ pub struct Probes {
     pub kubelet: Kubelet,
 }
 
-/// The application did not respond to a hook. The kubelet takes any response for a success, so it must get none.
+/// The connection must be closed without a response. For a hook, the kubelet takes any response for a success.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the application did not respond to the hook")]
 pub struct NoResponse;
@@ -51,19 +51,20 @@ impl Probes {
 
     /// Runs the probe that `request` names against `own`, the address at which the request arrived. `None` if it names
     /// none. Any `peer` may ask for a probe, so the application gets nothing of the request but the version of the kubelet,
-    /// and the response has nothing of the application but its status. Cancel-safe: dropping the future ends the probe.
+    /// and only the kubelet learns more of the application than its status. Cancel-safe: dropping the future ends the probe.
     pub async fn respond(
         &self,
         request: &Request<()>,
         peer: IpAddr,
         own: IpAddr,
     ) -> Option<Result<Response<String>, NoResponse>> {
-        if request
-            .headers()
-            .get(header::USER_AGENT)
-            .is_some_and(|agent| agent.as_bytes().starts_with(b"kube-probe/"))
-        {
+        let agent = request.headers().get(header::USER_AGENT);
+        let claims_probe = agent.is_some_and(|agent| agent.as_bytes().starts_with(b"kube-probe/"));
+        if claims_probe {
             self.kubelet.record_probe(peer);
+        }
+        if request.uri().path().starts_with(CAUSE_PREFIX) {
+            return Some(Err(NoResponse));
         }
         let name =
             request.uri().path().strip_prefix(PATH_PREFIX).filter(|_| request.method() == Method::GET)?;
@@ -82,12 +83,26 @@ impl Probes {
             Ok(()) => (StatusCode::OK, "passed\n"),
             Err(ProbeError::Status(status)) if status.as_u16() >= 400 => (status, FAILED),
             Err(_) if probe.is_hook() => return Some(Err(NoResponse)),
+            Err(error) if claims_probe && self.kubelet.is_at(peer) => return Some(redirect_to_cause(&error)),
             Err(_) => (StatusCode::SERVICE_UNAVAILABLE, FAILED),
         };
         let mut response = Response::new(text.to_owned());
         *response.status_mut() = status;
         Some(Ok(response))
     }
+}
+
+/// The event of a failed probe has neither the body nor the reason phrase of a response, but it has the URL of a request
+/// that got no response. So the kubelet is sent to a path that spells the cause, and gets no response there.
+fn redirect_to_cause(error: &ProbeError) -> Result<Response<String>, NoResponse> {
+    let cause = error.to_string();
+    let words = cause.split(|c: char| !c.is_ascii_alphanumeric() && !".:,".contains(c));
+    let words: Vec<_> = words.filter(|word| !word.is_empty()).take(MAX_CAUSE_WORDS).collect();
+    Response::builder()
+        .status(StatusCode::TEMPORARY_REDIRECT)
+        .header(header::LOCATION, format!("{CAUSE_PREFIX}{}", words.join("_")))
+        .body(FAILED.to_owned())
+        .map_err(|_| NoResponse)
 }
 
 async fn run(probe: &Probe, address: SocketAddr, user_agent: &str) -> Result<(), ProbeError> {
@@ -109,4 +124,7 @@ fn user_agent(request: &Request<()>) -> &str {
     agent.filter(is_kubelet).unwrap_or("kube-probe/1.0")
 }
 
+const CAUSE_PREFIX: &str = "/probe-failed/";
+/// An event is one line.
+const MAX_CAUSE_WORDS: usize = 48;
 const FAILED: &str = "failed; the log of the sidecar has the cause\n";

@@ -59,6 +59,7 @@ async fn serve(mut stream: impl AsyncRead + AsyncWrite + Unpin, record: impl FnO
     record(head);
     let start = match target.split_once('?') {
         Some(("to", location)) => format!("302 Found\r\nlocation: {location}"),
+        Some(("sloppy", _)) => format!("200 OK\r\na : b\r\n c\r\nd e: f{}", "\r\ng: h".repeat(200)),
         Some((status, _)) => format!("{status} Any"),
         None => format!("{target} Any"),
     };
@@ -71,12 +72,13 @@ fn probe(field: &str, protocol: Protocol, port: u16, target: &str) -> Probe {
     Probe { name, protocol, port, target, headers: Vec::new(), timeout_seconds: 30 }
 }
 
-/// The status for the kubelet; `None` without a response.
+/// The status for a caller that is not the node, or for the node in the case of a hook. `None` without a response.
 async fn ask(probe: Probe) -> Option<u16> {
+    let kubelet = if probe.is_hook() { Kubelet::new("127.0.0.1", "") } else { Kubelet::default() };
     let request = Request::get(format!("/probes/{}?from=caller", probe.name));
     let request =
         request.header("user-agent", "kube-probe/1.34").header("x-from", "caller").body(()).unwrap();
-    let probes = Probes::parse(&json!([probe]).to_string(), Kubelet::new("127.0.0.1", "")).unwrap();
+    let probes = Probes::parse(&json!([probe]).to_string(), kubelet).unwrap();
     let response = probes.respond(&request, OWN, OWN).await.unwrap().ok()?;
     assert!(!response.body().contains("secret") && response.headers().is_empty(), "{response:?}");
     Some(response.status().as_u16())
@@ -94,6 +96,7 @@ async fn an_http_probe_passes_or_fails_as_for_the_kubelet() {
     for (target, expected) in [
         ("200", 200),
         ("/399", 200),
+        ("/sloppy?", 200),
         ("/302", 200),
         ("/404", 404),
         ("/500", 500),
@@ -137,14 +140,48 @@ async fn only_a_get_of_a_listed_probe_runs() {
     assert_eq!(application.heads(), [""; 0]);
 }
 
-#[tokio::test]
-async fn an_https_probe_accepts_any_certificate_but_no_plaintext() {
+fn acceptor(protocols: &[&str]) -> TlsAcceptor {
     let issued = rcgen::generate_simple_self_signed(["other.example".to_owned()]).unwrap();
     let key = rustls::pki_types::PrivateKeyDer::Pkcs8(issued.signing_key.serialize_der().into());
     let config = rustls::ServerConfig::builder().with_no_client_auth();
-    let config = config.with_single_cert(vec![issued.cert.der().clone()], key).unwrap();
-    let (secure, plain) =
-        (Application::start(Some(Arc::new(config).into())).await, Application::start(None).await);
+    let mut config = config.with_single_cert(vec![issued.cert.der().clone()], key).unwrap();
+    config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
+    Arc::new(config).into()
+}
+
+#[tokio::test]
+async fn an_https_probe_reaches_an_application_that_has_only_http2() {
+    let (listener, mut serving) = (TcpListener::bind((OWN, 0)).await.unwrap(), JoinSet::new());
+    let port = listener.local_addr().unwrap().port();
+    serving.spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let stream = acceptor(&["h2"]).accept(stream).await.unwrap();
+            let mut connection = h2::server::handshake(stream).await.unwrap();
+            while let Some(Ok((request, mut respond))) = connection.accept().await {
+                let response = Response::builder().status(&request.uri().path()[1..]).body(()).unwrap();
+                respond.send_response(response, true).unwrap();
+            }
+        }
+    });
+    assert_eq!(ready(Protocol::Https, port, "/200").await, Some(200));
+    assert_eq!(ready(Protocol::Https, port, "/500").await, Some(500));
+}
+
+#[tokio::test]
+async fn the_kubelet_is_sent_to_a_path_that_names_the_cause_and_gets_no_response_there() {
+    let plain = Application::start(None).await;
+    let listed = json!([probe("livenessProbe", Protocol::Https, plain.port, "/200")]).to_string();
+    let probes = Probes::parse(&listed, Kubelet::new("127.0.0.1", "")).unwrap();
+    let request = |path: &str| Request::get(path).header("user-agent", "kube-probe/1.34").body(()).unwrap();
+    let response = probes.respond(&request("/probes/web/livenessProbe"), OWN, OWN).await.unwrap().unwrap();
+    let path = response.headers()[header::LOCATION].to_str().unwrap();
+    assert!(response.status() == 307 && path.starts_with("/probe-failed/TLS_handshake_failed:_"), "{path}");
+    assert!(probes.respond(&request(path), OWN, OWN).await.unwrap().is_err());
+}
+
+#[tokio::test]
+async fn an_https_probe_accepts_any_certificate_but_no_plaintext() {
+    let (secure, plain) = (Application::start(Some(acceptor(&[]))).await, Application::start(None).await);
     assert_eq!(ready(Protocol::Https, secure.port, "/200").await, Some(200));
     assert_eq!(ready(Protocol::Https, secure.port, "/500").await, Some(500));
     assert_eq!(ready(Protocol::Https, plain.port, "/200").await, Some(503));

@@ -13,7 +13,7 @@ use super::{ExternalTls, ExternalTlsError};
 use crate::{Alpn, TlsVersion, crypto::provider};
 
 impl ExternalTls {
-    /// Accepts any server, and offers only HTTP/1.1. `own` must be an address of this machine.
+    /// Accepts any server, and offers HTTP/2 and HTTP/1.1. `own` must be an address of this machine.
     ///
     /// # Errors
     /// [`ExternalTlsError::Versions`].
@@ -24,7 +24,7 @@ impl ExternalTls {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(AnyServer))
             .with_no_client_auth();
-        config.alpn_protocols = vec![Alpn::Http1.as_bytes().to_vec()];
+        config.alpn_protocols = [Alpn::Http2, Alpn::Http1].map(|alpn| alpn.as_bytes().to_vec()).into();
         let config = Arc::new(config);
         Ok(Self { name: own.into(), configs: std::array::from_fn(|_| Arc::clone(&config)), fingerprint: 0 })
     }
