@@ -25,6 +25,7 @@ use outrigger_types::{DNS_PORT, EndpointAddress};
 /// Default ports of the listeners.
 const DEFAULT_INBOUND_PORT: u16 = 15006;
 const DEFAULT_OUTBOUND_PORT: u16 = 15001;
+const DEFAULT_METRICS_PORT: u16 = 15020;
 
 /// Combines the flags and the configuration; problems are added to `warnings`.
 pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Result<RedirectRules, Failure> {
@@ -45,6 +46,12 @@ pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Resu
         skip_networks: args.skip_networks.clone(),
         ..RedirectRules::default()
     };
+    if let Some(gossip) = args.mesh_port {
+        // In another pod, these numbers may belong to the application. So calls to them are redirected.
+        let local = [gossip..=gossip + 1, DEFAULT_OUTBOUND_PORT..=DEFAULT_OUTBOUND_PORT];
+        desired.skip_inbound = desired.skip_inbound.with(local);
+        desired.own_ports = Ports::new([DEFAULT_INBOUND_PORT, DEFAULT_METRICS_PORT].map(|port| port..=port));
+    }
     if let Some(file) = &args.config {
         let bundle = read(file)?;
         apply_config(&mut desired, &bundle, warnings)?;

@@ -107,6 +107,9 @@ pub struct RuleArgs {
     /// Also write the rules for `listeners.preserve_source`, as in a pod, which has no file for -c
     #[arg(long, conflicts_with = "config")]
     preserve_source: bool,
+    /// For a pod: the port of its gossip. Then only this port, the next one, 15001, 15006 and 15020 count as the sidecar's
+    #[arg(long, value_name = "PORT", env = "OUTRIGGER_MESH_PORT", conflicts_with = "config", value_parser = clap::value_parser!(u16).range(1..65535))]
+    mesh_port: Option<u16>,
     /// Destination networks to exclude, such as `10.8.0.0/16,2001:db8::/32`
     #[arg(long, value_name = "NETWORKS", value_delimiter = ',')]
     skip_networks: Vec<Network>,

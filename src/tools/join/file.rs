@@ -132,10 +132,12 @@ impl ConfigFile<'_> {
         let mut lines = vec![
             "mesh:".to_owned(),
             format!("  node: {}", quote(node)),
-            format!("  bind: {} # gossip, UDP and TCP", self.public(GOSSIP_PORT)),
+            format!("  bind: {} # gossip, UDP and TCP", self.public(self.gossip_port())),
         ];
         lines.extend(
-            self.ip.map(|ip| format!("  advertise: {}", quote(SocketAddr::new(ip, self.port(GOSSIP_PORT))))),
+            self.ip.map(|ip| {
+                format!("  advertise: {}", quote(SocketAddr::new(ip, self.port(self.gossip_port()))))
+            }),
         );
         lines.extend((!seeds.is_empty()).then(|| format!("  join: {}", list(seeds))));
         lines.push("  route_by_name: true # http://NAME/ reaches the service NAME".to_owned());
@@ -156,7 +158,7 @@ impl ConfigFile<'_> {
         let mut lines = vec![
             "store: # shared routes and rules".to_owned(),
             mode.to_owned(),
-            format!("  bind: {}", self.public(7947)),
+            format!("  bind: {}", self.public(self.gossip_port().saturating_add(1))),
         ];
         lines.extend(self.is_server().then(|| format!("  data_dir: {}", self.state(STORE))));
         if self.settings.encrypts_store {
@@ -236,6 +238,11 @@ impl ConfigFile<'_> {
             Some(format!("{indent}{}: {}", pointer.strip_prefix(section)?, literal(value)))
         };
         self.settings.common.iter().filter_map(line).collect()
+    }
+
+    /// Without an offset.
+    fn gossip_port(&self) -> u16 {
+        self.machine.pod.as_ref().and_then(|pod| pod.mesh_port).unwrap_or(GOSSIP_PORT)
     }
 
     fn port(&self, default: u16) -> u16 {

@@ -59,6 +59,8 @@ pub(super) struct PodSettings {
     pub(super) namespace: String,
     /// `admin.address`.
     pub(super) admin: Option<String>,
+    /// The port of gossip, which that of the store follows. It is not the usual one if the application needs that.
+    pub(super) mesh_port: Option<u16>,
     pub(super) role: PodRole,
 }
 

@@ -95,7 +95,8 @@ impl Pod {
             AdminAddress::Http(authority) => authority,
             unix @ AdminAddress::Unix(_) => unix.to_string(),
         });
-        let pod = Some(PodSettings { namespace: namespace.clone(), admin, role });
+        let mesh_port = if server.is_none() { parsed(variables, "OUTRIGGER_MESH_PORT")? } else { None };
+        let pod = Some(PodSettings { namespace: namespace.clone(), admin, mesh_port, role });
         let machine = Machine { app: None, node: None, pod, ..machine };
         Ok(Self { machine, namespace, servers, volume, server })
     }

@@ -403,3 +403,17 @@ fn a_wrong_variable_is_named() {
         assert!(failure.code == exit::USAGE && failure.text.contains(named), "{failure:?}");
     }
 }
+
+#[test]
+fn a_pod_moves_its_gossip_and_its_store_but_not_those_of_the_servers() {
+    let cluster = Cluster::running();
+    let pod = cluster.pod("loki-0", "prod/loki/loki-0", &[("OUTRIGGER_MESH_PORT", "15007")]).unwrap();
+    pod.prepare().unwrap();
+    let text = fs::read_to_string(cluster.dir.join("loki-0/outrigger.yaml")).unwrap();
+    for (key, port) in
+        [("bind: ", 15007), ("advertise: ", 15007), ("bind: ", 15008), ("join: [", GOSSIP_PORT)]
+    {
+        let expected = format!("{key}\"{}\"", SocketAddr::new(cluster.address.ip(), pod.machine.port(port)));
+        assert!(text.contains(&expected), "{expected} in {text}");
+    }
+}
