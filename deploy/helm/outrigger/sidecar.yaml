@@ -1,13 +1,17 @@
 # What every injected pod gets. templates/injection.yaml reads this file, and `outrigger inject` is compiled with it. Both
-# add the image, OUTRIGGER_JOIN, and what follows from the probes and annotations of the pod.
+# add the image, OUTRIGGER_JOIN, and what follows from the ports, probes and annotations of the pod.
 # Quote strings that begin with a digit or a dash: `inject` also writes JSON.
+
+# For each of the two containers in a `Burstable` pod.
+resources:
+  requests: { cpu: "10m", memory: "32Mi" }
+# Their requests and limits in a `Guaranteed` pod. In a `BestEffort` pod, and in one with `spec.resources`, they get none.
+guaranteed: { cpu: "250m", memory: "128Mi" }
 
 # Absent without capture.
 rules:
   name: outrigger-rules
   args: [iptables, apply, "--redirect-ssh", "--redirect-dns"]
-  resources:
-    requests: { cpu: "10m", memory: "32Mi" }
   securityContext:
     runAsUser: 0
     runAsGroup: 0
@@ -49,8 +53,6 @@ sidecar:
   lifecycle:
     preStop:
       exec: { command: [/usr/bin/outrigger, drain] }
-  resources:
-    requests: { cpu: "10m", memory: "32Mi" }
   securityContext:
     runAsUser: 1337
     runAsGroup: 1337

@@ -13,8 +13,13 @@ storage:
   # Empty: the cluster's default.
   className: ""
 
+# The version of MutatingAdmissionPolicy, which adds the sidecars: `v1`, `v1beta1` or `auto`. With `auto`, Helm asks the cluster,
+# and fails if that has neither; `helm template` cannot ask, and takes `v1beta1`. With `none`, you use `outrigger inject` instead.
+admissionPolicy: auto
+
 sidecar:
-  # Added to the requests in sidecar.yaml, for both injected containers. A ResourceQuota may need limits.
+  # Added to the requests in sidecar.yaml, for both injected containers. A ResourceQuota may need limits. In a `Guaranteed` pod,
+  # the limits are also the requests.
   resources: {}
   # Whether servers see the address of their caller (`listeners.preserve_source`). The sidecar then gets the capability NET_RAW.
   preserveSource: false

@@ -1,13 +1,18 @@
 //! Points the probes and HTTP hooks of a pod to the sidecar, and back to the application.
 
-use crate::node::Node;
+use std::ops::RangeInclusive;
+
+use crate::{node::Node, ports::METRICS as METRICS_PORT};
 use outrigger_probes::{HOOK_TIMEOUT_SECONDS, PATH_PREFIX, Probe, Protocol};
 
-/// Returns what the sidecar has to run in their place.
-pub(crate) fn redirect(spec: &mut Node) -> Vec<Probe> {
+/// Returns what the sidecar has to run in their place. The kubelet reaches the `skipped` ports itself.
+pub(crate) fn redirect(spec: &mut Node, skipped: &[RangeInclusive<u16>]) -> Vec<Probe> {
     let mut probes = Vec::new();
     each_handler(spec, |name, container, path| {
         let Some((key, probe)) = describe(name, container, path) else { return };
+        if probe.port == METRICS_PORT || skipped.iter().any(|range| range.contains(&probe.port)) {
+            return;
+        }
         let Some(handler) = handler(container, path) else { return };
         let path = Node::text(format!("{PATH_PREFIX}{}", probe.name));
         handler.replace(key, "httpGet", Node::map([("path", path), ("port", Node::number(METRICS_PORT))]));
@@ -86,7 +91,6 @@ fn describe(name: String, container: &Node, path: &[&str]) -> Option<(&'static s
     Some((key, Probe { name, protocol, port, target, headers, timeout_seconds }))
 }
 
-const METRICS_PORT: u16 = 15020;
 const HANDLERS: [&[&str]; 5] = [
     &["startupProbe"],
     &["readinessProbe"],

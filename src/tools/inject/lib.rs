@@ -5,8 +5,10 @@ mod handlers;
 mod lenient;
 mod node;
 mod pod;
+mod ports;
 mod problems;
 mod read;
+mod resources;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -15,7 +17,11 @@ mod write;
 
 use std::path::{Path, PathBuf};
 
-use self::pod::{Capture, Params};
+use self::{
+    pod::{Capture, Params},
+    read::SyntaxError,
+    stream::Document,
+};
 use outrigger_console::{
     exit,
     failure::{Failure, context},
@@ -29,13 +35,13 @@ use outrigger_types::{decode_text, sanitise_char};
 #[command(
     after_help = "Reads YAML or JSON. Other documents, and pods with the label `outrigger.dev/inject: disabled`, stay\n\
                   as they are. A second run with the same options changes nothing. A run with other options updates\n\
-                  the sidecar.\n\n\
+                  the sidecar. A workload that cannot have a sidecar is skipped with a warning.\n\n\
                   Annotations of a pod:\n  \
                   outrigger.dev/skip-inbound, outrigger.dev/skip-outbound: ports that bypass the sidecar\n  \
                   outrigger.dev/mtls: `permissive` also accepts callers without a sidecar\n  \
                   outrigger.dev/settings: YAML that is merged over the configuration of its sidecar\n\n\
-                  Exit codes: 0 success, 1 cannot read a file, 2 usage error, 3 a manifest is invalid or cannot be\n\
-                  injected. After an error, standard output is empty.\n\n\
+                  Exit codes: 0 success, 1 cannot read a file, 2 usage error, 3 invalid YAML, or a warning with\n\
+                  --strict. After an error, standard output is empty.\n\n\
                   Example:\n  \
                   outrigger inject -f shop.yaml | kubectl apply -f -"
 )]
@@ -61,6 +67,9 @@ pub struct InjectArgs {
     /// Redirect no connections, and set `http_proxy` instead; for namespaces that forbid NET_ADMIN
     #[arg(long)]
     without_capture: bool,
+    /// Fail if a workload is skipped or has an invalid annotation
+    #[arg(long)]
+    strict: bool,
 }
 
 /// Runs the command.
@@ -68,15 +77,16 @@ pub struct InjectArgs {
 /// # Errors
 /// With all problems of the first file that has any.
 pub fn inject(args: &InjectArgs) -> Result<(), Failure> {
-    let (mut documents, mut pods) = (Vec::new(), 0);
+    let (mut documents, mut found) = (Vec::new(), 0);
     for file in &args.file {
         let name = if file == Path::new("-") { "standard input".into() } else { file.to_string_lossy() };
         let filtered =
             args.filter(&name, &read_input(file).map_err(context(format!("cannot read {name}")))?)?;
+        filtered.warnings.iter().for_each(note);
         documents.extend(filtered.documents);
-        pods += filtered.pods;
+        found += filtered.pods + filtered.warnings.len();
     }
-    if pods == 0 {
+    if found == 0 {
         note("warning: the input has no workload");
     }
     print_text(&if args.file.len() == 1 { documents.concat() } else { stream::join(&documents) });
@@ -90,13 +100,15 @@ pub struct Filtered {
     pub documents: Vec<String>,
     /// The number of pods and templates of pods, changed or not.
     pub pods: usize,
+    /// A line for each reason why a workload was skipped or may not start.
+    pub warnings: Vec<String>,
 }
 
 impl InjectArgs {
     /// Injects the `content` of the file `name`.
     ///
     /// # Errors
-    /// With the cause and a remedy for each problem.
+    /// With each document that is no YAML, and with `--strict` each warning.
     pub fn filter(&self, name: &str, content: &[u8]) -> Result<Filtered, Failure> {
         let invalid = |error: String| Failure::new(exit::INVALID, format!("{name}: {error}"));
         let text =
@@ -109,33 +121,37 @@ impl InjectArgs {
             settings: self.settings.as_deref().unwrap_or_default(),
             added: read::yaml(ADDED).map_err(|error| Failure::failed(error.message))?,
         };
-        let (mut filtered, mut errors) = (Filtered { documents: Vec::new(), pods: 0 }, Vec::new());
-        for document in stream::split(&text) {
-            let mut fail = |line: usize, error: &str| {
-                let line = format!("error: {name}:{}: {error}", document.line + line);
-                errors.push(line.chars().map(sanitise_char).collect::<String>());
+        let documents = stream::split(&text).ok_or_else(|| too_much(name))?;
+        let mut filtered = Filtered { documents: Vec::new(), pods: 0, warnings: Vec::new() };
+        let (mut errors, mut bytes) = (Vec::new(), 0);
+        for document in documents {
+            let located = |level: &str, line: usize, text: &str| -> String {
+                format!("{level}: {name}:{}: {text}", document.line + line)
+                    .chars()
+                    .map(sanitise_char)
+                    .collect()
             };
-            match document.root() {
-                Ok(original) => {
-                    let (mut root, mut problems) = (original.clone(), Vec::new());
-                    filtered.pods += workload::inject(&mut root, &params, &mut problems);
-                    problems.iter().for_each(|problem| fail(document.header().lines().count(), problem));
-                    match (root == original)
-                        .then(|| document.text.to_owned())
-                        .or_else(|| document.rewrite(&root))
-                    {
-                        Some(text) => filtered.documents.push(text),
-                        None => fail(
-                            0,
-                            "this document would change its meaning: quote its unusual keys and values",
-                        ),
-                    }
+            match filter_document(&document, &params) {
+                Ok(Outcome { text, pods, warnings }) => {
+                    let (list, level) = if self.strict {
+                        (&mut errors, "error")
+                    } else {
+                        (&mut filtered.warnings, "warning")
+                    };
+                    let line = document.header().lines().count();
+                    list.extend(warnings.iter().map(|warning| located(level, line, warning)));
+                    filtered.pods += pods;
+                    bytes += text.len() + warnings.iter().map(String::len).sum::<usize>();
+                    filtered.documents.push(text);
                 }
-                // kubectl accepts some text that is not YAML.
-                Err(_) if document.kind().is_some_and(|kind| !workload::may_have_pods(kind)) => {
-                    filtered.documents.push(document.text.to_owned());
-                }
-                Err(error) => fail(error.line.saturating_sub(1), &format!("invalid YAML: {}", error.message)),
+                Err(error) => errors.push(located(
+                    "error",
+                    error.line.saturating_sub(1),
+                    &format!("invalid YAML: {}", error.message),
+                )),
+            }
+            if filtered.pods > workload::MAX_PODS || bytes as u64 > 2 * MAX_BYTES {
+                return Err(too_much(name));
             }
         }
         if errors.is_empty() {
@@ -144,6 +160,51 @@ impl InjectArgs {
             Err(Failure { code: exit::INVALID, text: errors.join("\n") })
         }
     }
+}
+
+/// The result for one document.
+struct Outcome {
+    text: String,
+    pods: usize,
+    warnings: Vec<String>,
+}
+
+fn filter_document(document: &Document<'_>, params: &Params<'_>) -> Result<Outcome, SyntaxError> {
+    let unchanged = |warning: Option<&str>| Outcome {
+        text: document.text.to_owned(),
+        pods: 0,
+        warnings: warning.into_iter().map(|why| format!("this document is skipped: {why}")).collect(),
+    };
+    let has_no_pods = || document.kind().is_some_and(|kind| !workload::may_have_pods(kind));
+    if document.is_too_large() {
+        return Ok(unchanged((!has_no_pods()).then_some("it is too large: split it into several")));
+    }
+    let original = match document.root() {
+        Ok(original) => original,
+        // kubectl accepts some text that is not YAML.
+        Err(_) if has_no_pods() => return Ok(unchanged(None)),
+        Err(error) => return Err(error),
+    };
+    let (mut root, mut warnings) = (original.clone(), Vec::new());
+    let pods = workload::inject(&mut root, params, &mut warnings);
+    let is_same = root == original;
+    drop(original);
+    let Some(mut text) = (if is_same { Some(document.text.to_owned()) } else { document.rewrite(&root) })
+    else {
+        let why = "it would become too large, or change its meaning: split it, or quote its unusual keys and values";
+        return Ok(Outcome { pods, ..unchanged(Some(why)) });
+    };
+    // Helm hides the standard error of a post-renderer, but it keeps these.
+    document.add_comments(&mut text, &warnings);
+    Ok(Outcome { text, pods, warnings })
+}
+
+fn too_much(name: &str) -> Failure {
+    let (documents, pods) = (stream::MAX_DOCUMENTS, workload::MAX_PODS);
+    let error = format!(
+        "{name}: it has more than {documents} documents or {pods} workloads, or the result is too long"
+    );
+    Failure::new(exit::INVALID, error).with_hint("split it, and run the command for each part")
 }
 
 fn read_input(file: &Path) -> std::io::Result<Vec<u8>> {

@@ -4,7 +4,9 @@
 use crate::{
     handlers,
     node::Node,
+    ports,
     problems::{self, MTLS, SETTINGS, SKIPPED_PORTS},
+    resources,
 };
 use outrigger_probes::{Probe, VARIABLE as PROBES};
 
@@ -26,21 +28,54 @@ pub(crate) enum Capture {
     Off,
 }
 
-/// Returns why `pod` cannot be injected; it is of no use then.
+/// Returns a warning for each problem. A pod that cannot be injected stays as it is, but loses an earlier sidecar: on the
+/// network of the node, for example, that would redirect all connections of the node.
 pub(crate) fn inject(pod: &mut Node, params: &Params<'_>) -> Vec<String> {
     let is_server = pod["spec"]["containers"].items().iter().any(|container| role(container) == "server");
     if is_server || pod["metadata"]["labels"]["outrigger.dev/inject"].as_str() == "disabled" {
         return Vec::new();
     }
-    let mut problems = problems::of_structure(pod);
-    let Ok(old) = take_sidecar(pod.entry("spec"), params) else {
-        return vec![format!("the {PROBES} of its sidecar is invalid: inject the original manifest")];
+    let skipped = |problems: Vec<String>| -> Vec<String> {
+        problems.iter().map(|problem| format!("is skipped: {problem}")).collect()
     };
-    problems.extend(problems::of_any_pod(pod, &params.added));
+    let problems = problems::of_structure(pod);
+    if !problems.is_empty() {
+        return skipped(problems);
+    }
+    let Ok(old) = take_sidecar(pod.entry("spec"), params) else {
+        return skipped(vec![format!(
+            "the {PROBES} of its sidecar is invalid: inject the original manifest"
+        )]);
+    };
+    let mut problems = problems::of_any_pod(pod, &params.added);
+    if params.capture == Capture::On {
+        problems.extend(problems::of_capture(pod));
+    }
+    if !old.is_null() && (params.capture == Capture::On || !problems.is_empty()) {
+        remove_proxy(pod.entry("spec"), &old, params);
+    }
+    if !problems.is_empty() {
+        if !old.is_null() {
+            pod.entry("metadata").entry("labels").remove(SIDECAR_LABEL);
+        }
+        return skipped(problems);
+    }
+    add_sidecar(pod, &old, params);
+    let problems = problems::of_annotations(&pod["metadata"]["annotations"]);
+    problems.iter().map(|problem| format!("may not start: {problem}")).collect()
+}
+
+/// `old` has the containers of an earlier injection.
+fn add_sidecar(pod: &mut Node, old: &Node, params: &Params<'_>) {
     let annotations = pod["metadata"]["annotations"].clone();
+    let mesh_port =
+        Node::pair("OUTRIGGER_MESH_PORT", &ports::mesh_port(problems::containers(pod)).to_string());
+    let (usual, limits) = (&params.added["resources"], &params.added["guaranteed"]);
+    let resources = resources::for_pod(pod, usual, limits);
     let mut sidecar = container("sidecar", params);
     let variables = sidecar.entry("env").list();
     variables.push(Node::pair("OUTRIGGER_JOIN", &params.join));
+    variables.push(mesh_port.clone());
     if !annotations[MTLS].is_null() {
         variables.push(Node::pair(MTLS_VARIABLE, annotations[MTLS].as_str()));
     }
@@ -53,14 +88,14 @@ pub(crate) fn inject(pod: &mut Node, params: &Params<'_>) -> Vec<String> {
     }
     let mut added = Vec::new();
     if params.capture == Capture::On {
-        problems.extend(problems::of_capture(pod));
-        let probes = handlers::redirect(pod.entry("spec"));
+        let skipped = ports::ranges(&annotations[SKIPPED_PORTS[0].0]).unwrap_or_default();
+        let probes = handlers::redirect(pod.entry("spec"), &skipped);
         if !probes.is_empty() {
             // The kubelet would expand `$(NAME)` and `$$`.
             let list = serde_json::to_string(&probes).unwrap_or_default().replace('$', "\\u0024");
             variables.push(Node::pair(PROBES, &list));
         }
-        added.push(rules(&annotations, params));
+        added.push(rules(&annotations, mesh_port, params));
     } else {
         each_container(pod.entry("spec"), |container| {
             if !container["env"].named(PROXY.0).is_null() {
@@ -73,20 +108,24 @@ pub(crate) fn inject(pod: &mut Node, params: &Params<'_>) -> Vec<String> {
         });
     }
     added.push(sidecar);
-    added.iter_mut().for_each(|new| keep_additions(new, &old));
-    *pod.entry("metadata").entry("labels").entry("outrigger.dev/sidecar") = Node::text("true");
+    for new in &mut added {
+        let earlier = old.named(new["name"].as_str());
+        let is_default = resources::is_default(&earlier["resources"], usual, limits);
+        *new.entry("resources") = if is_default { &resources } else { &earlier["resources"] }.clone();
+        keep_additions(new, earlier);
+    }
+    *pod.entry("metadata").entry("labels").entry(SIDECAR_LABEL) = Node::text("true");
     let spec = pod.entry("spec");
     outlast_drain(spec);
     spec.entry("initContainers").list().splice(..0, added);
     spec.entry("volumes").list().splice(..0, params.added["volumes"].items().iter().cloned());
-    problems
 }
 
 fn role(container: &Node) -> &str {
     container["env"].named("OUTRIGGER_KUBERNETES")["value"].as_str()
 }
 
-/// Removes what an earlier injection has added, and returns the list of its containers.
+/// Removes the containers and volumes of an earlier injection, and returns the list of those containers, or null.
 fn take_sidecar(spec: &mut Node, params: &Params<'_>) -> Result<Node, serde_json::Error> {
     let added = &params.added;
     let sidecar = spec["initContainers"].named(added["sidecar"]["name"].as_str());
@@ -97,12 +136,16 @@ fn take_sidecar(spec: &mut Node, params: &Params<'_>) -> Result<Node, serde_json
         "" => Vec::new(),
         list => serde_json::from_str(list)?,
     };
-    let had_capture = !spec["initContainers"].named(added["rules"]["name"].as_str()).is_null();
     let is_ours = |one: &mut Node| ["rules", "sidecar"].iter().any(|key| added[key]["name"] == one["name"]);
     let old = spec.entry("initContainers").list().extract_if(.., is_ours).collect();
     spec.entry("volumes").list().retain(|volume| added["volumes"].named(volume["name"].as_str()).is_null());
     handlers::restore(spec, &probes);
-    if !had_capture && params.capture == Capture::On {
+    Ok(Node::List(old))
+}
+
+/// Removes the variables that an injection without capture has added, if `old` is from one.
+fn remove_proxy(spec: &mut Node, old: &Node, params: &Params<'_>) {
+    if old.named(params.added["rules"]["name"].as_str()).is_null() {
         each_container(spec, |container| {
             let variables = container.entry("env").list();
             variables.retain(|variable| {
@@ -113,7 +156,6 @@ fn take_sidecar(spec: &mut Node, params: &Params<'_>) -> Result<Node, serde_json
             }
         });
     }
-    Ok(Node::List(old))
 }
 
 fn each_container(spec: &mut Node, change: impl Fn(&mut Node)) {
@@ -134,8 +176,9 @@ fn container(key: &str, params: &Params<'_>) -> Node {
     container
 }
 
-fn rules(annotations: &Node, params: &Params<'_>) -> Node {
+fn rules(annotations: &Node, mesh_port: Node, params: &Params<'_>) -> Node {
     let mut rules = container("rules", params);
+    rules.entry("env").list().push(mesh_port);
     for (key, option) in SKIPPED_PORTS.into_iter().filter(|(key, _)| !annotations[key].is_null()) {
         let ports = annotations[key].as_str().replace(' ', "");
         rules.entry("args").list().push(Node::text(format!("{option}={ports}")));
@@ -143,11 +186,11 @@ fn rules(annotations: &Node, params: &Params<'_>) -> Node {
     rules
 }
 
-/// Keeps what the user has given the same container in the list `old`: resources, and further fields, variables and mounts.
+/// Keeps what the user has given the `old` container: further fields, variables and mounts.
 fn keep_additions(new: &mut Node, old: &Node) {
-    for (key, value) in old.named(new["name"].as_str()).entries() {
+    for (key, value) in old.entries() {
         match key.as_str() {
-            key if key == "resources" || new[key].is_null() => *new.entry(key) = value.clone(),
+            key if new[key].is_null() => *new.entry(key) = value.clone(),
             key @ ("env" | "volumeMounts") => {
                 let is_addition = |name| {
                     ![MTLS_VARIABLE, SETTINGS_VARIABLE, PROBES].contains(&name)
@@ -177,6 +220,7 @@ fn outlast_drain(spec: &mut Node) {
 
 /// The default of `shutdown.grace`, the longest wait of a drain for its callers, in seconds.
 const PAUSE: u64 = 5;
+const SIDECAR_LABEL: &str = "outrigger.dev/sidecar";
 const MTLS_VARIABLE: &str = "OUTRIGGER_MTLS";
 const SETTINGS_VARIABLE: &str = "OUTRIGGER_SETTINGS";
 /// The variable that leads to the outbound listener without capture.

@@ -1,6 +1,6 @@
 //! Why a pod cannot be injected, each with its remedy. The admission policy of the chart has the same checks.
 
-use crate::node::Node;
+use crate::{node::Node, ports};
 
 /// Annotations with ports that bypass the sidecar, and their options of `outrigger iptables`.
 pub(crate) const SKIPPED_PORTS: [(&str, &str); 2] =
@@ -25,25 +25,25 @@ pub(crate) fn of_structure(pod: &Node) -> Vec<String> {
 
 /// For a pod without a sidecar. `added` has the containers and volumes that it would get.
 pub(crate) fn of_any_pod(pod: &Node, added: &Node) -> Vec<String> {
-    let (spec, annotations, mut problems) = (&pod["spec"], &pod["metadata"]["annotations"], Vec::new());
+    let (spec, mut problems) = (&pod["spec"], Vec::new());
     if spec["hostNetwork"].is_true() {
         problems.push(format!("the pod uses the network of its node: remove `hostNetwork`, or {OPT_OUT}"));
     }
-    if spec["os"]["name"].as_str() == "windows" {
+    if [&spec["os"]["name"], &spec["nodeSelector"]["kubernetes.io/os"]]
+        .iter()
+        .any(|os| os.as_str() == "windows")
+    {
         problems.push(format!("the sidecar does not run on Windows: {OPT_OUT}"));
     }
+    let mesh_port = ports::mesh_port(containers(pod));
     for container in containers(pod) {
         let name = container["name"].as_str();
         if ["rules", "sidecar"].iter().any(|key| added[key]["name"].as_str() == name) {
             problems.push(format!("the sidecar needs the name of container `{name}`: rename the container"));
         }
-        let mut ports =
-            container["ports"].items().iter().filter_map(|port| port["containerPort"].as_number::<u16>());
-        // No connection to these is redirected, even if the sidecar does not listen there.
-        if let Some(port) = ports.find(|port| matches!(port, 7946..=7947 | 15000..=15020)) {
-            problems.push(format!(
-                "container `{name}` has a port of the sidecar, {port}: choose one that is not 7946, 7947 or 15000-15020"
-            ));
+        if let Some(port) = ports::clash(container, mesh_port) {
+            problems
+                .push(format!("container `{name}` has a port of the sidecar, {port}: choose another port"));
         }
     }
     for name in added["volumes"].items().iter().map(|volume| volume["name"].as_str()) {
@@ -51,9 +51,15 @@ pub(crate) fn of_any_pod(pod: &Node, added: &Node) -> Vec<String> {
             problems.push(format!("the sidecar needs the name of volume `{name}`: rename the volume"));
         }
     }
+    problems
+}
+
+/// Mistakes in our own annotations. Such a pod gets its sidecar all the same: a typing error must not take it out of the
+/// mesh, and so open it to all callers.
+pub(crate) fn of_annotations(annotations: &Node) -> Vec<String> {
+    let mut problems = Vec::new();
     for (key, _) in SKIPPED_PORTS {
-        if !annotations[key].is_null() && !annotations[key].as_str().replace(' ', "").split(',').all(is_range)
-        {
+        if !annotations[key].is_null() && ports::ranges(&annotations[key]).is_none() {
             problems.push(format!(
                 "the annotation `{key}` is invalid: write ports and ranges, such as \"5432,9000-9010\""
             ));
@@ -81,14 +87,8 @@ pub(crate) fn of_capture(pod: &Node) -> Vec<String> {
     clashing.map(problem).collect()
 }
 
-fn containers(pod: &Node) -> impl Iterator<Item = &Node> {
+pub(crate) fn containers(pod: &Node) -> impl Iterator<Item = &Node> {
     pod["spec"]["initContainers"].items().iter().chain(pod["spec"]["containers"].items())
-}
-
-fn is_range(text: &str) -> bool {
-    let port = |text: &str| text.parse::<u16>().ok().filter(|port| *port > 0 && !text.starts_with('+'));
-    let (first, last) = text.split_once('-').unwrap_or((text, text));
-    port(first).zip(port(last)).is_some_and(|(first, last)| first <= last)
 }
 
 const OPT_OUT: &str = "give the pod the label `outrigger.dev/inject: disabled`";

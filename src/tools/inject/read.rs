@@ -6,7 +6,7 @@ use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
 use crate::{
-    lenient::indent_continuations,
+    lenient::repair,
     node::{Node, is_word},
     write::quoted,
 };
@@ -21,9 +21,13 @@ pub(crate) struct SyntaxError {
 /// Null if `text` has only comments.
 pub(crate) fn yaml(text: &str) -> Result<Node, SyntaxError> {
     // kubectl ends the last line too, which matters for a block scalar.
-    let text = indent_continuations(format!("{}\n", text.strip_suffix('\n').unwrap_or(text)));
+    let text = format!("{}\n", text.strip_suffix('\n').unwrap_or(text));
+    strict(&text).or_else(|error| repair(&text).map_or(Err(error), |repaired| strict(&repaired)))
+}
+
+fn strict(text: &str) -> Result<Node, SyntaxError> {
     let mut reader =
-        Reader { parser: Parser::new_from_str(&text), line: 1, anchors: HashMap::new(), copied: 0 };
+        Reader { parser: Parser::new_from_str(text), line: 1, anchors: HashMap::new(), copied: 0 };
     // The parser would take it for the end.
     if let Some((before, _)) = text.split_once('\0') {
         reader.line += before.matches('\n').count();
@@ -148,7 +152,9 @@ impl<'a> Reader<'a> {
 /// In bytes; unlimited if it reaches too deep from `depth`.
 fn size(node: &Node, depth: usize) -> usize {
     let children = node.items().iter().chain(node.entries().iter().flat_map(|(key, value)| [key, value]));
-    let own = if depth > MAX_DEPTH { usize::MAX } else { size_of::<Node>() + node.as_str().len() };
+    // Each line of a text is written with its indentation.
+    let text = node.as_str().len() + node.as_str().matches('\n').count() * 2 * depth;
+    let own = if depth > MAX_DEPTH { usize::MAX } else { size_of::<Node>() + text };
     children.map(|child| size(child, depth + 1)).fold(own, usize::saturating_add)
 }
 

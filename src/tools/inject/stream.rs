@@ -22,17 +22,20 @@ enum Format {
     Json,
 }
 
-/// The texts of the documents together are `text`.
-pub(crate) fn split(text: &str) -> Vec<Document<'_>> {
+/// The texts of the documents together are `text`. `None` if there are more than [`MAX_DOCUMENTS`].
+pub(crate) fn split(text: &str) -> Option<Vec<Document<'_>>> {
     let (format, starts) =
         json_starts(text).map_or_else(|| (Format::Yaml, yaml_starts(text)), |starts| (Format::Json, starts));
+    if starts.len() > MAX_DOCUMENTS {
+        return None;
+    }
     let (mut documents, mut line, mut start) = (Vec::new(), 1, 0);
     for end in starts.into_iter().filter(|start| *start > 0).chain([text.len()]) {
         let text = &text[start..end];
         documents.push(Document { text, line, format });
         (line, start) = (line + text.matches('\n').count(), end);
     }
-    documents
+    Some(documents)
 }
 
 /// Makes one stream of the documents of several files.
@@ -50,7 +53,7 @@ fn json_starts(text: &str) -> Option<Vec<usize>> {
     let mut starts = Vec::new();
     loop {
         let rest = text[values.byte_offset()..].trim_start_matches([' ', '\t', '\r', '\n']);
-        if rest.is_empty() {
+        if rest.is_empty() || starts.len() > MAX_DOCUMENTS {
             return Some(starts);
         }
         values.next().filter(|_| rest.starts_with('{'))?.ok()?;
@@ -59,7 +62,8 @@ fn json_starts(text: &str) -> Option<Vec<usize>> {
 }
 
 fn yaml_starts(text: &str) -> Vec<usize> {
-    text.match_indices("\n---").map(|(at, _)| at + 1).filter(|at| is_separator(&text[*at..])).collect()
+    let starts = text.match_indices("\n---").map(|(at, _)| at + 1).filter(|at| is_separator(&text[*at..]));
+    starts.take(MAX_DOCUMENTS + 1).collect()
 }
 
 fn is_separator(text: &str) -> bool {
@@ -73,6 +77,27 @@ impl Document<'_> {
             Format::Json => serde_json::from_str(self.text)
                 .map_err(|error| SyntaxError { line: error.line(), message: error.to_string() }),
             Format::Yaml => read::yaml(self.text),
+        }
+    }
+
+    /// Whether reading it could take too much memory. That depends less on its length than on the number of its values
+    /// and lines, each of which needs one of these marks.
+    pub(crate) fn is_too_large(&self) -> bool {
+        self.text.len() > MAX_LENGTH
+            || self.text.bytes().filter(|byte| b"\n\r\\,:-?[{&*!".contains(byte)).count() > MAX_MARKS
+    }
+
+    /// Ends `text`, which has the format of this document, with a comment for each of `warnings` that it lacks.
+    pub(crate) fn add_comments(&self, text: &mut String, warnings: &[String]) {
+        // A further line end could become part of a block scalar.
+        if self.format == Format::Yaml && text.ends_with('\n') {
+            for warning in warnings.iter().take(MAX_COMMENTS) {
+                let warning: String = warning.chars().filter(|c| matches!(c, ' '..='~')).collect();
+                let comment = format!("# outrigger inject: {warning}\n");
+                if !text.contains(&comment) {
+                    text.push_str(&comment);
+                }
+            }
         }
     }
 
@@ -91,7 +116,7 @@ impl Document<'_> {
         Some(kind).filter(|kind| !kind.is_empty() && kind.chars().all(|c| c.is_ascii_alphanumeric()))
     }
 
-    /// The text with `root` as its content. `None` if that does not read back as `root`.
+    /// The text with `root` as its content. `None` if that is too long, or does not read back as `root`.
     pub(crate) fn rewrite(&self, root: &Node) -> Option<String> {
         let (header, content) = match self.format {
             Format::Json => ("", serde_json::to_string_pretty(root).ok()? + "\n"),
@@ -102,7 +127,14 @@ impl Document<'_> {
         };
         let has_crlf = self.text.split_once('\n').is_some_and(|(line, _)| line.ends_with('\r'));
         let text = header.to_owned() + &if has_crlf { content.replace('\n', "\r\n") } else { content };
-        let is_same = Document { text: &text, ..*self }.root().is_ok_and(|read| read == *root);
+        let is_same = text.len() <= 4 * MAX_LENGTH
+            && Document { text: &text, ..*self }.root().is_ok_and(|read| read == *root);
         is_same.then_some(text)
     }
 }
+
+pub(crate) const MAX_DOCUMENTS: usize = 100_000;
+/// The API server takes no object of more than 3 MiB, so only a list comes near these.
+const MAX_LENGTH: usize = 16 << 20;
+const MAX_MARKS: usize = 500_000;
+const MAX_COMMENTS: usize = 20;

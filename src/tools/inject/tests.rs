@@ -11,11 +11,13 @@ use crate::node::Node;
 const WITHOUT_CAPTURE: &str = "--without-capture";
 
 fn run(content: impl AsRef<[u8]>, options: &str) -> Result<String, String> {
+    filter(content, options).map(|filtered| filtered.documents.concat())
+}
+
+fn filter(content: impl AsRef<[u8]>, options: &str) -> Result<Filtered, String> {
     let command = InjectArgs::augment_args(clap::Command::new("inject").no_binary_name(true));
     let args = InjectArgs::from_arg_matches(&command.get_matches_from(options.split_whitespace())).unwrap();
-    args.filter("in", content.as_ref())
-        .map(|filtered| filtered.documents.concat())
-        .map_err(|failure| failure.text)
+    args.filter("in", content.as_ref()).map_err(|failure| failure.text)
 }
 
 fn fixtures(folder: &str) -> Vec<String> {
@@ -78,7 +80,7 @@ fn other_options_replace_the_earlier_injection() {
 
 #[test]
 fn an_update_keeps_what_the_user_gave_the_sidecar() {
-    let edited = run(BARE, "").unwrap().replace("32Mi", "64Mi");
+    let edited = run(BARE, "").unwrap().replace("resources: {}", "resources: { requests: { memory: 64Mi } }");
     let edited =
         edited.replace("      env:\n", "      stdin: true\n      env:\n        - { name: OTEL, value: x }\n");
     let updated = spec(&edited, "--image other:2");
@@ -89,16 +91,97 @@ fn an_update_keeps_what_the_user_gave_the_sidecar() {
 }
 
 #[test]
-fn a_pod_that_cannot_be_injected_gets_its_cause() {
+fn a_pod_that_cannot_be_injected_is_skipped_with_its_cause_and_its_neighbours_are_not() {
+    let neighbour = run(BARE, "").unwrap();
     for text in fixtures("rejected") {
         let cause = text.lines().next().unwrap().strip_prefix("# cause: ").unwrap();
-        let error = run(format!("{BARE}---\n{text}"), "").unwrap_err();
-        assert!(error.starts_with("error: in:11: Pod `") && error.contains(cause), "{error}");
-        assert_eq!(run(&text, WITHOUT_CAPTURE).is_ok(), cause.contains("1337"));
+        let file = format!("{BARE}---\n{text}");
+        let Filtered { documents, warnings, .. } = filter(&file, "").unwrap();
+        assert!(
+            warnings[0].starts_with("warning: in:11: Pod `") && warnings[0].contains(cause),
+            "{warnings:?}"
+        );
+        assert_eq!(documents[0], neighbour);
+        let (pod, comment) = documents[1].split_once("# outrigger inject: ").unwrap();
+        assert!(comment.contains(cause), "{comment}");
+        // A mistake in an annotation must not open the pod.
+        assert_eq!(pod == format!("---\n{text}"), !cause.contains("annotation"), "{pod}");
+        assert_eq!(run(documents.concat(), ""), Ok(documents.concat()));
+        assert!(run(&file, "--strict").unwrap_err().starts_with("error: in:11: Pod `"));
+        assert_eq!(run(&text, "--without-capture --strict").is_ok(), cause.contains("1337"));
     }
-    assert!(
-        run(format!("{BARE}  volumes: {{ name: a }}\n"), "").unwrap_err().contains("`volumes` is no list")
-    );
+    let skipped = filter(format!("{BARE}  volumes: {{ name: a }}\n"), "").unwrap();
+    assert!(skipped.warnings[0].contains("`volumes` is no list"));
+}
+
+#[test]
+fn a_pod_that_has_moved_to_the_network_of_its_node_loses_its_sidecar() {
+    for options in ["", WITHOUT_CAPTURE] {
+        let text = run(run(PROBES, options).unwrap() + "  hostNetwork: true\n", options).unwrap();
+        for trace in ["outrigger:latest", "outrigger.dev/sidecar", "outrigger-state", "15020", "15001"] {
+            assert!(!text.contains(trace), "{trace} in {text}");
+        }
+    }
+}
+
+#[test]
+fn the_sidecar_leaves_a_declared_port_to_the_application() {
+    for (ports, expected) in [
+        ("{ containerPort: 7946 }", "15007"),
+        ("{ containerPort: 7947, protocol: UDP }", "15007"),
+        (
+            "{ containerPort: 15000 }, { containerPort: 15007 }, { containerPort: 15020, protocol: UDP }",
+            "7946",
+        ),
+        ("{ containerPort: 7946 }, { containerPort: 15008 }", ""),
+    ] {
+        let added = spec(&format!("{BARE}      ports: [{ports}]\n"), "")["initContainers"].clone();
+        let port = |name| added.named(name)["env"].named("OUTRIGGER_MESH_PORT")["value"].as_str();
+        assert_eq!([port("outrigger-rules"), port("outrigger")], [expected; 2], "{ports}");
+    }
+}
+
+#[test]
+fn a_pod_keeps_its_class_of_service_also_after_an_earlier_injection() {
+    let usual = json!({ "requests": { "cpu": "10m", "memory": "32Mi" } });
+    let limits = json!({ "cpu": "250m", "memory": "128Mi" });
+    let (fixed, none) = (json!({ "requests": limits, "limits": limits }), json!({}));
+    let earlier = run(format!("{BARE}      resources: {{ requests: {{ cpu: 1 }} }}\n"), "").unwrap();
+    for (resources, expected) in [
+        ("{}", &none),
+        ("{ requests: { cpu: 0, ephemeral-storage: 1Gi } }", &none),
+        ("{ limits: { cpu: 1, memory: 1Gi } }", &fixed),
+        ("{ limits: { cpu: 0.1, memory: 1Gi }, requests: { cpu: 100m, memory: 1024Mi } }", &fixed),
+        ("{ limits: { cpu: 1, memory: 1Gi }, requests: { memory: 1G } }", &usual),
+        ("{ limits: { memory: 1Gi } }", &usual),
+        ("{ requests: { cpu: 1 } }\n  resources: { limits: { cpu: 1 } }", &none),
+    ] {
+        let new = format!("{BARE}      resources: {resources}\n");
+        let added = &earlier[earlier.find("  initContainers:").unwrap()..];
+        for text in [new.clone(), new + added] {
+            for container in spec(&text, "--strict")["initContainers"].items() {
+                assert_eq!(as_json(&container["resources"]), *expected, "{text}");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_kubelet_probes_a_skipped_port_itself() {
+    let spec = spec(&PROBES.replace("9100-9110", "8400-8500"), "");
+    assert_eq!(spec["containers"].named("web")["livenessProbe"]["httpGet"]["port"].as_str(), "8443");
+}
+
+#[test]
+fn a_document_that_is_too_large_is_not_read_and_does_not_fail_its_neighbours() {
+    let data = format!("data: [{}]\n", "a,".repeat(500_000));
+    let file = format!("kind: ConfigMap\n{data}---\n{BARE}{data}---\n{BARE}");
+    let Filtered { documents, warnings, pods } = filter(&file, "").unwrap();
+    assert!(file.starts_with(&documents[..2].concat()) && documents[2].contains("outrigger-rules"));
+    assert!(pods == 1 && warnings.len() == 1 && warnings[0].contains("too large"), "{warnings:?}");
+    for many in ["---\n", "{}"] {
+        assert!(run(many.repeat(100_002), "").unwrap_err().contains("more than 100000 documents"));
+    }
 }
 
 #[test]

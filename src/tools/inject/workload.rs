@@ -5,9 +5,16 @@ use crate::{
     pod::{self, Params},
 };
 
-/// Injects the pods in `object`, and returns their number. Those that cannot be injected add to `problems`.
-pub(crate) fn inject(object: &mut Node, params: &Params<'_>, problems: &mut Vec<String>) -> usize {
-    inject_as(("", ""), object, params, problems)
+/// Injects the pods in `object`, and returns their number. Their problems add to `warnings`.
+pub(crate) fn inject(object: &mut Node, params: &Params<'_>, warnings: &mut Vec<String>) -> usize {
+    let mut pods = 0;
+    each_pod(("", ""), object, &mut |workload, pod| {
+        pods += 1;
+        if pods <= MAX_PODS {
+            warnings.extend(pod::inject(pod, params).iter().map(|problem| format!("{workload} {problem}")));
+        }
+    });
+    pods
 }
 
 pub(crate) fn may_have_pods(kind: &str) -> bool {
@@ -15,35 +22,30 @@ pub(crate) fn may_have_pods(kind: &str) -> bool {
 }
 
 /// `implied` has version and kind for the items of a list such as `PodList`, which need none of their own.
-fn inject_as(
-    implied: (&str, &str),
-    object: &mut Node,
-    params: &Params<'_>,
-    problems: &mut Vec<String>,
-) -> usize {
+fn each_pod(implied: (&str, &str), object: &mut Node, visit: &mut dyn FnMut(&str, &mut Node)) {
     let field = |key, implied| Some(object[key].as_str()).filter(|text| !text.is_empty()).unwrap_or(implied);
     let (version, kind) = (field("apiVersion", implied.0).to_owned(), field("kind", implied.1).to_owned());
     if let Some(kind) = kind.strip_suffix("List") {
-        let items = object.items_mut("items").iter_mut();
-        return items.map(|item| inject_as((&version, kind), item, params, problems)).sum();
+        object.items_mut("items").iter_mut().for_each(|item| each_pod((&version, kind), item, visit));
+        return;
     }
     // Resources of others may have the same kind.
     let group = version.rsplit_once('/').unwrap_or_default().0;
     let Some((.., path)) = WORKLOADS.iter().find(|known| (known.0, known.1) == (group, &*kind)) else {
-        return 0;
+        return;
     };
     let name = Some(&object["metadata"]["name"]).filter(|name| !name.is_null());
     let name = name.unwrap_or(&object["metadata"]["generateName"]).as_str().to_owned();
     // A patch of kustomize may have no containers.
     let template = path.iter().try_fold(object, |node, key| node.find_mut(key));
-    let Some(template) = template.filter(|template| !template["spec"]["containers"].is_null()) else {
-        return 0;
-    };
-    problems
-        .extend(pod::inject(template, params).iter().map(|problem| format!("{kind} `{name}`: {problem}")));
-    1
+    if let Some(template) = template.filter(|template| !template["spec"]["containers"].is_null()) {
+        // Each warning repeats the name, and Kubernetes allows no longer one.
+        visit(&format!("{kind} `{name:.253}`"), template);
+    }
 }
 
+/// For one file. A sidecar takes about 30 kB of memory, however small its pod is.
+pub(crate) const MAX_PODS: usize = 5000;
 /// Group, kind, and the keys that lead to the `metadata` and `spec` of the pod.
 const WORKLOADS: [(&str, &str, &[&str]); 8] = [
     ("", "Pod", &[]),

@@ -12,11 +12,14 @@ use crate::support::{
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/kubernetes");
 
 #[test]
-fn nothing_is_printed_if_one_file_cannot_be_injected() {
+fn a_pod_that_cannot_be_injected_fails_the_others_only_with_strict() {
     let (good, bad) = (format!("{FIXTURES}/injected/bare.yaml"), format!("{FIXTURES}/rejected/port.yaml"));
     let both = run(&["inject", "-f", &good, "-f", &good]);
     assert_eq!(String::from_utf8_lossy(&both.stdout).matches("---\napiVersion").count(), 2);
-    let failed = run(&["inject", "-f", &good, "-f", &bad]);
+    let skipped = run(&["inject", "-f", &good, "-f", &bad]);
+    assert!(skipped.status.success() && String::from_utf8_lossy(&skipped.stdout).contains("outrigger-rules"));
+    assert!(String::from_utf8_lossy(&skipped.stderr).contains("port.yaml:2: Pod `port` is skipped"));
+    let failed = run(&["inject", "--strict", "-f", &good, "-f", &bad]);
     assert_eq!((failed.status.code(), &*failed.stdout), (Some(3), &b""[..]));
     assert!(String::from_utf8_lossy(&failed.stderr).contains("port.yaml:2: Pod `port`"));
 }

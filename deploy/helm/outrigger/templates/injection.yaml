@@ -3,139 +3,61 @@ Adds the sidecar to the pods of namespaces with the label outrigger.dev/inject, 
 the same as that of `outrigger inject` (src/tools/inject); tests/fixtures/kubernetes has the pods that are compared.
 */}}
 
-{{- /* A value as a CEL literal. Without dyn(), all elements of a list or map must have one type. */}}
-{{- define "outrigger.injection.literal" -}}
-  {{- if kindIs "map" . -}}
-    dyn({ {{- range $key, $value := . }}{{ toJson $key }}: {{ include "outrigger.injection.literal" $value }}, {{ end -}} })
-  {{- else if kindIs "slice" . -}}
-    dyn([ {{- range . }}{{ include "outrigger.injection.literal" . }}, {{ end -}} ])
-  {{- else -}}
-    dyn({{ toJson . }})
-  {{- end -}}
-{{- end }}
-
-{{- /* New pods in labelled namespaces that have not opted out, and are neither injected, nor servers, nor static. */}}
-{{- define "outrigger.injection.match" -}}
-matchConstraints:
-  resourceRules:
-    - { apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods] }
-  namespaceSelector:
-    matchExpressions:
-      - { key: outrigger.dev/inject, operator: In, values: [enabled, without-capture] }
-  objectSelector:
-    matchExpressions:
-      - { key: outrigger.dev/inject, operator: NotIn, values: [disabled] }
-matchConditions:
-  - name: not-injected
-    expression: >-
-      !object.spec.?initContainers.orValue([]).exists(c, c.name == 'outrigger'
-        && c.?env.orValue([]).exists(v, v.name == 'OUTRIGGER_KUBERNETES' && v.?value.orValue('') == 'pod'))
-  - name: not-a-server
-    expression: >-
-      !object.spec.?containers.orValue([]).exists(c,
-        c.?env.orValue([]).exists(v, v.name == 'OUTRIGGER_KUBERNETES' && v.?value.orValue('') == 'server'))
-  - name: not-static
-    expression: "!('kubernetes.io/config.mirror' in object.metadata.?annotations.orValue({}))"
-{{- end }}
-
-{{- /* `problems` has the reasons why a pod cannot be injected. */}}
-{{- define "outrigger.injection.variables" -}}
-- name: captures
-  expression: namespaceObject.metadata.labels['outrigger.dev/inject'] == 'enabled'
-- name: annotations
-  expression: object.metadata.?annotations.orValue({})
-- name: containers
-  expression: object.spec.?initContainers.orValue([]) + object.spec.?containers.orValue([])
-- name: problems
-  expression: >-
-    (object.spec.?os.?name.orValue('') == 'windows' ? ['the sidecar does not run on Windows'] : [])
-    + variables.containers.filter(c, c.name in ['outrigger', 'outrigger-rules'])
-      .map(c, 'the sidecar needs the name of container `' + string(c.name) + '`: rename the container')
-    + object.spec.?volumes.orValue([]).filter(v, v.name in ['outrigger-state', 'outrigger-identity'])
-      .map(v, 'the sidecar needs the name of volume `' + string(v.name) + '`: rename the volume')
-    + variables.containers.filter(c, c.?ports.orValue([]).exists(p,
-        p.containerPort in [7946, 7947] || p.containerPort >= 15000 && p.containerPort <= 15020))
-      .map(c, 'container `' + string(c.name) + '` has a port of the sidecar (7946, 7947, 15000-15020): choose another port')
-    + variables.containers.filter(c, variables.captures
-        && c.?securityContext.?runAsUser.or(object.spec.?securityContext.?runAsUser).orValue(0) == 1337)
-      .map(c, 'container `' + string(c.name) + '` runs as user 1337, whose connections bypass the sidecar: choose another `runAsUser`')
-    + ['outrigger.dev/skip-inbound', 'outrigger.dev/skip-outbound'].filter(key, key in variables.annotations
-        && !string(variables.annotations[key]).replace(' ', '').split(',').all(range,
-          range.matches('^[0-9]{1,5}(-[0-9]{1,5})?$') && range.split('-').map(port, int(port)).isSorted()
-          && range.split('-').all(port, int(port) >= 1 && int(port) <= 65535)))
-      .map(key, 'the annotation `' + key + '` is invalid: write ports and ranges, such as "5432,9000-9010"')
-    + (variables.annotations[?'outrigger.dev/mtls'].orValue('strict') in ['strict', 'permissive'] ? []
-      : ['the annotation `outrigger.dev/mtls` is invalid: write `strict` or `permissive`'])
-{{- end }}
-
-{{- $version := "" }}
-{{- range list "v1beta1" "v1" }}
-  {{- if $.Capabilities.APIVersions.Has (printf "admissionregistration.k8s.io/%s/MutatingAdmissionPolicy" .) }}
-    {{- $version = . }}
-  {{- end }}
-{{- end }}
-
-{{- if $version }}
+{{- $version := include "outrigger.injection.version" . }}
+{{- if ne $version "none" }}
 {{- $added := .Files.Get "sidecar.yaml" | fromYaml }}
 {{- range list $added.rules $added.sidecar }}
   {{- $_ := set . "image" (printf "%s:%s" $.Values.image.repository (toString ($.Values.image.tag | default $.Chart.AppVersion))) }}
-  {{- $_ := set . "resources" (mergeOverwrite .resources (deepCopy $.Values.sidecar.resources)) }}
   {{- $_ := set . "imagePullPolicy" ($.Values.image.pullPolicy | default "") }}
 {{- end }}
+{{- $chosen := .Values.sidecar.resources | default dict }}
+{{- $usual := mergeOverwrite $added.resources (deepCopy $chosen) }}
+{{- $limits := mergeOverwrite $added.guaranteed (deepCopy ($chosen.limits | default dict)) }}
 {{- $join := dict "name" "OUTRIGGER_JOIN" "value" (printf "outrigger.%s.svc" .Release.Namespace) }}
 {{- $_ := set $added.sidecar "env" (append $added.sidecar.env $join) }}
+# If your cluster does not know this kind, see `admissionPolicy` in values.yaml.
 apiVersion: admissionregistration.k8s.io/{{ $version }}
 kind: MutatingAdmissionPolicy
 metadata:
   name: outrigger-inject
 spec:
   failurePolicy: Fail
-  reinvocationPolicy: Never
-  {{- include "outrigger.injection.match" . | nindent 2 }}
-    - name: own-network
-      expression: "!object.spec.?hostNetwork.orValue(false)"
+  # Webhooks run after policies. The second run is for the containers that they have added.
+  reinvocationPolicy: IfNeeded
+  {{- include "outrigger.injection.match" dict | nindent 2 }}
+    {{- include "outrigger.injection.possible" . | nindent 4 }}
   variables:
     {{- include "outrigger.injection.variables" . | nindent 4 }}
-    # Each container with its JSON pointer.
-    - name: places
+    {{- include "outrigger.injection.probes" . | nindent 4 }}
+    # The ranges of ports that the kubelet reaches itself.
+    - name: skipped
       expression: >-
-        object.spec.?initContainers.orValue([]).transformList(i, c, {'at': dyn('/spec/initContainers/' + string(i)), 'container': dyn(c)})
-        + object.spec.?containers.orValue([]).transformList(i, c, {'at': dyn('/spec/containers/' + string(i)), 'container': dyn(c)})
-    - name: handlers
-      expression: >-
-        []
-        {{- range list "startupProbe" "readinessProbe" "livenessProbe" "lifecycle/postStart" "lifecycle/preStop" }}
-        + variables.places.filter(p, variables.captures && p.container.?{{ replace "/" ".?" . }}.hasValue()).map(p, {
-            'at': dyn(p.at + '/{{ . }}'),
-            'name': dyn(p.container.name + '/{{ base . }}'),
-            'ports': dyn(p.container.?ports.orValue([])),
-            'handler': dyn(p.container.{{ replace "/" "." . }}),
-            {{- if hasPrefix "lifecycle" . }}
-            'kinds': dyn(['httpGet'].filter(kind, kind in p.container.{{ replace "/" "." . }})),
-            'timeout': dyn(300)})
-            {{- else }}
-            'kinds': dyn(['httpGet', 'tcpSocket', 'grpc'].filter(kind, kind in p.container.{{ . }})),
-            'timeout': dyn(p.container.{{ . }}.?timeoutSeconds.orValue(1))})
-            {{- end }}
-        {{- end }}
-    # Those that connect to a port of the pod.
+        (!variables.isInjected ? string(variables.annotations[?'outrigger.dev/skip-inbound'].orValue(''))
+          : variables.containers.filter(c, c.name == 'outrigger-rules').map(c, c.?args.orValue([])
+            .filter(arg, arg.startsWith('--skip-inbound=')).map(arg, arg.split('=')[1]).join(',')).join(','))
+        .replace(' ', '').split(',').filter(range, range.matches('^[0-9]{1,5}(-[0-9]{1,5})?$'))
+        .map(range, range.split('-').map(port, int(port)))
     - name: probes
       expression: >-
-        variables.handlers.filter(h, size(h.kinds) == 1).map(h, [h.handler[h.kinds[0]]].map(action, {
-          'at': dyn(h.at), 'name': dyn(h.name), 'kind': dyn(h.kinds[0]), 'timeout': dyn(h.timeout), 'action': dyn(action),
-          'ports': dyn(type(action.port) == int ? [action.port]
-            : h.ports.filter(p, p.?name.orValue('') == action.port).map(p, p.containerPort))})[0])
-        .filter(p, p.action.?host.orValue('') == '' && size(p.ports) > 0)
-    # The format of src/dataplane/probes. The kubelet would expand `$(NAME)` and `$$`.
+        variables.described.filter(p, variables.captures
+          && !variables.skipped.exists(range, range[0] <= p.port && p.port <= range[size(range) - 1]))
     - name: probeList
+      expression: variables.probes.map(p, string(p.json)).join(',')
+    # The request and the limit of CPU and of memory, for each container.
+    - name: amounts
       expression: >-
-        ('[' + variables.probes.map(p, '{"name":' + strings.quote(p.name)
-          + ',"protocol":"' + string(p.kind == 'httpGet' ? p.action.?scheme.orValue('HTTP') : p.kind == 'grpc' ? 'GRPC' : 'TCP')
-          + '","port":' + string(p.ports[0])
-          + ',"target":' + strings.quote(p.action.?path.or(p.action.?service).orValue(''))
-          + ',"headers":[' + p.action.?httpHeaders.orValue([])
-            .map(h, '[' + strings.quote(h.name) + ',' + strings.quote(h.?value.orValue('')) + ']').join(',')
-          + '],"timeout_seconds":' + string(p.timeout) + '}').join(',') + ']').replace('$', '\\u0024')
+        variables.containers.map(c, ['cpu', 'memory'].map(name, [
+          string(c.?resources.?requests[?name].orValue('0')), string(c.?resources.?limits[?name].orValue('0'))]))
+    # The pod stays inside its own budget, and in its class of service.
+    - name: resources
+      expression: >-
+        size(object.spec.?resources.?requests.orValue({})) + size(object.spec.?resources.?limits.orValue({})) > 0 ? dyn({})
+        : variables.amounts.all(c, c.all(pair, pair[1] != '0' && quantity(pair[0]).compareTo(quantity(pair[1])) == 0))
+          ? {{ include "outrigger.injection.literal" (dict "requests" $limits "limits" $limits) }}
+        {{- if not $chosen }}
+        : variables.amounts.all(c, c.all(pair, pair == ['0', '0'])) ? dyn({})
+        {{- end }}
+        : {{ include "outrigger.injection.literal" $usual }}
     # The documents of OUTRIGGER_SETTINGS. The kubelet expands `$(NAME)`, and turns `$$` into `$`.
     - name: settings
       expression: >-
@@ -152,15 +74,19 @@ spec:
     - name: proxied
       expression: >-
         variables.places.filter(p, !variables.captures && !p.container.?env.orValue([]).exists(v, v.name == 'http_proxy'))
+    # Our containers with their JSON pointers, if the pod has them already.
+    - name: own
+      expression: >-
+        object.spec.?initContainers.orValue([]).transformList(i, c, c.name in ['outrigger', 'outrigger-rules'] && has(c.env),
+          {'at': dyn('/spec/initContainers/' + string(i) + '/env/'), 'name': dyn(c.name), 'env': dyn(c.env)})
   mutations:
-    # One patch, whose order matters: new init containers move the others.
+    # One patch, whose order matters: new init containers move the others. It changes the containers of the application.
+    # Then it either updates the variables of our containers, or adds those containers.
     - patchType: JSONPatch
       jsonPatch:
         expression: >-
-          size(variables.problems) > 0 ? [] :
-          variables.probes.map(p, JSONPatch{op: 'remove', path: p.at + '/' + p.kind})
-          + variables.probes.map(p, JSONPatch{op: 'add', path: p.at + '/httpGet',
-              value: {'path': dyn('/probes/' + p.name), 'port': dyn(15020)}})
+          !variables.isInjected && (!(variables.label in ['enabled', 'without-capture']) || size(variables.problems) > 0) ? [] :
+          {{- include "outrigger.injection.redirect" . | nindent 10 }}
           + variables.pausing.filter(p, !has(p.container.lifecycle)).map(p, JSONPatch{op: 'add', path: p.at + '/lifecycle', value: {}})
           + variables.pausing.map(p, JSONPatch{op: 'add', path: p.at + '/lifecycle/preStop', value: {'sleep': {'seconds': variables.pause}}})
           + variables.proxied.filter(p, !has(p.container.env)).map(p, JSONPatch{op: 'add', path: p.at + '/env', value: []})
@@ -169,7 +95,17 @@ spec:
           + variables.proxied.filter(p, !p.container.?env.orValue([]).exists(v, v.name in ['no_proxy', 'NO_PROXY']))
             .map(p, JSONPatch{op: 'add', path: p.at + '/env/-',
               value: {'name': 'no_proxy', 'value': 'localhost,127.0.0.1,::1,169.254.169.254'}})
-          + (has(object.metadata.labels) ? [] : [JSONPatch{op: 'add', path: '/metadata/labels', value: {}}])
+          + (variables.isInjected ?
+            variables.own.filter(c, c.name == 'outrigger' && size(variables.probes) > 0).map(c,
+              [c.env.transformList(i, v, v.name == 'OUTRIGGER_PROBES', string(i))].map(found, JSONPatch{
+                op: size(found) > 0 ? 'replace' : 'add', path: c.at + (size(found) > 0 ? found[0] : '-'),
+                value: {'name': 'OUTRIGGER_PROBES', 'value': '[' + string(variables.probeList)
+                  + (variables.known.startsWith('[{') ? ',' + variables.known.substring(1) : ']')}})[0])
+            + variables.own.filter(c, variables.meshPort != 7946 && c.env.exists(v, v.name == 'OUTRIGGER_MESH_PORT')).map(c,
+              JSONPatch{op: 'replace', path: c.at + c.env.transformList(i, v, v.name == 'OUTRIGGER_MESH_PORT', string(i))[0],
+                value: {'name': 'OUTRIGGER_MESH_PORT', 'value': string(variables.meshPort)}})
+          :
+          (has(object.metadata.labels) ? [] : [JSONPatch{op: 'add', path: '/metadata/labels', value: {}}])
           + ['initContainers', 'volumes'].filter(key, !(key in object.spec)).map(key, JSONPatch{op: 'add', path: '/spec/' + key, value: []})
           + [
             {{- range $index, $volume := $added.volumes }}
@@ -177,14 +113,20 @@ spec:
             {{- end }}
             JSONPatch{op: 'add', path: '/metadata/labels/outrigger.dev~1sidecar', value: 'true'},
             JSONPatch{op: 'add', path: '/spec/initContainers/0', value: {{ include "outrigger.injection.literal" $added.sidecar }}}]
+          + [JSONPatch{op: 'add', path: '/spec/initContainers/0/resources', value: variables.resources},
+            JSONPatch{op: 'add', path: '/spec/initContainers/0/env/-',
+              value: {'name': 'OUTRIGGER_MESH_PORT', 'value': string(variables.meshPort)}}]
           + ['outrigger.dev/mtls'].filter(key, key in variables.annotations).map(key, JSONPatch{op: 'add',
               path: '/spec/initContainers/0/env/-', value: {'name': 'OUTRIGGER_MTLS', 'value': string(variables.annotations[key])}})
           + (variables.settings == '' ? [] : [JSONPatch{op: 'add',
               path: '/spec/initContainers/0/env/-', value: {'name': 'OUTRIGGER_SETTINGS', 'value': string(variables.settings)}}])
           + (size(variables.probes) == 0 ? [] : [JSONPatch{op: 'add',
-              path: '/spec/initContainers/0/env/-', value: {'name': 'OUTRIGGER_PROBES', 'value': string(variables.probeList)}}])
+              path: '/spec/initContainers/0/env/-', value: {'name': 'OUTRIGGER_PROBES', 'value': '[' + string(variables.probeList) + ']'}}])
           + (!variables.captures ? [] :
-            [JSONPatch{op: 'add', path: '/spec/initContainers/0', value: {{ include "outrigger.injection.literal" $added.rules }}}]
+            [JSONPatch{op: 'add', path: '/spec/initContainers/0', value: {{ include "outrigger.injection.literal" $added.rules }}},
+              JSONPatch{op: 'add', path: '/spec/initContainers/0/resources', value: variables.resources},
+              JSONPatch{op: 'add', path: '/spec/initContainers/0/env',
+                value: [{'name': 'OUTRIGGER_MESH_PORT', 'value': string(variables.meshPort)}]}]
             + ['skip-inbound', 'skip-outbound'].filter(key, 'outrigger.dev/' + key in variables.annotations).map(key,
               JSONPatch{op: 'add', path: '/spec/initContainers/0/args/-',
                 value: '--' + key + '=' + string(variables.annotations['outrigger.dev/' + key]).replace(' ', '')}))
@@ -198,6 +140,7 @@ spec:
             JSONPatch{op: 'add', path: '/spec/initContainers/1/command',
               value: ['/usr/lib/outrigger/setpriv', '--inh-caps=+net_raw', '--ambient-caps=+net_raw', '/usr/bin/outrigger']}])
           {{- end }}
+          )
 ---
 apiVersion: admissionregistration.k8s.io/{{ $version }}
 kind: MutatingAdmissionPolicyBinding
@@ -205,24 +148,72 @@ metadata:
   name: outrigger-inject
 spec:
   policyName: outrigger-inject
+  matchResources:
+    {{- include "outrigger.injection.namespaces" . | nindent 4 }}
 ---
-# Runs after all mutations: a pod that still matches has got no sidecar.
+# Webhooks also add containers to the pods that `outrigger inject` has made, in any namespace.
+apiVersion: admissionregistration.k8s.io/{{ $version }}
+kind: MutatingAdmissionPolicyBinding
+metadata:
+  name: outrigger-injected
+spec:
+  policyName: outrigger-inject
+  matchResources:
+    objectSelector:
+      matchLabels: { outrigger.dev/sidecar: "true" }
+---
+# Applying the manifest of a running Pod again brings its original probes back, and the API server would reject that change.
+apiVersion: admissionregistration.k8s.io/{{ $version }}
+kind: MutatingAdmissionPolicy
+metadata:
+  name: outrigger-keep-probes
+spec:
+  failurePolicy: Ignore
+  reinvocationPolicy: Never
+  matchConstraints:
+    resourceRules:
+      - { apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [pods] }
+    objectSelector:
+      matchLabels: { outrigger.dev/sidecar: "true" }
+  matchConditions:
+    - name: changed
+      expression: object.spec != oldObject.spec
+  variables:
+    {{- include "outrigger.injection.probes" . | nindent 4 }}
+    # A probe that has really changed is rejected, as it is without a sidecar.
+    - name: probes
+      expression: variables.described.filter(p, variables.known.contains(p.json))
+  mutations:
+    - patchType: JSONPatch
+      jsonPatch:
+        expression: >-
+          {{- include "outrigger.injection.redirect" . | nindent 10 }}
+---
+apiVersion: admissionregistration.k8s.io/{{ $version }}
+kind: MutatingAdmissionPolicyBinding
+metadata:
+  name: outrigger-keep-probes
+spec:
+  policyName: outrigger-keep-probes
+---
+# Runs after all mutations: a pod that still matches has got no sidecar. Nobody sees a warning about the pod of a
+# controller, so it is rejected instead of running without access rules.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
   name: outrigger-inject
 spec:
   failurePolicy: Fail
-  {{- include "outrigger.injection.match" . | nindent 2 }}
-    - name: own-network
-      expression: "!object.spec.?hostNetwork.orValue(false)"
+  {{- include "outrigger.injection.match" (dict "namespaces" true) | nindent 2 }}
+    {{- include "outrigger.injection.possible" . | nindent 4 }}
   variables:
     {{- include "outrigger.injection.variables" . | nindent 4 }}
   validations:
-    - expression: "false"
+    - expression: variables.isInjected
       messageExpression: >-
         'cannot add the sidecar: '
-        + (size(variables.problems) > 0 ? variables.problems.join('; ') : 'its policy is not in force yet: try again')
+        + (size(variables.problems) > 0 ? variables.problems.join('; ') : 'the MutatingAdmissionPolicy `outrigger-inject` is not '
+          + 'in force. Try again; if it does not exist, see `admissionPolicy` in the values of the chart')
         + '. The label `outrigger.dev/inject: disabled` keeps a pod out of the mesh'
 ---
 apiVersion: admissionregistration.k8s.io/v1
@@ -233,18 +224,31 @@ spec:
   policyName: outrigger-inject
   validationActions: [Deny]
 ---
+{{- end }}
+# Warns of the pods that are admitted without a sidecar.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
   name: outrigger-host-network
 spec:
   failurePolicy: Ignore
-  {{- include "outrigger.injection.match" . | nindent 2 }}
+  {{- include "outrigger.injection.match" (dict "namespaces" true) | nindent 2 }}
   validations:
     - expression: "!object.spec.?hostNetwork.orValue(false)"
       message: >-
         the pod gets no sidecar, because it uses the network of its node: remove `hostNetwork`, or give the pod the label
         `outrigger.dev/inject: disabled`
+    - expression: >-
+        !{{ include "outrigger.injection.isWindows" . }}
+      message: >-
+        the pod gets no sidecar, because the sidecar does not run on Windows: give the pod the label
+        `outrigger.dev/inject: disabled`
+    {{- if eq $version "none" }}
+    - expression: >-
+        {{- include "outrigger.injection.isInjected" . | nindent 8 }}
+      message: >-
+        the pod gets no sidecar, because Outrigger is installed with `admissionPolicy: none`: use `outrigger inject`
+    {{- end }}
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
@@ -253,4 +257,3 @@ metadata:
 spec:
   policyName: outrigger-host-network
   validationActions: [Warn]
-{{- end }}

@@ -23,7 +23,7 @@ from harness.checks import check
 from harness.hosts import ask
 from harness.processes import end
 from harness.programs import ROOT, outrigger_binary, python_module
-from tools.kubernetes import images, site
+from tools.kubernetes import images, injection, site
 from tools.kubernetes.cluster import PODS, READY, Api, Json, load_image, need_cluster_tools, until
 from tools.kubernetes.site import (GATEWAY, SERVERS, allow, apply, attempt, call, commands, count, execute, expect, get, kubectl,
                                    name_of, namespace, no_request_fails, pod, pods, ready, run, service, shell, shop, thing,
@@ -340,7 +340,7 @@ def filter_and_policy() -> None:
         text, kind = path.read_text(encoding="utf-8"), path.parent.name
         if kind == "rejected":
             cause = text.splitlines()[0].removeprefix("# cause:").strip()
-            by_filter, by_policy = attempt("outrigger", "inject", "-f", path), admission("prod", text)
+            by_filter, by_policy = attempt("outrigger", "inject", "--strict", "-f", path), admission("prod", text)
             check(by_filter.returncode != 0 and not by_filter.stdout and cause in by_filter.stderr and cause in by_policy.stderr,
                   f"{path.name}: `inject` and the policy name the cause", (by_filter, by_policy))
             continue
@@ -638,7 +638,9 @@ def explained(case: cases.Case) -> cases.Case:
 CASES = list(map(explained, (
     three_commands, without_policy, services, other_protocols, permissive, affinity, callers, probes, hooks, not_ready,
     namespaces, patterns, tenants, without_capture, filter_and_policy, rolling_updates, job, broken_sidecar, routes, tokens,
-    machine, start_of_a_pod, watches, servers_restart, outage, thousand_services, uninstall)))
+    *injection.CASES,
+    machine, start_of_a_pod, watches, servers_restart, outage, thousand_services, uninstall,
+    injection.helm_template)))
 
 
 @contextlib.contextmanager

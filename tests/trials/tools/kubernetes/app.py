@@ -51,6 +51,7 @@ class Http(http.server.BaseHTTPRequestHandler):
         body = b"" if self.path == "/ready" else f"{NAME} {self.connection.getsockname()[1]} {MARK}".encode()
         self.send_response(503 if self.path == "/ready" and fails("http") else 200)
         self.send_header("content-length", str(len(body)))
+        self.send_header("x-caller", self.client_address[0])
         self.end_headers()
         self.wfile.write(body)
 

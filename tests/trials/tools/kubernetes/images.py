@@ -6,6 +6,7 @@ import json
 import platform
 import re
 import shutil
+import struct
 import subprocess
 import tarfile
 from pathlib import Path
@@ -18,6 +19,9 @@ APP = "localhost/app:1"
 BROKEN = "localhost/broken:1"
 # Stands in for the image of examples/kubernetes.
 BUSYBOX = "busybox:1.37"
+# The Dockerfile gives this program a group and the capability NET_RAW (13), here as `struct vfs_cap_data` of revision 2.
+SETPRIV = "/usr/lib/outrigger/setpriv"
+NET_RAW = struct.pack("<5I", 0x02000001, 1 << 13, 0, 0, 0).decode()
 
 # By path in the image: a file or directory to copy, or the target of a link.
 Files = dict[str, Path | str]
@@ -38,7 +42,8 @@ def write_sidecar(folder: Path, binary: Path) -> Path:
     iptables = which("xtables-nft-multi")
     extensions = next(Path("/usr/lib").glob("*/xtables"))
     files: Files = {"/usr/bin/outrigger": binary, str(extensions): extensions}
-    files |= libraries(binary, *extensions.iterdir()) | programs(iptables, which("nft"))
+    files |= libraries(binary, *extensions.iterdir()) | programs(iptables, which("nft"), which("ip"))
+    files |= {SETPRIV: which("setpriv")} | libraries(which("setpriv"))
     files |= {f"/usr/bin/{name}{end}": iptables.name for name in ("iptables", "ip6tables") for end in ("", "-save", "-restore")}
     return write(folder, SIDECAR, files, ["/usr/bin/outrigger"], "1337:1337")
 
@@ -65,6 +70,11 @@ def output(*command: str | Path) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
 
+def with_capability(file: tarfile.TarInfo) -> tarfile.TarInfo:
+    file.gid, file.mode, file.pax_headers = 1338, 0o750, {"SCHILY.xattr.security.capability": NET_RAW}
+    return file
+
+
 def write(folder: Path, name: str, files: Files, entry: list[str], user: str = "") -> Path:
     """Writes an archive in the format of `docker save`."""
     layer = io.BytesIO()
@@ -74,7 +84,7 @@ def write(folder: Path, name: str, files: Files, entry: list[str], user: str = "
         archive.addfile(temporary)
         for path, source in files.items():
             if isinstance(source, Path):
-                archive.add(source, path.lstrip("/"))
+                archive.add(source, path.lstrip("/"), filter=with_capability if path == SETPRIV else None)
             else:
                 link = tarfile.TarInfo(path.lstrip("/"))
                 link.type, link.linkname = tarfile.SYMTYPE, source
