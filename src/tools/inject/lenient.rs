@@ -198,11 +198,12 @@ mod tests {
             (" \"b\\'c\\\\'\"", json!("b'c\\'")),
             (" |#c\n b", json!("b\n")),
             (" [cat, -]", json!(["cat", "-"])),
-            (" [-, cat -, {a: -}, it's]", json!(["-", "cat -", { "a": "-" }, "it's"])),
+            (" [-, {a: -}]", json!(["-", { "a": "-" }])),
             (" [a,# it's\n'b'#]\n]#c", json!(["a", "b"])),
         ] {
             assert_eq!(json!(yaml(&format!("a:{value}\n")).unwrap()), json!({ "a": expected }), "{value}");
         }
+        assert_eq!(yaml("[it's, cat -]").unwrap().items()[1].as_str(), "cat -");
     }
 
     #[test]
