@@ -17,6 +17,8 @@ use outrigger_types::{Direction, Mono};
 pub struct Clients {
     /// Whether the application is a child of this process and runs. It can call others for that long.
     pub has_child: AtomicBool,
+    /// Whether callers are asked to use other instances. Those without a certificate learn it from a closed connection.
+    pub is_leaving: AtomicBool,
     is_held: [AtomicBool; 2],
     round: AtomicU32,
     /// Open connections by side, and by whether their round is odd.

@@ -1,6 +1,10 @@
-//! Sends callers to other instances, and brings them back. Closes nothing; `shutdown` does.
+//! Sends callers to other instances, and brings them back. Closes no listener; `shutdown` does.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    net::IpAddr,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use tokio::time::{sleep, timeout};
 
@@ -57,6 +61,7 @@ impl Lifecycle {
             return Err(DrainError::ShuttingDown);
         }
         self.state.update(|running| running.draining_since = None);
+        self.state.clients.is_leaving.store(false, Relaxed);
         if self.state.running().awaited.is_some() {
             return Err(DrainError::Starting);
         }
@@ -68,6 +73,7 @@ impl Lifecycle {
     pub(crate) fn begin_drain(&self) -> Mono {
         let mut since = clock::now();
         self.state.update(|running| since = *running.draining_since.get_or_insert(since));
+        self.state.clients.is_leaving.store(true, Relaxed);
         self.state.facts_changed.notify_one();
         since.after(self.state.running().bundle.shutdown.grace)
     }

@@ -9,6 +9,7 @@ use std::{
     cell::{Cell, RefCell},
     net::IpAddr,
     rc::{Rc, Weak},
+    sync::atomic::Ordering::Relaxed,
     time::{Duration, SystemTime},
 };
 
@@ -87,6 +88,15 @@ struct Watched {
     round: u32,
 }
 
+impl Watched {
+    /// A caller without a sidecar does not hear of a drain. A load balancer of connections, such as kube-proxy, can send it
+    /// to another instance only when it connects again.
+    fn may_stay(&self, round: u32, is_leaving: bool) -> bool {
+        let is_plaintext = self.permission.as_ref().is_some_and(|permission| permission.caller.is_none());
+        self.round == round && !(is_leaving && is_plaintext)
+    }
+}
+
 impl Sweeper {
     /// Watches a connection until it closes. It is closed if `permission` is no longer valid, or when `round` is over.
     pub(crate) fn watch(
@@ -137,7 +147,7 @@ impl Sweeper {
         let check =
             |permission: &ConnectionPermission| permission.check(mesh_tls, allows_plaintext, wall, now);
         self.flows.sweep(now);
-        let round = worker.clients.round();
+        let (round, is_leaving) = (worker.clients.round(), worker.clients.is_leaving.load(Relaxed));
         self.opaque.borrow_mut().retain(|(abort, permission)| {
             let Some(abort) = abort.upgrade() else { return false };
             if check(permission) == Disposition::Abort {
@@ -149,7 +159,7 @@ impl Sweeper {
         self.connections.borrow_mut().retain(|watched| {
             let Some(state) = watched.state.upgrade() else { return false };
             match watched.permission.as_ref().map_or(Disposition::Keep, check) {
-                Disposition::Keep if watched.round == round => {}
+                Disposition::Keep if watched.may_stay(round, is_leaving) => {}
                 Disposition::Keep | Disposition::Drain => state.request_graceful(),
                 Disposition::Abort => state.abort(),
             }
