@@ -87,8 +87,12 @@ impl<'a> PodNeeds<'a> {
                 let route = record.node()?;
                 let hosts = route.get("match")?.get("hosts")?.items();
                 let split = route.get("split").map_or(&[][..], Node::items);
-                // A route that answers by itself is of use to every caller.
-                if hosts.is_empty() || (split.is_empty() && route.get("service").is_none()) {
+                // A route that answers by itself is of use to every caller. The exception is the 404 for requests that match no
+                // HTTPRoute: without the other routes, it would take all requests.
+                let answers = split.is_empty() && route.get("service").is_none();
+                let status = route.get("direct_response").and_then(|response| text(response.get("status")?));
+                let is_unmatched = status == Some("404") && route.get("match")?.entries().len() == 1;
+                if hosts.is_empty() || (answers && !is_unmatched) {
                     return None;
                 }
                 let targets = split
@@ -292,11 +296,19 @@ mod tests {
             ("match: { hosts: [api.w_80, api.a_80] }, service: api.w_80", None),
             ("match: { hosts: [api.w_80] }, service: api.w_80, mirror: { service: billing }", None),
             ("match: { hosts: [api.w_80] }, direct_response: { status: 200 }", None),
+            ("match: { hosts: [api.w_80], path: /a }, direct_response: { status: 404 }", None),
             ("service: api.w_80", None),
         ] {
             let route = record("routes/a", &format!("{{ {keys} }}"));
             assert_eq!(PodNeeds::new("web.a", []).foreign_services(&route), services, "{keys}");
         }
+    }
+
+    #[test]
+    fn the_response_to_unmatched_requests_is_as_foreign_as_the_other_routes_of_its_service() {
+        let text = "{ match: { hosts: [api.w_80] }, direct_response: { status: 404 } }";
+        let route = record("routes/api.w/unmatched", text);
+        assert_eq!(PodNeeds::new("web.a", []).foreign_services(&route), Some(vec![("w", "api")]));
     }
 
     #[test]
