@@ -36,3 +36,9 @@ servers:
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
+
+# Objects that make the Prometheus Operator scrape all sidecars and servers. They need the operator's resource definitions.
+podMonitors:
+  enabled: false
+  # The labels by which your Prometheus selects its PodMonitors.
+  labels: {}

@@ -25,10 +25,14 @@ def release(commit: str) -> Path:
     """Returns its binary, which is built from git once, in some minutes. OUTRIGGER_LAST_BIN gives that of the last."""
     if commit == LAST and (given := os.environ.get("OUTRIGGER_LAST_BIN")):
         return Path(given)
-    program = TARGET / "released" / commit / "outrigger"
+    program = TARGET / "released" / "-".join([commit, *features(commit)]) / "outrigger"
     if not program.exists():
         build(commit, program)
     return program
+
+
+def features(commit: str) -> list[str]:
+    return ["kubernetes"] if commit == LAST else []
 
 
 def build(commit: str, program: Path) -> None:
@@ -41,6 +45,7 @@ def build(commit: str, program: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="outrigger-") as source:
         subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
         command = ["cargo", "build", "--quiet", "--locked", "--bin", "outrigger", "--target-dir", str(target)]
+        command += [f"--features={name}" for name in features(commit)]
         subprocess.run(command, cwd=source, env=os.environ | settings, check=True)
     (target / "debug/outrigger").rename(program)
     shutil.rmtree(target)

@@ -23,7 +23,7 @@ from harness.checks import check
 from harness.hosts import ask
 from harness.processes import end
 from harness.programs import ROOT, outrigger_binary, python_module
-from tools.kubernetes import images, injection, site
+from tools.kubernetes import guides, images, injection, site
 from tools.kubernetes.cluster import PODS, READY, Api, Json, load_image, need_cluster_tools, until
 from tools.kubernetes.site import (GATEWAY, SERVERS, allow, apply, attempt, call, commands, count, execute, expect, get, kubectl,
                                    name_of, namespace, no_request_fails, pod, pods, ready, run, service, shell, shop, thing,
@@ -639,8 +639,9 @@ CASES = list(map(explained, (
     three_commands, without_policy, services, other_protocols, permissive, affinity, callers, probes, hooks, not_ready,
     namespaces, patterns, tenants, without_capture, filter_and_policy, rolling_updates, job, broken_sidecar, routes, tokens,
     *injection.CASES,
-    machine, start_of_a_pod, watches, servers_restart, outage, thousand_services, uninstall,
-    injection.helm_template)))
+    machine, start_of_a_pod, watches, servers_restart, outage, thousand_services,
+    *guides.CASES,
+    uninstall, injection.helm_template)))
 
 
 @contextlib.contextmanager
@@ -675,6 +676,7 @@ def main() -> None:
     parser.add_argument("--cluster", type=Path, metavar="DIR", help="of a running cluster.py, which is emptied first")
     given = parser.parse_args()
     need_cluster_tools()
+    guides.prepare(given.only)
     with contextlib.nullcontext(given.cluster.resolve()) if given.cluster else own_cluster() as folder:
         enter(folder)
         site.reset()

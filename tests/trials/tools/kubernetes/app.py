@@ -4,6 +4,7 @@
     app serve              HTTP on 8080 and 8081, a greeting on 2525 and $GREETING_PORT, an echo on 6379, gRPC's health service
                            on 9090. Responses name the pod. The file /tmp/no-http, /tmp/no-tcp or /tmp/no-grpc makes that kind of
                            probe fail
+    app relay [URL]        HTTP on 8080 that passes each request on to URL. Unlike `serve`, it ends without a failed request
     app call URL TIMES [HEADER=VALUE…]    prints how often each response came, as JSON. URL may be tcp://HOST:PORT, or
                            echo://HOST:PORT/LINE
     app load URL           the same for GET and POST, on new and on kept connections, until /tmp/stop exists"""
@@ -59,6 +60,31 @@ class Http(http.server.BaseHTTPRequestHandler):
 
     def log_message(self, *_: object) -> None:
         pass
+
+
+class Relay(Http):
+    """`onward` is empty at the end of a chain."""
+
+    onward = ""
+    stopping = threading.Event()
+
+    def do_GET(self) -> None:
+        self.rfile.read(int(self.headers.get("content-length", 0)))
+        response = "200 app_up 1\n" if self.path == "/metrics" else f"200 {NAME}"
+        if self.onward and self.path != "/ready":
+            client = Client(self.onward)
+            with contextlib.closing(client.connection):
+                response = client.ask(self.command, {})
+        status, _, body = response.encode().partition(b" ")
+        self.send_response(int(status) if status.isdigit() else 500)
+        self.send_header("content-type", "text/plain; version=0.0.4")
+        self.send_header("content-length", str(len(body)))
+        if self.stopping.is_set():
+            self.send_header("connection", "close")
+        self.end_headers()
+        self.wfile.write(body)
+
+    do_POST = do_GET
 
 
 class Greeting(socketserver.StreamRequestHandler):
@@ -118,6 +144,16 @@ def serve() -> None:
             greeting.shutdown()
         while fails("tcp"):
             time.sleep(0.5)
+
+
+def relay(onward: str = "") -> None:
+    Relay.onward = onward
+    signal.signal(signal.SIGTERM, lambda *_: Relay.stopping.set())
+    listen(8080, Relay)
+    Relay.stopping.wait()
+    # Until kube-proxy sends no more connections.
+    time.sleep(5)
+    os._exit(0)
 
 
 class Client:
@@ -194,4 +230,6 @@ def load(url: str) -> list[str]:
 if __name__ == "__main__":
     if sys.argv[1] == "serve":
         serve()
+    if sys.argv[1] == "relay":
+        relay(*sys.argv[2:])
     print(json.dumps(collections.Counter(call(*sys.argv[2:]) if sys.argv[1] == "call" else load(sys.argv[2]))))

@@ -37,15 +37,15 @@ def write_fixed(folder: Path) -> list[Path]:
             write(folder, BUSYBOX, busybox(), []), write(folder, BROKEN, busybox(), ["false"]), write(folder, APP, app, [])]
 
 
-def write_sidecar(folder: Path, binary: Path) -> Path:
-    """Has the user and the entry point of the Dockerfile."""
+def write_sidecar(folder: Path, binary: Path, name: str = SIDECAR) -> Path:
+    """Has the user and the entry point of the Dockerfile, and those programs of its base image that the manual uses."""
     iptables = which("xtables-nft-multi")
     extensions = next(Path("/usr/lib").glob("*/xtables"))
     files: Files = {"/usr/bin/outrigger": binary, str(extensions): extensions}
-    files |= libraries(binary, *extensions.iterdir()) | programs(iptables, which("nft"), which("ip"))
+    files |= libraries(binary, *extensions.iterdir()) | programs(iptables, *map(which, ("nft", "ip", "sh", "cat", "rm", "tar")))
     files |= {SETPRIV: which("setpriv")} | libraries(which("setpriv"))
-    files |= {f"/usr/bin/{name}{end}": iptables.name for name in ("iptables", "ip6tables") for end in ("", "-save", "-restore")}
-    return write(folder, SIDECAR, files, ["/usr/bin/outrigger"], "1337:1337")
+    files |= {f"/usr/bin/{tool}{end}": iptables.name for tool in ("iptables", "ip6tables") for end in ("", "-save", "-restore")}
+    return write(folder, name, files, ["/usr/bin/outrigger"], "1337:1337")
 
 
 def busybox() -> Files:

@@ -164,20 +164,20 @@ def expect(where: str, url: str, pattern: str, what: str, times: int = 10) -> Re
 
 
 @contextlib.contextmanager
-def no_request_fails(what: str) -> Iterator[None]:
-    """The load runs in the pod, so that it needs no API server. Prints a timeline if a request fails."""
+def no_request_fails(what: str, where: str = "prod/web", url: str = "http://api/", space: str = "prod") -> Iterator[None]:
+    """The load runs in the pod, so that it needs no API server. If a request fails, prints a timeline of `space`."""
     STEPS.clear()
     step("the load begins")
-    execute("prod/web", "sh", "-c", "rm -f /tmp/load; app load http://api/ >/tmp/load 2>&1 &")
+    execute(where, "sh", "-c", f"rm -f /tmp/load; app load {url} >/tmp/load 2>&1 &")
     try:
         yield
     finally:
         step("the load ends")
         stop = "touch /tmp/stop; until [ -s /tmp/load ]; do sleep 0.2; done; cat /tmp/load"
-        responses = json.loads(execute("prod/web", "sh", "-c", stop))
+        responses = json.loads(execute(where, "sh", "-c", stop))
     failed = {response: times for response, times in responses.items() if not response.startswith("200 api/")}
     if failed:
-        print(timeline(failed), flush=True)
+        print(timeline(failed, space), flush=True)
     check(responses and not failed, f"{what}: {sum(failed.values())} of {sum(responses.values())} requests failed", failed)
 
 
@@ -185,14 +185,14 @@ def step(what: str) -> None:
     STEPS.append((time.time(), "TRIAL", what))
 
 
-def timeline(failed: Responses) -> str:
+def timeline(failed: Responses, space: str) -> str:
     """Returns the steps and the failures in order, with what Kubernetes and the sidecars say around the first failure."""
     began, ended = STEPS[0][0], STEPS[-1][0]
     failures = [(seconds(found[1]) if (found := re.search(r", (\S+Z)\)$", response)) else ended, "LOAD", f"{times} x {response}")
                 for response, times in failed.items()]
     first = min(failures)[0]
     moments = STEPS + failures
-    for source in (cluster_moments(), logged_moments("prod", began), logged_moments(SERVERS, began)):
+    for source in (cluster_moments(), logged_moments(space, began), logged_moments(SERVERS, began)):
         try:
             moments.extend(one for one in source if max(began - 1, first - BEFORE_FAILURE) <= one[0] <= first + AFTER_FAILURE)
         except (OSError, http.client.HTTPException) as error:
