@@ -26,6 +26,12 @@ service: # Required. The application that runs beside this sidecar
   max_request_size: 0B # Like `routes[].max_request_size`, for inbound requests
   # idempotency: {} # Like `routes[].idempotency`, for inbound requests. Default: none
   rate_limit: { rate: 1000/s, burst: 1000, key: source_address } # Like `routes[].rate_limit`, for inbound requests. Default: none
+  # The hosts outside the mesh that the application may call. Needs `listeners.transparent`. A shared policy can have this key,
+  # too. Default: no list, and all hosts are allowed
+  egress:
+    mode: enforce # `enforce` denies calls to other hosts. `audit` allows them, and reports them in the status and the access log
+    # Up to 500 names, patterns, addresses or networks, each with or without a port; example
+    hosts: [api.example.com, "*.example.org", "db.example.com:5432", 10.8.0.0/16]
   concurrency: # A limit for concurrent requests to the application. The sidecar learns the limit from the application's latency
     # `observe` only reports the limit in metrics. `enforce` replies 503 above the limit. With `enforce`, the header
     # `x-outrigger-priority` decides when a request is rejected: at 75 % of the limit for `sheddable`, at 100 % for `critical`,

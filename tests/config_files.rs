@@ -174,6 +174,7 @@ fn the_values_in_reference_yaml_are_the_defaults_of_the_code() {
     strip(&mut stripped, &["mtls"], &optional);
     strip(&mut stripped, &["mtls", "ca"], &["mode"]);
     strip(&mut stripped, &["service"], &["protocol", "timeout", "concurrency"]);
+    strip(&mut stripped, &["service", "egress"], &["mode"]);
     strip(&mut stripped, &["service", "health_check"], &["interval"]);
     strip(&mut stripped, &["intentions"], &["mode", "default_action"]);
     strip(&mut stripped, &["routes", "0"], &["timeout"]);

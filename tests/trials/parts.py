@@ -114,6 +114,8 @@ PARTS: dict[str, list[Entry]] = {
         quick(Lane.OTHERS, "captured"),
         Entry(Lane.OTHERS, "capture_rules"),
         Entry(Lane.CLUSTERS, "addresses"),
+        Entry(Lane.CLUSTERS, "egress --only names_without_a_list list_of_hosts with_preserve_source audit_then_enforce "
+                             "without_passthrough"),
         Entry(Lane.ALONE, "stateful", limit_seconds=1200),
         Entry(Lane.CLUSTERS, "capture_guide"),
     ],
@@ -131,6 +133,7 @@ PARTS: dict[str, list[Entry]] = {
     "upgrade": [
         quick(Lane.CLUSTERS, "upgrade"),
         Entry(Lane.CLUSTERS, "admin_json"),
+        Entry(Lane.CLUSTERS, "egress --only neighbours"),
         Entry(Lane.CLUSTERS, "keys releases"),
         Entry(Lane.CLUSTERS, "keys markers"),
         Entry(Lane.CLUSTERS, "restarts last_release"),

@@ -31,6 +31,8 @@ pub struct Ends<'a> {
     pub direction: Direction,
     /// The verified caller of an inbound connection, or the service of an outbound one; empty if there is none.
     pub peer: &'a str,
+    /// The name of a host outside the mesh; empty if the client has sent none.
+    pub host: &'a str,
     /// The called port; 0 if it is not known.
     pub port: u16,
     /// Address of the endpoint; empty if none was tried.
@@ -42,6 +44,11 @@ pub struct Ends<'a> {
 }
 
 impl<'a> Ends<'a> {
+    /// What stands for its route in the figures: a host outside the mesh, or the route of a tunnel. May be empty.
+    pub fn route(&self) -> &'a str {
+        if self.host.is_empty() { self.tunnel.unwrap_or_default() } else { self.host }
+    }
+
     /// Who called whom.
     pub fn call(&self) -> Call<'a> {
         match self.direction {
@@ -230,14 +237,14 @@ impl Connections {
     fn group(&self, mut ends: Ends<'_>, registry: &Registry, now: Mono) -> Arc<Group> {
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
         let mut peers = lock(&self.groups);
-        ends.peer = truncate_str(ends.peer, MAX_NAME);
+        (ends.peer, ends.host) = (truncate_str(ends.peer, MAX_NAME), truncate_str(ends.host, MAX_NAME));
         if peers.len() >= MAX_PEERS && !peers.contains_key(&hasher.hash_one(ends.call())) {
             ends.peer = OTHERS;
         }
         let groups = peers.entry(hasher.hash_one(ends.call())).or_default();
         let share = if self.group_count.load(Relaxed) < MAX_GROUPS { MAX_SHARE } else { MIN_SHARE };
         if groups.len() >= share && !groups.contains_key(&hasher.hash_one(ends)) {
-            ends = Ends { port: 0, endpoint: OTHERS, tunnel: ends.tunnel.map(|_| OTHERS), ..ends };
+            ends = Ends { host: "", port: 0, endpoint: OTHERS, tunnel: ends.tunnel.map(|_| OTHERS), ..ends };
         }
         let create = || {
             self.group_count.fetch_add(1, Relaxed);
@@ -260,6 +267,7 @@ pub(crate) fn entry(
         source: call.source,
         service: call.service,
         route: ends.tunnel.unwrap_or_default(),
+        host: ends.host,
         method: if ends.tunnel.is_some() { "TUNNEL" } else { "TCP" },
         request_id: &format!("tcp-{:x}", started.as_nanos()),
         ..Texts::default()
@@ -297,6 +305,7 @@ struct Group {
     /// Without its texts.
     ends: Ends<'static>,
     peer: Box<str>,
+    host: Box<str>,
     endpoint: Box<str>,
     tunnel: Option<Box<str>>,
     open: AtomicU32,
@@ -318,7 +327,7 @@ struct History {
 
 impl Group {
     fn new(ends: Ends<'_>, registry: &Registry, now: Mono) -> Self {
-        let Ends { direction, peer, port, endpoint, is_mutual, tunnel } = ends;
+        let Ends { direction, peer, host, port, endpoint, is_mutual, tunnel } = ends;
         let label = match (peer, direction) {
             ("", Direction::Inbound) => ANONYMOUS,
             ("", Direction::Outbound) => "none",
@@ -332,8 +341,9 @@ impl Group {
             denial: None,
         };
         Self {
-            ends: Ends { direction, peer: "", port, endpoint: "", is_mutual, tunnel: None },
+            ends: Ends { direction, peer: "", host: "", port, endpoint: "", is_mutual, tunnel: None },
             peer: peer.into(),
+            host: host.into(),
             endpoint: endpoint.into(),
             tunnel: tunnel.map(Box::from),
             open: AtomicU32::new(0),
@@ -344,7 +354,13 @@ impl Group {
     }
 
     fn ends(&self) -> Ends<'_> {
-        Ends { peer: &self.peer, endpoint: &self.endpoint, tunnel: self.tunnel.as_deref(), ..self.ends }
+        Ends {
+            peer: &self.peer,
+            host: &self.host,
+            endpoint: &self.endpoint,
+            tunnel: self.tunnel.as_deref(),
+            ..self.ends
+        }
     }
 
     fn totals(&self, history: &History) -> Totals {

@@ -18,7 +18,7 @@ use outrigger_types::{Direction, Mono};
 pub struct Sample<'a> {
     /// Who called whom.
     pub call: Call<'a>,
-    /// Its route; empty if it has none.
+    /// Its route, or the name of a host outside the mesh; empty if it has neither.
     pub route: &'a str,
     /// The endpoint of its last attempt; empty if there was none.
     pub endpoint: &'a str,

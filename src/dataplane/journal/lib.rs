@@ -5,6 +5,7 @@ mod connections;
 mod entry;
 mod figures;
 mod filter;
+mod hosts;
 mod ring;
 mod taps;
 #[cfg(test)]
@@ -18,12 +19,13 @@ use std::{
     time::Duration,
 };
 
-use self::{connections::Connections, figures::Figures, ring::Ring, taps::Taps};
+use self::{connections::Connections, figures::Figures, hosts::DeniedHosts, ring::Ring, taps::Taps};
 pub use self::{
     connections::{CONNECTION_MEMORY, ConnectionRow, Ending, Ends, Meter, Totals},
     entry::{Attempt, AttemptResult, Call, Entry, PackedTexts, Texts, Transfer},
     figures::{Counts, Row, Sample},
     filter::{ANONYMOUS, Filter},
+    hosts::{DeniedHost, HostDenial},
     ring::Kept,
     taps::{TapOwner, TapPage, TapRequest},
 };
@@ -46,6 +48,7 @@ pub struct Journal {
     figures: Mutex<Vec<Arc<Mutex<Figures>>>>,
     /// One for each worker.
     connections: Mutex<Vec<Arc<Connections>>>,
+    denied_hosts: Mutex<DeniedHosts>,
     tapped_until: AtomicU64,
     counted_since: AtomicU64,
     counted_until: AtomicU64,
@@ -89,6 +92,11 @@ impl Journal {
     /// may have the same ends.
     pub fn connections(&self, span: Duration, now: Mono) -> Vec<ConnectionRow> {
         self.workers().iter().flat_map(|worker| worker.rows(span, now)).collect()
+    }
+
+    /// The hosts that a list of allowed hosts has denied last, sorted by name.
+    pub fn denied_hosts(&self) -> Vec<DeniedHost> {
+        lock(&self.denied_hosts).all()
     }
 
     /// Notes the counts of connections, from which [`Self::connections`] subtracts. Call it once a second.
@@ -159,6 +167,11 @@ impl Writer {
         }
     }
 
+    /// Notes that the list of allowed hosts has denied a host, or would have.
+    pub fn deny_host(&self, denied: DeniedHost) {
+        lock(&self.journal.denied_hosts).insert(denied);
+    }
+
     /// Counts a connection as open until both meters are dropped. The first is for bytes from the client.
     pub fn open_connection(&self, ends: Ends<'_>, registry: &Registry, started: Mono) -> [Meter; 2] {
         let meters = self.connections.open(ends, registry, started);
@@ -174,7 +187,7 @@ impl Writer {
         let failure = ending.failure();
         let sample = Sample {
             call: ends.call(),
-            route: "",
+            route: ends.route(),
             endpoint: ends.endpoint,
             port: Some(ends.port),
             reason: failure.map(|failure| (failure.reason, 0)),

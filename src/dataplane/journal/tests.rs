@@ -161,7 +161,7 @@ fn local_clients_cannot_use_up_the_taps_of_the_operator() {
 }
 
 fn ends(peer: &str, port: u16) -> Ends<'_> {
-    Ends { direction: Direction::Inbound, peer, port, endpoint: "", is_mutual: true, tunnel: None }
+    Ends { direction: Direction::Inbound, peer, host: "", port, endpoint: "", is_mutual: true, tunnel: None }
 }
 
 fn denial() -> Ending {

@@ -10,6 +10,7 @@ pub mod classify;
 pub mod concurrency;
 pub mod cors;
 pub mod deadline;
+pub mod egress;
 pub mod ewma;
 pub mod fault;
 pub mod health;

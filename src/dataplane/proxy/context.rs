@@ -3,6 +3,7 @@
 pub(super) mod authz_state;
 pub(super) mod caller_address;
 pub(super) mod caller_samples;
+pub(super) mod egress;
 pub(super) mod intercepted;
 pub(super) mod log_throttle;
 pub(super) mod pressure;
@@ -87,6 +88,7 @@ pub(crate) struct Worker {
     pub(crate) recorder: Recorder,
     /// Destinations whose servers speak first.
     pub(crate) server_first: Arc<ServerFirstDestinations>,
+    pub(crate) host_addresses: egress::HostAddresses,
     /// Whether inbound traffic has ended, and the application no longer needs to call other services.
     pub(crate) is_outbound_draining: Cell<bool>,
     /// Names of clients without a verified identity in metrics: from the network, and from the application.

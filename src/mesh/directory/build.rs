@@ -383,6 +383,7 @@ impl Builder<'_> {
             http,
             inbound: side(Direction::Inbound, params.inbound),
             outbound: side(Direction::Outbound, params.outbound),
+            egress: local.allowed_hosts(params),
             sidecars: self.live.sidecars(self.inputs, clusters),
         }
     }

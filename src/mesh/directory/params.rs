@@ -4,10 +4,11 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use outrigger_identity::jwt::JwtParams;
 use outrigger_policy::{
-    authz::{Intentions, Policy},
+    authz::{EnforcementMode, Intentions, Policy},
     balance::BalanceParams,
     call::CallParams,
     concurrency::ConcurrencyParams,
+    egress::{Egress, EgressParams},
     locality::ZoneParams,
     retry::{Backoff, BudgetParams, NonIdempotent, RetryOn, RetryParams},
     route::RouteParams,
@@ -101,6 +102,8 @@ pub struct LocalServiceParams {
     pub traffic: TrafficParams,
     /// Adaptive concurrency limit of the application.
     pub concurrency: ConcurrencyParams,
+    /// The hosts outside the mesh that the application may call; `None` allows all.
+    pub egress: Option<EgressParams>,
 }
 
 /// Retries to the application are only made for requests that it did not process, so this many cannot overload it.
@@ -152,6 +155,15 @@ impl LocalServiceParams {
             calls: CallParams::unlimited(self.retry()),
             ..self.cluster()
         }
+    }
+
+    /// The list of allowed hosts. Audit mode does not open what `passthrough` has closed.
+    pub(super) fn allowed_hosts(&self, passthrough: &PassthroughParams) -> Option<Arc<Egress>> {
+        let EgressParams { mode, hosts, .. } = self.egress.as_ref()?;
+        Some(Arc::new(Egress::new(
+            if passthrough.outbound { *mode } else { EnforcementMode::Enforce },
+            hosts,
+        )))
     }
 
     /// The application as a service with one endpoint.

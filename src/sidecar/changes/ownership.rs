@@ -87,7 +87,7 @@ fn scope_of(key: &str, value: &[u8]) -> EntryScope {
     let owner = service.filter(|name| is_name(name, "")).map_or(Subject::MultipleServices, Subject::Service);
     EntryScope {
         subject: owner,
-        is_access: record.is_some_and(|record| record.kind == RecordKind::Intention),
+        is_access: record.is_some_and(|record| record.kind == RecordKind::Intention || record.has_egress()),
     }
 }
 
@@ -171,6 +171,12 @@ mod tests {
         }
         assert_eq!((rules.nested_writes)("outrigger/applied/team", b"[]"), None);
         assert_eq!((rules.nested_writes)(BUNDLE_KEY, b"{}"), Some(Vec::new()));
+    }
+
+    #[test]
+    fn a_list_of_allowed_hosts_is_guarded_like_a_rule() {
+        let scope = scope_of("policies/shop", b"egress: { hosts: [a.example] }");
+        assert_eq!((scope.subject, scope.is_access), (Subject::Service("shop".to_owned()), true));
     }
 
     #[test]

@@ -28,8 +28,9 @@ ADMIN, PROXY = "127.0.0.1:15000", "http://127.0.0.1:15001"
 IP = {name: addresses[0] for name, addresses in LAN.items()}
 NAME_SERVER = "10.78.0.53"
 PATIENCE_SECONDS = 40
-# Runs the rest of the command line with its own resolv.conf, as the user of sidecars.
-ENTER = f'mount --bind "$0" /etc/resolv.conf && exec setpriv --reuid {UID} --regid {UID} --clear-groups "$@"'
+# Runs the rest of the command line with its own resolv.conf, as the user of sidecars, who may use `preserve_source`.
+ENTER = (f'mount --bind "$0" /etc/resolv.conf && exec setpriv --reuid {UID} --regid {UID} --clear-groups '
+         '--inh-caps +net_raw --ambient-caps +net_raw "$@"')
 
 
 class Site:

@@ -13,6 +13,9 @@ pub struct ConnectionCounts {
     pub from: String,
     /// The called service; `passthrough` for hosts outside the mesh, and empty if none was chosen.
     pub to: String,
+    /// The name of the host outside the mesh, if the clients have sent one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
     /// The called port; null for tunnels, and if it is not known.
     pub port: Option<u16>,
     /// Connections that are open now.

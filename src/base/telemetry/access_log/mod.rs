@@ -144,7 +144,11 @@ impl AccessLogWriter {
     pub fn record_tcp(&mut self, record: &TcpRecord<'_>) {
         let Some(queue) = &self.log.queue else { return };
         let params = self.log.params.peek();
-        if passes_filter(&params, record.failed, Duration::ZERO, &mut self.rng) {
+        let is_logged = match record.is_audited && !record.failed {
+            true => params.sample >= 1.0 || self.rng.f64() < params.sample,
+            false => passes_filter(&params, record.failed, Duration::ZERO, &mut self.rng),
+        };
+        if is_logged {
             queue.push(self.formatter.tcp_line(record, &params.fields));
         }
     }

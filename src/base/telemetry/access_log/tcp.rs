@@ -41,6 +41,10 @@ pub struct TcpRecord<'a> {
     pub source: &'a str,
     /// Address of the client.
     pub client: IpAddr,
+    /// What has denied the connection, also in audit mode; may be empty.
+    pub rule: &'a str,
+    /// Whether it went on only because of audit mode.
+    pub is_audited: bool,
 }
 
 pub(super) fn write_field(fields: &mut Fields<'_>, record: &TcpRecord<'_>, field: Field) {
@@ -60,6 +64,8 @@ pub(super) fn write_field(fields: &mut Fields<'_>, record: &TcpRecord<'_>, field
         Field::Protocol => fields.token(name, b"tcp"),
         Field::Source => fields.optional_text(name, record.source),
         Field::Client => fields.address(name, Some(record.client)),
+        Field::Rule => fields.optional_text(name, record.rule),
+        Field::Audit => fields.optional_text(name, if record.is_audited { "denied" } else { "" }),
         Field::Ts
         | Field::Method
         | Field::Host
@@ -75,8 +81,6 @@ pub(super) fn write_field(fields: &mut Fields<'_>, record: &TcpRecord<'_>, field
         | Field::UpstreamMs
         | Field::OverheadUs
         | Field::RequestId
-        | Field::TraceId
-        | Field::Rule
-        | Field::Audit => {}
+        | Field::TraceId => {}
     }
 }

@@ -120,7 +120,7 @@ impl Intercepted {
         if self.host.is_some() {
             return None;
         }
-        let passthrough = snapshot.passthrough.as_ref().filter(|passthrough| passthrough.outbound.allowed)?;
+        let passthrough = snapshot.passthrough.as_ref().filter(|_| snapshot.may_pass(self.destination))?;
         let (route, _) =
             self.route.get_or_init(|| passthrough.route_to(self.destination, self.client, self.source));
         Some(Arc::clone(route))

@@ -52,7 +52,7 @@ pub(crate) async fn run(worker: Rc<Worker>) {
         if worker.is_draining(Direction::Inbound) {
             worker.sweeper.report_remaining(&worker);
         }
-        if worker.policy_changes.tick(worker.snapshot.peek().inbound.authz.fingerprint(), now) {
+        if worker.policy_changes.tick(worker.snapshot.peek().access_fingerprint(), now) {
             worker.sweeper.wake_all();
         }
         if worker.pools.check_members(now) {
@@ -351,6 +351,14 @@ impl PolicyChanges {
         true
     }
 
+    /// Waits until the number of reviews differs from `seen`, and updates that. Cancel-safe.
+    pub(crate) async fn next_review(&self, seen: &mut u32) {
+        while *seen == self.generation.get() {
+            self.changed.notified().await;
+        }
+        *seen = self.generation.get();
+    }
+
     /// Completes when a connection that is forwarded as bytes is denied: by the rules, or because `abort` was notified.
     /// `seen` is the number of reviews at the last check of the rules.
     pub(crate) async fn wait_until_denied(
@@ -361,12 +369,10 @@ impl PolicyChanges {
     ) {
         let by_rules = async {
             loop {
-                let changed = self.changed.notified();
-                let generation = self.generation.get();
-                if std::mem::replace(&mut seen, generation) != generation && !is_allowed() {
+                self.next_review(&mut seen).await;
+                if !is_allowed() {
                     return;
                 }
-                changed.await;
             }
         };
         tokio::select! {

@@ -206,11 +206,11 @@ async fn if_reachable(
     None
 }
 
-/// Serves the tunnel that `io` has become as if it were a redirected connection to `destination`.
+/// Serves the tunnel that `io` has become as if it were a redirected connection to `destination`, an address of `host`.
 async fn serve_as_redirected(
     outer: Rc<Downstream>,
     io: GuardedIo<Stream>,
-    destination: SocketAddr,
+    (host, destination): (String, SocketAddr),
     round: u32,
 ) {
     let (worker, limits, peer, side) =
@@ -221,7 +221,10 @@ async fn serve_as_redirected(
     let Some(Ok(stream)) = copy else { return tracing::debug!(%peer, "no descriptor is left for a tunnel") };
     outer.state.ends_by_close.set(false);
     drop((io, outer));
-    let action = intercept::admit_to(&worker, &limits, &stream, peer, side, destination).await;
+    let mut action = intercept::admit_to(&worker, &limits, &stream, peer, side, destination).await;
+    if let InterceptAction::Raw(plan) = &mut action {
+        plan.host = host;
+    }
     let Some((stream, called)) = forward_bytes(&worker, &limits, (stream, side), action).await else {
         return;
     };
@@ -386,8 +389,9 @@ async fn serve_http1(
                 if leftover.is_empty() { received } else { [&received[..], &leftover].concat().into() };
             let is_plain = early_data.is_empty() && matches!(io.get_ref(), Stream::Batched(_));
             if let Some(destination) = plan.destination.filter(|_| is_plain) {
+                let host = plan.record.host_name().into_owned();
                 drop(plan);
-                Box::pin(serve_as_redirected(Rc::clone(&downstream), io, destination, round)).await;
+                Box::pin(serve_as_redirected(Rc::clone(&downstream), io, (host, destination), round)).await;
                 return None;
             }
             if plan.upstream.is_none() {

@@ -15,7 +15,7 @@ use tokio::{net::TcpStream, runtime::Builder, sync::mpsc, task::JoinSet};
 use super::intercept;
 use crate::{
     context::{
-        Worker,
+        Worker, egress,
         intercepted::{CalledPort, Intercepted},
     },
     request::called_port,
@@ -100,6 +100,9 @@ async fn decide(worker: Rc<Worker>, syn: HeldSyn) {
     let mut intercepted = Intercepted::new(destination, client, CalledPort::Unknown);
     intercepted.choose_source(&worker.limits.peek());
     let Some(plan) = plan(&worker.snapshot.load(), intercepted) else { return };
+    if !egress::may_probe(&worker, destination, client.ip()).await {
+        return;
+    }
     let Err(error) = passthrough::prepare(&worker, &plan).await else { return };
     passthrough::record_unreached(&worker, &plan, &error);
     syn.fail(match error {
@@ -118,6 +121,9 @@ pub(super) async fn may_serve(worker: &Worker, client: &TcpStream, intercepted: 
     let mut same = Intercepted::new(destination, intercepted.client, CalledPort::Unknown);
     same.source = intercepted.source;
     let Some(plan) = plan(&snapshot, same) else { return true };
+    if !egress::may_probe(worker, destination, intercepted.client.ip()).await {
+        return true;
+    }
     let mut preparing = pin!(passthrough::prepare(worker, &plan));
     let early = tokio::time::timeout(STAND_IN_TIMEOUT, &mut preparing).await.ok();
     let is_refused = match &early {

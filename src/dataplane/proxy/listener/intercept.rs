@@ -124,9 +124,9 @@ pub(super) async fn admit_to(
     if let InterceptAction::Refused = action {
         passthrough.for_direction(side).metrics.record_result(PassthroughResult::Forbidden);
         let reason = match (passthrough.for_direction(side).allowed, side) {
-            (false, _) => "passthrough_off",
+            (false, Direction::Inbound) => "passthrough_off",
             (true, Direction::Inbound) => "mtls_required",
-            (true, Direction::Outbound) => "routing_loop",
+            (_, Direction::Outbound) => "routing_loop",
         };
         observed::deny(worker, side, None, destination.port(), reason);
         tracing::debug!(%destination, %peer, "redirected connection rejected");
@@ -259,7 +259,7 @@ async fn admit_outbound(
         Some(Carried::Bytes(connection)) => return InterceptAction::Service(connection),
         None => {}
     }
-    let allowed = &passthrough.outbound.allowed;
+    let allowed = snapshot.may_pass(destination);
     let sidecars = passthrough.sidecars.at(destination.ip());
     let accepted_ports = match sidecars {
         [] => None,
@@ -279,28 +279,26 @@ async fn admit_outbound(
         intercepted.choose_source(limits);
         intercepted
     };
+    // If it is not allowed, it is reset when its server name has been read for the log.
     let raw = |is_silent| {
-        if !allowed {
-            return InterceptAction::Refused;
-        }
         InterceptAction::Raw(PassthroughPlan {
             is_silent,
             ..PassthroughPlan::outbound(intercepted(), passthrough)
         })
     };
     // No route applies, whatever the protocol is, so there is no need to wait for data from the client.
-    if port == CalledPort::Other && *allowed && matches!(accepted_ports, Some(AcceptedPorts::Ports { .. })) {
+    if port == CalledPort::Other && allowed && matches!(accepted_ports, Some(AcceptedPorts::Ports { .. })) {
         return raw(false);
     }
-    if *allowed && is_declared_opaque(snapshot, sidecars, destination) {
+    if allowed && is_declared_opaque(snapshot, sidecars, destination) {
         return raw(false);
     }
     // Connected immediately, because the client waits for the server's greeting.
-    if *allowed && worker.server_first.contains(destination) {
+    if allowed && worker.server_first.contains(destination) {
         return raw(true);
     }
     // Connecting early to a host without a sidecar costs almost nothing, and its greeting arrives sooner.
-    let is_cheap = sidecars.is_empty() && *allowed;
+    let is_cheap = sidecars.is_empty() && allowed;
     let silence_timeout = limits
         .detect_timeout
         .map(|timeout| if is_cheap { timeout.min(EARLY_CONNECT_DELAY) } else { timeout });

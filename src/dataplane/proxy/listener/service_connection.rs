@@ -18,6 +18,7 @@ use crate::{
     },
     stream::{
         passthrough::{self, FirstBytes},
+        server_name,
         tcp::session::{self, Arrival},
     },
 };
@@ -159,6 +160,7 @@ impl ServiceConnection {
             _ if self.intercepted.host.is_some() => cluster.live.tcp_metrics.get_or_init(resolve),
             _ => return None,
         };
+        let server_name = server_name::read_if_sent(&client).await;
         let arrival = Arrival {
             direction: Direction::Outbound,
             listener: Direction::Outbound.as_str(),
@@ -167,7 +169,7 @@ impl ServiceConnection {
                 destination: Some(self.intercepted.destination),
             },
             caller: None,
-            server_name: "",
+            server_name: &server_name,
             selection: SelectionId::ALL,
             started,
             early_data: b"",

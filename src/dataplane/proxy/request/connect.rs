@@ -12,7 +12,7 @@ use http::{Method, Response, StatusCode, Version, header, request::Parts};
 use super::{
     authorize,
     by_name::Named,
-    outside,
+    egress, outside,
     record::RequestRecord,
     rejection::{self, Rejection},
     reply::{self, Reason},
@@ -51,7 +51,7 @@ pub(crate) async fn serve(
     }
     let found = validate(head).and_then(|()| find_destination(&downstream, head, snapshot).ok_or(NO_ROUTE));
     if let (Err(_), Some(to), false) = (&found, head.uri.authority(), head.version == Version::HTTP_2) {
-        match outside::tunnel_destination(snapshot, &downstream, to.as_str()).await {
+        match outside_destination(snapshot, to.as_str(), &mut record).await {
             Ok(None) => {}
             Ok(destination) => return accept_here(snapshot, record, destination),
             Err(reason) => {
@@ -102,6 +102,19 @@ pub(crate) async fn serve(
         is_websocket: false,
     };
     Response::new(ResponseBody::Tunnel(Box::new(plan)))
+}
+
+/// The address of a tunnel of a pod to `authority`, if the list of allowed hosts permits it.
+async fn outside_destination(
+    snapshot: &MeshSnapshot,
+    authority: &str,
+    record: &mut RequestRecord,
+) -> Result<Option<SocketAddr>, Reason> {
+    let destination = outside::tunnel_destination(snapshot, &record.downstream, authority).await?;
+    if let Some(destination) = destination {
+        egress::check_tunnel(snapshot, authority, destination, record).await?;
+    }
+    Ok(destination)
 }
 
 /// Whether the client takes this sidecar for its HTTP proxy, and calls a service by name. Clients of gRPC and WebSocket

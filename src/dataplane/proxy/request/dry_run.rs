@@ -106,6 +106,11 @@ impl<'a> DryRun<'a> {
         &self.head
     }
 
+    /// The host of the request, with its port if it has one.
+    pub fn authority(&self) -> &str {
+        authority(&self.info)
+    }
+
     /// Routes an outbound request.
     pub fn route(&self) -> Routing {
         let resolved = ResolvedHosts::default();

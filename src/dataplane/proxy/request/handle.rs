@@ -18,7 +18,7 @@ use super::{
     by_name::{self, Named, routed_view},
     called_port,
     client_request::{ClientRequest, authority, view},
-    connect, cors, discovery, ext_authz,
+    connect, cors, discovery, egress, ext_authz,
     forward::forward,
     forwarded, idempotency, jwt, limits, outside, probe,
     record::RequestRecord,
@@ -226,9 +226,15 @@ async fn admit(
     if request.info.has_ambiguous_path {
         route = route_again(&snapshot, request)?;
     }
-    let Some(route) = called_port::check(&request.record.downstream, &snapshot, route).await else {
+    let Some(mut route) = called_port::check(&request.record.downstream, &snapshot, route).await else {
         return Err(unrouted(&snapshot, Reason::no_route(), request));
     };
+    if snapshot.egress().is_some() && route.original_destination().is_some() {
+        let ClientRequest { info, record, .. } = request;
+        route = boxed(|| egress::check_request(&snapshot, &route, authority(info), record))
+            .await
+            .map_err(|reason| Rejection::for_route(&route, reason))?;
+    }
     route.record_hit();
     let rejected = |reason| Rejection::for_route(&route, reason);
     authorize::check(&snapshot, request).map_err(rejected)?;

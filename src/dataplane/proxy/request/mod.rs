@@ -12,6 +12,7 @@ mod cors;
 pub(super) mod direct_response;
 pub(super) mod discovery;
 pub mod dry_run;
+mod egress;
 pub(super) mod ext_authz;
 mod field_copy;
 pub(super) mod forward;

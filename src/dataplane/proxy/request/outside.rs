@@ -10,7 +10,10 @@ use http::StatusCode;
 use tokio::{net::lookup_host, time::timeout};
 
 use super::{by_name::Named, reply::Reason};
-use crate::{context::Downstream, stream::passthrough::DEFAULT_HTTP_PORT};
+use crate::{
+    context::{Downstream, egress::EAI_AGAIN},
+    stream::passthrough::DEFAULT_HTTP_PORT,
+};
 use outrigger_net as net;
 use outrigger_policy::route::{host_without_port, normalise_host};
 use outrigger_rt::clock;
@@ -56,7 +59,8 @@ async fn addresses(
     named: &Named<'_>,
 ) -> Result<Vec<SocketAddr>, Reason> {
     let is_pod = snapshot.names.as_ref().is_some_and(|names| names.namespace.is_some());
-    let may_pass = snapshot.passthrough.as_ref().is_some_and(|passthrough| passthrough.outbound.allowed);
+    let may_pass =
+        snapshot.passthrough.as_ref().is_some_and(|known| known.outbound.allowed || known.egress.is_some());
     let is_proxy = downstream.intercepted.is_none() && !matches!(named, Named::Disabled);
     let host = host_without_port(authority);
     // Without the Services, a request for a pod of the mesh would leave in plaintext.
@@ -84,6 +88,7 @@ async fn addresses(
     };
     // A listener of this sidecar would be a loop.
     found.retain(|address| !(downstream.limits.is_own_port(port) && is_this_machine(*address)));
+    found.retain(|address| snapshot.may_pass(*address));
     // Most applications do not listen there.
     found.sort_by_key(|address| address.ip() == Ipv6Addr::LOCALHOST);
     Ok(found)
@@ -96,5 +101,3 @@ fn is_this_machine(address: SocketAddr) -> bool {
 /// The system's resolver tries twice, for 5 s each.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(11);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
-/// The standard library keeps only the text of this error of `getaddrinfo`.
-const EAI_AGAIN: &str = "Temporary failure in name resolution";

@@ -4,7 +4,7 @@ pub(super) mod decision_log;
 mod journal;
 mod spans;
 
-use std::{rc::Rc, sync::Arc, time::Duration};
+use std::{borrow::Cow, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version, header, request};
@@ -22,7 +22,11 @@ use crate::{
     upstream::attempt::UpstreamResponse,
 };
 use outrigger_identity::jwt::Verified;
-use outrigger_policy::classify::GRPC_STATUS;
+use outrigger_policy::{
+    classify::GRPC_STATUS,
+    egress::is_host_name,
+    route::{host_without_port, normalise_host},
+};
 use outrigger_rt::clock;
 use outrigger_snapshot::{ActiveRequest as ActiveRequestOf, Cluster, Endpoint, Route};
 use outrigger_telemetry::{
@@ -358,6 +362,12 @@ impl RequestRecord {
                 Some(Failure { hop: flag.hop(), reason })
             }
         }
+    }
+
+    /// Returns the name of the requested host in lower case; empty if the client has used an address.
+    pub(crate) fn host_name(&self) -> Cow<'_, str> {
+        let host = normalise_host(host_without_port(str::from_utf8(self.host()).unwrap_or_default()));
+        if is_host_name(&host) { host } else { Cow::Borrowed("") }
     }
 
     /// Returns the host or authority as received, if it is known. That of an invalid request loses its user and password.

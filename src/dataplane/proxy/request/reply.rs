@@ -14,6 +14,7 @@ use crate::message::{
     error::{HTTP2_UNSUPPORTED, ProxyError, Refused},
     headers::{GRPC_MESSAGE, PROXY_STATUS},
 };
+use outrigger_journal::HostDenial;
 use outrigger_policy::classify::GRPC_STATUS;
 use outrigger_telemetry::request_id::REQUEST_ID;
 use outrigger_types::{Flag, GrpcStatus};
@@ -200,6 +201,9 @@ fn http_error(reason: &Reason, record: &RequestRecord) -> Response<Option<Bytes>
     text.push_str(match reason.details {
         Some(UNKNOWN_SERVICE) => "no HTTP service of the mesh has this name; `outrigger members` lists the services\n",
         Some(OUTSIDE_MESH) => "a service of the mesh is called as NAME or NAME.mesh; add other hosts to NO_PROXY, or write a route\n",
+        Some(details) if HostDenial::parse(details).is_some() => {
+            "the list of allowed hosts denies this call; `outrigger status` says how to allow it\n"
+        }
         _ => "",
     });
     if let Some(id) = record.request_id().and_then(|id| std::str::from_utf8(id).ok()) {

@@ -4,5 +4,6 @@ pub mod tcp;
 
 pub(super) mod observed;
 pub(super) mod passthrough;
+pub(super) mod server_name;
 pub(super) mod tunnel;
 pub(super) mod websocket;

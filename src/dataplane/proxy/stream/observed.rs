@@ -36,7 +36,8 @@ pub(crate) fn deny(
     reason: &'static str,
 ) {
     let peer = if direction == Direction::Inbound { caller_name(worker, caller) } else { OUTSIDE };
-    let ends = Ends { direction, peer, port, endpoint: "", is_mutual: caller.is_some(), tunnel: None };
+    let ends =
+        Ends { direction, peer, host: "", port, endpoint: "", is_mutual: caller.is_some(), tunnel: None };
     let now = clock::now();
     end(
         worker,
@@ -48,8 +49,15 @@ pub(crate) fn deny(
 
 /// Counts a connection to `port` of a virtual address that stands for no service.
 pub(crate) fn no_route(worker: &Worker, port: u16) {
-    let ends =
-        Ends { direction: Direction::Outbound, peer: "", port, endpoint: "", is_mutual: false, tunnel: None };
+    let ends = Ends {
+        direction: Direction::Outbound,
+        peer: "",
+        host: "",
+        port,
+        endpoint: "",
+        is_mutual: false,
+        tunnel: None,
+    };
     let now = clock::now();
     end(
         worker,

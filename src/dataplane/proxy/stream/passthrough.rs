@@ -2,11 +2,14 @@
 //! (proxy/upstream/sidecar_tunnel.rs). Detects from the first line whether a connection uses HTTP and has to be routed instead.
 //! proxy/stream/tcp copies the bytes.
 
+mod hosts;
+
 use std::{io, net::SocketAddr, pin::pin, rc::Rc, sync::Arc, time::Duration};
 
 use http::{HeaderMap, Method};
 use tokio::{net::TcpStream, sync::Notify};
 
+use self::hosts::{Admission, Speaker};
 use super::observed;
 use super::tcp::{
     FirstSender, Flow, RelayError, clear_readiness,
@@ -43,6 +46,8 @@ use outrigger_types::{Direction, EndpointAddress, Mono};
 
 /// Connect timeout: at least as long as programs usually wait. A lost SYN is sent again after 1, 3 and 7 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a silent client may take to send its server name before the views show the connection without one.
+const NAMING_DELAY: Duration = Duration::from_millis(500);
 /// Service name of these connections in the access log.
 const SERVICE: &str = "passthrough";
 
@@ -58,6 +63,8 @@ pub(crate) struct PassthroughPlan {
     pub(crate) sidecars: Vec<Arc<Sidecar>>,
     /// Whether the client has sent nothing yet, so that it may still send HTTP.
     pub(crate) is_silent: bool,
+    /// The name that the client has asked its HTTP proxy for; empty if there is none.
+    pub(crate) host: String,
 }
 
 impl PassthroughPlan {
@@ -69,14 +76,28 @@ impl PassthroughPlan {
     ) -> Self {
         let (intercepted, metrics) =
             (Intercepted::new(destination, client, CalledPort::Other), Arc::clone(metrics));
-        Self { intercepted, side: Direction::Inbound, metrics, sidecars: Vec::new(), is_silent: false }
+        Self {
+            intercepted,
+            side: Direction::Inbound,
+            metrics,
+            sidecars: Vec::new(),
+            is_silent: false,
+            host: String::new(),
+        }
     }
 
     /// Creates the plan for a connection of a local program.
     pub(crate) fn outbound(intercepted: Intercepted, passthrough: &Passthrough) -> Self {
         let sidecars = passthrough.sidecars.at(intercepted.destination.ip()).to_vec();
         let metrics = Arc::clone(&passthrough.outbound.metrics);
-        Self { intercepted, side: Direction::Outbound, metrics, sidecars, is_silent: false }
+        Self {
+            intercepted,
+            side: Direction::Outbound,
+            metrics,
+            sidecars,
+            is_silent: false,
+            host: String::new(),
+        }
     }
 
     fn onward(&self) -> Onward {
@@ -100,8 +121,21 @@ struct Record<'a> {
     plan: &'a PassthroughPlan,
     /// The verified caller, if there is one.
     caller: Option<&'a Caller>,
-    /// The destination as text.
+    /// The original destination, or the address of `host` that takes its place.
+    address: SocketAddr,
+    /// The same as text. Only `set_address` changes them.
     endpoint: String,
+    /// The name that the client has sent; empty if there is none.
+    host: String,
+    /// Whether `host` is from a ClientHello that was only read for the log.
+    has_server_name: bool,
+    /// The fingerprint of the list of allowed hosts that has judged `host`.
+    judged_by: Option<u64>,
+    /// Whether the client has started like TLS, without a readable name.
+    is_unreadable: bool,
+    /// What denies the connection, and whether audit mode lets it go on.
+    rule: &'static str,
+    is_audited: bool,
     /// The service at the other end, and whether the connection to it has mutual TLS. Known after connecting.
     peer: Option<(&'a str, bool)>,
     started: Mono,
@@ -121,7 +155,14 @@ impl<'a> Record<'a> {
             worker,
             plan,
             caller,
+            address: plan.intercepted.destination,
             endpoint: plan.intercepted.destination.to_string(),
+            host: plan.host.clone(),
+            has_server_name: false,
+            judged_by: None,
+            is_unreadable: false,
+            rule: "",
+            is_audited: false,
             peer: None,
             started: clock::now(),
             up: Flow::new(plan.metrics.received()),
@@ -139,15 +180,35 @@ impl<'a> Record<'a> {
             Direction::Inbound => (observed::caller_name(worker, caller), caller.is_some()),
             Direction::Outbound => observed::called_service(&plan.sidecars, destination),
         });
-        Ends { direction, peer, port: destination.port(), endpoint: &self.endpoint, is_mutual, tunnel: None }
+        let host = if peer == observed::OUTSIDE { &*self.host } else { "" };
+        Ends {
+            direction,
+            peer,
+            host,
+            port: destination.port(),
+            endpoint: &self.endpoint,
+            is_mutual,
+            tunnel: None,
+        }
     }
 
+    fn set_address(&mut self, address: SocketAddr) {
+        (self.address, self.endpoint) = (address, address.to_string());
+    }
+
+    /// Counts the connection as open in the metrics.
     fn on_connected(&mut self) {
-        let (worker, started) = (self.worker, self.started);
-        let meters = observed::open(worker, self.ends(), started);
-        Flow::attach(&mut self.up, &mut self.down, meters);
         self.plan.metrics.record_result(PassthroughResult::Ok);
         self.open = Some(GaugeGuard::new(self.plan.metrics.open()));
+    }
+
+    /// Shows the connection as open in the views, under the name that it has now. Only the first call counts.
+    fn show(&mut self) {
+        if !self.up.is_metered() {
+            let (worker, started) = (self.worker, self.started);
+            let meters = observed::open(worker, self.ends(), started);
+            Flow::attach(&mut self.up, &mut self.down, meters);
+        }
     }
 
     fn on_connect_error(&mut self, error: &DialError) {
@@ -173,9 +234,9 @@ impl Drop for Record<'_> {
             at: self.worker.wall_at(now),
             direction: self.plan.side,
             listener: self.plan.side.as_str(),
-            server_name: "",
+            server_name: &self.host,
             service: SERVICE,
-            endpoint: Some(&EndpointAddress::Tcp(self.plan.intercepted.destination)),
+            endpoint: Some(&EndpointAddress::Tcp(self.address)),
             result: result.as_str(),
             reason: self.reason,
             failed: result.is_failure(),
@@ -185,6 +246,8 @@ impl Drop for Record<'_> {
             attempts: 1,
             source: self.caller.map_or("", Caller::name),
             client: self.plan.intercepted.client.ip(),
+            rule: self.rule,
+            is_audited: self.is_audited,
         });
     }
 }
@@ -200,17 +263,64 @@ pub(crate) async fn run(
     client: TcpStream,
     plan: &PassthroughPlan,
 ) -> Option<TcpStream> {
+    let generation = worker.policy_changes.generation.get();
     let mut record = Record::new(worker, plan, None);
-    let (destination, idle_timeout) = (plan.intercepted.destination, limits.tcp_idle_timeout);
-    let caller = (plan.side == Direction::Inbound).then(|| CallerAddress::of(limits, &client)).flatten();
-    let mut dialing = pin!(dial(worker, plan, caller));
+    match Box::pin(connect(&mut record, limits, &client)).await {
+        Ok(upstream) => {
+            let (proving, denied) = (
+                sidecar_tunnel::present_certificate_loop(&plan.sidecars, worker.pools.handshakes()),
+                record.until_denied(generation),
+            );
+            let abort = async {
+                tokio::select! {
+                    () = proving => {}
+                    () = denied => {}
+                }
+            };
+            relay_until(limits, (Stream::Tcp(client), upstream), &mut record, abort).await;
+        }
+        Err(NotRelayed::Http) => {
+            record.result = None;
+            return Some(client);
+        }
+        // If the reset fails, the connection is already gone.
+        Err(NotRelayed::Failed) => drop(Stream::Tcp(client).reset_on_close()),
+        Err(NotRelayed::Idle) => record.result = Some(TcpResult::Idle),
+    }
+    None
+}
+
+/// Why the bytes of a connection are not copied.
+enum NotRelayed {
+    /// The client was silent, and has then sent HTTP.
+    Http,
+    /// It is denied or has failed, as its record says.
+    Failed,
+    /// Neither side has sent anything.
+    Idle,
+}
+
+/// Returns the connection to the destination, as soon as it is certain that `client` may send bytes there.
+async fn connect(
+    record: &mut Record<'_>,
+    limits: &ListenersParams,
+    client: &TcpStream,
+) -> Result<Stream, NotRelayed> {
+    let (worker, plan) = (record.worker, record.plan);
+    let is_early = match record.admit(limits, client).await {
+        Admission::Connect => false,
+        Admission::ConnectEarly => true,
+        Admission::Http => return Err(NotRelayed::Http),
+        Admission::Denied => return Err(NotRelayed::Failed),
+    };
+    let caller = (plan.side == Direction::Inbound).then(|| CallerAddress::of(limits, client)).flatten();
+    let mut dialing = pin!(dial(worker, plan, record.address, caller));
     let dialed = tokio::select! {
         biased;
         dialed = &mut dialing => dialed,
-        () = wait_readable(&client), if plan.is_silent => {
-            if is_http(worker, plan, &client, limits.header_timeout).await {
-                record.result = None;
-                return Some(client);
+        () = wait_readable(client), if is_early => {
+            if is_http(worker, plan, client, limits.header_timeout).await {
+                return Err(NotRelayed::Http);
             }
             dialing.await
         }
@@ -219,54 +329,86 @@ pub(crate) async fn run(
     if has_moved {
         plan.intercepted.mark_as_service();
     }
-    let is_silent = plan.is_silent || has_moved;
-    let mut upstream = match dialed {
+    let is_silent = is_early || has_moved;
+    let upstream = match dialed {
         Ok(upstream) => upstream,
         Err(error) => {
-            let may_be_http = destination.port() == DEFAULT_HTTP_PORT
+            let may_be_http = record.address.port() == DEFAULT_HTTP_PORT
                 || matches!(error, ForwardError::Refused(ForwardResult::HttpOnly));
             // The destination may not exist if service names resolve to it: the requests are routed elsewhere.
             if is_silent && may_be_http {
-                let readable = wait_for_data(worker, idle_timeout, wait_readable(&client)).await;
-                if readable.is_some() && is_http(worker, plan, &client, limits.header_timeout).await {
-                    record.result = None;
-                    return Some(client);
+                let readable = wait_for_data(worker, limits.tcp_idle_timeout, wait_readable(client)).await;
+                if readable.is_some() && is_http(worker, plan, client, limits.header_timeout).await {
+                    return Err(NotRelayed::Http);
                 }
             }
+            record.read_name(client).await;
             record.on_connect_error(&error.into_dial());
-            // If the reset fails, the connection is already gone.
-            let _ = Stream::Tcp(client).reset_on_close();
-            return None;
+            return Err(NotRelayed::Failed);
         }
     };
     record.on_connected();
     if is_silent {
-        match wait_for_data(worker, idle_timeout, first_sender(&client, &mut upstream)).await {
-            Some(FirstSender::Client(_)) if is_http(worker, plan, &client, limits.header_timeout).await => {
-                worker.server_first.record(destination, b"");
-                record.result = None;
-                return Some(client);
-            }
-            Some(FirstSender::Endpoint(bytes)) => {
-                worker.server_first.record(destination, &bytes);
-                record.down.prepend(&bytes);
-            }
-            Some(FirstSender::Reset(error)) => {
-                tracing::debug!(%destination, %error, "redirected connection failed");
-                record.result = Some(TcpResult::UpstreamReset);
-                let _ = Stream::Tcp(client).reset_on_close();
-                return None;
-            }
-            Some(FirstSender::Client(settings)) => record.down.prepend(&settings),
-            None => {
-                record.result = Some(TcpResult::Idle);
-                return None;
-            }
-        }
+        return wait_for_first_bytes(record, limits, client, upstream).await;
     }
-    let abort = sidecar_tunnel::present_certificate_loop(&plan.sidecars, worker.pools.handshakes());
-    relay_until(limits, (Stream::Tcp(client), upstream), &mut record, abort).await;
-    None
+    record.read_name(client).await;
+    record.show();
+    Ok(upstream)
+}
+
+/// Continues [`connect`] for a client that was silent when `upstream` was opened.
+async fn wait_for_first_bytes(
+    record: &mut Record<'_>,
+    limits: &ListenersParams,
+    client: &TcpStream,
+    mut upstream: Stream,
+) -> Result<Stream, NotRelayed> {
+    let (worker, plan, destination) = (record.worker, record.plan, record.address);
+    let first = {
+        let mut waiting =
+            pin!(wait_for_data(worker, limits.tcp_idle_timeout, first_sender(client, &mut upstream)));
+        let patience = if plan.sidecars.is_empty() { NAMING_DELAY } else { Duration::ZERO };
+        if let Ok(first) = tokio::time::timeout(patience, &mut waiting).await {
+            first
+        } else {
+            record.show();
+            waiting.await
+        }
+    };
+    let (speaker, mut early_data) = match first {
+        Some(FirstSender::Client(_)) if is_http(worker, plan, client, limits.header_timeout).await => {
+            worker.server_first.record(destination, b"");
+            return Err(NotRelayed::Http);
+        }
+        Some(FirstSender::Client(settings)) => (Speaker::Client, settings),
+        Some(FirstSender::Endpoint(bytes)) => {
+            worker.server_first.record(destination, &bytes);
+            (Speaker::Other, bytes)
+        }
+        Some(FirstSender::Reset(error)) => {
+            tracing::debug!(%destination, %error, "redirected connection failed");
+            record.show();
+            record.result = Some(TcpResult::UpstreamReset);
+            return Err(NotRelayed::Failed);
+        }
+        None => {
+            record.show();
+            return Err(NotRelayed::Idle);
+        }
+    };
+    if !record.judge(limits, client, speaker).await {
+        return Err(NotRelayed::Failed);
+    }
+    if record.address != destination {
+        early_data.clear();
+        upstream = Box::pin(dial(worker, plan, record.address, None)).await.map_err(|error| {
+            record.on_connect_error(&error.into_dial());
+            NotRelayed::Failed
+        })?;
+    }
+    record.show();
+    record.down.prepend(&early_data);
+    Ok(upstream)
 }
 
 /// Forwards a connection of `caller` to a port of this machine if the rules allow it, and sends the result to the
@@ -289,7 +431,7 @@ pub(crate) async fn serve_forwarded(
         return;
     }
     let address = client.tcp().and_then(|socket| CallerAddress::of(limits, socket));
-    let (upstream, result) = match dial(worker, &plan, address).await {
+    let (upstream, result) = match dial(worker, &plan, record.address, address).await {
         Ok(upstream) => (Some(upstream), ForwardResult::Accepted),
         Err(error) => {
             let error = error.into_dial();
@@ -301,6 +443,7 @@ pub(crate) async fn serve_forwarded(
     let replied = forwarded.reply(&mut client, result).await;
     let Some(upstream) = upstream.filter(|_| replied.is_ok()) else { return };
     record.on_connected();
+    record.show();
     let abort = Rc::<Notify>::default();
     worker
         .sweeper
@@ -368,9 +511,10 @@ pub(crate) fn record_unreached(worker: &Worker, plan: &PassthroughPlan, error: &
 async fn dial(
     worker: &Worker,
     plan: &PassthroughPlan,
+    destination: SocketAddr,
     caller: Option<CallerAddress>,
 ) -> Result<Stream, ForwardError> {
-    let Intercepted { destination, client, source, .. } = plan.intercepted;
+    let Intercepted { client, source, .. } = plan.intercepted;
     if plan.side == Direction::Inbound {
         let server = EndpointAddress::Tcp(destination);
         if let Some(OnBehalfOf::Caller { address, .. }) = caller.map(|caller| caller.addresses)

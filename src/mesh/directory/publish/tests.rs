@@ -38,6 +38,7 @@ fn params(clusters: Vec<ClusterParams>) -> DirectoryParams {
             health_check: None,
             traffic: TrafficParams::default(),
             concurrency: ConcurrencyParams { mode: ConcurrencyMode::Off, min: 1, max: 1 },
+            egress: None,
         },
         intentions: Intentions::Absent(authz::Action::Allow),
         trust_domain: TrustDomain::default(),

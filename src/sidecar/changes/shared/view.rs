@@ -75,7 +75,13 @@ pub fn intentions(bundle: &Config, view: &SharedView) -> IntentionList {
 
 /// The default of the mesh, the policies of upstream services, key by key, then policies of services that are not used here.
 pub fn policies(bundle: &Config, view: &SharedView) -> PolicyList {
-    let services: Map<String, Value> = effective(bundle, "/services");
+    let mut services: Map<String, Value> = effective(bundle, "/services");
+    if let Some(list) = &bundle.directory.local.egress
+        && list.policy.as_deref() != Some(config::ALL_SERVICES)
+    {
+        let name = list.policy.as_ref().unwrap_or(&bundle.directory.local.name);
+        services.entry(&**name).or_insert(Value::Null)["egress"] = effective(bundle, "/service/egress");
+    }
     let default =
         view.applied(RecordKind::Policy, config::ALL_SERVICES).map(|SharedRecord { record, .. }| {
             let written = record.to_json().unwrap_or_default();

@@ -8,6 +8,7 @@ mod compose;
 mod deny_rules;
 mod document;
 mod edit;
+mod egress;
 mod index;
 mod merge;
 mod namespaces;
@@ -342,6 +343,7 @@ impl Base {
         let mut bundle = self.compose_valid(live, &mut statuses);
         namespaces::confine_config_maps(&mut bundle);
         self.widen_deny_rules(records, &succession, &mut statuses, &mut bundle);
+        egress::apply(records, &succession, &mut statuses, &mut bundle);
         succession.extend_sources(&mut bundle);
         succession.list_related(&mut bundle.directory);
         self.inherit_settings(&succession, (records, &statuses), &mut bundle);
@@ -352,6 +354,7 @@ impl Base {
     fn affects(&self, candidate: &Candidate, live: &[Candidate], succession: &Succession) -> bool {
         match candidate.kind {
             RecordKind::Policy if candidate.is_default() => candidate.is_selected,
+            RecordKind::Policy if candidate.is_only_egress => false,
             RecordKind::Policy | RecordKind::Canary => {
                 let is_called =
                     |name: &str| self.may_call(name) || live.iter().any(|other| other.sends_to(name));

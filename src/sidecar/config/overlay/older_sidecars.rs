@@ -157,7 +157,8 @@ pub(super) fn check_policy(
     }
     names.sort_unstable();
     let message = format!("sidecars of an older release do not know {what}: {}", names.join(", "));
-    let lost = keys().filter(|entry| !record.is_default() && !matches!(&*entry.key, "timeout" | "retry"));
+    let lost =
+        keys().filter(|entry| !record.is_default() && !matches!(&*entry.key, "timeout" | "retry" | "egress"));
     let lost: Vec<String> = lost.map(|entry| format!("`{}`", entry.key)).collect();
     let finding = match (lost.is_empty(), unknown_names) {
         (true, _) => warning(codes::RECORD, span, message).label("it has no effect on their calls"),
@@ -166,13 +167,19 @@ pub(super) fn check_policy(
         (false, UnknownNames::Refused) => error(codes::RECORD, span, message)
             .label(format!("they would ignore the whole policy, with {}", lost.join(", "))),
     };
-    finding.help("upgrade them first; until then, a route can have `timeout` and `retry`").add_to(report);
+    let help = match record.has_egress() {
+        true => {
+            "upgrade them first; `only: { services: [NAME] }` keeps the policy from those of other services"
+        }
+        false => "upgrade them first; until then, a route can have `timeout` and `retry`",
+    };
+    finding.help(help).add_to(report);
 }
 
 /// Returns what release 0.3 cannot read in this key of a policy.
 fn unknown_part(Entry { key, value, .. }: &Entry) -> Option<String> {
     match key.as_str() {
-        "timeout" | "retry" | "only_healthy" => Some(format!("`{key}`")),
+        "timeout" | "retry" | "only_healthy" | "egress" => Some(format!("`{key}`")),
         "health_check" => value.get("port").map(|_| "`health_check.port`".to_owned()),
         "zones" => value.scalar().map(|_| "`zones` without `mode`".to_owned()),
         _ => None,

@@ -48,6 +48,9 @@ impl Record {
         {
             return false;
         }
+        if self.is_only_egress() && !succession.names(service).contains(&&*self.name) {
+            return false;
+        }
         let destination = self.field("destination").unwrap_or_else(|| "*".to_owned());
         let is_meant = |service: &str, namespace: Option<&str>| {
             let mut report = Report::default();

@@ -5,7 +5,7 @@ use std::{str, sync::Arc};
 use super::{
     Base, Record, RecordKind, RecordStatus, Succession,
     canary::{self, percent, target_service},
-    namespaces, only, policy_keys,
+    egress, namespaces, only, policy_keys,
     subject::DESTINATION,
     tree_edit::{ensure_map, text_entry},
 };
@@ -35,6 +35,8 @@ pub(super) struct Candidate {
     pub(super) is_selected: bool,
     /// Whether the record is for this sidecar and affects it.
     pub(super) applies_here: bool,
+    /// Whether it is a policy that has nothing for the callers of its service.
+    pub(super) is_only_egress: bool,
 }
 
 impl Candidate {
@@ -76,6 +78,7 @@ impl Candidate {
             }
             RecordKind::Policy => {
                 policy_keys::check(record, &node, &mut report);
+                egress::check(record, &node, &mut report);
                 record.is_default() || base.may_call(&record.name)
             }
             RecordKind::Canary => {
@@ -103,7 +106,17 @@ impl Candidate {
             entries.push(text_entry(NAME, &format!("elsewhere/{index}"), node.span));
         }
         let (kind, name, text) = (record.kind, Arc::clone(&record.name), Arc::from(text));
-        Ok(Self { index, kind, name, text, node, offset, is_selected, applies_here })
+        Ok(Self {
+            index,
+            kind,
+            name,
+            text,
+            node,
+            offset,
+            is_selected,
+            applies_here,
+            is_only_egress: record.is_only_egress(),
+        })
     }
 
     /// Returns the entry for the tree of the file: with its name, and without keys that files do not have.
@@ -115,7 +128,7 @@ impl Candidate {
             match self.kind {
                 RecordKind::Intention => entries.retain(|entry| entry.key != DESTINATION),
                 RecordKind::Limit => entries.retain(|entry| entry.key != DESTINATION && entry.key != NAME),
-                RecordKind::Policy => entries.retain(|entry| entry.key != NAME),
+                RecordKind::Policy => entries.retain(|entry| entry.key != NAME && entry.key != egress::KEY),
                 RecordKind::Route | RecordKind::Canary => {}
             }
             let is_named = matches!(self.kind, RecordKind::Route | RecordKind::Intention);

@@ -88,6 +88,12 @@ impl Succession {
         self.names_along(service, |_| true)
     }
 
+    /// The earlier versions of `service` whose canaries the operator has approved, the nearest first.
+    pub(super) fn earlier_versions<'s>(&'s self, service: &'s str) -> impl Iterator<Item = &'s str> {
+        let names = self.names_along(service, |link| link.approval.is_operator());
+        names.into_iter().skip(1).filter(move |name| is_version_of(name, service))
+    }
+
     /// Like [`Self::names`], by the canaries that `counts` selects.
     fn names_along<'s>(&'s self, service: &'s str, counts: impl Fn(&Link) -> bool) -> Vec<&'s str> {
         let (mut names, mut visited) = (vec![service], 0);

@@ -32,7 +32,7 @@ use outrigger_policy::authz::{
 use outrigger_snapshot::ExtAuthzParams;
 use outrigger_types::NamespacePattern;
 
-const MODES: [(&str, EnforcementMode); 2] =
+pub(super) const MODES: [(&str, EnforcementMode); 2] =
     [("enforce", EnforcementMode::Enforce), ("audit", EnforcementMode::Audit)];
 
 /// Values of `action` and `default_action`.

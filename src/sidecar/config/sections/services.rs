@@ -9,6 +9,7 @@ use std::{
 use serde_json::Value;
 
 use super::{
+    egress::EGRESS,
     health_check::{CHECKS, LOCAL_CHECKS, use_strict_defaults},
     load_balancer::{AFFINITY, BALANCER, FALLBACKS, TAGS, ZONE_ROUTING},
     process::POOL_IDLE_TIMEOUT,
@@ -23,7 +24,7 @@ use crate::{
     defaults::{self, Inherited},
     fields::{AllowMissing, Fields, list, named_entries},
     form,
-    keys::{all, keys},
+    keys::{OptionalMapping, all, keys},
     report::{Report, error, warning},
     show::put,
     span::Span,
@@ -33,7 +34,8 @@ use crate::{
 };
 use outrigger_directory::LocalServiceParams;
 use outrigger_policy::{
-    balance::BalanceParams, call::CallParams, locality::MAX_PRIORITY, traffic::TrafficParams,
+    balance::BalanceParams, call::CallParams, egress::EgressParams, locality::MAX_PRIORITY,
+    traffic::TrafficParams,
 };
 use outrigger_snapshot::{ClusterParams, EndpointParams, EndpointSource, Protocol, UpstreamTlsParams};
 use outrigger_types::{EndpointAddress, ProxyVersion, Tags};
@@ -444,6 +446,7 @@ keys! {
         "rate_limit" in all.traffic.limits: RATE_LIMITS,
         "concurrency" => concurrency: CONCURRENCY,
         "idempotency" in all.traffic.idempotency: IDEMPOTENCY_SECTION,
+        "egress" => egress: OptionalMapping(&EGRESS, |_| EgressParams::default()),
     }
     rest { connect_timeout: _, idle_timeout: _, traffic: _ }
 }
@@ -467,6 +470,7 @@ pub(crate) fn local(
         health_check: None,
         traffic: TrafficParams::default(),
         concurrency: defaults::CONCURRENCY,
+        egress: None,
     };
     let mut local = SERVICE.read(node, &default, report)?;
     for (number, limit) in (1..).zip(&mut local.traffic.limits) {

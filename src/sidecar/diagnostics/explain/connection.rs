@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use crate::{
     explain::{
         answer::{Answer, Hop, Outcome, Step},
+        egress,
         request::{Forwarded, Head},
         service,
         settings::Local,
@@ -167,7 +168,13 @@ fn captured(local: &Local, name: &str, ip: Option<IpAddr>, port: Option<u16>, an
         None => (name, inbound_listeners(local, name)),
     };
     let place = local.section(&["listeners", "outbound"]).place("passthrough");
-    if !passthrough.outbound.allowed {
+    let is_service =
+        ip.zip(port).is_some_and(|(ip, port)| local.snapshot.is_in_mesh(SocketAddr::new(ip, port)));
+    let is_checked = addresses.is_empty() && !is_service && passthrough.egress.is_some();
+    if is_checked && !egress::admit(local, name, port.unwrap_or_default(), answer) {
+        return;
+    }
+    if !passthrough.outbound.allowed && !is_checked {
         reject(answer, "route", "connections that are not HTTP may not pass through").at(place);
     } else if addresses.is_empty() && ip.is_some_and(|ip| passthrough.sidecars.announcing(ip).is_some()) {
         answer.step("route", format!("a member announces {name}, but has not answered there yet")).at(place);

@@ -7,6 +7,7 @@
 mod access;
 mod answer;
 mod connection;
+mod egress;
 mod explanation;
 mod inbound;
 mod members;

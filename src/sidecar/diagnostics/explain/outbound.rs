@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::explain::{
     answer::{Answer, Outcome},
-    connection,
+    connection, egress,
     members::Question,
     request::{Forwarded, Head, PATH},
     service,
@@ -16,7 +16,7 @@ use crate::explain::{
 };
 use outrigger_config::is_secret_header;
 use outrigger_directory::{named_route, preview_named_route};
-use outrigger_policy::route::HeaderEdits;
+use outrigger_policy::route::{HeaderEdits, host_without_port};
 use outrigger_proxy::dry_run::{DryRun, Routing};
 use outrigger_rt::clock;
 use outrigger_snapshot::{Forward, Route, RouteAction};
@@ -72,7 +72,18 @@ fn find_route(local: &Local, request: &DryRun<'_>, answer: &mut Answer) -> Optio
         Routing::NoRoute => "`mesh.route_by_name` is off",
     };
     let why = format!("no route matches, and {name}");
-    if local.snapshot.passthrough.as_ref().is_some_and(|passthrough| passthrough.outbound.allowed) {
+    let authority = request.authority();
+    let (host, port) = authority.split_at(host_without_port(authority).len());
+    let is_outside = !matches!(routing, Routing::UnknownService);
+    if is_outside && !egress::admit(local, host, port.trim_start_matches(':').parse().unwrap_or(80), answer) {
+        return None;
+    }
+    if local
+        .snapshot
+        .passthrough
+        .as_ref()
+        .is_some_and(|known| known.outbound.allowed || known.egress.is_some())
+    {
         answer.unknown("route", &format!("{why}; it may pass through to the address that DNS gives"));
     } else {
         answer.reject("route", 404, &why);

@@ -135,7 +135,7 @@ fn report(observer: &Observer, question: &Question, _: Role) -> Result<Report, S
         if question.filter.matches_call(ends.call(), &own) {
             // A tunnel belongs to the row of its request.
             let port = ends.tunnel.is_none().then_some(ends.port);
-            let key = key(ends.call(), ends.tunnel.unwrap_or_default(), ends.endpoint, port);
+            let key = key(ends.call(), ends.route(), ends.endpoint, port);
             lines.entry(key).or_default().merge(&Figures::of(group));
         }
     }

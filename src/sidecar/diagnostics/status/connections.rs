@@ -1,4 +1,4 @@
-//! Sums up the connections that the workers forward as bytes, by caller, service and port.
+//! Sums up the connections that the workers forward as bytes, by caller, service, outside host and port.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
@@ -15,12 +15,15 @@ pub fn summarise(rows: &[ConnectionRow], own: &str) -> Vec<ConnectionCounts> {
         let (ends, recent) = (row.ends(), row.recent);
         let (from, to) = ends.call().ends(own);
         let sum =
-            sums.entry((ends.direction.as_str(), from, to, ends.port)).or_insert_with(|| ConnectionCounts {
-                direction: Some(ends.direction.as_str().to_owned()),
-                from: from.to_owned(),
-                to: to.to_owned(),
-                port: (ends.port != 0).then_some(ends.port),
-                ..ConnectionCounts::default()
+            sums.entry((ends.direction.as_str(), from, to, ends.host, ends.port)).or_insert_with(|| {
+                ConnectionCounts {
+                    direction: Some(ends.direction.as_str().to_owned()),
+                    from: from.to_owned(),
+                    to: to.to_owned(),
+                    host: (!ends.host.is_empty()).then(|| ends.host.to_owned()),
+                    port: (ends.port != 0).then_some(ends.port),
+                    ..ConnectionCounts::default()
+                }
             });
         let denial = row
             .denial

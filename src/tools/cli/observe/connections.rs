@@ -9,10 +9,11 @@ pub(crate) fn connection_table(all: &[ConnectionCounts]) -> String {
         return String::new();
     }
     let row = |one: &ConnectionCounts| {
+        let to = cell(one.host.as_ref().unwrap_or(&one.to));
         let call = match one.direction.as_deref() {
             Some("inbound") => format!("from {}", cell(&one.from)),
-            Some(_) => format!("to {}", cell(&one.to)),
-            None => format!("{} → {}", cell(&one.from), cell(&one.to)),
+            Some(_) => format!("to {to}"),
+            None => format!("{} → {to}", cell(&one.from)),
         };
         let [open, total, failed, denied] =
             [one.open, one.total, one.failed, one.denied].map(|count| count.to_string());

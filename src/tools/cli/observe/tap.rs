@@ -127,10 +127,12 @@ fn line(hop: &RequestHop, output: Output) -> String {
     let RequestHop { node, from, method, .. } = hop;
     let path = hop.connection.as_ref().map_or_else(|| hop.path.clone(), connections::describe);
     let time = hop.at.split_once('T').map_or("", |(_, time)| time);
-    // The address of a connection says more than `passthrough` does.
-    let outside = hop.attempts.last().filter(|_| hop.connection.is_some() && hop.to == "passthrough");
+    // A name or an address says more than `passthrough` does.
+    let address = hop.attempts.last().map(|attempt| &attempt.endpoint);
+    let outside =
+        Some(&hop.host).filter(|host| !host.is_empty()).or(address).filter(|_| hop.to == "passthrough");
     let to = hop.attempts.last().and_then(|attempt| attempt.node.as_ref());
-    let to = to.or(outside.map(|attempt| &attempt.endpoint)).unwrap_or(&hop.to);
+    let to = to.or(outside).unwrap_or(&hop.to);
     let call = if hop.direction == "inbound" {
         format!("{node} ← {from}")
     } else {

@@ -25,6 +25,7 @@ from harness.processes import end
 from harness.programs import ROOT, outrigger_binary, python_module
 from tools.kubernetes import guides, images, injection, site
 from tools.kubernetes.cluster import PODS, READY, Api, Json, load_image, need_cluster_tools, until
+from tools.kubernetes.egress import allowed_hosts
 from tools.kubernetes.site import (GATEWAY, SERVERS, allow, apply, attempt, call, commands, count, execute, expect, get, kubectl,
                                    name_of, namespace, no_request_fails, pod, pods, ready, run, service, shell, shop, thing,
                                    workload)
@@ -637,6 +638,7 @@ def explained(case: cases.Case) -> cases.Case:
 
 CASES = list(map(explained, (
     three_commands, without_policy, services, other_protocols, permissive, affinity, callers, probes, hooks, not_ready,
+    allowed_hosts,
     namespaces, patterns, tenants, without_capture, filter_and_policy, rolling_updates, job, broken_sidecar, routes, tokens,
     *injection.CASES,
     machine, start_of_a_pod, watches, servers_restart, outage, thousand_services,

@@ -1,7 +1,7 @@
 //! What the journal gets of a request. One that succeeds in time at its first attempt costs no allocation, unless
 //! somebody watches.
 
-use std::{sync::Arc, time::Duration};
+use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use http::{HeaderMap, HeaderValue};
 
@@ -121,12 +121,14 @@ impl RequestRecord {
     pub(in crate::request) fn open_tunnel(&self) -> [Meter; 2] {
         let (downstream, snapshot) = (&self.downstream, self.downstream.worker.snapshot.peek());
         let caller = downstream.caller.as_deref();
+        let host = self.outside_host(&snapshot);
         let ends = Ends {
             direction: downstream.side,
             peer: match downstream.side {
                 Direction::Inbound => caller.map_or("", |caller| caller.name()),
                 Direction::Outbound => self.called_service(&snapshot),
             },
+            host: &host,
             port: 0,
             endpoint: self.endpoint.as_ref().map_or("", |endpoint| &endpoint.label),
             is_mutual: caller.is_some() || self.trail.is_mutual,
@@ -145,6 +147,11 @@ impl RequestRecord {
             }
             _ => service,
         }
+    }
+
+    /// The name of the host, if the request leaves the mesh.
+    fn outside_host(&self, snapshot: &MeshSnapshot) -> Cow<'_, str> {
+        if self.called_service(snapshot) == observed::OUTSIDE { self.host_name() } else { Cow::Borrowed("") }
     }
 
     fn result(&self, failure: Failure) -> RequestResult {
@@ -170,9 +177,10 @@ impl RequestRecord {
         };
         let is_mutual = caller.is_some() || trail.is_mutual;
         let reason = |Failure { reason, .. }| (reason, if reason == "status" { self.status } else { 0 });
+        let host = self.outside_host(&snapshot);
         let sample = Sample {
             call,
-            route: self.route_name(),
+            route: if host.is_empty() { self.route_name() } else { &host },
             endpoint: self.endpoint.as_ref().map_or("", |endpoint| &endpoint.label),
             port: None,
             reason: failure.map(reason),
@@ -194,7 +202,7 @@ impl RequestRecord {
         let texts = Texts {
             source: call.source,
             service: call.service,
-            route: sample.route,
+            route: self.route_name(),
             rule: rule.unwrap_or_default(),
             method: rejected.map_or(self.method.as_str(), |head| &head.method),
             host: &String::from_utf8_lossy(self.host()),

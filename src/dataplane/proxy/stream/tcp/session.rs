@@ -131,7 +131,7 @@ impl<'a> Record<'a> {
         let is_mutual = caller.is_some()
             || reached.is_some_and(|(cluster, endpoint)| cluster.tls.is_mutual(&endpoint.address));
         let endpoint = self.endpoint.as_ref().map_or("", |endpoint| &endpoint.label);
-        Ends { direction, peer, port, endpoint, is_mutual, tunnel: None }
+        Ends { direction, peer, host: "", port, endpoint, is_mutual, tunnel: None }
     }
 
     fn on_connected(&mut self) {
@@ -149,6 +149,8 @@ impl Drop for Record<'_> {
         let ending = Ending { result, reason: self.reason, was_open, bytes, started: self.arrival.started };
         observed::end(self.worker, self.ends(), ending, now);
         self.worker.access_log.borrow_mut().record_tcp(&TcpRecord {
+            rule: "",
+            is_audited: false,
             at: self.worker.wall_at(now),
             direction: self.arrival.direction,
             listener: self.arrival.listener,

@@ -75,6 +75,12 @@ fn why(hop: &RequestHop) -> String {
     let (waited, address) = (format_millis(hop.wait_ms), last.map_or("", |attempt| &attempt.endpoint));
     let answer = hop.grpc_status.clone().unwrap_or_else(|| status.to_string());
     match (hop.reason.as_deref().unwrap_or_default(), hop.failed_at.as_deref().unwrap_or_default()) {
+        (reason @ ("host_not_allowed" | "wrong_address"), _) => {
+            let host = if hop.host.is_empty() { address } else { &hop.host };
+            format!(
+                "the list of allowed hosts denies {from} → {host} ({reason}); `outrigger status` says how to allow it"
+            )
+        }
         ("denied", _) if hop.connection.is_some() => {
             format!("{from} → {to} was denied; `outrigger explain --from {from} tcp://{to}` shows why")
         }

@@ -10,6 +10,9 @@ use crate::{
 use outrigger_api::sidecar::ConnectionCounts;
 use outrigger_types::Direction;
 
+/// Caller, service, host outside the mesh, and port.
+type Key<'a> = (&'a str, &'a str, Option<&'a str>, Option<u16>);
+
 /// Takes the larger of the two accounts: only the caller knows of a connection that never arrived, and only the called
 /// sidecar knows of a caller that does not report.
 pub(super) fn of_mesh(reports: &[Answer<Report>]) -> Vec<ConnectionCounts> {
@@ -21,14 +24,12 @@ pub(super) fn of_mesh(reports: &[Answer<Report>]) -> Vec<ConnectionCounts> {
             let is_outbound = one.direction.as_deref() == Some(Direction::Outbound.as_str());
             // A member speaks only for its own end.
             let (from, to) = if is_outbound { (&**service, &*one.to) } else { (&*one.from, &**service) };
-            let sum = sums.entry((from, to, one.port.or_else(|| ports.get(to).copied()))).or_default();
+            let port = one.port.or_else(|| ports.get(to).copied());
+            let sum = sums.entry((from, to, one.host.as_deref(), port)).or_default();
             combine(&mut sum[usize::from(is_outbound)], one, u64::saturating_add);
         }
     }
-    let row = |((from, to, port), [mut inbound, mut outbound]): (
-        (&str, &str, Option<u16>),
-        [ConnectionCounts; 2],
-    )| {
+    let row = |((from, to, host, port), [mut inbound, mut outbound]): (Key<'_>, [ConnectionCounts; 2])| {
         if outbound.total > 0 {
             // The caller knows whether another instance has taken a connection that failed here.
             inbound.total = inbound.total.saturating_sub(std::mem::take(&mut inbound.failed));
@@ -37,7 +38,13 @@ pub(super) fn of_mesh(reports: &[Answer<Report>]) -> Vec<ConnectionCounts> {
         // A caller may take a denial for a reset.
         outbound.failed = outbound.failed.saturating_sub(inbound.denied.saturating_sub(outbound.denied));
         combine(&mut inbound, &outbound, u64::max);
-        ConnectionCounts { from: from.to_owned(), to: to.to_owned(), port, ..inbound }
+        ConnectionCounts {
+            from: from.to_owned(),
+            to: to.to_owned(),
+            host: host.map(str::to_owned),
+            port,
+            ..inbound
+        }
     };
     let mut all: Vec<_> = sums.into_iter().map(row).collect();
     sort(&mut all);

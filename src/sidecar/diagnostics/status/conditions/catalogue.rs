@@ -2,6 +2,7 @@
 
 mod application;
 mod connections;
+mod egress;
 mod network;
 mod process;
 mod service;
@@ -31,11 +32,13 @@ const LOG_LOST: [DiskProblem; 4] =
 
 const FIND_CAUSE: &str = "`outrigger status --all` shows the cause";
 
+const ADD_HOSTS: &str = "add the hosts that the application needs to `egress.hosts`";
+
 const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/limits`; for idempotency records, \
                             shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 69] = [
+pub(super) static ALL: [Kind; 72] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
@@ -112,6 +115,10 @@ pub(super) static ALL: [Kind; 69] = [
     // The access control logs each denial.
     self_logged("callers-denied", Warning, &[], Each(connections::callers_denied))
         .remedy("`outrigger tap --recent --failed` shows the connections"),
+    condition("hosts-denied", Warning, &[], Each(egress::denied)).remedy(ADD_HOSTS),
+    condition("hosts-audited", Note, &[], Each(egress::audited)).remedy(ADD_HOSTS),
+    condition("hosts-unchecked", Warning, &[], Once(egress::unchecked))
+        .remedy("set `listeners.transparent: true` and run `outrigger iptables apply -c FILE`, or remove `egress`"),
     condition("address-unannounced", Warning, &[Inbound], Once(connections::address_unannounced)).remedy(
         "call another address, or move this one to the interface that has the gossip address; a member announces up to 8 \
          further addresses of that interface, and fewer if it has many tags",

@@ -18,13 +18,14 @@ export function statusBadge({ status, grpc_status, failed_at, connection }) {
 }
 
 /**
- * The path of a request, or the port and the bytes of a connection.
+ * The path of a request, or the port and the bytes of a connection. A host outside the mesh comes before them.
  * @param {Api.RequestHop} hop
  */
-export function subject({ path, connection }) {
-  if (!connection) return path;
+export function subject({ to, host, path, connection }) {
+  const outside = to === "passthrough" ? host : "";
+  if (!connection) return `${outside}${path}`;
   const port = connection.port ? `port ${connection.port}, ` : "";
-  return `${port}${bytes(connection.bytes_in)} up, ${bytes(connection.bytes_out)} down`;
+  return `${outside && `${outside}, `}${port}${bytes(connection.bytes_in)} up, ${bytes(connection.bytes_out)} down`;
 }
 
 /**

@@ -1,0 +1,138 @@
+//! Reads the server name of a redirected TLS connection with rustls. Consumes no data, and takes no part in the handshake.
+
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use rustls::server::Acceptor;
+use tokio::{
+    io::{Interest, Ready},
+    net::TcpStream,
+    time::timeout,
+};
+
+use super::tcp::{clear_readiness, client_hello::MAX_HELLO};
+
+/// How a connection starts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Opening {
+    /// With TLS for this server, in lower case and without a final dot.
+    Named(String),
+    /// With another protocol, or with TLS without a server name.
+    Unnamed,
+    /// Like TLS, but rustls cannot read it, or it is not complete in time.
+    Unreadable,
+    /// The client has closed it without sending anything.
+    Closed,
+}
+
+/// Waits for the first bytes and for the rest of a ClientHello, together at most for `limit`. Cancel-safe.
+pub(crate) async fn read(client: &TcpStream, limit: Duration) -> Opening {
+    let reading = async {
+        let mut buffer = vec![0; MAX_HELLO];
+        loop {
+            let is_closed = client.ready(Interest::READABLE).await.map_or(true, Ready::is_read_closed);
+            let count = client.peek(&mut buffer).await.unwrap_or(0);
+            if count == 0 {
+                return Opening::Closed;
+            }
+            match parse(&buffer[..count]) {
+                Some(opening) => return opening,
+                None if is_closed || count == buffer.len() => return Opening::Unreadable,
+                None => clear_readiness(client),
+            }
+        }
+    };
+    timeout(limit, reading).await.unwrap_or(Opening::Unreadable)
+}
+
+/// Returns the name for the log; empty if there is none. Does not wait for a client that has sent nothing. Cancel-safe.
+pub(crate) async fn read_if_sent(client: &TcpStream) -> String {
+    let mut first = [0];
+    if !matches!(client.peek(&mut first).now_or_never(), Some(Ok(1))) || first != [HANDSHAKE] {
+        return String::new();
+    }
+    match Box::pin(read(client, SEGMENT_TIMEOUT)).await {
+        Opening::Named(name) => name,
+        Opening::Unnamed | Opening::Unreadable | Opening::Closed => String::new(),
+    }
+}
+
+/// `None` if more bytes are needed.
+fn parse(mut bytes: &[u8]) -> Option<Opening> {
+    // All versions of TLS have the major version 3 in their records.
+    if !matches!(bytes, [HANDSHAKE] | [HANDSHAKE, 3, ..]) {
+        return Some(Opening::Unnamed);
+    }
+    let mut acceptor = Acceptor::default();
+    while !bytes.is_empty() {
+        match acceptor.read_tls(&mut bytes).ok().and_then(|_| acceptor.accept().ok()) {
+            Some(Some(accepted)) => {
+                let name =
+                    accepted.client_hello().server_name().map(|name| name.trim_end_matches('.').to_owned());
+                return Some(name.map_or(Opening::Unnamed, Opening::Named));
+            }
+            Some(None) => {}
+            None => return Some(Opening::Unreadable),
+        }
+    }
+    None
+}
+
+/// The type of the first record.
+const HANDSHAKE: u8 = 22;
+/// A local client sends the parts of its ClientHello at once. Another protocol that starts with the same bytes waits this long.
+const SEGMENT_TIMEOUT: Duration = Duration::from_millis(50);
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use rustls::{ClientConfig, ClientConnection, RootCertStore};
+    use tokio::{io::AsyncWriteExt as _, net::TcpListener};
+
+    use super::*;
+
+    /// A ClientHello for `server`, which offers `protocols` application protocols of 200 bytes each.
+    fn hello(server: &'static str, protocols: usize) -> Vec<u8> {
+        let mut config =
+            ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
+        config.alpn_protocols = vec![vec![b'x'; 200]; protocols];
+        let mut bytes = Vec::new();
+        ClientConnection::new(Arc::new(config), server.try_into().unwrap())
+            .unwrap()
+            .write_tls(&mut bytes)
+            .unwrap();
+        bytes
+    }
+
+    #[test]
+    fn the_name_is_known_only_with_the_whole_hello() {
+        let hello = hello("API.example", 0);
+        assert!((1..hello.len()).all(|end| parse(&hello[..end]).is_none()));
+        let with_early_data = [&hello[..], b"\x14\x03\x03\0\x01\x01\x17\x03\x03\0\x20abc"].concat();
+        assert_eq!(parse(&with_early_data), Some(Opening::Named("api.example".to_owned())));
+    }
+
+    #[test]
+    fn a_broken_hello_differs_from_one_without_a_name() {
+        assert_eq!(parse(&hello("192.0.2.1", 0)), Some(Opening::Unnamed));
+        assert_eq!(parse(b"\0\0\0\x08\x04\xd2\x16\x2f"), Some(Opening::Unnamed));
+        assert_eq!(parse(b"\x16\x03\x01\0\x05\x01\0\0\x01\0"), Some(Opening::Unreadable));
+    }
+
+    #[tokio::test]
+    async fn a_long_hello_in_two_parts_is_read_and_stays_in_the_socket() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (accepted, _) = listener.accept().await.unwrap();
+        assert_eq!(read_if_sent(&accepted).await, "");
+        let hello = hello("api.example", 30);
+        client.write_all(&hello[..100]).await.unwrap();
+        accepted.readable().await.unwrap();
+        let mut reading = std::pin::pin!(read(&accepted, Duration::from_secs(60)));
+        assert_eq!(reading.as_mut().now_or_never(), None);
+        client.write_all(&hello[100..]).await.unwrap();
+        assert_eq!(reading.await, Opening::Named("api.example".to_owned()));
+        assert_eq!(accepted.peek(&mut vec![0; MAX_HELLO]).await.unwrap(), hello.len());
+    }
+}
