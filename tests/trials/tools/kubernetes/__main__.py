@@ -26,6 +26,8 @@ from harness.programs import ROOT, outrigger_binary, python_module
 from tools.kubernetes import guides, images, injection, site
 from tools.kubernetes.cluster import PODS, READY, Api, Json, load_image, need_cluster_tools, until
 from tools.kubernetes.egress import allowed_hosts
+from tools.kubernetes.greed import greed
+from tools.kubernetes.mesh_profile import mesh_profile
 from tools.kubernetes.site import (GATEWAY, SERVERS, allow, apply, attempt, call, commands, count, execute, expect, get, kubectl,
                                    name_of, namespace, no_request_fails, pod, pods, ready, run, service, shell, shop, thing,
                                    workload)
@@ -639,6 +641,7 @@ def explained(case: cases.Case) -> cases.Case:
 CASES = list(map(explained, (
     three_commands, without_policy, services, other_protocols, permissive, affinity, callers, probes, hooks, not_ready,
     allowed_hosts,
+    mesh_profile, greed,
     namespaces, patterns, tenants, without_capture, filter_and_policy, rolling_updates, job, broken_sidecar, routes, tokens,
     *injection.CASES,
     machine, start_of_a_pod, watches, servers_restart, outage, thousand_services,
@@ -676,6 +679,7 @@ def enter(folder: Path) -> None:
 def main() -> None:
     parser = cases.options(__doc__, CASES)
     parser.add_argument("--cluster", type=Path, metavar="DIR", help="of a running cluster.py, which is emptied first")
+    parser.add_argument("--timed", action="store_true", help="check times and memory, which needs a release binary")
     given = parser.parse_args()
     need_cluster_tools()
     guides.prepare(given.only)

@@ -3,7 +3,7 @@
 
     app serve              HTTP on 8080 and 8081, a greeting on 2525 and $GREETING_PORT, an echo on 6379, gRPC's health service
                            on 9090. Responses name the pod. The file /tmp/no-http, /tmp/no-tcp or /tmp/no-grpc makes that kind of
-                           probe fail
+                           probe fail. A request with the header `x-echo` gets its own path and headers as JSON
     app relay [URL]        HTTP on 8080 that passes each request on to URL. Unlike `serve`, it ends without a failed request
     app call URL TIMES [HEADER=VALUE…]    prints how often each response came, as JSON. URL may be tcp://HOST:PORT, or
                            echo://HOST:PORT/LINE
@@ -50,6 +50,9 @@ class Http(http.server.BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.rfile.read(int(self.headers.get("content-length", 0)))
         body = b"" if self.path == "/ready" else f"{NAME} {self.connection.getsockname()[1]} {MARK}".encode()
+        if "x-echo" in self.headers:
+            headers = {name.lower(): ",".join(self.headers.get_all(name, [])) for name in self.headers}
+            body = json.dumps({"app": NAME.split("/")[0], "path": self.path, "headers": headers}).encode()
         self.send_response(503 if self.path == "/ready" and fails("http") else 200)
         self.send_header("content-length", str(len(body)))
         self.send_header("x-caller", self.client_address[0])
