@@ -36,7 +36,7 @@ fn route(host: HostPattern, path: PathPattern) -> RouteParams {
         own_keys: Vec::new(),
         request_headers: HeaderEdits::default(),
         response_headers: HeaderEdits::default(),
-        traffic: TrafficParams::default(),
+        traffic: TrafficParams::default().into(),
     }
 }
 

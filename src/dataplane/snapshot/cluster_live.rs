@@ -36,6 +36,8 @@ pub struct ClusterLive {
     answers: OnceLock<Box<Answers>>,
     /// When the service was first configured or discovered.
     known_since: Mono,
+    /// When this state was created.
+    built_at: Mono,
     /// Metrics of connections to its virtual address. Resolved at the first one, because most services get none.
     pub tcp_metrics: OnceLock<Arc<TcpMetrics>>,
 }
@@ -52,7 +54,17 @@ struct Answers {
 impl ClusterLive {
     /// Creates the state of a service that is first seen at `now`.
     pub fn new(now: Mono) -> Self {
-        Self { known_since: now, ..Self::default() }
+        Self::known_from(now, now)
+    }
+
+    /// Creates the state of a service that has been configured since `known_since`, and is first needed at `now`.
+    pub fn known_from(known_since: Mono, now: Mono) -> Self {
+        Self { known_since, built_at: now, ..Self::default() }
+    }
+
+    /// When its counters began.
+    pub fn built_at(&self) -> Mono {
+        self.built_at
     }
 
     /// When the service was first configured or discovered.

@@ -26,7 +26,10 @@ pub struct KubernetesService {
 impl KubernetesService {
     /// Names the Service `name` of `namespace`.
     #[must_use]
-    pub fn new(namespace: &str, name: &str, entry: Service) -> Self {
+    pub fn new(namespace: &str, name: &str, mut entry: Service) -> Self {
+        // Every sidecar holds all Services, and most have one address and few pods.
+        entry.cluster_ips.shrink_to_fit();
+        entry.pods.shrink_to_fit();
         let port_names = entry.ports.iter().map(|port| port_name(name, namespace, port.number).into());
         Self { name: format!("{name}.{namespace}").into(), port_names: port_names.collect(), entry }
     }

@@ -3,10 +3,11 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use http::HeaderName;
+use tokio::sync::mpsc;
 
 use super::{
-    AdaptiveLimiter, Cluster, KubernetesServices, Passthrough, Protocol, ServiceNames, StatusRange,
-    route::Route,
+    AdaptiveLimiter, Cluster, KubernetesServices, Passthrough, Protocol, RateLimiter, ServiceNames,
+    StatusRange, route::Route,
 };
 use outrigger_identity::jwt::Verifier;
 use outrigger_policy::{
@@ -29,14 +30,20 @@ pub struct MeshSnapshot {
     pub generation: u64,
     /// Route table of the outbound listener.
     pub table: Arc<RouteTable>,
-    /// Routes, by the index that `table` or `names` returns.
-    pub routes: Vec<Arc<Route>>,
+    /// Routes, by the index that `table` or `names` returns. A shared route is `None` until its first request.
+    pub routes: Vec<Option<Arc<Route>>>,
+    /// Takes the names of the shared routes that requests wait for.
+    pub wanted_routes: mpsc::Sender<Arc<str>>,
+    /// The rate limits with the scope `mesh` of the routes that are not built. Their shares are ready at the first request.
+    pub uncalled_limits: Vec<RateLimiter>,
     /// Services for requests that `table` has no route for; `None` without `mesh.route_by_name`.
     pub names: Option<Arc<ServiceNames>>,
     /// The Services of Kubernetes; `None` until the store was read.
     pub kubernetes: Option<Arc<KubernetesServices>>,
     /// Services, sorted by name.
     pub clusters: Vec<Arc<Cluster>>,
+    /// The services that are not in the file of this sidecar, and are only here because they were called. Sorted.
+    pub on_demand: Vec<Arc<str>>,
     /// Services that get no requests because of a canary: replaced by another one, or rolled back. Sorted.
     pub retired: Vec<Arc<str>>,
     /// The application behind the inbound listener.
@@ -138,6 +145,35 @@ impl InboundApp {
 }
 
 impl MeshSnapshot {
+    /// The route at `index`, if it is built.
+    #[must_use]
+    pub fn route(&self, index: usize) -> Option<&Arc<Route>> {
+        self.routes.get(index)?.as_ref()
+    }
+
+    /// The outbound routes that are built.
+    pub fn built_routes(&self) -> impl Iterator<Item = &Arc<Route>> {
+        self.routes.iter().flatten()
+    }
+
+    /// The indices of the shared routes that wait for their first request.
+    pub fn uncalled_routes(&self) -> impl Iterator<Item = usize> {
+        self.routes.iter().enumerate().filter(|(_, route)| route.is_none()).map(|(index, _)| index)
+    }
+
+    /// Asks for a snapshot in which the route at `index` of `table` is built. If too many have asked, nothing happens, so
+    /// whoever waits for it asks again.
+    pub fn ask_for_route(&self, index: usize) {
+        if let Some(route) = self.table.route(index) {
+            drop(self.wanted_routes.try_send(Arc::clone(&route.name)));
+        }
+    }
+
+    /// The rate limits of the outbound routes.
+    pub fn outbound_limits(&self) -> impl Iterator<Item = &RateLimiter> {
+        self.built_routes().flat_map(|route| &route.traffic.limits).chain(&self.uncalled_limits)
+    }
+
     /// Whether a Service says that `port` of this pod does not carry HTTP.
     #[must_use]
     pub fn is_opaque_port(&self, port: SocketAddr) -> bool {

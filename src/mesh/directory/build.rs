@@ -5,7 +5,7 @@ pub(super) mod demand;
 pub(super) mod members;
 pub(super) mod pods;
 
-use std::{sync::Arc, time::Duration};
+use std::{cell::LazyCell, sync::Arc, time::Duration};
 
 use http::HeaderName;
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -17,7 +17,7 @@ use outrigger_policy::{
     balance::BalanceParams,
     call::CallParams,
     concurrency::ConcurrencyMode,
-    limit::KeyHasher,
+    limit::{KeyHasher, LimitScope, RateLimitParams},
     route::{Action, HeaderEdits, PathPattern, Rewrite, RouteParams, Target},
     traffic::TrafficParams,
 };
@@ -61,18 +61,26 @@ pub fn build(
     clusters.sort_by(|one, other| one.params.name.cmp(&other.params.name));
     let canary_changed =
         canary::changed_services(&builder.live.last.canaries, &inputs.params.canaries, &rebuilt);
-    let mut routes: Vec<Arc<Route>> = Vec::with_capacity(route_params.len());
-    for params in route_params {
+    let written = route_params.len().saturating_sub(inputs.names.map_or(0, |names| names.routes));
+    let (mut routes, mut uncalled) = (vec![None; route_params.len()], Vec::new());
+    for (index, params) in route_params.iter().enumerate() {
+        if index < written && !inputs.called.includes(inputs.params, index) {
+            uncalled.extend(params.traffic.limits.iter().filter(|limit| limit.scope == LimitScope::Mesh));
+            continue;
+        }
         let is_new = |service: &Arc<str>| rebuilt.contains(service) || canary_changed.contains(service);
         let cached = builder.live.last.route(params, is_new);
-        routes.push(cached.unwrap_or_else(|| Arc::new(builder.route(params, &clusters))));
+        routes[index] = Some(cached.unwrap_or_else(|| Arc::new(builder.route(params, &clusters))));
     }
+    let uncalled_limits = builder.uncalled_limits(&uncalled);
+    let on_demand = cluster_params.iter().skip(inputs.params.in_file.services);
+    let mut on_demand: Vec<_> = on_demand.map(|params| Arc::clone(&params.name)).collect();
+    on_demand.sort();
     let inbound = builder.inbound(&clusters);
     let passthrough = inputs.params.passthrough.as_ref().map(|params| builder.passthrough(params, &clusters));
     let unrouted = |side| HttpMetrics::resolve(registry, side, NO_ROUTE, NO_ROUTE);
     let unrouted =
         Unrouted { inbound: unrouted(Direction::Inbound), outbound: unrouted(Direction::Outbound) };
-    let written = route_params.len().saturating_sub(inputs.names.map_or(0, |names| names.routes));
     let snapshot = MeshSnapshot {
         generation,
         table: live.last.table(&route_params[..written]),
@@ -80,7 +88,10 @@ pub fn build(
         kubernetes: inputs.kubernetes.cloned(),
         retired: canary::retired(inputs.params, &routes),
         routes,
+        wanted_routes: inputs.called.sender.clone(),
+        uncalled_limits,
         clusters,
+        on_demand,
         inbound,
         unrouted,
         passthrough,
@@ -90,7 +101,9 @@ pub fn build(
         .all_clusters()
         .flat_map(|cluster| cluster.endpoints.iter().map(|endpoint| Arc::clone(&endpoint.live)))
         .collect();
-    let route_entries = route_params.iter().cloned().zip(snapshot.routes.iter().cloned());
+    let route_entries = route_params.iter().zip(&snapshot.routes);
+    let route_entries =
+        route_entries.filter_map(|(params, route)| route.clone().map(|route| (Arc::clone(params), route)));
     live.last.store(cluster_entries.into_iter(), route_entries);
     live.last.canaries.clone_from(&inputs.params.canaries);
     live.remove_unused(&used);
@@ -106,7 +119,11 @@ pub(super) fn detached_route(
     registry: &Arc<Registry>,
 ) -> Route {
     let mut builder = Builder { inputs, live: &mut LiveTable::default(), registry };
-    clusters.extend(new.iter().map(|params| Arc::new(builder.cluster(params, &[], false))));
+    let subsets = subsets(inputs.params);
+    for params in new {
+        let subsets = subsets.get(&params.name).map(Vec::as_slice).unwrap_or_default();
+        clusters.push(Arc::new(builder.cluster(params, subsets, false)));
+    }
     clusters.sort_by(|one, other| one.params.name.cmp(&other.params.name));
     builder.route(route, &clusters)
 }
@@ -185,6 +202,7 @@ impl Builder<'_> {
             EndpointSource::Dns { .. } => alternates(&found),
         };
         let metrics = ClusterMetrics::resolve(self.registry, &params.name);
+        self.describe_instances(params, &found);
         let protection = Arc::new(FailureProtection {
             breaker: params.circuit_breaker,
             consecutive: params.outlier_detection.map(|outlier| outlier.consecutive).unwrap_or_default(),
@@ -248,6 +266,14 @@ impl Builder<'_> {
         }
         cluster.update_shares(self.inputs.discovered_at.unwrap_or(Mono::ZERO));
         cluster
+    }
+
+    /// Tells dashboards under which names the instances of a service record its requests, if those differ from its own.
+    fn describe_instances(&self, params: &ClusterParams, endpoints: &[EndpointParams]) {
+        let of_pods = endpoints.iter().filter_map(|endpoint| endpoint.tags.get(pods::IDENTITY_TAG));
+        for name in of_pods.chain(params.instances_of.as_deref()).collect::<FxHashSet<_>>() {
+            ClusterMetrics::note_instances(self.registry, &params.name, name);
+        }
     }
 
     fn is_service_port(&self, params: &ClusterParams) -> bool {
@@ -347,12 +373,8 @@ impl Builder<'_> {
         timeout_at: impl Fn(&CallParams) -> Option<Duration>,
     ) -> Traffic {
         let TrafficParams { limits, fault, mirrors, cors, sticky, max_request_bytes, idempotency } = params;
-        let limits = limits.iter().map(|limit| {
-            let metrics = RateLimitMetrics::resolve(self.registry, &limit.name);
-            let hasher = KeyHasher::new(self.inputs.seed);
-            RateLimiter::new(limit.clone(), self.live.limit(side, limit), hasher, metrics)
-        });
-        let limits = limits.collect();
+        let registry = self.registry;
+        let limits = limits.iter().map(|limit| self.limiter(side, limit, registry)).collect();
         let fault = fault.as_ref().map(|params| Fault {
             params: params.clone(),
             metrics: FaultMetrics::resolve(self.registry, route),
@@ -368,6 +390,23 @@ impl Builder<'_> {
             (sticky.clone(), *max_request_bytes, idempotency.clone());
         let (mirrors, cors) = (mirrors.collect(), cors.clone().map(Box::new));
         Traffic { limits, fault, mirrors, cors, sticky, max_request_bytes, idempotency }
+    }
+
+    fn limiter(
+        &mut self,
+        side: Direction,
+        params: &RateLimitParams,
+        registry: &Arc<Registry>,
+    ) -> RateLimiter {
+        let (hasher, metrics) =
+            (KeyHasher::new(self.inputs.seed), RateLimitMetrics::resolve(registry, &params.name));
+        RateLimiter::new(params.clone(), self.live.limit(side, params), hasher, metrics)
+    }
+
+    /// The buckets of `limits`, without series.
+    fn uncalled_limits(&mut self, limits: &[&RateLimitParams]) -> Vec<RateLimiter> {
+        let unpublished = LazyCell::new(|| Registry::new(1, 1));
+        limits.iter().map(|limit| self.limiter(Direction::Outbound, limit, &unpublished)).collect()
     }
 
     fn passthrough(&mut self, params: &PassthroughParams, clusters: &[Arc<Cluster>]) -> Passthrough {

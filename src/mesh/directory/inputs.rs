@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use rustc_hash::FxHashMap;
 
-use super::DirectoryParams;
+use super::{CalledRoutes, DirectoryParams};
 use outrigger_identity::MeshTls;
 use outrigger_snapshot::{EndpointParams, KubernetesServices, Neighbours, ReportedHealth, ServiceNames};
 use outrigger_telemetry::trace::TraceParams;
@@ -18,6 +18,8 @@ pub type SidecarListener = (SocketAddr, Arc<str>, Option<Box<str>>);
 pub struct Inputs<'a> {
     /// Routes and services.
     pub params: &'a DirectoryParams,
+    /// Which of the routes are built.
+    pub called: &'a CalledRoutes,
     /// Services that can be called by their name.
     pub names: Option<&'a Arc<ServiceNames>>,
     /// The Services of Kubernetes; `None` until the store was read.

@@ -3,6 +3,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
 
 mod build;
+mod called_routes;
 mod discovery;
 mod failed_lookups;
 mod inputs;
@@ -21,10 +22,11 @@ pub use build::{
     demand::Demand,
     members::{DiscoveredEndpoints, Mismatch, discover_endpoints},
 };
+pub use called_routes::CalledRoutes;
 pub use failed_lookups::{FailedLookup, FailedLookups};
 pub use inputs::{Inputs, Instances, SidecarListener};
 pub use live::LiveTable;
 pub use names::named_route;
-pub use params::{ByNameParams, CanaryShare, DirectoryParams, LocalServiceParams, PASSTHROUGH};
-pub use preview::preview_named_route;
+pub use params::{ByNameParams, CanaryShare, DirectoryParams, InFile, LocalServiceParams, PASSTHROUGH};
+pub use preview::{preview_named_route, preview_route, preview_targets};
 pub use publish::{Directory, Publisher};

@@ -34,6 +34,8 @@ type LimitIdentity = (Direction, Arc<str>, LimitKey, Period, LimitScope);
 pub struct LiveTable {
     endpoints: FxHashMap<(ClusterKey, EndpointAddress), Arc<EndpointLive>>,
     clusters: FxHashMap<ClusterKey, Arc<ClusterLive>>,
+    /// When each service was first in the configuration, whether it is built or not.
+    configured_since: FxHashMap<Arc<str>, Mono>,
     hits: FxHashMap<Arc<str>, Arc<AtomicU64>>,
     limits: FxHashMap<LimitIdentity, Arc<KeyStore>>,
     /// The state of the adaptive concurrency limit.
@@ -77,8 +79,17 @@ impl LiveTable {
 
     /// The state of a service; `now` is the discovery time of a new one.
     pub(super) fn cluster(&mut self, local: bool, name: &Arc<str>, now: Mono) -> Arc<ClusterLive> {
+        let known_since = self.configured_since.get(name).copied().unwrap_or(now);
         let live = self.clusters.entry((local, Arc::clone(name)));
-        Arc::clone(live.or_insert_with(|| Arc::new(ClusterLive::new(now))))
+        Arc::clone(live.or_insert_with(|| Arc::new(ClusterLive::known_from(known_since, now))))
+    }
+
+    /// Notes the services of a new configuration. The first request to one that has long been there does not wait for its
+    /// discovery.
+    pub(super) fn note_configured(&mut self, clusters: &[Arc<ClusterParams>], now: Mono) {
+        let since = |name| self.configured_since.get(name).copied().unwrap_or(now);
+        self.configured_since =
+            clusters.iter().map(|one| (Arc::clone(&one.name), since(&one.name))).collect();
     }
 
     /// The request counter of a route.

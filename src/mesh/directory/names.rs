@@ -1,16 +1,16 @@
 //! Routes to services that are called by their name (`mesh.route_by_name`). Until its first request a service is only
-//! an entry in a table: it has no endpoints, health checks or metrics here, and no part in the status.
+//! an entry in a table: it has no endpoints, health checks or metrics here, and no part in the status. `called_routes` does the
+//! same for shared routes.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::{sync::mpsc, time::sleep_until};
 
-use super::{ByNameParams, DirectoryParams};
+use super::{
+    ByNameParams, DirectoryParams,
+    called_routes::{CalledRoutes, is_in_use},
+};
 use outrigger_membership::{AppProtocol, MembershipView};
 use outrigger_policy::{
     balance::{BalanceParams, HashOn, Hashing},
@@ -18,8 +18,8 @@ use outrigger_policy::{
 };
 use outrigger_rt::clock;
 use outrigger_snapshot::{
-    ClusterParams, EndpointSource, KubernetesServices, MeshSnapshot, NamedService, Protocol, RouteAction,
-    ServiceNames, SnapshotCell, VirtualAddresses,
+    ClusterParams, EndpointSource, KubernetesServices, MeshSnapshot, NamedService, Protocol, ServiceNames,
+    SnapshotCell, VirtualAddresses,
 };
 use outrigger_types::{Live, Mono, Tags};
 
@@ -31,7 +31,7 @@ pub fn named_route(service: &str) -> String {
 /// The services that can be called by their name, and those that are.
 #[derive(Debug)]
 pub(super) struct Names {
-    /// The configuration as it was received; `None` without `mesh.route_by_name`.
+    /// The configuration as it was received.
     configured: Option<DirectoryParams>,
     /// Services that a member has proved, and whether all their members have `protocol: tcp`.
     announced: BTreeMap<Arc<str>, bool>,
@@ -45,6 +45,8 @@ pub(super) struct Names {
     pub(super) table: Option<Arc<ServiceNames>>,
     wanted: mpsc::Receiver<Arc<str>>,
     sender: mpsc::Sender<Arc<str>>,
+    pub(super) routes: CalledRoutes,
+    wanted_routes: mpsc::Receiver<Arc<str>>,
     next_sweep: Mono,
 }
 
@@ -61,6 +63,7 @@ pub(super) struct Called {
 impl Names {
     pub(super) fn new() -> Self {
         let (sender, wanted) = mpsc::channel(QUEUE_CAPACITY);
+        let (route_sender, wanted_routes) = mpsc::channel(QUEUE_CAPACITY);
         let (announced, called) = (BTreeMap::new(), BTreeMap::new());
         let next_sweep = clock::now().after(SWEEP_INTERVAL);
         Self {
@@ -73,22 +76,24 @@ impl Names {
             table: None,
             wanted,
             sender,
+            routes: CalledRoutes::new(route_sender),
+            wanted_routes,
             next_sweep,
         }
     }
 
     /// Takes a new configuration, and returns what to build.
     pub(super) fn configure(&mut self, params: DirectoryParams) -> DirectoryParams {
-        let before = self.configured.take().and_then(|before| before.by_name);
-        let Some(by_name) = &params.by_name else {
-            self.called.clear();
-            self.table = None;
-            return params;
-        };
-        if !before.is_some_and(|before| Arc::ptr_eq(&before, by_name)) {
-            self.called
-                .iter_mut()
-                .for_each(|(name, called)| *called = Called::new(name, by_name, &self.kubernetes));
+        let before = self.configured.take();
+        self.routes.follow(before.as_ref().map_or(&[][..], |before| &before.routes), &params.routes);
+        match (&params.by_name, before.and_then(|before| before.by_name)) {
+            (None, _) => (self.called, self.table) = (BTreeMap::new(), None),
+            (Some(by_name), Some(before)) if Arc::ptr_eq(&before, by_name) => {}
+            (Some(by_name), _) => {
+                for (name, called) in &mut self.called {
+                    *called = Called::new(name, by_name, &self.kubernetes);
+                }
+            }
         }
         self.configured = Some(params.clone());
         self.update_table();
@@ -101,7 +106,7 @@ impl Names {
         view: &MembershipView,
         kubernetes: Option<&Arc<KubernetesServices>>,
     ) -> bool {
-        if self.configured.is_none() {
+        if self.configured.as_ref().is_none_or(|params| params.by_name.is_none()) {
             return false;
         }
         let mut announced = BTreeMap::new();
@@ -136,7 +141,8 @@ impl Names {
         has_changed
     }
 
-    /// Waits until other services are called than before, or one has new settings, and returns what to build. Cancel-safe.
+    /// Waits until other services or routes are called than before, or a service has new settings, and returns what to
+    /// build. Cancel-safe.
     pub(super) async fn changed(&mut self, cell: &SnapshotCell) -> DirectoryParams {
         if std::mem::take(&mut self.has_new_settings)
             && let Some(params) = self.configured.clone()
@@ -144,13 +150,18 @@ impl Names {
             return self.with_called(params);
         }
         loop {
-            let (before, mut wanted) = (self.called.len(), Vec::new());
+            let (before, mut services, mut routes) =
+                ((self.called.len(), self.routes.count()), Vec::new(), Vec::new());
             tokio::select! {
-                _ = self.wanted.recv_many(&mut wanted, QUEUE_CAPACITY) => self.call(wanted),
-                () = sleep_until(clock::instant(self.next_sweep)), if before > 0 => self.sweep(&cell.load()),
+                _ = self.wanted.recv_many(&mut services, QUEUE_CAPACITY) => self.call(services),
+                _ = self.wanted_routes.recv_many(&mut routes, QUEUE_CAPACITY) => self.routes.call(routes),
+                () = sleep_until(clock::instant(self.next_sweep)), if before != (0, 0) => self.sweep(&cell.load()),
             }
-            if let Some(params) = self.configured.as_ref().filter(|_| self.called.len() != before).cloned() {
-                self.update_table();
+            let has_changed = before != (self.called.len(), self.routes.count());
+            if let Some(params) = self.configured.as_ref().filter(|_| has_changed).cloned() {
+                if before.0 != self.called.len() {
+                    self.update_table();
+                }
                 return self.with_called(params);
             }
         }
@@ -167,27 +178,31 @@ impl Names {
         }
     }
 
-    /// Forgets the services that have neither instances nor requests, so that the status does not miss them for ever.
+    /// Forgets the services and routes that have neither instances nor requests.
     fn sweep(&mut self, snapshot: &MeshSnapshot) {
         self.next_sweep = clock::now().after(SWEEP_INTERVAL);
-        let routes: FxHashMap<_, _> = snapshot.routes.iter().map(|route| (&route.name, route)).collect();
+        let routes: FxHashMap<_, _> = snapshot.built_routes().map(|route| (&route.name, route)).collect();
         self.called.retain(|_, called| {
-            let Some(route) = routes.get(&called.route.name) else { return true };
-            let RouteAction::Forward(forward) = &route.action else { return true };
-            let hits = route.hits.load(Relaxed);
-            called.hits.replace(hits) != Some(hits)
-                || forward.destinations.iter().any(|one| !one.cluster.endpoints.is_empty())
+            routes.get(&called.route.name).is_none_or(|route| is_in_use(route, &mut called.hits))
         });
+        self.routes.sweep(&routes);
     }
 
-    /// Adds the called services with their routes, and removes those that only a shared policy or canary names.
+    /// Adds the called services with their routes, and removes those that are neither in the file nor needed by a built route.
     fn with_called(&self, mut params: DirectoryParams) -> DirectoryParams {
+        let built =
+            params.routes.iter().enumerate().filter(|(index, _)| self.routes.includes(&params, *index));
+        let in_file = params.clusters.iter().take(params.in_file.services).map(|cluster| &cluster.name);
+        let needed = built.flat_map(|(_, route)| super::reuse::services(route)).chain(in_file);
+        let mut needed: FxHashSet<Arc<str>> =
+            needed.chain(self.called.keys()).chain(&self.routes.left_services).cloned().collect();
         params.routes.extend(self.called.values().map(|called| Arc::clone(&called.route)));
-        let mut needed: FxHashSet<&Arc<str>> =
-            params.by_name.iter().flat_map(|by_name| &by_name.in_file).collect();
-        needed.extend(params.routes.iter().flat_map(|route| super::reuse::services(route)));
         // A new version may itself have a canary.
-        while params.canaries.iter().any(|one| needed.contains(&one.service) && needed.insert(&one.to)) {}
+        while params
+            .canaries
+            .iter()
+            .any(|one| needed.contains(&one.service) && needed.insert(Arc::clone(&one.to)))
+        {}
         params.clusters.retain(|cluster| needed.remove(&cluster.name));
         // A policy that only sets a timeout must not end the affinity that Kubernetes asks for.
         let default_balance = params.by_name.as_ref().map(|by_name| &by_name.service.balance);
@@ -199,13 +214,13 @@ impl Names {
                 Arc::make_mut(cluster).balance = called.service.balance.clone();
             }
         }
-        let without_settings = self.called.iter().filter(|(name, _)| needed.contains(name));
+        let without_settings = self.called.iter().filter(|(name, _)| needed.contains(*name));
         params.clusters.extend(without_settings.map(|(_, called)| Arc::clone(&called.service)));
         params
     }
 
     fn update_table(&mut self) {
-        let Some(params) = &self.configured else { return };
+        let Some(params) = self.configured.as_ref().filter(|params| params.by_name.is_some()) else { return };
         let with_http = self.announced.iter().filter(|(_, is_tcp)| !**is_tcp).map(|(name, _)| name);
         let mut known: BTreeMap<&Arc<str>, Option<usize>> =
             with_http.chain(self.kubernetes.port_names()).map(|name| (name, None)).collect();

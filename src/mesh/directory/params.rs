@@ -39,6 +39,8 @@ pub struct DirectoryParams {
     pub tcp_subsets: Vec<(Arc<str>, Tags)>,
     /// Services that routes may refer to. Services that are the same in memory are not rebuilt.
     pub clusters: Vec<Arc<ClusterParams>>,
+    /// Which of `routes` and `clusters` the file has.
+    pub in_file: InFile,
     /// Settings of services that are called by their name; `None` without `mesh.route_by_name`.
     pub by_name: Option<Arc<ByNameParams>>,
     /// Handling of redirected connections; `None` if no connections are redirected.
@@ -53,6 +55,16 @@ pub struct DirectoryParams {
     pub related_services: Vec<Arc<str>>,
 }
 
+/// How many routes and services are those of the file. They come first, and are built even if nothing calls them. The
+/// others come from shared entries, and are built at their first request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InFile {
+    /// Includes those that a shared route of the same name replaces.
+    pub routes: usize,
+    /// Includes those that the file only refers to.
+    pub services: usize,
+}
+
 /// Settings of services that are called by their name.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ByNameParams {
@@ -60,8 +72,6 @@ pub struct ByNameParams {
     pub route: RouteParams,
     /// A service without settings of its own, except for the name.
     pub service: ClusterParams,
-    /// The services of the file, which are built even if nothing calls them.
-    pub in_file: Vec<Arc<str>>,
     /// The Kubernetes namespace of this sidecar, in which names without one are looked up.
     pub namespace: Option<Arc<str>>,
 }

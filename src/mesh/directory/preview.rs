@@ -1,21 +1,23 @@
-//! The route that a service would get if it were called by its name. Publishes, logs and counts nothing.
+//! Routes that have had no request yet, as they would be built. Publishes, logs and counts nothing.
 
 use std::sync::Arc;
 
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
+use tokio::sync::mpsc;
 
 use super::{
-    DirectoryParams, Inputs,
+    CalledRoutes, DirectoryParams, Inputs,
     build::{canary, demand::Demand, detached_route, members::discover_endpoints, pods::discover_pods},
     names::Called,
 };
 use outrigger_identity::MeshTls;
 use outrigger_membership::MembershipView;
+use outrigger_policy::route::{RouteParams, Target};
 use outrigger_rt::clock;
 use outrigger_snapshot::{Destination, MeshSnapshot, Route, RouteAction};
 use outrigger_telemetry::metrics::Registry;
 
-/// Builds the route to `service`; `None` without `mesh.route_by_name`. Services that `snapshot` has keep their state.
+/// Builds the route to `service`; `None` without `mesh.route_by_name`. Otherwise like [`preview_route`].
 pub fn preview_named_route(
     service: &Arc<str>,
     params: &DirectoryParams,
@@ -24,13 +26,32 @@ pub fn preview_named_route(
     mesh: Option<&MeshTls>,
 ) -> Option<Route> {
     let (by_name, kubernetes) = (params.by_name.as_ref()?, snapshot.kubernetes.clone().unwrap_or_default());
-    let route = Called::new(service, by_name, &kubernetes).route;
+    Some(preview_route(&Called::new(service, by_name, &kubernetes).route, params, snapshot, view, mesh))
+}
+
+/// The targets of `route`, after the canaries of `params` are applied.
+pub fn preview_targets(route: &RouteParams, params: &DirectoryParams) -> Vec<Target> {
+    canary::shares(route.targets(), &params.canaries).into_iter().map(|share| share.target).collect()
+}
+
+/// Builds `route`. Services that `snapshot` has keep their state.
+pub fn preview_route(
+    route: &RouteParams,
+    params: &DirectoryParams,
+    snapshot: &MeshSnapshot,
+    view: &MembershipView,
+    mesh: Option<&MeshTls>,
+) -> Route {
+    let kubernetes = snapshot.kubernetes.clone().unwrap_or_default();
+    let targets = preview_targets(route, params).into_iter().map(|target| target.service);
+    let mirrors = route.traffic.mirrors.iter().map(|mirror| Arc::clone(&mirror.service));
     let (mut built, mut new) = (Vec::new(), Vec::new());
-    for name in canary::shares(route.targets(), &params.canaries).iter().map(|share| &share.target.service) {
-        let configured = params.clusters.iter().find(|cluster| cluster.name == *name).cloned();
-        match snapshot.cluster(name) {
+    for name in targets.chain(mirrors).collect::<FxHashSet<_>>() {
+        let configured = params.clusters.iter().find(|cluster| cluster.name == name).cloned();
+        let by_name = || Some(Called::new(&name, params.by_name.as_ref()?, &kubernetes).service);
+        match snapshot.cluster(&name) {
             Some(cluster) => built.push(Arc::clone(cluster)),
-            None => new.push(configured.unwrap_or_else(|| Called::new(name, by_name, &kubernetes).service)),
+            None => new.extend(configured.or_else(by_name)),
         }
     }
     let demand = Demand { versions: Some(&params.versions), ..Demand::default() };
@@ -38,6 +59,7 @@ pub fn preview_named_route(
     members.extend(discover_pods(&new, &kubernetes, view));
     let inputs = Inputs {
         params,
+        called: &CalledRoutes::new(mpsc::channel(1).0),
         names: None,
         kubernetes: Some(&kubernetes),
         resolved: &FxHashMap::default(),
@@ -52,7 +74,7 @@ pub fn preview_named_route(
         seed: 0,
         discovered_at: None,
     };
-    let route = detached_route(&inputs, &route, built, &new, &Registry::new(usize::MAX, 1));
+    let route = detached_route(&inputs, route, built, &new, &Registry::new(usize::MAX, 1));
     if let RouteAction::Forward(forward) = &route.action {
         for Destination { cluster, .. } in &forward.destinations {
             // Only the new services have an entry.
@@ -63,5 +85,5 @@ pub fn preview_named_route(
             cluster.update_shares(clock::now());
         }
     }
-    Some(route)
+    route
 }

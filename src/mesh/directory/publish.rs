@@ -1,7 +1,7 @@
 //! Publishes snapshots to the workers. Owns their inputs: applies new configuration, resolves names, and follows the
 //! members.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::{
@@ -22,7 +22,9 @@ use outrigger_identity::MeshTls;
 use outrigger_membership::MembershipView;
 use outrigger_policy::{authz::overbroad_denials, route::Action};
 use outrigger_rt::{DrainWatch, Phase, clock, run_blocking};
-use outrigger_snapshot::{ClusterParams, EndpointParams, EndpointSource, KubernetesServices, SnapshotCell};
+use outrigger_snapshot::{
+    ClusterParams, EndpointParams, EndpointSource, KubernetesServices, MeshSnapshot, SnapshotCell,
+};
 use outrigger_telemetry::{
     metrics::{ConfigMetrics, DnsMetrics, DnsResult, LiveLabels, Registry, RouteLabels},
     trace::TraceParams,
@@ -129,15 +131,17 @@ impl Directory {
     ) -> (Self, SnapshotCell, Publisher) {
         let failed_lookups = FailedLookups::default();
         let mut names = Names::new();
+        let mut live = LiveTable::default();
+        live.note_configured(&params.clusters, Mono::ZERO);
         let params = names.configure(params);
-        let resolved = initial_lookup(&params.clusters, &FxHashMap::default(), &resolver).await;
+        let resolved = initial_lookup(params.clusters.clone(), Arc::clone(&resolver)).await;
         // After DNS, so that the first snapshot has all members that are known by then.
         let discovery = Discovery::new(members, &params);
         names.learn(&discovery.view, None);
-        let mut live = LiveTable::default();
         live.read_external(&params.clusters);
         let inputs = Inputs {
             params: &params,
+            called: &names.routes,
             names: names.table.as_ref(),
             kubernetes: None,
             resolved: &resolved,
@@ -204,9 +208,7 @@ impl Directory {
                     continue;
                 }
                 params = self.names.changed(&self.cell) => {
-                    self.params = params;
-                    self.discover();
-                    self.publish();
+                    self.build_called(params);
                     continue;
                 }
                 change = self.changes.recv() => change,
@@ -214,15 +216,15 @@ impl Directory {
             let Some(change) = change else { return };
             match change {
                 Change::Configure { params, tracing, detected_at, done } => {
+                    let found = self.look_up_new_names(&params).await;
                     // The old params may be large and are freed here, too.
                     run_blocking(|| {
+                        self.live.note_configured(&params.clusters, clock::now());
                         self.params = self.names.configure(*params);
                         self.live.read_external(&self.params.clusters);
                     });
                     self.tracing = tracing;
                     self.reconcile_lookups();
-                    // A new service would otherwise be published without endpoints while its first lookup runs.
-                    let found = initial_lookup(&self.params.clusters, &self.resolved, &self.resolver).await;
                     self.resolved.extend(found);
                     self.discover();
                     self.publish();
@@ -246,6 +248,34 @@ impl Directory {
                         self.publish();
                     }
                 }
+            }
+        }
+    }
+
+    /// Publishes `params`, which have other called services or routes than before.
+    fn build_called(&mut self, params: DirectoryParams) {
+        self.params = params;
+        self.discover();
+        self.publish();
+    }
+
+    /// Resolves the names of `params` that have no addresses yet, so that a new service is not published without endpoints.
+    /// Meanwhile, first requests get their routes from the present configuration.
+    async fn look_up_new_names(
+        &mut self,
+        params: &DirectoryParams,
+    ) -> FxHashMap<Arc<str>, Vec<EndpointParams>> {
+        let is_known = |cluster: &ClusterParams| {
+            let running = self.lookups.get(&cluster.name);
+            self.resolved.contains_key(&cluster.name)
+                && running.is_some_and(|(source, _)| is_same_query(source, &cluster.source))
+        };
+        let new = params.clusters.iter().filter(|cluster| !is_known(cluster)).cloned().collect();
+        let mut lookup = pin!(initial_lookup(new, Arc::clone(&self.resolver)));
+        loop {
+            tokio::select! {
+                found = &mut lookup => return found,
+                params = self.names.changed(&self.cell) => self.build_called(params),
             }
         }
     }
@@ -292,6 +322,7 @@ impl Directory {
         self.generation += 1;
         let inputs = Inputs {
             params: &self.params,
+            called: &self.names.routes,
             names: self.names.table.as_ref(),
             kubernetes: self.discovery.services.as_ref(),
             resolved: &self.resolved,
@@ -310,7 +341,7 @@ impl Directory {
         // Before publishing, so that no endpoint that is known to be unhealthy gets a request.
         self.discovery.apply(&snapshot, clock::now());
         self.discovery.on_published(clock::now());
-        self.registry.retain(&labels(&self.params), clock::now());
+        self.registry.retain(&labels(&self.params, &snapshot), clock::now());
         // Requests keep the parts of the old snapshot that they use. The rest is freed here, not on a worker.
         drop(self.cell.swap(Arc::new(snapshot)));
     }
@@ -374,17 +405,16 @@ fn is_same_query(one: &EndpointSource, other: &EndpointSource) -> bool {
     query(one) == query(other)
 }
 
-/// Resolves the names of services that are not `known`, waiting a few seconds at most.
+/// Resolves the names of services, waiting a few seconds at most.
 async fn initial_lookup(
-    clusters: &[Arc<ClusterParams>],
-    known: &FxHashMap<Arc<str>, Vec<EndpointParams>>,
-    resolver: &Arc<Resolver>,
+    clusters: Vec<Arc<ClusterParams>>,
+    resolver: Arc<Resolver>,
 ) -> FxHashMap<Arc<str>, Vec<EndpointParams>> {
     let mut found = FxHashMap::default();
     let mut running = tokio::task::JoinSet::new();
-    for cluster in clusters.iter().filter(|cluster| !known.contains_key(&cluster.name)) {
+    for cluster in clusters {
         let EndpointSource::Dns { name, port, .. } = cluster.source.clone() else { continue };
-        let (resolver, service) = (Arc::clone(resolver), Arc::clone(&cluster.name));
+        let (resolver, service) = (Arc::clone(&resolver), Arc::clone(&cluster.name));
         running.spawn(async move { (service, resolver.lookup(&name, port).await) });
     }
     let all = async {
@@ -473,7 +503,8 @@ fn is_same_failure(one: &LookupError, other: &LookupError) -> bool {
     one.name == other.name && one.error.result() == other.error.result()
 }
 
-fn labels(params: &DirectoryParams) -> LiveLabels {
+/// The labels of what is built in `snapshot`.
+fn labels(params: &DirectoryParams, snapshot: &MeshSnapshot) -> LiveLabels {
     let mut routes = FxHashSet::default();
     let mut services = FxHashSet::default();
     let mut add = |direction, service: &Arc<str>, route: &Arc<str>| {
@@ -483,7 +514,7 @@ fn labels(params: &DirectoryParams) -> LiveLabels {
     add(Direction::Outbound, &none, &none);
     add(Direction::Inbound, &none, &none);
     add(Direction::Inbound, &params.local.name, &build::INBOUND_ROUTE.into());
-    for route in &params.routes {
+    for (route, _) in params.routes.iter().zip(&snapshot.routes).filter(|(_, built)| built.is_some()) {
         match &route.action {
             Action::Forward { targets, .. } => {
                 for share in canary::shares(targets, &params.canaries) {

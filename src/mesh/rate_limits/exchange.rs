@@ -82,7 +82,7 @@ impl Exchange {
         if self.generation.replace(snapshot.generation) != Some(snapshot.generation) {
             let inbound =
                 snapshot.inbound.route.traffic.limits.iter().map(|limit| (Direction::Inbound, limit));
-            let outbound = snapshot.routes.iter().flat_map(|route| &route.traffic.limits);
+            let outbound = snapshot.outbound_limits();
             self.limits.configure(inbound.chain(outbound.map(|limit| (Direction::Outbound, limit))));
             let before = std::mem::replace(&mut self.related, snapshot.inbound.related_services.clone());
             // The end of a canary must not look like a partition.

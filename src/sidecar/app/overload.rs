@@ -117,8 +117,7 @@ fn set_reserve(params: &OverloadParams) {
 
 fn sweep(cell: &SnapshotCell) {
     let snapshot = cell.load();
-    let routes = snapshot.routes.iter().chain(std::iter::once(&snapshot.inbound.route));
-    for limit in routes.flat_map(|route| &route.traffic.limits) {
+    for limit in snapshot.outbound_limits().chain(&snapshot.inbound.route.traffic.limits) {
         limit.sweep(clock::now());
     }
 }

@@ -6,6 +6,7 @@ use rustc_hash::FxHashSet;
 use serde_json::Value;
 
 use super::{Config, effective::document};
+use outrigger_directory::DirectoryParams;
 use outrigger_membership::{self as membership};
 use outrigger_policy::route::RouteParams;
 use outrigger_snapshot::ClusterParams;
@@ -54,8 +55,9 @@ impl Diff {
             || old.directory.versions != new.directory.versions
             || old.directory.replaces != new.directory.replaces
             || old.directory.related_services != new.directory.related_services;
-        let (old, new) = without_common(old, new);
+        let (mut old, mut new) = without_common(old, new);
         let mut changed: Vec<String> = canaries_changed.then(|| "canaries".to_owned()).into_iter().collect();
+        changed.extend(take_added_and_removed(&mut old.directory, &mut new.directory));
         compare("", &document(&old), &document(&new), &mut changed);
         // The documents show defaults only in the routes and services that are written.
         if let (Some(old), Some(new)) = (&old.directory.by_name, &new.directory.by_name)
@@ -115,7 +117,14 @@ impl Config {
 fn without_common(old: &Config, new: &Config) -> (Config, Config) {
     let (mut old, mut new) = (old.clone(), new.clone());
     let (before, after) = (&mut old.directory, &mut new.directory);
-    // The order of routes matters, so only a common start and a common end are removed.
+    // Shared routes are in the order of their names.
+    let shared = |side: &DirectoryParams| -> FxHashSet<_> {
+        side.routes.iter().skip(side.in_file.routes).map(Arc::as_ptr).collect()
+    };
+    let (old_shared, new_shared) = (shared(before), shared(after));
+    before.routes.retain(|route| !new_shared.contains(&Arc::as_ptr(route)));
+    after.routes.retain(|route| !old_shared.contains(&Arc::as_ptr(route)));
+    // The order of the other routes matters, so only a common start and a common end are removed.
     let is_same = |(one, other): &(&Arc<RouteParams>, &Arc<RouteParams>)| Arc::ptr_eq(one, other);
     let prefix_len = before.routes.iter().zip(&after.routes).take_while(is_same).count();
     before.routes.drain(..prefix_len);
@@ -129,6 +138,23 @@ fn without_common(old: &Config, new: &Config) -> (Config, Config) {
     before.clusters.retain(|cluster| !new_clusters.contains(&Arc::as_ptr(cluster)));
     after.clusters.retain(|cluster| !old_clusters.contains(&Arc::as_ptr(cluster)));
     (old, new)
+}
+
+/// If the number of routes differs, removes them and the services that only one side has, and returns their paths. The first
+/// shared configuration of a large mesh brings thousands of both.
+fn take_added_and_removed(old: &mut DirectoryParams, new: &mut DirectoryParams) -> Vec<String> {
+    if old.routes.len() == new.routes.len() {
+        return Vec::new();
+    }
+    let names = |side: &DirectoryParams| -> FxHashSet<_> {
+        side.clusters.iter().map(|one| Arc::clone(&one.name)).collect()
+    };
+    let on_one_side = &names(old) ^ &names(new);
+    for side in [old, new] {
+        side.routes.clear();
+        side.clusters.retain(|cluster| !on_one_side.contains(&cluster.name));
+    }
+    on_one_side.iter().map(|name| format!("services.{name}")).chain(["routes".to_owned()]).collect()
 }
 
 fn needs_restart(path: &str) -> bool {

@@ -74,6 +74,7 @@ pub(super) fn document(bundle: &Config) -> Value {
         ext_authz,
         routes,
         clusters,
+        in_file: _,
         by_name,
         passthrough: _,
         tcp_subsets: _,

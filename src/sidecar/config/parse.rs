@@ -24,7 +24,7 @@ use super::{
     tree::Node,
     yaml,
 };
-use outrigger_directory::{DirectoryParams, LocalServiceParams};
+use outrigger_directory::{DirectoryParams, InFile, LocalServiceParams};
 use outrigger_snapshot::{EndpointSource, Protocol};
 use outrigger_types::{EncodingError, EndpointAddress, decode_text};
 
@@ -210,7 +210,7 @@ pub(super) fn bundle(
     lint::shadowed_routes(&routes, report);
     check_application(local.as_ref(), &fields, &bound, report);
     services.valid.iter().for_each(|service| check_endpoints(service, &bound, report));
-    let by_name = mesh::by_name(&fields, &inherited, &services, &routes, report);
+    let by_name = mesh::by_name(&fields, &inherited, &routes, report);
     dns::check(&fields, &listeners, mesh.as_ref(), by_name.is_some(), report);
     Some(Config {
         workers,
@@ -223,6 +223,7 @@ pub(super) fn bundle(
             trust_domain: mtls.domain.clone(),
             jwt,
             ext_authz: ext_authz.map(|(params, _)| params),
+            in_file: InFile { routes: routes.params.len(), services: services.valid.len() },
             routes: into_arcs(routes.params),
             tcp_subsets: listeners::tcp_subsets(&listeners),
             clusters: into_arcs(services.valid.into_iter().map(|service| service.params)),

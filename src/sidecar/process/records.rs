@@ -64,7 +64,7 @@ pub enum RecordState {
         /// Reason in one line.
         reason: String,
         /// All findings, as in `outrigger check`.
-        findings: ConfigFindings,
+        findings: Box<ConfigFindings>,
     },
 }
 
@@ -91,7 +91,7 @@ impl SharedView {
                 RecordStatus::Quarantined(findings) | RecordStatus::Widened(findings) => {
                     RecordState::Quarantined {
                         reason: status.reason().unwrap_or_default(),
-                        findings: findings.to_document(),
+                        findings: Box::new(findings.to_document()),
                     }
                 }
             },

@@ -80,7 +80,8 @@ fn other_options_replace_the_earlier_injection() {
 
 #[test]
 fn an_update_keeps_what_the_user_gave_the_sidecar() {
-    let edited = run(BARE, "").unwrap().replace("resources: {}", "resources: { requests: { memory: \"64Mi\" } }");
+    let edited =
+        run(BARE, "").unwrap().replace("resources: {}", "resources: { requests: { memory: \"64Mi\" } }");
     let edited =
         edited.replace("      env:\n", "      stdin: true\n      env:\n        - { name: OTEL, value: x }\n");
     let updated = spec(&edited, "--image other:2");

@@ -20,6 +20,7 @@ from harness.needs import need_tools
 from harness.processes import end
 from harness.programs import ROOT, echo_app
 from harness.sidecar import Sidecar, base_config
+from sidecar.monitoring.choice import check_one_choice
 from sidecar.monitoring.files import CASES, RULES
 
 REQUESTS = 25
@@ -113,6 +114,7 @@ def main():
         traceparent = {"traceparent": f"00-{TRACE}-00f067aa0ba902b7-01"}
         check(ask(sidecar.outbound, "/", headers=traceparent)[0] == 200, "a request with a sampled trace")
         check_promtool(sidecar)
+        check_one_choice()
         check_scrape(sidecar, directory)
 
 

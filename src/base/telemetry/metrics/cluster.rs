@@ -99,6 +99,14 @@ impl ClusterMetrics {
         Arc::clone(state.clusters.entry(name).or_insert(created))
     }
 
+    /// Notes that instances of `service` belong to the service `instances_of` of the mesh. The series stays when they are gone,
+    /// so that an outage can be found under that name.
+    pub fn note_instances(registry: &Registry, service: &str, instances_of: &str) {
+        registry
+            .gauge(&family::SERVICE_INFO, &[("service", service), ("instances_of", instances_of)])
+            .set(1.0);
+    }
+
     fn new(registry: &Registry, service: &str) -> Self {
         let service = ("service", service);
         // The counter of the service with this value of the label `name`.

@@ -81,6 +81,8 @@ families! {
     RETRIES: Counter = "outrigger_retries_total", "Retries, by reason.";
 
     ENDPOINTS: Gauge = "outrigger_endpoints", "Endpoints of a service, by state.";
+    SERVICE_INFO: Gauge = "outrigger_service_info",
+        "Always 1; the instances of the called service record their side of its requests under the name in instances_of.";
     ENDPOINT_EJECTIONS: Counter = "outrigger_endpoint_ejections_total",
         "Ejections by the outlier detection, by reason.";
     CIRCUIT_TRANSITIONS: Counter = "outrigger_circuit_breaker_transitions_total",

@@ -132,7 +132,11 @@ impl HttpMetrics {
             }
         }
         let created = Arc::new(Self::new(registry, labels.clone()));
-        Arc::clone(registry.lock().http.entry(labels).or_insert(created))
+        let mut state = registry.lock();
+        if state.is_watching {
+            created.watch(&mut Totals::default());
+        }
+        Arc::clone(state.http.entry(labels).or_insert(created))
     }
 
     fn new(registry: &Arc<Registry>, labels: RouteLabels) -> Self {

@@ -17,7 +17,7 @@ const RETENTION_PERIOD: Duration = Duration::from_secs(5 * 60);
 const MAX_OVERFLOW_SERIES: usize = 256;
 
 /// Labels with values from the configuration; all other labels have values that are fixed in the code.
-const DYNAMIC_LABELS: [&str; 5] = ["source", "peer", "service", "route", "issuer"];
+const DYNAMIC_LABELS: [&str; 6] = ["source", "peer", "service", "instances_of", "route", "issuer"];
 
 /// A label set in output order.
 pub(super) type Labels = Vec<(&'static str, Arc<str>)>;

@@ -100,6 +100,8 @@ struct RegistryState {
     gauges: FxHashMap<(&'static str, Labels), Arc<HotGauge>>,
     histograms: BTreeMap<&'static str, (&'static Family, BTreeMap<Labels, Arc<HotHistogram>>)>,
     http: FxHashMap<RouteLabels, Arc<HttpMetrics>>,
+    /// Whether a canary watches any requests. It cannot name the routes that are not built yet, so new ones are watched.
+    is_watching: bool,
     /// By service: the step of its canary, and the counters, which snapshots own.
     versions: FxHashMap<Arc<str>, (Arc<str>, Weak<VersionRequests>)>,
     clusters: FxHashMap<Arc<str>, Arc<ClusterMetrics>>,
@@ -215,8 +217,11 @@ impl Registry {
     /// Returns the results of the requests on the routes that `selects` selects, since each was first watched.
     #[must_use]
     pub fn watch(&self, selects: impl Fn(&RouteLabels) -> bool) -> Totals {
-        let routes: Vec<Arc<HttpMetrics>> =
-            self.lock().http.values().filter(|route| selects(route.labels())).cloned().collect();
+        let routes: Vec<Arc<HttpMetrics>> = {
+            let mut state = self.lock();
+            state.is_watching = true;
+            state.http.values().filter(|route| selects(route.labels())).cloned().collect()
+        };
         let mut totals = Totals::default();
         routes.iter().for_each(|route| route.watch(&mut totals));
         totals
@@ -260,7 +265,9 @@ impl Registry {
 
     /// Stops watching all services.
     pub fn unwatch(&self) {
-        self.lock().http.values().for_each(|route| route.unwatch());
+        let mut state = self.lock();
+        state.is_watching = false;
+        state.http.values().for_each(|route| route.unwatch());
     }
 
     fn lock(&self) -> MutexGuard<'_, RegistryState> {

@@ -272,3 +272,12 @@ fn the_first_registry_stays_the_global_one() {
     Registry::new(10, 1).install_global();
     assert!(!Registry::new(10, 1).install_global());
 }
+
+#[test]
+fn a_canary_sees_the_first_requests_of_a_route_that_is_built_while_it_runs() {
+    let registry = Registry::new(100, 1);
+    let watched = || registry.watch(|route| &*route.service == "shop").requests;
+    assert_eq!(watched(), 0);
+    HttpMetrics::resolve(&registry, Direction::Outbound, "shop", "late").observe(&ok());
+    assert_eq!(watched(), 1);
+}

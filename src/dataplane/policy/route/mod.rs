@@ -63,8 +63,8 @@ pub struct RouteParams {
     pub request_headers: HeaderEdits,
     /// Edits of the response headers.
     pub response_headers: HeaderEdits,
-    /// Rate limits, fault injection, mirroring, sticky splits.
-    pub traffic: TrafficParams,
+    /// Rate limits, fault injection, mirroring, sticky splits. Routes without any share one value, because it is large.
+    pub traffic: Arc<TrafficParams>,
 }
 
 impl RouteParams {

@@ -143,7 +143,7 @@ mod tests {
             own_keys: Vec::new(),
             request_headers: HeaderEdits::default(),
             response_headers: HeaderEdits::default(),
-            traffic: TrafficParams::default(),
+            traffic: TrafficParams::default().into(),
         })
     }
 

@@ -117,6 +117,11 @@ impl RouteTable {
         self.candidates(&normalise_host(host)).find_map(|routes| self.find_in_host(routes, request))
     }
 
+    /// Returns the route at `index` of the compiled slice.
+    pub fn route(&self, index: usize) -> Option<&Arc<RouteParams>> {
+        self.routes.get(index)
+    }
+
     /// Whether a route names exactly `host`, which is in lower case.
     pub fn has_host(&self, host: &str) -> bool {
         self.exact.contains_key(host)

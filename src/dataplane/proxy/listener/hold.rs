@@ -18,7 +18,7 @@ use crate::{
         Worker, egress,
         intercepted::{CalledPort, Intercepted},
     },
-    request::called_port,
+    request::{by_name::until_built, called_port},
     stream::passthrough::{self, DEFAULT_HTTP_PORT, PassthroughPlan},
 };
 use outrigger_net::{DialError, HeldSyn, SynGate};
@@ -163,10 +163,15 @@ async fn may_stand_in(
         return false;
     }
     // The ports of services that nobody has called yet are not known.
-    if (snapshot.names.is_some() && !is_refused) || snapshot.clusters.len() > MAX_COMPARED_SERVICES {
+    if (snapshot.names.is_some() && !is_refused)
+        || snapshot.clusters.len() + snapshot.uncalled_routes().count() > MAX_COMPARED_SERVICES
+    {
         return true;
     }
-    for service in &snapshot.clusters {
+    // Shared routes bring their services when they are built.
+    let uncalled = |snapshot: &MeshSnapshot| snapshot.uncalled_routes().next();
+    let Ok(built) = until_built(worker, uncalled).await else { return true };
+    for service in &built.clusters {
         if called_port::may_have_port(worker, known, service, destination.port()).await {
             return true;
         }

@@ -1,5 +1,6 @@
 //! Requests without a route whose host names a service (`mesh.route_by_name`): which hosts are such names, and the wait
-//! for a service that was not called or not known before. A port of a Kubernetes Service is such a service, too.
+//! for a service that was not called or not known before. A port of a Kubernetes Service is such a service, too. The first
+//! request of a shared route waits in the same way.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +11,7 @@ use super::{
     reply::{OUTSIDE_MESH, Reason, UNKNOWN_SERVICE},
 };
 use crate::{
-    context::{Downstream, intercepted::Intercepted},
+    context::{Downstream, Worker, intercepted::Intercepted},
     message::{error::ProxyError, headers::RequestInfo},
 };
 use outrigger_policy::route::{RequestView, host_without_port, normalise_host};
@@ -65,27 +66,37 @@ impl<'s> Named<'s> {
 }
 
 /// The route of an outbound request: a written one, that of the service that its host names, or the way out of the mesh.
+/// `None` also if that route is not built yet.
 pub(super) fn outbound_route(
     snapshot: &MeshSnapshot,
     client: &Client<'_>,
     head: &Parts,
     info: &RequestInfo,
 ) -> Option<Arc<Route>> {
+    if let Some(index) = written_route(snapshot, client, head, info) {
+        return snapshot.route(index).map(Arc::clone);
+    }
+    let named = Named::find(snapshot, client, authority(info));
+    match (named.service(), client.intercepted) {
+        (Some(service), _) => snapshot.route(service.route?).map(Arc::clone),
+        (None, Some(_)) if named.is_in_mesh() => None,
+        (None, Some(intercepted)) => intercepted.route(snapshot),
+        (None, None) => client.resolved.route(authority(info), snapshot),
+    }
+}
+
+/// The index of the written route that takes an outbound request, whether it is built or not.
+pub(super) fn written_route(
+    snapshot: &MeshSnapshot,
+    client: &Client<'_>,
+    head: &Parts,
+    info: &RequestInfo,
+) -> Option<usize> {
     let is_routed = client.intercepted.is_none_or(Intercepted::is_routed);
     let sent = view(head, info);
-    let found = is_routed
+    is_routed
         .then(|| snapshot.table.find_for(routed_view(snapshot, client, sent, info).host, &sent))
-        .flatten();
-    let found = found.and_then(|index| snapshot.routes.get(index)).map(Arc::clone);
-    found.or_else(|| {
-        let named = Named::find(snapshot, client, authority(info));
-        match (named.service(), client.intercepted) {
-            (Some(service), _) => snapshot.routes.get(service.route?).map(Arc::clone),
-            (None, Some(_)) if named.is_in_mesh() => None,
-            (None, Some(intercepted)) => intercepted.route(snapshot),
-            (None, None) => client.resolved.route(authority(info), snapshot),
-        }
-    })
+        .flatten()
 }
 
 /// The parts of a request that routes read. If routes name the port of a Kubernetes Service that it is for, that name
@@ -144,7 +155,8 @@ fn is_application(client: &Client<'_>) -> bool {
         }
 }
 
-/// Waits for a snapshot in which `find` has a route for a request to `authority`. Cancel-safe.
+/// Waits for a snapshot in which `find` has a route for a request to `authority`. `written` returns the index of the
+/// written route that takes it. Cancel-safe.
 ///
 /// # Errors
 /// The reply, if there is none in time; at once if the host is no name of the mesh.
@@ -152,6 +164,7 @@ pub(super) async fn wait(
     downstream: &Downstream,
     authority: &str,
     find: impl Fn(&MeshSnapshot) -> Option<Arc<Route>>,
+    written: impl Fn(&MeshSnapshot) -> Option<usize>,
 ) -> Result<(Arc<MeshSnapshot>, Arc<Route>), Reason> {
     let (started, mut pause) = (clock::now(), FIRST_PAUSE);
     let not_found = |details| Reason { details: Some(details), ..Reason::no_route() };
@@ -159,6 +172,11 @@ pub(super) async fn wait(
         let (snapshot, waited) = (downstream.worker.snapshot.load(), clock::now().since(started));
         if let Some(route) = find(&snapshot) {
             return Ok((snapshot, route));
+        }
+        if written(&snapshot).is_some() {
+            drop(snapshot);
+            until_built(&downstream.worker, &written).await?;
+            continue;
         }
         match Named::find(&snapshot, &downstream.client(), authority) {
             Named::Disabled => return Err(Reason::no_route()),
@@ -177,9 +195,33 @@ pub(super) async fn wait(
     }
 }
 
+/// Waits for a snapshot in which the written route that `select` chooses is built, or in which it chooses none. Cancel-safe.
+///
+/// # Errors
+/// The reply, if there is none in time.
+pub(crate) async fn until_built(
+    worker: &Worker,
+    select: impl Fn(&MeshSnapshot) -> Option<usize>,
+) -> Result<Arc<MeshSnapshot>, Reason> {
+    let (started, mut pause) = (clock::now(), FIRST_PAUSE);
+    loop {
+        let snapshot = worker.snapshot.load();
+        let Some(index) = select(&snapshot).filter(|index| snapshot.route(*index).is_none()) else {
+            return Ok(snapshot);
+        };
+        if clock::now().since(started) >= BUILD_TIMEOUT {
+            return Err(Reason::from(&ProxyError::no_endpoint()));
+        }
+        snapshot.ask_for_route(index);
+        drop(snapshot);
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(MAX_PAUSE);
+    }
+}
+
 /// Time for the first instance of a service to become known here after it is ready.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(2);
-/// The directory builds a route at once, unless a reload keeps it waiting for DNS for a few seconds.
+/// The directory builds a route at once. This is for a machine that is overloaded.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pauses between looks at the snapshot.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);

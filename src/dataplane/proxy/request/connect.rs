@@ -11,7 +11,7 @@ use http::{Method, Response, StatusCode, Version, header, request::Parts};
 
 use super::{
     authorize,
-    by_name::Named,
+    by_name::{Named, until_built},
     egress, outside,
     record::RequestRecord,
     rejection::{self, Rejection},
@@ -49,6 +49,15 @@ pub(crate) async fn serve(
     if let Err(reason) = authorize::check_tunnel(snapshot, &mut record) {
         return Rejection::for_route(&snapshot.inbound.route, with_close(reason)).into_response(record);
     }
+    let built =
+        match until_built(&downstream.worker, |snapshot| written_route(&downstream, head, snapshot)).await {
+            Ok(built) => built,
+            Err(reason) => {
+                record.set_metrics(&snapshot.unrouted.outbound);
+                return reply::error_response(&with_close(reason), record);
+            }
+        };
+    let snapshot = &*built;
     let found = validate(head).and_then(|()| find_destination(&downstream, head, snapshot).ok_or(NO_ROUTE));
     if let (Err(_), Some(to), false) = (&found, head.uri.authority(), head.version == Version::HTTP_2) {
         match outside_destination(snapshot, to.as_str(), &mut record).await {
@@ -197,12 +206,8 @@ fn with_close(mut reason: Reason) -> Reason {
     reason
 }
 
-/// Returns the route for the requested host and its destination, if that is a TCP service.
-fn find_destination<'s>(
-    downstream: &Downstream,
-    head: &Parts,
-    snapshot: &'s MeshSnapshot,
-) -> Option<(&'s Arc<Route>, &'s Destination)> {
+/// Returns the index of the route for the requested host.
+fn written_route(downstream: &Downstream, head: &Parts, snapshot: &MeshSnapshot) -> Option<usize> {
     let authority = head.uri.authority()?;
     if downstream.side == Direction::Inbound {
         return None;
@@ -215,7 +220,16 @@ fn find_destination<'s>(
         headers: &head.headers,
         upgrade: None,
     };
-    let route = snapshot.table.find(&view).and_then(|index| snapshot.routes.get(index))?;
+    snapshot.table.find(&view)
+}
+
+/// Returns the route for the requested host and its destination, if that is a TCP service.
+fn find_destination<'s>(
+    downstream: &Downstream,
+    head: &Parts,
+    snapshot: &'s MeshSnapshot,
+) -> Option<(&'s Arc<Route>, &'s Destination)> {
+    let route = snapshot.route(written_route(downstream, head, snapshot)?)?;
     let RouteAction::Forward(forward) = &route.action else { return None };
     let roll = downstream.worker.rng.borrow_mut().u32(0..forward.total_weight.max(1));
     // Canaries apply to requests only.

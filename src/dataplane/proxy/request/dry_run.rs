@@ -29,6 +29,7 @@ use outrigger_policy::{
     balance::{Candidate as _, HashOn, hash_key},
     cors::is_preflight,
     fault::Fault,
+    route::RouteParams,
 };
 use outrigger_rt::clock;
 use outrigger_snapshot::{
@@ -51,6 +52,8 @@ pub struct DryRun<'a> {
 pub enum Routing {
     /// To this route.
     Route(Arc<Route>),
+    /// To a shared route that has had no request yet, so that it is not built.
+    UncalledRoute(Arc<RouteParams>),
     /// To a service that was not called by its name yet, so that it has no route.
     Uncalled(Arc<str>),
     /// Nowhere: the host is a name of the mesh that no service has.
@@ -117,6 +120,10 @@ impl<'a> DryRun<'a> {
         let client = application(self.listeners, &resolved);
         if let Some(route) = by_name::outbound_route(self.snapshot, &client, &self.head, &self.info) {
             return Routing::Route(route);
+        }
+        let written = by_name::written_route(self.snapshot, &client, &self.head, &self.info);
+        if let Some(route) = written.and_then(|index| self.snapshot.table.route(index)) {
+            return Routing::UncalledRoute(Arc::clone(route));
         }
         match Named::find(self.snapshot, &client, authority(&self.info)) {
             Named::Service(_, found) => Routing::Uncalled(Arc::clone(&found.service)),

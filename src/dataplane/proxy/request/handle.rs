@@ -204,27 +204,20 @@ async fn admit(
     let find = |snapshot: &MeshSnapshot| find_route(snapshot, request);
     let mut route = match find(&snapshot) {
         Some(route) => route,
-        None => {
-            let (downstream, authority) = (&request.record.downstream, authority(&request.info));
-            let found = Box::pin(async {
-                outside::resolve(&snapshot, downstream, authority).await?;
-                by_name::wait(downstream, authority, find).await
-            });
-            match found.await {
-                Ok((newer, route)) => {
-                    snapshot = newer;
-                    route
-                }
-                Err(reason) => return Err(unrouted(&snapshot, reason, request)),
+        None => match Box::pin(wait_for_route(&snapshot, request)).await {
+            Ok((newer, route)) => {
+                snapshot = newer;
+                route
             }
-        }
+            Err(reason) => return Err(unrouted(&snapshot, reason, request)),
+        },
     };
     if discovery::is_pending(&route) {
         (snapshot, route) =
             boxed(|| discovery::wait(&request.record.downstream, snapshot, route, find)).await;
     }
     if request.info.has_ambiguous_path {
-        route = route_again(&snapshot, request)?;
+        (snapshot, route) = boxed(|| route_again(snapshot, request)).await?;
     }
     let Some(mut route) = called_port::check(&request.record.downstream, &snapshot, route).await else {
         return Err(unrouted(&snapshot, Reason::no_route(), request));
@@ -250,16 +243,41 @@ async fn admit(
     Ok(route)
 }
 
+/// Finds the route of a request for which `snapshot` has none: its route is not built yet, or its host is not known yet.
+async fn wait_for_route(
+    snapshot: &MeshSnapshot,
+    request: &ClientRequest,
+) -> Result<(Arc<MeshSnapshot>, Arc<Route>), Reason> {
+    let (downstream, authority) = (&request.record.downstream, authority(&request.info));
+    let written = |snapshot: &MeshSnapshot| {
+        by_name::written_route(snapshot, &downstream.client(), &request.head, &request.info)
+            .filter(|_| downstream.side == Direction::Outbound)
+    };
+    if written(snapshot).is_none() {
+        outside::resolve(snapshot, downstream, authority).await?;
+    }
+    by_name::wait(downstream, authority, |snapshot| find_route(snapshot, request), written).await
+}
+
 /// Routes a request whose path is still as it was sent. It may have waited for a newer `snapshot`, whose rules or routes
 /// read the path.
-fn route_again(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Result<Arc<Route>, Box<Rejection>> {
+async fn route_again(
+    snapshot: Arc<MeshSnapshot>,
+    request: &mut ClientRequest,
+) -> Result<(Arc<MeshSnapshot>, Arc<Route>), Box<Rejection>> {
     let ClientRequest { head, info, record, .. } = request;
     let downstream = &record.downstream;
-    if let Err(refused) = ambiguous_path::resolve(snapshot, &downstream.client(), head, info) {
+    if let Err(refused) = ambiguous_path::resolve(&snapshot, &downstream.client(), head, info) {
         downstream.worker.listener_metrics(downstream.side).record_rejection(refused.reason);
-        return Err(unrouted(snapshot, Reason::refused(refused), request));
+        return Err(unrouted(&snapshot, Reason::refused(refused), request));
     }
-    find_route(snapshot, request).ok_or_else(|| unrouted(snapshot, Reason::no_route(), request))
+    match find_route(&snapshot, request) {
+        Some(route) => Ok((snapshot, route)),
+        // The normal form of the path may lead to a route that is not built yet.
+        None => {
+            wait_for_route(&snapshot, request).await.map_err(|reason| unrouted(&snapshot, reason, request))
+        }
+    }
 }
 
 /// Rejects a request that has no route.

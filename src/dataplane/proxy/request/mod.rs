@@ -3,7 +3,7 @@
 pub(super) mod ambiguous_path;
 mod attempt_outcome;
 pub(super) mod authorize;
-mod by_name;
+pub(super) mod by_name;
 pub(super) mod called_port;
 pub(super) mod canary;
 mod client_request;

@@ -57,13 +57,13 @@ pub(crate) fn shares(targets: &[Target], canaries: &[CanaryShare]) -> Vec<Share>
 }
 
 /// The services to which a canary leaves no requests, and that nothing else uses. Sorted.
-pub(super) fn retired(params: &DirectoryParams, routes: &[Arc<Route>]) -> Vec<Arc<str>> {
+pub(super) fn retired(params: &DirectoryParams, routes: &[Option<Arc<Route>>]) -> Vec<Arc<str>> {
     let mut retired: BTreeSet<&Arc<str>> =
         params.canaries.iter().flat_map(|one| [&one.service, &one.to]).collect();
     if retired.is_empty() {
         return Vec::new();
     }
-    for route in routes {
+    for route in routes.iter().flatten() {
         let RouteAction::Forward(forward) = &route.action else { continue };
         for (share, destination) in forward.shares.iter().zip(&forward.destinations) {
             // Connections go to the original service, whatever the share is.

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    LocalServiceParams,
+    InFile, LocalServiceParams,
     build::members::tests::{facts, member, of_mesh, view},
     dns::DnsError,
 };
@@ -18,6 +18,8 @@ use outrigger_policy::{
 };
 use outrigger_snapshot::{Cluster, Protocol, ReportedHealth, SelectionId};
 use outrigger_types::{FEATURES, Tags, TrustDomain};
+
+const ALL_SHARED: InFile = InFile { routes: 0, services: 0 };
 
 fn no_tracing() -> TraceParams {
     TraceParams { propagation: Vec::new(), spans: None }
@@ -47,6 +49,7 @@ fn params(clusters: Vec<ClusterParams>) -> DirectoryParams {
         routes: Vec::new(),
         tcp_subsets: Vec::new(),
         clusters: clusters.into_iter().map(Arc::new).collect(),
+        in_file: InFile { routes: usize::MAX, services: usize::MAX },
         by_name: None,
         passthrough: None,
         canaries: Vec::new(),
@@ -111,7 +114,7 @@ pub(crate) fn route(name: &str, service: &str) -> Arc<RouteParams> {
         own_keys: Vec::new(),
         request_headers: HeaderEdits::default(),
         response_headers: HeaderEdits::default(),
-        traffic: TrafficParams::default(),
+        traffic: Arc::default(),
     })
 }
 
@@ -164,7 +167,7 @@ async fn unchanged_clusters_and_routes_are_reused_in_the_next_snapshot() {
     let same = |mesh: &Mesh| {
         let now = mesh.cell.load();
         let clusters = first.clusters.iter().zip(&now.clusters).map(|(one, other)| Arc::ptr_eq(one, other));
-        let routes = first.routes.iter().zip(&now.routes).map(|(one, other)| Arc::ptr_eq(one, other));
+        let routes = first.built_routes().zip(now.built_routes()).map(|(one, other)| Arc::ptr_eq(one, other));
         (clusters.collect::<Vec<_>>(), routes.collect::<Vec<_>>())
     };
     mesh.directory.params.routes[2] = route("changes", "api");
@@ -462,10 +465,13 @@ async fn of_many_proved_names_only_called_ones_are_built_until_they_are_gone_and
     let by_name = crate::ByNameParams {
         route: RouteParams::clone(&route("", "")),
         service: of_mesh(""),
-        in_file: Vec::new(),
         namespace: None,
     };
-    let configured = DirectoryParams { by_name: Some(Arc::new(by_name)), ..params(vec![of_mesh("S9")]) };
+    let configured = DirectoryParams {
+        by_name: Some(Arc::new(by_name)),
+        in_file: ALL_SHARED,
+        ..params(vec![of_mesh("S9")])
+    };
     mesh.directory.params = mesh.directory.names.configure(configured);
     mesh.directory.refresh_members();
     let names = mesh.cell.load().names.clone().unwrap();
@@ -474,7 +480,7 @@ async fn of_many_proved_names_only_called_ones_are_built_until_they_are_gone_and
         mesh.directory.params = mesh.directory.names.changed(&mesh.cell).await;
         mesh.directory.discover();
         mesh.directory.publish();
-        mesh.cell.load().routes.iter().map(|route| route.name.to_string()).collect::<Vec<_>>()
+        mesh.cell.load().built_routes().map(|route| route.name.to_string()).collect::<Vec<_>>()
     };
     for name in ["s1", "s2"] {
         names.wanted.try_send(Arc::clone(&names.services[name].service)).unwrap();
@@ -494,7 +500,7 @@ async fn a_name_is_that_of_a_tcp_service_only_if_all_its_members_say_so() {
     let members = vec![instance(1, "Db", tcp), instance(2, "mixed", tcp), instance(3, "mixed", usual)];
     let mut mesh = Mesh::start(of_mesh("api"), members).await;
     let (route, service) = (RouteParams::clone(&route("", "")), of_mesh(""));
-    let by_name = crate::ByNameParams { route, service, in_file: Vec::new(), namespace: None };
+    let by_name = crate::ByNameParams { route, service, namespace: None };
     let configured = DirectoryParams { by_name: Some(Arc::new(by_name)), ..params(Vec::new()) };
     mesh.directory.params = mesh.directory.names.configure(configured);
     mesh.directory.refresh_members();
@@ -526,8 +532,109 @@ async fn each_destination_has_the_timeout_of_its_route_or_service_or_previous_ve
         Directory::start(params, no_tracing(), registry, resolver, None, None, 7).await;
     let seconds = |at: usize| -> Vec<Option<u64>> {
         let snapshot = cell.load();
-        let outrigger_snapshot::RouteAction::Forward(forward) = &snapshot.routes[at].action else { panic!() };
+        let outrigger_snapshot::RouteAction::Forward(forward) = &snapshot.route(at).unwrap().action else {
+            panic!()
+        };
         forward.destinations.iter().map(|one| one.calls.timeout.map(|timeout| timeout.as_secs())).collect()
     };
     assert_eq!((seconds(0), seconds(1)), (vec![Some(1), Some(1), Some(3)], vec![None; 3]));
+}
+
+impl Mesh {
+    /// Has a file with the route `own` to `api`, and a shared route `to-NAME` for each of `services`.
+    fn shares_routes_to(&mut self, services: &[&str]) {
+        let shared = services.iter().map(|name| route(&format!("to-{name}"), name));
+        self.configure(
+            ["api"].iter().chain(services),
+            [route("own", "api")].into_iter().chain(shared).collect(),
+        );
+    }
+
+    fn configure<'n>(&mut self, services: impl Iterator<Item = &'n &'n str>, routes: Vec<Arc<RouteParams>>) {
+        let (clusters, in_file) =
+            (services.map(|name| of_mesh(name)).collect(), InFile { routes: 1, services: 1 });
+        let configured = DirectoryParams { routes, in_file, ..params(clusters) };
+        self.directory.live.note_configured(&configured.clusters, clock::now());
+        let params = self.directory.names.configure(configured);
+        self.directory.build_called(params);
+    }
+
+    /// Waits for the next first request or sweep that changes something.
+    async fn follow_calls(&mut self) {
+        let params = self.directory.names.changed(&self.cell).await;
+        self.directory.build_called(params);
+    }
+
+    /// The names of the routes and then of the services that are built.
+    fn built(&self) -> Vec<String> {
+        let snapshot = self.cell.load();
+        let services = snapshot.clusters.iter().map(|cluster| &cluster.params.name);
+        snapshot.built_routes().map(|route| &route.name).chain(services).map(ToString::to_string).collect()
+    }
+
+    fn has_series(&self, label: &str) -> bool {
+        self.directory.registry.render(clock::now()).contains(label)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shared_route_gets_its_services_and_series_with_its_first_request() {
+    let mut mesh = Mesh::start(of_mesh("api"), vec![member(1, Routable::Yes, facts("pay", 1))]).await;
+    mesh.shares_routes_to(&["pay", "far"]);
+    assert_eq!(mesh.built(), ["own", "api"]);
+    assert!(mesh.has_series(r#"route="own""#) && !mesh.has_series("pay"));
+    mesh.cell.load().ask_for_route(1);
+    mesh.follow_calls().await;
+    assert_eq!(mesh.built(), ["own", "to-pay", "api", "pay"]);
+    assert!(mesh.has_series(r#"route="to-pay""#) && !mesh.has_series(r#"far""#));
+    let snapshot = mesh.cell.load();
+    assert_eq!(
+        (snapshot.cluster("pay").unwrap().endpoints.len(), &snapshot.on_demand[..]),
+        (1, &["pay".into()][..])
+    );
+    mesh.shares_routes_to(&["new", "pay"]);
+    assert_eq!(mesh.built(), ["own", "to-pay", "api", "pay"], "it stays built at another position");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shared_route_without_instances_and_requests_is_forgotten() {
+    let mut mesh = Mesh::start(of_mesh("api"), vec![member(1, Routable::Yes, facts("pay", 1))]).await;
+    mesh.shares_routes_to(&["pay", "gone"]);
+    (1..=2).for_each(|index| mesh.cell.load().ask_for_route(index));
+    mesh.follow_calls().await;
+    assert_eq!(mesh.built(), ["own", "to-pay", "to-gone", "api", "gone", "pay"]);
+    mesh.follow_calls().await;
+    assert_eq!(mesh.built(), ["own", "to-pay", "api", "pay"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_service_keeps_its_state_when_its_route_gets_another_name() {
+    let mut mesh = Mesh::start(of_mesh("api"), vec![member(1, Routable::Yes, facts("pay", 1))]).await;
+    mesh.shares_routes_to(&["pay"]);
+    mesh.cell.load().ask_for_route(1);
+    mesh.follow_calls().await;
+    let before = Arc::clone(&mesh.cell.load().cluster("pay").unwrap().endpoints[0].live);
+    mesh.configure(["api", "pay"].iter(), vec![route("own", "api"), route("renamed", "pay")]);
+    mesh.cell.load().ask_for_route(1);
+    mesh.follow_calls().await;
+    assert!(Arc::ptr_eq(&before, &mesh.cell.load().cluster("pay").unwrap().endpoints[0].live));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_time_for_discovery_counts_from_the_configuration_and_not_from_the_first_request() {
+    let mut mesh = Mesh::start(of_mesh("api"), Vec::new()).await;
+    let configured_at = clock::now();
+    mesh.shares_routes_to(&["empty"]);
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    mesh.cell.load().ask_for_route(1);
+    mesh.follow_calls().await;
+    assert_eq!(mesh.cell.load().cluster("empty").unwrap().live.known_since(), configured_at);
+}
+
+#[tokio::test]
+async fn a_service_names_the_instances_that_record_its_requests_under_another_name() {
+    let mesh =
+        Mesh::start(ClusterParams { instances_of: Some("db".into()), ..of_mesh("primary") }, Vec::new())
+            .await;
+    assert!(mesh.has_series(r#"outrigger_service_info{service="primary",instances_of="db"} 1"#));
 }

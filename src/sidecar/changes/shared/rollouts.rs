@@ -46,6 +46,15 @@ impl StoredConfig {
         }
     }
 
+    /// Uses those of `known` that are equal to an entry in its place, so that their texts are not parsed and kept twice.
+    pub(super) fn reuse(&mut self, known: &[StoredRecord]) {
+        for known in known {
+            if let Some(entry) = self.entries.get_mut(&known.record.key()).filter(|entry| **entry == *known) {
+                entry.clone_from(known);
+            }
+        }
+    }
+
     /// The shared configuration of all sidecars, by key.
     pub(super) fn shared(&self) -> Vec<StoredRecord> {
         self.entries.values().cloned().collect()

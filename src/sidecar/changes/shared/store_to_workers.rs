@@ -156,6 +156,7 @@ impl Follower {
             // behind.
             (stored, revision) = self.scan(Level::Strong).await?;
         }
+        stored.reuse(&self.applied.items);
         (self.stored, self.revision, self.behind_since) = (stored, revision, None);
         self.apply().await?;
         // The state of another server can be trusted like one's own. An own replica may be incomplete shortly after its

@@ -25,7 +25,7 @@ pub fn list_status(view: &SharedView, kind: RecordKind) -> ListStatus {
                 name: record.record.name.to_string(),
                 revision: record.revision.0,
                 reason: reason.clone(),
-                findings: findings.clone(),
+                findings: (**findings).clone(),
             })
         }
         RecordState::Quarantined { .. } | RecordState::Applied | RecordState::Elsewhere => None,

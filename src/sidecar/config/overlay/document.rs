@@ -61,6 +61,14 @@ impl Record {
 
     /// Returns the sidecars that the record is limited to; `None` if it is for all sidecars, or invalid.
     pub fn only(&self) -> Option<Value> {
+        // A list of all routes must not leave the tree of each in memory. A key may also be written with escapes.
+        let text = std::str::from_utf8(&self.text).ok()?;
+        if self.kind == RecordKind::Route
+            && !text.contains(ONLY)
+            && !["\\u", "\\U", "\\x"].iter().any(|one| text.contains(one))
+        {
+            return None;
+        }
         Some(json(self.node()?.get(ONLY)?))
     }
 

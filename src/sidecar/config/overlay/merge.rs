@@ -11,7 +11,7 @@ use super::{
     record::Candidate,
 };
 use crate::Config;
-use outrigger_directory::{ByNameParams, DirectoryParams};
+use outrigger_directory::{ByNameParams, DirectoryParams, InFile};
 use outrigger_policy::route::RouteParams;
 use outrigger_snapshot::{ClusterParams, Protocol};
 
@@ -37,10 +37,13 @@ impl Base {
             }
             (file, _) => file,
         };
+        let clusters = self.merged_clusters(&clusters, live, scope)?;
+        let services = clusters.iter().take_while(|one| self.knows_service(&one.name)).count();
         let directory = DirectoryParams {
+            in_file: InFile { services, ..base.directory.in_file },
             by_name,
             intentions: if has_kind(RecordKind::Intention) { intentions } else { base.directory.intentions },
-            clusters: self.merged_clusters(&clusters, live, scope)?,
+            clusters,
             routes: self.merged_routes(routes, live),
             local,
             canaries: live.iter().filter_map(Candidate::canary).collect(),

@@ -10,6 +10,7 @@ mod document;
 mod edit;
 mod egress;
 mod index;
+mod known_routes;
 mod merge;
 mod namespaces;
 mod older_sidecars;
@@ -52,6 +53,7 @@ pub use self::{
 use self::{
     compose::ComposeResult,
     index::{Index, ParseScope},
+    known_routes::{KnownRoutes, LastReading, Reading},
     quota::{PARSE_QUOTA_FACTOR, RecordQuota, quota_exceeded},
     record::Candidate,
 };
@@ -83,8 +85,15 @@ pub struct Record {
     pub name: Arc<str>,
     /// The entry as in the file, in YAML or JSON.
     pub text: Bytes,
-    /// The text as a tree; `None` inside if it has findings. Cached, because each change of a record reads all of them.
-    parsed: Arc<OnceLock<Option<Node>>>,
+    parsed: Arc<Parsed>,
+}
+
+/// What is known about the text of a record. Cached, because each change of a record reads all of them.
+#[derive(Debug, Default)]
+struct Parsed {
+    /// The text as a tree; `None` inside if it has findings.
+    node: OnceLock<Option<Box<Node>>>,
+    route: LastReading,
 }
 
 impl PartialEq for Record {
@@ -138,9 +147,9 @@ impl Record {
         let read = || {
             let mut report = Report::default();
             let node = yaml::read(std::str::from_utf8(&self.text).ok()?, &mut report);
-            node.filter(|_| report.is_empty())
+            node.filter(|_| report.is_empty()).map(Box::new)
         };
-        self.parsed.get_or_init(read).as_ref()
+        self.parsed.node.get_or_init(read).as_deref()
     }
 
     /// Returns the record for a key of the store; `None` if the key is not for a record.
@@ -246,7 +255,7 @@ impl Base {
     /// sorted by name, so that among equally specific routes those of the file match first. Rules are added to the
     /// rules of the file; a rule that denies still overrides all rules that allow, and the default action is that of
     /// the file. Each key of a policy overrides the same key of the service, or of `defaults`. Rate limits are added
-    /// to those of the file; a request must pass all of them.
+    /// to those of the file; a request must pass all of them. Warnings about routes may be missing if there are many.
     pub fn overlay(&self, records: &[Record]) -> CombinedConfig {
         let mut combined = self.apply_records(records, &[]);
         namespaces::prefer_consumers(&mut combined.bundle, self.bundle().directory.routes.len());
@@ -272,9 +281,7 @@ impl Base {
         match self.apply_records(&all, &[record]).statuses.pop() {
             Some(RecordStatus::Applied(warnings)) => Ok(warnings),
             Some(RecordStatus::Quarantined(errors) | RecordStatus::Widened(errors)) => Err(errors),
-            Some(RecordStatus::NotApplicable) | None => {
-                Ok(Findings::new(&record.key(), "", None, Report::default()))
-            }
+            Some(RecordStatus::NotApplicable) | None => Ok(no_findings(record)),
         }
     }
 
@@ -294,6 +301,23 @@ impl Base {
     /// Like [`Base::overlay`], but also validates the records in `checked` that are for other sidecars, as far as
     /// possible.
     fn apply_records(&self, records: &[Record], checked: &[&Record]) -> CombinedConfig {
+        let mut known = KnownRoutes::read(self, records, checked);
+        loop {
+            let mut combined = self.apply_open_records(records, checked, &known);
+            if !known.open_related(records, checked, &combined) {
+                known.add_to(&mut combined);
+                return combined;
+            }
+        }
+    }
+
+    /// Like [`Base::apply_records`], but the `known` routes only get their statuses.
+    fn apply_open_records(
+        &self,
+        records: &[Record],
+        checked: &[&Record],
+        known: &KnownRoutes,
+    ) -> CombinedConfig {
         let mut statuses: Vec<RecordStatus> = records.iter().map(|_| RecordStatus::NotApplicable).collect();
         let mut order: Vec<usize> = (0..records.len()).collect();
         // If the limits of a kind are exceeded, its records are accepted in the order of their names. Each service may
@@ -321,13 +345,23 @@ impl Base {
                 *status = RecordStatus::Quarantined(quota_exceeded(record));
                 continue;
             }
+            match known.get(index) {
+                Reading::Here(..) if quota.admit(record, 1) => {
+                    *status = RecordStatus::Applied(no_findings(record));
+                }
+                Reading::Here(..) => *status = RecordStatus::Quarantined(quota_exceeded(record)),
+                Reading::Elsewhere | Reading::Open => {}
+            }
+            if !matches!(known.get(index), Reading::Open) {
+                continue;
+            }
             match Candidate::read(record, (index, offset), self, &succession) {
                 Ok(candidate)
-                    if self.affects(&candidate, &live, &succession) || checked.contains(&record) =>
+                    if self.affects(&candidate, (&live, known), &succession) || checked.contains(&record) =>
                 {
                     // Records for others do not count towards the limits: they could displace a rule that allows
                     // callers of this service.
-                    let is_own = self.affects(&candidate, &live, &succession);
+                    let is_own = self.affects(&candidate, (&live, known), &succession);
                     let quota = if is_own { &mut quota } else { &mut foreign_quota };
                     if !quota.admit(record, 1) {
                         *status = RecordStatus::Quarantined(quota_exceeded(record));
@@ -351,13 +385,21 @@ impl Base {
     }
 
     /// Returns whether `candidate` affects this sidecar; `live` has the records before it, routes first.
-    fn affects(&self, candidate: &Candidate, live: &[Candidate], succession: &Succession) -> bool {
+    fn affects(
+        &self,
+        candidate: &Candidate,
+        (live, known): (&[Candidate], &KnownRoutes),
+        succession: &Succession,
+    ) -> bool {
         match candidate.kind {
             RecordKind::Policy if candidate.is_default() => candidate.is_selected,
             RecordKind::Policy if candidate.is_only_egress => false,
             RecordKind::Policy | RecordKind::Canary => {
-                let is_called =
-                    |name: &str| self.may_call(name) || live.iter().any(|other| other.sends_to(name));
+                let is_called = |name: &str| {
+                    self.may_call(name)
+                        || live.iter().any(|other| other.sends_to(name))
+                        || known.send_to(name)
+                };
                 candidate.is_selected && succession.names(&candidate.name).into_iter().any(is_called)
             }
             RecordKind::Route | RecordKind::Intention | RecordKind::Limit => candidate.applies_here,
@@ -448,9 +490,13 @@ impl Base {
         &self.parsed.root
     }
 
-    fn index(&self) -> &Index {
+    fn index(&self) -> &Arc<Index> {
         self.index.get_or_init(|| Arc::new(Index::of(self)))
     }
+}
+
+fn no_findings(record: &Record) -> Findings {
+    Findings::new(&record.key(), "", None, Report::default())
 }
 
 fn field_of(node: &Node, key: &str) -> Option<String> {

@@ -12,7 +12,7 @@ use super::{
     listeners::BindAddress,
     mtls::PATH,
     routes::{self, Routes},
-    services::{self, MAX_WEIGHT, Services},
+    services::{self, MAX_WEIGHT},
 };
 use crate::{
     Environment,
@@ -96,11 +96,10 @@ pub(crate) fn read(
     is_complete.then_some(params)
 }
 
-/// Reads `route_by_name`; `services` are those of the file.
+/// Reads `route_by_name`.
 pub(crate) fn by_name(
     root: &Fields<'_>,
     inherited: &Inherited,
-    services: &Services,
     routes: &Routes,
     report: &mut Report,
 ) -> Option<Arc<ByNameParams>> {
@@ -124,7 +123,6 @@ pub(crate) fn by_name(
         Arc::new(ByNameParams {
             route: routes::default_route(inherited),
             service: services::default_service(inherited),
-            in_file: services.valid.iter().map(|service| Arc::clone(&service.params.name)).collect(),
             namespace,
         })
     })

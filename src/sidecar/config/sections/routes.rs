@@ -3,7 +3,7 @@
 use std::{
     collections::{HashMap, HashSet},
     ops::RangeInclusive,
-    sync::Arc,
+    sync::{Arc, LazyLock},
 };
 
 use bytes::Bytes;
@@ -47,6 +47,8 @@ use outrigger_types::Tags;
 
 const MAX_WEIGHT: u32 = 1000;
 const MAX_BODY: usize = 64 * 1024;
+/// The traffic tools of all routes that have none.
+static NO_TRAFFIC: LazyLock<Arc<TrafficParams>> = LazyLock::new(Arc::default);
 
 /// All valid routes, with the data to check them against the rest of the file.
 #[derive(Debug, Default)]
@@ -113,14 +115,14 @@ keys! {
         "retry" => retry: RETRY; aliases ["retries", "retry_policy"],
         "headers" in all: HEADERS,
         "rate_limit",
-        "fault" in all.traffic.fault: FAULTS,
+        "fault" in own_traffic.fault: FAULTS,
         "mirror"; aliases ["mirrors"],
-        "cors" in all.traffic.cors: CORS_SECTION,
-        "sticky" in all.traffic.sticky: HASH_KEY,
+        "cors" in own_traffic.cors: CORS_SECTION,
+        "sticky" in own_traffic.sticky: HASH_KEY,
         "subset",
-        "max_request_size" in all.traffic.max_request_bytes: MAX_REQUEST;
+        "max_request_size" in own_traffic.max_request_bytes: MAX_REQUEST;
             aliases ["max_request_bytes", "client_max_body_size", "max_body_size"],
-        "idempotency" in all.traffic.idempotency: IDEMPOTENCY_SECTION,
+        "idempotency" in own_traffic.idempotency: IDEMPOTENCY_SECTION,
     }
     rest { action: _, own_keys: _, request_headers: _, response_headers: _, traffic: _ }
     check |route, fields, report| {
@@ -148,16 +150,16 @@ fn route(
     check_unused(&fields, report);
     for (node, percent) in fields.or("mirror", Vec::new(), report, traffic::mirrors) {
         let Some(reference) = Reference::read(node, report) else { continue };
-        route.traffic.mirrors.push(MirrorParams { service: reference.service.clone(), percent });
+        own_traffic(&mut route).mirrors.push(MirrorParams { service: reference.service.clone(), percent });
         references.push(reference);
     }
     route.action = action?;
     if route.name.is_empty() {
         route.name = default_name(&route.action, number);
     }
-    route.traffic.limits = fields.value("rate_limit", &RATE_LIMITS, Vec::new(), report);
-    for (number, limit) in (1..).zip(&mut route.traffic.limits) {
+    for (number, mut limit) in (1..).zip(fields.value("rate_limit", &RATE_LIMITS, Vec::new(), report)) {
         limit.name = if number == 1 { route.name.clone() } else { format!("{}#{number}", route.name).into() };
+        own_traffic(&mut route).limits.push(limit);
     }
     Some((route, fields.span_of("name")))
 }
@@ -173,8 +175,13 @@ pub(crate) fn default_route(inherited: &Inherited) -> RouteParams {
         own_keys: Vec::new(),
         request_headers: HeaderEdits::default(),
         response_headers: HeaderEdits::default(),
-        traffic: TrafficParams::default(),
+        traffic: Arc::clone(&NO_TRAFFIC),
     }
+}
+
+/// The traffic tools of `route`, for a change.
+fn own_traffic(route: &mut RouteParams) -> &mut TrafficParams {
+    Arc::make_mut(&mut route.traffic)
 }
 
 /// Formats the route as in the file. `services` has the timeouts and retries of services, by name.

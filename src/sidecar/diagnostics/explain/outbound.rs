@@ -15,7 +15,7 @@ use crate::explain::{
     traffic,
 };
 use outrigger_config::is_secret_header;
-use outrigger_directory::{named_route, preview_named_route};
+use outrigger_directory::{named_route, preview_named_route, preview_route};
 use outrigger_policy::route::{HeaderEdits, host_without_port};
 use outrigger_proxy::dry_run::{DryRun, Routing};
 use outrigger_rt::clock;
@@ -59,11 +59,19 @@ impl Question for Outbound {
 
 /// Returns the route, or says why there is none.
 fn find_route(local: &Local, request: &DryRun<'_>, answer: &mut Answer) -> Option<Arc<Route>> {
-    let routing = request.route();
+    let (routing, tls) = (request.route(), local.parts.identity.as_ref().map(|identity| &*identity.mesh));
     let name = match &routing {
         Routing::Route(route) => return Some(Arc::clone(route)),
+        Routing::UncalledRoute(route) => {
+            return Some(Arc::new(preview_route(
+                route,
+                &local.config.directory,
+                &local.snapshot,
+                &local.view,
+                tls,
+            )));
+        }
         Routing::Uncalled(service) => {
-            let tls = local.parts.identity.as_ref().map(|identity| &*identity.mesh);
             return preview_named_route(service, &local.config.directory, &local.snapshot, &local.view, tls)
                 .map(Arc::new);
         }

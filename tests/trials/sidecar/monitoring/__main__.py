@@ -24,7 +24,7 @@ from harness.hosts import ask, free_ports
 from harness.needs import need_tools
 from harness.processes import end
 from harness.programs import outrigger_binary
-from sidecar.monitoring.files import RULES, Query, dashboard, panel_queries, selectors, unknown_names
+from sidecar.monitoring.files import RULES, Query, choices_of_services, dashboard, panel_queries, selectors, unknown_names
 
 # Panels that may be empty, and metrics of rules that may be missing. Their names are still checked.
 NO_DATA = {
@@ -184,8 +184,11 @@ def dashboard_problems(prometheus: Prometheus) -> Iterator[tuple[str, list[str]]
     everything, selected = {}, {}
     for variable in dashboard()["templating"]["list"]:
         if variable["type"] == "query":
-            metric, label = re.findall(r"label_values\((\w+), (\w+)\)", variable["query"])[0]
-            values = prometheus.get(f"label/{label}/values", **{"match[]": metric})
+            if found := re.fullmatch(r"label_values\((\w+), (\w+)\)", variable["query"]):
+                values = prometheus.get(f"label/{found[2]}/values", **{"match[]": found[1]})
+            else:
+                results = prometheus.get("query", query=choices_of_services().replace("$__range", "1h"))["result"]
+                values = [one["metric"]["service"] for one in results]
             yield f"variable {variable['name']}", [] if values else ["no values"]
             everything[variable["name"]], selected[variable["name"]] = variable["allValue"], f"({'|'.join(values)})"
     for query in panel_queries():

@@ -40,6 +40,12 @@ def panel_queries() -> list[Query]:
             for panel in panels for target in panel.get("targets", [])]
 
 
+def choices_of_services() -> str:
+    """Returns the query whose results the filter for a service offers."""
+    query: str = next(one["query"] for one in dashboard()["templating"]["list"] if one["name"] == "service")
+    return query.removeprefix("query_result(").removesuffix(")")
+
+
 def selectors(expression: str) -> list[tuple[str, str]]:
     """Returns each metric of an expression, with its matchers in braces."""
     bare = re.sub(rf"{LABEL_LIST}|\[[^\]]*\]", " ", expression)

@@ -28,6 +28,7 @@ from tools.kubernetes.cluster import PODS, READY, Api, Json, load_image, need_cl
 from tools.kubernetes.egress import allowed_hosts
 from tools.kubernetes.greed import greed
 from tools.kubernetes.mesh_profile import mesh_profile
+from tools.kubernetes.scale import forty_teams
 from tools.kubernetes.site import (GATEWAY, SERVERS, allow, apply, attempt, call, commands, count, execute, expect, get, kubectl,
                                    name_of, namespace, no_request_fails, pod, pods, ready, run, service, shell, shop, thing,
                                    workload)
@@ -644,7 +645,7 @@ CASES = list(map(explained, (
     mesh_profile, greed,
     namespaces, patterns, tenants, without_capture, filter_and_policy, rolling_updates, job, broken_sidecar, routes, tokens,
     *injection.CASES,
-    machine, start_of_a_pod, watches, servers_restart, outage, thousand_services,
+    machine, start_of_a_pod, watches, servers_restart, outage, thousand_services, forty_teams,
     *guides.CASES,
     uninstall, injection.helm_template)))
 

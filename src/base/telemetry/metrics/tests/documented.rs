@@ -9,7 +9,8 @@ const PAGE: &str = include_str!("../../../../../docs/reference/metrics.md");
 const LOGS: &str = include_str!("../../../../../docs/reference/logs.md");
 
 /// Labels whose values do not come from the code.
-const OPEN: [&str; 12] = [
+const OPEN: [&str; 13] = [
+    "instances_of",
     "peer",
     "source",
     "service",
@@ -91,6 +92,7 @@ fn everything() -> Arc<Registry> {
         http.record_retry(reason);
     }
     ClusterMetrics::resolve(&registry, "shop").record_circuit_change(Circuit::Open);
+    ClusterMetrics::note_instances(&registry, "shop", "web");
     let authz = AuthzMetrics::new(&registry, "web");
     for action in [AuthzAction::Allow, AuthzAction::Deny, AuthzAction::AuditDeny] {
         for reason in [

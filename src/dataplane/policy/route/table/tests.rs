@@ -25,7 +25,7 @@ fn route(matcher: RouteMatch) -> RouteParams {
         own_keys: Vec::new(),
         request_headers: HeaderEdits::default(),
         response_headers: HeaderEdits::default(),
-        traffic: TrafficParams::default(),
+        traffic: TrafficParams::default().into(),
     }
 }
 

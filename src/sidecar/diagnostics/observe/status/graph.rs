@@ -9,6 +9,9 @@ use outrigger_api::mesh::{Cause, Consequence, Effect};
 pub(super) const OF_PEERS: [&str; 4] =
     ["store-no-quorum", "store-unreachable", "store-few-voters", "rate-limit-cut-off"];
 
+/// Conditions that all callers of a service report about it, whatever their own service is.
+const OF_CALLEE: [&str; 2] = ["service-unknown", "service-down"];
+
 #[derive(Default)]
 pub(super) struct Graph<'a> {
     vertices: Vec<Vertex<'a>>,
@@ -41,7 +44,8 @@ impl<'a> Graph<'a> {
         // Members that report the same have one cause, unless it harms the callers of different services.
         let mut groups = BTreeMap::<_, Vec<(usize, &Cause)>>::new();
         for (root, problem) in self.roots() {
-            let service = Some(&problem.service).filter(|_| !self.effects[root].is_empty());
+            let is_of_callee = OF_CALLEE.contains(&&*problem.condition);
+            let service = Some(&problem.service).filter(|_| !self.effects[root].is_empty() && !is_of_callee);
             groups.entry((&problem.condition, &problem.text, service)).or_default().push((root, problem));
         }
         let cause = |group: Vec<(usize, &Cause)>| {

@@ -296,3 +296,10 @@ fn a_connection_that_another_instance_took_has_not_failed() {
         connections::of_mesh(&reports).iter().map(|one| (one.port, one.total, one.failed)).collect();
     assert_eq!(counts, [(Some(5432), 10, 0)]);
 }
+
+#[test]
+fn a_service_without_instances_is_one_problem_for_callers_of_all_services() {
+    let caller = |node| member(node, &["error service-down pay"], calling(0, "pay", "failed", 100));
+    let expected = ["error cart-1 web-1: service-down; cart pay fails 100 %; web pay fails 100 %"];
+    assert_eq!(lines(&[caller("cart-1"), caller("web-1")], &[]), expected);
+}

@@ -50,7 +50,7 @@ pub struct Complaint {
 /// Which services [`Conditions::call_reports`] covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Coverage {
-    /// All that are configured.
+    /// All that are in the file, or were called lately.
     All,
     /// Those with recent requests or a complaint.
     Notable,
@@ -84,7 +84,12 @@ impl Conditions {
                 },
             }
         };
-        let mut calls: Vec<_> = snapshot.clusters_in_use().map(call).collect();
+        let shown = |cluster: &Arc<Cluster>| {
+            let is_concerned = history.recent_calls.concerns(&snapshot, cluster, now);
+            Some(call(cluster))
+                .filter(|call| is_concerned || (call.usable > 0 && call.usable == call.endpoints))
+        };
+        let mut calls: Vec<_> = snapshot.clusters_in_use().filter_map(shown).collect();
         calls.sort_by_key(|one| (harmed(&one.requests) == 0, one.usable == one.endpoints, one.failed == 0));
         calls.truncate(MAX_UPSTREAMS);
         calls
@@ -126,7 +131,9 @@ impl Conditions {
             })
         };
         let inbound = history.requests(&snapshot.inbound.cluster, Some(history.trends.inbound()));
-        (inbound, snapshot.clusters_in_use().filter_map(report).collect())
+        let services =
+            snapshot.clusters_in_use().filter(|one| history.recent_calls.concerns(&snapshot, one, now));
+        (inbound, services.filter_map(report).collect())
     }
 }
 

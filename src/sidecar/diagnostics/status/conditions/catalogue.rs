@@ -238,8 +238,8 @@ pub(super) static ALL: [Kind; 72] = [
 
 /// The services that deny many requests of the application, and those that deny many of its connections.
 fn calls_denied(input: &ConditionInput<'_>) -> Vec<Finding> {
-    let clusters = input.snapshot.clusters_in_use();
-    let requests = clusters
+    let requests = input
+        .services()
         .filter_map(|one| service::unserved(input, one, |all| all.denied, LARGE_SHARE, "were denied"));
     requests.chain(connections::calls_denied(input)).collect()
 }

@@ -6,6 +6,7 @@ mod application;
 pub mod calls;
 mod catalogue;
 mod disk;
+mod recent_calls;
 mod trend;
 mod trouble;
 
@@ -16,7 +17,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use self::{catalogue::ALL, disk::DiskSpace, trend::Trends, trouble::Troubles};
+use self::{catalogue::ALL, disk::DiskSpace, recent_calls::RecentCalls, trend::Trends, trouble::Troubles};
 use crate::{
     span_export::collector::ExportProblem,
     status::{connections::RECENT, node_names::NodeNames, ports::PortChecks},
@@ -27,7 +28,7 @@ use outrigger_api::{
 };
 use outrigger_certificates::identity::Identity;
 use outrigger_directory::{FailedLookup, FailedLookups};
-use outrigger_journal::ConnectionRow;
+use outrigger_journal::{ConnectionRow, Totals};
 use outrigger_membership::{self as membership};
 use outrigger_net::{self as net, SockDiag, SourceProblem};
 use outrigger_process::state::{Process, ProcessState, Running};
@@ -35,7 +36,7 @@ use outrigger_rt::{Phase, clock, run_blocking};
 use outrigger_snapshot::{Cluster, MeshSnapshot, SnapshotCell};
 use outrigger_store::{Replicated as _, Store, StoreStatus};
 use outrigger_telemetry::metrics::ConditionMetrics;
-use outrigger_types::{Mono, text_enum};
+use outrigger_types::{Direction, Mono, text_enum};
 
 /// Follows the name of a service in the subject of a condition about its connections, not its requests.
 pub const TCP_SUBJECT: &str = " (TCP)";
@@ -119,6 +120,13 @@ struct ConditionInput<'a> {
 }
 
 impl ConditionInput<'_> {
+    /// The upstream services whose problems this sidecar reports.
+    fn services(&self) -> impl Iterator<Item = &Arc<Cluster>> {
+        self.snapshot
+            .clusters_in_use()
+            .filter(|one| self.history.recent_calls.concerns(self.snapshot, one, self.now))
+    }
+
     /// Whether others reject this sidecar for its own certificate. They then look as if they had failed.
     fn lacks_identity(&self) -> bool {
         self.parts.identity.as_ref().is_some_and(|own| own.invalid_reason(self.wall).is_some())
@@ -260,6 +268,7 @@ struct ConditionHistory {
     /// Recent failures and latencies of services.
     trends: Trends,
     troubles: Troubles,
+    recent_calls: RecentCalls,
     /// When each condition that holds began, and the number of consecutive checks that found it, by name and subject.
     active: BTreeMap<(&'static str, String), (SystemTime, u32)>,
 }
@@ -321,6 +330,11 @@ impl Conditions {
         history.trends.update(&self.parts.cell.load(), clock::now());
         history.troubles.update(&self.parts.cell.load(), clock::now());
         self.parts.state.journal.sample_connections(clock::now());
+        let connections = self.parts.state.journal.connections(CHECK_INTERVAL, clock::now());
+        let connected = connections.iter().filter(|row| row.open > 0 || row.recent != Totals::default());
+        let outbound =
+            connected.map(ConnectionRow::ends).filter(|ends| ends.direction == Direction::Outbound);
+        history.recent_calls.update(&self.parts.cell.load(), outbound.map(|ends| ends.peer), clock::now());
         let before = history.active.clone();
         let conditions = self.evaluate(&mut history, true);
         for kind in &ALL {
@@ -371,7 +385,7 @@ impl Conditions {
                 Detector::Once(detect) => detect(&input).into_iter().collect(),
                 Detector::Each(detect) => detect(&input),
                 Detector::Service(detect) => {
-                    snapshot.clusters_in_use().filter_map(|cluster| detect(&input, cluster)).collect()
+                    input.services().filter_map(|cluster| detect(&input, cluster)).collect()
                 }
             };
             if findings.len() > MAX_FINDINGS {

@@ -44,7 +44,7 @@ pub(super) struct Trend {
     counts: [Counts; 3],
     since: Option<Mono>,
     /// Tells a service from an earlier one of the same name, whose counters are gone.
-    known_since: Option<Mono>,
+    built_at: Option<Mono>,
     /// Usual median latency, in seconds.
     baseline: Option<f64>,
     latest: Option<f64>,
@@ -116,10 +116,10 @@ impl Trends {
 
 impl Trend {
     fn update_from_cluster(&mut self, cluster: &Cluster, now: Mono) {
-        let known_since = Some(cluster.live.known_since());
-        if self.known_since != known_since {
+        let built_at = Some(cluster.live.built_at());
+        if self.built_at != built_at {
             // Its first requests count too.
-            *self = Self { known_since, since: known_since, ..Self::default() };
+            *self = Self { built_at, since: built_at, ..Self::default() };
         }
         let median = cluster.live.latency(50, now).map(|latency| latency.as_secs_f64());
         self.update(Counts::of(cluster), median, now);

@@ -243,7 +243,7 @@ pub(super) fn shared_left_out(input: &ConditionInput<'_>) -> Vec<Finding> {
 }
 
 pub(super) fn rate_limits_cut_off(input: &ConditionInput<'_>) -> Vec<Finding> {
-    let routes = input.snapshot.routes.iter().chain([&input.snapshot.inbound.route]);
+    let routes = input.snapshot.built_routes().chain([&input.snapshot.inbound.route]);
     let cut_off = routes.flat_map(|route| &route.traffic.limits).filter_map(|limit| {
         let share = limit.shares().filter(|shares| shares.is_cut_off())?.share();
         let (name, percent) = (&limit.params.name, share.fraction * 100.0);
