@@ -17,6 +17,10 @@ storage:
 # and fails if that has neither; `helm template` cannot ask, and takes `v1beta1`. With `none`, you use `outrigger inject` instead.
 admissionPolicy: auto
 
+machines:
+  # Whether pods resolve NAME.mesh for the services outside the cluster. The servers then keep Services in the namespace `mesh`.
+  names: true
+
 sidecar:
   # Added to the requests in sidecar.yaml, for both injected containers. A ResourceQuota may need limits. In a `Guaranteed` pod,
   # the limits are also the requests.

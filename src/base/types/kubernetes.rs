@@ -1,7 +1,7 @@
 //! The names that accounts, pods and Services of Kubernetes have in the mesh, and the table of Services in the store. The
 //! crate `kubernetes` writes the table, `directory` reads it.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, ops::Not};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
@@ -11,10 +11,12 @@ use serde::{Deserialize, Serialize};
 pub const SERVICES_PREFIX: &str = "outrigger/kubernetes/services/";
 /// Prefix of the accounts whose pods may use the keys of applications; `ACCOUNT.NAMESPACE` follows, and any value will do.
 pub const WRITERS_PREFIX: &str = "outrigger/kubernetes/writers/";
+/// Takes the place of the namespace in the keys of the table that describe nodes. No namespace has a `_`.
+pub const NODES: &str = "_nodes";
 /// The inbound listener of the sidecar of every pod.
 pub const INBOUND_PORT: u16 = 15006;
 
-/// A Service.
+/// A Service. Release 0.3 ignores the fields after `pods`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Service {
@@ -29,6 +31,44 @@ pub struct Service {
     pub is_sticky: bool,
     /// Its endpoints, also those that are not ready.
     pub pods: Vec<Pod>,
+    /// Whether a pod reaches only the endpoints on its own node (`internalTrafficPolicy: Local`).
+    #[serde(skip_serializing_if = "Not::not")]
+    pub is_node_local: bool,
+    /// Whether it only gives the name `NAME.mesh` to a service outside the cluster. It then has no ports.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub is_alias: bool,
+    /// Its addresses besides the ClusterIPs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub external: Option<Box<External>>,
+    /// The only field of an entry in [`NODES`], which release 0.3 takes for a Service without addresses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<Box<Node>>,
+}
+
+/// The addresses of a [`Service`] that are meant for clients outside the cluster. kube-proxy serves pods there, too.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct External {
+    /// Its `externalIPs`. Whoever writes the Service can name any address here.
+    pub ips: Vec<IpAddr>,
+    /// The addresses that a controller has given its load balancer.
+    pub load_balancers: Vec<IpAddr>,
+    /// The networks that may call `load_balancers`, each with the length of its prefix; all if there is none.
+    pub sources: Vec<(IpAddr, u8)>,
+    /// The port on the nodes for each of [`Service::ports`], in that order; 0 if it has none.
+    pub node_ports: Vec<u16>,
+}
+
+/// A node of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Node {
+    /// Its name.
+    pub name: String,
+    /// Its label `topology.kubernetes.io/zone`.
+    pub zone: Option<String>,
+    /// Its addresses, the internal ones first.
+    pub ips: Vec<IpAddr>,
 }
 
 /// A port of a [`Service`].
@@ -53,6 +93,38 @@ pub struct Pod {
     /// The service in the certificate of its sidecar ([`account_name`]); `None` if it has no sidecar.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<String>,
+    /// Whether a member outside the cluster has this address. Gossip tells its service and its listener.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub is_machine: bool,
+    /// Where it runs, and whom it should serve.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub place: Option<Box<Place>>,
+}
+
+impl Pod {
+    /// An address about which nothing else is known.
+    #[must_use]
+    pub const fn new(ip: IpAddr, ports: Vec<u16>, state: PodState) -> Self {
+        Self { ip, ports, state, identity: None, is_machine: false, place: None }
+    }
+}
+
+/// What an EndpointSlice says about the topology of an endpoint.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Place {
+    /// Its node; only if the Service [is local to nodes](Service::is_node_local).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// Its zone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
+    /// The nodes whose pods should prefer it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub for_nodes: Vec<String>,
+    /// The zones whose pods should prefer it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub for_zones: Vec<String>,
 }
 
 /// The conditions of an endpoint in an EndpointSlice.

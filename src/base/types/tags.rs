@@ -24,7 +24,7 @@ pub const ADDRESS_TAGS: [&str; 8] = [
     "outrigger.ip8",
 ];
 
-/// Tag for the ports of a member on a machine whose connections are redirected.
+/// Tag for the ports of a member on a machine whose connections are redirected, or in a mesh with Kubernetes.
 pub const PORTS_TAG: &str = "outrigger.ports";
 
 /// Tag with which the sidecar that holds the certificate authority announces the hash of its trust bundle.

@@ -1,6 +1,8 @@
 //! The Services of a Kubernetes cluster, by their names and addresses. `directory` builds the endpoints of a port when it
 //! is first called.
 
+mod surroundings;
+
 use std::{
     net::{IpAddr, SocketAddr},
     sync::Arc,
@@ -8,7 +10,9 @@ use std::{
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::Sidecar;
+pub use self::surroundings::Location;
+use self::surroundings::Surroundings;
+use super::{MESH_DOMAIN, Sidecar};
 use outrigger_telemetry::metrics::TcpMetrics;
 use outrigger_types::kubernetes::{Service, port_name};
 
@@ -70,6 +74,8 @@ pub struct KubernetesServices {
     by_port_name: FxHashMap<Arc<str>, (Arc<KubernetesService>, usize)>,
     /// By namespace: the ports of pods that its Services declare as not HTTP.
     opaque: FxHashMap<Box<str>, FxHashSet<SocketAddr>>,
+    /// Empty outside of a pod.
+    surroundings: Surroundings,
 }
 
 impl KubernetesServices {
@@ -117,6 +123,27 @@ impl KubernetesServices {
         self.by_ip.get(&address.ip())?.port(address.port())
     }
 
+    /// The host, such as `billing.mesh`, of the service outside the cluster that the ClusterIP `ip` stands for.
+    #[must_use]
+    pub fn alias_at(&self, ip: IpAddr) -> Option<&Arc<str>> {
+        self.by_ip.get(&ip).filter(|service| service.entry.is_alias).map(|service| &service.name)
+    }
+
+    /// Whether the Service `NAME.NAMESPACE` exists, and has a port in the mesh.
+    #[must_use]
+    pub fn has_ports(&self, name: &str) -> bool {
+        self.by_name.get(name).is_some_and(|service| !service.port_names.is_empty())
+    }
+
+    /// What a connection to `port` at the virtual address of `host`, such as `api.prod.mesh`, is for. The URL may have had no
+    /// port, so 80 also means the only one.
+    #[must_use]
+    pub fn behind(&self, host: &str, port: u16) -> Option<ServicePort<'_>> {
+        let service = self.by_name.get(host.strip_suffix(MESH_DOMAIN)?)?;
+        let only = || (port == HTTP_PORT && service.port_names.len() == 1).then(|| service.port_at(0));
+        service.port(port).or_else(only)
+    }
+
     /// Whether a Service declares `port` of a pod in `namespace` as not HTTP. Those of other namespaces have no say, because
     /// that turns off the checks of requests.
     #[must_use]
@@ -146,8 +173,8 @@ impl KubernetesServices {
 /// sidecars.
 #[derive(Debug)]
 pub struct Pods {
-    /// The sidecars, by the address of their pod. A pod without one is called in plaintext.
-    pub sidecars: FxHashMap<IpAddr, Arc<Sidecar>>,
+    /// The sidecars, by their endpoints. An endpoint without one is called in plaintext.
+    pub sidecars: FxHashMap<SocketAddr, Arc<Sidecar>>,
     /// Stands for the address of a client on loopback, which would be the same at every sidecar.
     pub own_key: u64,
     /// Metrics of the connections that are not HTTP.
@@ -200,18 +227,22 @@ mod tests {
     fn only_its_own_namespace_declares_a_port_of_a_pod_as_not_http() {
         let ports =
             [(80, false), (6379, true)].map(|(number, is_opaque)| Port { number, is_opaque }).to_vec();
-        let pod = Pod {
-            ip: [10, 0, 0, 1].into(),
-            ports: vec![8080, 7000],
-            state: PodState::NotReady,
-            identity: None,
-        };
+        let pod = Pod::new([10, 0, 0, 1].into(), vec![8080, 7000], PodState::NotReady);
         let entry = Service { ports, pods: vec![pod], ..Service::default() };
         let services = KubernetesServices::new(&[Arc::new(KubernetesService::new("prod", "db", entry))]);
         let is_opaque = |namespace, port: &str| services.is_opaque(namespace, port.parse().unwrap());
         assert!(is_opaque("prod", "10.0.0.1:7000"));
         assert!(!is_opaque("test", "10.0.0.1:7000"));
         assert!(!is_opaque("prod", "10.0.0.1:8080") && !is_opaque("prod", "10.0.0.2:7000"));
+    }
+
+    #[test]
+    fn a_name_of_the_mesh_has_the_ports_of_its_service() {
+        let services = services();
+        let behind = |host, port| services.behind(host, port).map(|port| &**port.name);
+        assert_eq!(behind("api.prod.mesh", 9090), Some("api.prod_9090"));
+        assert_eq!(behind("api.test.mesh", 80), Some("api.test_8080"));
+        assert_eq!([behind("api.test.mesh", 81), behind("api.mesh", 80)], [None, None]);
     }
 
     #[test]

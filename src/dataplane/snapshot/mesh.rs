@@ -181,6 +181,15 @@ impl MeshSnapshot {
         self.kubernetes.as_ref().zip(namespace).is_some_and(|(all, namespace)| all.is_opaque(namespace, port))
     }
 
+    /// The port of a Kubernetes Service that a connection to `address` is for. No Service can take the address of a member.
+    #[must_use]
+    pub fn service_at(&self, address: SocketAddr) -> Option<crate::ServicePort<'_>> {
+        let services = self.kubernetes.as_ref()?;
+        let is_member =
+            || self.passthrough.as_ref().is_some_and(|all| !all.sidecars.at(address.ip()).is_empty());
+        services.at(address).or_else(|| services.at_external(address).filter(|_| !is_member()))
+    }
+
     /// The service `name`.
     #[must_use]
     pub fn cluster(&self, name: &str) -> Option<&Arc<Cluster>> {

@@ -23,7 +23,7 @@ text_enum! {
         All = "all",
         /// Those to its application.
         Application = "app",
-        /// None; they go to a neighbour.
+        /// None; they go to a neighbour, or are not redirected.
         Nothing = "none",
     }
 }

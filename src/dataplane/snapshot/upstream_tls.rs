@@ -63,7 +63,7 @@ impl UpstreamTls {
     pub fn is_mutual(&self, endpoint: &EndpointAddress) -> bool {
         match (self, endpoint) {
             (Self::Mesh(_) | Self::Onward(_), _) => true,
-            (Self::Pods(pods), EndpointAddress::Tcp(address)) => pods.sidecars.contains_key(&address.ip()),
+            (Self::Pods(pods), EndpointAddress::Tcp(address)) => pods.sidecars.contains_key(address),
             (Self::Pods(_) | Self::None | Self::External(_) | Self::Unusable, _) => false,
         }
     }
@@ -93,12 +93,24 @@ impl UpstreamTls {
         }
     }
 
+    /// What `endpoint` has to prove, if it is itself the inbound listener of a sidecar.
+    pub fn peer(&self, endpoint: &EndpointAddress) -> Option<&Arc<PeerTls>> {
+        match (self, endpoint) {
+            (Self::Mesh(peer), _) => Some(peer),
+            (Self::Pods(pods), EndpointAddress::Tcp(address)) => {
+                pods.sidecars.get(address).filter(|one| one.address == *address).map(|one| &one.tls)
+            }
+            _ => None,
+        }
+    }
+
     /// The way through the sidecars in front of `endpoint`, if it is the address of an application that has some.
     pub fn onward(&self, endpoint: &EndpointAddress) -> Option<Arc<Onward>> {
         match (self, endpoint) {
             (Self::Onward(onward), _) => Some(Arc::clone(onward)),
             (Self::Pods(pods), &EndpointAddress::Tcp(destination)) => {
-                let sidecars = vec![Arc::clone(pods.sidecars.get(&destination.ip())?)];
+                let sidecar = pods.sidecars.get(&destination).filter(|one| one.address != destination)?;
+                let sidecars = vec![Arc::clone(sidecar)];
                 Some(Arc::new(Onward { sidecars, client: Onward::THIS_MACHINE, source: None, destination }))
             }
             _ => None,

@@ -163,7 +163,7 @@ impl Builder<'_> {
             EndpointSource::Static(_) => None,
             EndpointSource::Dns { .. } | EndpointSource::Mesh => Some(self.endpoint_params(params)),
         };
-        let is_same_zone = cached.zone.as_deref() == self.inputs.params.local.tags.zone();
+        let is_same_zone = cached.zone.as_deref() == self.zone();
         let split = cached.versions.as_ref().map(|versions| &versions.split);
         let is_same_split = split == self.inputs.params.versions.get(&params.name);
         let is_same_kind = matches!(cached.tls, UpstreamTls::Pods(_)) == self.is_service_port(params);
@@ -256,7 +256,7 @@ impl Builder<'_> {
             tls: self.pods(params, &endpoints).unwrap_or_else(|| self.tls(params)),
             params: Arc::clone(params),
             endpoints,
-            zone: self.inputs.params.local.tags.zone().map(Arc::from),
+            zone: self.zone().map(Arc::from),
             live,
             metrics,
         };
@@ -276,6 +276,11 @@ impl Builder<'_> {
         }
     }
 
+    /// The zone of this sidecar. A pod without the tag has that of its node.
+    fn zone(&self) -> Option<&str> {
+        self.inputs.params.local.tags.zone().or_else(|| self.inputs.kubernetes?.node()?.zone.as_deref())
+    }
+
     fn is_service_port(&self, params: &ClusterParams) -> bool {
         let port = self.inputs.kubernetes.and_then(|services| services.named(&params.name));
         params.source == EndpointSource::Mesh && port.is_some()
@@ -292,8 +297,13 @@ impl Builder<'_> {
             let (EndpointAddress::Tcp(address), Some(identity)) = (&endpoint.address, identity) else {
                 continue;
             };
-            match self.inputs.mesh.and_then(|mesh| self.live.pod(address.ip(), identity, mesh)) {
-                Some(sidecar) => drop(sidecars.insert(address.ip(), sidecar)),
+            let listener = endpoint.tags.get(pods::LISTENER_TAG).and_then(|listener| listener.parse().ok());
+            let sidecar = self.inputs.mesh.and_then(|mesh| match listener {
+                Some(listener) => self.live.sidecar(listener, identity, mesh),
+                None => self.live.pod(address.ip(), identity, mesh),
+            });
+            match sidecar {
+                Some(sidecar) => drop(sidecars.insert(*address, sidecar)),
                 // Never fall back to plaintext.
                 None => return Some(UpstreamTls::Unusable),
             }

@@ -120,7 +120,17 @@ impl LiveTable {
 
     /// The sidecar of the pod at `ip`, which has to prove the service `identity`; `None` if that is no valid name.
     pub(super) fn pod(&mut self, ip: IpAddr, identity: &str, mesh: &MeshTls) -> Option<Arc<Sidecar>> {
-        let (address, service) = (SocketAddr::new(ip, kubernetes::INBOUND_PORT), Arc::from(identity));
+        self.sidecar(SocketAddr::new(ip, kubernetes::INBOUND_PORT), identity, mesh)
+    }
+
+    /// Like [`Self::pod`], for the inbound listener at `address`.
+    pub(super) fn sidecar(
+        &mut self,
+        address: SocketAddr,
+        identity: &str,
+        mesh: &MeshTls,
+    ) -> Option<Arc<Sidecar>> {
+        let service = Arc::from(identity);
         let UpstreamTls::Mesh(tls) = self.peer(&service, mesh) else { return None };
         let live = Arc::clone(self.sidecars.entry((address, Arc::clone(&service), None)).or_default());
         Some(Arc::new(Sidecar { address, service, tls, occupant: None, live }))

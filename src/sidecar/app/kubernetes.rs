@@ -10,7 +10,7 @@ use outrigger_directory::Publisher;
 use outrigger_kubernetes::{Cluster, Server};
 use outrigger_process::state::Process;
 use outrigger_rt::Phase;
-use outrigger_snapshot::SnapshotCell;
+use outrigger_snapshot::{Location, SnapshotCell};
 use outrigger_store::Store;
 
 /// The cluster of this server, and the namespace of the servers; empty without `kubernetes` in the configuration.
@@ -40,7 +40,9 @@ impl Kubernetes {
     pub(super) fn start(self, changes: Arc<Changes>, identity: Option<Identity>, process: &mut Process) {
         let Some(((cluster, namespace), store)) = self.0.zip(changes.store.clone()) else { return };
         let state = Arc::clone(&process.state);
-        let server = Server { cluster, namespace, store, backend: changes, identity, state };
+        let (membership, cell) = (changes.membership.clone(), Arc::clone(&changes.cell));
+        let server =
+            Server { cluster, namespace, store, backend: changes, identity, membership, cell, state };
         process.spawn_until(Phase::Stopped, "kubernetes", server.run());
     }
 }
@@ -54,13 +56,22 @@ pub(super) fn follow_services(
 ) {
     if let Some(store) = store.filter(|store| store.embedded().is_some()) {
         let data_dir = process.state.running().bundle.mesh.as_ref().and_then(|mesh| mesh.data_dir.clone());
-        let following =
-            outrigger_kubernetes::follow_services(store.clone(), publisher.kubernetes.clone(), data_dir);
+        let (published, location) = (publisher.kubernetes.clone(), location(&process.state.running().bundle));
+        let following = outrigger_kubernetes::follow_services(store.clone(), published, data_dir, location);
         process.spawn_until(Phase::Stopped, "table of Services", following);
         let (table, state) = (publisher.kubernetes.subscribe(), Arc::clone(&process.state));
         let following = outrigger_kubernetes::follow_tenants(store.clone(), table, Arc::clone(cell), state);
         process.spawn_until(Phase::Stopped, "tenants", following);
     }
+}
+
+/// `None` unless this is the sidecar of a pod.
+fn location(bundle: &Config) -> Option<Location> {
+    Some(Location {
+        namespace: bundle.directory.namespace()?.into(),
+        ip: bundle.mesh.as_ref()?.advertise.map(|address| address.ip()),
+        node_ip: std::env::var(outrigger_probes::NODE_VARIABLE).ok().and_then(|ip| ip.parse().ok()),
+    })
 }
 
 type Cause = Box<dyn std::error::Error + Send + Sync>;

@@ -171,7 +171,8 @@ impl FactSources {
             .collect()
     }
 
-    /// The ports of this sidecar, if the connections of its machine are redirected to it or to a neighbour.
+    /// The ports of this sidecar, if the connections of its machine are redirected to it or to a neighbour, or if a
+    /// Kubernetes Service may list its application.
     fn ports(&self) -> Option<AnnouncedPorts> {
         let bundle = self.state.running().bundle;
         let (listeners, local) = (&bundle.listeners, &bundle.directory.local);
@@ -181,6 +182,7 @@ impl FactSources {
             true if listeners.mtls.is_strict() => Redirection::All,
             true => Redirection::Application,
             false if self.cell.load().inbound.neighbours.is_captured => Redirection::Nothing,
+            false if self.inbound.is_some() && self.cell.load().kubernetes.is_some() => Redirection::Nothing,
             false => return None,
         };
         let application = match local.address {

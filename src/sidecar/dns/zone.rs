@@ -83,6 +83,7 @@ fn exists(snapshot: &MeshSnapshot, host: &str) -> bool {
     };
     names.services.contains_key(name)
         || names.tcp_services.contains_key(name)
+        || snapshot.kubernetes.as_ref().is_some_and(|services| services.has_ports(name))
         || snapshot.table.has_host(host)
 }
 
@@ -92,7 +93,14 @@ fn is_parent(snapshot: &MeshSnapshot, host: &str) -> bool {
         return false;
     };
     let mut all = names.services.keys().chain(names.tcp_services.keys());
-    all.any(|service| service.strip_suffix(name).is_some_and(|rest| rest.ends_with('.')))
+    // The name of a port of a Kubernetes Service ends with its number.
+    all.any(|service| {
+        is_below(service, name) || service.rsplit_once('_').is_some_and(|(rest, _)| is_below(rest, name))
+    })
+}
+
+fn is_below(service: &str, name: &str) -> bool {
+    service.strip_suffix(name).is_some_and(|rest| rest.ends_with('.'))
 }
 
 /// Maximum wait after the start for the other members. Resolvers wait 5 s.

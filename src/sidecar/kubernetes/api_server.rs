@@ -23,6 +23,8 @@ pub enum Action {
     Apply(Value),
     /// Changes the object by a merge patch (RFC 7386).
     Merge(Value),
+    /// Deletes the object.
+    Delete,
 }
 
 /// The objects of a watch.

@@ -50,6 +50,7 @@ impl ApiServer for KubeClient {
     fn send(&self, path: String, action: Action) -> BoxFuture<'_, Result<Value, ApiError>> {
         let (method, query, content_type, body) = match action {
             Action::Get => (Method::GET, "", "application/json", None),
+            Action::Delete => (Method::DELETE, "", "application/json", None),
             Action::Create(body) => (Method::POST, "", "application/json", Some(body)),
             Action::Apply(body) => (
                 Method::PATCH,

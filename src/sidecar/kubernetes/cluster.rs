@@ -3,11 +3,11 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::StreamExt as _;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::{sync::mpsc, time::sleep};
 
 use crate::{
-    api_server::{ApiError, ApiServer, Kind, WatchEvent},
+    api_server::{Action, ApiError, ApiServer, Kind, WatchEvent},
     objects::{Name, Update},
     problems::Problems,
 };
@@ -36,6 +36,16 @@ impl Cluster {
     /// The cluster of `api`.
     pub fn new(api: Arc<dyn ApiServer>) -> Self {
         Self { api, problems: Arc::default() }
+    }
+
+    /// The reference to the ClusterRole of the servers, for objects that must be deleted with it. Read it each time: after a new
+    /// installation the role has another uid, and the cluster deletes what has no owner.
+    pub(crate) async fn owner(&self) -> Result<Value, ApiError> {
+        let (version, name) = ("rbac.authorization.k8s.io/v1", "outrigger");
+        let role = self.api.send(format!("/apis/{version}/clusterroles/{name}"), Action::Get).await?;
+        Ok(
+            json!({ "apiVersion": version, "kind": "ClusterRole", "name": name, "uid": role["metadata"]["uid"] }),
+        )
     }
 
     /// Sends the updates of `watch` until the receiver is gone. Begins with a new list after each error, which is right
@@ -94,8 +104,6 @@ const GATEWAY_GROUP: &str = "gateway.networking.k8s.io/";
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::{
         api_server::Selector,

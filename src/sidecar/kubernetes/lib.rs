@@ -1,11 +1,12 @@
 //! Connects the mesh with a Kubernetes cluster. Every server reviews the tokens of pods. The leader of the store also
-//! keeps the table of Services, the ConfigMaps with the roots, and the entries for routes and rules. All other sidecars only
-//! read the table from the store.
+//! keeps the table of Services, the ConfigMaps with the roots, the names of machines, and the entries for routes and rules. All
+//! other sidecars only read the table from the store.
 //!
 //! Only `client` needs the feature of that name; the rest works with any [`ApiServer`].
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
 
+mod aliases;
 mod api_server;
 #[cfg(feature = "client")]
 mod client;

@@ -70,9 +70,8 @@ impl State {
     }
 
     async fn write(&mut self, cluster: &Cluster, namespaces: Vec<String>, pem: &str) {
-        // Read each time: after a new installation the role has another uid, and the cluster deletes what has no owner.
-        let results = match cluster.api.send(format!("{CLUSTER_ROLES}/{OWNER}"), Action::Get).await {
-            Ok(role) => join_all(namespaces.iter().map(|name| apply(cluster, name, &role, pem))).await,
+        let results = match cluster.owner().await {
+            Ok(owner) => join_all(namespaces.iter().map(|name| apply(cluster, name, &owner, pem))).await,
             Err(error) => vec![Err(error); namespaces.len()],
         };
         for (namespace, result) in namespaces.into_iter().zip(results) {
@@ -91,13 +90,7 @@ impl State {
     }
 }
 
-async fn apply(cluster: &Cluster, namespace: &str, role: &Value, pem: &str) -> Result<Value, ApiError> {
-    let owner = json!({
-        "apiVersion": "rbac.authorization.k8s.io/v1",
-        "kind": "ClusterRole",
-        "name": OWNER,
-        "uid": role["metadata"]["uid"],
-    });
+async fn apply(cluster: &Cluster, namespace: &str, owner: &Value, pem: &str) -> Result<Value, ApiError> {
     let config_map = json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
@@ -130,9 +123,6 @@ const COPIES: Watch<u64, Message> = Watch {
 
 const CONFIG_MAP: &str = "outrigger-roots";
 const KEY: &str = "roots.pem";
-const CLUSTER_ROLES: &str = "/apis/rbac.authorization.k8s.io/v1/clusterroles";
-/// The ClusterRole of the servers. The ConfigMaps are deleted with it.
-const OWNER: &str = "outrigger";
 /// How soon new roots are noticed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -149,7 +139,7 @@ mod tests {
     fn start(namespaces: &[&str]) -> (Arc<FakeApi>, Arc<Mutex<&'static str>>) {
         let (api, roots) = (Arc::new(FakeApi::default()), Arc::new(Mutex::new("first")));
         namespaces.iter().for_each(|name| api.put(object("Namespace", &format!("/{name}"), json!({}))));
-        api.respond(CLUSTER_ROLES, Ok(json!({ "metadata": { "uid": "u1" } })));
+        api.respond("clusterroles", Ok(json!({ "metadata": { "uid": "u1" } })));
         let present = Arc::clone(&roots);
         tokio::spawn(keep(api.cluster(), "mesh".into(), move || Some((*present.lock().unwrap()).to_owned())));
         (api, roots)

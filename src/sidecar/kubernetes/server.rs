@@ -2,11 +2,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{cluster::Cluster, entries, roots, table};
+use tokio::sync::watch;
+
+use crate::{aliases, cluster::Cluster, entries, roots, table};
 use outrigger_certificates::identity::Identity;
 use outrigger_changes::SharedBackend;
+use outrigger_membership::Handle;
 use outrigger_process::state::ProcessState;
 use outrigger_rt::{Tasks, clock};
+use outrigger_snapshot::SnapshotCell;
 use outrigger_store::{Replicated as _, Role, Store};
 
 /// A server of the mesh in a cluster.
@@ -21,6 +25,10 @@ pub struct Server {
     pub backend: Arc<dyn SharedBackend>,
     /// Its certificates, which include the roots.
     pub identity: Option<Identity>,
+    /// The members of the mesh.
+    pub membership: Option<Handle>,
+    /// Its snapshot, which has the names of the services.
+    pub cell: SnapshotCell,
     /// The state of the process.
     pub state: Arc<ProcessState>,
 }
@@ -29,11 +37,17 @@ impl Server {
     /// Never returns. Dropping it ends the watches.
     pub async fn run(self) {
         let (mut tasks, mut shown) = (None, Vec::new());
+        let (outsiders, mut found) = watch::channel(Vec::new());
         loop {
             let is_leader = self.store.role() == Role::Leader;
             if is_leader != tasks.is_some() {
                 tracing::info!(is_leader, "the server that leads the store watches the Kubernetes cluster");
-                tasks = is_leader.then(|| self.lead());
+                tasks = is_leader.then(|| self.lead(outsiders.clone()));
+                outsiders.send_replace(Vec::new());
+            }
+            if found.has_changed().unwrap_or(false) {
+                let pods = found.borrow_and_update().clone();
+                self.state.update(|running| running.pods_outside = pods);
             }
             let problems = self.cluster.problems.current(clock::now());
             if problems != shown {
@@ -47,7 +61,7 @@ impl Server {
         }
     }
 
-    fn lead(&self) -> Tasks {
+    fn lead(&self, outsiders: watch::Sender<Vec<String>>) -> Tasks {
         // The store grants this only to its leader, so one that was deposed unawares changes nothing.
         let store = self.store.as_internal().on_behalf_of(AUTHOR);
         let mut tasks = Tasks::default();
@@ -56,7 +70,13 @@ impl Server {
             "routes and rules",
             entries::keep(self.cluster.clone(), Arc::clone(&self.namespace), mesh),
         );
-        tasks.spawn("table of Services", table::keep(self.cluster.clone(), store));
+        let members = table::Members::new(self.membership.clone(), outsiders);
+        tasks.spawn("table of Services", table::keep(self.cluster.clone(), store, members));
+        let cell = Arc::clone(&self.cell);
+        tasks.spawn(
+            "names of machines",
+            aliases::keep(self.cluster.clone(), move || aliases::wanted(&cell.load())),
+        );
         let identity = self.identity.clone();
         let roots = move || identity.as_ref().map(|own| own.certificates().roots_pem);
         tasks.spawn(

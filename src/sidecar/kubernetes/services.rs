@@ -8,7 +8,7 @@ use tokio::{sync::watch, time::sleep};
 
 use crate::stored::read_all;
 use outrigger_rt::run_blocking;
-use outrigger_snapshot::{KubernetesService, KubernetesServices};
+use outrigger_snapshot::{KubernetesService, KubernetesServices, Location};
 use outrigger_store::{Level, Store, StoreError, Watch as _, Watchable as _};
 use outrigger_types::{Backoff, kubernetes::SERVICES_PREFIX};
 
@@ -17,18 +17,24 @@ type Published = watch::Sender<Option<Arc<KubernetesServices>>>;
 type Table = BTreeMap<String, Arc<KubernetesService>>;
 
 /// Never returns. The last table stays in use while the store is away, and is kept in `data_dir` for the next start.
-pub async fn follow_services(store: Store, published: Published, data_dir: Option<PathBuf>) {
+pub async fn follow_services(
+    store: Store,
+    published: Published,
+    data_dir: Option<PathBuf>,
+    location: Option<Location>,
+) {
+    let location = location.as_ref();
     let Some(path) = data_dir.map(|directory| directory.join(local_copy::FILE_NAME)) else {
-        return follow(&store, &published).await;
+        return follow(&store, &published, location).await;
     };
-    local_copy::load(path.clone(), &published).await;
-    tokio::join!(biased; local_copy::keep(path, &published), follow(&store, &published));
+    local_copy::load(path.clone(), &published, location).await;
+    tokio::join!(biased; local_copy::keep(path, &published), follow(&store, &published, location));
 }
 
-async fn follow(store: &Store, published: &Published) {
+async fn follow(store: &Store, published: &Published, location: Option<&Location>) {
     let mut failures = 0;
     loop {
-        let Err(error) = read_and_watch(store, published, &mut failures).await;
+        let Err(error) = read_and_watch(store, published, location, &mut failures).await;
         tracing::debug!(%error, "cannot follow the Services of Kubernetes; retrying");
         sleep(RETRY.delay(failures)).await;
         failures = failures.saturating_add(1);
@@ -38,6 +44,7 @@ async fn follow(store: &Store, published: &Published) {
 async fn read_and_watch(
     store: &Store,
     published: &Published,
+    location: Option<&Location>,
     failures: &mut u32,
 ) -> Result<Infallible, StoreError> {
     // One server may lag behind, so its table only counts if there is no other.
@@ -48,7 +55,7 @@ async fn read_and_watch(
     let (mut table, mut changes) = (Table::new(), store.watch(SERVICES_PREFIX, revision));
     run_blocking(|| {
         values.into_iter().for_each(|(name, value)| update(&mut table, &name, Some(&value)));
-        publish(&table, published);
+        publish(&table, published, location);
     });
     loop {
         let changed = changes.next().await?;
@@ -58,7 +65,7 @@ async fn read_and_watch(
                 let name = change.key.as_str().strip_prefix(SERVICES_PREFIX).unwrap_or_default();
                 update(&mut table, name, change.after.as_ref().map(|entry| &*entry.value));
             }
-            publish(&table, published);
+            publish(&table, published, location);
         });
     }
 }
@@ -75,9 +82,9 @@ fn update(table: &mut Table, key: &str, value: Option<&[u8]>) {
 }
 
 /// Every cluster has the Service of its API server, so an empty table is one that the servers have not written yet.
-fn publish(table: &Table, published: &Published) {
+fn publish(table: &Table, published: &Published, location: Option<&Location>) {
     if !table.is_empty() {
-        published.send_replace(Some(Arc::new(KubernetesServices::new(table.values()))));
+        published.send_replace(Some(Arc::new(KubernetesServices::new(table.values()).seen_from(location))));
     }
 }
 
@@ -92,7 +99,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_table_is_followed_once_it_is_written_and_an_invalid_entry_changes_nothing() {
         let (store, (published, table)) = (Store::Memory(MemoryStore::new("test")), watch::channel(None));
-        tokio::spawn(follow_services(store.clone(), published, None));
+        tokio::spawn(follow_services(store.clone(), published, None, None));
         let has = |name: &str| table.borrow().as_ref().is_some_and(|all| all.named(name).is_some());
         let write = async |name: &str, value: Option<&'static str>| {
             table::write(&store, vec![(name.to_owned(), value.map(Into::into))]).await.unwrap();
@@ -111,7 +118,7 @@ mod tests {
     #[test]
     fn an_empty_table_is_not_published() {
         let (published, table) = watch::channel(None);
-        publish(&Table::new(), &published);
+        publish(&Table::new(), &published, None);
         assert!(table.borrow().is_none());
     }
 }

@@ -2,6 +2,7 @@
 //! that fits.
 
 mod entry;
+mod members;
 mod model;
 mod shares;
 pub(crate) mod sources;
@@ -13,6 +14,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use tokio::{sync::mpsc, time::timeout_at};
 
+pub(crate) use self::members::Members;
 use self::{
     model::{Message, Model},
     shares::Shares,
@@ -29,21 +31,27 @@ use outrigger_store_core::{
     command::{Lifetime, MAX_OPERATIONS, MAX_TRANSACTION, Operation, Transaction},
     key::Key,
 };
-use outrigger_types::{Mono, kubernetes::SERVICES_PREFIX};
+use outrigger_types::{
+    Mono,
+    kubernetes::{Node, SERVICES_PREFIX},
+};
 
 /// Never returns. A change is written at once; those that arrive during a write go into the next one together.
-pub(crate) async fn keep(cluster: Cluster, store: Store) {
+pub(crate) async fn keep(cluster: Cluster, store: Store, mut members: Members) {
     let (mut watches, (sender, mut messages)) = (Tasks::default(), mpsc::channel(MAX_UPDATES));
     watches.spawn("watch of Services", cluster.clone().follow(SERVICES, sender.clone()));
     watches.spawn("watch of EndpointSlices", cluster.clone().follow(SLICES, sender.clone()));
+    watches.spawn("watch of Nodes", cluster.clone().follow(NODES, sender.clone()));
     watches.spawn("watch of Pods", cluster.clone().follow(PODS, sender));
     let (mut model, mut received) = (Model::default(), Vec::new());
     let (mut shares, mut outbox) = (Shares::default(), Outbox::new(cluster.clone()));
     let (mut next_comparison, mut wake_at) = (Mono::ZERO, Mono::ZERO);
     loop {
-        let _ = timeout_at(clock::instant(wake_at), messages.recv_many(&mut received, MAX_UPDATES)).await;
+        let deadline = clock::instant(wake_at.min(clock::now().after(members::INTERVAL)));
+        let _ = timeout_at(deadline, messages.recv_many(&mut received, MAX_UPDATES)).await;
         let changes = run_blocking(|| {
             received.drain(..).for_each(|message| model.update(message));
+            members.compare(&mut model, clock::now());
             let changes = model.take_changes()?;
             Some((
                 shares.admit(changes, &model, clock::now()),
@@ -131,6 +139,11 @@ const PODS: Watch<sources::Pod, Message> = Watch {
     },
     trim: |pod| Some(sources::Pod::read(pod)),
     wrap: Message::Pod,
+};
+const NODES: Watch<Node, Message> = Watch {
+    kind: Kind { api_version: "v1", name: "Node", plural: "nodes", selector: Selector::All },
+    trim: |node| Some(sources::node(node)),
+    wrap: Message::Node,
 };
 
 /// The whole table is compared this often, because an operator, a restore or a leader in between may have changed it.

@@ -84,9 +84,12 @@ impl ApiServer for FakeApi {
         let mut state = self.0.lock().unwrap();
         let response = state.responses.iter().find(|(part, _)| path.contains(**part));
         let response = response.map_or_else(|| Ok(json!({})), |(_, response)| response.clone());
-        if let (Ok(_), Action::Create(body) | Action::Apply(body) | Action::Merge(body)) = (&response, action)
-        {
-            state.writes.push((path, body));
+        match (&response, action) {
+            (Ok(_), Action::Create(body) | Action::Apply(body) | Action::Merge(body)) => {
+                state.writes.push((path, body));
+            }
+            (Ok(_), Action::Delete) => state.writes.push((path, Value::Null)),
+            (Ok(_), Action::Get) | (Err(_), _) => {}
         }
         Box::pin(std::future::ready(response))
     }

@@ -118,6 +118,8 @@ pub struct Running {
     pub pending_restart: Vec<String>,
     /// Why this server cannot follow its Kubernetes cluster.
     pub kubernetes_problems: Vec<String>,
+    /// Pods whose sidecars run and are no members, as `NAMESPACE/NAME`. Only the leader of the servers knows them.
+    pub pods_outside: Vec<String>,
     /// The certificate files for TLS with parties outside of the mesh.
     pub certificate_files: Arc<[CertificateFiles]>,
     /// The shared configuration.
@@ -171,6 +173,7 @@ impl ProcessState {
             unreadable: None,
             pending_restart: Vec::new(),
             kubernetes_problems: Vec::new(),
+            pods_outside: Vec::new(),
             certificate_files: Arc::default(),
             shared: Arc::new(shared),
         };

@@ -11,7 +11,7 @@ metadata:
   name: outrigger
   labels: { app.kubernetes.io/name: outrigger }
 rules:
-  - { apiGroups: [""], resources: [services, pods, namespaces, configmaps], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [services, pods, nodes, namespaces, configmaps], verbs: [list, watch] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
   - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
   - { apiGroups: [gateway.networking.k8s.io], resources: [httproutes, grpcroutes], verbs: [list, watch] }
@@ -21,6 +21,41 @@ rules:
   # The roots in each namespace. This role owns them, so that they are deleted with it.
   - { apiGroups: [""], resources: [configmaps], resourceNames: [outrigger-roots], verbs: [create, patch] }
   - { apiGroups: [rbac.authorization.k8s.io], resources: [clusterroles], resourceNames: [outrigger], verbs: [get] }
+  {{- if ne (toString (.Values.machines).names) "false" }}
+  # The names of machines outside the cluster. The policy below confines the Services to that namespace.
+  - { apiGroups: [""], resources: [namespaces], resourceNames: [mesh], verbs: [get, create, patch] }
+  - { apiGroups: [""], resources: [services], verbs: [create, delete] }
+---
+# A Role cannot do this, because the namespace only exists once a machine has joined.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: outrigger-names
+  labels: { app.kubernetes.io/name: outrigger }
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - { apiGroups: [""], apiVersions: [v1], operations: [CREATE, DELETE], resources: [services] }
+  matchConditions:
+    - name: by-a-server
+      expression: request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:outrigger'
+  validations:
+    - expression: >-
+        request.namespace == 'mesh' && [request.operation == 'DELETE' ? oldObject : object].all(service,
+          'outrigger.dev/names' in service.metadata.?labels.orValue({}) && service.spec.type == 'ClusterIP'
+          && !has(service.spec.externalIPs) && !has(service.spec.selector))
+      message: the servers of Outrigger may only write the names of machines, in the namespace `mesh`
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: outrigger-names
+  labels: { app.kubernetes.io/name: outrigger }
+spec:
+  policyName: outrigger-names
+  validationActions: [Deny]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -183,7 +183,8 @@ async fn may_stand_in(
 fn plan(snapshot: &MeshSnapshot, intercepted: Intercepted) -> Option<PassthroughPlan> {
     let destination = intercepted.destination;
     let is_service = destination.ip().is_loopback()
-        || snapshot.kubernetes.as_ref().is_some_and(|services| services.at(destination).is_some());
+        || snapshot.service_at(destination).is_some()
+        || snapshot.kubernetes.as_ref().is_some_and(|services| services.alias_at(destination.ip()).is_some());
     let passthrough = snapshot.passthrough.as_ref().filter(|all| all.outbound.allowed && !is_service)?;
     Some(PassthroughPlan::outbound(intercepted, passthrough))
 }

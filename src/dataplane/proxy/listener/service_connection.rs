@@ -1,4 +1,4 @@
-//! Redirected connections to an address that stands for a service: the ClusterIP of a Kubernetes Service, or a virtual
+//! Redirected connections to an address that stands for a service: an address of a Kubernetes Service, or a virtual
 //! address from the DNS server. Finds out whether they carry HTTP, and forwards the others as bytes to an instance.
 //! `request::by_name` routes the requests.
 
@@ -58,8 +58,8 @@ pub(super) async fn until_services_are_known(worker: &Worker) -> bool {
     true
 }
 
-/// Decides about a connection to `destination`; `None` unless that is a port of a Service with pods of the mesh. Consumes
-/// no data. Cancel-safe.
+/// Decides about a connection to `destination`; `None` unless that is a port of a Service with pods of the mesh, or
+/// stands for a service outside the cluster. Consumes no data. Cancel-safe.
 pub(super) async fn admit(
     worker: &Worker,
     limits: &ListenersParams,
@@ -69,7 +69,10 @@ pub(super) async fn admit(
     client: SocketAddr,
 ) -> Option<Carried> {
     snapshot.names.as_ref()?;
-    let port = snapshot.kubernetes.as_ref()?.at(destination).filter(|port| port.service.is_meshed)?;
+    if let Some(host) = snapshot.kubernetes.as_ref()?.alias_at(destination.ip()) {
+        return Box::pin(admit_host(worker, limits, stream, Arc::clone(host), destination, client)).await;
+    }
+    let port = snapshot.service_at(destination).filter(|port| port.service.is_meshed)?;
     let intercepted = Intercepted::new(destination, client, CalledPort::Service);
     let first_bytes = match port.service.ports[port.index].is_opaque {
         true => FirstBytes::Other,
@@ -94,20 +97,36 @@ pub(super) async fn admit_virtual(
         tracing::debug!(%host, "connection rejected: the sidecar's own connections cannot use names of the mesh");
         return None;
     }
+    admit_host(worker, limits, stream, host, destination, client).await
+}
+
+/// Like [`admit_virtual`], for a `destination` that stands for `host`.
+async fn admit_host(
+    worker: &Worker,
+    limits: &ListenersParams,
+    stream: &TcpStream,
+    host: Arc<str>,
+    destination: SocketAddr,
+    client: SocketAddr,
+) -> Option<Carried> {
     let name = host.strip_suffix(MESH_DOMAIN)?;
-    let (snapshot, service) = loop {
+    let (snapshot, service, is_tcp) = loop {
         let snapshot = worker.snapshot.load();
         let names = snapshot.names.as_ref()?;
-        let service =
-            names.tcp_services.get(name).or_else(|| Some(&names.services.get(name)?.service)).cloned();
+        let port = snapshot.kubernetes.as_ref().and_then(|all| all.behind(&host, destination.port()));
+        let (service, is_tcp) = match (port, names.tcp_services.get(name)) {
+            (Some(port), _) => (Some(Arc::clone(port.name)), port.service.ports[port.index].is_opaque),
+            (None, Some(service)) => (Some(Arc::clone(service)), true),
+            (None, None) => (names.services.get(name).map(|found| Arc::clone(&found.service)), false),
+        };
         // The client may have the address from the previous process.
         if service.is_some() || snapshot.table.has_host(&host) || clock::now().since(Mono::ZERO) >= START_TIME
         {
-            break (snapshot, service);
+            break (snapshot, service, is_tcp);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
-    let first_bytes = match snapshot.names.as_ref()?.tcp_services.contains_key(name) {
+    let first_bytes = match is_tcp {
         true => FirstBytes::Other,
         // Only requests can be served, so a silent client gets time.
         false if service.is_none() => {
@@ -194,7 +213,10 @@ impl ServiceConnection {
             // After a start, the name of a service can be known before its instances are.
             let is_early = self.intercepted.host.is_some() && clock::now().since(Mono::ZERO) < START_TIME;
             let is_pending = |cluster: &Cluster| {
-                is_early && cluster.endpoints.is_empty() && cluster.params.source == EndpointSource::Mesh
+                is_early
+                    && cluster.endpoints.is_empty()
+                    && cluster.params.source == EndpointSource::Mesh
+                    && !matches!(cluster.tls, UpstreamTls::Pods(_))
             };
             if let Some(cluster) = snapshot.cluster(&self.service).filter(|cluster| !is_pending(cluster)) {
                 return Some(Arc::clone(cluster));

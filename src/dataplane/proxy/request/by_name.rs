@@ -40,7 +40,9 @@ impl<'s> Named<'s> {
         let named =
             |name: &str| names.services.get(name).map_or(Self::Unknown, |found| Self::Service(names, found));
         // The cluster carries redirected requests to pods without a sidecar as it would without this one.
-        let is_ours = |port: &ServicePort<'_>| port.service.is_meshed || client.intercepted.is_none();
+        let is_ours = |port: &ServicePort<'_>| {
+            port.service.is_meshed || client.intercepted.is_none_or(|to| to.host.is_some())
+        };
         if let Some(port) = service_port(snapshot, client, authority).filter(is_ours) {
             return named(port.name);
         }
@@ -111,7 +113,9 @@ pub(super) fn routed_view<'a>(
         && let Some(port) = service_port(snapshot, client, authority(info))
         && snapshot.table.has_host(port.name)
     {
-        view.host = port.name;
+        // The routes of a Service do not replace those that the operator has written for a name of the mesh.
+        view.host = virtual_host(client).filter(|host| snapshot.table.has_host(host)).unwrap_or(port.name);
+        return view;
     }
     // A client with the search domain `mesh` sends the short name, which may have routes of its own.
     if let Some(host) = virtual_host(client)
@@ -128,7 +132,7 @@ fn virtual_host<'a>(client: &Client<'a>) -> Option<&'a str> {
     client.intercepted?.host.as_deref()
 }
 
-/// The port of a Kubernetes Service that a request is for. A redirected client has chosen it by its ClusterIP, whatever
+/// The port of a Kubernetes Service that a request is for. A redirected client has chosen it by its address, whatever
 /// its `authority` says.
 fn service_port<'s>(
     snapshot: &'s MeshSnapshot,
@@ -137,13 +141,21 @@ fn service_port<'s>(
 ) -> Option<ServicePort<'s>> {
     let services = snapshot.kubernetes.as_deref().filter(|all| !all.is_empty() && is_application(client))?;
     if let Some(intercepted) = client.intercepted {
-        return services.at(intercepted.destination);
+        return match &intercepted.host {
+            Some(host) => services.behind(host, intercepted.destination.port()),
+            None => snapshot.service_at(intercepted.destination),
+        };
     }
     let host = host_without_port(authority);
     let port = authority[host.len()..].strip_prefix(':').filter(|port| !port.is_empty());
-    let namespace = snapshot.names.as_ref()?.namespace.as_deref();
-    let named = services.resolve(&normalise_host(host), port.map(str::parse).transpose().ok()?, namespace);
-    named.or_else(|| services.at(client.resolved.address(authority)?))
+    let (names, host) = (snapshot.names.as_ref()?, normalise_host(host));
+    let named = services.resolve(&host, port.map(str::parse).transpose().ok()?, names.namespace.as_deref());
+    // Whoever has a namespace `mesh` must not get the calls for the machines of `billing.mesh`.
+    let is_machine = |name: &str| {
+        !name.contains('.') && (names.services.contains_key(name) || names.tcp_services.contains_key(name))
+    };
+    let named = named.filter(|_| !host.strip_suffix(MESH_DOMAIN).is_some_and(is_machine));
+    named.or_else(|| snapshot.service_at(client.resolved.address(authority)?))
 }
 
 /// Whether the client runs beside this sidecar. One from elsewhere, as at an edge, reaches only what routes expose.

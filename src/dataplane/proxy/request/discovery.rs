@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use crate::context::Downstream;
 use outrigger_rt::clock;
-use outrigger_snapshot::{Cluster, EndpointSource, MeshSnapshot, Route, RouteAction};
+use outrigger_snapshot::{Cluster, EndpointSource, MeshSnapshot, Route, RouteAction, UpstreamTls};
 
 /// A service that has had no endpoints for longer than this counts as empty.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -17,6 +17,8 @@ pub(super) fn is_pending(route: &Route) -> bool {
     let is_pending = |cluster: &Cluster| {
         cluster.endpoints.is_empty()
             && !matches!(cluster.params.source, EndpointSource::Static(_))
+            // The table of Services has all endpoints of a Service from the start.
+            && !matches!(cluster.tls, UpstreamTls::Pods(_))
             && clock::now().since(cluster.live.known_since()) < DISCOVERY_TIMEOUT
     };
     match &route.action {

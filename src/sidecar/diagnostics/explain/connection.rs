@@ -47,7 +47,16 @@ pub(crate) fn outbound(local: &Local, host: &str, port: Option<u16>) -> Answer {
         answer
             .step("listener", "captured at the address of the name")
             .at(local.section(&["listeners"]).place("dns"));
-        by_name(local, name, &mut answer);
+        let services = local.snapshot.kubernetes.as_ref();
+        match services.zip(port).and_then(|(all, port)| all.behind(host, port)) {
+            Some(port) if local.snapshot.cluster(port.name).is_none() => {
+                let why =
+                    format!("{} is a Kubernetes Service, whose pods are chosen at the first call", port.name);
+                answer.unknown("service", &why);
+            }
+            Some(port) => by_name(local, port.name, &mut answer),
+            None => by_name(local, name, &mut answer),
+        }
     } else if local.snapshot.passthrough.is_none() || is_loopback {
         let why =
             format!("no entry of `listeners.tcp` leads to {host}, and such connections are not captured");

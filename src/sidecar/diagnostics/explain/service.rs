@@ -188,12 +188,10 @@ pub(crate) fn add_hops(
             (UpstreamTls::Mesh(_) | UpstreamTls::Onward(_), EndpointAddress::Tcp(address)) => {
                 secured.push(*address);
             }
-            (UpstreamTls::Pods(pods), EndpointAddress::Tcp(address)) => {
-                match pods.sidecars.get(&address.ip()) {
-                    Some(sidecar) => secured.push(sidecar.address),
-                    None => plain.push(*address),
-                }
-            }
+            (UpstreamTls::Pods(pods), EndpointAddress::Tcp(address)) => match pods.sidecars.get(address) {
+                Some(sidecar) => secured.push(sidecar.address),
+                None => plain.push(*address),
+            },
         }
     }
     for (caller, addresses) in [(Some(local.config.directory.local.name.to_string()), secured), (None, plain)]

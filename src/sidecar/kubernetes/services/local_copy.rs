@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Published;
 use outrigger_rt::{files::replace_private, spawn_blocking};
-use outrigger_snapshot::{KubernetesService, KubernetesServices};
+use outrigger_snapshot::{KubernetesService, KubernetesServices, Location};
 use outrigger_types::kubernetes::Service;
 
 /// Its name in `mesh.data_dir`.
@@ -26,10 +26,10 @@ struct LocalCopy<Name: Ord, Entry> {
 }
 
 /// Publishes the copy at `path`, if there is a valid one.
-pub(super) async fn load(path: PathBuf, published: &Published) {
+pub(super) async fn load(path: PathBuf, published: &Published, location: Option<&Location>) {
     let file = path.clone();
     match spawn_blocking(move || read(&file)).await.unwrap_or_else(|error| Err(error.into())) {
-        Ok(services) => drop(published.send_replace(Some(Arc::new(services)))),
+        Ok(services) => drop(published.send_replace(Some(Arc::new(services.seen_from(location))))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => {
             tracing::warn!(file = %path.display(), %error, "cannot read the copy of the Services; waiting for the store");

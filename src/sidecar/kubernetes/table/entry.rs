@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use super::sources::{self, Endpoint, Slice};
 use crate::objects::Name;
-use outrigger_types::kubernetes::{Pod, PodState, Service};
+use outrigger_types::kubernetes::{Place, Pod, PodState, Service};
 
 /// Each endpoint of `slices` once, in a fixed order with the ready ones first. `injected` finds the pod of an endpoint,
 /// if that has a sidecar.
@@ -30,7 +30,14 @@ pub(super) fn pods<'s, 'p>(
                 }
             }
             let identity = sidecar.map(|(_, pod)| pod.identity.clone());
-            found.push((name, Pod { ip, ports: ports.clone(), state: endpoint.state, identity }));
+            found.push((
+                name,
+                Pod {
+                    identity,
+                    place: place(service, endpoint),
+                    ..Pod::new(ip, ports.clone(), endpoint.state)
+                },
+            ));
         }
     }
     found.retain(|(name, pod)| name.is_none_or(|name| keeps_ipv6.get(name) == Some(&pod.ip.is_ipv6())));
@@ -58,6 +65,13 @@ pub(super) fn encode(mut service: Service, limit: usize) -> (Vec<u8>, usize) {
             left_out += 1;
         }
     }
+}
+
+/// What callers need to know about the place of `endpoint`. Every pod keeps it, so the rest is left out.
+fn place(service: &sources::Service, endpoint: &Endpoint) -> Option<Box<Place>> {
+    let node = endpoint.place.node.clone().filter(|_| service.is_node_local);
+    let place = Place { node, ..endpoint.place.clone() };
+    (place != Place::default()).then(|| place.into())
 }
 
 fn rank(pod: &Pod) -> u8 {

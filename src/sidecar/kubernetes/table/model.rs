@@ -20,6 +20,9 @@ pub(super) enum Message {
     Service(Update<Service>),
     Slice(Update<Slice>),
     Pod(Update<Pod>),
+    Node(Update<table::Node>),
+    /// The addresses of the members outside the cluster.
+    Machines(BTreeSet<IpAddr>),
 }
 
 #[derive(Default)]
@@ -27,6 +30,10 @@ pub(super) struct Model {
     services: Mirror<Service>,
     slices: Mirror<Slice>,
     pods: Mirror<Pod>,
+    nodes: Mirror<table::Node>,
+    /// Whether the watch of the nodes has listed them or failed. An older chart does not allow it, and the rest must work.
+    has_asked_for_nodes: bool,
+    machines: BTreeSet<IpAddr>,
     /// Pods that are gone and still in a slice, as the watches are not in step. They must not look as if they took
     /// plaintext.
     departed: BTreeMap<Name, Pod>,
@@ -53,13 +60,37 @@ impl Model {
                 let changed = self.pods.update(update);
                 self.follow_pods(changed);
             }
+            Message::Node(update) => {
+                self.has_asked_for_nodes = true;
+                let changed = self.nodes.update(update).into_iter();
+                self.stale.extend(changed.map(|(node, _)| Name::new(table::NODES, &node.name)));
+            }
+            Message::Machines(machines) if machines == self.machines => {}
+            Message::Machines(machines) => {
+                let is_changed =
+                    |one: &Endpoint| machines.contains(&one.ip) != self.machines.contains(&one.ip);
+                let slices =
+                    self.slices.objects.iter().filter(|(_, slice)| slice.endpoints.iter().any(is_changed));
+                self.stale.extend(slices.map(|(name, slice)| Name::new(&name.namespace, &slice.service)));
+                self.machines = machines;
+            }
         }
+    }
+
+    /// The pods whose sidecars have joined a mesh; none while that is not known.
+    pub(super) fn started_pods(&self) -> impl Iterator<Item = &Name> {
+        let started = self.pods.objects.iter().filter(|(_, pod)| self.pods.is_current && pod.has_joined);
+        started.map(|(name, _)| name)
     }
 
     /// The changes since the last call. `None` while a watch is behind: a new pod would seem to have no sidecar, or a
     /// Service no pods.
     pub(super) fn take_changes(&mut self) -> Option<Changes> {
-        if !(self.services.is_current && self.slices.is_current && self.pods.is_current) {
+        if !(self.services.is_current
+            && self.slices.is_current
+            && self.pods.is_current
+            && self.has_asked_for_nodes)
+        {
             return None;
         }
         if !self.departed.is_empty() {
@@ -139,16 +170,27 @@ impl Model {
             None => HashMap::get(&by_ip, &endpoint.ip).copied(),
         };
         let build = |name: &Name| {
+            if name.namespace == table::NODES {
+                let node = self.nodes.objects.get(&Name::new("", &name.name))?.clone();
+                return Some(table::Service { node: Some(node.into()), ..table::Service::default() });
+            }
             let service = self.services.objects.get(name)?;
             let slices = self.slices.in_namespace(&name.namespace).map(|(_, slice)| slice);
-            let pods = entry::pods(service, slices.filter(|slice| slice.service == name.name), injected);
+            let mut pods = entry::pods(service, slices.filter(|slice| slice.service == name.name), injected);
+            for pod in &mut pods {
+                pod.is_machine = pod.identity.is_none() && self.machines.contains(&pod.ip);
+            }
             Some(table::Service {
                 cluster_ips: service.cluster_ips.clone(),
                 ports: service.ports.iter().map(|(_, port)| port.clone()).collect(),
-                is_meshed: pods.iter().any(|pod| pod.identity.is_some())
+                is_meshed: pods.iter().any(|pod| pod.identity.is_some() || pod.is_machine)
                     || self.pods.in_namespace(&name.namespace).any(|(_, pod)| service.selects(pod)),
                 is_sticky: service.is_sticky,
                 pods,
+                is_node_local: service.is_node_local,
+                is_alias: service.is_alias,
+                external: service.external.clone(),
+                node: None,
             })
         };
         names.into_iter().map(|name| (name.clone(), build(&name))).collect()

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
     use crate::{
         stored::read_all,
-        table::keep,
+        table::{Members, keep},
         testing::{FakeApi, eventually, object},
     };
     use outrigger_store::{Level, MemoryStore, Store};
@@ -168,7 +168,11 @@ mod tests {
         (0..10).for_each(|number| api.put(service(&format!("greedy/s{number}"), 2020, 1000)));
         api.put(service("greedy/new", 2021, 1));
         api.put(service("other/new", 2022, 1));
-        tokio::spawn(keep(api.cluster(), store.clone()));
+        tokio::spawn(keep(
+            api.cluster(),
+            store.clone(),
+            Members::new(None, tokio::sync::watch::Sender::default()),
+        ));
         let has = async |name: &str| {
             read_all(&store, SERVICES_PREFIX, Level::Strong).await.unwrap().0.contains_key(name)
         };

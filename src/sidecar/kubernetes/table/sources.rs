@@ -1,12 +1,15 @@
-//! What the table needs of Services, EndpointSlices and Pods. All else is dropped at receipt.
+//! What the table needs of Services, EndpointSlices, Pods and Nodes. All else is dropped at receipt.
 
 use std::net::IpAddr;
 
 use serde_json::Value;
 use xxhash_rust::xxh64::xxh64;
 
-use crate::objects::{Name, items, text};
-use outrigger_types::kubernetes::{PodState, Port, account_name};
+use crate::{
+    aliases,
+    objects::{Name, items, text},
+};
+use outrigger_types::kubernetes::{External, Node, Place, PodState, Port, account_name};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Service {
@@ -14,6 +17,9 @@ pub(crate) struct Service {
     /// Its TCP ports with their names.
     pub(crate) ports: Vec<(String, Port)>,
     pub(super) is_sticky: bool,
+    pub(super) is_node_local: bool,
+    pub(super) is_alias: bool,
+    pub(super) external: Option<Box<External>>,
     selector: Labels,
     pub(super) origin: Origin,
 }
@@ -42,6 +48,7 @@ pub(super) struct Endpoint {
     pub(super) state: PodState,
     /// `None` in most slices that are written by hand.
     pub(super) pod: Option<Name>,
+    pub(super) place: Place,
 }
 
 /// A pod with a sidecar.
@@ -50,6 +57,8 @@ pub(super) struct Pod {
     pub(super) identity: String,
     /// The addresses that lead to it alone. Its sidecar has the first in the mesh.
     pub(super) ips: Vec<IpAddr>,
+    /// Whether its sidecar has passed the startup probe, which needs a mesh, and is not being stopped.
+    pub(super) has_joined: bool,
     labels: Labels,
 }
 
@@ -67,8 +76,14 @@ impl Service {
                 Port { number, is_opaque: port["appProtocol"].as_str().is_some_and(|name| !is_http(name)) },
             )
         };
+        let cluster_ips: Vec<IpAddr> = items(&spec["clusterIPs"]).filter_map(ip).collect();
+        // kube-proxy ignores the others.
+        let is_proxied = !cluster_ips.is_empty() && service["metadata"]["labels"][OTHER_PROXY].is_null();
         (spec["type"] != "ExternalName").then(|| Self {
-            cluster_ips: items(&spec["clusterIPs"]).filter_map(ip).collect(),
+            is_node_local: !cluster_ips.is_empty() && spec["internalTrafficPolicy"] == "Local",
+            is_alias: aliases::is_alias(service),
+            external: is_proxied.then(|| external(service)).flatten(),
+            cluster_ips,
             ports: tcp_ports(&spec["ports"]).take(MAX_PORTS).map(port).collect(),
             is_sticky: spec["sessionAffinity"] == "ClientIP",
             selector: labels(&spec["selector"]),
@@ -98,6 +113,12 @@ impl Slice {
                 ip: ip(&endpoint["addresses"][0])?,
                 state: state(&endpoint["conditions"]),
                 pod: (target["kind"] == "Pod").then(|| Name::new(namespace, text(&target["name"]))),
+                place: Place {
+                    node: name(&endpoint["nodeName"]),
+                    zone: name(&endpoint["zone"]),
+                    for_nodes: hints(&endpoint["hints"]["forNodes"]),
+                    for_zones: hints(&endpoint["hints"]["forZones"]),
+                },
             })
         };
         Some(Self {
@@ -115,12 +136,76 @@ impl Pod {
         // A pod that has ended still shows its address, which another may have by now.
         let has_ended = matches!(text(&status["phase"]), "Succeeded" | "Failed");
         let owns_ips = !has_ended && spec["hostNetwork"] != true;
+        let has_started =
+            |container: &Value| container["name"] == "outrigger" && container["started"] == true;
         Self {
+            has_joined: !has_ended
+                && metadata["deletionTimestamp"].is_null()
+                && items(&status["initContainerStatuses"]).any(has_started),
             identity: account_name(account, text(&metadata["namespace"])),
             ips: items(&status["podIPs"]).filter(|_| owns_ips).filter_map(|one| ip(&one["ip"])).collect(),
             labels: if has_ended { Labels::default() } else { labels(&metadata["labels"]) },
         }
     }
+}
+
+pub(super) fn node(node: &Value) -> Node {
+    let of_type = |kind: &'static str| {
+        let addresses = items(&node["status"]["addresses"]).filter(move |one| one["type"] == kind);
+        addresses.filter_map(|one| ip(&one["address"]))
+    };
+    Node {
+        name: text(&node["metadata"]["name"]).to_owned(),
+        zone: name(&node["metadata"]["labels"]["topology.kubernetes.io/zone"]),
+        ips: of_type("InternalIP").chain(of_type("ExternalIP")).take(MAX_ADDRESSES).collect(),
+    }
+}
+
+/// `None` if the Service has only ClusterIPs.
+fn external(service: &Value) -> Option<Box<External>> {
+    let spec = &service["spec"];
+    // With `Proxy`, the load balancer does more than forward, for example TLS, so pods must not bypass it.
+    let ingress = items(&service["status"]["loadBalancer"]["ingress"])
+        .filter(|one| spec["type"] == "LoadBalancer" && one["ipMode"] != "Proxy");
+    let network = |range: &Value| {
+        let (first, prefix) = text(range).trim().split_once('/')?;
+        Some((first.parse().ok()?, prefix.parse().ok()?))
+    };
+    let sources: Option<Vec<_>> =
+        items(&spec["loadBalancerSourceRanges"]).take(MAX_SOURCES).map(network).collect();
+    let node_port = |(.., port): (String, u16, &Value)| {
+        port["nodePort"].as_u64().and_then(|number| u16::try_from(number).ok()).unwrap_or(0)
+    };
+    let mut node_ports: Vec<u16> = tcp_ports(&spec["ports"]).take(MAX_PORTS).map(node_port).collect();
+    if node_ports.iter().all(|port| *port == 0) {
+        node_ports.clear();
+    }
+    let external = External {
+        ips: addresses(items(&spec["externalIPs"])),
+        // A range that cannot be read must not open the address to all.
+        load_balancers: addresses(ingress.filter(|_| sources.is_some()).map(|one| &one["ip"])),
+        sources: sources.unwrap_or_default(),
+        node_ports,
+    };
+    (external != External::default()).then(|| external.into())
+}
+
+/// Each once, and none that stays in a pod.
+fn addresses<'a>(all: impl Iterator<Item = &'a Value>) -> Vec<IpAddr> {
+    let usable = all.filter_map(ip).filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
+    let mut found: Vec<IpAddr> = usable.take(MAX_ADDRESSES).collect();
+    found.sort_unstable();
+    found.dedup();
+    found
+}
+
+fn hints(hints: &Value) -> Vec<String> {
+    items(hints).filter_map(|hint| name(&hint["name"])).collect()
+}
+
+/// The name of a node or a zone. The API server does not limit that of a zone in a slice.
+fn name(name: &Value) -> Option<String> {
+    name.as_str().filter(|name| (1..=MAX_NAME).contains(&name.len())).map(str::to_owned)
 }
 
 /// Missing conditions mean ready and serving. With `publishNotReadyAddresses` the cluster sets `ready` for all pods.
@@ -151,6 +236,13 @@ fn labels(labels: &Value) -> Labels {
 
 /// With this many, an entry of the store still has room for pods.
 pub(super) const MAX_PORTS: usize = 1024;
+/// Most addresses in one list of a Service or a node, and most source ranges of a load balancer.
+const MAX_ADDRESSES: usize = 16;
+const MAX_SOURCES: usize = 64;
+/// The longest name of a node.
+const MAX_NAME: usize = 253;
+/// The label of a Service that is meant for another proxy than kube-proxy.
+const OTHER_PROXY: &str = "service.kubernetes.io/service-proxy-name";
 /// Values of `appProtocol` for plaintext HTTP: those of Kubernetes, and those that other meshes have made common.
 const HTTP_PROTOCOLS: [&str; 8] =
     ["http", "kubernetes.io/h2c", "kubernetes.io/ws", "http2", "h2c", "ws", "grpc", "grpc-web"];

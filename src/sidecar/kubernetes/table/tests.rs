@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 use super::*;
 use crate::{
     objects::{Name, Update, items, text},
     testing::{FakeApi, eventually, object, refused},
 };
+use outrigger_membership::MembershipView;
 use outrigger_store::{MemoryStore, Replicated as _};
 use outrigger_store_core::command::MAX_VALUE;
 
@@ -47,6 +49,7 @@ fn put(model: &mut Model, object: &Value) {
     model.update(match text(&object["kind"]) {
         "Service" => Message::Service(Update::One(name, (SERVICES.trim)(object))),
         "EndpointSlice" => Message::Slice(Update::One(name, (SLICES.trim)(object))),
+        "Node" => Message::Node(Update::One(name, (NODES.trim)(object))),
         _ => Message::Pod(Update::One(name, (PODS.trim)(object))),
     });
 }
@@ -57,6 +60,8 @@ fn model(objects: &[Value]) -> Model {
     model.update(Message::Service(Update::All(BTreeMap::new())));
     model.update(Message::Slice(Update::All(BTreeMap::new())));
     model.update(Message::Pod(Update::All(BTreeMap::new())));
+    // The table must not need the permission to read nodes.
+    model.update(Message::Node(Update::Interrupted));
     for object in objects {
         put(&mut model, object);
         model.take_changes();
@@ -232,7 +237,7 @@ async fn start(failure: Option<crate::ApiError>) -> (Arc<FakeApi>, Store) {
     write(&store, vec![("prod/old".to_owned(), Some("{}".into()))]).await.unwrap();
     api.put(service(&json!({})));
     api.fail(failure);
-    tokio::spawn(keep(api.cluster(), store.clone()));
+    tokio::spawn(keep(api.cluster(), store.clone(), Members::new(None, watch::Sender::default())));
     (api, store)
 }
 
@@ -282,4 +287,74 @@ fn a_service_with_too_many_ports_still_fits_into_the_store() {
     let mut model = model(&[service(&json!({ "ports": ports }))]);
     assert_eq!(items(&entry(&mut model)["ports"]).count(), sources::MAX_PORTS);
     assert!(model.values()["prod/api"].len() < MAX_VALUE / 4);
+}
+
+#[test]
+fn an_endpoint_has_its_zone_and_hints_and_its_node_only_if_the_service_is_local() {
+    let hints = json!({ "forZones": [{ "name": "a" }], "forNodes": [{ "name": "one" }] });
+    let listed =
+        slice("a", &[json!({ "addresses": ["10.0.0.1"], "nodeName": "one", "zone": "a", "hints": hints })]);
+    let expected = json!({ "zone": "a", "for_nodes": ["one"], "for_zones": ["a"] });
+    assert_eq!(of_pods(&[service(&json!({})), listed.clone()], "place"), json!([expected]));
+    let local = entry(&mut model(&[service(&json!({ "internalTrafficPolicy": "Local" })), listed]));
+    assert_eq!((&local["is_node_local"], &local["pods"][0]["place"]["node"]), (&json!(true), &json!("one")));
+}
+
+#[test]
+fn a_node_is_an_entry_without_the_addresses_of_a_service() {
+    let addresses = [("ExternalIP", "192.0.2.1"), ("Hostname", "one"), ("InternalIP", "10.1.0.1")];
+    let status =
+        json!({ "addresses": addresses.map(|(kind, address)| json!({ "type": kind, "address": address })) });
+    let metadata = json!({ "labels": { "topology.kubernetes.io/zone": "a" } });
+    let mut model = model(&[object("Node", "/one", json!({ "metadata": metadata, "status": status }))]);
+    let entry: Value = serde_json::from_slice(&model.values()["_nodes/one"]).unwrap();
+    assert_eq!(entry["node"], json!({ "name": "one", "zone": "a", "ips": ["10.1.0.1", "192.0.2.1"] }));
+    assert_eq!((&entry["cluster_ips"], &entry["ports"]), (&json!([]), &json!([])));
+    model.update(Message::Node(Update::One(Name::new("", "one"), None)));
+    assert_eq!(model.take_changes(), Some(vec![("_nodes/one".to_owned(), None)]));
+}
+
+#[test]
+fn a_service_has_the_external_addresses_that_kube_proxy_serves() {
+    let spec = json!({
+        "type": "LoadBalancer", "externalIPs": ["192.0.2.1", "192.0.2.1"], "loadBalancerSourceRanges": [" 10.0.0.0/8"],
+        "ports": [{ "port": 53, "protocol": "UDP", "nodePort": 30053 }, { "port": 80, "nodePort": 30080 }],
+    });
+    let ingress = json!([{ "ip": "192.0.2.2" }, { "ip": "192.0.2.3", "ipMode": "Proxy" }, { "hostname": "lb.example" }]);
+    let exposed = with(service(&spec), &["status", "loadBalancer", "ingress"], ingress);
+    let expected = json!({ "ips": ["192.0.2.1"], "load_balancers": ["192.0.2.2"], "sources": [["10.0.0.0", 8]], "node_ports": [30080] });
+    assert_eq!(entry(&mut model(std::slice::from_ref(&exposed)))["external"], expected);
+    let ignored =
+        with(exposed, &["metadata", "labels", "service.kubernetes.io/service-proxy-name"], json!("other"));
+    assert_eq!(entry(&mut model(&[ignored]))["external"], Value::Null);
+}
+
+#[test]
+fn a_service_is_meshed_while_it_lists_a_machine_of_the_mesh() {
+    let mut model =
+        model(&[service(&json!({ "selector": null })), slice("a", &[json!({ "addresses": ["10.0.0.1"] })])]);
+    model.update(Message::Machines([[10, 0, 0, 1].into()].into()));
+    let listed = entry(&mut model);
+    assert_eq!((&listed["is_meshed"], &listed["pods"][0]["is_machine"]), (&json!(true), &json!(true)));
+    model.update(Message::Machines([[10, 0, 0, 2].into()].into()));
+    assert_eq!(entry(&mut model)["is_meshed"], false);
+}
+
+#[test]
+fn a_pod_whose_sidecar_runs_is_reported_if_it_stays_unknown_to_the_mesh() {
+    let started = |name: &str, started: bool| {
+        with(
+            pod(name, &[]),
+            &["status", "initContainerStatuses"],
+            json!([{ "name": "outrigger", "started": started }]),
+        )
+    };
+    let ending = with(started("prod/ending", true), &["metadata", "deletionTimestamp"], json!("now"));
+    let mut model = model(&[started("prod/old", true), started("prod/new", false), ending]);
+    let (sender, outsiders) = watch::channel(Vec::new());
+    let (mut members, view) = (Members::new(None, sender), MembershipView::default());
+    members.compare_with(&view, &mut model, Mono::ZERO);
+    assert!(outsiders.borrow().is_empty());
+    members.compare_with(&view, &mut model, Mono::ZERO.after(members::PATIENCE));
+    assert_eq!(*outsiders.borrow(), ["prod/old"]);
 }

@@ -23,7 +23,7 @@ from harness.checks import check
 from harness.hosts import ask
 from harness.processes import end
 from harness.programs import ROOT, outrigger_binary, python_module
-from tools.kubernetes import guides, images, injection, site
+from tools.kubernetes import guides, images, injection, reach, site
 from tools.kubernetes.cluster import PODS, READY, Api, Json, load_image, need_cluster_tools, until
 from tools.kubernetes.egress import allowed_hosts
 from tools.kubernetes.greed import greed
@@ -645,9 +645,9 @@ CASES = list(map(explained, (
     mesh_profile, greed,
     namespaces, patterns, tenants, without_capture, filter_and_policy, rolling_updates, job, broken_sidecar, routes, tokens,
     *injection.CASES,
-    machine, start_of_a_pod, watches, servers_restart, outage, thousand_services, forty_teams,
+    machine, *reach.CASES, start_of_a_pod, watches, servers_restart, outage, thousand_services, forty_teams,
     *guides.CASES,
-    uninstall, injection.helm_template)))
+    reach.founded_anew, uninstall, injection.helm_template)))
 
 
 @contextlib.contextmanager

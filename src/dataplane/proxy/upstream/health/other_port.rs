@@ -32,7 +32,11 @@ pub(super) async fn check(
     let direct = EndpointAddress::Tcp(destination);
     let (sidecar, peer) = match upstream_tls {
         UpstreamTls::Mesh(peer) => (endpoint.clone(), peer),
-        UpstreamTls::Pods(pods) => match pods.sidecars.get(&destination.ip()) {
+        UpstreamTls::Pods(pods) => match pods
+            .sidecars
+            .values()
+            .find(|one| one.address.ip() == destination.ip())
+        {
             Some(sidecar) => (EndpointAddress::Tcp(sidecar.address), &sidecar.tls),
             None => {
                 return check_once(kind, Protocol::Auto, service_name, &direct, &UpstreamTls::None, timeout)

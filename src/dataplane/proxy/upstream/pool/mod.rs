@@ -266,7 +266,7 @@ impl EndpointPool {
         self.next_present_at.set(now.after(PRESENT_RETRY_DELAY));
         let (epoch, tls) = (self.epoch(), self.tls.borrow().clone());
         let endpoint = Arc::clone(&self.endpoint.borrow());
-        let UpstreamTls::Mesh(peer) = tls else {
+        let Some(peer) = tls.peer(&endpoint.address) else {
             if let Some(onward) = tls.onward(&endpoint.address) {
                 sidecar_tunnel::present_certificate(&onward.sidecars, &self.handshakes).await;
             }
@@ -275,8 +275,7 @@ impl EndpointPool {
         let mut proven = false;
         for address in std::iter::once(&endpoint.address).chain(&endpoint.alternate) {
             if let Ok(stream) = dial(address, PRESENT_TIMEOUT).await {
-                let secured =
-                    tls::connect(stream, TlsTarget::Peer(&peer), Alpn::Http2, PRESENT_TIMEOUT).await;
+                let secured = tls::connect(stream, TlsTarget::Peer(peer), Alpn::Http2, PRESENT_TIMEOUT).await;
                 proven |= secured.is_ok();
             }
         }
@@ -353,18 +352,19 @@ impl EndpointPool {
             return send_header(header, stream, limit).await.map_err(ProxyError::dial);
         }
         let stream_tls;
-        let target = match &cluster.tls {
-            UpstreamTls::Mesh(peer) if alpn == Alpn::Bytes => {
+        let peer = cluster.tls.peer(&endpoint.address);
+        let target = match (peer, &cluster.tls) {
+            (Some(peer), _) if alpn == Alpn::Bytes => {
                 stream_tls = self.stream_tls(peer);
                 Some(TlsTarget::Peer(&stream_tls))
             }
-            UpstreamTls::None | UpstreamTls::Onward(_) | UpstreamTls::Pods(_) => None,
-            UpstreamTls::Mesh(peer) => Some(TlsTarget::Peer(peer)),
-            UpstreamTls::External(external) => Some(TlsTarget::External(external)),
-            UpstreamTls::Unusable => return Err(ProxyError::no_identity()),
+            (Some(peer), _) | (None, UpstreamTls::Mesh(peer)) => Some(TlsTarget::Peer(peer)),
+            (None, UpstreamTls::None | UpstreamTls::Onward(_) | UpstreamTls::Pods(_)) => None,
+            (None, UpstreamTls::External(external)) => Some(TlsTarget::External(external)),
+            (None, UpstreamTls::Unusable) => return Err(ProxyError::no_identity()),
         };
         let started = clock::now();
-        let is_inside_tls = matches!(cluster.tls, UpstreamTls::Mesh(_));
+        let is_inside_tls = peer.is_some();
         let (before_tls, inside_tls): (&[u8], &[u8]) =
             if is_inside_tls { (b"", header) } else { (header, b"") };
         let dialed = match connect(&endpoint, limit).await {

@@ -38,7 +38,7 @@ const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/li
                             shorten `idempotency.ttl` or raise `outrigger/quotas`";
 
 /// In the order of the output, within one severity.
-pub(super) static ALL: [Kind; 72] = [
+pub(super) static ALL: [Kind; 73] = [
     condition("application-unreachable", Error, &[Inbound], Once(application::unreachable))
         .remedy("start the application, or correct `service.address`"),
     condition("application-unhealthy", Error, &[Inbound], Once(application::unhealthy))
@@ -227,6 +227,10 @@ pub(super) static ALL: [Kind; 72] = [
     ),
     self_logged("kubernetes-failing", Warning, &[Shared], Once(process::kubernetes_failing))
         .remedy("check the API server and the ClusterRole `outrigger`; running pods use what they know"),
+    condition("pods-outside-mesh", Warning, &[], Once(process::pods_outside_mesh)).remedy(
+        "if this mesh was founded anew, replace these pods, for example with `kubectl rollout restart`; otherwise run \
+         `outrigger status` in their sidecars",
+    ),
     self_logged("restart-awaited", Note, &[], Once(process::restart_awaited))
         .remedy("restart the sidecar at a convenient time"),
     // A setting is no event for the log.

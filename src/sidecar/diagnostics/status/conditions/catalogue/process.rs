@@ -107,6 +107,20 @@ pub(super) fn kubernetes_failing(input: &ConditionInput<'_>) -> Option<Finding> 
     (!problems.is_empty()).then(|| finding(problems.join("\n")))
 }
 
+pub(super) fn pods_outside_mesh(input: &ConditionInput<'_>) -> Option<Finding> {
+    const MAX_NAMED: usize = 10;
+    let pods = &input.running.pods_outside;
+    (!pods.is_empty()).then(|| {
+        let (named, rest) = pods.split_at(pods.len().min(MAX_NAMED));
+        let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
+        let pods = named.join(", ") + &more;
+        finding(format!(
+            "the sidecars of these pods run, but are no members of this mesh, so calls to and from them fail; they may \
+             belong to an earlier mesh: {pods}"
+        ))
+    })
+}
+
 pub(super) fn restart_awaited(input: &ConditionInput<'_>) -> Option<Finding> {
     let keys = &input.running.pending_restart;
     (!keys.is_empty()).then(|| finding(format!("these changed keys require a restart: {}", keys.join(", "))))

@@ -1,0 +1,242 @@
+"""Cases of the trial `kubernetes` about the ways to a service: the names of machines and of Services, the other addresses of a
+Service, its topology, and a mesh that was founded anew."""
+
+import contextlib
+import json
+import re
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from harness.checks import check
+from harness.processes import end
+from tools.kubernetes import images, site
+from tools.kubernetes.cluster import NODE, PODS, Json, until
+from tools.kubernetes.site import (GATEWAY, SERVERS, allow, apply, attempt, call, count, execute, expect, get, kubectl, name_of,
+                                   namespace, pod, pods, ready, run, service, shell, shop, thing)
+
+APP = Path(__file__).with_name("app.py")
+ZONE = "topology.kubernetes.io/zone"
+AS_SIDECAR = ("setpriv", "--reuid=1337", "--regid=1337", "--clear-groups", "--inh-caps=+net_raw", "--ambient-caps=+net_raw")
+REFUSED = "closed|error Connection"
+
+
+@dataclass
+class Machine:
+    """A member outside the cluster, in a network namespace."""
+
+    address: str
+    inside: list[str]
+
+    def resolve(self, host: str) -> str:
+        said = attempt(*self.inside, "busybox", "nslookup", "-type=a", host, "127.0.0.1:15053").stdout
+        return found[1] if (found := re.search(r"Address: (127\.1[2-9]\d\.\S+)", said)) else ""
+
+    def expect(self, url: str, pattern: str, what: str, *headers: str) -> None:
+        def responses() -> site.Responses:
+            return dict(json.loads(run(*self.inside, sys.executable, APP, "call", url, "3", *headers)))
+
+        with contextlib.suppress(SystemExit):
+            until(lambda: count(responses(), pattern) == 3, what, 30)
+        check(count(last := responses(), pattern) == 3, what, f"{url}: {last}")
+
+
+def on_server(*words: str) -> subprocess.CompletedProcess[str]:
+    return attempt("kubectl", "exec", "-n", SERVERS, "outrigger-0", "--", "outrigger", *words)
+
+
+@contextlib.contextmanager
+def machine(name: str, number: int, application: int, *options: str) -> Iterator[Machine]:
+    """Runs app.py and a sidecar for the port `application`. Only the account `web.prod` may call it."""
+    server, token = re.findall(r"outrigger join (\S+) --token (\S+)", on_server("invite", name).stdout)[0]
+    link, gateway, address = f"to-vm{number}", f"10.250.{number}.1", f"10.250.{number}.2"
+    apply(SERVERS, allow("web.prod", name))
+    with tempfile.TemporaryDirectory() as files, open(f"{files}/log", "w+", encoding="utf-8") as log:
+        # The first process holds the network. Its end removes the link.
+        holder = subprocess.Popen(["unshare", "--net", "sh", "-c", "echo; read line"], stdin=subprocess.PIPE,
+                                  stdout=subprocess.PIPE)
+        children: list[subprocess.Popen[bytes]] = [holder]
+        try:
+            assert holder.stdout and holder.stdout.readline()
+            inside = ["nsenter", "--net", f"--target={holder.pid}"]
+            shell(f"ip link add {link} type veth peer name vm netns {holder.pid}")
+            shell(f"ip address add {gateway}/24 dev {link} && ip link set {link} up")
+            for words in ("link set lo up", f"address add {address}/24 dev vm", "link set vm up",
+                          f"route add {PODS} via {gateway}"):
+                run(*inside, "ip", *words.split())
+            binary, config = f"{files}/outrigger", f"{files}/member/outrigger.yaml"
+            run("install", "-m755", images.which("outrigger"), binary)
+            run("chown", "1337:1337", files)
+            run(*inside, *AS_SIDECAR, binary, "join", server, "--token", token, "--dir", f"{files}/member",
+                "--app", f"127.0.0.1:{application}", *options)
+            if "--capture" in options:
+                run(*inside, binary, "iptables", "apply", "-c", config)
+            for command in (["env", f"NAME={name}", sys.executable, str(APP), "serve"],
+                            [*AS_SIDECAR, binary, "run", "-c", config]):
+                children.append(subprocess.Popen([*inside, *command], stdout=log, stderr=log))
+            yield Machine(address, inside)
+        except (Exception, SystemExit):
+            print(f"--- {name}\n{Path(log.name).read_text(encoding='utf-8')[-3000:]}", flush=True)
+            raise
+        finally:
+            for child in reversed(children):
+                end(child)
+
+
+def listing(name: str, endpoints: list[Json], ports: dict[int, int] | None = None, **spec: object) -> list[Json]:
+    """A Service without a selector, and its slice. `ports` has the port of the endpoints for each port of the Service."""
+    ports = ports or {80: 8080}
+    return [service(name, selector=None, ports=[{"name": f"port-{port}", "port": port} for port in ports], **spec),
+            thing("EndpointSlice", name, "discovery.k8s.io/v1", {"kubernetes.io/service-name": name}, addressType="IPv4",
+                  ports=[{"name": f"port-{port}", "port": target} for port, target in ports.items()], endpoints=endpoints)]
+
+
+def pods_call_machines() -> None:
+    shop()
+    namespace("locked", "without-capture", "restricted")
+    apply("locked", pod("web", "web"))
+    with machine("billing", 1, 8080) as billing, machine("ledger", 2, 2525, "--capture") as ledger:
+        apply(SERVERS, allow("web.locked", "billing"))
+        for space in ("prod", "locked"):
+            apply(space, *listing("billing", [{"addresses": [billing.address]}], {80: 8080, 81: 8081}))
+        apply("prod", *listing("ledger", [{"addresses": [ledger.address]}], {25: 2525, 81: 8081}))
+        ready("locked")
+        expect("prod/web", "http://billing.mesh/", "200 billing/", "a pod calls a machine by its name")
+        expect("prod/web", "tcp://ledger.mesh:5432", "200 ledger/", "  also with TCP", 2)
+        expect("prod/other", "http://billing/", "403", "a Service that lists a machine leads through its sidecar")
+        with site.plaintext() as seen:
+            expect("prod/web", "http://billing.mesh:1234/", r"200 billing/\S+ 8080", "every port of the name is the application")
+            check(count(call("prod/web", "http://billing.mesh/", 3, "host=example.org"), "200 billing/") == 3, "  and any Host")
+            expect("prod/other", "http://billing.mesh/", "403", "  and the rules apply")
+            expect("prod/web", "http://billing/", r"200 billing/\S+ 8080", "the Service reaches the application")
+            expect("prod/web", "tcp://ledger:25", "200 ledger/", "  also with TCP", 2)
+            expect("prod/other", "tcp://ledger:25", REFUSED, "  under the rules", 2)
+            expect("prod/web", "http://ledger:81/", r"200 ledger/\S+ 8081", "  and another port of a machine with capture")
+            for host in ("billing", "billing.mesh"):
+                expect("locked/web", f"http://{host}/", "200 billing/", f"a pod without capture calls {host}")
+        check(not seen, "none of this was in plaintext", seen[:3])
+        expect("prod/other", "http://billing:81/", r"200 billing/\S+ 8081", "without capture, another port stays open")
+    for space, changes in (("prod", {}), ("mesh", {"externalIPs": ["192.0.2.1"]})):
+        forged = thing("Service", "forged", labels={"outrigger.dev/names": "true"}, spec={"ports": [{"port": 80}], **changes})
+        done = attempt("kubectl", "create", "-n", space, f"--as=system:serviceaccount:{SERVERS}:outrigger", "-f-",
+                       given=json.dumps(forged))
+        check("only write the names of machines" in done.stderr, f"the servers can create no other Service in `{space}`", done)
+    kubectl("delete -n prod services,endpointslices billing ledger --ignore-not-found")
+    kubectl("delete namespace locked --wait=false")
+
+
+def machines_call_pods() -> None:
+    shop()
+    apply("prod", service("store", "api"), allow("office", "api.prod"))
+    with machine("office", 3, 8080, "--capture") as office:
+        address = until(lambda: office.resolve("store.prod.mesh"), "a machine resolves the name of a Service", 60)
+        with site.plaintext() as seen:
+            office.expect(f"http://{address}/", r"200 api/\S+ 8080", "a machine calls a Service by its name")
+            office.expect(f"http://{address}:81/", r"200 api/\S+ 8081", "  on each of its ports")
+            office.expect(f"tcp://{address}:25", r"200 api/\S+ 2525", "  also with TCP")
+            office.expect(f"http://{office.resolve('api.prod.mesh')}:81/", r"200 api/\S+ 8081", "  or an account's, too")
+        check(not seen, "  not in plaintext", seen[:3])
+        office.expect(f"http://{office.resolve('plain.plain.mesh')}/", "200 plain/", "  and one without sidecars")
+        check(not office.resolve("nothing.prod.mesh"), "other names do not resolve")
+        parent, backend = {"group": "", "kind": "Service", "name": "store", "port": 80}, {"name": "store", "port": 81}
+        spec = {"parentRefs": [parent], "rules": [{"backendRefs": [backend]}]}
+        apply("prod", thing("HTTPRoute", "store", f"{GATEWAY}/v1", spec=spec))
+        office.expect(f"http://{address}/", r"200 api/\S+ 8081", "the routes of the Service apply")
+    kubectl("delete -n prod httproute/store service/store configmap/office-to-api.prod")
+
+
+def external_addresses() -> None:
+    shop()
+    apply("prod", service("exposed", "api", type="LoadBalancer", externalIPs=["192.0.2.1"]))
+    status = {"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.2"}]}}}
+    kubectl("patch -n prod service/exposed --subresource=status -p", json.dumps(status))
+    node_ports = {port["port"]: port["nodePort"] for port in get("/api/v1/namespaces/prod/services/exposed")["spec"]["ports"]}
+    places = {"an external IP": ("192.0.2.1:80", "192.0.2.1:25"), "a load balancer": ("192.0.2.2:80", "192.0.2.2:25"),
+              "a NodePort": (f"{NODE}:{node_ports[80]}", f"{NODE}:{node_ports[25]}")}
+    for what, (http, tcp) in places.items():
+        expect("prod/web", f"http://{http}/", "200 api/", f"a pod calls a Service at {what}")
+        expect("prod/web", f"tcp://{tcp}", "200 api/", "  also with TCP", 2)
+        expect("prod/other", f"http://{http}/", "403", "  and the rules apply")
+    namespace("rival")
+    victim = ready("prod", "api", 2)[0]["status"]["podIP"]
+    ports = [{"name": f"port-{port}", "port": port, "targetPort": 8080} for port in (80, 8080, node_ports[80])]
+    apply("rival", pod("rival", "api"), allow("web.prod", "api.rival"),
+          service("rival", ports=ports, externalIPs=[victim, NODE, "192.0.2.2", "192.0.2.3"]))
+    ready("rival")
+    expect("prod/web", "http://192.0.2.3/", "200 rival/", "another namespace has an external IP of its own")
+    for address in (f"{victim}:8080", "192.0.2.2", places["a NodePort"][0]):
+        expect("prod/web", f"http://{address}/", "200 api/", f"  but cannot take over {address}")
+    kubectl("delete -n rival service/rival")
+    kubectl("delete namespace rival --wait=false")
+    kubectl("delete -n prod service/exposed")
+
+
+def topology() -> None:
+    """The slices say that one of two pods runs on a second node."""
+    shop()
+    near, far = ready("prod", "api", 2)
+    kubectl(f"label node node {ZONE}=a --overwrite")
+
+    def endpoints(near_hints: Json, far_hints: Json) -> list[Json]:
+        return [{"addresses": [one["status"]["podIP"]], "nodeName": node, "zone": zone, "hints": hints}
+                for one, node, zone, hints in ((near, "node", "a", near_hints), (far, "other", "b", far_hints))]
+
+    def hint(kind: str, name: str) -> Json:
+        return {kind: [{"name": name}]}
+
+    policy = {"policies": {"by-policy.prod_80": {"zones": "local"}}}
+    local = {"internalTrafficPolicy": "Local"}
+    apply("prod", *listing("local", endpoints({}, {}), None, **local), *listing("remote", endpoints({}, {})[1:], None, **local),
+          *listing("by-zone", endpoints(hint("forZones", "b"), hint("forZones", "a"))),
+          *listing("by-node", endpoints(hint("forNodes", "node"), hint("forNodes", "other"))),
+          *listing("partly", endpoints(hint("forZones", "a"), {})), *listing("by-policy", endpoints({}, {})),
+          thing("ConfigMap", "zones", labels={"outrigger.dev/rules": "true"}, data={"rules.yaml": json.dumps(policy)}))
+    try:
+        expect("prod/web", "http://local/", f"200 api/{name_of(near)}", "`internalTrafficPolicy: Local` stays on the node", 40)
+        expect("prod/web", "http://remote/", "503", "  even if that has no pod", 2)
+        expect("prod/web", "http://by-zone/", f"200 api/{name_of(far)}", "hints for zones choose the pod", 40)
+        expect("prod/web", "http://by-node/", f"200 api/{name_of(near)}", "  and so do those for nodes", 40)
+        check(len(responses := call("prod/web", "http://partly/", 40)) == 2, "  unless an endpoint has none", responses)
+        expect("prod/web", "http://by-policy/", f"200 api/{name_of(near)}", "pods have zones for `zones: local`", 40)
+    finally:
+        kubectl(f"label node node {ZONE}-")
+        kubectl("delete -n prod configmap/zones")
+        kubectl("delete -n prod services,endpointslices local remote by-zone by-node partly by-policy --ignore-not-found")
+
+
+def no_ready_pod() -> None:
+    shop()
+    address = ready("prod", "api", 2)[0]["status"]["podIP"]
+    apply("prod", *listing("unready", [{"addresses": [address], "conditions": {"ready": False}}], {80: 8080, 81: 8081}))
+    expect("prod/web", "http://unready:81/", "503", "a Service without a ready pod gives 503", 1)
+    status, seconds = execute("prod/web", "curl", "-so/dev/null", "-w%{http_code} %{time_total}", "http://unready/").split()
+    # Services that are still being discovered get 5 s.
+    check(status == "503" and float(seconds) < 4.5, f"  and the first call does not wait for one: {seconds} s", status)
+    kubectl("delete -n prod services,endpointslices unready --ignore-not-found")
+
+
+def founded_anew() -> None:
+    """Replaces the mesh, and leaves no pod of `shop`."""
+    shop()
+
+    def reported() -> str:
+        return "".join(re.findall(r"earlier mesh: .*", on_server("status", "--all", "-o", "json").stdout))
+
+    check(not reported(), "all pods are members")
+    kubectl(f"scale -n {SERVERS} statefulset/outrigger --replicas=0")
+    kubectl(f"delete -n {SERVERS} persistentvolumeclaims --all")
+    kubectl(f"delete -n {SERVERS} configmap/outrigger-roots")
+    apply(SERVERS, *(site.volume() for _ in range(3)))
+    kubectl(f"scale -n {SERVERS} statefulset/outrigger --replicas=3")
+    ready(SERVERS, count=3)
+    check(until(lambda: "prod/web" in reported(), "the old pods are named"), "`status --all` names the pods of the lost mesh")
+    print(on_server("status", "--all").stdout, flush=True)
+    kubectl("delete pods -A -l outrigger.dev/sidecar=true --grace-period=1")
+    shop.cache_clear()
+    check(until(lambda: len(pods("prod", "api")) == 2 and not reported(), "the report ends"), "  until they are replaced")
+
+
+CASES = (pods_call_machines, machines_call_pods, external_addresses, topology, no_ready_pod)
