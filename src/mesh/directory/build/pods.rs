@@ -17,7 +17,7 @@ use outrigger_snapshot::{
     ReportedHealth, ServicePort,
 };
 use outrigger_types::{
-    EndpointAddress, Tags, ZONE,
+    EndpointAddress, PORTS_TAG, Tags, ZONE,
     kubernetes::{Node, Place, Pod, PodState, is_of_cluster},
 };
 
@@ -65,6 +65,12 @@ fn sidecars(view: &MembershipView) -> Sidecars<'_> {
 /// The inbound listeners of the members outside the cluster. Anybody can start a pod, so what those announce does not count.
 fn machines(view: &MembershipView) -> Vec<SidecarListener> {
     let mut found = [members::sidecars(view), members::claims(view)].concat();
+    // Gossip may be wrong about a death, and the calls must not turn to plaintext then.
+    for member in view.members.iter().filter(|one| one.state == MemberState::Dead && one.is_identified) {
+        let Some(facts) = member.facts.as_deref().filter(|facts| facts.secured) else { continue };
+        let ports: Option<Box<str>> = facts.tags.get(PORTS_TAG).map(Box::from);
+        found.extend(facts.endpoint.map(|listener| (listener, Arc::clone(&facts.service), ports)));
+    }
     found.retain(|(_, service, _)| !is_of_cluster(service));
     found
 }
@@ -166,10 +172,7 @@ mod tests {
     use super::*;
     use crate::build::members::tests::{facts, member, of_mesh, view};
     use outrigger_snapshot::{KubernetesService, Location};
-    use outrigger_types::{
-        PORTS_TAG,
-        kubernetes::{NODES, Port, Service},
-    };
+    use outrigger_types::kubernetes::{NODES, Port, Service};
 
     fn pod(last: u8, state: PodState) -> Pod {
         let identity = Some("api.prod".to_owned());
@@ -254,6 +257,15 @@ mod tests {
             assert_eq!(found.tags.get(IDENTITY_TAG), identity, "{ports} {listed}");
             assert_eq!(found.tags.get(LISTENER_TAG), identity.and(Some("10.0.0.1:15106")));
         }
+    }
+
+    #[test]
+    fn a_machine_that_seems_dead_is_not_called_in_plaintext() {
+        let facts = Facts { secured: true, ..facts("billing", 15006) };
+        let machine = Member { state: MemberState::Dead, ..member(1, Routable::No, facts) };
+        let pod = Pod { is_machine: true, ..Pod::new([10, 0, 0, 1].into(), vec![8080], PodState::Ready) };
+        let found = endpoints(Service { pods: vec![pod], ..Service::default() }, vec![machine]);
+        assert_eq!(found[0].tags.get(IDENTITY_TAG), Some("billing"));
     }
 
     #[test]

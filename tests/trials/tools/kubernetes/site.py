@@ -248,7 +248,11 @@ def plaintext() -> Iterator[list[bytes]]:
     done = threading.Event()
 
     def collect() -> None:
-        while True:
+        # On a busy machine, gossip alone leaves no pause.
+        deadline = float("inf")
+        while time.monotonic() < deadline:
+            if done.is_set():
+                deadline = min(deadline, time.monotonic() + 2)
             try:
                 packet, (interface, *_) = capture.recvfrom(65536)
                 if interface != "lo" and MARK.encode() in packet:
