@@ -214,8 +214,13 @@ impl Names {
                 Arc::make_mut(cluster).balance = called.service.balance.clone();
             }
         }
-        let without_settings = self.called.iter().filter(|(name, _)| needed.contains(*name));
-        params.clusters.extend(without_settings.map(|(_, called)| Arc::clone(&called.service)));
+        // The configuration of a large mesh also leaves out the Kubernetes Services of routes that have no settings.
+        if let Some(by_name) = &params.by_name {
+            params.clusters.extend(needed.iter().map(|name| match self.called.get(name) {
+                Some(called) => Arc::clone(&called.service),
+                None => Called::new(name, by_name, &self.kubernetes).service,
+            }));
+        }
         params
     }
 

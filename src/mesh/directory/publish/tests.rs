@@ -638,3 +638,17 @@ async fn a_service_names_the_instances_that_record_its_requests_under_another_na
             .await;
     assert!(mesh.has_series(r#"outrigger_service_info{service="primary",instances_of="db"} 1"#));
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_service_of_a_shared_route_needs_no_settings_where_services_are_called_by_name() {
+    let mut mesh = Mesh::start(of_mesh("api"), Vec::new()).await;
+    let (unnamed, service) = (RouteParams::clone(&route("", "")), of_mesh(""));
+    let by_name = Some(Arc::new(crate::ByNameParams { route: unnamed, service, namespace: None }));
+    let routes = vec![route("to-pay", "pay.prod_80")];
+    let configured = DirectoryParams { by_name, routes, in_file: ALL_SHARED, ..params(Vec::new()) };
+    let params = mesh.directory.names.configure(configured);
+    mesh.directory.build_called(params);
+    mesh.cell.load().ask_for_route(0);
+    mesh.follow_calls().await;
+    assert_eq!(mesh.built(), ["to-pay", "pay.prod_80"]);
+}

@@ -11,6 +11,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use super::{Base, CombinedConfig, Record, RecordKind, RecordStatus, index::Index};
 use outrigger_policy::route::{Action, HostPattern, RouteParams};
 use outrigger_snapshot::{ClusterParams, Protocol};
+use outrigger_types::kubernetes::is_port_name;
 
 /// What was last found out about the text of a route.
 #[derive(Debug, Default)]
@@ -28,7 +29,8 @@ struct Surroundings {
 /// What a route means to this sidecar.
 #[derive(Clone, Debug)]
 pub(super) enum Reading {
-    /// It applies. Its services have these settings, unless they have a policy.
+    /// It applies. Its services have these settings, unless they have a policy. Ports of Kubernetes Services are left out if
+    /// they have the settings of any service that is called by its name.
     Here(Arc<RouteParams>, Arc<[Arc<ClusterParams>]>),
     /// It is for other sidecars.
     Elsewhere,
@@ -108,9 +110,9 @@ impl KnownRoutes {
         let checked = directory.routes.iter().filter(|route| checked.contains(&*route.name));
         let checked_hosts: FxHashSet<&str> = checked.flat_map(|route| hosts(route)).collect();
         let is_related = |reading: &&mut Reading| match &**reading {
-            Reading::Here(route, services) => {
+            Reading::Here(route, _) => {
                 lacks_default
-                    || services.iter().any(|one| tcp.contains(&*one.name))
+                    || service_names(route).any(|name| tcp.contains(&**name))
                     || hosts(route).any(|host| checked_hosts.contains(host))
             }
             Reading::Elsewhere | Reading::Open => false,
@@ -173,14 +175,20 @@ fn readings(base: &Base, records: &[Record], combined: &CombinedConfig) -> Vec<R
     let routes: FxHashMap<&str, _> = routes.map(|route| (&*route.name, route)).collect();
     let discovered = directory.clusters.iter().filter(|one| !base.knows_service(&one.name));
     let discovered: FxHashMap<&str, _> = discovered.map(|one| (&*one.name, one)).collect();
+    // `directory` creates these when they are called.
+    let is_implied = |service: &ClusterParams| {
+        let unnamed =
+            |template: &ClusterParams| ClusterParams { name: Arc::clone(&template.name), ..service.clone() };
+        is_port_name(&service.name)
+            && directory.by_name.as_ref().is_some_and(|by_name| unnamed(&by_name.service) == by_name.service)
+    };
     // Not if it replaces a route of the file, leads to a service of the file, or decides the protocol of its services.
     let independent = |record: &Record| {
         let route = routes.get(&*record.name).filter(|route| route.matcher.methods != [Method::CONNECT])?;
-        let targets = route.targets().iter().map(|target| &target.service);
-        let names = targets.chain(route.traffic.mirrors.iter().map(|mirror| &mirror.service));
-        let services: Arc<[Arc<ClusterParams>]> =
-            names.map(|name| discovered.get(&**name).map(|one| Arc::clone(one))).collect::<Option<_>>()?;
-        Some(Reading::Here(Arc::new(compact(route, record, &services)), services))
+        let services = service_names(route).map(|name| discovered.get(&**name).map(|one| Arc::clone(one)));
+        let services: Vec<Arc<ClusterParams>> = services.collect::<Option<_>>()?;
+        let route = Arc::new(compact(route, record, &services));
+        Some(Reading::Here(route, services.into_iter().filter(|one| !is_implied(one)).collect()))
     };
     let lacks_default = has_rejected_default(records, combined);
     let reading = |(record, status): (&Record, &RecordStatus)| match status {
@@ -200,6 +208,12 @@ fn compact(route: &RouteParams, record: &Record, services: &[Arc<ClusterParams>]
         }
     }
     copy
+}
+
+/// The services of its targets, and then those of its mirrors.
+fn service_names(route: &RouteParams) -> impl Iterator<Item = &Arc<str>> {
+    let targets = route.targets().iter().map(|target| &target.service);
+    targets.chain(route.traffic.mirrors.iter().map(|mirror| &mirror.service))
 }
 
 fn has_rejected_default(records: &[Record], combined: &CombinedConfig) -> bool {
