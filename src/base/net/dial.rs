@@ -75,25 +75,29 @@ pub async fn dial_from_ports(
     ports: RangeInclusive<u16>,
     timeout: Duration,
 ) -> Result<Stream, DialError> {
-    with_timeout(timeout, || connect_from_ports(Source::Own(destination.ip()), ports.clone(), destination))
-        .await
+    let source = Source::own(destination.ip());
+    with_timeout(timeout, || connect_from_ports(source, ports.clone(), destination)).await
 }
 
 /// Connects to `destination`, an address of this machine, so that the firewall does not redirect the connection and the server
-/// does not see a loopback client. Cancel-safe as [`dial`].
+/// does not see a loopback client. `ttl` comes from [`ttl_of_arrival`](crate::ttl_of_arrival). Cancel-safe as [`dial`].
 ///
 /// # Errors
 /// As [`dial`]; `AddrInUse` if the server has no more room for such connections.
-pub async fn dial_own_address(destination: SocketAddr, timeout: Duration) -> Result<Stream, DialError> {
+pub async fn dial_own_address(
+    destination: SocketAddr,
+    ttl: Option<u8>,
+    timeout: Duration,
+) -> Result<Stream, DialError> {
     let overflow = SocketAddr::new(OVERFLOW_ADDRESS, destination.port());
-    match dial_from_ports(destination, BYPASS_SOURCE_PORTS, timeout).await {
+    let source = Source { ttl, ..Source::own(destination.ip()) };
+    match with_timeout(timeout, || connect_from_ports(source, BYPASS_SOURCE_PORTS, destination)).await {
         Err(DialError::Refused(error))
             if error.kind() == io::ErrorKind::AddrInUse
                 && destination.is_ipv4()
                 && sock_diag::has_same_listener(destination, overflow) =>
         {
-            let connect = || connect_from_ports(Source::Own(destination.ip()), OVERFLOW_PORTS, overflow);
-            with_timeout(timeout, connect).await
+            with_timeout(timeout, || connect_from_ports(source, OVERFLOW_PORTS, overflow)).await
         }
         dialed => dialed,
     }
@@ -110,7 +114,7 @@ pub async fn dial_as_remote(address: &EndpointAddress, timeout: Duration) -> Res
         EndpointAddress::Tcp(to) if to.ip().is_loopback() => {
             dial_from(routable_address(to), to, timeout).await
         }
-        EndpointAddress::Tcp(to) if is_local_ip(to.ip()) => match dial_own_address(to, timeout).await {
+        EndpointAddress::Tcp(to) if is_local_ip(to.ip()) => match dial_own_address(to, None, timeout).await {
             // All ports are in use. Most firewall rules also match the address.
             Err(DialError::Refused(error)) if error.kind() == io::ErrorKind::AddrInUse => {
                 dial(address, timeout).await
@@ -133,18 +137,28 @@ pub async fn dial_from(
 ) -> Result<Stream, DialError> {
     match source.filter(|source| source.is_ipv4() == to.is_ipv4()) {
         // The kernel may choose a port that already has a connection to this destination, and then chooses again.
-        Some(source) => with_timeout(timeout, || connect_from_ports(Source::Own(source), 0..=0, to)).await,
+        Some(source) => with_timeout(timeout, || connect_from_ports(Source::own(source), 0..=0, to)).await,
         None => dial(&EndpointAddress::Tcp(to), timeout).await,
     }
 }
 
-/// The source address of a connection.
+/// Where a connection comes from.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Source {
-    /// One of this machine.
-    Own(IpAddr),
-    /// One of another machine, which needs CAP_NET_RAW.
-    Foreign(IpAddr),
+pub(super) struct Source {
+    pub(super) ip: IpAddr,
+    /// Whether the address is that of another machine, which needs CAP_NET_RAW.
+    pub(super) is_foreign: bool,
+    pub(super) ttl: Option<u8>,
+}
+
+impl Source {
+    const fn own(ip: IpAddr) -> Self {
+        Self { ip, is_foreign: false, ttl: None }
+    }
+
+    pub(super) const fn foreign(ip: IpAddr) -> Self {
+        Self { ip, is_foreign: true, ttl: None }
+    }
 }
 
 /// Connects from one of `ports`. Fails with `AddrInUse` if nearly all of them have a connection to `destination`.
@@ -172,13 +186,18 @@ async fn connect_from(source: Source, port: u16, destination: SocketAddr) -> io:
     let socket = if destination.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     // Allows connections to different destinations to share a port, and reuse after a connection has ended.
     socket.set_reuseaddr(true)?;
-    match source {
-        Source::Own(_) => {}
-        Source::Foreign(IpAddr::V4(_)) => SockRef::from(&socket).set_ip_transparent_v4(true)?,
-        Source::Foreign(IpAddr::V6(_)) => SockRef::from(&socket).set_ip_transparent_v6(true)?,
+    let options = SockRef::from(&socket);
+    match source.ip {
+        _ if !source.is_foreign => {}
+        IpAddr::V4(_) => options.set_ip_transparent_v4(true)?,
+        IpAddr::V6(_) => options.set_ip_transparent_v6(true)?,
     }
-    let (Source::Own(ip) | Source::Foreign(ip)) = source;
-    socket.bind(SocketAddr::new(ip, port))?;
+    match source.ttl.map(u32::from) {
+        None => {}
+        Some(ttl) if source.ip.is_ipv4() => options.set_ttl_v4(ttl)?,
+        Some(ttl) => options.set_unicast_hops_v6(ttl)?,
+    }
+    socket.bind(SocketAddr::new(source.ip, port))?;
     socket.connect(destination).await.map_err(|error| match error.kind() {
         io::ErrorKind::AddrNotAvailable => io::ErrorKind::AddrInUse.into(),
         _ => error,

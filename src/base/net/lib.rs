@@ -37,7 +37,7 @@ pub use local_ip::{
 pub use original::{canonical, local_address, original_destination, redirects_virtual_addresses};
 pub use read_ahead::{BULK_IO_SIZE, ReadAhead};
 pub use sock_diag::{SockDiag, SocketOwner};
-pub use source::{SourceProblem, dial_as_caller, source_problem};
+pub use source::{SourceProblem, dial_as_caller, source_problem, ttl_of_arrival};
 pub use stream::{MAX_COALESCED, Stream, coalesce};
 pub use syn_gate::{HeldSyn, SynGate};
 pub use unix::{SocketFile, UnixError, bind_unix};

@@ -39,6 +39,11 @@ pub fn interface_addresses(own: IpAddr) -> impl Iterator<Item = IpAddr> {
         .filter(move |ip| *ip != own && is_routable(ip) && is_local_ip(*ip))
 }
 
+/// Returns the index of the interface that has `own`.
+pub(super) fn interface_index(own: IpAddr) -> Option<u32> {
+    if_addrs::get_if_addrs().ok()?.into_iter().find(|one| one.ip() == own)?.index
+}
+
 /// Whether `ip` is a non-loopback address of this machine. Asks the kernel, which takes a few microseconds.
 pub fn is_local_ip(ip: IpAddr) -> bool {
     let is_candidate = !ip.is_unspecified() && !ip.is_multicast() && !ip.is_loopback();

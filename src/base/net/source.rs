@@ -2,6 +2,7 @@
 //! takes CAP_NET_RAW and the rules of tools/iptables/preserve.rs, which bring the server's replies back (ADR 0014).
 
 use std::{
+    cell::Cell,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     ops::RangeInclusive,
@@ -15,11 +16,14 @@ use tokio::net::TcpListener;
 use super::{
     DialError, Stream,
     dial::{Source, connect_from_ports, with_timeout},
-    local_ip::{is_local_ip, is_routable, local_addresses},
+    local_ip::{interface_index, is_local_ip, is_routable, local_addresses},
     original_destination, sock_diag,
 };
 use outrigger_rt::clock;
-use outrigger_types::{EndpointAddress, Mono, preserve_source::TEST_ADDRESS_V6};
+use outrigger_types::{
+    EndpointAddress, Mono,
+    preserve_source::{TEST_ADDRESS_V6, arrival_ttl},
+};
 
 /// Source ports for each caller and server: more than the caller's own machine has by default.
 const CALLER_PORTS: RangeInclusive<u16> = 32768..=65535;
@@ -28,6 +32,8 @@ const PATIENCE: Duration = Duration::from_millis(100);
 const TEST_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long a failure is reported if no connection follows that succeeds.
 const FAILURE_MEMORY: Duration = Duration::from_secs(60);
+/// How long the interface of an address is remembered. Listing the interfaces costs more than a connection.
+const INTERFACE_MEMORY: Duration = Duration::from_secs(1);
 /// The dummy address of RFC 7600, which no host has.
 const TEST_ADDRESS_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 
@@ -53,7 +59,7 @@ pub enum SourceProblem {
 }
 
 /// Connects to the server at `address` from the address `caller`, who has called this machine at `called`. If the server also
-/// listens there, it sees that as its own address. Cancel-safe as [`dial`](crate::dial).
+/// listens there, it sees that as its own address. `ttl` comes from [`ttl_of_arrival`]. Cancel-safe as [`dial`](crate::dial).
 ///
 /// Returns `None` if the server cannot get this address, or must not: `caller` is on this machine, whose addresses servers
 /// trust. A slow server is no reason for `None`, or a caller could choose to be taken for this machine.
@@ -61,6 +67,7 @@ pub async fn dial_as_caller(
     address: &EndpointAddress,
     caller: IpAddr,
     called: IpAddr,
+    ttl: Option<u8>,
     timeout: Duration,
 ) -> Option<Result<Stream, DialError>> {
     let &EndpointAddress::Tcp(configured) = address else { return None };
@@ -84,7 +91,7 @@ pub async fn dial_as_caller(
         }
         return None;
     }
-    let connect = || connect_from_ports(Source::Foreign(caller), CALLER_PORTS, server);
+    let connect = || connect_from_ports(Source { ttl, ..Source::foreign(caller) }, CALLER_PORTS, server);
     let mut connecting = Box::pin(with_timeout(timeout, connect));
     let early = tokio::time::timeout(PATIENCE, &mut connecting).await.ok();
     if matches!(&early, Some(Ok(stream)) if has_reached(stream, server)) {
@@ -98,6 +105,20 @@ pub async fn dial_as_caller(
         Some(dialed) => dialed,
         None => connecting.await,
     })
+}
+
+/// Returns the TTL with which a connection for `caller`, who has called this machine at `called`, passes the machine's own
+/// firewall as the caller's packets would (tools/iptables/arrival.rs). `None` for a caller on this machine.
+pub fn ttl_of_arrival(caller: IpAddr, called: IpAddr) -> Option<u8> {
+    thread_local!(static LAST: Cell<Option<(IpAddr, u32, Mono)>> = const { Cell::new(None) });
+    if caller.is_loopback() || (is_local_ip(caller) && local_addresses().contains(&caller)) {
+        return None;
+    }
+    let now = clock::now();
+    let known = LAST.get().filter(|(ip, _, at)| *ip == called && now.since(*at) < INTERFACE_MEMORY);
+    LAST.set(known.or_else(|| Some((called, interface_index(called)?, now))));
+    // No interface has the index 0, so that an unknown one opens nothing.
+    Some(arrival_ttl(LAST.get().map_or(0, |(_, index, _)| index)))
 }
 
 /// Tests what [`dial_as_caller`] needs, and lets it know the result. No packet leaves the machine. Takes at most 200 ms.
@@ -185,7 +206,7 @@ async fn test(caller: IpAddr, server: IpAddr) -> Option<Test> {
     let listener = TcpListener::bind((server, 0)).await.ok()?;
     let address = listener.local_addr().ok()?;
     let connecting = async {
-        let client = connect_from_ports(Source::Foreign(caller), CALLER_PORTS, address).await?;
+        let client = connect_from_ports(Source::foreign(caller), CALLER_PORTS, address).await?;
         // Leaves no TIME_WAIT behind.
         client.reset_on_close()?;
         io::Result::Ok((listener.accept().await?.0, client))
@@ -214,7 +235,7 @@ mod tests {
         let server = EndpointAddress::Tcp(listener.local_addr().unwrap());
         let special = ["127.0.0.1", "127.0.0.9", "169.254.0.9"].map(|ip| ip.parse().unwrap());
         for caller in special.into_iter().chain(local_addresses()) {
-            let dialed = dial_as_caller(&server, caller, Ipv4Addr::LOCALHOST.into(), LIMIT).await;
+            let dialed = dial_as_caller(&server, caller, Ipv4Addr::LOCALHOST.into(), None, LIMIT).await;
             assert!(dialed.is_none(), "{caller}");
         }
     }

@@ -10,8 +10,10 @@ use super::{
     apply::Ipv6,
     networks::Family,
     ports::{InboundPorts, Ports},
+    preserve,
     rules::{OWN_PORTS, RedirectRules, non_loopback},
     sockets::Sockets,
+    tools,
     users::User,
 };
 use outrigger_config::{self as config, Config, FileSource, ProcessEnvironment, Style};
@@ -86,6 +88,7 @@ pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Resu
         }
         warnings.push(error);
     }
+    desired.has_input_filter = preserve::has_other_ports(&desired) && tools::filters_input();
     if desired.users.contains(&User(0)) {
         warnings.push("--uid 0: connections of all root processes bypass the sidecar".to_owned());
     }

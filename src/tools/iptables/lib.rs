@@ -5,6 +5,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
 
 mod apply;
+mod arrival;
 mod change;
 mod from_config;
 mod networks;
@@ -178,18 +179,9 @@ fn run(command: &IptablesCommand, warnings: &mut Vec<String>) -> Result<(String,
             // The redirection works without them, and so the sidecar must be able to start.
             let changed = match summary.backend.filter(|_| desired.preserves_source) {
                 Some(backend) => preserve::install(&desired, backend, &summary.families),
-                None => preserve::remove(),
+                None => preserve::remove().map(drop),
             };
             warnings.extend(changed.err().map(|error| preserve_warning(&error)));
-            let forwards_all = matches!(desired.inbound, Some((_, ports::InboundPorts::All)));
-            if desired.preserves_source && forwards_all && tools::filters_input() {
-                warnings.push(
-                    "this machine filters inbound packets. Callers that the access rules allow arrive on the loopback interface, \
-                     so they reach every port that the filter leaves open to it. `listeners.inbound.passthrough: false` closes \
-                     all ports but the application's"
-                        .to_owned(),
-                );
-            }
             describe_changes(&desired, &summary)
         }
         IptablesCommand::Remove(tool) => {
@@ -198,10 +190,14 @@ fn run(command: &IptablesCommand, warnings: &mut Vec<String>) -> Result<(String,
                 warnings.push("IPv6 is still redirected because of --no-ipv6".to_owned());
             }
             warnings.extend(open_connections_warning(&summary));
+            let mut has_removed = summary.was_redirecting;
             if summary.open_connections == 0 && !summary.ipv6_kept {
-                warnings.extend(preserve::remove().err().map(|error| preserve_warning(&error)));
+                match preserve::remove() {
+                    Ok(had_rules) => has_removed |= had_rules,
+                    Err(error) => warnings.push(preserve_warning(&error)),
+                }
             }
-            if summary.was_redirecting { "removed\n" } else { "nothing to remove\n" }.to_owned()
+            if has_removed { "removed\n" } else { "nothing to remove\n" }.to_owned()
         }
         IptablesCommand::Status(args) => return status::status(args, warnings),
     };

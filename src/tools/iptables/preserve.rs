@@ -4,18 +4,20 @@
 use std::fmt::Write as _;
 
 use super::{
+    arrival,
     networks::Family,
     rules::{RedirectRules, SYN_MATCH},
     tools::{FirewallBackend, ToolError, backends, run},
 };
-use outrigger_types::preserve_source::{CALLER_MARK, HELD_MARK, TEST_ADDRESS_V6};
+use outrigger_types::preserve_source::{ARRIVAL_MARK, ARRIVAL_TTLS, CALLER_MARK, HELD_MARK, TEST_ADDRESS_V6};
 
 const NFT_TABLE: &str = "inet outrigger_source";
 /// The chains of iptables: table, built-in chain, own chain. The sidecar tests the zone, so that one is written last.
-const CHAINS: [(&str, &str, &str); 4] = [
+const CHAINS: [(&str, &str, &str); 5] = [
     ("mangle", "INPUT", "OUTRIGGER_HELD"),
     ("mangle", "POSTROUTING", "OUTRIGGER_HOLD"),
     ("mangle", "OUTPUT", "OUTRIGGER_SOURCE"),
+    ("raw", "PREROUTING", "OUTRIGGER_ARRIVAL"),
     ("raw", "OUTPUT", "OUTRIGGER_ZONE"),
 ];
 /// Before the routing rules of VPNs and of machines with several uplinks.
@@ -39,15 +41,22 @@ pub(super) fn install(
             run("ip", &command.split(' ').collect::<Vec<_>>(), "")?;
         }
     }
-    remove_except(&places, families)
+    remove_except(&places, families)?;
+    if has_other_ports(wanted) { arrival::install(families) } else { arrival::remove() }
 }
 
-/// Removes the rules and the routes.
+/// Removes the rules and the routes. Returns whether there were rules.
 ///
 /// # Errors
 /// If a tool that has listed some cannot remove them.
-pub(super) fn remove() -> Result<(), ToolError> {
-    remove_except(&[], &[])
+pub(super) fn remove() -> Result<bool, ToolError> {
+    let had_rules = remove_except(&[], &[])?;
+    arrival::remove().map(|()| had_rules)
+}
+
+/// Whether the sidecar may connect for a caller to a port that is not the application's. In a pod, all are the application's.
+pub(super) fn has_other_ports(wanted: &RedirectRules) -> bool {
+    wanted.preserves_source && wanted.inbound.is_some() && wanted.app_port.is_some()
 }
 
 /// Returns how the rules and routes of `family` differ from the `wanted` ones, which the tool of `backend` would have made.
@@ -75,6 +84,8 @@ pub(super) fn difference(
         || !routing_rules(family).iter().all(|rule| rules.contains(rule))
     {
         Some("the routes for `listeners.preserve_source` are missing")
+    } else if has_other_ports(wanted) && !arrival::is_installed(family) {
+        Some("the filters of `tc` for `listeners.preserve_source` are missing, or are for other interfaces")
     } else {
         None
     }
@@ -82,9 +93,16 @@ pub(super) fn difference(
 
 /// Returns the script for the tool of `place`, for a machine without these rules. The routes are in comments.
 pub(super) fn print(wanted: &RedirectRules, place: FirewallBackend, families: &[Family]) -> String {
-    let commands = families.iter().flat_map(|family| route_commands(*family, ""));
-    commands
-        .fold(script(place, "", Some(wanted)), |text, command| format!("{text}# also run: ip {command}\n"))
+    let mut text = script(place, "", Some(wanted));
+    for &family in families {
+        text.extend(route_commands(family, "").iter().map(|command| format!("# also run: ip {command}\n")));
+        if has_other_ports(wanted) {
+            text.extend(
+                arrival::commands(family).lines().map(|command| format!("# also run: tc {command}\n")),
+            );
+        }
+    }
+    text
 }
 
 fn places(backend: FirewallBackend, families: &[Family]) -> Vec<FirewallBackend> {
@@ -96,11 +114,13 @@ fn places(backend: FirewallBackend, families: &[Family]) -> Vec<FirewallBackend>
     }
 }
 
-fn remove_except(places: &[FirewallBackend], families: &[Family]) -> Result<(), ToolError> {
+fn remove_except(places: &[FirewallBackend], families: &[Family]) -> Result<bool, ToolError> {
+    let mut had_rules = false;
     for place in backends().into_iter().filter(|place| !places.contains(place)) {
         // A tool that does not work here has no rules here.
         let listed = listed(place).unwrap_or_default();
         if listed.contains(NFT_TABLE) || CHAINS.iter().any(|(.., chain)| listed.contains(chain)) {
+            had_rules = true;
             place.write(&script(place, &listed, None))?;
         }
     }
@@ -112,7 +132,7 @@ fn remove_except(places: &[FirewallBackend], families: &[Family]) -> Result<(), 
         // Fails if there is none.
         let _ = ip(family, &format!("route del local default dev lo table {CALLER_MARK}"));
     }
-    Ok(())
+    Ok(had_rules)
 }
 
 /// Returns what the tool prints about these rules, and maybe about others.
@@ -167,11 +187,25 @@ fn iptables_rules(wanted: &RedirectRules, chain: &str, family: Family) -> Vec<St
     const FOREIGN: &str = "-m addrtype ! --src-type LOCAL";
     let owners = wanted.users.iter().map(|user| format!("-m owner --uid-owner {}", user.0));
     let (caller, held) = (format!("{CALLER_MARK:#x}"), format!("{HELD_MARK:#x}"));
+    let (arrival, has_arrivals) = (format!("{ARRIVAL_MARK:#x}"), has_other_ports(wanted));
+    let ttl = if family == Family::V4 { "ttl" } else { "hl" };
+    let ttls = format!(
+        "-m {ttl} --{ttl}-gt {} -m {ttl} --{ttl}-lt {}",
+        ARRIVAL_TTLS.start() - 1,
+        ARRIVAL_TTLS.end() + 1
+    );
+    let arrivals = (owners.clone().filter(|_| has_arrivals)).map(|owner| {
+        format!("-o lo -p tcp -m tcp {SYN} {owner} {ttls} -j MARK --set-xmark {arrival}/0xffffffff")
+    });
     match (chain, wanted.outbound) {
         ("OUTRIGGER_ZONE", _) => vec![format!("-o lo -p tcp {FOREIGN} -j CT --zone-orig {CALLER_MARK}")],
+        ("OUTRIGGER_ARRIVAL", _) if has_arrivals => {
+            vec![format!("-m mark --mark {arrival} {FOREIGN} -j CT --zone-orig {CALLER_MARK}")]
+        }
         ("OUTRIGGER_SOURCE", _) => owners
             .map(|owner| format!("-o lo -p tcp -m tcp {SYN} {owner} {FOREIGN} -j CONNMARK --set-xmark {caller}/0xffffffff"))
             .chain([format!("-m connmark --mark {caller} -m conntrack --ctdir REPLY -j MARK --set-xmark {caller}/0xffffffff")])
+            .chain(arrivals)
             .collect(),
         ("OUTRIGGER_HOLD", Some(port)) => {
             let listener = if family == Family::V4 { "127.0.0.1/32" } else { "::1/128" };
@@ -179,7 +213,11 @@ fn iptables_rules(wanted: &RedirectRules, chain: &str, family: Family) -> Vec<St
             let mark = format!("{addresses} -p tcp -m tcp --dport {port} {SYN} -j MARK --set-xmark {held}/0xffffffff");
             owners.map(|owner| format!("{owner} -j RETURN")).chain([mark]).collect()
         }
-        ("OUTRIGGER_HELD", Some(_)) => vec![format!("-m mark --mark {held} -m socket --transparent --nowildcard -j DROP")],
+        ("OUTRIGGER_HELD", outbound) => {
+            let held = outbound.map(|_| format!("-m mark --mark {held} -m socket --transparent --nowildcard -j DROP"));
+            let unmoved = wanted.has_input_filter.then(|| format!("-i lo -m mark --mark {arrival} -j DROP"));
+            held.into_iter().chain(unmoved).collect()
+        }
         _ => Vec::new(),
     }
 }
@@ -219,7 +257,42 @@ fn nft_table(wanted: &RedirectRules) -> String {
 "
         );
     }
+    if has_other_ports(wanted) {
+        text += &nft_arrival(&users, wanted.has_input_filter);
+    }
     text + "}\n"
+}
+
+/// Returns the chains for the packets that arrival.rs moves to another interface, where the kernel looks their connection up
+/// again. A packet that was not moved would bypass the machine's firewall.
+fn nft_arrival(users: &str, has_input_filter: bool) -> String {
+    let ttls = format!("{}-{}", ARRIVAL_TTLS.start(), ARRIVAL_TTLS.end());
+    let mark = format!(
+        "oifname \"lo\" {SYN_MATCH} meta skuid {{ {users} }} meta mark set {ARRIVAL_MARK} comment \"must arrive like its caller\""
+    );
+    let mut text = format!(
+        "  chain leaving {{
+    type filter hook output priority -140; policy accept;
+    ip ttl {ttls} {mark}
+    ip6 hoplimit {ttls} {mark}
+  }}
+  chain arriving {{
+    type filter hook prerouting priority -300; policy accept;
+    meta mark {ARRIVAL_MARK} fib saddr type != local ct original zone set {CALLER_MARK} comment \"stays in its zone\"
+  }}
+"
+    );
+    if has_input_filter {
+        let _ = write!(
+            text,
+            "  chain unmoved {{
+    type filter hook input priority -150; policy accept;
+    iifname \"lo\" meta mark {ARRIVAL_MARK} drop comment \"would bypass the firewall of this machine\"
+  }}
+"
+        );
+    }
+    text
 }
 
 fn comments(table: &str) -> Vec<&str> {
@@ -274,8 +347,7 @@ mod tests {
     #[test]
     fn each_chain_keeps_exactly_one_jump_and_removal_leaves_none() {
         let listed = "-A OUTPUT -j OUTRIGGER_ZONE\n-A OUTPUT -j OTHER\n-A OUTPUT -j OUTRIGGER_ZONE\n";
-        let deleted =
-            "*raw\n:OUTRIGGER_ZONE - [0:0]\n-D OUTPUT -j OUTRIGGER_ZONE\n-D OUTPUT -j OUTRIGGER_ZONE\n";
+        let deleted = "-D OUTPUT -j OUTRIGGER_ZONE\n-D OUTPUT -j OUTRIGGER_ZONE\n";
         let rule = "-A OUTRIGGER_ZONE -o lo -p tcp -m addrtype ! --src-type LOCAL -j CT --zone-orig 15006\n";
         let applied = script(V4, listed, Some(&RedirectRules::everything()));
         assert!(

@@ -54,6 +54,8 @@ pub(super) struct RedirectRules {
     pub(super) skip_networks: Vec<Network>,
     /// Whether the sidecar connects to local servers from the addresses of their callers; see preserve.rs.
     pub(super) preserves_source: bool,
+    /// Whether another firewall of this machine rejects some inbound packets.
+    pub(super) has_input_filter: bool,
     /// Port of the application, if known.
     pub(super) app_port: Option<u16>,
     /// Address of the application, if the sidecar reaches it by an address other than loopback.

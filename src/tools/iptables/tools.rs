@@ -54,7 +54,7 @@ impl ToolError {
     pub(super) fn hint(&self) -> &'static str {
         match self {
             Self::Missing("nft") => "install the package nftables, or remove --nft to use iptables",
-            Self::Missing("ip") => "install the package iproute2",
+            Self::Missing("ip" | "tc") => "install the package iproute2, or iproute and iproute-tc",
             Self::Missing(_) => "install the package iptables, or nftables (--nft)",
             Self::Denied { .. } => {
                 "the command needs CAP_NET_ADMIN (and CAP_NET_RAW): run it as root, or as an init container with these \
@@ -190,6 +190,7 @@ fn is_input_filter(line: &str) -> bool {
     line.starts_with(":INPUT DROP")
         || (line.starts_with("-A INPUT ") && rejects)
         || (line.contains("hook input") && line.contains("policy drop"))
+        || line.starts_with("table inet firewalld ")
 }
 
 /// Listing the rules of iptables-legacy would create its table, which then processes every connection. So they are only

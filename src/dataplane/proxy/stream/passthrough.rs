@@ -517,13 +517,15 @@ async fn dial(
     let Intercepted { client, source, .. } = plan.intercepted;
     if plan.side == Direction::Inbound {
         let server = EndpointAddress::Tcp(destination);
-        if let Some(OnBehalfOf::Caller { address, .. }) = caller.map(|caller| caller.addresses)
-            && let Some(dialed) =
-                Box::pin(net::dial_as_caller(&server, address, destination.ip(), CONNECT_TIMEOUT)).await
-        {
-            return Ok(dialed?);
+        let mut ttl = None;
+        if let Some(OnBehalfOf::Caller { address, called }) = caller.map(|caller| caller.addresses) {
+            ttl = net::ttl_of_arrival(address, called.to_canonical());
+            let dialing = net::dial_as_caller(&server, address, destination.ip(), ttl, CONNECT_TIMEOUT);
+            if let Some(dialed) = Box::pin(dialing).await {
+                return Ok(dialed?);
+            }
         }
-        return Ok(net::dial_own_address(destination, CONNECT_TIMEOUT).await?);
+        return Ok(net::dial_own_address(destination, ttl, CONNECT_TIMEOUT).await?);
     }
     if !plan.sidecars.is_empty() {
         let reached =

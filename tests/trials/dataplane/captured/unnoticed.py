@@ -5,6 +5,7 @@ import errno
 import json
 import os
 import resource
+import select
 import socket
 import ssl
 import struct
@@ -18,7 +19,7 @@ from dataplane.captured.machines import LAN, QUICK, gossiping, knows_both
 from dataplane.transparent import GREETING, UID, End, Namespace, config, greet, host, serve
 from harness.checks import check, check_quietly, wait_for
 from harness.hosts import ask
-from harness.programs import outrigger
+from harness.programs import outrigger, outrigger_binary
 from harness.sidecar import Config, Sidecar
 
 Machines = dict[str, Namespace]
@@ -252,6 +253,40 @@ def nothing_else_is_lost_without_rules(site: Site, a: End, b: End) -> None:
         wait_for(lambda: problem(b) == "", "  which ends the condition")
 
 
+def the_firewall_of_the_machine_decides(site: Site, a: End, b: End) -> None:
+    """The firewall of `b` is like ufw's: it accepts loopback, the ports of the mesh, and one more port on one interface."""
+    def firewall(*rules: str) -> None:
+        for tool in ("iptables", "ip6tables"):
+            for rule in ("-F INPUT", *rules):
+                check_quietly(b.namespace.run(tool, *rule.split()).returncode == 0, f"{tool} {rule}")
+
+    def is_reached(address: str, port: int) -> bool:
+        return said(a.namespace, address, port) != ""
+
+    common = ("-A INPUT -i lo -j ACCEPT", "-A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT",
+              "-A INPUT -p tcp -m multiport --dports 7946:7947,15000:15020 -j ACCEPT")
+    rest = "-A INPUT -p tcp -j REJECT --reject-with tcp-reset"
+    firewall(*common, f"-A INPUT -i wire -p tcp --dport {GREETER} -j ACCEPT", f"-A INPUT -i other -p tcp --dport {WHO} -j ACCEPT",
+             rest)
+    for address in LAN["b"]:
+        check(not is_reached(address, WHO), f"a port of {address} that its own firewall closes stays closed for an allowed caller")
+        with connect(a.namespace, address, GREETER) as client:
+            check(client.recv(99) == GREETING, "  but not the port that it opens on the caller's interface")
+        check(" to " in said(a.namespace, address, WEB, REQUEST), "  or the port of the application")
+    firewall(*common, f"-A INPUT -i wire -p tcp --dport {WHO} -j ACCEPT", rest)
+    check(is_reached(LAN["b"][0], WHO), "  until the firewall opens it")
+    site.apply(b)
+    status = ("status", "-c", b.sidecar.path, "--uid", str(UID), "--ipv6", *site.flags)
+    b.iptables(*status)
+    b.namespace.run("tc", "qdisc", "del", "dev", "lo", "clsact")
+    with connect(a.namespace, LAN["b"][0], WHO) as client:
+        check(not select.select([client], [], [], 1)[0], "without the filters of tc, such a machine keeps its other ports closed")
+    done = b.namespace.run(outrigger_binary(), "iptables", *status)
+    check(done.returncode == 9 and "filters of `tc`" in done.stdout + done.stderr, "  and `iptables status` says why", done)
+    firewall()
+    site.apply(b)
+
+
 def http2_waits_for_its_destination(a: End, b: End) -> None:
     move_application(b, CLOSED)
     for address in (LAN["b"][0], LAN["c"][0]):
@@ -345,9 +380,11 @@ def run(machines: Machines, folder: Path, flags: list[str]) -> None:
             a_member_cannot_choose_its_address(site)
             connect_fails_as_it_would_directly(site, a, b)
             nothing_else_is_lost_without_rules(site, a, b)
+            the_firewall_of_the_machine_decides(site, a, b)
         with site.pair(WEB, [], preserve_source=True) as (a, b):
             check(said(a.namespace, LAN["b"][0], WHO).startswith(LAN["b"][0]), "without the capability, calls still succeed")
             wait_for(lambda: "lacks CAP_NET_RAW" in problem(b), "  and `status` says what is lost")
+            the_firewall_of_the_machine_decides(site, a, b)
             http2_waits_for_its_destination(a, b)
             a_moved_application_is_found(a, b)
             each_port_has_one_service(site, a)

@@ -510,7 +510,7 @@ impl PeerExpiry {
 async fn connect(endpoint: &Endpoint, limit: Duration) -> Result<Stream, DialError> {
     match (endpoint.on_behalf_of.as_deref(), &endpoint.address) {
         (Some(&OnBehalfOf::Caller { address, called }), server) => {
-            if let Some(dialed) = Box::pin(dial_as_caller(server, address, called, limit)).await {
+            if let Some(dialed) = Box::pin(dial_as_caller(server, address, called, None, limit)).await {
                 return dialed;
             }
         }
