@@ -30,6 +30,7 @@ pub(super) struct Replica {
     revision: Revision,
     next_scan: Mono,
     next_removal: Mono,
+    next_own_copy: Mono,
     /// When to change [`GUARD`], so that all replicas read the records of new pods.
     next_notice: Option<Mono>,
     /// Version of the directory that equals `records`.
@@ -74,6 +75,7 @@ impl Replica {
             revision: Revision(0),
             next_scan: Mono::ZERO,
             next_removal: Mono::ZERO,
+            next_own_copy: Mono::ZERO,
             next_notice: None,
             merged: None,
         }
@@ -86,6 +88,28 @@ impl Replica {
 
     /// Afterwards the directory and the store each have what the other had before. Without changes it costs one read.
     pub(super) async fn sync(&mut self) -> Result<(), SyncError> {
+        let synced = self.exchange().await;
+        if matches!(synced, Err(SyncError::Store(_) | SyncError::TimedOut))
+            && let Err(error) = self.merge_own_copy().await
+        {
+            tracing::debug!(%error, "cannot read the records of the certificate authority from this server's replica");
+        }
+        synced
+    }
+
+    /// Without a quorum, this server's replica of the store may have certificates that the directory lacks, and would
+    /// refuse to renew. Records only move forward, so old ones undo nothing.
+    async fn merge_own_copy(&mut self) -> Result<(), SyncError> {
+        if self.store.embedded().is_none() || clock::now() < self.next_own_copy {
+            return Ok(());
+        }
+        self.next_own_copy = clock::now().after(OWN_COPY_INTERVAL);
+        let records = self.scan(Level::Eventual).await?;
+        with_authority(&self.authority, move |authority| authority.merge(&records, clock::wall()).map(drop))
+            .await
+    }
+
+    async fn exchange(&mut self) -> Result<(), SyncError> {
         if self.next_notice.is_some_and(|due| due <= clock::now()) {
             let notice =
                 Transaction { then: vec![put(record_key(GUARD)?, Bytes::new())], ..Transaction::default() };
@@ -189,10 +213,17 @@ impl Replica {
         if revision == self.revision && clock::now() < self.next_scan {
             return Ok(());
         }
+        self.records = Arc::new(self.scan(Level::AtLeast(revision)).await?);
+        (self.revision, self.merged, self.next_scan) = (revision, None, clock::now().after(SCAN_INTERVAL));
+        Ok(())
+    }
+
+    /// Returns the records, the oldest first.
+    async fn scan(&self, level: Level) -> Result<Vec<Record>, SyncError> {
         let mut scan = Scan { prefix: RECORDS_PREFIX.to_owned(), after: None, limit: PAGE };
         let mut entries = Vec::new();
         loop {
-            let page = in_time(self.store.scan(&scan, Level::AtLeast(revision))).await?;
+            let page = in_time(self.store.scan(&scan, level)).await?;
             entries.extend(page.entries);
             scan.after = page.next;
             if scan.after.is_none() {
@@ -204,9 +235,7 @@ impl Replica {
             let name = key.as_str().strip_prefix(RECORDS_PREFIX).filter(|name| *name != GUARD)?;
             Some(Record { name: name.to_owned(), text: String::from_utf8_lossy(&found.value).into_owned() })
         });
-        self.records = Arc::new(records.collect());
-        (self.revision, self.merged, self.next_scan) = (revision, None, clock::now().after(SCAN_INTERVAL));
-        Ok(())
+        Ok(records.collect())
     }
 
     /// Returns false if another server has written since the last read.
@@ -269,6 +298,8 @@ const MAX_ATTEMPTS: u32 = 16;
 const STORE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Finds records that have expired, or that somebody has removed by hand.
 const SCAN_INTERVAL: Duration = Duration::from_secs(60);
+/// Without a quorum the replica hardly changes, and each renewal would read it.
+const OWN_COPY_INTERVAL: Duration = Duration::from_secs(10);
 /// One merge serves all pods of this time. Until then their certificates can be neither renewed nor revoked.
 const NOTICE_DELAY: Duration = Duration::from_secs(3);
 const PAGE: usize = 1000;

@@ -67,6 +67,8 @@ pub(super) fn cert(command: &CertCommand) -> Result<(), Failure> {
 }
 
 fn renew(admin: &AdminArgs) -> Result<(), Failure> {
+    // A server without a quorum takes seconds to say so, and the sidecar asks one after the other.
+    let admin = admin.with_extra_timeout(std::time::Duration::from_secs(25));
     let renewed: Renewal = admin.send("POST", "/v1/certificates/renew", "")?;
     let what = if renewed.changed { "renewed" } else { "unchanged" };
     print_text(&format!("{what}: {} until {}\n", cell(&renewed.serial), cell(&renewed.not_after)));

@@ -31,8 +31,8 @@ use outrigger_types::{Mono, sanitise_char};
 
 /// Default path of the admin socket.
 const DEFAULT_SOCKET: &str = "/run/outrigger/admin.sock";
-/// Default address of the admin API if there is no socket.
-const DEFAULT_AUTHORITY: &str = "127.0.0.1:15000";
+/// Default port of the admin API on loopback, if there is no socket.
+const DEFAULT_PORT: u16 = 15000;
 /// Maximum size of a response: enough for thousands of members with all their tags.
 const MAX_RESPONSE: u64 = 32 * 1024 * 1024;
 /// Maximum size of a token file.
@@ -369,7 +369,10 @@ fn default_address() -> AdminAddress {
     if socket.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
         return AdminAddress::Unix(socket.to_owned());
     }
-    AdminAddress::Http(DEFAULT_AUTHORITY.to_owned())
+    // In a container, the commands have the variables from which the sidecar has started.
+    let offset = std::env::var("OUTRIGGER_PORT_OFFSET").ok().and_then(|text| text.trim().parse().ok());
+    let port = offset.and_then(|offset| DEFAULT_PORT.checked_add(offset)).unwrap_or(DEFAULT_PORT);
+    AdminAddress::Http(format!("127.0.0.1:{port}"))
 }
 
 fn default_token_files() -> impl Iterator<Item = PathBuf> {

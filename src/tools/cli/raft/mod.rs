@@ -100,8 +100,8 @@ fn lost_quorum(status: &StoreStatus) -> Option<String> {
         count => format!("most of its {count} voters"),
     };
     Some(format!(
-        "no contact with {voters}{}: writes fail. Restart their sidecars; if most are \
-         permanently lost, `outrigger raft recover` restores the store from one disk",
+        "no contact with {voters}{}: writes through this node fail. Run this command on the other servers, which may \
+         have a quorum, and restart those that are down; only if most are permanently lost, `outrigger raft recover` restores the store from one disk",
         since.unwrap_or_default()
     ))
 }

@@ -169,8 +169,8 @@ pub(super) static ALL: [Kind; 73] = [
          addresses that they advertise",
     ),
     self_logged("store-no-quorum", Error, &[Shared], Once(shared::store_no_quorum)).remedy(
-        "restart the other servers; if most are lost permanently, recover from one disk with \
-         `outrigger raft recover`",
+        "restart the other servers, or restore the network to them; only if most are lost permanently, recover \
+         from one disk with `outrigger raft recover`",
     ),
     self_logged("store-stopped", Error, &[Shared], Once(shared::store_stopped))
         .remedy("fix the reported cause, then restart this sidecar"),

@@ -81,6 +81,20 @@ pub(super) fn store_no_quorum(input: &ConditionInput<'_>) -> Option<Finding> {
         .filter(|store| store.has_quorum == Some(false) && !input.lacks_identity())?;
     let contact_age = status.quorum_heard_ms.or(status.age_ms).map(Duration::from_millis);
     let voters: Vec<&str> = status.voters.iter().map(|voter| voter.node.as_str()).collect();
+    let since = contact_age.map(|contact_age| ago(input, contact_age));
+    let running = running_among(input, &voters);
+    if running.len() * 2 > voters.len() {
+        // The others may have a quorum without this server, and a recovery would then split the store.
+        let text = format!(
+            "this server has NO QUORUM, so writes through it fail, although {} of the {} voters ({}) are running",
+            running.len(),
+            voters.len(),
+            running.join(", ")
+        );
+        let remedy = "check that this server and the others reach each other on the port of the store, and run \
+                      `outrigger raft status` on each; do not recover the store";
+        return Some(Finding { since, remedy: Some(remedy.to_owned()), ..finding(text) });
+    }
     let text = match voters.len() {
         // As far as this server knows, the store was never bootstrapped.
         0 => "the store has no quorum yet: it is not bootstrapped, or was not discovered".to_owned(),
@@ -93,7 +107,16 @@ pub(super) fn store_no_quorum(input: &ConditionInput<'_>) -> Option<Finding> {
             voters.join(", ")
         ),
     };
-    Some(Finding { since: contact_age.map(|contact_age| ago(input, contact_age)), ..finding(text) })
+    Some(Finding { since, ..finding(text) })
+}
+
+/// Returns the `nodes` that gossip has as alive. It also hears of a member that only others can reach.
+fn running_among<'a>(input: &ConditionInput<'_>, nodes: &[&'a str]) -> Vec<&'a str> {
+    let Some(view) = input.parts.membership.as_ref().map(Handle::view) else { return Vec::new() };
+    let alive = || view.members.iter().filter(|member| member.state == MemberState::Alive);
+    let is_alive =
+        |node: &&str| alive().filter_map(|member| member.facts.as_ref()).any(|facts| &*facts.node == *node);
+    nodes.iter().copied().filter(is_alive).collect()
 }
 
 pub(super) fn store_not_started(input: &ConditionInput<'_>) -> Option<Finding> {
