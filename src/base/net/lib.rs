@@ -14,6 +14,7 @@ mod local_ip;
 mod original;
 pub mod proxy_protocol;
 mod read_ahead;
+mod route;
 mod sock_diag;
 mod source;
 mod stream;
@@ -31,7 +32,7 @@ pub use kept::KeptSockets;
 pub use knock::knock;
 pub use listen::{BindError, bind, bind_other_family, bind_overlapping, probe};
 pub use local_ip::{
-    advertised_address, default_route_source, interface_addresses, is_local_ip, local_addresses,
+    advertised_address, default_route_source, further_addresses, is_local_ip, local_addresses,
     routable_address, source_towards,
 };
 pub use original::{canonical, local_address, original_destination, redirects_virtual_addresses};

@@ -25,23 +25,21 @@ pub fn local_addresses() -> Vec<IpAddr> {
     addresses
 }
 
-/// Returns the other addresses of the interface that has `own`, in the order of the kernel, and none that is link-local.
-pub fn interface_addresses(own: IpAddr) -> impl Iterator<Item = IpAddr> {
+/// Returns the other addresses at which machines may call this one, first those of the interface that has `own`. None is
+/// link-local, on the loopback interface, or on a bridge for containers: many machines have the same ones there.
+pub fn further_addresses(own: IpAddr) -> impl Iterator<Item = IpAddr> {
+    const NOT_CALLED: [&str; 8] = ["docker", "br-", "podman", "cni", "virbr", "lxcbr", "lxdbr", "kube-ipvs"];
     // An address with a label, such as `eth0:1`, is listed under that name.
-    fn device(interface: &Interface) -> Option<&str> {
-        interface.name.split(':').next()
+    fn device(interface: &Interface) -> &str {
+        interface.name.split(':').next().unwrap_or_default()
     }
-    let all = if_addrs::get_if_addrs().unwrap_or_default();
-    let name = all.iter().find(|one| one.ip() == own).and_then(device).map(str::to_owned);
-    all.into_iter()
-        .filter(move |one| device(one) == name.as_deref())
-        .map(|one| one.ip())
-        .filter(move |ip| *ip != own && is_routable(ip) && is_local_ip(*ip))
-}
-
-/// Returns the index of the interface that has `own`.
-pub(super) fn interface_index(own: IpAddr) -> Option<u32> {
-    if_addrs::get_if_addrs().ok()?.into_iter().find(|one| one.ip() == own)?.index
+    let mut all = if_addrs::get_if_addrs().unwrap_or_default();
+    let main = all.iter().find(|one| one.ip() == own).map(|one| device(one).to_owned());
+    let is_main = |one: &Interface| main.as_deref() == Some(device(one));
+    let is_called = |name: &str| name != "lo" && !NOT_CALLED.iter().any(|start| name.starts_with(start));
+    all.retain(|one| is_main(one) || (main.is_some() && is_called(device(one))));
+    all.sort_by_key(|one| (one.ip().is_ipv6(), !is_main(one)));
+    all.into_iter().map(|one| one.ip()).filter(move |ip| *ip != own && is_routable(ip) && is_local_ip(*ip))
 }
 
 /// Whether `ip` is a non-loopback address of this machine. Asks the kernel, which takes a few microseconds.

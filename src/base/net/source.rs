@@ -2,7 +2,6 @@
 //! takes CAP_NET_RAW and the rules of tools/iptables/preserve.rs, which bring the server's replies back (ADR 0014).
 
 use std::{
-    cell::Cell,
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     ops::RangeInclusive,
@@ -16,8 +15,8 @@ use tokio::net::TcpListener;
 use super::{
     DialError, Stream,
     dial::{Source, connect_from_ports, with_timeout},
-    local_ip::{interface_index, is_local_ip, is_routable, local_addresses},
-    original_destination, sock_diag,
+    local_ip::{is_local_ip, is_routable, local_addresses},
+    original_destination, route, sock_diag,
 };
 use outrigger_rt::clock;
 use outrigger_types::{
@@ -32,8 +31,6 @@ const PATIENCE: Duration = Duration::from_millis(100);
 const TEST_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long a failure is reported if no connection follows that succeeds.
 const FAILURE_MEMORY: Duration = Duration::from_secs(60);
-/// How long the interface of an address is remembered. Listing the interfaces costs more than a connection.
-const INTERFACE_MEMORY: Duration = Duration::from_secs(1);
 /// The dummy address of RFC 7600, which no host has.
 const TEST_ADDRESS_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 
@@ -110,15 +107,10 @@ pub async fn dial_as_caller(
 /// Returns the TTL with which a connection for `caller`, who has called this machine at `called`, passes the machine's own
 /// firewall as the caller's packets would (tools/iptables/arrival.rs). `None` for a caller on this machine.
 pub fn ttl_of_arrival(caller: IpAddr, called: IpAddr) -> Option<u8> {
-    thread_local!(static LAST: Cell<Option<(IpAddr, u32, Mono)>> = const { Cell::new(None) });
-    if caller.is_loopback() || (is_local_ip(caller) && local_addresses().contains(&caller)) {
-        return None;
-    }
-    let now = clock::now();
-    let known = LAST.get().filter(|(ip, _, at)| *ip == called && now.since(*at) < INTERFACE_MEMORY);
-    LAST.set(known.or_else(|| Some((called, interface_index(called)?, now))));
-    // No interface has the index 0, so that an unknown one opens nothing.
-    Some(arrival_ttl(LAST.get().map_or(0, |(_, index, _)| index)))
+    // A socket does not tell where its packets arrive, but they normally do where the replies leave. No interface has the
+    // index 0, so that an unknown one opens nothing.
+    let interface = route::interface_towards(called, caller).unwrap_or_default();
+    (interface != route::LOOPBACK_INDEX).then(|| arrival_ttl(interface))
 }
 
 /// Tests what [`dial_as_caller`] needs, and lets it know the result. No packet leaves the machine. Takes at most 200 ms.

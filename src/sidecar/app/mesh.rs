@@ -156,7 +156,7 @@ impl FactSources {
         own.map(|own| own.to_string())
     }
 
-    /// The other addresses of the interface that has `gossip`, if connections to them are redirected here.
+    /// The addresses of this machine other than `gossip`, if connections to them are redirected here.
     fn further_addresses(&self, gossip: SocketAddr, second_address: Option<&str>) -> Vec<IpAddr> {
         let bundle = self.state.running().bundle;
         let listens_everywhere = self.inbound.is_some_and(|bound| bound.ip().is_unspecified());
@@ -165,7 +165,7 @@ impl FactSources {
             return Vec::new();
         }
         let second: Option<IpAddr> = second_address.and_then(|address| address.parse().ok());
-        net::interface_addresses(gossip.ip())
+        net::further_addresses(gossip.ip())
             .filter(|ip| Some(*ip) != second)
             .take(ADDRESS_TAGS.len())
             .collect()

@@ -16,7 +16,12 @@ pub fn warnings(change: &SharedChange) -> String {
         );
     // Requests that have no route now can only gain.
     let moved = poll.and_then(|poll| poll.effect.as_ref()).into_iter().flat_map(|effect| &effect.items);
-    let lines = denied.flatten().chain(moved.filter(|item| item.from != "no_route").filter_map(line));
+    let missing = poll.and_then(|poll| poll.access.as_ref()).map(|access| access.missing.join(", "));
+    let unknown = (missing.filter(|nodes| !nodes.is_empty())).map(|nodes| {
+        format!("the effect on calls to {} is unknown, because no report has arrived\n", printable(&nodes))
+    });
+    let lines =
+        denied.flatten().chain(unknown).chain(moved.filter(|item| item.from != "no_route").filter_map(line));
     side_effects(change) + &lines.map(|line| format!("warning: {line}")).collect::<String>()
 }
 

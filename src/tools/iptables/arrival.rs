@@ -79,14 +79,12 @@ fn read_interfaces(listed: &str) -> Vec<Interface> {
     for mut words in listed.lines().map(str::split_whitespace) {
         let ttl = words.next().and_then(|index| index.strip_suffix(':')?.parse().ok()).map(arrival_ttl);
         if let (Some(ttl), Some(name)) = (ttl, words.next())
+            && name != "lo"
             && found.iter().all(|known| known.ttl != ttl)
         {
             found.push(Interface { ttl, name: name.to_owned() });
         }
     }
-    // Callers reach an address of the loopback interface through another one.
-    let first_other = found.iter().find(|one| one.name != "lo").map(|one| one.name.clone());
-    found.retain_mut(|one| one.name != "lo" || first_other.clone().map(|name| one.name = name).is_some());
     found
 }
 
@@ -147,18 +145,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_interface_gets_one_filter_and_loopback_stands_for_the_first_other_one() {
+    fn each_interface_but_loopback_gets_one_filter() {
         let listed = "1: lo    inet 10.1.1.1/32 scope global lo\\ valid_lft forever\n\
                       2: eth0    inet 10.0.0.1/24 scope global eth0\n\
                       2: eth0    inet 10.0.0.2/24 scope global secondary eth0:1\n\
                       5: wg0    inet6 fd00::1/64 scope global\n\
                       66: br-1    inet 172.18.0.1/16 scope global br-1\n";
         let found: Vec<_> = read_interfaces(listed).into_iter().map(|one| (one.ttl, one.name)).collect();
-        assert_eq!(
-            found,
-            [(161, "eth0"), (162, "eth0"), (165, "wg0")].map(|(ttl, name)| (ttl, name.to_owned()))
-        );
-        assert_eq!(read_interfaces(listed.lines().next().unwrap()), []);
+        assert_eq!(found, [(162, "eth0"), (165, "wg0")].map(|(ttl, name)| (ttl, name.to_owned())));
     }
 
     #[test]

@@ -403,6 +403,7 @@ impl RedirectRules {
             skip_inbound_networks: Vec::new(),
             skip_networks: Vec::new(),
             preserves_source: false,
+            has_input_filter: false,
             app_port: None,
             application: None,
         }

@@ -26,7 +26,7 @@ Machines = dict[str, Namespace]
 WEB, LOCAL_WEB, MOVED_WEB, WHO, COUNTED, GREETER, SETTINGS_FIRST, MANY, CLOSED = range(6001, 6010)
 SECOND = ("10.78.0.11", "fd78::11")  # more addresses of `a`
 FLOATING = ("10.78.0.50", "fd78::50")
-LATER, HIDDEN = "10.78.0.51", "10.78.0.52"
+LATER, HIDDEN, ELSEWHERE = "10.78.0.51", "10.78.0.52", "10.78.0.53"
 ABSENT = "10.78.0.99"
 REQUEST = b"GET / HTTP/1.1\r\nHost: elsewhere\r\nConnection: close\r\n\r\n"
 SETTINGS = b"\0\0\0\x04\0\0\0\0\0"
@@ -199,8 +199,12 @@ def further_addresses_are_reached(site: Site, a: End, b: End) -> None:
     a.namespace.run("ip", "route", "del", FLOATING[0])
     for name, address in (("b", FLOATING[0]), ("c", FLOATING[0]), ("b", LATER)):
         change(name, "del", address)
+    b.namespace.run("ip", "link", "add", "second", "up", "type", "bridge")
+    change("b", "add", LATER, "second")
+    wait_for(lambda: answers(a, LATER), "the address of a second interface is reached")
+    b.namespace.run("ip", "link", "del", "second")
     change("b", "add", HIDDEN, "lo")
-    check(not answers(a, HIDDEN), "an address of another interface stays closed")
+    check(not answers(a, HIDDEN), "an address of the loopback interface stays closed")
     wait_for(lambda: f"`a` called {HIDDEN}:{WHO}" in problem(b, "address-unannounced"), "  and `status` says why")
     change("b", "del", HIDDEN, "lo")
 
@@ -261,7 +265,9 @@ def the_firewall_of_the_machine_decides(site: Site, a: End, b: End) -> None:
                 check_quietly(b.namespace.run(tool, *rule.split()).returncode == 0, f"{tool} {rule}")
 
     def is_reached(address: str, port: int) -> bool:
-        return said(a.namespace, address, port) != ""
+        with contextlib.suppress(OSError):
+            return said(a.namespace, address, port) != ""
+        return False
 
     common = ("-A INPUT -i lo -j ACCEPT", "-A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT",
               "-A INPUT -p tcp -m multiport --dports 7946:7947,15000:15020 -j ACCEPT")
@@ -275,6 +281,10 @@ def the_firewall_of_the_machine_decides(site: Site, a: End, b: End) -> None:
         check(" to " in said(a.namespace, address, WEB, REQUEST), "  or the port of the application")
     firewall(*common, f"-A INPUT -i wire -p tcp --dport {WHO} -j ACCEPT", rest)
     check(is_reached(LAN["b"][0], WHO), "  until the firewall opens it")
+    b.namespace.run("ip", "link", "add", "other", "up", "type", "bridge")
+    b.namespace.run("ip", "addr", "add", f"{ELSEWHERE}/32", "dev", "other")
+    wait_for(lambda: is_reached(ELSEWHERE, WHO), "  and the caller's interface counts, not that of the called address")
+    b.namespace.run("ip", "link", "del", "other")
     site.apply(b)
     status = ("status", "-c", b.sidecar.path, "--uid", str(UID), "--ipv6", *site.flags)
     b.iptables(*status)

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use http::StatusCode;
 
 use super::{
     Moment, bundle, entries_within,
@@ -18,7 +19,7 @@ use outrigger_api::{
     shared::{ChangeNote, SharedChange, SharedEntry},
     sidecar::RejectionFindings,
 };
-use outrigger_store::Store;
+use outrigger_store::{Store, StoreError};
 use outrigger_store_core::key::Key;
 use outrigger_types::RecordKind;
 
@@ -42,7 +43,12 @@ pub(in crate::http) async fn change(
 ) -> Result<(Result<SharedEntry, Problem>, String), Problem> {
     let mut attempts = 1..=MAX_ATTEMPTS;
     loop {
-        let proposal = with_timeout(propose(backend, store, request)).await?;
+        let proposal = match with_timeout(propose(backend, store, request)).await {
+            Err(problem) if problem.document().status >= 500 => {
+                return without_store(backend, request, problem).await;
+            }
+            proposal => proposal?,
+        };
         let present = proposal.plan.current.items.get(&request.key).map_or(0, |entry| entry.modified.0);
         let (change, outcome) = match proposal.execute(backend, store).await {
             // The next attempt finds the entry gone, or at another revision, and says so.
@@ -59,6 +65,27 @@ pub(in crate::http) async fn change(
     }
 }
 
+/// Reports that the store cannot be read as released scripts expect it: an invalid entry comes first, and a store without a
+/// quorum is a timeout.
+async fn without_store(
+    backend: &Arc<dyn SharedBackend>,
+    request: &EntryRequest,
+    problem: Problem,
+) -> Result<(Result<SharedEntry, Problem>, String), Problem> {
+    if let (Some((kind, name)), Some(text)) = (RecordKind::from_key(request.key.as_str()), &request.text) {
+        let unknown = if request.is_forced { UnknownNames::Accepted } else { UnknownNames::Refused };
+        if let Err(invalid) =
+            Arc::clone(backend).check_shared(kind, name.to_owned(), text.clone(), unknown).await
+        {
+            return Ok((Err(invalid), "not written".to_owned()));
+        }
+    }
+    if problem.detail() != StoreError::NoQuorum.to_string() {
+        return Err(problem);
+    }
+    Err(Problem::new(StatusCode::GATEWAY_TIMEOUT, format!("nothing was changed: {}", problem.detail())))
+}
+
 async fn propose(
     backend: &Arc<dyn SharedBackend>,
     store: &Store,
@@ -71,9 +98,8 @@ async fn propose(
     let current = entries_within(store, resolve(store, Moment::Now).await?, (usize::MAX, usize::MAX)).await?;
     let mut plan = Plan::new(current);
     check_present(request, plan.current.items.get(key).map_or(0, |entry| entry.modified.0))?;
-    let ends = RolloutsByKey::read(store).await?.ended_by([key].into_iter());
-    // The sidecars in the ring of a rollout have another text than the store.
-    let is_unchanged = ends.is_empty() && text.as_ref().is_some_and(|text| plan.has(backend, key, text));
+    let is_unchanged = text.as_ref().is_some_and(|text| plan.has(backend, key, text));
+    let ends = RolloutsByKey::read(store).await?.ended_by([key].into_iter().filter(|_| !is_unchanged));
     plan.set(key, text.clone());
     if is_unchanged {
         // Whoever may not write the entry must not be told that it is written.

@@ -135,7 +135,7 @@ impl Proposal {
             if document.votes().iter().all(|vote| vote.vote != "no") {
                 plan.rehearse(store, extra.as_ref(), None).await?;
             }
-            return Ok(rejection(&objections, document.votes()));
+            return Ok(rejection(&objections, document.votes(), document.warnings.as_deref()));
         }
         if mode.is_dry_run {
             return Ok((Ok(document), "tried".to_owned()));
@@ -204,12 +204,14 @@ fn collect_objections(votes: &[Vote], vetoes: Vetoes) -> Vec<Objection> {
     votes.iter().filter(is_veto).map(objection).collect()
 }
 
-/// Rejects the change. The reasons quote entries, so they are in the response but not in the audit log.
-fn rejection(objections: &[Objection], votes: &[Vote]) -> AuditedResponse {
+/// Rejects the change. The reasons quote entries, so they are in the response but not in the audit log. The `warnings`
+/// of this sidecar may explain them, for example that the others run an older release.
+fn rejection(objections: &[Objection], votes: &[Vote], warnings: Option<&str>) -> AuditedResponse {
     let summary = crate::refusal::summary(objections.iter().map(|one| &*one.vote));
     let reasons: Vec<String> = objections.iter().map(|one| format!("{}: {}", one.node, one.reason)).collect();
     let nodes: Vec<&str> = objections.iter().map(|one| &*one.node).collect();
-    let problem = Problem::conflict(format!("{summary}: {}", reasons.join("; ")));
+    let warnings = warnings.map(|text| format!("\n{}", text.trim_end())).unwrap_or_default();
+    let problem = Problem::conflict(format!("{summary}: {}{warnings}", reasons.join("; ")));
     (Err(problem.with_votes(votes.to_vec())), format!("{summary}: {}", nodes.join(", ")))
 }
 
@@ -234,7 +236,7 @@ mod tests {
         assert_eq!([Vetoes::Rejection, Vetoes::None].map(|by| collect_objections(&votes, by).len()), [1, 0]);
         let against = collect_objections(&votes, Vetoes::RejectionOrSilence);
         assert_eq!(against.iter().map(|one| &*one.node).collect::<Vec<_>>(), ["b", "c"]);
-        let (rejected, logged) = rejection(&against, &votes);
+        let (rejected, logged) = rejection(&against, &votes, None);
         let handle = rejected.unwrap_err().to_response();
         assert_eq!(handle.status(), StatusCode::CONFLICT);
         let document = &handle.extensions().get::<Detail>().unwrap().0;

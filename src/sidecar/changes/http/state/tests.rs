@@ -338,8 +338,12 @@ async fn each_kind_of_change_names_the_rollout_that_it_would_end() {
     put(&api, "rollouts/team", &rollout.to_string()).await;
     let single = async |request: &str, text: &str| api.send(request, "X-Outrigger: 1\r\n", text).await.json();
     let ends = |key: &str| json!([{ "name": "team", "key": key }]);
-    // The text of the store is not that of the ring.
-    for (request, text) in [("PUT /v1/routes/a?dry_run", "1"), ("DELETE /v1/routes/a?dry_run", "")] {
+    assert_eq!(
+        single("PUT /v1/routes/a", "1").await["change"]["ends"],
+        Value::Null,
+        "the entry is up to date"
+    );
+    for (request, text) in [("PUT /v1/routes/a?dry_run", "3"), ("DELETE /v1/routes/a?dry_run", "")] {
         let entry = single(request, text).await;
         assert_eq!(entry["change"]["ends"], ends("routes/a"), "{request}");
         assert!(

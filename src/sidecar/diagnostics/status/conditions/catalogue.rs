@@ -120,8 +120,8 @@ pub(super) static ALL: [Kind; 73] = [
     condition("hosts-unchecked", Warning, &[], Once(egress::unchecked))
         .remedy("set `listeners.transparent: true` and run `outrigger iptables apply -c FILE`, or remove `egress`"),
     condition("address-unannounced", Warning, &[Inbound], Once(connections::address_unannounced)).remedy(
-        "call another address, or move this one to the interface that has the gossip address; a member announces up to 8 \
-         further addresses of that interface, and fewer if it has many tags",
+        "call another address, or move this one to a network interface; a member announces up to 8 further addresses, \
+         none of loopback or of a bridge for containers, and fewer if it has many tags",
     ),
     condition("connections-failing", Warning, &[Outbound], Each(connections::failing))
         .remedy("`outrigger tap --recent --failed` shows the connections"),
