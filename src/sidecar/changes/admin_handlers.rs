@@ -17,7 +17,7 @@ use crate::{
     shared::{self, Voter},
 };
 use outrigger_admin::{EntryCheck, EntryText, Handlers, Problem, ReportFuture};
-use outrigger_api::shared::{RequestFilter, SidecarList, SidecarTraffic, StepProgress};
+use outrigger_api::shared::{Poll, RequestFilter, SidecarList, SidecarTraffic, StepProgress};
 use outrigger_config::{Findings, Record, RecordKind, Style};
 use outrigger_membership::{self as membership, MembershipView};
 use outrigger_process::{calls::MemberCalls, reload::ReloadHandle, state::ProcessState};
@@ -154,6 +154,17 @@ impl SharedBackend for Changes {
         Box::pin(async move {
             let voter = Voter::new(Arc::clone(&self.state), self.reload.clone());
             Ok(voter.collect_votes(&self.calls, (entries, changed), silence).await)
+        })
+    }
+
+    fn vote_in(
+        self: Arc<Self>,
+        namespace: Option<String>,
+        changes: BTreeMap<String, Option<String>>,
+    ) -> ReportFuture<Poll> {
+        Box::pin(async move {
+            let voter = Voter::new(Arc::clone(&self.state), self.reload.clone());
+            Ok(voter.collect_votes_in(&self.calls, namespace.as_deref(), changes).await)
         })
     }
 

@@ -47,6 +47,12 @@ pub trait SharedBackend: Send + Sync + 'static {
         changed: HashSet<String>,
         silence: Silence,
     ) -> ReportFuture<VoteResult>;
+    /// The same for `changes` of the present entries, where `None` deletes one. With a `namespace`, only its pods vote.
+    fn vote_in(
+        self: Arc<Self>,
+        namespace: Option<String>,
+        changes: BTreeMap<String, Option<String>>,
+    ) -> ReportFuture<Poll>;
     /// Whether two texts of the entry `key` have the same meaning, regardless of their formatting.
     fn is_equivalent(&self, key: &str, one: &Bytes, other: &Bytes) -> bool;
     /// Status of the shared configuration on all sidecars.

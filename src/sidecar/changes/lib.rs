@@ -27,7 +27,7 @@ pub use self::{
         canary::ROLLOUTS,
         state::{
             APPLIED_PREFIX, BUNDLE_KEY, NO_ROOM, NUMBERS_KEY, OwnedChange, apply_owned,
-            rollout::check as check_rollout,
+            rollout::check as check_rollout, vote_on_owned,
         },
     },
     ownership::{KUBERNETES_OWNERSHIP_RULES, OWNERSHIP_RULES},

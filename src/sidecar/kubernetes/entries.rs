@@ -1,11 +1,12 @@
 //! Keeps the shared entries equal to the routes and rules of the cluster, and tells each object the result. `namespaces` has
-//! `gateway` translate them; `schedule` decides what is applied next.
+//! `gateway` translate them; `schedule` decides what is applied next, once `votes` has asked the pods.
 
 mod namespaces;
 mod report;
 mod schedule;
 #[cfg(test)]
 mod tests;
+mod votes;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -17,6 +18,7 @@ use self::{
     namespaces::{Message, Objects},
     report::Reporter,
     schedule::{Outcome, Schedule, namespace_of},
+    votes::{Ballot, Changes, Verdict, Votes},
 };
 use crate::{
     api_server::{Kind, Selector},
@@ -27,15 +29,18 @@ use crate::{
     table::sources,
 };
 use outrigger_admin::Problem;
-use outrigger_changes::{APPLIED_PREFIX, OwnedChange, SharedBackend, apply_owned};
+use outrigger_changes::{APPLIED_PREFIX, OwnedChange, SharedBackend, apply_owned, vote_on_owned};
 use outrigger_rt::{Tasks, clock, run_blocking};
 use outrigger_store::{Level, Store, StoreError};
 use outrigger_types::{Mono, RecordKind};
 
 /// Where entries go.
-pub(crate) trait Mesh {
+pub(crate) trait Mesh: Clone + Send + Sync + 'static {
     /// The entries from the cluster, by their owners.
     fn stored(&self) -> impl Future<Output = Result<BTreeMap<String, Entries>, StoreError>> + Send;
+
+    /// Asks the pods of `namespace`; all sidecars for `None`.
+    fn vote(self, namespace: Option<String>, changes: Changes) -> impl Future<Output = Verdict> + Send;
 
     /// Returns the result of each change.
     fn apply(
@@ -63,13 +68,17 @@ impl Mesh for (Arc<dyn SharedBackend>, Store) {
         Ok(owned.collect())
     }
 
+    async fn vote(self, namespace: Option<String>, changes: Changes) -> Verdict {
+        vote_on_owned(&self.0, namespace.as_deref(), changes).await
+    }
+
     async fn apply(&self, changes: &[OwnedChange]) -> Result<Vec<Result<(), Problem>>, Problem> {
         Box::pin(apply_owned(&self.0, &self.1, changes)).await
     }
 }
 
 /// Never returns. The servers are in the namespace `own`.
-pub(crate) async fn keep(cluster: Cluster, own: Arc<str>, mesh: impl Mesh + Sync) {
+pub(crate) async fn keep(cluster: Cluster, own: Arc<str>, mesh: impl Mesh) {
     let (mut watches, (sender, mut messages)) = (Tasks::default(), mpsc::channel(MAX_UPDATES));
     watches.spawn("watch of ports", cluster.clone().follow(SERVICES, sender.clone()));
     watches.spawn("watch of HTTPRoutes", cluster.clone().follow(HTTP_ROUTES, sender.clone()));
@@ -77,6 +86,7 @@ pub(crate) async fn keep(cluster: Cluster, own: Arc<str>, mesh: impl Mesh + Sync
     watches.spawn("watch of rules", cluster.clone().follow(CONFIG_MAPS, sender));
     let (mut objects, mut schedule) = (Objects::default(), Schedule::default());
     let (mut reporter, mut received) = (Reporter::new(cluster.clone()), Vec::new());
+    let mut votes = Votes::default();
     let (mut wait, mut next_comparison) = (Duration::ZERO, Mono::ZERO);
     loop {
         let _ = timeout(wait, messages.recv_many(&mut received, MAX_UPDATES)).await;
@@ -94,14 +104,13 @@ pub(crate) async fn keep(cluster: Cluster, own: Arc<str>, mesh: impl Mesh + Sync
             objects.forget_empty();
             next_comparison = clock::now().after(COMPARISON_INTERVAL);
         }
-        run_blocking(|| objects.translate(&own, &mut schedule));
-        let change = |(owner, entries): (String, Entries)| {
-            let is_privileged = owner.starts_with(RULE_OWNERS) && namespace_of(&owner) == &*own;
-            OwnedChange { owner, entries, is_privileged }
-        };
-        let changes: Vec<OwnedChange> = schedule.next(clock::now()).into_iter().map(change).collect();
-        let outcomes = apply(&mesh, &changes).await;
-        for (OwnedChange { owner, .. }, outcome) in changes.iter().zip(outcomes) {
+        let voting = votes.running();
+        run_blocking(|| objects.translate(&own, &mut schedule, &voting));
+        start_votes(&mut votes, &mesh, &own, &schedule);
+        let outcomes = apply(&mesh, &own, votes.finished().await).await;
+        let is_busy = !outcomes.is_empty() || !votes.running().is_empty();
+        for (owner, outcome) in outcomes {
+            let owner = &owner;
             if let Outcome::Failed(cause) = &outcome {
                 cluster.problems.report(&format_args!("cannot apply the entries of the cluster: {cause}"));
                 // It may have been written all the same.
@@ -111,7 +120,7 @@ pub(crate) async fn keep(cluster: Cluster, own: Arc<str>, mesh: impl Mesh + Sync
             objects.record_attempt(namespace_of(owner), has_changed, clock::now());
         }
         let has_more = run_blocking(|| reporter.report(&objects, &schedule));
-        if !changes.is_empty() {
+        if is_busy {
             wait = Duration::ZERO;
         } else if has_more || objects.has_stale() {
             wait = TURN;
@@ -119,18 +128,58 @@ pub(crate) async fn keep(cluster: Cluster, own: Arc<str>, mesh: impl Mesh + Sync
     }
 }
 
-async fn apply(mesh: &(impl Mesh + Sync), changes: &[OwnedChange]) -> Vec<Outcome> {
-    match mesh.apply(changes).await {
-        Ok(results) => {
-            results.iter().map(|result| result.as_ref().map_or_else(failure, |()| Outcome::Applied)).collect()
-        }
-        Err(problem) => vec![Outcome::Failed(problem.detail().to_owned()); changes.len()],
+fn start_votes(votes: &mut Votes, mesh: &impl Mesh, own: &str, schedule: &Schedule) {
+    let mut ballots: BTreeMap<String, Vec<Ballot>> = BTreeMap::new();
+    for (owner, entries) in schedule.next(clock::now(), &votes.running()) {
+        let (namespace, stored) = (namespace_of(&owner).to_owned(), schedule.stored.get(&owner));
+        ballots.entry(namespace).or_default().push(Ballot::new(owner, entries, stored));
     }
+    for (namespace, ballots) in ballots {
+        let (mesh, voters) = (mesh.clone(), (namespace != own).then(|| namespace.clone()));
+        votes.start(namespace, ballots, move |changes| mesh.clone().vote(voters.clone(), changes));
+    }
+}
+
+/// Applies the ballots that no pod has rejected. Returns the outcome for each owner.
+async fn apply(mesh: &impl Mesh, own: &str, verdicts: Vec<(Ballot, Verdict)>) -> Vec<(String, Outcome)> {
+    let (mut outcomes, mut changes, mut effects) = (Vec::new(), Vec::new(), Vec::new());
+    for (Ballot { owner, entries, .. }, verdict) in verdicts {
+        let is_privileged = owner.starts_with(RULE_OWNERS) && namespace_of(&owner) == own;
+        match verdict {
+            Ok((votes, effect)) => {
+                changes.push(OwnedChange { owner, entries, is_privileged, votes });
+                effects.push(
+                    effect
+                        .lines()
+                        .map(|line| line.trim_start_matches("warning: "))
+                        .collect::<Vec<_>>()
+                        .join("; "),
+                );
+            }
+            Err(problem) => outcomes.push((owner, failure(&problem))),
+        }
+    }
+    let results = mesh.apply(&changes).await;
+    for (index, (OwnedChange { owner, .. }, effect)) in changes.into_iter().zip(effects).enumerate() {
+        let outcome = match results.as_ref().map(|results| results.get(index)) {
+            Ok(Some(Ok(()))) => {
+                if !effect.is_empty() {
+                    tracing::warn!(owner, effect, "shared entries changed, and current calls are affected");
+                }
+                Outcome::Applied(effect)
+            }
+            Ok(Some(Err(problem))) => failure(problem),
+            Ok(None) => continue,
+            Err(problem) => Outcome::Failed(problem.detail().to_owned()),
+        };
+        outcomes.push((owner, outcome));
+    }
+    outcomes
 }
 
 fn failure(problem: &Problem) -> Outcome {
     let document = problem.document();
-    let is_verdict = document.conflicts.is_some() || document.findings.is_some();
+    let is_verdict = document.conflicts.is_some() || document.findings.is_some() || document.votes.is_some();
     match is_verdict || matches!(document.status, 400 | 413 | 422) {
         true => Outcome::Rejected(problem.detail().to_owned()),
         false => Outcome::Failed(problem.detail().to_owned()),

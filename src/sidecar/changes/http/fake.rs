@@ -105,6 +105,16 @@ impl SharedBackend for Fake {
         })
     }
 
+    fn vote_in(
+        self: Arc<Self>,
+        _: Option<String>,
+        changes: BTreeMap<String, Option<String>>,
+    ) -> ReportFuture<Poll> {
+        let changed = changes.keys().cloned().collect();
+        let entries = changes.into_iter().filter_map(|(key, text)| Some((key, text?.into()))).collect();
+        Box::pin(async move { Ok(self.vote(entries, changed, Silence::Report).await?.poll) })
+    }
+
     fn is_equivalent(&self, _: &str, one: &Bytes, other: &Bytes) -> bool {
         one.trim_ascii() == other.trim_ascii()
     }

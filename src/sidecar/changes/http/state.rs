@@ -27,7 +27,7 @@ use hyper::body::Incoming;
 
 pub use self::{
     bundle::{BUNDLE_KEY, NUMBERS_KEY},
-    owned::{NO_ROOM, OwnedChange, apply_owned},
+    owned::{NO_ROOM, OwnedChange, apply_owned, vote_on_owned},
     ownership::APPLIED_PREFIX,
 };
 use super::canary::ROLLOUTS;

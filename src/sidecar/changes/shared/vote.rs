@@ -3,7 +3,7 @@
 //! changes. Each sidecar evaluates one ballot at a time, because each evaluation processes the whole configuration.
 
 use std::{
-    collections::{BTreeSet, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -43,7 +43,7 @@ use outrigger_process::{
 };
 use outrigger_rpc::Refusal;
 use outrigger_rt::{clock, run_blocking};
-use outrigger_types::{Feature, short_duration};
+use outrigger_types::{Feature, kubernetes::namespace_of, short_duration};
 
 /// Question to a member: vote on a change.
 pub const VOTE_METHOD: &str = "shared/vote";
@@ -204,32 +204,9 @@ impl Voter {
         let records: Vec<Record> =
             entries.iter().filter_map(|(key, text)| Record::from_key(key, text.clone())).collect();
         let own = self.predict_effect(&records, &changed, reroutes);
-        let (view, shared) = (calls.view(), self.state.running().shared);
-        let audience = Audience::of_change(shared.records.iter().map(|one| &one.record), &records, &changed);
-        let mut others = other_sidecars(&view);
-        run_blocking(|| others.retain(|(_, facts)| calls.shares_store(facts) && audience.includes(facts)));
-        let ballots = self.ballots(&others, (&entries, &records), &changed);
-        others.retain(|(_, facts)| ballots.contains_key(&facts.service));
-        let (voters, service) = (others.len(), Arc::clone(&self.state.running().bundle.directory.local.name));
-        others.retain(|(_, facts)| self.state.tenants.may_ask(&service, &facts.service));
-        // Ask some instances of each service: what one instance rejects, the others usually reject, too.
-        let mut seen: HashMap<Arc<str>, usize> = HashMap::new();
-        others.sort_by_cached_key(|(_, facts)| {
-            let count = seen.entry(Arc::clone(&facts.service)).or_default();
-            *count += 1;
-            *count
-        });
-        others.truncate(MAX_VOTERS);
-        let not_asked = voters - others.len();
-        let mut queries = JoinSet::new();
-        if let Some(mesh) = &self.state.running().bundle.mesh {
-            let timeout = attempt_timeout(entries.len(), changed.len(), silence);
-            let canvass =
-                Arc::new(Canvass { calls: calls.clone(), profile: mesh.profile, ballots, timeout, silence });
-            for (member, facts) in others {
-                queries.spawn(Arc::clone(&canvass).vote_of(member, facts));
-            }
-        }
+        let view = calls.view();
+        let voters = self.concerned(calls, &view, &records, &changed);
+        let (queries, not_asked) = self.ask(calls, voters, (&entries, &records), &changed, silence);
         let ((own, concerned), responses) = tokio::join!(own, queries.join_all());
         let mut responses: Vec<_> = responses.into_iter().flatten().collect();
         responses.sort_by(|one, other| one.0.node.cmp(&other.0.node));
@@ -254,6 +231,95 @@ impl Voter {
         };
         let poll = Poll { votes, not_asked, effect, access };
         VoteResult { poll, own_node, is_concerned: concerned }
+    }
+
+    /// Lets the pods of `namespace` vote on `changes` of the present entries, where `None` deletes one. Without a namespace, all
+    /// sidecars vote that the changes concern.
+    pub async fn collect_votes_in(
+        &self,
+        calls: &MemberCalls,
+        namespace: Option<&str>,
+        changes: BTreeMap<String, Option<String>>,
+    ) -> Poll {
+        let (view, shared) = (calls.view(), self.state.running().shared);
+        let has_vote = |facts: &Facts| {
+            namespace.is_none()
+                || (namespace_of(&facts.service) == namespace && self.state.tenants.is_pod(&facts.service))
+        };
+        if !other_sidecars(&view).iter().any(|(_, facts)| has_vote(facts)) {
+            return Poll::default();
+        }
+        let changed: HashSet<String> = changes.keys().cloned().collect();
+        let kept = shared.records.iter().map(|one| &one.record).filter(|one| !changed.contains(&one.key()));
+        let new = changes.into_iter().filter_map(|(key, text)| Record::from_key(&key, text?.into()));
+        let mut records: Vec<Record> = kept.cloned().chain(new).collect();
+        records.sort_by_cached_key(Record::key);
+        let entries: Vec<_> = records.iter().map(|record| (record.key(), record.text.clone())).collect();
+        let mut voters = self.concerned(calls, &view, &records, &changed);
+        voters.retain(|(_, facts)| has_vote(facts));
+        let (queries, not_asked) = self.ask(calls, voters, (&entries, &records), &changed, Silence::Report);
+        let responses: Vec<_> = queries.join_all().await.into_iter().flatten().collect();
+        let reports = responses.iter().filter(|(vote, _)| vote.concerned || !vote.is_yes());
+        let reports = reports.map(|(vote, effect)| (&*vote.node, &*vote.service, effect.access.as_deref()));
+        let access = changes_rules(&changed).then(|| rule_effect::total(reports));
+        let (votes, effects): (Vec<Vote>, Vec<Prediction>) = responses.into_iter().unzip();
+        let mut total = TotalEffect::default();
+        effects.into_iter().for_each(|effect| total.add(effect.routes));
+        Poll {
+            votes,
+            not_asked,
+            effect: reroutes(changed.iter()).then(|| total.to_document(Vec::new())),
+            access,
+        }
+    }
+
+    /// Returns the other reachable sidecars that use the store, and to which the `changed` of `records` may apply.
+    fn concerned(
+        &self,
+        calls: &MemberCalls,
+        view: &MembershipView,
+        records: &[Record],
+        changed: &HashSet<String>,
+    ) -> Vec<(Arc<Member>, Arc<Facts>)> {
+        let shared = self.state.running().shared;
+        let audience = Audience::of_change(shared.records.iter().map(|one| &one.record), records, changed);
+        let mut others = other_sidecars(view);
+        run_blocking(|| others.retain(|(_, facts)| calls.shares_store(facts) && audience.includes(facts)));
+        others
+    }
+
+    /// Starts to ask `others`. Also returns how many of them are not asked.
+    fn ask(
+        &self,
+        calls: &MemberCalls,
+        mut others: Vec<(Arc<Member>, Arc<Facts>)>,
+        (entries, records): (&[(String, Bytes)], &[Record]),
+        changed: &HashSet<String>,
+        silence: Silence,
+    ) -> (JoinSet<Option<(Vote, Prediction)>>, usize) {
+        let ballots = self.ballots(&others, (entries, records), changed);
+        others.retain(|(_, facts)| ballots.contains_key(&facts.service));
+        let (voters, service) = (others.len(), Arc::clone(&self.state.running().bundle.directory.local.name));
+        others.retain(|(_, facts)| self.state.tenants.may_ask(&service, &facts.service));
+        // Ask some instances of each service: what one instance rejects, the others usually reject, too.
+        let mut seen: HashMap<Arc<str>, usize> = HashMap::new();
+        others.sort_by_cached_key(|(_, facts)| {
+            let count = seen.entry(Arc::clone(&facts.service)).or_default();
+            *count += 1;
+            *count
+        });
+        others.truncate(MAX_VOTERS);
+        let not_asked = voters - others.len();
+        let mut queries = JoinSet::new();
+        if let Some(mesh) = &self.state.running().bundle.mesh {
+            let timeout = attempt_timeout(entries.len(), changed.len(), silence);
+            let canvass =
+                Arc::new(Canvass { calls: calls.clone(), profile: mesh.profile, ballots, timeout, silence });
+            for (member, facts) in others {
+                queries.spawn(Arc::clone(&canvass).vote_of(member, facts));
+            }
+        }
+        (queries, not_asked)
     }
 
     /// Returns the ballots for `voters`. That of a pod has only its entries, and it gets none if those stay as they are.

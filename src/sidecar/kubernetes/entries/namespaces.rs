@@ -135,15 +135,19 @@ impl Objects {
     }
 
     /// Translates what has changed, unless one of its watches is behind. Routes and rules do not wait for each other. The servers
-    /// are in the namespace `own`.
-    pub(super) fn translate(&mut self, own: &str, schedule: &mut Schedule) {
+    /// are in the namespace `own`. The entries of a namespace that is `voting` must stay as they are.
+    pub(super) fn translate(&mut self, own: &str, schedule: &mut Schedule, voting: &BTreeSet<String>) {
         let routes = self.services.is_current && self.http_routes.is_current && self.grpc_routes.is_current;
         let (rules, now) = (self.services.is_current && self.config_maps.is_current, clock::now());
         let is_due = |one: &Namespace| {
             ((routes && one.are_routes_stale) || (rules && one.are_rules_stale)) && one.paused_until <= now
         };
-        let mut due: Vec<String> =
-            self.namespaces.iter().filter(|(_, one)| is_due(one)).map(|(name, _)| name.clone()).collect();
+        let mut due: Vec<String> = self
+            .namespaces
+            .iter()
+            .filter(|(name, one)| is_due(one) && !voting.contains(*name))
+            .map(|(name, _)| name.clone())
+            .collect();
         due.sort_by_key(|name| name != own);
         for name in due {
             let (started, Some(mut namespace)) = (clock::now(), self.namespaces.remove(&name)) else {

@@ -67,7 +67,8 @@ impl Reporter {
                     (namespace.version, now, all_in(objects, name));
                 progress.warnings.retain(|name| objects.config_maps.objects.contains_key(name));
             }
-            self.outbox.send(name, progress.advance(objects, namespace, &schedule.verdicts(name)));
+            self.outbox
+                .send(name, progress.advance(objects, namespace, (schedule, &schedule.verdicts(name))));
         }
         has_more
     }
@@ -75,7 +76,12 @@ impl Reporter {
 
 impl Progress {
     /// Returns the writes of one turn.
-    fn advance(&mut self, objects: &Objects, namespace: &Namespace, verdicts: &Verdicts) -> Vec<Write> {
+    fn advance(
+        &mut self,
+        objects: &Objects,
+        namespace: &Namespace,
+        (schedule, verdicts): (&Schedule, &Verdicts),
+    ) -> Vec<Write> {
         let (now, mut writes) = (rfc3339(clock::wall()), Vec::new());
         for _ in 0..MAX_COMPARED {
             let Some((source, name)) = self.remaining.pop() else { break };
@@ -100,7 +106,7 @@ impl Progress {
                     .objects
                     .get(&name)
                     .and_then(|one| status(GRPC_ROUTES.kind.plural, one)),
-                Source::ConfigMap => self.event(&name, objects, namespace, verdicts),
+                Source::ConfigMap => self.event(&name, objects, namespace, (schedule, verdicts)),
             });
             if writes.len() == MAX_WRITES {
                 break;
@@ -114,7 +120,7 @@ impl Progress {
         name: &Name,
         objects: &Objects,
         namespace: &Namespace,
-        verdicts: &Verdicts,
+        (schedule, verdicts): (&Schedule, &Verdicts),
     ) -> Option<Write> {
         let (config_map, rules) = (objects.config_maps.objects.get(name)?, namespace.rules.get(&name.name)?);
         let verdict =
@@ -124,7 +130,13 @@ impl Progress {
                 if is_about_quota(cause) { QUOTA_EXCEEDED } else { "Rejected" },
                 Some(format!("it changes nothing: {cause}")),
             ),
-            Ok(()) => (APPLIED, rules.remark.as_ref().map(|remark| format!("{IN_USE}, but {remark}"))),
+            Ok(()) => {
+                let effect = schedule
+                    .effect(&rules.owner, clock::now())
+                    .map(|effect| format!("by its preview, {effect}"));
+                let remarks: Vec<String> = effect.into_iter().chain(rules.remark.clone()).collect();
+                (APPLIED, (!remarks.is_empty()).then(|| format!("{IN_USE}, but {}", remarks.join(", and "))))
+            }
         };
         let about = Subject { kind: "ConfigMap", name, uid: text(&config_map["metadata"]["uid"]) };
         self.warnings.event(&about, message.as_deref().map(|message| (reason, message)), clock::now())

@@ -15,7 +15,8 @@ pub(super) type Verdicts = BTreeMap<String, Result<(), String>>;
 /// The result of an attempt.
 #[derive(Clone, Debug)]
 pub(super) enum Outcome {
-    Applied,
+    /// With the effect on current calls, which is empty if there is none.
+    Applied(String),
     /// The entries were refused.
     Rejected(String),
     /// Nothing was decided, as without a quorum.
@@ -67,26 +68,36 @@ impl Schedule {
                 .get(name)
                 .map_or(entries.is_empty(), |stored| stored == entries && !stored.is_empty());
             // One that waits keeps its place, and one that was rejected its verdict.
-            let waiting = before
-                .remove(name)
-                .filter(|old| !is_stored && !matches!(old.outcome, Some(Outcome::Applied)));
+            let old = before.remove(name);
+            if let Some(same) = old.as_ref().filter(|old| is_stored && old.entries == *entries)
+                && matches!(same.outcome, Some(Outcome::Applied(_)))
+            {
+                self.owners.extend(old.map(|old| (name.to_owned(), Owner { is_gone, ..old })));
+                continue;
+            }
+            let waiting = old.filter(|old| !is_stored && !matches!(old.outcome, Some(Outcome::Applied(_))));
             let (outcome, since) = match waiting {
                 Some(old) if old.entries == *entries || old.outcome.is_none() => (old.outcome, old.since),
-                _ => (is_stored.then_some(Outcome::Applied), now),
+                _ => (is_stored.then(|| Outcome::Applied(String::new())), now),
             };
             self.owners.insert(name.to_owned(), Owner { entries: entries.clone(), is_gone, outcome, since });
         }
     }
 
-    /// What to apply now. The namespaces take turns; in each, rules come before routes, and then what has waited longest.
-    pub(super) fn next(&self, now: Mono) -> Vec<(String, Entries)> {
+    /// What to apply now, outside the namespaces that are `voting`. The namespaces take turns; in each,
+    /// rules come before routes, and then what has waited longest.
+    pub(super) fn next(&self, now: Mono, voting: &BTreeSet<String>) -> Vec<(String, Entries)> {
         let is_due = |owner: &Owner| match owner.outcome {
             None => true,
             Some(Outcome::Failed(_)) => now.since(owner.since) >= RETRY_DELAY,
             Some(Outcome::Rejected(_)) => now.since(owner.since) >= REJECTED_DELAY,
-            Some(Outcome::Applied) => false,
+            Some(Outcome::Applied(_)) => false,
         };
-        let mut due: Vec<(&String, &Owner)> = self.owners.iter().filter(|(_, owner)| is_due(owner)).collect();
+        let mut due: Vec<(&String, &Owner)> = self
+            .owners
+            .iter()
+            .filter(|(name, owner)| is_due(owner) && !voting.contains(namespace_of(name)))
+            .collect();
         due.sort_by_key(|(name, owner)| {
             (owner.outcome.is_some(), !name.starts_with(RULE_OWNERS), owner.since)
         });
@@ -113,8 +124,8 @@ impl Schedule {
         let Some(owner) = self.owners.get_mut(name) else { return false };
         owner.since = now;
         match (outcome, &owner.outcome) {
-            (Outcome::Applied, _) => {
-                owner.outcome = Some(Outcome::Applied);
+            (applied @ Outcome::Applied(_), _) => {
+                owner.outcome = Some(applied);
                 if !owner.entries.is_empty() {
                     return self.stored.insert(name.to_owned(), owner.entries.clone()).as_ref()
                         != Some(&owner.entries);
@@ -136,9 +147,16 @@ impl Schedule {
         self.in_namespace(namespace).any(|(_, owner)| owner.outcome.is_none())
     }
 
+    /// What the last change of `owner` did to current calls, if it is recent.
+    pub(super) fn effect(&self, owner: &str, now: Mono) -> Option<&str> {
+        let owner = self.owners.get(owner).filter(|owner| now.since(owner.since) < EFFECT_MEMORY)?;
+        let Outcome::Applied(effect) = owner.outcome.as_ref()? else { return None };
+        (!effect.is_empty()).then_some(effect)
+    }
+
     pub(super) fn verdicts(&self, namespace: &str) -> Verdicts {
         let verdict = |owner: &Owner| match owner.outcome.as_ref()? {
-            Outcome::Applied => Some(Ok(())),
+            Outcome::Applied(_) => Some(Ok(())),
             Outcome::Rejected(cause) => Some(Err(cause.clone())),
             Outcome::Failed(_) => None,
         };
@@ -168,6 +186,7 @@ fn with_prefix<'a, T>(
     rest.take_while(move |(name, _)| name.starts_with(&prefix))
 }
 
+const EFFECT_MEMORY: Duration = Duration::from_secs(600);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Each attempt reads all shared entries.
 const REJECTED_DELAY: Duration = Duration::from_secs(30);

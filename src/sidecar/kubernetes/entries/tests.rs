@@ -28,6 +28,19 @@ impl Mesh for Arc<FakeMesh> {
         Ok(self.entries.lock().unwrap().clone())
     }
 
+    /// The pods of `slow` never respond. The others reject entries with `unfit`, and tell the effect of those with `deny`.
+    async fn vote(self, namespace: Option<String>, changes: Changes) -> Verdict {
+        if namespace.as_deref() == Some("slow") {
+            std::future::pending::<()>().await;
+        }
+        let has = |word: &str| changes.values().flatten().any(|text| text.contains(word));
+        if has("unfit") {
+            return Err(Problem::conflict("a pod rejects it").with_votes(Vec::new()));
+        }
+        let effect = if has("deny") { "warning: all calls would be denied\n" } else { "" };
+        Ok((outrigger_api::shared::VoteCounts::default(), effect.to_owned()))
+    }
+
     async fn apply(&self, changes: &[OwnedChange]) -> Result<Vec<Result<(), Problem>>, Problem> {
         if !changes.is_empty() {
             self.batches.lock().unwrap().push(changes.iter().map(|change| change.owner.clone()).collect());
@@ -131,6 +144,24 @@ async fn a_greedy_namespace_delays_neither_the_entries_nor_the_status_of_another
     let events = api.writes(50).await;
     assert!(events.iter().all(|(_, event)| event["reason"] == "QuotaExceeded"), "{events:?}");
     assert_eq!((events.len(), mesh.names().len()), (50, 251));
+}
+
+#[tokio::test(start_paused = true)]
+async fn pods_reject_only_the_object_at_fault_and_delay_only_their_namespace() {
+    let (api, mesh) = start(&[]);
+    let config_map =
+        |name: &str, file: String| object("ConfigMap", name, json!({ "data": { "a.yaml": file } }));
+    api.put(config_map("slow/rules", ALLOW.replace("api.prod", "api.slow")));
+    api.put(config_map("prod/other", ALLOW.replace("web", "unfit")));
+    api.put(rules(&ALLOW.replace("allow", "deny")));
+    mesh.until(&[RULES]).await;
+    let events = api.writes(2).await;
+    let message = |name: &str| {
+        let about = events.iter().find(|(_, event)| event["involvedObject"]["name"] == name);
+        text(&about.unwrap().1["message"]).to_owned()
+    };
+    assert_eq!(message("other"), "it changes nothing: a pod rejects it");
+    assert_eq!(message("rules"), "it is in use, but by its preview, all calls would be denied");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,5 @@
-//! Applies the objects of a Kubernetes cluster: the entries of many owners at once, each in a transaction of its own. Only this
-//! sidecar checks them. With votes, a pod could reject or delay the changes of other namespaces.
+//! Applies the objects of a Kubernetes cluster: the entries of many owners at once, each in a transaction of its own. Their votes
+//! come first and are a step of their own, so that the pods of one namespace cannot delay the changes of another.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -9,17 +9,18 @@ use http::StatusCode;
 use super::{
     Entries, MAX_GENERAL, MAX_OF_CLUSTER, MAX_READ, Moment,
     apply::desired_entries,
+    bundle::count_votes,
     entries_within,
     ownership::EntryOwnership,
     plan::{ExtraWrite, Plan},
-    proposal::conflict_problem,
+    proposal::{Vetoes, collect_objections, conflict_problem, rejection},
     resolve,
     rollout::RolloutsByKey,
     with_timeout,
 };
-use crate::backend::SharedBackend;
+use crate::{backend::SharedBackend, preview};
 use outrigger_admin::{Problem, UnknownNames};
-use outrigger_api::shared::{AppliedFiles, ChangeNote};
+use outrigger_api::shared::{AppliedFiles, ChangeNote, SharedChange, VoteCounts};
 use outrigger_config::{MAX_RECORD_BYTES, MAX_RECORDS};
 use outrigger_store::Store;
 use outrigger_store_core::key::Key;
@@ -29,7 +30,7 @@ use outrigger_types::RecordKind;
 pub const NO_ROOM: &str = "the mesh has no room";
 
 /// All entries that an owner is to have.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct OwnedChange {
     /// The owner.
     pub owner: String,
@@ -37,6 +38,30 @@ pub struct OwnedChange {
     pub entries: BTreeMap<String, String>,
     /// Whether they come from the operator. They then replace those of other owners, and still fit into a full cluster.
     pub is_privileged: bool,
+    /// The result of [`vote_on_owned`], for the history.
+    pub votes: VoteCounts,
+}
+
+/// Lets the pods of `namespace` vote on `changes` of entries, where `None` deletes one. No pod can reject the changes of another
+/// namespace. Without a namespace they are the operator's: all sidecars tell their effect, and none can reject them. Returns the
+/// votes, and the warnings of the preview.
+///
+/// # Errors
+/// If a pod rejects a change that writes an entry. A deleted object could not say why its entries stay.
+pub async fn vote_on_owned(
+    backend: &Arc<dyn SharedBackend>,
+    namespace: Option<&str>,
+    changes: BTreeMap<String, Option<String>>,
+) -> Result<(VoteCounts, String), Problem> {
+    let may_reject = namespace.is_some() && changes.values().any(Option::is_some);
+    let poll = Arc::clone(backend).vote_in(namespace.map(str::to_owned), changes).await?;
+    let change = SharedChange { poll: Some(poll), ..SharedChange::default() };
+    let objections =
+        collect_objections(change.votes(), if may_reject { Vetoes::Rejection } else { Vetoes::None });
+    if !objections.is_empty() {
+        rejection(&objections, change.votes(), None).0?;
+    }
+    Ok((count_votes(change.votes()), preview::warnings(&change)))
 }
 
 /// Makes `changes` like `outrigger apply`, but they may name services that have no member yet. Returns the result of each.
@@ -100,7 +125,7 @@ impl Stored {
         &mut self,
         backend: &Arc<dyn SharedBackend>,
         store: &Store,
-        OwnedChange { owner, entries, is_privileged }: &OwnedChange,
+        OwnedChange { owner, entries, is_privileged, votes }: &OwnedChange,
     ) -> Result<Draft, Problem> {
         self.ownership.turn_to(owner)?;
         let (ownership, desired) = (&self.ownership, desired_entries(entries)?);
@@ -132,7 +157,7 @@ impl Stored {
             ),
         };
         let (order, owner, entries) = ("apply".to_owned(), Some(owner.clone()), plan.keys.len());
-        let note = ChangeNote { order, owner, entries, ..ChangeNote::default() };
+        let note = ChangeNote { order, owner, entries, votes: votes.clone(), ..ChangeNote::default() };
         Ok(Draft { plan, list, note, is_privileged: *is_privileged })
     }
 
@@ -238,7 +263,7 @@ mod tests {
 
     fn change(owner: &str, entries: &[(&str, &str)]) -> OwnedChange {
         let entries = entries.iter().map(|(key, text)| ((*key).to_owned(), (*text).to_owned())).collect();
-        OwnedChange { owner: owner.to_owned(), entries, is_privileged: false }
+        OwnedChange { owner: owner.to_owned(), entries, is_privileged: false, votes: VoteCounts::default() }
     }
 
     async fn apply(store: &Store, changes: &[OwnedChange]) -> Vec<u16> {

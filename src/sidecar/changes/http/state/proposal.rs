@@ -25,7 +25,7 @@ use outrigger_store::Store;
 use outrigger_store_core::key::Key;
 
 /// The change or its rejection, and the result for the audit log: keys and nodes, but no text of an entry.
-type AuditedResponse = (Result<SharedChange, Problem>, String);
+pub(super) type AuditedResponse = (Result<SharedChange, Problem>, String);
 
 /// Parses a command, carries out what `propose` makes of it, and describes it with `describe` for the audit log.
 /// `expected` describes the body in errors.
@@ -184,13 +184,13 @@ pub(super) fn conflict_problem(conflicts: &[Conflict]) -> Problem {
 }
 
 /// A sidecar that objects to the change, with its reason.
-struct Objection {
+pub(super) struct Objection {
     node: String,
     vote: String,
     reason: String,
 }
 
-fn collect_objections(votes: &[Vote], vetoes: Vetoes) -> Vec<Objection> {
+pub(super) fn collect_objections(votes: &[Vote], vetoes: Vetoes) -> Vec<Objection> {
     let objection = |vote: &Vote| Objection {
         node: vote.node.clone(),
         vote: vote.vote.clone(),
@@ -206,7 +206,7 @@ fn collect_objections(votes: &[Vote], vetoes: Vetoes) -> Vec<Objection> {
 
 /// Rejects the change. The reasons quote entries, so they are in the response but not in the audit log. The `warnings`
 /// of this sidecar may explain them, for example that the others run an older release.
-fn rejection(objections: &[Objection], votes: &[Vote], warnings: Option<&str>) -> AuditedResponse {
+pub(super) fn rejection(objections: &[Objection], votes: &[Vote], warnings: Option<&str>) -> AuditedResponse {
     let summary = crate::refusal::summary(objections.iter().map(|one| &*one.vote));
     let reasons: Vec<String> = objections.iter().map(|one| format!("{}: {}", one.node, one.reason)).collect();
     let nodes: Vec<&str> = objections.iter().map(|one| &*one.node).collect();
