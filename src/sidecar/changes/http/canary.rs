@@ -2,6 +2,7 @@
 //! rollouts. Their steps are advanced elsewhere.
 
 mod instances;
+mod reply;
 mod start;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -13,7 +14,6 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
 use self::instances::Instances;
-use super::shared;
 use crate::{
     backend::SharedBackend,
     core::{
@@ -118,7 +118,7 @@ pub(super) async fn handle_canary(
                 Arc::clone(backend).check_shared(RecordKind::Canary, service, text.clone(), unknown);
             let warnings = match checking.await {
                 Ok(found) => Some(notes + &found.unwrap_or_default()).filter(|all| !all.is_empty()),
-                Err(problem) => return Ok(shared::invalid_entry(&key, &problem)),
+                Err(problem) => return Ok(reply::invalid_entry(&key, &problem)),
             };
             let revision = found.map_or(0, |entry| entry.modified.0);
             ((kv::write_key(store, &key, Some(text), Some(revision)).await?.0, describe(&canary)), warnings)
@@ -144,7 +144,7 @@ pub(super) async fn handle_canary(
             ((report, describe(&next)), None)
         }
     };
-    Ok(shared::respond_when_applied(backend, started, &key, written, warnings).await)
+    Ok(reply::respond_when_applied(backend, started, &key, written, warnings).await)
 }
 
 fn describe(canary: &Canary) -> String {
@@ -174,7 +174,7 @@ pub(super) async fn handle_rollout(
         let (report, next) = control(store, &key, action, next).await?.ok_or_else(not_found)?;
         (report, next.state.to_string())
     };
-    Ok(shared::respond_when_applied(backend, started, &key, written, None).await)
+    Ok(reply::respond_when_applied(backend, started, &key, written, None).await)
 }
 
 /// Replaces the canary or rollout at `key` by what `next` makes of it; `None` if there is none. An abort is also written

@@ -10,15 +10,14 @@ use hyper::body::Incoming;
 use super::state::entry::{self, EntryRequest};
 use crate::backend::SharedBackend;
 use outrigger_admin::{
-    Problem, await_applied,
+    Problem,
     body::read_body,
     query::{Query, number, parse_flag, percent_decode},
     response::{self, AdminResponse},
 };
-use outrigger_api::{shared::SharedEntry, store::WriteReport};
 use outrigger_store::Store;
-use outrigger_store_core::key::{Key, Revision};
-use outrigger_types::{Mono, RecordKind, decode_text};
+use outrigger_store_core::key::Key;
+use outrigger_types::{RecordKind, decode_text};
 
 /// Writes or deletes the entry in `path`, which is percent-encoded.
 pub(super) async fn handle(
@@ -53,12 +52,6 @@ pub(super) async fn handle(
     Ok(response::with_detail(response, format!("{}: {outcome}", request.key)))
 }
 
-/// Responds that the entry is invalid.
-pub(super) fn invalid_entry(key: &Key, problem: &Problem) -> AdminResponse {
-    // The error quotes the entry, but the audit log contains only keys.
-    response::with_detail(problem.to_response(), format!("{key}: not written"))
-}
-
 /// Converts a text to UTF-8 from the encoding it was saved in.
 fn as_utf8(text: Bytes) -> Bytes {
     match decode_text(&text) {
@@ -66,20 +59,6 @@ fn as_utf8(text: Bytes) -> Bytes {
         // Errors are reported by the validation.
         _ => text,
     }
-}
-
-/// Responds to a write of a canary or rollout that began at `started`, as soon as this sidecar applies it.
-pub(super) async fn respond_when_applied(
-    backend: &Arc<dyn SharedBackend>,
-    started: Mono,
-    key: &Key,
-    (result, detail): (WriteReport, String),
-    warnings: Option<String>,
-) -> AdminResponse {
-    let revision = result.revision.unwrap_or_default();
-    let pending = await_applied::wait(backend.applied_revision(), Revision(revision), started).await;
-    let document = SharedEntry { key: key.as_str().to_owned(), revision, warnings, pending, change: None };
-    response::with_detail(response::document(&document), format!("{key}: {detail}"))
 }
 
 /// The revision in `If-Match`, with or without quotes (RFC 9110 §13.1.1).
