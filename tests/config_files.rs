@@ -238,7 +238,7 @@ error[OR104]: unknown key `timeOut`
   |                                                ^^^^^^^ not a key of `service`
   |
   = help: did you mean `timeout`?
-  = note: keys of `service`: name, address, all_ports, protocol, tags, health_check, timeout, max_request_size, rate_limit, concurrency, idempotency
+  = note: keys of `service`: name, address, all_ports, protocol, tags, health_check, timeout, max_request_size, rate_limit, concurrency, idempotency, egress
 
 error[OR108]: `30` has no unit
  --> outrigger.yaml:3:30

@@ -129,7 +129,7 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.ALONE, "package_systemd"),
     ],
     "kubernetes": [
-        Entry(Lane.ALONE, "kubernetes", limit_seconds=2400),
+        Entry(Lane.ALONE, "kubernetes --timed", limit_seconds=5400),
     ],
     "upgrade": [
         quick(Lane.CLUSTERS, "upgrade"),

@@ -9,6 +9,7 @@ mod clients;
 mod cluster;
 mod cluster_live;
 mod consecutive_failures;
+mod egress;
 mod endpoint;
 mod kubernetes;
 mod limit_shares;

@@ -1,6 +1,5 @@
 //! `service.egress`, and `egress` in a shared policy: the hosts outside the mesh that the application may call.
 
-use super::intentions::MODES;
 use crate::{
     codec::{List, Words, text},
     codes, form,
@@ -9,7 +8,14 @@ use crate::{
     tree::Node,
     value,
 };
-use outrigger_policy::egress::{AllowedHost, EgressParams};
+use outrigger_policy::{
+    authz::EnforcementMode,
+    egress::{AllowedHost, EgressParams},
+};
+
+/// Values of `mode`, here and in `intentions`.
+pub(super) const MODES: [(&str, EnforcementMode); 2] =
+    [("enforce", EnforcementMode::Enforce), ("audit", EnforcementMode::Audit)];
 
 /// A connection without a name may cause a DNS query for each.
 const MAX_HOSTS: usize = 500;

@@ -6,6 +6,7 @@ use rustc_hash::FxHashMap;
 use serde_json::{Map, Value, json};
 
 use super::{
+    egress::MODES,
     ext_authz::EXT_AUTHZ,
     jwt,
     mtls::Mtls,
@@ -31,9 +32,6 @@ use outrigger_policy::authz::{
 };
 use outrigger_snapshot::ExtAuthzParams;
 use outrigger_types::NamespacePattern;
-
-pub(super) const MODES: [(&str, EnforcementMode); 2] =
-    [("enforce", EnforcementMode::Enforce), ("audit", EnforcementMode::Audit)];
 
 /// Values of `action` and `default_action`.
 pub(crate) const ACTIONS: [(&str, Action); 2] = [("allow", Action::Allow), ("deny", Action::Deny)];
