@@ -164,9 +164,11 @@ async fn a_sidecar_reads_and_serves_its_own_write_immediately() {
                 assert!(code == Some(0) && !output.contains("pending"), "{output}");
                 assert_eq!(response_body(node).await, service, "round {round}");
                 let (_, list) = outrigger(node, &["routes", "ls", "-o", "json"]);
+                // The warning about the moved requests follows, from standard error.
+                let written = output.split("\nwarning: ").next().unwrap_or_default();
                 assert_eq!(
                     parse_json(&list)["items"][0]["revision"],
-                    parse_json(&output)["revision"],
+                    parse_json(written)["revision"],
                     "{list}"
                 );
             }

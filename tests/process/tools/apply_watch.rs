@@ -153,7 +153,7 @@ async fn the_change_log_records_the_message_and_the_votes_of_a_change() {
 
     // From now on the client rejects the rule, because its file has one with the same name.
     assert_eq!(outrigger(&server, &["intentions", "rm", "own"]).0, Some(0));
-    assert_eq!(log()[0]["bundle"], Value::Null);
+    assert_eq!((&log()[0]["bundle"]["votes"], &log()[0]["bundle"]["entries"]), (&votes, &json!(1)));
     let local_rules = json!({ "rules": [{ "name": "own", "source": "batch", "action": "deny" }] });
     client.edit(json!({ "intentions": local_rules }));
     eventually("the client sidecar reloads with its local rule", async || {

@@ -48,7 +48,10 @@ pub(super) fn questions() -> BTreeSet<String> {
     let pattern =
         r#"(?:const TOPIC: &(?:'static )?str =|const \w*METHOD: &str =|Topic \{\s+name:) "([^"]+)""#;
     let mut topics = matches(pattern, &source(""));
-    topics.retain(|topic| !topic.starts_with("store/") && !topic.starts_with("raft/"));
+    // The third is a method of HTTP.
+    topics.retain(|topic| {
+        !topic.starts_with("store/") && !topic.starts_with("raft/") && topic != "OUTRIGGER-REJECT"
+    });
     topics
 }
 
