@@ -148,9 +148,10 @@ def allowed_and_denied(web: Web) -> None:
         for name in ("local.cdn", "unknown.cdn"):
             check("10.78" not in web.get(scheme, name, OTHER), f"  {name}.test has none that the sidecar uses")
     for port in (HTTPS, 8443):
-        for name, address, answer in (("good.test", GOOD, GOOD), ("neighbour.test", GOOD, ""), ("good.test", OTHER, GOOD),
+        for server_name, address, answer in (("good.test", GOOD, GOOD), ("neighbour.test", GOOD, ""), ("good.test", OTHER, GOOD),
                                       (None, GOOD, GOOD), (None, OTHER, "")):
-            check(web.late_tls(name, address, port) == answer, f"late TLS for {name} at {address}:{port}: {answer or 'reset'}")
+            check(web.late_tls(server_name, address, port) == answer,
+                  f"late TLS for {server_name} at {address}:{port}: {answer or 'reset'}")
     check(web.greeting(MAIL) == MAIL, "an allowed server greets")
     check(web.greeting(OTHER) == "", "  and the client of another is reset")
     check(OTHER not in web.reached, "the denied address has seen no connection")

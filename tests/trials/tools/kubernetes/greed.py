@@ -57,7 +57,7 @@ def to_self(name: str, parent: str, matches: int = 1, mark: str = "") -> Json:
 
 def unproxied(name: str, ports: int = 1, **spec: object) -> Json:
     """A Service that costs kube-proxy and the controllers nothing."""
-    one = service(name, selector=None, ports=[{"name": f"p{port}", "port": 80 + port} for port in range(ports)], **spec)
+    one = service(name, "", selector=None, ports=[{"name": f"p{port}", "port": 80 + port} for port in range(ports)], **spec)
     one["metadata"]["labels"] = {"service.kubernetes.io/service-proxy-name": "none"}
     return one
 

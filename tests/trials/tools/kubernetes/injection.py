@@ -135,7 +135,7 @@ def second_apply() -> None:
 def probe_events() -> None:
     site.install()
     namespace("events")
-    probes = {"closed": {"tcpSocket": {"port": 9}}, "no-tls": {"httpGet": {"port": 8080, "scheme": "HTTPS"}}}
+    probes: dict[str, Json] = {"closed": {"tcpSocket": {"port": 9}}, "no-tls": {"httpGet": {"port": 8080, "scheme": "HTTPS"}}}
     apply("events", *(pod(name, "api", readinessProbe=probe | {"periodSeconds": 1, "timeoutSeconds": 5})
                       for name, probe in probes.items()))
     for name, cause in (("closed", "refused"), ("no-tls", "TLS_handshake_failed")):

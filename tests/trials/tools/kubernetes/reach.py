@@ -89,7 +89,7 @@ def machine(name: str, number: int, application: int, *options: str) -> Iterator
 def listing(name: str, endpoints: list[Json], ports: dict[int, int] | None = None, **spec: object) -> list[Json]:
     """A Service without a selector, and its slice. `ports` has the port of the endpoints for each port of the Service."""
     ports = ports or {80: 8080}
-    return [service(name, selector=None, ports=[{"name": f"port-{port}", "port": port} for port in ports], **spec),
+    return [service(name, "", selector=None, ports=[{"name": f"port-{port}", "port": port} for port in ports], **spec),
             thing("EndpointSlice", name, "discovery.k8s.io/v1", {"kubernetes.io/service-name": name}, addressType="IPv4",
                   ports=[{"name": f"port-{port}", "port": target} for port, target in ports.items()], endpoints=endpoints)]
 

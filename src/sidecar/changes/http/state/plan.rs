@@ -165,11 +165,18 @@ impl Plan {
         extra: Option<&ExtraWrite>,
         rollout: Option<Operation>,
     ) -> Result<(), Problem> {
-        // Without the note, which the change can do without.
-        let mut transaction = self.transaction(extra, None);
-        transaction.then.extend(rollout);
-        // The store has a deadline of its own, which grows with the size.
-        store.rehearse(transaction.enlarged()).await.map_err(|error| match error {
+        let rehearse = |has_note: bool| {
+            let mut transaction = self.transaction(extra, has_note.then(ChangeNote::default).as_ref());
+            transaction.then.extend(rollout.clone());
+            // The store has a deadline of its own, which grows with the size.
+            store.rehearse(transaction.enlarged())
+        };
+        // As in `write`.
+        let rehearsed = match rehearse(true).await {
+            Err(StoreError::Full) => rehearse(false).await,
+            rehearsed => rehearsed,
+        };
+        rehearsed.map_err(|error| match error {
             // Nothing can have been written.
             StoreError::TimedOut => StoreError::NoQuorum.into(),
             error => error.into(),
