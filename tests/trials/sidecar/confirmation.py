@@ -3,6 +3,8 @@ and by nobody else: with the built-in store, and with etcd. So is its removal. A
 
     run.py confirmation [--members 200] [--instances 10] [--only built-in|etcd]
 
+They gossip with the profile `wan`, because the probes of `lan` overload two cores. A change does not wait for gossip.
+
 With etcd, the first server keeps the built-in store for its certificate authority. The part with etcd needs etcd and openssl."""
 
 import argparse
@@ -47,6 +49,9 @@ class Machine:
         self.config = self.folder / "outrigger.yaml"
         self.ports = dict(zip(PORTS, free_ports(len(PORTS)), strict=True))
         text = self.config.read_text() + "\nworkers: 1\n"
+        if command == ["init"]:
+            # `join` takes the profile from the server.
+            text = text.replace("\nmesh:\n", "\nmesh:\n  profile: wan\n")
         for usual, free in self.ports.items():
             text = text.replace(f':{usual + offset}"', f':{free}"')
         self.config.write_text(text)
