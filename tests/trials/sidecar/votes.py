@@ -32,8 +32,8 @@ UNDECIDED_SECONDS = 4 + 3
 SERVED_SECONDS = 10
 BACK_SECONDS = 30
 CANARY_SECONDS = 30
-# One-way delays. A vote takes several round trips.
-NEAR_MS, FAR_MS, TOO_FAR_MS = 40, 150, 1100
+# One-way delays. With the last, a round trip takes longer than an attempt.
+NEAR_MS, FAR_MS, TOO_FAR_MS = 40, 150, 1600
 AN_HOUR = 3600
 OLD, NEW = 8080, 8081
 # Versions that no sidecar may ever use.

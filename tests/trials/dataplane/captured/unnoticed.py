@@ -301,7 +301,11 @@ def http2_waits_for_its_destination(a: End, b: End) -> None:
     move_application(b, CLOSED)
     for address in (LAN["b"][0], LAN["c"][0]):
         port = CLOSED if address in LAN["b"] else CLOSED + 1
-        check(said(a.namespace, address, port, PREFACE) == "", f"no SETTINGS come from the closed port {address}:{port}")
+        seen = ""
+        # The reset may arrive before `connect()` has returned.
+        with contextlib.suppress(ConnectionResetError):
+            seen = said(a.namespace, address, port, PREFACE)
+        check(seen == "", f"no SETTINGS come from the closed port {address}:{port}")
     move_application(b, SETTINGS_FIRST)
     for pause in (0.3, 0, 0):
         with connect(a.namespace, LAN["b"][0], SETTINGS_FIRST) as client:
