@@ -83,7 +83,9 @@ class Session:
     def read_all(self) -> None:
         for node in (LEADER, "edge"):
             for path in READS:
-                self.send("GET", path, node=node)
+                # The leader calls nobody, and the service of a shared route gets its endpoints with the first request.
+                if (node, path) != (LEADER, "/v1/services"):
+                    self.send("GET", path, node=node)
 
 
 @contextlib.contextmanager
@@ -177,6 +179,8 @@ def record(program: Path) -> tuple[dict[str, Exchange], Any]:
         # No file of the demo has a route with a subset.
         session.send("PUT", "/v1/routes/old", "{ match: { path: /old }, service: pay, subset: { version: v1 } }")
         session.send("GET", "/v1/state/sidecars?key=routes/old&wait=20s")
+        # Only a write of a key has no note in the history.
+        session.ask(LEADER, "/v1/kv", "PUT", json.dumps({"key": "policies/pay", "value": "{ slow_start: 1s }"}))
         session.read_all()
         use_store(session)
         change_mesh(session)
@@ -191,6 +195,7 @@ def record(program: Path) -> tuple[dict[str, Exchange], Any]:
         document = session.peek("pay-1", OPENAPI)
         if "/v1/members/remove" in document["paths"]:
             session.send("POST", "/v1/members/remove", {"node": "nobody"}, expect=409)
+            session.send("GET", "/v1/members/targets")
         return session.exchanges, document
 
 

@@ -26,6 +26,7 @@ from harness.programs import outrigger_binary
 from mesh.etcd_cluster import Etcd
 
 CONFIRMED_SECONDS = 2
+PAUSE_SECONDS = 10
 # Only a broken program reaches it, also with all members on two cores.
 START_SECONDS = 600
 SERVICE = "s0"
@@ -104,6 +105,8 @@ def confirm(store: str, folder: Path, members: int, instances: int, etcd: Etcd |
         wait_for(is_settled, f"{asked.name} sees all members as alive", START_SECONDS)
         wait_for(lambda: all(machine.get("/readyz") for machine in machines), "all members are ready", START_SECONDS)
         for command, state in ((["allow", "s1", "--to", SERVICE], "applied"), (["rm", f"s1/{SERVICE}"], "absent")):
+            # Each member receives each change of the store, and all of them share the cores of this machine.
+            time.sleep(PAUSE_SECONDS)
             begun = time.monotonic()
             result = json.loads(outrigger("intentions", *command, "--admin", asked.admin, *token, "-o", "json"))
             took, what = time.monotonic() - begun, f"{store}, {members} members, `{command[0]}`"
