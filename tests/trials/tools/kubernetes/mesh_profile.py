@@ -14,6 +14,7 @@ from tools.kubernetes.cluster import Json, until
 from tools.kubernetes.site import GATEWAY, allow, apply, execute, get, kubectl, namespace, pod, ready, service, thing
 
 PRODUCER, CONSUMER = "producer", "consumer"
+# In this pod, `echo-v1` is its own host name. So the calls name that Service with its namespace.
 CLIENT = f"{PRODUCER}/echo-v1"
 # Runs in a pod. Takes a list of URLs with headers, and prints the responses.
 ASK = """
@@ -130,9 +131,10 @@ def parents() -> None:
     address = ready(PRODUCER, "echo-v2")[0]["status"]["podIP"]
     expect("MeshFrontend", Call("echo-v2/", "echo-v2", answer=marked), Call(f"{address}:8080/", "echo-v2", answer=unmarked))
     expect("MeshFrontendHostname", Call("echo-v2/", "echo-v2", {"Host": "echo-v1"}, answer=marked),
-           Call("echo-v1/", "echo-v1", {"Host": "echo-v2"}, answer=unmarked))
+           Call("echo-v1.producer/", "echo-v1", {"Host": "echo-v2"}, answer=unmarked))
     use(rule(to("v1"), filters=[edits("response", X_Route="on")]), parent={"name": "echo-v1", "port": 80}, name="port")
-    expect("MeshPorts", Call("echo-v1/", "echo-v1", answer=marked), Call("echo-v1:81/", "echo-v1", answer=unmarked),
+    expect("MeshPorts", Call("echo-v1.producer/", "echo-v1", answer=marked),
+           Call("echo-v1.producer:81/", "echo-v1", answer=unmarked),
            Call("echo-v2/", "echo-v2", answer=marked), Call("echo-v2:81/", "echo-v2", answer=marked))
     kubectl(f"delete -n {PRODUCER} httproute/port")
 
