@@ -18,7 +18,7 @@ use super::{
         services::{self, Discovery},
         store, telemetry, traffic,
     },
-    settings::{SETTINGS_VARIABLE, Sources},
+    settings::{self, Sources},
     source,
     span::Span,
     tree::Node,
@@ -28,12 +28,12 @@ use outrigger_directory::{DirectoryParams, InFile, LocalServiceParams};
 use outrigger_snapshot::{EndpointSource, Protocol};
 use outrigger_types::{EncodingError, EndpointAddress, decode_text};
 
-/// Like [`parse`], for raw bytes, and with the variable [`SETTINGS_VARIABLE`] merged over them.
+/// Like [`parse`], for raw bytes, and with the variable `OUTRIGGER_SETTINGS` merged over them.
 ///
 /// # Errors
 /// All findings, sorted by position, if there are errors.
 pub fn load(text: &Text, environment: &dyn Environment) -> Result<(Config, Findings), Findings> {
-    let parsed = read(text.name(), &decode(text)?, environment.variable(SETTINGS_VARIABLE), environment)?;
+    let parsed = read(text.name(), &decode(text)?, settings::text_in(environment), environment)?;
     Ok((parsed.bundle, parsed.findings))
 }
 

@@ -6,7 +6,7 @@ use std::{io, path::Path};
 use super::{
     Config, Environment, Findings, Text, codes, environment, parse,
     sections::mtls::AGENT_SOCKET,
-    settings::{SETTINGS_VARIABLE, Sources},
+    settings::{self, Sources},
     span::Span,
     tree::{Content, Node},
 };
@@ -40,7 +40,7 @@ const PORT_KEYS: [&str; 17] = [
 pub fn load_ports(text: &Text, environment: &dyn Environment) -> Result<Config, Findings> {
     let content = parse::decode(text)?;
     let (content, mut root, mut report) = parse::tree(text.name(), &content)?;
-    let sources = Sources::merge((text.name(), content), &mut root, environment.variable(SETTINGS_VARIABLE))?;
+    let sources = Sources::merge((text.name(), content), &mut root, settings::text_in(environment))?;
     let is_valid_yaml = !report.failed();
     let mut values = Values::default();
     values.sort_out(&mut root, "");

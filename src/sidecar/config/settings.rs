@@ -2,7 +2,7 @@
 //! so that each position in the merged tree says where the value was written.
 
 use super::{
-    Findings, codes,
+    Environment, Findings, codes,
     report::{Finding, Report, error},
     span::{Lines, Span},
     tree::{Content, Entry, Kind, Node},
@@ -11,6 +11,19 @@ use super::{
 
 /// Name of the variable.
 pub const SETTINGS_VARIABLE: &str = "OUTRIGGER_SETTINGS";
+
+/// The text of the variable. The annotation `outrigger.dev/mtls` of a pod comes last, so that settings for all sidecars cannot
+/// open a pod that asks for `strict`.
+pub(super) fn text_in(environment: &dyn Environment) -> Option<String> {
+    let settings = environment.variable(SETTINGS_VARIABLE)?;
+    let is_pod = environment.variable("OUTRIGGER_KUBERNETES").as_deref() == Some("pod");
+    Some(match environment.variable("OUTRIGGER_MTLS").as_deref() {
+        Some(mode @ ("strict" | "permissive")) if is_pod => {
+            format!("{settings}\n---\nmtls: {{ mode: {mode} }}")
+        }
+        _ => settings,
+    })
+}
 
 /// The texts that a configuration is read from.
 #[derive(Clone, Debug)]

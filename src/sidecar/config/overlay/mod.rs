@@ -58,10 +58,11 @@ use self::{
     record::Candidate,
 };
 use super::{
-    Config, Environment, Findings, SETTINGS_VARIABLE, Severity, Text, codes,
+    Config, Environment, Findings, Severity, Text, codes,
     parse::{self, ParsedFile},
     report::{Report, error},
     sections::mesh,
+    settings,
     span::Span,
     tree::Node,
     yaml,
@@ -220,8 +221,7 @@ impl Base {
     /// All findings, sorted by position, if there are errors.
     pub fn load(text: &Text, environment: &dyn Environment) -> Result<Self, Findings> {
         let content = parse::decode(text)?;
-        let parsed =
-            parse::read(text.name(), &content, environment.variable(SETTINGS_VARIABLE), environment)?;
+        let parsed = parse::read(text.name(), &content, settings::text_in(environment), environment)?;
         let environment = SavedEnvironment {
             host: environment.public_file(Path::new(mesh::HOST_NAME_FILE)).ok(),
             agent_socket: environment.variable(AGENT_SOCKET),

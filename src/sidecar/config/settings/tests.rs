@@ -137,3 +137,24 @@ fn shared_entries_and_the_firewall_see_the_merged_configuration() {
     let route = Record::from_key("routes/db", "{ service: db }".into()).unwrap();
     assert!(matches!(base.overlay(&[route]).statuses[..], [RecordStatus::Applied(_)]));
 }
+
+#[test]
+fn the_annotation_of_a_pod_overrides_the_mode_for_all_sidecars() {
+    struct Pod(Option<&'static str>);
+    impl Environment for Pod {
+        fn variable(&self, name: &str) -> Option<String> {
+            match name {
+                SETTINGS_VARIABLE => Some("mtls: { mode: permissive }".to_owned()),
+                "OUTRIGGER_KUBERNETES" => Some("pod".to_owned()),
+                "OUTRIGGER_MTLS" => self.0.map(str::to_owned),
+                _ => None,
+            }
+        }
+
+        fn file(&self, _: &Path) -> io::Result<String> {
+            Err(io::ErrorKind::NotFound.into())
+        }
+    }
+    let is_strict = |pod| load(&text(POD), &pod).unwrap().0.listeners.mtls.is_strict();
+    assert_eq!([None, Some("strict")].map(Pod).map(is_strict), [false, true]);
+}
