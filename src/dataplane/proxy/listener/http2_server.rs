@@ -21,7 +21,7 @@ use crate::{
         error::BoxError,
         framing::{GuardedIo, HeadLimits, Role, Work},
         http2::{
-            CONNECTION_WINDOW, ClientStream, Inflow, Link, LinkIo, MESH_MAX_FRAME_SIZE, Monitor,
+            CONNECTION_WINDOW, ClientStream, Gathering, Inflow, Link, LinkIo, MESH_MAX_FRAME_SIZE, Monitor,
             REMEMBERED_RESETS, SEND_BUFFER, SMALL_FRAME_BUDGET, STREAM_WINDOW, StreamBody, TunnelStream,
             head_limit, limit_unsent, pipe::Pipe, prepare_fields,
         },
@@ -80,12 +80,12 @@ async fn serve_requests(downstream: &Rc<Downstream>, io: &mut GuardedIo<Stream>)
         io.expect_sidecar();
     }
     limit_unsent(io.get_ref());
-    let link = Rc::new(Link::default());
+    let (link, socket) = (Rc::new(Link::default()), Gathering::new(io));
     let mut connection =
-        builder(downstream).handshake::<_, Bytes>(LinkIo::new(io, Role::Server, &link)).await?;
+        builder(downstream).handshake::<_, Bytes>(LinkIo::new(socket.clone(), Role::Server, &link)).await?;
     let mut monitor = Monitor::new(Rc::clone(&link), connection.ping_pong(), PING_INTERVAL);
     let (mut is_draining, mut is_dead, mut has_backlog) = (false, false, false);
-    poll_fn(|cx| {
+    let mut turn = |cx: &mut Context<'_>| {
         let set_window = |window| connection.set_initial_window_size(window).is_ok();
         if monitor.poll(cx, || true, set_window).is_ready() && !std::mem::replace(&mut is_dead, true) {
             connection.abrupt_shutdown(Reason::NO_ERROR);
@@ -123,8 +123,8 @@ async fn serve_requests(downstream: &Rc<Downstream>, io: &mut GuardedIo<Stream>)
         }
         monitor.after_poll();
         Poll::Pending
-    })
-    .await
+    };
+    poll_fn(|cx| socket.in_turn(cx, &mut turn)).await
 }
 
 fn builder(downstream: &Downstream) -> h2::server::Builder {

@@ -25,7 +25,7 @@ use crate::message::{
     body::RequestBody,
     framing::{HeadLimits, MAX_RESPONSE_FIELDS, MAX_RESPONSE_HEAD, Role},
     http2::{
-        CONNECTION_WINDOW, Inflow, Link, LinkIo, MESH_MAX_FRAME_SIZE, Monitor, REMEMBERED_RESETS,
+        CONNECTION_WINDOW, Gathering, Inflow, Link, LinkIo, MESH_MAX_FRAME_SIZE, Monitor, REMEMBERED_RESETS,
         SEND_BUFFER, SMALL_FRAME_BUDGET, STREAM_WINDOW, StreamBody, TunnelStream, head_limit, limit_unsent,
         pipe::Pipe, prepare_fields,
     },
@@ -135,7 +135,7 @@ impl Sender {
     )]
     fn upload(&self, body: RequestBody, stream: h2::SendStream<Bytes>) -> UploadTask {
         let upload = body.upload();
-        let mut pipe = Pipe::new(body, stream, Rc::clone(&self.link));
+        let mut pipe = Pipe::new(body, stream, Rc::clone(&self.link)).on_new_stream();
         // The task polls it again with its waker.
         if Pin::new(&mut pipe).poll(&mut Context::from_waker(Waker::noop())).is_ready() {
             // An error belongs to the stream or the body; both report it themselves.
@@ -207,7 +207,8 @@ fn set_content_length(headers: &mut HeaderMap, method: &Method, body: &RequestBo
 
 /// Drives a connection.
 pub(crate) struct Driver {
-    connection: Connection<LinkIo<EarlyResponse>, Bytes>,
+    connection: Connection<LinkIo<Gathering<EarlyResponse>>, Bytes>,
+    socket: Gathering<EarlyResponse>,
     /// Keeps the connection open until it is retired.
     pub(crate) requests: Option<SendRequest<Bytes>>,
     monitor: Monitor,
@@ -225,7 +226,7 @@ impl Driver {
         cx: &mut Context<'_>,
         has_requests: impl Fn() -> bool,
     ) -> Poll<Result<(), h2::Error>> {
-        let Self { connection, monitor, .. } = self;
+        let Self { connection, socket, monitor, .. } = self;
         if monitor
             .poll(cx, has_requests, |window| connection.set_initial_window_size(window).is_ok())
             .is_ready()
@@ -233,7 +234,7 @@ impl Driver {
             tracing::debug!("HTTP/2 PING timed out; closing upstream connection");
             return Poll::Ready(Ok(()));
         }
-        let polled = Pin::new(connection).poll(cx);
+        let polled = socket.in_turn(cx, |cx| Pin::new(connection).poll(cx));
         monitor.after_poll();
         polled
     }
@@ -249,7 +250,7 @@ pub(crate) async fn connect(
     to_sidecar: bool,
 ) -> Result<(Sender, Driver), h2::Error> {
     limit_unsent(&stream.stream);
-    let link = Rc::new(Link::default());
+    let (link, socket) = (Rc::new(Link::default()), Gathering::new(EarlyResponse::new(stream)));
     let mut builder = h2::client::Builder::new();
     if to_sidecar {
         builder.max_frame_size(MESH_MAX_FRAME_SIZE);
@@ -266,11 +267,11 @@ pub(crate) async fn connect(
         // h2 counts these for the life of the connection, so the malformed responses to one client would end it.
         .max_local_error_reset_streams(None)
         .enable_push(false)
-        .handshake(LinkIo::new(EarlyResponse::new(stream), Role::Client, &link))
+        .handshake(LinkIo::new(socket.clone(), Role::Client, &link))
         .await?;
     let interval = if to_sidecar { MESH_PING_INTERVAL } else { PING_INTERVAL };
     let monitor = Monitor::new(Rc::clone(&link), connection.ping_pong(), interval);
-    let driver = Driver { connection, requests: Some(requests.clone()), monitor };
+    let driver = Driver { connection, socket, requests: Some(requests.clone()), monitor };
     Ok((Sender { requests, flows, link }, driver))
 }
 

@@ -1,6 +1,7 @@
 //! HTTP/2 on both sides of the proxy, directly on `h2`: hyper's layer above it hides details that a proxy needs (ADR
 //! 0040).
 
+mod gather;
 pub(crate) mod head_limit;
 mod link;
 mod link_io;
@@ -17,6 +18,7 @@ use http::{HeaderMap, HeaderName};
 use super::headers::remove_all;
 use outrigger_net::{BULK_IO_SIZE, Stream};
 
+pub(crate) use gather::Gathering;
 pub(crate) use link::{Inflow, Link};
 pub(crate) use link_io::LinkIo;
 pub(crate) use monitor::Monitor;

@@ -20,6 +20,8 @@ use crate::message::error::{BoxError, http2_error};
 /// Pieces that are available at once are joined while they are smaller than this. Each frame costs the peer time, in
 /// which the other streams of the connection wait.
 const JOIN_BELOW: usize = 4 * 1024;
+/// A whole request body up to this size follows its head without waiting for capacity.
+const SMALL_BODY: usize = 16 * 1024;
 
 /// Sends a body on a stream. Dropping it before the end resets the stream.
 pub(crate) struct Pipe<B> {
@@ -30,12 +32,22 @@ pub(crate) struct Pipe<B> {
     /// What the body returned after that piece, if it was no data.
     ahead: Option<Option<Result<Frame<Bytes>, BoxError>>>,
     has_ended: bool,
+    /// Whether the stream is new, and has had no piece yet.
+    is_new: bool,
     outflow: Outflow,
 }
 
 impl<B> Pipe<B> {
     pub(crate) fn new(body: B, stream: SendStream<Bytes>, link: Rc<Link>) -> Self {
-        Self { body, stream, pending: None, ahead: None, has_ended: false, outflow: Outflow::new(link) }
+        let outflow = Outflow::new(link);
+        Self { body, stream, pending: None, ahead: None, has_ended: false, is_new: false, outflow }
+    }
+
+    /// For the body of a request. h2 gives a stream no capacity before it has written its head, so a small body would need a
+    /// task, and leave in a later packet.
+    pub(crate) fn on_new_stream(mut self) -> Self {
+        self.is_new = true;
+        self
     }
 }
 
@@ -62,7 +74,12 @@ impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Pipe<B> {
         match frame.into_data() {
             // Peers limit the number of empty frames.
             Ok(data) if data.is_empty() && !self.body.is_end_stream() => {}
+            Ok(data) if self.is_new && data.len() <= SMALL_BODY && self.body.is_end_stream() => {
+                self.has_ended = true;
+                self.stream.send_data(data, true)?;
+            }
             Ok(data) => {
+                self.is_new = false;
                 // Capacity for one byte is enough to pass on the whole piece. Reserving more before there is data would
                 // take capacity from other streams.
                 self.stream.reserve_capacity(usize::from(!data.is_empty()));
