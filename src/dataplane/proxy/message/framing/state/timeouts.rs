@@ -214,4 +214,4 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// A client that half-closes does so with its request. One that closes during the response, later than this, has left.
 const HALF_CLOSE_WITHIN: Duration = Duration::from_millis(250);
 /// After this time without a request, an HTTP/1 connection frees the buffers of its codec.
-const REST_AFTER: Duration = Duration::from_secs(1);
+const REST_AFTER: Duration = Duration::from_millis(200);
