@@ -1,6 +1,8 @@
 """The clients of the training. Each sends a fixed number of requests and checks the responses."""
 
+import base64
 import contextlib
+import hashlib
 import http.client
 import math
 import re
@@ -29,6 +31,14 @@ BROWSER = (
     "X-Request-Id: 7c9e6679-7425-40de-944b-e07fc1f90ae7",
     "Traceparent: 00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
 )
+TOKEN = f"Authorization: Bearer {base64.urlsafe_b64encode(hashlib.shake_128().digest(540)).decode()}"
+SERVICE = (
+    "User-Agent: Go-http-client/1.1", "Accept: application/json", "Accept-Encoding: gzip", "Content-Type: application/json", TOKEN,
+    f"Cookie: sid={'9b1d44e7' * 6}; locale=en", "Traceparent: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
+    "X-Correlation-Id: 3f2c8a10", "X-Team: payments",
+)
+GRPC = ("Content-Type: application/grpc", "Te: trailers", f"Grpc-Timeout: {PATIENCE}S", "User-Agent: grpc-java/1.65", TOKEN,
+        "X-Team: payments")
 
 
 class Clients:

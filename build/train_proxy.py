@@ -4,7 +4,7 @@ import time
 from pathlib import Path
 
 import train_websocket
-from train_clients import BROWSER, Clients, tls_client
+from train_clients import BROWSER, GRPC, SERVICE, Clients, tls_client
 from train_processes import Config, Failure, Sidecar, Site, address, get, run
 
 KIB, MIB = 1 << 10, 1 << 20
@@ -12,13 +12,16 @@ REFERENCE = Path(__file__).resolve().parents[1] / "config/reference.yaml"
 
 
 def common(clients: Clients, port: int, count: int) -> None:
-    """Small responses: most of what a sidecar carries, and about half of the training."""
+    """Calls of services and browsers: most of what a sidecar carries, and about half of the training. Not the request
+    `UNTRAINED` of benches/peers/shapes.py, which shows what others cost."""
     tenth = count // 10
-    clients.http(port, 4 * tenth, connections=64)
-    clients.http(port, 2 * tenth, "/?item={}&sort=price", connections=64, headers=BROWSER)
-    clients.http(port, tenth, connections=1, headers=["Accept: */*"])
+    clients.http(port, 2 * tenth, connections=64)
+    clients.http(port, 3 * tenth, "/api/payments/{}?dry=no", connections=64, headers=SERVICE, upload=900, size=2048)
+    clients.http(port, tenth, "/api/pages/{}?sort=price", connections=64, headers=BROWSER, size=2048)
+    clients.http(port, tenth // 2, connections=1, headers=["Accept: */*"])
     clients.http(port, 2 * tenth, connections=4, streams=16)
-    clients.http(port, tenth, "/bytes/1500?item={}", connections=1, streams=8, headers=BROWSER, size=1500)
+    clients.http(port, tenth, "/shop.Orders/List", connections=4, streams=16, headers=GRPC, upload=300, size=517)
+    clients.http(port, tenth // 2, "/bytes/1500?item={}", connections=1, streams=8, headers=BROWSER, size=1500)
 
 
 def bodies(clients: Clients, port: int) -> None:
@@ -89,6 +92,7 @@ def two_hops(site: Site, clients: Clients) -> None:
     common(clients, port, 28_000)
     bodies(clients, port)
     clients.grpc(port, 2000)
+    clients.connections(port, 1500)
     clients.connections(web.inbound, 1000, tls_client(site.certificate("job", "job")))
     byte_streams(clients, tcp)
     train_websocket.chat(port, clients.scaled(2000))

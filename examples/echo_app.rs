@@ -7,6 +7,8 @@
 //! | `/bytes/N` | N bytes of a fixed pattern, streamed in 64 KiB chunks (`?chunked`: without a Content-Length) |
 //! | `/sink` | reads the body, responds with `bytes=LENGTH xxh64=HASH` |
 //! | `/echo` | the request body as received, including trailers |
+//! | `/api/…` | reads the body; responds like a JSON API, with 2 KiB and ten fields |
+//! | `/shop.Orders/…` | reads the body; responds like a unary gRPC method, with 512 bytes, metadata and trailers |
 //! | `/headers` | the request head as text |
 //! | `/trailers` | a line of text and the trailer `x-trailer: last` |
 //! | `/status/N` | status N |
@@ -21,7 +23,7 @@ use std::io::Write as _;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -40,6 +42,21 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 const GREETING: &str = "Hello from the application behind the sidecar, 52 B\n";
 const INSTANCE: HeaderName = HeaderName::from_static("x-instance");
+const API_FIELDS: [(&str, &str); 5] = [
+    ("content-type", "application/json; charset=utf-8"),
+    ("cache-control", "private, no-cache"),
+    ("vary", "Accept-Encoding, Origin"),
+    ("strict-transport-security", "max-age=31536000; includeSubDomains"),
+    ("x-content-type-options", "nosniff"),
+];
+const GRPC_FIELDS: [(&str, &str); 2] =
+    [("content-type", "application/grpc"), ("grpc-accept-encoding", "identity,gzip")];
+/// The prefix says that 512 bytes follow.
+const GRPC_MESSAGE: [u8; 517] = {
+    let mut message = [0; 517];
+    message[3] = 2;
+    message
+};
 const CHUNK: usize = 64 * 1024;
 /// HTTP/2 stream window: large enough that one stream is never the bottleneck on loopback.
 const WINDOW: u32 = 1024 * 1024;
@@ -62,12 +79,18 @@ struct Args {
 struct App {
     name: HeaderValue,
     health: AtomicU16,
+    served: AtomicU64,
     pattern: Bytes,
 }
 
 fn main() -> Result<(), BoxError> {
     let args = Args::parse();
-    let app = Arc::new(App { name: args.name, health: AtomicU16::new(200), pattern: pattern() });
+    let app = Arc::new(App {
+        name: args.name,
+        health: AtomicU16::new(200),
+        served: AtomicU64::new(1),
+        pattern: pattern(),
+    });
     let first = bind(args.listen)?;
     let address = first.local_addr()?;
     let mut listeners = vec![first];
@@ -177,6 +200,8 @@ impl App {
             ("bytes", Some(total)) => self.stream(total, total, chunked),
             ("die-after", Some(sent)) => self.stream(sent, sent + 1024 * 1024, chunked),
             ("sink", _) => sink(request.into_body()).await,
+            ("api", _) => self.typical(request.into_body(), false).await,
+            ("shop.Orders", _) => self.typical(request.into_body(), true).await,
             ("echo", _) => echo(request),
             ("headers", _) => text(head_as_text(&request)),
             ("trailers", _) => with_trailers(),
@@ -188,6 +213,33 @@ impl App {
             ("healthz", _) => self.health(request.method(), uri.query()),
             _ => with_status(StatusCode::NOT_FOUND),
         }
+    }
+
+    /// Some values differ in each response. `date`, `x-instance` and `content-length` are added later.
+    async fn typical(&self, mut body: Incoming, is_grpc: bool) -> Response<Reply> {
+        while let Some(Ok(_)) = body.frame().await {}
+        let number = self.served.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let fields = |fields: &[(&'static str, &'static str)]| -> HeaderMap {
+            fields
+                .iter()
+                .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)))
+                .collect()
+        };
+        let (body, mut headers, changing) = if is_grpc {
+            let trailers = fields(&[("grpc-status", "0"), ("grpc-message", "OK")]);
+            let body = Reply::Trailed(Some(Bytes::from_static(&GRPC_MESSAGE)), Some(trailers));
+            (body, fields(&GRPC_FIELDS), &["x-order-id"][..])
+        } else {
+            (Reply::Whole(Some(self.pattern.slice(..2048))), fields(&API_FIELDS), &["etag", "x-order-id"][..])
+        };
+        for name in changing {
+            headers.extend(
+                format!("\"{number:016x}\"").parse().map(|value| (HeaderName::from_static(name), value)),
+            );
+        }
+        let mut response = Response::new(body);
+        *response.headers_mut() = headers;
+        response
     }
 
     /// Sends `sent` bytes of the pattern, and then breaks the connection if `promised` is larger.

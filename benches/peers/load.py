@@ -1,5 +1,6 @@
 """Generates load with wrk and h2load, and keeps idle connections open. Any failed request is a `Failure`."""
 
+import random
 import re
 import select
 import socket
@@ -10,8 +11,10 @@ import time
 from dataclasses import dataclass
 
 from processes import Failure
+from shapes import Shape
 
 UNITS = {"us": 1, "ms": 1_000, "s": 1_000_000, "m": 60_000_000}
+DIFFERENT_REQUESTS = 1000
 
 
 @dataclass
@@ -49,6 +52,29 @@ def wrk(core, url, seconds, connections=64, headers=()):
     for header in headers:
         command += ["-H", header]
     return parse_wrk(run_on(core, command + [url], seconds))
+
+
+def shaped(core: int, url: str, seconds: int, shape: Shape, pause_ms: int) -> Load:
+    """Sends different requests of `shape` on 64 connections. They are prepared, so that wrk is not the bottleneck."""
+    source = random.Random(1)
+    texts = (shape.http1(source).decode().replace("\r\n", "\\r\\n") for _ in range(DIFFERENT_REQUESTS))
+    with tempfile.NamedTemporaryFile("w", prefix="wrk-", suffix=".lua") as script:
+        script.write("local all, at = {" + ",\n".join(f"'{text}'" for text in texts) + "}, 0\n"
+                     "function request() at = at % #all + 1; return all[at] end\n")
+        script.write(f"function delay() return {pause_ms} end\n" if pause_ms else "")
+        script.flush()
+        command = ["wrk", "-t1", "-c64", f"-d{seconds}s", "--latency", "--timeout", "10s", "-s", script.name, url]
+        return parse_wrk(run_on(core, command, seconds))
+
+
+def shaped_http2(core: int, address: str, seconds: int, shape: Shape) -> Load:
+    """h2load repeats one request. That saves a proxy little, because HPACK tables do not keep tokens."""
+    target, fields = shape.filled(random.Random(1))
+    with tempfile.NamedTemporaryFile(prefix="h2load-") as body:
+        body.write(shape.body)
+        body.flush()
+        options = ["-c4", "-m16", f"-D{seconds}", "-d", body.name, *(f"-H{name}: {value}" for name, value in fields.items())]
+        return logged_h2load(core, f"http://{address}{target}", options, seconds)
 
 
 def parse_wrk(output):

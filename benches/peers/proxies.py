@@ -41,20 +41,22 @@ class Proxy:
         raise NotImplementedError
 
     def start(self, app, mode, core, directory):
-        """Returns the `Process` (not yet entered) and the address on which it will listen. `mode`: http1, http2 or tcp."""
+        """Returns the `Process` (not yet entered) and the address on which it will listen. `mode`: http1, http2, tcp, or
+        http2-http1 for HTTP/2 from the client only."""
         http2 = mode == "http2"
         return self.launch(self.tcp_config if mode == "tcp" else self.config, core, directory, {
             **address_fields("APP", app),
-            "NGINX_HTTP2": " http2" if http2 else "",
+            "NGINX_HTTP2": " http2" if mode.startswith("http2") else "",
             "HAPROXY_H2": " proto h2" if http2 else "",
             "ENVOY_UPSTREAM": "http2_protocol_options" if http2 else "http_protocol_options",
             "OUTRIGGER_UPSTREAM": "http2" if http2 else "http1",
         })
 
-    def start_inbound(self, app, certificates, core, directory):
+    def start_inbound(self, app, certificates, core, directory, is_grpc=False):
         """Like `start`, for the sidecar of `web`: accepts mutual TLS and forwards requests to `app`."""
         return self.launch(self.inbound_config, core, directory, {
-            **address_fields("APP", app), **certificate_fields(certificates.ca, certificates.web)})
+            **address_fields("APP", app), "HAPROXY_H2": " proto h2" if is_grpc else "",
+            **certificate_fields(certificates.ca, certificates.web)})
 
     def start_outbound(self, app, peer, certificates, core, directory, alpn="h2"):
         """Like `start`, for the sidecar of `client`: accepts plain HTTP and sends requests to `web` at `peer` with

@@ -10,6 +10,12 @@ from scenarios import SCENARIOS
 
 # (scenario, measure, rival or None for an absolute value, limit): the project's targets.
 TARGETS = [
+    ("mesh-post", "cpu_us", "haproxy", 1.1),
+    ("post", "cpu_us", "haproxy", 1.1),
+    ("mesh-conn", "cpu_us", "haproxy", 1.0),
+    ("h2-h1", "cpu_us", "haproxy", 1.1),
+    ("mesh-pause", "cpu_us", "haproxy", 0.85),
+    ("saturated-mesh-post", "p99_us", "haproxy", 1.0),
     ("mesh", "cpu_us", "haproxy", 1.0),
     ("mesh-64k", "cpu_us", "haproxy", 0.7),
     ("h2", "cpu_us", "haproxy", 1.0),
@@ -31,7 +37,7 @@ TARGETS = [
     ("handshake", "cpu_us", "nginx", 1.0),
     # 16 MB.
     ("idle", "rss_mib", None, 15.25),
-    ("idle", "idle_kib", None, 8),
+    ("idle", "idle_kib", None, 5),
     ("idle-mtls", "idle_kib", None, 16),
 ]
 UNIT = {"p99_us": "p99", "cpu_us": "µs CPU per request", "rss_mib": "MiB RSS when idle", "idle_kib": "KiB per idle connection"}

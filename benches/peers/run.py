@@ -26,6 +26,7 @@ import mtls
 import proxies
 import report
 import scenarios
+import shapes
 from processes import Failure, Process, wait_until
 from scenarios import SCENARIOS
 
@@ -33,6 +34,8 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs/internals/benchmarks/peers.md"
 WARM_UP_SECONDS = 1
 IDLE_CONNECTIONS = 10_000
+# Allocators return free memory with a delay.
+IDLE_SECONDS = 3
 # Fewer, because each TLS connection of the client costs much more in Python.
 IDLE_TLS_CONNECTIONS = 2_000
 
@@ -177,6 +180,9 @@ def measure_all(arguments: argparse.Namespace, contestants: list[proxies.Proxy])
 def groups(name: str, contestants: list[proxies.Proxy]) -> list[list[proxies.Proxy]]:
     """The proxies that run at the same time."""
     able = [one for one in contestants if not SCENARIOS[name].mode.startswith("tcp") or one.tcp_config]
+    if SCENARIOS[name].shape is shapes.GRPC:
+        # The configurations of the others have no HTTP/2 to the application.
+        able = [one for one in able if one.name in ("outrigger", "haproxy")]
     ours = [one for one in able if one.name == "outrigger"]
     if SCENARIOS[name].is_alone or able == ours:
         return [[one] for one in able]
@@ -209,7 +215,7 @@ def measure_idle(process, connections):
     """Returns the memory before `connections` are opened, and after it has settled."""
     before = process.rss_kib()
     with connections:
-        time.sleep(1)
+        time.sleep(IDLE_SECONDS)
         after = process.rss_kib()
         connections.fail_if_cut()
     return Sample(rss_mib=before / 1024, idle_kib=(after - before) / connections.count)

@@ -10,6 +10,7 @@ from typing import Any
 import load
 import mtls
 import proxies
+import shapes
 from processes import Together
 
 
@@ -33,10 +34,22 @@ class Scenario:
     # Of wrk.
     connections: int = 64
     has_keep_alive: bool = True
+    # In the place of a GET of `path`.
+    shape: shapes.Shape | None = None
+    # Of each client, between its requests of `shape`.
+    pause_ms: int = 0
 
 
 LARGE = "/bytes/65536"
 SCENARIOS = {
+    "mesh-post": Scenario("mesh", shape=shapes.POST),
+    "mesh-grpc": Scenario("mesh", shape=shapes.GRPC),
+    "mesh-browser": Scenario("mesh", shape=shapes.BROWSER),
+    "mesh-untrained": Scenario("mesh", shape=shapes.UNTRAINED),
+    "mesh-conn": Scenario("mesh", has_keep_alive=False),
+    "mesh-pause": Scenario("mesh", shape=shapes.Shape("GET", "/"), pause_ms=10),
+    "post": Scenario(shape=shapes.POST),
+    "h2-h1": Scenario("http2-http1"),
     "mesh": Scenario("mesh", count=6400),
     "mesh-64k": Scenario("mesh", LARGE, count=1280),
     "mesh-64k-h1": Scenario("mesh", LARGE, count=1280, alpn="http/1.1"),
@@ -56,6 +69,7 @@ SCENARIOS = {
     "latency-64k": Scenario(path=LARGE, rate=1500, is_alone=True),
     "saturated-64k": Scenario(path=LARGE, is_alone=True),
     "saturated-mesh-64k": Scenario("mesh", LARGE, count=2560, is_alone=True),
+    "saturated-mesh-post": Scenario("mesh", shape=shapes.POST, is_alone=True),
     "idle": Scenario(is_alone=True),
     "idle-mtls": Scenario("inbound", is_alone=True),
 }
@@ -69,12 +83,12 @@ def started(scenario: Scenario, proxy: proxies.Proxy, app: str, keys: Any, core:
     if scenario.mode not in ("inbound", "mesh", "tcp-mesh"):
         process, listen = proxy.start(app, scenario.mode, core, place)
         with process:
-            proxies.wait_for_answers(process, listen, scenario.mode == "http2")
+            proxies.wait_for_answers(process, listen, scenario.mode.startswith("http2"))
             yield Together([process]), listen
         return
     is_tcp = scenario.mode == "tcp-mesh"
     inbound, inner = (proxy.start_tcp(app, None, keys, core, place / "inbound", scenario.buffer) if is_tcp
-                      else proxy.start_inbound(app, keys, core, place / "inbound"))
+                      else proxy.start_inbound(app, keys, core, place / "inbound", scenario.shape is shapes.GRPC))
     with inbound:
         mtls.wait_for_answers(inbound, inner, keys)
         mtls.fail_unless_strict(inner, keys, ["TLS 1.2"] if is_tcp and proxy.name == "haproxy" else [])
@@ -93,7 +107,11 @@ def drive(name: str, listen: str, keys: Any, arguments: argparse.Namespace, seco
     url = f"http://{listen}{scenario.path}"
     if scenario.mode == "inbound":
         return mtls.handshakes(core, listen, keys, seconds)
-    if scenario.mode == "http2":
+    if scenario.shape is shapes.GRPC:
+        return load.shaped_http2(core, listen, seconds, shapes.GRPC)
+    if scenario.shape:
+        return load.shaped(core, url, seconds, scenario.shape, scenario.pause_ms)
+    if scenario.mode.startswith("http2"):
         return load.h2load(core, url, seconds)
     if scenario.rate:
         return load.fixed_rate(core, arguments.fixed_rate, listen, scenario.path, scenario.rate, seconds)
