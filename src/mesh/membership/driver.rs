@@ -50,8 +50,9 @@ use twins::Twins;
 
 /// Maximum number of packets that are read in a row.
 const MAX_READ_BATCH: usize = 256;
-/// Minimum interval between updates of the view, whose cost grows with the number of members.
+/// Minimum interval between updates of the view, and what each member adds to it, because their cost grows with the members.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
+const PUBLISH_INTERVAL_PER_MEMBER: Duration = Duration::from_micros(200);
 /// Interval of the periodic tasks beside the protocol; they also run after each change of members. Long enough to make
 /// an idle mesh cheap.
 const TICK: Duration = Duration::from_millis(250);
@@ -136,7 +137,7 @@ impl Driver {
                 self.start_due_tasks();
             }
             // Publishes changes soon, whatever else is due.
-            let publish_at = self.dirty.then(|| self.published_at.after(PUBLISH_INTERVAL));
+            let publish_at = self.dirty.then(|| self.next_publication());
             let due = self.machine.next_deadline().into_iter().chain(publish_at).min();
             tokio::select! {
                 () = drain.reached(Phase::Stopped) => break,
@@ -221,11 +222,16 @@ impl Driver {
             }
         }
         let now = clock::now();
-        if self.dirty && now.since(self.published_at) >= PUBLISH_INTERVAL {
+        if self.dirty && now >= self.next_publication() {
             (self.dirty, self.published_at) = (false, now);
             self.publish();
         }
         has_changed
+    }
+
+    fn next_publication(&self) -> Mono {
+        let interval = PUBLISH_INTERVAL + PUBLISH_INTERVAL_PER_MEMBER * self.machine.num_peers() as u32;
+        self.published_at.after(interval * self.machine.slowdown())
     }
 
     fn send_packet(&mut self, packet: &[u8], to: SocketAddr) {

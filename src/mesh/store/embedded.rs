@@ -3,6 +3,7 @@
 
 mod admission;
 mod authority_records;
+mod liveness;
 mod long_history;
 mod node_calls;
 mod past;
@@ -85,6 +86,7 @@ pub(super) struct ServerHints {
     leader: AtomicU64,
     /// Servers that did not respond, and when.
     unresponsive: Mutex<HashMap<u64, Mono>>,
+    liveness: liveness::Liveness,
     /// For a node without a replica: when the last server that it asked was up to date.
     pub(super) freshness: Freshness,
     /// Why no server is reachable, if one side rejected the identity of the other.

@@ -11,5 +11,6 @@ pub mod packet;
 mod proof;
 pub mod removal;
 pub mod roster;
+mod strain;
 pub mod tuning;
 pub mod view;

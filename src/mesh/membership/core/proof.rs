@@ -20,13 +20,24 @@ pub(super) struct Proof {
     pub(super) at: Mono,
     /// Whether it has failed to answer since. Gossip is then believed.
     pub(super) is_silent: bool,
+    /// The last result of [`Self::agrees_with`].
+    pub(super) is_agreed: bool,
 }
 
 impl Proof {
     pub(super) fn new(address: SocketAddr, record: &FactRecord, now: Mono) -> Self {
         let FactRecord { generation, sequence, has_left, .. } = *record;
         let facts = Arc::new(record.facts.clone());
-        Self { address, generation, sequence, facts, since: now, at: now, is_silent: has_left }
+        Self {
+            address,
+            generation,
+            sequence,
+            facts,
+            since: now,
+            at: now,
+            is_silent: has_left,
+            is_agreed: false,
+        }
     }
 
     /// Takes a later answer under the same member ID.

@@ -8,6 +8,8 @@ use std::{
     time::Duration,
 };
 
+use rustc_hash::FxHashMap;
+
 use super::{
     fact::Facts,
     packet::{FactRecord, MAX_MEMBERS},
@@ -25,10 +27,6 @@ const FLAP_PENALTY: f64 = 1000.0;
 const DAMPING_THRESHOLD: f64 = 2500.0;
 /// Half-life of a penalty.
 const PENALTY_HALF_LIFE: Duration = Duration::from_secs(60);
-
-/// A member that is suspected for this long is asked, so that its silence is known when it is declared dead. Most false
-/// suspicions end sooner.
-const ASK_SUSPECT_AFTER: Duration = Duration::from_millis(500);
 
 /// State of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,10 +61,12 @@ pub struct Roster {
     own: MemberId,
     needs_proof: bool,
     statuses: BTreeMap<MemberId, MemberStatus>,
-    records: BTreeMap<MemberId, FactRecord>,
+    records: FxHashMap<MemberId, FactRecord>,
     /// The facts in `records`, shared with each view.
-    shared_facts: BTreeMap<MemberId, Arc<Facts>>,
-    proofs: BTreeMap<MemberId, Proof>,
+    shared_facts: FxHashMap<MemberId, Arc<Facts>>,
+    proofs: FxHashMap<MemberId, Proof>,
+    /// Includes all members that are suspected, doubted or unconfirmed, so that looking for those costs nothing in a quiet mesh.
+    unsettled: BTreeSet<MemberId>,
     penalties: BTreeMap<MemberId, Penalty>,
     /// Members that died recently, or since this node last received a packet.
     recent_deaths: Vec<(MemberId, Mono)>,
@@ -108,6 +108,7 @@ impl Roster {
         if is_new {
             self.records.insert(record.id, record.clone());
             self.shared_facts.insert(record.id, Arc::new(record.facts.clone()));
+            self.review(record.id);
         }
         is_new
     }
@@ -117,6 +118,23 @@ impl Roster {
         if let Some(record) = self.records.get_mut(&id) {
             record.has_left = true;
         }
+        self.review(id);
+    }
+
+    /// Must be called after each change of the state, the facts or the proof of a member.
+    fn review(&mut self, id: MemberId) {
+        if let Some(proof) = self.proofs.get_mut(&id) {
+            proof.is_agreed = self.records.get(&id).is_some_and(|record| proof.agrees_with(record));
+        }
+        let is_suspect = self.statuses.get(&id).is_some_and(|status| status.state == MemberState::Suspect);
+        if is_suspect
+            || self.doubt(id, Mono::ZERO, Duration::MAX).is_some()
+            || self.lack_of_proof(id).is_some()
+        {
+            self.unsettled.insert(id);
+        } else {
+            self.unsettled.remove(&id);
+        }
     }
 
     /// Removes the facts of members without a state.
@@ -124,6 +142,7 @@ impl Roster {
         let statuses = &self.statuses;
         self.records.retain(|id, _| statuses.contains_key(id));
         self.shared_facts.retain(|id, _| statuses.contains_key(id));
+        self.proofs.iter_mut().for_each(|(id, proof)| proof.is_agreed &= statuses.contains_key(id));
     }
 
     /// Marks members whose death decision was withdrawn. If they are declared dead again, this does not count as a new
@@ -139,6 +158,7 @@ impl Roster {
         if self.free_slots() > 0 || before.is_some() {
             self.statuses.insert(id, MemberStatus { since, ..status });
         }
+        self.review(id);
         let old_state = before.map(|before| before.state);
         let is_loss = status.state == MemberState::Dead && old_state.is_some_and(MemberState::is_live);
         let was_retracted = status.state != MemberState::Suspect && self.retracted.remove(&id);
@@ -183,6 +203,7 @@ impl Roster {
             self.proofs.remove(&id);
             self.penalties.remove(&id);
             self.retracted.remove(&id);
+            self.unsettled.remove(&id);
         }
     }
 
@@ -195,6 +216,7 @@ impl Roster {
         } else if self.proofs.len() < MAX_MEMBERS {
             self.proofs.insert(record.id, next);
         }
+        self.review(record.id);
         self.penalties.retain(|_, penalty| penalty.now(now) > 1.0);
     }
 
@@ -203,6 +225,7 @@ impl Roster {
         if let Some(proof) = self.proofs.get_mut(&id) {
             proof.is_silent = true;
         }
+        self.review(id);
     }
 
     /// The proof of a member that answered when it was last asked.
@@ -213,24 +236,36 @@ impl Roster {
     /// The same, if gossip says something else about the member.
     fn contradicted_proof(&self, id: MemberId) -> Option<&Proof> {
         let (proof, status) = (self.standing_proof(id)?, self.statuses.get(&id)?);
-        let agrees = self.records.get(&id).is_some_and(|record| proof.agrees_with(record));
-        (!agrees || !status.state.is_live() || status.address != proof.address).then_some(proof)
+        (!proof.is_agreed || !status.state.is_live() || status.address != proof.address).then_some(proof)
     }
 
-    /// Members that must be asked for their description, with the addresses that they have proved.
-    pub fn doubted(&self, now: Mono) -> impl Iterator<Item = (MemberId, SocketAddr)> {
-        self.proofs.iter().filter(|_| self.needs_proof).filter_map(move |(id, proof)| {
-            let status = self.statuses.get(id)?;
-            let is_doubted = if proof.is_silent {
-                status.state == MemberState::Alive && status.address == proof.address
-            } else {
-                let is_suspect = status.state == MemberState::Suspect
-                    && proof.at < status.since
-                    && now.since(status.since) >= ASK_SUSPECT_AFTER;
-                is_suspect || self.contradicted_proof(*id).is_some()
-            };
-            is_doubted.then_some((*id, proof.address))
-        })
+    /// Members that must be asked for their description, with the addresses that they have proved. That includes
+    /// those that have been suspected for `ask_after`.
+    pub fn doubted(&self, now: Mono, ask_after: Duration) -> impl Iterator<Item = (MemberId, SocketAddr)> {
+        self.unsettled.iter().filter_map(move |id| Some((*id, self.doubt(*id, now, ask_after)?)))
+    }
+
+    fn doubt(&self, id: MemberId, now: Mono, ask_after: Duration) -> Option<SocketAddr> {
+        let (proof, status) = (self.proofs.get(&id).filter(|_| self.needs_proof)?, self.statuses.get(&id)?);
+        let is_doubted = if proof.is_silent {
+            status.state == MemberState::Alive && status.address == proof.address
+        } else {
+            let is_suspect = status.state == MemberState::Suspect
+                && proof.at < status.since
+                && now.since(status.since) >= ask_after;
+            is_suspect || self.contradicted_proof(id).is_some()
+        };
+        is_doubted.then_some(proof.address)
+    }
+
+    /// Whether no request depends on what a doubted member will answer, or only those that it is going to ask for by itself:
+    /// it is alive and no server, and has either proved no endpoint or is believed anyway.
+    pub fn can_wait_for(&self, id: MemberId) -> bool {
+        let is_alive = self.statuses.get(&id).is_some_and(|status| status.state == MemberState::Alive);
+        let is_server = |record: &FactRecord| record.facts.store.is_some_and(|role| role.is_server);
+        is_alive
+            && !self.records.get(&id).is_some_and(is_server)
+            && self.standing_proof(id).is_none_or(|proof| proof.facts.endpoint.is_none())
     }
 
     /// The state of a member, unless only gossip says that it has ended or moved.
@@ -255,7 +290,8 @@ impl Roster {
         !self.needs_proof || self.standing_proof(id).is_some() || self.proof(id).is_some()
     }
 
-    fn is_confirmed(&self, id: MemberId) -> bool {
+    /// Whether a member has proved its identity and its current endpoint.
+    pub fn is_confirmed(&self, id: MemberId) -> bool {
         !self.needs_proof
             || self.standing_proof(id).is_some()
             || self.proof(id).is_some_and(|(proof, facts)| proof.facts.endpoint == facts.endpoint)
@@ -283,13 +319,15 @@ impl Roster {
 
     /// Live members that accept requests or store RPCs, but have not proved their identity or their role as a server.
     pub fn unconfirmed(&self) -> impl Iterator<Item = (MemberId, SocketAddr)> {
-        self.statuses.iter().filter_map(|(id, status)| {
-            let facts = &self.records.get(id)?.facts;
-            let needs_check = status.state.is_live()
-                && (((facts.endpoint.is_some() || facts.store.is_some()) && !self.is_confirmed(*id))
-                    || self.outdated_server_proof(*id).is_some());
-            needs_check.then_some((*id, status.address))
-        })
+        self.unsettled.iter().filter_map(|id| Some((*id, self.lack_of_proof(*id)?)))
+    }
+
+    fn lack_of_proof(&self, id: MemberId) -> Option<SocketAddr> {
+        let (status, facts) = (self.statuses.get(&id)?, &self.records.get(&id)?.facts);
+        let needs_check = status.state.is_live()
+            && (((facts.endpoint.is_some() || facts.store.is_some()) && !self.is_confirmed(id))
+                || self.outdated_server_proof(id).is_some());
+        needs_check.then_some(status.address)
     }
 
     /// Gossip addresses of dead members.

@@ -43,6 +43,12 @@ pub const MAX_PACKET: usize = 1340;
 /// Calculated; other values were not measured.
 pub const MAX_SWIM: usize = 1000;
 
+const ASK_SUSPECT_AFTER: Duration = Duration::from_millis(500);
+const LARGE_MESH: usize = 32;
+/// For each member, and for all together.
+const VISIT_TIME: Duration = Duration::from_millis(10);
+const MAX_VISIT_TIME: Duration = Duration::from_secs(5);
+
 /// The settings for [`Profile::Lan`].
 impl Default for Tuning {
     fn default() -> Self {
@@ -104,6 +110,18 @@ impl Tuning {
     pub fn min_suspicion(&self, members: usize) -> Duration {
         let decades = (members.max(1) as f64).log10().max(1.0) - 1.0;
         self.probe_period.mul_f64(self.suspicion_mult + self.suspicion_growth * decades)
+    }
+
+    /// A member that is suspected for this long is asked, so that its silence is known when it is declared dead. That is as
+    /// late as possible, because all members ask, and most false suspicions end sooner.
+    pub fn ask_suspect_after(&self, members: usize) -> Duration {
+        ASK_SUSPECT_AFTER + self.min_suspicion(members).saturating_sub(self.min_suspicion(1))
+    }
+
+    /// How long a member waits for one that will connect to all `members` by itself. In a small mesh, a second connection costs
+    /// less than the wait.
+    pub fn visit_time(&self, members: usize) -> Duration {
+        if members < LARGE_MESH { Duration::ZERO } else { (VISIT_TIME * members as u32).min(MAX_VISIT_TIME) }
     }
 
     /// Number of confirmations after which the minimum applies, limited to what `members` allow.

@@ -22,7 +22,7 @@ use crate::{
     event_log,
 };
 use outrigger_identity::TlsRefusal;
-use outrigger_rt::clock;
+use outrigger_rt::{clock, random};
 use outrigger_types::{Backoff, Mono};
 
 /// The checks that run, and when the next ones may begin.
@@ -31,14 +31,12 @@ pub(super) struct IdentityChecks {
     verifying: BTreeSet<MemberId>,
     ask_backoffs: BTreeMap<MemberId, NextAttempt>,
     asking: BTreeSet<MemberId>,
-    /// A member that takes longer to describe itself counts as silent.
-    ask_timeout: Duration,
+    tuning: Tuning,
+    rng: fastrand::Rng,
     /// Members that do not know this node.
     pending_handshakes: Arc<Mutex<BTreeSet<MemberId>>>,
     /// Those of them to which it has connected recently.
     last_handshake: BTreeMap<MemberId, Mono>,
-    /// Interval of the probes, each of which a member answers.
-    probe_period: Duration,
     /// When a node that hears nobody may ask again for the reason.
     next_inquiry: Mono,
 }
@@ -50,11 +48,10 @@ impl IdentityChecks {
             verifying: BTreeSet::new(),
             ask_backoffs: BTreeMap::new(),
             asking: BTreeSet::new(),
-            // Round trips for TCP, TLS, the start of the session and the request, and one to spare.
-            ask_timeout: 5 * tuning.probe_timeout,
+            tuning: tuning.clone(),
+            rng: random::seeded(0),
             pending_handshakes,
             last_handshake: BTreeMap::new(),
-            probe_period: tuning.probe_period,
             next_inquiry: Mono::ZERO,
         }
     }
@@ -63,23 +60,33 @@ impl IdentityChecks {
 impl Driver {
     /// Asks the members themselves before gossip about them is believed.
     pub(super) fn ask_doubted_members(&mut self, now: Mono) {
-        let doubted: BTreeMap<MemberId, SocketAddr> = self.machine.roster.doubted(now).collect();
+        let (members, slowdown) = (self.machine.num_peers() + 1, self.machine.slowdown());
+        let ask_after = self.checks.tuning.ask_suspect_after(members) * slowdown;
+        let doubted: BTreeMap<MemberId, SocketAddr> = self.machine.roster.doubted(now, ask_after).collect();
         self.checks.ask_backoffs.retain(|id, _| doubted.contains_key(id));
         for (id, address) in doubted {
-            let IdentityChecks { ask_backoffs, asking, ask_timeout, .. } = &mut self.checks;
-            let is_due = ask_backoffs.get(&id).is_none_or(|next| next.at <= now);
-            if !is_due || asking.len() >= MAX_ASKED || !asking.insert(id) {
+            let can_wait = self.machine.roster.can_wait_for(id);
+            let first = self.first_attempt(can_wait, now);
+            let IdentityChecks { ask_backoffs, asking, tuning, rng, .. } = &mut self.checks;
+            let next = ask_backoffs.entry(id).or_insert(first);
+            let is_due = next.at <= now || (next.failures == 0 && !can_wait);
+            if !is_due || asking.len() >= MAX_ASKED / slowdown as usize || !asking.insert(id) {
                 continue;
             }
-            let (request, limit) = (SyncRequest::Hello(self.machine.own_info()), *ask_timeout);
+            // Round trips for TCP, TLS, the start of the session and the request, and one to spare.
+            let (limit, mut rng) = (5 * tuning.probe_timeout * slowdown, rng.fork());
+            let request = SyncRequest::Hello(self.machine.own_info());
             let (connector, keyring) = (self.connector.clone(), self.keyring.clone());
             let asking = async move {
+                let mut failures = 0;
                 loop {
                     match call_member(&connector, address, &request, None, &keyring, limit).await {
                         // All members ask at once, and it closes the connections that are above its limit.
-                        Err(CallError::Closed | CallError::Io(_)) => sleep(ASK_BACKOFF.first).await,
+                        Err(CallError::Closed | CallError::Io(_)) => {}
                         outcome => return outcome,
                     }
+                    sleep(ASK_BACKOFF.jittered(failures, 0.5..1.5, rng.f64())).await;
+                    failures += 1;
                 }
             };
             self.peer_sync.tasks.spawn(async move {
@@ -87,6 +94,14 @@ impl Driver {
                 TaskResult::Asked { id, outcome: Box::new(outcome) }
             });
         }
+    }
+
+    /// A member that starts connects to all others, and again when it takes requests. If they all connected to it as well, it
+    /// would close most of their connections. So those that `can_wait` do, and not all for the same time.
+    fn first_attempt(&mut self, can_wait: bool, now: Mono) -> NextAttempt {
+        let time = self.checks.tuning.visit_time(self.machine.num_peers() + 1) * self.machine.slowdown();
+        let wait = if can_wait { time.mul_f64(1.0 + self.checks.rng.f64()) } else { Duration::ZERO };
+        NextAttempt { at: now.after(wait), failures: 0 }
     }
 
     pub(super) fn on_asked(&mut self, id: MemberId, outcome: Result<PeerResponse, CallError>) {
@@ -102,21 +117,29 @@ impl Driver {
         }
         self.dirty = true;
         let (now, before) = (clock::now(), self.checks.ask_backoffs.get(&id).map_or(0, |next| next.failures));
-        let next =
-            NextAttempt { at: now.after(ASK_BACKOFF.delay(before)), failures: before.saturating_add(1) };
+        let pause = ASK_BACKOFF.jittered(before, 0.75..1.25, self.checks.rng.f64()) * self.machine.slowdown();
+        let at = self.first_attempt(self.machine.roster.can_wait_for(id), now).at.after(pause);
+        let next = NextAttempt { at, failures: before.saturating_add(1) };
         self.checks.ask_backoffs.insert(id, next);
         // Also forgets that pause, if no doubt remains.
         self.ask_doubted_members(now);
     }
 
     pub(super) fn verify_members(&mut self, now: Mono) {
-        let unconfirmed = self.machine.roster.unconfirmed();
-        let due: Vec<(MemberId, SocketAddr)> = unconfirmed
-            .filter(|(id, _)| !self.checks.verifying.contains(id))
-            .filter(|(id, _)| self.checks.verify_backoffs.get(id).is_none_or(|backoff| backoff.at <= now))
-            .take(MAX_VERIFICATIONS.saturating_sub(self.checks.verifying.len()))
-            .collect();
-        for (id, address) in due {
+        let unconfirmed: BTreeMap<MemberId, SocketAddr> = self.machine.roster.unconfirmed().collect();
+        self.checks.verify_backoffs.retain(|id, next| next.failures > 0 || unconfirmed.contains_key(id));
+        let most = (MAX_VERIFICATIONS / self.machine.slowdown() as usize).max(2);
+        let own = &self.machine.own_record().facts;
+        // Others have no reason to connect to a member that offers nothing.
+        let since = self.peer_sync.synced_at.filter(|_| own.endpoint.is_some() || own.store.is_some());
+        for (id, address) in unconfirmed {
+            let roster = &self.machine.roster;
+            let is_newer = since.zip(roster.status_of(id)).is_some_and(|(own, other)| other.since > own);
+            let first = self.first_attempt(is_newer && roster.can_wait_for(id), now);
+            let is_due = self.checks.verify_backoffs.entry(id).or_insert(first).at <= now;
+            if !is_due || self.checks.verifying.len() >= most || self.checks.verifying.contains(&id) {
+                continue;
+            }
             let handshake = self.handshake(address);
             self.checks.verifying.insert(id);
             self.peer_sync
@@ -162,7 +185,7 @@ impl Driver {
 
     /// Whether no packet has arrived that this node can read, although several probes should have been answered.
     pub(super) fn hears_nobody(&self, now: Mono) -> bool {
-        now.since(self.heard_at) > self.checks.probe_period * SILENT_PROBES
+        now.since(self.heard_at) > self.checks.tuning.probe_period * SILENT_PROBES * self.machine.slowdown()
     }
 
     /// Connects to a member if this node hears nobody. After a removal, gossip has a key that this node lacks, so only a
@@ -171,7 +194,7 @@ impl Driver {
         if !self.hears_nobody(now) || now < self.checks.next_inquiry {
             return;
         }
-        self.checks.next_inquiry = now.after(self.checks.probe_period * 2);
+        self.checks.next_inquiry = now.after(self.checks.tuning.probe_period * 2 * self.machine.slowdown());
         let Some((_, address)) = self.machine.random_peer() else { return };
         let handshake = self.handshake(address);
         self.peer_sync.tasks.spawn(async move {
@@ -203,7 +226,8 @@ impl Driver {
             tracing::warn!(%node, reason = %reason, "member has not proved its identity; not sending requests to it");
         }
         self.checks.verify_backoffs.retain(|id, _| self.machine.state(*id).is_some());
-        let at = now.after(VERIFY_BACKOFF.delay(before));
+        let pause = VERIFY_BACKOFF.jittered(before, 0.75..1.25, self.checks.rng.f64());
+        let at = now.after(pause * self.machine.slowdown());
         self.checks.verify_backoffs.insert(id, NextAttempt { at, failures: before.saturating_add(1) });
     }
 

@@ -7,7 +7,10 @@ use tokio::{
     time::timeout,
 };
 
-use super::{Driver, peer_sync::TaskResult};
+use super::{
+    Driver,
+    peer_sync::{PeerResponse, TaskResult},
+};
 use crate::{
     Member, MemberId, MembershipView, Notice, Receipt, ReceivedNotice, Routable,
     connection::{MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest},
@@ -55,20 +58,27 @@ impl Driver {
         let call = async move {
             let mut session = connector.connect(address).await.ok()?;
             // All releases understand the first request. Older ones close the connection at the second.
-            session.request(&SyncRequest::Hello(info.clone()), &keyring).await.ok()?;
-            Some(match session.request(&SyncRequest::Notice(info, notice), &keyring).await {
+            let hello = session.request(&SyncRequest::Hello(info.clone()), &keyring).await.ok()?;
+            let receipt = match session.request(&SyncRequest::Notice(info, notice), &keyring).await {
                 Ok(SyncReply::Confirmed(usage)) => Receipt::Confirmed(usage),
                 Ok(_) | Err(_) => Receipt::Delivered,
-            })
+            };
+            Some((receipt, hello, session))
         };
+        // The member has proved its identity on the way, which saves a connection.
+        let needs_proof = !self.machine.roster.is_confirmed(id);
         self.peer_sync.tasks.spawn(async move {
-            tokio::select! {
-                () = reply.closed() => {}
-                receipt = timeout(SESSION_TIMEOUT, call) => {
-                    let _ = reply.send(receipt.ok().flatten().unwrap_or(Receipt::Failed));
+            let called = tokio::select! {
+                () = reply.closed() => None,
+                called = timeout(SESSION_TIMEOUT, call) => called.ok().flatten(),
+            };
+            let _ = reply.send(called.as_ref().map_or(Receipt::Failed, |(receipt, ..)| *receipt));
+            match called {
+                Some((_, SyncReply::Hello(info), session)) if needs_proof => {
+                    TaskResult::Handshake { id, outcome: Box::new(Ok(PeerResponse::on(session, info, None))) }
                 }
+                _ => TaskResult::Nothing,
             }
-            TaskResult::Nothing
         });
     }
 

@@ -8,7 +8,7 @@ use tokio::{task::JoinSet, time::timeout};
 use super::{Driver, requests::InboundRequest};
 use crate::{
     JoinState, KeyringError, KeyringReport, Lookup, Member, MemberId, MemberState, Params, Seed,
-    connection::{CallError, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest},
+    connection::{CallError, MemberConnector, MemberInfo, SESSION_TIMEOUT, Session, SyncReply, SyncRequest},
     core::{encryption::Keyring, message::Twin, packet::FullState, tuning::Tuning},
 };
 use outrigger_rt::{clock, random};
@@ -112,6 +112,12 @@ pub(super) struct PeerResponse {
     pub(super) bytes: (usize, usize),
 }
 
+impl PeerResponse {
+    pub(super) fn on(session: Session, info: MemberInfo, state: Option<FullState>) -> Self {
+        Self { info, service: session.service, serial: session.serial, state, bytes: session.bytes }
+    }
+}
+
 /// Time of the next attempt.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NextAttempt {
@@ -133,8 +139,8 @@ pub(super) struct PeerSync {
     next_seeds: Mono,
     next_push_pull: Mono,
     pub(super) join_problem: Option<Arc<str>>,
-    /// A full state exchange with another member has taken place.
-    pub(super) has_synced: bool,
+    /// When the first full state exchange with another member took place.
+    pub(super) synced_at: Option<Mono>,
     has_joined: bool,
     /// Result of the last failed attempt to join.
     last_join: Option<JoinResult>,
@@ -162,7 +168,7 @@ impl PeerSync {
             next_seeds: now.after(SEED_INTERVAL),
             next_push_pull: now.after(first),
             join_problem: None,
-            has_synced: false,
+            synced_at: None,
             has_joined: false,
             last_join: None,
             is_own_seed: params.join.is_empty() || params.join.iter().any(|seed| seed.address() == Some(own)),
@@ -170,6 +176,10 @@ impl PeerSync {
             had_gaps: false,
             last_reconnect: Mono::ZERO,
         }
+    }
+
+    pub(super) fn has_synced(&self) -> bool {
+        self.synced_at.is_some()
     }
 
     /// Exchanges the state with the seeds and a member as soon as possible.
@@ -189,20 +199,20 @@ impl Driver {
         let sync = &mut self.peer_sync;
         let mut is_gap = false;
         if sync.next_gap_check <= now {
-            sync.next_gap_check = now.after(GAP_CHECK_INTERVAL);
+            sync.next_gap_check = now.after(GAP_CHECK_INTERVAL * self.machine.slowdown());
             is_gap = std::mem::replace(&mut sync.had_gaps, self.machine.has_missing_facts()) && sync.had_gaps;
         }
         if sync.round.is_none() {
             // Gossip may arrive first, but it lacks facts that were published long ago.
-            let needs_join = peers == 0 || !(sync.has_synced || sync.seeds.is_empty());
+            let needs_join = peers == 0 || !(sync.has_synced() || sync.seeds.is_empty());
             // A restarted node without seeds is found by others, and needs their facts just as soon.
             let was_discovered = sync.seeds.is_empty()
-                && !sync.has_synced
+                && !sync.has_synced()
                 && sync.join.at <= now
                 && self.machine.has_missing_facts();
             let mut lost: Vec<SocketAddr> =
                 if needs_join { self.machine.roster.dead_addresses().collect() } else { Vec::new() };
-            if needs_join && !sync.has_synced {
+            if needs_join && !sync.has_synced() {
                 lost.extend(self.remembered.addresses());
             }
             let has_contacts = !sync.seeds.is_empty() || !lost.is_empty();
@@ -237,7 +247,7 @@ impl Driver {
         let sync = &self.peer_sync;
         match sync.last_join {
             _ if self.twins.own.is_copy => JoinState::Rejected,
-            _ if sync.has_synced => JoinState::Joined,
+            _ if sync.has_synced() => JoinState::Joined,
             None if !sync.seeds.is_empty() || self.remembered.addresses().next().is_some() => {
                 JoinState::Trying
             }
@@ -255,7 +265,7 @@ impl Driver {
         let is_lost = self.machine.servers().all(|server| server.state != MemberState::Alive);
         // Before the first exchange, the attempts to join contact the same addresses.
         let since_start =
-            (self.peer_sync.has_synced && !self.remembered.servers.is_empty()).then_some(Mono::ZERO);
+            (self.peer_sync.has_synced() && !self.remembered.servers.is_empty()).then_some(Mono::ZERO);
         let lost_at = self.machine.servers().map(|server| server.since).max().or(since_start);
         let Some(lost_at) = lost_at.filter(|_| is_lost) else { return };
         let delay = (now.since(lost_at) / 8).clamp(MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY);
@@ -350,7 +360,10 @@ impl Driver {
             TaskResult::Nothing => {}
             TaskResult::TurnedAway(error) => self.learn_of_removal(&error),
             TaskResult::Remembered => self.remembered_revision = Some(0),
-            TaskResult::Handshake { id, outcome } => self.on_handshake(id, *outcome),
+            TaskResult::Handshake { id, outcome } => {
+                self.on_handshake(id, *outcome);
+                self.verify_members(clock::now());
+            }
             TaskResult::Asked { id, outcome } => self.on_asked(id, *outcome),
             TaskResult::Resolved(found) => self.resolved(found),
             TaskResult::PushPull(outcome) => self.on_push_pull(*outcome),
@@ -392,7 +405,7 @@ impl Driver {
 
     /// Records a successful state exchange.
     fn record_success(&mut self) {
-        self.peer_sync.has_synced = true;
+        self.peer_sync.synced_at.get_or_insert_with(clock::now);
         let Some(round) = &mut self.peer_sync.round else { return };
         if std::mem::replace(&mut round.succeeded, true) || round.purpose != Purpose::Join {
             return;
@@ -455,7 +468,7 @@ impl Driver {
         sync.join.at = clock::now().after(delay);
         sync.join.failures = sync.join.failures.saturating_add(1);
         // The first member of a mesh has no problem if those that it remembers are gone.
-        if !has_other_seed && !sync.has_synced && result != JoinResult::Conflict {
+        if !has_other_seed && !sync.has_synced() && result != JoinResult::Conflict {
             failures.clear();
         }
         // No failure: the only seed is this node itself, which therefore is the first member.
@@ -524,13 +537,7 @@ pub(super) async fn call_member(
             }
             _ => return Err(CallError::Protocol),
         };
-        Ok(PeerResponse {
-            info,
-            service: session.service,
-            serial: session.serial,
-            state,
-            bytes: session.bytes,
-        })
+        Ok(PeerResponse::on(session, info, state))
     };
     timeout(time_limit, call).await.unwrap_or(Err(CallError::TimedOut(time_limit)))
 }

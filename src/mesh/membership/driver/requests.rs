@@ -115,7 +115,7 @@ impl Driver {
                     return Ok(SyncReply::Refused("too many members".to_owned()));
                 }
                 self.machine.merge(remote, id, clock::now());
-                self.peer_sync.has_synced = true;
+                self.peer_sync.synced_at.get_or_insert_with(clock::now);
                 self.dirty = true;
                 return Ok(SyncReply::Everything(self.machine.own_info(), local));
             }

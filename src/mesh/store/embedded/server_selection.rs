@@ -11,7 +11,10 @@ use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::sleep;
 
-use super::EmbeddedStore;
+use super::{
+    EmbeddedStore,
+    liveness::{PROBE_DELAY, PROBE_TIMEOUT},
+};
 use crate::{
     Key, Level, POSITION, Peer, PeerState,
     protocol::{self, COMMAND, QUERY, Query, QueryResult, StoreReply},
@@ -23,13 +26,6 @@ use outrigger_types::Mono;
 
 /// A server that did not respond is asked after all others for this long.
 const AVOID_TIME: Duration = Duration::from_secs(10);
-/// After this time without a response, and then in this interval, a node without a replica asks other servers for the
-/// leader, or checks whether the server is reachable.
-const PROBE_DELAY: Duration = Duration::from_millis(250);
-/// Interval of further checks of a reachable server.
-const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// Timeout of such a check.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(750);
 /// How long to wait for the response of a previous leader, which may have responded just before it was replaced.
 const GRACE_PERIOD: Duration = Duration::from_millis(100);
 
@@ -207,15 +203,11 @@ impl EmbeddedStore {
 
     /// Waits until a server does not respond to a short request while a long one is pending.
     async fn wait_until_unresponsive(&self, server: &RpcTarget) {
-        loop {
-            sleep(PROBE_DELAY).await;
-            let response = self.call(server, POSITION, Bytes::new(), PROBE_TIMEOUT).await;
-            if response.is_err_and(|error| matches!(error.failure, RpcFailure::TimedOut(_))) {
-                return;
-            }
-            // A watch may wait for a long time if nothing changes.
-            sleep(PROBE_INTERVAL).await;
-        }
+        let times_out = |limit| async move {
+            let response = self.call(server, POSITION, Bytes::new(), limit).await;
+            response.is_err_and(|error| matches!(error.failure, RpcFailure::TimedOut(_)))
+        };
+        self.inner.hints.liveness.until_lost(server.node, times_out).await;
     }
 }
 

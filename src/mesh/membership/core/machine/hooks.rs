@@ -13,6 +13,7 @@ use crate::core::{
     broadcast::Broadcasts,
     lifeguard::{LocalHealth, Suspicion},
     packet::{self, Item, SuspicionReport},
+    strain::Strain,
     tuning::{MAX_PACKET, Tuning},
     view::MemberId,
 };
@@ -66,6 +67,7 @@ pub(super) struct Hooks {
     pub(super) tuning: Tuning,
     pub(super) members: usize,
     pub(super) health: LocalHealth,
+    pub(super) strain: Strain,
     pub(super) timers: BTreeMap<(Mono, u64), ScheduledAction>,
     timer_sequence: u64,
     probe: Option<Probe>,
@@ -104,6 +106,10 @@ impl Hooks {
 
     pub(super) fn transmissions(&self) -> u8 {
         self.tuning.transmissions(self.members).get()
+    }
+
+    pub(super) fn slowdown(&self) -> u32 {
+        self.strain.factor(&self.tuning, self.members)
     }
 
     pub(super) fn schedule(&mut self, action: ScheduledAction, after: Duration) {
@@ -231,7 +237,7 @@ impl Hooks {
         if self.suspicions.get(&id).is_some_and(|pending| pending.version == version) {
             return;
         }
-        let min = self.tuning.min_suspicion(self.members);
+        let min = self.tuning.min_suspicion(self.members) * self.slowdown();
         let max = min * self.tuning.suspicion_max_mult;
         let mut accusers = self.accusers.get(&(id, generation, incarnation)).cloned().unwrap_or_default();
         accusers.remove(&self.local_id);
@@ -354,8 +360,12 @@ impl Runtime<Identity> for Hooks {
         match timer {
             // LHA-Probe: a member with a poor health score probes more slowly and waits longer.
             Timer::ProbeRandomMember(_) | Timer::SendIndirectProbe { .. } if self.tuning.lifeguard => {
-                self.schedule(ScheduledAction::Swim(timer), self.health.scale(after));
+                self.schedule(
+                    ScheduledAction::Swim(timer),
+                    self.health.scale(after).max(after * self.slowdown()),
+                );
             }
+            Timer::PeriodicGossip(_) => self.schedule(ScheduledAction::Swim(timer), after * self.slowdown()),
             // LHA-Suspicion: the deadline depends on the number of suspecting members.
             Timer::ChangeSuspectToDown { .. } if self.tuning.lifeguard => self.start_suspicion(timer),
             other => self.schedule(ScheduledAction::Swim(other), after),

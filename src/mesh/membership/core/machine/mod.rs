@@ -93,6 +93,9 @@ impl Machine {
     pub fn advance(&mut self, now: Mono) {
         self.hooks.now = now;
         let lag = self.hooks.next_deadline().map_or(Duration::ZERO, |due| now.since(due));
+        if self.hooks.tuning.lifeguard {
+            self.hooks.strain.record(lag, &self.hooks.tuning);
+        }
         if self.hooks.tuning.lifeguard && lag > self.hooks.tuning.probe_timeout {
             self.hooks.postpone(lag);
             self.hooks.out.push(Output::Event(Event::Lagged(lag)));
@@ -115,6 +118,11 @@ impl Machine {
     /// The time at which [`Machine::advance`] has the next action.
     pub fn next_deadline(&self) -> Option<Mono> {
         self.hooks.next_deadline()
+    }
+
+    /// The factor by which this node does its work less often, and waits longer, because it is short of CPU.
+    pub fn slowdown(&self) -> u32 {
+        self.hooks.slowdown()
     }
 
     /// Takes the outputs since the last call.

@@ -86,7 +86,10 @@ fn with_proof() -> Roster {
 fn shown(roster: &Roster, now: Mono) -> (Arc<Member>, bool) {
     let view =
         roster.view(&sight(MemberState::Alive), &record(0, facts("own")), &|_| None, &BTreeMap::new(), now);
-    (Arc::clone(view.member(MemberId(1)).unwrap()), roster.doubted(now).count() == 1)
+    (
+        Arc::clone(view.member(MemberId(1)).unwrap()),
+        roster.doubted(now, Duration::from_millis(500)).count() == 1,
+    )
 }
 
 #[test]
@@ -139,7 +142,10 @@ fn a_member_that_answers_is_neither_dead_nor_moved_nor_damped() {
             at(second),
         );
         assert_eq!(shown(&roster, at(second)).0.state, MemberState::Suspect);
-        assert_eq!(Vec::from_iter(roster.doubted(at(second))), [(MemberId(1), alive.address)]);
+        assert_eq!(
+            Vec::from_iter(roster.doubted(at(second), Duration::from_millis(500))),
+            [(MemberId(1), alive.address)]
+        );
         let now = at(second).after(Duration::from_millis(1));
         roster.confirm(alive.address, &record(1, facts("n1")), now);
         let (member, _) = shown(&roster, now);

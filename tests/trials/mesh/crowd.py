@@ -1,0 +1,107 @@
+"""Many members join without a pause, with the defaults of `outrigger join`, on a machine that has too little CPU for that. The
+mesh must become whole, and declare no member dead. Then all are stopped for a while, and it must become whole again.
+
+    run.py crowd [--members 250] [--timed]      --timed checks the times, which needs a release binary and two idle cores"""
+
+import argparse
+import contextlib
+import os
+import re
+import signal
+import statistics
+import tempfile
+import time
+from pathlib import Path
+
+from harness.checks import check, check_quietly
+from harness.hosts import ask
+from harness.joined import METRICS, START_SECONDS, Joined
+from harness.processes import cpu_seconds
+from harness.programs import echo_app
+
+JOIN_SECONDS, STOP_SECONDS, RETURN_SECONDS, REST_SECONDS = 120, 30, 60, 10
+INSTANCES = 10
+DEATHS = ("member dead", "member reported dead", "this node was declared dead")
+
+
+def is_whole_at(member: Joined, count: int) -> bool:
+    """Whether it is ready, and sees all members as alive."""
+    check_quietly(member.child.poll() is None, f"{member.name} runs", member.log.read_text()[-2000:])
+    address = f"127.0.0.1:{member.ports[METRICS]}"
+    alive = re.search(r'^outrigger_gossip_members{state="alive"} (\d+)', ask(address, "/metrics")[1], re.MULTILINE)
+    return bool(alive and int(alive[1]) == count and ask(address, "/readyz")[0] == 200)
+
+
+def seconds_until_whole(members: list[Joined], began: float) -> float:
+    """Asks each member until it agrees, and begins again unless all have agreed at once."""
+    while True:
+        has_waited = False
+        for member in members:
+            while not is_whole_at(member, len(members)):
+                check_quietly(time.monotonic() - began < START_SECONDS, f"the mesh becomes whole at {member.name}")
+                has_waited = True
+                time.sleep(0.5)
+        if not has_waited:
+            return time.monotonic() - began
+
+
+def check_logs(members: list[Joined], what: str) -> None:
+    logs = "".join(member.log.read_text() for member in members)
+    print(f"measured: so far, {logs.count('suspicion refuted')} suspicions were refuted")
+    deaths = [line for line in logs.splitlines() if any(text in line for text in DEATHS)]
+    check(not deaths, f"  no member is declared dead {what}", f"{len(deaths)} lines, such as {deaths[:3]}")
+
+
+def private_megabytes(member: Joined) -> float:
+    return int(re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{member.child.pid}/status").read_text())[0]) * 1024 / 1e6
+
+
+def measure_rest(members: list[Joined]) -> None:
+    before = [cpu_seconds(member.child.pid) for member in members]
+    time.sleep(REST_SECONDS)
+    shares = [(cpu_seconds(member.child.pid) - start) / REST_SECONDS * 100 for member, start in zip(members, before, strict=True)]
+    print(f"measured: at rest, a member takes {statistics.mean(shares[1:]):.2f} % of a core and "
+          f"{statistics.median(map(private_megabytes, members)):.1f} MB of private memory; "
+          f"the server {shares[0]:.2f} % and {private_megabytes(members[0]):.1f} MB", flush=True)
+
+
+def crowd(folder: Path, count: int, is_timed: bool) -> None:
+    with echo_app() as app, contextlib.ExitStack() as processes:
+        members = [server := Joined(folder, "server", ["init"])]
+        server.start(processes)
+        server.wait_until_it_runs()
+        began = time.monotonic()
+        for number in range(1, count + 1):
+            members.append(server.invite(f"m{number}", f"s{number // INSTANCES}", app))
+            members[-1].start(processes)
+            if number % 50 == 0:
+                print(f"measured: {number} have started after {time.monotonic() - began:.0f} s, load {os.getloadavg()[0]:.0f}",
+                      flush=True)
+        took = seconds_until_whole(members, began)
+        check(took <= JOIN_SECONDS or not is_timed, f"{count} members join within {took:.0f} s")
+        check_logs(members, "while they join")
+        measure_rest(members)
+        for member in members:
+            member.child.send_signal(signal.SIGSTOP)
+        time.sleep(STOP_SECONDS)
+        began = time.monotonic()
+        for member in members:
+            member.child.send_signal(signal.SIGCONT)
+        # Until their timers have fired, members show the state from before the stop.
+        time.sleep(REST_SECONDS)
+        took = seconds_until_whole(members, began)
+        check(took <= RETURN_SECONDS or not is_timed, f"after a stop of {STOP_SECONDS} s, the mesh is whole within {took:.0f} s")
+        check_logs(members, "after the stop")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--members", type=int, default=250)
+    parser.add_argument("--timed", action="store_true")
+    arguments = parser.parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        crowd(Path(folder), arguments.members, arguments.timed)
+
+
+if __name__ == "__main__":
+    main()
