@@ -5,5 +5,22 @@
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> std::process::ExitCode {
+    #[cfg(feature = "jemalloc")]
+    outrigger::rt::allocator::set_tuning(tune_this_thread);
     outrigger::cli::main()
+}
+
+/// Gives this thread a cache, and a worker also an arena (build/allocator.c). Without them it is only slower.
+#[cfg(feature = "jemalloc")]
+fn tune_this_thread(demand: outrigger::rt::allocator::Demand) {
+    use tikv_jemalloc_ctl::{Access, AsName as _};
+
+    const LARGEST_MESSAGE: usize = 512;
+    if demand == outrigger::rt::allocator::Demand::Messages {
+        let _ = b"thread.tcache.max\0".name().write(LARGEST_MESSAGE);
+    } else {
+        let arena: Result<u32, _> = b"arenas.create\0".name().read();
+        let _ = arena.and_then(|arena| b"thread.arena\0".name().write(arena));
+    }
+    let _ = b"thread.tcache.enabled\0".name().write(true);
 }

@@ -11,6 +11,7 @@ mod reserved_thread;
 mod tasks;
 mod turn;
 
+pub mod allocator;
 pub mod clock;
 pub mod files;
 pub mod random;

@@ -7,6 +7,8 @@ use tokio::{
     task::JoinSet,
 };
 
+use crate::allocator::{self, Demand};
+
 /// A runtime with one thread, for tasks that must not wait for others. Its owner shuts it down outside of async code.
 #[derive(Debug)]
 pub struct ReservedThread(Runtime);
@@ -22,6 +24,8 @@ impl ReservedThread {
     /// The operating system cannot create the thread.
     pub fn start(name: &'static str) -> io::Result<Self> {
         let runtime = Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build()?;
+        // Not for the threads of its blocking work.
+        runtime.spawn(async { allocator::prepare_for(Demand::Messages) });
         Ok(Self(runtime))
     }
 

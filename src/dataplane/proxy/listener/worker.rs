@@ -40,7 +40,7 @@ use crate::{
 };
 use outrigger_identity::{MeshTls, edge::EdgeTls};
 use outrigger_net::{HeldSyn, KeptSockets, SockDiag, TcpAcceptor, descriptors};
-use outrigger_rt::{DrainWatch, Phase, clock, random};
+use outrigger_rt::{DrainWatch, Phase, allocator, clock, random};
 use outrigger_snapshot::{
     Clients, SnapshotCell, StartupGate, listeners::ListenersParams, recent_requests::RecentRequests,
 };
@@ -125,6 +125,7 @@ pub(super) fn start(
     syns: mpsc::Receiver<HeldSyn>,
 ) -> io::Result<thread::JoinHandle<()>> {
     thread::Builder::new().name(format!("worker-{index}")).spawn(move || {
+        allocator::prepare_for(allocator::Demand::Requests);
         match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
             Ok(runtime) => {
                 runtime.block_on(run(index, shared, sockets, updates, syns));
