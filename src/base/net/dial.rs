@@ -80,7 +80,7 @@ pub async fn dial_from_ports(
 }
 
 /// Connects to `destination`, an address of this machine, so that the firewall does not redirect the connection and the server
-/// does not see a loopback client. `ttl` comes from [`ttl_of_arrival`](crate::ttl_of_arrival). Cancel-safe as [`dial`].
+/// does not see a loopback client. `ttl` comes from [`Arrival`](crate::Arrival). Cancel-safe as [`dial`].
 ///
 /// # Errors
 /// As [`dial`]; `AddrInUse` if the server has no more room for such connections.

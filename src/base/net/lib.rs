@@ -3,6 +3,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
 
 mod accept;
+mod arrival;
 mod batch;
 pub mod descriptors;
 mod dial;
@@ -24,6 +25,7 @@ pub mod tls;
 mod unix;
 
 pub use accept::TcpAcceptor;
+pub use arrival::Arrival;
 pub use batch::{BatchedTcp, send_batches};
 pub use dial::{
     DialError, dial, dial_as_remote, dial_from, dial_from_ports, dial_happy_eyeballs, dial_own_address,
@@ -37,8 +39,9 @@ pub use local_ip::{
 };
 pub use original::{canonical, local_address, original_destination, redirects_virtual_addresses};
 pub use read_ahead::{BULK_IO_SIZE, ReadAhead};
+pub use route::arrival_filters;
 pub use sock_diag::{SockDiag, SocketOwner};
-pub use source::{SourceProblem, dial_as_caller, source_problem, ttl_of_arrival};
+pub use source::{SourceProblem, dial_as_caller, source_problem};
 pub use stream::{MAX_COALESCED, Stream, coalesce};
 pub use syn_gate::{HeldSyn, SynGate};
 pub use unix::{SocketFile, UnixError, bind_unix};

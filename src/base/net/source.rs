@@ -13,16 +13,13 @@ use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 
 use super::{
-    DialError, Stream,
+    DialError, Stream, arrival,
     dial::{Source, connect_from_ports, with_timeout},
     local_ip::{is_local_ip, is_routable, local_addresses},
-    original_destination, route, sock_diag,
+    original_destination, sock_diag,
 };
 use outrigger_rt::clock;
-use outrigger_types::{
-    EndpointAddress, Mono,
-    preserve_source::{TEST_ADDRESS_V6, arrival_ttl},
-};
+use outrigger_types::{EndpointAddress, Mono, preserve_source::TEST_ADDRESS_V6};
 
 /// Source ports for each caller and server: more than the caller's own machine has by default.
 const CALLER_PORTS: RangeInclusive<u16> = 32768..=65535;
@@ -53,10 +50,12 @@ pub enum SourceProblem {
     Capability,
     /// Routes or rules of the firewall are missing, or do not work.
     Rules,
+    /// The interface with this index has no filter of `tc`, and its callers lose connections.
+    Interface(u32),
 }
 
 /// Connects to the server at `address` from the address `caller`, who has called this machine at `called`. If the server also
-/// listens there, it sees that as its own address. `ttl` comes from [`ttl_of_arrival`]. Cancel-safe as [`dial`](crate::dial).
+/// listens there, it sees that as its own address. `ttl` comes from [`Arrival`](crate::Arrival). Cancel-safe as [`dial`](crate::dial).
 ///
 /// Returns `None` if the server cannot get this address, or must not: `caller` is on this machine, whose addresses servers
 /// trust. A slow server is no reason for `None`, or a caller could choose to be taken for this machine.
@@ -76,7 +75,7 @@ pub async fn dial_as_caller(
     let family = &FAMILIES[usize::from(caller.is_ipv6())];
     if LACKS_RULES.load(Relaxed) {
         // The first connection after `outrigger iptables apply` must already have its address.
-        Box::pin(source_problem()).await;
+        Box::pin(test_rules()).await;
         if LACKS_RULES.load(Relaxed) {
             return None;
         }
@@ -104,17 +103,16 @@ pub async fn dial_as_caller(
     })
 }
 
-/// Returns the TTL with which a connection for `caller`, who has called this machine at `called`, passes the machine's own
-/// firewall as the caller's packets would (tools/iptables/arrival.rs). `None` for a caller on this machine.
-pub fn ttl_of_arrival(caller: IpAddr, called: IpAddr) -> Option<u8> {
-    // A socket does not tell where its packets arrive, but they normally do where the replies leave. No interface has the
-    // index 0, so that an unknown one opens nothing.
-    let interface = route::interface_towards(called, caller).unwrap_or_default();
-    (interface != route::LOOPBACK_INDEX).then(|| arrival_ttl(interface))
+/// Tests what [`dial_as_caller`] and [`Arrival`](crate::Arrival) need, and lets them know the result. No packet leaves the
+/// machine. Not for the thread of a worker.
+pub async fn source_problem() -> Option<SourceProblem> {
+    let unfiltered = arrival::check_filters();
+    let problem = test_rules().await;
+    unfiltered.map(SourceProblem::Interface).or(problem)
 }
 
-/// Tests what [`dial_as_caller`] needs, and lets it know the result. No packet leaves the machine. Takes at most 200 ms.
-pub async fn source_problem() -> Option<SourceProblem> {
+/// Takes at most 200 ms.
+async fn test_rules() -> Option<SourceProblem> {
     let _ = missing_part(TEST_ADDRESS_V6.into());
     let missing = missing_part(TEST_ADDRESS_V4.into());
     let tested = match missing {

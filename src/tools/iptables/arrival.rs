@@ -2,19 +2,20 @@
 //! application's. They run over the loopback interface, which firewalls leave open. So a filter of `tc` moves the first packet
 //! of each to the interface at which its caller has arrived. The sidecar names that interface in the packet's TTL (ADR 0014).
 
-use std::fmt::Write as _;
+use std::{collections::BTreeMap, fmt::Write as _};
 
 use super::{
     networks::Family,
     tools::{ToolError, run},
 };
-use outrigger_types::preserve_source::arrival_ttl;
+use outrigger_types::preserve_source::{ARRIVAL_PRIORITIES, Arrivals};
 
 const HOOK: &str = "dev lo ingress";
 
 /// An interface with an address that other machines can call.
 #[derive(Debug, PartialEq, Eq)]
 struct Interface {
+    index: u32,
     ttl: u8,
     name: String,
 }
@@ -70,22 +71,22 @@ pub(super) fn commands(family: Family) -> String {
 }
 
 fn interfaces() -> Result<Vec<Interface>, ToolError> {
-    run("ip", &["-oneline", "address", "show", "scope", "global"], "").map(|listed| read_interfaces(&listed))
+    let listed = run("ip", &["-oneline", "address", "show", "scope", "global"], "")?;
+    Ok(read_interfaces(&listed, outrigger_net::arrival_filters().unwrap_or_default()))
 }
 
-/// Reads lines such as `2: eth0 inet 10.0.0.1/24 …`. Of two interfaces with the same TTL, the older one gets it.
-fn read_interfaces(listed: &str) -> Vec<Interface> {
-    let mut found: Vec<Interface> = Vec::new();
-    for mut words in listed.lines().map(str::split_whitespace) {
-        let ttl = words.next().and_then(|index| index.strip_suffix(':')?.parse().ok()).map(arrival_ttl);
-        if let (Some(ttl), Some(name)) = (ttl, words.next())
-            && name != "lo"
-            && found.iter().all(|known| known.ttl != ttl)
-        {
-            found.push(Interface { ttl, name: name.to_owned() });
-        }
-    }
-    found
+/// Reads lines such as `2: eth0 inet 10.0.0.1/24 …`. An interface keeps the TTL that it has in `arrivals`.
+fn read_interfaces(listed: &str, mut arrivals: Arrivals) -> Vec<Interface> {
+    let read = |line| {
+        let mut words = str::split_whitespace(line);
+        Some((words.next()?.strip_suffix(':')?.parse().ok()?, words.next().filter(|name| *name != "lo")?))
+    };
+    let names: BTreeMap<u32, &str> = listed.lines().filter_map(read).collect();
+    arrivals.retain(|index| names.contains_key(&index));
+    let interface = |(index, name): (u32, &str)| {
+        Some(Interface { index, ttl: arrivals.add(index)?, name: name.to_owned() })
+    };
+    names.into_iter().filter_map(interface).collect()
 }
 
 fn script(listed: &str, wanted: &[Interface], family: Family) -> String {
@@ -93,12 +94,14 @@ fn script(listed: &str, wanted: &[Interface], family: Family) -> String {
     let mut text = if listed.is_empty() { String::new() } else { format!("filter del {place}\n") };
     // The first packet of a connection has no options or extensions between the headers of IP and TCP.
     let flags_at = if family == Family::V4 { 20 + 13 } else { 40 + 13 };
-    for Interface { ttl, name } in wanted {
+    for Interface { index, ttl, name } in wanted {
         let (value, mask, at) = tcp_with_ttl(*ttl, family);
+        // The sidecar reads the handle and the class.
+        let (major, minor) = (index >> 16, index & 0xffff);
         let _ = writeln!(
             text,
-            "filter add {place} u32 match u32 {value:#x} {mask:#x} at {at} match u8 0x02 0x17 at {flags_at} \
-             action mirred ingress redirect dev {name}"
+            "filter add {place} handle ::{ttl:x} u32 match u32 {value:#x} {mask:#x} at {at} match u8 0x02 0x17 at {flags_at} \
+             classid {major:x}:{minor:x} action mirred ingress redirect dev {name}"
         );
     }
     text
@@ -116,7 +119,7 @@ fn tcp_with_ttl(ttl: u8, family: Family) -> (u32, u32, u8) {
 /// Whether `listed` has the filters for `wanted`, and no others. `tc` prints `*` for an interface that no longer exists.
 fn has_filters(listed: &str, wanted: &[Interface], family: Family) -> bool {
     let filters: Vec<&str> = listed.split("filter ").filter(|filter| filter.contains("mirred")).collect();
-    let is_listed = |Interface { ttl, name }: &Interface| {
+    let is_listed = |Interface { ttl, name, .. }: &Interface| {
         let (value, mask, at) = tcp_with_ttl(*ttl, family);
         let parts = [format!("match {value:08x}/{mask:08x} at {at}"), format!("to device {name})")];
         filters.iter().any(|filter| parts.iter().all(|part| filter.contains(part)))
@@ -130,9 +133,10 @@ fn listed(family: Family) -> Result<String, ToolError> {
 
 /// Each protocol needs a priority of its own.
 fn place(family: Family) -> String {
+    let [ipv4, ipv6] = ARRIVAL_PRIORITIES;
     match family {
-        Family::V4 => format!("{HOOK} pref 15004 protocol ip"),
-        Family::V6 => format!("{HOOK} pref 15006 protocol ipv6"),
+        Family::V4 => format!("{HOOK} pref {ipv4} protocol ip"),
+        Family::V6 => format!("{HOOK} pref {ipv6} protocol ipv6"),
     }
 }
 
@@ -150,16 +154,17 @@ mod tests {
                       2: eth0    inet 10.0.0.1/24 scope global eth0\n\
                       2: eth0    inet 10.0.0.2/24 scope global secondary eth0:1\n\
                       5: wg0    inet6 fd00::1/64 scope global\n\
-                      66: br-1    inet 172.18.0.1/16 scope global br-1\n";
-        let found: Vec<_> = read_interfaces(listed).into_iter().map(|one| (one.ttl, one.name)).collect();
-        assert_eq!(found, [(162, "eth0"), (165, "wg0")].map(|(ttl, name)| (ttl, name.to_owned())));
+                      65: br-1    inet 172.18.0.1/16 scope global br-1\n";
+        let found = read_interfaces(listed, [(170, 5), (163, 9)].into_iter().collect());
+        let found: Vec<_> = found.iter().map(|one| (one.ttl, &*one.name)).collect();
+        assert_eq!(found, [(162, "eth0"), (170, "wg0"), (163, "br-1")]);
     }
 
     #[test]
     fn the_filter_of_an_interface_that_was_made_anew_is_not_the_wanted_one() {
         let listed = "filter u32 chain 0 fh 800::800\n  match a2060000/ffff0000 at 8\n  match 00020000/00170000 at 32\n\
                       \taction order 1: mirred (Ingress Redirect to device eth0) stolen\n";
-        let eth0 = |ttl| [Interface { ttl, name: "eth0".to_owned() }];
+        let eth0 = |ttl| [Interface { index: 2, ttl, name: "eth0".to_owned() }];
         assert!(has_filters(listed, &eth0(162), Family::V4));
         assert!(!has_filters(listed, &eth0(163), Family::V4));
         assert!(!has_filters(&listed.replace("eth0", "*"), &eth0(162), Family::V4));

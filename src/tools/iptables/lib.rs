@@ -17,6 +17,7 @@ mod sockets;
 mod status;
 mod tools;
 mod users;
+mod watch;
 
 use std::path::PathBuf;
 
@@ -63,6 +64,8 @@ pub enum IptablesCommand {
     Remove(ToolArgs),
     /// Compare the active firewall rules with those that `apply` would create with the same flags
     Status(StatusArgs),
+    /// Extend the rules for `listeners.preserve_source` to each new network interface; runs until it is stopped
+    Watch,
 }
 
 #[derive(clap::Args, Debug)]
@@ -200,6 +203,11 @@ fn run(command: &IptablesCommand, warnings: &mut Vec<String>) -> Result<(String,
             if has_removed { "removed\n" } else { "nothing to remove\n" }.to_owned()
         }
         IptablesCommand::Status(args) => return status::status(args, warnings),
+        IptablesCommand::Watch => {
+            // Without the permission to read the rules, it would find nothing to extend.
+            apply::find_installed(Tool::Any, Ipv6::Never).map_err(ChangeError::from)?;
+            return Err(ChangeError::from(watch::watch()).into());
+        }
     };
     Ok((text, 0))
 }

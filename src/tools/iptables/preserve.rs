@@ -54,6 +54,22 @@ pub(super) fn remove() -> Result<bool, ToolError> {
     arrival::remove().map(|()| had_rules)
 }
 
+/// Gives each present interface its filter of `tc`, if the installed rules need them.
+///
+/// # Errors
+/// If a tool fails.
+pub(super) fn update_filters() -> Result<(), ToolError> {
+    let has_arrivals = |place| {
+        listed(place)
+            .is_ok_and(|rules| rules.contains("chain arriving") || rules.contains("-A OUTRIGGER_ARRIVAL "))
+    };
+    if !backends().into_iter().any(has_arrivals) {
+        return Ok(());
+    }
+    let has_routes = |family: &Family| listed_rules(*family).contains(&routing_rules(*family)[0]);
+    arrival::install(&Family::ALL.into_iter().filter(has_routes).collect::<Vec<_>>())
+}
+
 /// Whether the sidecar may connect for a caller to a port that is not the application's. In a pod, all are the application's.
 pub(super) fn has_other_ports(wanted: &RedirectRules) -> bool {
     wanted.preserves_source && wanted.inbound.is_some() && wanted.app_port.is_some()

@@ -82,6 +82,7 @@ fn manual_start(machine: &Machine) -> String {
         // The sidecar must not be able to read the token.
         format!("find {} ! -name operator.token -exec chown -h outrigger: {{}} +", directories.join(" ")),
         format!("outrigger iptables apply -c {file} --uid outrigger # again after each boot"),
+        "outrigger iptables watch >/dev/null 2>&1 &".to_owned(),
         "setpriv --reuid outrigger --regid outrigger --clear-groups --inh-caps +net_raw --ambient-caps +net_raw \\".to_owned(),
         format!("  outrigger run -c {file}"),
     ]
@@ -91,8 +92,9 @@ fn manual_start(machine: &Machine) -> String {
 const UNITS: &str = "/etc/systemd/system";
 const DROP_IN: &str = "outrigger.service.d/capture.conf";
 /// The drop-in comes last, because it turns capture on.
-const FILES: [(&str, &str); 2] = [
+const FILES: [(&str, &str); 3] = [
     ("outrigger-capture.service", include_str!("../../../examples/systemd/outrigger-capture.service")),
+    ("outrigger-interfaces.service", include_str!("../../../examples/systemd/outrigger-interfaces.service")),
     (DROP_IN, include_str!("../../../examples/systemd/capture.conf")),
 ];
 
@@ -107,7 +109,7 @@ mod tests {
         fs::write(units.join(DROP_IN), "changed").unwrap();
         install(&units).unwrap();
         let read = |name| fs::read_to_string(units.join(name)).unwrap();
-        assert_eq!(FILES.map(|(name, _)| read(name)), [FILES[0].1, "changed"]);
+        assert_eq!(FILES.map(|(name, _)| read(name)), [FILES[0].1, FILES[1].1, "changed"]);
         fs::remove_dir_all(units).unwrap();
     }
 }

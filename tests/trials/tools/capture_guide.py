@@ -122,6 +122,20 @@ def check_restarts(shop: BootedMachine, web: BootedMachine) -> None:
     check(not web.succeeds(f"{OUTSIDER} http://10.0.0.1:8080/"), "a stopped sidecar leaves its ports closed")
 
 
+def check_new_interface(shop: BootedMachine, web: BootedMachine) -> None:
+    """The bridge of `shop` is created anew, as the interface of a VPN is at each restart."""
+    add_service(shop, "other-port", "echo_app --listen=0.0.0.0:9090")
+    shop.run("""nft 'add table inet own; add chain inet own input { type filter hook input priority 0; policy drop; }'
+        nft 'add rule inet own input iifname { lo, lan } accept'
+        systemctl restart outrigger""")
+    wait_for(lambda: web.succeeds(f"{CURL} http://10.0.0.1:9090/"), "a port that the firewall opens answers", 30)
+    shop.run("""ip link del lan; ip link add name lan up type bridge; ip address add 10.0.0.1/24 dev lan
+        ip link set wire2 master lan; ip link set wire3 master lan""")
+    web.run("ip neighbour flush dev lan")
+    check(web.succeeds(f"{CURL} http://10.0.0.1:9090/"), "it still does after its interface was created anew")
+    shop.run("nft delete table inet own; systemctl disable --now other-port")
+
+
 def check_boot(shop: BootedMachine, web: BootedMachine) -> None:
     early = "Type=oneshot\n[Unit]\nDefaultDependencies=no\nAfter=network-pre.target\nBefore=dbus.service"
     add_service(shop, "network", "sh -c 'nft list ruleset > /run/rules-before-network'", early)
@@ -161,6 +175,7 @@ def trial(stack: contextlib.ExitStack, postgres: Path, resolved: Path | None) ->
         add_service(web, "dnsmasq", DNSMASQ)
         check_resolver(web, "With dnsmasq")
         check_connections(db, web)
+        check_new_interface(shop, web)
         check_restarts(shop, web)
         if resolved:
             web.run("echo nameserver 127.0.0.53 > /etc/resolv.conf")

@@ -516,16 +516,7 @@ async fn dial(
 ) -> Result<Stream, ForwardError> {
     let Intercepted { client, source, .. } = plan.intercepted;
     if plan.side == Direction::Inbound {
-        let server = EndpointAddress::Tcp(destination);
-        let mut ttl = None;
-        if let Some(OnBehalfOf::Caller { address, called }) = caller.map(|caller| caller.addresses) {
-            ttl = net::ttl_of_arrival(address, called.to_canonical());
-            let dialing = net::dial_as_caller(&server, address, destination.ip(), ttl, CONNECT_TIMEOUT);
-            if let Some(dialed) = Box::pin(dialing).await {
-                return Ok(dialed?);
-            }
-        }
-        return Ok(net::dial_own_address(destination, ttl, CONNECT_TIMEOUT).await?);
+        return Ok(dial_local(destination, caller).await?);
     }
     if !plan.sidecars.is_empty() {
         let reached =
@@ -536,6 +527,24 @@ async fn dial(
         }
     }
     Ok(prepared::take_or_dial((client, source), destination, CONNECT_TIMEOUT).await?)
+}
+
+/// Connects to a port of this machine that is not the application's.
+async fn dial_local(destination: SocketAddr, caller: Option<CallerAddress>) -> Result<Stream, DialError> {
+    let Some(OnBehalfOf::Caller { address, called }) = caller.map(|caller| caller.addresses) else {
+        return net::dial_own_address(destination, None, CONNECT_TIMEOUT).await;
+    };
+    let arrival = net::Arrival::of(address, called.to_canonical());
+    let (server, ttl) = (EndpointAddress::Tcp(destination), arrival.map(|arrival| arrival.ttl));
+    let dialing = net::dial_as_caller(&server, address, destination.ip(), ttl, CONNECT_TIMEOUT);
+    let dialed = match Box::pin(dialing).await {
+        Some(dialed) => dialed,
+        None => net::dial_own_address(destination, ttl, CONNECT_TIMEOUT).await,
+    };
+    if let Some(arrival) = arrival {
+        arrival.record(!matches!(dialed, Err(DialError::TimedOut(_))));
+    }
+    dialed
 }
 
 /// Result of waiting for the first data; `None` if there is none within the idle timeout, or before clients are asked

@@ -6,12 +6,13 @@ import json
 import os
 import resource
 import select
+import signal
 import socket
 import ssl
 import struct
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -293,8 +294,31 @@ def the_firewall_of_the_machine_decides(site: Site, a: End, b: End) -> None:
         check(not select.select([client], [], [], 1)[0], "without the filters of tc, such a machine keeps its other ports closed")
     done = b.namespace.run(outrigger_binary(), "iptables", *status)
     check(done.returncode == 9 and "filters of `tc`" in done.stdout + done.stderr, "  and `iptables status` says why", done)
+    wait_for(lambda: "reach only the application" in problem(b), "  and so does `status`, after the timeout", 20)
+    new_interfaces_are_followed(b, lambda: is_reached(LAN["b"][0], WHO))
     firewall()
     site.apply(b)
+
+
+def new_interfaces_are_followed(b: End, is_reached: Callable[[], bool]) -> None:
+    def filters() -> str:
+        return str(b.namespace.run("tc", "filter", "show", "dev", "lo", "ingress").stdout)
+
+    with contextlib.ExitStack() as stack:
+        with b.namespace.inside():
+            watch = subprocess.Popen([outrigger_binary(), "iptables", "watch"], start_new_session=True)
+        stack.callback(watch.wait)
+        stack.callback(os.killpg, watch.pid, signal.SIGTERM)
+        wait_for(is_reached, "`iptables watch` adds the missing filters")
+        wait_for(lambda: "reach only" not in problem(b), "  which ends the condition")
+        index = int(b.namespace.run("ip", "-o", "link", "show", "wire").stdout.split(":")[0])
+        # An interface whose index asks for the same TTL.
+        b.namespace.run("ip", "link", "add", "other", "index", str(index + 63), "up", "type", "bridge")
+        b.namespace.run("ip", "addr", "add", f"{ELSEWHERE}/32", "dev", "other")
+        wait_for(lambda: "device other" in filters() and "device wire" in filters(), "  and that of a new interface", 5)
+        check(is_reached(), "  while the old one keeps its own")
+        b.namespace.run("ip", "link", "del", "other")
+        wait_for(lambda: filters().count("mirred") == filters().count("device wire") > 0, "  and removes it afterwards", 5)
 
 
 def http2_waits_for_its_destination(a: End, b: End) -> None:

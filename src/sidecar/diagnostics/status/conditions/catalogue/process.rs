@@ -58,6 +58,12 @@ pub(super) fn capture_incomplete(input: &ConditionInput<'_>) -> Option<Finding> 
                 "the rules for `listeners.preserve_source` are missing or do not work: {SOURCE}, and {CONNECT}"
             )
         }
+        // A pod needs no filters.
+        Some(SourceProblem::Interface(_)) if input.running.bundle.directory.local.all_ports => return None,
+        Some(SourceProblem::Interface(index)) => format!(
+            "callers on the interface with the index {index} reach only the application: `outrigger iptables watch` has not \
+             added the filter that lets the firewall decide about other ports"
+        ),
         None if needs_gate && !SynGate::exists() => {
             format!("the sidecar cannot hold new connections, for the reason in its log: {CONNECT}")
         }
