@@ -88,7 +88,8 @@ where
         })?;
         let received;
         (io, received) = {
-            let parts = connection.into_parts();
+            // The braces free the box now. It would otherwise stay until the next request.
+            let parts = { connection }.into_parts();
             (parts.io.into_inner(), parts.read_buf)
         };
         if has_ended {
