@@ -306,6 +306,8 @@ mod tests {
         assert!(Arc::ptr_eq(&first, &last(&file)));
         assert!(Arc::ptr_eq(&first, &last(&base("workers: 1"))), "another file with the same meaning for it");
         assert!(records.last().unwrap().parsed.node.get().is_none());
+        let routes = file.overlay(&records).bundle.directory.routes;
+        assert!(routes.iter().all(|route| Arc::ptr_eq(&route.traffic, &first.traffic)));
     }
 
     #[test]

@@ -161,6 +161,9 @@ fn route(
         limit.name = if number == 1 { route.name.clone() } else { format!("{}#{number}", route.name).into() };
         own_traffic(&mut route).limits.push(limit);
     }
+    if route.traffic == *NO_TRAFFIC {
+        route.traffic = Arc::clone(&NO_TRAFFIC);
+    }
     Some((route, fields.span_of("name")))
 }
 
