@@ -49,6 +49,10 @@ impl Rules<'_> {
         let whom = if caller == ANONYMOUS { "every client without a sidecar" } else { "this caller" };
         let Reason::Rule(index) = decision.reason else {
             let remedy = match self.has_store {
+                true if self.config.directory.namespace().is_some() => format!(
+                    "to allow {whom}, add `{{ source: {caller}, destination: {own}, action: allow }}` to `intentions` in a \
+                     ConfigMap with the label `outrigger.dev/rules`"
+                ),
                 true => format!("`{allow}` allows {whom}"),
                 false => format!(
                     "to allow {whom}, add `{{ source: {caller}, action: allow }}` to `intentions.rules` of {own}"

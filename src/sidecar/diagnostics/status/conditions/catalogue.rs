@@ -111,7 +111,7 @@ pub(super) static ALL: [Kind; 73] = [
          requests",
     ),
     condition("calls-denied", Error, &[Outbound], Each(calls_denied))
-        .remedy("`outrigger status --all` names the rule"),
+        .remedy("`outrigger status` at a sidecar of that service names the rule"),
     // The access control logs each denial.
     self_logged("callers-denied", Warning, &[], Each(connections::callers_denied))
         .remedy("`outrigger tap --recent --failed` shows the connections"),

@@ -12,7 +12,7 @@ use crate::status::{
     denial::{Denial, Rules},
 };
 use outrigger_journal::{CONNECTION_MEMORY, ConnectionRow, Totals};
-use outrigger_types::Direction;
+use outrigger_types::{Direction, kubernetes::is_of_cluster};
 
 /// The callers whose connections this sidecar has denied lately, and would deny again. One connection is enough: a client of
 /// a database may not try a second time.
@@ -81,10 +81,15 @@ pub(super) fn calls_denied(input: &ConditionInput<'_>) -> Vec<Finding> {
     let own = &input.running.bundle.directory.local.name;
     let finding = |(service, rows): (&str, Vec<&ConnectionRow>)| {
         let found = harmed(service, &rows, |totals| totals.denied, "were denied")?;
-        let remedy = format!(
-            "`outrigger intentions allow {own} --to {service}` allows them, unless a rule denies them; \
-             `outrigger explain --from {own} tcp://{service}` shows the rule"
-        );
+        let remedy = match input.running.bundle.directory.namespace().is_some() && is_of_cluster(service) {
+            true => format!(
+                "a rule with `source: {own}` in a ConfigMap of the namespace of `{service}` allows them"
+            ),
+            false => format!(
+                "`outrigger intentions allow {own} --to {service}` allows them, unless a rule denies them; \
+                 `outrigger explain --from {own} tcp://{service}` shows the rule"
+            ),
+        };
         Some(Finding { remedy: Some(remedy), ..found })
     };
     called_services(input).into_iter().filter_map(finding).collect()
