@@ -158,11 +158,15 @@ impl Objects {
             }
             if routes && std::mem::take(&mut namespace.are_routes_stale) {
                 let all = self.http_routes.in_namespace(&name).chain(self.grpc_routes.in_namespace(&name));
-                namespace.translation =
-                    gateway::translate(all.map(|(_, route)| route), &self.services_by_name);
+                namespace.translation = gateway::translate_after(
+                    all.map(|(_, route)| route),
+                    &self.services_by_name,
+                    &schedule.stored,
+                );
                 namespace.changed_routes.clear();
-                let wanted =
-                    namespace.translation.groups.iter().map(|(owner, entries)| (&**owner, Some(entries)));
+                let Translation { groups, kept, .. } = &namespace.translation;
+                let wanted = groups.iter().map(|(owner, entries)| (&**owner, Some(entries)));
+                let wanted = wanted.chain(kept.keys().map(|owner| (&**owner, None)));
                 schedule.want(&format!("{ROUTE_OWNERS}{name}/"), &wanted.collect(), started);
             }
             let ended = clock::now();

@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::gateway::{Entries, ROUTE_OWNERS, RULE_OWNERS};
-use outrigger_types::Mono;
+use outrigger_types::{Mono, RecordKind};
 
 /// By owner: whether its present entries were applied, or why not. One without a verdict yet is missing.
 pub(super) type Verdicts = BTreeMap<String, Result<(), String>>;
@@ -86,6 +86,9 @@ impl Schedule {
 
     /// What to apply now, outside the namespaces that are `voting`. The namespaces take turns; in each,
     /// rules come before routes, and then what has waited longest.
+    ///
+    /// A policy that moves to another ConfigMap must be in force all the time. So its old owner waits for the new one. If the
+    /// old one receives a policy itself, it goes on, and keeps what it passes on for the moment.
     pub(super) fn next(&self, now: Mono, voting: &BTreeSet<String>) -> Vec<(String, Entries)> {
         let is_due = |owner: &Owner| match owner.outcome {
             None => true,
@@ -97,6 +100,7 @@ impl Schedule {
             .owners
             .iter()
             .filter(|(name, owner)| is_due(owner) && !voting.contains(namespace_of(name)))
+            .filter(|(name, owner)| self.passed_on(name).is_empty() || self.receives(name, owner))
             .collect();
         due.sort_by_key(|(name, owner)| {
             (owner.outcome.is_some(), !name.starts_with(RULE_OWNERS), owner.since)
@@ -114,21 +118,53 @@ impl Schedule {
                 break;
             }
             entries += owner.entries.len();
-            batch.push((name.clone(), owner.entries.clone()));
+            batch.push((
+                name.clone(),
+                owner.entries.clone().into_iter().chain(self.passed_on(name)).collect(),
+            ));
         }
         batch
     }
 
+    /// The stored policies that `name` gives up, and that another owner in its namespace is about to store.
+    fn passed_on(&self, name: &str) -> Entries {
+        let (Some(owner), Some(stored)) = (self.owners.get(name), self.stored.get(name)) else {
+            return Entries::new();
+        };
+        let is_awaited = |key: &String| {
+            self.in_namespace(namespace_of(name)).any(|(other_name, other)| {
+                other.entries.contains_key(key)
+                    && matches!(other.outcome, None | Some(Outcome::Failed(_)))
+                    && !self.has_stored(other_name, key)
+            })
+        };
+        let given_up = with_prefix(stored, POLICIES).filter(|(key, _)| !owner.entries.contains_key(*key));
+        given_up.filter(|(key, _)| is_awaited(key)).map(|(key, text)| (key.clone(), text.clone())).collect()
+    }
+
+    /// Whether `owner` is to have a policy that it has not stored yet.
+    fn receives(&self, name: &str, owner: &Owner) -> bool {
+        with_prefix(&owner.entries, POLICIES).any(|(key, _)| !self.has_stored(name, key))
+    }
+
+    fn has_stored(&self, name: &str, key: &str) -> bool {
+        self.stored.get(name).is_some_and(|stored| stored.contains_key(key))
+    }
+
     /// Records the attempt for one of those that [`Self::next`] has returned last. Returns whether it has changed the store.
     pub(super) fn record(&mut self, name: &str, outcome: Outcome, now: Mono) -> bool {
+        let kept = self.passed_on(name);
+        if matches!(outcome, Outcome::Applied(_)) {
+            self.retry_after(name);
+        }
         let Some(owner) = self.owners.get_mut(name) else { return false };
         owner.since = now;
         match (outcome, &owner.outcome) {
             (applied @ Outcome::Applied(_), _) => {
-                owner.outcome = Some(applied);
-                if !owner.entries.is_empty() {
-                    return self.stored.insert(name.to_owned(), owner.entries.clone()).as_ref()
-                        != Some(&owner.entries);
+                owner.outcome = kept.is_empty().then_some(applied);
+                let entries: Entries = owner.entries.clone().into_iter().chain(kept).collect();
+                if !entries.is_empty() {
+                    return self.stored.insert(name.to_owned(), entries.clone()) != Some(entries);
                 }
                 if owner.is_gone {
                     self.owners.remove(name);
@@ -140,6 +176,23 @@ impl Schedule {
             (outcome, _) => owner.outcome = Some(outcome),
         }
         false
+    }
+
+    /// Lets the rejected owners try again at once that want a policy which `name` has just given up.
+    fn retry_after(&mut self, name: &str) {
+        let (Some(owner), Some(stored)) = (self.owners.get(name), self.stored.get(name)) else { return };
+        let keys = with_prefix(stored, POLICIES).map(|(key, _)| key);
+        let freed: Vec<&String> = keys.filter(|key| !owner.entries.contains_key(*key)).collect();
+        if freed.is_empty() {
+            return;
+        }
+        for other in
+            self.owners.values_mut().filter(|other| matches!(other.outcome, Some(Outcome::Rejected(_))))
+        {
+            if freed.iter().any(|key| other.entries.contains_key(*key)) {
+                other.outcome = None;
+            }
+        }
     }
 
     /// Whether some entries of `namespace` wait for their first attempt.
@@ -186,6 +239,8 @@ fn with_prefix<'a, T>(
     rest.take_while(move |(name, _)| name.starts_with(&prefix))
 }
 
+/// Only a policy has a key without the name of its ConfigMap.
+const POLICIES: &str = RecordKind::Policy.prefix();
 const EFFECT_MEMORY: Duration = Duration::from_secs(600);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Each attempt reads all shared entries.

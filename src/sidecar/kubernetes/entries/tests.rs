@@ -21,6 +21,8 @@ struct FakeMesh {
     rejection: Mutex<Option<String>>,
     /// The owners of each batch.
     batches: Mutex<Vec<Vec<String>>>,
+    /// The keys that some owner had, and then none.
+    deleted: Mutex<Vec<String>>,
 }
 
 impl Mesh for Arc<FakeMesh> {
@@ -50,7 +52,9 @@ impl Mesh for Arc<FakeMesh> {
                 return Err(Problem::invalid(cause));
             }
             let mut all = self.entries.lock().unwrap();
-            all.insert(owner.clone(), entries.clone());
+            let before = all.insert(owner.clone(), entries.clone()).unwrap_or_default();
+            let gone = before.into_keys().filter(|key| !all.values().any(|one| one.contains_key(key)));
+            self.deleted.lock().unwrap().extend(gone);
             all.retain(|_, entries| !entries.is_empty());
             Ok(())
         };
@@ -201,6 +205,59 @@ async fn a_config_map_with_an_error_keeps_its_entries_and_gets_one_event() {
         ["Rejected", "Applied"]
     );
     assert!(text(&events[0].1["message"]).contains("rules.yaml"), "{events:?}");
+}
+
+fn list_of_hosts(name: &str, account: &str) -> Value {
+    let file = format!("policies: {{ {account}.prod: {{ egress: {{ hosts: [example.com] }} }} }}");
+    object("ConfigMap", name, json!({ "data": { "a.yaml": file } }))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_policy_stays_in_force_while_it_moves_between_config_maps() {
+    let (api, mesh) = start(&[]);
+    let settle = || tokio::time::sleep(Duration::from_secs(3));
+    api.put(list_of_hosts("prod/a", "web"));
+    settle().await;
+    api.put(list_of_hosts("prod/b", "web"));
+    api.put(list_of_hosts("prod/c", "api"));
+    settle().await;
+    api.delete("ConfigMap", "prod/a");
+    settle().await;
+    assert_eq!(mesh.names(), ["kubernetes/rules/prod/b", "kubernetes/rules/prod/c"]);
+    api.put(list_of_hosts("prod/c", "web"));
+    api.put(list_of_hosts("prod/b", "api"));
+    settle().await;
+    let keys: Vec<String> = mesh.entries.lock().unwrap().values().flat_map(Entries::keys).cloned().collect();
+    assert_eq!(keys, ["policies/api.prod", "policies/web.prod"]);
+    assert_eq!(*mesh.deleted.lock().unwrap(), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deleted_config_map_does_not_wait_for_a_successor_that_is_rejected() {
+    let (api, mesh) = start(&[]);
+    api.put(list_of_hosts("prod/a", "web"));
+    mesh.until(&["kubernetes/rules/prod/a"]).await;
+    let mut successor = list_of_hosts("prod/b", "web");
+    successor["data"]["b.yaml"] = json!(ALLOW.replace("web", "unfit"));
+    api.put(successor);
+    api.delete("ConfigMap", "prod/a");
+    mesh.until(&[]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_route_in_use_that_gets_an_error_stays_until_it_is_mended_or_deleted() {
+    let (api, mesh) = start(&[]);
+    api.put(route());
+    assert_eq!(accepted(&api).await["status"], "True");
+    let (before, mut wrong) = (mesh.entries.lock().unwrap().clone(), route());
+    wrong["spec"]["rules"][0]["matches"] = json!([{ "path": { "type": "RegularExpression", "value": "(" } }]);
+    api.put(wrong);
+    let condition = accepted(&api).await;
+    assert!(condition["status"] == "False" && text(&condition["message"]).contains("keeps"), "{condition}");
+    tokio::time::sleep(3 * COMPARISON_INTERVAL).await;
+    assert_eq!(*mesh.entries.lock().unwrap(), before);
+    api.delete("HTTPRoute", "prod/all");
+    mesh.until(&[]).await;
 }
 
 #[tokio::test(start_paused = true)]

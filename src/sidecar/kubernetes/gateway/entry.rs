@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
 
+use crate::gateway::Entries;
 use outrigger_changes::NO_ROOM;
 use outrigger_config::{Record, findings_of};
 
@@ -24,7 +25,13 @@ pub(crate) fn first_invalid(records: &[Record]) -> Option<(usize, String)> {
         // A misspelt key is both missing and unknown.
         let errors = findings.items.into_iter().filter(|item| item.severity == "error").take(3);
         let causes: Vec<String> = errors
-            .map(|error| error.message + &error.label.map_or_else(String::new, |label| format!(" ({label})")))
+            .map(|error| {
+                let details: Vec<String> = error.label.into_iter().chain(error.help).collect();
+                match details.is_empty() {
+                    true => error.message,
+                    false => format!("{} ({})", error.message, details.join("; ")),
+                }
+            })
             .collect();
         let index = records.iter().position(|record| record.key() == findings.file).unwrap_or_default();
         (!causes.is_empty()).then(|| (index, causes.join("; ")))
@@ -42,6 +49,20 @@ pub(crate) struct Size {
 }
 
 impl Size {
+    pub(crate) fn of(records: &[Record]) -> Self {
+        Self {
+            entries: records.len(),
+            bytes: records.iter().map(|record| record.key().len() + record.text.len()).sum(),
+            regexes: records.iter().map(Record::regex_bytes).sum(),
+        }
+    }
+
+    /// Of the entries that an owner has in the store.
+    pub(crate) fn of_stored(entries: Option<&Entries>) -> Self {
+        let record = |(key, text): (&String, &String)| Record::from_key(key, text.clone().into());
+        Self::of(&entries.into_iter().flatten().filter_map(record).collect::<Vec<_>>())
+    }
+
     /// What it has more than `other`.
     pub(crate) fn beyond(self, other: Self) -> Self {
         Self {

@@ -19,6 +19,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 pub(crate) use entry::{QUOTA_EXCEEDED, is_about_quota};
+pub(crate) use routes::translate_after;
 pub use routes::{Translation, translate};
 pub(crate) use rules::rules_after;
 pub use rules::{Rules, rules};

@@ -29,6 +29,8 @@ pub struct Translation {
     pub groups: BTreeMap<String, Entries>,
     /// The namespaces whose Services it depends on, apart from those of the routes.
     pub(crate) others: BTreeSet<String>,
+    /// The owners that keep what they have stored, each with the name of its route that was in use and now has an error.
+    pub(crate) kept: BTreeMap<String, String>,
     /// By kind, namespace and name.
     outcomes: BTreeMap<(Kind, String, String), Outcome>,
 }
@@ -38,10 +40,37 @@ type Outcome = (Vec<Parent>, Option<Cause>);
 
 /// Translates HTTPRoutes and GRPCRoutes, whose order does not matter. One that cannot be expressed is left out.
 pub fn translate<'a>(routes: impl IntoIterator<Item = &'a Value>, services: &Services) -> Translation {
-    let mut usage = Usage::default();
-    let read =
-        oldest_first(routes).into_iter().filter_map(|object| Route::read(object, services, &mut usage));
-    let mut routes: Vec<Route<'_>> = read.collect();
+    translate_after(routes, services, &BTreeMap::new())
+}
+
+/// Like [`translate`], if the store has the entries `stored`, by owner. When a route in use gets an error, its Services keep
+/// their entries, which count for the share: without the route, requests would get through that it has turned away.
+pub(crate) fn translate_after<'a>(
+    routes: impl IntoIterator<Item = &'a Value>,
+    services: &Services,
+    stored: &BTreeMap<String, Entries>,
+) -> Translation {
+    let objects = oldest_first(routes);
+    let read = |usage: &mut Usage<'a>| -> Vec<Route<'a>> {
+        objects.iter().filter_map(|object| Route::read(object, services, usage)).collect()
+    };
+    let (mut usage, mut again) = (Usage::default(), Usage::default());
+    let mut routes = read(&mut usage);
+    for route in &routes {
+        let Metadata { namespace, name, .. } = route.metadata;
+        for service in &route.faulty_at {
+            let (owner, first) =
+                (owner(namespace, service), key(namespace, service, &route.entry_name((0, 0))));
+            let entries = stored.get(&owner).filter(|entries| entries.contains_key(&first));
+            if entries.is_some() && again.kept.insert(owner, name.to_owned()).is_none() {
+                again.quota.add(namespace, Size::of_stored(entries));
+            }
+        }
+    }
+    if !again.kept.is_empty() {
+        usage = again;
+        routes = read(&mut usage);
+    }
     prefer_grpc(&mut routes);
     let mut by_service: BTreeMap<(&str, &ServiceName), Vec<Attached<'_>>> = BTreeMap::new();
     for route in &routes {
@@ -54,11 +83,17 @@ pub fn translate<'a>(routes: impl IntoIterator<Item = &'a Value>, services: &Ser
         .map(|(&(namespace, service), attached)| {
             (owner(namespace, service), group(namespace, service, attached))
         })
+        .filter(|(owner, _)| !usage.kept.contains_key(owner))
         .collect();
     let outcome = |Route { kind, metadata, parents, unresolved, .. }: Route<'_>| {
         ((kind, metadata.namespace.to_owned(), metadata.name.to_owned()), (parents, unresolved))
     };
-    Translation { groups, others: usage.others, outcomes: routes.into_iter().map(outcome).collect() }
+    Translation {
+        groups,
+        others: usage.others,
+        kept: usage.kept,
+        outcomes: routes.into_iter().map(outcome).collect(),
+    }
 }
 
 impl Translation {
@@ -75,8 +110,9 @@ impl Translation {
         let outcome = self.outcomes.get(&(Kind::of(route), namespace.to_owned(), name.to_owned()));
         let own = outcome.into_iter().flat_map(|(parents, unresolved)| {
             parents.iter().map(move |parent| {
-                let verdict = verdicts.get(&owner(namespace, &parent.service));
-                (&parent.reference, [accepted(parent, verdict), resolved(unresolved.as_ref())])
+                let owner = owner(namespace, &parent.service);
+                let accepted = accepted(parent, verdicts.get(&owner), self.kept.get(&owner));
+                (&parent.reference, [accepted, resolved(unresolved.as_ref())])
             })
         });
         status::merge(route, own.collect(), now)
@@ -91,6 +127,8 @@ struct Route<'a> {
     /// In the order of its rules and their matches.
     drafts: Vec<Draft>,
     unresolved: Option<Cause>,
+    /// The Services that it would have if its rules had no error.
+    faulty_at: Vec<ServiceName>,
 }
 
 /// One match of a rule: an entry without its hosts.
@@ -114,13 +152,16 @@ struct Usage<'a> {
     /// The owners whose entry for requests that match nothing is counted.
     with_unmatched: BTreeSet<String>,
     others: BTreeSet<String>,
+    /// As in [`Translation`]. Their stored entries are counted instead of their routes.
+    kept: BTreeMap<String, String>,
 }
 
 impl<'a> Route<'a> {
     fn read(object: &'a Value, services: &Services, usage: &mut Usage<'a>) -> Option<Self> {
         let parents = Some(parent::parents(object, services)).filter(|parents| !parents.is_empty())?;
         let (kind, metadata) = (Kind::of(object), Metadata::of(object));
-        let mut route = Self { kind, metadata, parents, drafts: Vec::new(), unresolved: None };
+        let mut route =
+            Self { kind, metadata, parents, drafts: Vec::new(), unresolved: None, faulty_at: Vec::new() };
         if let Err(message) = usage.quota.begin_reading(metadata.namespace) {
             let cause = Cause::new(QUOTA_EXCEEDED, message);
             route.reject(&cause);
@@ -135,7 +176,12 @@ impl<'a> Route<'a> {
         usage.others.extend(actions.others);
         match drafts.and_then(|drafts| route.admit(&drafts, usage).map(|()| drafts)) {
             Ok(drafts) => route.drafts = drafts,
-            Err(cause) => route.reject(&cause),
+            Err(cause) => {
+                if cause.reason != QUOTA_EXCEEDED {
+                    route.faulty_at = route.ports().into_keys().cloned().collect();
+                }
+                route.reject(&cause);
+            }
         }
         Some(route)
     }
@@ -156,23 +202,34 @@ impl<'a> Route<'a> {
         quota.add_read(namespace, Size { bytes: texts, ..Size::default() });
         let (mut size, mut with_unmatched) = (Size::default(), Vec::new());
         let takes_all = drafts.iter().any(|draft| draft.matcher.is_for_all());
+        let mut is_kept = false;
         for (service, ports) in self.ports() {
-            let owner = Some(owner(namespace, service))
-                .filter(|owner| !takes_all && !usage.with_unmatched.contains(owner));
+            let owner = owner(namespace, service);
+            if usage.kept.contains_key(&owner) {
+                is_kept = true;
+                continue;
+            }
+            let owner = Some(owner).filter(|owner| !takes_all && !usage.with_unmatched.contains(owner));
             size.entries += drafts.len() + usize::from(owner.is_some());
             // Each entry has a key and its hosts, and that of a consumer its `only`.
             let names = ports.len() + 1 + 2 * usize::from(service.0 != namespace);
             size.bytes += texts + (drafts.len() + 1) * names * (MAX_NAME + "\"\",".len());
             with_unmatched.extend(owner);
         }
-        if size.entries == 0 {
+        if size.entries == 0 && !is_kept {
             return Ok(());
         }
         let over = |message| Cause::new(QUOTA_EXCEEDED, message);
         quota.check(namespace, size).map_err(over)?;
-        size.regexes = records.iter().map(Record::regex_bytes).sum();
-        quota.check(namespace, size).map_err(over)?;
-        quota.add_read(namespace, Size { regexes: size.regexes, ..Size::default() });
+        let regexes = records.iter().map(Record::regex_bytes).sum();
+        if size.entries == 0 {
+            // It is not stored, but the check compiles its expressions.
+            Quota::default().check(namespace, Size { regexes, ..size }).map_err(over)?;
+        } else {
+            size.regexes = regexes;
+            quota.check(namespace, size).map_err(over)?;
+        }
+        quota.add_read(namespace, Size { regexes, ..Size::default() });
         if let Some((at, message)) = entry::first_invalid(&records) {
             return Err(in_rule(drafts[at].position.0, &Cause::unsupported(message)));
         }
@@ -190,6 +247,12 @@ impl<'a> Route<'a> {
             }
         }
         by_service
+    }
+
+    /// The end of the key for the match at `position`.
+    fn entry_name(&self, (rule, at): (usize, usize)) -> String {
+        let kind = if self.kind == Kind::Grpc { "grpc/" } else { "" };
+        format!("{kind}{}/{rule}.{at}", self.metadata.name)
     }
 
     fn reject(&mut self, cause: &Cause) {
@@ -259,13 +322,13 @@ fn prefer_grpc(routes: &mut [Route<'_>]) {
 }
 
 /// Returns the entries for a Service, whose routes in the namespace `of_routes` are `attached`, oldest first.
-fn group(of_routes: &str, (namespace, service): &ServiceName, attached: &[Attached<'_>]) -> Entries {
+fn group(of_routes: &str, parent: &ServiceName, attached: &[Attached<'_>]) -> Entries {
+    let (namespace, service) = parent;
     let hosts = |ports: &BTreeSet<u16>| -> Vec<String> {
         ports.iter().map(|port| port_name(service, namespace, *port)).collect()
     };
     let consumer = (of_routes != namespace).then_some(of_routes);
-    let start = consumer.map(|consumer| format!("{CONSUMER_ROUTES}{consumer}/")).unwrap_or_default();
-    let key = |name: &str| format!("routes/{}", entry::fit(format!("{start}{service}.{namespace}/{name}")));
+    let key = |name: &str| key(of_routes, parent, name);
     let mut drafts: Vec<(&Attached<'_>, Draft)> =
         attached.iter().flat_map(|one| one.0.drafts.iter().map(move |draft| (one, draft.clone()))).collect();
     if drafts.iter().any(|((route, _), draft)| route.kind == Kind::Grpc && draft.matcher.is_regex()) {
@@ -277,9 +340,8 @@ fn group(of_routes: &str, (namespace, service): &ServiceName, attached: &[Attach
     let (mut entries, mut weaker) = (Entries::new(), BTreeMap::new());
     for ((route, ports), draft) in drafts.iter().rev() {
         let precedence: &mut usize = weaker.entry(draft.matcher.place()).or_default();
-        let (kind, (rule, at)) = (if route.kind == Kind::Grpc { "grpc/" } else { "" }, draft.position);
-        let name = format!("{kind}{}/{rule}.{at}", route.metadata.name);
-        entries.insert(key(&name), draft.text(&hosts(ports), *precedence, consumer));
+        entries
+            .insert(key(&route.entry_name(draft.position)), draft.text(&hosts(ports), *precedence, consumer));
         *precedence += 1;
     }
     let mut open: BTreeSet<u16> = attached.iter().flat_map(|(_, ports)| ports).copied().collect();
@@ -298,6 +360,11 @@ fn group(of_routes: &str, (namespace, service): &ServiceName, attached: &[Attach
     entries
 }
 
+fn key(of_routes: &str, (namespace, service): &ServiceName, name: &str) -> String {
+    let start = if of_routes == namespace { String::new() } else { format!("{CONSUMER_ROUTES}{of_routes}/") };
+    format!("routes/{}", entry::fit(format!("{start}{service}.{namespace}/{name}")))
+}
+
 /// The name of a Service has no dot, so the owners of consumers differ from all others.
 fn owner(of_routes: &str, (namespace, service): &ServiceName) -> String {
     match of_routes == namespace {
@@ -306,10 +373,21 @@ fn owner(of_routes: &str, (namespace, service): &ServiceName) -> String {
     }
 }
 
-fn accepted(parent: &Parent, verdict: Option<&Result<(), String>>) -> Condition {
+/// `faulty` is the route because of which the Service keeps its entries.
+fn accepted(parent: &Parent, verdict: Option<&Result<(), String>>, faulty: Option<&String>) -> Condition {
+    let kept = faulty.map(|route| {
+        format!("the Service keeps its previous routes until `{route}` is corrected or deleted")
+    });
     let (status, cause) = match (&parent.ports, verdict) {
-        (Err(cause), _) => ("False", cause.clone()),
-        (Ok(_), None) => ("Unknown", Cause::new("Pending", "the sidecars have not checked the route yet")),
+        (Err(cause), _) => {
+            let message =
+                kept.map_or_else(|| cause.message.clone(), |kept| format!("{kept}: {}", cause.message));
+            ("False", Cause::new(cause.reason, message))
+        }
+        (Ok(_), None) => {
+            let message = kept.unwrap_or_else(|| "the sidecars have not checked the route yet".to_owned());
+            ("Unknown", Cause::new("Pending", message))
+        }
         (Ok(_), Some(Err(why))) => {
             let reason = if is_about_quota(why) { QUOTA_EXCEEDED } else { "RejectedBySidecars" };
             ("False", Cause::new(reason, format!("the Service keeps its previous routes: {why}")))

@@ -12,7 +12,7 @@ use crate::gateway::{
 use outrigger_config::{Record, RecordKind, parse_document};
 use outrigger_types::{
     NamespacePattern,
-    kubernetes::{account_name, port_name},
+    kubernetes::{account_name, is_of_cluster, is_port_name, port_name},
 };
 
 /// The entries of one ConfigMap.
@@ -61,10 +61,8 @@ pub(crate) fn rules_after<'a>(
     for (age, object) in
         config_maps.iter().filter(|(_, object)| Metadata::of(object).namespace != servers_namespace)
     {
-        let entries = stored.get(&owner(Metadata::of(object))).into_iter().flatten();
-        let records: Vec<Record> =
-            entries.filter_map(|(key, text)| Record::from_key(key, text.clone().into())).collect();
-        quota.add(Metadata::of(object).namespace, *stored_sizes.entry(*age).or_insert(size(&records)));
+        let size = Size::of_stored(stored.get(&owner(Metadata::of(object))));
+        quota.add(Metadata::of(object).namespace, *stored_sizes.entry(*age).or_insert(size));
     }
     for (age, object) in config_maps {
         let Metadata { namespace, name, .. } = Metadata::of(object);
@@ -78,15 +76,36 @@ pub(crate) fn rules_after<'a>(
             entries.iter().flat_map(Entries::keys).map(|key| (key.clone(), format!("{namespace}/{name}"))),
         );
         let owner = owner(Metadata::of(object));
-        let remark = entries.as_ref().ok().and_then(|entries| remark(entries, namespace));
+        let remark = entries.as_ref().ok().and_then(|entries| {
+            misplaced_key(entries).or_else(|| source_without_namespace(entries, namespace))
+        });
         let (namespace, name) = (namespace.to_owned(), name.to_owned());
         by_age.insert(age, Rules { namespace, name, owner, entries, remark });
     }
     by_age.into_values().collect()
 }
 
+/// Names a key of a policy that has no effect, or hardly any: `egress` is for an account, and the others are for a port.
+fn misplaced_key(entries: &Entries) -> Option<String> {
+    entries.iter().find_map(|(key, text)| {
+        let name = key.strip_prefix(RecordKind::Policy.prefix()).filter(|name| is_of_cluster(name))?;
+        let policy = Record::from_key(key, text.clone().into())?.to_json()?;
+        let mut keys = policy.as_object()?.keys().map(String::as_str);
+        if is_port_name(name) {
+            return keys.any(|key| key == "egress").then(|| {
+                format!("`egress` has no effect for the port `{name}`; put it into the policy of the account")
+            });
+        }
+        let key = keys.find(|key| !["egress", "name", "only"].contains(key))?;
+        Some(format!(
+            "`{key}` for the account `{name}` does not affect the calls to a Service; for these, name the policy \
+             `SERVICE.NAMESPACE_PORT`"
+        ))
+    })
+}
+
 /// Names a `source` without a namespace: a name matches no pod, and a pattern that allows matches none of another namespace.
-fn remark(entries: &Entries, namespace: &str) -> Option<String> {
+fn source_without_namespace(entries: &Entries, namespace: &str) -> Option<String> {
     let mut rules = entries.iter().filter(|(key, _)| key.starts_with(RecordKind::Intention.prefix()));
     rules.find_map(|(_, text)| {
         let rule = Record::new(RecordKind::Intention, "".into(), text.clone().into());
@@ -107,14 +126,6 @@ fn owner(Metadata { namespace, name, .. }: Metadata<'_>) -> String {
     format!("{RULE_OWNERS}{namespace}/{name}")
 }
 
-fn size(records: &[Record]) -> Size {
-    Size {
-        entries: records.len(),
-        bytes: records.iter().map(|record| record.key().len() + record.text.len()).sum(),
-        regexes: records.iter().map(Record::regex_bytes).sum(),
-    }
-}
-
 /// Returns the entries of the ConfigMap of a tenant, and counts them if they fit. The store has `stored` of it.
 fn read_within<'a>(
     config_map: &Value,
@@ -129,7 +140,7 @@ fn read_within<'a>(
     quota.add_read(namespace, Size { bytes, ..Size::default() });
     let written = read(config_map, Some(scope))?;
     // What it gives up is free only once that is applied.
-    let size = size(&written.records);
+    let size = Size::of(&written.records);
     quota.check(namespace, size.beyond(stored))?;
     quota.add_read(namespace, Size { regexes: size.regexes, ..Size::default() });
     let entries = written.into_entries(sources)?;
@@ -264,7 +275,8 @@ impl Scope<'_, '_> {
 
     /// An account or a port.
     fn service(&self, written: &str) -> Result<String, String> {
-        self.account(written).or_else(|_| self.port(written))
+        let found = self.account(written).or_else(|_| self.port(written));
+        found.map_err(|cause| format!("{cause} or `ACCOUNT.{}`", self.namespace))
     }
 
     /// A route may only take the requests for ports of the namespace, and send them to its services. Other hosts could be

@@ -32,7 +32,7 @@ pub const NO_ROOM: &str = "the mesh has no room";
 /// All entries that an owner is to have.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OwnedChange {
-    /// The owner.
+    /// The owner. It takes over the entries of owners whose names are the same up to the last `/`, which are of its namespace.
     pub owner: String,
     /// Texts by key.
     pub entries: BTreeMap<String, String>,
@@ -140,11 +140,13 @@ impl Stored {
         }
         let names = desired.keys().map(Key::as_str).collect();
         let dropped = ownership.dropped(&names, &plan.current);
-        let mut conflicts = ownership.conflicts(store, &plan.current, (&dropped, &plan.keys)).await;
+        let mut changed = plan.keys.clone();
+        changed.retain(|key| !ownership.is_of_sibling(key, &plan.current));
+        let mut conflicts = ownership.conflicts(store, &plan.current, (&dropped, &changed)).await;
         dropped.iter().for_each(|key| plan.set(key, None));
         conflicts.extend(self.rollouts.conflicts(&plan, None));
         if !conflicts.is_empty() && !is_privileged {
-            return Err(conflict_problem(&conflicts));
+            return Err(conflict_problem(&conflicts, "ask the operator of the cluster"));
         }
         plan.validate()?;
         // Objects come and go without end, and must leave nothing behind.
@@ -294,6 +296,21 @@ mod tests {
         second[1].is_privileged = true;
         assert_eq!(apply(&store, &second).await, [200, 200]);
         assert_eq!(keys(&store, "routes/").await, ["routes/a", "routes/c"]);
+    }
+
+    #[tokio::test]
+    async fn an_entry_passes_only_to_an_owner_of_the_same_namespace_and_outlives_the_first() {
+        let store = Store::Memory(MemoryStore::new("tests"));
+        apply(&store, &[change("k/prod/old", &[("routes/a", "1"), ("routes/b", "1")])]).await;
+        assert_eq!(apply(&store, &[change("k/test/new", &[("routes/a", "2")])]).await, [409]);
+        assert_eq!(
+            apply(&store, &[change("k/prod/new", &[("routes/a", "2"), ("routes/b", "1")])]).await,
+            [200]
+        );
+        assert_eq!(apply(&store, &[change("k/prod/old", &[])]).await, [200]);
+        assert_eq!(keys(&store, "routes/").await, ["routes/a", "routes/b"]);
+        assert_eq!(apply(&store, &[change("k/prod/new", &[])]).await, [200]);
+        assert!(keys(&store, "routes/").await.is_empty());
     }
 
     #[tokio::test]

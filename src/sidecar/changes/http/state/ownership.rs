@@ -85,6 +85,16 @@ impl EntryOwnership {
         Ok(())
     }
 
+    /// Whether the entry belongs to an owner whose name is the same up to its last `/`.
+    pub(super) fn is_of_sibling(&self, key: &Key, current: &Entries) -> bool {
+        fn parent(owner: &str) -> Option<&str> {
+            Some(owner.rsplit_once('/')?.0)
+        }
+        self.other_owner(key, current)
+            .and_then(parent)
+            .is_some_and(|other| Some(other) == parent(&self.owner))
+    }
+
     /// The keys in the own list.
     pub(super) fn listed(&self) -> impl Iterator<Item = Key> {
         self.own.entries.iter().filter_map(|key| Key::new(key).ok())

@@ -118,7 +118,7 @@ impl Proposal {
         plan.rehearse(store, extra.as_ref(), rollout).await?;
         let may_object = !mode.is_dry_run && vetoes != Vetoes::None;
         if may_object && !conflicts.is_empty() {
-            return Err(conflict_problem(&conflicts));
+            return Err(conflict_problem(&conflicts, USE_FORCE));
         }
         document.conflicts = conflicts.iter().map(Conflict::to_document).collect();
         let mut sidecars = Vec::new();
@@ -173,15 +173,15 @@ fn respond(change: SharedChange, to: Option<u64>) -> AdminResponse {
     }
 }
 
-pub(super) fn conflict_problem(conflicts: &[Conflict]) -> Problem {
+pub(super) fn conflict_problem(conflicts: &[Conflict], remedy: &str) -> Problem {
     let lines: Vec<String> = conflicts.iter().map(Conflict::describe).collect();
-    let detail = format!(
-        "nothing was changed because of conflicts (to override, use `--force`, or `force` in a request): {}",
-        abridged(lines, "; ")
-    );
+    let detail = format!("nothing was changed because of conflicts ({remedy}): {}", abridged(lines, "; "));
     let items: Vec<_> = conflicts.iter().map(Conflict::to_document).collect();
     Problem::conflict(detail).with_conflicts(items)
 }
+
+/// What the author of a request can do about a conflict.
+const USE_FORCE: &str = "to override, use `--force`, or `force` in a request";
 
 /// A sidecar that objects to the change, with its reason.
 pub(super) struct Objection {

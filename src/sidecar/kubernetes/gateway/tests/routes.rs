@@ -270,3 +270,20 @@ fn a_namespace_has_a_share_of_regular_expressions_and_of_routes_that_are_read() 
     assert_eq!(condition(&translation, last, "Accepted").0, "False QuotaExceeded");
     assert_eq!(condition(&translation, last, "ResolvedRefs").0, "Unknown QuotaExceeded");
 }
+
+#[test]
+fn what_a_service_keeps_because_of_an_error_counts_for_its_namespace() {
+    let wrong = json!([{ "matches": [{ "path": { "type": "RegularExpression", "value": "(" } }] }]);
+    let (broken, sibling, mut other) = (route("HTTPRoute", "b", wrong), simple("c"), simple("a"));
+    other["spec"]["parentRefs"][0]["name"] = json!("v2");
+    let translate = |count: usize| {
+        let entries = (0..count).map(|at| (format!("routes/api.prod/b/{at}.0"), String::new())).collect();
+        let stored = BTreeMap::from([("kubernetes/routes/prod/api".to_owned(), entries)]);
+        crate::gateway::translate_after([&other, &broken, &sibling], &services(), &stored)
+    };
+    let states =
+        |count: usize| [&other, &broken, &sibling].map(|one| condition(&translate(count), one, "Accepted").0);
+    assert_eq!(states(0), ["True Accepted", "False UnsupportedValue", "True Accepted"]);
+    assert_eq!(states(249), ["True Accepted", "False UnsupportedValue", "Unknown Pending"]);
+    assert_eq!(states(250), ["False QuotaExceeded", "False UnsupportedValue", "Unknown Pending"]);
+}

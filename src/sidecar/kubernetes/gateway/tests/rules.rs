@@ -101,6 +101,20 @@ fn a_source_that_allows_without_a_namespace_is_pointed_out() {
 }
 
 #[test]
+fn a_key_in_the_wrong_kind_of_policy_is_pointed_out() {
+    for (policy, is_named) in [
+        ("api.prod_80: { slow_start: 1s }", false),
+        ("api.prod: { slow_start: 1s }", true),
+        ("api.prod: { egress: { hosts: [example.com] } }", false),
+        ("api.prod_80: { egress: { hosts: [example.com] } }", true),
+    ] {
+        let config_map = config_map("prod", "m", &format!("policies: {{ {policy} }}"));
+        let rules = crate::gateway::rules([&config_map], &services(), "mesh", &BTreeMap::new());
+        assert!(rules[0].entries.is_ok() && rules[0].remark.is_some() == is_named, "{rules:?}");
+    }
+}
+
+#[test]
 fn an_invalid_file_is_refused_with_its_cause_and_the_others_stay() {
     let rule = "source: x, action: allow, destination: web.prod";
     let many: String = (0..=MAX_ENTRIES).map(|at| format!("r{at}: {{ {rule} }}, ")).collect();
