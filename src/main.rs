@@ -16,11 +16,13 @@ fn tune_this_thread(demand: outrigger::rt::allocator::Demand) {
     use tikv_jemalloc_ctl::{Access, AsName as _};
 
     const LARGEST_MESSAGE: usize = 512;
-    if demand == outrigger::rt::allocator::Demand::Messages {
-        let _ = b"thread.tcache.max\0".name().write(LARGEST_MESSAGE);
-    } else {
+    let is_worker = demand == outrigger::rt::allocator::Demand::Requests;
+    if is_worker {
         let arena: Result<u32, _> = b"arenas.create\0".name().read();
         let _ = arena.and_then(|arena| b"thread.arena\0".name().write(arena));
     }
-    let _ = b"thread.tcache.enabled\0".name().write(true);
+    // jemalloc 5.3.1 crashes if it is asked for the limit of a cache that the thread has never had.
+    if b"thread.tcache.enabled\0".name().write(true).is_ok() && !is_worker {
+        let _ = b"thread.tcache.max\0".name().write(LARGEST_MESSAGE);
+    }
 }
