@@ -32,7 +32,7 @@ pub(crate) struct Pipe<B> {
     /// What the body returned after that piece, if it was no data.
     ahead: Option<Option<Result<Frame<Bytes>, BoxError>>>,
     has_ended: bool,
-    /// Whether the stream is new, and has had no piece yet.
+    /// Whether the stream is new, has had no piece yet, and its peer has room for one.
     is_new: bool,
     outflow: Outflow,
 }
@@ -44,9 +44,10 @@ impl<B> Pipe<B> {
     }
 
     /// For the body of a request. h2 gives a stream no capacity before it has written its head, so a small body would need a
-    /// task, and leave in a later packet.
+    /// task, and leave in a later packet. A peer whose window may be closed does not get it early, because no task would then
+    /// reset the stream.
     pub(crate) fn on_new_stream(mut self) -> Self {
-        self.is_new = true;
+        self.is_new = self.outflow.link().is_peer_isolating.get();
         self
     }
 }
