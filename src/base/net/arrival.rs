@@ -4,19 +4,17 @@
 use std::{
     net::IpAddr,
     sync::{
-        Arc,
+        Arc, LazyLock,
         atomic::{AtomicU32, Ordering::Relaxed},
     },
 };
 
-use arc_swap::ArcSwapOption;
-
 use super::route;
 use outrigger_rt::run_blocking;
-use outrigger_types::preserve_source::Arrivals;
+use outrigger_types::{Live, preserve_source::Arrivals};
 
 /// The filters at the last look. They belong to the machine, so they are the same for all threads.
-static FILTERS: ArcSwapOption<Arrivals> = ArcSwapOption::const_empty();
+static FILTERS: LazyLock<Live<Arrivals>> = LazyLock::new(|| Live::new(Arc::default()));
 /// The index of an interface whose last caller got no answer; 0 for none.
 static UNANSWERED: AtomicU32 = AtomicU32::new(0);
 
@@ -36,7 +34,7 @@ impl Arrival {
         let Some(interface) = route::interface_towards(called, caller) else {
             return Some(Self { ttl: Arrivals::NOWHERE, interface: 0 });
         };
-        let filters = FILTERS.load_full().unwrap_or_default();
+        let filters = FILTERS.load();
         (interface != route::LOOPBACK_INDEX).then(|| Self { ttl: filters.ttl_of(interface), interface })
     }
 
@@ -58,6 +56,6 @@ pub(super) fn check_filters() -> Option<u32> {
     if unfiltered.is_none() {
         UNANSWERED.store(0, Relaxed);
     }
-    FILTERS.store(Some(Arc::new(filters)));
+    FILTERS.swap(Arc::new(filters));
     unfiltered
 }
