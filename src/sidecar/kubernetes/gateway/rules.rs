@@ -85,18 +85,13 @@ pub(crate) fn rules_after<'a>(
     by_age.into_values().collect()
 }
 
-/// Names a key of a policy that has no effect, or hardly any: `egress` is for an account, and the others are for a port.
+/// Names a key in the policy of an account that its author has probably meant for a port.
 fn misplaced_key(entries: &Entries) -> Option<String> {
     entries.iter().find_map(|(key, text)| {
-        let name = key.strip_prefix(RecordKind::Policy.prefix()).filter(|name| is_of_cluster(name))?;
+        let name = key.strip_prefix(RecordKind::Policy.prefix());
+        let name = name.filter(|name| is_of_cluster(name) && !is_port_name(name))?;
         let policy = Record::from_key(key, text.clone().into())?.to_json()?;
-        let mut keys = policy.as_object()?.keys().map(String::as_str);
-        if is_port_name(name) {
-            return keys.any(|key| key == "egress").then(|| {
-                format!("`egress` has no effect for the port `{name}`; put it into the policy of the account")
-            });
-        }
-        let key = keys.find(|key| !["egress", "name", "only"].contains(key))?;
+        let key = policy.as_object()?.keys().find(|key| !["egress", "name", "only"].contains(&key.as_str()))?;
         Some(format!(
             "`{key}` for the account `{name}` does not affect the calls to a Service; for these, name the policy \
              `SERVICE.NAMESPACE_PORT`"

@@ -106,7 +106,6 @@ fn a_key_in_the_wrong_kind_of_policy_is_pointed_out() {
         ("api.prod_80: { slow_start: 1s }", false),
         ("api.prod: { slow_start: 1s }", true),
         ("api.prod: { egress: { hosts: [example.com] } }", false),
-        ("api.prod_80: { egress: { hosts: [example.com] } }", true),
     ] {
         let config_map = config_map("prod", "m", &format!("policies: {{ {policy} }}"));
         let rules = crate::gateway::rules([&config_map], &services(), "mesh", &BTreeMap::new());
