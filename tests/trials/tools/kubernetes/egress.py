@@ -6,6 +6,7 @@ import json
 import ssl
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 from harness.checks import check
 from tools.kubernetes import site
@@ -81,10 +82,23 @@ def allowed_hosts() -> None:
               "an allowed name does not lead to another address")
         check(OTHER != get("proxied", "https://other.example/", "--connect-to", "::good.example:"),
               "a tunnel to an allowed host carries no other name")
+        rename_the_config_map()
         apply("captured", policy("web.prod", "enforce", "foreign"))
         until(lambda: "outside of the namespace" in kubectl("describe -n captured configmap foreign"), "it gets an event")
         expect("prod/web", f"http://{OTHER}/", "200", "a namespace cannot set the list of another", 1)
     kubectl(f"delete namespace {' '.join(CALLERS)} --wait=false")
+
+
+def rename_the_config_map() -> None:
+    renamed = policy("web.captured", "enforce", "renamed")
+    renamed["data"]["egress.yaml"] = renamed["data"]["egress.yaml"].replace("good.example", "third.example")
+    apply("captured", renamed)
+    until(lambda: "is already in" in kubectl("describe -n captured configmap renamed"), "the second ConfigMap is refused")
+    with ThreadPoolExecutor() as pool:
+        calls = pool.submit(get, "captured", "http://other.example/[1-600]", "--rate", "100/s")
+        kubectl("delete -n captured configmap egress")
+        until(lambda: get("captured", "http://good.example/").startswith("403"), "the new list is in force", 30)
+        check(not calls.done() and calls.result().count("403 ") == 600, "a list stays closed while its ConfigMap is renamed")
 
 
 def audit_then_enforce(space: str) -> None:
