@@ -34,7 +34,7 @@ pub struct Syn {
 pub enum Seen {
     /// A SYN, with the addresses after its redirection.
     Syn(Syn),
-    /// A [question](Syn::question), in which the kernel has undone the redirection.
+    /// A question, in which the kernel has undone the redirection.
     Answer {
         /// The client's port after the redirection, which may have changed it.
         port: u16,
