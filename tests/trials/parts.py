@@ -84,7 +84,7 @@ PARTS: dict[str, list[Entry]] = {
         quick(Lane.CLUSTERS, "steps"),
         Entry(Lane.ALONE, "votes"),
         Entry(Lane.ALONE, "many_routes --timed"),
-        Entry(Lane.ALONE, "crowd --timed", limit_seconds=1800),
+        Entry(Lane.ALONE, "crowd --members 150", limit_seconds=1800),
         Entry(Lane.ALONE, "confirmation", limit_seconds=1800),
         Entry(Lane.CLUSTERS, "causes", limit_seconds=1200),
         Entry(Lane.ALONE, "fifty --settle 0 --seconds 2", "fifty"),

@@ -3,6 +3,8 @@ and by nobody else: with the built-in store, and with etcd. So is its removal. A
 
     run.py confirmation [--members 200] [--instances 10] [--only built-in|etcd]
 
+They gossip with the profile `wan`, because the probes of `lan` overload two cores. A change does not wait for gossip.
+
 With etcd, the first server keeps the built-in store for its certificate authority. The part with etcd needs etcd and openssl."""
 
 import argparse
@@ -37,6 +39,8 @@ def mesh(folder: Path, members: int, instances: int, etcd: Etcd | None) -> Itera
     """Yields the server and the members. Each service has `instances` of them, and the first are those of `SERVICE`."""
     with contextlib.ExitStack() as processes:
         server, machines = Joined(folder, "server", ["init"]), []
+        # `join` takes the profile from the server.
+        server.config.write_text(server.config.read_text().replace("\nmesh:\n", "\nmesh:\n  profile: wan\n"))
         server.start(processes)
         server.wait_until_it_runs()
         for number in range(members):
