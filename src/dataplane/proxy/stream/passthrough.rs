@@ -14,7 +14,7 @@ use super::observed;
 use super::tcp::{
     FirstSender, Flow, RelayError, clear_readiness,
     first_line::{self, FirstLine},
-    first_sender, relay,
+    first_sender, peek_more, relay,
 };
 use crate::{
     context::{
@@ -593,7 +593,12 @@ pub(crate) async fn sniff(
     let mut limit = silence_timeout;
     let mut is_http_prefix = false;
     loop {
-        let peek = stream.peek(&mut buffer);
+        let peek = async {
+            match peeked > 0 && !is_http_prefix {
+                true => peek_more(stream, &mut buffer, peeked).await,
+                false => stream.peek(&mut buffer).await,
+            }
+        };
         let count = match limit {
             Some(limit) => tokio::time::timeout(limit, peek).await,
             None => Ok(peek.await),
@@ -621,7 +626,10 @@ pub(crate) async fn sniff(
             buffer.resize((2 * count).min(2 * first_line::MAX_LINE_LEN), 0);
         }
         limit = Some(if is_http_prefix { header_timeout } else { silence_timeout.unwrap_or(header_timeout) });
-        clear_readiness(stream);
+        // The bytes of another protocol must stay readable, because its client may wait for a response.
+        if is_http_prefix {
+            clear_readiness(stream);
+        }
     }
 }
 

@@ -4,13 +4,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use rustls::server::Acceptor;
-use tokio::{
-    io::{Interest, Ready},
-    net::TcpStream,
-    time::timeout,
-};
+use tokio::{net::TcpStream, time::timeout};
 
-use super::tcp::{clear_readiness, client_hello::MAX_HELLO};
+use super::tcp::{client_hello::MAX_HELLO, peek_more};
 
 /// How a connection starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,17 +24,16 @@ pub(crate) enum Opening {
 /// Waits for the first bytes and for the rest of a ClientHello, together at most for `limit`. Cancel-safe.
 pub(crate) async fn read(client: &TcpStream, limit: Duration) -> Opening {
     let reading = async {
-        let mut buffer = vec![0; MAX_HELLO];
+        let (mut buffer, mut peeked) = (vec![0; MAX_HELLO], 0);
         loop {
-            let is_closed = client.ready(Interest::READABLE).await.map_or(true, Ready::is_read_closed);
-            let count = client.peek(&mut buffer).await.unwrap_or(0);
+            let count = peek_more(client, &mut buffer, peeked).await.unwrap_or(0);
             if count == 0 {
                 return Opening::Closed;
             }
             match parse(&buffer[..count]) {
                 Some(opening) => return opening,
-                None if is_closed || count == buffer.len() => return Opening::Unreadable,
-                None => clear_readiness(client),
+                None if count == peeked => return Opening::Unreadable,
+                None => peeked = count,
             }
         }
     };
@@ -118,6 +113,17 @@ mod tests {
         assert_eq!(parse(&hello("192.0.2.1", 0)), Some(Opening::Unnamed));
         assert_eq!(parse(b"\0\0\0\x08\x04\xd2\x16\x2f"), Some(Opening::Unnamed));
         assert_eq!(parse(b"\x16\x03\x01\0\x05\x01\0\0\x01\0"), Some(Opening::Unreadable));
+    }
+
+    #[tokio::test]
+    async fn bytes_that_only_start_like_tls_can_be_read_afterwards() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (accepted, _) = listener.accept().await.unwrap();
+        client.write_all(b"\x16\x03\x01\r\n").await.unwrap();
+        accepted.readable().await.unwrap();
+        assert_eq!(read_if_sent(&accepted).await, "");
+        assert_eq!(accepted.try_read(&mut [0; 10]).unwrap(), 5);
     }
 
     #[tokio::test]

@@ -187,6 +187,22 @@ pub(crate) fn clear_readiness(stream: &TcpStream) {
     let _ = stream.try_io(Interest::READABLE, || io::Result::<()>::Err(io::ErrorKind::WouldBlock.into()));
 }
 
+/// Peeks until there are more than `peeked` bytes, or the peer has closed. It polls, because after [`clear_readiness`] nobody
+/// could read the bytes if no more came. Cancel-safe.
+pub(crate) async fn peek_more(stream: &TcpStream, buffer: &mut [u8], peeked: usize) -> io::Result<usize> {
+    const LONGEST_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
+    let mut pause = LONGEST_PAUSE / 32;
+    loop {
+        let is_closed = stream.ready(Interest::READABLE).await?.is_read_closed();
+        let count = stream.peek(buffer).await?;
+        if count != peeked || count == 0 || count == buffer.len() || is_closed {
+            return Ok(count);
+        }
+        tokio::time::sleep(pause).await;
+        pause = LONGEST_PAUSE.min(2 * pause);
+    }
+}
+
 /// Evaluates the bytes so far; `None` if more are needed. Data that is most likely another protocol is not delayed,
 /// because the client may send nothing else before it gets a response. The caller continues to check the forwarded
 /// data.

@@ -9,6 +9,8 @@ mod detect;
 mod relay;
 pub(crate) mod session;
 
-pub(crate) use detect::{DetectedProtocol, FirstSender, HttpDetector, clear_readiness, detect, first_sender};
+pub(crate) use detect::{
+    DetectedProtocol, FirstSender, HttpDetector, clear_readiness, detect, first_sender, peek_more,
+};
 pub(crate) use relay::{Flow, RelayError, relay};
 pub(crate) use session::{ConnectFailure, connect};
