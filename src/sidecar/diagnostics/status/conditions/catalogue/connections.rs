@@ -83,7 +83,8 @@ pub(super) fn calls_denied(input: &ConditionInput<'_>) -> Vec<Finding> {
         let found = harmed(service, &rows, |totals| totals.denied, "were denied")?;
         let remedy = match input.running.bundle.directory.namespace().is_some() && is_of_cluster(service) {
             true => format!(
-                "a rule with `source: {own}` in a ConfigMap of the namespace of `{service}` allows them"
+                "a rule with `source: {own}` in a ConfigMap of the namespace of `{service}` allows them, unless \
+                 another rule denies them"
             ),
             false => format!(
                 "`outrigger intentions allow {own} --to {service}` allows them, unless a rule denies them; \
