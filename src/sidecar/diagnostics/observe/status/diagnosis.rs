@@ -234,7 +234,10 @@ impl<'a> Diagnosis<'a> {
         let delays = (waits > 0 || signs.iter().any(|sign| DELAYS.contains(sign)))
             && waits * 2 >= u64::from(inbound.stuck);
         let Some(caller) = self.instances.get(&*member.node) else { return };
-        if (fails || delays) && harm > 0 && harmed(inbound) > 0 {
+        let is_explained = (fails && inbound.failed > 0)
+            // A denial and a rate limit make nobody wait.
+            || ((delays || (fails && failed > 0)) && harmed(inbound) > 0);
+        if is_explained && harm > 0 && harmed(inbound) > harm_to_itself(member) {
             self.graph.link(vertex, caller.vertex);
         }
         for (condition, problem) in &caller.problems {
@@ -265,6 +268,14 @@ pub(super) fn complaints(reports: &[Answer<Report>]) -> BTreeMap<&str, Vec<(&str
     }
     all.values_mut().for_each(|about| about.sort_by_key(|(.., complaint)| complaint.condition == LATE));
     all
+}
+
+/// The harmed requests that an instance has sent to itself. They are among its inbound ones, but say nothing about its callers.
+fn harm_to_itself(member: &Answer<Report>) -> u64 {
+    let is_own = |call: &&CallReport| {
+        call.service == member.service || call.endpoints.iter().any(|(name, _)| *name == member.node)
+    };
+    member.body.calls.iter().filter(is_own).map(|call| harmed(&call.requests)).sum()
 }
 
 fn is_drained(member: &Answer<Report>) -> bool {

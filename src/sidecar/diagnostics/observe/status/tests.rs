@@ -70,6 +70,20 @@ fn an_effect_stands_below_the_call_that_it_follows_from() {
 }
 
 #[test]
+fn a_denial_explains_neither_a_timeout_nor_the_calls_of_a_service_to_itself() {
+    let pay = || member("pay-1", &[], json!({ "denials": [["cart", "no rule allows"]] }));
+    let expected = ["note pay-1: no rule allows cart → pay; cart pay is denied 8 %"];
+    let mut timed_out = calling(0, "pay", "denied", 8);
+    timed_out["inbound"]["cancelled"] = 1.into();
+    let web = member("web-1", &[], calling(0, "cart", "failed", 1));
+    assert_eq!(lines(&[member("cart-1", &[], timed_out), pay(), web], &[]), expected);
+    let mut both = calling(1, "pay", "denied", 8);
+    let own = json!({ "service": "cart_80", "requests": { "total": 2, "failed": 1 }, "endpoints": [["cart-1", null]] });
+    both["calls"].as_array_mut().unwrap().push(own);
+    assert_eq!(lines(&[member("cart-1", &[], both), pay()], &[]), expected);
+}
+
+#[test]
 fn a_drained_instance_explains_failures_only_if_it_is_the_last() {
     let reports = [
         member("cart-1", &[], calling(0, "pay", "failed", 2)),
