@@ -13,15 +13,24 @@ use outrigger_snapshot::{
     RequestResult::{Cancelled, Denied, Failed, Limited, Served},
     RouteAction,
 };
-use outrigger_types::Mono;
+use outrigger_types::{Mono, kubernetes::is_port_name};
 
 /// The calls up to the last check.
 #[derive(Debug, Default)]
 pub(super) struct RecentCalls {
     /// The number of requests, by route.
     hits: FxHashMap<Arc<str>, u64>,
-    /// The number of ended requests and the check that last saw a call, by service.
-    services: FxHashMap<Arc<str>, (u32, Option<Mono>)>,
+    services: FxHashMap<Arc<str>, Calls>,
+}
+
+/// Those of one service.
+#[derive(Clone, Copy, Debug, Default)]
+struct Calls {
+    ended: u32,
+    /// The check that last saw a call.
+    at: Option<Mono>,
+    failed: u32,
+    failed_at: Option<Mono>,
 }
 
 impl RecentCalls {
@@ -35,8 +44,14 @@ impl RecentCalls {
         let before = std::mem::take(self);
         for cluster in snapshot.on_demand.iter().filter_map(|name| snapshot.cluster(name)) {
             let name = &cluster.params.name;
-            let called_at = if before.has_new_calls(cluster) { Some(now) } else { before.called_at(name) };
-            self.services.insert(Arc::clone(name), (ended_requests(cluster), called_at));
+            let (last, failed) = (before.of(name), cluster.live.results(Failed));
+            let calls = Calls {
+                ended: ended_requests(cluster),
+                at: if before.has_new_calls(cluster) { Some(now) } else { last.at },
+                failed,
+                failed_at: if failed == last.failed { last.failed_at } else { Some(now) },
+            };
+            self.services.insert(Arc::clone(name), calls);
         }
         connected.for_each(|service| self.note(service, now));
         // A new version without instances counts no requests, because the old one serves them.
@@ -59,25 +74,39 @@ impl RecentCalls {
     /// Whether the problems of `cluster` concern this sidecar.
     pub(super) fn concerns(&self, snapshot: &MeshSnapshot, cluster: &Cluster, now: Mono) -> bool {
         let name = &cluster.params.name;
-        snapshot.on_demand.binary_search(name).is_err()
-            || self.has_new_calls(cluster)
-            || self.called_at(name).is_some_and(|at| now.since(at) < MEMORY)
+        let (last, is_recent) = (self.of(name), |at: Mono| now.since(at) < MEMORY);
+        if snapshot.on_demand.binary_search(name).is_err() {
+            return true;
+        }
+        // A Service is deleted on purpose. That is a problem only for those who still call it.
+        if is_deleted(snapshot, cluster) {
+            return last.failed != cluster.live.results(Failed) || last.failed_at.is_some_and(is_recent);
+        }
+        self.has_new_calls(cluster) || last.at.is_some_and(is_recent)
     }
 
     fn has_new_calls(&self, cluster: &Cluster) -> bool {
-        self.services.get(&cluster.params.name).map_or(0, |(ended, _)| *ended) != ended_requests(cluster)
+        self.of(&cluster.params.name).ended != ended_requests(cluster)
             || cluster.endpoints.iter().any(|endpoint| endpoint.live.in_flight() > 0)
     }
 
-    fn called_at(&self, service: &str) -> Option<Mono> {
-        self.services.get(service)?.1
+    fn of(&self, service: &str) -> Calls {
+        self.services.get(service).copied().unwrap_or_default()
     }
 
     fn note(&mut self, service: &str, now: Mono) {
-        if let Some((_, called_at)) = self.services.get_mut(service) {
-            *called_at = Some(now);
+        if let Some(calls) = self.services.get_mut(service) {
+            calls.at = Some(now);
         }
     }
+}
+
+/// Whether `cluster` is the port of a Service that Kubernetes does not have.
+pub(super) fn is_deleted(snapshot: &MeshSnapshot, cluster: &Cluster) -> bool {
+    let name = &cluster.params.name;
+    cluster.endpoints.is_empty()
+        && is_port_name(name)
+        && snapshot.kubernetes.as_ref().is_some_and(|services| services.named(name).is_none())
 }
 
 fn ended_requests(cluster: &Cluster) -> u32 {

@@ -7,6 +7,7 @@ use crate::status::{
     conditions::{
         ConditionInput, Finding,
         calls::{condition_of, last_limit},
+        recent_calls::is_deleted,
         trend::{FAILING_SHARE, LARGE_SHARE},
     },
     endpoint_state::wall_time,
@@ -27,6 +28,9 @@ pub(super) fn unknown(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<F
         (EndpointSource::Static(_), _) => return None,
         _ if kubernetes_port(input, cluster).is_some() => return None,
         (_, Some(failed)) => failed.error.as_str(),
+        (EndpointSource::Mesh, None) if is_deleted(input.snapshot, cluster) => {
+            "Kubernetes has no Service with this name and port"
+        }
         (EndpointSource::Mesh, None) => "no member of the mesh provides it",
         (_, None) => "its DNS name has no addresses",
     };
