@@ -7,7 +7,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep, sleep_until};
 
 use outrigger_types::Mono;
 
@@ -32,6 +32,13 @@ pub fn now() -> Mono {
 /// Converts `at` to an instant for the async runtime's timers.
 pub fn instant(at: Mono) -> Instant {
     origin() + Duration::from_nanos(at.as_nanos())
+}
+
+/// Sleeps until the next multiple of `period`. Periodic tasks that use it wake their thread together, which is most of what an
+/// idle process costs.
+pub fn next_tick(period: Duration) -> Sleep {
+    let (now, period) = (now().as_nanos(), u64::try_from(period.as_nanos()).unwrap_or(u64::MAX).max(1));
+    sleep_until(instant(Mono::from_nanos((now - now % period).saturating_add(period))))
 }
 
 /// Wall-clock time at [`Mono::ZERO`], by the current setting of the clock. Added to a `Mono`, it gives wall-clock time

@@ -13,6 +13,8 @@ pub const SERVICES_PREFIX: &str = "outrigger/kubernetes/services/";
 pub const WRITERS_PREFIX: &str = "outrigger/kubernetes/writers/";
 /// Takes the place of the namespace in the keys of the table that describe nodes. No namespace has a `_`.
 pub const NODES: &str = "_nodes";
+/// The same for the keys that describe the networks of ClusterIPs.
+pub const NETWORKS: &str = "_networks";
 /// The inbound listener of the sidecar of every pod.
 pub const INBOUND_PORT: u16 = 15006;
 
@@ -43,6 +45,9 @@ pub struct Service {
     /// The only field of an entry in [`NODES`], which release 0.3 takes for a Service without addresses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<Box<Node>>,
+    /// The only field of an entry in [`NETWORKS`]: those of a ServiceCIDR, each with the length of its prefix.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub networks: Option<Box<[(IpAddr, u8)]>>,
 }
 
 /// The addresses of a [`Service`] that are meant for clients outside the cluster. kube-proxy serves pods there, too.

@@ -34,6 +34,9 @@ pub(crate) struct Intercepted {
     pub(crate) client: SocketAddr,
     /// The host that `destination` stands for, such as `shop.mesh`, if it is a virtual address.
     pub(crate) host: Option<Arc<str>>,
+    /// The port of a Kubernetes Service whose ClusterIP the client has called. As with kube-proxy, the connection stays with
+    /// it when the Service is replaced.
+    pub(crate) service_port: Option<Arc<str>>,
     port: Cell<CalledPort>,
     /// The address to connect from, if the client has chosen another one than the kernel would.
     pub(crate) source: Option<IpAddr>,
@@ -50,6 +53,7 @@ impl Intercepted {
             destination,
             client,
             host: None,
+            service_port: None,
             port: Cell::new(port),
             source: None,
             compared: RefCell::default(),

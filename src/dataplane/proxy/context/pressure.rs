@@ -107,6 +107,7 @@ impl Pressure {
     }
 
     /// Records that the worker is responsive.
+    /// [`Mono::ZERO`] means that it rests, and cannot be late.
     pub(crate) fn tick(&self, worker: usize, now: Mono) {
         if let Some(tick) = self.ticks.get(worker) {
             tick.store(now.as_nanos(), Relaxed);

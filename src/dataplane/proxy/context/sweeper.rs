@@ -35,15 +35,31 @@ const POOL_TICKS: u32 = 10;
 /// Grace period for requests in progress.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
+/// A worker that has had no client for this long rests, and sweeps only at the second interval.
+const REST_AFTER: Duration = Duration::from_secs(60);
+const REST_TICK: Duration = Duration::from_secs(2);
+
 /// Sweeps the connections of `worker` in each tick, and its connection pools once a second. Runs until it is dropped
 /// with its worker.
-pub(crate) async fn run(worker: Rc<Worker>) {
+pub(crate) async fn run(worker: Rc<Worker>, has_clients: impl Fn() -> bool) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     let mut count: u32 = 0;
     loop {
-        ticks.tick().await;
+        let is_resting = worker.sweeper.is_resting(worker.clock.get());
+        if is_resting {
+            worker.pressure.tick(worker.index, Mono::ZERO);
+            tokio::select! {
+                () = clock::next_tick(REST_TICK) => {}
+                () = worker.sweeper.woken.notified() => {}
+            }
+        } else {
+            ticks.tick().await;
+        }
         let now = clock::now();
+        if has_clients() {
+            worker.sweeper.last_client.set(Some(now));
+        }
         worker.clock.set(now);
         worker.epoch.set(clock::epoch());
         worker.pressure.tick(worker.index, now);
@@ -59,10 +75,21 @@ pub(crate) async fn run(worker: Rc<Worker>) {
             worker.sweeper.wake_all();
         }
         count = count.wrapping_add(1);
-        if count.is_multiple_of(POOL_TICKS) {
+        if is_resting || count.is_multiple_of(POOL_TICKS) {
             worker.pools.sweep(now);
         }
     }
+}
+
+/// Must be called for each new client, before anything reads the clock of `worker`. Ends its rest.
+pub(crate) fn on_client(worker: &Worker) {
+    let sweeper = &worker.sweeper;
+    if sweeper.is_resting(worker.clock.get()) {
+        worker.clock.set(clock::now());
+        worker.epoch.set(clock::epoch());
+        sweeper.woken.notify_one();
+    }
+    sweeper.last_client.set(Some(worker.clock.get()));
 }
 
 /// All client connections of one worker.
@@ -78,6 +105,9 @@ pub(crate) struct Sweeper {
     room: room::Room,
     /// The last report to the shutdown.
     remaining: Cell<Remaining>,
+    /// When the worker last had a client.
+    last_client: Cell<Option<Mono>>,
+    woken: Notify,
 }
 
 struct Watched {
@@ -98,6 +128,10 @@ impl Watched {
 }
 
 impl Sweeper {
+    fn is_resting(&self, now: Mono) -> bool {
+        self.last_client.get().is_none_or(|at| now.since(at) >= REST_AFTER)
+    }
+
     /// Watches a connection until it closes. It is closed if `permission` is no longer valid, or when `round` is over.
     pub(crate) fn watch(
         &self,

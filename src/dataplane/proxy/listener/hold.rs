@@ -17,6 +17,7 @@ use crate::{
     context::{
         Worker, egress,
         intercepted::{CalledPort, Intercepted},
+        sweeper,
     },
     request::{by_name::until_built, called_port},
     stream::passthrough::{self, DEFAULT_HTTP_PORT, PassthroughPlan},
@@ -93,6 +94,7 @@ pub(super) async fn run(worker: Rc<Worker>, mut syns: mpsc::Receiver<HeldSyn>) {
 /// Lets the SYN through by dropping it, unless its destination fails.
 async fn decide(worker: Rc<Worker>, syn: HeldSyn) {
     let (client, destination) = (syn.client(), syn.destination());
+    sweeper::on_client(&worker);
     if worker.clients.is_held(Direction::Outbound) || worker.snapshot.peek().awaits_kubernetes() {
         return;
     }

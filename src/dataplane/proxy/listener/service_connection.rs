@@ -73,7 +73,9 @@ pub(super) async fn admit(
         return Box::pin(admit_host(worker, limits, stream, Arc::clone(host), destination, client)).await;
     }
     let port = snapshot.service_at(destination).filter(|port| port.service.is_meshed)?;
-    let intercepted = Intercepted::new(destination, client, CalledPort::Service);
+    let mut intercepted = Intercepted::new(destination, client, CalledPort::Service);
+    intercepted.service_port =
+        port.service.cluster_ips.contains(&destination.ip()).then(|| Arc::clone(port.name));
     let first_bytes = match port.service.ports[port.index].is_opaque {
         true => FirstBytes::Other,
         false => first_bytes(worker, limits, snapshot, stream, destination).await,

@@ -31,6 +31,7 @@ use crate::{
         egress::HostAddresses,
         intercepted::ServerFirstDestinations,
         log_throttle::DenialLog,
+        new_services::NewServices,
         pressure::Pressure,
         run_claims::RunClaims,
         security::{CertificateCache, Edge, MeshTlsAcceptor},
@@ -184,6 +185,7 @@ fn build_worker(index: usize, shared: Shared) -> Worker {
         recorder: params.recent.recorder(),
         server_first,
         host_addresses: HostAddresses::default(),
+        new_services: NewServices::default(),
         is_outbound_draining: Cell::default(),
         anonymous_labels,
         registry,
@@ -205,12 +207,14 @@ async fn run(
     syns: mpsc::Receiver<HeldSyn>,
 ) {
     let worker = Rc::new(build_worker(index, shared));
-    let sweeper_task = tokio::task::spawn_local(sweeper::run(Rc::clone(&worker)));
     let batch_task = tokio::task::spawn_local(outrigger_net::send_batches());
     let hold_task = tokio::task::spawn_local(hold::run(Rc::clone(&worker), syns));
     // Dropped when the application no longer needs to call other services.
     let (outbound_open, outbound_closed) = watch::channel(());
     let mut listeners = WorkerListeners::new(&worker, outbound_closed);
+    let context = Rc::clone(&listeners.context);
+    let sweeping = sweeper::run(Rc::clone(&worker), move || Rc::weak_count(&context) > 0);
+    let sweeper_task = tokio::task::spawn_local(sweeping);
     initial.into_iter().for_each(|socket| listeners.open(socket));
     let mut drain = worker.drain.clone();
     loop {
@@ -469,6 +473,7 @@ impl AcceptLoop {
     /// can make room for it.
     fn dispatch(&self, stream: TcpStream, peer: SocketAddr) {
         let worker = &self.context.worker;
+        sweeper::on_client(worker);
         let mut chosen = None;
         if let ListenerKind::Http(side) = self.kind {
             let limits = worker.limits.peek();
@@ -498,6 +503,7 @@ impl AcceptLoop {
         reason = "the worker threads, joined by DataPlane; a worker waits for its listeners and connections"
     )]
     fn serve(&self, stream: TcpStream, peer: SocketAddr) {
+        sweeper::on_client(&self.context.worker);
         let worker = Rc::clone(&self.context.worker);
         let open = worker.clients.enter(self.side);
         let is_application = self.side == Direction::Outbound

@@ -43,8 +43,11 @@ impl<'s> Named<'s> {
         let is_ours = |port: &ServicePort<'_>| {
             port.service.is_meshed || client.intercepted.is_none_or(|to| to.host.is_some())
         };
-        if let Some(port) = service_port(snapshot, client, authority).filter(is_ours) {
-            return named(port.name);
+        match service_port(snapshot, client, authority) {
+            Some(port) if is_ours(&port) => return named(port.name),
+            // The Service of this connection is deleted, and may be created again in a moment.
+            None if client.intercepted.is_some_and(|to| to.service_port.is_some()) => return Self::Unknown,
+            Some(_) | None => {}
         }
         let host = normalise_host(virtual_host(client).unwrap_or_else(|| host_without_port(authority)));
         // A redirected client has found its host in DNS. If that is `intranet`, no member may take the name over.
@@ -141,9 +144,10 @@ fn service_port<'s>(
 ) -> Option<ServicePort<'s>> {
     let services = snapshot.kubernetes.as_deref().filter(|all| !all.is_empty() && is_application(client))?;
     if let Some(intercepted) = client.intercepted {
-        return match &intercepted.host {
-            Some(host) => services.behind(host, intercepted.destination.port()),
-            None => snapshot.service_at(intercepted.destination),
+        return match (&intercepted.host, &intercepted.service_port) {
+            (Some(host), _) => services.behind(host, intercepted.destination.port()),
+            (None, Some(name)) => services.named(name),
+            (None, None) => snapshot.service_at(intercepted.destination),
         };
     }
     let host = host_without_port(authority);

@@ -88,6 +88,11 @@ async fn addresses(
     };
     // A listener of this sidecar would be a loop.
     found.retain(|address| !(downstream.limits.is_own_port(port) && is_this_machine(*address)));
+    let worker = &downstream.worker;
+    for address in &found {
+        worker.new_services.wait_for(&worker.snapshot, address.ip()).await;
+    }
+    let snapshot = worker.snapshot.load();
     found.retain(|address| snapshot.may_pass(*address));
     // Most applications do not listen there.
     found.sort_by_key(|address| address.ip() == Ipv6Addr::LOCALHOST);

@@ -25,6 +25,8 @@ pub struct Location {
 pub(super) struct Surroundings {
     node: Option<Node>,
     node_ips: FxHashSet<IpAddr>,
+    /// Those of the ClusterIPs.
+    networks: Vec<(IpAddr, u8)>,
     node_ports: FxHashMap<u16, Claim>,
     load_balancers: FxHashMap<SocketAddr, Claim>,
     external_ips: FxHashMap<SocketAddr, Claim>,
@@ -50,6 +52,7 @@ impl KubernetesServices {
                     found.node = Some(Node::clone(node));
                 }
             }
+            found.networks.extend(service.entry.networks.iter().flatten());
             let Some(external) = &service.entry.external else { continue };
             let ports = external.node_ports.iter().zip(0..service.port_names.len());
             for (port, at) in ports.filter(|(port, _)| **port != 0) {
@@ -71,6 +74,13 @@ impl KubernetesServices {
     #[must_use]
     pub fn node(&self) -> Option<&Node> {
         self.surroundings.node.as_ref()
+    }
+
+    /// Whether only a Service can have `ip`, and none here has. It may be new.
+    #[must_use]
+    pub fn is_unassigned(&self, ip: IpAddr) -> bool {
+        self.surroundings.networks.iter().any(|network| contains(network, ip))
+            && !self.by_ip.contains_key(&ip)
     }
 
     /// The port of a Service with pods of the mesh that has `address` on a node, at its load balancer, or in `externalIPs`.
@@ -132,7 +142,7 @@ const MAX_ADDRESSES: usize = 128;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outrigger_types::kubernetes::{External, NODES, PodState, Port, Service};
+    use outrigger_types::kubernetes::{External, NETWORKS, NODES, PodState, Port, Service};
 
     fn ips(text: &str) -> Vec<IpAddr> {
         text.split_whitespace().map(|ip| ip.parse().unwrap()).collect()
@@ -145,6 +155,23 @@ mod tests {
 
     fn with_ips(text: &str) -> Service {
         entry(External { ips: ips(text), ..External::default() })
+    }
+
+    #[test]
+    fn only_for_a_pod_a_cluster_ip_without_a_service_is_unassigned() {
+        let networks = Service { networks: Some([(ips("10.96.0.0")[0], 12)].into()), ..Service::default() };
+        let api = Service { cluster_ips: ips("10.96.0.5"), ..Service::default() };
+        let all = [(NETWORKS, networks), ("prod", api)]
+            .map(|(of, one)| Arc::new(KubernetesService::new(of, "api", one)));
+        let unassigned = |location| {
+            let services = KubernetesServices::new(&all).seen_from(location);
+            ips("10.96.0.5 10.111.0.6 10.112.0.6")
+                .into_iter()
+                .filter(|ip| services.is_unassigned(*ip))
+                .collect::<Vec<_>>()
+        };
+        let pod = Location { namespace: "web".into(), ip: None, node_ip: None };
+        assert_eq!((unassigned(Some(&pod)), unassigned(None)), (ips("10.111.0.6"), ips("")));
     }
 
     /// Each entry is the Service `api` of its namespace. Returns the port at `address` for a pod in `web`.

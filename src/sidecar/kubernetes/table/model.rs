@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::{
     Changes, entry,
-    sources::{Endpoint, Pod, Service, Slice},
+    sources::{Endpoint, Networks, Pod, Service, Slice},
 };
 use crate::objects::{Mirror, Name, Update};
 use outrigger_store_core::command::MAX_VALUE;
@@ -21,6 +21,7 @@ pub(super) enum Message {
     Slice(Update<Slice>),
     Pod(Update<Pod>),
     Node(Update<table::Node>),
+    Networks(Update<Networks>),
     /// The addresses of the members outside the cluster.
     Machines(BTreeSet<IpAddr>),
 }
@@ -33,6 +34,7 @@ pub(super) struct Model {
     nodes: Mirror<table::Node>,
     /// Whether the watch of the nodes has listed them or failed. An older chart does not allow it, and the rest must work.
     has_asked_for_nodes: bool,
+    networks: Mirror<Networks>,
     machines: BTreeSet<IpAddr>,
     /// Pods that are gone and still in a slice, as the watches are not in step. They must not look as if they took
     /// plaintext.
@@ -64,6 +66,10 @@ impl Model {
                 self.has_asked_for_nodes = true;
                 let changed = self.nodes.update(update).into_iter();
                 self.stale.extend(changed.map(|(node, _)| Name::new(table::NODES, &node.name)));
+            }
+            Message::Networks(update) => {
+                let changed = self.networks.update(update).into_iter();
+                self.stale.extend(changed.map(|(range, _)| Name::new(table::NETWORKS, &range.name)));
             }
             Message::Machines(machines) if machines == self.machines => {}
             Message::Machines(machines) => {
@@ -174,9 +180,18 @@ impl Model {
                 let node = self.nodes.objects.get(&Name::new("", &name.name))?.clone();
                 return Some(table::Service { node: Some(node.into()), ..table::Service::default() });
             }
+            if name.namespace == table::NETWORKS {
+                let networks = self.networks.objects.get(&Name::new("", &name.name))?.clone();
+                return Some(table::Service { networks: Some(networks), ..table::Service::default() });
+            }
             let service = self.services.objects.get(name)?;
             let slices = self.slices.in_namespace(&name.namespace).map(|(_, slice)| slice);
-            let mut pods = entry::pods(service, slices.filter(|slice| slice.service == name.name), injected);
+            let mut slices = slices.filter(|slice| slice.service == name.name).peekable();
+            // Its first slice follows in a moment. Calls wait for a Service that is unknown, but fail at one without pods.
+            if service.has_selector() && slices.peek().is_none() {
+                return None;
+            }
+            let mut pods = entry::pods(service, slices, injected);
             for pod in &mut pods {
                 pod.is_machine = pod.identity.is_none() && self.machines.contains(&pod.ip);
             }
@@ -191,6 +206,7 @@ impl Model {
                 is_alias: service.is_alias,
                 external: service.external.clone(),
                 node: None,
+                networks: None,
             })
         };
         names.into_iter().map(|name| (name.clone(), build(&name))).collect()

@@ -62,6 +62,9 @@ pub(super) struct Pod {
     labels: Labels,
 }
 
+/// Those of a ServiceCIDR, from which the cluster takes ClusterIPs.
+pub(super) type Networks = Box<[(IpAddr, u8)]>;
+
 /// A hash of each label, which takes a tenth of the memory.
 type Labels = Box<[u64]>;
 
@@ -95,9 +98,14 @@ impl Service {
         })
     }
 
+    /// Whether the cluster writes its slices. It then has at least one, also without pods.
+    pub(super) fn has_selector(&self) -> bool {
+        !self.selector.is_empty()
+    }
+
     /// Whether it selects `pod`, which is in its namespace.
     pub(super) fn selects(&self, pod: &Pod) -> bool {
-        !self.selector.is_empty() && self.selector.iter().all(|label| pod.labels.contains(label))
+        self.has_selector() && self.selector.iter().all(|label| pod.labels.contains(label))
     }
 }
 
@@ -161,16 +169,21 @@ pub(super) fn node(node: &Value) -> Node {
     }
 }
 
+pub(super) fn networks(service_cidr: &Value) -> Networks {
+    items(&service_cidr["spec"]["cidrs"]).filter_map(network).take(MAX_ADDRESSES).collect()
+}
+
+fn network(range: &Value) -> Option<(IpAddr, u8)> {
+    let (first, prefix) = text(range).trim().split_once('/')?;
+    Some((first.parse().ok()?, prefix.parse().ok()?))
+}
+
 /// `None` if the Service has only ClusterIPs.
 fn external(service: &Value) -> Option<Box<External>> {
     let spec = &service["spec"];
     // With `Proxy`, the load balancer does more than forward, for example TLS, so pods must not bypass it.
     let ingress = items(&service["status"]["loadBalancer"]["ingress"])
         .filter(|one| spec["type"] == "LoadBalancer" && one["ipMode"] != "Proxy");
-    let network = |range: &Value| {
-        let (first, prefix) = text(range).trim().split_once('/')?;
-        Some((first.parse().ok()?, prefix.parse().ok()?))
-    };
     let sources: Option<Vec<_>> =
         items(&spec["loadBalancerSourceRanges"]).take(MAX_SOURCES).map(network).collect();
     let node_port = |(.., port): (String, u16, &Value)| {

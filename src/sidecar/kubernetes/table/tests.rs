@@ -50,6 +50,7 @@ fn put(model: &mut Model, object: &Value) {
         "Service" => Message::Service(Update::One(name, (SERVICES.trim)(object))),
         "EndpointSlice" => Message::Slice(Update::One(name, (SLICES.trim)(object))),
         "Node" => Message::Node(Update::One(name, (NODES.trim)(object))),
+        "ServiceCIDR" => Message::Networks(Update::One(name, (NETWORKS.trim)(object))),
         _ => Message::Pod(Update::One(name, (PODS.trim)(object))),
     });
 }
@@ -62,7 +63,7 @@ fn model(objects: &[Value]) -> Model {
     model.update(Message::Pod(Update::All(BTreeMap::new())));
     // The table must not need the permission to read nodes.
     model.update(Message::Node(Update::Interrupted));
-    for object in objects {
+    for object in [&slice("placeholder", &[])].into_iter().chain(objects) {
         put(&mut model, object);
         model.take_changes();
     }
@@ -312,6 +313,25 @@ fn a_node_is_an_entry_without_the_addresses_of_a_service() {
     assert_eq!((&entry["cluster_ips"], &entry["ports"]), (&json!([]), &json!([])));
     model.update(Message::Node(Update::One(Name::new("", "one"), None)));
     assert_eq!(model.take_changes(), Some(vec![("_nodes/one".to_owned(), None)]));
+}
+
+#[test]
+fn a_service_with_a_selector_enters_the_table_with_its_first_slice() {
+    let mut model = model(&[service(&json!({}))]);
+    assert_eq!(entry(&mut model)["pods"], json!([]));
+    model.update(Message::Slice(Update::All(BTreeMap::new())));
+    assert_eq!(entry(&mut model), Value::Null);
+    put(&mut model, &service(&json!({ "selector": null })));
+    assert_eq!(entry(&mut model)["pods"], json!([]));
+}
+
+#[test]
+fn the_networks_of_cluster_ips_are_an_entry_without_addresses() {
+    let spec = json!({ "cidrs": ["10.96.0.0/12", "fd00::/108"] });
+    let model = model(&[object("ServiceCIDR", "/kubernetes", json!({ "spec": spec }))]);
+    let entry: Value = serde_json::from_slice(&model.values()["_networks/kubernetes"]).unwrap();
+    assert_eq!(entry["networks"], json!([["10.96.0.0", 12], ["fd00::", 108]]));
+    assert_eq!((&entry["cluster_ips"], &entry["ports"]), (&json!([]), &json!([])));
 }
 
 #[test]

@@ -28,7 +28,7 @@ from harness.needs import need_root, need_tools
 from harness.programs import python_module
 from tools.kubernetes import images
 
-NODE, PODS, BRIDGE = "10.244.0.1", "10.244.0.0/24", "br0"
+NODE, PODS, SERVICES, BRIDGE = "10.244.0.1", "10.244.0.0/24", "10.96.0.0/16", "br0"
 TOOLS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kube-proxy", "kubectl", "helm",
          "containerd", "ctr", "runc", "/usr/lib/cni/bridge", "dnsmasq", "busybox", "xtables-nft-multi", "nft", "ip", "curl",
          "openssl", "unshare", "nsenter", str(images.PYTHON))
@@ -213,7 +213,7 @@ def write_files(folder: Path) -> None:
 
 def start_api_server() -> subprocess.Popen[bytes]:
     return start("kube-apiserver", "--etcd-servers=http://127.0.0.1:2379", "--cert-dir=certs", f"--advertise-address={NODE}",
-                 "--service-cluster-ip-range=10.96.0.0/16", "--token-auth-file=tokens.csv", "--authorization-mode=RBAC",
+                 f"--service-cluster-ip-range={SERVICES}", "--token-auth-file=tokens.csv", "--authorization-mode=RBAC",
                  "--service-account-issuer=https://kubernetes.default.svc", "--service-account-key-file=accounts.key",
                  "--service-account-signing-key-file=accounts.key", "--kubelet-preferred-address-types=InternalIP",
                  "--feature-gates=MutatingAdmissionPolicy=true", "--runtime-config=admissionregistration.k8s.io/v1beta1=true",

@@ -7,14 +7,16 @@ import re
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
+from ipaddress import ip_network
 from pathlib import Path
 
 from harness.checks import check
 from harness.processes import end
 from tools.kubernetes import images, site
-from tools.kubernetes.cluster import NODE, PODS, Json, until
+from tools.kubernetes.cluster import NODE, PODS, SERVICES, Json, until
 from tools.kubernetes.site import (GATEWAY, SERVERS, allow, apply, attempt, call, count, execute, expect, get, kubectl, name_of,
                                    namespace, pod, pods, ready, run, service, shell, shop, thing)
 
@@ -218,6 +220,27 @@ def no_ready_pod() -> None:
     kubectl("delete -n prod services,endpointslices unready --ignore-not-found")
 
 
+def new_service() -> None:
+    """The calls begin before the Service exists, so they would leave in plaintext if the sidecar did not wait for it."""
+    shop()
+    first = str(ip_network(SERVICES)[77])
+    calling = ["kubectl", "exec", "-n", "prod", "web", "-c", "app", "--", "sh", "-c", f"echo; app call http://{first}/ 1"]
+    with site.plaintext() as seen, subprocess.Popen(calling, stdout=subprocess.PIPE, text=True) as caller:
+        assert caller.stdout and caller.stdout.readline()
+        time.sleep(0.5)
+        apply("prod", service("fresh", "api", clusterIP=first))
+        responses = json.loads(caller.stdout.read())
+    check(count(responses, "200 api/") == 1 and not seen, "a call waits for a new Service", (responses, seen[:3]))
+    with site.no_request_fails("a Service is deleted and created again", url=f"http://{first}/"):
+        for _ in range(3):
+            run("kubectl", "replace", "--force", "-n", "prod", "-f-", given=json.dumps(service("fresh", "api", clusterIP=first)))
+            time.sleep(1)
+    kubectl("delete -n prod service fresh")
+    time.sleep(3)
+    said = attempt("kubectl", "exec", "-n", "prod", "web", "-c", "outrigger", "--", "outrigger", "status").stdout
+    check(said and "fresh.prod" not in said, "a deleted Service that nobody calls is no problem", said)
+
+
 def founded_anew() -> None:
     """Replaces the mesh, and leaves no pod of `shop`."""
     shop()
@@ -239,4 +262,4 @@ def founded_anew() -> None:
     check(until(lambda: len(pods("prod", "api")) == 2 and not reported(), "the report ends"), "  until they are replaced")
 
 
-CASES = (pods_call_machines, machines_call_pods, external_addresses, topology, no_ready_pod)
+CASES = (pods_call_machines, machines_call_pods, external_addresses, topology, no_ready_pod, new_service)
