@@ -56,7 +56,7 @@ pub(crate) use self::{
 pub(crate) type Property = (&'static str, fn(&[u8]));
 
 /// All properties.
-pub(crate) const ALL: [Property; 34] = [
+pub(crate) const ALL: [Property; 35] = [
     ("h1_head", h1_head),
     ("h1_chunked", h1_chunked),
     ("h1_guard", h1_guard),
@@ -67,6 +67,7 @@ pub(crate) const ALL: [Property; 34] = [
     ("proxy_protocol", proxy_protocol),
     ("onward", onward),
     ("held_syn", held_syn),
+    ("netlink", netlink),
     ("first_line", first_line),
     ("path", path),
     ("trace", trace),
@@ -338,6 +339,16 @@ pub(crate) fn onward(bytes: &[u8]) {
             assert_eq!(addresses.destination.ip().to_canonical(), again.destination.ip().to_canonical());
         }
         other => unreachable!("{other:?}"),
+    }
+}
+
+/// Parses a response of the kernel about routes and filters: each interface that is found is in it.
+pub(crate) fn netlink(bytes: &[u8]) {
+    use outrigger::net::route::{parse_filters, parse_interface};
+    let mut filters = Vec::new();
+    parse_filters(bytes, &mut filters);
+    for interface in filters.into_iter().map(|(_, interface)| interface).chain(parse_interface(bytes)) {
+        assert!(bytes.windows(4).any(|word| word == interface.to_ne_bytes()));
     }
 }
 

@@ -8,6 +8,7 @@ use std::{
     cell::RefCell,
     future::poll_fn,
     io::{self, IoSlice},
+    mem::MaybeUninit,
     net::Shutdown,
     pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -71,6 +72,16 @@ pub async fn send_batches() {
     .await;
 }
 
+/// What happens to a queued message if the peer has ended its own data by then.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AfterEnd {
+    /// It is sent.
+    #[default]
+    Send,
+    /// It is [known to be lost](super::Stream::has_lost_message), so that it can be sent elsewhere. Costs a system call.
+    Withhold,
+}
+
 /// A TCP connection that can take part in batches. It stays on its thread.
 #[derive(Debug)]
 pub struct BatchedTcp(Arc<Shared>);
@@ -86,6 +97,7 @@ struct Unsent {
     bytes: Vec<u8>,
     /// Whether nothing of the last message was written.
     is_untouched: bool,
+    after_end: AfterEnd,
     /// The task that sends them if the kernel's buffer was full.
     waiting: Option<AbortHandle>,
 }
@@ -96,11 +108,26 @@ impl Shared {
         self.unsent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Asks the kernel, because the events of tokio are as old as this turn.
+    fn has_peer_ended(&self) -> bool {
+        match SockRef::from(&self.socket).peek(&mut [MaybeUninit::uninit()]) {
+            Ok(count) => count == 0,
+            Err(error) => error.kind() != io::ErrorKind::WouldBlock,
+        }
+    }
+
     /// Writes what the kernel takes. Returns whether nothing is left.
     fn try_send(&self) -> bool {
         let unsent = &mut *self.unsent();
         while !unsent.bytes.is_empty() {
-            match self.socket.try_write(&unsent.bytes) {
+            let is_withheld =
+                std::mem::take(&mut unsent.after_end) == AfterEnd::Withhold && self.has_peer_ended();
+            let written = if is_withheld {
+                Err(io::ErrorKind::BrokenPipe.into())
+            } else {
+                self.socket.try_write(&unsent.bytes)
+            };
+            match written {
                 Ok(count) => (unsent.bytes, unsent.is_untouched) = (unsent.bytes.split_off(count), false),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
                 Err(_) => {
@@ -162,7 +189,7 @@ impl BatchedTcp {
     }
 
     /// See [`Stream::queue`](super::Stream::queue).
-    pub(super) fn queue(&self, message: &[IoSlice<'_>]) -> Option<usize> {
+    pub(super) fn queue(&self, message: &[IoSlice<'_>], after_end: AfterEnd) -> Option<usize> {
         let length = message.iter().map(|part| part.len()).sum();
         if length > MAX_MESSAGE {
             return None;
@@ -176,6 +203,7 @@ impl BatchedTcp {
             let mut unsent =
                 batch.is_busy.then(|| self.0.unsent()).filter(|unsent| unsent.bytes.is_empty())?;
             (unsent.bytes, unsent.is_untouched) = (Vec::with_capacity(length), length > 0);
+            unsent.after_end = after_end;
             message.iter().for_each(|part| unsent.bytes.extend_from_slice(part));
             batch.queued.push(Arc::clone(&self.0));
             Some(length)

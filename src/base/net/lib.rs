@@ -15,7 +15,7 @@ mod local_ip;
 mod original;
 pub mod proxy_protocol;
 mod read_ahead;
-mod route;
+pub mod route;
 mod sock_diag;
 mod source;
 mod stream;
@@ -26,7 +26,7 @@ mod unix;
 
 pub use accept::TcpAcceptor;
 pub use arrival::Arrival;
-pub use batch::{BatchedTcp, send_batches};
+pub use batch::{AfterEnd, BatchedTcp, send_batches};
 pub use dial::{
     DialError, dial, dial_as_remote, dial_from, dial_from_ports, dial_happy_eyeballs, dial_own_address,
 };

@@ -40,7 +40,12 @@ pub(super) const LOOPBACK_INDEX: u32 = 1;
 pub(super) fn interface_towards(own: IpAddr, peer: IpAddr) -> Option<u32> {
     let mut response = [0; 1024];
     let length = ask(RTM_GETROUTE, 0, &route_request(own, peer))?.read(&mut response).ok()?;
-    let (_, route) = messages(&response[..length]).find(|(kind, _)| *kind == RTM_NEWROUTE)?;
+    parse_interface(&response[..length])
+}
+
+/// Returns the interface of the route in a response of the kernel.
+pub fn parse_interface(datagram: &[u8]) -> Option<u32> {
+    let (_, route) = messages(datagram).find(|(kind, _)| *kind == RTM_NEWROUTE)?;
     u32_at(attribute(route.get(RTMSG_LEN..)?, RTA_OIF)?, 0)
 }
 
@@ -53,14 +58,23 @@ pub fn arrival_filters() -> Option<Arrivals> {
     let (mut response, mut found) = (vec![0; 32 * 1024], Vec::new());
     loop {
         let length = socket.read(&mut response).ok()?;
-        for (kind, body) in messages(&response[..length]) {
-            match kind {
-                RTM_NEWTFILTER => found.extend(arrival_filter(body)),
-                NLMSG_DONE => return Some(found.into_iter().collect()),
-                _ => return None,
-            }
+        if parse_filters(&response[..length], &mut found)? {
+            return Some(found.into_iter().collect());
         }
     }
+}
+
+/// Adds the TTL and the interface of each filter in one part of a response of the kernel to `found`. Returns whether it is the
+/// last part; `None` for an error.
+pub fn parse_filters(datagram: &[u8], found: &mut Vec<(u8, u32)>) -> Option<bool> {
+    for (kind, body) in messages(datagram) {
+        match kind {
+            RTM_NEWTFILTER => found.extend(arrival_filter(body)),
+            NLMSG_DONE => return Some(true),
+            _ => return None,
+        }
+    }
+    Some(false)
 }
 
 fn arrival_filter(body: &[u8]) -> Option<(u8, u32)> {

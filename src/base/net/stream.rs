@@ -12,7 +12,7 @@ use tokio::{
 };
 use tokio_rustls::TlsStream;
 
-use super::{BULK_IO_SIZE, BatchedTcp, ReadAhead, SockDiag};
+use super::{AfterEnd, BULK_IO_SIZE, BatchedTcp, ReadAhead, SockDiag};
 
 /// Writes up to this size are copied into one buffer: `send` is cheaper than `writev` by more than the copy costs.
 pub const MAX_COALESCED: usize = 1024;
@@ -58,8 +58,8 @@ impl Stream {
 
     /// Offers a message for the [batch](super::send_batches) of this thread. Returns its length if it was taken; otherwise
     /// the caller writes it. If it cannot be sent, the connection ends without an error.
-    pub fn queue(&self, message: &[io::IoSlice<'_>]) -> Option<usize> {
-        if let Self::Batched(stream) = self { stream.queue(message) } else { None }
+    pub fn queue(&self, message: &[io::IoSlice<'_>], after_end: AfterEnd) -> Option<usize> {
+        if let Self::Batched(stream) = self { stream.queue(message, after_end) } else { None }
     }
 
     /// Whether the connection failed before any byte of a queued message was written.

@@ -24,13 +24,13 @@ async fn connect() -> (BatchedTcp, TcpStream, JoinHandle<()>) {
 
 async fn busy_turn(stream: &BatchedTcp) {
     for _ in 0..MIN_BATCH {
-        stream.queue(&[]);
+        stream.queue(&[], AfterEnd::Send);
     }
     yield_now().await;
 }
 
 fn queue(stream: &BatchedTcp, message: &[u8]) -> Option<usize> {
-    stream.queue(&[IoSlice::new(&message[..1]), IoSlice::new(&message[1..])])
+    stream.queue(&[IoSlice::new(&message[..1]), IoSlice::new(&message[1..])], AfterEnd::Send)
 }
 
 /// Queues messages until the kernel takes no more; returns them.
@@ -122,6 +122,24 @@ async fn a_message_to_a_reset_connection_is_known_to_be_lost() {
     busy_turn(&stream).await;
     queue(&stream, b"lost").unwrap();
     assert!(stream.has_lost_message());
+}
+
+#[tokio::test]
+async fn a_message_can_be_withheld_from_a_peer_that_has_closed_while_it_was_queued() {
+    for (after_end, expected) in [(AfterEnd::Send, &b"open, closed"[..]), (AfterEnd::Withhold, b"open, ")] {
+        let (stream, mut peer, _sender) = connect().await;
+        for (message, closes) in [(&b"open, "[..], false), (b"closed", true)] {
+            busy_turn(&stream).await;
+            stream.queue(&[IoSlice::new(message)], after_end).unwrap();
+            if closes {
+                SockRef::from(&peer).shutdown(Shutdown::Write).unwrap();
+                while !stream.0.has_peer_ended() {}
+            }
+            assert_eq!(stream.has_lost_message(), closes && after_end == AfterEnd::Withhold);
+        }
+        drop(stream);
+        assert_eq!(receive_all(&mut peer).await.unwrap(), expected);
+    }
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ use std::{
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::waker::WakerSlot;
-use outrigger_net::Stream;
+use outrigger_net::{AfterEnd, Stream};
 
 /// What a connection shares with its pool.
 #[derive(Default)]
@@ -22,8 +22,8 @@ pub(crate) struct Lifeline {
     pub(crate) reads: Cell<u32>,
     /// Whether closing the connection cancels a request. It is then reset, because a close looks like a half-close.
     pub(crate) has_request: Cell<bool>,
-    /// Whether the next write may go through [`Stream::queue`].
-    pub(crate) may_queue: Cell<bool>,
+    /// Set if the next write may go through [`Stream::queue`].
+    pub(crate) may_queue: Cell<Option<AfterEnd>>,
     /// [`Stream::has_lost_message`], as of the end of the stream.
     pub(crate) has_lost_message: Cell<bool>,
     is_cut: Cell<bool>,
@@ -77,7 +77,8 @@ impl<S: BorrowMut<Stream>> Tethered<S> {
     }
 
     fn queue(&mut self, message: &[IoSlice<'_>]) -> Option<usize> {
-        self.line.may_queue.take().then(|| self.io().queue(message))?
+        let after_end = self.line.may_queue.take()?;
+        self.io().queue(message, after_end)
     }
 
     fn io(&mut self) -> Pin<&mut Stream> {

@@ -208,7 +208,8 @@ pub(crate) async fn run_http1(
     let response = match result {
         Ok(response) => response.map(Incoming::Http1),
         Err(error) => {
-            let unsent = lease.has_sent_nothing() && outgoing.body.is_some();
+            let unsent =
+                lease.has_sent_nothing() && outgoing.body.as_ref().is_some_and(RequestBody::is_replayable);
             return Err(ProxyError::exchange(error, unsent, lease.reuse()));
         }
     };

@@ -25,7 +25,7 @@ use super::{
     state::{ConnState, Phase, ReadState, UpgradeDecision},
     target::rewrite,
 };
-use outrigger_net::Stream;
+use outrigger_net::{AfterEnd, Stream};
 
 /// Placeholder request that the codec gets instead of a rejected head. The service recognises it by
 /// [`ActiveRequest::reject`](super::ActiveRequest::reject), never by its text.
@@ -528,7 +528,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedIo<S> {
             return Poll::Ready(Ok(skipped));
         }
         let socket = std::mem::take(&mut guard.may_queue).then(|| (guard.socket)(&guard.io)).flatten();
-        let written = match (socket.and_then(|socket| socket.queue(slices)), slices) {
+        let written = match (socket.and_then(|socket| socket.queue(slices, AfterEnd::Send)), slices) {
             (Some(queued), _) => Poll::Ready(Ok(queued)),
             (None, [bytes]) => Pin::new(&mut guard.io).poll_write(cx, bytes),
             (None, _) => Pin::new(&mut guard.io).poll_write_vectored(cx, slices),

@@ -42,6 +42,17 @@ async fn a_queued_request_that_was_never_written_gets_a_free_retry() {
 }
 
 #[tokio::test]
+async fn a_queued_post_is_not_written_to_an_endpoint_that_has_just_closed() {
+    let attempt = async {
+        let (caller, endpoint) = Caller::busy().await;
+        drop(endpoint);
+        caller.send(Method::POST).await.err().unwrap()
+    };
+    let error = LocalSet::new().run_until(attempt).await;
+    assert_eq!((error.was_stale, error.failure), (true, Failure::NothingSent));
+}
+
+#[tokio::test]
 async fn a_queued_request_that_was_written_may_have_been_processed() {
     let attempt = async {
         let (caller, mut endpoint) = Caller::busy().await;
@@ -78,7 +89,7 @@ impl Caller {
         let (response, endpoint) = tokio::join!(caller.get(), responding);
         let other = Stream::Tcp(TcpStream::connect(address).await.unwrap()).batched();
         // Offers many messages per turn, until they are taken.
-        while (0..16).filter_map(|_| other.queue(&[])).count() == 0 {
+        while (0..16).filter_map(|_| other.queue(&[], outrigger_net::AfterEnd::Send)).count() == 0 {
             yield_now().await;
         }
         let Lease::Http1(lease) = response.unwrap().lease else { unreachable!("the service uses HTTP/1") };
@@ -87,10 +98,14 @@ impl Caller {
     }
 
     async fn get(&self) -> Result<Box<UpstreamResponse>, ProxyError> {
+        self.send(Method::GET).await
+    }
+
+    async fn send(&self, method: Method) -> Result<Box<UpstreamResponse>, ProxyError> {
         let http1 = Settings { max_headers: 100, header_case: HeaderCase::Lower };
         let mut outgoing = UpstreamRequest {
-            head: empty_head(),
-            method: Method::GET,
+            head: Request::builder().method(&method).body(()).unwrap().into_parts().0,
+            method,
             body: Some(RequestBody::Empty),
             authority: HeaderValue::from_static("api"),
             upgrade: None,

@@ -27,6 +27,7 @@ use crate::{
     upstream::gauge::{ConnectionGauge, GaugeGuard},
 };
 use outrigger_identity::Alpn;
+use outrigger_net::AfterEnd;
 use outrigger_rt::{boxed, clock};
 use outrigger_snapshot::{Cluster, Limits, TlsEpoch};
 use outrigger_telemetry::metrics::{ConnectionProtocol, LimitKind};
@@ -276,8 +277,12 @@ impl H1Lease {
 
     /// Returns the connection for a request. Closing it cancels the request from now on.
     pub(crate) fn begin_request(&self, method: &Method) -> &Rc<Client<Tethered, RequestBody>> {
-        // Others leave at once: they are not sent again if the endpoint closes the connection meanwhile.
-        self.connection.line.may_queue.set(method.is_safe() && !matches!(self.reuse, Reuse::New));
+        // The others are not sent again if the endpoint may have received them.
+        let after_end = if method.is_safe() { AfterEnd::Send } else { AfterEnd::Withhold };
+        self.connection
+            .line
+            .may_queue
+            .set(matches!(self.reuse, Reuse::Reused | Reuse::AfterPause).then_some(after_end));
         self.connection.line.has_request.set(true);
         &self.connection.http
     }
