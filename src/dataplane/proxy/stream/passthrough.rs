@@ -1,21 +1,18 @@
 //! Forwards redirected connections as bytes to their original destination, through the sidecar there if it has one
-//! (proxy/upstream/sidecar_tunnel.rs). Detects from the first line whether a connection uses HTTP and has to be routed instead.
-//! proxy/stream/tcp copies the bytes.
+//! (proxy/upstream/sidecar_tunnel.rs). A connection that turns out to use HTTP is routed instead. proxy/stream/tcp copies the
+//! bytes.
 
+mod first_bytes;
 mod hosts;
 
 use std::{io, net::SocketAddr, pin::pin, rc::Rc, sync::Arc, time::Duration};
 
-use http::{HeaderMap, Method};
 use tokio::{net::TcpStream, sync::Notify};
 
+pub(crate) use self::first_bytes::{FirstBytes, sniff};
 use self::hosts::{Admission, Speaker};
 use super::observed;
-use super::tcp::{
-    FirstSender, Flow, RelayError, clear_readiness,
-    first_line::{self, FirstLine},
-    first_sender, peek_more, relay,
-};
+use super::tcp::{FirstSender, Flow, RelayError, first_sender, relay};
 use crate::{
     context::{
         Worker,
@@ -33,11 +30,8 @@ use crate::{
 };
 use outrigger_journal::{Ending, Ends};
 use outrigger_net::{self as net, DialError, Stream};
-use outrigger_policy::route::{self, RequestView};
 use outrigger_rt::{Phase, clock};
-use outrigger_snapshot::{
-    MeshSnapshot, OnBehalfOf, Onward, Passthrough, Sidecar, listeners::ListenersParams,
-};
+use outrigger_snapshot::{OnBehalfOf, Onward, Passthrough, Sidecar, listeners::ListenersParams};
 use outrigger_telemetry::{
     access_log::TcpRecord,
     metrics::{PassthroughMetrics, PassthroughResult, TcpResult},
@@ -565,74 +559,6 @@ async fn wait_readable(client: &TcpStream) {
     let _: io::Result<usize> = client.peek(&mut [0]).await;
 }
 
-/// What a redirected connection starts with.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FirstBytes {
-    /// HTTP.
-    Http,
-    /// HTTP to a forward proxy, for a host with a route.
-    RoutedProxy,
-    /// HTTP to a forward proxy, for a host without a route.
-    ToProxy,
-    /// Another protocol.
-    Other,
-    /// No data within the time limit.
-    Silence,
-}
-
-/// Reads the client's first line without consuming it. Waits for the first byte for `silence_timeout` (`None`: without a
-/// limit), and for the rest of a line that starts like HTTP for `header_timeout`. Cancel-safe.
-pub(crate) async fn sniff(
-    stream: &TcpStream,
-    snapshot: &MeshSnapshot,
-    silence_timeout: Option<Duration>,
-    header_timeout: Duration,
-) -> FirstBytes {
-    let mut buffer = vec![0; 512];
-    let mut peeked = 0;
-    let mut limit = silence_timeout;
-    let mut is_http_prefix = false;
-    loop {
-        let peek = async {
-            match peeked > 0 && !is_http_prefix {
-                true => peek_more(stream, &mut buffer, peeked).await,
-                false => stream.peek(&mut buffer).await,
-            }
-        };
-        let count = match limit {
-            Some(limit) => tokio::time::timeout(limit, peek).await,
-            None => Ok(peek.await),
-        };
-        let count = match count {
-            Ok(count) => count,
-            Err(_) if peeked == 0 => return FirstBytes::Silence,
-            // An incomplete HTTP request gets a proper reply from the HTTP server.
-            Err(_) => return if is_http_prefix { FirstBytes::Http } else { FirstBytes::Other },
-        };
-        // A connection that closes meanwhile is forwarded, so that the other side sees the close.
-        let Some(count) = count.ok().filter(|count| *count > peeked) else { return FirstBytes::Other };
-        is_http_prefix = match first_line::parse(&buffer[..count]) {
-            FirstLine::Http => return FirstBytes::Http,
-            FirstLine::Other => return FirstBytes::Other,
-            FirstLine::ToProxy { authority, is_connect } => {
-                let is_known = is_routed(snapshot, authority, is_connect);
-                return if is_known { FirstBytes::RoutedProxy } else { FirstBytes::ToProxy };
-            }
-            FirstLine::MaybeHttp => true,
-            FirstLine::MaybeOther => false,
-        };
-        peeked = count;
-        if count == buffer.len() {
-            buffer.resize((2 * count).min(2 * first_line::MAX_LINE_LEN), 0);
-        }
-        limit = Some(if is_http_prefix { header_timeout } else { silence_timeout.unwrap_or(header_timeout) });
-        // The bytes of another protocol must stay readable, because its client may wait for a response.
-        if is_http_prefix {
-            clear_readiness(stream);
-        }
-    }
-}
-
 /// Waits for data from `client`; returns whether it is HTTP that a route may match.
 async fn is_http(
     worker: &Worker,
@@ -645,17 +571,4 @@ async fn is_http(
         plan.intercepted.mark_as_proxy();
     }
     matches!(first_bytes, FirstBytes::Http | FirstBytes::RoutedProxy)
-}
-
-/// Whether a route may match requests for this host.
-fn is_routed(snapshot: &MeshSnapshot, authority: &str, is_connect: bool) -> bool {
-    let view = RequestView {
-        host: route::host_without_port(authority),
-        path: "/",
-        query: None,
-        method: if is_connect { &Method::CONNECT } else { &Method::GET },
-        headers: &HeaderMap::new(),
-        upgrade: None,
-    };
-    snapshot.table.find(&view).is_some()
 }
