@@ -152,6 +152,30 @@ impl Figures {
     }
 }
 
+/// The results for one large mesh, which takes too long to form again for each measurement.
+#[derive(Debug, Default)]
+pub(crate) struct Large {
+    /// Bytes sent per member and second.
+    pub(crate) idle: f64,
+    pub(crate) news: News,
+    pub(crate) kills: Kills,
+}
+
+impl Large {
+    pub(crate) fn measure(members: usize) -> Self {
+        let (runs, mut found) = (Runs { members, seeds: 1, trials: 5 }, Self::default());
+        each_seed(runs, |mesh, runs, rng| {
+            found.idle = idle(mesh, runs, rng);
+            for _ in 0..runs.trials {
+                spread_change(mesh, rng, &mut found.news);
+                kill(mesh, rng, &mut found.kills);
+            }
+            0.0
+        });
+        found
+    }
+}
+
 /// Returns a percentile of the samples; the highest sample if there are too few.
 pub(crate) fn percentile(samples: &[f64], share: f64) -> f64 {
     let mut sorted = samples.to_vec();

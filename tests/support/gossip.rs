@@ -196,6 +196,7 @@ impl Mesh {
             mesh.run(Mono::ZERO.after(start).since(mesh.now));
             mesh.nodes[node].machine.merge(all.clone(), id(node), mesh.now);
             mesh.process_outputs(node);
+            mesh.events.clear();
         }
         mesh.run(Duration::from_secs(20));
         mesh.events.clear();
