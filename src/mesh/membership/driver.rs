@@ -52,12 +52,15 @@ use twins::Twins;
 const MAX_READ_BATCH: usize = 256;
 /// Minimum interval between updates of the view, and what each member adds to it, because their cost grows with the members.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
-const PUBLISH_INTERVAL_PER_MEMBER: Duration = Duration::from_micros(200);
+const PUBLISH_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(1);
+const MAX_PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of the periodic tasks beside the protocol; they also run after each change of members. Long enough to make
 /// an idle mesh cheap.
 const TICK: Duration = Duration::from_millis(250);
-/// Number of ticks after which displayed round-trip times are updated.
-const REFRESH_TICKS: u32 = 4;
+/// Number of ticks after which the view follows the time: round trips, penalties and overdue restarts. It grows by one for
+/// some members, up to the second value.
+const REFRESH_TICKS: [u32; 2] = [4, 16];
+const MEMBERS_PER_REFRESH_TICK: usize = 16;
 /// Number of leave messages, and the pause between them.
 const LEAVE_REPEATS: u32 = 4;
 const LEAVE_INTERVAL: Duration = Duration::from_millis(100);
@@ -162,7 +165,12 @@ impl Driver {
                     // The sender is gone; the last facts remain valid.
                     Err(_) => self.facts_closed = true,
                 },
-                _ = ticks.tick() => self.tick(),
+                _ = ticks.tick() => {
+                    self.tick();
+                    if let slowdown @ 2.. = self.machine.slowdown() {
+                        ticks.reset_after(TICK * slowdown);
+                    }
+                }
             }
             let now = clock::now();
             if self.machine.next_deadline().is_some_and(|due| due <= now) {
@@ -231,7 +239,7 @@ impl Driver {
 
     fn next_publication(&self) -> Mono {
         let interval = PUBLISH_INTERVAL + PUBLISH_INTERVAL_PER_MEMBER * self.machine.num_peers() as u32;
-        self.published_at.after(interval * self.machine.slowdown())
+        self.published_at.after(interval.min(MAX_PUBLISH_INTERVAL) * self.machine.slowdown())
     }
 
     fn send_packet(&mut self, packet: &[u8], to: SocketAddr) {
@@ -310,10 +318,12 @@ impl Driver {
             self.keys.send_replace(Arc::new(usage));
         }
         view.revision = self.view.borrow().revision;
-        if **self.view.borrow() != view {
-            view.revision += 1;
-            self.view.send_replace(Arc::new(view));
-        }
+        self.view.send_if_modified(|last| {
+            let has_changed = !view.differs_only_in_round_trips(last);
+            view.revision += u64::from(has_changed);
+            *last = Arc::new(view);
+            has_changed
+        });
         self.queries.own.send_replace((!self.twins.own.is_copy).then(|| self.machine.own_info()));
         self.journal.update_metrics(&self.view.borrow());
     }
@@ -352,7 +362,8 @@ impl Driver {
 
     fn tick(&mut self) {
         self.ticks = self.ticks.wrapping_add(1);
-        self.dirty |= self.ticks.is_multiple_of(REFRESH_TICKS);
+        let refresh = (self.machine.num_peers() / MEMBERS_PER_REFRESH_TICK) as u32;
+        self.dirty |= self.ticks.is_multiple_of(refresh.clamp(REFRESH_TICKS[0], REFRESH_TICKS[1]));
         self.tend_twins();
         if self.twins.own.is_copy {
             return;

@@ -63,7 +63,7 @@ impl Exchange {
                     self.follow_snapshot();
                     let others = if self.limits.is_empty() { 0 } else { instances::others(&view, &self.related).count() };
                     let interval = round_interval(others + 1);
-                    round.as_mut().reset(clock::instant(now.after(interval)));
+                    round.set(if self.limits.is_empty() { clock::next_tick(interval) } else { sleep(interval) });
                     for (member, report) in self.end_round(&view, interval, now) {
                         sending.push(async move { (member, queries.ask(member, TOPIC, report, TIMEOUT).await) });
                     }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::watch, time::timeout};
+use tokio::sync::watch;
 
 use super::{
     startup::RunError,
@@ -284,7 +284,10 @@ impl FactSources {
         let (mut load, mut load_updated) = (0, Mono::ZERO);
         let (mut further, mut further_updated) = (Vec::new(), Mono::ZERO);
         loop {
-            let _ = timeout(UPDATE_INTERVAL, self.state.facts_changed.notified()).await;
+            tokio::select! {
+                () = clock::next_tick(UPDATE_INTERVAL) => {}
+                () = self.state.facts_changed.notified() => {}
+            }
             let now = clock::now();
             if now.since(load_updated) >= LOAD_UPDATE_INTERVAL {
                 (load, load_updated) = (self.load(), now);

@@ -45,7 +45,7 @@ async fn sample(
     let mut cgroup = None;
     let (mut shortages, mut overflows) = (Recent::default(), Recent::default());
     loop {
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        clock::next_tick(SAMPLE_INTERVAL).await;
         let params = state.running().bundle.overload;
         if count.is_multiple_of(CGROUP_EVERY) {
             let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();

@@ -18,7 +18,7 @@ use outrigger_process::{
     state::{Process, ProcessState, run_until},
 };
 use outrigger_rpc::VerifiedNodes;
-use outrigger_rt::Phase;
+use outrigger_rt::{Phase, clock};
 use outrigger_store::{
     Agreement, Backend, EmbeddedStore, EtcdService, Peer, PeerKeyspaces, PeerState, PodRules, Quorum,
     QuorumStatus, Seeds, ServiceParams, Store, StoreMode, StoreService,
@@ -31,6 +31,8 @@ const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval at which the names of seeds are resolved while there is no store.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Who is an impostor also depends on the voters of the store.
+const IMPOSTOR_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Facts about the store that this sidecar announces in the mesh.
 pub(super) struct StoreFacts {
@@ -241,6 +243,7 @@ impl PeerSync {
             tokio::select! {
                 changed = self.view.changed() => if changed.is_err() { return },
                 Ok(()) = tenants.changed() => {}
+                () = clock::next_tick(IMPOSTOR_CHECK_INTERVAL) => {}
                 Ok(()) = server_list.changed() => must_resend = true,
                 seeds = &mut resolving => {
                     // No await until the peers are sent, which must mark the same nodes as seeds.

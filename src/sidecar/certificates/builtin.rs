@@ -345,7 +345,7 @@ impl CertificateRenewal {
                 () = drain.reached(Phase::Stopped) => return,
                 // The channel closes at shutdown only.
                 Some(request) = requests.recv() => Some(request),
-                () = tokio::time::sleep(CHECK_INTERVAL) => None,
+                () = clock::next_tick(CHECK_INTERVAL) => None,
             };
             self.fetcher.reporter.warn_if_expiring(&self.mesh, clock::wall());
             let mut is_asked = request.is_some();

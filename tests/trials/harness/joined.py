@@ -40,10 +40,15 @@ class Joined:
         self.config.write_text(text)
         self.admin = f"127.0.0.1:{self.ports[ADMIN]}"
 
+    def invitation(self, service: str, uses: int = 1) -> list[str]:
+        words = output_of("invite", service, "--uses", uses, "--dir", self.folder).split()
+        return words[words.index("join"):]
+
+    def admit(self, name: str, invitation: list[str], app: str) -> "Joined":
+        return Joined(self.folder.parent, name, [*invitation, "--app", app, "--timeout", "100s"], offset=200)
+
     def invite(self, name: str, service: str, app: str) -> "Joined":
-        invitation = output_of("invite", service, "--dir", self.folder).split()
-        command = [*invitation[invitation.index("join"):], "--app", app, "--timeout", "100s"]
-        return Joined(self.folder.parent, name, command, offset=200)
+        return self.admit(name, self.invitation(service), app)
 
     def start(self, processes: contextlib.ExitStack) -> None:
         with open(self.log, "ab") as log:

@@ -70,9 +70,11 @@ def crowd(folder: Path, count: int, is_timed: bool) -> None:
         members = [server := Joined(folder, "server", ["init"])]
         server.start(processes)
         server.wait_until_it_runs()
+        # Made before, because each takes half a second, in which the mesh could rest.
+        invitations = [server.invitation(f"s{service}", INSTANCES) for service in range(count // INSTANCES + 1)]
         began = time.monotonic()
         for number in range(1, count + 1):
-            members.append(server.invite(f"m{number}", f"s{number // INSTANCES}", app))
+            members.append(server.admit(f"m{number}", invitations[number // INSTANCES], app))
             members[-1].start(processes)
             if number % 50 == 0:
                 print(f"measured: {number} have started after {time.monotonic() - began:.0f} s, load {os.getloadavg()[0]:.0f}",

@@ -114,7 +114,7 @@ pub enum JoinState {
 /// All known members, including this node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MembershipView {
-    /// Increases with each change.
+    /// Increases with each change, except that of a round-trip time.
     pub revision: u64,
     /// The ID of this node.
     pub own: Option<MemberId>,
@@ -163,6 +163,30 @@ impl MembershipView {
         }
         let problem = self.join_problem.as_ref().filter(|_| self.join_state == JoinState::Rejected)?;
         Some(format!("this sidecar cannot join its mesh: {problem}"))
+    }
+
+    /// Whether all is the same as in `other`, except for round-trip times. Those always change, and are only displayed.
+    pub(crate) fn differs_only_in_round_trips(&self, other: &Self) -> bool {
+        let is_same = |(one, other): (&Arc<Member>, &Arc<Member>)| {
+            one == other || **one == Member { round_trip: one.round_trip, ..Member::clone(other) }
+        };
+        self.members.len() == other.members.len()
+            && self.members.iter().zip(&other.members).all(is_same)
+            && self.without_members() == other.without_members()
+    }
+
+    fn without_members(&self) -> Self {
+        Self {
+            members: Vec::new(),
+            join_problem: self.join_problem.clone(),
+            restarting: self.restarting.clone(),
+            unanswered: self.unanswered.clone(),
+            removed: self.removed.clone(),
+            revoked: self.revoked.clone(),
+            copies: self.copies.clone(),
+            same_certificate: self.same_certificate.clone(),
+            ..*self
+        }
     }
 
     /// The member with this ID.
@@ -226,6 +250,20 @@ mod tests {
             accusers: Vec::new(),
             round_trip: None,
         })
+    }
+
+    #[test]
+    fn a_round_trip_time_is_no_change_of_the_view() {
+        let first = member("a", 1, MemberState::Alive);
+        let view = |one: Member| MembershipView { members: vec![Arc::new(one)], ..MembershipView::default() };
+        let (before, probed) = (
+            view(Member::clone(&first)),
+            Member { round_trip: Some(Duration::ZERO), ..Member::clone(&first) },
+        );
+        assert!(view(probed.clone()).differs_only_in_round_trips(&before));
+        assert!(!view(Member { is_confirmed: false, ..probed }).differs_only_in_round_trips(&before));
+        assert!(!MembershipView { is_isolated: true, ..before.clone() }.differs_only_in_round_trips(&before));
+        assert!(!MembershipView::default().differs_only_in_round_trips(&before));
     }
 
     #[test]

@@ -281,6 +281,6 @@ pub(super) async fn report_staleness(store: Store, metrics: SharedMetrics) {
     loop {
         let age = store.progress().since_contact.unwrap_or_else(|| clock::now().since(started));
         metrics.set_staleness(age);
-        tokio::time::sleep(AGE_INTERVAL).await;
+        clock::next_tick(AGE_INTERVAL).await;
     }
 }

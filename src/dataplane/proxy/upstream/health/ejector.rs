@@ -18,14 +18,11 @@ const TICK: Duration = Duration::from_millis(250);
 
 /// Runs the outlier detection for the services of the snapshot in `cell` until the process stops. Cancel-safe: yes.
 pub async fn watch_outliers(cell: SnapshotCell, mut drain: DrainWatch, mut rng: fastrand::Rng) {
-    let mut ticks = tokio::time::interval(TICK);
-    // After a pause of the process one check is enough.
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut services, mut generation) = (FxHashMap::default(), None);
     loop {
         tokio::select! {
             () = drain.reached(Phase::Stopped) => return,
-            _ = ticks.tick() => {}
+            () = clock::next_tick(TICK) => {}
         }
         let snapshot = cell.load();
         let (now, is_new) =

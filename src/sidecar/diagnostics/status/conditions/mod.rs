@@ -315,7 +315,7 @@ impl Conditions {
                 }
             }
             run_blocking(|| self.report_changes());
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            clock::next_tick(CHECK_INTERVAL).await;
         }
     }
 
