@@ -236,6 +236,7 @@ fn changes_are_batched_within_the_limits_of_the_store() {
 async fn start(failure: Option<crate::ApiError>) -> (Arc<FakeApi>, Store) {
     let (api, store) = (Arc::new(FakeApi::default()), Store::Memory(MemoryStore::new("test")));
     write(&store, vec![("prod/old".to_owned(), Some("{}".into()))]).await.unwrap();
+    api.put(slice("placeholder", &[]));
     api.put(service(&json!({})));
     api.fail(failure);
     tokio::spawn(keep(api.cluster(), store.clone(), Members::new(None, watch::Sender::default())));
