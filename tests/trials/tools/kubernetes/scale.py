@@ -107,6 +107,10 @@ def seconds_for_a_change(version: int) -> float:
 
 def forty_teams() -> None:
     shop()
+    # The pod keeps the series of the Services that it has called in earlier cases.
+    kubectl("delete -n prod pod/web")
+    apply("prod", site.pod("web", "web"))
+    site.ready("prod", "web")
     own = [service(name, "api", ports=[{"port": 80, "targetPort": "http"}]) for name in CALLED]
     apply("prod", *own, without_pods("idle"))
     for name in CALLED:

@@ -79,6 +79,7 @@ def thing(kind: str, name: str, version: str = "v1", labels: dict[str, str] | No
 
 
 def namespace(name: str, inject: str = "enabled", security: str = "privileged") -> None:
+    until(lambda: "Terminating" not in attempt("kubectl", "get", "namespace", name).stdout, f"the earlier `{name}` is gone")
     labels = {TRIAL_LABEL: "true", "pod-security.kubernetes.io/enforce": security}
     apply(name, thing("Namespace", name, labels=labels | ({"outrigger.dev/inject": inject} if inject else {})),
           *(thing("ServiceAccount", account) for account in ("api", "web", "other")))
