@@ -133,7 +133,7 @@ async fn a_message_can_be_withheld_from_a_peer_that_has_closed_while_it_was_queu
             stream.queue(&[IoSlice::new(message)], after_end).unwrap();
             if closes {
                 SockRef::from(&peer).shutdown(Shutdown::Write).unwrap();
-                while !stream.0.has_peer_ended() {}
+                assert!((0..10_000_000).any(|_| stream.0.has_peer_ended()));
             }
             assert_eq!(stream.has_lost_message(), closes && after_end == AfterEnd::Withhold);
         }
