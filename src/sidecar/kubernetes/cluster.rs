@@ -57,8 +57,8 @@ impl Cluster {
             let Err(error) = self.forward(&watch, &updates).await else { return };
             failures = if clock::now().since(started) > STABLE_AFTER { 0 } else { failures + 1 };
             let (update, pause) = match error.status() {
-                // The kind is not installed, or newer than the cluster.
-                Some(404) if OPTIONAL.iter().any(|group| watch.kind.api_version.starts_with(group)) => {
+                // The kind is not installed.
+                Some(404) if watch.kind.api_version.starts_with("gateway.networking.k8s.io/") => {
                     (Update::All(BTreeMap::new()), INSTALL_CHECK_INTERVAL)
                 }
                 status => {
@@ -100,9 +100,6 @@ const RETRY: Backoff = Backoff { first: Duration::from_millis(100), max: Duratio
 /// A watch that lasted this long begins again with the shortest pause.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 const INSTALL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Has ServiceCIDRs since Kubernetes 1.33.
-pub(crate) const NETWORKING_V1: &str = "networking.k8s.io/v1";
-const OPTIONAL: [&str; 2] = ["gateway.networking.k8s.io/", NETWORKING_V1];
 
 #[cfg(test)]
 mod tests {

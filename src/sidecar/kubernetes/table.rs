@@ -4,6 +4,7 @@
 mod entry;
 mod members;
 mod model;
+mod networks;
 mod shares;
 pub(crate) mod sources;
 #[cfg(test)]
@@ -21,7 +22,7 @@ use self::{
 };
 use crate::{
     api_server::{Kind, Selector},
-    cluster::{Cluster, MAX_UPDATES, NETWORKING_V1, Watch},
+    cluster::{Cluster, MAX_UPDATES, Watch},
     outbox::{Outbox, TURN},
     stored::read_all,
 };
@@ -42,7 +43,7 @@ pub(crate) async fn keep(cluster: Cluster, store: Store, mut members: Members) {
     watches.spawn("watch of Services", cluster.clone().follow(SERVICES, sender.clone()));
     watches.spawn("watch of EndpointSlices", cluster.clone().follow(SLICES, sender.clone()));
     watches.spawn("watch of Nodes", cluster.clone().follow(NODES, sender.clone()));
-    watches.spawn("watch of ServiceCIDRs", cluster.clone().follow(NETWORKS, sender.clone()));
+    watches.spawn("range of ClusterIPs", networks::follow(cluster.clone(), sender.clone()));
     watches.spawn("watch of Pods", cluster.clone().follow(PODS, sender));
     let (mut model, mut received) = (Model::default(), Vec::new());
     let (mut shares, mut outbox) = (Shares::default(), Outbox::new(cluster.clone()));
@@ -145,16 +146,6 @@ const NODES: Watch<Node, Message> = Watch {
     kind: Kind { api_version: "v1", name: "Node", plural: "nodes", selector: Selector::All },
     trim: |node| Some(sources::node(node)),
     wrap: Message::Node,
-};
-const NETWORKS: Watch<sources::Networks, Message> = Watch {
-    kind: Kind {
-        api_version: NETWORKING_V1,
-        name: "ServiceCIDR",
-        plural: "servicecidrs",
-        selector: Selector::All,
-    },
-    trim: |range| Some(sources::networks(range)),
-    wrap: Message::Networks,
 };
 
 /// The whole table is compared this often, because an operator, a restore or a leader in between may have changed it.

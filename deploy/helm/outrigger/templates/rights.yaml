@@ -22,10 +22,14 @@ rules:
   # The roots in each namespace. This role owns them, so that they are deleted with it.
   - { apiGroups: [""], resources: [configmaps], resourceNames: [outrigger-roots], verbs: [create, patch] }
   - { apiGroups: [rbac.authorization.k8s.io], resources: [clusterroles], resourceNames: [outrigger], verbs: [get] }
-  {{- if ne (toString (.Values.machines).names) "false" }}
-  # The names of machines outside the cluster. The policy below confines the Services to that namespace.
+  # For the names of machines, and for a dry run that tells the range of ClusterIPs before Kubernetes 1.33. The policy below
+  # rejects every other Service.
+  - { apiGroups: [""], resources: [services], verbs: [create] }
+  {{- $names := ne (toString (.Values.machines).names) "false" }}
+  {{- if $names }}
+  - { apiGroups: [""], resources: [services], verbs: [delete] }
   - { apiGroups: [""], resources: [namespaces], resourceNames: [mesh], verbs: [get, create, patch] }
-  - { apiGroups: [""], resources: [services], verbs: [create, delete] }
+  {{- end }}
 ---
 # A Role cannot do this, because the namespace only exists once a machine has joined.
 apiVersion: admissionregistration.k8s.io/v1
@@ -43,7 +47,7 @@ spec:
       expression: request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:outrigger'
   validations:
     - expression: >-
-        request.namespace == 'mesh' && [request.operation == 'DELETE' ? oldObject : object].all(service,
+        {{ $names }} && request.namespace == 'mesh' && [request.operation == 'DELETE' ? oldObject : object].all(service,
           'outrigger.dev/names' in service.metadata.?labels.orValue({}) && service.spec.type == 'ClusterIP'
           && !has(service.spec.externalIPs) && !has(service.spec.selector))
       message: the servers of Outrigger may only write the names of machines, in the namespace `mesh`
@@ -56,7 +60,6 @@ metadata:
 spec:
   policyName: outrigger-names
   validationActions: [Deny]
-  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -108,7 +108,7 @@ pub(super) async fn admit_to(
             tracing::debug!(%destination, "redirected connection rejected: the Services of Kubernetes are not known");
             return InterceptAction::Refused;
         }
-        worker.new_services.wait_for(&worker.snapshot, destination.ip()).await;
+        worker.new_services.wait_for(&worker.snapshot, destination).await;
         wait_for_sidecars(worker, destination).await;
     }
     let snapshot = worker.snapshot.load();

@@ -90,7 +90,7 @@ async fn addresses(
     found.retain(|address| !(downstream.limits.is_own_port(port) && is_this_machine(*address)));
     let worker = &downstream.worker;
     for address in &found {
-        worker.new_services.wait_for(&worker.snapshot, address.ip()).await;
+        worker.new_services.wait_for(&worker.snapshot, *address).await;
     }
     let snapshot = worker.snapshot.load();
     found.retain(|address| snapshot.may_pass(*address));

@@ -170,11 +170,11 @@ pub(super) fn node(node: &Value) -> Node {
 }
 
 pub(super) fn networks(service_cidr: &Value) -> Networks {
-    items(&service_cidr["spec"]["cidrs"]).filter_map(network).take(MAX_ADDRESSES).collect()
+    items(&service_cidr["spec"]["cidrs"]).map(text).filter_map(network).take(MAX_ADDRESSES).collect()
 }
 
-fn network(range: &Value) -> Option<(IpAddr, u8)> {
-    let (first, prefix) = text(range).trim().split_once('/')?;
+pub(super) fn network(range: &str) -> Option<(IpAddr, u8)> {
+    let (first, prefix) = range.trim().split_once('/')?;
     Some((first.parse().ok()?, prefix.parse().ok()?))
 }
 
@@ -185,7 +185,7 @@ fn external(service: &Value) -> Option<Box<External>> {
     let ingress = items(&service["status"]["loadBalancer"]["ingress"])
         .filter(|one| spec["type"] == "LoadBalancer" && one["ipMode"] != "Proxy");
     let sources: Option<Vec<_>> =
-        items(&spec["loadBalancerSourceRanges"]).take(MAX_SOURCES).map(network).collect();
+        items(&spec["loadBalancerSourceRanges"]).take(MAX_SOURCES).map(text).map(network).collect();
     let node_port = |(.., port): (String, u16, &Value)| {
         port["nodePort"].as_u64().and_then(|number| u16::try_from(number).ok()).unwrap_or(0)
     };

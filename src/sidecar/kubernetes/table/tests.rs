@@ -50,7 +50,7 @@ fn put(model: &mut Model, object: &Value) {
         "Service" => Message::Service(Update::One(name, (SERVICES.trim)(object))),
         "EndpointSlice" => Message::Slice(Update::One(name, (SLICES.trim)(object))),
         "Node" => Message::Node(Update::One(name, (NODES.trim)(object))),
-        "ServiceCIDR" => Message::Networks(Update::One(name, (NETWORKS.trim)(object))),
+        "ServiceCIDR" => Message::Networks(Update::One(name, (networks::SERVICE_CIDRS.trim)(object))),
         _ => Message::Pod(Update::One(name, (PODS.trim)(object))),
     });
 }

@@ -212,12 +212,13 @@ def write_files(folder: Path) -> None:
 
 
 def start_api_server() -> subprocess.Popen[bytes]:
+    policy = ("--feature-gates=MutatingAdmissionPolicy=true", "--runtime-config=admissionregistration.k8s.io/v1beta1=true")
+    has_policy = int(images.output("kube-apiserver", "--version").split(".")[1]) >= 34
     return start("kube-apiserver", "--etcd-servers=http://127.0.0.1:2379", "--cert-dir=certs", f"--advertise-address={NODE}",
                  f"--service-cluster-ip-range={SERVICES}", "--token-auth-file=tokens.csv", "--authorization-mode=RBAC",
                  "--service-account-issuer=https://kubernetes.default.svc", "--service-account-key-file=accounts.key",
                  "--service-account-signing-key-file=accounts.key", "--kubelet-preferred-address-types=InternalIP",
-                 "--feature-gates=MutatingAdmissionPolicy=true", "--runtime-config=admissionregistration.k8s.io/v1beta1=true",
-                 "--enable-admission-plugins=OwnerReferencesPermissionEnforcement",
+                 *(policy if has_policy else ()), "--enable-admission-plugins=OwnerReferencesPermissionEnforcement",
                  "--audit-policy-file=audit.json", "--audit-log-path=audit.log")
 
 

@@ -60,8 +60,17 @@ def kubectl(words: str, *more: str) -> str:
     return run("kubectl", *words.split(), *more)
 
 
+@functools.cache
+def has_policy() -> bool:
+    """Whether the cluster can inject sidecars. Only the case `new_service` also runs in an older one."""
+    return int(get("/version")["minor"]) >= 34
+
+
 def apply(namespace: str, *objects: Json) -> None:
-    run("kubectl", "apply", "-n", namespace, "-f-", given=json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
+    manifest = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects})
+    if not has_policy() and "outrigger.dev/inject" in get(f"/api/v1/namespaces/{namespace}").get("metadata", {}).get("labels", {}):
+        manifest = run("outrigger", "inject", "-f-", given=manifest)
+    run("kubectl", "apply", "-n", namespace, "-f-", given=manifest)
 
 
 def commands(heading: str) -> list[str]:
@@ -329,7 +338,7 @@ def definition(kind: str) -> Json:
 
 @functools.cache
 def install() -> None:
-    shell(commands("Install")[0])
+    shell(commands("Install")[0] + ("" if has_policy() else " --set admissionPolicy=none"))
     ready(SERVERS, count=3)
 
 
