@@ -6,7 +6,7 @@ pub(super) mod caller_samples;
 pub(super) mod egress;
 pub(super) mod intercepted;
 pub(super) mod log_throttle;
-pub(super) mod new_services;
+pub(super) mod new_service;
 pub(super) mod pressure;
 pub(super) mod resolved;
 pub(super) mod run_claims;
@@ -27,7 +27,6 @@ use self::{
     authz_state::{AuthzState, CallerState},
     caller_address::CallerAddress,
     intercepted::{Intercepted, ServerFirstDestinations},
-    new_services::NewServices,
     pressure::Pressure,
     run_claims::RunClaims,
     security::{Caller, Edge, MeshTlsAcceptor},
@@ -91,7 +90,6 @@ pub(crate) struct Worker {
     /// Destinations whose servers speak first.
     pub(crate) server_first: Arc<ServerFirstDestinations>,
     pub(crate) host_addresses: egress::HostAddresses,
-    pub(crate) new_services: NewServices,
     /// Whether inbound traffic has ended, and the application no longer needs to call other services.
     pub(crate) is_outbound_draining: Cell<bool>,
     /// Names of clients without a verified identity in metrics: from the network, and from the application.

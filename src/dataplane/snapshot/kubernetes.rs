@@ -2,6 +2,7 @@
 //! is first called.
 
 mod surroundings;
+mod unassigned;
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -10,8 +11,11 @@ use std::{
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
-pub use self::surroundings::Location;
 use self::surroundings::Surroundings;
+pub use self::{
+    surroundings::Location,
+    unassigned::{Unassigned, UnassignedCalls},
+};
 use super::{MESH_DOMAIN, Sidecar};
 use outrigger_telemetry::metrics::TcpMetrics;
 use outrigger_types::kubernetes::{Service, port_name};
@@ -76,6 +80,7 @@ pub struct KubernetesServices {
     opaque: FxHashMap<Box<str>, FxHashSet<SocketAddr>>,
     /// Empty outside of a pod.
     surroundings: Surroundings,
+    unassigned: Arc<Unassigned>,
 }
 
 impl KubernetesServices {

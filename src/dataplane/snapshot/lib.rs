@@ -37,7 +37,9 @@ pub use clients::{Clients, OpenConnection, Remaining};
 pub use cluster::{Cluster, LoadChanges, Selections, Version, VersionSplit, Versions};
 pub use cluster_live::{ActiveRequest, ActiveRetry, ClusterLive, RequestResult};
 pub use endpoint::{Endpoint, EndpointId, EndpointLive, HealthResult, OnBehalfOf, ReportedHealth};
-pub use kubernetes::{KubernetesService, KubernetesServices, Location, Pods, ServicePort};
+pub use kubernetes::{
+    KubernetesService, KubernetesServices, Location, Pods, ServicePort, Unassigned, UnassignedCalls,
+};
 pub use limit_shares::ShareTable;
 pub use limiter::{KeyStore, Limited, RateLimiter};
 pub use mesh::{ExtAuthz, ExtAuthzParams, InboundApp, MeshSnapshot, SnapshotCell, Unrouted};

@@ -84,7 +84,9 @@ fn update(table: &mut Table, key: &str, value: Option<&[u8]>) {
 /// Every cluster has the Service of its API server, so an empty table is one that the servers have not written yet.
 fn publish(table: &Table, published: &Published, location: Option<&Location>) {
     if !table.is_empty() {
-        published.send_replace(Some(Arc::new(KubernetesServices::new(table.values()).seen_from(location))));
+        let services = KubernetesServices::new(table.values()).seen_from(location);
+        let services = services.after(published.borrow().as_deref());
+        published.send_replace(Some(Arc::new(services)));
     }
 }
 

@@ -15,6 +15,7 @@ use crate::{
     context::{
         Worker,
         intercepted::{CalledPort, Intercepted},
+        new_service,
     },
     stream::{
         observed,
@@ -108,7 +109,10 @@ pub(super) async fn admit_to(
             tracing::debug!(%destination, "redirected connection rejected: the Services of Kubernetes are not known");
             return InterceptAction::Refused;
         }
-        worker.new_services.wait_for(&worker.snapshot, destination).await;
+        if !new_service::wait_for(&worker.snapshot, destination).await {
+            observed::no_route(worker, destination.port());
+            return InterceptAction::Refused;
+        }
         wait_for_sidecars(worker, destination).await;
     }
     let snapshot = worker.snapshot.load();

@@ -11,7 +11,7 @@ use super::{
     reply::{OUTSIDE_MESH, Reason, UNKNOWN_SERVICE},
 };
 use crate::{
-    context::{Downstream, Worker, intercepted::Intercepted},
+    context::{Downstream, Worker, intercepted::Intercepted, new_service},
     message::{error::ProxyError, headers::RequestInfo},
 };
 use outrigger_policy::route::{RequestView, host_without_port, normalise_host};
@@ -184,6 +184,8 @@ pub(super) async fn wait(
 ) -> Result<(Arc<MeshSnapshot>, Arc<Route>), Reason> {
     let (started, mut pause) = (clock::now(), FIRST_PAUSE);
     let not_found = |details| Reason { details: Some(details), ..Reason::no_route() };
+    let had_service = downstream.intercepted.as_ref().is_some_and(|to| to.service_port.is_some());
+    let limit = if had_service { new_service::CREATION_TIMEOUT } else { GOSSIP_TIMEOUT };
     loop {
         let (snapshot, waited) = (downstream.worker.snapshot.load(), clock::now().since(started));
         if let Some(route) = find(&snapshot) {
@@ -197,7 +199,7 @@ pub(super) async fn wait(
         match Named::find(&snapshot, &downstream.client(), authority) {
             Named::Disabled => return Err(Reason::no_route()),
             Named::Outside => return Err(not_found(OUTSIDE_MESH)),
-            Named::Unknown if waited >= GOSSIP_TIMEOUT => return Err(not_found(UNKNOWN_SERVICE)),
+            Named::Unknown if waited >= limit => return Err(not_found(UNKNOWN_SERVICE)),
             Named::Unknown => {}
             Named::Service(..) if waited >= BUILD_TIMEOUT => {
                 return Err(Reason::from(&ProxyError::no_endpoint()));

@@ -9,9 +9,12 @@ use std::{
 use http::StatusCode;
 use tokio::{net::lookup_host, time::timeout};
 
-use super::{by_name::Named, reply::Reason};
+use super::{
+    by_name::Named,
+    reply::{Reason, UNKNOWN_SERVICE},
+};
 use crate::{
-    context::{Downstream, egress::EAI_AGAIN},
+    context::{Downstream, egress::EAI_AGAIN, new_service},
     stream::passthrough::DEFAULT_HTTP_PORT,
 };
 use outrigger_net as net;
@@ -24,7 +27,7 @@ use outrigger_types::{Flag, kubernetes::is_port_name};
 /// Cancel-safe.
 ///
 /// # Errors
-/// The reply, if DNS does not know the host and it cannot become a service.
+/// The reply, if DNS does not know the host and it cannot become a service, or if it is a ClusterIP without a Service.
 pub(super) async fn resolve(
     snapshot: &MeshSnapshot,
     downstream: &Downstream,
@@ -90,7 +93,9 @@ async fn addresses(
     found.retain(|address| !(downstream.limits.is_own_port(port) && is_this_machine(*address)));
     let worker = &downstream.worker;
     for address in &found {
-        worker.new_services.wait_for(&worker.snapshot, *address).await;
+        if !new_service::wait_for(&worker.snapshot, *address).await {
+            return Err(Reason { details: Some(UNKNOWN_SERVICE), ..Reason::no_route() });
+        }
     }
     let snapshot = worker.snapshot.load();
     found.retain(|address| snapshot.may_pass(*address));

@@ -7,7 +7,7 @@
     app relay [URL]        HTTP on 8080 that passes each request on to URL. Unlike `serve`, it ends without a failed request
     app call URL TIMES [HEADER=VALUE…]    prints how often each response came, as JSON. URL may be tcp://HOST:PORT, or
                            echo://HOST:PORT/LINE
-    app load URL           the same for GET and POST, on new and on kept connections, until /tmp/stop exists"""
+    app load URL [kept]    the same for GET and POST, on new and on kept connections, until /tmp/stop exists"""
 
 import collections
 import contextlib
@@ -207,7 +207,7 @@ def call(url: str, times: str, *headers: str) -> list[str]:
     return [client.ask("GET", dict(header.split("=", 1) for header in headers)) for _ in range(int(times))]
 
 
-def load(url: str) -> list[str]:
+def load(url: str, only: str = "") -> list[str]:
     responses = []
 
     def repeat(method: str, keeps: bool) -> None:
@@ -222,7 +222,8 @@ def load(url: str) -> list[str]:
 
     with contextlib.suppress(FileNotFoundError):
         os.remove("/tmp/stop")
-    threads = [threading.Thread(target=repeat, args=kind) for kind in itertools.product(("GET", "POST"), (True, False))]
+    kinds = itertools.product(("GET", "POST"), (True,) if only == "kept" else (True, False))
+    threads = [threading.Thread(target=repeat, args=kind) for kind in kinds]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -235,4 +236,4 @@ if __name__ == "__main__":
         serve()
     if sys.argv[1] == "relay":
         relay(*sys.argv[2:])
-    print(json.dumps(collections.Counter(call(*sys.argv[2:]) if sys.argv[1] == "call" else load(sys.argv[2]))))
+    print(json.dumps(collections.Counter(call(*sys.argv[2:]) if sys.argv[1] == "call" else load(*sys.argv[2:]))))

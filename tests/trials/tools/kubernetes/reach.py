@@ -223,13 +223,13 @@ def no_ready_pod() -> None:
 def new_service() -> None:
     """The calls begin before the Service exists, so they would leave in plaintext if the sidecar did not wait for it."""
     shop()
-    first, second = (str(ip_network(SERVICES)[at]) for at in (77, -77))
+    first, second, third = (str(ip_network(SERVICES)[at]) for at in (77, -77, -78))
 
-    def waits(name: str, address: str, what: str) -> None:
+    def waits(name: str, address: str, what: str, seconds: float = 0.5) -> None:
         calling = ["kubectl", "exec", "-n", "prod", "web", "-c", "app", "--", "sh", "-c", f"echo; app call http://{address}/ 1"]
         with site.plaintext() as seen, subprocess.Popen(calling, stdout=subprocess.PIPE, text=True) as caller:
             assert caller.stdout and caller.stdout.readline()
-            time.sleep(0.5)
+            time.sleep(seconds)
             apply("prod", service(name, "api", clusterIP=address))
             responses = json.loads(caller.stdout.read())
         check(count(responses, "200 api/") == 1 and not seen, what, (responses, seen[:3]))
@@ -237,11 +237,18 @@ def new_service() -> None:
     waits("fresh", first, "a call waits for a new Service")
     execute("prod/web", "sh", "-c", f"for _ in 1 2 3 4 5 6 7 8; do curl -sm3 http://{second}/ & done; wait")
     waits("polled", second, "  also after calls that have waited in vain")
-    kubectl("delete -n prod service polled")
+    waits("late", third, "  and if it began long before the Service", 3)
+    kubectl("delete -n prod service polled late")
     with site.no_request_fails("a Service is deleted and created again", url=f"http://{first}/"):
         for _ in range(3):
             run("kubectl", "replace", "--force", "-n", "prod", "-f-", given=json.dumps(service("fresh", "api", clusterIP=first)))
             time.sleep(1)
+    with site.no_request_fails("  open connections, also with a pause and another ClusterIP", url=f"http://{first}/", only="kept"):
+        time.sleep(1)
+        kubectl("delete -n prod service fresh")
+        time.sleep(3)
+        apply("prod", service("fresh", "api"))
+        time.sleep(1)
     kubectl("delete -n prod service fresh")
     time.sleep(3)
     said = attempt("kubectl", "exec", "-n", "prod", "web", "-c", "outrigger", "--", "outrigger", "status").stdout

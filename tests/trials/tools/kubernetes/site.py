@@ -174,11 +174,12 @@ def expect(where: str, url: str, pattern: str, what: str, times: int = 10) -> Re
 
 
 @contextlib.contextmanager
-def no_request_fails(what: str, where: str = "prod/web", url: str = "http://api/", space: str = "prod") -> Iterator[None]:
+def no_request_fails(what: str, where: str = "prod/web", url: str = "http://api/", space: str = "prod",
+                     only: str = "") -> Iterator[None]:
     """The load runs in the pod, so that it needs no API server. If a request fails, prints a timeline of `space`."""
     STEPS.clear()
     step("the load begins")
-    execute(where, "sh", "-c", f"rm -f /tmp/load; app load {url} >/tmp/load 2>&1 &")
+    execute(where, "sh", "-c", f"rm -f /tmp/load; app load {url} {only} >/tmp/load 2>&1 &")
     try:
         yield
     finally:

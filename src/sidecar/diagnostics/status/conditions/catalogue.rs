@@ -131,7 +131,7 @@ pub(super) static ALL: [Kind; 73] = [
         .remedy("compare the application's timeout with the latency in `outrigger top`"),
     // The access log has each of them.
     self_logged("calls-unrouted", Note, &[], Once(service::unrouted))
-        .remedy("`outrigger tap --recent --status 404` shows them; each needs a route, or with `mesh.route_by_name` the name of a service"),
+        .remedy("`outrigger tap --recent --status 404` shows them; each needs a route, a Service in Kubernetes, or with `mesh.route_by_name` the name of a service"),
     condition("endpoint-hanging", Warning, &[Outbound], Service(|input, cluster| service::troubled(input, cluster, "endpoint-hanging"))).remedy(FIND_CAUSE),
     condition("endpoint-failing", Warning, &[Outbound], Service(|input, cluster| service::troubled(input, cluster, "endpoint-failing"))).remedy(FIND_CAUSE),
     condition("endpoint-slow", Warning, &[Outbound], Service(|input, cluster| service::troubled(input, cluster, "endpoint-slow"))).remedy(FIND_CAUSE),
