@@ -237,6 +237,8 @@ def new_service() -> None:
     waits("fresh", first, "a call waits for a new Service")
     execute("prod/web", "sh", "-c", f"for _ in 1 2 3 4 5 6 7 8; do curl -sm3 http://{second}/ & done; wait")
     waits("polled", second, "  also after calls that have waited in vain")
+    # A node with a default route sends such packets away, so that the client repeats them. This one would reject some.
+    run("ip", "route", "replace", "blackhole", third)
     waits("late", third, "  and if it began long before the Service", 3)
     kubectl("delete -n prod service polled late")
     with site.no_request_fails("a Service is deleted and created again", url=f"http://{first}/"):

@@ -114,6 +114,8 @@ def check_joining(shop: Machine, web: Machine) -> None:
 
 def check_instance(shop: Machine, web: Machine) -> None:
     """A second service on the machine of web. It stays for the upgrade and the removal."""
+    with web.network.inside():
+        subprocess.Popen([echo_binary(), "--listen=127.0.0.1:8081"], stdout=subprocess.DEVNULL)
     line = shop.run("outrigger invite cart 2>/dev/null").strip()
     web.run(f"{line} --instance cart --app 127.0.0.1:8081; systemctl enable --now outrigger@cart")
     said = web.run("set -a; . /var/lib/outrigger/instances/cart/environment; outrigger status -o json")
