@@ -244,6 +244,7 @@ fn an_isolated_member_keeps_lost_peers_as_a_last_resort() {
 /// The more members there are, the longer a member waits before it declares others dead if its own health score is bad:
 /// seconds for each.
 #[test]
+#[ignore = "full level: takes seconds of CPU"]
 fn an_isolated_member_of_a_large_mesh_keeps_lost_peers_too() {
     for_each_seed(|seed| {
         let count = 16 + seed as usize % 5;

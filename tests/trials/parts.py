@@ -5,9 +5,9 @@ from enum import Enum
 
 
 class Lane(Enum):
-    """The first two lanes run at the same time, each with one trial after the other."""
+    """The first two lanes run at the same time, and the third after them."""
 
-    CLUSTERS = "starts a mesh or a store; two of them at once overload two cores"
+    CLUSTERS = "starts a mesh or a store; with a debug binary, two of them overload two cores"
     OTHERS = "starts a few sidecars"
     ALONE = "measures times, or uses the default timeouts of the store"
 
@@ -40,7 +40,6 @@ def quick(lane: Lane, name: str) -> Entry:
 PARTS: dict[str, list[Entry]] = {
     # These must pass on a busy machine: no limit on time that a working program can reach, and no race.
     "gate": [
-        Entry(Lane.OTHERS, "instructions"),
         Entry(Lane.OTHERS, "curl"),
         Entry(Lane.OTHERS, "first_page --no-browser"),
         Entry(Lane.OTHERS, "generated_pages"),
@@ -51,8 +50,6 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.CLUSTERS, "observe"),
         Entry(Lane.CLUSTERS, "joining first_mesh bad_input"),
         Entry(Lane.OTHERS, "troubles --quick http2_callers large_heads"),
-        Entry(Lane.OTHERS, "troubles --quick --proxy outrigger:mtls paused_downloads unread_uploads watches "
-                           "giving_up_on_stopped_callee"),
     ],
     "proxy": [
         Entry(Lane.OTHERS, "first_page"),
@@ -66,6 +63,8 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.OTHERS, "outputs --seconds 10", "outputs"),
         quick(Lane.OTHERS, "collector"),
         Entry(Lane.OTHERS, "big_bodies"),
+        Entry(Lane.OTHERS, "troubles --quick --proxy outrigger:mtls paused_downloads unread_uploads watches "
+                           "giving_up_on_stopped_callee"),
         Entry(Lane.ALONE, "troubles --quick", "troubles --proxy outrigger --proxy outrigger:mtls"),
         quick(Lane.ALONE, "troubles --timed neighbours"),
         Entry(Lane.ALONE, "troubles matrix", "troubles matrix --proxy outrigger --proxy outrigger:mtls"),
@@ -126,11 +125,11 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.OTHERS, "package_files"),
         Entry(Lane.CLUSTERS, "package_image"),
         Entry(Lane.CLUSTERS, "package_compose"),
-        Entry(Lane.CLUSTERS, "package_compose_hosts"),
+        Entry(Lane.CLUSTERS, "package_compose_hosts", limit_seconds=1200),
         Entry(Lane.ALONE, "package_systemd"),
     ],
     "kubernetes": [
-        Entry(Lane.ALONE, "kubernetes --timed", limit_seconds=5400),
+        Entry(Lane.CLUSTERS, "kubernetes --timed", limit_seconds=5400),
     ],
     "upgrade": [
         quick(Lane.CLUSTERS, "upgrade"),
@@ -145,6 +144,9 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.OTHERS, "generated_pages"),
         Entry(Lane.ALONE, "start_path", limit_seconds=1200),
         Entry(Lane.ALONE, "guides", limit_seconds=1200),
+    ],
+    "benches": [
+        Entry(Lane.OTHERS, "instructions"),
     ],
     "week": [
         Entry(Lane.ALONE, "week", "week --minutes 20 --seed 1 2 3 4 5"),

@@ -60,14 +60,16 @@ class Runner:
         self.running: set[subprocess.Popen[bytes]] = set()
         self.is_stopped = False
 
-    def run_all(self) -> list[Outcome]:
-        clusters, others, alone = (
-            deque((part, trial) for part in self.parts for trial in PARTS[part] if trial.lane is lane)
-            for lane in (Lane.CLUSTERS, Lane.OTHERS, Lane.ALONE))
+    def run_all(self, lanes: int) -> list[Outcome]:
+        """Up to `lanes` trials with a cluster run at once, and one of the others beside them."""
+        # The long ones start first, so that the lanes end together.
+        trials = sorted(((part, trial) for part in self.parts for trial in PARTS[part]), key=lambda one: -one[1].limit_seconds)
+        clusters, others, alone = (deque(one for one in trials if one[1].lane is lane)
+                                   for lane in (Lane.CLUSTERS, Lane.OTHERS, Lane.ALONE))
         with ThreadPoolExecutor() as pool:
-            # When the clusters are done, their lane helps with the others.
-            first = pool.submit(lambda: self.run_queue(clusters) + self.run_queue(others))
-            outcomes = self.run_queue(others) + first.result()
+            # When the clusters are done, their lanes help with the others.
+            started = [pool.submit(lambda: self.run_queue(clusters) + self.run_queue(others)) for _ in range(lanes)]
+            outcomes = self.run_queue(others) + [outcome for lane in started for outcome in lane.result()]
         return outcomes + self.run_queue(alone)
 
     def stop(self, *_: object) -> None:
@@ -151,6 +153,8 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--parts", nargs="+", default=[], metavar="PART", help=", ".join(PARTS))
     parser.add_argument("--long", action="store_true", help="run the long form of each trial")
+    parser.add_argument("--clusters", type=int, choices=range(1, 9), default=1, metavar="N",
+                        help="trials with a cluster that run at once; two cores carry 3 with a release binary")
     parser.add_argument("--list", action="store_true", help="print the trials of the parts; default: of all")
     parser.add_argument("--check", action="store_true", help="only check that each trial is in a part")
     parser.add_argument("--rows", type=Path, metavar="FILE", help="append result, seconds and name of each trial to it")
@@ -182,7 +186,7 @@ def main() -> None:
     runner = Runner(parts, given.long)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, runner.stop)
-    outcomes = runner.run_all()
+    outcomes = runner.run_all(given.clusters)
     if given.rows:
         with open(given.rows, "a", encoding="utf-8") as rows:
             rows.writelines(f"{one.result}\t{one.seconds:.0f}\t  {one.name}\n" for one in outcomes)

@@ -1,5 +1,5 @@
 """Fails if the instructions of a request differ from their record by more than 3 %. Unlike CPU time, they hardly depend on
-other work on the machine. The gate has a debug build, so this notices more work, and not a lost optimisation."""
+other work on the machine. The record is for a debug build, so this notices more work, and not a lost optimisation."""
 
 import json
 import platform

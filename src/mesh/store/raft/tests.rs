@@ -59,6 +59,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, Folder> for Builder {
 }
 
 #[test]
+#[ignore = "full level: takes seconds of CPU"]
 fn openrafts_own_suite_passes_on_every_backend() {
     // No delay: the suite sleeps for eight seconds.
     std::thread::scope(|scope| {

@@ -276,6 +276,7 @@ fn quorum_records_survive_a_log_replacement_and_are_rejected_by_another_store() 
 }
 
 #[tokio::test]
+#[ignore = "full level: takes seconds of CPU"]
 async fn a_snapshot_is_triggered_by_the_size_of_the_log_in_bytes() {
     let folder = Folder::new("bytes");
     let keys = StoreKeys::default();

@@ -166,6 +166,7 @@ fn members_that_fill_the_quota_of_the_mesh_do_not_stop_the_operator() {
 }
 
 #[test]
+#[ignore = "full level: takes seconds of CPU"]
 fn an_hour_of_fifty_records_a_second_fits_by_default_without_a_warning() {
     let mut leader = Leader::new(Servers::Current, &[]);
     // 1 kB of body, and 300 bytes for the header and the rest. All records share these bytes.
