@@ -2,7 +2,7 @@
 default settings. HAProxy gets the same requests at the same time, with health checks, retries and timeouts that suit the
 application.
 
-    run.py troubles matrix                                  all cells, in less than three minutes
+    run.py troubles matrix                                  all cells, in about five minutes
     run.py troubles matrix --proxy outrigger:mtls           through two sidecars with mutual TLS
     run.py troubles matrix slow:polls flaps sticky          a cell, a sickness, and a kind of traffic
 
@@ -36,8 +36,8 @@ from harness.hosts import free_ports
 from harness.needs import need_tools, not_tried
 from harness.programs import outrigger_binary
 
-# Each cell has a proxy of each kind, and HAProxy. This many proxies need about one core.
-PROXIES_AT_ONCE = 24
+# Each cell has a proxy of each kind, and HAProxy. With their load, this many need almost one core.
+PROXIES_AT_ONCE = 12
 # Proxies that start at the same moment would delay the load of the cells that already run.
 SECONDS_BETWEEN_STARTS = 0.7
 PORTS_OF_A_CELL = 40
