@@ -5,6 +5,7 @@ pub(super) mod caller_address;
 pub(super) mod caller_samples;
 pub(super) mod egress;
 pub(super) mod intercepted;
+pub(super) mod last_pods;
 pub(super) mod log_throttle;
 pub(super) mod new_service;
 pub(super) mod pressure;
@@ -188,6 +189,7 @@ pub(crate) struct Downstream {
     /// Set if the application gets the requests of this inbound connection from the caller's address.
     pub(crate) caller_address: Option<Box<CallerAddress>>,
     pub(crate) resolved: resolved::ResolvedHosts,
+    pub(crate) last_pods: last_pods::LastPods,
 }
 
 impl Downstream {

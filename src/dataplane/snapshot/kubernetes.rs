@@ -14,7 +14,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use self::surroundings::Surroundings;
 pub use self::{
     surroundings::Location,
-    unassigned::{Unassigned, UnassignedCalls},
+    unassigned::{Behind, Unassigned, UnassignedCalls},
 };
 use super::{MESH_DOMAIN, Sidecar};
 use outrigger_telemetry::metrics::TcpMetrics;

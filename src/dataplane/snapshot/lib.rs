@@ -38,7 +38,7 @@ pub use cluster::{Cluster, LoadChanges, Selections, Version, VersionSplit, Versi
 pub use cluster_live::{ActiveRequest, ActiveRetry, ClusterLive, RequestResult};
 pub use endpoint::{Endpoint, EndpointId, EndpointLive, HealthResult, OnBehalfOf, ReportedHealth};
 pub use kubernetes::{
-    KubernetesService, KubernetesServices, Location, Pods, ServicePort, Unassigned, UnassignedCalls,
+    Behind, KubernetesService, KubernetesServices, Location, Pods, ServicePort, Unassigned, UnassignedCalls,
 };
 pub use limit_shares::ShareTable;
 pub use limiter::{KeyStore, Limited, RateLimiter};

@@ -1,6 +1,10 @@
 //! The snapshot, and the cell that holds the current one.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use http::HeaderName;
 use tokio::sync::mpsc;
@@ -188,6 +192,20 @@ impl MeshSnapshot {
         let is_member =
             || self.passthrough.as_ref().is_some_and(|all| !all.sidecars.at(address.ip()).is_empty());
         services.at(address).or_else(|| services.at_external(address).filter(|_| !is_member()))
+    }
+
+    /// Whether `address` is a ClusterIP whose Service or port is not known here.
+    #[must_use]
+    pub fn is_unassigned(&self, address: SocketAddr) -> bool {
+        self.kubernetes.as_ref().is_some_and(|services| services.is_unassigned(address))
+    }
+
+    /// Whether the sidecar at `ip` is one of `service`.
+    #[must_use]
+    pub fn has_sidecar(&self, ip: IpAddr, service: &str) -> bool {
+        self.passthrough
+            .as_ref()
+            .is_some_and(|all| all.sidecars.at(ip).iter().any(|one| *one.service == *service))
     }
 
     /// The service `name`.

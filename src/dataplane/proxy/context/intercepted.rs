@@ -82,6 +82,11 @@ impl Intercepted {
         self.route.get().is_some_and(|(own, _)| Arc::ptr_eq(own, route))
     }
 
+    /// Whether the destination is a ClusterIP without a known Service, and no request has gone there yet.
+    pub(crate) fn awaits_service(&self, snapshot: &MeshSnapshot) -> bool {
+        self.route.get().is_none() && self.host.is_none() && snapshot.is_unassigned(self.destination)
+    }
+
     /// Returns the local `application` at the port that this inbound connection is for.
     pub(crate) fn application(&self, application: &Arc<Cluster>) -> Arc<Cluster> {
         let mut known = self.application.borrow_mut();

@@ -3,36 +3,45 @@
 //!
 //! Some Services never arrive: those beyond the share of their namespace, and all while the servers are down. A test connection
 //! tells them from those that do not exist. The call itself must not be that test, because its connection would succeed as soon as
-//! the Service is created.
+//! the Service is created. For such a Service, kube-proxy chooses the pod, and the sidecar there says which one it is.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::time::{sleep, sleep_until};
 
+use super::Worker;
+use crate::upstream::sidecar_tunnel;
 use outrigger_net as net;
 use outrigger_rt::clock;
-use outrigger_snapshot::{SnapshotCell, Unassigned};
+use outrigger_snapshot::{Behind, Unassigned, UnassignedCalls};
 use outrigger_types::EndpointAddress;
 
-/// Waits until a Service in `cell` has the IP of `address`, if that is a ClusterIP. Returns `false` if nothing is at `address`.
-/// Cancel-safe.
-pub(crate) async fn wait_for(cell: &SnapshotCell, address: SocketAddr) -> bool {
+/// Waits until a Service has `address`, if that is a ClusterIP, and returns where to connect: to `address`, or to a pod with a
+/// sidecar if the Service does not arrive. `None` if nothing is at `address`. Cancel-safe.
+pub(crate) async fn wait_for(worker: &Worker, address: SocketAddr) -> Option<SocketAddr> {
     let unassigned = || {
-        let snapshot = cell.peek();
-        let services = snapshot.kubernetes.as_ref().filter(|all| all.is_unassigned(address.ip()))?;
+        let snapshot = worker.snapshot.peek();
+        let services = snapshot.kubernetes.as_ref().filter(|all| all.is_unassigned(address))?;
         Some(Arc::clone(services.unassigned()))
     };
-    let Some(calls) = unassigned() else { return true };
-    let accepts = async || net::dial(&EndpointAddress::Tcp(address), CREATION_TIMEOUT).await.is_ok();
-    Box::pin(wait_while(&calls, address, || unassigned().is_some(), accepts)).await
+    let Some(calls) = unassigned() else { return Some(address) };
+    let connect = async || net::dial(&EndpointAddress::Tcp(address), CREATION_TIMEOUT).await.ok();
+    let ask = async |stream| {
+        let any = worker.mesh_tls.as_ref()?.mesh.any_member().ok()?;
+        let (id, pod) = sidecar_tunnel::locate(stream, &any, ANSWER_TIMEOUT).await?;
+        // Otherwise the owner of a Service could send its callers to any address, such as their own admin port.
+        worker.snapshot.peek().has_sidecar(pod.ip(), id.service()?).then_some(pod)
+    };
+    Box::pin(wait_while(&calls, address, || unassigned().is_some(), connect, ask)).await
 }
 
-async fn wait_while(
+async fn wait_while<S>(
     all: &Unassigned,
     address: SocketAddr,
     is_unassigned: impl Fn() -> bool,
-    accepts: impl AsyncFnOnce() -> bool,
-) -> bool {
+    connect: impl AsyncFn() -> Option<S>,
+    ask: impl AsyncFn(S) -> Option<SocketAddr>,
+) -> Option<SocketAddr> {
     let arrival = async {
         while is_unassigned() {
             sleep(POLL_INTERVAL).await;
@@ -40,20 +49,48 @@ async fn wait_while(
     };
     let probe = async {
         let started = clock::now();
-        let calls = all.call(address, started);
-        let mut accepted = calls.accepted;
+        let UnassignedCalls { first, mut accepted, .. } = all.call(address, started);
         if accepted.is_none() {
-            sleep_until(clock::instant(calls.first.after(PROBE_DELAY))).await;
-            accepted = accepts().await.then(|| all.accept(address, clock::now()));
+            sleep_until(clock::instant(first.after(PROBE_DELAY))).await;
+            accepted = connect().await.map(|_| all.accept(address, clock::now()));
         }
         sleep_until(clock::instant(accepted.unwrap_or(started).after(ARRIVAL_TIME))).await;
-        accepted.is_some()
+        accepted?;
+        choose_pod(all, address, &connect, &ask).await
     };
     tokio::select! {
         biased;
-        () = arrival => true,
-        exists = probe => exists,
+        () = arrival => Some(address),
+        found = probe => found,
     }
+}
+
+/// Returns a pod with a sidecar that `address` leads to, else `address`; `None` if it no longer accepts connections.
+async fn choose_pod<S>(
+    all: &Unassigned,
+    address: SocketAddr,
+    connect: &impl AsyncFn() -> Option<S>,
+    ask: &impl AsyncFn(S) -> Option<SocketAddr>,
+) -> Option<SocketAddr> {
+    let started = clock::now();
+    let (attempts, since) = match all.call(address, started).behind {
+        Some(Behind::Application { until, .. }) if started < until => return Some(address),
+        Some(Behind::Application { since, .. }) => (1, since),
+        Some(Behind::Sidecar) => (MAX_ATTEMPTS, started),
+        None => (1, started),
+    };
+    for _ in 0..attempts {
+        if let Some(pod) = ask(connect().await?).await {
+            all.record(address, Behind::Sidecar);
+            return Some(pod);
+        }
+    }
+    let now = clock::now();
+    all.record(
+        address,
+        Behind::Application { since, until: now.after(now.since(since).clamp(MIN_PAUSE, MAX_PAUSE)) },
+    );
+    Some(address)
 }
 
 /// A change of the cluster is in force within this time.
@@ -62,10 +99,19 @@ const ARRIVAL_TIME: Duration = Duration::from_secs(2);
 const PROBE_DELAY: Duration = Duration::from_secs(1);
 /// How long a call waits for its Service to be created. A connection that is passed through has the same time.
 pub(crate) const CREATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// An application that waits for more bytes delays a call by this time.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Where a sidecar has answered before, only some pods may lack one.
+const MAX_ATTEMPTS: u32 = 8;
+/// The pauses between questions to an application double, because each is an error in its log.
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use tokio::time::timeout;
 
     use super::*;
@@ -73,15 +119,28 @@ mod tests {
     const SOON: Duration = Duration::from_millis(300);
     const NEVER: Duration = Duration::from_secs(3600);
 
+    fn address(last: u8) -> SocketAddr {
+        ([10, 96, 0, last], 80).into()
+    }
+
+    /// Calls a Service that never arrives. `ask` is the pod that kube-proxy chooses, if that has a sidecar.
+    async fn call_pods(all: &Unassigned, ask: impl Fn() -> Option<SocketAddr>) -> Option<SocketAddr> {
+        wait_while(all, address(5), || true, async || Some(()), async |()| ask()).await
+    }
+
     /// The result of a call and its duration. The Service is `created` and `arrives` after these times.
     async fn call(all: &Unassigned, created: Duration, arrives: Duration) -> (bool, Duration) {
         let started = clock::now();
         let is_unassigned = || clock::now().since(started) < arrives;
-        let accepts = async || {
-            timeout(CREATION_TIMEOUT, sleep_until(clock::instant(started.after(created)))).await.is_ok()
+        let connect = async || {
+            timeout(CREATION_TIMEOUT, sleep_until(clock::instant(started.after(created)))).await.ok()
         };
-        let result = wait_while(all, ([10, 96, 0, 5], 80).into(), is_unassigned, accepts).await;
-        (result, clock::now().since(started))
+        let ask = async |()| {
+            assert_eq!(arrives, NEVER, "an application gets a ClientHello");
+            None
+        };
+        let result = wait_while(all, address(5), is_unassigned, connect, ask).await;
+        (result == Some(address(5)), clock::now().since(started))
     }
 
     #[tokio::test(start_paused = true)]
@@ -114,5 +173,32 @@ mod tests {
             failed += 1;
             assert!(SOON * failed <= PROBE_DELAY + ARRIVAL_TIME, "{failed}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_call_goes_to_a_pod_with_a_sidecar_although_some_pods_have_none() {
+        let (all, turn) = (Unassigned::default(), Cell::new(0));
+        let ask = || {
+            Some(turn.replace(turn.get() + 1)).filter(|turn| turn % 3 == 0).map(|turn| address(100 + turn))
+        };
+        for expected in [100, 103, 106] {
+            assert_eq!(call_pods(&all, ask).await, Some(address(expected)));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_application_is_asked_ever_less_often_but_a_later_sidecar_is_found() {
+        let (all, asked) = (Unassigned::default(), Cell::new(0));
+        let application = || {
+            asked.set(asked.get() + 1);
+            None
+        };
+        for _ in 0..200 {
+            assert_eq!(call_pods(&all, application).await, Some(address(5)));
+            sleep(SOON).await;
+        }
+        assert!((5..=8).contains(&asked.get()), "{asked:?}");
+        sleep(MAX_PAUSE).await;
+        assert_eq!(call_pods(&all, || Some(address(100))).await, Some(address(100)));
     }
 }

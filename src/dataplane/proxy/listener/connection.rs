@@ -28,6 +28,7 @@ use crate::{
         authz_state::CallerState,
         caller_address::CallerAddress,
         intercepted::{Intercepted, ServerFirstDestinations},
+        last_pods::LastPods,
         resolved::ResolvedHosts,
         sweeper::ConnectionPermission,
     },
@@ -101,7 +102,7 @@ pub(crate) async fn serve(
     let called = intercepted.as_ref().filter(|_| side == Direction::Inbound).map(|called| called.destination);
     is_opaque |= called.is_some_and(|called| worker.snapshot.peek().is_opaque_port(called));
     // Boxed, as above.
-    let identified = boxed(|| tls::identify(&worker, &limits, side, stream, peer, called.is_some()));
+    let identified = boxed(|| tls::identify(&worker, &limits, side, stream, peer, called));
     let Some(mut client) = worker.sweeper.while_arriving(&worker, side, identified).await else {
         return metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
     };
@@ -131,7 +132,10 @@ pub(crate) async fn serve(
             return;
         }
         (None, Stream::Tcp(plain)) if !is_opaque && detects_protocol => {
-            let detected = Box::pin(detect(&worker, &limits, plain, origin)).await;
+            let detected = match client.is_silent {
+                true => DetectedProtocol::Silent,
+                false => Box::pin(detect(&worker, &limits, plain, origin)).await,
+            };
             is_silent = detected == DetectedProtocol::Silent;
             is_opaque = detected != DetectedProtocol::Http;
         }
@@ -284,6 +288,7 @@ async fn serve_http(
         intercepted,
         caller_address,
         resolved: ResolvedHosts::default(),
+        last_pods: LastPods::default(),
     });
     let mut io = GuardedIo::on_socket(stream.batched(), state, Rc::new((&*limits).into()));
     let metrics = worker.listener_metrics(side);
@@ -339,6 +344,7 @@ fn inside_tunnel(outer: &Downstream, round: u32) -> Rc<Downstream> {
         intercepted: None,
         caller_address: None,
         resolved: ResolvedHosts::default(),
+        last_pods: LastPods::default(),
     })
 }
 

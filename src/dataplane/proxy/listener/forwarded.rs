@@ -1,13 +1,12 @@
 //! Receives the redirected connections that other sidecars forward (proxy/upstream/sidecar_tunnel.rs), and answers their
 //! questions about the ports of this machine (ADR 0041).
 
-use std::{io, net::SocketAddr, rc::Rc, sync::LazyLock};
-
-use tokio::io::AsyncReadExt;
+use std::{net::SocketAddr, rc::Rc, sync::LazyLock};
 
 use super::{
     intercept::is_application,
     tcp::{self, InboundArrival},
+    tls::redirected_from,
 };
 use crate::{
     context::{
@@ -20,8 +19,8 @@ use crate::{
         passthrough::{self, PassthroughPlan},
     },
     upstream::sidecar_tunnel::{
-        ForwardedConnection,
-        wire::{self, ForwardRequest, ForwardResult},
+        ForwardedConnection, read_request,
+        wire::{ForwardRequest, ForwardResult},
     },
 };
 use outrigger_net::{self as net, SockDiag, Stream, proxy_protocol::Addresses};
@@ -109,9 +108,13 @@ async fn until_connect(
             () = worker.wait_for_drain(Direction::Inbound), if !is_first => return None,
         };
         let snapshot = worker.snapshot.load();
+        let forwarded = || ForwardedConnection { peer, accepted_ports: accepted_ports(limits, &snapshot) };
         let result = match read {
             Ok(ForwardRequest::Connect { addresses, is_http }) => return Some((addresses, is_http)),
-            Ok(ForwardRequest::Query) => ForwardResult::Bypass,
+            Ok(ForwardRequest::Query) => match stream.tcp().and_then(redirected_from) {
+                Some(called) => return forwarded().reply_with_address(stream, called).await.ok().and(None),
+                None => ForwardResult::Bypass,
+            },
             Ok(ForwardRequest::Check(addresses)) => {
                 check(worker, limits, &snapshot, net::canonical(addresses.destination), caller)
             }
@@ -123,8 +126,7 @@ async fn until_connect(
                 return None;
             }
         };
-        let forwarded = ForwardedConnection { peer, accepted_ports: accepted_ports(limits, &snapshot) };
-        forwarded.reply(stream, result).await.ok().filter(|()| result == ForwardResult::Accepted)?;
+        forwarded().reply(stream, result).await.ok().filter(|()| result == ForwardResult::Accepted)?;
         is_first = false;
     }
 }
@@ -196,15 +198,6 @@ fn owner(
         Some(_) if accepts_other_ports(limits) => Owner::Program,
         Some(_) | None => Owner::NotOurs(ForwardResult::Bypass),
     }
-}
-
-async fn read_request(stream: &mut Stream) -> io::Result<ForwardRequest> {
-    let mut fixed = [0; wire::FIXED_LEN];
-    stream.read_exact(&mut fixed).await?;
-    let mut header = fixed.to_vec();
-    header.resize(ForwardRequest::length(&fixed).map_err(io::Error::other)?, 0);
-    stream.read_exact(&mut header[wire::FIXED_LEN..]).await?;
-    ForwardRequest::decode(&header).map_err(io::Error::other)
 }
 
 /// Returns what this sidecar accepts.

@@ -186,6 +186,7 @@ fn plan(snapshot: &MeshSnapshot, intercepted: Intercepted) -> Option<Passthrough
     let destination = intercepted.destination;
     let is_service = destination.ip().is_loopback()
         || snapshot.service_at(destination).is_some()
+        || snapshot.is_unassigned(destination)
         || snapshot.kubernetes.as_ref().is_some_and(|services| services.alias_at(destination.ip()).is_some());
     let passthrough = snapshot.passthrough.as_ref().filter(|all| all.outbound.allowed && !is_service)?;
     Some(PassthroughPlan::outbound(intercepted, passthrough))

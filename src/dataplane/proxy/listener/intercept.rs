@@ -4,6 +4,7 @@
 
 use std::{
     net::SocketAddr,
+    ops::ControlFlow,
     sync::{Arc, Once, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -90,7 +91,7 @@ pub(super) async fn admit_to(
     stream: &TcpStream,
     peer: SocketAddr,
     side: Direction,
-    destination: SocketAddr,
+    mut destination: SocketAddr,
 ) -> InterceptAction {
     if side == Direction::Outbound && limits.is_virtual(destination) {
         return match service_connection::admit_virtual(worker, limits, stream, destination, peer).await {
@@ -104,23 +105,26 @@ pub(super) async fn admit_to(
             }
         };
     }
-    if side == Direction::Outbound {
+    let client = net::canonical(peer);
+    let is_loop = side == Direction::Outbound && worker.is_own_connection(client, destination);
+    if side == Direction::Outbound && !is_loop {
         if !service_connection::until_services_are_known(worker).await {
             tracing::debug!(%destination, "redirected connection rejected: the Services of Kubernetes are not known");
             return InterceptAction::Refused;
         }
-        if !new_service::wait_for(&worker.snapshot, destination).await {
-            observed::no_route(worker, destination.port());
-            return InterceptAction::Refused;
+        if worker.snapshot.peek().is_unassigned(destination) {
+            match Box::pin(wait_for_service(worker, limits, stream, destination, client)).await {
+                ControlFlow::Continue(found) => destination = found,
+                ControlFlow::Break(action) => return action,
+            }
         }
         wait_for_sidecars(worker, destination).await;
     }
     let snapshot = worker.snapshot.load();
     let Some(passthrough) = &snapshot.passthrough else { return InterceptAction::Http(None) };
-    let client = net::canonical(peer);
     let action = match side {
         Direction::Inbound => admit_inbound(worker, limits, &snapshot, passthrough, destination, client),
-        Direction::Outbound if worker.is_own_connection(client, destination) => {
+        Direction::Outbound if is_loop => {
             log_routing_loop(destination);
             InterceptAction::Refused
         }
@@ -137,6 +141,31 @@ pub(super) async fn admit_to(
         tracing::debug!(%destination, %peer, "redirected connection rejected");
     }
     action
+}
+
+/// Finds out where a connection goes whose `destination` is a ClusterIP without a known Service. HTTP does not wait for that: a
+/// route may take its requests by their host, and the others wait by themselves.
+async fn wait_for_service(
+    worker: &Worker,
+    limits: &ListenersParams,
+    stream: &TcpStream,
+    destination: SocketAddr,
+    client: SocketAddr,
+) -> ControlFlow<InterceptAction, SocketAddr> {
+    let snapshot = worker.snapshot.load();
+    tokio::select! {
+        FirstBytes::Http = passthrough::sniff(stream, &snapshot, None, limits.header_timeout) => {
+            let intercepted = Intercepted::new(destination, client, CalledPort::Service);
+            ControlFlow::Break(InterceptAction::Http(Some(intercepted)))
+        }
+        found = new_service::wait_for(worker, destination) => found.map_or_else(
+            || {
+                observed::no_route(worker, destination.port());
+                ControlFlow::Break(InterceptAction::Refused)
+            },
+            ControlFlow::Continue,
+        ),
+    }
 }
 
 /// Waits until it is known whether `destination` has a sidecar. Takes a few seconds at most, and mostly no time.

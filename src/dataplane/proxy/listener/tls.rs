@@ -6,10 +6,13 @@ use std::{fmt::Display, net::SocketAddr, rc::Rc, time::Duration};
 use tokio::{net::TcpStream, time::timeout};
 
 use super::reject;
-use crate::context::{
-    Worker,
-    intercepted::ServerFirstDestinations,
-    security::{Caller, Edge, MeshTlsAcceptor},
+use crate::{
+    context::{
+        Worker,
+        intercepted::ServerFirstDestinations,
+        security::{Caller, Edge, MeshTlsAcceptor},
+    },
+    stream::server_name::{self, Opening},
 };
 use outrigger_identity::{Alpn, TlsRefusal};
 use outrigger_net::{Stream, local_address, original_destination, tls};
@@ -33,51 +36,74 @@ pub(super) struct Identified {
     pub(super) only_probes: bool,
     /// Whether the PROXY header says that the client has used TLS.
     pub(super) has_tls_before: bool,
+    /// Whether the client has sent nothing for the time of protocol detection.
+    pub(super) is_silent: bool,
 }
 
 impl Identified {
     pub(super) fn anonymous(stream: Stream) -> Self {
-        Self { stream, caller: None, alpn: None, only_probes: false, has_tls_before: false }
+        Self { stream, caller: None, alpn: None, only_probes: false, has_tls_before: false, is_silent: false }
     }
 }
 
 /// Verifies the client's identity where required; `None` if the connection was rejected. Cancel-safe: dropping the
-/// future closes the connection. `is_for_pod` says that it was redirected from a port of a pod.
+/// future closes the connection. `pod_port` is the port of a pod that it was redirected from.
 pub(super) async fn identify(
     worker: &Worker,
     limits: &ListenersParams,
     side: Direction,
     stream: TcpStream,
     peer: SocketAddr,
-    is_for_pod: bool,
+    pod_port: Option<SocketAddr>,
 ) -> Option<Identified> {
     // Boxed, so that the future of every connection does not include the size of a handshake.
     if let Some(edge) = worker.edge.as_ref().filter(|_| side == Direction::Outbound) {
         return Box::pin(terminate(edge, limits, stream, peer)).await.map(Identified::anonymous);
     }
-    match worker.mesh_tls_for(limits, side) {
-        // Sidecars call the listener itself. If this client speaks TLS, or waits for a greeting, it means the application.
-        Some(security) if is_for_pod && !limits.mtls.is_strict() => {
-            Some(accept_plaintext(security, stream, peer))
-        }
-        Some(security) => {
-            let called =
-                if limits.transparent && limits.mtls.is_strict() { redirected_from(&stream) } else { None };
-            let identified = Box::pin(authenticate(worker, security, limits, stream, peer)).await;
-            if let Some(called) =
-                called.filter(|_| identified.as_ref().is_none_or(|client| client.only_probes))
-                && let Some(passthrough) = &worker.snapshot.peek().passthrough
-            {
-                passthrough.sidecars.record_plaintext(peer.ip().to_canonical(), called, clock::now());
-            }
-            identified
-        }
-        None => Some(Identified::anonymous(Stream::Tcp(stream))),
+    let Some(security) = worker.mesh_tls_for(limits, side) else {
+        return Some(Identified::anonymous(Stream::Tcp(stream)));
+    };
+    if let Some(port) = pod_port.filter(|_| !limits.mtls.is_strict()) {
+        return Box::pin(accept_at_open_port(worker, security, limits, stream, (peer, port))).await;
     }
+    let called = if limits.transparent && limits.mtls.is_strict() { redirected_from(&stream) } else { None };
+    let identified = Box::pin(authenticate(worker, security, limits, stream, peer)).await;
+    if let Some(called) = called.filter(|_| identified.as_ref().is_none_or(|client| client.only_probes))
+        && let Some(passthrough) = &worker.snapshot.peek().passthrough
+    {
+        passthrough.sidecars.record_plaintext(peer.ip().to_canonical(), called, clock::now());
+    }
+    identified
+}
+
+/// Accepts a client at a `port` of a pod that does not require mutual TLS. If it speaks TLS, or waits for a greeting, it means the
+/// application: sidecars call the listener itself, except to ask where a ClusterIP leads.
+async fn accept_at_open_port(
+    worker: &Worker,
+    security: &MeshTlsAcceptor,
+    limits: &ListenersParams,
+    stream: TcpStream,
+    (peer, port): (SocketAddr, SocketAddr),
+) -> Option<Identified> {
+    // Protocol detection would wait just as long. At a port without it, only a member is worth the wait.
+    let may_wait = {
+        let snapshot = worker.snapshot.peek();
+        let known = snapshot.passthrough.as_ref().map(|passthrough| &passthrough.sidecars);
+        !snapshot.is_opaque_port(port)
+            || known.is_some_and(|all| !all.at(peer.ip().to_canonical()).is_empty())
+    };
+    let is_silent = match limits.detect_timeout.filter(|_| may_wait) {
+        Some(patience) => first_byte(&stream, patience).await == Err(TlsRefusal::Timeout),
+        None => false,
+    };
+    if server_name::opening_if_sent(&stream).await == Opening::Sidecar {
+        return handshake(security, limits, stream, peer).await;
+    }
+    Some(Identified { is_silent, ..accept_plaintext(security, stream, peer) })
 }
 
 /// Returns what the client has called, unless that is the listener itself.
-fn redirected_from(stream: &TcpStream) -> Option<SocketAddr> {
+pub(super) fn redirected_from(stream: &TcpStream) -> Option<SocketAddr> {
     original_destination(stream).filter(|called| Some(*called) != local_address(stream).ok())
 }
 

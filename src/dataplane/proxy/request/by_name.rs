@@ -85,9 +85,30 @@ pub(super) fn outbound_route(
     match (named.service(), client.intercepted) {
         (Some(service), _) => snapshot.route(service.route?).map(Arc::clone),
         (None, Some(_)) if named.is_in_mesh() => None,
-        (None, Some(intercepted)) => intercepted.route(snapshot),
-        (None, None) => client.resolved.route(authority(info), snapshot),
+        (None, Some(intercepted)) if !intercepted.awaits_service(snapshot) => intercepted.route(snapshot),
+        (None, _) => client.resolved.route(authority(info), snapshot),
     }
+}
+
+/// Like [`outbound_route`], but a connection whose Service was deleted stays with one of its pods, as it does with kube-proxy.
+pub(super) fn route_on(
+    downstream: &Downstream,
+    snapshot: &MeshSnapshot,
+    head: &Parts,
+    info: &RequestInfo,
+) -> Option<Arc<Route>> {
+    let client = downstream.client();
+    let route = outbound_route(snapshot, &client, head, info);
+    if snapshot.kubernetes.as_ref().is_none_or(|services| services.is_empty()) {
+        return route;
+    }
+    let host = if client.intercepted.is_some() { "" } else { authority(info) };
+    let port = || service_port(snapshot, &client, authority(info));
+    downstream.last_pods.update(host, snapshot.generation, downstream.peer, port);
+    route.or_else(|| {
+        let has_no_route = port().is_none() && written_route(snapshot, &client, head, info).is_none();
+        has_no_route.then(|| downstream.last_pods.route(host, snapshot))?
+    })
 }
 
 /// The index of the written route that takes an outbound request, whether it is built or not.
@@ -182,12 +203,12 @@ pub(super) async fn wait(
     find: impl Fn(&MeshSnapshot) -> Option<Arc<Route>>,
     written: impl Fn(&MeshSnapshot) -> Option<usize>,
 ) -> Result<(Arc<MeshSnapshot>, Arc<Route>), Reason> {
-    let (started, mut pause) = (clock::now(), FIRST_PAUSE);
+    let (started, mut pause, mut known_since) = (clock::now(), FIRST_PAUSE, None);
     let not_found = |details| Reason { details: Some(details), ..Reason::no_route() };
     let had_service = downstream.intercepted.as_ref().is_some_and(|to| to.service_port.is_some());
     let limit = if had_service { new_service::CREATION_TIMEOUT } else { GOSSIP_TIMEOUT };
     loop {
-        let (snapshot, waited) = (downstream.worker.snapshot.load(), clock::now().since(started));
+        let (snapshot, now) = (downstream.worker.snapshot.load(), clock::now());
         if let Some(route) = find(&snapshot) {
             return Ok((snapshot, route));
         }
@@ -199,9 +220,9 @@ pub(super) async fn wait(
         match Named::find(&snapshot, &downstream.client(), authority) {
             Named::Disabled => return Err(Reason::no_route()),
             Named::Outside => return Err(not_found(OUTSIDE_MESH)),
-            Named::Unknown if waited >= limit => return Err(not_found(UNKNOWN_SERVICE)),
+            Named::Unknown if now.since(started) >= limit => return Err(not_found(UNKNOWN_SERVICE)),
             Named::Unknown => {}
-            Named::Service(..) if waited >= BUILD_TIMEOUT => {
+            Named::Service(..) if now.since(*known_since.get_or_insert(now)) >= BUILD_TIMEOUT => {
                 return Err(Reason::from(&ProxyError::no_endpoint()));
             }
             // If the queue is full, the next turn asks again.

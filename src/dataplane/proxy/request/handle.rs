@@ -304,7 +304,7 @@ fn find_route(snapshot: &MeshSnapshot, request: &ClientRequest) -> Option<Arc<Ro
         let has_port = !snapshot.inbound.has_all_ports || downstream.intercepted.is_some();
         return has_port.then(|| Arc::clone(&snapshot.inbound.route));
     }
-    by_name::outbound_route(snapshot, &downstream.client(), &request.head, &request.info)
+    by_name::route_on(downstream, snapshot, &request.head, &request.info)
 }
 
 /// Counts a request that is about to be routed with `snapshot`, and stores it if it is sampled.

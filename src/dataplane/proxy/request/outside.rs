@@ -1,5 +1,5 @@
 //! Looks up the hosts that a pod asks its HTTP proxy for. Injection has set `http_proxy`, not the user, so what the mesh
-//! does not know goes where the client would have connected.
+//! does not know goes where the client would have connected. With capture, only a ClusterIP without a known Service is looked up.
 
 use std::{
     net::{Ipv6Addr, SocketAddr},
@@ -34,10 +34,14 @@ pub(super) async fn resolve(
     authority: &str,
 ) -> Result<(), Reason> {
     let named = Named::find(snapshot, &downstream.client(), authority);
-    if named.service().is_none() {
-        let found = addresses(snapshot, downstream, authority, &named).await?;
-        downstream.resolved.insert(authority, &found, downstream.peer, clock::now());
-    }
+    let found = match (&named, &downstream.intercepted) {
+        (Named::Service(..), _) => return Ok(()),
+        (Named::Outside | Named::Disabled, Some(to)) if to.awaits_service(snapshot) => {
+            vec![behind(downstream, to.destination).await?]
+        }
+        _ => addresses(snapshot, downstream, authority, &named).await?,
+    };
+    downstream.resolved.insert(authority, &found, downstream.peer, clock::now());
     Ok(())
 }
 
@@ -91,17 +95,20 @@ async fn addresses(
     };
     // A listener of this sidecar would be a loop.
     found.retain(|address| !(downstream.limits.is_own_port(port) && is_this_machine(*address)));
-    let worker = &downstream.worker;
-    for address in &found {
-        if !new_service::wait_for(&worker.snapshot, *address).await {
-            return Err(Reason { details: Some(UNKNOWN_SERVICE), ..Reason::no_route() });
-        }
+    for address in &mut found {
+        *address = behind(downstream, *address).await?;
     }
-    let snapshot = worker.snapshot.load();
+    let snapshot = downstream.worker.snapshot.load();
     found.retain(|address| snapshot.may_pass(*address));
     // Most applications do not listen there.
     found.sort_by_key(|address| address.ip() == Ipv6Addr::LOCALHOST);
     Ok(found)
+}
+
+/// Where a call to `address` goes, which may be a ClusterIP without a known Service.
+async fn behind(downstream: &Downstream, address: SocketAddr) -> Result<SocketAddr, Reason> {
+    let found = new_service::wait_for(&downstream.worker, address).await;
+    found.ok_or_else(|| Reason { details: Some(UNKNOWN_SERVICE), ..Reason::no_route() })
 }
 
 fn is_this_machine(address: SocketAddr) -> bool {

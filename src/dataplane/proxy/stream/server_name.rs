@@ -7,6 +7,7 @@ use rustls::server::Acceptor;
 use tokio::{net::TcpStream, time::timeout};
 
 use super::tcp::{client_hello::MAX_HELLO, peek_more};
+use outrigger_identity::Alpn;
 
 /// How a connection starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,6 +16,8 @@ pub(crate) enum Opening {
     Named(String),
     /// With another protocol, or with TLS without a server name.
     Unnamed,
+    /// With the TLS of a sidecar that does not know whom it calls.
+    Sidecar,
     /// Like TLS, but rustls cannot read it, or it is not complete in time.
     Unreadable,
     /// The client has closed it without sending anything.
@@ -42,14 +45,16 @@ pub(crate) async fn read(client: &TcpStream, limit: Duration) -> Opening {
 
 /// Returns the name for the log; empty if there is none. Does not wait for a client that has sent nothing. Cancel-safe.
 pub(crate) async fn read_if_sent(client: &TcpStream) -> String {
+    if let Opening::Named(name) = opening_if_sent(client).await { name } else { String::new() }
+}
+
+/// Like [`read`], but does not wait for a client that has sent nothing. Cancel-safe.
+pub(crate) async fn opening_if_sent(client: &TcpStream) -> Opening {
     let mut first = [0];
     if !matches!(client.peek(&mut first).now_or_never(), Some(Ok(1))) || first != [HANDSHAKE] {
-        return String::new();
+        return Opening::Unnamed;
     }
-    match Box::pin(read(client, SEGMENT_TIMEOUT)).await {
-        Opening::Named(name) => name,
-        Opening::Unnamed | Opening::Unreadable | Opening::Closed => String::new(),
-    }
+    Box::pin(read(client, SEGMENT_TIMEOUT)).await
 }
 
 /// `None` if more bytes are needed.
@@ -62,9 +67,13 @@ fn parse(mut bytes: &[u8]) -> Option<Opening> {
     while !bytes.is_empty() {
         match acceptor.read_tls(&mut bytes).ok().and_then(|_| acceptor.accept().ok()) {
             Some(Some(accepted)) => {
-                let name =
-                    accepted.client_hello().server_name().map(|name| name.trim_end_matches('.').to_owned());
-                return Some(name.map_or(Opening::Unnamed, Opening::Named));
+                let hello = accepted.client_hello();
+                let mut protocols = hello.alpn().into_iter().flatten();
+                return Some(match hello.server_name() {
+                    Some(name) => Opening::Named(name.trim_end_matches('.').to_owned()),
+                    None if protocols.any(|name| name == Alpn::Tunnel.as_bytes()) => Opening::Sidecar,
+                    None => Opening::Unnamed,
+                });
             }
             Some(None) => {}
             None => return Some(Opening::Unreadable),
@@ -89,15 +98,27 @@ mod tests {
 
     /// A ClientHello for `server`, which offers `protocols` application protocols of 200 bytes each.
     fn hello(server: &'static str, protocols: usize) -> Vec<u8> {
+        hello_with(server, vec![vec![b'x'; 200]; protocols])
+    }
+
+    fn hello_with(server: &'static str, protocols: Vec<Vec<u8>>) -> Vec<u8> {
         let mut config =
             ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
-        config.alpn_protocols = vec![vec![b'x'; 200]; protocols];
+        config.alpn_protocols = protocols;
         let mut bytes = Vec::new();
         ClientConnection::new(Arc::new(config), server.try_into().unwrap())
             .unwrap()
             .write_tls(&mut bytes)
             .unwrap();
         bytes
+    }
+
+    #[test]
+    fn only_a_hello_for_a_tunnel_without_a_name_is_that_of_a_sidecar() {
+        let opening = |server, alpn: Alpn| parse(&hello_with(server, vec![alpn.as_bytes().to_vec()]));
+        assert_eq!(opening("10.0.0.1", Alpn::Tunnel), Some(Opening::Sidecar));
+        assert_eq!(opening("10.0.0.1", Alpn::Http2), Some(Opening::Unnamed));
+        assert_eq!(opening("api", Alpn::Tunnel), Some(Opening::Named("api".to_owned())));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use std::{
 use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use outrigger_identity::{Alpn, PeerTls, TlsRefusal};
+use outrigger_identity::{Alpn, AnyMemberTls, PeerTls, TlsRefusal};
 use outrigger_net::{
     self as net, DialError, Stream,
     proxy_protocol::Addresses,
@@ -24,6 +24,7 @@ use outrigger_net::{
 use outrigger_rt::clock;
 use outrigger_snapshot::{AcceptedPorts, Onward, Sidecar};
 use outrigger_telemetry::metrics::TlsMetrics;
+use outrigger_types::SpiffeId;
 
 pub use self::wire::{ForwardRequest, ForwardResponse, ForwardResult};
 use super::prepared::{self, Key};
@@ -300,6 +301,24 @@ pub(crate) async fn test_claims(claims: &[Arc<Sidecar>], handshakes: &TlsMetrics
     .await;
 }
 
+/// Asks whatever has accepted `stream` for its identity, and for the address at which the connection has arrived. `None` if that
+/// is no sidecar, or one before 0.4; it has then got a ClientHello. The address is only a claim. Takes at most `limit`. Cancel-safe.
+pub(crate) async fn locate(
+    stream: Stream,
+    any: &AnyMemberTls,
+    limit: Duration,
+) -> Option<(SpiffeId, SocketAddr)> {
+    let asking = async {
+        let (mut stream, member) = tls::connect_any_member(stream, any, Alpn::Tunnel, limit).await.ok()?;
+        exchange(&mut stream, ForwardRequest::Query).await.ok()?;
+        match read_request(&mut stream).await.ok()? {
+            ForwardRequest::Check(addresses) => Some((member.id, net::canonical(addresses.destination))),
+            ForwardRequest::Query | ForwardRequest::Connect { .. } => None,
+        }
+    };
+    tokio::time::timeout(limit, asking).await.ok()?
+}
+
 /// Presents each new certificate of this sidecar to the sidecars of a machine: otherwise they would close open
 /// connections when the old certificate expires. Never returns.
 pub(crate) async fn present_certificate_loop(sidecars: &[Arc<Sidecar>], handshakes: &TlsMetrics) {
@@ -374,6 +393,19 @@ async fn exchange(stream: &mut Stream, request: ForwardRequest) -> io::Result<Fo
     read_response(stream).await
 }
 
+/// Reads the next request of another sidecar.
+///
+/// # Errors
+/// If the connection ends, or the header is invalid.
+pub(crate) async fn read_request(stream: &mut Stream) -> io::Result<ForwardRequest> {
+    let mut fixed = [0; wire::FIXED_LEN];
+    stream.read_exact(&mut fixed).await?;
+    let mut header = fixed.to_vec();
+    header.resize(ForwardRequest::length(&fixed).map_err(io::Error::other)?, 0);
+    stream.read_exact(&mut header[wire::FIXED_LEN..]).await?;
+    ForwardRequest::decode(&header).map_err(io::Error::other)
+}
+
 async fn read_response(stream: &mut Stream) -> io::Result<ForwardResponse> {
     let mut buffer = [0; wire::RESPONSE_LEN];
     stream.read_exact(&mut buffer).await?;
@@ -395,10 +427,22 @@ impl ForwardedConnection {
     /// # Errors
     /// If the connection is closed.
     pub(crate) async fn reply(&self, stream: &mut Stream, result: ForwardResult) -> io::Result<()> {
+        self.send(stream, result, &[]).await
+    }
+
+    /// Answers a query that has arrived at `called`, and not at the listener itself, for [`locate`].
+    ///
+    /// # Errors
+    /// If the connection is closed.
+    pub(crate) async fn reply_with_address(&self, stream: &mut Stream, called: SocketAddr) -> io::Result<()> {
+        let header = ForwardRequest::Check(Addresses { source: self.peer, destination: called }).encode();
+        self.send(stream, ForwardResult::Bypass, &header).await
+    }
+
+    async fn send(&self, stream: &mut Stream, result: ForwardResult, after: &[u8]) -> io::Result<()> {
+        let response = ForwardResponse { result, accepted_ports: self.accepted_ports }.encode();
         let send = async {
-            stream
-                .write_all(&ForwardResponse { result, accepted_ports: self.accepted_ports }.encode())
-                .await?;
+            stream.write_all(&[&response, after].concat()).await?;
             stream.flush().await?;
             if result == ForwardResult::Accepted { Ok(()) } else { stream.shutdown().await }
         };

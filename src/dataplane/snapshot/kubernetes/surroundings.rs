@@ -76,11 +76,14 @@ impl KubernetesServices {
         self.surroundings.node.as_ref()
     }
 
-    /// Whether only a Service can have `ip`, and none here has. It may be new.
+    /// Whether only a Service can have `address`, and none here has. The Service may be new, or only its port. A Service without
+    /// pods of the mesh is left to the cluster on all ports.
     #[must_use]
-    pub fn is_unassigned(&self, ip: IpAddr) -> bool {
-        self.surroundings.networks.iter().any(|network| contains(network, ip))
-            && !self.by_ip.contains_key(&ip)
+    pub fn is_unassigned(&self, address: SocketAddr) -> bool {
+        let lacks_port =
+            |one: &Arc<KubernetesService>| one.entry.is_meshed && one.port(address.port()).is_none();
+        self.surroundings.networks.iter().any(|network| contains(network, address.ip()))
+            && self.by_ip.get(&address.ip()).is_none_or(|one| !one.entry.is_alias && lacks_port(one))
     }
 
     /// The port of a Service with pods of the mesh that has `address` on a node, at its load balancer, or in `externalIPs`.
@@ -158,20 +161,25 @@ mod tests {
     }
 
     #[test]
-    fn only_for_a_pod_a_cluster_ip_without_a_service_is_unassigned() {
+    fn only_for_a_pod_a_cluster_ip_without_a_service_or_without_the_port_is_unassigned() {
         let networks = Service { networks: Some([(ips("10.96.0.0")[0], 12)].into()), ..Service::default() };
-        let api = Service { cluster_ips: ips("10.96.0.5"), ..Service::default() };
-        let all = [(NETWORKS, networks), ("prod", api)]
+        let plain = Service { cluster_ips: ips("10.96.0.5"), ..Service::default() };
+        let ports = vec![Port { number: 80, is_opaque: false }];
+        let meshed = Service { cluster_ips: ips("10.96.0.6"), ports, is_meshed: true, ..Service::default() };
+        let all = [(NETWORKS, networks), ("test", plain), ("prod", meshed)]
             .map(|(of, one)| Arc::new(KubernetesService::new(of, "api", one)));
         let unassigned = |location| {
             let services = KubernetesServices::new(&all).seen_from(location);
-            ips("10.96.0.5 10.111.0.6 10.112.0.6")
+            ["10.96.0.5:81", "10.96.0.6:80", "10.96.0.6:81", "10.111.0.6:80", "10.112.0.6:80"]
                 .into_iter()
-                .filter(|ip| services.is_unassigned(*ip))
+                .filter(|address| services.is_unassigned(address.parse().unwrap()))
                 .collect::<Vec<_>>()
         };
         let pod = Location { namespace: "web".into(), ip: None, node_ip: None };
-        assert_eq!((unassigned(Some(&pod)), unassigned(None)), (ips("10.111.0.6"), ips("")));
+        assert_eq!(
+            (unassigned(Some(&pod)), unassigned(None)),
+            (vec!["10.96.0.6:81", "10.111.0.6:80"], vec![])
+        );
     }
 
     /// Each entry is the Service `api` of its namespace. Returns the port at `address` for a pod in `web`.

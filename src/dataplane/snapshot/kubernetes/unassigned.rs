@@ -21,6 +21,22 @@ pub struct UnassignedCalls {
     pub first: Mono,
     /// When it first accepted a connection, which shows that it has a Service.
     pub accepted: Option<Mono>,
+    /// What has last answered there; `None` if nothing was asked yet.
+    pub behind: Option<Behind>,
+}
+
+/// The kind of pod that kube-proxy has chosen for a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Behind {
+    /// One with a sidecar.
+    Sidecar,
+    /// One without.
+    Application {
+        /// When the first such pod answered, with no sidecar after it.
+        since: Mono,
+        /// When to ask again.
+        until: Mono,
+    },
 }
 
 impl Unassigned {
@@ -34,12 +50,19 @@ impl Unassigned {
         if all.len() >= MAX_ADDRESSES {
             all.clear();
         }
-        *all.entry(address).or_insert(UnassignedCalls { first: now, accepted: None })
+        *all.entry(address).or_insert(UnassignedCalls { first: now, accepted: None, behind: None })
     }
 
     /// Records that `address` has accepted a connection, and returns when it first did.
     pub fn accept(&self, address: SocketAddr, now: Mono) -> Mono {
         self.lock().get_mut(&address).map_or(now, |calls| *calls.accepted.get_or_insert(now))
+    }
+
+    /// Records what has answered at `address`.
+    pub fn record(&self, address: SocketAddr, behind: Behind) {
+        if let Some(calls) = self.lock().get_mut(&address) {
+            calls.behind = Some(behind);
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, FxHashMap<SocketAddr, UnassignedCalls>> {
@@ -54,9 +77,7 @@ impl KubernetesServices {
         if let Some(previous) = previous {
             self.unassigned = Arc::clone(&previous.unassigned);
             let tables = [&self, previous];
-            self.unassigned
-                .lock()
-                .retain(|address, _| tables.iter().all(|one| !one.by_ip.contains_key(&address.ip())));
+            self.unassigned.lock().retain(|address, _| tables.iter().all(|one| one.at(*address).is_none()));
         }
         self
     }
@@ -73,7 +94,7 @@ const MAX_ADDRESSES: usize = 1024;
 #[cfg(test)]
 mod tests {
     use super::{super::KubernetesService, *};
-    use outrigger_types::kubernetes::Service;
+    use outrigger_types::kubernetes::{Port, Service};
 
     const ADDRESS: ([u8; 4], u16) = ([10, 96, 0, 5], 80);
 
@@ -91,7 +112,8 @@ mod tests {
         }
         let second = KubernetesServices::default().after(Some(&first));
         assert_eq!(accepted(&second), Some(Mono::ZERO));
-        let entry = Service { cluster_ips: vec![ADDRESS.0.into()], ..Service::default() };
+        let ports = vec![Port { number: ADDRESS.1, is_opaque: false }];
+        let entry = Service { cluster_ips: vec![ADDRESS.0.into()], ports, ..Service::default() };
         let known = KubernetesServices::new([&Arc::new(KubernetesService::new("prod", "api", entry))])
             .after(Some(&second));
         assert_eq!(accepted(&known), None);

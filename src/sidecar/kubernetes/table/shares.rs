@@ -137,9 +137,9 @@ const PACE: Duration = Duration::from_millis(250);
 const BURST: Duration = Duration::from_secs(5);
 
 const OVER_SHARE: &str = "the Service is not in the mesh, because the namespace would have more than 2500 Services, 10000 ports \
-                          or 4 MiB of addresses; older Services come first. Pods that require mutual TLS reject calls to it";
+                          or 4 MiB of addresses; older Services come first. Calls to it are slower, and get no routes or policies";
 const TOO_MANY_PODS: &str = "the Service has too many pods for the mesh, so some of them get no requests";
-const TOO_MANY_PORTS: &str = "the mesh carries only the first 1024 TCP ports of the Service";
+const TOO_MANY_PORTS: &str = "only the first 1024 TCP ports of the Service get routes and policies";
 
 #[cfg(test)]
 mod tests {

@@ -257,6 +257,97 @@ def new_service() -> None:
     check(said and "fresh.prod" not in said, "a deleted Service that nobody calls is no problem", said)
 
 
+@contextlib.contextmanager
+def locked_pod() -> Iterator[None]:
+    """The pod `locked/web` has no capture, and may call `api.prod`."""
+    namespace("locked", "without-capture", "restricted")
+    apply("locked", pod("web", "web"))
+    apply("prod", allow("web.locked", "api.prod"))
+    ready("locked")
+    expect("locked/web", "http://api.prod/", "200 api/", "a pod without capture calls `api`")
+    yield
+    kubectl("delete namespace locked --wait=false")
+
+
+def deleted_service() -> None:
+    shop()
+    with locked_pod():
+        apply("prod", service("gone", "api"))
+        expect("locked/web", "http://gone.prod/", "200 api/", "  and a new Service")
+        address = get("/api/v1/namespaces/prod/services/gone")["spec"]["clusterIP"]
+        aliased = pod("aliased", "web")
+        aliased["spec"]["hostAliases"] = [{"ip": address, "hostnames": ["alias.example"]}]
+        apply("locked", aliased)
+        ready("locked", "aliased")
+        parent = {"group": "", "kind": "Service", "name": "gone", "port": 80}
+        spec = {"parentRefs": [parent], "rules": [{"backendRefs": [{"name": "api", "port": 81}]}]}
+        apply("prod", thing("HTTPRoute", "gone", f"{GATEWAY}/v1", spec=spec))
+        expect("locked/aliased", "http://alias.example/", r"200 api/\S+ 8081", "  whose route applies under any name")
+        # The address of a host expires after a second, which must not look as if its Service were gone.
+        answered = execute("locked/aliased", "curl", "-sS", "--rate", "2/s", "http://alias.example/[1-6]")
+        check(answered.count(" 8081 ") == 6, "  also later on the same connection", answered)
+        kubectl("delete -n prod httproute/gone")
+        with (site.plaintext() as seen,
+              site.no_request_fails("open connections outlive their Service", url="http://gone/", only="kept"),
+              site.no_request_fails("  without capture, too", "locked/web", "http://gone.prod/", only="kept")):
+            time.sleep(1)
+            kubectl("delete -n prod service gone")
+            # Longer than a request waits for a Service.
+            time.sleep(12)
+        check(not seen, "  not in plaintext", seen[:3])
+    unused = ip_network(SERVICES)[-79]
+    routed = pod("routed", "web")
+    settings = {"routes": [{"name": "legacy", "match": {"hosts": ["legacy.example"]}, "service": "api.prod_80"}]}
+    routed["metadata"]["annotations"] = {"outrigger.dev/settings": json.dumps(settings)}
+    routed["spec"]["hostAliases"] = [{"ip": str(unused), "hostnames": ["legacy.example"]}]
+    apply("prod", routed)
+    ready("prod", "routed")
+    expect("prod/routed", "http://legacy.example/", "200 api/", "a route takes its host at a ClusterIP without a Service", 2)
+    kubectl("delete -n prod pod/routed --wait=false")
+
+
+def unknown_service() -> None:
+    """While the servers are down, no sidecar learns of a Service or of a port."""
+    shop()
+    permissive = pod("open", "api")
+    permissive["metadata"]["annotations"] = {"outrigger.dev/mtls": "permissive"}
+    apply("prod", permissive, service("grown", "api", ports=[{"name": "port-80", "port": 80, "targetPort": 8080}]))
+    ready("prod", "open")
+    expect("prod/web", "http://grown/", "200 api/", "a Service has one port")
+
+    def answers(where: str, url: str, pattern: str, what: str) -> None:
+        check(count(responses := call(where, url, 3), pattern) == 3, what, responses)
+
+    with locked_pod():
+        kubectl(f"scale -n {SERVERS} statefulset/outrigger --replicas=0")
+        try:
+            until(lambda: not get(f"/api/v1/namespaces/{SERVERS}/pods")["items"], "the servers are gone")
+            apply("prod", service("unknown", "api"), service("grown", "api"), service("open"))
+            apply("plain", service("unknown", "plain"))
+            expect("plain/plain", "http://unknown/", "200 plain/", "DNS and kube-proxy know the new Services")
+            with site.plaintext() as seen:
+                answers("prod/web", "http://unknown/", r"200 api/\S+ 8080", "a Service that is created without servers answers")
+                answers("prod/web", "tcp://unknown:25", r"200 api/\S+ 2525", "  also with TCP")
+                answers("prod/other", "http://unknown/", "403", "  and the rules apply")
+                answers("locked/web", "http://unknown.prod/", "200 api/", "  without capture")
+                answers("locked/web", "tcp://unknown.prod:25", "200 api/", "  and by CONNECT")
+                answers("prod/web", "http://grown:81/", r"200 api/\S+ 8081", "so does a new port of a known Service")
+                answers("prod/web", "http://open/", "200 open/", "a permissive pod sees the identity of its caller")
+                answers("prod/web", "tcp://open:25", "200 open/", "  also with TCP")
+                with site.no_request_fails("load on such a Service", url="http://unknown/"):
+                    time.sleep(4)
+            check(not seen, "  none of this was in plaintext", seen[:3])
+            answers("prod/web", "http://unknown.plain/", "200 plain/", "pods without a sidecar answer, too")
+            answers("prod/web", "tcp://unknown.plain:25", "200 plain/", "  also with TCP")
+        finally:
+            kubectl(f"scale -n {SERVERS} statefulset/outrigger --replicas=3")
+        with site.no_request_fails("the servers return", url="http://unknown/"):
+            ready(SERVERS, count=3)
+            time.sleep(3)
+    kubectl("delete -n prod pod/open service/open service/grown service/unknown --wait=false")
+    kubectl("delete -n plain service/unknown")
+
+
 def founded_anew() -> None:
     """Replaces the mesh, and leaves no pod of `shop`."""
     shop()
@@ -278,4 +369,5 @@ def founded_anew() -> None:
     check(until(lambda: len(pods("prod", "api")) == 2 and not reported(), "the report ends"), "  until they are replaced")
 
 
-CASES = (pods_call_machines, machines_call_pods, external_addresses, topology, no_ready_pod, new_service)
+CASES = (pods_call_machines, machines_call_pods, external_addresses, topology, no_ready_pod, new_service, deleted_service,
+         unknown_service)

@@ -25,7 +25,8 @@ const FLAG_OTHER_PORTS: u8 = 2;
 /// What the caller asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ForwardRequest {
-    /// A query of what the sidecar accepts, without a connection.
+    /// A query of what the sidecar accepts, without a connection. If it was redirected from another port, since 0.4 the response
+    /// is followed by the header of a `Check` with the address of that port.
     Query,
     /// Whether something listens at the destination. After `Accepted`, another request may follow. Sidecars before 0.4 take it
     /// for a query.
