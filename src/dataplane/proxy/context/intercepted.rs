@@ -82,6 +82,11 @@ impl Intercepted {
         self.route.get().is_some_and(|(own, _)| Arc::ptr_eq(own, route))
     }
 
+    /// Whether the last attempt to connect to the original destination has failed.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.route.get().is_some_and(|(_, endpoint)| !endpoint.is_reachable())
+    }
+
     /// Whether the destination is a ClusterIP without a known Service, and no request has gone there yet.
     pub(crate) fn awaits_service(&self, snapshot: &MeshSnapshot) -> bool {
         self.route.get().is_none() && self.host.is_none() && snapshot.is_unassigned(self.destination)

@@ -54,13 +54,15 @@ impl LastPods {
         });
     }
 
-    /// The route to the pod for `host`, if its Service is gone and the pod is still a member of the mesh.
+    /// The route to the pod for `host`, if its Service is gone and the pod is not. A dead member stays known for a
+    /// while, so a failed connection also counts as its end.
     pub(crate) fn route(&self, host: &str, snapshot: &MeshSnapshot) -> Option<Arc<Route>> {
         let all = self.0.borrow();
         let LastPod { service, identity, connection, .. } = all.iter().find(|one| *one.host == *host)?;
         let is_deleted = snapshot.kubernetes.as_ref()?.named(service).is_none();
-        (is_deleted && snapshot.has_sidecar(connection.destination.ip(), identity))
-            .then(|| connection.route(snapshot))?
+        let is_there =
+            snapshot.has_sidecar(connection.destination.ip(), identity) && !connection.is_unreachable();
+        (is_deleted && is_there).then(|| connection.route(snapshot))?
     }
 }
 

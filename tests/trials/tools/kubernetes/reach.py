@@ -24,6 +24,16 @@ APP = Path(__file__).with_name("app.py")
 ZONE = "topology.kubernetes.io/zone"
 AS_SIDECAR = ("setpriv", "--reuid=1337", "--regid=1337", "--clear-groups", "--inh-caps=+net_raw", "--ambient-caps=+net_raw")
 REFUSED = "closed|error Connection"
+UNTIL_NOT_FOUND = """
+import http.client, time
+connection, status, end = http.client.HTTPConnection("brief"), 0, time.monotonic() + 45
+while status != 404 and time.monotonic() < end:
+    connection.request("GET", "/")
+    with connection.getresponse() as response:
+        response.read()
+    print(status := response.status)
+    time.sleep(0.3)
+"""
 
 
 @dataclass
@@ -295,6 +305,15 @@ def deleted_service() -> None:
             # Longer than a request waits for a Service.
             time.sleep(12)
         check(not seen, "  not in plaintext", seen[:3])
+    apply("prod", pod("brief", "api"), service("brief"))
+    ready("prod", "brief")
+    expect("prod/web", "http://brief/", "200 brief/", "a Service has one pod", 1)
+    calling = ["kubectl", "exec", "-n", "prod", "web", "-c", "app", "--", "python3", "-uc", UNTIL_NOT_FOUND]
+    with subprocess.Popen(calling, stdout=subprocess.PIPE, text=True) as caller:
+        assert caller.stdout and caller.stdout.readline()
+        kubectl("delete -n prod service/brief pod/brief --grace-period=1")
+        statuses = caller.stdout.read().split()
+    check(statuses[-1:] == ["404"], "  and when both are gone, an open connection stops calling that pod", statuses)
     unused = ip_network(SERVICES)[-79]
     routed = pod("routed", "web")
     settings = {"routes": [{"name": "legacy", "match": {"hosts": ["legacy.example"]}, "service": "api.prod_80"}]}
