@@ -1,6 +1,7 @@
 //! What workers note about single requests, in bounded memory: a ring of failed and slow ones, and, only while somebody
 //! watches, taps and live figures. Also the counts of connections that are forwarded as bytes. `diagnostics::observe` reads it.
 
+mod by_address;
 mod connections;
 mod entry;
 mod figures;
@@ -12,6 +13,7 @@ mod taps;
 mod tests;
 
 use std::{
+    collections::BTreeMap,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -19,8 +21,12 @@ use std::{
     time::Duration,
 };
 
-use self::{connections::Connections, figures::Figures, hosts::DeniedHosts, ring::Ring, taps::Taps};
+use self::{
+    by_address::ByAddress, connections::Connections, figures::Figures, hosts::DeniedHosts, ring::Ring,
+    taps::Taps,
+};
 pub use self::{
+    by_address::RequestsByAddress,
     connections::{CONNECTION_MEMORY, ConnectionRow, Ending, Ends, Meter, Totals},
     entry::{Attempt, AttemptResult, Call, Entry, PackedTexts, Texts, Transfer},
     figures::{Counts, Row, Sample},
@@ -48,6 +54,8 @@ pub struct Journal {
     figures: Mutex<Vec<Arc<Mutex<Figures>>>>,
     /// One for each worker.
     connections: Mutex<Vec<Arc<Connections>>>,
+    /// One for each worker.
+    by_address: Mutex<Vec<Arc<Mutex<ByAddress>>>>,
     denied_hosts: Mutex<DeniedHosts>,
     tapped_until: AtomicU64,
     counted_since: AtomicU64,
@@ -61,7 +69,9 @@ impl Journal {
         lock(&self.figures).push(Arc::clone(&figures));
         let connections = Arc::default();
         lock(&self.connections).push(Arc::clone(&connections));
-        Writer { journal: Arc::clone(self), figures, connections }
+        let by_address = Arc::default();
+        lock(&self.by_address).push(Arc::clone(&by_address));
+        Writer { journal: Arc::clone(self), figures, connections, by_address }
     }
 
     /// The requests in the ring, in any order.
@@ -92,6 +102,13 @@ impl Journal {
     /// may have the same ends.
     pub fn connections(&self, span: Duration, now: Mono) -> Vec<ConnectionRow> {
         self.workers().iter().flat_map(|worker| worker.rows(span, now)).collect()
+    }
+
+    /// The requests of the last 10 to 20 seconds that have passed through to an address of the mesh or the cluster, by peer.
+    pub fn requests_by_address(&self, now: Mono) -> BTreeMap<String, RequestsByAddress> {
+        let mut sums = BTreeMap::new();
+        lock(&self.by_address).iter().for_each(|worker| lock(worker).add_to(&mut sums, now));
+        sums
     }
 
     /// The hosts that a list of allowed hosts has denied last, sorted by name.
@@ -134,6 +151,7 @@ pub struct Writer {
     journal: Arc<Journal>,
     figures: Arc<Mutex<Figures>>,
     connections: Arc<Connections>,
+    by_address: Arc<Mutex<ByAddress>>,
 }
 
 impl Writer {
@@ -154,6 +172,12 @@ impl Writer {
         if self.is_counting(now) {
             lock(&self.figures).add(sample, now);
         }
+    }
+
+    /// Counts a request that has passed through to an address of `peer`.
+    pub fn count_by_address(&self, peer: &str, is_failed: bool, is_denied: bool, now: Mono) {
+        let request = RequestsByAddress { total: 1, failed: is_failed.into(), denied: is_denied.into() };
+        lock(&self.by_address).count(peer, request, now);
     }
 
     /// Offers a request to the taps, and puts it into the ring if there is a reason to keep it.

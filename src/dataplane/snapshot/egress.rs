@@ -22,11 +22,12 @@ impl MeshSnapshot {
         self.inbound.authz.fingerprint() ^ self.egress().map_or(0, |list| list.fingerprint() | 1)
     }
 
-    /// Whether `destination` is on a machine with a sidecar, or a port of a Kubernetes Service.
+    /// Whether `destination` is on a machine with a sidecar, or a port of a Kubernetes Service, which may be unknown here.
     #[must_use]
     pub fn is_in_mesh(&self, destination: SocketAddr) -> bool {
         self.passthrough.as_ref().is_some_and(|known| !known.sidecars.at(destination.ip()).is_empty())
             || self.kubernetes.as_ref().is_some_and(|services| services.at(destination).is_some())
+            || self.is_unassigned(destination)
     }
 
     /// Whether the application may reach `destination` without a route, provided that [`Self::egress_to`] agrees.

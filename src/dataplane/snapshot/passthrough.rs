@@ -150,7 +150,7 @@ impl Passthrough {
     }
 
     fn tls_to(&self, destination: SocketAddr, client: SocketAddr, source: Option<IpAddr>) -> UpstreamTls {
-        match self.sidecars.at(destination.ip()) {
+        match self.sidecars.in_front_of(destination) {
             [] => UpstreamTls::None,
             sidecars => UpstreamTls::Onward(Arc::new(Onward {
                 sidecars: sidecars.to_vec(),

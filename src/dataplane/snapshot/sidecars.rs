@@ -215,6 +215,13 @@ impl Sidecars {
         }
     }
 
+    /// The sidecars through which a call to `destination` goes. The metrics of a sidecar must stay readable when its mutual TLS
+    /// fails, so its own ports have none.
+    pub fn in_front_of(&self, destination: SocketAddr) -> &[Arc<Sidecar>] {
+        const INBOUND_AND_METRICS: [u16; 2] = [15006, 15020];
+        if INBOUND_AND_METRICS.contains(&destination.port()) { &[] } else { self.at(destination.ip()) }
+    }
+
     fn holder(&self, ip: IpAddr) -> Option<&Arc<Sidecar>> {
         let responses = self.claims.get(&ip)?.iter().map(|one| (one.live.response.load(Relaxed), one));
         responses.filter(|(bits, _)| *bits != 0).max_by_key(|(bits, _)| *bits).map(|(_, one)| one)

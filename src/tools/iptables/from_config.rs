@@ -49,10 +49,10 @@ pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Resu
         ..RedirectRules::default()
     };
     if let Some(gossip) = args.mesh_port {
-        // In another pod, these numbers may belong to the application. So calls to them are redirected.
-        let local = [gossip..=gossip + 1, DEFAULT_OUTBOUND_PORT..=DEFAULT_OUTBOUND_PORT];
-        desired.skip_inbound = desired.skip_inbound.with(local);
-        desired.own_ports = Ports::new([DEFAULT_INBOUND_PORT, DEFAULT_METRICS_PORT].map(|port| port..=port));
+        // A Service or another pod may use these numbers for an application. So calls to them are redirected.
+        let local = [gossip, gossip + 1, DEFAULT_OUTBOUND_PORT, DEFAULT_INBOUND_PORT, DEFAULT_METRICS_PORT];
+        desired.skip_inbound = desired.skip_inbound.with(local.map(|port| port..=port));
+        desired.own_ports = Ports::default();
     }
     if let Some(file) = &args.config {
         let bundle = read(file)?;

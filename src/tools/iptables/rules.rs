@@ -226,7 +226,9 @@ impl RedirectRules {
             .with(self.own_ports.0.iter().cloned())
             .with(self.skipped_ssh())
             .with((!self.redirects_dns).then_some(DNS_PORT..=DNS_PORT));
-        rules.push(return_rule("own ports, SSH, DNS, --skip-outbound", vec![RuleMatch::Ports(skipped)]));
+        if !skipped.0.is_empty() {
+            rules.push(return_rule("own ports, SSH, DNS, --skip-outbound", vec![RuleMatch::Ports(skipped)]));
+        }
         let comment = "redirect to the outbound listener";
         rules.push(Rule { conditions: Vec::new(), verdict: RuleAction::Redirect(to), comment });
         rules

@@ -262,10 +262,9 @@ fn a_mistake_that_could_change_the_rules_is_an_error_also_beside_unread_secrets(
 }
 
 #[test]
-fn in_a_pod_only_the_ports_on_which_its_sidecar_listens_are_left_out() {
+fn in_a_pod_only_inbound_calls_to_the_ports_of_its_sidecar_are_left_out() {
     let rules = printed("--nft --redirect-ssh --redirect-dns --mesh-port 15007");
-    for expected in ["{ 15001, 15006-15008, 15020 } return", "{ 15006, 15020 } return"] {
-        assert!(rules.contains(expected), "{expected} in {rules}");
-    }
+    let by_port: Vec<&str> = rules.lines().filter(|line| line.contains("dport")).collect();
+    assert!(matches!(by_port[..], [one] if one.contains("{ 15001, 15006-15008, 15020 } return")), "{rules}");
     assert!(!rules.contains("7946"), "{rules}");
 }

@@ -101,8 +101,9 @@ async fn a_far_too_large_response_head_of_an_http2_endpoint_fails_alone() {
         })
     })
     .await;
-    let config = with(api(&[app.endpoint()]), json!({ "services": { "api": { "protocol": "http2" } } }));
-    let sidecar = Sidecar::start(config).await;
+    // On a busy machine, a debug build decodes this head for so long that the sidecar would count as overloaded.
+    let own = json!({ "services": { "api": { "protocol": "http2" } }, "overload": { "max_lag": "1m" } });
+    let sidecar = Sidecar::start(with(api(&[app.endpoint()]), own)).await;
     let mut client = Client::connect(sidecar.outbound()).await;
     for (path, status) in [("/", 200), ("/large", 502), ("/", 200)] {
         assert_eq!(client.get("api", path).await.status, status, "{path}");

@@ -59,6 +59,7 @@ impl<T> Shortlist<T> {
 
     /// Indexes a long list. `ways` returns what each way to match an entry needs.
     pub(crate) fn finish(&mut self, ways: impl Fn(&T) -> Vec<Needs>) {
+        self.entries.shrink_to_fit();
         if self.entries.len() > MAX_UNINDEXED {
             self.index = Index::new(&self.entries.iter().map(ways).collect::<Vec<_>>()).map(Box::new);
         }

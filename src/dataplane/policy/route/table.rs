@@ -32,8 +32,8 @@ use crate::request::RequestView;
 pub struct RouteTable {
     pub(super) routes: Vec<Arc<RouteParams>>,
     pub(super) order: Vec<precedence::RankedRoute>,
-    exact: FxHashMap<Box<str>, HostRoutes>,
-    suffix: FxHashMap<Box<str>, HostRoutes>,
+    exact: FxHashMap<Box<str>, Box<HostRoutes>>,
+    suffix: FxHashMap<Box<str>, Box<HostRoutes>>,
     /// Distinct key lengths of `suffix`, longest first.
     suffix_lengths: Vec<usize>,
     any: HostRoutes,
@@ -66,7 +66,7 @@ impl RouteTable {
         // Inserting in order of precedence keeps every list in that order.
         for entry in &table.order {
             let matcher = &table.routes[entry.route].matcher;
-            let host_routes = match entry.host.map(|host| &matcher.hosts[host]) {
+            let host_routes: &mut HostRoutes = match entry.host.map(|host| &matcher.hosts[host]) {
                 Some(HostPattern::Exact(host)) => {
                     table.exact.entry(normalise_host(host).into_owned().into_boxed_str()).or_default()
                 }
@@ -78,7 +78,7 @@ impl RouteTable {
             host_routes.insert(&matcher.path, entry.route);
         }
         table.suffix_lengths = key_lengths(&table.suffix);
-        let candidates = table.exact.values_mut().chain(table.suffix.values_mut());
+        let candidates = table.exact.values_mut().chain(table.suffix.values_mut()).map(Box::as_mut);
         for host in candidates.chain([&mut table.any]) {
             host.prefix_lengths = key_lengths(&host.prefix);
             for list in host
@@ -156,7 +156,7 @@ impl RouteTable {
         let lengths = self.suffix_lengths.iter().filter(|length| **length < host.len());
         let ends = lengths.filter_map(|length| host.get(host.len() - length..));
         let suffixes = ends.filter(|end| end.starts_with('.')).filter_map(|end| self.suffix.get(end));
-        self.exact.get(host).into_iter().chain(suffixes).chain([&self.any])
+        self.exact.get(host).into_iter().chain(suffixes).map(Box::as_ref).chain([&self.any])
     }
 
     fn find_in_host(&self, routes: &HostRoutes, request: &RequestView<'_>) -> Option<usize> {

@@ -1,10 +1,13 @@
 //! One pod of each Kubernetes Service that a client connection has called, for its requests after the Service is deleted.
 
-use std::{cell::RefCell, net::SocketAddr, sync::Arc};
+use std::{cell::RefCell, net::SocketAddr, sync::Arc, time::Duration};
 
 use super::intercepted::{CalledPort, Intercepted};
 use outrigger_snapshot::{MeshSnapshot, Route, ServicePort};
-use outrigger_types::kubernetes::{Pod, PodState};
+use outrigger_types::{
+    Mono,
+    kubernetes::{Pod, PodState},
+};
 
 /// The least recently updated first.
 #[derive(Default)]
@@ -17,24 +20,28 @@ struct LastPod {
     service: Arc<str>,
     /// Of the last snapshot that had the Service.
     generation: u64,
-    /// The service of its sidecar. Another one at its address means that the pod is gone.
-    identity: Box<str>,
+    /// The service of its sidecar, if it has one. Another one at its address means that the pod is gone.
+    identity: Option<Box<str>>,
+    /// When the last request for it began.
+    called: Mono,
     /// As if the client had connected to it.
     connection: Intercepted,
 }
 
 impl LastPods {
-    /// Chooses a ready pod with a sidecar behind `port`, once for each snapshot. Without one, the last choice remains.
+    /// Chooses a ready pod behind `port` for a request that begins `now`, once for each snapshot. Without one, the last choice
+    /// remains.
     pub(crate) fn update<'s>(
         &self,
         host: &str,
-        generation: u64,
+        (generation, now): (u64, Mono),
         client: SocketAddr,
         port: impl FnOnce() -> Option<ServicePort<'s>>,
     ) {
         let mut all = self.0.borrow_mut();
         let last = all.iter().position(|one| *one.host == *host);
-        if last.is_some_and(|at| all[at].generation == generation) {
+        if let Some(same) = last.map(|at| &mut all[at]).filter(|last| last.generation == generation) {
+            same.called = now;
             return;
         }
         let Some(port) = port() else { return };
@@ -49,35 +56,57 @@ impl LastPods {
             host: host.into(),
             service: Arc::clone(port.name),
             generation,
-            identity: identity.into(),
+            identity: identity.map(Box::from),
+            called: now,
             connection,
         });
     }
 
     /// The route to the pod for `host`, if its Service is gone and the pod is not. A dead member stays known for a
     /// while, so a failed connection also counts as its end.
-    pub(crate) fn route(&self, host: &str, snapshot: &MeshSnapshot) -> Option<Arc<Route>> {
-        let all = self.0.borrow();
-        let LastPod { service, identity, connection, .. } = all.iter().find(|one| *one.host == *host)?;
-        let is_deleted = snapshot.kubernetes.as_ref()?.named(service).is_none();
-        let is_there =
-            snapshot.has_sidecar(connection.destination.ip(), identity) && !connection.is_unreachable();
-        (is_deleted && is_there).then(|| connection.route(snapshot))?
+    pub(crate) fn route(&self, host: &str, snapshot: &MeshSnapshot, now: Mono) -> Option<Arc<Route>> {
+        let mut all = self.0.borrow_mut();
+        let last = all.iter_mut().find(|one| *one.host == *host)?;
+        let (is_deleted, ip) =
+            (snapshot.kubernetes.as_ref()?.named(&last.service).is_none(), last.connection.destination.ip());
+        let is_there = match &last.identity {
+            Some(identity) => snapshot.has_sidecar(ip, identity),
+            None => {
+                now.since(last.called) < MAX_PAUSE
+                    && snapshot.passthrough.as_ref()?.sidecars.at(ip).is_empty()
+            }
+        };
+        if !is_deleted || !is_there || last.connection.is_unreachable() {
+            return None;
+        }
+        last.called = now;
+        last.connection.route(snapshot)
+    }
+
+    /// Whether [`Self::route`] has returned `route`.
+    pub(crate) fn has_route(&self, route: &Arc<Route>) -> bool {
+        self.0.borrow().iter().any(|last| last.connection.has_route(route))
     }
 }
 
-/// The port of the client spreads the connections over the pods.
-fn choose(port: ServicePort<'_>, client: SocketAddr) -> Option<(SocketAddr, &str)> {
+/// Prefers pods with a sidecar. The port of the client spreads the connections over the pods.
+fn choose(port: ServicePort<'_>, client: SocketAddr) -> Option<(SocketAddr, Option<&str>)> {
     let pods = &port.service.pods;
     // Linux gives clients the even ports.
     let (before, after) = pods.split_at(usize::from(client.port() / 2).checked_rem(pods.len())?);
-    after.iter().chain(before).find_map(|pod: &Pod| {
+    let mut ready = after.iter().chain(before).filter_map(|pod: &Pod| {
         let number =
             *pod.ports.get(port.index).filter(|number| **number != 0 && pod.state == PodState::Ready)?;
-        Some((SocketAddr::new(pod.ip, number), pod.identity.as_deref()?))
-    })
+        Some((SocketAddr::new(pod.ip, number), pod.identity.as_deref()))
+    });
+    let first = ready.next()?;
+    let is_best = first.1.is_some() || !port.service.is_meshed;
+    Some(if is_best { first } else { ready.find(|(_, identity)| identity.is_some()).unwrap_or(first) })
 }
 
+/// A pod without a sidecar cannot prove who it is, and another one may get its address. After a longer pause between two
+/// requests, the address is not used again. The DNS server of a cluster commonly keeps it for this time, too.
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 const MAX_HOSTS: usize = 64;
 
 #[cfg(test)]
@@ -98,8 +127,11 @@ mod tests {
             pod(4, 8080, PodState::Ready, None),
             pod(5, 0, PodState::Ready, Some("api.prod")),
         ];
-        let (name, service, empty) =
-            ("api.prod_80".into(), Service { pods, ..Service::default() }, Service::default());
+        let (name, service, empty) = (
+            "api.prod_80".into(),
+            Service { pods, is_meshed: true, ..Service::default() },
+            Service::default(),
+        );
         let chosen = |service, client| {
             choose(ServicePort { name: &name, service, index: 0 }, ([10, 0, 0, 9], client).into())
                 .map(|(at, _)| at)
@@ -107,5 +139,7 @@ mod tests {
         let expected = [1, 3, 3, 1, 1].map(|last| Some(([10, 0, 0, last], 8080).into()));
         assert_eq!([0, 2, 4, 6, 8].map(|client| chosen(&service, client)), expected);
         assert_eq!(chosen(&empty, 0), None);
+        let plain = Service { pods: vec![pod(4, 8080, PodState::Ready, None)], ..Service::default() };
+        assert_eq!(chosen(&plain, 0), Some(([10, 0, 0, 4], 8080).into()));
     }
 }

@@ -5,7 +5,11 @@
 //! tells them from those that do not exist. The call itself must not be that test, because its connection would succeed as soon as
 //! the Service is created. For such a Service, kube-proxy chooses the pod, and the sidecar there says which one it is.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::time::{sleep, sleep_until};
 
@@ -14,7 +18,7 @@ use crate::upstream::sidecar_tunnel;
 use outrigger_net as net;
 use outrigger_rt::clock;
 use outrigger_snapshot::{Behind, Unassigned, UnassignedCalls};
-use outrigger_types::EndpointAddress;
+use outrigger_types::{EndpointAddress, SpiffeId};
 
 /// Waits until a Service has `address`, if that is a ClusterIP, and returns where to connect: to `address`, or to a pod with a
 /// sidecar if the Service does not arrive. `None` if nothing is at `address`. Cancel-safe.
@@ -28,11 +32,19 @@ pub(crate) async fn wait_for(worker: &Worker, address: SocketAddr) -> Option<Soc
     let connect = async || net::dial(&EndpointAddress::Tcp(address), CREATION_TIMEOUT).await.ok();
     let ask = async |stream| {
         let any = worker.mesh_tls.as_ref()?.mesh.any_member().ok()?;
-        let (id, pod) = sidecar_tunnel::locate(stream, &any, ANSWER_TIMEOUT).await?;
-        // Otherwise the owner of a Service could send its callers to any address, such as their own admin port.
-        worker.snapshot.peek().has_sidecar(pod.ip(), id.service()?).then_some(pod)
+        let answer = sidecar_tunnel::locate(stream, &any, ANSWER_TIMEOUT).await?;
+        own_address(answer, |ip, service| worker.snapshot.peek().has_sidecar(ip, service))
     };
     Box::pin(wait_while(&calls, address, || unassigned().is_some(), connect, ask)).await
+}
+
+/// The address that a sidecar has named, if a sidecar of its own service is there. Otherwise the owner of a Service could send
+/// its callers to any address, such as their own admin port.
+fn own_address(
+    (id, pod): (SpiffeId, SocketAddr),
+    has_sidecar: impl Fn(IpAddr, &str) -> bool,
+) -> Option<SocketAddr> {
+    has_sidecar(pod.ip(), id.service()?).then_some(pod)
 }
 
 async fn wait_while<S>(
@@ -73,9 +85,18 @@ async fn choose_pod<S>(
     ask: &impl AsyncFn(S) -> Option<SocketAddr>,
 ) -> Option<SocketAddr> {
     let started = clock::now();
+    let pause = |since| {
+        let now = clock::now();
+        let until = now.after(now.since(since).clamp(MIN_PAUSE, MAX_PAUSE));
+        all.record(address, Behind::Application { since, until });
+    };
     let (attempts, since) = match all.call(address, started).behind {
         Some(Behind::Application { until, .. }) if started < until => return Some(address),
-        Some(Behind::Application { since, .. }) => (1, since),
+        Some(Behind::Application { since, .. }) => {
+            // Now already, because this call may be cancelled before a silent application has had its time.
+            pause(since);
+            (1, since)
+        }
         Some(Behind::Sidecar) => (MAX_ATTEMPTS, started),
         None => (1, started),
     };
@@ -85,11 +106,7 @@ async fn choose_pod<S>(
             return Some(pod);
         }
     }
-    let now = clock::now();
-    all.record(
-        address,
-        Behind::Application { since, until: now.after(now.since(since).clamp(MIN_PAUSE, MAX_PAUSE)) },
-    );
+    pause(since);
     Some(address)
 }
 
@@ -143,6 +160,17 @@ mod tests {
         (result == Some(address(5)), clock::now().since(started))
     }
 
+    #[test]
+    fn a_pod_can_only_name_an_address_of_its_own_service() {
+        let known = [(address(100).ip(), "api.prod"), (address(101).ip(), "db.bank")];
+        let named = |pod| {
+            let id = "spiffe://mesh.local/service/api.prod".parse().unwrap();
+            own_address((id, pod), |ip, service| known.contains(&(ip, service)))
+        };
+        let answers = [address(100), address(101), address(102), ([127, 0, 0, 1], 15000).into()];
+        assert_eq!(answers.map(named), [Some(address(100)), None, None, None]);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_call_never_leaves_before_its_service_could_arrive() {
         for created in [0, 1, 2, 5, 10].map(Duration::from_secs) {
@@ -184,6 +212,17 @@ mod tests {
         for expected in [100, 103, 106] {
             assert_eq!(call_pods(&all, ask).await, Some(address(expected)));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_question_that_is_cancelled_also_starts_a_pause() {
+        let all = Unassigned::default();
+        assert_eq!(call_pods(&all, || None).await, Some(address(5)));
+        sleep(MIN_PAUSE).await;
+        let silent = async |()| std::future::pending().await;
+        let call = || timeout(SOON, wait_while(&all, address(5), || true, async || Some(()), silent));
+        assert!(call().await.is_err());
+        assert_eq!(call().await, Ok(Some(address(5))));
     }
 
     #[tokio::test(start_paused = true)]

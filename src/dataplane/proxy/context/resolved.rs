@@ -48,6 +48,13 @@ impl ResolvedHosts {
         self.read(authority, |host| Some(host.connection.destination))
     }
 
+    /// Like [`Self::last_address`], unless the last attempt to connect there has failed.
+    pub(crate) fn working_address(&self, authority: &str) -> Option<SocketAddr> {
+        self.read(authority, |host| {
+            Some(host.connection.destination).filter(|_| !host.connection.is_unreachable())
+        })
+    }
+
     /// The route that passes requests to the address of `authority`.
     pub(crate) fn route(&self, authority: &str, snapshot: &MeshSnapshot) -> Option<Arc<Route>> {
         self.read(authority, |host| host.at.and_then(|_| host.connection.route(snapshot)))

@@ -294,7 +294,7 @@ async fn admit_outbound(
         None => {}
     }
     let allowed = snapshot.may_pass(destination);
-    let sidecars = passthrough.sidecars.at(destination.ip());
+    let sidecars = passthrough.sidecars.in_front_of(destination);
     let accepted_ports = match sidecars {
         [] => None,
         _ if destination.port() == DEFAULT_HTTP_PORT => None,
@@ -303,13 +303,14 @@ async fn admit_outbound(
                 .await
         }
     };
-    let is_cluster_ip = snapshot.kubernetes.as_ref().is_some_and(|all| all.at(destination).is_some());
-    let port = match is_cluster_ip {
-        true => CalledPort::Service,
-        false => called_port(&passthrough.sidecars, accepted_ports, destination),
+    let service_port = snapshot.kubernetes.as_ref().and_then(|all| all.at(destination));
+    let port = match service_port {
+        Some(_) => CalledPort::Service,
+        None => called_port(&passthrough.sidecars, accepted_ports, destination),
     };
     let intercepted = || {
         let mut intercepted = Intercepted::new(destination, client, port);
+        intercepted.service_port = service_port.map(|port| Arc::clone(port.name));
         intercepted.choose_source(limits);
         intercepted
     };

@@ -17,7 +17,7 @@ use crate::{
 use outrigger_policy::route::{RequestView, host_without_port, normalise_host};
 use outrigger_rt::clock;
 use outrigger_snapshot::{MESH_DOMAIN, MeshSnapshot, NamedService, Route, ServiceNames, ServicePort};
-use outrigger_types::Direction;
+use outrigger_types::{Direction, Mono};
 
 /// What a host means.
 pub(super) enum Named<'s> {
@@ -39,9 +39,13 @@ impl<'s> Named<'s> {
         };
         let named =
             |name: &str| names.services.get(name).map_or(Self::Unknown, |found| Self::Service(names, found));
-        // The cluster carries redirected requests to pods without a sidecar as it would without this one.
+        // The cluster carries redirected requests to pods without a sidecar as it would without this one, unless their Service
+        // was replaced and has another address.
         let is_ours = |port: &ServicePort<'_>| {
-            port.service.is_meshed || client.intercepted.is_none_or(|to| to.host.is_some())
+            let has_moved = |to: &Intercepted| {
+                to.service_port.is_some() && !port.service.cluster_ips.contains(&to.destination.ip())
+            };
+            port.service.is_meshed || client.intercepted.is_none_or(|to| to.host.is_some() || has_moved(to))
         };
         match service_port(snapshot, client, authority) {
             Some(port) if is_ours(&port) => return named(port.name),
@@ -96,6 +100,7 @@ pub(super) fn route_on(
     snapshot: &MeshSnapshot,
     head: &Parts,
     info: &RequestInfo,
+    now: Mono,
 ) -> Option<Arc<Route>> {
     let client = downstream.client();
     let route = outbound_route(snapshot, &client, head, info);
@@ -104,10 +109,10 @@ pub(super) fn route_on(
     }
     let host = if client.intercepted.is_some() { "" } else { authority(info) };
     let port = || service_port(snapshot, &client, authority(info));
-    downstream.last_pods.update(host, snapshot.generation, downstream.peer, port);
+    downstream.last_pods.update(host, (snapshot.generation, now), downstream.peer, port);
     route.or_else(|| {
         let has_no_route = port().is_none() && written_route(snapshot, &client, head, info).is_none();
-        has_no_route.then(|| downstream.last_pods.route(host, snapshot))?
+        has_no_route.then(|| downstream.last_pods.route(host, snapshot, now))?
     })
 }
 

@@ -222,7 +222,11 @@ async fn admit(
     let Some(mut route) = called_port::check(&request.record.downstream, &snapshot, route).await else {
         return Err(unrouted(&snapshot, Reason::no_route(), request));
     };
-    if snapshot.egress().is_some() && route.original_destination().is_some() {
+    // The pod of a deleted Service is no host outside.
+    if snapshot.egress().is_some()
+        && route.original_destination().is_some()
+        && !request.record.downstream.last_pods.has_route(&route)
+    {
         let ClientRequest { info, record, .. } = request;
         route = boxed(|| egress::check_request(&snapshot, &route, authority(info), record))
             .await
@@ -304,7 +308,7 @@ fn find_route(snapshot: &MeshSnapshot, request: &ClientRequest) -> Option<Arc<Ro
         let has_port = !snapshot.inbound.has_all_ports || downstream.intercepted.is_some();
         return has_port.then(|| Arc::clone(&snapshot.inbound.route));
     }
-    by_name::route_on(downstream, snapshot, &request.head, &request.info)
+    by_name::route_on(downstream, snapshot, &request.head, &request.info, request.record.started)
 }
 
 /// Counts a request that is about to be routed with `snapshot`, and stores it if it is sampled.

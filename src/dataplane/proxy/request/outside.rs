@@ -37,7 +37,7 @@ pub(super) async fn resolve(
     let found = match (&named, &downstream.intercepted) {
         (Named::Service(..), _) => return Ok(()),
         (Named::Outside | Named::Disabled, Some(to)) if to.awaits_service(snapshot) => {
-            vec![behind(downstream, to.destination).await?]
+            vec![behind(downstream, authority, to.destination).await?]
         }
         _ => addresses(snapshot, downstream, authority, &named).await?,
     };
@@ -80,6 +80,7 @@ async fn addresses(
     let port = authority[host.len()..].strip_prefix(':').filter(|port| !port.is_empty());
     let Ok(port) = port.map_or(Ok(DEFAULT_HTTP_PORT), str::parse) else { return Ok(Vec::new()) };
     let last = downstream.resolved.last_address(authority);
+    let kept = kept(downstream, authority);
     let limit = if last.is_some() { REFRESH_TIMEOUT } else { LOOKUP_TIMEOUT };
     let failure = |status, kind| Err(Reason::new(status, Flag::UpstreamConnect, kind, "unknown_host"));
     let mut found: Vec<_> = match timeout(limit, lookup_host((host.trim_matches(['[', ']']), port))).await {
@@ -89,6 +90,8 @@ async fn addresses(
         Ok(Err(error)) if last.is_some() && error.to_string().ends_with(EAI_AGAIN) => {
             last.into_iter().collect()
         }
+        // So it would if an unknown Service is deleted.
+        Ok(Err(_)) if kept.is_some() => return Ok(kept.into_iter().collect()),
         _ if named.is_in_mesh() => Vec::new(),
         Ok(Err(_)) => return failure(StatusCode::BAD_GATEWAY, "dns_error"),
         Err(_) => return failure(StatusCode::GATEWAY_TIMEOUT, "dns_timeout"),
@@ -96,7 +99,7 @@ async fn addresses(
     // A listener of this sidecar would be a loop.
     found.retain(|address| !(downstream.limits.is_own_port(port) && is_this_machine(*address)));
     for address in &mut found {
-        *address = behind(downstream, *address).await?;
+        *address = behind(downstream, authority, *address).await?;
     }
     let snapshot = downstream.worker.snapshot.load();
     found.retain(|address| snapshot.may_pass(*address));
@@ -105,10 +108,23 @@ async fn addresses(
     Ok(found)
 }
 
-/// Where a call to `address` goes, which may be a ClusterIP without a known Service.
-async fn behind(downstream: &Downstream, address: SocketAddr) -> Result<SocketAddr, Reason> {
-    let found = new_service::wait_for(&downstream.worker, address).await;
+/// Where a call to `address` of `authority` goes, which may be a ClusterIP without a known Service.
+async fn behind(downstream: &Downstream, authority: &str, address: SocketAddr) -> Result<SocketAddr, Reason> {
+    let finding = new_service::wait_for(&downstream.worker, address);
+    let found = match kept(downstream, authority) {
+        Some(kept) => timeout(REFRESH_TIMEOUT, finding).await.ok().flatten().or(Some(kept)),
+        None => finding.await,
+    };
     found.ok_or_else(|| Reason { details: Some(UNKNOWN_SERVICE), ..Reason::no_route() })
+}
+
+/// Where the last request for `authority` went, if the next one can follow it without reaching a stranger: to a pod that has to
+/// prove its identity, or to a ClusterIP that no known Service has.
+fn kept(downstream: &Downstream, authority: &str) -> Option<SocketAddr> {
+    let (last, snapshot) =
+        (downstream.resolved.working_address(authority)?, downstream.worker.snapshot.peek());
+    let has_sidecar = !snapshot.passthrough.as_ref()?.sidecars.in_front_of(last).is_empty();
+    (has_sidecar || snapshot.is_unassigned(last)).then_some(last)
 }
 
 fn is_this_machine(address: SocketAddr) -> bool {

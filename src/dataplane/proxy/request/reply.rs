@@ -199,6 +199,9 @@ fn http_error(reason: &Reason, record: &RequestRecord) -> Response<Option<Bytes>
         reason.flag.as_str()
     );
     text.push_str(match reason.details {
+        Some(UNKNOWN_SERVICE) if record.downstream.worker.snapshot.peek().names.as_ref().is_some_and(|names| names.namespace.is_some()) => {
+            "no Service of Kubernetes has this host and port, and no HTTP service of the mesh has this name\n"
+        }
         Some(UNKNOWN_SERVICE) => "no HTTP service of the mesh has this name; `outrigger members` lists the services\n",
         Some(OUTSIDE_MESH) => "a service of the mesh is called as NAME or NAME.mesh; add other hosts to NO_PROXY, or write a route\n",
         Some(details) if HostDenial::parse(details).is_some() => {

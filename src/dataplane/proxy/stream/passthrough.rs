@@ -82,7 +82,7 @@ impl PassthroughPlan {
 
     /// Creates the plan for a connection of a local program.
     pub(crate) fn outbound(intercepted: Intercepted, passthrough: &Passthrough) -> Self {
-        let sidecars = passthrough.sidecars.at(intercepted.destination.ip()).to_vec();
+        let sidecars = passthrough.sidecars.in_front_of(intercepted.destination).to_vec();
         let metrics = Arc::clone(&passthrough.outbound.metrics);
         Self {
             intercepted,

@@ -305,6 +305,13 @@ def deleted_service() -> None:
             # Longer than a request waits for a Service.
             time.sleep(12)
         check(not seen, "  not in plaintext", seen[:3])
+        apply("plain", service("gone", "plain"))
+        expect("locked/web", "http://gone.plain/", "200 plain/", "it calls pods without a sidecar")
+        with site.no_request_fails("  also after their Service is deleted", "locked/web", "http://gone.plain/", only="kept",
+                                   app="plain"):
+            time.sleep(1)
+            kubectl("delete -n plain service gone")
+            time.sleep(8)
     apply("prod", pod("brief", "api"), service("brief"))
     ready("prod", "brief")
     expect("prod/web", "http://brief/", "200 brief/", "a Service has one pod", 1)
@@ -325,6 +332,44 @@ def deleted_service() -> None:
     kubectl("delete -n prod pod/routed --wait=false")
 
 
+def start_with_allowed_hosts(name: str) -> None:
+    """Starts the pod `name` in `prod`, with an account of its own that may call no host of these trials."""
+    policies = json.dumps({"policies": {f"{name}.prod": {"egress": {"hosts": ["api.example.com"]}}}})
+    apply("prod", thing("ServiceAccount", name), pod(name, name),
+          thing("ConfigMap", name, labels={"outrigger.dev/rules": "true"}, data={"egress.yaml": policies}))
+    ready("prod", name)
+    expect(f"prod/{name}", f"http://{pods('plain', 'plain')[0]['status']['podIP']}:8080/", "403", "a pod has a list of hosts", 1)
+
+
+def replaced_without_sidecars() -> None:
+    """The caller has a list of allowed hosts, which must not take the pod of a deleted Service for a host outside."""
+    shop()
+    start_with_allowed_hosts("listed")
+    apply("plain", service("moved", "plain"))
+    expect("prod/listed", "http://moved.plain/", "200 plain/", "a pod with capture calls a Service without sidecars")
+    with site.no_request_fails("  which is deleted, and returns with another address", "prod/listed", "http://moved.plain/",
+                               only="kept", app="plain"):
+        time.sleep(1)
+        kubectl("delete -n plain service moved")
+        time.sleep(4)
+        apply("plain", service("moved", "plain", clusterIP=str(ip_network(SERVICES)[-80])))
+        time.sleep(4)
+    said = site.attempt("kubectl", "exec", "-n", "prod", "listed", "-c", "outrigger", "--", "outrigger", "status").stdout
+    check("moved.plain_80" in said, "  and the open connections have returned to it", said)
+    kubectl("delete -n prod pod/listed configmap/listed --wait=false")
+    kubectl("delete -n plain service/moved")
+
+
+def causes_of_denials() -> None:
+    shop()
+    for url in ("http://api/", f"http://{pods('prod', 'api')[0]['status']['podIP']}:8080/"):
+        expect("prod/other", url, "403", "a caller has no rule")
+    time.sleep(1)
+    causes = json.loads(on_server("status", "--all", "-o", "json").stdout)["causes"]
+    texts = [one["text"] for one in causes if one["condition"] == "calls-denied"]
+    check(texts and all("no rule allows other.prod" in text for text in texts), "`status --all` says why, for both ways", causes)
+
+
 def unknown_service() -> None:
     """While the servers are down, no sidecar learns of a Service or of a port."""
     shop()
@@ -338,6 +383,7 @@ def unknown_service() -> None:
         check(count(responses := call(where, url, 3), pattern) == 3, what, responses)
 
     with locked_pod():
+        start_with_allowed_hosts("limited")
         kubectl(f"scale -n {SERVERS} statefulset/outrigger --replicas=0")
         try:
             until(lambda: not get(f"/api/v1/namespaces/{SERVERS}/pods")["items"], "the servers are gone")
@@ -358,13 +404,60 @@ def unknown_service() -> None:
             check(not seen, "  none of this was in plaintext", seen[:3])
             answers("prod/web", "http://unknown.plain/", "200 plain/", "pods without a sidecar answer, too")
             answers("prod/web", "tcp://unknown.plain:25", "200 plain/", "  also with TCP")
+            answers("prod/limited", "http://unknown.plain/", "200 plain/", "  also for a pod with a list of allowed hosts")
+            call("prod/other", "http://unknown/", 5)
+            said = site.status_of("prod/other")
+            check("requests that passed through to `api.prod` were denied" in said, "a denied caller reads it in `status`", said)
+            check("store-unreachable" in said and "store-few-voters" not in said, "  and that no server is left", said)
+            apply("prod", service("brief", "api"))
+            expect("locked/web", "http://brief.prod/", "200 api/", "another Service stays unknown")
+            with (site.no_request_fails("  and open connections outlive it", url="http://brief/", only="kept"),
+                  site.no_request_fails("  without capture, too", "locked/web", "http://brief.prod/", only="kept")):
+                time.sleep(5)
+                kubectl("delete -n prod service brief")
+                time.sleep(12)
         finally:
             kubectl(f"scale -n {SERVERS} statefulset/outrigger --replicas=3")
         with site.no_request_fails("the servers return", url="http://unknown/"):
             ready(SERVERS, count=3)
             time.sleep(3)
-    kubectl("delete -n prod pod/open service/open service/grown service/unknown --wait=false")
+    kubectl("delete -n prod pod/open pod/limited configmap/limited service/open service/grown service/unknown --wait=false")
     kubectl("delete -n plain service/unknown")
+
+
+def ports_of_sidecars() -> None:
+    shop()
+    numbers = (15001, 15006, 15020)
+    apply("prod", service("same", "api", ports=[{"name": f"port-{port}", "port": port, "targetPort": 8080} for port in numbers]))
+    with site.plaintext() as seen:
+        for port in numbers:
+            expect("prod/web", f"http://same:{port}/", "200 api/", f"a Service has the port {port}", 3)
+            expect("prod/other", f"http://same:{port}/", "403", "  and the rules apply", 1)
+    check(not seen, "  not in plaintext", seen[:3])
+    address = pods("prod", "api")[0]["status"]["podIP"]
+    expect("prod/other", f"http://{address}:15020/metrics", "200 #", "a pod of the mesh reads the metrics of another sidecar", 1)
+    kubectl("delete -n prod service/same")
+
+
+def failing_without_sidecar() -> None:
+    shop()
+    address = get("/api/v1/namespaces/plain/services/plain")["spec"]["clusterIP"]
+    execute("plain/plain", "touch", "/tmp/no-http")
+    try:
+        # The readiness probe then ends the pod's turn, so that the calls fail in either way.
+        responses = call("prod/web", f"http://{address}/ready", 8)
+        time.sleep(1)
+        said = site.status_of("prod/web")
+    finally:
+        execute("plain/plain", "rm", "/tmp/no-http")
+    check("passed through to `plain.plain_80` failed" in said, "`status` names a failing Service without sidecars", (responses, said))
+    apply("plain", service("closed", "plain", ports=[{"port": 5432}]))
+    ready("plain")
+    expect("prod/web", "http://plain.plain/", "200 plain/", "  which then answers again")
+    call("prod/web", "tcp://closed.plain:5432", 6)
+    said = site.status_of("prod/web")
+    check("connections to `closed.plain_5432`" in said, "it also names one that refuses connections", said)
+    kubectl("delete -n plain service/closed")
 
 
 def founded_anew() -> None:
@@ -389,4 +482,4 @@ def founded_anew() -> None:
 
 
 CASES = (pods_call_machines, machines_call_pods, external_addresses, topology, no_ready_pod, new_service, deleted_service,
-         unknown_service)
+         replaced_without_sidecars, causes_of_denials, unknown_service, ports_of_sidecars, failing_without_sidecar)

@@ -150,6 +150,12 @@ def execute(where: str, *command: str) -> str:
     return kubectl(f"exec -n {space} {name} --", *command)
 
 
+def status_of(where: str) -> str:
+    """The conditions of the sidecar of the pod NAMESPACE/NAME, as JSON."""
+    space, name = where.split("/")
+    return attempt("kubectl", "exec", "-n", space, name, "-c", "outrigger", "--", "outrigger", "status", "-o", "json").stdout
+
+
 def call(where: str, url: str, times: int = 1, *headers: str) -> Responses:
     return dict(json.loads(execute(where, "app", "call", url, str(times), *headers)))
 
@@ -175,7 +181,7 @@ def expect(where: str, url: str, pattern: str, what: str, times: int = 10) -> Re
 
 @contextlib.contextmanager
 def no_request_fails(what: str, where: str = "prod/web", url: str = "http://api/", space: str = "prod",
-                     only: str = "") -> Iterator[None]:
+                     only: str = "", app: str = "api") -> Iterator[None]:
     """The load runs in the pod, so that it needs no API server. If a request fails, prints a timeline of `space`."""
     STEPS.clear()
     step("the load begins")
@@ -186,7 +192,7 @@ def no_request_fails(what: str, where: str = "prod/web", url: str = "http://api/
         step("the load ends")
         stop = "touch /tmp/stop; until [ -s /tmp/load ]; do sleep 0.2; done; cat /tmp/load"
         responses = json.loads(execute(where, "sh", "-c", stop))
-    failed = {response: times for response, times in responses.items() if not response.startswith("200 api/")}
+    failed = {response: times for response, times in responses.items() if not response.startswith(f"200 {app}/")}
     if failed:
         print(timeline(failed, space), flush=True)
     check(responses and not failed, f"{what}: {sum(failed.values())} of {sum(responses.values())} requests failed", failed)

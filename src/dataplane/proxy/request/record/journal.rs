@@ -1,7 +1,7 @@
 //! What the journal gets of a request. One that succeeds in time at its first attempt costs no allocation, unless
 //! somebody watches.
 
-use std::{borrow::Cow, sync::Arc, time::Duration};
+use std::{borrow::Cow, net::SocketAddr, sync::Arc, time::Duration};
 
 use http::{HeaderMap, HeaderValue};
 
@@ -102,7 +102,11 @@ impl RequestRecord {
                 && !self.trail.has_stalled);
         let failure = failure.filter(|_| !is_intended || self.status >= 500);
         if let Some(permit) = &self.service_permit {
-            permit.service().count(failure.map_or(RequestResult::Served, |failure| self.result(failure)));
+            let result = failure.map_or(RequestResult::Served, |failure| self.result(failure));
+            permit.service().count(result);
+            if self.service.as_deref() == Some(observed::OUTSIDE) {
+                self.count_by_address(result, now);
+            }
         }
         let latency = self.head_sent_at.unwrap_or(now).since(self.started);
         let kept = if failure.is_some() {
@@ -115,6 +119,29 @@ impl RequestRecord {
         if kept.is_some() || self.downstream.worker.journal.is_watched(now) {
             self.write_entry(kept, failure, latency, now);
         }
+    }
+
+    /// Counts a request that has passed through, unless it was for a host outside the mesh and the cluster.
+    #[inline(never)]
+    fn count_by_address(&self, result: RequestResult, now: Mono) {
+        let (worker, Some(address)) = (&self.downstream.worker, self.original_destination()) else { return };
+        let snapshot = worker.snapshot.peek();
+        let peer: Cow<'_, str> = match (self.called_service(&snapshot), snapshot.service_at(address)) {
+            (observed::OUTSIDE, Some(port)) => Cow::Borrowed(port.name),
+            (observed::OUTSIDE, None) if snapshot.is_unassigned(address) => address.to_string().into(),
+            (observed::OUTSIDE, None) => return,
+            (member, _) => member.into(),
+        };
+        worker.journal.count_by_address(
+            &peer,
+            result == RequestResult::Failed,
+            result == RequestResult::Denied,
+            now,
+        );
+    }
+
+    fn original_destination(&self) -> Option<SocketAddr> {
+        self.route.as_ref()?.original_destination()
     }
 
     /// Counts the tunnel that the request has become as open, until both meters are dropped.
@@ -140,10 +167,9 @@ impl RequestRecord {
     /// The service of the request. One that passes through to the address of a member is for the service of that member.
     fn called_service<'a>(&'a self, snapshot: &'a MeshSnapshot) -> &'a str {
         let service = self.service.as_deref().unwrap_or_default();
-        match (&self.downstream.intercepted, &snapshot.passthrough) {
+        match (self.original_destination(), &snapshot.passthrough) {
             (Some(called), Some(passthrough)) if service == observed::OUTSIDE => {
-                observed::called_service(passthrough.sidecars.at(called.destination.ip()), called.destination)
-                    .0
+                observed::called_service(passthrough.sidecars.in_front_of(called), called).0
             }
             _ => service,
         }

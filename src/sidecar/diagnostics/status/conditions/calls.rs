@@ -14,9 +14,9 @@ use outrigger_api::{
     rfc3339,
     sidecar::{ConnectionCounts, RequestCounts, ServiceCalls},
 };
-use outrigger_journal::Journal;
+use outrigger_journal::{Journal, RequestsByAddress};
 use outrigger_rt::clock;
-use outrigger_snapshot::{Cluster, Endpoint, EndpointSource};
+use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, UpstreamTls};
 use outrigger_types::{Direction, EndpointState, Mono};
 
 /// A called service.
@@ -102,7 +102,8 @@ impl Conditions {
             let (name, is_discovered) = (
                 &cluster.params.name,
                 matches!(cluster.params.source, EndpointSource::Mesh)
-                    && cluster.params.instances_of.is_none(),
+                    && cluster.params.instances_of.is_none()
+                    && !matches!(cluster.tls, UpstreamTls::Pods(_)),
             );
             let trend = history.trends.outbound(name);
             let requests = history.requests(cluster, trend);
@@ -133,8 +134,23 @@ impl Conditions {
         let inbound = history.requests(&snapshot.inbound.cluster, Some(history.trends.inbound()));
         let services =
             snapshot.clusters_in_use().filter(|one| history.recent_calls.concerns(&snapshot, one, now));
-        (inbound, services.filter_map(report).collect())
+        let by_address =
+            self.parts.state.journal.requests_by_address(now).into_iter().filter_map(harmed_by_address);
+        (inbound, services.filter_map(report).chain(by_address).collect())
     }
+}
+
+/// The report about the requests that have passed through to `service`, unless all were served.
+fn harmed_by_address((service, counts): (String, RequestsByAddress)) -> Option<CallReport> {
+    let [total, failed, denied] =
+        [counts.total, counts.failed, counts.denied].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
+    let requests = RequestCounts { total, failed, denied, ..RequestCounts::default() };
+    (harmed(&requests) > 0).then(|| CallReport {
+        service,
+        is_discovered: true,
+        requests,
+        ..CallReport::default()
+    })
 }
 
 /// What became of the recent connections to a service that gets no requests.

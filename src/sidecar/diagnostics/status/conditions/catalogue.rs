@@ -18,7 +18,7 @@ use super::{
     Finding, Kind,
     Severity::{self, Error, Note, Warning},
     disk::DiskSpace,
-    trend::LARGE_SHARE,
+    trend::{FAILING_SHARE, LARGE_SHARE},
 };
 use crate::status::ports;
 use outrigger_store::{
@@ -111,7 +111,7 @@ pub(super) static ALL: [Kind; 73] = [
          requests",
     ),
     condition("calls-denied", Error, &[Outbound], Each(calls_denied))
-        .remedy("`outrigger status` at a sidecar of that service names the rule"),
+        .remedy("`outrigger status --all` names the rule; in Kubernetes, run it on a server"),
     // The access control logs each denial.
     self_logged("callers-denied", Warning, &[], Each(connections::callers_denied))
         .remedy("`outrigger tap --recent --failed` shows the connections"),
@@ -137,7 +137,7 @@ pub(super) static ALL: [Kind; 73] = [
     condition("endpoint-slow", Warning, &[Outbound], Service(|input, cluster| service::troubled(input, cluster, "endpoint-slow"))).remedy(FIND_CAUSE),
     condition("endpoint-late", Note, &[], Service(|input, cluster| service::troubled(input, cluster, "endpoint-late")))
         .remedy("if this repeats, `outrigger tap --recent --slower 250ms` shows the requests"),
-    condition("service-failing", Warning, &[Outbound], Service(service::failing))
+    condition("service-failing", Warning, &[Outbound], Each(services_failing))
         .remedy(FIND_CAUSE),
     condition("service-slow", Warning, &[Outbound], Service(service::slow))
         .remedy(FIND_CAUSE),
@@ -245,7 +245,14 @@ fn calls_denied(input: &ConditionInput<'_>) -> Vec<Finding> {
     let requests = input
         .services()
         .filter_map(|one| service::unserved(input, one, |all| all.denied, LARGE_SHARE, "were denied"));
-    requests.chain(connections::calls_denied(input)).collect()
+    let by_address = service::unserved_by_address(input, |all| all.denied, LARGE_SHARE, "were denied");
+    requests.chain(by_address).chain(connections::calls_denied(input)).collect()
+}
+
+/// The services to which many requests of the application fail.
+fn services_failing(input: &ConditionInput<'_>) -> Vec<Finding> {
+    let by_address = service::unserved_by_address(input, |all| all.failed, FAILING_SHARE, "failed");
+    input.services().filter_map(|one| service::failing(input, one)).chain(by_address).collect()
 }
 
 /// Declares a condition that is logged here.

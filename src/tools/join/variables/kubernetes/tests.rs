@@ -65,8 +65,9 @@ struct Cluster {
 impl Cluster {
     fn empty() -> Self {
         let address = outrigger_testkit::free_address();
-        let dir =
-            std::env::temp_dir().join(format!("outrigger-pods-{}-{}", std::process::id(), address.port()));
+        // Two tests may have the same port at different addresses.
+        let name = format!("outrigger-pods-{}-{}-{}", std::process::id(), address.ip(), address.port());
+        let dir = std::env::temp_dir().join(name);
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         Self { dir, address, reviewer: Arc::default(), running: None, runtime }

@@ -93,7 +93,7 @@ pub(super) fn calls_denied(input: &ConditionInput<'_>) -> Vec<Finding> {
         };
         Some(Finding { remedy: Some(remedy), ..found })
     };
-    called_services(input).into_iter().filter_map(finding).collect()
+    called_services(input, |_| None).into_iter().filter_map(finding).collect()
 }
 
 /// The services to which many connections fail, unless the conditions of their endpoints say so.
@@ -103,23 +103,33 @@ pub(super) fn failing(input: &ConditionInput<'_>) -> Vec<Finding> {
             || input.snapshot.cluster(service).is_some_and(|cluster| cluster.endpoints.is_empty());
         let reason = rows.iter().max_by_key(|row| row.recent.unserved)?.failure.filter(|_| !is_reported)?;
         let found = harmed(service, &rows, |totals| totals.unserved, &format!("failed ({reason})"))?;
+        let to = rows.first()?.ends().peer;
         Some(Finding {
-            remedy: Some(format!("`outrigger tap --recent --to {service}` shows the connections")),
+            remedy: Some(format!("`outrigger tap --recent --to {to}` shows the connections")),
             ..found
         })
     };
-    called_services(input).into_iter().filter_map(finding).collect()
+    let without_sidecars = |address: &str| Some(&**input.snapshot.service_at(address.parse().ok()?)?.name);
+    called_services(input, without_sidecars).into_iter().filter_map(finding).collect()
 }
 
-/// The outbound connections by service. Hosts outside the mesh are left out: clients try addresses that they do not need.
-fn called_services<'a>(input: &'a ConditionInput<'_>) -> BTreeMap<&'a str, Vec<&'a ConnectionRow>> {
+/// The outbound connections by service. Of those that pass through, only the ones count whose address `service_at` knows: outside
+/// the mesh, clients try addresses that they do not need.
+fn called_services<'a>(
+    input: &'a ConditionInput<'_>,
+    service_at: impl Fn(&str) -> Option<&'a str>,
+) -> BTreeMap<&'a str, Vec<&'a ConnectionRow>> {
     let mut services = BTreeMap::<_, Vec<_>>::new();
     for row in input.connections.iter().filter(|_| !input.lacks_identity()) {
         let ends = row.ends();
-        if ends.direction == Direction::Outbound
-            && !matches!(ends.peer, "" | outrigger_directory::PASSTHROUGH)
-        {
-            services.entry(ends.peer).or_default().push(row);
+        let service = match ends.peer {
+            _ if ends.direction == Direction::Inbound => None,
+            "" => None,
+            outrigger_directory::PASSTHROUGH => service_at(ends.endpoint),
+            service => Some(service),
+        };
+        if let Some(service) = service {
+            services.entry(service).or_default().push(row);
         }
     }
     services

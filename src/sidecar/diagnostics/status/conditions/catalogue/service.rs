@@ -8,12 +8,13 @@ use crate::status::{
         ConditionInput, Finding,
         calls::{condition_of, last_limit},
         recent_calls::is_deleted,
-        trend::{FAILING_SHARE, LARGE_SHARE},
+        trend::{FAILING_SHARE, LARGE_SHARE, is_many},
     },
     endpoint_state::wall_time,
     node_names::NodeNames,
 };
 use outrigger_api::sidecar::RequestCounts;
+use outrigger_journal::RequestsByAddress;
 use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, ServicePort};
 use outrigger_types::{Direction, Flag};
 
@@ -40,12 +41,20 @@ pub(super) fn unknown(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<F
 
 pub(super) fn unrouted(input: &ConditionInput<'_>) -> Option<Finding> {
     const MEMORY: Duration = Duration::from_secs(10);
-    let is_recent = input.parts.state.journal.latest_kept().iter().any(|one| {
-        one.flag == Flag::NoRoute
-            && one.direction == Direction::Outbound
-            && input.now.since(one.ended) < MEMORY
-    });
-    is_recent.then(|| finding("requests of the application match no route, and get 404"))
+    let mut recent = input.parts.state.journal.latest_kept();
+    recent.retain(|one| one.direction == Direction::Outbound && input.now.since(one.ended) < MEMORY);
+    if recent.iter().any(|one| one.flag == Flag::NoRoute) {
+        return Some(finding("requests of the application match no route, and get 404"));
+    }
+    let unknown =
+        recent.iter().find(|one| one.failure.is_some_and(|failure| failure.reason == "unknown_host"));
+    unknown.map(|_| Finding {
+        remedy: Some(
+            "`outrigger tap --recent --failed` shows them; the host may be a Service that was deleted"
+                .to_owned(),
+        ),
+        ..finding("requests of the application fail, because DNS has no address for their host")
+    })
 }
 
 fn kubernetes_port<'a>(input: &'a ConditionInput<'_>, cluster: &Cluster) -> Option<ServicePort<'a>> {
@@ -107,6 +116,26 @@ pub(super) fn unserved(
     Some(finding_for(name, format!("{part} of the last {all} requests to `{name}` {fate}")))
 }
 
+/// Like [`unserved`], for the requests that pass through to an address, such as that of a pod.
+pub(super) fn unserved_by_address(
+    input: &ConditionInput<'_>,
+    count: fn(&RequestsByAddress) -> u64,
+    share: f64,
+    fate: &str,
+) -> Vec<Finding> {
+    let mut peers = input.parts.state.journal.requests_by_address(input.now);
+    peers.retain(|_, counts| is_many(count(counts), counts.total, share) && !input.lacks_identity());
+    let finding = |(peer, counts): (String, RequestsByAddress)| {
+        let text = format!(
+            "{} of the last {} requests that passed through to `{peer}` {fate}",
+            count(&counts),
+            counts.total
+        );
+        finding_for(&peer, text)
+    };
+    peers.into_iter().map(finding).collect()
+}
+
 pub(super) fn limited(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
     let mut finding = unserved(input, cluster, |all| all.limited, LARGE_SHARE, "exceeded its rate limit")?;
     finding.text.extend(
@@ -134,9 +163,11 @@ fn unavailable_summary(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<
 pub(super) fn down(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
     let (name, total) = (&cluster.params.name, cluster.endpoints.len());
     if let (0, Some(port)) = (total, kubernetes_port(input, cluster)) {
-        let pods = port.service.pods.len();
-        let text =
-            format!("`{name}` has no ready pod, of {pods} with an address: see `kubectl describe service`");
+        let lack = match port.service.pods.len() {
+            0 => "no pod with an address".to_owned(),
+            pods => format!("no ready pod among its {pods}"),
+        };
+        let text = format!("`{name}` has {lack}: see `kubectl describe service`");
         return Some(finding_for(name, text));
     }
     let text = match unavailable_summary(input, cluster)? {

@@ -198,12 +198,12 @@ pub(super) fn store_unreachable(input: &ConditionInput<'_>) -> Option<Finding> {
 }
 
 pub(super) fn store_few_voters(input: &ConditionInput<'_>) -> Option<Finding> {
-    // Without a quorum, that is the condition.
+    // Without a quorum, that is the condition. And without a server, the last count is out of date.
     let status = input
         .store_status
         .as_ref()
         .filter(|store| store.has_quorum != Some(false) && !input.lacks_identity())?;
-    let shortage = status.warnings.voters.as_ref()?;
+    let shortage = status.warnings.voters.as_ref().filter(|_| store_unreachable(input).is_none())?;
     let mut text =
         format!("the store has only {} of {}", shortage.present, counted(shortage.expected, "voter"));
     if !shortage.excluded.is_empty() {
