@@ -16,6 +16,7 @@ mod tests;
 pub(crate) mod verdict;
 mod view;
 mod vote;
+mod vote_queue;
 
 use std::sync::Arc;
 

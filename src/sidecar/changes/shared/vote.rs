@@ -1,10 +1,10 @@
 //! Votes on changes of shared configuration: before a change is written, each sidecar that it concerns checks it with its own
 //! configuration file and predicts the effect. Ballots are short: a sidecar that has the rest already only gets the
-//! changes. Each sidecar evaluates one ballot at a time, because each evaluation processes the whole configuration.
+//! changes.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -12,10 +12,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::{
-    sync::{Semaphore, SemaphorePermit},
-    task::JoinSet,
-};
+use tokio::task::JoinSet;
 use xxhash_rust::xxh64::Xxh64;
 
 use super::{
@@ -23,6 +20,7 @@ use super::{
     route_effect::{Effect, TotalEffect, captures, reroutes},
     rule_effect::{self, changes_rules},
     verdict::{MAX_WAIT, Verdict, judge},
+    vote_queue::VoteQueue,
 };
 use crate::{
     audience::Audience,
@@ -59,8 +57,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_REJECTED: usize = 20;
 /// Longest reason in characters: the first error and its place.
 const MAX_REASON_CHARS: usize = 2000;
-/// Most pending votes per node, so that a node with several changes does not block the others.
-const MAX_WAITING: usize = 4;
 
 /// The vote of a sidecar; `against` is `None` if it accepts the change.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -507,65 +503,6 @@ fn hash_entries(mut entries: Vec<(String, &Bytes)>) -> u64 {
     hash.digest()
 }
 
-/// Queue of votes.
-#[derive(Debug)]
-struct VoteQueue {
-    semaphore: Semaphore,
-    /// Number of waiting and running calls of each node.
-    waiting: Mutex<HashMap<u64, usize>>,
-}
-
-impl Default for VoteQueue {
-    fn default() -> Self {
-        Self { semaphore: Semaphore::new(1), waiting: Mutex::default() }
-    }
-}
-
-/// The right to vote, until it is dropped.
-struct VotePermit<'l> {
-    _slot: QueueSlot<'l>,
-    _permit: Option<SemaphorePermit<'l>>,
-}
-
-struct QueueSlot<'l> {
-    queue: &'l VoteQueue,
-    node: u64,
-}
-
-impl VoteQueue {
-    /// Waits until a vote for `node` may run. Cancel-safe: a dropped call frees its place.
-    ///
-    /// # Errors
-    /// If too many calls of the node are pending.
-    async fn acquire(&self, node: u64) -> Result<VotePermit<'_>, Refusal> {
-        let waiting = self.reserve(node)?;
-        Ok(VotePermit { _permit: self.semaphore.acquire().await.ok(), _slot: waiting })
-    }
-
-    fn reserve(&self, node: u64) -> Result<QueueSlot<'_>, Refusal> {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = waiting.entry(node).or_default();
-        if *count >= MAX_WAITING {
-            let reason = "it is asked about too many changes at once";
-            return Err(Refusal::new(StatusCode::TOO_MANY_REQUESTS, reason));
-        }
-        *count += 1;
-        Ok(QueueSlot { queue: self, node })
-    }
-}
-
-impl Drop for QueueSlot<'_> {
-    fn drop(&mut self) {
-        let mut waiting = self.queue.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(count) = waiting.get_mut(&self.node) {
-            *count -= 1;
-            if *count == 0 {
-                waiting.remove(&self.node);
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -617,19 +554,5 @@ mod tests {
         let ballot: Ballot = serde_json::from_value(old_ballot).unwrap();
         assert!(!ballot.effect);
         assert_eq!(ballot.records(&shared(&[("routes/b", "2")])).unwrap().len(), 1);
-    }
-
-    #[tokio::test]
-    async fn votes_run_one_at_a_time_and_one_caller_cannot_fill_the_queue() {
-        let queue = VoteQueue::default();
-        let first = queue.acquire(1).await.ok().unwrap();
-        let more: Vec<_> = (1..MAX_WAITING).map(|_| queue.reserve(1).ok().unwrap()).collect();
-        assert!(queue.acquire(1).await.is_err_and(|refusal| refusal.status == StatusCode::TOO_MANY_REQUESTS));
-        let mut other = Box::pin(queue.acquire(2));
-        assert!(futures_util::poll!(&mut other).is_pending());
-        drop(first);
-        assert!(other.await.is_ok() && queue.reserve(1).is_ok());
-        drop(more);
-        assert!(queue.waiting.lock().unwrap().is_empty());
     }
 }
