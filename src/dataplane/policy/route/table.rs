@@ -1,5 +1,6 @@
-//! The compiled route table. Hosts and paths are in hash maps, and the rest in shortlists, so a lookup costs about the
-//! same with ten routes and with ten thousand. The order of precedence is that of `precedence`.
+//! The compiled route table. Hosts and the paths of a host with many routes are in hash maps, and the rest in
+//! shortlists, so a lookup costs about the same with ten routes and with ten thousand.
+//! The order of precedence is that of `precedence`.
 
 use std::sync::Arc;
 
@@ -32,8 +33,8 @@ use crate::request::RequestView;
 pub struct RouteTable {
     pub(super) routes: Vec<Arc<RouteParams>>,
     pub(super) order: Vec<precedence::RankedRoute>,
-    exact: FxHashMap<Box<str>, Box<HostRoutes>>,
-    suffix: FxHashMap<Box<str>, Box<HostRoutes>>,
+    exact: FxHashMap<Box<str>, HostRoutes>,
+    suffix: FxHashMap<Box<str>, HostRoutes>,
     /// Distinct key lengths of `suffix`, longest first.
     suffix_lengths: Vec<usize>,
     any: HostRoutes,
@@ -41,8 +42,18 @@ pub struct RouteTable {
 }
 
 /// Routes of one host pattern. The lists have route indices in order of precedence.
+#[derive(Debug)]
+enum HostRoutes {
+    /// They are tried in turn. A cluster has thousands of such hosts, and every sidecar holds them.
+    Few(Vec<usize>),
+    Many(Box<ByPath>),
+}
+
+/// Most routes of a host that are tried in turn.
+const FEW: usize = 4;
+
 #[derive(Debug, Default)]
-struct HostRoutes {
+struct ByPath {
     exact: FxHashMap<Box<str>, Shortlist<usize>>,
     regex: Shortlist<usize>,
     prefix: FxHashMap<Box<str>, Shortlist<usize>>,
@@ -75,22 +86,16 @@ impl RouteTable {
                 }
                 None => &mut table.any,
             };
-            host_routes.insert(&matcher.path, entry.route);
+            if let HostRoutes::Few(list) = host_routes {
+                list.push(entry.route);
+            }
         }
         table.suffix_lengths = key_lengths(&table.suffix);
-        let candidates = table.exact.values_mut().chain(table.suffix.values_mut()).map(Box::as_mut);
-        for host in candidates.chain([&mut table.any]) {
-            host.prefix_lengths = key_lengths(&host.prefix);
-            for list in host
-                .exact
-                .values_mut()
-                .chain(host.prefix.values_mut())
-                .chain([&mut host.regex, &mut host.any])
+        for host in table.exact.values_mut().chain(table.suffix.values_mut()).chain([&mut table.any]) {
+            if let HostRoutes::Few(list) = host
+                && list.len() > FEW
             {
-                list.finish(|route| {
-                    let matcher = &routes[*route].matcher;
-                    vec![Needs::default().path(&matcher.path).headers(&matcher.headers).query(&matcher.query)]
-                });
+                *host = HostRoutes::Many(Box::new(ByPath::new(list, routes)));
             }
         }
         table
@@ -137,8 +142,12 @@ impl RouteTable {
     pub fn reads_path_for(&self, host: &str, request: &RequestView<'_>) -> bool {
         let host = normalise_host(host);
         let decide = |routes: &HostRoutes| {
-            let may_match = |route: &usize| conditions::all_match(&self.routes[*route].matcher, request);
-            if routes.selective.iter().any(may_match) {
+            let list = match routes {
+                HostRoutes::Few(list) => list,
+                HostRoutes::Many(by_path) => &by_path.selective,
+            };
+            let mut matchers = list.iter().map(|route| &self.routes[*route].matcher);
+            if matchers.any(|one| one.path.is_selective() && conditions::all_match(one, request)) {
                 return Some(true);
             }
             self.find_in_host(routes, request).map(|route| match &self.routes[route].action {
@@ -156,7 +165,7 @@ impl RouteTable {
         let lengths = self.suffix_lengths.iter().filter(|length| **length < host.len());
         let ends = lengths.filter_map(|length| host.get(host.len() - length..));
         let suffixes = ends.filter(|end| end.starts_with('.')).filter_map(|end| self.suffix.get(end));
-        self.exact.get(host).into_iter().chain(suffixes).map(Box::as_ref).chain([&self.any])
+        self.exact.get(host).into_iter().chain(suffixes).chain([&self.any])
     }
 
     fn find_in_host(&self, routes: &HostRoutes, request: &RequestView<'_>) -> Option<usize> {
@@ -167,13 +176,17 @@ impl RouteTable {
         let conditions_match = |route: &usize| conditions::all_match(&self.routes[*route].matcher, request);
         let first_of = |list: &Shortlist<usize>| list.find(haystack, conditions_match).copied();
         // The other conditions are cheaper than a regex.
-        let regex_matches =
+        let matches =
             |route: &usize| conditions_match(route) && self.routes[*route].matcher.path.matches(path);
+        let routes = match routes {
+            HostRoutes::Few(list) => return list.iter().copied().find(matches),
+            HostRoutes::Many(by_path) => by_path,
+        };
         let lengths = routes.prefix_lengths.iter().filter(|length| is_segment_boundary(path, **length));
         let prefixed = lengths.filter_map(|length| routes.prefix.get(&path[..*length]));
         let exact = routes.exact.get(path).and_then(first_of);
         exact
-            .or_else(|| routes.regex.find(haystack, regex_matches).copied())
+            .or_else(|| routes.regex.find(haystack, matches).copied())
             .or_else(|| prefixed.chain([&routes.any]).find_map(first_of))
     }
 
@@ -183,7 +196,29 @@ impl RouteTable {
     }
 }
 
-impl HostRoutes {
+impl Default for HostRoutes {
+    fn default() -> Self {
+        Self::Few(Vec::new())
+    }
+}
+
+impl ByPath {
+    /// Indexes the `routes` in `list`.
+    fn new(list: &[usize], routes: &[Arc<RouteParams>]) -> Self {
+        let mut all = Self::default();
+        list.iter().for_each(|route| all.insert(&routes[*route].matcher.path, *route));
+        all.prefix_lengths = key_lengths(&all.prefix);
+        for list in
+            all.exact.values_mut().chain(all.prefix.values_mut()).chain([&mut all.regex, &mut all.any])
+        {
+            list.finish(|route| {
+                let matcher = &routes[*route].matcher;
+                vec![Needs::default().path(&matcher.path).headers(&matcher.headers).query(&matcher.query)]
+            });
+        }
+        all
+    }
+
     fn insert(&mut self, path: &PathPattern, route: usize) {
         if path.is_selective() {
             self.selective.push(route);

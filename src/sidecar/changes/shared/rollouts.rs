@@ -1,7 +1,10 @@
 //! The shared configuration in the store, and the part that this sidecar applies. A sidecar in the ring of a rollout
 //! applies its changes early. Each sidecar decides that by itself, and applies a rollout completely or not at all.
 
-use std::collections::{BTreeMap, HashSet};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, HashSet},
+};
 
 use bytes::Bytes;
 
@@ -22,8 +25,7 @@ pub(super) const PREFIXES: [&str; RecordKind::ALL.len() + 1] = {
 /// Content of the store.
 #[derive(Debug, Default)]
 pub(crate) struct StoredConfig {
-    /// By key.
-    entries: BTreeMap<String, StoredRecord>,
+    entries: Entries,
     /// By name.
     rollouts: BTreeMap<String, (Revision, Rollout)>,
 }
@@ -39,30 +41,27 @@ impl StoredConfig {
             }
             return;
         }
-        let stored = value.and_then(|(text, revision)| stored(key, text, revision));
-        match stored {
-            Some(stored) => drop(self.entries.insert(key.to_owned(), stored)),
-            None => drop(self.entries.remove(key)),
-        }
+        self.entries.set(key, value);
     }
 
     /// Uses those of `known` that are equal to an entry in its place, so that their texts are not parsed and kept twice.
     pub(super) fn reuse(&mut self, known: &[StoredRecord]) {
         for known in known {
-            if let Some(entry) = self.entries.get_mut(&known.record.key()).filter(|entry| **entry == *known) {
-                entry.clone_from(known);
+            let list = self.entries.0.entry(known.record.kind.prefix()).or_default();
+            if let Some(at) = position(list, &known.record.name).ok().filter(|at| list[*at] == *known) {
+                list[at].clone_from(known);
             }
         }
     }
 
     /// The shared configuration of all sidecars, by key.
     pub(super) fn shared(&self) -> Vec<StoredRecord> {
-        self.entries.values().cloned().collect()
+        self.entries.to_vec()
     }
 
     /// The shared configuration, with the changes of rollouts that include the sidecar `node`.
     pub(crate) fn effective_for(&self, node: &str) -> Vec<StoredRecord> {
-        let mut effective = self.entries.clone();
+        let mut effective = Cow::Borrowed(&self.entries);
         let mut touched: HashSet<&str> = HashSet::new();
         for (revision, rollout) in self.rollouts.values().filter(|(_, rollout)| rollout.applies_to(node)) {
             let fits = |(key, change): (&String, &RolloutChange)| {
@@ -74,13 +73,10 @@ impl StoredConfig {
             for (key, change) in &rollout.changes {
                 touched.insert(key);
                 let text = change.text.as_ref().map(|text| Bytes::copy_from_slice(text.as_bytes()));
-                match text.and_then(|text| stored(key, text, *revision)) {
-                    Some(stored) => drop(effective.insert(key.clone(), stored)),
-                    None => drop(effective.remove(key)),
-                }
+                effective.to_mut().set(key, text.map(|text| (text, *revision)));
             }
         }
-        effective.into_values().collect()
+        effective.to_vec()
     }
 
     /// Whether `change` still applies to the current entry. Keys that are not entries are checked at the end of the
@@ -91,8 +87,40 @@ impl StoredConfig {
     }
 }
 
-fn stored(key: &str, text: Bytes, revision: Revision) -> Option<StoredRecord> {
-    Some(StoredRecord { record: Record::from_key(key, text)?, revision })
+/// The records by the prefix of their kind, sorted by name. Every sidecar holds thousands, and a map would need four times the
+/// memory.
+#[derive(Clone, Debug, Default)]
+struct Entries(BTreeMap<&'static str, Vec<StoredRecord>>);
+
+impl Entries {
+    fn get(&self, key: &str) -> Option<&StoredRecord> {
+        let (kind, name) = RecordKind::from_key(key)?;
+        let list = self.0.get(kind.prefix())?;
+        list.get(position(list, name).ok()?)
+    }
+
+    /// Ignores keys that are not those of records.
+    fn set(&mut self, key: &str, value: Option<(Bytes, Revision)>) {
+        let Some((kind, name)) = RecordKind::from_key(key) else { return };
+        let list = self.0.entry(kind.prefix()).or_default();
+        let stored = value
+            .map(|(text, revision)| StoredRecord { record: Record::new(kind, name.into(), text), revision });
+        match (position(list, name), stored) {
+            (Ok(at), Some(stored)) => list[at] = stored,
+            (Ok(at), None) => drop(list.remove(at)),
+            (Err(at), Some(stored)) => list.insert(at, stored),
+            (Err(_), None) => {}
+        }
+    }
+
+    /// Sorted by key.
+    fn to_vec(&self) -> Vec<StoredRecord> {
+        self.0.values().map(Vec::as_slice).collect::<Vec<_>>().concat()
+    }
+}
+
+fn position(list: &[StoredRecord], name: &str) -> Result<usize, usize> {
+    list.binary_search_by(|one| (*one.record.name).cmp(name))
 }
 
 #[cfg(test)]

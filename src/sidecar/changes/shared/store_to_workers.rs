@@ -251,7 +251,9 @@ impl Follower {
     /// be applied again when they restart.
     fn persist(&self) {
         let records = SharedRecords { revision: self.revision, items: self.stored.shared() };
-        self.persist_tx.send_replace(Some(Arc::new(records)));
+        // Without a rollout they are the applied ones, which need not be in memory twice.
+        let records = if records == *self.applied { Arc::clone(&self.applied) } else { Arc::new(records) };
+        self.persist_tx.send_replace(Some(records));
     }
 }
 
