@@ -17,6 +17,8 @@ pub const NODES: &str = "_nodes";
 pub const NETWORKS: &str = "_networks";
 /// The inbound listener of the sidecar of every pod.
 pub const INBOUND_PORT: u16 = 15006;
+/// Its listener for metrics and probes.
+pub const METRICS_PORT: u16 = 15020;
 
 /// A Service. Release 0.3 ignores the fields after `pods`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,7 +13,6 @@ mod taps;
 mod tests;
 
 use std::{
-    collections::BTreeMap,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -104,11 +103,10 @@ impl Journal {
         self.workers().iter().flat_map(|worker| worker.rows(span, now)).collect()
     }
 
-    /// The requests of the last 10 to 20 seconds that have passed through to an address of the mesh or the cluster, by peer.
-    pub fn requests_by_address(&self, now: Mono) -> BTreeMap<String, RequestsByAddress> {
-        let mut sums = BTreeMap::new();
-        lock(&self.by_address).iter().for_each(|worker| lock(worker).add_to(&mut sums, now));
-        sums
+    /// Removes and returns the counts of the requests that have passed through to an address of the mesh or the cluster. A peer
+    /// occurs once for each worker.
+    pub fn take_requests_by_address(&self) -> Vec<(Box<str>, RequestsByAddress)> {
+        lock(&self.by_address).iter().flat_map(|worker| lock(worker).take()).collect()
     }
 
     /// The hosts that a list of allowed hosts has denied last, sorted by name.
@@ -174,10 +172,9 @@ impl Writer {
         }
     }
 
-    /// Counts a request that has passed through to an address of `peer`.
-    pub fn count_by_address(&self, peer: &str, is_failed: bool, is_denied: bool, now: Mono) {
-        let request = RequestsByAddress { total: 1, failed: is_failed.into(), denied: is_denied.into() };
-        lock(&self.by_address).count(peer, request, now);
+    /// Counts a request that has passed through to an address of `peer`, in the `counter` of its result.
+    pub fn count_by_address(&self, peer: &str, counter: fn(&mut RequestsByAddress) -> &mut u32) {
+        lock(&self.by_address).count(peer, counter);
     }
 
     /// Offers a request to the taps, and puts it into the ring if there is a reason to keep it.

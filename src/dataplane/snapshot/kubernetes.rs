@@ -76,6 +76,8 @@ pub struct KubernetesServices {
     by_name: FxHashMap<Arc<str>, Arc<KubernetesService>>,
     by_ip: FxHashMap<IpAddr, Arc<KubernetesService>>,
     by_port_name: FxHashMap<Arc<str>, (Arc<KubernetesService>, usize)>,
+    /// The headless Services, by the addresses of their pods without a sidecar.
+    headless: FxHashMap<IpAddr, Arc<KubernetesService>>,
     /// By namespace: the ports of pods that its Services declare as not HTTP.
     opaque: FxHashMap<Box<str>, FxHashSet<SocketAddr>>,
     /// Empty outside of a pod.
@@ -92,6 +94,11 @@ impl KubernetesServices {
             all.by_ip.extend(service.entry.cluster_ips.iter().map(|ip| (*ip, Arc::clone(service))));
             let ports = service.port_names.iter().zip(0..);
             all.by_port_name.extend(ports.map(|(name, at)| (Arc::clone(name), (Arc::clone(service), at))));
+            if service.entry.cluster_ips.is_empty() {
+                for pod in service.entry.pods.iter().filter(|pod| pod.identity.is_none()) {
+                    all.headless.entry(pod.ip).or_insert_with(|| Arc::clone(service));
+                }
+            }
             let mut opaque = service.opaque_ports().peekable();
             if let (Some(_), Some((_, namespace))) = (opaque.peek(), service.name.rsplit_once('.')) {
                 all.opaque.entry(namespace.into()).or_default().extend(opaque);
@@ -126,6 +133,13 @@ impl KubernetesServices {
     #[must_use]
     pub fn at(&self, address: SocketAddr) -> Option<ServicePort<'_>> {
         self.by_ip.get(&address.ip())?.port(address.port())
+    }
+
+    /// The name of the headless Service with a pod at `address` that has no sidecar; with the port, if the Service declares it.
+    /// Any namespace can list any address, so this decides nothing about a call.
+    pub(crate) fn headless_at(&self, address: SocketAddr) -> Option<&str> {
+        let service = self.headless.get(&address.ip())?;
+        Some(service.port(address.port()).map_or(&service.name, |port| port.name))
     }
 
     /// The host, such as `billing.mesh`, of the service outside the cluster that the ClusterIP `ip` stands for.
@@ -239,6 +253,26 @@ mod tests {
         assert!(is_opaque("prod", "10.0.0.1:7000"));
         assert!(!is_opaque("test", "10.0.0.1:7000"));
         assert!(!is_opaque("prod", "10.0.0.1:8080") && !is_opaque("prod", "10.0.0.2:7000"));
+    }
+
+    #[test]
+    fn only_a_headless_service_has_the_addresses_of_its_pods() {
+        let service = |name, last, cluster_ips| {
+            let pods = vec![Pod::new([10, 0, 0, last].into(), vec![5432], PodState::NotReady)];
+            let ports = vec![Port { number: 5432, is_opaque: false }];
+            Arc::new(KubernetesService::new(
+                "prod",
+                name,
+                Service { cluster_ips, ports, pods, ..Service::default() },
+            ))
+        };
+        let services = KubernetesServices::new(&[
+            service("db", 1, vec![]),
+            service("api", 2, vec![[10, 96, 0, 1].into()]),
+        ]);
+        let names = ["10.0.0.1:5432", "10.0.0.1:80", "10.0.0.2:5432"]
+            .map(|at| services.headless_at(at.parse().unwrap()));
+        assert_eq!(names, [Some("db.prod_5432"), Some("db.prod"), None]);
     }
 
     #[test]

@@ -194,6 +194,16 @@ impl MeshSnapshot {
         services.at(address).or_else(|| services.at_external(address).filter(|_| !is_member()))
     }
 
+    /// The name under which problems with calls to `address` are reported, if a Kubernetes Service has that address. A headless
+    /// Service has those of its pods.
+    #[must_use]
+    pub fn service_name_at(&self, address: SocketAddr) -> Option<&str> {
+        match self.service_at(address) {
+            Some(port) => Some(port.name),
+            None => self.kubernetes.as_ref()?.headless_at(address),
+        }
+    }
+
     /// Whether `address` is a ClusterIP whose Service or port is not known here.
     #[must_use]
     pub fn is_unassigned(&self, address: SocketAddr) -> bool {

@@ -13,7 +13,10 @@ use std::{
 use rustc_hash::FxHashMap;
 
 use outrigger_identity::PeerTls;
-use outrigger_types::{Live, Mono};
+use outrigger_types::{
+    Live, Mono,
+    kubernetes::{INBOUND_PORT, METRICS_PORT},
+};
 
 /// How long the response of a sidecar is valid. It may be replaced by another version, or get another application.
 const RESPONSE_TTL: Duration = Duration::from_secs(60);
@@ -218,8 +221,11 @@ impl Sidecars {
     /// The sidecars through which a call to `destination` goes. The metrics of a sidecar must stay readable when its mutual TLS
     /// fails, so its own ports have none.
     pub fn in_front_of(&self, destination: SocketAddr) -> &[Arc<Sidecar>] {
-        const INBOUND_AND_METRICS: [u16; 2] = [15006, 15020];
-        if INBOUND_AND_METRICS.contains(&destination.port()) { &[] } else { self.at(destination.ip()) }
+        if [INBOUND_PORT, METRICS_PORT].contains(&destination.port()) {
+            &[]
+        } else {
+            self.at(destination.ip())
+        }
     }
 
     fn holder(&self, ip: IpAddr) -> Option<&Arc<Sidecar>> {

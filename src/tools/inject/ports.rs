@@ -3,6 +3,7 @@
 use std::ops::RangeInclusive;
 
 use crate::node::Node;
+use outrigger_types::kubernetes::{INBOUND_PORT, METRICS_PORT};
 
 /// The port of gossip; the store has the next one. They move if one of `containers` declares either.
 pub(crate) fn mesh_port<'a>(mut containers: impl Iterator<Item = &'a Node>) -> u16 {
@@ -33,9 +34,9 @@ fn number(port: &Node) -> Option<u16> {
     port["containerPort"].as_number()
 }
 
-pub(crate) const METRICS: u16 = 15020;
+pub(crate) const METRICS: u16 = METRICS_PORT;
 /// Applications, other sidecars and the kubelet expect the listeners there.
-const FIXED: [u16; 3] = [15001, 15006, METRICS];
+const FIXED: [u16; 3] = [15001, INBOUND_PORT, METRICS];
 /// It stays where it can, because network policies and firewalls name it.
 const USUAL: u16 = 7946;
 const MOVED: u16 = 15007;

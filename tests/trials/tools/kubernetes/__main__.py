@@ -78,14 +78,6 @@ def services() -> None:
     check(not seen, "none of this was in plaintext", seen[:3])
 
 
-def status_of(name: str) -> str:
-    return attempt("kubectl", "exec", "-n", "prod", name, "-c", "outrigger", "--", "outrigger", "status").stdout
-
-
-def status_says(name: str, text: str, what: str) -> None:
-    check(until(lambda: text in status_of(name), what, 30), what)
-
-
 def other_protocols() -> None:
     shop()
     root = {"runAsUser": 0, "capabilities": {"add": ["NET_BIND_SERVICE"]}}
@@ -104,7 +96,7 @@ def other_protocols() -> None:
     check(not seen, "  not in plaintext", seen[:3])
     expect("plain/plain", "tcp://raw.prod:53", "closed|error (ConnectionReset|Timeout)", "  and closed to pods without a sidecar", 1)
     execute("prod/raw", "touch", "/tmp/no-http")
-    status_says("web", "`raw.prod_53` has no ready pod", "a caller's status names a Service without a ready pod")
+    site.status_says("prod/web", "`raw.prod_53` has no ready pod", "a caller's status names a Service without a ready pod")
     kubectl("delete -n prod pod/raw service/raw --wait=false")
 
 
@@ -193,8 +185,8 @@ def not_ready() -> None:
     execute(f"prod/{sick}", "touch", "/tmp/no-http")
     try:
         expect("prod/web", "http://api/", f"200 api/{healthy}", "a pod that is not ready gets no requests", 100)
-        status_says(sick, "for not ready", "  and its status says so")
-        other = status_of(healthy)
+        site.status_says(f"prod/{sick}", "for not ready", "  and its status says so")
+        other = site.status_of(f"prod/{healthy}")
         check(other and "for not ready" not in other, "  which another namespace cannot say of a pod", other)
     finally:
         kubectl("delete -n plain service/claim endpointslice/claim")

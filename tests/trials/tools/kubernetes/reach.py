@@ -34,6 +34,16 @@ while status != 404 and time.monotonic() < end:
     print(status := response.status)
     time.sleep(0.3)
 """
+WITH_PAUSE = """
+import http.client, sys, time
+connection = http.client.HTTPConnection(sys.argv[1])
+for pause in (0, int(sys.argv[2])):
+    time.sleep(pause)
+    connection.request("GET", "/")
+    with connection.getresponse() as response:
+        response.read()
+    print(response.status)
+"""
 
 
 @dataclass
@@ -332,6 +342,25 @@ def deleted_service() -> None:
     kubectl("delete -n prod pod/routed --wait=false")
 
 
+def paused_connections() -> None:
+    """After a long pause, the address of a pod without a sidecar may belong to a stranger."""
+    shop()
+    apply("plain", service("paused", "plain"))
+    apply("prod", service("paused", "api"))
+    for url in ("http://paused.plain/", "http://paused.prod/"):
+        expect("prod/web", url, "200", f"`web` calls {url}", 1)
+    with contextlib.ExitStack() as stack:
+        calling = ["kubectl", "exec", "-n", "prod", "web", "-c", "app", "--", "python3", "-uc", WITH_PAUSE]
+        callers = [stack.enter_context(subprocess.Popen([*calling, host, seconds], stdout=subprocess.PIPE, text=True))
+                   for host, seconds in (("paused.plain", "25"), ("paused.plain", "33"), ("paused.prod", "33"))]
+        first = [one.stdout and one.stdout.readline() for one in callers]
+        for space in ("plain", "prod"):
+            kubectl(f"delete -n {space} service paused")
+        second = [one.stdout and one.stdout.readline() for one in callers]
+    check(first == ["200\n"] * 3 and second == ["200\n", "404\n", "200\n"],
+          "a connection stays with the pod of a deleted Service for 30 s, and longer if that has a sidecar", (first, second))
+
+
 def start_with_allowed_hosts(name: str) -> None:
     """Starts the pod `name` in `prod`, with an account of its own that may call no host of these trials."""
     policies = json.dumps({"policies": {f"{name}.prod": {"egress": {"hosts": ["api.example.com"]}}}})
@@ -367,7 +396,8 @@ def causes_of_denials() -> None:
     time.sleep(1)
     causes = json.loads(on_server("status", "--all", "-o", "json").stdout)["causes"]
     texts = [one["text"] for one in causes if one["condition"] == "calls-denied"]
-    check(texts and all("no rule allows other.prod" in text for text in texts), "`status --all` says why, for both ways", causes)
+    expected = [f"no rule allows other.prod → {called}" for called in ("api.prod", "api.prod_80")]
+    check(sorted(texts) == expected, "`status --all` says why, for both ways", causes)
 
 
 def unknown_service() -> None:
@@ -406,8 +436,8 @@ def unknown_service() -> None:
             answers("prod/web", "tcp://unknown.plain:25", "200 plain/", "  also with TCP")
             answers("prod/limited", "http://unknown.plain/", "200 plain/", "  also for a pod with a list of allowed hosts")
             call("prod/other", "http://unknown/", 5)
+            site.status_says("prod/other", "passed through to `api.prod` were denied", "a denied caller reads it in `status`")
             said = site.status_of("prod/other")
-            check("requests that passed through to `api.prod` were denied" in said, "a denied caller reads it in `status`", said)
             check("store-unreachable" in said and "store-few-voters" not in said, "  and that no server is left", said)
             apply("prod", service("brief", "api"))
             expect("locked/web", "http://brief.prod/", "200 api/", "another Service stays unknown")
@@ -442,22 +472,31 @@ def ports_of_sidecars() -> None:
 def failing_without_sidecar() -> None:
     shop()
     address = get("/api/v1/namespaces/plain/services/plain")["spec"]["clusterIP"]
+    apply("plain", service("single", "plain", clusterIP="None", ports=[{"port": 8080}]),
+          service("closed", "plain", ports=[{"port": 5432}]))
+    own = pods("plain", "plain")[0]["status"]["podIP"]
+    expect("prod/web", "http://single.plain:8080/", "200 plain/", "a headless Service has no sidecars")
     execute("plain/plain", "touch", "/tmp/no-http")
     try:
         # The readiness probe then ends the pod's turn, so that the calls fail in either way.
-        responses = call("prod/web", f"http://{address}/ready", 8)
-        time.sleep(1)
-        said = site.status_of("prod/web")
+        call("prod/web", f"http://{address}/ready", 8)
+        site.status_says("prod/web", "passed through to `plain.plain_80` failed",
+                         "`status` names a failing Service without sidecars")
+        for _ in range(3):
+            time.sleep(11)
+            call("prod/web", f"http://{own}:8080/ready")
+        site.status_says("prod/web", "3 of the last 3 requests that passed through to `single.plain_8080` failed",
+                         "  also a headless one, and if the calls are rare")
     finally:
         execute("plain/plain", "rm", "/tmp/no-http")
-    check("passed through to `plain.plain_80` failed" in said, "`status` names a failing Service without sidecars", (responses, said))
-    apply("plain", service("closed", "plain", ports=[{"port": 5432}]))
     ready("plain")
-    expect("prod/web", "http://plain.plain/", "200 plain/", "  which then answers again")
+    expect("prod/web", "http://single.plain:8080/", "200 plain/", "  which then answers again", 1)
+    check(until(lambda: "single.plain" not in site.status_of("prod/web"), "the report ends", 5), "  and is no longer named")
     call("prod/web", "tcp://closed.plain:5432", 6)
-    said = site.status_of("prod/web")
-    check("connections to `closed.plain_5432`" in said, "it also names one that refuses connections", said)
-    kubectl("delete -n plain service/closed")
+    site.status_says("prod/web", "connections to `closed.plain_5432`", "it also names one that refuses connections")
+    call("prod/web", f"tcp://{own}:5432", 6)
+    site.status_says("prod/web", "connections to `single.plain`", "  or whose pod does")
+    kubectl("delete -n plain service/closed service/single")
 
 
 def founded_anew() -> None:
@@ -482,4 +521,5 @@ def founded_anew() -> None:
 
 
 CASES = (pods_call_machines, machines_call_pods, external_addresses, topology, no_ready_pod, new_service, deleted_service,
-         replaced_without_sidecars, causes_of_denials, unknown_service, ports_of_sidecars, failing_without_sidecar)
+         paused_connections, replaced_without_sidecars, causes_of_denials, unknown_service, ports_of_sidecars,
+         failing_without_sidecar)

@@ -156,6 +156,12 @@ def status_of(where: str) -> str:
     return attempt("kubectl", "exec", "-n", space, name, "-c", "outrigger", "--", "outrigger", "status", "-o", "json").stdout
 
 
+def status_says(where: str, text: str, what: str, seconds: float = 30) -> None:
+    with contextlib.suppress(SystemExit):
+        until(lambda: text in status_of(where), what, seconds)
+    check(text in (said := status_of(where)), what, said)
+
+
 def call(where: str, url: str, times: int = 1, *headers: str) -> Responses:
     return dict(json.loads(execute(where, "app", "call", url, str(times), *headers)))
 

@@ -105,7 +105,7 @@ impl RequestRecord {
             let result = failure.map_or(RequestResult::Served, |failure| self.result(failure));
             permit.service().count(result);
             if self.service.as_deref() == Some(observed::OUTSIDE) {
-                self.count_by_address(result, now);
+                self.count_by_address(result);
             }
         }
         let latency = self.head_sent_at.unwrap_or(now).since(self.started);
@@ -123,20 +123,23 @@ impl RequestRecord {
 
     /// Counts a request that has passed through, unless it was for a host outside the mesh and the cluster.
     #[inline(never)]
-    fn count_by_address(&self, result: RequestResult, now: Mono) {
+    fn count_by_address(&self, result: RequestResult) {
         let (worker, Some(address)) = (&self.downstream.worker, self.original_destination()) else { return };
         let snapshot = worker.snapshot.peek();
-        let peer: Cow<'_, str> = match (self.called_service(&snapshot), snapshot.service_at(address)) {
-            (observed::OUTSIDE, Some(port)) => Cow::Borrowed(port.name),
-            (observed::OUTSIDE, None) if snapshot.is_unassigned(address) => address.to_string().into(),
-            (observed::OUTSIDE, None) => return,
-            (member, _) => member.into(),
+        let unassigned = || self.endpoint.as_ref().filter(|_| snapshot.is_unassigned(address));
+        let peer = match self.called_service(&snapshot) {
+            observed::OUTSIDE => snapshot.service_name_at(address).or_else(|| Some(&*unassigned()?.label)),
+            member => Some(member),
         };
+        let Some(peer) = peer else { return };
         worker.journal.count_by_address(
-            &peer,
-            result == RequestResult::Failed,
-            result == RequestResult::Denied,
-            now,
+            peer,
+            match result {
+                RequestResult::Served | RequestResult::Limited => |all| &mut all.served,
+                RequestResult::Failed => |all| &mut all.failed,
+                RequestResult::Denied => |all| &mut all.denied,
+                RequestResult::Cancelled => |all| &mut all.cancelled,
+            },
         );
     }
 

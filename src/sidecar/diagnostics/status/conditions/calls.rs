@@ -14,7 +14,7 @@ use outrigger_api::{
     rfc3339,
     sidecar::{ConnectionCounts, RequestCounts, ServiceCalls},
 };
-use outrigger_journal::{Journal, RequestsByAddress};
+use outrigger_journal::Journal;
 use outrigger_rt::clock;
 use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, UpstreamTls};
 use outrigger_types::{Direction, EndpointState, Mono};
@@ -134,19 +134,16 @@ impl Conditions {
         let inbound = history.requests(&snapshot.inbound.cluster, Some(history.trends.inbound()));
         let services =
             snapshot.clusters_in_use().filter(|one| history.recent_calls.concerns(&snapshot, one, now));
-        let by_address =
-            self.parts.state.journal.requests_by_address(now).into_iter().filter_map(harmed_by_address);
+        let by_address = history.trends.by_address().filter_map(harmed_by_address);
         (inbound, services.filter_map(report).chain(by_address).collect())
     }
 }
 
 /// The report about the requests that have passed through to `service`, unless all were served.
-fn harmed_by_address((service, counts): (String, RequestsByAddress)) -> Option<CallReport> {
-    let [total, failed, denied] =
-        [counts.total, counts.failed, counts.denied].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
-    let requests = RequestCounts { total, failed, denied, ..RequestCounts::default() };
+fn harmed_by_address((service, trend): (&str, &Trend)) -> Option<CallReport> {
+    let requests = trend.recent_requests();
     (harmed(&requests) > 0).then(|| CallReport {
-        service,
+        service: service.to_owned(),
         is_discovered: true,
         requests,
         ..CallReport::default()

@@ -127,7 +127,7 @@ pub(super) static ALL: [Kind; 73] = [
         .remedy("`outrigger tap --recent --failed` shows the connections"),
     condition("calls-limited", Warning, &[Outbound], Service(service::limited))
         .remedy("send fewer requests, or raise the limit; `outrigger ratelimits ls` at the service shows it"),
-    condition("calls-cancelled", Warning, &[Outbound], Service(|input, cluster| service::unserved(input, cluster, |all| all.cancelled, LARGE_SHARE, "were cancelled before a response")))
+    condition("calls-cancelled", Warning, &[Outbound], Each(calls_cancelled))
         .remedy("compare the application's timeout with the latency in `outrigger top`"),
     // The access log has each of them.
     self_logged("calls-unrouted", Note, &[], Once(service::unrouted))
@@ -251,8 +251,20 @@ fn calls_denied(input: &ConditionInput<'_>) -> Vec<Finding> {
 
 /// The services to which many requests of the application fail.
 fn services_failing(input: &ConditionInput<'_>) -> Vec<Finding> {
+    // Without a sidecar, the peer says nothing in `status --all`, and `tap --to` does not know its name.
+    let remedy = || Some("`outrigger tap --recent --failed` shows the requests".to_owned());
     let by_address = service::unserved_by_address(input, |all| all.failed, FAILING_SHARE, "failed");
+    let by_address = by_address.into_iter().map(|found| Finding { remedy: remedy(), ..found });
     input.services().filter_map(|one| service::failing(input, one)).chain(by_address).collect()
+}
+
+/// The services whose responses the application often does not wait for.
+fn calls_cancelled(input: &ConditionInput<'_>) -> Vec<Finding> {
+    const FATE: &str = "were cancelled before a response";
+    let requests = input
+        .services()
+        .filter_map(|one| service::unserved(input, one, |all| all.cancelled, LARGE_SHARE, FATE));
+    requests.chain(service::unserved_by_address(input, |all| all.cancelled, LARGE_SHARE, FATE)).collect()
 }
 
 /// Declares a condition that is logged here.

@@ -7,6 +7,7 @@ pub mod calls;
 mod catalogue;
 mod disk;
 mod recent_calls;
+mod streak;
 mod trend;
 mod trouble;
 
@@ -328,6 +329,7 @@ impl Conditions {
     fn report_changes(&self) {
         let mut history = self.lock();
         history.trends.update(&self.parts.cell.load(), clock::now());
+        history.trends.update_by_address(self.parts.state.journal.take_requests_by_address(), clock::now());
         history.troubles.update(&self.parts.cell.load(), clock::now());
         self.parts.state.journal.sample_connections(clock::now());
         let connections = self.parts.state.journal.connections(CHECK_INTERVAL, clock::now());

@@ -1,11 +1,13 @@
 //! Compares recent failures and latencies of services with their usual values, based on the counters of regular
 //! requests.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use rustc_hash::FxHashMap;
 
+use super::streak::{MAX_PAUSE, Streak};
 use outrigger_api::sidecar::RequestCounts;
+use outrigger_journal::RequestsByAddress;
 use outrigger_policy::classify::Outcome;
 use outrigger_snapshot::{
     Cluster, MeshSnapshot,
@@ -29,12 +31,16 @@ pub(super) const FAILING_SHARE: f64 = 0.05;
 /// The same for what is often harmless: attempts that are retried, and denied, limited or cancelled requests.
 pub(super) const LARGE_SHARE: f64 = 0.25;
 const MIN_FAILURES: u64 = 5;
+/// Most peers of requests by address that have a trend.
+const MAX_PEERS: usize = 4096;
 
 /// Trends of all services, including the local application.
 #[derive(Debug, Default)]
 pub(super) struct Trends {
     inbound: Trend,
     outbound: FxHashMap<Arc<str>, Trend>,
+    /// Of the requests that pass through, by peer, with the last check that saw one.
+    by_address: BTreeMap<Box<str>, (Trend, Mono)>,
 }
 
 /// Trend of one service.
@@ -49,6 +55,11 @@ pub(super) struct Trend {
     baseline: Option<f64>,
     latest: Option<f64>,
     is_slow: bool,
+    streak: Streak,
+    /// The requests of `streak`, if it counted at the last check.
+    lasting: Option<RequestCounts>,
+    /// Whether cancelled requests are part of `streak`. For a service with endpoints, `trouble` judges those.
+    is_by_address: bool,
 }
 
 /// Attempts, and how many of them failed.
@@ -86,6 +97,10 @@ impl Counts {
             results: [Served, Failed, Denied, Limited, Cancelled].map(|result| cluster.live.results(result)),
         }
     }
+
+    fn results_since(self, before: Self) -> [u32; 5] {
+        std::array::from_fn(|at| self.results[at].wrapping_sub(before.results[at]))
+    }
 }
 
 impl Trends {
@@ -101,6 +116,38 @@ impl Trends {
                 |name: &str| snapshot.clusters.binary_search_by(|one| (*one.params.name).cmp(name)).is_ok();
             self.outbound.retain(|name, _| exists(name));
         }
+    }
+
+    /// Adds the requests that have passed through since the last check.
+    pub(super) fn update_by_address(&mut self, more: Vec<(Box<str>, RequestsByAddress)>, now: Mono) {
+        let mut sums = BTreeMap::<_, [u32; 5]>::new();
+        for (peer, RequestsByAddress { served, failed, denied, cancelled }) in more {
+            for (sum, more) in
+                sums.entry(peer).or_default().iter_mut().zip([served, failed, denied, 0, cancelled])
+            {
+                *sum = sum.wrapping_add(more);
+            }
+        }
+        self.by_address.retain(|_, (_, called)| now.since(*called) <= MAX_PAUSE);
+        for peer in sums.keys() {
+            if self.by_address.len() < MAX_PEERS && !self.by_address.contains_key(peer) {
+                let trend = Trend { since: Some(now), is_by_address: true, ..Trend::default() };
+                self.by_address.insert(peer.clone(), (trend, now));
+            }
+        }
+        for (peer, (trend, called)) in &mut self.by_address {
+            let mut counts = trend.counts[0];
+            if let Some(more) = sums.get(peer) {
+                counts.results = std::array::from_fn(|at| counts.results[at].wrapping_add(more[at]));
+                *called = now;
+            }
+            trend.update(counts, None, now);
+        }
+    }
+
+    /// Trends of the peers to which requests have passed through. They only know requests, no attempts and no latencies.
+    pub(super) fn by_address(&self) -> impl Iterator<Item = (&str, &Trend)> {
+        self.by_address.iter().map(|(peer, (trend, _))| (&**peer, trend))
     }
 
     /// Trend of the application.
@@ -126,10 +173,13 @@ impl Trend {
     }
 
     fn update(&mut self, counts: Counts, median: Option<f64>, now: Mono) {
-        let since = *self.since.get_or_insert(now);
-        if now == since {
+        if self.since.is_none() {
             self.counts = [counts; 3];
         }
+        let since = *self.since.get_or_insert(now);
+        let [served, failed, denied, _, cancelled] = counts.results_since(self.counts[0]);
+        self.streak.add(served, [failed, denied, if self.is_by_address { cancelled } else { 0 }], now);
+        self.lasting = self.streak.lasting(now);
         self.counts[0] = counts;
         if now.since(since) >= WINDOW {
             self.counts = [counts, counts, self.counts[1]];
@@ -161,21 +211,35 @@ impl Trend {
             failures: now.failures.saturating_sub(before.failures).min(attempts),
             cancelled: now.cancelled.saturating_sub(before.cancelled),
             broken_off: now.broken_off.saturating_sub(before.broken_off).min(attempts),
-            results: std::array::from_fn(|at| now.results[at].wrapping_sub(before.results[at])),
+            results: now.results_since(before),
         }
     }
 
-    /// The requests of the same time, without the stuck ones.
+    /// The requests of the same time, without the stuck ones. If those are few, the ones of a streak.
     pub(super) fn recent_requests(&self) -> RequestCounts {
+        self.rare_requests().unwrap_or_else(|| self.requests_in_windows())
+    }
+
+    fn requests_in_windows(&self) -> RequestCounts {
         let results @ [_, failed, denied, limited, cancelled] = self.recent_counts().results;
         let total = results.into_iter().fold(0, u32::saturating_add);
         RequestCounts { total, failed, denied, limited, cancelled, stuck: 0 }
     }
 
-    /// The recent requests that `count` selects, and all, if they are at least `share`.
+    /// The requests of a streak, if the windows have too few to judge by.
+    pub(super) fn rare_requests(&self) -> Option<RequestCounts> {
+        self.lasting.filter(|_| u64::from(self.requests_in_windows().total) < MIN_FAILURES)
+    }
+
+    /// The recent requests that `count` selects, and all, if they are at least `share`. Of a streak they must be half.
     pub(super) fn many_requests(&self, count: fn(&RequestCounts) -> u32, share: f64) -> Option<(u32, u32)> {
         let recent = self.recent_requests();
-        is_many(count(&recent).into(), recent.total.into(), share).then(|| (count(&recent), recent.total))
+        let (part, all) = (count(&recent), recent.total);
+        let is_many = match self.rare_requests() {
+            Some(_) => part >= all.div_ceil(2),
+            None => is_many(part.into(), all.into(), share),
+        };
+        is_many.then_some((part, all))
     }
 
     /// Median of the recent latencies; `None` if there are too few responses.
@@ -259,6 +323,27 @@ mod tests {
         assert_eq!(trend.hanging(), None, "must not count as hanging while most requests complete");
         trend.update(counts(30, 40), None, at(3));
         assert_eq!(trend.hanging(), Some(counts(20, 40)));
+    }
+
+    #[test]
+    fn requests_by_address_that_fail_slowly_are_reported_without_a_gap() {
+        for pause in [1, 3, 4, 5, 10, 60] {
+            let mut trends = Trends::default();
+            let reported = |second: &u64| {
+                let failed = RequestsByAddress { failed: 1, ..RequestsByAddress::default() };
+                let more = (second.is_multiple_of(pause) && *second < 300).then(|| ("db".into(), failed));
+                trends.update_by_address(more.into_iter().collect(), at(*second));
+                trends
+                    .by_address()
+                    .any(|(_, one)| one.many_requests(|all| all.failed, FAILING_SHARE).is_some())
+            };
+            let seconds: Vec<_> = (0..500).filter(reported).collect();
+            let (first, last) = (seconds[0], seconds[seconds.len() - 1]);
+            assert!(first <= (2 * pause).max(12), "{pause}: {seconds:?}");
+            assert!((299..=360).contains(&last), "{pause}: {seconds:?}");
+            assert!((first..300).all(|second| seconds.contains(&second)), "{pause}: {seconds:?}");
+            assert_eq!(trends.by_address().count(), 0);
+        }
     }
 
     #[test]

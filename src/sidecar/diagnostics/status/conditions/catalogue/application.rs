@@ -54,6 +54,11 @@ pub(super) fn unhealthy(input: &ConditionInput<'_>) -> Option<Finding> {
 
 pub(super) fn failing(input: &ConditionInput<'_>) -> Option<Finding> {
     let counts = reachable(input).map(|_| input.history.trends.inbound().recent_counts())?;
+    if let Some(rare) =
+        input.history.trends.inbound().rare_requests().filter(|rare| rare.failed == rare.total)
+    {
+        return Some(finding(format!("the application is failing: its last {} requests failed", rare.total)));
+    }
     let (part, fate) = if counts.broken_off >= counts.failures {
         (counts.broken_off, "responses broke off or stalled after their headers")
     } else if reachable(input).is_some_and(|one| !one.live.is_reachable()) {

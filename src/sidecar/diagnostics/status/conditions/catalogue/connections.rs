@@ -109,7 +109,7 @@ pub(super) fn failing(input: &ConditionInput<'_>) -> Vec<Finding> {
             ..found
         })
     };
-    let without_sidecars = |address: &str| Some(&**input.snapshot.service_at(address.parse().ok()?)?.name);
+    let without_sidecars = |address: &str| input.snapshot.service_name_at(address.parse().ok()?);
     called_services(input, without_sidecars).into_iter().filter_map(finding).collect()
 }
 

@@ -8,13 +8,12 @@ use crate::status::{
         ConditionInput, Finding,
         calls::{condition_of, last_limit},
         recent_calls::is_deleted,
-        trend::{FAILING_SHARE, LARGE_SHARE, is_many},
+        trend::{FAILING_SHARE, LARGE_SHARE, Trend},
     },
     endpoint_state::wall_time,
     node_names::NodeNames,
 };
 use outrigger_api::sidecar::RequestCounts;
-use outrigger_journal::RequestsByAddress;
 use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, ServicePort};
 use outrigger_types::{Direction, Flag};
 
@@ -119,21 +118,18 @@ pub(super) fn unserved(
 /// Like [`unserved`], for the requests that pass through to an address, such as that of a pod.
 pub(super) fn unserved_by_address(
     input: &ConditionInput<'_>,
-    count: fn(&RequestsByAddress) -> u64,
+    count: fn(&RequestCounts) -> u32,
     share: f64,
     fate: &str,
 ) -> Vec<Finding> {
-    let mut peers = input.parts.state.journal.requests_by_address(input.now);
-    peers.retain(|_, counts| is_many(count(counts), counts.total, share) && !input.lacks_identity());
-    let finding = |(peer, counts): (String, RequestsByAddress)| {
-        let text = format!(
-            "{} of the last {} requests that passed through to `{peer}` {fate}",
-            count(&counts),
-            counts.total
-        );
-        finding_for(&peer, text)
+    let finding = |(peer, trend): (&str, &Trend)| {
+        let (part, all) = trend.many_requests(count, share).filter(|_| !input.lacks_identity())?;
+        Some(finding_for(
+            peer,
+            format!("{part} of the last {all} requests that passed through to `{peer}` {fate}"),
+        ))
     };
-    peers.into_iter().map(finding).collect()
+    input.history.trends.by_address().filter_map(finding).collect()
 }
 
 pub(super) fn limited(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
