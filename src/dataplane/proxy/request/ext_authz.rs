@@ -193,6 +193,7 @@ fn build_request(authz: &ExtAuthz, original: &ClientRequest) -> Result<UpstreamR
         expects_continue: false,
         // Independent of the client's protocol: HTTP/1.1, unless the service is configured for HTTP/2.
         from_http2: false,
+        keeps_http2: false,
         may_retry: false,
         client: None,
         is_first: false,

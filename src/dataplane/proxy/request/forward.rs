@@ -29,6 +29,7 @@ use crate::{
         interim::InterimSink,
         spelling,
     },
+    stream::observed,
     upstream::{
         attempt::{UpstreamRequest, UpstreamResponse},
         pool::ConnectionOptions,
@@ -45,7 +46,7 @@ use outrigger_snapshot::{
     listeners::message::HeaderCase,
 };
 use outrigger_telemetry::metrics::LimitKind;
-use outrigger_types::idempotency_key;
+use outrigger_types::{Direction, idempotency_key};
 
 /// Sends a request to the service of its route, or answers it as the route is configured.
 pub(super) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>) -> Response<ResponseBody> {
@@ -152,11 +153,13 @@ fn into_upstream(
     let body = wrap_body(body, (route, retry), mirrors, &mut record);
     strip_extensions(&mut head.extensions, http1.header_case);
     let downstream = &record.downstream;
+    let from_http2 = client_uses_http2(downstream, head.version, &info.hints);
     let outgoing = UpstreamRequest {
         client: downstream.single_client(head.version),
         is_first: info.hints.is_first || downstream.state.requests() <= 1,
         may_retry: may_retry && matches!(body, RequestBody::Empty | RequestBody::Replayable(_)),
-        from_http2: client_uses_http2(downstream, head.version, &info.hints),
+        from_http2,
+        keeps_http2: from_http2 && !record.grpc && has_unstated_protocol(downstream, cluster),
         upgrade: info.upgrade,
         wants_trailers: info.wants_trailers,
         expects_continue,
@@ -207,6 +210,13 @@ fn overflow_response(cluster: &Cluster, record: Box<RequestRecord>) -> Response<
 fn mark_not_run(mut response: Response<ResponseBody>) -> Response<ResponseBody> {
     response.extensions_mut().insert(NotRun);
     response
+}
+
+/// Whether no file can state the protocol of `cluster`: it is a port of a pod, or whatever a redirected client has called.
+fn has_unstated_protocol(downstream: &Downstream, cluster: &Cluster) -> bool {
+    matches!(cluster.tls, UpstreamTls::Pods(_))
+        || &*cluster.params.name == observed::OUTSIDE
+        || (downstream.side == Direction::Inbound && downstream.worker.snapshot.peek().inbound.has_all_ports)
 }
 
 /// Whether the client uses HTTP/2. An HTTP/1.1 request that another sidecar sent over HTTP/2 still counts as HTTP/1.1.

@@ -61,6 +61,8 @@ pub(crate) struct UpstreamRequest {
     pub(crate) expects_continue: bool,
     /// Whether the client uses HTTP/2.
     pub(crate) from_http2: bool,
+    /// Whether the client has chosen HTTP/2 for a server whose protocol no file states. That may be all that the server speaks.
+    pub(crate) keeps_http2: bool,
     /// Whether another attempt may follow after bytes were sent, so that the head must be kept.
     pub(crate) may_retry: bool,
     /// The client's connection if only one client uses it, for applications that authenticate connections.
@@ -125,6 +127,7 @@ impl UpstreamRequest {
             wants_trailers: self.wants_trailers,
             expects_continue: false,
             from_http2: self.from_http2,
+            keeps_http2: self.keeps_http2,
             may_retry: self.may_retry,
             client: self.client.clone(),
             is_first: self.is_first,
@@ -160,12 +163,38 @@ pub(crate) async fn run(
             // Boxed, so that the future of every request does not include its size.
             boxed(|| extended_connect::run(pool, cluster, outgoing, deadline, started)).await
         }
+        _ if outgoing.keeps_http2
+            && outgoing.upgrade.is_none()
+            && cluster.params.protocol == Protocol::Auto =>
+        {
+            boxed(|| run_http2_if_spoken(pool, cluster, outgoing, deadline, started)).await
+        }
         _ => run_http1(pool, cluster, outgoing, deadline, started).await,
     }
 }
 
-/// Returns the HTTP version of an attempt. `auto` means HTTP/1.1, which every server supports, whatever the client
-/// uses. gRPC needs HTTP/2. Sidecars of the mesh use HTTP/2 between themselves, so that many requests share one TLS
+/// Uses HTTP/1.1 only if the endpoint has rejected the preface of HTTP/2. The request is sent when that is known, so only once.
+async fn run_http2_if_spoken(
+    pool: &Rc<EndpointPool>,
+    cluster: &Arc<Cluster>,
+    outgoing: &mut UpstreamRequest,
+    deadline: &mut Deadline,
+    started: Mono,
+) -> Result<Box<UpstreamResponse>, ProxyError> {
+    if !pool.lacks_http2() {
+        let lease =
+            with_deadline(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, started)))
+                .await??;
+        if with_deadline(deadline, pin!(lease.is_accepted())).await? {
+            return send_http2(lease, cluster, outgoing, deadline, started).await;
+        }
+    }
+    // The endpoint may have closed that connection for another reason, or have been replaced.
+    run_http1(pool, cluster, outgoing, deadline, started).await.inspect_err(|_| pool.doubt_protocol())
+}
+
+/// Returns the HTTP version of an attempt. `auto` means HTTP/1.1, which nearly every server supports, whatever the
+/// client uses. gRPC needs HTTP/2. Sidecars of the mesh use HTTP/2 between themselves, so that many requests share one TLS
 /// connection (ADR 0022).
 pub(crate) fn http_version(cluster: &Cluster, upgrades: bool, grpc: bool) -> Version {
     match cluster.params.protocol {
@@ -269,9 +298,19 @@ async fn run_http2(
     deadline: &mut Deadline,
     started: Mono,
 ) -> Result<Box<UpstreamResponse>, ProxyError> {
-    let mut lease =
-        with_deadline(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, started)))
-            .await??;
+    let lease = with_deadline(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, started)))
+        .await??;
+    send_http2(lease, cluster, outgoing, deadline, started).await
+}
+
+#[inline]
+async fn send_http2(
+    mut lease: H2Lease,
+    cluster: &Cluster,
+    outgoing: &mut UpstreamRequest,
+    deadline: &mut Deadline,
+    started: Mono,
+) -> Result<Box<UpstreamResponse>, ProxyError> {
     if !lease.has_settings()
         && head_limit::fields_size(&outgoing.head.headers) + head_limit::pseudo_size(&outgoing.head)
             > SMALL_HEAD

@@ -66,9 +66,48 @@ async fn a_queued_request_that_was_written_may_have_been_processed() {
     assert_eq!(error.failure, Failure::NoResponseByte);
 }
 
+#[tokio::test]
+async fn a_client_that_has_chosen_http2_reaches_a_server_of_either_version() {
+    let attempts = async {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let registry = Registry::new(100, 1);
+        let cluster = Arc::new(cluster(listener.local_addr().unwrap(), &registry));
+        let pool = Pools::new(1, Rc::default(), &registry).for_endpoint(&cluster.endpoints[0], &cluster);
+        let caller = Caller { cluster, pool, keeps_http2: true };
+        let post = async || caller.send(Method::POST).await.map(|one| one.response.version()).ok();
+        let http1 = async |expected: &[u8], response: &[u8]| {
+            let (mut endpoint, mut start) = (listener.accept().await.unwrap().0, [0; 4]);
+            endpoint.read_exact(&mut start).await.unwrap();
+            assert_eq!(start, expected);
+            endpoint.write_all(response).await.unwrap();
+            endpoint
+        };
+        let served = b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n";
+        let first =
+            async { (http1(b"PRI ", b"HTTP/1.1 505 No\r\n\r\n").await, http1(b"POST", served).await) };
+        assert_eq!(tokio::join!(post(), first).0, Some(Version::HTTP_11));
+        assert_eq!(
+            tokio::join!(post(), http1(b"POST", served)).0,
+            Some(Version::HTTP_11),
+            "without a second question"
+        );
+        // Another program has taken the port.
+        assert_eq!(tokio::join!(post(), http1(b"POST", b"\0\0\0\x04\0\0\0\0\0")).0, None);
+        spawn_local(async move {
+            let mut server = h2::server::handshake(listener.accept().await.unwrap().0).await.unwrap();
+            while let Some(Ok((_, mut respond))) = server.accept().await {
+                respond.send_response(Response::new(()), true).unwrap();
+            }
+        });
+        assert_eq!([post().await, post().await], [Some(Version::HTTP_2); 2]);
+    };
+    LocalSet::new().run_until(attempts).await;
+}
+
 struct Caller {
     cluster: Arc<Cluster>,
     pool: Rc<EndpointPool>,
+    keeps_http2: bool,
 }
 
 impl Caller {
@@ -79,7 +118,7 @@ impl Caller {
         let (address, registry) = (listener.local_addr().unwrap(), Registry::new(100, 1));
         let cluster = Arc::new(cluster(address, &registry));
         let pool = Pools::new(1, Rc::default(), &registry).for_endpoint(&cluster.endpoints[0], &cluster);
-        let caller = Self { cluster, pool };
+        let caller = Self { cluster, pool, keeps_http2: false };
         let responding = async {
             let mut endpoint = listener.accept().await.unwrap().0;
             read_head(&mut endpoint).await;
@@ -111,7 +150,8 @@ impl Caller {
             upgrade: None,
             wants_trailers: false,
             expects_continue: false,
-            from_http2: false,
+            from_http2: self.keeps_http2,
+            keeps_http2: self.keeps_http2,
             may_retry: true,
             client: None,
             is_first: false,
@@ -124,7 +164,7 @@ impl Caller {
         let (timeouts, now) =
             (Timeouts { request: None, caller: None, idle: LIMIT, upload: None }, clock::now());
         let mut deadline = Deadline::new(timeouts, now, None, Rc::new(Cell::new(now)), Rc::default());
-        run_http1(&self.pool, &self.cluster, &mut outgoing, &mut deadline, now).await
+        run(&self.pool, &self.cluster, &mut outgoing, &mut deadline, now).await
     }
 }
 
@@ -145,7 +185,7 @@ fn cluster(address: SocketAddr, registry: &Arc<Registry>) -> Cluster {
     let params = Arc::new(ClusterParams {
         name: "api".into(),
         source: EndpointSource::Static(Vec::new()),
-        protocol: Protocol::Http1,
+        protocol: Protocol::Auto,
         tls: UpstreamTlsParams::Disabled,
         send_proxy: None,
         balance: BalanceParams::RoundRobin,

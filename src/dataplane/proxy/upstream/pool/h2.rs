@@ -306,6 +306,17 @@ impl H2Lease {
         }
     }
 
+    /// Waits until the endpoint has sent its SETTINGS, or the connection has ended without them. Every server of HTTP/1 answers
+    /// the preface, which ends it. Cancel-safe.
+    pub(crate) async fn is_accepted(&self) -> bool {
+        let shared = &self.connection.shared;
+        while !self.has_settings() && !shared.is_closed.get() {
+            shared.settings_received.notified().await;
+        }
+        self.pool.lacks_http2.set(!self.has_settings());
+        self.has_settings()
+    }
+
     /// Whether a request failed with `error` because the endpoint uses another protocol.
     pub(crate) fn is_protocol_mismatch(&self, error: &h2::Error) -> bool {
         self.connection.shared.max_streams.get() == STREAM_LIMIT_UNKNOWN && error.is_library()

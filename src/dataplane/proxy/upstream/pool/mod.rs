@@ -303,6 +303,11 @@ impl EndpointPool {
         self.lacks_http2.get()
     }
 
+    /// Makes the next request that prefers HTTP/2 try it again.
+    pub(crate) fn doubt_protocol(&self) {
+        self.lacks_http2.set(false);
+    }
+
     /// Whether it is for one caller, and the last connection of that caller to use it has closed.
     fn has_lost_caller(&self) -> bool {
         let endpoint = self.endpoint.borrow();
