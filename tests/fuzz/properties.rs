@@ -642,8 +642,11 @@ pub(crate) fn shared_file(bytes: &[u8]) {
 /// Translates the rules of a route of the Gateway API, and a file in a ConfigMap.
 pub(crate) fn gateway(input: &[u8]) {
     let ports = vec![gateway::Port { name: String::new(), number: 80, is_opaque: false }];
-    let services =
-        [(("prod".to_owned(), "api".to_owned()), gateway::Service { is_headless: false, ports })].into();
+    let services = [(
+        ("prod".to_owned(), "api".to_owned()),
+        gateway::Service { is_headless: false, is_beyond_share: false, ports },
+    )]
+    .into();
     let objects = ["HTTPRoute", "GRPCRoute"].map(|kind| {
         serde_json::json!({
             "kind": kind,

@@ -1,6 +1,10 @@
 //! The cluster as all tasks use it: its API server, watches that never end, and the list of problems.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::StreamExt as _;
 use serde_json::{Value, json};
@@ -12,7 +16,7 @@ use crate::{
     problems::Problems,
 };
 use outrigger_rt::clock;
-use outrigger_types::Backoff;
+use outrigger_types::{Backoff, Live};
 
 /// Most updates that wait for their task. A watch reads no further while the queue is full.
 pub(crate) const MAX_UPDATES: usize = 1024;
@@ -22,6 +26,8 @@ pub(crate) const MAX_UPDATES: usize = 1024;
 pub struct Cluster {
     pub(crate) api: Arc<dyn ApiServer>,
     pub(crate) problems: Arc<Problems>,
+    /// The Services that `table` has left out, for the routes that name them.
+    pub(crate) beyond_share: Arc<Live<BTreeSet<Name>>>,
 }
 
 /// One watch: its objects, what is kept of each, and the message in which they travel.
@@ -35,7 +41,7 @@ pub(crate) struct Watch<T, M> {
 impl Cluster {
     /// The cluster of `api`.
     pub fn new(api: Arc<dyn ApiServer>) -> Self {
-        Self { api, problems: Arc::default() }
+        Self { api, problems: Arc::default(), beyond_share: Arc::new(Live::new(Arc::default())) }
     }
 
     /// The reference to the ClusterRole of the servers, for objects that must be deleted with it. Read it each time: after a new

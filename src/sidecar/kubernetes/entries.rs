@@ -91,6 +91,7 @@ pub(crate) async fn keep(cluster: Cluster, own: Arc<str>, mesh: impl Mesh) {
     loop {
         let _ = timeout(wait, messages.recv_many(&mut received, MAX_UPDATES)).await;
         received.drain(..).for_each(|message| objects.update(message));
+        objects.update_shares(cluster.beyond_share.load());
         wait = CHECK_INTERVAL;
         if clock::now() >= next_comparison {
             match mesh.stored().await {
@@ -193,7 +194,11 @@ fn ports(service: &Value) -> Option<gateway::Service> {
         number: port.number,
         is_opaque: port.is_opaque,
     });
-    Some(gateway::Service { is_headless: cluster_ips.is_empty(), ports: ports.collect() })
+    Some(gateway::Service {
+        is_headless: cluster_ips.is_empty(),
+        is_beyond_share: false,
+        ports: ports.collect(),
+    })
 }
 
 /// Without the annotations, in which `kubectl apply` keeps a copy of the object.

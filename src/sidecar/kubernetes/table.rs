@@ -10,7 +10,7 @@ pub(crate) mod sources;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tokio::{sync::mpsc, time::timeout_at};
@@ -62,6 +62,9 @@ pub(crate) async fn keep(cluster: Cluster, store: Store, mut members: Members) {
         });
         wake_at = clock::now().after(COMPARISON_INTERVAL);
         let Some((changes, has_more)) = changes else { continue };
+        if let Some(refused) = shares.take_refused() {
+            cluster.beyond_share.swap(Arc::new(refused));
+        }
         let result = if clock::now() < next_comparison {
             write(&store, changes).await
         } else {

@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -28,6 +29,7 @@ pub(super) struct Objects {
     services: Mirror<gateway::Service>,
     /// The same, as a translation reads them.
     services_by_name: Services,
+    beyond_share: Arc<BTreeSet<Name>>,
     pub(super) http_routes: Mirror<Value>,
     pub(super) grpc_routes: Mirror<Value>,
     pub(super) config_maps: Mirror<Value>,
@@ -61,7 +63,10 @@ impl Namespace {
 impl Objects {
     pub(super) fn update(&mut self, message: Message) {
         let (routes, update) = match message {
-            Message::Service(update) => return self.update_services(update),
+            Message::Service(update) => {
+                let changed = self.services.update(update);
+                return self.follow_services(changed.into_iter().map(|(name, _)| name));
+            }
             Message::ConfigMap(update) => {
                 for (name, _) in self.config_maps.update(update) {
                     self.namespaces.entry(name.namespace).or_default().are_rules_stale = true;
@@ -85,10 +90,24 @@ impl Objects {
         }
     }
 
-    fn update_services(&mut self, update: Update<gateway::Service>) {
+    /// Takes the Services that are beyond the share of their namespace.
+    pub(super) fn update_shares(&mut self, beyond: Arc<BTreeSet<Name>>) {
+        if !Arc::ptr_eq(&self.beyond_share, &beyond) {
+            let changed: Vec<Name> = self.beyond_share.symmetric_difference(&beyond).cloned().collect();
+            self.beyond_share = beyond;
+            self.follow_services(changed);
+        }
+    }
+
+    fn follow_services(&mut self, names: impl IntoIterator<Item = Name>) {
         let mut changed = BTreeSet::new();
-        for (name, _) in self.services.update(update) {
-            let after = self.services.objects.get(&name).cloned();
+        for name in names {
+            let is_beyond_share = self.beyond_share.contains(&name);
+            let after = self
+                .services
+                .objects
+                .get(&name)
+                .map(|one| gateway::Service { is_beyond_share, ..one.clone() });
             let Name { namespace, name } = name;
             changed.insert(namespace.clone());
             match after {

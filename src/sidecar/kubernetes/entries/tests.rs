@@ -118,6 +118,30 @@ async fn a_route_gets_the_verdict_of_the_mesh_and_is_tried_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_route_says_that_its_parent_or_its_backend_is_beyond_the_share() {
+    let (api, mesh) = (Arc::new(FakeApi::default()), Arc::new(FakeMesh::default()));
+    for name in ["prod/api", "prod/next"] {
+        let spec = json!({ "clusterIPs": ["10.96.0.5"], "ports": [{ "port": 80 }] });
+        api.put(object("Service", name, json!({ "spec": spec })));
+    }
+    let (cluster, mut route) = (api.cluster(), route());
+    route["spec"]["rules"][0]["backendRefs"][0]["name"] = json!("next");
+    api.put(route);
+    tokio::spawn(keep(cluster.clone(), "mesh".into(), mesh));
+    for (beyond, expected) in [
+        ("api", ["QuotaExceeded", "ResolvedRefs"]),
+        ("next", ["Accepted", "BackendNotFound"]),
+        ("other", ["Accepted", "ResolvedRefs"]),
+    ] {
+        cluster.beyond_share.swap(Arc::new([crate::objects::Name::new("prod", beyond)].into()));
+        tokio::time::sleep(5 * CHECK_INTERVAL).await;
+        let conditions = api.writes(1).await.pop().unwrap().1["status"]["parents"][0]["conditions"].clone();
+        assert_eq!([0, 1].map(|at| text(&conditions[at]["reason"])), expected);
+        assert_eq!(conditions.to_string().contains("beyond the share"), beyond != "other", "{conditions}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn entries_end_with_their_objects_and_a_new_leader_writes_nothing() {
     let (api, mesh) = start(&[]);
     api.put(route());

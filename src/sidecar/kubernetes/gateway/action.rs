@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value, json};
 
 use crate::gateway::{
-    Services,
+    BEYOND_SHARE, Services,
     spec::{
         Backend, Cors, Filter, Fraction, Header, HeaderModifier, Kind, Mirror, PathModifier, Redirect, Retry,
         Rule, Timeouts, is_service,
@@ -173,6 +173,7 @@ impl Actions<'_> {
             service.ok_or_else(|| cause("BackendNotFound", "does not exist, or is an ExternalName"))?;
         match service.ports.iter().find(|one| Some(one.number) == *port) {
             None => Err(cause("BackendNotFound", "has no such TCP port")),
+            Some(_) if service.is_beyond_share => Err(cause("BackendNotFound", BEYOND_SHARE)),
             Some(port) if port.is_opaque => {
                 Err(cause("UnsupportedProtocol", "has an `appProtocol` that is not plaintext HTTP"))
             }

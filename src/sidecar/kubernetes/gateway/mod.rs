@@ -35,6 +35,8 @@ pub type Services = BTreeMap<(String, String), Service>;
 pub struct Service {
     /// Whether it has no ClusterIP.
     pub is_headless: bool,
+    /// Whether the sidecars do not know it, because its namespace has too many.
+    pub is_beyond_share: bool,
     /// Its TCP ports.
     pub ports: Vec<Port>,
 }
@@ -50,6 +52,9 @@ pub struct Port {
     pub is_opaque: bool,
 }
 
+/// Continues a message that begins with a Service which [is beyond the share](Service::is_beyond_share).
+const BEYOND_SHARE: &str =
+    "is not in the mesh, because it is beyond the share of its namespace; see its events";
 /// `controllerName` in the status of a route.
 pub const CONTROLLER: &str = "outrigger.dev/mesh";
 /// The label of ConfigMaps with shared entries.

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::gateway::{
-    Port, Services,
+    BEYOND_SHARE, Port, QUOTA_EXCEEDED, Services,
     object::{Metadata, items},
     spec::is_service,
     status::Cause,
@@ -43,6 +43,9 @@ fn ports(reference: &Value, key: &(String, String), services: &Services) -> Resu
         return Err(Cause::unsupported(format!(
             "the Service `{name}` is headless: its callers choose a pod"
         )));
+    }
+    if service.is_beyond_share {
+        return Err(Cause::new(QUOTA_EXCEEDED, format!("the Service `{name}` {BEYOND_SHARE}")));
     }
     let is_named = |port: &&Port| {
         reference["port"].as_u64().is_none_or(|number| number == u64::from(port.number))

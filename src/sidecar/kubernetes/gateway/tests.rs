@@ -19,7 +19,10 @@ fn services() -> Services {
     let port = |name: &str, number| Port { name: name.to_owned(), number, is_opaque: name == "db" };
     let service = |(namespace, name): (&str, &str)| {
         let ports = vec![port("http", 80), port("grpc", 90), port("db", 5432)];
-        ((namespace.to_owned(), name.to_owned()), Service { is_headless: name == "headless", ports })
+        (
+            (namespace.to_owned(), name.to_owned()),
+            Service { is_headless: name == "headless", is_beyond_share: false, ports },
+        )
     };
     let long = "l".repeat(63);
     let in_prod = ["api", "v1", "v2", "headless", long.as_str()].map(|name| ("prod", name));

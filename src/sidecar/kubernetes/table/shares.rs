@@ -1,7 +1,10 @@
 //! Keeps each namespace within its share of the table: how much it may have there, and how often it may change that. Every
 //! sidecar holds the whole table, and indexes it again after each change.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 
@@ -18,6 +21,8 @@ pub(super) struct Shares {
     namespaces: BTreeMap<String, Share>,
     /// The entries that fit, by `NAMESPACE/NAME`.
     admitted: BTreeMap<String, Bytes>,
+    /// Whether [`Shares::take_refused`] has returned the Services that do not fit now.
+    is_refusal_known: bool,
 }
 
 #[derive(Default)]
@@ -53,11 +58,21 @@ impl Shares {
         {
             (share.is_stale, share.reported, share.busy_until) =
                 (false, None, share.busy_until.max(now).after(PACE));
+            let before = std::mem::take(&mut share.refused);
             share.divide(model, &mut self.admitted, &mut changes);
+            self.is_refusal_known &= before == share.refused;
         }
         self.namespaces
             .retain(|_, share| share.is_stale || !share.wanted.is_empty() || share.busy_until > now);
         changes
+    }
+
+    /// The Services that do not fit, if they are others than at the last call.
+    pub(super) fn take_refused(&mut self) -> Option<BTreeSet<Name>> {
+        let all = self.namespaces.iter();
+        let names =
+            all.flat_map(|(namespace, share)| share.refused.iter().map(|name| Name::new(namespace, name)));
+        (!std::mem::replace(&mut self.is_refusal_known, true)).then(|| names.collect())
     }
 
     /// All entries of the table, as of the last [`Shares::admit`].
@@ -101,7 +116,6 @@ impl Share {
             self.wanted.iter().map(|(key, value)| (model.service(&name_of(key)), key, value)).collect();
         all.sort_by_key(|(service, ..)| service.map(|service| &service.origin.created));
         let (mut services, mut ports, mut bytes) = (0, 0, 0);
-        self.refused.clear();
         for (service, key, value) in all {
             // An entry that is no Service belongs to no tenant.
             let after = service.map_or((services, ports, bytes), |one| {
@@ -168,8 +182,9 @@ mod tests {
         (0..10).for_each(|number| api.put(service(&format!("greedy/s{number}"), 2020, 1000)));
         api.put(service("greedy/new", 2021, 1));
         api.put(service("other/new", 2022, 1));
+        let cluster = api.cluster();
         tokio::spawn(keep(
-            api.cluster(),
+            cluster.clone(),
             store.clone(),
             Members::new(None, tokio::sync::watch::Sender::default()),
         ));
@@ -184,9 +199,11 @@ mod tests {
         assert_eq!(event["reason"], QUOTA_EXCEEDED);
         eventually(async || has("other/new").await).await;
         assert!(!has("greedy/new").await);
+        assert_eq!(*cluster.beyond_share.load(), [Name::new("greedy", "new")].into());
         api.delete("Service", "greedy/s0");
         assert_eq!(api.writes(1).await[0].1["type"], "Normal");
         eventually(async || has("greedy/new").await && !has("greedy/s0").await).await;
+        assert!(cluster.beyond_share.load().is_empty());
     }
 
     #[test]

@@ -26,7 +26,7 @@ from harness.programs import ROOT, outrigger_binary, python_module
 from tools.kubernetes import guides, images, injection, reach, site
 from tools.kubernetes.cluster import PODS, READY, Api, Json, load_image, need_cluster_tools, until
 from tools.kubernetes.egress import allowed_hosts
-from tools.kubernetes.greed import greed
+from tools.kubernetes.greed import beyond_the_share, greed
 from tools.kubernetes.mesh_profile import mesh_profile
 from tools.kubernetes.scale import forty_teams
 from tools.kubernetes.site import (GATEWAY, SERVERS, allow, apply, attempt, call, commands, count, execute, expect, get, kubectl,
@@ -634,7 +634,7 @@ def explained(case: cases.Case) -> cases.Case:
 CASES = list(map(explained, (
     three_commands, without_policy, services, other_protocols, permissive, affinity, callers, probes, hooks, not_ready,
     allowed_hosts,
-    mesh_profile, greed,
+    mesh_profile, greed, beyond_the_share,
     namespaces, patterns, tenants, without_capture, filter_and_policy, rolling_updates, job, broken_sidecar, routes, tokens,
     *injection.CASES,
     machine, *reach.CASES, start_of_a_pod, watches, servers_restart, outage, thousand_services, forty_teams,

@@ -1,4 +1,4 @@
-"""The case `greed` of the trial `kubernetes`: namespaces that use their whole shares, and one that never stops."""
+"""Cases of the trial `kubernetes`: namespaces that use their whole shares, and one that never stops."""
 
 import contextlib
 import functools
@@ -147,3 +147,31 @@ def greed() -> None:
         kubectl(f"delete namespaces {GREEDY} {' '.join(FULL)} --ignore-not-found --wait=false")
     lists = f"exec -n {SERVERS} outrigger-0 -- outrigger kv ls outrigger/applied/"
     check(until(lambda: GREEDY not in kubectl(lists), "the entries are deleted", 300), "a deleted namespace leaves nothing")
+
+
+def beyond_the_share() -> None:
+    shop()
+    space = "crowded"
+    namespace(space)
+    try:
+        send("POST", space, unproxied("early"))
+        # Kubernetes notes the age of an object in seconds.
+        time.sleep(1)
+        for number, ports in enumerate([1000] * 9 + [999]):
+            send("POST", space, unproxied(f"fill-{number}", ports, clusterIP="None"))
+        time.sleep(1)
+        send("POST", space, unproxied("late"))
+        send("POST", space, to_self("of-late", "late"))
+        send("POST", space, route("to-late", {"name": "early", "port": 80}, rule({"name": "late", "port": 80})))
+
+        def named() -> list[bool]:
+            routes = get(PLURALS["HTTPRoute"].format(space))["items"]
+            return ["beyond the share" in str(one.get("status")) for one in routes]
+
+        check(until(lambda: named() == [True, True], "the routes say so", 30) and reason(space, "of-late") == "QuotaExceeded",
+              "routes say that their parent or their backend is beyond the share")
+        kubectl(f"delete -n {space} service/fill-0")
+        check(until(lambda: named() == [False, False] and reason(space, "of-late") == "Accepted", "the routes are in use", 30),
+              "  until there is room")
+    finally:
+        kubectl(f"delete namespace {space} --wait=false")
