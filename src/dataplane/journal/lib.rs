@@ -13,6 +13,7 @@ mod taps;
 mod tests;
 
 use std::{
+    net::SocketAddr,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -25,7 +26,7 @@ use self::{
     taps::Taps,
 };
 pub use self::{
-    by_address::RequestsByAddress,
+    by_address::{OTHER_ADDRESSES, RequestsByAddress},
     connections::{CONNECTION_MEMORY, ConnectionRow, Ending, Ends, Meter, Totals},
     entry::{Attempt, AttemptResult, Call, Entry, PackedTexts, Texts, Transfer},
     figures::{Counts, Row, Sample},
@@ -103,9 +104,9 @@ impl Journal {
         self.workers().iter().flat_map(|worker| worker.rows(span, now)).collect()
     }
 
-    /// Removes and returns the counts of the requests that have passed through to an address of the mesh or the cluster. A peer
-    /// occurs once for each worker.
-    pub fn take_requests_by_address(&self) -> Vec<(Box<str>, RequestsByAddress)> {
+    /// Removes and returns the counts of the requests that have passed through to an address of the mesh or the cluster. An
+    /// address occurs once for each worker.
+    pub fn take_requests_by_address(&self) -> Vec<(SocketAddr, RequestsByAddress)> {
         lock(&self.by_address).iter().flat_map(|worker| lock(worker).take()).collect()
     }
 
@@ -172,9 +173,9 @@ impl Writer {
         }
     }
 
-    /// Counts a request that has passed through to an address of `peer`, in the `counter` of its result.
-    pub fn count_by_address(&self, peer: &str, counter: fn(&mut RequestsByAddress) -> &mut u32) {
-        lock(&self.by_address).count(peer, counter);
+    /// Counts a request that has passed through `to` an address and its service, in the `counter` of its result.
+    pub fn count_by_address(&self, to: (SocketAddr, &str), counter: fn(&mut RequestsByAddress) -> &mut u32) {
+        lock(&self.by_address).count(to, counter);
     }
 
     /// Offers a request to the taps, and puts it into the ring if there is a reason to keep it.

@@ -76,8 +76,8 @@ pub struct KubernetesServices {
     by_name: FxHashMap<Arc<str>, Arc<KubernetesService>>,
     by_ip: FxHashMap<IpAddr, Arc<KubernetesService>>,
     by_port_name: FxHashMap<Arc<str>, (Arc<KubernetesService>, usize)>,
-    /// The headless Services, by the addresses of their pods without a sidecar.
-    headless: FxHashMap<IpAddr, Arc<KubernetesService>>,
+    /// By the address of a pod without a sidecar: its headless Services, each with its index there.
+    headless: FxHashMap<IpAddr, Vec<(Arc<KubernetesService>, usize)>>,
     /// By namespace: the ports of pods that its Services declare as not HTTP.
     opaque: FxHashMap<Box<str>, FxHashSet<SocketAddr>>,
     /// Empty outside of a pod.
@@ -95,8 +95,14 @@ impl KubernetesServices {
             let ports = service.port_names.iter().zip(0..);
             all.by_port_name.extend(ports.map(|(name, at)| (Arc::clone(name), (Arc::clone(service), at))));
             if service.entry.cluster_ips.is_empty() {
-                for pod in service.entry.pods.iter().filter(|pod| pod.identity.is_none()) {
-                    all.headless.entry(pod.ip).or_insert_with(|| Arc::clone(service));
+                for (at, pod) in
+                    service.entry.pods.iter().enumerate().filter(|(_, pod)| pod.identity.is_none())
+                {
+                    let services = all.headless.entry(pod.ip).or_default();
+                    if services.len() < MAX_HEADLESS_PER_POD {
+                        services.reserve_exact(1);
+                        services.push((Arc::clone(service), at));
+                    }
                 }
             }
             let mut opaque = service.opaque_ports().peekable();
@@ -135,11 +141,18 @@ impl KubernetesServices {
         self.by_ip.get(&address.ip())?.port(address.port())
     }
 
-    /// The name of the headless Service with a pod at `address` that has no sidecar; with the port, if the Service declares it.
-    /// Any namespace can list any address, so this decides nothing about a call.
-    pub(crate) fn headless_at(&self, address: SocketAddr) -> Option<&str> {
-        let service = self.headless.get(&address.ip())?;
-        Some(service.port(address.port()).map_or(&service.name, |port| port.name))
+    /// Whether a headless Service has a pod without a sidecar at `ip`. Any namespace can list any address, so this decides
+    /// nothing about a call.
+    pub(crate) fn has_headless_pod(&self, ip: IpAddr) -> bool {
+        self.headless.contains_key(&ip)
+    }
+
+    /// The port of a headless Service that leads to `address` of such a pod.
+    pub(crate) fn headless_at(&self, address: SocketAddr) -> Option<ServicePort<'_>> {
+        self.headless.get(&address.ip())?.iter().find_map(|(service, pod)| {
+            let mut ports = service.entry.pods[*pod].ports.iter().take(service.port_names.len());
+            Some(service.port_at(ports.position(|port| *port == address.port())?))
+        })
     }
 
     /// The host, such as `billing.mesh`, of the service outside the cluster that the ClusterIP `ip` stands for.
@@ -201,6 +214,7 @@ pub struct Pods {
 }
 
 const HTTP_PORT: u16 = 80;
+const MAX_HEADLESS_PER_POD: usize = 8;
 
 #[cfg(test)]
 mod tests {
@@ -256,10 +270,10 @@ mod tests {
     }
 
     #[test]
-    fn only_a_headless_service_has_the_addresses_of_its_pods() {
-        let service = |name, last, cluster_ips| {
-            let pods = vec![Pod::new([10, 0, 0, last].into(), vec![5432], PodState::NotReady)];
-            let ports = vec![Port { number: 5432, is_opaque: false }];
+    fn only_a_headless_service_has_the_ports_of_its_pods() {
+        let service = |name, last, port, cluster_ips| {
+            let pods = vec![Pod::new([10, 0, 0, last].into(), vec![port], PodState::NotReady)];
+            let ports = vec![Port { number: port, is_opaque: false }];
             Arc::new(KubernetesService::new(
                 "prod",
                 name,
@@ -267,12 +281,18 @@ mod tests {
             ))
         };
         let services = KubernetesServices::new(&[
-            service("db", 1, vec![]),
-            service("api", 2, vec![[10, 96, 0, 1].into()]),
+            service("db", 1, 5432, vec![]),
+            service("metrics", 1, 9187, vec![]),
+            service("api", 2, 80, vec![[10, 96, 0, 1].into()]),
         ]);
-        let names = ["10.0.0.1:5432", "10.0.0.1:80", "10.0.0.2:5432"]
-            .map(|at| services.headless_at(at.parse().unwrap()));
-        assert_eq!(names, [Some("db.prod_5432"), Some("db.prod"), None]);
+        let found = ["10.0.0.1:5432", "10.0.0.1:9187", "10.0.0.1:80", "10.0.0.2:80"].map(|text| {
+            let address: SocketAddr = text.parse().unwrap();
+            (services.has_headless_pod(address.ip()), services.headless_at(address).map(|port| &**port.name))
+        });
+        assert_eq!(
+            found,
+            [(true, Some("db.prod_5432")), (true, Some("metrics.prod_9187")), (true, None), (false, None)]
+        );
     }
 
     #[test]

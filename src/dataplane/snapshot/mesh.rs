@@ -194,13 +194,16 @@ impl MeshSnapshot {
         services.at(address).or_else(|| services.at_external(address).filter(|_| !is_member()))
     }
 
-    /// The name under which problems with calls to `address` are reported, if a Kubernetes Service has that address. A headless
-    /// Service has those of its pods.
+    /// The name under which problems with calls to `address` are reported, if that is a ClusterIP or a pod of a headless Service.
+    /// It is the `text` of the address if no Service has that port.
     #[must_use]
-    pub fn service_name_at(&self, address: SocketAddr) -> Option<&str> {
-        match self.service_at(address) {
+    pub fn name_in_cluster<'a>(&'a self, address: SocketAddr, text: &'a str) -> Option<&'a str> {
+        let services = self.kubernetes.as_ref()?;
+        match self.service_at(address).or_else(|| services.headless_at(address)) {
             Some(port) => Some(port.name),
-            None => self.kubernetes.as_ref()?.headless_at(address),
+            None => {
+                (services.is_unassigned(address) || services.has_headless_pod(address.ip())).then_some(text)
+            }
         }
     }
 

@@ -398,6 +398,10 @@ def causes_of_denials() -> None:
     texts = [one["text"] for one in causes if one["condition"] == "calls-denied"]
     expected = [f"no rule allows other.prod → {called}" for called in ("api.prod", "api.prod_80")]
     check(sorted(texts) == expected, "`status --all` says why, for both ways", causes)
+    advice = re.findall(r"`outrigger (explain .*?)`", "".join(one["remedy"] for one in causes))
+    said = [on_server(*one.split()).stdout for one in advice]
+    check(said and all("api.prod denies other.prod" in one for one in said),
+          "  and so does the command that it advises", (advice, said))
 
 
 def unknown_service() -> None:
@@ -469,6 +473,22 @@ def ports_of_sidecars() -> None:
     kubectl("delete -n prod service/same")
 
 
+def http2_callers() -> None:
+    """Port 9090 of the application speaks only HTTP/2, and port 8080 only HTTP/1.1."""
+    shop()
+    api, plain = (pods(space, app)[0]["status"]["podIP"] for space, app in (("prod", "api"), ("plain", "plain")))
+    meshed = ["api.prod:9090", "api.prod:80", f"{api}:9090", f"{api}:8080"]
+    others = ["plain.plain:9090", f"{plain}:9090"]
+    with locked_pod():
+        # Without capture, a tunnel to a pod without a sidecar is not converted to HTTP/1.1.
+        for where, options, hosts in (("prod/web", [], [*meshed, *others, "plain.plain:80", f"{plain}:8080"]),
+                                      ("locked/web", ["--proxytunnel"], meshed + others)):
+            curl = ["curl", "-sSo/dev/null", "-w%{http_code}", "--http2-prior-knowledge", "-dx", *options]
+            for host in hosts:
+                status = execute(where, *curl, f"http://{host}/")
+                check(status == "200", f"{where} calls {host} with HTTP/2", status)
+
+
 def failing_without_sidecar() -> None:
     shop()
     address = get("/api/v1/namespaces/plain/services/plain")["spec"]["clusterIP"]
@@ -485,8 +505,9 @@ def failing_without_sidecar() -> None:
         for _ in range(3):
             time.sleep(11)
             call("prod/web", f"http://{own}:8080/ready")
+            call("prod/web", f"http://{own}:8081/", 30)
         site.status_says("prod/web", "3 of the last 3 requests that passed through to `single.plain_8080` failed",
-                         "  also a headless one, and if the calls are rare")
+                         "  also a headless one, if the calls are rare, and another port of its pod works")
     finally:
         execute("plain/plain", "rm", "/tmp/no-http")
     ready("plain")
@@ -495,7 +516,7 @@ def failing_without_sidecar() -> None:
     call("prod/web", "tcp://closed.plain:5432", 6)
     site.status_says("prod/web", "connections to `closed.plain_5432`", "it also names one that refuses connections")
     call("prod/web", f"tcp://{own}:5432", 6)
-    site.status_says("prod/web", "connections to `single.plain`", "  or whose pod does")
+    site.status_says("prod/web", f"connections to `{own}:5432`", "  or whose pod does")
     kubectl("delete -n plain service/closed service/single")
 
 
@@ -522,4 +543,4 @@ def founded_anew() -> None:
 
 CASES = (pods_call_machines, machines_call_pods, external_addresses, topology, no_ready_pod, new_service, deleted_service,
          paused_connections, replaced_without_sidecars, causes_of_denials, unknown_service, ports_of_sidecars,
-         failing_without_sidecar)
+         http2_callers, failing_without_sidecar)

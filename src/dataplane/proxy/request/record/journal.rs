@@ -126,14 +126,14 @@ impl RequestRecord {
     fn count_by_address(&self, result: RequestResult) {
         let (worker, Some(address)) = (&self.downstream.worker, self.original_destination()) else { return };
         let snapshot = worker.snapshot.peek();
-        let unassigned = || self.endpoint.as_ref().filter(|_| snapshot.is_unassigned(address));
+        let text = self.endpoint.as_ref().map_or("", |endpoint| &endpoint.label);
         let peer = match self.called_service(&snapshot) {
-            observed::OUTSIDE => snapshot.service_name_at(address).or_else(|| Some(&*unassigned()?.label)),
+            observed::OUTSIDE => snapshot.name_in_cluster(address, text),
             member => Some(member),
         };
-        let Some(peer) = peer else { return };
+        let Some(peer) = peer.filter(|peer| !peer.is_empty()) else { return };
         worker.journal.count_by_address(
-            peer,
+            (address, peer),
             match result {
                 RequestResult::Served | RequestResult::Limited => |all| &mut all.served,
                 RequestResult::Failed => |all| &mut all.failed,

@@ -19,7 +19,10 @@ use outrigger_api::{
     sidecar::{Condition, RequestCounts},
 };
 use outrigger_journal::ANONYMOUS;
-use outrigger_types::counted;
+use outrigger_types::{
+    counted,
+    kubernetes::{is_of_cluster, is_port_name},
+};
 
 /// The causes in what `reports` say and in the silence of other members, as the sidecar `asker` sees it. Endpoints in
 /// the reports have the names of their members. `servers` are the members that hold the store.
@@ -328,7 +331,17 @@ fn denial(caller: &Answer<Report>, call: &CallReport, reports: &[Answer<Report>]
     let (first, by) = denying.first()?;
     let condition =
         caller.body.conditions.iter().find(|one| one.name == "calls-denied" && is_about(one, call));
-    let explain = format!("`outrigger explain --from {from} GET http://{to}/` shows the rule and its place");
+    let explain = |host: &str| {
+        format!("`outrigger explain --from {from} GET http://{host}/` shows the rule and its place")
+    };
+    let explain = match to.rsplit_once('_').filter(|_| is_port_name(to)) {
+        Some((service, port)) => explain(&format!("{service}:{port}")),
+        // The account of a pod is no host.
+        None if is_of_cluster(to) && first.body.port.is_none() => {
+            format!("`outrigger tap --recent --to {to}` shows the requests")
+        }
+        None => explain(to),
+    };
     let remedy = match first.body.denied_callers.iter().find(|one| one.from == known_as) {
         Some(denied) => {
             let port =

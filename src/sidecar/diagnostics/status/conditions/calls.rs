@@ -57,7 +57,7 @@ pub enum Coverage {
 }
 
 impl Conditions {
-    /// State of the upstream services as seen by this sidecar; those with problems come first.
+    /// State of the upstream services as seen by this sidecar; those with problems come first, and idle ones last.
     pub fn calls(&self, connections: &[ConnectionCounts]) -> Vec<ServiceCalls> {
         let (snapshot, now, history) = (self.parts.cell.load(), clock::now(), self.lock());
         let call = |cluster: &Arc<Cluster>| {
@@ -90,7 +90,14 @@ impl Conditions {
                 .filter(|call| is_concerned || (call.usable > 0 && call.usable == call.endpoints))
         };
         let mut calls: Vec<_> = snapshot.clusters_in_use().filter_map(shown).collect();
-        calls.sort_by_key(|one| (harmed(&one.requests) == 0, one.usable == one.endpoints, one.failed == 0));
+        calls.sort_by_key(|one| {
+            (
+                harmed(&one.requests) == 0,
+                one.usable == one.endpoints,
+                one.failed == 0,
+                one.requests.total == 0,
+            )
+        });
         calls.truncate(MAX_UPSTREAMS);
         calls
     }
@@ -134,14 +141,13 @@ impl Conditions {
         let inbound = history.requests(&snapshot.inbound.cluster, Some(history.trends.inbound()));
         let services =
             snapshot.clusters_in_use().filter(|one| history.recent_calls.concerns(&snapshot, one, now));
-        let by_address = history.trends.by_address().filter_map(harmed_by_address);
+        let by_address = history.addresses.requests().into_iter().filter_map(harmed_by_address);
         (inbound, services.filter_map(report).chain(by_address).collect())
     }
 }
 
 /// The report about the requests that have passed through to `service`, unless all were served.
-fn harmed_by_address((service, trend): (&str, &Trend)) -> Option<CallReport> {
-    let requests = trend.recent_requests();
+fn harmed_by_address((service, requests): (&str, RequestCounts)) -> Option<CallReport> {
     (harmed(&requests) > 0).then(|| CallReport {
         service: service.to_owned(),
         is_discovered: true,

@@ -2,6 +2,7 @@
 //! Each condition is declared once, in `catalogue`. `outrigger status`, `/readyz?verbose`, the metric
 //! `outrigger_condition` and the log report them from here.
 
+mod addresses;
 mod application;
 pub mod calls;
 mod catalogue;
@@ -18,7 +19,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use self::{catalogue::ALL, disk::DiskSpace, recent_calls::RecentCalls, trend::Trends, trouble::Troubles};
+use self::{
+    addresses::Addresses, catalogue::ALL, disk::DiskSpace, recent_calls::RecentCalls, trend::Trends,
+    trouble::Troubles,
+};
 use crate::{
     span_export::collector::ExportProblem,
     status::{connections::RECENT, node_names::NodeNames, ports::PortChecks},
@@ -268,6 +272,7 @@ struct ConditionHistory {
     disks: Vec<DiskSpace>,
     /// Recent failures and latencies of services.
     trends: Trends,
+    addresses: Addresses,
     troubles: Troubles,
     recent_calls: RecentCalls,
     /// When each condition that holds began, and the number of consecutive checks that found it, by name and subject.
@@ -329,7 +334,7 @@ impl Conditions {
     fn report_changes(&self) {
         let mut history = self.lock();
         history.trends.update(&self.parts.cell.load(), clock::now());
-        history.trends.update_by_address(self.parts.state.journal.take_requests_by_address(), clock::now());
+        history.addresses.update(self.parts.state.journal.take_requests_by_address(), clock::now());
         history.troubles.update(&self.parts.cell.load(), clock::now());
         self.parts.state.journal.sample_connections(clock::now());
         let connections = self.parts.state.journal.connections(CHECK_INTERVAL, clock::now());

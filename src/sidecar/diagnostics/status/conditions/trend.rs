@@ -1,13 +1,12 @@
 //! Compares recent failures and latencies of services with their usual values, based on the counters of regular
 //! requests.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use rustc_hash::FxHashMap;
 
-use super::streak::{MAX_PAUSE, Streak};
+use super::streak::Streak;
 use outrigger_api::sidecar::RequestCounts;
-use outrigger_journal::RequestsByAddress;
 use outrigger_policy::classify::Outcome;
 use outrigger_snapshot::{
     Cluster, MeshSnapshot,
@@ -31,16 +30,12 @@ pub(super) const FAILING_SHARE: f64 = 0.05;
 /// The same for what is often harmless: attempts that are retried, and denied, limited or cancelled requests.
 pub(super) const LARGE_SHARE: f64 = 0.25;
 const MIN_FAILURES: u64 = 5;
-/// Most peers of requests by address that have a trend.
-const MAX_PEERS: usize = 4096;
 
 /// Trends of all services, including the local application.
 #[derive(Debug, Default)]
 pub(super) struct Trends {
     inbound: Trend,
     outbound: FxHashMap<Arc<str>, Trend>,
-    /// Of the requests that pass through, by peer, with the last check that saw one.
-    by_address: BTreeMap<Box<str>, (Trend, Mono)>,
 }
 
 /// Trend of one service.
@@ -118,38 +113,6 @@ impl Trends {
         }
     }
 
-    /// Adds the requests that have passed through since the last check.
-    pub(super) fn update_by_address(&mut self, more: Vec<(Box<str>, RequestsByAddress)>, now: Mono) {
-        let mut sums = BTreeMap::<_, [u32; 5]>::new();
-        for (peer, RequestsByAddress { served, failed, denied, cancelled }) in more {
-            for (sum, more) in
-                sums.entry(peer).or_default().iter_mut().zip([served, failed, denied, 0, cancelled])
-            {
-                *sum = sum.wrapping_add(more);
-            }
-        }
-        self.by_address.retain(|_, (_, called)| now.since(*called) <= MAX_PAUSE);
-        for peer in sums.keys() {
-            if self.by_address.len() < MAX_PEERS && !self.by_address.contains_key(peer) {
-                let trend = Trend { since: Some(now), is_by_address: true, ..Trend::default() };
-                self.by_address.insert(peer.clone(), (trend, now));
-            }
-        }
-        for (peer, (trend, called)) in &mut self.by_address {
-            let mut counts = trend.counts[0];
-            if let Some(more) = sums.get(peer) {
-                counts.results = std::array::from_fn(|at| counts.results[at].wrapping_add(more[at]));
-                *called = now;
-            }
-            trend.update(counts, None, now);
-        }
-    }
-
-    /// Trends of the peers to which requests have passed through. They only know requests, no attempts and no latencies.
-    pub(super) fn by_address(&self) -> impl Iterator<Item = (&str, &Trend)> {
-        self.by_address.iter().map(|(peer, (trend, _))| (&**peer, trend))
-    }
-
     /// Trend of the application.
     pub(super) fn inbound(&self) -> &Trend {
         &self.inbound
@@ -162,6 +125,18 @@ impl Trends {
 }
 
 impl Trend {
+    /// The trend of an address to which requests pass through. It only knows requests, no attempts and no latencies.
+    pub(super) fn of_address(now: Mono) -> Self {
+        Self { since: Some(now), is_by_address: true, ..Self::default() }
+    }
+
+    /// Adds to such a trend the requests since the last check.
+    pub(super) fn add_requests(&mut self, [served, failed, denied, cancelled]: [u32; 4], now: Mono) {
+        let (before, more) = (self.counts[0].results, [served, failed, denied, 0, cancelled]);
+        let results = std::array::from_fn(|at| before[at].wrapping_add(more[at]));
+        self.update(Counts { results, ..Counts::default() }, None, now);
+    }
+
     fn update_from_cluster(&mut self, cluster: &Cluster, now: Mono) {
         let built_at = Some(cluster.live.built_at());
         if self.built_at != built_at {
@@ -323,27 +298,6 @@ mod tests {
         assert_eq!(trend.hanging(), None, "must not count as hanging while most requests complete");
         trend.update(counts(30, 40), None, at(3));
         assert_eq!(trend.hanging(), Some(counts(20, 40)));
-    }
-
-    #[test]
-    fn requests_by_address_that_fail_slowly_are_reported_without_a_gap() {
-        for pause in [1, 3, 4, 5, 10, 60] {
-            let mut trends = Trends::default();
-            let reported = |second: &u64| {
-                let failed = RequestsByAddress { failed: 1, ..RequestsByAddress::default() };
-                let more = (second.is_multiple_of(pause) && *second < 300).then(|| ("db".into(), failed));
-                trends.update_by_address(more.into_iter().collect(), at(*second));
-                trends
-                    .by_address()
-                    .any(|(_, one)| one.many_requests(|all| all.failed, FAILING_SHARE).is_some())
-            };
-            let seconds: Vec<_> = (0..500).filter(reported).collect();
-            let (first, last) = (seconds[0], seconds[seconds.len() - 1]);
-            assert!(first <= (2 * pause).max(12), "{pause}: {seconds:?}");
-            assert!((299..=360).contains(&last), "{pause}: {seconds:?}");
-            assert!((first..300).all(|second| seconds.contains(&second)), "{pause}: {seconds:?}");
-            assert_eq!(trends.by_address().count(), 0);
-        }
     }
 
     #[test]

@@ -97,7 +97,7 @@ pub(super) fn calls_denied(input: &ConditionInput<'_>) -> Vec<Finding> {
 }
 
 /// The services to which many connections fail, unless the conditions of their endpoints say so.
-pub(super) fn failing(input: &ConditionInput<'_>) -> Vec<Finding> {
+pub(super) fn failing<'a>(input: &'a ConditionInput<'_>) -> Vec<Finding> {
     let finding = |(service, rows): (&str, Vec<&ConnectionRow>)| {
         let is_reported = input.history.trends.outbound(service).and_then(Trend::failing).is_some()
             || input.snapshot.cluster(service).is_some_and(|cluster| cluster.endpoints.is_empty());
@@ -109,7 +109,7 @@ pub(super) fn failing(input: &ConditionInput<'_>) -> Vec<Finding> {
             ..found
         })
     };
-    let without_sidecars = |address: &str| input.snapshot.service_name_at(address.parse().ok()?);
+    let without_sidecars = |address: &'a str| input.snapshot.name_in_cluster(address.parse().ok()?, address);
     called_services(input, without_sidecars).into_iter().filter_map(finding).collect()
 }
 
@@ -117,7 +117,7 @@ pub(super) fn failing(input: &ConditionInput<'_>) -> Vec<Finding> {
 /// the mesh, clients try addresses that they do not need.
 fn called_services<'a>(
     input: &'a ConditionInput<'_>,
-    service_at: impl Fn(&str) -> Option<&'a str>,
+    service_at: impl Fn(&'a str) -> Option<&'a str>,
 ) -> BTreeMap<&'a str, Vec<&'a ConnectionRow>> {
     let mut services = BTreeMap::<_, Vec<_>>::new();
     for row in input.connections.iter().filter(|_| !input.lacks_identity()) {

@@ -6,14 +6,16 @@ use super::{finding, finding_for, format_duration};
 use crate::status::{
     conditions::{
         ConditionInput, Finding,
+        addresses::Harm,
         calls::{condition_of, last_limit},
         recent_calls::is_deleted,
-        trend::{FAILING_SHARE, LARGE_SHARE, Trend},
+        trend::{FAILING_SHARE, LARGE_SHARE},
     },
     endpoint_state::wall_time,
     node_names::NodeNames,
 };
 use outrigger_api::sidecar::RequestCounts;
+use outrigger_journal::OTHER_ADDRESSES;
 use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, ServicePort};
 use outrigger_types::{Direction, Flag};
 
@@ -122,14 +124,17 @@ pub(super) fn unserved_by_address(
     share: f64,
     fate: &str,
 ) -> Vec<Finding> {
-    let finding = |(peer, trend): (&str, &Trend)| {
-        let (part, all) = trend.many_requests(count, share).filter(|_| !input.lacks_identity())?;
-        Some(finding_for(
+    let finding = |(peer, Harm { part, all, addresses }): (&str, Harm)| {
+        let known = addresses.iter().filter(|one| **one != OTHER_ADDRESSES.0).map(ToString::to_string);
+        let places: Vec<_> = known.filter(|address| address != peer).collect();
+        let at = if places.is_empty() { String::new() } else { format!(", at {}", first_of(&places, ", ")) };
+        finding_for(
             peer,
-            format!("{part} of the last {all} requests that passed through to `{peer}` {fate}"),
-        ))
+            format!("{part} of the last {all} requests that passed through to `{peer}` {fate}{at}"),
+        )
     };
-    input.history.trends.by_address().filter_map(finding).collect()
+    let peers = input.history.addresses.harmed(count, share);
+    peers.into_iter().filter(|_| !input.lacks_identity()).map(finding).collect()
 }
 
 pub(super) fn limited(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
