@@ -153,7 +153,9 @@ def relay(onward: str = "") -> None:
     Relay.onward = onward
     signal.signal(signal.SIGTERM, lambda *_: Relay.stopping.set())
     listen(8080, Relay)
-    Relay.stopping.wait()
+    # Another thread may receive the signal. Python runs the handler only in this one, and does not wake it for that.
+    while not Relay.stopping.is_set():
+        time.sleep(0.05)
     # Until kube-proxy sends no more connections.
     time.sleep(5)
     os._exit(0)
