@@ -54,11 +54,6 @@ pub(super) fn unhealthy(input: &ConditionInput<'_>) -> Option<Finding> {
 
 pub(super) fn failing(input: &ConditionInput<'_>) -> Option<Finding> {
     let counts = reachable(input).map(|_| input.history.trends.inbound().recent_counts())?;
-    if let Some(rare) =
-        input.history.trends.inbound().rare_requests().filter(|rare| rare.failed == rare.total)
-    {
-        return Some(finding(format!("the application is failing: its last {} requests failed", rare.total)));
-    }
     let (part, fate) = if counts.broken_off >= counts.failures {
         (counts.broken_off, "responses broke off or stalled after their headers")
     } else if reachable(input).is_some_and(|one| !one.live.is_reachable()) {
@@ -68,9 +63,16 @@ pub(super) fn failing(input: &ConditionInput<'_>) -> Option<Finding> {
     };
     // It ends only below half of the limits, so that it does not come and go with the window.
     let holds = input.history.active.contains_key(&("application-failing", String::new()));
-    is_many(if holds { 2 * part } else { part }, counts.attempts, FAILING_SHARE).then(|| {
-        finding(format!("the application is failing: {part} of its last {} {fate}", counts.attempts))
-    })
+    if is_many(if holds { 2 * part } else { part }, counts.attempts, FAILING_SHARE) {
+        return Some(finding(format!(
+            "the application is failing: {part} of its last {} {fate}",
+            counts.attempts
+        )));
+    }
+    let rare = input.history.trends.inbound().rare_requests().filter(|rare| rare.failed == rare.total)?;
+    // Only the requests in the windows tell how they failed.
+    let fate = if part == 0 { "requests failed" } else { fate };
+    Some(finding(format!("the application is failing: its last {} {fate}", rare.total)))
 }
 
 pub(super) fn slow(input: &ConditionInput<'_>) -> Option<Finding> {
