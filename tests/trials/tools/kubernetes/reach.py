@@ -440,7 +440,8 @@ def unknown_service() -> None:
             answers("prod/web", "tcp://unknown.plain:25", "200 plain/", "  also with TCP")
             answers("prod/limited", "http://unknown.plain/", "200 plain/", "  also for a pod with a list of allowed hosts")
             call("prod/other", "http://unknown/", 5)
-            site.status_says("prod/other", "passed through to `api.prod` were denied", "a denied caller reads it in `status`")
+            site.status_says("prod/other", "requests that passed through to `api.prod` were denied",
+                             "a denied caller reads it in `status`")
             said = site.status_of("prod/other")
             check("store-unreachable" in said and "store-few-voters" not in said, "  and that no server is left", said)
             apply("prod", service("brief", "api"))
@@ -512,9 +513,11 @@ def failing_without_sidecar() -> None:
         execute("plain/plain", "rm", "/tmp/no-http")
     ready("plain")
     expect("prod/web", "http://single.plain:8080/", "200 plain/", "  which then answers again", 1)
-    check(until(lambda: "single.plain" not in site.status_of("prod/web"), "the report ends", 5), "  and is no longer named")
+    check(until(lambda: (said := site.status_of("prod/web")) and "single.plain" not in said, "the report ends", 5),
+          "  and is no longer named")
+    expect("prod/web", "http://plain.plain/", "200 plain/", "the Service with a ClusterIP answers again, too")
     call("prod/web", "tcp://closed.plain:5432", 6)
-    site.status_says("prod/web", "connections to `closed.plain_5432`", "it also names one that refuses connections")
+    site.status_says("prod/web", "connections to `closed.plain_5432`", "`status` names one that refuses connections", 0)
     call("prod/web", f"tcp://{own}:5432", 6)
     site.status_says("prod/web", f"connections to `{own}:5432`", "  or whose pod does")
     kubectl("delete -n plain service/closed service/single")
