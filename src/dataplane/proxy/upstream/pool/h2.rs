@@ -45,6 +45,8 @@ const _: () = assert!(2 * (MAX_REQUESTS as u64) < 1 << 31, "client stream IDs ar
 /// How long to wait for the SETTINGS of a new connection, which include the maximum number of streams. Endpoints send
 /// them first; without them the connection is used as if it permitted a single stream.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same for a request whose version depends on them. Longer, because a busy server of HTTP/2 must not get HTTP/1.1.
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// If requests on a connection have waited this long without any response, its network path may be lost (a failed
 /// machine, an expired NAT entry). The kernel takes minutes to detect that; until then new requests use another
 /// connection.
@@ -306,13 +308,16 @@ impl H2Lease {
         }
     }
 
-    /// Waits until the endpoint has sent its SETTINGS, or the connection has ended without them. Every server of HTTP/1 answers
-    /// the preface, which ends it. Cancel-safe.
+    /// Waits until the endpoint has sent its SETTINGS, or the connection has ended without them. A server of HTTP/1 answers the
+    /// preface, which ends it; one that stays silent is given up after [`PREFACE_TIMEOUT`]. Cancel-safe.
     pub(crate) async fn is_accepted(&self) -> bool {
         let shared = &self.connection.shared;
-        while !self.has_settings() && !shared.is_closed.get() {
-            shared.settings_received.notified().await;
-        }
+        let answered = async {
+            while !self.has_settings() && !shared.is_closed.get() {
+                shared.settings_received.notified().await;
+            }
+        };
+        let _ = tokio::time::timeout(PREFACE_TIMEOUT, answered).await;
         self.pool.lacks_http2.set(!self.has_settings());
         self.has_settings()
     }
