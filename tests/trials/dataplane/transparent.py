@@ -309,8 +309,13 @@ def check_http(client, server):
         with outbound_http(client, "passthrough"), inbound_http(server):
             status, _, _ = client.curl("--http2-prior-knowledge", f"http://{host(address)}:{APP}/")
             check(status == 200, f"HTTP/2 to {address} arrives")
-    status, head, _ = client.curl(f"http://{SERVER[0]}:{CLOSED}/")
-    check(status == 502, "a closed port results in 502", (status, head))
+    # A client that is silent for 10 ms gets a reset instead, so the sidecar is paused until the request has been sent.
+    client.sidecar.stop()
+    with client.connect(SERVER[0], CLOSED) as connection:
+        connection.sendall(f"GET / HTTP/1.1\r\nHost: {SERVER[0]}:{CLOSED}\r\n\r\n".encode())
+        client.sidecar.go_on()
+        response = connection.recv(4096)
+    check(response.startswith(b"HTTP/1.1 502 "), "a closed port results in 502", response)
 
 
 def check_raw(client, server):
