@@ -8,6 +8,7 @@ pub(super) mod intercepted;
 pub(super) mod last_pods;
 pub(super) mod log_throttle;
 pub(super) mod new_service;
+pub(super) mod pod_watch;
 pub(super) mod pressure;
 pub(super) mod resolved;
 pub(super) mod run_claims;
@@ -91,6 +92,7 @@ pub(crate) struct Worker {
     /// Destinations whose servers speak first.
     pub(crate) server_first: Arc<ServerFirstDestinations>,
     pub(crate) host_addresses: egress::HostAddresses,
+    pub(crate) pod_watch: pod_watch::PodWatch,
     /// Whether inbound traffic has ended, and the application no longer needs to call other services.
     pub(crate) is_outbound_draining: Cell<bool>,
     /// Names of clients without a verified identity in metrics: from the network, and from the application.

@@ -1,13 +1,13 @@
 //! One pod of each Kubernetes Service that a client connection has called, for its requests after the Service is deleted.
 
-use std::{cell::RefCell, net::SocketAddr, sync::Arc, time::Duration};
+use std::{cell::RefCell, net::SocketAddr, rc::Rc, sync::Arc};
 
-use super::intercepted::{CalledPort, Intercepted};
-use outrigger_snapshot::{MeshSnapshot, Route, ServicePort};
-use outrigger_types::{
-    Mono,
-    kubernetes::{Pod, PodState},
+use super::{
+    intercepted::{CalledPort, Intercepted},
+    pod_watch::{PodWatch, WatchedPod},
 };
+use outrigger_snapshot::{MeshSnapshot, Route, ServicePort};
+use outrigger_types::kubernetes::{Pod, PodState};
 
 /// The least recently updated first.
 #[derive(Default)]
@@ -20,28 +20,31 @@ struct LastPod {
     service: Arc<str>,
     /// Of the last snapshot that had the Service.
     generation: u64,
-    /// The service of its sidecar, if it has one. Another one at its address means that the pod is gone.
-    identity: Option<Box<str>>,
-    /// When the last request for it began.
-    called: Mono,
+    proof: Proof,
     /// As if the client had connected to it.
     connection: Intercepted,
 }
 
+/// What shows that the pod still has its address.
+enum Proof {
+    /// The service of its sidecar. Another one at its address means that the pod is gone.
+    Sidecar(Box<str>),
+    OpenPort(Rc<WatchedPod>),
+}
+
 impl LastPods {
-    /// Chooses a ready pod behind `port` for a request that begins `now`, once for each snapshot. Without one, the last choice
-    /// remains.
+    /// Chooses a ready pod behind `port` once for each snapshot. Without one, the last choice remains.
     pub(crate) fn update<'s>(
         &self,
         host: &str,
-        (generation, now): (u64, Mono),
+        generation: u64,
         client: SocketAddr,
+        watch: &PodWatch,
         port: impl FnOnce() -> Option<ServicePort<'s>>,
     ) {
         let mut all = self.0.borrow_mut();
         let last = all.iter().position(|one| *one.host == *host);
-        if let Some(same) = last.map(|at| &mut all[at]).filter(|last| last.generation == generation) {
-            same.called = now;
+        if last.is_some_and(|at| all[at].generation == generation) {
             return;
         }
         let Some(port) = port() else { return };
@@ -56,30 +59,30 @@ impl LastPods {
             host: host.into(),
             service: Arc::clone(port.name),
             generation,
-            identity: identity.map(Box::from),
-            called: now,
+            proof: match identity {
+                Some(identity) => Proof::Sidecar(identity.into()),
+                None => Proof::OpenPort(watch.add(port.name, address)),
+            },
             connection,
         });
     }
 
     /// The route to the pod for `host`, if its Service is gone and the pod is not. A dead member stays known for a
     /// while, so a failed connection also counts as its end.
-    pub(crate) fn route(&self, host: &str, snapshot: &MeshSnapshot, now: Mono) -> Option<Arc<Route>> {
-        let mut all = self.0.borrow_mut();
-        let last = all.iter_mut().find(|one| *one.host == *host)?;
+    pub(crate) fn route(&self, host: &str, snapshot: &MeshSnapshot) -> Option<Arc<Route>> {
+        let all = self.0.borrow();
+        let last = all.iter().find(|one| *one.host == *host)?;
         let (is_deleted, ip) =
             (snapshot.kubernetes.as_ref()?.named(&last.service).is_none(), last.connection.destination.ip());
-        let is_there = match &last.identity {
-            Some(identity) => snapshot.has_sidecar(ip, identity),
-            None => {
-                now.since(last.called) < MAX_PAUSE
-                    && snapshot.passthrough.as_ref()?.sidecars.at(ip).is_empty()
+        let is_there = match &last.proof {
+            Proof::Sidecar(identity) => snapshot.has_sidecar(ip, identity),
+            Proof::OpenPort(pod) => {
+                !pod.is_gone() && snapshot.passthrough.as_ref()?.sidecars.at(ip).is_empty()
             }
         };
         if !is_deleted || !is_there || last.connection.is_unreachable() {
             return None;
         }
-        last.called = now;
         last.connection.route(snapshot)
     }
 
@@ -104,9 +107,6 @@ fn choose(port: ServicePort<'_>, client: SocketAddr) -> Option<(SocketAddr, Opti
     Some(if is_best { first } else { ready.find(|(_, identity)| identity.is_some()).unwrap_or(first) })
 }
 
-/// A pod without a sidecar cannot prove who it is, and another one may get its address. After a longer pause between two
-/// requests, the address is not used again. The DNS server of a cluster commonly keeps it for this time, too.
-const MAX_PAUSE: Duration = Duration::from_secs(30);
 const MAX_HOSTS: usize = 64;
 
 #[cfg(test)]

@@ -77,6 +77,11 @@ pub(crate) async fn run(worker: Rc<Worker>, has_clients: impl Fn() -> bool) {
         count = count.wrapping_add(1);
         if is_resting || count.is_multiple_of(POOL_TICKS) {
             worker.pools.sweep(now);
+            let snapshot = worker.snapshot.peek();
+            worker.pod_watch.sweep(|service, address| {
+                let port = snapshot.kubernetes.as_ref().and_then(|services| services.named(service));
+                port.is_some_and(|port| port.service.pods.iter().any(|pod| pod.ip == address.ip()))
+            });
         }
     }
 }

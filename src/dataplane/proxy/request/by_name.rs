@@ -17,7 +17,7 @@ use crate::{
 use outrigger_policy::route::{RequestView, host_without_port, normalise_host};
 use outrigger_rt::clock;
 use outrigger_snapshot::{MESH_DOMAIN, MeshSnapshot, NamedService, Route, ServiceNames, ServicePort};
-use outrigger_types::{Direction, Mono};
+use outrigger_types::Direction;
 
 /// What a host means.
 pub(super) enum Named<'s> {
@@ -100,7 +100,6 @@ pub(super) fn route_on(
     snapshot: &MeshSnapshot,
     head: &Parts,
     info: &RequestInfo,
-    now: Mono,
 ) -> Option<Arc<Route>> {
     let client = downstream.client();
     let route = outbound_route(snapshot, &client, head, info);
@@ -109,10 +108,16 @@ pub(super) fn route_on(
     }
     let host = if client.intercepted.is_some() { "" } else { authority(info) };
     let port = || service_port(snapshot, &client, authority(info));
-    downstream.last_pods.update(host, (snapshot.generation, now), downstream.peer, port);
+    downstream.last_pods.update(
+        host,
+        snapshot.generation,
+        downstream.peer,
+        &downstream.worker.pod_watch,
+        port,
+    );
     route.or_else(|| {
         let has_no_route = port().is_none() && written_route(snapshot, &client, head, info).is_none();
-        has_no_route.then(|| downstream.last_pods.route(host, snapshot, now))?
+        has_no_route.then(|| downstream.last_pods.route(host, snapshot))?
     })
 }
 

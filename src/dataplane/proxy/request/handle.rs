@@ -308,7 +308,7 @@ fn find_route(snapshot: &MeshSnapshot, request: &ClientRequest) -> Option<Arc<Ro
         let has_port = !snapshot.inbound.has_all_ports || downstream.intercepted.is_some();
         return has_port.then(|| Arc::clone(&snapshot.inbound.route));
     }
-    by_name::route_on(downstream, snapshot, &request.head, &request.info, request.record.started)
+    by_name::route_on(downstream, snapshot, &request.head, &request.info)
 }
 
 /// Counts a request that is about to be routed with `snapshot`, and stores it if it is sampled.

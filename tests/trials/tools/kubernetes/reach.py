@@ -343,22 +343,25 @@ def deleted_service() -> None:
 
 
 def paused_connections() -> None:
-    """After a long pause, the address of a pod without a sidecar may belong to a stranger."""
     shop()
-    apply("plain", service("paused", "plain"))
+    apply("plain", service("paused", "plain"), pod("ending", "web"), service("ending"))
     apply("prod", service("paused", "api"))
-    for url in ("http://paused.plain/", "http://paused.prod/"):
-        expect("prod/web", url, "200", f"`web` calls {url}", 1)
+    ready("plain", "ending")
+    hosts = ("paused.plain", "paused.prod", "ending.plain")
+    for host in hosts:
+        expect("prod/web", f"http://{host}/", "200", f"`web` calls {host}", 1)
     with contextlib.ExitStack() as stack:
         calling = ["kubectl", "exec", "-n", "prod", "web", "-c", "app", "--", "python3", "-uc", WITH_PAUSE]
-        callers = [stack.enter_context(subprocess.Popen([*calling, host, seconds], stdout=subprocess.PIPE, text=True))
-                   for host, seconds in (("paused.plain", "25"), ("paused.plain", "33"), ("paused.prod", "33"))]
+        callers = [stack.enter_context(subprocess.Popen([*calling, host, "35"], stdout=subprocess.PIPE, text=True))
+                   for host in hosts]
         first = [one.stdout and one.stdout.readline() for one in callers]
-        for space in ("plain", "prod"):
-            kubectl(f"delete -n {space} service paused")
+        kubectl("delete -n prod service/paused")
+        kubectl("delete -n plain service/paused service/ending pod/ending --grace-period=1")
         second = [one.stdout and one.stdout.readline() for one in callers]
-    check(first == ["200\n"] * 3 and second == ["200\n", "404\n", "200\n"],
-          "a connection stays with the pod of a deleted Service for 30 s, and longer if that has a sidecar", (first, second))
+    check(first == ["200\n"] * 3 and second[:2] == ["200\n"] * 2,
+          "a connection that pauses stays with the pod of a deleted Service, with or without a sidecar", (first, second))
+    # An attempt would have ended with 502 or 504.
+    check(second[2] == "404\n", "  and does not try the address of a pod that has ended meanwhile", second)
 
 
 def start_with_allowed_hosts(name: str) -> None:
