@@ -35,6 +35,7 @@ mod mtls_intentions;
 mod mtls_matrix;
 mod mtls_outbound;
 mod mtls_rotation;
+mod only_http2;
 mod outcomes;
 mod pipelining;
 mod protocols;

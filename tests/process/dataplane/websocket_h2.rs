@@ -364,6 +364,17 @@ async fn a_client_of_http1_reaches_an_endpoint_of_http2() {
 }
 
 #[tokio::test]
+async fn a_websocket_reaches_an_endpoint_that_speaks_only_http2_without_a_protocol() {
+    let app = echoing_streams(|_| {}).await;
+    let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
+    // As from the sidecar of the caller.
+    let mut client = Client::connect(sidecar.outbound()).await;
+    client.send([HANDSHAKE, "hello"].concat()).await;
+    assert_eq!(client.response().await.status, 101);
+    assert_eq!(client.bytes(5).await, b"hello");
+}
+
+#[tokio::test]
 async fn a_websocket_stays_on_http2_from_sidecar_to_sidecar() {
     let app = echo_app().await;
     let local = json!({ "service": { "name": "tested", "address": app.endpoint() } });

@@ -12,6 +12,7 @@ use std::{
 
 use rustc_hash::FxBuildHasher;
 
+use crate::message::http2::starts_with_settings;
 use outrigger_snapshot::{Cluster, EndpointLive, MeshSnapshot, Route, listeners::ListenersParams};
 
 /// Maximum number of destinations that are remembered.
@@ -183,11 +184,6 @@ impl Default for ServerFirstDestinations {
     fn default() -> Self {
         Self([const { AtomicU64::new(0) }; SERVER_FIRST_SLOTS])
     }
-}
-
-/// Whether `greeting` is the preface of an HTTP/2 server: a short SETTINGS frame without flags, on stream 0 (RFC 9113 §3.4).
-pub(crate) fn starts_with_settings(greeting: &[u8]) -> bool {
-    matches!(greeting, [0, 0, length, 4, 0, 0, 0, 0, 0, ..] if length.is_multiple_of(6))
 }
 
 #[cfg(test)]

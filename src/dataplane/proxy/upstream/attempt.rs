@@ -1,6 +1,7 @@
 //! One attempt at one endpoint. The retry loop (proxy/request/retry.rs) decides whether another one follows.
 
 mod extended_connect;
+mod unstated;
 
 use std::{
     future::{Future, poll_fn},
@@ -21,7 +22,7 @@ use super::{
 use crate::message::{
     body::RequestBody,
     deadline::Deadline,
-    error::ProxyError,
+    error::{ProxyError, Reuse},
     expectation::Expectation,
     framing::ConnState,
     headers, hints,
@@ -163,34 +164,18 @@ pub(crate) async fn run(
             // Boxed, so that the future of every request does not include its size.
             boxed(|| extended_connect::run(pool, cluster, outgoing, deadline, started)).await
         }
-        _ if outgoing.keeps_http2
-            && outgoing.upgrade.is_none()
-            && cluster.params.protocol == Protocol::Auto =>
-        {
-            boxed(|| run_http2_if_spoken(pool, cluster, outgoing, deadline, started)).await
-        }
-        _ => run_http1(pool, cluster, outgoing, deadline, started).await,
-    }
-}
-
-/// Uses HTTP/1.1 only if the endpoint has rejected the preface of HTTP/2. The request is sent when that is known, so only once.
-async fn run_http2_if_spoken(
-    pool: &Rc<EndpointPool>,
-    cluster: &Arc<Cluster>,
-    outgoing: &mut UpstreamRequest,
-    deadline: &mut Deadline,
-    started: Mono,
-) -> Result<Box<UpstreamResponse>, ProxyError> {
-    if !pool.lacks_http2() {
-        let lease =
-            with_deadline(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, started)))
-                .await??;
-        if with_deadline(deadline, pin!(lease.is_accepted())).await? {
-            return send_http2(lease, cluster, outgoing, deadline, started).await;
+        _ => {
+            let may_need_http2 = unstated::applies(cluster, outgoing);
+            if may_need_http2 && unstated::prefers_http2(pool, outgoing) {
+                return boxed(|| unstated::offer_http2(pool, cluster, outgoing, deadline, started)).await;
+            }
+            let error = match run_http1(pool, cluster, outgoing, deadline, started).await {
+                Err(error) if may_need_http2 => error,
+                result => return result,
+            };
+            boxed(|| unstated::after_failure(error, pool, cluster, outgoing, deadline, started)).await
         }
     }
-    // The endpoint may have closed that connection for another reason, or have been replaced.
-    run_http1(pool, cluster, outgoing, deadline, started).await.inspect_err(|_| pool.doubt_protocol())
 }
 
 /// Returns the HTTP version of an attempt. `auto` means HTTP/1.1, which nearly every server supports, whatever the
@@ -223,6 +208,9 @@ pub(crate) async fn run_http1(
     let mut lease =
         with_deadline(deadline, pin!(H1Lease::checkout(pool, cluster, outgoing.connection, client, started)))
             .await??;
+    if lease.reuse() == Reuse::New && unstated::must_listen(pool, cluster, outgoing) {
+        with_deadline(deadline, boxed(|| unstated::listen(pool, &lease))).await??;
+    }
     if outgoing.head.headers.get(header::AUTHORIZATION).is_some_and(headers::authenticates_connection) {
         lease.pin_to(outgoing.client.as_ref());
     }

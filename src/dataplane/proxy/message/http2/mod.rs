@@ -78,3 +78,8 @@ pub(crate) fn prepare_fields(headers: &mut HeaderMap, link: &Link) -> usize {
     }
     size
 }
+
+/// Whether `greeting` is the preface of an HTTP/2 server: a short SETTINGS frame without flags, on stream 0 (RFC 9113 §3.4).
+pub(crate) fn starts_with_settings(greeting: &[u8]) -> bool {
+    matches!(greeting, [0, 0, length, 4, 0, 0, 0, 0, 0, ..] if length.is_multiple_of(6))
+}

@@ -15,7 +15,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::context::intercepted::starts_with_settings;
+use crate::message::http2::starts_with_settings;
 use outrigger_net::Stream;
 
 /// Maximum number of peeked bytes: enough for every registered method, its space and the first byte of the target.

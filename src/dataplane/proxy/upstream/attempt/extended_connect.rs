@@ -26,11 +26,14 @@ use outrigger_rt::clock;
 use outrigger_snapshot::{self as snapshot, Cluster};
 use outrigger_types::Mono;
 
-/// Whether to ask this service for the tunnel over HTTP/2. That is only possible for WebSockets, and for requests
-/// without a body.
+/// Whether to ask this service for the tunnel over HTTP/2.
 pub(crate) fn prefers_http2(cluster: &Cluster, outgoing: &UpstreamRequest) -> bool {
-    cluster.params.protocol == snapshot::Protocol::Http2
-        && outgoing.method == Method::GET
+    cluster.params.protocol == snapshot::Protocol::Http2 && is_possible(outgoing)
+}
+
+/// Whether the request is a WebSocket handshake without a body.
+pub(super) fn is_possible(outgoing: &UpstreamRequest) -> bool {
+    outgoing.method == Method::GET
         && outgoing.upgrade.as_ref().is_some_and(|upgrade| upgrade.key.is_some())
         && matches!(outgoing.body, Some(RequestBody::Empty))
 }

@@ -322,6 +322,11 @@ impl H1Lease {
         self.connection.http.guard().written() == 0 || self.connection.line.has_lost_message.get()
     }
 
+    /// Whether the endpoint has neither sent anything nor closed the connection, on which no request has begun.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.connection.http.is_idle()
+    }
+
     /// Returns how the connection was used before this request.
     pub(crate) fn reuse(&self) -> Reuse {
         self.reuse

@@ -319,6 +319,9 @@ impl H2Lease {
         };
         let _ = tokio::time::timeout(PREFACE_TIMEOUT, answered).await;
         self.pool.lacks_http2.set(!self.has_settings());
+        if !self.has_settings() {
+            self.pool.only_http2.forget();
+        }
         self.has_settings()
     }
 

@@ -3,6 +3,7 @@
 
 mod h1;
 mod h2;
+mod only_http2;
 mod vanished;
 
 use std::{
@@ -219,6 +220,7 @@ pub(crate) struct EndpointPool {
     tls_failure: Cell<Option<TlsRefusal>>,
     /// Whether the endpoint accepted an HTTP/2 connection but never sent SETTINGS.
     lacks_http2: Cell<bool>,
+    pub(crate) only_http2: only_http2::OnlyHttp2,
     is_member: bool,
     lifelines: vanished::Lifelines,
     h1: h1::H1Pool,
@@ -243,6 +245,7 @@ impl EndpointPool {
             next_present_at: Cell::new(Mono::ZERO),
             tls_failure: Cell::default(),
             lacks_http2: Cell::default(),
+            only_http2: only_http2::OnlyHttp2::default(),
             metrics: Arc::clone(&cluster.metrics),
         }
     }

@@ -1,0 +1,83 @@
+//! Finds out whether a request over HTTP/1.1 has failed because its endpoint speaks only HTTP/2. An endpoint that answers its
+//! requests is never tested.
+
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+    time::Duration,
+};
+
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    sync::OnceCell,
+    time::timeout,
+};
+
+use super::EndpointPool;
+use crate::message::http2::starts_with_settings;
+use outrigger_identity::Alpn;
+use outrigger_snapshot::{Cluster, UpstreamTls};
+use outrigger_types::Mono;
+
+/// What is known about one endpoint.
+#[derive(Default)]
+pub(crate) struct OnlyHttp2 {
+    /// When the last test began, and its result. Requests that fail together share it.
+    test: RefCell<Option<(Mono, Rc<OnceCell<bool>>)>>,
+    /// When a request first waited for it to speak first.
+    pub(crate) listened_since: Cell<Option<Mono>>,
+}
+
+impl OnlyHttp2 {
+    /// Whether the last test has shown it.
+    pub(crate) fn is_known(&self) -> bool {
+        self.test.borrow().as_ref().is_some_and(|(_, result)| result.get() == Some(&true))
+    }
+
+    /// Called when the endpoint has rejected HTTP/2: another program has taken its port.
+    pub(super) fn forget(&self) {
+        self.test.take();
+    }
+}
+
+impl EndpointPool {
+    /// Whether the endpoint accepts HTTP/2 and does not answer HTTP/1.1. It has then processed no request of that version.
+    /// Cancel-safe.
+    pub(crate) async fn speaks_only_http2(&self, cluster: &Cluster, now: Mono) -> bool {
+        // TLS negotiates the version.
+        if matches!(cluster.tls, UpstreamTls::External(_))
+            || cluster.tls.peer(&self.endpoint.borrow().address).is_some()
+        {
+            return false;
+        }
+        let result = {
+            let mut last = self.only_http2.test.borrow_mut();
+            last.take_if(|(began, _)| now.since(*began) >= TEST_INTERVAL);
+            Rc::clone(&last.get_or_insert_with(|| (now, Rc::default())).1)
+        };
+        let testing = async {
+            self.answer_to(PREFACE, cluster).await.is_some_and(|answer| starts_with_settings(&answer))
+                && self.answer_to(OPTIONS, cluster).await.is_some_and(|answer| !answer.starts_with(b"HTTP/"))
+        };
+        *result.get_or_init(|| async { timeout(TEST_TIMEOUT, testing).await == Ok(true) }).await
+    }
+
+    /// Returns the first bytes of the answer on a new connection, which are zeros if that ends before. `None` without a
+    /// connection.
+    async fn answer_to(&self, question: &[u8], cluster: &Cluster) -> Option<[u8; 9]> {
+        let mut stream = self.dial_with(cluster, Alpn::Http1, TEST_TIMEOUT, question).await.ok()?;
+        let mut answer = [0; 9];
+        let _ = stream.read_exact(&mut answer).await;
+        let _ = stream.shutdown().await;
+        Some(answer)
+    }
+}
+
+/// With an empty SETTINGS frame (RFC 9113 §3.4).
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+/// Concerns no resource (RFC 9110 §9.3.7).
+const OPTIONS: &[u8] = b"OPTIONS * HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
+/// Short, because it delays the retry of a request that has failed for another reason.
+const TEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// An endpoint that keeps failing is not tested more often.
+const TEST_INTERVAL: Duration = Duration::from_secs(3);

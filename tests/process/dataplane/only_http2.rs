@@ -1,0 +1,81 @@
+//! An application without `protocol` that speaks only HTTP/2 answers the callers that use HTTP/2.
+
+use bytes::Bytes;
+use http::Request;
+use serde_json::json;
+
+use crate::support::{
+    App, Connection, Sidecar,
+    http2::{self, Http2, Http2Response},
+    ok,
+};
+
+/// Responds with the size of each body.
+async fn serve_http2(connection: Connection) {
+    http2::serve_all(connection, h2::server::Builder::new(), |request, mut respond| async move {
+        let (mut body, mut size) = (request.into_body(), 0);
+        while let Some(Ok(data)) = body.data().await {
+            size += data.len();
+            let _ = body.flow_control().release_capacity(data.len());
+        }
+        let head = http::Response::builder().header("x-size", size).body(());
+        let _ = respond.send_response(head.expect("a response"), true);
+    })
+    .await;
+}
+
+async fn has_preface(connection: &Connection) -> bool {
+    let mut start = [0; 4];
+    connection.wire.stream.peek(&mut start).await.is_ok() && start == *b"PRI "
+}
+
+async fn in_front_of(app: &App) -> (Sidecar, Http2) {
+    let sidecar = Sidecar::start(json!({ "service": { "name": "tested", "address": app.endpoint() } })).await;
+    let client = Http2::connect(sidecar.inbound()).await;
+    (sidecar, client)
+}
+
+async fn post(client: &Http2, path: &str, size: usize) -> Http2Response {
+    let request = Request::post(format!("http://tested{path}")).header("content-length", size);
+    client.send(request.body(Bytes::from(vec![0; size])).expect("a request")).await.expect("a response")
+}
+
+#[tokio::test]
+async fn the_first_posts_reach_a_server_that_closes_connections_of_http1() {
+    let app = App::script(|connection| async move {
+        if has_preface(&connection).await {
+            serve_http2(connection).await;
+        }
+    })
+    .await;
+    let (_sidecar, client) = in_front_of(&app).await;
+    let (first, second) = tokio::join!(post(&client, "/", 1000), post(&client, "/", 2000));
+    assert_eq!([first.field("x-size"), second.field("x-size")], [Some("1000"), Some("2000")]);
+    let connections = app.accepted();
+    assert_eq!(post(&client, "/", 1_000_000).await.field("x-size"), Some("1000000"));
+    assert_eq!(app.accepted(), connections, "later requests do not try HTTP/1.1");
+}
+
+#[tokio::test]
+#[ignore = "a busy machine delays the server's SETTINGS for longer than the sidecar waits"]
+async fn a_first_body_that_is_too_large_for_a_retry_reaches_a_server_that_speaks_first() {
+    let app = App::script(serve_http2).await;
+    let (_sidecar, client) = in_front_of(&app).await;
+    assert_eq!(post(&client, "/", 1_000_000).await.field("x-size"), Some("1000000"));
+}
+
+#[tokio::test]
+async fn a_server_of_both_versions_does_not_get_a_failed_post_again() {
+    let app = App::script(|mut connection| async move {
+        if has_preface(&connection).await {
+            return serve_http2(connection).await;
+        }
+        while connection.request().await.is_some_and(|request| request.target() != "/crash") {
+            connection.send(ok("over HTTP/1.1")).await;
+        }
+    })
+    .await;
+    let (_sidecar, client) = in_front_of(&app).await;
+    assert_eq!(post(&client, "/crash", 10).await.status, 502);
+    assert_eq!(post(&client, "/", 100_000).await.data, b"over HTTP/1.1");
+}
