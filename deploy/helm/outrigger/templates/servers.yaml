@@ -113,7 +113,10 @@ spec:
               # The first server creates the roots.
               - configMap: { name: outrigger-roots, optional: true }
   volumeClaimTemplates:
-    - metadata:
+    # The API server adds the version and the kind. Without them, Argo CD with server-side apply reports drift for ever.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: state
       spec:
         accessModes: [ReadWriteOnce]
