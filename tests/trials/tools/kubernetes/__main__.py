@@ -1,8 +1,8 @@
 """Outrigger on a real Kubernetes (cluster.py), with the commands of docs/guides/operate/kubernetes.md. Needs root, and a
 binary with the feature `kubernetes`. Times are printed, not checked.
 
-Needs containerd, Kubernetes and Helm; .ci/full gets the last two with micromamba. The Gateway API definitions of the
-cluster have no schema, and its DNS server is dnsmasq."""
+Needs containerd, Kubernetes, Helm, and cloud-provider-kind for the definitions of the Gateway API (definitions.py); .ci/full
+gets the last three with micromamba. The cluster's DNS server is dnsmasq."""
 
 import contextlib
 import ctypes
@@ -21,9 +21,11 @@ from pathlib import Path
 from harness import cases
 from harness.checks import check
 from harness.hosts import ask
+from harness.needs import need_tools
 from harness.processes import end
 from harness.programs import ROOT, outrigger_binary, python_module
-from tools.kubernetes import guides, images, injection, reach, site
+from tools.kubernetes import definitions, guides, images, injection, reach, site
+from tools.kubernetes.argo import argo_cd
 from tools.kubernetes.cluster import PODS, READY, Api, Json, load_image, need_cluster_tools, until
 from tools.kubernetes.egress import allowed_hosts
 from tools.kubernetes.greed import beyond_the_share, greed
@@ -638,7 +640,7 @@ CASES = list(map(explained, (
     namespaces, patterns, tenants, without_capture, filter_and_policy, rolling_updates, job, broken_sidecar, routes, tokens,
     *injection.CASES,
     machine, *reach.CASES, start_of_a_pod, watches, servers_restart, outage, thousand_services, forty_teams,
-    *guides.CASES,
+    *guides.CASES, argo_cd,
     reach.founded_anew, uninstall, injection.helm_template)))
 
 
@@ -675,6 +677,7 @@ def main() -> None:
     parser.add_argument("--timed", action="store_true", help="check times and memory, which needs a release binary")
     given = parser.parse_args()
     need_cluster_tools()
+    need_tools(definitions.CARRIER)
     guides.prepare(given.only)
     with contextlib.nullcontext(given.cluster.resolve()) if given.cluster else own_cluster() as folder:
         enter(folder)

@@ -1,5 +1,5 @@
 """The cases that follow docs/guides/kubernetes, and the upgrade and the dashboard of other guides. Each takes its commands from
-the page. Traefik and Prometheus run as pods; Grafana, the Prometheus Operator and GitOps tools do not run."""
+the page. Traefik and Prometheus run as pods; Grafana and the Prometheus Operator do not run. Argo CD is in argo.py."""
 
 import contextlib
 import functools
@@ -22,7 +22,7 @@ from harness.processes import end
 from harness.programs import ROOT
 from harness.releases import LAST, last_release
 from sidecar.monitoring.files import panel_queries
-from tools.kubernetes import images, site
+from tools.kubernetes import definitions, images, site
 from tools.kubernetes.cluster import NODE, Json, load_image, until
 from tools.kubernetes.site import (SERVERS, allow, apply, attempt, execute, expect, get, kubectl, name_of, namespace,
                                    no_request_fails, pod, pods, ready, run, service, thing)
@@ -46,6 +46,11 @@ def prepare(only: list[str] | None) -> None:
             not_tried(*unmet)
         else:
             PROGRAMS["traefik"] = images.which("traefik")
+    if wanted("argo_cd"):
+        if unmet := missing_tools("argocd", "redis-server", "helm3"):
+            not_tried(*unmet)
+        else:
+            PROGRAMS["argocd"] = images.which("argocd")
     if wanted("prometheus"):
         installed = (Path(folder, "prometheus") for folder in os.get_exec_path())
         able = next((path for path in installed if path.is_file() and b"discovery/kubernetes" in path.read_bytes()), None)
@@ -274,10 +279,7 @@ def job_of(monitor: Json) -> Json:
 
 
 def pod_monitors() -> None:
-    definition = site.definition("PodMonitor")
-    definition["metadata"] = {"name": "podmonitors.monitoring.coreos.com"}
-    definition["spec"]["group"] = "monitoring.coreos.com"
-    apply(SERVERS, definition)
+    apply(SERVERS, definitions.stand_in("PodMonitor", "monitoring.coreos.com/v1"))
     kubectl("wait --for=condition=Established customresourcedefinitions --all")
     follow(*blocks(PROMETHEUS, "With the Prometheus Operator"))
     monitors = json.loads(kubectl(f"get podmonitors -n {SERVERS} -l release=prometheus -o json"))["items"]

@@ -1,5 +1,5 @@
 """The case `mesh_profile` of the trial `kubernetes`: what each of the 22 tests of the mesh in Gateway API 1.6 asks for, under the
-name of that test. The definitions of the trial's cluster add no defaults, so `route` writes those of the real ones."""
+name of that test. The API server checks each route and adds its defaults; definitions.py says by which schema."""
 
 import collections
 import contextlib
@@ -71,19 +71,20 @@ def expect(what: str, *calls: Call, where: str = CLIENT) -> None:
 
 
 def to(version: str, port: int = 80, **more: object) -> Json:
-    return {"group": "", "kind": "Service", "name": f"echo-{version}", "port": port, "weight": 1, **more}
+    return {"name": f"echo-{version}", "port": port, **more}
 
 
 def match(prefix: str = "/", exact: str = "", headers: dict[str, str] | None = None, **query: str) -> Json:
     def values(named: dict[str, str]) -> list[Json]:
-        return [{"type": "Exact", "name": name, "value": value} for name, value in named.items()]
+        return [{"name": name, "value": value} for name, value in named.items()]
 
     return {"path": {"type": "Exact" if exact else "PathPrefix", "value": exact or prefix},
             **({"headers": values(headers)} if headers else {}), **({"queryParams": values(query)} if query else {})}
 
 
 def rule(backend: Json | None, *matches: Json, filters: list[Json] | None = None, **more: object) -> Json:
-    return {"matches": list(matches) or [match()], "backendRefs": [backend] if backend else [], "filters": filters or [], **more}
+    parts = {"matches": list(matches), "backendRefs": [backend] if backend else [], "filters": filters}
+    return {key: part for key, part in parts.items() if part} | more
 
 
 def route(name: str, parent: Json, *rules: Json, kind: str = "HTTPRoute") -> Json:

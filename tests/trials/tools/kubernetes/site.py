@@ -18,7 +18,7 @@ from pathlib import Path
 
 from harness.checks import check
 from harness.programs import ROOT
-from tools.kubernetes import images
+from tools.kubernetes import definitions, images
 from tools.kubernetes.app import MARK
 from tools.kubernetes.cluster import API_STOPPED, Api, Json, until
 
@@ -324,7 +324,8 @@ def reset() -> None:
     kubectl("delete persistentvolumes --all")
     kubectl("label namespace default outrigger.dev/inject-")
     apply(SERVERS, thing("Namespace", SERVERS, labels={TRIAL_LABEL: "true", "pod-security.kubernetes.io/enforce": "restricted"}),
-          *(volume() for _ in range(3)), definition("HTTPRoute"), definition("GRPCRoute"))
+          *(volume() for _ in range(3)))
+    run("kubectl", "apply", "--server-side", "-f-", given=definitions.of_routes())
     kubectl("wait --for=condition=Established customresourcedefinitions --all")
     kubectl("delete httproutes,services,configmaps -n default --field-selector=metadata.name!=kubernetes")
     (folder() / "audit.log").write_bytes(b"")
@@ -337,16 +338,6 @@ def volume() -> Json:
     anywhere = {"nodeSelectorTerms": [{"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}]}
     return thing("PersistentVolume", path.name, spec={"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"],
                                                       "local": {"path": str(path)}, "nodeAffinity": {"required": anywhere}})
-
-
-def definition(kind: str) -> Json:
-    """Stands in for the Gateway API's own definition, which no package has. It checks nothing and adds no defaults."""
-    plural = f"{kind.lower()}s"
-    version = {"name": "v1", "served": True, "storage": True, "subresources": {"status": {}},
-               "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}}
-    spec = {"group": GATEWAY, "scope": "Namespaced", "names": {"kind": kind, "plural": plural}, "versions": [version]}
-    metadata = {"name": f"{plural}.{GATEWAY}", "annotations": {"api-approved.kubernetes.io": "unapproved, for tests"}}
-    return thing("CustomResourceDefinition", "", "apiextensions.k8s.io/v1", spec=spec) | {"metadata": metadata}
 
 
 @functools.cache
