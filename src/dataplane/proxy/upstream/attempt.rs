@@ -208,8 +208,10 @@ pub(crate) async fn run_http1(
     let mut lease =
         with_deadline(deadline, pin!(H1Lease::checkout(pool, cluster, outgoing.connection, client, started)))
             .await??;
-    if lease.reuse() == Reuse::New && unstated::must_listen(pool, cluster, outgoing) {
-        with_deadline(deadline, boxed(|| unstated::listen(pool, &lease))).await??;
+    if lease.reuse() == Reuse::New
+        && let Some(time) = unstated::time_to_listen(pool, cluster, outgoing)
+    {
+        with_deadline(deadline, boxed(|| unstated::listen(&lease, time))).await??;
     }
     if outgoing.head.headers.get(header::AUTHORIZATION).is_some_and(headers::authenticates_connection) {
         lease.pin_to(outgoing.client.as_ref());

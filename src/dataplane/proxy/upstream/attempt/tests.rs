@@ -92,11 +92,14 @@ async fn a_client_that_has_chosen_http2_reaches_a_server_of_either_version() {
             "without a second question"
         );
         // Another program has taken the port.
-        assert_eq!(tokio::join!(post(), http1(b"POST", b"\0\0\0\x04\0\0\0\0\0")).0, None);
         spawn_local(async move {
-            let mut server = h2::server::handshake(listener.accept().await.unwrap().0).await.unwrap();
-            while let Some(Ok((_, mut respond))) = server.accept().await {
-                respond.send_response(Response::new(()), true).unwrap();
+            while let Ok((stream, _)) = listener.accept().await {
+                spawn_local(async move {
+                    let Ok(mut server) = h2::server::handshake(stream).await else { return };
+                    while let Some(Ok((_, mut respond))) = server.accept().await {
+                        respond.send_response(Response::new(()), true).unwrap();
+                    }
+                });
             }
         });
         assert_eq!([post().await, post().await], [Some(Version::HTTP_2); 2]);

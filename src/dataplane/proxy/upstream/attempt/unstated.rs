@@ -9,7 +9,7 @@ use crate::{
     message::{body::RequestBody, deadline::Deadline, error::ProxyError},
     upstream::pool::{EndpointPool, H1Lease, H2Lease},
 };
-use outrigger_rt::clock;
+use outrigger_rt::{boxed, clock};
 use outrigger_snapshot::{Cluster, Protocol};
 use outrigger_types::{Flag, Mono};
 
@@ -30,7 +30,7 @@ pub(super) fn prefers_http2(pool: &EndpointPool, outgoing: &UpstreamRequest) -> 
     (outgoing.keeps_http2 && outgoing.upgrade.is_none()) || pool.only_http2.is_known()
 }
 
-/// Uses HTTP/1.1 only if the endpoint has rejected the preface of HTTP/2. The request is sent when that is known, so only once.
+/// Uses HTTP/1.1 only if the endpoint has rejected the preface of HTTP/2.
 pub(super) async fn offer_http2(
     pool: &Rc<EndpointPool>,
     cluster: &Arc<Cluster>,
@@ -38,19 +38,38 @@ pub(super) async fn offer_http2(
     deadline: &mut Deadline,
     started: Mono,
 ) -> Result<Box<UpstreamResponse>, ProxyError> {
-    if !pool.lacks_http2() {
-        if outgoing.upgrade.is_some() {
-            return extended_connect::run(pool, cluster, outgoing, deadline, started).await;
-        }
-        let lease =
-            with_deadline(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, started)))
-                .await??;
-        if with_deadline(deadline, pin!(lease.is_accepted())).await? {
-            return send_http2(lease, cluster, outgoing, deadline, started).await;
-        }
+    if !pool.lacks_http2()
+        && let Some(response) = if_accepted(pool, cluster, outgoing, deadline, started).await?
+    {
+        return Ok(response);
     }
+    let error = match run_http1(pool, cluster, outgoing, deadline, started).await {
+        Ok(response) => return Ok(response),
+        Err(error) => error,
+    };
     // The endpoint may have closed that connection for another reason, or have been replaced.
-    run_http1(pool, cluster, outgoing, deadline, started).await.inspect_err(|_| pool.doubt_protocol())
+    pool.doubt_protocol();
+    boxed(|| after_failure(error, pool, cluster, outgoing, deadline, started)).await
+}
+
+/// Sends the request over HTTP/2 once the endpoint has accepted the preface; `None` if it has not.
+async fn if_accepted(
+    pool: &Rc<EndpointPool>,
+    cluster: &Arc<Cluster>,
+    outgoing: &mut UpstreamRequest,
+    deadline: &mut Deadline,
+    started: Mono,
+) -> Result<Option<Box<UpstreamResponse>>, ProxyError> {
+    let lease = with_deadline(deadline, pin!(H2Lease::checkout(pool, cluster, outgoing.connection, started)))
+        .await??;
+    if !with_deadline(deadline, pin!(lease.is_accepted())).await? {
+        return Ok(None);
+    }
+    if outgoing.upgrade.is_none() {
+        return send_http2(lease, cluster, outgoing, deadline, started).await.map(Some);
+    }
+    drop(lease);
+    boxed(|| extended_connect::run(pool, cluster, outgoing, deadline, started)).await.map(Some)
 }
 
 /// Sends a request that has failed with `error` over HTTP/1.1 again, if its endpoint speaks only HTTP/2.
@@ -75,33 +94,41 @@ pub(super) async fn after_failure(
     if !outgoing.body.as_ref().is_some_and(RequestBody::is_replayable) {
         return Err(error);
     }
-    offer_http2(pool, cluster, outgoing, deadline, started).await
+    if_accepted(pool, cluster, outgoing, deadline, started).await?.ok_or(error)
 }
 
-/// Whether the request must [`listen`] on its new connection, because [`after_failure`] might be unable to send it again.
-pub(super) fn must_listen(pool: &EndpointPool, cluster: &Cluster, outgoing: &UpstreamRequest) -> bool {
-    let is_small = |body: &RequestBody| body.size_hint().upper().is_some_and(|size| size <= SMALL_BODY);
-    applies(cluster, outgoing)
-        && !outgoing.keeps_http2
-        && pool
-            .only_http2
-            .listened_since
-            .get()
-            .is_none_or(|first| clock::now().since(first) < GREETING_TIMEOUT)
-        && !(outgoing.may_retry && outgoing.body.as_ref().is_some_and(is_small))
+/// How long the request must [`listen`] on its new connection, if [`after_failure`] might be unable to send it again.
+pub(super) fn time_to_listen(
+    pool: &EndpointPool,
+    cluster: &Cluster,
+    outgoing: &UpstreamRequest,
+) -> Option<Duration> {
+    let size = outgoing.body.as_ref().filter(|_| applies(cluster, outgoing))?.size_hint().upper();
+    if outgoing.may_retry && size.is_some_and(|size| size <= KEPT_BODY) {
+        return None;
+    }
+    let (now, first) = (clock::now(), &pool.only_http2.listened_since);
+    first.update(|first| first.or(Some(now)));
+    if first.get().is_some_and(|first| now.since(first) < FIRST_GREETING_TIMEOUT) {
+        return Some(FIRST_GREETING_TIMEOUT);
+    }
+    // Another program may have taken the port. A streamed body is mostly small, and must not always be delayed for that.
+    size.is_some_and(|size| size > KEPT_BODY)
+        .then_some(GREETING_TIMEOUT)
+        .filter(|_| pool.has_one_connection())
 }
 
 /// Lets the endpoint speak first, as most servers do that speak only HTTP/2.
 ///
 /// # Errors
 /// If it has spoken, or has closed the connection.
-pub(super) async fn listen(pool: &EndpointPool, lease: &H1Lease) -> Result<(), ProxyError> {
-    pool.only_http2.listened_since.update(|first| first.or(Some(clock::now())));
-    tokio::time::sleep(GREETING_TIMEOUT).await;
+pub(super) async fn listen(lease: &H1Lease, time: Duration) -> Result<(), ProxyError> {
+    tokio::time::sleep(time).await;
     if lease.is_idle() { Ok(()) } else { Err(ProxyError::spoke_first()) }
 }
 
 /// By default, a body of this size is kept for retries.
-const SMALL_BODY: u64 = 16 * 1024;
-/// Only the first such requests of each worker to an endpoint wait for this long.
-const GREETING_TIMEOUT: Duration = Duration::from_millis(100);
+const KEPT_BODY: u64 = 64 * 1024;
+/// For the first such requests of each worker to an endpoint, and for later ones.
+const FIRST_GREETING_TIMEOUT: Duration = Duration::from_millis(100);
+const GREETING_TIMEOUT: Duration = Duration::from_millis(20);

@@ -120,6 +120,10 @@ impl H1Pool {
         self.open.get() == 0
     }
 
+    pub(super) fn len(&self) -> u32 {
+        self.open.get()
+    }
+
     /// Closes connections that the endpoint has closed, or that were idle for `idle_timeout`.
     pub(super) fn sweep(&self, now: Mono, idle_timeout: Duration, epoch: TlsEpoch) {
         self.sweep_pinned(idle_timeout.is_zero(), epoch);

@@ -52,14 +52,24 @@ impl EndpointPool {
         }
         let result = {
             let mut last = self.only_http2.test.borrow_mut();
-            last.take_if(|(began, _)| now.since(*began) >= TEST_INTERVAL);
+            // A request is only sent again after a test that has ended later than its failure.
+            last.take_if(|(began, result)| result.get() == Some(&true) || now.since(*began) >= TEST_INTERVAL);
             Rc::clone(&last.get_or_insert_with(|| (now, Rc::default())).1)
         };
         let testing = async {
-            self.answer_to(PREFACE, cluster).await.is_some_and(|answer| starts_with_settings(&answer))
-                && self.answer_to(OPTIONS, cluster).await.is_some_and(|answer| !answer.starts_with(b"HTTP/"))
+            Some(
+                starts_with_settings(&self.answer_to(PREFACE, cluster).await?)
+                    && !self.answer_to(OPTIONS, cluster).await?.starts_with(b"HTTP/"),
+            )
         };
-        *result.get_or_init(|| async { timeout(TEST_TIMEOUT, testing).await == Ok(true) }).await
+        // A closed port says nothing about the next program that listens there.
+        let testing = || async { timeout(TEST_TIMEOUT, testing).await.unwrap_or(Some(false)).ok_or(()) };
+        result.get_or_try_init(testing).await == Ok(&true)
+    }
+
+    /// Whether a new HTTP/1 connection is the only one, so that no other shows that the same program still runs.
+    pub(crate) fn has_one_connection(&self) -> bool {
+        self.h1.len() == 1
     }
 
     /// Returns the first bytes of the answer on a new connection, which are zeros if that ends before. `None` without a
