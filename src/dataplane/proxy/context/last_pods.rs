@@ -1,4 +1,5 @@
-//! One pod of each Kubernetes Service that a client connection has called, for its requests after the Service is deleted.
+//! One pod of each Kubernetes Service that a client connection has called, for its requests after the Service is deleted or
+//! has lost its pods.
 
 use std::{cell::RefCell, net::SocketAddr, rc::Rc, sync::Arc};
 
@@ -18,7 +19,7 @@ struct LastPod {
     host: Box<str>,
     /// The service of the called port.
     service: Arc<str>,
-    /// Of the last snapshot that had the Service.
+    /// Of the last snapshot in which the Service had a ready pod.
     generation: u64,
     proof: Proof,
     /// As if the client had connected to it.
@@ -32,8 +33,35 @@ enum Proof {
     OpenPort(Rc<WatchedPod>),
 }
 
+impl LastPod {
+    /// A dead member stays known for a while, so a failed connection also counts as the end of its pod.
+    fn is_there(&self, snapshot: &MeshSnapshot) -> bool {
+        let ip = self.connection.destination.ip();
+        !self.connection.is_unreachable()
+            && match &self.proof {
+                Proof::Sidecar(identity) => snapshot.has_sidecar(ip, identity),
+                Proof::OpenPort(pod) => {
+                    !pod.is_gone()
+                        && snapshot.passthrough.as_ref().is_some_and(|all| all.sidecars.at(ip).is_empty())
+                }
+            }
+    }
+}
+
 impl LastPods {
-    /// Chooses a ready pod behind `port` once for each snapshot. Without one, the last choice remains.
+    /// Chooses a pod for a redirected connection, whose first request may come when its Service is gone.
+    pub(crate) fn update_for(&self, called: &Intercepted, snapshot: &MeshSnapshot, watch: &PodWatch) {
+        let port = || snapshot.kubernetes.as_ref()?.named(called.service_port.as_ref()?);
+        self.update("", snapshot.generation, called.client, watch, port);
+    }
+
+    /// For a connection that may not carry HTTP: a database could take the tests of its port for an attack.
+    pub(crate) fn keep_only_sidecars(&self) {
+        self.0.borrow_mut().retain(|last| matches!(last.proof, Proof::Sidecar(_)));
+    }
+
+    /// Chooses a ready pod behind `port`, once for each snapshot. Without one, the last choice remains. Returns whether that is
+    /// because no pod of the Service takes requests.
     pub(crate) fn update<'s>(
         &self,
         host: &str,
@@ -41,20 +69,22 @@ impl LastPods {
         client: SocketAddr,
         watch: &PodWatch,
         port: impl FnOnce() -> Option<ServicePort<'s>>,
-    ) {
-        let mut all = self.0.borrow_mut();
-        let last = all.iter().position(|one| *one.host == *host);
-        if last.is_some_and(|at| all[at].generation == generation) {
-            return;
+    ) -> bool {
+        let last = self.0.borrow().iter().position(|one| *one.host == *host);
+        if last.is_some_and(|at| self.0.borrow()[at].generation == generation) {
+            return false;
         }
-        let Some(port) = port() else { return };
-        let Some((address, identity)) = choose(port, client) else { return };
+        // Not borrowed meanwhile, because it may call `pinned`.
+        let Some(port) = port() else { return false };
+        let Some((address, identity)) = choose(port, client) else {
+            return is_empty(port);
+        };
+        let mut all = self.0.borrow_mut();
         if let Some(at) = last.or((all.len() == MAX_HOSTS).then_some(0)) {
             all.remove(at);
         }
         // Most connections call one Service.
         all.reserve_exact(1);
-        let connection = Intercepted::new(address, client, CalledPort::Other);
         all.push(LastPod {
             host: host.into(),
             service: Arc::clone(port.name),
@@ -63,33 +93,44 @@ impl LastPods {
                 Some(identity) => Proof::Sidecar(identity.into()),
                 None => Proof::OpenPort(watch.add(port.name, address)),
             },
-            connection,
+            connection: Intercepted::new(address, client, CalledPort::Other),
         });
+        false
     }
 
-    /// The route to the pod for `host`, if its Service is gone and the pod is not. A dead member stays known for a
-    /// while, so a failed connection also counts as its end.
+    /// The service that `host` has meant so far, while it or its pod exists. Another Service may have got that ClusterIP.
+    pub(crate) fn pinned(&self, host: &str, snapshot: &MeshSnapshot) -> Option<Arc<str>> {
+        let all = self.0.borrow();
+        let last = all.iter().find(|one| *one.host == *host)?;
+        (snapshot.kubernetes.as_ref()?.named(&last.service).is_some() || last.is_there(snapshot))
+            .then(|| Arc::clone(&last.service))
+    }
+
+    /// The route to the pod for `host`, if it is still there, and its Service is gone or has no pod that takes requests.
     pub(crate) fn route(&self, host: &str, snapshot: &MeshSnapshot) -> Option<Arc<Route>> {
         let all = self.0.borrow();
         let last = all.iter().find(|one| *one.host == *host)?;
-        let (is_deleted, ip) =
-            (snapshot.kubernetes.as_ref()?.named(&last.service).is_none(), last.connection.destination.ip());
-        let is_there = match &last.proof {
-            Proof::Sidecar(identity) => snapshot.has_sidecar(ip, identity),
-            Proof::OpenPort(pod) => {
-                !pod.is_gone() && snapshot.passthrough.as_ref()?.sidecars.at(ip).is_empty()
-            }
-        };
-        if !is_deleted || !is_there || last.connection.is_unreachable() {
-            return None;
-        }
-        last.connection.route(snapshot)
+        (is_lost(&last.service, snapshot) && last.is_there(snapshot))
+            .then(|| last.connection.route(snapshot))?
     }
 
     /// Whether [`Self::route`] has returned `route`.
     pub(crate) fn has_route(&self, route: &Arc<Route>) -> bool {
         self.0.borrow().iter().any(|last| last.connection.has_route(route))
     }
+}
+
+/// Whether the Service that a redirected client has called is deleted, or has no pod that takes requests.
+pub(crate) fn has_lost_service(called: &Intercepted, snapshot: &MeshSnapshot) -> bool {
+    called.service_port.as_ref().is_some_and(|service| is_lost(service, snapshot))
+}
+
+fn is_lost(service: &str, snapshot: &MeshSnapshot) -> bool {
+    snapshot.kubernetes.as_ref().is_some_and(|services| services.named(service).is_none_or(is_empty))
+}
+
+fn is_empty(port: ServicePort<'_>) -> bool {
+    port.service.pods.iter().all(|pod| pod.state == PodState::NotReady)
 }
 
 /// Prefers pods with a sidecar. The port of the client spreads the connections over the pods.

@@ -81,7 +81,7 @@ pub(crate) async fn serve(
     };
     let (socket_peer, peer) = (peer, origin.source);
     let mut is_opaque = is_opaque(side, &worker.snapshot.peek());
-    let mut intercepted = None;
+    let (mut intercepted, last_pods) = (None, LastPods::default());
     let mut detects_protocol = limits.detects_protocol(side);
     if limits.transparent {
         // Boxed, so that the future of every connection does not include its size.
@@ -90,7 +90,8 @@ pub(crate) async fn serve(
         if matches!(action, InterceptAction::Raw(_)) {
             record_caller(&worker, side, socket_peer, None);
         }
-        let Some(left) = Box::pin(forward_bytes(&worker, &limits, (stream, side), action)).await else {
+        let Some(left) = Box::pin(forward_bytes(&worker, &limits, (stream, side), action, &last_pods)).await
+        else {
             return;
         };
         (stream, intercepted) = left;
@@ -109,7 +110,7 @@ pub(crate) async fn serve(
     client.has_tls_before = has_tls_before;
     if client.only_probes {
         // Never forwarded as bytes.
-        return serve_http(worker, limits, side, peer, client, intercepted, round).await;
+        return serve_http(worker, limits, side, peer, client, (intercepted, last_pods), round).await;
     }
     record_caller(&worker, side, socket_peer, Some(&client));
     if let (Some(Alpn::Tunnel), Some(caller)) = (client.alpn, &client.caller) {
@@ -150,7 +151,7 @@ pub(crate) async fn serve(
             None => return,
         }
     }
-    serve_http(worker, limits, side, peer, client, intercepted, round).await;
+    serve_http(worker, limits, side, peer, client, (intercepted, last_pods), round).await;
 }
 
 /// Finds out what a client sends to the application. Does not wait for it if the application is known to speak first.
@@ -174,14 +175,18 @@ async fn forward_bytes(
     limits: &ListenersParams,
     (stream, side): (TcpStream, Direction),
     action: InterceptAction,
+    last_pods: &LastPods,
 ) -> Option<(TcpStream, Option<Intercepted>)> {
     // Boxed, so that no connection has the size of both.
     match action {
         InterceptAction::Http(Some(called)) if side == Direction::Outbound => {
+            last_pods.update_for(&called, &worker.snapshot.peek(), &worker.pod_watch);
             if_reachable(worker, stream, called).await
         }
         InterceptAction::Http(called) | InterceptAction::Detect(called) => Some((stream, called)),
         InterceptAction::Service(plan) => {
+            last_pods.update_for(&plan.intercepted, &worker.snapshot.peek(), &worker.pod_watch);
+            last_pods.keep_only_sidecars();
             let stream = Box::pin(plan.serve(worker, limits, stream)).await?;
             Some((stream, Some(plan.intercepted)))
         }
@@ -229,11 +234,13 @@ async fn serve_as_redirected(
     if let InterceptAction::Raw(plan) = &mut action {
         plan.host = host;
     }
-    let Some((stream, called)) = forward_bytes(&worker, &limits, (stream, side), action).await else {
+    let last_pods = LastPods::default();
+    let Some((stream, called)) = forward_bytes(&worker, &limits, (stream, side), action, &last_pods).await
+    else {
         return;
     };
     let client = Identified::anonymous(Stream::Tcp(stream));
-    Box::pin(serve_http(worker, limits, side, peer, client, called, round)).await;
+    Box::pin(serve_http(worker, limits, side, peer, client, (called, last_pods), round)).await;
 }
 
 /// Records who calls the application, so that a shutdown knows whom to wait for.
@@ -256,7 +263,7 @@ async fn serve_http(
     side: Direction,
     peer: SocketAddr,
     client: Identified,
-    intercepted: Option<Intercepted>,
+    (intercepted, last_pods): (Option<Intercepted>, LastPods),
     round: u32,
 ) {
     let Identified { stream, caller, only_probes, has_tls_before, .. } = client;
@@ -288,7 +295,7 @@ async fn serve_http(
         intercepted,
         caller_address,
         resolved: ResolvedHosts::default(),
-        last_pods: LastPods::default(),
+        last_pods,
     });
     let mut io = GuardedIo::on_socket(stream.batched(), state, Rc::new((&*limits).into()));
     let metrics = worker.listener_metrics(side);

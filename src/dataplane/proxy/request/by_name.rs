@@ -2,7 +2,7 @@
 //! for a service that was not called or not known before. A port of a Kubernetes Service is such a service, too. The first
 //! request of a shared route waits in the same way.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::Ipv4Addr, sync::Arc, time::Duration};
 
 use http::request::Parts;
 
@@ -94,7 +94,8 @@ pub(super) fn outbound_route(
     }
 }
 
-/// Like [`outbound_route`], but a connection whose Service was deleted stays with one of its pods, as it does with kube-proxy.
+/// Like [`outbound_route`], but a connection whose Service was deleted or has lost its pods stays with one of them, as it does
+/// with kube-proxy.
 pub(super) fn route_on(
     downstream: &Downstream,
     snapshot: &MeshSnapshot,
@@ -108,17 +109,18 @@ pub(super) fn route_on(
     }
     let host = if client.intercepted.is_some() { "" } else { authority(info) };
     let port = || service_port(snapshot, &client, authority(info));
-    downstream.last_pods.update(
+    let is_empty = downstream.last_pods.update(
         host,
         snapshot.generation,
         downstream.peer,
         &downstream.worker.pod_watch,
         port,
     );
-    route.or_else(|| {
-        let has_no_route = port().is_none() && written_route(snapshot, &client, head, info).is_none();
-        has_no_route.then(|| downstream.last_pods.route(host, snapshot))?
-    })
+    let is_deleted = route.is_none() && port().is_none();
+    if (is_empty || is_deleted) && written_route(snapshot, &client, head, info).is_none() {
+        return downstream.last_pods.route(host, snapshot).or(route);
+    }
+    route
 }
 
 /// The index of the written route that takes an outbound request, whether it is built or not.
@@ -182,6 +184,11 @@ fn service_port<'s>(
         };
     }
     let host = host_without_port(authority);
+    if (host.starts_with('[') || host.parse::<Ipv4Addr>().is_ok())
+        && let Some(service) = client.last_pods.and_then(|last| last.pinned(authority, snapshot))
+    {
+        return services.named(&service);
+    }
     let port = authority[host.len()..].strip_prefix(':').filter(|port| !port.is_empty());
     let (names, host) = (snapshot.names.as_ref()?, normalise_host(host));
     let named = services.resolve(&host, port.map(str::parse).transpose().ok()?, names.namespace.as_deref());
@@ -230,7 +237,13 @@ pub(super) async fn wait(
         match Named::find(&snapshot, &downstream.client(), authority) {
             Named::Disabled => return Err(Reason::no_route()),
             Named::Outside => return Err(not_found(OUTSIDE_MESH)),
-            Named::Unknown if now.since(started) >= limit => return Err(not_found(UNKNOWN_SERVICE)),
+            Named::Unknown if now.since(started) >= limit => {
+                if had_service {
+                    // Its pod would have closed it. On a new one, the client may find another address.
+                    downstream.state.request_graceful();
+                }
+                return Err(not_found(UNKNOWN_SERVICE));
+            }
             Named::Unknown => {}
             Named::Service(..) if now.since(*known_since.get_or_insert(now)) >= BUILD_TIMEOUT => {
                 return Err(Reason::from(&ProxyError::no_endpoint()));

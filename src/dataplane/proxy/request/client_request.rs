@@ -6,7 +6,7 @@ use http::request::Parts;
 
 use super::record::RequestRecord;
 use crate::{
-    context::{Downstream, intercepted::Intercepted, resolved::ResolvedHosts},
+    context::{Downstream, intercepted::Intercepted, last_pods::LastPods, resolved::ResolvedHosts},
     message::{client_body::ClientBody, headers::RequestInfo},
 };
 use outrigger_policy::route::{self, RequestView};
@@ -31,6 +31,7 @@ pub(super) struct Client<'a> {
     pub(super) limits: &'a ListenersParams,
     pub(super) intercepted: Option<&'a Intercepted>,
     pub(super) resolved: &'a ResolvedHosts,
+    pub(super) last_pods: Option<&'a LastPods>,
 }
 
 impl Downstream {
@@ -44,6 +45,7 @@ impl Downstream {
             limits: &self.limits,
             intercepted: self.intercepted.as_ref(),
             resolved: &self.resolved,
+            last_pods: Some(&self.last_pods),
         }
     }
 }

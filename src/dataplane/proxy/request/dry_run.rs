@@ -287,6 +287,7 @@ fn application<'a>(limits: &'a ListenersParams, resolved: &'a ResolvedHosts) -> 
         limits,
         intercepted: None,
         resolved,
+        last_pods: None,
     }
 }
 

@@ -18,6 +18,7 @@ use crate::{
         Worker,
         caller_address::CallerAddress,
         intercepted::{CalledPort, Intercepted},
+        last_pods,
         security::Caller,
         sweeper::ConnectionPermission,
     },
@@ -369,8 +370,12 @@ async fn wait_for_first_bytes(
             waiting.await
         }
     };
+    // Only `upstream` still leads to a pod then.
+    let must_stay = last_pods::has_lost_service(&plan.intercepted, &worker.snapshot.peek());
     let (speaker, mut early_data) = match first {
-        Some(FirstSender::Client(_)) if is_http(worker, plan, client, limits.header_timeout).await => {
+        Some(FirstSender::Client(_))
+            if !must_stay && is_http(worker, plan, client, limits.header_timeout).await =>
+        {
             worker.server_first.record(destination, b"");
             return Err(NotRelayed::Http);
         }

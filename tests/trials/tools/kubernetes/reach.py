@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from ipaddress import ip_network
 from pathlib import Path
@@ -33,6 +33,18 @@ while status != 404 and time.monotonic() < end:
         response.read()
     print(status := response.status)
     time.sleep(0.3)
+"""
+# Arguments: the address to connect to, and the target of the request that each line of its input asks for.
+ON_DEMAND = """
+import http.client, sys
+connection = http.client.HTTPConnection(sys.argv[1])
+connection.connect()
+connection.auto_open = False
+print("connected")
+for _ in sys.stdin:
+    connection.request("GET", sys.argv[2])
+    with connection.getresponse() as response:
+        print(response.status, response.read().decode().split("/")[0].strip())
 """
 WITH_PAUSE = """
 import http.client, sys, time
@@ -364,6 +376,47 @@ def paused_connections() -> None:
     check(second[2] == "404\n", "  and does not try the address of a pod that has ended meanwhile", second)
 
 
+@contextlib.contextmanager
+def open_connection(space: str, address: str, target: str = "/") -> Iterator[Callable[[], str]]:
+    """Connects from the pod `web`. The function sends a request, and returns the status and the application that has answered."""
+    calling = ["kubectl", "exec", "-in", space, "web", "-c", "app", "--", "python3", "-uc", ON_DEMAND, address, target]
+    with subprocess.Popen(calling, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as caller:
+        def request() -> str:
+            print(file=caller.stdin, flush=True)
+            return caller.stdout.readline().strip() if caller.stdout else ""
+
+        assert caller.stdout and caller.stdout.readline()
+        yield request
+
+
+def changed_services() -> None:
+    """Open connections keep working as they do with kube-proxy, to pods with and without a sidecar."""
+    shop()
+    with locked_pod():
+        for space, app in (("prod", "api"), ("plain", "plain")):
+            host, served = f"changing.{space}", f"200 {app}"
+            apply(space, service("changing", app))
+            for caller in ("prod/web", "locked/web"):
+                expect(caller, f"http://{host}/", served, f"{caller} calls {host}", 1)
+            address = get(f"/api/v1/namespaces/{space}/services/changing")["spec"]["clusterIP"]
+            with (open_connection("prod", host) as used, open_connection("prod", host) as unused,
+                  open_connection("locked", "127.0.0.1:15001", f"http://{address}/") as by_address):
+                check((got := [used(), by_address()]) == [served] * 2, "  on connections that stay open", got)
+                apply(space, service("changing", "nothing"))
+                expect("locked/web", f"http://{host}/", "503", "  the Service selects no pod", 1)
+                check((got := [used(), by_address()]) == [served] * 2, "  they keep their pod", got)
+                kubectl(f"delete -n {space} service changing")
+                apply("locked", service("stranger", "web", clusterIP=address))
+                time.sleep(3)
+                check((got := [used(), unused(), by_address()]) == [served] * 3,
+                      "  also when it is deleted, and a stranger gets its address", got)
+                kubectl("delete -n locked service stranger")
+                apply(space, service("changing", app))
+                expect("locked/web", f"http://{host}/", served, "  it returns with another address", 1)
+                check((got := [used(), unused(), by_address()]) == [served] * 3, "  and they still work", got)
+            kubectl(f"delete -n {space} service changing")
+
+
 def start_with_allowed_hosts(name: str) -> None:
     """Starts the pod `name` in `prod`, with an account of its own that may call no host of these trials."""
     policies = json.dumps({"policies": {f"{name}.prod": {"egress": {"hosts": ["api.example.com"]}}}})
@@ -549,4 +602,4 @@ def founded_anew() -> None:
 
 CASES = (pods_call_machines, machines_call_pods, external_addresses, topology, no_ready_pod, new_service, deleted_service,
          paused_connections, replaced_without_sidecars, causes_of_denials, unknown_service, ports_of_sidecars,
-         http2_callers, failing_without_sidecar)
+         changed_services, http2_callers, failing_without_sidecar)
