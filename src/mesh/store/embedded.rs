@@ -65,6 +65,8 @@ pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_CHANGES: usize = 1000;
 /// How long a watch on another node waits for changes before it sends the next request.
 const WATCH_WAIT: Duration = Duration::from_secs(10);
+/// How late its response may be. Must be below [`REQUEST_TIMEOUT`].
+const WATCH_GRACE: Duration = Duration::from_millis(1500);
 
 /// Access to the store of a mesh from this node, for one author. Cheap to clone.
 #[derive(Clone)]
@@ -432,7 +434,14 @@ impl Watch for EmbeddedWatch {
         let mut wait = if std::mem::take(&mut self.had_changes) { WATCH_WAIT } else { Duration::ZERO };
         loop {
             // Each response must be at least as recent as the previous one.
-            let changes = self.fetch_changes(self.after, wait).await?;
+            let limit = if wait.is_zero() { Duration::MAX } else { wait + WATCH_GRACE };
+            let Ok(changes) = timeout(limit, self.fetch_changes(self.after, wait)).await else {
+                // A request that was sent again waits anew, and would outlast its deadline. After that error, all sidecars
+                // would read everything again.
+                wait = Duration::ZERO;
+                continue;
+            };
+            let changes = changes?;
             if !changes.is_empty() {
                 self.had_changes = true;
                 return Ok(changes);

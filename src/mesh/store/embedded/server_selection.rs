@@ -201,13 +201,19 @@ impl EmbeddedStore {
         None
     }
 
-    /// Waits until a server does not respond to a short request while a long one is pending.
+    /// Waits until a server does not respond to a short request while a long one is pending. The only server is not given up,
+    /// since it would just get all requests again.
     async fn wait_until_unresponsive(&self, server: &RpcTarget) {
         let times_out = |limit| async move {
             let response = self.call(server, POSITION, Bytes::new(), limit).await;
             response.is_err_and(|error| matches!(error.failure, RpcFailure::TimedOut(_)))
         };
-        self.inner.hints.liveness.until_lost(server.node, times_out).await;
+        loop {
+            self.inner.hints.liveness.until_lost(server.node, times_out).await;
+            if !matches!(&*self.servers(Destination::Any), [only] if only == server) {
+                return;
+            }
+        }
     }
 }
 

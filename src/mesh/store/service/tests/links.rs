@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::Role;
+use crate::{Role, Watch as _, Watchable as _};
 use outrigger_rt::clock;
 
 /// The servers, followed by the client.
@@ -238,4 +238,21 @@ async fn requests_sent_to_a_hung_leader_are_completed_by_the_next_leader() {
     );
     assert!(by_follower.is_ok() && by_client.is_ok(), "{by_follower:?} {by_client:?}");
     assert!(read.is_ok_and(|found| found.is_some()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full level: waits for longer than one request of a watch may take"]
+async fn a_watch_that_moves_to_another_server_in_the_middle_of_its_wait_does_not_fail() {
+    let far = Far::start().await;
+    let before = far.put(SERVERS, "watched", b"1".to_vec()).await.unwrap();
+    let mut watching = far.stores[SERVERS].watch("watched", before);
+    let changing = async {
+        for (seconds, hangs) in [(4, false), (3, true), (9, false)] {
+            far.change(SERVERS, LinkProfile { hangs, ..FAST });
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+        }
+        far.put(0, "watched", b"2".to_vec()).await.unwrap()
+    };
+    let (changes, written) = tokio::join!(watching.next(), changing);
+    assert_eq!(changes.unwrap()[0].revision, written);
 }
