@@ -29,14 +29,21 @@ text_enum! {
 impl Feature {
     /// Returns the features of this release as the value of the tag.
     pub fn known() -> String {
-        Self::ALL.map(Self::as_str).join(" ")
+        KNOWN.to_owned()
     }
 
     /// Returns the features of a member that this release knows.
     pub fn from_tags(tags: &Tags) -> Vec<Self> {
-        tags.get(FEATURES).unwrap_or_default().split(' ').filter_map(Self::parse).collect()
+        match tags.get(FEATURES).unwrap_or_default() {
+            // Most members run this release, and each change of one has the tags of all read again.
+            KNOWN => Self::ALL.to_vec(),
+            other => other.split(' ').filter_map(Self::parse).collect(),
+        }
     }
 }
+
+/// A test compares it with [`Feature::ALL`].
+const KNOWN: &str = "store-limits short-ballots hash-by-node keys quota split bulk";
 
 #[cfg(test)]
 mod tests {

@@ -52,7 +52,7 @@ use twins::Twins;
 const MAX_READ_BATCH: usize = 256;
 /// Minimum interval between updates of the view, and what each member adds to it, because their cost grows with the members.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
-const PUBLISH_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(1);
+const PUBLISH_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(2);
 const MAX_PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of the periodic tasks beside the protocol; they also run after each change of members. Long enough to make
 /// an idle mesh cheap.
@@ -221,7 +221,7 @@ impl Driver {
                 Output::Send { to, packet } => self.send_packet(&packet, to),
                 Output::Event(event) => {
                     has_changed |= matches!(event, Event::Member { .. } | Event::Fact { .. });
-                    self.dirty = true;
+                    self.dirty |= !matches!(event, Event::ProbeAcked(_)) || self.shows_failed_probes();
                     self.journal.record(&event, &self.machine, clock::wall());
                     if let Event::DuplicateId(address) = event {
                         self.compare_with(address);
@@ -235,6 +235,12 @@ impl Driver {
             self.publish();
         }
         has_changed
+    }
+
+    /// Otherwise an answered probe changes only a round trip, for which the view is not built again.
+    fn shows_failed_probes(&self) -> bool {
+        let view = self.view.borrow();
+        view.health_score > 0 || !view.unanswered.is_empty()
     }
 
     fn next_publication(&self) -> Mono {
@@ -277,8 +283,7 @@ impl Driver {
     /// The members that count now.
     fn current_view(&self) -> MembershipView {
         let mut view = self.machine.view(clock::now());
-        (view.removed, view.members) =
-            view.members.into_iter().partition(|one| self.removed.contains(&one.id));
+        view.removed = view.members.extract_if(.., |one| self.removed.contains(&one.id)).collect();
         if self.twins.own.is_copy {
             view.members.retain(|member| view.own == Some(member.id));
             view.is_isolated = false;
@@ -295,7 +300,6 @@ impl Driver {
     fn publish(&mut self) {
         self.removed.retain(|id| self.machine.state(*id).is_some());
         self.revoked.retain(|id| self.machine.state(*id).is_some());
-        self.udp_test.retain(|id| self.machine.state(id).is_some());
         let is_live = |id: &MemberId| {
             self.machine.roster.believed_status(*id).is_some_and(|status| status.state.is_live())
         };
@@ -363,7 +367,10 @@ impl Driver {
     fn tick(&mut self) {
         self.ticks = self.ticks.wrapping_add(1);
         let refresh = (self.machine.num_peers() / MEMBERS_PER_REFRESH_TICK) as u32;
-        self.dirty |= self.ticks.is_multiple_of(refresh.clamp(REFRESH_TICKS[0], REFRESH_TICKS[1]));
+        if self.ticks.is_multiple_of(refresh.clamp(REFRESH_TICKS[0], REFRESH_TICKS[1])) {
+            self.udp_test.retain(|id| self.machine.state(id).is_some());
+            self.dirty = true;
+        }
         self.tend_twins();
         if self.twins.own.is_copy {
             return;

@@ -28,7 +28,7 @@ pub(super) type NoticeRequest = (MemberId, Notice, oneshot::Sender<Receipt>);
 pub struct Notifier(pub(super) mpsc::Sender<NoticeRequest>);
 
 impl Notifier {
-    /// Brings the facts that this node has in the latest view to `member`. Cancel-safe: the connection is closed.
+    /// Brings the facts that this node has in the latest view to `member`. Cancel-safe: the notice may still arrive.
     pub async fn send(&self, member: MemberId, notice: Notice) -> Receipt {
         let (reply, receipt) = oneshot::channel();
         // A failure drops `reply`.

@@ -36,8 +36,12 @@ pub async fn follow_trust(mut members: Members, mesh: Arc<MeshTls>, renewal: Ren
     let mut rng = random::seeded(u64::MAX - 5);
     let mut last = Vec::new();
     loop {
-        let current = announced(&members.borrow_and_update(), |_| true);
-        if current != last {
+        let view = Arc::clone(&members.borrow_and_update());
+        let current = announced(&view, |_| true);
+        // The loss of the last server makes all sidecars connect to it at once, and a suspected one is mostly just busy.
+        let may_return = current.is_empty() && has_suspected_server(&view);
+        drop(view);
+        if current != last && !may_return {
             renewal
                 .send(MaintenanceRequest::Servers(current.iter().filter_map(|(_, at)| *at).collect()))
                 .await;
@@ -52,6 +56,12 @@ pub async fn follow_trust(mut members: Members, mesh: Arc<MeshTls>, renewal: Ren
             return;
         }
     }
+}
+
+fn has_suspected_server(view: &MembershipView) -> bool {
+    let suspected =
+        view.members.iter().filter(|member| member.state == MemberState::Suspect && member.is_identified);
+    suspected.filter_map(|member| member.facts.as_ref()).any(|facts| facts.tags.get(TRUST_TAG).is_some())
 }
 
 /// Addresses of this server, and of those with a replica of `store`: any member can announce that it is one.

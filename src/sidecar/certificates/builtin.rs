@@ -409,7 +409,9 @@ impl CertificateRenewal {
             Err(problem) => Err(problem),
         };
         if result.is_err() {
-            let interval = fetch_interval(MeshPhase::Trust, &material.leaf.info);
+            // Sidecars that have failed together must not return together.
+            let share = 0.5 + self.fetcher.rng.f64() / 2.0;
+            let interval = fetch_interval(MeshPhase::Trust, &material.leaf.info).mul_f64(share);
             self.next_fetch = clock::now().after(interval.min(self.fetcher.max_fetch_interval));
         } else if self.has_failed(Duty::Trust) {
             // The authority is back, so a renewal need not wait for the end of its back-off.

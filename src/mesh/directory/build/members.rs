@@ -48,6 +48,9 @@ pub fn discover_endpoints<C: Borrow<ClusterParams>>(
         .filter(|cluster: &&ClusterParams| cluster.source == EndpointSource::Mesh)
         .map(|cluster| (&**cluster.member_service(), Vec::new()))
         .collect();
+    if candidates.is_empty() {
+        return DiscoveredEndpoints::default();
+    }
     for candidate in view.members.iter().chain(&view.restarting).filter_map(|member| Candidate::new(member)) {
         if let Some(of_service) = candidates.get_mut(&*candidate.facts.service) {
             of_service.push(candidate);

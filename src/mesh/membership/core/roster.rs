@@ -60,7 +60,7 @@ impl Penalty {
 pub struct Roster {
     own: MemberId,
     needs_proof: bool,
-    statuses: BTreeMap<MemberId, MemberStatus>,
+    statuses: FxHashMap<MemberId, MemberStatus>,
     records: FxHashMap<MemberId, FactRecord>,
     /// The facts in `records`, shared with each view.
     shared_facts: FxHashMap<MemberId, Arc<Facts>>,
@@ -259,11 +259,11 @@ impl Roster {
     }
 
     /// Whether no request depends on what a doubted member will answer, or only those that it is going to ask for by itself:
-    /// it is alive and no server, and has either proved no endpoint or is believed anyway.
+    /// it is no server, and has either proved no endpoint or is believed anyway. It may be suspected, as a busy newcomer often is.
     pub fn can_wait_for(&self, id: MemberId) -> bool {
-        let is_alive = self.statuses.get(&id).is_some_and(|status| status.state == MemberState::Alive);
+        let is_live = self.statuses.get(&id).is_some_and(|status| status.state.is_live());
         let is_server = |record: &FactRecord| record.facts.store.is_some_and(|role| role.is_server);
-        is_alive
+        is_live
             && !self.records.get(&id).is_some_and(is_server)
             && self.standing_proof(id).is_none_or(|proof| proof.facts.endpoint.is_none())
     }
@@ -300,7 +300,8 @@ impl Roster {
     /// The proof of a silent member, if gossip says something else about its role as a server. The proved role counts until
     /// the member presents another.
     fn outdated_server_proof(&self, id: MemberId) -> Option<&Proof> {
-        let (proof, facts) = self.proof(id).filter(|(proof, _)| self.needs_proof && proof.is_silent)?;
+        self.proofs.get(&id).filter(|proof| self.needs_proof && proof.is_silent)?;
+        let (proof, facts) = self.proof(id)?;
         let is_server = proof.facts.store.iter().chain(&facts.store).any(|role| role.is_server);
         (is_server && proof.facts.store != facts.store).then_some(proof)
     }
@@ -425,9 +426,10 @@ impl Roster {
             })
         };
         let others = self.statuses.keys().filter_map(|id| Some((*id, self.believed_status(*id)?)));
-        let mut members: Vec<Arc<Member>> = others
-            .map(|(id, status)| member(id, &status, self.believed_facts(id), self.routable(id, &status, now)))
-            .collect();
+        let mut members = Vec::with_capacity(self.statuses.len() + 1);
+        members.extend(others.map(|(id, status)| {
+            member(id, &status, self.believed_facts(id), self.routable(id, &status, now))
+        }));
         let is_mostly_silent = |lost: &BTreeSet<MemberId>| {
             2 * lost.iter().filter(|id| self.standing_proof(**id).is_none()).count() > lost.len()
         };

@@ -8,8 +8,9 @@ use super::tuning::Tuning;
 const MAX_FACTOR: u32 = 8;
 /// The factor can rise by one for this many members. A small mesh causes too little work for it to help.
 const MEMBERS_PER_STEP: usize = 16;
-/// It rises by one for each such part of the probe timeout by which timers are late.
-const STEPS_PER_TIMEOUT: u32 = 10;
+/// It rises by one for each such part of the probe timeout by which timers are late. The part is small, because Linux prefers
+/// threads that have slept: their timers are only a little late when the busy threads of the machine already starve.
+const STEPS_PER_TIMEOUT: u32 = 40;
 
 /// A moving average of the delay of timers, which rises faster than it falls.
 #[derive(Clone, Copy, Debug, Default)]
@@ -40,9 +41,9 @@ mod tests {
             (0..timers).for_each(|_| strain.record(Duration::from_millis(delay), &tuning));
             [31, 64, 250].map(|members| strain.factor(&tuning, members))
         };
-        assert_eq!(after(100, 5), [1, 1, 1]);
-        assert_eq!(after(10, 50), [1, 3, 3]);
+        assert_eq!(after(100, 3), [1, 1, 1]);
+        assert_eq!(after(10, 12), [1, 3, 3]);
         assert_eq!(after(10, 30_000), [1, 4, 8]);
-        assert_eq!(after(20, 1), [1, 1, 1]);
+        assert_eq!(after(30, 1), [1, 1, 1]);
     }
 }

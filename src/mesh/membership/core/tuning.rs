@@ -44,7 +44,7 @@ pub const MAX_PACKET: usize = 1340;
 pub const MAX_SWIM: usize = 1000;
 
 const ASK_SUSPECT_AFTER: Duration = Duration::from_millis(500);
-const LARGE_MESH: usize = 32;
+pub(super) const LARGE_MESH: usize = 32;
 /// For each member, and for all together.
 const VISIT_TIME: Duration = Duration::from_millis(10);
 const MAX_VISIT_TIME: Duration = Duration::from_secs(5);

@@ -100,7 +100,8 @@ impl Driver {
     /// would close most of their connections. So those that `can_wait` do, and not all for the same time.
     fn first_attempt(&mut self, can_wait: bool, now: Mono) -> NextAttempt {
         let time = self.checks.tuning.visit_time(self.machine.num_peers() + 1) * self.machine.slowdown();
-        let wait = if can_wait { time.mul_f64(1.0 + self.checks.rng.f64()) } else { Duration::ZERO };
+        let wait =
+            if can_wait { time.mul_f64(1.0 + VISIT_SPREAD * self.checks.rng.f64()) } else { Duration::ZERO };
         NextAttempt { at: now.after(wait), failures: 0 }
     }
 
@@ -251,6 +252,8 @@ impl Driver {
     }
 }
 
+/// Those that a newcomer has not reached in its time connect to it over this many such times. It is short of CPU then.
+const VISIT_SPREAD: f64 = 4.0;
 /// Wait before a member is asked for its identity again.
 const VERIFY_BACKOFF: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(30) };
 /// Minimum interval between connections to a member that does not know this node.

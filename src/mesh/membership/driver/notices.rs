@@ -67,9 +67,11 @@ impl Driver {
         };
         // The member has proved its identity on the way, which saves a connection.
         let needs_proof = !self.machine.roster.is_confirmed(id);
+        // A member that misses the news of a start has to ask for it, with another handshake.
+        let may_cancel = self.machine.own_record().facts.is_draining;
         self.peer_sync.tasks.spawn(async move {
             let called = tokio::select! {
-                () = reply.closed() => None,
+                () = reply.closed(), if may_cancel => None,
                 called = timeout(SESSION_TIMEOUT, call) => called.ok().flatten(),
             };
             let _ = reply.send(called.as_ref().map_or(Receipt::Failed, |(receipt, ..)| *receipt));

@@ -10,6 +10,7 @@ use crate::core::{
     message::MemberInfo,
     packet::{FactRecord, FullState, MemberDigest, SwimState},
     roster::MemberStatus,
+    tuning::LARGE_MESH,
     view::{MemberId, MemberState, MembershipView},
 };
 use outrigger_types::Mono;
@@ -96,7 +97,10 @@ impl Machine {
         self.roster.record_packet(now);
         self.reset_if_isolated();
         // While joining, this node receives what all others already know. Repeating it would cause a storm of packets.
-        let broadcast = self.num_peers() > 0;
+        // Gossip may have told it of some members by then, but not of most.
+        let unknown = remote.members.iter().filter(|one| self.roster.status_of(one.id).is_none()).count();
+        let is_joining = unknown >= LARGE_MESH.max(3 * self.num_peers());
+        let broadcast = self.num_peers() > 0 && !is_joining;
         let (own, generation) = (self.hooks.local_id, self.swim.identity().generation);
         // Makes room first, and only for live members, so that removed members are not added again below.
         let is_fresh = |digest: &&MemberDigest| {

@@ -37,6 +37,18 @@ fn a_member_counts_as_missing_facts_until_they_arrive() {
     assert!((one.num_peers(), one.has_missing_facts()) == (1, false));
 }
 
+#[test]
+fn a_newcomer_does_not_repeat_the_state_of_a_large_mesh_although_it_has_heard_of_a_member() {
+    let (mut newcomer, mut seed) = (machine(0), machine(1));
+    newcomer.merge(seed.local_state(), MemberId(1), Mono::ZERO);
+    (2..50).for_each(|number| seed.merge(machine(number).local_state(), MemberId(number), Mono::ZERO));
+    newcomer.merge(seed.local_state(), MemberId(1), Mono::ZERO);
+    assert_eq!((newcomer.num_peers(), newcomer.hooks.broadcasts.has_pending(1)), (49, false));
+    seed.merge(machine(50).local_state(), MemberId(50), Mono::ZERO);
+    newcomer.merge(seed.local_state(), MemberId(1), Mono::ZERO);
+    assert!(newcomer.hooks.broadcasts.has_pending(1), "later news is passed on");
+}
+
 /// Members that know each other, and the packets between them. The test decides which packets are delivered.
 struct TestMesh {
     machines: Vec<Machine>,

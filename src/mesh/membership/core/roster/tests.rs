@@ -42,6 +42,21 @@ fn routable(roster: &Roster, id: u64, now: Mono) -> Routable {
 }
 
 #[test]
+fn a_suspected_member_need_not_be_asked_at_once_unless_it_takes_requests() {
+    let can_wait = |facts, state| {
+        let (mut roster, record) = (Roster::new(OWN, true), record(1, facts));
+        roster.merge_facts(&record);
+        roster.confirm(sight(state).address, &record, at(0));
+        roster.set_status(record.id, sight(state), at(1));
+        roster.can_wait_for(record.id)
+    };
+    let serving = || Facts { store: None, ..facts("n1") };
+    let starting = || Facts { endpoint: None, ..serving() };
+    assert!(can_wait(starting(), MemberState::Suspect));
+    assert!(!can_wait(starting(), MemberState::Dead) && !can_wait(serving(), MemberState::Suspect));
+}
+
+#[test]
 fn routability_follows_member_state_and_facts() {
     let cases: [(&str, MemberState, RosterChange<FactRecord>, Routable); 7] = [
         ("alive", MemberState::Alive, |_| {}, Routable::Yes),
