@@ -13,9 +13,9 @@ mod trend;
 mod trouble;
 
 use std::{
-    cell::OnceCell,
+    cell::{OnceCell, RefCell},
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::{Duration, SystemTime},
 };
 
@@ -33,6 +33,7 @@ use outrigger_api::{
 };
 use outrigger_certificates::identity::Identity;
 use outrigger_directory::{FailedLookup, FailedLookups};
+use outrigger_identity::Material;
 use outrigger_journal::{ConnectionRow, Totals};
 use outrigger_membership::{self as membership};
 use outrigger_net::{self as net, SockDiag, SourceProblem};
@@ -275,6 +276,10 @@ struct ConditionHistory {
     addresses: Addresses,
     troubles: Troubles,
     recent_calls: RecentCalls,
+    /// The certificate and roots that last fitted each other, and when.
+    trusted: RefCell<Option<(Weak<Material>, SystemTime)>>,
+    /// The metric of each condition in [`ALL`].
+    counts: Vec<Option<usize>>,
     /// When each condition that holds began, and the number of consecutive checks that found it, by name and subject.
     active: BTreeMap<(&'static str, String), (SystemTime, u32)>,
 }
@@ -344,10 +349,14 @@ impl Conditions {
         history.recent_calls.update(&self.parts.cell.load(), outbound.map(|ends| ends.peer), clock::now());
         let before = history.active.clone();
         let conditions = self.evaluate(&mut history, true);
-        for kind in &ALL {
+        history.counts.resize(ALL.len(), None);
+        for (kind, last) in ALL.iter().zip(&mut history.counts) {
             let confirmed =
                 conditions.iter().filter(|one| one.kind.name == kind.name && one.checks >= DEBOUNCE_CHECKS);
-            self.metrics.set_count(kind.name, kind.severity.as_str(), confirmed.count());
+            let count = confirmed.count();
+            if last.replace(count) != Some(count) {
+                self.metrics.set_count(kind.name, kind.severity.as_str(), count);
+            }
         }
         for one in conditions.iter().filter(|one| !one.kind.is_self_logged) {
             if one.checks == DEBOUNCE_CHECKS {

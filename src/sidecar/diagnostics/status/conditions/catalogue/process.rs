@@ -1,5 +1,7 @@
 //! Problems with the process itself, its certificate, its configuration and its machine.
 
+use std::{sync::Arc, time::Duration};
+
 use super::{finding, finding_for};
 use crate::status::conditions::{ConditionInput, Finding, disk::DiskSpace};
 use outrigger_api::rfc3339;
@@ -165,8 +167,19 @@ fn is_revoked(input: &ConditionInput<'_>) -> bool {
 pub(super) fn certificate_untrusted(input: &ConditionInput<'_>) -> Option<Finding> {
     let text = "the certificate of this sidecar is not signed by any of its own trusted roots";
     let identity = input.parts.identity.as_ref().filter(|_| !input.lacks_identity())?;
-    (identity.mesh.verify_own(input.wall) == CertificateStatus::Untrusted).then(|| finding(text))
+    let (material, mut last) = (identity.mesh.material(), input.history.trusted.borrow_mut());
+    let is_recent = last.as_ref().is_some_and(|(verified, at)| {
+        verified.as_ptr() == Arc::as_ptr(&material) && (*at..*at + VERIFY_INTERVAL).contains(&input.wall)
+    });
+    if !is_recent {
+        let is_trusted = identity.mesh.verify_own(input.wall) != CertificateStatus::Untrusted;
+        *last = is_trusted.then(|| (Arc::downgrade(&material), input.wall));
+    }
+    last.is_none().then(|| finding(text))
 }
+
+/// For an unchanged certificate with unchanged roots. Verifying it is the most expensive check of an idle sidecar.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) fn certificate_expiring(input: &ConditionInput<'_>) -> Vec<Finding> {
     let material = input.parts.identity.as_ref().map(|identity| identity.mesh.material());
