@@ -417,6 +417,17 @@ def changed_services() -> None:
             kubectl(f"delete -n {space} service changing")
 
 
+def missing_backend() -> None:
+    shop()
+    valid, missing = {"name": "api", "port": 80}, {"name": "missing", "port": 80}
+    for name, backends in (("all-missing", [missing]), ("half-missing", [missing, valid])):
+        spec = {"parentRefs": [{"group": "", "kind": "Service", "name": name, "port": 80}], "rules": [{"backendRefs": backends}]}
+        apply("prod", service(name, "api"), thing("HTTPRoute", name, f"{GATEWAY}/v1", spec=spec))
+        expect("prod/web", f"http://{name}/", "500", f"the route `{name}` has a backend that does not exist", 1)
+        site.status_says("prod/web", f"the route `{name}.prod/", "  and the caller's `status` names it")
+        kubectl(f"delete -n prod httproute/{name} service/{name}")
+
+
 def start_with_allowed_hosts(name: str) -> None:
     """Starts the pod `name` in `prod`, with an account of its own that may call no host of these trials."""
     policies = json.dumps({"policies": {f"{name}.prod": {"egress": {"hosts": ["api.example.com"]}}}})
@@ -602,4 +613,4 @@ def founded_anew() -> None:
 
 CASES = (pods_call_machines, machines_call_pods, external_addresses, topology, no_ready_pod, new_service, deleted_service,
          paused_connections, replaced_without_sidecars, causes_of_denials, unknown_service, ports_of_sidecars,
-         changed_services, http2_callers, failing_without_sidecar)
+         changed_services, missing_backend, http2_callers, failing_without_sidecar)

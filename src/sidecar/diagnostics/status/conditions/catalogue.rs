@@ -255,7 +255,12 @@ fn services_failing(input: &ConditionInput<'_>) -> Vec<Finding> {
     let remedy = || Some("`outrigger tap --recent --failed` shows the requests".to_owned());
     let by_address = service::unserved_by_address(input, |all| all.failed, FAILING_SHARE, "failed");
     let by_address = by_address.into_iter().map(|found| Finding { remedy: remedy(), ..found });
-    input.services().filter_map(|one| service::failing(input, one)).chain(by_address).collect()
+    input
+        .services()
+        .filter_map(|one| service::failing(input, one))
+        .chain(by_address)
+        .chain(service::without_backend(input))
+        .collect()
 }
 
 /// The services whose responses the application often does not wait for.

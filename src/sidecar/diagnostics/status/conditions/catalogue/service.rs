@@ -16,8 +16,9 @@ use crate::status::{
 };
 use outrigger_api::sidecar::RequestCounts;
 use outrigger_journal::OTHER_ADDRESSES;
+use outrigger_policy::route::HostPattern;
 use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, ServicePort};
-use outrigger_types::{Direction, Flag};
+use outrigger_types::{Direction, Flag, kubernetes::is_port_name};
 
 /// Most endpoints that one line names.
 const MAX_LISTED: usize = 3;
@@ -55,6 +56,33 @@ pub(super) fn unrouted(input: &ConditionInput<'_>) -> Option<Finding> {
                 .to_owned(),
         ),
         ..finding("requests of the application fail, because DNS has no address for their host")
+    })
+}
+
+/// A route of the Gateway API answers by itself for a backend that is not valid, so no service counts these requests.
+pub(super) fn without_backend(input: &ConditionInput<'_>) -> Option<Finding> {
+    const MEMORY: Duration = Duration::from_secs(20);
+    input.snapshot.kubernetes.as_ref()?;
+    let is_of_service = |name: &str| {
+        let mut routes = (0..).map_while(|index| input.snapshot.table.route(index));
+        let is_port = |host: &HostPattern| matches!(host, HostPattern::Exact(host) if is_port_name(host));
+        routes.any(|route| *route.name == *name && route.matcher.hosts.iter().any(is_port))
+    };
+    let failed = input.parts.state.journal.latest_kept().into_iter().find(|one| {
+        matches!(one.flag, Flag::Direct | Flag::Fault)
+            && one.failure.is_some()
+            && input.now.since(one.ended) < MEMORY
+            && is_of_service(one.texts().route)
+    })?;
+    Some(Finding {
+        remedy: Some(
+            "a backend may be missing; `kubectl describe` shows the conditions of the HTTPRoute or GRPCRoute"
+                .to_owned(),
+        ),
+        ..finding(format!(
+            "the route `{}` answers requests with an error instead of forwarding them",
+            failed.texts().route
+        ))
     })
 }
 
