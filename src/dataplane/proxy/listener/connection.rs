@@ -90,10 +90,8 @@ pub(crate) async fn serve(
         if matches!(action, InterceptAction::Raw(_)) {
             record_caller(&worker, side, socket_peer, None);
         }
-        let Some(left) = Box::pin(forward_bytes(&worker, &limits, (stream, side), action, &last_pods)).await
-        else {
-            return;
-        };
+        let forwarding = Box::pin(forward_bytes(&worker, &limits, (stream, side), action, &last_pods));
+        let Some(left) = forwarding.await else { return };
         (stream, intercepted) = left;
     }
     if side == Direction::Inbound && worker.authz.is_awaiting_rules(&worker.snapshot.peek().inbound.authz) {
