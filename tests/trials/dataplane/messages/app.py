@@ -9,6 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Generic, Self, TypeVar
 
+from dataplane.http2 import PREFACE
 from dataplane.messages.http1 import Http1
 from dataplane.messages.http2_streams import Http2
 from dataplane.messages.model import DEADLINE_SECONDS, EXCHANGE, HTTP2, Broken, Ending, Failed, Malformed, Message, Stream
@@ -71,11 +72,21 @@ class Application:
         if self.protocol == HTTP2:
             Http2(connection, self.serve_request)
             return
+        if not self.tls and self.is_version_test(connection):
+            connection.close()
+            return
         stream = Http1(self.tls.wrap_socket(connection, server_side=True) if self.tls else connection)
         with contextlib.closing(stream):
             while stream.is_open:
                 stream.socket.settimeout(None)
                 self.serve_request(stream)
+
+    def is_version_test(self, connection: socket.socket) -> bool:
+        """After an invalid response, the sidecar asks on a new connection whether the application speaks HTTP/2."""
+        with contextlib.suppress(OSError):
+            is_question = connection.recv(64, socket.MSG_PEEK) == PREFACE + b"\0\0\0\4\0\0\0\0\0"
+            return is_question and any(one.calls for one in list(self.exchanges.values()))
+        return False
 
     def serve_request(self, stream: Stream) -> None:
         try:
