@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use http::Request;
 use serde_json::json;
+use tokio::io::AsyncReadExt;
 
 use crate::support::{
     App, Connection, Sidecar,
@@ -57,11 +58,43 @@ async fn the_first_posts_reach_a_server_that_closes_connections_of_http1() {
 }
 
 #[tokio::test]
-#[ignore = "a busy machine delays the server's SETTINGS for longer than the sidecar waits"]
-async fn a_first_body_that_is_too_large_for_a_retry_reaches_a_server_that_speaks_first() {
-    let app = App::script(serve_http2).await;
-    let (_sidecar, client) = in_front_of(&app).await;
-    assert_eq!(post(&client, "/", 1_000_000).await.field("x-size"), Some("1000000"));
+async fn a_first_body_that_is_too_large_for_a_retry_reaches_a_slow_server() {
+    for rejection in ["", "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"] {
+        let app = App::script(move |mut connection| async move {
+            if has_preface(&connection).await {
+                return serve_http2(connection).await;
+            }
+            if connection.wire.stream.read_u8().await.is_ok_and(|first| first == b'P') {
+                // The socket buffers fill meanwhile.
+                tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+            }
+            connection.send(rejection).await;
+        })
+        .await;
+        let (_sidecar, client) = in_front_of(&app).await;
+        assert_eq!(post(&client, "/", 3_000_000).await.field("x-size"), Some("3000000"), "{rejection}");
+    }
+}
+
+#[tokio::test]
+async fn a_server_of_both_versions_that_fails_every_request_does_not_get_a_post_again() {
+    let bad_request = "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+    for (response, status) in [("", 502), (bad_request, 400)] {
+        let app = App::script(move |mut connection| async move {
+            if has_preface(&connection).await {
+                return serve_http2(connection).await;
+            }
+            let mut head = Vec::new();
+            while !head.ends_with(b"\r\n\r\n") {
+                let Ok(byte) = connection.wire.stream.read_u8().await else { return };
+                head.push(byte);
+            }
+            connection.send(response).await;
+        })
+        .await;
+        let (_sidecar, client) = in_front_of(&app).await;
+        assert_eq!(post(&client, "/", 0).await.status, status);
+    }
 }
 
 #[tokio::test]

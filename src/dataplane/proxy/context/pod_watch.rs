@@ -62,6 +62,7 @@ impl PodWatch {
             }
             let (pod, address) = (Rc::clone(pod), EndpointAddress::Tcp(*address));
             tests.spawn_local(async move {
+                // Also if this machine lacks a descriptor: the pod might be replaced while it cannot be tested.
                 pod.is_gone.set(net::dial(&address, TEST_TIMEOUT).await.is_err());
                 pod.is_being_tested.set(false);
             });

@@ -19,6 +19,7 @@ use super::{
     error::{BoxError, causes},
     headers,
     incoming::{Incoming, PolledFrame},
+    reserve::Reserve,
     stall_watchdog::Flow,
     waker::WakerSlot,
 };
@@ -197,6 +198,18 @@ impl RequestBody {
             Self::Replayable(replay) => replay.is_replayable(),
         }
     }
+
+    /// Lets a replayable body exceed its limit by a [`Reserve`]. Only [`Self::is_kept`] takes that into account.
+    pub(crate) fn allow_reserve(&self) {
+        if let Self::Replayable(replay) = self {
+            replay.source.borrow_mut().reserve.get_or_insert_default();
+        }
+    }
+
+    /// Like [`Self::is_replayable`], but also if the body has needed its reserve.
+    pub(crate) fn is_kept(&self) -> bool {
+        !matches!(self, Self::Replayable(replay) if !replay.is_kept())
+    }
 }
 
 impl Body for RequestBody {
@@ -244,6 +257,7 @@ struct Source {
     buffered: Vec<Bytes>,
     /// Number of bytes that may still be added to `buffered`.
     remaining: usize,
+    reserve: Option<Reserve>,
     /// Whether the limit was exceeded or trailers were received, so that `buffered` is incomplete.
     overflowed: bool,
     /// Number of the attempt that may read. A failed connection may hold its copy for a moment longer; data read by
@@ -251,17 +265,37 @@ struct Source {
     attempt: u32,
 }
 
+impl Source {
+    /// Returns whether `bytes` more may be buffered.
+    fn make_room(&mut self, bytes: usize) -> bool {
+        let missing = bytes.saturating_sub(self.remaining);
+        self.remaining -= bytes - missing;
+        missing == 0 || self.reserve.as_mut().is_some_and(|reserve| reserve.grow(missing))
+    }
+}
+
 impl Replay {
     /// Wraps `incoming`, which must be unread. It is buffered as long as it fits into `limit` bytes.
     pub(crate) fn new(incoming: ClientBody, upload: Rc<Upload>, limit: u32) -> Self {
         let size = incoming.size_hint();
         let remaining = limit as usize;
-        let source = Source { incoming, buffered: Vec::new(), remaining, overflowed: false, attempt: 0 };
+        let source = Source {
+            incoming,
+            buffered: Vec::new(),
+            remaining,
+            reserve: None,
+            overflowed: false,
+            attempt: 0,
+        };
         Self { source: Rc::new(RefCell::new(source)), upload, size, next: 0, attempt: 0 }
     }
 
-    /// Whether everything received from the client is buffered.
     fn is_replayable(&self) -> bool {
+        self.is_kept() && self.source.borrow().reserve.as_ref().is_none_or(Reserve::is_empty)
+    }
+
+    /// Whether everything received from the client is buffered.
+    fn is_kept(&self) -> bool {
         !self.source.borrow().overflowed && self.upload.fault().is_none()
     }
 
@@ -290,8 +324,7 @@ impl Replay {
         let frame = ready!(self.upload.poll_client(&mut source.incoming, cx));
         if let Some(Ok(frame)) = &frame {
             match frame.data_ref() {
-                Some(data) if !source.overflowed && data.len() <= source.remaining => {
-                    source.remaining -= data.len();
+                Some(data) if !source.overflowed && source.make_room(data.len()) => {
                     // A small piece would keep the whole buffer that it was read into.
                     let is_small = data.len() < COPY_THRESHOLD;
                     source.buffered.push(if is_small { Bytes::copy_from_slice(data) } else { data.clone() });
@@ -300,6 +333,7 @@ impl Replay {
                 Some(_) | None => {
                     source.overflowed = true;
                     source.buffered = Vec::new();
+                    source.reserve = None;
                     self.next = 0;
                 }
             }
@@ -325,6 +359,7 @@ impl Tap {
             incoming: ClientBody::new(Incoming::Empty, Version::HTTP_11),
             buffered: self.0.source.borrow().buffered.clone(),
             remaining: 0,
+            reserve: None,
             overflowed: false,
             attempt: 0,
         };

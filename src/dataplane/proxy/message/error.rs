@@ -203,11 +203,6 @@ impl ProxyError {
         Self { was_stale, ..base }.or_tls_rejected(reuse != Reuse::New)
     }
 
-    /// The endpoint sent something on a new HTTP/1 connection, or closed it, before it got a request.
-    pub(crate) fn spoke_first() -> Self {
-        Self::new("connection_closed", Flag::UpstreamReset, TERMINATED, Failure::NothingSent)
-    }
-
     /// A malformed response is still a response: the request has been processed.
     pub(crate) fn malformed(error: impl Into<BoxError>) -> Self {
         Self::new("bad_answer", Flag::UpstreamReset, "http_protocol_error", FINAL).with_source(error)

@@ -169,11 +169,11 @@ pub(crate) async fn run(
             if may_need_http2 && unstated::prefers_http2(pool, outgoing) {
                 return boxed(|| unstated::offer_http2(pool, cluster, outgoing, deadline, started)).await;
             }
-            let error = match run_http1(pool, cluster, outgoing, deadline, started).await {
-                Err(error) if may_need_http2 => error,
+            let result = match run_http1(pool, cluster, outgoing, deadline, started).await {
+                result if may_need_http2 && unstated::may_be_rejection(&result) => result,
                 result => return result,
             };
-            boxed(|| unstated::after_failure(error, pool, cluster, outgoing, deadline, started)).await
+            boxed(|| unstated::after_rejection(result, pool, cluster, outgoing, deadline, started)).await
         }
     }
 }
@@ -209,9 +209,10 @@ pub(crate) async fn run_http1(
         with_deadline(deadline, pin!(H1Lease::checkout(pool, cluster, outgoing.connection, client, started)))
             .await??;
     if lease.reuse() == Reuse::New
-        && let Some(time) = unstated::time_to_listen(pool, cluster, outgoing)
+        && unstated::applies(cluster, outgoing)
+        && let Some(body) = &outgoing.body
     {
-        with_deadline(deadline, boxed(|| unstated::listen(&lease, time))).await??;
+        body.allow_reserve();
     }
     if outgoing.head.headers.get(header::AUTHORIZATION).is_some_and(headers::authenticates_connection) {
         lease.pin_to(outgoing.client.as_ref());

@@ -1,13 +1,13 @@
 //! Attempts at an endpoint with `protocol: auto`, for a client that may know that the endpoint speaks only HTTP/2.
 
-use std::{pin::pin, rc::Rc, sync::Arc, time::Duration};
+use std::{pin::pin, rc::Rc, sync::Arc};
 
-use http_body::Body;
+use http::{StatusCode, header};
 
 use super::{UpstreamRequest, UpstreamResponse, extended_connect, run_http1, send_http2, with_deadline};
 use crate::{
     message::{body::RequestBody, deadline::Deadline, error::ProxyError},
-    upstream::pool::{EndpointPool, H1Lease, H2Lease},
+    upstream::pool::{EndpointPool, H2Lease},
 };
 use outrigger_rt::{boxed, clock};
 use outrigger_snapshot::{Cluster, Protocol};
@@ -43,13 +43,15 @@ pub(super) async fn offer_http2(
     {
         return Ok(response);
     }
-    let error = match run_http1(pool, cluster, outgoing, deadline, started).await {
-        Ok(response) => return Ok(response),
-        Err(error) => error,
-    };
-    // The endpoint may have closed that connection for another reason, or have been replaced.
-    pool.doubt_protocol();
-    boxed(|| after_failure(error, pool, cluster, outgoing, deadline, started)).await
+    let result = run_http1(pool, cluster, outgoing, deadline, started).await;
+    if result.is_err() {
+        // The endpoint may have closed that connection for another reason, or have been replaced.
+        pool.doubt_protocol();
+    }
+    if !may_be_rejection(&result) {
+        return result;
+    }
+    boxed(|| after_rejection(result, pool, cluster, outgoing, deadline, started)).await
 }
 
 /// Sends the request over HTTP/2 once the endpoint has accepted the preface; `None` if it has not.
@@ -72,63 +74,43 @@ async fn if_accepted(
     boxed(|| extended_connect::run(pool, cluster, outgoing, deadline, started)).await.map(Some)
 }
 
-/// Sends a request that has failed with `error` over HTTP/1.1 again, if its endpoint speaks only HTTP/2.
-pub(super) async fn after_failure(
-    error: ProxyError,
+/// Whether an attempt over HTTP/1.1 has ended as it does at a server that speaks only HTTP/2. Most of them close the connection.
+/// Kestrel first sends a fixed 400, which lacks the `date` that an application's response has (RFC 9110 §6.6.1).
+pub(super) fn may_be_rejection(result: &Result<Box<UpstreamResponse>, ProxyError>) -> bool {
+    match result.as_ref().map(|received| &received.response) {
+        Ok(response) => {
+            response.status() == StatusCode::BAD_REQUEST
+                && !response.headers().contains_key(header::DATE)
+                && response.headers().get(header::CONNECTION).is_some_and(|value| value == "close")
+        }
+        Err(error) => error.flag == Flag::UpstreamReset && !error.was_stale,
+    }
+}
+
+/// Sends a request again if its endpoint speaks only HTTP/2. Otherwise returns the `result` of its attempt over HTTP/1.1.
+pub(super) async fn after_rejection(
+    result: Result<Box<UpstreamResponse>, ProxyError>,
     pool: &Rc<EndpointPool>,
     cluster: &Arc<Cluster>,
     outgoing: &mut UpstreamRequest,
     deadline: &mut Deadline,
     started: Mono,
 ) -> Result<Box<UpstreamResponse>, ProxyError> {
-    let is_clients_fault =
-        outgoing.body.as_ref().and_then(RequestBody::upload).is_some_and(|upload| upload.fault().is_some());
-    if error.flag != Flag::UpstreamReset || error.was_stale || is_clients_fault {
-        return Err(error);
+    if outgoing.body.as_ref().and_then(RequestBody::upload).is_some_and(|upload| upload.fault().is_some()) {
+        return result;
     }
     let tested = with_deadline(deadline, pin!(pool.speaks_only_http2(cluster, clock::now()))).await;
     if !matches!(tested, Ok(true)) {
-        return Err(error);
+        return result;
     }
     pool.doubt_protocol();
-    if !outgoing.body.as_ref().is_some_and(RequestBody::is_replayable) {
-        return Err(error);
+    if !outgoing.body.as_ref().is_some_and(RequestBody::is_kept) {
+        return result;
     }
+    if let Some(RequestBody::Replayable(replay)) = &outgoing.body {
+        // The connection of a response might go on reading the body, beyond what is kept.
+        drop(replay.for_attempt());
+    }
+    let error = result.err().unwrap_or_else(|| ProxyError::malformed("the endpoint rejects HTTP/1.1"));
     if_accepted(pool, cluster, outgoing, deadline, started).await?.ok_or(error)
 }
-
-/// How long the request must [`listen`] on its new connection, if [`after_failure`] might be unable to send it again.
-pub(super) fn time_to_listen(
-    pool: &EndpointPool,
-    cluster: &Cluster,
-    outgoing: &UpstreamRequest,
-) -> Option<Duration> {
-    let size = outgoing.body.as_ref().filter(|_| applies(cluster, outgoing))?.size_hint().upper();
-    if outgoing.may_retry && size.is_some_and(|size| size <= KEPT_BODY) {
-        return None;
-    }
-    let (now, first) = (clock::now(), &pool.only_http2.listened_since);
-    first.update(|first| first.or(Some(now)));
-    if first.get().is_some_and(|first| now.since(first) < FIRST_GREETING_TIMEOUT) {
-        return Some(FIRST_GREETING_TIMEOUT);
-    }
-    // Another program may have taken the port. A streamed body is mostly small, and must not always be delayed for that.
-    size.is_some_and(|size| size > KEPT_BODY)
-        .then_some(GREETING_TIMEOUT)
-        .filter(|_| pool.has_one_connection())
-}
-
-/// Lets the endpoint speak first, as most servers do that speak only HTTP/2.
-///
-/// # Errors
-/// If it has spoken, or has closed the connection.
-pub(super) async fn listen(lease: &H1Lease, time: Duration) -> Result<(), ProxyError> {
-    tokio::time::sleep(time).await;
-    if lease.is_idle() { Ok(()) } else { Err(ProxyError::spoke_first()) }
-}
-
-/// By default, a body of this size is kept for retries.
-const KEPT_BODY: u64 = 64 * 1024;
-/// For the first such requests of each worker to an endpoint, and for later ones.
-const FIRST_GREETING_TIMEOUT: Duration = Duration::from_millis(100);
-const GREETING_TIMEOUT: Duration = Duration::from_millis(20);

@@ -120,10 +120,6 @@ impl H1Pool {
         self.open.get() == 0
     }
 
-    pub(super) fn len(&self) -> u32 {
-        self.open.get()
-    }
-
     /// Closes connections that the endpoint has closed, or that were idle for `idle_timeout`.
     pub(super) fn sweep(&self, now: Mono, idle_timeout: Duration, epoch: TlsEpoch) {
         self.sweep_pinned(idle_timeout.is_zero(), epoch);
@@ -324,11 +320,6 @@ impl H1Lease {
     /// Whether nothing of a failed request has reached the socket.
     pub(crate) fn has_sent_nothing(&self) -> bool {
         self.connection.http.guard().written() == 0 || self.connection.line.has_lost_message.get()
-    }
-
-    /// Whether the endpoint has neither sent anything nor closed the connection, on which no request has begun.
-    pub(crate) fn is_idle(&self) -> bool {
-        self.connection.http.is_idle()
     }
 
     /// Returns how the connection was used before this request.

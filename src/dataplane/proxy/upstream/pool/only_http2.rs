@@ -1,11 +1,7 @@
 //! Finds out whether a request over HTTP/1.1 has failed because its endpoint speaks only HTTP/2. An endpoint that answers its
 //! requests is never tested.
 
-use std::{
-    cell::{Cell, RefCell},
-    rc::Rc,
-    time::Duration,
-};
+use std::{cell::RefCell, rc::Rc, time::Duration};
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -24,8 +20,6 @@ use outrigger_types::Mono;
 pub(crate) struct OnlyHttp2 {
     /// When the last test began, and its result. Requests that fail together share it.
     test: RefCell<Option<(Mono, Rc<OnceCell<bool>>)>>,
-    /// When a request first waited for it to speak first.
-    pub(crate) listened_since: Cell<Option<Mono>>,
 }
 
 impl OnlyHttp2 {
@@ -41,7 +35,7 @@ impl OnlyHttp2 {
 }
 
 impl EndpointPool {
-    /// Whether the endpoint accepts HTTP/2 and does not answer HTTP/1.1. It has then processed no request of that version.
+    /// Whether the endpoint accepts HTTP/2 and rejects HTTP/1.1 unread. It has then processed no request of that version.
     /// Cancel-safe.
     pub(crate) async fn speaks_only_http2(&self, cluster: &Cluster, now: Mono) -> bool {
         // TLS negotiates the version.
@@ -57,9 +51,11 @@ impl EndpointPool {
             Rc::clone(&last.get_or_insert_with(|| (now, Rc::default())).1)
         };
         let testing = async {
+            let is_rejection = |answer: [u8; 12]| !answer.starts_with(b"HTTP/") || answer.ends_with(b" 400");
             Some(
-                starts_with_settings(&self.answer_to(PREFACE, cluster).await?)
-                    && !self.answer_to(OPTIONS, cluster).await?.starts_with(b"HTTP/"),
+                starts_with_settings(&self.answer_to(PREFACE, 9, cluster).await?)
+                    && is_rejection(self.answer_to(OPTIONS, 12, cluster).await?)
+                    && is_rejection(self.answer_to(UNFINISHED, 12, cluster).await?),
             )
         };
         // A closed port says nothing about the next program that listens there.
@@ -67,17 +63,12 @@ impl EndpointPool {
         result.get_or_try_init(testing).await == Ok(&true)
     }
 
-    /// Whether a new HTTP/1 connection is the only one, so that no other shows that the same program still runs.
-    pub(crate) fn has_one_connection(&self) -> bool {
-        self.h1.len() == 1
-    }
-
-    /// Returns the first bytes of the answer on a new connection, which are zeros if that ends before. `None` without a
+    /// Returns the first `length` bytes of the answer on a new connection, which are zeros if that ends before. `None` without a
     /// connection.
-    async fn answer_to(&self, question: &[u8], cluster: &Cluster) -> Option<[u8; 9]> {
+    async fn answer_to(&self, question: &[u8], length: usize, cluster: &Cluster) -> Option<[u8; 12]> {
         let mut stream = self.dial_with(cluster, Alpn::Http1, TEST_TIMEOUT, question).await.ok()?;
-        let mut answer = [0; 9];
-        let _ = stream.read_exact(&mut answer).await;
+        let mut answer = [0; 12];
+        let _ = stream.read_exact(&mut answer[..length]).await;
         let _ = stream.shutdown().await;
         Some(answer)
     }
@@ -85,8 +76,11 @@ impl EndpointPool {
 
 /// With an empty SETTINGS frame (RFC 9113 §3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-/// Concerns no resource (RFC 9110 §9.3.7).
+/// Concerns no resource (RFC 9110 §9.3.7). Most servers of both versions answer it, which ends the test early.
 const OPTIONS: &[u8] = b"OPTIONS * HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
+/// A server that speaks HTTP/1.1 waits for the rest until the test times out, even if it drops all complete requests. Longer than
+/// the 24 bytes that a server of HTTP/2 may read before it looks at them.
+const UNFINISHED: &[u8] = b"GET / HTTP/1.1\r\naccept: */*\r\n";
 /// Short, because it delays the retry of a request that has failed for another reason.
 const TEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// An endpoint that keeps failing is not tested more often.
