@@ -181,6 +181,10 @@ fn unknown_part(Entry { key, value, .. }: &Entry) -> Option<String> {
     match key.as_str() {
         "timeout" | "retry" | "only_healthy" | "egress" => Some(format!("`{key}`")),
         "health_check" => value.get("port").map(|_| "`health_check.port`".to_owned()),
+        "session_affinity" => {
+            let mut keys = ["domain", "same_site", "secure", "http_only"].into_iter();
+            keys.find(|key| value.get(key).is_some()).map(|key| format!("`session_affinity.{key}`"))
+        }
         "zones" => value.scalar().map(|_| "`zones` without `mode`".to_owned()),
         _ => None,
     }
@@ -247,6 +251,8 @@ mod tests {
         for (key, text, unknown_names, expected) in [
             ("policies/pay", "{ slow_start: 1s, timeout: 1s }", usual, "error"),
             ("policies/pay", "{ slow_start: 1s, timeout: 1s }", forced, "warning"),
+            ("policies/pay", "{ session_affinity: { secure: true } }", usual, "error"),
+            ("policies/pay", "{ session_affinity: { cookie: pay } }", usual, ""),
             ("policies/pay", "{ zones: local }", usual, "error"),
             ("policies/pay", "{ timeout: 1s, retry: { attempts: 1 } }", usual, "warning"),
             ("policies/*", "{ slow_start: 1s }", usual, "warning"),
