@@ -6,6 +6,7 @@ use std::{collections::VecDeque, hash::BuildHasher as _, sync::Arc};
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
 use crate::Entry;
+use outrigger_types::Flag;
 
 /// Why a request is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -33,7 +34,9 @@ struct Queue {
 
 impl Ring {
     pub(crate) fn push(&mut self, entry: Arc<Entry>, kept: Kept) {
-        let own = FxBuildHasher.hash_one((entry.call(), entry.flag, entry.transfer.is_some(), kept));
+        // A route that answers by itself may have no service.
+        let route = matches!(entry.flag, Flag::Direct | Flag::Fault).then(|| entry.texts().route);
+        let own = FxBuildHasher.hash_one((entry.call(), route, entry.flag, entry.transfer.is_some(), kept));
         let queue = self.queues.entry(own).or_default();
         queue.bytes += entry.size();
         self.bytes += entry.size();

@@ -83,6 +83,16 @@ fn a_flood_of_one_caller_displaces_only_its_own_requests() {
 }
 
 #[test]
+fn each_route_that_answers_by_itself_has_its_own_latest_failure() {
+    let (journal, writer) = journal();
+    for route in ["cart", "pay", "pay"] {
+        let failed = Entry { flag: Flag::Direct, ..entry(&Texts { route, ..Texts::default() }, at(1)) };
+        writer.write(failed, Some(Kept::Failed));
+    }
+    assert_eq!(journal.latest_kept().len(), 2);
+}
+
+#[test]
 fn many_callers_take_bounded_memory_and_the_latest_is_kept() {
     let (journal, writer) = journal();
     for number in 0..1000 {

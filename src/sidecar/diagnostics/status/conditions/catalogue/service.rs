@@ -68,21 +68,26 @@ pub(super) fn without_backend(input: &ConditionInput<'_>) -> Option<Finding> {
         let is_port = |host: &HostPattern| matches!(host, HostPattern::Exact(host) if is_port_name(host));
         routes.any(|route| *route.name == *name && route.matcher.hosts.iter().any(is_port))
     };
-    let failed = input.parts.state.journal.latest_kept().into_iter().find(|one| {
+    let kept = input.parts.state.journal.latest_kept();
+    let failed = kept.iter().filter(|one| {
         matches!(one.flag, Flag::Direct | Flag::Fault)
             && one.failure.is_some()
             && input.now.since(one.ended) < MEMORY
-            && is_of_service(one.texts().route)
-    })?;
+    });
+    let routes: std::collections::BTreeSet<&str> = failed.map(|one| one.texts().route).collect();
+    let routes: Vec<String> =
+        routes.into_iter().filter(|name| is_of_service(name)).map(|name| format!("`{name}`")).collect();
+    let subject = match &routes[..] {
+        [] => return None,
+        [route] => format!("the route {route} answers"),
+        _ => format!("the routes {} answer", first_of(&routes, ", ")),
+    };
     Some(Finding {
         remedy: Some(
             "a backend may be missing; `kubectl describe` shows the conditions of the HTTPRoute or GRPCRoute"
                 .to_owned(),
         ),
-        ..finding(format!(
-            "the route `{}` answers requests with an error instead of forwarding them",
-            failed.texts().route
-        ))
+        ..finding(format!("{subject} requests with an error instead of forwarding them"))
     })
 }
 
