@@ -212,13 +212,14 @@ def a_rule_ends_what_it_forbids(a, b, folder):
         except ConnectionResetError:
             rest = b""
         check(rest == b"", "  and close it", rest)
-    with a.connect(LAN["b"][1], ECHO) as connection:
-        try:
+    # The reset may arrive before `connect` returns.
+    try:
+        with a.connect(LAN["b"][1], ECHO) as connection:
             connection.sendall(b"\0")
             rest = connection.recv(9)
-        except OSError:
-            rest = b""
-        check(rest == b"", "  and reject new ones", rest)
+    except ConnectionError:
+        rest = b""
+    check(rest == b"", "  and reject new ones", rest)
 
 
 def loops_end_at_once(machines, folder, flags):
