@@ -6,6 +6,7 @@ is open on 100 members with 500 services, and the delay that a stopped member ca
 
 Real processes on loopback with mutual TLS. Standard library only."""
 
+import argparse
 import contextlib
 import itertools
 import json
@@ -116,6 +117,7 @@ def measure_delays(shop: Shop) -> None:
 
 
 def main() -> None:
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     measure_ring()
     with large_mesh() as shop:
         for name, questions in PAGES.items():
