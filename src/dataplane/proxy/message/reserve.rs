@@ -9,8 +9,9 @@ pub(super) struct Reserve {
 }
 
 impl Reserve {
-    /// Returns whether there was room for `bytes` more.
+    /// Returns whether there was room for another piece of `bytes`.
     pub(super) fn grow(&mut self, bytes: usize) -> bool {
+        let bytes = bytes + PIECE_COST;
         let Some(bytes) = u32::try_from(bytes).ok().filter(|bytes| *bytes <= MAX_SHARE - self.bytes) else {
             return false;
         };
@@ -32,6 +33,8 @@ impl Drop for Reserve {
     }
 }
 
+/// For its handle and its allocation. A client may send each byte in a frame of its own.
+const PIECE_COST: usize = 128;
 /// Such an endpoint reads little, so only the socket buffers fill. By default, Linux allows 4 MiB for sending (tcp(7)).
 const MAX_SHARE: u32 = 5 << 20;
 /// For the whole process.
@@ -44,10 +47,10 @@ mod tests {
     #[test]
     fn each_share_and_their_sum_are_limited() {
         let [mut first, mut second, mut third, mut last] = <[Reserve; 4]>::default();
-        let share = MAX_SHARE as usize;
+        let share = MAX_SHARE as usize - PIECE_COST;
         assert!(first.grow(share) && !first.grow(1));
         assert!(second.grow(share) && third.grow(share) && !last.grow(1));
         drop(first);
-        assert!(last.grow(share));
+        assert_eq!((0..share).take_while(|_| last.grow(1)).count(), 40_642);
     }
 }

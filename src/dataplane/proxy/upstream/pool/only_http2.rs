@@ -1,4 +1,4 @@
-//! Finds out whether a request over HTTP/1.1 has failed because its endpoint speaks only HTTP/2. An endpoint that answers its
+//! Finds out whether a request over HTTP/1.1 has failed because its endpoint speaks only HTTP/2. An endpoint that accepts its
 //! requests is never tested.
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
@@ -53,9 +53,9 @@ impl EndpointPool {
         let testing = async {
             let is_rejection = |answer: [u8; 12]| !answer.starts_with(b"HTTP/") || answer.ends_with(b" 400");
             Some(
-                starts_with_settings(&self.answer_to(PREFACE, 9, cluster).await?)
-                    && is_rejection(self.answer_to(OPTIONS, 12, cluster).await?)
-                    && is_rejection(self.answer_to(UNFINISHED, 12, cluster).await?),
+                starts_with_settings(&self.answer_to(PREFACE, cluster).await?)
+                    && is_rejection(self.answer_to(OPTIONS, cluster).await?)
+                    && is_rejection(self.answer_to(UNFINISHED, cluster).await?),
             )
         };
         // A closed port says nothing about the next program that listens there.
@@ -63,12 +63,16 @@ impl EndpointPool {
         result.get_or_try_init(testing).await == Ok(&true)
     }
 
-    /// Returns the first `length` bytes of the answer on a new connection, which are zeros if that ends before. `None` without a
+    /// Returns the first bytes of the answer on a new connection, which are zeros if that ends before. `None` without a
     /// connection.
-    async fn answer_to(&self, question: &[u8], length: usize, cluster: &Cluster) -> Option<[u8; 12]> {
+    async fn answer_to(&self, question: &[u8], cluster: &Cluster) -> Option<[u8; 12]> {
         let mut stream = self.dial_with(cluster, Alpn::Http1, TEST_TIMEOUT, question).await.ok()?;
         let mut answer = [0; 12];
-        let _ = stream.read_exact(&mut answer[..length]).await;
+        // The header of a frame may be all that comes.
+        let (start, status) = answer.split_at_mut(9);
+        if stream.read_exact(start).await.is_ok() && start.starts_with(b"HTTP/") {
+            let _ = stream.read_exact(status).await;
+        }
         let _ = stream.shutdown().await;
         Some(answer)
     }
