@@ -83,7 +83,7 @@ pub(super) fn check(pool: &Rc<EndpointPool>, now: Mono) -> bool {
         lifelines.lost.set(None);
         return false;
     }
-    let is_given_up = pool.is_member && (live.is_retired() || live.is_dead());
+    let is_given_up = has_lost_member(pool);
     let (unanswered, silence) = live.track_record().silence(now);
     let is_silent = unanswered > 0 && silence >= PROMPT && lifelines.has_alternatives.get();
     let pause = if is_given_up
@@ -118,6 +118,8 @@ async fn probe(pool: Rc<EndpointPool>, is_given_up: bool, started: Mono) {
     if has_replied || (has_heard && !is_given_up) {
         return lifelines.lost.set(None);
     }
+    // The verdict of the mesh may have come during this probe. If the one before has failed too, a third adds only delay.
+    let is_given_up = is_given_up || (lifelines.lost.get().is_some() && has_lost_member(&pool));
     let since = lifelines.lost.get().map_or(started, |(since, _)| since);
     if !has_heard {
         lifelines.lost.set(Some((since, started)));
@@ -132,6 +134,12 @@ async fn probe(pool: Rc<EndpointPool>, is_given_up: bool, started: Mono) {
     } else if started.since(since) >= grace {
         cut(&pool, &silent, "the machine of the endpoint does not respond");
     }
+}
+
+/// Whether the endpoint is a member that the mesh has given up.
+fn has_lost_member(pool: &EndpointPool) -> bool {
+    let live = &pool.endpoint.borrow().live;
+    pool.is_member && (live.is_retired() || live.is_dead())
 }
 
 fn is_sidecar(pool: &EndpointPool) -> bool {
