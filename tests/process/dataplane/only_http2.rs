@@ -6,7 +6,7 @@ use serde_json::json;
 use tokio::io::AsyncReadExt;
 
 use crate::support::{
-    App, Connection, Sidecar,
+    App, Connection, Sidecar, eventually, get,
     http2::{self, Http2, Http2Response},
     ok,
 };
@@ -111,4 +111,22 @@ async fn a_server_of_both_versions_does_not_get_a_failed_post_again() {
     let (_sidecar, client) = in_front_of(&app).await;
     assert_eq!(post(&client, "/crash", 10).await.status, 502);
     assert_eq!(post(&client, "/", 100_000).await.data, b"over HTTP/1.1");
+}
+
+#[tokio::test]
+async fn status_names_the_protocol_when_callers_use_http1() {
+    let app = App::script(|mut connection| async move {
+        if connection.request().await.is_some() {
+            // An empty SETTINGS frame.
+            connection.send("\0\0\0\x04\0\0\0\0\0").await;
+        }
+    })
+    .await;
+    let (sidecar, _client) = in_front_of(&app).await;
+    eventually("the remedy names the key", async || {
+        assert_ne!(get(sidecar.inbound(), "tested", "/").await.status, 200);
+        let conditions = sidecar.admin_json("/v1/status").await["conditions"].to_string();
+        conditions.contains("`service.protocol`").then_some(())
+    })
+    .await;
 }

@@ -1,6 +1,6 @@
 //! Conditions that prevent clients from reaching the application.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use super::{finding, finding_for, format_duration};
 use crate::status::{
@@ -13,7 +13,7 @@ use crate::status::{
 };
 use outrigger_identity::jwt::{Issuer, Verifier};
 use outrigger_snapshot::Endpoint;
-use outrigger_types::kubernetes::PodState;
+use outrigger_types::{Direction, kubernetes::PodState};
 
 /// The application, if there is an inbound listener.
 fn application<'a>(input: &ConditionInput<'a>) -> Option<&'a Arc<Endpoint>> {
@@ -53,6 +53,19 @@ pub(super) fn unhealthy(input: &ConditionInput<'_>) -> Option<Finding> {
 }
 
 pub(super) fn failing(input: &ConditionInput<'_>) -> Option<Finding> {
+    const MEMORY: Duration = Duration::from_secs(20);
+    let found = count_failures(input)?;
+    let has_invalid_responses = input.parts.state.journal.latest_kept().iter().any(|one| {
+        one.direction == Direction::Inbound
+            && input.now.since(one.ended) < MEMORY
+            && one.failure.as_ref().is_some_and(|failure| failure.reason == "bad_answer")
+    });
+    let remedy =
+        "it sends invalid responses: check its log, and set `service.protocol` if it does not speak HTTP/1.1";
+    Some(Finding { remedy: has_invalid_responses.then(|| remedy.to_owned()), ..found })
+}
+
+fn count_failures(input: &ConditionInput<'_>) -> Option<Finding> {
     let counts = reachable(input).map(|_| input.history.trends.inbound().recent_counts())?;
     let (part, fate) = if counts.broken_off >= counts.failures {
         (counts.broken_off, "responses broke off or stalled after their headers")
