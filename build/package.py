@@ -123,7 +123,8 @@ class Release:
         write(self.out, {f"{name}.cdx.json": materials.bill("application", VERSION, components)})
         program = binary.read_bytes()
         legal = {"copyright": (ROOT / "LICENSE").read_bytes(), "third-party.txt": materials.licences(crates)}
-        self.archive(name, {"outrigger": program} | legal | self.manual | self.share)
+        linked = {file: (ROOT / file).read_bytes() for file in ("LICENSE", "ARCHITECTURE.md")}
+        self.archive(name, {"outrigger": program} | legal | linked | self.manual | self.share)
         usr = {"bin/outrigger": program} | below(DOC, legal)
         self.debian_package(architecture, binary, below("usr", usr | below(DOC, self.manual) | self.share))
         if architecture == NATIVE and not self.given.no_image:
