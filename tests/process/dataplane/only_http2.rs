@@ -11,7 +11,7 @@ use crate::support::{
     ok,
 };
 
-/// Responds with the size of each body.
+/// Responds with the size of each body, and its trailers as headers.
 async fn serve_http2(connection: Connection) {
     http2::serve_all(connection, h2::server::Builder::new(), |request, mut respond| async move {
         let (mut body, mut size) = (request.into_body(), 0);
@@ -19,8 +19,9 @@ async fn serve_http2(connection: Connection) {
             size += data.len();
             let _ = body.flow_control().release_capacity(data.len());
         }
-        let head = http::Response::builder().header("x-size", size).body(());
-        let _ = respond.send_response(head.expect("a response"), true);
+        let mut head = http::Response::builder().header("x-size", size).body(()).expect("a response");
+        head.headers_mut().extend(body.trailers().await.ok().flatten().unwrap_or_default());
+        let _ = respond.send_response(head, true);
     })
     .await;
 }
@@ -57,23 +58,73 @@ async fn the_first_posts_reach_a_server_that_closes_connections_of_http1() {
     assert_eq!(app.accepted(), connections, "later requests do not try HTTP/1.1");
 }
 
-#[tokio::test]
-async fn a_first_body_that_is_too_large_for_a_retry_reaches_a_slow_server() {
-    for rejection in ["", "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"] {
-        let app = App::script(move |mut connection| async move {
-            if has_preface(&connection).await {
-                return serve_http2(connection).await;
-            }
-            if connection.wire.stream.read_u8().await.is_ok_and(|first| first == b'P') {
-                // The socket buffers fill meanwhile.
-                tokio::time::sleep(std::time::Duration::from_millis(300)).await;
-            }
-            connection.send(rejection).await;
-        })
-        .await;
-        let (_sidecar, client) = in_front_of(&app).await;
-        assert_eq!(post(&client, "/", 3_000_000).await.field("x-size"), Some("3000000"), "{rejection}");
+/// A server of HTTP/2 that rejects a POST over HTTP/1.1 only after the socket buffers have filled.
+async fn reject_slowly(mut connection: Connection, rejection: &str) {
+    if has_preface(&connection).await {
+        return serve_http2(connection).await;
     }
+    if connection.wire.stream.read_u8().await.is_ok_and(|first| first == b'P') {
+        tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+    }
+    // With unread data, closing resets the connection, which may discard the rejection.
+    let _ = connection.wire.stream.try_read(&mut [0; 4096]);
+    connection.send(rejection).await;
+}
+
+#[tokio::test]
+async fn a_first_body_of_any_size_reaches_a_slow_server() {
+    for rejection in ["", "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"] {
+        for size in [10, 3_000_000] {
+            let app = App::script(move |connection| reject_slowly(connection, rejection)).await;
+            let (_sidecar, client) = in_front_of(&app).await;
+            assert_eq!(
+                post(&client, "/", size).await.field("x-size"),
+                Some(&*size.to_string()),
+                "{rejection}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_first_request_keeps_its_trailers() {
+    let app = App::script(|connection| reject_slowly(connection, "")).await;
+    let (_sidecar, client) = in_front_of(&app).await;
+    let request = Request::post("http://tested/").body(Bytes::from_static(b"hi")).expect("a request");
+    let mut trailers = http::HeaderMap::new();
+    trailers.insert("x-sum", 7.into());
+    let response =
+        Http2Response::read(client.begin(request, Some(trailers)).await).await.expect("a response");
+    assert_eq!([response.field("x-size"), response.field("x-sum")], [Some("2"), Some("7")]);
+}
+
+#[tokio::test]
+async fn uploads_that_wait_for_another_service_cost_no_first_request() {
+    let (received, mut uploads) = tokio::sync::mpsc::channel(1);
+    let silent = App::script(move |mut connection| {
+        let received = received.clone();
+        async move {
+            if !has_preface(&connection).await && connection.request().await.is_some() {
+                let _ = received.send(()).await;
+                received.closed().await;
+            }
+        }
+    })
+    .await;
+    let app = App::script(|connection| reject_slowly(connection, "")).await;
+    let services = json!({ "silent": { "endpoints": [silent.endpoint()] }, "tested": { "endpoints": [app.endpoint()] } });
+    let routes = ["silent", "tested"].map(|name| json!({ "match": { "hosts": [name] }, "service": name }));
+    let sidecar = Sidecar::start(json!({ "services": services, "routes": routes })).await;
+    let (greedy, client) =
+        (Http2::connect(sidecar.outbound()).await, Http2::connect(sidecar.outbound()).await);
+    let mut waiting = Vec::new();
+    // The last one finds the memory used up, and must arrive all the same.
+    for _ in 0..4 {
+        let request = Request::post("http://silent/").body(Bytes::from(vec![0; 5_100_000]));
+        waiting.push(greedy.begin(request.expect("a request"), None).await);
+        eventually("the upload arrives", async || uploads.try_recv().ok()).await;
+    }
+    assert_eq!(post(&client, "/", 3_000_000).await.field("x-size"), Some("3000000"));
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderName, Version};
+use http::{HeaderMap, HeaderName, Version};
 use http_body::{Body, Frame, SizeHint};
 
 use super::{
@@ -199,10 +199,25 @@ impl RequestBody {
         }
     }
 
-    /// Lets a replayable body exceed its limit by a [`Reserve`]. Only [`Self::is_kept`] takes that into account.
-    pub(crate) fn allow_reserve(&self) {
+    /// Lets a replayable body exceed its limit by a [`Reserve`] in the current attempt. Only [`Self::is_kept`] takes that into
+    /// account.
+    pub(crate) fn open_reserve(&self) {
+        if let Self::Replayable(replay) = self
+            && replay.is_replayable()
+        {
+            replay.source.borrow_mut().reserve = Some(Box::default());
+        }
+    }
+
+    /// Ready if the body is not read until [`Self::close_reserve`] or the next attempt.
+    pub(crate) fn poll_paused(&self, cx: &Context<'_>) -> Poll<()> {
+        let Self::Replayable(replay) = self else { return Poll::Pending };
+        replay.source.borrow().reserve.as_ref().map_or(Poll::Pending, |reserve| reserve.poll_paused(cx))
+    }
+
+    pub(crate) fn close_reserve(&self) {
         if let Self::Replayable(replay) = self {
-            replay.source.borrow_mut().reserve.get_or_insert_default();
+            replay.source.borrow_mut().close_reserve();
         }
     }
 
@@ -257,8 +272,8 @@ struct Source {
     buffered: Vec<Bytes>,
     /// Number of bytes that may still be added to `buffered`.
     remaining: usize,
-    reserve: Option<Reserve>,
-    /// Whether the limit was exceeded or trailers were received, so that `buffered` is incomplete.
+    reserve: Option<Box<Reserve>>,
+    /// Whether data or trailers were received that are not kept.
     overflowed: bool,
     /// Number of the attempt that may read. A failed connection may hold its copy for a moment longer; data read by
     /// that copy would be missing in the next attempt.
@@ -271,6 +286,16 @@ impl Source {
         let missing = bytes.saturating_sub(self.remaining);
         self.remaining -= bytes - missing;
         missing == 0 || self.reserve.as_mut().is_some_and(|reserve| reserve.grow(missing))
+    }
+
+    fn close_reserve(&mut self) {
+        if let Some(reserve) = &mut self.reserve {
+            reserve.close();
+        }
+    }
+
+    fn trailers(&self) -> Option<&HeaderMap> {
+        self.reserve.as_ref()?.trailers()
     }
 }
 
@@ -291,7 +316,7 @@ impl Replay {
     }
 
     fn is_replayable(&self) -> bool {
-        self.is_kept() && self.source.borrow().reserve.as_ref().is_none_or(Reserve::is_empty)
+        self.is_kept() && self.source.borrow().reserve.as_ref().is_none_or(|reserve| !reserve.is_used())
     }
 
     /// Whether everything received from the client is buffered.
@@ -303,6 +328,7 @@ impl Replay {
     pub(crate) fn for_attempt(&self) -> Self {
         let mut source = self.source.borrow_mut();
         source.attempt += 1;
+        source.close_reserve();
         Self { next: 0, attempt: source.attempt, ..self.clone() }
     }
 
@@ -321,9 +347,18 @@ impl Replay {
             self.upload.flow.on_chunk(clock::now());
             return Poll::Ready(Some(Ok(Frame::data(chunk.clone()))));
         }
+        if let Some(reserve) = &source.reserve {
+            ready!(reserve.poll_resumed(cx));
+            if let Some(trailers) = reserve.trailers().filter(|_| self.next == source.buffered.len()) {
+                self.next += 1;
+                return Poll::Ready(Some(Ok(Frame::trailers(trailers.clone()))));
+            }
+        }
         let frame = ready!(self.upload.poll_client(&mut source.incoming, cx));
         if let Some(Ok(frame)) = &frame {
             match frame.data_ref() {
+                // No limit would count these.
+                Some(data) if data.is_empty() => {}
                 Some(data) if !source.overflowed && source.make_room(data.len()) => {
                     // A small piece would keep the whole buffer that it was read into.
                     let is_small = data.len() < COPY_THRESHOLD;
@@ -331,10 +366,15 @@ impl Replay {
                     self.next += 1;
                 }
                 Some(_) | None => {
-                    source.overflowed = true;
-                    source.buffered = Vec::new();
-                    source.reserve = None;
-                    self.next = 0;
+                    if let (Some(trailers), Some(reserve)) = (frame.trailers_ref(), &mut source.reserve) {
+                        reserve.keep_trailers(trailers);
+                        self.next += 1;
+                    } else {
+                        source.overflowed = true;
+                        source.buffered = Vec::new();
+                        source.reserve = None;
+                        self.next = 0;
+                    }
                 }
             }
         }
@@ -343,7 +383,8 @@ impl Replay {
 
     fn is_end_stream(&self) -> bool {
         let source = self.source.borrow();
-        self.next >= source.buffered.len() && source.incoming.is_end_stream()
+        let kept = source.buffered.len() + usize::from(source.trailers().is_some());
+        self.next >= kept && source.incoming.is_end_stream()
     }
 }
 

@@ -1,29 +1,84 @@
 //! Memory in which a request body is kept beyond `retry.max_body`, in case its endpoint turns out to speak only HTTP/2.
+//!
+//! All requests share it. A body that finds it used up keeps one more piece, and is not read further until its endpoint has been
+//! tested. So the uploads of one caller cannot make those of another fail.
 
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::{
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    task::{Context, Poll},
+};
+
+use http::HeaderMap;
+
+use super::waker::WakerSlot;
 
 /// The share of one body, which is returned when this is dropped.
 #[derive(Default)]
 pub(super) struct Reserve {
-    bytes: u32,
+    bytes: usize,
+    state: State,
+    is_used: bool,
+    trailers: Option<HeaderMap>,
+    reader: WakerSlot,
+    tester: WakerSlot,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum State {
+    #[default]
+    Open,
+    Paused,
+    Closed,
 }
 
 impl Reserve {
-    /// Returns whether there was room for another piece of `bytes`.
+    /// Returns whether another piece of `bytes` may be kept.
     pub(super) fn grow(&mut self, bytes: usize) -> bool {
         let bytes = bytes + PIECE_COST;
-        let Some(bytes) = u32::try_from(bytes).ok().filter(|bytes| *bytes <= MAX_SHARE - self.bytes) else {
+        if self.state != State::Open || self.bytes + bytes > MAX_SHARE {
             return false;
-        };
-        let has_room = FREE.fetch_update(Relaxed, Relaxed, |free| free.checked_sub(bytes)).is_ok();
-        if has_room {
-            self.bytes += bytes;
         }
-        has_room
+        if FREE.fetch_update(Relaxed, Relaxed, |free| free.checked_sub(bytes)).is_ok() {
+            self.bytes += bytes;
+        } else {
+            self.state = State::Paused;
+            self.tester.wake();
+        }
+        self.is_used = true;
+        true
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.bytes == 0
+    /// Trailers are not counted, because their size has its own limit.
+    pub(super) fn keep_trailers(&mut self, trailers: &HeaderMap) {
+        self.trailers = Some(trailers.clone());
+        self.is_used = true;
+    }
+
+    pub(super) fn trailers(&self) -> Option<&HeaderMap> {
+        self.trailers.as_ref()
+    }
+
+    pub(super) fn is_used(&self) -> bool {
+        self.is_used
+    }
+
+    /// Ready if the body may be read.
+    pub(super) fn poll_resumed(&self, cx: &Context<'_>) -> Poll<()> {
+        self.reader.register(cx);
+        if self.state == State::Paused { Poll::Pending } else { Poll::Ready(()) }
+    }
+
+    /// Ready if the body waits for [`Self::close`].
+    pub(super) fn poll_paused(&self, cx: &Context<'_>) -> Poll<()> {
+        self.tester.register(cx);
+        if self.state == State::Paused { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Ends a pause, and keeps no further pieces.
+    pub(super) fn close(&mut self) {
+        if std::mem::replace(&mut self.state, State::Closed) == State::Paused {
+            self.reader.wake();
+        }
     }
 }
 
@@ -36,21 +91,27 @@ impl Drop for Reserve {
 /// For its handle and its allocation. A client may send each byte in a frame of its own.
 const PIECE_COST: usize = 128;
 /// Such an endpoint reads little, so only the socket buffers fill. By default, Linux allows 4 MiB for sending (tcp(7)).
-const MAX_SHARE: u32 = 5 << 20;
+const MAX_SHARE: usize = 5 << 20;
 /// For the whole process.
-static FREE: AtomicU32 = AtomicU32::new(3 * MAX_SHARE);
+static FREE: AtomicUsize = AtomicUsize::new(3 * MAX_SHARE);
 
 #[cfg(test)]
 mod tests {
+    use std::task::Waker;
+
     use super::*;
 
     #[test]
     fn each_share_and_their_sum_are_limited() {
-        let [mut first, mut second, mut third, mut last] = <[Reserve; 4]>::default();
-        let share = MAX_SHARE as usize - PIECE_COST;
+        let cx = Context::from_waker(Waker::noop());
+        let [mut first, mut second, mut third, mut late, mut last] = <[Reserve; 5]>::default();
+        let share = MAX_SHARE - PIECE_COST;
         assert!(first.grow(share) && !first.grow(1));
-        assert!(second.grow(share) && third.grow(share) && !last.grow(1));
+        assert!(second.grow(share) && third.grow(share) && third.poll_resumed(&cx).is_ready());
+        assert!(late.grow(1) && late.poll_resumed(&cx).is_pending() && late.poll_paused(&cx).is_ready());
         drop(first);
+        late.close();
+        assert!(late.poll_resumed(&cx).is_ready() && !late.grow(1));
         assert_eq!((0..share).take_while(|_| last.grow(1)).count(), 40_642);
     }
 }

@@ -208,12 +208,7 @@ pub(crate) async fn run_http1(
     let mut lease =
         with_deadline(deadline, pin!(H1Lease::checkout(pool, cluster, outgoing.connection, client, started)))
             .await??;
-    if lease.reuse() == Reuse::New
-        && unstated::applies(cluster, outgoing)
-        && let Some(body) = &outgoing.body
-    {
-        body.allow_reserve();
-    }
+    let may_be_rejected = lease.reuse() == Reuse::New && unstated::applies(cluster, outgoing);
     if outgoing.head.headers.get(header::AUTHORIZATION).is_some_and(headers::authenticates_connection) {
         lease.pin_to(outgoing.client.as_ref());
     }
@@ -224,7 +219,13 @@ pub(crate) async fn run_http1(
     let connection = lease.begin_request(&outgoing.method);
     begin_http1(connection, cluster, outgoing, deadline, request_sent_at);
     let on_interim = |head| outgoing.interims.forward(head);
-    let result = with_deadline(deadline, poll_fn(|cx| connection.poll_response(on_interim, cx))).await?;
+    let responded = poll_fn(|cx| connection.poll_response(on_interim, cx));
+    let result = match &outgoing.body {
+        Some(body @ RequestBody::Replayable(_)) if may_be_rejected => {
+            with_deadline(deadline, boxed(|| unstated::keeping_body(responded, body, pool, cluster))).await?
+        }
+        Some(_) | None => with_deadline(deadline, responded).await?,
+    };
     let response = match result {
         Ok(response) => response.map(Incoming::Http1),
         Err(error) => {

@@ -1,8 +1,8 @@
 //! Attempts at an endpoint with `protocol: auto`, for a client that may know that the endpoint speaks only HTTP/2.
 
-use std::{pin::pin, rc::Rc, sync::Arc};
+use std::{future::poll_fn, pin::pin, rc::Rc, sync::Arc, time::Duration};
 
-use http::{StatusCode, header};
+use http::{Response, StatusCode, header};
 
 use super::{UpstreamRequest, UpstreamResponse, extended_connect, run_http1, send_http2, with_deadline};
 use crate::{
@@ -12,6 +12,9 @@ use crate::{
 use outrigger_rt::{boxed, clock};
 use outrigger_snapshot::{Cluster, Protocol};
 use outrigger_types::{Flag, Mono};
+
+/// How long a paused body waits for the rejection that a test predicts. Its connection may still belong to an earlier program.
+const REJECTION_WAIT: Duration = Duration::from_secs(1);
 
 /// Whether this module concerns the request. WebSockets pass between sidecars as HTTP/1.1, whatever their client uses.
 #[inline]
@@ -74,15 +77,44 @@ async fn if_accepted(
     boxed(|| extended_connect::run(pool, cluster, outgoing, deadline, started)).await.map(Some)
 }
 
-/// Whether an attempt over HTTP/1.1 has ended as it does at a server that speaks only HTTP/2. Most of them close the connection.
-/// Kestrel first sends a fixed 400, which lacks the `date` that an application's response has (RFC 9110 §6.6.1).
-pub(super) fn may_be_rejection(result: &Result<Box<UpstreamResponse>, ProxyError>) -> bool {
-    match result.as_ref().map(|received| &received.response) {
-        Ok(response) => {
-            response.status() == StatusCode::BAD_REQUEST
-                && !response.headers().contains_key(header::DATE)
-                && response.headers().get(header::CONNECTION).is_some_and(|value| value == "close")
+/// Waits for the first response on an HTTP/1.1 connection, and keeps the `body` for [`after_rejection`].
+pub(super) async fn keeping_body<B, E>(
+    responded: impl Future<Output = Result<Response<B>, E>>,
+    body: &RequestBody,
+    pool: &EndpointPool,
+    cluster: &Cluster,
+) -> Result<Response<B>, E> {
+    body.open_reserve();
+    let resuming = async {
+        poll_fn(|cx| body.poll_paused(cx)).await;
+        if boxed(|| pool.speaks_only_http2(cluster, clock::now())).await {
+            tokio::time::sleep(REJECTION_WAIT).await;
         }
+        body.close_reserve();
+    };
+    let mut responded = pin!(responded);
+    let result = tokio::select! {
+        biased;
+        result = &mut responded => result,
+        () = resuming => responded.await,
+    };
+    if result.as_ref().is_ok_and(|response| !is_fixed_400(response)) {
+        body.close_reserve();
+    }
+    result
+}
+
+/// Kestrel rejects HTTP/1.1 with a 400 that lacks the `date` of an application's response (RFC 9110 §6.6.1).
+fn is_fixed_400<B>(response: &Response<B>) -> bool {
+    response.status() == StatusCode::BAD_REQUEST
+        && !response.headers().contains_key(header::DATE)
+        && response.headers().get(header::CONNECTION).is_some_and(|value| value == "close")
+}
+
+/// Whether an attempt over HTTP/1.1 has ended as it does at a server that speaks only HTTP/2. Most of them close the connection.
+pub(super) fn may_be_rejection(result: &Result<Box<UpstreamResponse>, ProxyError>) -> bool {
+    match result {
+        Ok(received) => is_fixed_400(&received.response),
         Err(error) => error.flag == Flag::UpstreamReset && !error.was_stale,
     }
 }
@@ -101,6 +133,7 @@ pub(super) async fn after_rejection(
     }
     let tested = with_deadline(deadline, pin!(pool.speaks_only_http2(cluster, clock::now()))).await;
     if !matches!(tested, Ok(true)) {
+        outgoing.body.iter().for_each(RequestBody::close_reserve);
         return result;
     }
     pool.doubt_protocol();
