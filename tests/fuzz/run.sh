@@ -4,6 +4,7 @@
 #   tests/fuzz/run.sh                       # 5 s for each target; unoptimised, which builds in a few minutes
 #   tests/fuzz/run.sh --long                # 60 s for each; optimised, with AddressSanitizer
 #   FUZZ_SECONDS=600 tests/fuzz/run.sh --long path configuration
+#   FUZZ_SECONDS=0 tests/fuzz/run.sh        # only builds the targets
 #
 # Findings are written to target/fuzz/artifacts, and the corpus to target/fuzz/corpus.
 set -euo pipefail
@@ -34,6 +35,7 @@ echo "building ${#targets[@]} targets"
 # With --target, build scripts and macros are not instrumented.
 RUSTFLAGS=$flags cargo build --quiet --manifest-path tests/fuzz/Cargo.toml --profile "$profile" --target "$host" \
     --target-dir "$out/build" "${targets[@]/#/--bin=}"
+[ "$seconds" != 0 ] || exit 0
 
 fuzz() {
     local target=$1 log=$out/$1.log runs cover

@@ -129,7 +129,9 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.ALONE, "package_systemd"),
     ],
     "kubernetes": [
-        Entry(Lane.CLUSTERS, "kubernetes --timed", limit_seconds=5400),
+        Entry(Lane.CLUSTERS, "kubernetes --group features", limit_seconds=3600),
+        Entry(Lane.CLUSTERS, "kubernetes --group installations", limit_seconds=3600),
+        Entry(Lane.ALONE, "kubernetes --group load --timed", limit_seconds=1800),
     ],
     "upgrade": [
         quick(Lane.CLUSTERS, "upgrade"),

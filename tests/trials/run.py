@@ -154,7 +154,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--parts", nargs="+", default=[], metavar="PART", help=", ".join(PARTS))
     parser.add_argument("--long", action="store_true", help="run the long form of each trial")
     parser.add_argument("--clusters", type=int, choices=range(1, 9), default=1, metavar="N",
-                        help="trials with a cluster that run at once; two cores carry 3 with a release binary")
+                        help="trials with a cluster that run at once; two cores carry 4 with a release binary")
     parser.add_argument("--list", action="store_true", help="print the trials of the parts; default: of all")
     parser.add_argument("--check", action="store_true", help="only check that each trial is in a part")
     parser.add_argument("--rows", type=Path, metavar="FILE", help="append result, seconds and name of each trial to it")

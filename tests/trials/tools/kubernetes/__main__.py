@@ -633,15 +633,16 @@ def explained(case: cases.Case) -> cases.Case:
     return with_state
 
 
-CASES = list(map(explained, (
+FEATURES = (
     three_commands, without_policy, services, other_protocols, permissive, affinity, callers, probes, hooks, not_ready,
-    allowed_hosts,
-    mesh_profile, greed, beyond_the_share,
+    allowed_hosts, mesh_profile, beyond_the_share,
     namespaces, patterns, tenants, without_capture, filter_and_policy, rolling_updates, job, broken_sidecar, routes, tokens,
     *injection.CASES,
-    machine, *reach.CASES, start_of_a_pod, watches, servers_restart, outage, thousand_services, forty_teams,
-    *guides.CASES, argo_cd,
-    reach.founded_anew, uninstall, injection.helm_template)))
+    machine, *reach.CASES, start_of_a_pod, watches, servers_restart, outage, thousand_services)
+INSTALLATIONS = (*guides.CASES, argo_cd, reach.founded_anew, uninstall, injection.helm_template)
+# Each group can have a cluster of its own. Only `load` measures times, and needs the machine for itself.
+GROUPS: dict[str, tuple[cases.Case, ...]] = {"features": FEATURES, "load": (greed, forty_teams), "installations": INSTALLATIONS}
+CASES = [explained(case) for group in GROUPS.values() for case in group]
 
 
 @contextlib.contextmanager
@@ -675,7 +676,10 @@ def main() -> None:
     parser = cases.options(__doc__, CASES)
     parser.add_argument("--cluster", type=Path, metavar="DIR", help="of a running cluster.py, which is emptied first")
     parser.add_argument("--timed", action="store_true", help="check times and memory, which needs a release binary")
+    parser.add_argument("--group", choices=GROUPS, help="run the cases of this group, beside those of --only")
     given = parser.parse_args()
+    if given.group:
+        given.only = (given.only or []) + [case.__name__ for case in GROUPS[given.group]]
     need_cluster_tools()
     need_tools(definitions.CARRIER)
     guides.prepare(given.only)
