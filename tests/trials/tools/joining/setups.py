@@ -124,7 +124,8 @@ def outlive(server: Machine, shop: Machine, web: Machine) -> None:
     lost, requests = time.monotonic(), 0
     start_prometheus(server, web)
     wait_for(lambda: "the first expires in 1m" in web.tries("outrigger status --all").stdout, "the mesh counts down", 30)
-    check("it expires in 1m" in shop.tries("outrigger status").stdout, "`status` counts down")
+    # Each sidecar picks its own time to renew, so `web` may have noticed the loss first.
+    wait_for(lambda: "it expires in 1m" in shop.tries("outrigger status").stdout, "`status` counts down", 30)
     for machine in (shop, web):
         machine.kill()
         machine.start()
