@@ -1,5 +1,5 @@
 //! Finds out whether a request over HTTP/1.1 has failed because its endpoint speaks only HTTP/2. An endpoint that accepts its
-//! requests is never tested.
+//! requests is tested only when a body finds no memory in which to be kept (proxy/message/reserve.rs).
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
