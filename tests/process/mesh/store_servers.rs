@@ -60,7 +60,7 @@ async fn servers_beside_different_services_return_after_a_new_disk_and_after_a_r
     eventually("the status names the missing voter and the excluded server", async || {
         let warning = condition(&servers[0], "store-few-voters").await;
         let text = warning["text"].as_str()?;
-        (text.contains("only 2 of 3 voters") && text.ends_with("their service: other")).then_some(())
+        (text.contains("only 2 of 3 voters running") && text.ends_with("their service: other")).then_some(())
     })
     .await;
     drop(other);

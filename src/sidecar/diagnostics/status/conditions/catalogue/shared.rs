@@ -204,8 +204,13 @@ pub(super) fn store_few_voters(input: &ConditionInput<'_>) -> Option<Finding> {
         .as_ref()
         .filter(|store| store.has_quorum != Some(false) && !input.lacks_identity())?;
     let shortage = status.warnings.voters.as_ref().filter(|_| store_unreachable(input).is_none())?;
-    let mut text =
-        format!("the store has only {} of {}", shortage.present, counted(shortage.expected, "voter"));
+    let few = format!("only {} of {}", shortage.present, counted(shortage.expected, "voter"));
+    // A stopped server stays a voter, and the leader hears of its return some seconds later.
+    let mut text = if status.voters.len() > shortage.present {
+        format!("the leader of the store saw {few} running at its last check")
+    } else {
+        format!("the store has {few}")
+    };
     if !shortage.excluded.is_empty() {
         text = format!("{text}; not admitted because of their service: {}", shortage.excluded.join(", "));
     }
