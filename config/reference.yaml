@@ -128,7 +128,7 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
   connection_rate: none
   max_requests: 0 # The most concurrent requests per listener; further ones get 503. 0 means no limit
   # The time in which the request headers must arrive, counted from the start of the connection or from the first byte of a later
-  # request
+  # request. For the local application, it always counts from the first byte
   header_timeout: 10s
   # The timeout for connections without a request. Make it longer than the idle timeout of a load balancer in front of the
   # sidecar. With `transparent` the default is 1h

@@ -64,10 +64,20 @@ async fn a_slow_head_of_a_later_request_is_cut_as_well() {
 #[tokio::test]
 async fn a_silent_connection_is_closed_without_a_response() {
     let (_app, sidecar, mut other) = sidecar(json!({ "header_timeout": SHORT_TIMEOUT })).await;
-    let mut silent = Client::connect(sidecar.outbound()).await;
+    let mut silent = Client::connect(sidecar.inbound()).await;
     still_served(&mut other).await;
     silent.closed().await;
     still_served(&mut other).await;
+}
+
+#[tokio::test]
+async fn the_application_can_use_a_connection_that_it_has_opened_for_later() {
+    let (_app, sidecar, _other) = sidecar(json!({ "header_timeout": SHORT_TIMEOUT })).await;
+    let mut spare = Client::connect(sidecar.outbound()).await;
+    for _ in 0..2 {
+        Client::connect(sidecar.inbound()).await.closed().await;
+    }
+    still_served(&mut spare).await;
 }
 
 #[tokio::test]

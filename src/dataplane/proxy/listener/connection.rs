@@ -273,6 +273,8 @@ async fn serve_http(
     let needs_recheck = side == Direction::Inbound && worker.mesh_tls.is_some() && !only_probes;
     let permission = needs_recheck.then(|| ConnectionPermission::new(caller.clone(), peer.ip()));
     let state = watched_state(&worker, &limits, side, permission, round);
+    let is_local = intercepted.is_some() || peer.ip().to_canonical().is_loopback();
+    state.may_be_spare.set(side == Direction::Outbound && is_local);
     let source = match &caller {
         Some(caller) => caller.label.clone(),
         None => worker.anonymous_label(side).clone(),

@@ -331,11 +331,8 @@ async fn connect(
             let may_be_http = record.address.port() == DEFAULT_HTTP_PORT
                 || matches!(error, ForwardError::Refused(ForwardResult::HttpOnly));
             // The destination may not exist if service names resolve to it: the requests are routed elsewhere.
-            if is_silent && may_be_http {
-                let readable = wait_for_data(worker, limits.tcp_idle_timeout, wait_readable(client)).await;
-                if readable.is_some() && is_http(worker, plan, client, limits.header_timeout).await {
-                    return Err(NotRelayed::Http);
-                }
+            if is_silent && may_be_http && is_later_request(record, limits, client).await {
+                return Err(NotRelayed::Http);
             }
             record.read_name(client).await;
             record.on_connect_error(&error.into_dial());
@@ -349,6 +346,12 @@ async fn connect(
     record.read_name(client).await;
     record.show();
     Ok(upstream)
+}
+
+/// Whether a silent `client` goes on to send HTTP.
+async fn is_later_request(record: &Record<'_>, limits: &ListenersParams, client: &TcpStream) -> bool {
+    wait_for_data(record.worker, limits.tcp_idle_timeout, wait_readable(client)).await.is_some()
+        && is_http(record.worker, record.plan, client, limits.header_timeout).await
 }
 
 /// Continues [`connect`] for a client that was silent when `upstream` was opened.
@@ -385,6 +388,15 @@ async fn wait_for_first_bytes(
             (Speaker::Other, bytes)
         }
         Some(FirstSender::Reset(error)) => {
+            // A sidecar resets byte streams when its rules begin to allow only requests. A second connection finds that out.
+            let is_http_only = !plan.sidecars.is_empty()
+                && matches!(
+                    Box::pin(dial(worker, plan, destination, None)).await,
+                    Err(ForwardError::Refused(ForwardResult::HttpOnly))
+                );
+            if is_http_only && is_later_request(record, limits, client).await {
+                return Err(NotRelayed::Http);
+            }
             tracing::debug!(%destination, %error, "redirected connection failed");
             record.show();
             record.result = Some(TcpResult::UpstreamReset);

@@ -177,7 +177,15 @@ def after_a_pause(caller: End, address: str, port: int, request: str) -> bytes:
 def a_late_request_is_judged_as_a_request(a: End, b: End, folder: Path) -> None:
     get, put = (f"{method} / HTTP/1.1\r\nHost: b.mesh\r\nContent-Length: 0\r\n\r\n" for method in ("GET", "PUT"))
     only_get = {"source": "a", "action": "allow", "permissions": [{"methods": ["GET"]}]}
-    b.use({**config(folder, "b"), "intentions": {"rules": [only_get]}})
+    with a.connect(LAN["b"][0], APP) as allowed, a.connect(LAN["b"][0], APP) as denied:
+        time.sleep(0.5)
+        b.use({**config(folder, "b"), "intentions": {"rules": [only_get]}})
+        # Open connections are checked 3 s after a change.
+        time.sleep(5)
+        allowed.sendall(get.encode())
+        denied.sendall(put.encode())
+        statuses = [one.recv(4096)[9:12] for one in (allowed, denied)]
+        check(statuses == [b"200", b"403"], "a new rule for GET applies to the requests on unused connections", statuses)
     for request, status in ((get, b"200"), (put, b"403"), ("\0", b"")):
         got = after_a_pause(a, LAN["b"][0], APP, request)
         check(got[9:12] == status, f"with a rule for GET, a late {request[:3]!r} gets {status.decode() or 'nothing'}", got)

@@ -417,6 +417,23 @@ def changed_services() -> None:
             kubectl(f"delete -n {space} service changing")
 
 
+def unused_connections() -> None:
+    """A rule for a path forbids byte streams, as which the sidecars have forwarded a connection without a request."""
+    shop()
+    rule = {"source": "web.prod", "destination": "api.prod", "action": "deny", "permissions": [{"path_prefix": "/secret"}]}
+    with open_connection("prod", "api") as allowed, open_connection("prod", "api", "/secret") as denied:
+        time.sleep(1)
+        apply("prod", thing("ConfigMap", "secret-path", labels={"outrigger.dev/rules": "true"},
+                            data={"rules.yaml": json.dumps({"intentions": {"secret-path": rule}})}))
+        expect("prod/web", "http://api/secret", "403", "a new rule denies a path")
+        # Open connections are checked 3 s after a change.
+        time.sleep(5)
+        got = [allowed(), denied()[:3]]
+    check(got == ["200 api", "403"], "  and applies to the requests on connections that were unused until then", got)
+    kubectl("delete -n prod configmap secret-path")
+    expect("prod/web", "http://api/secret", "200", "  until it is deleted")
+
+
 def missing_backend() -> None:
     shop()
     valid, missing = {"name": "api", "port": 80}, {"name": "missing", "port": 80}
@@ -613,4 +630,4 @@ def founded_anew() -> None:
 
 CASES = (pods_call_machines, machines_call_pods, external_addresses, topology, no_ready_pod, new_service, deleted_service,
          paused_connections, replaced_without_sidecars, causes_of_denials, unknown_service, ports_of_sidecars,
-         changed_services, missing_backend, http2_callers, failing_without_sidecar)
+         changed_services, unused_connections, missing_backend, http2_callers, failing_without_sidecar)

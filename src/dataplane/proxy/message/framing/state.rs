@@ -104,6 +104,8 @@ pub struct ConnState {
     pub(super) writer: Half,
     driver: WakerSlot,
     received_any: Cell<bool>,
+    /// Whether the client counts as idle until its first byte. Applications open connections for later use.
+    pub(crate) may_be_spare: Cell<bool>,
     pub(super) read_state: Cell<ReadState>,
     pub(super) write_failed: Cell<bool>,
     /// Whether the connection was closed immediately.
@@ -158,6 +160,7 @@ impl ConnState {
             writer: Half::new(now),
             driver: WakerSlot::default(),
             received_any: Cell::default(),
+            may_be_spare: Cell::default(),
             read_state: Cell::default(),
             write_failed: Cell::default(),
             is_aborted: Cell::default(),
@@ -318,7 +321,9 @@ impl ConnState {
     }
 
     pub(super) fn record_read(&self) {
-        self.received_any.set(true);
+        if !self.received_any.replace(true) && self.may_be_spare.take() {
+            self.phase_since.set(self.clock.get());
+        }
         self.may_rest.set(false);
         self.reader.record_transfer(self.clock.get());
     }

@@ -256,7 +256,9 @@ async fn forward(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResu
             }
             Err(error) => {
                 tracing::debug!(%error, service = %cluster.params.name, "upstream connection failed");
-                return Some(TcpResult::UpstreamReset);
+                drop(admission);
+                let is_request = Box::pin(is_request_after_reset(record, &cluster, client)).await;
+                return (!is_request).then_some(TcpResult::UpstreamReset);
             }
         }
     }
@@ -326,6 +328,19 @@ async fn is_later_request(worker: &Worker, arrival: &Arrival<'_>, client: &Strea
         }
         () = worker.wait_for_drain(Direction::Outbound) => false,
     }
+}
+
+/// Like [`is_later_request`], when an unused connection was reset. A sidecar does that when its rules begin to allow only
+/// requests, which a second connection finds out.
+async fn is_request_after_reset(record: &Record<'_>, cluster: &Arc<Cluster>, client: &Stream) -> bool {
+    let Record { worker, arrival, .. } = *record;
+    if arrival.direction == Direction::Inbound || !record.ends().is_mutual {
+        return false;
+    }
+    let ends = addresses(&arrival, client);
+    let failure = connect(worker, cluster, arrival.selection, ends, &mut |_: &_| ()).await.err();
+    failure.is_some_and(|failure| failure.reason == HTTP_ONLY)
+        && is_later_request(worker, &arrival, client, HTTP_ONLY).await
 }
 
 /// Waits for the first data. Returns what the endpoint has sent, or `None` if the client uses HTTP.

@@ -75,6 +75,17 @@ fn a_silent_connection_expires_once_and_gets_no_response() {
 }
 
 #[test]
+fn the_header_timeout_of_a_spare_connection_starts_at_its_first_byte() {
+    let bench = Bench::new();
+    bench.state.may_be_spare.set(true);
+    assert_eq!(bench.sweep(20), None);
+    bench.state.record_read();
+    assert_eq!(bench.sweep(30), None);
+    bench.state.record_read();
+    assert_eq!(bench.sweep(31), Some(Expired::Header));
+}
+
+#[test]
 fn a_slow_head_times_out_with_408_even_if_bytes_keep_arriving() {
     let bench = Bench::new();
     bench.state.enter_phase(Phase::Head);

@@ -76,6 +76,7 @@ impl ConnState {
         }
         let (is_expired, read_state, expired) = match self.phase.get() {
             Phase::Detect | Phase::Idle if self.may_close_idle(now) => (true, ReadState::Eof, Expired::Idle),
+            Phase::Detect if self.may_be_spare.get() && self.idle_for(now) <= limits.idle => return None,
             Phase::Detect => return self.sweep_head(now.since(self.phase_since.get()), limits),
             Phase::Head => {
                 // The codec does not read the rest of a pipelined head before it has written the earlier responses.
