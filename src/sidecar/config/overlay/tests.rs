@@ -644,6 +644,8 @@ proptest! {
                     let applied = format!("{} 7", record.name);
                     prop_assert!(limits(&overlaid).contains(&applied));
                 }
+                // The policy for `*` names no service.
+                RecordStatus::Applied(_) if record.is_default() => {}
                 RecordStatus::Applied(_) => {
                     prop_assert!(overlaid.bundle.directory.clusters.iter().any(|one| one.name == record.name));
                 }
