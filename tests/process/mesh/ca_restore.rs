@@ -102,7 +102,12 @@ async fn a_lost_ca_is_restored_from_the_store_and_the_old_one_steps_down() {
     ca_sidecar.until_metric("outrigger_ca_copies_total", &["result=\"ok\""], 1.0).await;
 
     drop(ca_sidecar);
-    let (code, output) = ca(&new, &["restore", "--key-file", &key, "--admin", &api]);
+    // It may have been the leader, and with the timers of the tests an election can outlast a request.
+    let (code, output) = eventually("the store has a leader", async || {
+        Some(ca(&new, &["restore", "--key-file", &key, "--admin", &api]))
+            .filter(|(_, output)| !output.contains("no quorum"))
+    })
+    .await;
     assert_eq!(code, Some(0), "{output}");
     let (code, output) = ca(&new, &["restore", "--key-file", &key, "--admin", &api]);
     assert_eq!(code, Some(7), "a second restore must fail because the CA exists: {output}");
