@@ -296,10 +296,11 @@ async fn quorum_loss_is_reported_by_the_status_and_raft_commands() {
         "{raft_status}"
     );
     let (_, status) = cli(&["status"]);
-    assert!(
-        status.contains("no leader\n") && status.contains("\nERROR    the store has NO QUORUM: "),
-        "{status}"
-    );
+    assert!(status.contains("no leader\n") && status.contains(" has NO QUORUM"), "{status}");
+    eventually("gossip has noticed that both servers are gone", async || {
+        cli(&["status"]).1.contains("\nERROR    the store has NO QUORUM: ").then_some(())
+    })
+    .await;
     let (code, members) = cli(&["raft", "members"]);
     assert!(code != Some(4) && members.contains("the store has no quorum"), "{members}");
     trio.restart(1).await;
