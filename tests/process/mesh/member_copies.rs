@@ -90,6 +90,8 @@ async fn an_original_that_was_paused_takes_its_place_back() {
     copy.start().await;
     web.until_call("shop", "copy").await;
     shop.signal("CONT");
+    // Until the copy has heard of the original, both claim the place.
+    eventually("the copy steps back", async || copy.condition("member-is-copy").await).await;
     web.until_call("shop", "original").await;
     until_named(&web, &shop, &copy).await;
 }
