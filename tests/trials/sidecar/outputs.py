@@ -7,6 +7,7 @@ import os
 import subprocess
 import threading
 import time
+from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
@@ -66,10 +67,10 @@ def unread_pipes(app: str, seconds: int) -> None:
 
         pipes = {"log": sidecar.child.stderr, "access log": sidecar.child.stdout}
         readers = [threading.Thread(target=read, args=one, daemon=True) for one in pipes.items()]
-        for reader in readers:
+        # The log comes first. While its queue is full, it drops the lines about the access log and the shutdown, too.
+        for reader, metric in zip(readers, DROPPED, strict=True):
             reader.start()
-        # A queue that is still full would drop the lines of the shutdown.
-        wait_for(lambda: takes_lines(sidecar), "lines are written again")
+            wait_for(partial(takes_lines, sidecar, metric), "lines are written again")
         sidecar.terminate()
         for reader in readers:
             reader.join(10)
@@ -79,9 +80,9 @@ def unread_pipes(app: str, seconds: int) -> None:
     check(b"shutdown complete" in texts["log"], "the last line is written")
 
 
-def takes_lines(sidecar: Sidecar) -> bool:
-    before = [sidecar.metric(name) for name in DROPPED]
-    return ask(sidecar.outbound, "/")[0] == 200 and before == [sidecar.metric(name) for name in DROPPED]
+def takes_lines(sidecar: Sidecar, dropped: str) -> bool:
+    before = sidecar.metric(dropped)
+    return ask(sidecar.outbound, "/")[0] == 200 and before == sidecar.metric(dropped)
 
 
 def full_disk(app: str) -> None:
