@@ -254,8 +254,8 @@ fn record_caller(worker: &Worker, side: Direction, peer: SocketAddr, client: Opt
     }
 }
 
-/// Serves an HTTP connection until it closes.
-async fn serve_http(
+/// Serves an HTTP connection until it closes. An `async fn` would keep room for its arguments for as long.
+fn serve_http(
     worker: Rc<Worker>,
     limits: Arc<ListenersParams>,
     side: Direction,
@@ -263,12 +263,11 @@ async fn serve_http(
     client: Identified,
     (intercepted, last_pods): (Option<Intercepted>, LastPods),
     round: u32,
-) {
+) -> impl Future<Output = ()> {
     let Identified { stream, caller, only_probes, has_tls_before, .. } = client;
     // Without TCP_NODELAY the last small segment of a response waits for the client's delayed ACK.
     if let Some(Err(error)) = stream.tcp().map(|stream| stream.set_nodelay(true)) {
         tracing::debug!(%error, "client connection closed before the first request");
-        return;
     }
     let needs_recheck = side == Direction::Inbound && worker.mesh_tls.is_some() && !only_probes;
     let permission = needs_recheck.then(|| ConnectionPermission::new(caller.clone(), peer.ip()));
@@ -281,8 +280,8 @@ async fn serve_http(
     };
     let socket = stream.tcp().filter(|_| side == Direction::Inbound);
     let caller_address = socket.and_then(|socket| CallerAddress::of(&limits, socket)).map(Box::new);
-    let mut downstream = Rc::new(Downstream {
-        worker: Rc::clone(&worker),
+    let downstream = Rc::new(Downstream {
+        worker,
         side,
         peer,
         has_tls_before,
@@ -297,9 +296,16 @@ async fn serve_http(
         resolved: ResolvedHosts::default(),
         last_pods,
     });
-    let mut io = GuardedIo::on_socket(stream.batched(), state, Rc::new((&*limits).into()));
-    let metrics = worker.listener_metrics(side);
+    let io = GuardedIo::on_socket(stream.batched(), state, Rc::new((&*limits).into()));
+    serve_any_version(Box::new((downstream, io)), round)
+}
+
+/// Serves the version of HTTP that the client speaks, and then does the same inside a tunnel that carries requests.
+async fn serve_any_version(mut connection: Box<(Rc<Downstream>, GuardedIo<Stream>)>, round: u32) {
+    let worker = Rc::clone(&connection.0.worker);
+    let metrics = worker.listener_metrics(connection.0.side);
     loop {
+        let io = &mut connection.1;
         // A client must speak the version that it negotiated (RFC 7301 §3.2, RFC 9113 §3.4).
         let protocol = match io.detect().await {
             Ok(Detected::Http1) if negotiated(io.get_ref()) != Some(Alpn::Http2) => ConnectionProtocol::Http1,
@@ -310,12 +316,14 @@ async fn serve_http(
         };
         metrics.record_connection(protocol, ListenerOutcome::Accepted);
         let _open = GaugeGuard::new(metrics.open(protocol));
+        // The block frees the box.
+        let (downstream, io) = *{ connection };
         if protocol == ConnectionProtocol::Http2 {
             // Boxed, so that an HTTP/1 connection does not include its size.
             return Box::pin(http2_server::serve(downstream, io)).await;
         }
         let Some(inside) = serve_http1(downstream, io, round).await else { return };
-        (downstream, io) = *inside;
+        connection = inside;
     }
 }
 
