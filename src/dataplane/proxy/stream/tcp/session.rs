@@ -331,14 +331,17 @@ async fn is_later_request(worker: &Worker, arrival: &Arrival<'_>, client: &Strea
 }
 
 /// Like [`is_later_request`], when an unused connection was reset. A sidecar does that when its rules begin to allow only
-/// requests, which a second connection finds out.
+/// requests, which a second connection finds out. It goes to the same endpoint, because others may not have the rules yet.
 async fn is_request_after_reset(record: &Record<'_>, cluster: &Arc<Cluster>, client: &Stream) -> bool {
     let Record { worker, arrival, .. } = *record;
     if arrival.direction == Direction::Inbound || !record.ends().is_mutual {
         return false;
     }
-    let ends = addresses(&arrival, client);
-    let failure = connect(worker, cluster, arrival.selection, ends, &mut |_: &_| ()).await.err();
+    let Some(endpoint) = &record.endpoint else { return false };
+    let header = proxy_header(cluster, addresses(&arrival, client));
+    let pool = worker.pools.for_endpoint(endpoint, cluster);
+    let failure = pool.dial_with(cluster, Alpn::Bytes, cluster.params.connect_timeout, &header).await.err();
+    drop(pool);
     failure.is_some_and(|failure| failure.reason == HTTP_ONLY)
         && is_later_request(worker, &arrival, client, HTTP_ONLY).await
 }
@@ -430,8 +433,7 @@ pub(crate) async fn connect(
     on_attempt: &mut dyn FnMut(&Arc<Endpoint>),
 ) -> Result<(Stream, Admission), ConnectFailure> {
     let key = source_hash(cluster, client.source);
-    let header = cluster.params.send_proxy.map(|version| proxy_protocol::write(version, client));
-    let header = header.unwrap_or_default();
+    let header = proxy_header(cluster, client);
     let mut tried = [usize::MAX; MAX_ATTEMPTS];
     let mut last_failure = ConnectFailure { result: TcpResult::NoHealthyEndpoint, reason: "" };
     if cluster.params.only_healthy
@@ -490,6 +492,11 @@ pub(crate) async fn connect(
         }
     }
     Err(last_failure)
+}
+
+/// Returns the header of the PROXY protocol, or nothing if the service expects none.
+fn proxy_header(cluster: &Cluster, client: Addresses) -> Vec<u8> {
+    cluster.params.send_proxy.map(|version| proxy_protocol::write(version, client)).unwrap_or_default()
 }
 
 /// Returns the key for hashing load balancers: only the client's address exists for TCP. Without a key the endpoint is
