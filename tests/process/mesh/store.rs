@@ -297,6 +297,7 @@ async fn quorum_loss_is_reported_by_the_status_and_raft_commands() {
     );
     let (_, status) = cli(&["status"]);
     assert!(status.contains("no leader\n") && status.contains(" has NO QUORUM"), "{status}");
+    assert!(!status.contains(") are running"), "{status}");
     eventually("gossip has noticed that both servers are gone", async || {
         cli(&["status"]).1.contains("\nERROR    the store has NO QUORUM: ").then_some(())
     })

@@ -86,13 +86,14 @@ pub(super) fn store_no_quorum(input: &ConditionInput<'_>) -> Option<Finding> {
     if running.len() * 2 > voters.len() {
         // The others may have a quorum without this server, and a recovery would then split the store.
         let text = format!(
-            "this server has NO QUORUM, so writes through it fail, although {} of the {} voters ({}) are running",
+            "this server has NO QUORUM, so writes through it fail, although gossip still lists {} of the {} voters ({}) as alive",
             running.len(),
             voters.len(),
             running.join(", ")
         );
-        let remedy = "check that this server and the others reach each other on the port of the store, and run \
-                      `outrigger raft status` on each; do not recover the store";
+        let remedy = "ask again in a few seconds, because gossip needs them to notice a stopped server; if this message stays, \
+                      check that the servers reach each other on the port of the store, run `outrigger raft status` on \
+                      each, and do not recover the store";
         return Some(Finding { since, remedy: Some(remedy.to_owned()), ..finding(text) });
     }
     let text = match voters.len() {
