@@ -280,6 +280,7 @@ fn serve_http(
     };
     let socket = stream.tcp().filter(|_| side == Direction::Inbound);
     let caller_address = socket.and_then(|socket| CallerAddress::of(&limits, socket)).map(Box::new);
+    let io = GuardedIo::on_socket(stream.batched(), Rc::clone(&state), Rc::new((&*limits).into()));
     let downstream = Rc::new(Downstream {
         worker,
         side,
@@ -289,14 +290,13 @@ fn serve_http(
         source,
         only_probes,
         decisions: CallerState::default(),
-        state: Rc::clone(&state),
-        limits: Arc::clone(&limits),
+        state,
+        limits,
         intercepted,
         caller_address,
         resolved: ResolvedHosts::default(),
         last_pods,
     });
-    let io = GuardedIo::on_socket(stream.batched(), state, Rc::new((&*limits).into()));
     serve_any_version(Box::new((downstream, io)), round)
 }
 
