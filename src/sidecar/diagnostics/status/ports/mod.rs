@@ -37,6 +37,7 @@ pub(crate) const REMEDY: &str = "open this port in the firewalls between these m
 pub(crate) struct PortChecks {
     mesh: Handle,
     process: Arc<ProcessState>,
+    started: Mono,
     state: Mutex<State>,
 }
 
@@ -74,8 +75,12 @@ impl PortChecks {
         process: &mut Process,
     ) -> Arc<Self> {
         let state = Arc::clone(&process.state);
-        let checks =
-            Arc::new(Self { mesh: mesh.clone(), process: Arc::clone(&state), state: Mutex::default() });
+        let checks = Arc::new(Self {
+            mesh: mesh.clone(),
+            process: Arc::clone(&state),
+            started: clock::now(),
+            state: Mutex::default(),
+        });
         let own = Arc::clone(&checks);
         let answering = answer_members(mesh, state, TOPIC, move |question: Question, asker| {
             std::future::ready(Ok(own.answer(question, &asker.service)))
@@ -227,8 +232,11 @@ impl PortChecks {
         if facts.is_none_or(|facts| *facts.service != *service) {
             return false;
         }
-        let is_missing =
-            has_sent_udp && self.mesh.udp_test().last_heard(from).is_none_or(|at| now.since(at) > UDP_MEMORY);
+        // The packets may have been sent before this process listened.
+        let has_listened = now.since(self.started) > UDP_TIME * 2;
+        let is_missing = has_sent_udp
+            && has_listened
+            && self.mesh.udp_test().last_heard(from).is_none_or(|at| now.since(at) > UDP_MEMORY);
         blocked = Port::TCP.into_iter().filter(|port| blocked.contains(port)).collect();
         blocked.extend(is_missing.then_some(Port::GossipUdp));
         self.lock().told.insert(from, Outcome { at: now, blocked });
