@@ -120,6 +120,11 @@ impl SourceError {
     pub fn is_revoked(&self) -> bool {
         matches!(self, Self::Remote(CaClientError { is_revoked: true, .. }))
     }
+
+    /// Whether an authority runs and has put the request off, as one does that cannot use the store.
+    pub fn is_deferred(&self) -> bool {
+        matches!(self, Self::Remote(CaClientError { is_deferred: true, is_refused: false, .. }))
+    }
 }
 
 /// No address returned a usable response.
@@ -131,6 +136,7 @@ pub struct CaClientError {
     /// An authority rejected our credentials, or failed its own verification. Repeating the same request will not help.
     pub is_refused: bool,
     is_revoked: bool,
+    is_deferred: bool,
 }
 
 impl CertificateSource {
@@ -255,6 +261,7 @@ async fn request_any(
         };
         error.is_refused |= failure.is_refused;
         error.is_revoked |= failure.is_revoked;
+        error.is_deferred |= failure.is_deferred;
         let separator = if error.text.is_empty() { "" } else { "; " };
         // Writing to memory cannot fail.
         let _ = write!(error.text, "{separator}{server}: {}", failure.text);
@@ -263,11 +270,11 @@ async fn request_any(
 }
 
 fn unreachable(text: String) -> CaClientError {
-    CaClientError { text, is_refused: false, is_revoked: false }
+    CaClientError { text, is_refused: false, is_revoked: false, is_deferred: false }
 }
 
 fn refused(text: String) -> CaClientError {
-    CaClientError { text, is_refused: true, is_revoked: false }
+    CaClientError { is_refused: true, ..unreachable(text) }
 }
 
 async fn request_one(
@@ -302,9 +309,10 @@ async fn request_one(
         StatusCode::FORBIDDEN => {
             Err(refused("request rejected; see the log of the certificate authority".to_owned()))
         }
-        StatusCode::SERVICE_UNAVAILABLE => Err(unreachable(
-            "it cannot answer now (503); see `outrigger status` and the log there".to_owned(),
-        )),
+        StatusCode::SERVICE_UNAVAILABLE => Err(CaClientError {
+            is_deferred: true,
+            ..unreachable("it cannot answer now (503); see `outrigger status` and the log there".to_owned())
+        }),
         other => Err(unreachable(format!("HTTP status {other}"))),
     }
 }

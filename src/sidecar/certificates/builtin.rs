@@ -177,6 +177,7 @@ impl CertificateFetcher {
             federated_readings: Settled::new(),
             is_root_old: false,
             next_fetch: Mono::ZERO,
+            is_fetch_deferred: false,
             problems: Default::default(),
             authority_version: None,
             failures: 0,
@@ -329,6 +330,8 @@ pub(super) struct CertificateRenewal {
     /// Whether the authority signs with another root by now.
     is_root_old: bool,
     next_fetch: Mono,
+    /// Whether a server has put off the last fetch. Without a quorum it does so, and still renews certificates in time.
+    is_fetch_deferred: bool,
     /// Why the last attempt of each [`Duty`] has failed.
     problems: [Option<String>; 3],
     /// Last known version of the authority on this machine.
@@ -421,7 +424,9 @@ impl CertificateRenewal {
     }
 
     async fn fetch_bundle(&mut self, material: &Arc<Material>) -> Result<Bundle, String> {
+        self.is_fetch_deferred = false;
         let fetched = self.fetcher.source().await?.bundle(material, &self.current.roots).await;
+        self.is_fetch_deferred = fetched.as_ref().is_err_and(SourceError::is_deferred);
         let is_revoked = fetched.as_ref().is_err_and(SourceError::is_revoked);
         if is_revoked || fetched.is_ok() {
             self.fetcher
@@ -523,7 +528,8 @@ impl CertificateRenewal {
         }
         self.problems[duty as usize] = problem;
         let reported = &self.fetcher.reporter.problem;
-        reported.set_blocks_renewal(self.has_failed(Duty::Renewal) || self.has_failed(Duty::Trust));
+        let lacks_authority = self.has_failed(Duty::Trust) && !self.is_fetch_deferred;
+        reported.set_blocks_renewal(self.has_failed(Duty::Renewal) || lacks_authority);
         match self.problems.iter().flatten().next() {
             Some(first) => _ = reported.record(first, clock::wall()),
             None => reported.clear(),

@@ -239,5 +239,8 @@ pub(super) fn certificate_renewal_failed(input: &ConditionInput<'_>) -> Vec<Find
 
 fn own_renewal_failed(input: &ConditionInput<'_>) -> Option<Finding> {
     let (since, text) = input.parts.identity.as_ref().filter(|_| !is_revoked(input))?.problem.last()?;
-    Some(Finding { since: Some(since), ..finding(format!("certificate renewal failed: {text}")) })
+    Some(Finding {
+        since: Some(since),
+        ..finding(format!("cannot update the certificate or the trust bundle: {text}"))
+    })
 }
