@@ -24,7 +24,7 @@ async fn new_key(machine: &Machine) -> (String, String) {
     (file, printed["key ".len()..][..8].to_owned())
 }
 
-async fn until_voters(server: &Machine, count: usize) {
+pub(super) async fn until_voters(server: &Machine, count: usize) {
     let has_them =
         async || (server.json("/v1/raft").await["voters"].as_array()?.len() == count).then_some(());
     eventually(&format!("the store has {count} voters"), has_them).await;

@@ -10,6 +10,7 @@ mod etcd;
 mod false_reports;
 mod foreign_entries;
 mod identities;
+mod last_server;
 mod member_copies;
 mod member_removal;
 mod mesh_rate_limits;

@@ -52,6 +52,8 @@ pub(super) struct Follower {
     /// How long it may be behind.
     pub(super) catch_up_timeout: Duration,
     started: Mono,
+    /// Whether the applied records are a local copy that was not yet compared with any server.
+    pub(super) has_old_copy: bool,
     /// Whether a quorum read has succeeded since the start.
     has_quorum_read: bool,
     /// Set when the authorization rules of the store are applied.
@@ -99,6 +101,7 @@ impl Follower {
             behind_since: None,
             catch_up_timeout: CATCH_UP_TIMEOUT,
             started: clock::now(),
+            has_old_copy: false,
             has_quorum_read: false,
             rules_applied,
         }
@@ -135,8 +138,24 @@ impl Follower {
         }
     }
 
+    /// Replaces the local copy with what a single server has, if that is newer. Without a quorum, clients are accepted with
+    /// these rules while the quorum read still waits.
+    async fn update_copy(&mut self) -> Result<(), FollowError> {
+        let (mut stored, revision) = self.scan(Level::Eventual).await?;
+        self.has_old_copy = false;
+        if revision <= self.revision {
+            return Ok(());
+        }
+        stored.reuse(&self.applied.items);
+        (self.stored, self.revision) = (stored, revision);
+        self.apply().await
+    }
+
     /// Reads everything and applies it.
     async fn read(&mut self) -> Result<(), FollowError> {
+        if self.has_old_copy {
+            self.update_copy().await?;
+        }
         let level = if self.has_quorum_read { Level::Eventual } else { Level::Strong };
         let (mut stored, mut revision) = match self.scan(level).await {
             Err(_) if !self.has_quorum_read && clock::now().since(self.started) >= QUORUM_TIMEOUT => {
