@@ -187,6 +187,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn each_call_to_an_address_that_the_node_rejects_waits_for_a_service_on_its_way() {
+        let all = Unassigned::default();
+        let late = PROBE_DELAY + SOON;
+        for arrives in [late, NEVER, late] {
+            let started = clock::now();
+            let is_unassigned = || clock::now().since(started) < arrives;
+            let found = wait_while(&all, address(5), is_unassigned, async || None, async |()| None).await;
+            let expected = if arrives == NEVER { (None, ARRIVAL_TIME) } else { (Some(address(5)), late) };
+            assert_eq!((found, clock::now().since(started)), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn only_the_first_calls_wait_for_a_service_that_exists_and_never_arrives() {
         let all = Unassigned::default();
         for expected in [PROBE_DELAY + ARRIVAL_TIME, Duration::ZERO] {

@@ -258,6 +258,9 @@ def new_service() -> None:
     first, second, third = (str(ip_network(SERVICES)[at]) for at in (77, -77, -78))
 
     def waits(name: str, address: str, what: str, seconds: float = 0.5) -> None:
+        # A node with a default route sends such packets away, so that the client repeats them. This one would reject some,
+        # and `kubectl` would then have less than two seconds to create the Service.
+        run("ip", "route", "replace", "blackhole", address)
         calling = ["kubectl", "exec", "-n", "prod", "web", "-c", "app", "--", "sh", "-c", f"echo; app call http://{address}/ 1"]
         with site.plaintext() as seen, subprocess.Popen(calling, stdout=subprocess.PIPE, text=True) as caller:
             assert caller.stdout and caller.stdout.readline()
@@ -269,8 +272,6 @@ def new_service() -> None:
     waits("fresh", first, "a call waits for a new Service")
     execute("prod/web", "sh", "-c", f"for _ in 1 2 3 4 5 6 7 8; do curl -sm3 http://{second}/ & done; wait")
     waits("polled", second, "  also after calls that have waited in vain")
-    # A node with a default route sends such packets away, so that the client repeats them. This one would reject some.
-    run("ip", "route", "replace", "blackhole", third)
     waits("late", third, "  and if it began long before the Service", 3)
     kubectl("delete -n prod service polled late")
     with site.no_request_fails("a Service is deleted and created again", url=f"http://{first}/"):
