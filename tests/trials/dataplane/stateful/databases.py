@@ -1,6 +1,7 @@
 """Cases of the trial `stateful` with SQL databases: the addresses of callers, dead instances, and a primary that moves."""
 
 import json
+import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -139,7 +140,9 @@ def switchover() -> None:
             return psql(node, f"host={node.data}", query)
 
         def has_replicas(node: Node) -> bool:
-            return local(node, "select count(*) from pg_stat_replication where state = 'streaming'") == "2"
+            """By name, because `pg_basebackup` streams too, long before its replica does."""
+            names = local(node, "select application_name from pg_stat_replication where state = 'streaming'")
+            return set(names.split()) == {other.name for other in site.servers if other is not node}
 
         def write() -> str:
             return psql(web, target, "insert into orders values (1)")
@@ -172,7 +175,15 @@ def switchover() -> None:
             later.append(write())
             return has_replicas(new)
 
-        until(is_back, "the old primary is back as a replica")
+        def replication() -> str:
+            """PostgreSQL writes to the log of Patroni, whose own lines would hide the cause."""
+            lines = [local(new, "select application_name, state from pg_stat_replication")]
+            for node in site.servers:
+                logged = re.findall(r".* (?:LOG|ERROR|FATAL|DETAIL):  .*", (node.folder / "patroni.log").read_text())
+                lines += [f"{node.name}: {line}" for line in logged[-40:]]
+            return "\n".join(lines)
+
+        until(is_back, "both other instances follow the new primary", replication)
         later += [write() for _ in range(30)]
         failed = [said for said in later if said != "INSERT 0 1"]
         site.expect(not failed, f"{len(failed)} of {len(later)} later writes fail or reach a replica", failed[:1])
