@@ -7,7 +7,8 @@ of 150 ms and 10 Mbit/s per host. Needs root, iproute2 and /dev/net/tun.
 The leader, a follower and the client write values of 512 KiB, one after the other and several concurrently, which must
 not cause a change of the leader. Then, in a fast network, a leader that hangs and one that dies must be replaced, and
 all requests made meanwhile must succeed. When all servers were killed and have restarted, the client must find its
-store again. The store has its default settings. Prints all durations; `--logs DIR` keeps the logs."""
+store again. Servers that have only just joined must find a new leader, too.
+The store has its default settings. Prints all durations; `--logs DIR` keeps the logs."""
 
 import argparse
 import concurrent.futures
@@ -15,12 +16,13 @@ import time
 
 from harness import testnet
 from harness.checks import check
-from harness.cluster import Client, Cluster, History
+from harness.cluster import Client, Cluster, History, Server
 from harness.needs import skip
-from harness.network_mesh import STORE_PORT
 from harness.trial import Trial
 
 SERVERS = 3
+# Several, because each asks the servers in its own order.
+NEWCOMERS = 3
 DELAY_MS = 75  # one-way delay
 MBIT = 10
 LARGE = 512 * 1024
@@ -56,15 +58,11 @@ class Asker:
         return self.client.last_status
 
 
-class Watcher:
+class Watcher(Server):
     """A sidecar without a replica."""
 
-    def __init__(self, cluster, host):
-        self.node = type(cluster.api[0])(cluster, "watcher", host)
-        config = self.node.config
-        store = {"mode": "client", "bind": f"{host.address}:{STORE_PORT}"}
-        self.node.config = lambda: {**config(), "store": store}
-        cluster.nodes["watcher"] = self.node
+    def configuration(self):
+        return {**super().configuration(), "store": self.store_client()}
 
 
 def until_one_leads(cluster):
@@ -130,6 +128,19 @@ def all_back(cluster, watcher):
     check(True, f"all servers were killed: servers can write after {served - begun:.2f} s, the client {now - served:.2f} s later")
 
 
+def newcomers(cluster, hosts, history):
+    """A new server learns of the leader at once, but gets its log and the heartbeats only some seconds later."""
+    until_one_leads(cluster)
+    servers = [Server(cluster, f"new-{number}", host) for number, host in enumerate(hosts, 1)]
+    for server in servers:
+        cluster.nodes[server.name] = server
+        server.start()
+    for server in servers:
+        server.until_ready()
+    cluster.until(lambda: all((server.raft() or {}).get("leader") for server in servers), "new servers know the leader", 20)
+    replaced(cluster, [Asker(history, server) for server in servers], lambda leader: leader.stop(), "hangs").go_on()
+
+
 def main():
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("--quick", action="store_true", help="fewer values")
@@ -137,9 +148,10 @@ def main():
     given = arguments.parse_args()
     if unmet := testnet.missing():
         skip(*unmet)
-    with Trial(SERVERS + 1, seed=1, directory=given.logs) as trial, Cluster(trial, SERVERS, store=DEFAULTS) as cluster:
-        watcher = Watcher(cluster, trial.network.hosts[-1]).node
+    with Trial(SERVERS + 1 + NEWCOMERS, seed=1, directory=given.logs) as trial, Cluster(trial, SERVERS, store=DEFAULTS) as cluster:
+        watcher = cluster.nodes["watcher"] = Watcher(cluster, "watcher", trial.network.hosts[SERVERS])
         watcher.start().until_ready()
+        check(watcher.raft()["role"] == "watcher", "the client has no replica", watcher.raft())
         history = History(cluster.directory / "asked.jsonl")
         askers = [Asker(history, node, number) for number, node in enumerate([*cluster.api, watcher])]
         cluster.until(lambda: all(asker.put() is not None for asker in askers), "all nodes can write", 20)
@@ -157,6 +169,7 @@ def main():
                 gone.start().until_ready()
             until_one_leads(cluster)
         all_back(cluster, askers[-1])
+        newcomers(cluster, trial.network.hosts[-NEWCOMERS:], history)
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ use super::{
     liveness::{PROBE_DELAY, PROBE_TIMEOUT},
 };
 use crate::{
-    Key, Level, POSITION, Peer, PeerState,
+    Key, Level, POSITION, Peer, PeerState, Role,
     protocol::{self, COMMAND, QUERY, Query, QueryResult, StoreReply},
     raft::Node,
 };
@@ -59,9 +59,10 @@ impl TimeLimit {
 
 impl EmbeddedStore {
     /// Returns the replica of this node if it can know the leader. A replica of an earlier epoch knows only the
-    /// previous one.
+    /// previous one, and one that still waits for its log hears of no election.
     fn current_replica(&self) -> Option<&Node> {
-        self.replica().filter(|_| self.inner.fence.superseded().is_none())
+        self.replica()
+            .filter(|node| node.role() != Role::Searching && self.inner.fence.superseded().is_none())
     }
 
     /// Returns the servers to ask, the best one first.
