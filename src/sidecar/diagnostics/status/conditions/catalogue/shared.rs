@@ -91,7 +91,7 @@ pub(super) fn store_no_quorum(input: &ConditionInput<'_>) -> Option<Finding> {
             voters.len(),
             running.join(", ")
         );
-        let remedy = "ask again in a few seconds, because gossip needs them to notice a stopped server; if this message stays, \
+        let remedy = "ask again in a few seconds, because a server may have just stopped; if this message stays, \
                       check that the servers reach each other on the port of the store, run `outrigger raft status` on \
                       each, and do not recover the store";
         return Some(Finding { since, remedy: Some(remedy.to_owned()), ..finding(text) });
