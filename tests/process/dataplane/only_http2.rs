@@ -58,6 +58,25 @@ async fn the_first_posts_reach_a_server_that_closes_connections_of_http1() {
     assert_eq!(app.accepted(), connections, "later requests do not try HTTP/1.1");
 }
 
+/// A published port of a container accepts and closes connections until its program listens.
+#[tokio::test]
+async fn the_first_post_reaches_a_server_that_has_started_after_a_failure() {
+    let (start, started) = tokio::sync::watch::channel(false);
+    let app = App::script(move |connection| {
+        let is_started = *started.borrow();
+        async move {
+            if has_preface(&connection).await && is_started {
+                serve_http2(connection).await;
+            }
+        }
+    })
+    .await;
+    let (_sidecar, client) = in_front_of(&app).await;
+    assert_eq!(post(&client, "/", 10).await.status, 502);
+    start.send_replace(true);
+    assert_eq!(post(&client, "/", 10).await.field("x-size"), Some("10"));
+}
+
 /// A server of HTTP/2 that rejects a POST over HTTP/1.1 only after the socket buffers have filled.
 async fn reject_slowly(mut connection: Connection, rejection: &str) {
     if has_preface(&connection).await {

@@ -9,12 +9,12 @@ use crate::{
     message::{body::RequestBody, deadline::Deadline, error::ProxyError},
     upstream::pool::{EndpointPool, H2Lease},
 };
-use outrigger_rt::{boxed, clock};
+use outrigger_rt::boxed;
 use outrigger_snapshot::{Cluster, Protocol};
 use outrigger_types::{Flag, Mono};
 
 /// How long a paused body waits for the rejection that a test predicts. Its connection may still belong to an earlier program.
-const REJECTION_WAIT: Duration = Duration::from_secs(1);
+const REJECTION_WAIT: Duration = Duration::from_secs(5);
 
 /// Whether this module concerns the request. WebSockets pass between sidecars as HTTP/1.1, whatever their client uses.
 #[inline]
@@ -87,7 +87,7 @@ pub(super) async fn keeping_body<B, E>(
     body.open_reserve();
     let resuming = async {
         poll_fn(|cx| body.poll_paused(cx)).await;
-        if boxed(|| pool.speaks_only_http2(cluster, clock::now())).await {
+        if boxed(|| pool.speaks_only_http2(cluster)).await {
             tokio::time::sleep(REJECTION_WAIT).await;
         }
         body.close_reserve();
@@ -131,7 +131,7 @@ pub(super) async fn after_rejection(
     if outgoing.body.as_ref().and_then(RequestBody::upload).is_some_and(|upload| upload.fault().is_some()) {
         return result;
     }
-    let tested = with_deadline(deadline, pin!(pool.speaks_only_http2(cluster, clock::now()))).await;
+    let tested = with_deadline(deadline, pin!(pool.speaks_only_http2(cluster))).await;
     if !matches!(tested, Ok(true)) {
         outgoing.body.iter().for_each(RequestBody::close_reserve);
         return result;

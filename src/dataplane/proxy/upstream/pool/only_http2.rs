@@ -13,19 +13,18 @@ use super::EndpointPool;
 use crate::message::http2::starts_with_settings;
 use outrigger_identity::Alpn;
 use outrigger_snapshot::{Cluster, UpstreamTls};
-use outrigger_types::Mono;
 
 /// What is known about one endpoint.
 #[derive(Default)]
 pub(crate) struct OnlyHttp2 {
-    /// When the last test began, and its result. Requests that fail together share it.
-    test: RefCell<Option<(Mono, Rc<OnceCell<bool>>)>>,
+    /// The result of the last test. Requests that fail together share it.
+    test: RefCell<Option<Rc<OnceCell<bool>>>>,
 }
 
 impl OnlyHttp2 {
     /// Whether the last test has shown it.
     pub(crate) fn is_known(&self) -> bool {
-        self.test.borrow().as_ref().is_some_and(|(_, result)| result.get() == Some(&true))
+        self.test.borrow().as_ref().is_some_and(|result| result.get() == Some(&true))
     }
 
     /// Called when the endpoint has rejected HTTP/2: another program has taken its port.
@@ -37,7 +36,7 @@ impl OnlyHttp2 {
 impl EndpointPool {
     /// Whether the endpoint accepts HTTP/2 and rejects HTTP/1.1 unread. It has then processed no request of that version.
     /// Cancel-safe.
-    pub(crate) async fn speaks_only_http2(&self, cluster: &Cluster, now: Mono) -> bool {
+    pub(crate) async fn speaks_only_http2(&self, cluster: &Cluster) -> bool {
         // TLS negotiates the version.
         if matches!(cluster.tls, UpstreamTls::External(_))
             || cluster.tls.peer(&self.endpoint.borrow().address).is_some()
@@ -46,9 +45,9 @@ impl EndpointPool {
         }
         let result = {
             let mut last = self.only_http2.test.borrow_mut();
-            // A request is only sent again after a test that has ended later than its failure.
-            last.take_if(|(began, result)| result.get() == Some(&true) || now.since(*began) >= TEST_INTERVAL);
-            Rc::clone(&last.get_or_insert_with(|| (now, Rc::default())).1)
+            // A test that ended before this failure may have been about another program.
+            last.take_if(|result| result.initialized());
+            Rc::clone(last.get_or_insert_default())
         };
         let testing = async {
             let is_rejection = |answer: [u8; 12]| !answer.starts_with(b"HTTP/") || answer.ends_with(b" 400");
@@ -87,5 +86,3 @@ const OPTIONS: &[u8] = b"OPTIONS * HTTP/1.1\r\nhost: localhost\r\nconnection: cl
 const UNFINISHED: &[u8] = b"GET / HTTP/1.1\r\naccept: */*\r\n";
 /// Short, because it delays the retry of a request that has failed for another reason.
 const TEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// An endpoint that keeps failing is not tested more often.
-const TEST_INTERVAL: Duration = Duration::from_secs(3);
