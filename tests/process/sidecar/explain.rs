@@ -185,6 +185,19 @@ impl Shop {
 }
 
 #[tokio::test]
+async fn status_says_that_only_some_requests_of_a_caller_are_denied() {
+    let Shop { one, web, .. } = &Shop::start().await;
+    let text = eventually("the denial is reported", async || {
+        compare(one, web, "GET http://api/private", 403).await;
+        let status = web.admin_json("/v1/mesh/status").await;
+        let cause = status["causes"].as_array()?.iter().find(|cause| cause["condition"] == "calls-denied")?;
+        Some(cause["text"].clone())
+    })
+    .await;
+    assert_eq!(text, "no rule matched some requests of web → api");
+}
+
+#[tokio::test]
 async fn the_called_sidecars_decide_as_they_do_for_the_real_request() {
     let Shop { one, two, web, key, .. } = &Shop::start().await;
     let bearer = |role| {

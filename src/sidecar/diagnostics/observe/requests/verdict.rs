@@ -100,7 +100,7 @@ fn why(hop: &RequestHop) -> String {
         ("" | "status" | "grpc_status", _) => format!("{target} answered {answer}"),
         (reason, "remote_sidecar") => format!("the sidecar of {target} answered {answer} ({reason})"),
         ("intentions", _) => match hop.rule.as_deref() {
-            Some("default_action") => format!("no rule allows {from} → {to}"),
+            Some("default_action") => format!("no rule allows this call of {from} → {to}"),
             Some(rule) => format!("the rule `{rule}` denies {from} → {to}"),
             None => format!("a new rule denies {from} → {to}"),
         },

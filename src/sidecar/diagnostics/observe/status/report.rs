@@ -153,24 +153,30 @@ fn denials(observer: &Observer, shared: &SharedView) -> Vec<(String, String)> {
     let (latest, now) = (observer.parts.state.journal.latest_kept(), clock::now());
     let denied = latest.iter().filter(|one| is_denied_request(one, now));
     let bundle = observer.parts.state.running().bundle;
+    let snapshot = observer.parts.cell.load();
+    let policy = &snapshot.inbound.authz;
+    let rules = Rules { config: &bundle, shared, policy, has_store: observer.parts.store.is_some() };
     let is_in_force = |name: &str| match &bundle.directory.intentions {
         Intentions::Configured(params) => params.rules.iter().any(|rule| *rule.name == *name),
         Intentions::Absent(_) => false,
     };
     let denials = denied.filter_map(|entry| {
-        let rule = entry.texts().rule;
+        let (rule, from) = (entry.texts().rule, entry.call().ends("").0.to_owned());
+        let may_call = policy.may_allow_requests(rules.identity(&from).as_ref());
+        let part = if may_call { " some requests of" } else { "" };
         let by = match (entry.failure?.reason, rule) {
+            ("intentions", "default_action") if may_call => format!("no rule matched{part}"),
             ("intentions", "default_action") => "no rule allows".to_owned(),
             ("intentions", "") => "a new rule denies".to_owned(),
             ("intentions", _) => match shared_rule(shared, rule) {
-                Some(entry) => format!("the rule `{}` denies", entry.record.name),
-                None if is_in_force(rule) => "a rule in the configuration file denies".to_owned(),
+                Some(entry) => format!("the rule `{}` denies{part}", entry.record.name),
+                None if is_in_force(rule) => format!("a rule in the configuration file denies{part}"),
                 None => "a rule that no longer exists has denied".to_owned(),
             },
             ("ext_authz", _) => "external authorization denies".to_owned(),
             _ => "mutual TLS rejects".to_owned(),
         };
-        Some((entry.call().ends("").0.to_owned(), by))
+        Some((from, by))
     });
     denials.collect()
 }
