@@ -80,7 +80,7 @@ impl EventLog {
             Event::Isolated(true) => {
                 self.metrics.set_isolated(true);
                 tracing::error!(
-                    "most members were lost at once: this node is probably isolated; keeping their endpoints as a last resort"
+                    "most members were lost at once: they have failed, or this node is isolated; keeping their endpoints as a last resort"
                 );
             }
             Event::Isolated(false) => {

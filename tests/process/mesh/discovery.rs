@@ -513,3 +513,34 @@ async fn members_are_listed_in_json_with_all_their_fields() {
     let counts = caller.status().await["members"].clone();
     assert_eq!((&counts["alive"], &counts["dead"]), (&json!(2), &json!(0)));
 }
+
+#[tokio::test]
+#[ignore = "full level: waits until members are declared dead"]
+async fn status_blames_a_failed_machine_that_had_most_of_the_sidecars() {
+    let (app, web) = (App::with_body("api").await, Sidecar::start(web(&[])).await);
+    let seed = gossip_address(&web).await;
+    let mut instances = Vec::new();
+    for (node, bind) in [("b", "127.0.0.2:0"), ("c1", "127.0.0.3:0"), ("c2", "127.0.0.3:0")] {
+        instances
+            .push(Sidecar::start(with(api(node, &[&seed], &app), json!({ "mesh": { "bind": bind } }))).await);
+        until_routable(&web, node).await;
+    }
+    let until_cut_off = async |concerns: Value| {
+        eventually("the loss is reported", async || {
+            let status = web.admin_json("/v1/status").await;
+            let found = status["conditions"].as_array()?.iter().find(|one| one["name"] == "mesh-cut-off")?;
+            (found["concerns"] == concerns).then_some(())
+        })
+        .await;
+        web.admin_json("/v1/mesh/status").await["causes"].to_string()
+    };
+    for instance in &instances[1..] {
+        instance.signal("STOP");
+    }
+    let causes = until_cut_off(json!([])).await;
+    assert!(!causes.contains("mesh-cut-off") && causes.contains("\"c1\""), "{causes}");
+
+    instances[0].signal("STOP");
+    let causes = until_cut_off(json!(["outbound"])).await;
+    assert!(causes.contains("mesh-cut-off"), "{causes}");
+}

@@ -114,6 +114,10 @@ impl<'a> Diagnosis<'a> {
         };
         let mut of_peers = Vec::new();
         for condition in body.conditions.iter().filter(|one| !is_of_call(one) && one.name != UNRESTRICTED) {
+            // It still reaches other machines, so the lost members are the cause.
+            if condition.name == "mesh-cut-off" && condition.concerns.is_empty() {
+                continue;
+            }
             let problem = self.graph.add(Vertex::Problem(cause(member, condition)));
             // A drained instance gets no requests while its service has another one.
             let is_spare =

@@ -154,8 +154,8 @@ pub(super) static ALL: [Kind; 73] = [
     self_logged("mesh-not-joined", Error, &[Outbound, Shared], Once(shared::mesh_not_joined))
         .remedy("change `mesh.node` if the name is taken; otherwise compare `join`, `cluster` and the gossip key in `mesh` \
          with a sidecar that has joined, and check that others reach this one at `mesh.advertise`"),
-    self_logged("mesh-cut-off", Error, &[Outbound, Shared], Once(shared::mesh_cut_off))
-        .remedy("check this machine's network and firewall (UDP and TCP on the port of `mesh.bind`)"),
+    self_logged("mesh-cut-off", Error, &[Outbound], Once(shared::mesh_cut_off))
+        .remedy("`outrigger members` lists them; if they run, check the network and firewalls (UDP and TCP on the port of `mesh.bind`)"),
     condition("port-blocked-in", Warning, &[Inbound], Each(network::blocked_in)).remedy(ports::REMEDY),
     condition("port-blocked-out", Warning, &[Outbound], Each(network::blocked_out)).remedy(ports::REMEDY),
     condition("rate-limit-cut-off", Warning, &[], Each(shared::rate_limits_cut_off))

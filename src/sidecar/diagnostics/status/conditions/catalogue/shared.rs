@@ -65,8 +65,18 @@ pub(super) fn member_copied(input: &ConditionInput<'_>) -> Vec<Finding> {
 }
 
 pub(super) fn mesh_cut_off(input: &ConditionInput<'_>) -> Option<Finding> {
-    let text = "most members became unreachable at once; this sidecar is probably isolated from the network";
-    (input.parts.membership.as_ref()?.view().is_isolated && !input.is_shut_out()).then(|| finding(text))
+    let view = input
+        .parts
+        .membership
+        .as_ref()
+        .map(Handle::view)
+        .filter(|view| view.is_isolated && !input.is_shut_out())?;
+    let own = view.member(view.own?)?.address.ip();
+    // One machine with many sidecars may have failed. Other conditions then say which services are affected.
+    let has_no_concerns =
+        view.members.iter().any(|one| one.state == MemberState::Alive && one.address.ip() != own);
+    let text = "most other members became unreachable at once: they have failed, or this sidecar is cut off from them";
+    Some(Finding { has_no_concerns, ..finding(text) })
 }
 
 /// The time that was `age` ago.
