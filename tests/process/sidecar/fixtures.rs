@@ -9,9 +9,13 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use outrigger::identity::{
-    CertificateDir, Material,
-    ca::{Authority, Candidate, KeyRequest, MasterKey},
+use outrigger::{
+    identity::{
+        CertificateDir, Material,
+        ca::{Authority, Candidate, KeyRequest, MasterKey},
+    },
+    membership::core::removal::Removals,
+    peer::ServerList,
 };
 use regex::{Captures, Regex};
 use serde_json::{Value, json};
@@ -22,11 +26,13 @@ use crate::support::{
 };
 
 /// The commits of the releases, the oldest first.
-pub(crate) const RELEASES: [&str; 3] = ["4cb80de", "886e3b04", "5a321173"];
+pub(crate) const RELEASES: [&str; 4] = ["4cb80de", "886e3b04", "5a321173", "19f6c5b3"];
 /// The releases that store a long history, change notes, canaries, rollouts and idempotency records.
 const SINCE_0_2: &[&str] = RELEASES.split_at(1).1;
 /// The releases that store quotas, the directories of `init` and `join`, invitations and a replicated authority.
 const SINCE_0_3: &[&str] = RELEASES.split_at(2).1;
+/// The releases that store removed machines, and the services that may be servers.
+const SINCE_0_4: &[&str] = RELEASES.split_at(3).1;
 
 /// A copy of the data of one release, and its reported content.
 struct Fixture {
@@ -339,6 +345,21 @@ fn the_invitations_and_certificates_of_an_earlier_release_are_accepted() {
                 CertificateDir::new(&path("web/identity")).read().expect("files").expect("an identity");
             Material::read(&stored, authority.trust_domain(), &web, then).expect("a valid certificate");
         }
+    }
+}
+
+#[test]
+fn the_removals_and_server_lists_of_an_earlier_release_still_exclude_others() {
+    for release in SINCE_0_4 {
+        let fixture = Fixture::unpack(release);
+        let text = fs::read_to_string(fixture.path("joined/shop/mesh/removals")).expect("a file");
+        let written: Value = serde_json::from_str(&text).expect("JSON");
+        let removals: Removals = serde_json::from_str(&text).expect("removals");
+        assert!(
+            removals.bans(written["orders"][0]["machine"]["serials"][0].as_str().expect("a serial number"))
+        );
+        let servers = ServerList::read(fixture.path("joined/web/identity").as_ref()).expect("a valid file");
+        assert!(servers.is_some_and(|servers| servers.includes("shop") && !servers.includes("web")));
     }
 }
 

@@ -223,10 +223,6 @@ def neighbours() -> None:
         check(calls() == "200 b" and not web.get("https", "other"), "the list applies only outside the mesh")
         check(site.curl("b", "--noproxy", "*", f"http://{OTHER}/") == "200", "  and only to its own service")
         check(web.cli("policies", "set", "api", "egress.hosts=[]", "--force").returncode != 0, "web cannot set the list of api")
-        done = web.cli("policies", "set", "web", "slow_start=1s")
-        check(done.returncode != 0 and "older release" in done.stderr, "a key that api would lose beside it is refused", done)
-        web.set("only.services=[web]")
-        wait_for(lambda: "shared-left-out" not in site.admin("b", "/v1/status"), "with `only`, api does not notice the list")
 
 
 CASES = [names_without_a_list, list_of_hosts, with_preserve_source, audit_then_enforce, without_passthrough, neighbours]

@@ -11,8 +11,8 @@ from pathlib import Path
 from harness.needs import skip
 from harness.programs import ROOT, TARGET
 
-# The commit of the last release. docs/internals/releasing.md lists all of them. The binary of this one prints 0.2.0.
-LAST = "5a321173"
+# The commit of the last release. docs/internals/releasing.md lists all of them.
+LAST = "19f6c5b3"
 # For trials of its formats.
 RELEASE_0_2 = "886e3b04"
 
