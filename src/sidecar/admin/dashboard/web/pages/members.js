@@ -25,7 +25,8 @@ export function membersPage(own) {
   /** @type {Polled<Api.SidecarList>} */
   const standings = own.answers.shared ? poll("/v1/state/sidecars?wait=1s", SLOW) : {};
   return [
-    own.members?.isolated && notice("bad", "This sidecar has lost most members at once. They have failed, or it is cut off."),
+    own.members?.isolated &&
+      notice("bad", "This sidecar has lost most members at once. They have failed, or it is cut off."),
     card(
       "Sidecars",
       filterBox("Filter members"),
