@@ -180,6 +180,7 @@ async fn only_its_own_sidecars_and_operators_may_write_the_intentions_of_a_servi
         assert_eq!(run_with_file(node, &["intentions", "put", &format!("own-{at}")], &own_rule).0, Some(0));
         assert_eq!(kv(node, &["put", "anything", "1"]).0, Some(0));
     }
+    assert_warns_of_lost_permissions(&shop, &put, &deny);
     assert!(kv(trio.node(0), &["get", "intentions/web/shop"]).1.contains("deny"));
 
     // The sidecars of the called service evaluate the request.
@@ -256,4 +257,14 @@ async fn a_server_of_another_service_gets_no_part_in_the_store_unless_it_is_name
     .await;
     let output = run(&["raft", "status", "--admin", &admin]);
     assert!(!String::from_utf8_lossy(&output.stdout).contains("batch-1"), "{output:?}");
+}
+
+fn assert_warns_of_lost_permissions(sidecar: &Sidecar, put: &[&str], rule: &Value) {
+    let limited = with(rule.clone(), json!({ "permissions": [{ "methods": ["GET"] }] }));
+    assert_eq!(run_with_file(sidecar, put, &limited).0, Some(0));
+    for is_widened in [true, false] {
+        let (code, printed) = run_with_file(sidecar, put, rule);
+        assert_eq!(code, Some(0), "{printed}");
+        assert_eq!(printed.contains("replaces a rule with `permissions`"), is_widened, "{printed}");
+    }
 }

@@ -19,6 +19,7 @@ use outrigger_api::{
     shared::{ChangeNote, SharedChange, SharedEntry},
     sidecar::RejectionFindings,
 };
+use outrigger_config::Record;
 use outrigger_store::{Store, StoreError};
 use outrigger_store_core::key::Key;
 use outrigger_types::RecordKind;
@@ -49,20 +50,44 @@ pub(in crate::http) async fn change(
             }
             proposal => proposal?,
         };
-        let present = proposal.plan.current.items.get(&request.key).map_or(0, |entry| entry.modified.0);
+        let stored = proposal.plan.current.items.get(&request.key);
+        let present = stored.map_or(0, |entry| entry.modified.0);
+        let widened = stored.and_then(|entry| lost_conditions(request, &entry.value));
         let (change, outcome) = match proposal.execute(backend, store).await {
             // The next attempt finds the entry gone, or at another revision, and says so.
             Err(problem) if problem.detail() == RACE_LOST && attempts.next().is_some() => continue,
             executed => executed?,
         };
         return Ok(match change {
-            Ok(change) => {
+            Ok(mut change) => {
+                if let Some(warning) = widened {
+                    change.warnings.get_or_insert_default().push_str(&warning);
+                }
                 let outcome = change.written.map_or(outcome, |revision| format!("revision {revision}"));
                 (Ok(document(&request.key, present, change)), outcome)
             }
             Err(problem) => (Err(of_one_entry(problem)), format!("not written: {outcome}")),
         });
     }
+}
+
+/// Returns a warning if `request` replaces the `stored` access rule with one that lacks a kind of its conditions.
+fn lost_conditions(request: &EntryRequest, stored: &Bytes) -> Option<String> {
+    let (kind, name) =
+        RecordKind::from_key(request.key.as_str()).filter(|(kind, _)| *kind == RecordKind::Intention)?;
+    let [old, new] =
+        [stored, request.text.as_ref()?].map(|text| Record::new(kind, name.into(), text.clone()).keys());
+    let lost: Vec<&str> = [&["permissions", "role"][..], &["claims"]]
+        .into_iter()
+        .filter(|keys| !new.iter().any(|key| keys.contains(&key.as_str())))
+        .filter_map(|keys| old.iter().map(String::as_str).find(|key| keys.contains(key)))
+        .collect();
+    (!lost.is_empty()).then(|| {
+        format!(
+            "warning: this replaces a rule with `{}` by one without, which matches more requests\n",
+            lost.join("` and `")
+        )
+    })
 }
 
 /// Reports that the store cannot be read as released scripts expect it: an invalid entry comes first, and a store without a
