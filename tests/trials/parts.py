@@ -91,6 +91,7 @@ PARTS: dict[str, list[Entry]] = {
     "store": [
         quick(Lane.CLUSTERS, "store"),
         quick(Lane.CLUSTERS, "quorum"),
+        Entry(Lane.CLUSTERS, "stale_servers"),
         Entry(Lane.CLUSTERS, "crash_loop --times 20", "crash_loop"),
         quick(Lane.CLUSTERS, "disk_faults"),
         quick(Lane.CLUSTERS, "etcd_cluster"),

@@ -63,31 +63,34 @@ pub(super) fn handle(store: &EmbeddedStore, node: &Node, call: &Call) -> Result<
 
 /// Updates the age of the state. Never returns.
 pub(super) async fn run(store: EmbeddedStore) {
-    let mut delay = Duration::ZERO;
     loop {
-        sleep(delay).await;
-        delay = if store.replica().is_some() { REPLICA_INTERVAL } else { CLIENT_INTERVAL };
-        // A leader needs no requests for this.
-        if store.replica().is_some_and(|node| matches!(node.role(), Role::Leader | Role::Searching)) {
-            continue;
+        update(&store).await;
+        store.update_substitute().await;
+        sleep(if store.replica().is_some() { REPLICA_INTERVAL } else { CLIENT_INTERVAL }).await;
+    }
+}
+
+async fn update(store: &EmbeddedStore) {
+    // A leader needs no requests for this.
+    if store.replica().is_some_and(|node| matches!(node.role(), Role::Leader | Role::Searching)) {
+        return;
+    }
+    let sent_at = clock::now();
+    // A node without a replica asks any server.
+    let target = if store.replica().is_some() { Destination::Leader } else { Destination::Any };
+    let limit = TimeLimit::PerServer(CALL_TIMEOUT);
+    let request = Box::pin(store.send_request(target, FRESHNESS_METHOD, clock::wall_ms(), limit));
+    let Ok(StoreReply::<CommitFreshness>::Done(freshness)) = timeout(TIMEOUT, request).await else {
+        return;
+    };
+    store.last_warnings().clone_from(&freshness.warnings);
+    let Some(at) = valid_at(sent_at, &freshness) else { return };
+    match store.replica() {
+        Some(node) if node.wait_for_index(freshness.committed, TIMEOUT).await => {
+            node.freshness.confirm(at);
         }
-        let sent_at = clock::now();
-        // A node without a replica asks any server.
-        let target = if store.replica().is_some() { Destination::Leader } else { Destination::Any };
-        let limit = TimeLimit::PerServer(CALL_TIMEOUT);
-        let request = Box::pin(store.send_request(target, FRESHNESS_METHOD, clock::wall_ms(), limit));
-        let Ok(StoreReply::<CommitFreshness>::Done(freshness)) = timeout(TIMEOUT, request).await else {
-            continue;
-        };
-        store.last_warnings().clone_from(&freshness.warnings);
-        let Some(at) = valid_at(sent_at, &freshness) else { continue };
-        match store.replica() {
-            Some(node) if node.wait_for_index(freshness.committed, TIMEOUT).await => {
-                node.freshness.confirm(at);
-            }
-            Some(_) => {}
-            None => store.inner.hints.freshness.confirm(at),
-        }
+        Some(_) => {}
+        None => store.inner.hints.freshness.confirm(at),
     }
 }
 

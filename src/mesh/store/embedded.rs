@@ -11,6 +11,7 @@ mod request_handler;
 mod server_selection;
 mod servers;
 mod status;
+mod substitute;
 
 use std::{
     collections::HashMap,
@@ -77,6 +78,8 @@ pub struct EmbeddedStore {
     pub(super) token: Option<Secret>,
     /// Whether the request originates from the store itself.
     pub(super) is_internal: bool,
+    /// Whether reads leave the replica of this node while another one is more recent.
+    pub(super) reads_newest: bool,
     /// The connection for requests to other nodes.
     pub(super) lane: Lane,
 }
@@ -89,6 +92,8 @@ pub(super) struct ServerHints {
     /// Servers that did not respond, and when.
     unresponsive: Mutex<HashMap<u64, Mono>>,
     liveness: liveness::Liveness,
+    /// Id of the server to read from while the usual one is behind.
+    substitute: watch::Sender<Option<u64>>,
     /// For a node without a replica: when the last server that it asked was up to date.
     pub(super) freshness: Freshness,
     /// Why no server is reachable, if one side rejected the identity of the other.
@@ -142,7 +147,14 @@ pub(super) struct StoreInner {
 impl EmbeddedStore {
     pub(super) fn new(inner: StoreInner) -> Self {
         let author = Arc::clone(&inner.author);
-        Self { inner: Arc::new(inner), author, token: None, is_internal: false, lane: Lane::Log }
+        Self {
+            inner: Arc::new(inner),
+            author,
+            token: None,
+            is_internal: false,
+            reads_newest: false,
+            lane: Lane::Log,
+        }
     }
 
     /// Returns the same store with `client` as the author of changes, through this node.
@@ -306,8 +318,9 @@ impl EmbeddedStore {
         };
         let attempts = async {
             loop {
+                let is_substituted = self.reads_newest && self.substitute().is_some();
                 let mut reply = match &self.inner.node {
-                    Some(node) if node.role() != Role::Searching => {
+                    Some(node) if node.role() != Role::Searching && !is_substituted => {
                         self.execute_query(node, query, level, &reader, None).await
                     }
                     _ => self.send_request(destination, QUERY, &request, call_limit).await,
@@ -435,7 +448,12 @@ impl Watch for EmbeddedWatch {
         loop {
             // Each response must be at least as recent as the previous one.
             let limit = if wait.is_zero() { Duration::MAX } else { wait + WATCH_GRACE };
-            let Ok(changes) = timeout(limit, self.fetch_changes(self.after, wait)).await else {
+            let substitute_changed = self.store.substitute_changed();
+            let fetched = tokio::select! {
+                fetched = timeout(limit, self.fetch_changes(self.after, wait)) => fetched,
+                () = substitute_changed => continue,
+            };
+            let Ok(changes) = fetched else {
                 // A request that was sent again waits anew, and would outlast its deadline. After that error, all sidecars
                 // would read everything again.
                 wait = Duration::ZERO;

@@ -101,6 +101,26 @@ impl Store {
         }
     }
 
+    /// Returns the same store for a reader that needs the newest entries it can get. While the replica of this node has no
+    /// quorum and another one is ahead, it reads from that one. A node without a replica always does so.
+    pub fn reading_newest(self) -> Self {
+        match self {
+            Self::Embedded(store) => Self::Embedded(EmbeddedStore { reads_newest: true, ..store }),
+            other => other,
+        }
+    }
+
+    /// Completes when reads without a quorum go to another server than at the time of this call.
+    pub fn server_changed(&self) -> impl Future<Output = ()> + use<> {
+        let changed = self.embedded().map(EmbeddedStore::substitute_changed);
+        async move {
+            match changed {
+                Some(changed) => changed.await,
+                None => std::future::pending().await,
+            }
+        }
+    }
+
     /// Fails as `transaction` would for a lack of permission or for its size, but changes nothing.
     ///
     /// # Errors

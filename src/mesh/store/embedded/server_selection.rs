@@ -60,7 +60,7 @@ impl TimeLimit {
 impl EmbeddedStore {
     /// Returns the replica of this node if it can know the leader. A replica of an earlier epoch knows only the
     /// previous one, and one that still waits for its log hears of no election.
-    fn current_replica(&self) -> Option<&Node> {
+    pub(super) fn current_replica(&self) -> Option<&Node> {
         self.replica()
             .filter(|node| node.role() != Role::Searching && self.inner.fence.superseded().is_none())
     }
@@ -72,6 +72,11 @@ impl EmbeddedStore {
             Destination::Leader => Some(known().unwrap_or_else(|| self.inner.hints.leader.load(Relaxed))),
             Destination::Any => None,
         };
+        self.ranked_servers(first.filter(|leader| *leader != 0).or_else(|| self.substitute()))
+    }
+
+    /// Returns the servers in the usual order of this node, except for `first`.
+    pub(super) fn ranked_servers(&self, first: Option<u64>) -> Vec<RpcTarget> {
         let (now, peers) = (clock::now(), self.inner.peers.borrow());
         let unresponsive = self.inner.hints.unresponsive.lock().unwrap_or_else(PoisonError::into_inner);
         let is_unresponsive =
@@ -98,6 +103,10 @@ impl EmbeddedStore {
         unresponsive.retain(|_, since| now.since(*since) < AVOID_TIME);
         unresponsive.insert(server, now);
         self.forget_leader(server);
+        self.inner
+            .hints
+            .substitute
+            .send_if_modified(|known| known.take_if(|known| *known == server).is_some());
     }
 
     /// Forgets the leader, if it is this one.

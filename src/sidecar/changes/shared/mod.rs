@@ -79,8 +79,13 @@ pub fn start(
     };
     let admission = client_admission::run(Arc::clone(&process.state.opening), rules_applied, saved);
     process.spawn_until(Phase::Stopped, "client admission", admission);
-    let mut follower =
-        Follower::new(store, reload, (Arc::clone(bundle.node()), first), persist_tx, applied_tx);
+    let mut follower = Follower::new(
+        store.reading_newest(),
+        reload,
+        (Arc::clone(bundle.node()), first),
+        persist_tx,
+        applied_tx,
+    );
     follower.has_old_copy = has_copy;
     // Requests are served during the drain, so updates continue until then.
     process.spawn_until(Phase::Stopped, "shared configuration", follower.run());

@@ -52,7 +52,7 @@ pub(super) struct Follower {
     /// How long it may be behind.
     pub(super) catch_up_timeout: Duration,
     started: Mono,
-    /// Whether the applied records are a local copy that was not yet compared with any server.
+    /// Whether the applied records are a local copy, and the first read has not succeeded yet.
     pub(super) has_old_copy: bool,
     /// Whether a quorum read has succeeded since the start.
     has_quorum_read: bool,
@@ -142,7 +142,6 @@ impl Follower {
     /// these rules while the quorum read still waits.
     async fn update_copy(&mut self) -> Result<(), FollowError> {
         let (mut stored, revision) = self.scan(Level::Eventual).await?;
-        self.has_old_copy = false;
         if revision <= self.revision {
             return Ok(());
         }
@@ -153,17 +152,22 @@ impl Follower {
 
     /// Reads everything and applies it.
     async fn read(&mut self) -> Result<(), FollowError> {
+        let server_changed = self.store.server_changed();
         if self.has_old_copy {
             self.update_copy().await?;
         }
         let level = if self.has_quorum_read { Level::Eventual } else { Level::Strong };
-        let (mut stored, mut revision) = match self.scan(level).await {
+        let scanned = tokio::select! {
+            scanned = self.scan(level) => scanned,
+            () = server_changed, if !self.has_quorum_read => return Err(FollowError::Resync),
+        };
+        let (mut stored, mut revision) = match scanned {
             Err(_) if !self.has_quorum_read && clock::now().since(self.started) >= QUORUM_TIMEOUT => {
                 self.scan(Level::Eventual).await?
             }
             scanned => {
                 let scanned = scanned?;
-                self.has_quorum_read = true;
+                (self.has_quorum_read, self.has_old_copy) = (true, false);
                 scanned
             }
         };
@@ -175,6 +179,7 @@ impl Follower {
             // behind.
             (stored, revision) = self.scan(Level::Strong).await?;
         }
+        self.has_old_copy = false;
         stored.reuse(&self.applied.items);
         (self.stored, self.revision, self.behind_since) = (stored, revision, None);
         self.apply().await?;

@@ -1,0 +1,64 @@
+"""A server without a quorum still responds. Sidecars must take the access rules from the most recent server that they reach.
+Needs root, iproute2 and /dev/net/tun.
+
+    run.py stale_servers"""
+
+import argparse
+
+from harness import testnet
+from harness.cluster import Cluster
+from harness.needs import skip
+from harness.network_mesh import OUTBOUND, NetworkMember
+from harness.sidecar import Config
+from harness.trial import Trial
+
+SECONDS = 30
+
+
+class Api(NetworkMember):
+    """An instance of `api` without a replica."""
+
+    def configuration(self) -> Config:
+        return {**super().configuration(), "store": self.store_client()}
+
+
+def start_api(cluster: Cluster) -> Api:
+    api = Api(cluster, "api-1", cluster.network.hosts[-1]).start().until_ready()
+    cluster.until(api.serves, "the instance accepts a call", SECONDS)
+    return api
+
+
+def write_rule(api: Api, action: str) -> None:
+    def is_written() -> bool:
+        return api.cli("intentions", action, "api", "--to", "api", "--wait", "0s").returncode == 0
+
+    api.mesh.until(is_written, f"a rule is written: {action}", SECONDS)
+
+
+def bridged(cluster: Cluster) -> None:
+    """Each server in turn loses the other servers, so one of them is that which the instance reads from."""
+    api = start_api(cluster)
+    for lone in cluster.api:
+        cluster.network.partition([lone.host, api.host], [*(one.host for one in cluster.followers(lone)), api.host])
+        cluster.until(lambda: lone.condition("store-no-quorum"), f"{lone} has no quorum", SECONDS)
+        write_rule(api, "deny")
+        cluster.until(lambda: api.host.ask(OUTBOUND, "/")[0] == 403, "the instance applies it", SECONDS)
+        cluster.until(lambda: (api.metric("outrigger_store_staleness_seconds") or 0) < 4, "its rules are current", SECONDS)
+        cluster.network.heal()
+        cluster.until(lambda: all(one.has_store() for one in cluster.api), "all servers are back", SECONDS)
+        write_rule(api, "allow")
+        cluster.until(api.serves, "the instance applies it", SECONDS)
+
+
+def main() -> None:
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
+    try:
+        trial = Trial(hosts=4, seed=1)
+    except testnet.Unavailable as unavailable:
+        skip(*unavailable.args)
+    with trial, Cluster(trial, 3) as cluster:
+        bridged(cluster)
+
+
+if __name__ == "__main__":
+    main()
