@@ -119,6 +119,23 @@ async fn a_first_request_keeps_its_trailers() {
 
 #[tokio::test]
 async fn uploads_that_wait_for_another_service_cost_no_first_request() {
+    first_uploads_with_memory_used_up(App::script(|connection| reject_slowly(connection, "")).await).await;
+}
+
+#[tokio::test]
+async fn a_first_body_is_kept_however_late_the_rejection_comes() {
+    let app = App::script(|mut connection| async move {
+        if has_preface(&connection).await {
+            return serve_http2(connection).await;
+        }
+        if connection.wire.stream.read_u8().await.is_ok_and(|first| first == b'P') {
+            let _ = connection.wire.stream.read_exact(&mut vec![0; 2_900_000]).await;
+        }
+    });
+    first_uploads_with_memory_used_up(app.await).await;
+}
+
+async fn first_uploads_with_memory_used_up(app: App) {
     let (received, mut uploads) = tokio::sync::mpsc::channel(1);
     let silent = App::script(move |mut connection| {
         let received = received.clone();
@@ -130,7 +147,6 @@ async fn uploads_that_wait_for_another_service_cost_no_first_request() {
         }
     })
     .await;
-    let app = App::script(|connection| reject_slowly(connection, "")).await;
     let services = json!({ "silent": { "endpoints": [silent.endpoint()] }, "tested": { "endpoints": [app.endpoint()] } });
     let routes = ["silent", "tested"].map(|name| json!({ "match": { "hosts": [name] }, "service": name }));
     let sidecar = Sidecar::start(json!({ "services": services, "routes": routes })).await;
@@ -143,7 +159,8 @@ async fn uploads_that_wait_for_another_service_cost_no_first_request() {
         waiting.push(greedy.begin(request.expect("a request"), None).await);
         eventually("the upload arrives", async || uploads.try_recv().ok()).await;
     }
-    assert_eq!(post(&client, "/", 3_000_000).await.field("x-size"), Some("3000000"));
+    let (first, second) = tokio::join!(post(&client, "/", 3_000_000), post(&client, "/", 3_000_000));
+    assert_eq!([first.field("x-size"), second.field("x-size")], [Some("3000000"); 2]);
 }
 
 #[tokio::test]

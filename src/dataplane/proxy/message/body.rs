@@ -19,7 +19,7 @@ use super::{
     error::{BoxError, causes},
     headers,
     incoming::{Incoming, PolledFrame},
-    reserve::Reserve,
+    reserve::{Reserve, SpareShare},
     stall_watchdog::Flow,
     waker::WakerSlot,
 };
@@ -209,10 +209,20 @@ impl RequestBody {
         }
     }
 
-    /// Ready if the body is not read until [`Self::close_reserve`] or the next attempt.
+    /// Ready if the body is not read until [`Self::resume`], [`Self::close_reserve`] or the next attempt.
     pub(crate) fn poll_paused(&self, cx: &Context<'_>) -> Poll<()> {
         let Self::Replayable(replay) = self else { return Poll::Pending };
         replay.source.borrow().reserve.as_ref().map_or(Poll::Pending, |reserve| reserve.poll_paused(cx))
+    }
+
+    /// Ends a pause as soon as there is memory to keep the body in. Cancel-safe.
+    pub(crate) async fn resume(&self) {
+        let spare = SpareShare::acquire().await;
+        if let Self::Replayable(replay) = self
+            && let Some(reserve) = &mut replay.source.borrow_mut().reserve
+        {
+            reserve.resume(spare);
+        }
     }
 
     pub(crate) fn close_reserve(&self) {

@@ -1,7 +1,8 @@
 //! Memory in which a request body is kept beyond `retry.max_body`, in case its endpoint turns out to speak only HTTP/2.
 //!
 //! All requests share it. A body that finds it used up keeps one more piece, and is not read further until its endpoint has been
-//! tested. So the uploads of one caller cannot make those of another fail.
+//! tested. If that speaks only HTTP/2, the body waits for the rejection, or for the one [`SpareShare`]. So the uploads of one caller
+//! cannot make those of another fail.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
@@ -9,6 +10,7 @@ use std::{
 };
 
 use http::HeaderMap;
+use tokio::sync::{Mutex, MutexGuard};
 
 use super::waker::WakerSlot;
 
@@ -16,11 +18,26 @@ use super::waker::WakerSlot;
 #[derive(Default)]
 pub(super) struct Reserve {
     bytes: usize,
+    /// With it, `bytes` are not taken from the common memory.
+    spare: Option<SpareShare>,
     state: State,
     is_used: bool,
     trailers: Option<HeaderMap>,
     reader: WakerSlot,
     tester: WakerSlot,
+}
+
+/// The right to keep one more body when the common memory is used up.
+pub(super) struct SpareShare {
+    _turn: MutexGuard<'static, ()>,
+}
+
+impl SpareShare {
+    /// Cancel-safe.
+    pub(super) async fn acquire() -> Self {
+        static SPARE: Mutex<()> = Mutex::const_new(());
+        Self { _turn: SPARE.lock().await }
+    }
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -38,7 +55,8 @@ impl Reserve {
         if self.state != State::Open || self.bytes + bytes > MAX_SHARE {
             return false;
         }
-        if FREE.fetch_update(Relaxed, Relaxed, |free| free.checked_sub(bytes)).is_ok() {
+        if self.spare.is_some() || FREE.fetch_update(Relaxed, Relaxed, |free| free.checked_sub(bytes)).is_ok()
+        {
             self.bytes += bytes;
         } else {
             self.state = State::Paused;
@@ -68,10 +86,19 @@ impl Reserve {
         if self.state == State::Paused { Poll::Pending } else { Poll::Ready(()) }
     }
 
-    /// Ready if the body waits for [`Self::close`].
+    /// Ready if the body waits for [`Self::resume`] or [`Self::close`].
     pub(super) fn poll_paused(&self, cx: &Context<'_>) -> Poll<()> {
         self.tester.register(cx);
         if self.state == State::Paused { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Ends a pause, and goes on keeping pieces.
+    pub(super) fn resume(&mut self, spare: SpareShare) {
+        if self.state == State::Paused {
+            FREE.fetch_add(self.bytes, Relaxed);
+            (self.state, self.spare) = (State::Open, Some(spare));
+            self.reader.wake();
+        }
     }
 
     /// Ends a pause, and keeps no further pieces.
@@ -84,7 +111,9 @@ impl Reserve {
 
 impl Drop for Reserve {
     fn drop(&mut self) {
-        FREE.fetch_add(self.bytes, Relaxed);
+        if self.spare.is_none() {
+            FREE.fetch_add(self.bytes, Relaxed);
+        }
     }
 }
 

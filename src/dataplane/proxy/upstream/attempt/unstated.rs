@@ -1,6 +1,6 @@
 //! Attempts at an endpoint with `protocol: auto`, for a client that may know that the endpoint speaks only HTTP/2.
 
-use std::{future::poll_fn, pin::pin, rc::Rc, sync::Arc, time::Duration};
+use std::{future::poll_fn, pin::pin, rc::Rc, sync::Arc};
 
 use http::{Response, StatusCode, header};
 
@@ -12,9 +12,6 @@ use crate::{
 use outrigger_rt::boxed;
 use outrigger_snapshot::{Cluster, Protocol};
 use outrigger_types::{Flag, Mono};
-
-/// How long a paused body waits for the rejection that a test predicts. Its connection may still belong to an earlier program.
-const REJECTION_WAIT: Duration = Duration::from_secs(5);
 
 /// Whether this module concerns the request. WebSockets pass between sidecars as HTTP/1.1, whatever their client uses.
 #[inline]
@@ -88,9 +85,11 @@ pub(super) async fn keeping_body<B, E>(
     let resuming = async {
         poll_fn(|cx| body.poll_paused(cx)).await;
         if boxed(|| pool.speaks_only_http2(cluster)).await {
-            tokio::time::sleep(REJECTION_WAIT).await;
+            // The rejection may never come, if this connection still belongs to an earlier program.
+            body.resume().await;
+        } else {
+            body.close_reserve();
         }
-        body.close_reserve();
     };
     let mut responded = pin!(responded);
     let result = tokio::select! {
