@@ -544,3 +544,23 @@ async fn status_blames_a_failed_machine_that_had_most_of_the_sidecars() {
     let causes = until_cut_off(json!(["outbound"])).await;
     assert!(causes.contains("mesh-cut-off"), "{causes}");
 }
+
+#[tokio::test]
+#[ignore = "full level: waits until members are declared dead"]
+async fn a_pod_that_reaches_only_another_pod_is_cut_off_and_has_no_store() {
+    let trio = super::store::Trio::start().await;
+    let pod = |name, bind| {
+        with(trio.client(name), json!({ "service": { "name": "web.prod" }, "mesh": { "bind": bind } }))
+    };
+    let web = Sidecar::start(pod("web-1", "127.0.0.2:0")).await;
+    let _neighbour = Sidecar::start(pod("web-2", "127.0.0.3:0")).await;
+    until_routable(&web, "web-2").await;
+    (0..3).for_each(|index| trio.node(index).signal("STOP"));
+    super::store_quotas::condition(&web, "mesh-cut-off").await;
+    assert_eq!(web.status().await["answers"]["shared"], "no");
+    eventually("it does not blame the lost members", async || {
+        (super::store_quotas::condition(&web, "mesh-cut-off").await["concerns"] == json!(["outbound"]))
+            .then_some(())
+    })
+    .await;
+}

@@ -35,7 +35,7 @@ families! {
     PUSH_PULLS: Counter = "outrigger_gossip_push_pulls_total",
         "Full state exchanges that this node started, by result.";
     ISOLATED: Gauge = "outrigger_gossip_isolated",
-        "1 while this node is probably cut off from the mesh, because most members became unreachable at once.";
+        "1 after most members became unreachable at once: they have failed, or this node is cut off from them.";
     JOINS: Counter = "outrigger_gossip_joins_total",
         "Attempts to join the mesh through the seeds, by result.";
     CONFLICTS: Counter = "outrigger_gossip_conflicts_total",

@@ -15,7 +15,7 @@ use outrigger_store::{
     DiskProblem, Quorum, QuorumStatus, QuotaUse, Replicated as _, Store, StoreStatus,
     core::bootstrap::StoreId,
 };
-use outrigger_types::counted;
+use outrigger_types::{counted, kubernetes::is_of_cluster};
 
 /// Used percentage of the space for leaderless keyspaces from which it counts as low, and as full.
 pub(super) const LOW_PERCENT: usize = 80;
@@ -26,6 +26,8 @@ const MAX_LISTED: usize = 10;
 
 /// How long no server of the store may respond before it counts as unreachable. An election is shorter.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(15);
+/// The same if most members were lost. A sidecar asks a server every two seconds.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(5);
 
 pub(super) fn mesh_not_joined(input: &ConditionInput<'_>) -> Option<Finding> {
     let members = input.parts.membership.as_ref().map(Handle::view)?;
@@ -71,10 +73,15 @@ pub(super) fn mesh_cut_off(input: &ConditionInput<'_>) -> Option<Finding> {
         .as_ref()
         .map(Handle::view)
         .filter(|view| view.is_isolated && !input.is_shut_out())?;
-    let own = view.member(view.own?)?.address.ip();
+    let own = view.member(view.own?)?;
+    let contact_age = input.parts.store.as_ref().and_then(|store| store.progress().since_contact);
+    let has_store = contact_age.is_some_and(|age| age < CUT_OFF_AFTER);
+    // Pods on one machine have different addresses.
+    let is_pod = |one: &Member| one.facts.as_ref().is_some_and(|facts| is_of_cluster(&facts.service));
+    let is_elsewhere =
+        |one: &Member| one.address.ip() != own.address.ip() && (has_store || !(is_pod(own) && is_pod(one)));
     // One machine with many sidecars may have failed. Other conditions then say which services are affected.
-    let has_no_concerns =
-        view.members.iter().any(|one| one.state == MemberState::Alive && one.address.ip() != own);
+    let has_no_concerns = view.members.iter().any(|one| one.state == MemberState::Alive && is_elsewhere(one));
     let text = "most other members became unreachable at once: they have failed, or this sidecar is cut off from them";
     Some(Finding { has_no_concerns, ..finding(text) })
 }
@@ -204,8 +211,17 @@ pub(super) fn store_unreachable(input: &ConditionInput<'_>) -> Option<Finding> {
         Some(reasons) => format!("etcd cannot be used, so writes fail: {reasons}"),
         None => "no server of the store with a quorum responds; writes fail".to_owned(),
     };
-    (contact_age >= UNREACHABLE_AFTER)
-        .then(|| Finding { since: Some(ago(input, contact_age)), ..finding(text) })
+    let view = input.parts.membership.as_ref().filter(|_| store.embedded().is_some()).map(Handle::view);
+    let is_server =
+        |one: &Member| one.facts.as_ref().and_then(|facts| facts.store).is_some_and(|role| role.is_server);
+    let limit = match view.filter(|view| view.is_isolated) {
+        None => UNREACHABLE_AFTER,
+        Some(view) if view.members.iter().any(|one| one.state == MemberState::Alive && is_server(one)) => {
+            CUT_OFF_AFTER
+        }
+        Some(_) => Duration::ZERO,
+    };
+    (contact_age >= limit).then(|| Finding { since: Some(ago(input, contact_age)), ..finding(text) })
 }
 
 pub(super) fn store_few_voters(input: &ConditionInput<'_>) -> Option<Finding> {
