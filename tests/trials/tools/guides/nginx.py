@@ -2,6 +2,7 @@
 
 import ssl
 
+from harness import processes
 from harness.checks import check, wait_for
 from harness.trial import Trial
 from tools.guides.reader import Reader, install
@@ -11,7 +12,7 @@ MAIN_CONFIG = "user root; pid /var/lib/nginx/pid; events {} http { access_log of
 SITE = "shop.example.com"
 
 
-def start_nginx(edge: Machine, visitor: Machine) -> None:
+def start_nginx(trial: Trial, edge: Machine, visitor: Machine) -> None:
     install("nginx", edge)
     (edge.etc / "nginx/conf.d").mkdir(parents=True)
     (edge.var / "nginx").mkdir()
@@ -20,7 +21,9 @@ def start_nginx(edge: Machine, visitor: Machine) -> None:
              "-keyout /etc/nginx/shop.key -out /etc/nginx/shop.crt")
     for machine in (edge, visitor):
         (machine.folder / ".curlrc").write_text(f"cacert = {edge.etc}/nginx/shop.crt\n")
-    edge.host.spawn(edge.command("exec nginx -g 'daemon off;'"), log=edge.folder / "nginx.log")
+    master = edge.host.spawn(edge.command("exec nginx -g 'daemon off;'"), log=edge.folder / "nginx.log")
+    # A master that is killed leaves its worker behind.
+    trial.ends.callback(processes.end, master)
     wait_for((edge.var / "nginx/pid").exists, "nginx runs", LIMIT)
 
 
@@ -40,7 +43,7 @@ def nginx() -> None:
         shop, edge, visitor = reader.machines.values()
         shop.start_application()
         shop.set_up("outrigger init --service shop --app 127.0.0.1:8080")
-        start_nginx(edge, visitor)
+        start_nginx(trial, edge, visitor)
         for title in ("1. Join the machine of nginx", "2. Route the public name", "3. Configure nginx", "4. Send a request"):
             reader.follow(title, on="edge")
         curl = f"curl -sS --resolve {SITE}:443:{edge.address} https://{SITE}"
