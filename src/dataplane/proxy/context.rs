@@ -41,7 +41,7 @@ use crate::{
 use outrigger_net::SockDiag;
 use outrigger_rt::{self as rt, DrainWatch, Phase};
 use outrigger_snapshot::{
-    Cluster, SnapshotCell,
+    Cluster, MissingServices, SnapshotCell,
     listeners::{ListenersParams, MtlsMode},
     recent_requests::Recorder,
 };
@@ -89,6 +89,8 @@ pub(crate) struct Worker {
     pub(crate) policy_changes: PolicyChanges,
     /// Samples requests of the application.
     pub(crate) recorder: Recorder,
+    /// Counts its calls to services that are not known.
+    pub(crate) missing: Arc<MissingServices>,
     /// Destinations whose servers speak first.
     pub(crate) server_first: Arc<ServerFirstDestinations>,
     pub(crate) host_addresses: egress::HostAddresses,

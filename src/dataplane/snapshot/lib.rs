@@ -16,6 +16,7 @@ mod limit_shares;
 mod limiter;
 pub mod listeners;
 mod mesh;
+mod missing_services;
 mod names;
 mod neighbours;
 mod params;
@@ -43,6 +44,7 @@ pub use kubernetes::{
 pub use limit_shares::ShareTable;
 pub use limiter::{KeyStore, Limited, RateLimiter};
 pub use mesh::{ExtAuthz, ExtAuthzParams, InboundApp, MeshSnapshot, SnapshotCell, Unrouted};
+pub use missing_services::MissingServices;
 pub use names::{MESH_DOMAIN, NamedService, ServiceNames, VirtualAddresses};
 pub use neighbours::{AnnouncedPorts, Neighbours, Redirection};
 pub use params::{

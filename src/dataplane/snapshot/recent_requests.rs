@@ -16,6 +16,8 @@ const MAX_SAMPLES: usize = 256;
 /// Samples of all workers.
 #[derive(Debug, Default)]
 pub struct RecentRequests {
+    /// The names that have led to no service.
+    pub missing: Arc<crate::MissingServices>,
     workers: Mutex<Vec<Arc<Mutex<WorkerSample>>>>,
     /// Those that others have sent to the application.
     pub inbound: Arc<RecentCallers>,

@@ -311,7 +311,8 @@ fn start_dns(
         kept.replace_dns(None);
         return Ok(());
     };
-    let server = outrigger_dns::Server::open(address, directory, Arc::clone(cell), kept);
+    let missing = Arc::clone(&process.state.recent.missing);
+    let server = outrigger_dns::Server::open(address, directory, Arc::clone(cell), missing, kept);
     let server = server.map_err(RunError::start("cannot start the DNS server"))?;
     process.spawn_until(Phase::Stopped, "dns", server.run());
     Ok(())

@@ -21,7 +21,7 @@ use super::{
     zone::Zone,
 };
 use outrigger_net::{KeptSockets, TcpAcceptor};
-use outrigger_snapshot::SnapshotCell;
+use outrigger_snapshot::{MissingServices, SnapshotCell};
 
 /// A DNS server whose sockets are bound.
 pub struct Server {
@@ -40,6 +40,7 @@ impl Server {
         address: SocketAddr,
         directory: &Path,
         cell: SnapshotCell,
+        missing: Arc<MissingServices>,
         kept: &KeptSockets,
     ) -> io::Result<Self> {
         let given = cell.peek().names.as_ref().map(|names| Arc::clone(&names.addresses));
@@ -55,7 +56,7 @@ impl Server {
             kept.replace_dns(Some(udp.try_clone()?));
         }
         tracing::info!(%address, "DNS server is listening");
-        let zone = Zone::new(cell, book, address.port());
+        let zone = Zone::new(cell, book, missing, address.port());
         Ok(Self { udp: UdpSocket::from_std(udp)?, tcp: TcpAcceptor::new(tcp)?, zone })
     }
 

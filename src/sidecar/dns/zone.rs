@@ -1,7 +1,10 @@
 //! Decides which hosts below `mesh` exist, from the snapshot, and whether their addresses may be given out.
 
 use std::{
-    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -9,13 +12,14 @@ use tokio::time::sleep;
 
 use super::{addresses::AddressBook, message::Answer};
 use outrigger_rt::clock;
-use outrigger_snapshot::{MESH_DOMAIN, MeshSnapshot, SnapshotCell};
+use outrigger_snapshot::{MESH_DOMAIN, MeshSnapshot, MissingServices, SnapshotCell};
 use outrigger_types::Mono;
 
 /// The names of the services.
 pub(crate) struct Zone {
     cell: SnapshotCell,
     book: AddressBook,
+    missing: Arc<MissingServices>,
     /// The port of the DNS server.
     port: u16,
     /// Until when the last successful probe counts, in nanoseconds.
@@ -25,10 +29,16 @@ pub(crate) struct Zone {
 
 impl Zone {
     /// `port` is that of the DNS server.
-    pub(crate) fn new(cell: SnapshotCell, book: AddressBook, port: u16) -> Self {
+    pub(crate) fn new(
+        cell: SnapshotCell,
+        book: AddressBook,
+        missing: Arc<MissingServices>,
+        port: u16,
+    ) -> Self {
         Self {
             cell,
             book,
+            missing,
             port,
             redirected_until: AtomicU64::new(0),
             is_failure_logged: AtomicBool::new(false),
@@ -47,6 +57,13 @@ impl Zone {
                 break;
             }
             if !awaits_members || uptime >= MEMBERS_TIMEOUT {
+                // With the search domain `mesh`, clients also ask for names that were never meant to be services.
+                if let Some(name) = host.strip_suffix(MESH_DOMAIN)
+                    && self.book.find(&host).is_some()
+                    && self.missing.is_expected(name)
+                {
+                    self.missing.count_call(name, clock::now());
+                }
                 return if is_parent(&snapshot, &host) { Answer::Parent } else { Answer::Unknown };
             }
             sleep(POLL_INTERVAL).await;

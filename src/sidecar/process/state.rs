@@ -148,12 +148,19 @@ pub struct LastReload {
     pub error: Option<String>,
 }
 
+/// The services that shared rules and rate limits are for.
+fn destinations(shared: &SharedView) -> impl Iterator<Item = String> {
+    shared.records.iter().filter_map(|one| one.record.sole_destination())
+}
+
 impl ProcessState {
     /// Creates the state of a process that starts now.
     pub fn new(bundle: Arc<Config>, hash: String, shared: SharedView, drain: DrainWatch) -> Self {
         let wall = clock::wall();
         let waits = bundle.store.as_ref().is_some_and(|store| store.wait_for_rules);
         let (revision, tenants) = (shared.revision, Tenants::new(&bundle));
+        let recent = Arc::<RecentRequests>::default();
+        recent.missing.set_expected(destinations(&shared));
         let running = Running {
             bundle,
             hash,
@@ -184,7 +191,7 @@ impl ProcessState {
             opening: Arc::new(StartupGate::new(waits)),
             clients: Arc::default(),
             facts_changed: Notify::new(),
-            recent: Arc::default(),
+            recent,
             journal: Arc::default(),
             tenants,
             running: Mutex::new(running),
@@ -200,7 +207,11 @@ impl ProcessState {
     /// Changes the state.
     pub fn update(&self, change: impl FnOnce(&mut Running)) {
         let mut running = self.lock();
+        let shared = Arc::clone(&running.shared);
         change(&mut running);
+        if !Arc::ptr_eq(&shared, &running.shared) {
+            self.recent.missing.set_expected(destinations(&running.shared));
+        }
         let revision = running.shared.revision;
         self.served.send_if_modified(|served| std::mem::replace(served, revision) != revision);
     }

@@ -122,6 +122,36 @@ async fn a_member_gets_no_outside_name_and_a_404_says_why() {
 }
 
 #[tokio::test]
+async fn status_names_a_called_service_of_which_no_instance_was_ever_known() {
+    let caller = Caller::start(json!({})).await;
+    caller.run(&["intentions", "allow", "anonymous", "--to", "shop", "--force"]);
+    let calls =
+        ["Shop.mesh:80", "shpo", "pay", "pay", "pay"].map(|host| get(caller.web.outbound(), host, "/"));
+    let responses = futures_util::future::join_all(calls).await;
+    assert_eq!(responses.iter().map(|one| one.status).collect::<Vec<_>>(), [503, 404, 404, 404, 404]);
+    let unknown = async || {
+        let status = caller.web.status().await;
+        assert_eq!(status["answers"]["outbound"], "no");
+        let all = status["conditions"].as_array().into_iter().flatten();
+        all.filter(|one| one["name"] == "service-unknown")
+            .map(|one| one["subject"].clone())
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(unknown().await, ["pay", "shop"]);
+    let causes = caller.web.admin_json("/v1/mesh/status").await["causes"].to_string();
+    assert!(
+        causes.contains("`shop` has no endpoints") && causes.contains("`pay` has no endpoints"),
+        "{causes}"
+    );
+    let (_, explained) = outrigger(&caller.web, &["explain", "GET", "http://shop/"]);
+    assert!(explained.contains("503"), "{explained}");
+
+    let _shop = caller.add("shop").await;
+    caller.until("shop", "shop").await;
+    assert_eq!(unknown().await, ["pay"]);
+}
+
+#[tokio::test]
 async fn changed_defaults_apply_to_a_service_that_is_already_called() {
     let app = App::script(async |mut connection| {
         while let Some(request) = connection.request().await {

@@ -183,6 +183,7 @@ fn build_worker(index: usize, shared: Shared) -> Worker {
         policy_changes: PolicyChanges::new(snapshot.peek().access_fingerprint()),
         journal: params.journal.writer(),
         recorder: params.recent.recorder(),
+        missing: Arc::clone(&params.recent.missing),
         server_first,
         host_addresses: HostAddresses::default(),
         pod_watch: PodWatch::default(),

@@ -17,7 +17,7 @@ use crate::{
 use outrigger_policy::route::{RequestView, host_without_port, normalise_host};
 use outrigger_rt::clock;
 use outrigger_snapshot::{MESH_DOMAIN, MeshSnapshot, NamedService, Route, ServiceNames, ServicePort};
-use outrigger_types::Direction;
+use outrigger_types::{Direction, kubernetes::is_of_cluster};
 
 /// What a host means.
 pub(super) enum Named<'s> {
@@ -238,6 +238,14 @@ pub(super) async fn wait(
             Named::Disabled => return Err(Reason::no_route()),
             Named::Outside => return Err(not_found(OUTSIDE_MESH)),
             Named::Unknown if now.since(started) >= limit => {
+                if !had_service
+                    && let Some(name) = missing_service(&snapshot, &downstream.client(), authority)
+                {
+                    downstream.worker.missing.count_call(&name, now);
+                    if downstream.worker.missing.is_expected(&name) {
+                        return Err(Reason::from(&ProxyError::no_endpoint()));
+                    }
+                }
                 if had_service {
                     // Its pod would have closed it. On a new one, the client may find another address.
                     downstream.state.request_graceful();
@@ -255,6 +263,20 @@ pub(super) async fn wait(
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(MAX_PAUSE);
     }
+}
+
+/// The service that a [`Named::Unknown`] host would have. `None` for a TCP service, and for what may be a Service of Kubernetes.
+pub(super) fn missing_service(
+    snapshot: &MeshSnapshot,
+    client: &Client<'_>,
+    authority: &str,
+) -> Option<String> {
+    let names = snapshot.names.as_ref()?;
+    let host = normalise_host(virtual_host(client).unwrap_or_else(|| host_without_port(authority)));
+    let name = host.strip_suffix(MESH_DOMAIN).or_else(|| names.namespace.is_none().then_some(&*host))?;
+    let is_in_cluster =
+        is_of_cluster(name) && snapshot.kubernetes.as_ref().is_some_and(|all| !all.is_empty());
+    (!is_in_cluster && !names.tcp_services.contains_key(name)).then(|| name.to_owned())
 }
 
 /// Waits for a snapshot in which the written route that `select` chooses is built, or in which it chooses none. Cancel-safe.

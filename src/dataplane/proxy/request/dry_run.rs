@@ -56,8 +56,8 @@ pub enum Routing {
     UncalledRoute(Arc<RouteParams>),
     /// To a service that was not called by its name yet, so that it has no route.
     Uncalled(Arc<str>),
-    /// Nowhere: the host is a name of the mesh that no service has.
-    UnknownService,
+    /// Nowhere: the host is a name of the mesh that no service has. With the name of a service whose instances may only be gone.
+    UnknownService(Option<String>),
     /// Nowhere: the host is no name of the mesh.
     Outside,
     /// Nowhere, and services cannot be called by name.
@@ -127,7 +127,11 @@ impl<'a> DryRun<'a> {
         }
         match Named::find(self.snapshot, &client, authority(&self.info)) {
             Named::Service(_, found) => Routing::Uncalled(Arc::clone(&found.service)),
-            Named::Unknown => Routing::UnknownService,
+            Named::Unknown => Routing::UnknownService(by_name::missing_service(
+                self.snapshot,
+                &client,
+                authority(&self.info),
+            )),
             Named::Outside => Routing::Outside,
             Named::Disabled => Routing::NoRoute,
         }

@@ -75,14 +75,18 @@ fn find_route(local: &Local, request: &DryRun<'_>, answer: &mut Answer) -> Optio
             return preview_named_route(service, &local.config.directory, &local.snapshot, &local.view, tls)
                 .map(Arc::new);
         }
-        Routing::UnknownService => "no service has the name of the host",
+        Routing::UnknownService(Some(name)) if local.parts.state.recent.missing.is_expected(name) => {
+            answer.reject("route", 503, &format!("no member of the mesh provides `{name}`"));
+            return None;
+        }
+        Routing::UnknownService(_) => "no service has the name of the host",
         Routing::Outside => "the host is no name of the mesh",
         Routing::NoRoute => "`mesh.route_by_name` is off",
     };
     let why = format!("no route matches, and {name}");
     let authority = request.authority();
     let (host, port) = authority.split_at(host_without_port(authority).len());
-    let is_outside = !matches!(routing, Routing::UnknownService);
+    let is_outside = !matches!(routing, Routing::UnknownService(_));
     if is_outside && !egress::admit(local, host, port.trim_start_matches(':').parse().unwrap_or(80), answer) {
         return None;
     }

@@ -102,7 +102,7 @@ pub(super) static ALL: [Kind; 73] = [
         .remedy("correct the file or URL of the keys; until then all JWTs of this issuer are rejected"),
     self_logged("token-keys-stale", Warning, &[], Each(application::token_keys_stale))
         .remedy("correct the file or URL of the keys; until then the last known keys are used"),
-    condition("service-unknown", Error, &[Outbound], Service(service::unknown))
+    condition("service-unknown", Error, &[Outbound], Each(services_unknown))
         .remedy("start the service, or correct its name; `outrigger members` lists the members"),
     condition("service-down", Error, &[Outbound], Service(service::down))
         .remedy("check the sidecars and applications of the service"),
@@ -239,6 +239,11 @@ pub(super) static ALL: [Kind; 73] = [
     self_logged("span-export-failing", Note, &[], Once(process::span_export_failing))
         .remedy("check the collector and `telemetry.tracing.export`; requests are not affected"),
 ];
+
+/// The services without endpoints, whether this sidecar tracks them or has never heard of them.
+fn services_unknown(input: &ConditionInput<'_>) -> Vec<Finding> {
+    input.services().filter_map(|one| service::unknown(input, one)).chain(service::missing(input)).collect()
+}
 
 /// The services that deny many requests of the application, and those that deny many of its connections.
 fn calls_denied(input: &ConditionInput<'_>) -> Vec<Finding> {

@@ -71,6 +71,8 @@ fn count_failures(input: &ConditionInput<'_>) -> Option<Finding> {
         (counts.broken_off, "responses broke off or stalled after their headers")
     } else if reachable(input).is_some_and(|one| !one.live.is_reachable()) {
         (counts.failures, "calls found no application that accepts connections")
+    } else if input.running.bundle.directory.local.protocol == outrigger_snapshot::Protocol::Tcp {
+        (counts.failures, "connections failed")
     } else {
         (counts.failures, "requests ended with a 5xx or without a response")
     };

@@ -17,11 +17,12 @@ use crate::status::{
 use outrigger_api::sidecar::RequestCounts;
 use outrigger_journal::OTHER_ADDRESSES;
 use outrigger_policy::route::HostPattern;
-use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, ServicePort};
+use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, MESH_DOMAIN, Protocol, ServicePort};
 use outrigger_types::{Direction, Flag, kubernetes::is_port_name};
 
 /// Most endpoints that one line names.
 const MAX_LISTED: usize = 3;
+const NO_MEMBER: &str = "no member of the mesh provides it";
 
 pub(super) fn unknown(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
     let name = &cluster.params.name;
@@ -34,11 +35,23 @@ pub(super) fn unknown(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<F
         (EndpointSource::Mesh, None) if is_deleted(input.snapshot, cluster) => {
             "Kubernetes has no Service with this name and port"
         }
-        (EndpointSource::Mesh, None) => "no member of the mesh provides it",
+        (EndpointSource::Mesh, None) => NO_MEMBER,
         (_, None) => "its DNS name has no addresses",
     };
     let since = failed.map(|failed| failed.since);
     Some(Finding { since, ..finding_for(name, format!("`{name}` has no endpoints: {reason}")) })
+}
+
+pub(super) fn missing(input: &ConditionInput<'_>) -> Vec<Finding> {
+    let Some(names) = &input.snapshot.names else { return Vec::new() };
+    let has_appeared = |name: &str| {
+        names.services.contains_key(name)
+            || names.tcp_services.contains_key(name)
+            || [name, &format!("{name}{MESH_DOMAIN}")].iter().any(|host| input.snapshot.table.has_host(host))
+    };
+    let needed = input.parts.state.recent.missing.needed(input.now);
+    let missing = needed.iter().filter(|name| !has_appeared(name));
+    missing.map(|name| finding_for(name, format!("`{name}` has no endpoints: {NO_MEMBER}"))).collect()
 }
 
 pub(super) fn unrouted(input: &ConditionInput<'_>) -> Option<Finding> {
@@ -228,10 +241,15 @@ pub(super) fn failing(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<F
         return unserved(input, cluster, |all| all.failed, FAILING_SHARE, "failed")
             .filter(|_| !cluster.endpoints.is_empty());
     };
-    let text = format!(
-        "`{name}` is failing: {} of the last {} attempts ended with a 5xx or without a response",
-        counts.failures, counts.attempts
-    );
+    let is_tcp = cluster.params.protocol == Protocol::Tcp
+        || input
+            .snapshot
+            .names
+            .as_ref()
+            .is_some_and(|names| names.tcp_services.contains_key(&*name.to_ascii_lowercase()));
+    let fate = if is_tcp { "to connect failed" } else { "ended with a 5xx or without a response" };
+    let text =
+        format!("`{name}` is failing: {} of the last {} attempts {fate}", counts.failures, counts.attempts);
     Some(finding_for(name, text))
 }
 

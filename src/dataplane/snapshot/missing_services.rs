@@ -1,0 +1,90 @@
+//! Services that the application calls by name, and of which this sidecar knows no instance. After a restart, it cannot tell a
+//! service that is down from a wrong name, unless the shared configuration has a rule or a rate limit for it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use outrigger_types::Mono;
+
+/// All names are in lower case.
+#[derive(Debug, Default)]
+pub struct MissingServices(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    expected: BTreeSet<String>,
+    /// The number of calls, and the time of the last one.
+    calls: BTreeMap<String, (u32, Mono)>,
+}
+
+impl MissingServices {
+    /// Sets the services that should exist.
+    pub fn set_expected(&self, names: impl Iterator<Item = String>) {
+        let names = names.map(|name| name.to_ascii_lowercase()).collect();
+        self.lock().expected = names;
+    }
+
+    /// Whether the service should exist.
+    pub fn is_expected(&self, name: &str) -> bool {
+        self.lock().expected.contains(name)
+    }
+
+    /// Counts a call that has failed.
+    pub fn count_call(&self, name: &str, now: Mono) {
+        if name.len() > MAX_NAME_BYTES {
+            return;
+        }
+        let State { expected, calls } = &mut *self.lock();
+        calls.retain(|_, (_, last)| now.since(*last) < MEMORY);
+        let (count, last) = calls.entry(name.to_owned()).or_insert((0, now));
+        (*count, *last) = (count.saturating_add(1).min(REPEATED), now);
+        if calls.len() > MAX_NAMES
+            && let Some((least, _)) = calls.iter().min_by_key(|(name, one)| (expected.contains(*name), **one))
+        {
+            calls.remove(&least.clone());
+        }
+    }
+
+    /// Those that were called recently, and that should exist or were called repeatedly.
+    pub fn needed(&self, now: Mono) -> Vec<String> {
+        let State { expected, calls } = &*self.lock();
+        let needed = calls.iter().filter(|(name, (count, last))| {
+            now.since(*last) < MEMORY && (*count == REPEATED || expected.contains(*name))
+        });
+        needed.map(|(name, _)| name.clone()).collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Longer than the pauses of an application that calls once a minute.
+const MEMORY: Duration = Duration::from_secs(70);
+/// Fewer calls may be somebody's typing error.
+const REPEATED: u32 = 3;
+const MAX_NAMES: usize = 64;
+/// The limit of DNS.
+const MAX_NAME_BYTES: usize = 253;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_of_wrong_names_hides_no_needed_service() {
+        let missing = MissingServices::default();
+        missing.set_expected(["Shop".to_owned(), "uncalled".to_owned()].into_iter());
+        for name in ["shop", "pay", "pay", "pay", "shpo", "shpo"] {
+            missing.count_call(name, Mono::ZERO);
+        }
+        let later = Mono::ZERO.after(Duration::from_secs(1));
+        (0..1000).for_each(|number| missing.count_call(&format!("wrong-{number}"), later));
+        assert_eq!(missing.needed(later), ["pay", "shop"]);
+        assert_eq!(missing.lock().calls.len(), MAX_NAMES);
+        assert!(missing.needed(later.after(MEMORY)).is_empty());
+    }
+}
