@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use crate::{MESH_DOMAIN, MeshSnapshot};
 use outrigger_types::Mono;
 
 /// All names are in lower case.
@@ -16,8 +17,8 @@ pub struct MissingServices(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     expected: BTreeSet<String>,
-    /// The number of calls, and the time of the last one.
-    calls: BTreeMap<String, (u32, Mono)>,
+    /// The number of calls, the time of the last one, and whether its host had routes.
+    calls: BTreeMap<String, (u32, Mono, bool)>,
 }
 
 impl MissingServices {
@@ -33,14 +34,14 @@ impl MissingServices {
     }
 
     /// Counts a call that has failed.
-    pub fn count_call(&self, name: &str, now: Mono) {
+    pub fn count_call(&self, name: &str, has_routes: bool, now: Mono) {
         if name.len() > MAX_NAME_BYTES {
             return;
         }
         let State { expected, calls } = &mut *self.lock();
-        calls.retain(|_, (_, last)| now.since(*last) < MEMORY);
-        let (count, last) = calls.entry(name.to_owned()).or_insert((0, now));
-        (*count, *last) = (count.saturating_add(1).min(REPEATED), now);
+        calls.retain(|_, (_, last, _)| now.since(*last) < MEMORY);
+        let count = calls.get(name).map_or(1, |(count, ..)| REPEATED.min(count + 1));
+        calls.insert(name.to_owned(), (count, now, has_routes));
         if calls.len() > MAX_NAMES
             && let Some((least, _)) = calls.iter().min_by_key(|(name, one)| (expected.contains(*name), **one))
         {
@@ -48,17 +49,27 @@ impl MissingServices {
         }
     }
 
-    /// Those that were called recently, and that should exist or were called repeatedly.
-    pub fn needed(&self, now: Mono) -> Vec<String> {
+    /// Those that were called recently, and that should exist or were called repeatedly. A name that has got routes since
+    /// then needs no service.
+    pub fn needed(&self, has_routes: impl Fn(&str) -> bool, now: Mono) -> Vec<String> {
         let State { expected, calls } = &*self.lock();
-        let needed = calls.iter().filter(|(name, (count, last))| {
-            now.since(*last) < MEMORY && (*count == REPEATED || expected.contains(*name))
+        let needed = calls.iter().filter(|(name, (count, last, had_routes))| {
+            now.since(*last) < MEMORY
+                && (*count == REPEATED || expected.contains(*name))
+                && (*had_routes || !has_routes(name))
         });
         needed.map(|(name, _)| name.clone()).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl MeshSnapshot {
+    /// Whether a route has a host that would otherwise lead to the service `name`.
+    pub fn has_routes_for_name(&self, name: &str) -> bool {
+        self.table.has_host(name) || self.table.has_host(&format!("{name}{MESH_DOMAIN}"))
     }
 }
 
@@ -79,12 +90,13 @@ mod tests {
         let missing = MissingServices::default();
         missing.set_expected(["Shop".to_owned(), "uncalled".to_owned()].into_iter());
         for name in ["shop", "pay", "pay", "pay", "shpo", "shpo"] {
-            missing.count_call(name, Mono::ZERO);
+            missing.count_call(name, name == "pay", Mono::ZERO);
         }
         let later = Mono::ZERO.after(Duration::from_secs(1));
-        (0..1000).for_each(|number| missing.count_call(&format!("wrong-{number}"), later));
-        assert_eq!(missing.needed(later), ["pay", "shop"]);
+        (0..1000).for_each(|number| missing.count_call(&format!("wrong-{number}"), false, later));
+        assert_eq!(missing.needed(|_| false, later), ["pay", "shop"]);
+        assert_eq!(missing.needed(|_| true, later), ["pay"]);
         assert_eq!(missing.lock().calls.len(), MAX_NAMES);
-        assert!(missing.needed(later.after(MEMORY)).is_empty());
+        assert!(missing.needed(|_| false, later.after(MEMORY)).is_empty());
     }
 }

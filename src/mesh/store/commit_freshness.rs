@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
 
 use super::{
     EmbeddedStore, Role, Warnings,
@@ -61,13 +64,24 @@ pub(super) fn handle(store: &EmbeddedStore, node: &Node, call: &Call) -> Result<
     Ok(protocol::write(&reply))
 }
 
-/// Updates the age of the state. Never returns.
+/// Updates the age of the state, and looks for a more recent server if it grows. Never returns.
 pub(super) async fn run(store: EmbeddedStore) {
-    loop {
-        update(&store).await;
-        store.update_substitute().await;
-        sleep(if store.replica().is_some() { REPLICA_INTERVAL } else { CLIENT_INTERVAL }).await;
-    }
+    let updated = Notify::new();
+    // Beside the updates, because it may wait for a silent server.
+    let comparing = async {
+        loop {
+            updated.notified().await;
+            store.update_substitute().await;
+        }
+    };
+    let updating = async {
+        loop {
+            update(&store).await;
+            updated.notify_one();
+            sleep(if store.replica().is_some() { REPLICA_INTERVAL } else { CLIENT_INTERVAL }).await;
+        }
+    };
+    tokio::join!(updating, comparing);
 }
 
 async fn update(store: &EmbeddedStore) {

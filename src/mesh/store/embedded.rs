@@ -318,9 +318,8 @@ impl EmbeddedStore {
         };
         let attempts = async {
             loop {
-                let is_substituted = self.reads_newest && self.substitute().is_some();
                 let mut reply = match &self.inner.node {
-                    Some(node) if node.role() != Role::Searching && !is_substituted => {
+                    Some(node) if node.role() != Role::Searching && !self.bypasses_replica() => {
                         self.execute_query(node, query, level, &reader, None).await
                     }
                     _ => self.send_request(destination, QUERY, &request, call_limit).await,

@@ -110,7 +110,7 @@ impl Store {
         }
     }
 
-    /// Completes when reads without a quorum go to another server than at the time of this call.
+    /// Completes when reads without a quorum move to a more recent server, from the time of this call.
     pub fn server_changed(&self) -> impl Future<Output = ()> + use<> {
         let changed = self.embedded().map(EmbeddedStore::substitute_changed);
         async move {

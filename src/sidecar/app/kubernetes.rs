@@ -55,12 +55,13 @@ pub(super) fn follow_services(
     process: &mut Process,
 ) {
     if let Some(store) = store.filter(|store| store.embedded().is_some()) {
+        let store = store.clone().reading_newest();
         let data_dir = process.state.running().bundle.mesh.as_ref().and_then(|mesh| mesh.data_dir.clone());
         let (published, location) = (publisher.kubernetes.clone(), location(&process.state.running().bundle));
         let following = outrigger_kubernetes::follow_services(store.clone(), published, data_dir, location);
         process.spawn_until(Phase::Stopped, "table of Services", following);
         let (table, state) = (publisher.kubernetes.subscribe(), Arc::clone(&process.state));
-        let following = outrigger_kubernetes::follow_tenants(store.clone(), table, Arc::clone(cell), state);
+        let following = outrigger_kubernetes::follow_tenants(store, table, Arc::clone(cell), state);
         process.spawn_until(Phase::Stopped, "tenants", following);
     }
 }

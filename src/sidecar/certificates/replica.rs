@@ -70,7 +70,7 @@ impl Replica {
         Self {
             stored: authority.replica_note().unwrap_or_default().stored,
             authority,
-            store: store.on_behalf_of(AUTHORITY_AUTHOR),
+            store: store.on_behalf_of(AUTHORITY_AUTHOR).reading_newest(),
             records: Arc::default(),
             revision: Revision(0),
             next_scan: Mono::ZERO,

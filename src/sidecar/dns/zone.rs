@@ -62,7 +62,7 @@ impl Zone {
                     && self.book.find(&host).is_some()
                     && self.missing.is_expected(name)
                 {
-                    self.missing.count_call(name, clock::now());
+                    self.missing.count_call(name, snapshot.has_routes_for_name(name), clock::now());
                 }
                 return if is_parent(&snapshot, &host) { Answer::Parent } else { Answer::Unknown };
             }

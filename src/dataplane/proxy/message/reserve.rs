@@ -1,8 +1,8 @@
 //! Memory in which a request body is kept beyond `retry.max_body`, in case its endpoint turns out to speak only HTTP/2.
 //!
 //! All requests share it. A body that finds it used up keeps one more piece, and is not read further until its endpoint has been
-//! tested. If that speaks only HTTP/2, the body waits for the rejection, or for the one [`SpareShare`]. So the uploads of one caller
-//! cannot make those of another fail.
+//! tested. If that speaks only HTTP/2, the body waits for the rejection, or for the one [`SpareShare`]. Uploads to other
+//! kinds of endpoints cannot take that.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering::Relaxed},

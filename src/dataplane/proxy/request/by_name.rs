@@ -241,7 +241,7 @@ pub(super) async fn wait(
                 if !had_service
                     && let Some(name) = missing_service(&snapshot, &downstream.client(), authority)
                 {
-                    downstream.worker.missing.count_call(&name, now);
+                    downstream.worker.missing.count_call(&name, snapshot.has_routes_for_name(&name), now);
                     if downstream.worker.missing.is_expected(&name) {
                         return Err(Reason::from(&ProxyError::no_endpoint()));
                     }

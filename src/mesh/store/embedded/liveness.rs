@@ -19,7 +19,7 @@ pub(super) const PROBE_DELAY: Duration = Duration::from_millis(250);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout of a probe, and the most that it grows to.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(750);
-const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The last probe of each server that requests wait for, or that was late.
 #[derive(Default)]

@@ -1,6 +1,6 @@
 //! Attempts at an endpoint with `protocol: auto`, for a client that may know that the endpoint speaks only HTTP/2.
 
-use std::{future::poll_fn, pin::pin, rc::Rc, sync::Arc};
+use std::{future::poll_fn, pin::pin, rc::Rc, sync::Arc, time::Duration};
 
 use http::{Response, StatusCode, header};
 
@@ -12,6 +12,10 @@ use crate::{
 use outrigger_rt::boxed;
 use outrigger_snapshot::{Cluster, Protocol};
 use outrigger_types::{Flag, Mono};
+
+/// How long a paused body waits for memory. The rejection that a test predicts never comes if the connection still belongs to an
+/// earlier program.
+const MEMORY_WAIT: Duration = Duration::from_secs(5);
 
 /// Whether this module concerns the request. WebSockets pass between sidecars as HTTP/1.1, whatever their client uses.
 #[inline]
@@ -84,10 +88,9 @@ pub(super) async fn keeping_body<B, E>(
     body.open_reserve();
     let resuming = async {
         poll_fn(|cx| body.poll_paused(cx)).await;
-        if boxed(|| pool.speaks_only_http2(cluster)).await {
-            // The rejection may never come, if this connection still belongs to an earlier program.
-            body.resume().await;
-        } else {
+        let is_kept = boxed(|| pool.speaks_only_http2(cluster)).await
+            && tokio::time::timeout(MEMORY_WAIT, body.resume()).await.is_ok();
+        if !is_kept {
             body.close_reserve();
         }
     };

@@ -17,7 +17,7 @@ use crate::status::{
 use outrigger_api::sidecar::RequestCounts;
 use outrigger_journal::OTHER_ADDRESSES;
 use outrigger_policy::route::HostPattern;
-use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, MESH_DOMAIN, Protocol, ServicePort};
+use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, Protocol, ServicePort};
 use outrigger_types::{Direction, Flag, kubernetes::is_port_name};
 
 /// Most endpoints that one line names.
@@ -44,12 +44,10 @@ pub(super) fn unknown(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<F
 
 pub(super) fn missing(input: &ConditionInput<'_>) -> Vec<Finding> {
     let Some(names) = &input.snapshot.names else { return Vec::new() };
-    let has_appeared = |name: &str| {
-        names.services.contains_key(name)
-            || names.tcp_services.contains_key(name)
-            || [name, &format!("{name}{MESH_DOMAIN}")].iter().any(|host| input.snapshot.table.has_host(host))
-    };
-    let needed = input.parts.state.recent.missing.needed(input.now);
+    let has_appeared =
+        |name: &str| names.services.contains_key(name) || names.tcp_services.contains_key(name);
+    let needed =
+        input.parts.state.recent.missing.needed(|name| input.snapshot.has_routes_for_name(name), input.now);
     let missing = needed.iter().filter(|name| !has_appeared(name));
     missing.map(|name| finding_for(name, format!("`{name}` has no endpoints: {NO_MEMBER}"))).collect()
 }

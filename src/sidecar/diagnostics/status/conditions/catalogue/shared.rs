@@ -216,9 +216,7 @@ pub(super) fn store_unreachable(input: &ConditionInput<'_>) -> Option<Finding> {
         |one: &Member| one.facts.as_ref().and_then(|facts| facts.store).is_some_and(|role| role.is_server);
     let limit = match view.filter(|view| view.is_isolated) {
         None => UNREACHABLE_AFTER,
-        Some(view) if view.members.iter().any(|one| one.state == MemberState::Alive && is_server(one)) => {
-            CUT_OFF_AFTER
-        }
+        Some(view) if view.members.iter().any(|one| one.state.is_live() && is_server(one)) => CUT_OFF_AFTER,
         Some(_) => Duration::ZERO,
     };
     (contact_age >= limit).then(|| Finding { since: Some(ago(input, contact_age)), ..finding(text) })
