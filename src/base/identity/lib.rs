@@ -19,6 +19,7 @@ mod names;
 mod params;
 mod pod_volume;
 mod refusal;
+mod revocations;
 mod server_address;
 mod sessions;
 mod stamp;

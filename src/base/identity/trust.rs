@@ -126,6 +126,17 @@ impl Trust {
     ) -> Result<CertificateInfo, VerifyError> {
         let crls: Vec<&CertRevocationList<'_>> = self.crls.iter().collect();
         verify(leaf, intermediates, now, purpose, &self.anchors, &crls)?;
+        if crls.len() > 1 {
+            // webpki consults only one list of an issuer.
+            let holder = EndEntityCert::try_from(leaf).map_err(VerifyError::Chain)?;
+            for list in crls.iter().filter(|list| matches!(list.find_serial(holder.serial()), Ok(Some(_)))) {
+                if let Err(revoked @ VerifyError::Chain(webpki::Error::CertRevoked)) =
+                    verify(leaf, intermediates, now, purpose, &self.anchors, &[list])
+                {
+                    return Err(revoked);
+                }
+            }
+        }
         let info = CertificateInfo::read(leaf)?.in_domain(&self.domain);
         if !info.id.belongs_to(&self.domain) {
             return Err(VerifyError::Domain(info.id, self.domain.clone()));

@@ -21,7 +21,7 @@ pub use server::{CaService, Decision, NotAdmitted, Orders, PodOrder, ServiceErro
 pub use server_list::ServerList;
 pub use source::{
     CaClientError, CertificateRequest, CertificateSource, Credential, IssuedCertificate, SourceError,
-    servers::fetch_server_list,
+    last_known_revocations, servers::fetch_server_list,
 };
 
 /// Formats an error with its cause.

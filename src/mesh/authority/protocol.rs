@@ -15,6 +15,8 @@ pub(super) const PODS_PATH: &str = "/v1/pods";
 pub(super) const BUNDLE_PATH: &str = "/v1/bundle";
 /// Query parameter: SHA-256 of the bundle in use, in hexadecimal digits.
 pub(super) const IN_USE_PARAM: &str = "in_use=";
+/// Query for the bundle that a replica has, even if it is old. Release 0.4.0 and earlier ones ignore it.
+pub(super) const LAST_KNOWN_QUERY: &str = "last_known";
 
 /// Maximum size of a request; a signing request with the largest key needs a sixth of it.
 pub(super) const MAX_REQUEST: usize = 32 * 1024;

@@ -12,8 +12,8 @@ use super::{
     Bundle,
     joining::PodRequest,
     protocol::{
-        BUNDLE_PATH, CERTIFICATES_PATH, IN_USE_PARAM, MAX_RESPONSE, PODS_PATH, SigningRequest,
-        SigningResponse,
+        BUNDLE_PATH, CERTIFICATES_PATH, IN_USE_PARAM, LAST_KNOWN_QUERY, MAX_RESPONSE, PODS_PATH,
+        SigningRequest, SigningResponse,
     },
     with_cause,
 };
@@ -199,6 +199,19 @@ impl CertificateSource {
         let response = request_any(servers, &call, &Method::GET, &target, &Bytes::new()).await?;
         serde_json::from_slice(&response).map_err(SourceError::InvalidResponse)
     }
+}
+
+/// Fetches the revocation lists of one server, which needs no quorum for that. They may be older than those in use.
+///
+/// # Errors
+/// See [`SourceError`].
+pub async fn last_known_revocations(
+    server: &EndpointAddress,
+    material: &Arc<Material>,
+) -> Result<String, SourceError> {
+    let (call, target) = (AuthorityClientTls::member(material)?, format!("{BUNDLE_PATH}?{LAST_KNOWN_QUERY}"));
+    let response = request_one(server, &call, &Method::GET, &target, &Bytes::new()).await?;
+    serde_json::from_slice(&response).map(|bundle: Bundle| bundle.crl).map_err(SourceError::InvalidResponse)
 }
 
 fn into_issued(response: SigningResponse, key: &PrivateKeyPem) -> IssuedCertificate {

@@ -2,7 +2,10 @@
 //! in time, and updates the trusted roots as soon as they change. If the authority is unavailable, the current
 //! certificate stays in use.
 
+mod fetch;
+
 use std::{
+    collections::VecDeque,
     error::Error,
     net::SocketAddr,
     sync::Arc,
@@ -178,6 +181,8 @@ impl CertificateFetcher {
             is_root_old: false,
             next_fetch: Mono::ZERO,
             is_fetch_deferred: false,
+            may_lack_revocations: false,
+            backlog: VecDeque::new(),
             problems: Default::default(),
             authority_version: None,
             failures: 0,
@@ -332,6 +337,10 @@ pub(super) struct CertificateRenewal {
     next_fetch: Mono,
     /// Whether a server has put off the last fetch. Without a quorum it does so, and still renews certificates in time.
     is_fetch_deferred: bool,
+    /// Whether a server has announced or withheld a trust bundle since the last one arrived.
+    may_lack_revocations: bool,
+    /// Requests that have arrived during a fetch.
+    backlog: VecDeque<MaintenanceRequest>,
     /// Why the last attempt of each [`Duty`] has failed.
     problems: [Option<String>; 3],
     /// Last known version of the authority on this machine.
@@ -345,12 +354,15 @@ impl CertificateRenewal {
     pub(super) async fn run(mut self, mut drain: DrainWatch, mut requests: Requests) {
         loop {
             let request = tokio::select! {
+                biased;
                 () = drain.reached(Phase::Stopped) => return,
+                Some(request) = async { self.backlog.pop_front() } => Some(request),
                 // The channel closes at shutdown only.
                 Some(request) = requests.recv() => Some(request),
                 () = clock::next_tick(CHECK_INTERVAL) => None,
             };
             self.fetcher.reporter.warn_if_expiring(&self.mesh, clock::wall());
+            self.may_lack_revocations |= matches!(request, Some(MaintenanceRequest::UpdateTrust));
             let mut is_asked = request.is_some();
             if let Some(MaintenanceRequest::Servers(servers)) = &request {
                 let has_lost_all = servers.is_empty() && !self.fetcher.announced.is_empty();
@@ -359,7 +371,7 @@ impl CertificateRenewal {
                 (is_asked, self.next_retry) = (has_lost_all || self.has_failed(Duty::Trust), Mono::ZERO);
             }
             if is_asked || clock::now() >= self.next_fetch || self.authority_changed().await {
-                self.update_trust().await;
+                self.update_trust(&mut requests).await;
             }
             self.update_federated_roots().await;
             if let Some(MaintenanceRequest::Renew(reply)) = request {
@@ -401,9 +413,9 @@ impl CertificateRenewal {
     }
 
     /// Fetches the trust bundle and applies it.
-    async fn update_trust(&mut self) {
+    async fn update_trust(&mut self, requests: &mut Requests) {
         let material = self.mesh.material();
-        let result = match self.fetch_bundle(&material).await {
+        let result = match self.fetch_bundle(&material, requests).await {
             Ok(bundle) => {
                 let interval = fetch_interval(bundle.phase, &material.leaf.info);
                 self.next_fetch = clock::now().after(interval.min(self.fetcher.max_fetch_interval));
@@ -423,9 +435,14 @@ impl CertificateRenewal {
         self.record(Duty::Trust, result.err());
     }
 
-    async fn fetch_bundle(&mut self, material: &Arc<Material>) -> Result<Bundle, String> {
+    async fn fetch_bundle(
+        &mut self,
+        material: &Arc<Material>,
+        requests: &mut Requests,
+    ) -> Result<Bundle, String> {
         self.is_fetch_deferred = false;
-        let fetched = self.fetcher.source().await?.bundle(material, &self.current.roots).await;
+        let source = self.fetcher.source().await?;
+        let fetched = self.fetch_from(&source, material, requests).await;
         self.is_fetch_deferred = fetched.as_ref().is_err_and(SourceError::is_deferred);
         let is_revoked = fetched.as_ref().is_err_and(SourceError::is_revoked);
         if is_revoked || fetched.is_ok() {

@@ -6,9 +6,12 @@ use super::store::{Trio, node};
 use crate::{
     sidecar::state::outrigger,
     support::{
-        App, Sidecar, eventually, get,
+        App, Sidecar,
+        authority::Credentials,
+        eventually, get,
         machine::Machine,
         sidecar::{Directory, free_address, with},
+        tls::Dialer,
     },
 };
 
@@ -56,7 +59,7 @@ async fn a_returning_server_takes_newer_rules_than_its_replica_has() {
 
 #[tokio::test]
 #[ignore = "full level: starts three servers, and waits for a quorum in vain"]
-async fn a_returning_member_takes_its_rules_and_knows_that_it_still_renews() {
+async fn a_returning_member_takes_rules_and_revocations_and_knows_that_it_still_renews() {
     let app = App::with_body("shop").await;
     let mut last = Machine::init("s1", &[]).await;
     let mut others = [last.admit(&["--server"], "s2", &[]).await, last.admit(&["--server"], "s3", &[]).await];
@@ -66,7 +69,12 @@ async fn a_returning_member_takes_its_rules_and_knows_that_it_still_renews() {
     last.succeed(&["intentions", "allow", "web", "--to", "shop"]).await;
     web.until_call("shop", "shop").await;
 
+    let stolen = last.admit(&["batch"], "batch-1", &[]).await;
+    let [chain, key] = ["crt", "key"].map(|part| stolen.read(&format!("identity/current/tls.{part}")));
+    let thief = Dialer::with_cert(&Credentials { chain, key, serial: 0 });
+
     shop.stop("TERM").await;
+    last.succeed(&["members", "remove", "batch-1"]).await;
     last.succeed(&["intentions", "deny", "web", "--to", "shop"]).await;
     for server in &mut others {
         server.stop("KILL").await;
@@ -79,6 +87,7 @@ async fn a_returning_member_takes_its_rules_and_knows_that_it_still_renews() {
         (status == 403).then_some(())
     })
     .await;
+    assert_eq!(thief.expect_alert(shop.address(15006)).await, rustls::AlertDescription::CertificateRevoked);
 
     eventually("the last server withholds the trust bundle", async || {
         shop.condition("certificate-renewal-failed").await.filter(|text| text.contains("(503)"))

@@ -17,8 +17,8 @@ use crate::{
     MeshPhase,
     joining::Explanation,
     protocol::{
-        BUNDLE_PATH, BundleResponse, CERTIFICATES_PATH, IN_USE_PARAM, JOIN_PATH, MAX_REQUEST, PODS_PATH,
-        SigningRequest, SigningResponse,
+        BUNDLE_PATH, BundleResponse, CERTIFICATES_PATH, IN_USE_PARAM, JOIN_PATH, LAST_KNOWN_QUERY,
+        MAX_REQUEST, PODS_PATH, SigningRequest, SigningResponse,
     },
     schedule::is_overdue,
     with_cause,
@@ -278,7 +278,7 @@ async fn handle_bundle(
     let caller = caller.ok_or_else(|| {
         CaRejection::new(StatusCode::FORBIDDEN, CaResult::Certificate, "no certificate was presented")
     })?;
-    if shared.is_replicated {
+    if shared.is_replicated && query != Some(LAST_KNOWN_QUERY) {
         // Otherwise a member could get older lists than it has from another replica.
         shared.orders.sync().await.map_err(CaRejection::unavailable)?;
     }
