@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{MESH_DOMAIN, MeshSnapshot};
-use outrigger_types::Mono;
+use outrigger_types::{Mono, kubernetes::is_of_cluster};
 
 /// All names are in lower case.
 #[derive(Debug, Default)]
@@ -67,6 +67,11 @@ impl MissingServices {
 }
 
 impl MeshSnapshot {
+    /// Whether `name` may be that of a Kubernetes Service, which exists without instances.
+    pub fn may_be_in_cluster(&self, name: &str) -> bool {
+        is_of_cluster(name) && self.kubernetes.as_ref().is_some_and(|all| !all.is_empty())
+    }
+
     /// Whether a route has a host that would otherwise lead to the service `name`.
     pub fn has_routes_for_name(&self, name: &str) -> bool {
         self.table.has_host(name) || self.table.has_host(&format!("{name}{MESH_DOMAIN}"))

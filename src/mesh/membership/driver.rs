@@ -197,7 +197,7 @@ impl Driver {
             match self.opener.open(&buffer[..length], &self.keyring) {
                 Ok(_) if self.twins.own.is_copy => {}
                 Ok((sender, packet)) => {
-                    self.dirty |= self.unreached.take().is_some();
+                    self.dirty |= self.unreached.take().is_some() || self.view.borrow().hears_nobody;
                     self.heard_at = clock::now();
                     self.udp_test.record_packet(sender, self.heard_at);
                     if self.machine.receive(sender, &packet, clock::now()).is_err() {
@@ -290,6 +290,7 @@ impl Driver {
         }
         view.same_certificate = self.same_certificate.iter().copied().collect();
         view.revoked = self.revoked.iter().copied().collect();
+        view.hears_nobody = !view.unanswered.is_empty() && self.hears_nobody(clock::now());
         // One member could say that of anybody.
         view.is_shut_out = self.is_refused_as_revoked
             && (self.hears_nobody(clock::now()) || view.is_isolated || view.count(MemberState::Alive) <= 1);

@@ -109,7 +109,7 @@ impl QuotaUse {
 /// The store has fewer voters than it was founded with.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterShortage {
-    /// Number of voters that the mesh does not consider gone.
+    /// Number of voters that answer the leader, and that the mesh does not consider gone.
     pub present: usize,
     /// `store.bootstrap_expect` of the leader, or three if the store grows from one server.
     pub expected: usize,

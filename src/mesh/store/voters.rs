@@ -28,6 +28,8 @@ use outrigger_types::Mono;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a stopping leader waits for its successor.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// A voter that has not answered the leader for this long is reported as missing.
+const MAX_SILENCE: Duration = Duration::from_secs(10);
 
 /// Manages the voters.
 pub(super) struct Voters {
@@ -99,7 +101,12 @@ impl Voters {
     fn shortage(&self, status: &ReplicaStatus) -> Option<VoterShortage> {
         let peers = Arc::clone(&self.store.inner.peers.borrow());
         let servers = || peers.iter().filter(|peer| peer.is_server && peer.state != PeerState::Gone);
-        let present = status.voter_ids().filter(|id| servers().any(|peer| peer.id == *id)).count();
+        // Gossip also hears of a server that only other members reach.
+        let led_for = self.leader_since.map(|since| clock::now().since(since));
+        let answers =
+            |id: &u64| status.since_heard(*id).or(led_for).is_none_or(|silence| silence < MAX_SILENCE);
+        let present =
+            status.voter_ids().filter(answers).filter(|id| servers().any(|peer| peer.id == *id)).count();
         let excluded = servers().filter(|peer| !self.permissions.permits(peer.id, &self.node));
         let excluded: Vec<String> = excluded.map(|peer| peer.name.as_ref().to_owned()).collect();
         // A store that one server has started is meant to have three voters once others have come,

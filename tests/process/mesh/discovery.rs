@@ -541,7 +541,7 @@ async fn status_blames_a_failed_machine_that_had_most_of_the_sidecars() {
     assert!(!causes.contains("mesh-cut-off") && causes.contains("\"c1\""), "{causes}");
 
     instances[0].signal("STOP");
-    let causes = until_cut_off(json!(["outbound"])).await;
+    let causes = until_cut_off(json!(["inbound", "outbound"])).await;
     assert!(causes.contains("mesh-cut-off"), "{causes}");
 }
 

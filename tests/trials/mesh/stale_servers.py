@@ -6,6 +6,7 @@ Needs root, iproute2 and /dev/net/tun.
 import argparse
 
 from harness import testnet
+from harness.checks import check
 from harness.cluster import Cluster
 from harness.needs import skip
 from harness.network_mesh import OUTBOUND, NetworkMember
@@ -35,19 +36,30 @@ def write_rule(api: Api, action: str) -> None:
     api.mesh.until(is_written, f"a rule is written: {action}", SECONDS)
 
 
-def bridged(cluster: Cluster) -> None:
+def bridged(cluster: Cluster, api: Api) -> None:
     """Each server in turn loses the other servers, so one of them is that which the instance reads from."""
-    api = start_api(cluster)
     for lone in cluster.api:
         cluster.network.partition([lone.host, api.host], [*(one.host for one in cluster.followers(lone)), api.host])
         cluster.until(lambda: lone.condition("store-no-quorum"), f"{lone} has no quorum", SECONDS)
         write_rule(api, "deny")
         cluster.until(lambda: api.host.ask(OUTBOUND, "/")[0] == 403, "the instance applies it", SECONDS)
         cluster.until(lambda: (api.metric("outrigger_store_staleness_seconds") or 0) < 4, "its rules are current", SECONDS)
+        check("may lack later changes" in lone.cli("intentions", "ls").stderr, f"{lone} warns that its rules may be old")
+        causes = [(one["condition"], one["nodes"]) for one in api.get("/v1/mesh/status")["causes"]]
+        check(("shared-outdated", [lone.name]) in causes, "and `status --all` says so", causes)
+        cluster.until(lambda: cluster.followers(lone)[0].condition("store-few-voters"), "the others miss a voter", SECONDS)
         cluster.network.heal()
         cluster.until(lambda: all(one.has_store() for one in cluster.api), "all servers are back", SECONDS)
         write_rule(api, "allow")
         cluster.until(api.serves, "the instance applies it", SECONDS)
+
+
+def cut_off(cluster: Cluster, api: Api) -> None:
+    cluster.network.partition([one.host for one in cluster.api])
+    cluster.until(lambda: api.condition("mesh-cut-off"), "an instance without a network reports that", SECONDS)
+    check(set(api.get("/v1/status")["answers"].values()) == {"no"}, "and that nothing works", api.status())
+    cluster.network.heal()
+    cluster.until(lambda: not api.condition("mesh-cut-off"), "the condition ends with the fault", SECONDS)
 
 
 def main() -> None:
@@ -57,7 +69,9 @@ def main() -> None:
     except testnet.Unavailable as unavailable:
         skip(*unavailable.args)
     with trial, Cluster(trial, 3) as cluster:
-        bridged(cluster)
+        api = start_api(cluster)
+        bridged(cluster, api)
+        cut_off(cluster, api)
 
 
 if __name__ == "__main__":

@@ -32,7 +32,7 @@ impl Document for MeshStatus {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct Cause {
-    /// Name of the condition, or `member-silent`.
+    /// Name of the condition, `member-silent` or `shared-outdated`.
     pub condition: String,
     /// `error`, `warning` or `note`.
     pub severity: String,

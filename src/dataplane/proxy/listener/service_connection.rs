@@ -128,6 +128,9 @@ async fn admit_host(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
+    if service.is_none() && !snapshot.has_routes_for_name(name) && !snapshot.may_be_in_cluster(name) {
+        worker.missing.count_call(name, false, clock::now());
+    }
     let first_bytes = match is_tcp {
         true => FirstBytes::Other,
         // Only requests can be served, so a silent client gets time.

@@ -17,7 +17,7 @@ use crate::{
 use outrigger_policy::route::{RequestView, host_without_port, normalise_host};
 use outrigger_rt::clock;
 use outrigger_snapshot::{MESH_DOMAIN, MeshSnapshot, NamedService, Route, ServiceNames, ServicePort};
-use outrigger_types::{Direction, kubernetes::is_of_cluster};
+use outrigger_types::Direction;
 
 /// What a host means.
 pub(super) enum Named<'s> {
@@ -274,9 +274,7 @@ pub(super) fn missing_service(
     let names = snapshot.names.as_ref()?;
     let host = normalise_host(virtual_host(client).unwrap_or_else(|| host_without_port(authority)));
     let name = host.strip_suffix(MESH_DOMAIN).or_else(|| names.namespace.is_none().then_some(&*host))?;
-    let is_in_cluster =
-        is_of_cluster(name) && snapshot.kubernetes.as_ref().is_some_and(|all| !all.is_empty());
-    (!is_in_cluster && !names.tcp_services.contains_key(name)).then(|| name.to_owned())
+    (!snapshot.may_be_in_cluster(name) && !names.tcp_services.contains_key(name)).then(|| name.to_owned())
 }
 
 /// Waits for a snapshot in which the written route that `select` chooses is built, or in which it chooses none. Cancel-safe.

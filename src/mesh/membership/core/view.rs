@@ -125,6 +125,8 @@ pub struct MembershipView {
     pub health_score: u8,
     /// Most members were lost at once, so this node is probably cut off.
     pub is_isolated: bool,
+    /// Probes have failed, and no packet has arrived during the last few.
+    pub hears_nobody: bool,
     /// Reason why this node cannot join its mesh, while that is the case.
     pub join_problem: Option<Arc<str>>,
     /// Whether this node has joined.

@@ -134,7 +134,7 @@ fn by_name(local: &Local, name: &str, answer: &mut Answer) {
     match (local.snapshot.cluster(name), inbound_listeners(local, name)) {
         (Some(cluster), _) => to_service(local, cluster, answer),
         (None, addresses) if addresses.is_empty() => {
-            reject(answer, "service", &format!("no service is called {name}"));
+            reject(answer, "service", &format!("no member of the mesh provides `{name}`"));
         }
         (None, addresses) => to_sidecars(local, name, addresses, None, answer),
     }

@@ -5,6 +5,7 @@ mod diagnosis;
 mod graph;
 mod instances;
 mod network;
+mod outdated;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -57,6 +58,8 @@ pub(crate) async fn gather(observer: &Observer, token: Option<&Secret>) -> MeshS
     let servers = servers.filter(|facts| facts.store.is_some_and(|role| role.is_server));
     let servers: BTreeSet<&str> = servers.map(|facts| &*facts.node).collect();
     let mut causes = diagnosis::causes(&node, &answers.given, &unreachable, &servers);
+    let first_note = causes.iter().position(|cause| cause.severity == "note").unwrap_or(causes.len());
+    causes.splice(first_note..first_note, outdated::causes(&answers.given));
     network::put_first(&mut causes, for_calls.into_iter().chain(for_servers));
     let members = answers.given.iter().map(|answer| MemberStatus {
         node: answer.node.clone(),

@@ -2,15 +2,16 @@
 
 use std::{cell::OnceCell, time::Duration};
 
-use serde::de::DeserializeOwned;
+use serde::{Deserialize, de::DeserializeOwned};
 
 use super::sidecars;
 use outrigger_api::{
     Received,
     shared::{ListedEntry, SidecarList, SidecarStanding},
+    sidecar::Condition,
 };
 use outrigger_config::RecordKind;
-use outrigger_console::{admin::QueryArgs, failure::Failure};
+use outrigger_console::{admin::QueryArgs, failure::Failure, output::note};
 
 /// The entries of a list, each with its `destination` if it has one.
 pub(super) type Entries<'l> = Vec<(&'l mut ListedEntry, Option<&'l str>)>;
@@ -30,7 +31,17 @@ pub(super) fn show<T: DeserializeOwned + Clone>(
         fill_in(kind, entries(&mut list), ask);
         text(&list)
     });
+    let status = args.admin.get::<Conditions>("/v1/status").unwrap_or_default();
+    if status.conditions.iter().any(|one| ["store-unreachable", "store-no-quorum"].contains(&&*one.name)) {
+        note("warning: this sidecar cannot reach a quorum of the store, so the list may lack later changes");
+    }
     Ok(())
+}
+
+/// A part of a sidecar's status.
+#[derive(Default, Deserialize)]
+struct Conditions {
+    conditions: Vec<Condition>,
 }
 
 /// One question about all entries settles those for one service. The others need a question each.

@@ -42,6 +42,8 @@ pub(crate) struct Report {
     pub(super) connections: Vec<ConnectionCounts>,
     /// The port of its application.
     pub(super) port: Option<u16>,
+    /// The number of its shared entries, and the revision of the newest.
+    pub(super) entries: Option<(usize, u64)>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -109,6 +111,10 @@ pub(super) fn own(observer: &Observer, (): &(), role: Role) -> Result<Report, St
         blocked: blocked_ports(observer),
         connections: status.connections,
         port: observer.parts.cell.load().inbound.port(),
+        entries: Some((
+            shared.records.len(),
+            shared.records.iter().map(|one| one.revision.0).max().unwrap_or(0),
+        )),
     })
 }
 

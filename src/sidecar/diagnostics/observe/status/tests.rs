@@ -317,3 +317,19 @@ fn a_service_without_instances_is_one_problem_for_callers_of_all_services() {
     let expected = ["error cart-1 web-1: service-down; cart pay fails 100 %; web pay fails 100 %"];
     assert_eq!(lines(&[caller("cart-1"), caller("web-1")], &[]), expected);
 }
+
+#[test]
+fn a_member_without_the_store_is_outdated_only_if_another_applies_a_later_change() {
+    let at = |node, revision, entries: (usize, u64)| {
+        let mut member = member(node, &["error store-unreachable"], json!({ "entries": entries }));
+        member.body.member.shared_revision = revision;
+        member
+    };
+    for (other, entries, is_outdated) in
+        [("pay-2", (3, 5), false), ("pay-2", (2, 5), true), ("web-1", (2, 5), false), ("web-1", (3, 8), true)]
+    {
+        let causes = outdated::causes(&[at("pay-1", 7, (3, 5)), at(other, 9, entries)]);
+        let nodes: Vec<_> = causes.into_iter().flat_map(|cause| cause.nodes).collect();
+        assert_eq!(nodes, Vec::from_iter(is_outdated.then_some("pay-1")), "{other} {entries:?}");
+    }
+}

@@ -197,7 +197,7 @@ pub(super) static ALL: [Kind; 73] = [
          then the last known configuration is used",
     ),
     condition("store-few-voters", Warning, &[Shared], Once(shared::store_few_voters)).remedy(
-        "start the missing servers, or add some with `outrigger invite --server`; for one that is not admitted, \
+        "start or reconnect the missing servers, or add some with `outrigger invite --server`; for one that is not admitted, \
          add its service to `store.servers` on all servers",
     ),
     condition("store-quota-full", Error, &[Shared], Each(|input| quotas(input, QuotaUse::is_full)))
@@ -310,7 +310,7 @@ fn finding(text: impl Into<String>) -> Finding {
 }
 
 fn finding_for(subject: &str, text: String) -> Finding {
-    Finding { subject: subject.to_owned(), text, since: None, has_no_concerns: false, remedy: None }
+    Finding { subject: subject.to_owned(), text, since: None, concerns: None, remedy: None }
 }
 
 /// Formats a duration with a short precision.

@@ -154,8 +154,8 @@ pub(super) struct Finding {
     text: String,
     /// When it began, if known; otherwise the time of the first check that found it.
     since: Option<SystemTime>,
-    /// Whether the concerns of its condition do not apply to this object.
-    has_no_concerns: bool,
+    /// Replaces the concerns of its condition.
+    concerns: Option<&'static [Concern]>,
     /// Replaces the remedy of its condition.
     remedy: Option<String>,
 }
@@ -176,7 +176,7 @@ impl ActiveCondition {
     }
 
     fn concerns(&self) -> &'static [Concern] {
-        if self.finding.has_no_concerns { &[] } else { self.kind.concerns }
+        self.finding.concerns.unwrap_or(self.kind.concerns)
     }
 }
 
@@ -412,7 +412,7 @@ impl Conditions {
                     subject: "others".to_owned(),
                     text,
                     since: None,
-                    has_no_concerns: false,
+                    concerns: None,
                     remedy: None,
                 });
             }

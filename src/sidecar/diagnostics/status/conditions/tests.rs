@@ -11,7 +11,7 @@ fn condition(kind: &'static Kind) -> ActiveCondition {
         subject: String::new(),
         text: "it is so".to_owned(),
         since: None,
-        has_no_concerns: false,
+        concerns: None,
         remedy: None,
     };
     ActiveCondition { kind, finding, since: SystemTime::UNIX_EPOCH, checks: 0 }

@@ -41,7 +41,7 @@ fn findings(input: &ConditionInput<'_>, way: Way) -> Vec<Finding> {
     }
     let finding = |((name, port), (from, to)): ((String, Port), _)| Finding {
         // Whether this sidecar calls those members at all shows in the conditions of their services.
-        has_no_concerns: !port.carries_calls() || (way == Way::Out && port == Port::Requests),
+        concerns: (!port.carries_calls() || (way == Way::Out && port == Port::Requests)).then_some(&[]),
         ..finding_for(&name, describe(&name, &from, &to))
     };
     by_port.into_iter().map(finding).collect()

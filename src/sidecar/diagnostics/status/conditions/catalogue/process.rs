@@ -88,7 +88,7 @@ pub(super) fn disks(input: &ConditionInput<'_>, predicate: fn(&DiskSpace) -> boo
         let free = bytesize::ByteSize(space.free).display().si();
         let directory = space.directory.display().to_string();
         let found = finding_for(&directory, format!("{free} of disk space left for {directory}"));
-        Finding { has_no_concerns: space.has_only_logs, ..found }
+        Finding { concerns: space.has_only_logs.then_some(&[]), ..found }
     };
     input.history.disks.iter().filter(|space| predicate(space)).map(finding).collect()
 }

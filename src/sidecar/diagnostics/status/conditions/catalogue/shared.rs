@@ -7,9 +7,9 @@ use std::{
 };
 
 use super::{finding, finding_for};
-use crate::status::conditions::{ConditionInput, Finding};
+use crate::status::conditions::{Concern, ConditionInput, Finding};
 use outrigger_identity::IdentitySource;
-use outrigger_membership::{Handle, JoinState, Member, MemberState};
+use outrigger_membership::{Handle, JoinState, Member, MemberState, MembershipView};
 use outrigger_process::records::{RecordState, SharedRecord};
 use outrigger_store::{
     DiskProblem, Quorum, QuorumStatus, QuotaUse, Replicated as _, Store, StoreStatus,
@@ -66,13 +66,24 @@ pub(super) fn member_copied(input: &ConditionInput<'_>) -> Vec<Finding> {
     copies.chain(renamed).collect()
 }
 
+/// A sidecar that hears nobody is slow to declare members dead. The silence of the store shows that more than UDP is affected.
+fn is_cut_off(input: &ConditionInput<'_>, view: &MembershipView) -> bool {
+    let store = input.parts.store.as_ref().and_then(Store::embedded);
+    view.is_isolated
+        || (view.hears_nobody
+            && !input.lacks_identity()
+            && view.unanswered.len() > 1
+            && view.members.iter().any(|one| one.state.is_live() && Some(one.id) != view.own)
+            && store.and_then(|store| store.progress().since_contact).is_some_and(|age| age >= CUT_OFF_AFTER))
+}
+
 pub(super) fn mesh_cut_off(input: &ConditionInput<'_>) -> Option<Finding> {
     let view = input
         .parts
         .membership
         .as_ref()
         .map(Handle::view)
-        .filter(|view| view.is_isolated && !input.is_shut_out())?;
+        .filter(|view| is_cut_off(input, view) && !input.is_shut_out())?;
     let own = view.member(view.own?)?;
     let contact_age = input.parts.store.as_ref().and_then(|store| store.progress().since_contact);
     let has_store = contact_age.is_some_and(|age| age < CUT_OFF_AFTER);
@@ -81,9 +92,13 @@ pub(super) fn mesh_cut_off(input: &ConditionInput<'_>) -> Option<Finding> {
     let is_elsewhere =
         |one: &Member| one.address.ip() != own.address.ip() && (has_store || !(is_pod(own) && is_pod(one)));
     // One machine with many sidecars may have failed. Other conditions then say which services are affected.
-    let has_no_concerns = view.members.iter().any(|one| one.state == MemberState::Alive && is_elsewhere(one));
+    let reaches_others = view.members.iter().any(|one| one.state == MemberState::Alive && is_elsewhere(one));
     let text = "most other members became unreachable at once: they have failed, or this sidecar is cut off from them";
-    Some(Finding { has_no_concerns, ..finding(text) })
+    let concerns: Option<&[Concern]> = match view.hears_nobody {
+        true => Some(&[Concern::Inbound, Concern::Outbound]),
+        false => reaches_others.then_some(&[]),
+    };
+    Some(Finding { concerns, ..finding(text) })
 }
 
 /// The time that was `age` ago.
@@ -214,7 +229,7 @@ pub(super) fn store_unreachable(input: &ConditionInput<'_>) -> Option<Finding> {
     let view = input.parts.membership.as_ref().filter(|_| store.embedded().is_some()).map(Handle::view);
     let is_server =
         |one: &Member| one.facts.as_ref().and_then(|facts| facts.store).is_some_and(|role| role.is_server);
-    let limit = match view.filter(|view| view.is_isolated) {
+    let limit = match view.filter(|view| is_cut_off(input, view)) {
         None => UNREACHABLE_AFTER,
         Some(view) if view.members.iter().any(|one| one.state.is_live() && is_server(one)) => CUT_OFF_AFTER,
         Some(_) => Duration::ZERO,
