@@ -684,7 +684,7 @@ intentions:
 #   # If `true`, this sidecar accepts only the services in `servers` as servers of the store. A server also accepts its own
 #   # service. Set it on all sidecars of a mesh whose certificates do not come from `init` or the Helm chart.     restart
 #   strict_servers: false
-#   # With `true`, a starting sidecar replies 503 to callers until it has loaded the access rules from the store. With `false`, it
+#   # With `true`, a starting sidecar serves no callers until it has loaded the access rules from the store. With `false`, it
 #   # accepts callers earlier, even those that a rule in the store denies.     restart
 #   wait_for_rules: true
 #   # A voter starts an election after three to four of these intervals without a heartbeat. The value must be at least 1.5 times

@@ -228,7 +228,7 @@ async fn start(
     });
     let observations = Arc::default();
     if let Some(store) = store.clone() {
-        follow_store(store, shared, &reload, &observations, membership.clone(), process);
+        follow_store(store, shared, &reload, &observations, membership.clone(), identity.as_ref(), process);
     }
     let parts =
         Parts { state: Arc::clone(&state), cell, identity, membership, store, failed_lookups, span_export };
@@ -360,8 +360,10 @@ fn follow_store(
     reload: &ReloadHandle,
     observations: &Arc<Observations>,
     mesh: Option<Handle>,
+    identity: Option<&certificates::identity::Identity>,
     process: &mut Process,
 ) {
+    let trust = certificates::until_trust_is_current(mesh.clone(), identity.map(|own| Arc::clone(&own.mesh)));
     if let (Some(embedded), Some(mesh)) = (store.embedded(), mesh) {
         let (state, registry) = (Arc::clone(&process.state), Arc::clone(&process.registry));
         let calls = MemberCalls::new(&state.running().bundle, Some(mesh.clone()), Some(store.clone()));
@@ -371,7 +373,7 @@ fn follow_store(
         process.spawn_until(Phase::Stopped, "canaries", canary::CanaryDriver::new(leader.clone()).run());
         process.spawn_until(Phase::Stopped, "rollouts", rollout::RolloutDriver::new(leader).run());
     }
-    shared::start(store, reload.clone(), shared, process);
+    shared::start(store, reload.clone(), shared, trust, process);
 }
 
 /// Records the initial configuration in the metrics.

@@ -1,13 +1,13 @@
 //! What a server of the authority announces in the mesh, and what members do about it: they learn where the servers are,
-//! and fetch a changed trust bundle at once. A false announcement only causes a fetch or a failed handshake.
+//! and fetch a changed trust bundle at once. A false announcement only causes a fetch, a failed handshake or a slower restart.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use super::{MaintenanceRequest, RenewHandle};
 use outrigger_identity::MeshTls;
-use outrigger_membership::{MemberId, MemberState, MembershipView, Params};
+use outrigger_membership::{Handle, MemberId, MemberState, MembershipView, Params};
 use outrigger_process::Members;
-use outrigger_rt::random;
+use outrigger_rt::{clock, random};
 use outrigger_store::Store;
 use outrigger_types::TRUST_TAG;
 
@@ -58,6 +58,19 @@ pub async fn follow_trust(mut members: Members, mesh: Arc<MeshTls>, renewal: Ren
     }
 }
 
+/// Waits while a server announces another trust bundle than `mesh` has, but only briefly: any member can announce one.
+pub async fn until_trust_is_current(members: Option<Handle>, mesh: Option<Arc<MeshTls>>) {
+    let Some((members, mesh)) = members.zip(mesh) else { return };
+    let differs = || {
+        let (view, own) = (members.view(), mesh.trust_fingerprint());
+        announced(&view, |id| view.own != Some(id)).iter().any(|(mark, _)| *mark != own)
+    };
+    let deadline = clock::now().after(MAX_TRUST_WAIT);
+    while differs() && clock::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
 fn has_suspected_server(view: &MembershipView) -> bool {
     let suspected =
         view.members.iter().filter(|member| member.state == MemberState::Suspect && member.is_identified);
@@ -99,5 +112,7 @@ pub(super) fn announced(
     found
 }
 
+const MAX_TRUST_WAIT: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Longest random delay before a fetch, so that not all sidecars ask at the same moment.
 const MAX_FETCH_JITTER: Duration = Duration::from_millis(500);

@@ -55,7 +55,7 @@ const MAX_PENDING_REQUESTS: usize = 4;
 
 pub use self::{
     admin_handlers::CertificateHandlers,
-    announcement::{Announcement, follow_trust},
+    announcement::{Announcement, follow_trust, until_trust_is_current},
     hosted::Hosted,
     removal::{RemovalError, Remover},
     server_list::ServerListFollower,

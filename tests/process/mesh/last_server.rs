@@ -6,12 +6,9 @@ use super::store::{Trio, node};
 use crate::{
     sidecar::state::outrigger,
     support::{
-        App, Sidecar,
-        authority::Credentials,
-        eventually, get,
+        App, Sidecar, eventually, get,
         machine::Machine,
         sidecar::{Directory, free_address, with},
-        tls::Dialer,
     },
 };
 
@@ -70,8 +67,7 @@ async fn a_returning_member_takes_rules_and_revocations_and_knows_that_it_still_
     web.until_call("shop", "shop").await;
 
     let stolen = last.admit(&["batch"], "batch-1", &[]).await;
-    let [chain, key] = ["crt", "key"].map(|part| stolen.read(&format!("identity/current/tls.{part}")));
-    let thief = Dialer::with_cert(&Credentials { chain, key, serial: 0 });
+    let thief = super::member_removal::thief(&stolen);
 
     shop.stop("TERM").await;
     last.succeed(&["members", "remove", "batch-1"]).await;

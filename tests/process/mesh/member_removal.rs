@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use serde_json::Value;
 
-use crate::support::{App, eventually, machine::Machine, wait_until};
+use crate::support::{App, authority::Credentials, eventually, machine::Machine, tls::Dialer, wait_until};
 
 async fn keys(machine: &Machine) -> Vec<Value> {
     let listed = machine.json("/v1/keyring").await;
@@ -22,6 +22,12 @@ async fn new_key(machine: &Machine) -> (String, String) {
     let file = machine.path("new.key").display().to_string();
     let printed = machine.succeed(&["keyring", "generate", "--out", &file]).await;
     (file, printed["key ".len()..][..8].to_owned())
+}
+
+/// A client that has stolen the certificate of `machine`.
+pub(super) fn thief(machine: &Machine) -> Dialer {
+    let [chain, key] = ["crt", "key"].map(|part| machine.read(&format!("identity/current/tls.{part}")));
+    Dialer::with_cert(&Credentials { chain, key, serial: 0 })
 }
 
 pub(super) async fn until_voters(server: &Machine, count: usize) {
@@ -223,4 +229,22 @@ async fn a_member_without_the_operator_token_changes_no_keyring_but_its_own() {
         log.lines().any(|line| line.contains("keyring rejected") && line.contains("web at 127.")),
         "{log}"
     );
+}
+
+#[tokio::test]
+#[ignore = "full level: starts three servers"]
+async fn a_server_that_has_missed_a_removal_rejects_the_first_call_of_that_machine() {
+    let (app, server) = (App::with_body("secret").await, Machine::init("s1", &[]).await);
+    let _second = server.admit(&["--server"], "s2", &[]).await;
+    let mut away = server.admit(&["--server"], "s3", &["--app", &app.endpoint()]).await;
+    until_voters(&server, 3).await;
+    server.succeed(&["intentions", "allow", "*", "--to", "*"]).await;
+    let stolen = server.admit(&["batch"], "batch-1", &[]).await;
+    let (thief, inbound) = (thief(&stolen), away.address(15006));
+    assert_eq!(thief.http1(inbound).await.get("s3", "/").await.text(), "secret");
+    away.stop("TERM").await;
+    server.succeed(&["members", "remove", "batch-1"]).await;
+    away.launch().await;
+    eventually("it listens", async || tokio::net::TcpStream::connect(inbound).await.ok()).await;
+    assert_eq!(thief.expect_alert(inbound).await, rustls::AlertDescription::CertificateRevoked);
 }

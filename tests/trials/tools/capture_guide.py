@@ -102,6 +102,16 @@ def check_connections(db: BootedMachine, web: BootedMachine) -> None:
     check(True, "a server that speaks first is reached by name")
 
 
+def check_missing_service(db: BootedMachine, web: BootedMachine) -> None:
+    address = web.run("getent hosts db.mesh").split()[0]
+    db.run("systemctl stop outrigger")
+    web.run("systemctl restart outrigger")
+    call = f"timeout 1 head -1 </dev/tcp/{address}/25; outrigger status"
+    wait_for(lambda: "`db` has no endpoints" in web.attempt(f"set +e; {call}").stdout, "the status names db", 30)
+    check(True, "after a restart, the status reports connections to a service that is gone")
+    db.run("systemctl start outrigger")
+
+
 def check_restarts(shop: BootedMachine, web: BootedMachine) -> None:
     address = web.run("getent hosts shop.mesh").split()[0]
     web.run("systemctl restart outrigger")
@@ -175,6 +185,7 @@ def trial(stack: contextlib.ExitStack, postgres: Path, resolved: Path | None) ->
         add_service(web, "dnsmasq", DNSMASQ)
         check_resolver(web, "With dnsmasq")
         check_connections(db, web)
+        check_missing_service(db, web)
         check_new_interface(shop, web)
         check_restarts(shop, web)
         if resolved:

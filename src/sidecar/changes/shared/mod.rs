@@ -42,11 +42,13 @@ pub fn load_local_copy(bundle: &Config) -> (Arc<SharedRecords>, bool) {
 }
 
 /// Starts the tasks that follow `store` and pass its records to the reloader, until shutdown. `first` has the records
-/// that are already applied, and `has_copy` tells whether they come from a local copy, which may be empty.
+/// that are already applied, and `has_copy` tells whether they come from a local copy, which may be empty. A sidecar that was
+/// away may have missed a revocation, so it accepts callers only after `trust` has completed.
 pub fn start(
     store: Store,
     reload: ReloadHandle,
     (first, has_copy): (Arc<SharedRecords>, bool),
+    trust: impl Future<Output = ()> + Send + 'static,
     process: &mut Process,
 ) {
     let bundle = process.state.running().bundle;
@@ -69,6 +71,9 @@ pub fn start(
     process.spawn_until(Phase::Stopped, "reach of rules", async move {
         if rules_read.wait_for(|is_read| *is_read).await.is_ok() {
             crate::pods::until_tenants_are_known(&tenants_store, &state).await;
+            if has_copy && !state.running().has_inherited_sockets {
+                trust.await;
+            }
             known_tx.send_replace(true);
         }
     });
