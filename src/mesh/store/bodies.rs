@@ -7,7 +7,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     Command, Outcome,
-    commit_freshness::CommitFreshness,
+    freshness::CommitFreshness,
     protocol::{self, Query, QueryResult, StoreReply},
     quorum, raft,
 };

@@ -5,15 +5,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize};
 use tokio::{
     sync::Notify,
     time::{sleep, timeout},
 };
 
 use super::{
-    EmbeddedStore, Role, Warnings,
+    EmbeddedStore, Role,
     embedded::{CALL_TIMEOUT, Destination, TimeLimit},
+    freshness::CommitFreshness,
     millis,
     protocol::{self, FRESHNESS_METHOD, StoreReply},
     raft::Node,
@@ -27,27 +27,6 @@ const REPLICA_INTERVAL: Duration = Duration::from_millis(500);
 const CLIENT_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for the response, and for applying the entries up to the returned index.
 const TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A committed index, and when it was current.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct CommitFreshness {
-    /// Everything committed before that time is at or before this log entry.
-    pub(super) committed: u64,
-    /// Time since a quorum last confirmed the leader, at the time of the response.
-    pub(super) age_ms: u64,
-    /// Earlier releases neither send nor read this field.
-    #[serde(deserialize_with = "if_present", skip_serializing_if = "is_empty")]
-    pub(super) warnings: Warnings,
-}
-
-#[expect(clippy::unnecessary_wraps, reason = "serde requires this signature")]
-fn if_present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Warnings, D::Error> {
-    Ok(Warnings::deserialize(deserializer).unwrap_or_default())
-}
-
-fn is_empty(warnings: &Warnings) -> bool {
-    *warnings == Warnings::default()
-}
 
 /// Handles a request to this replica. The request contains the clock of the sender.
 pub(super) fn handle(store: &EmbeddedStore, node: &Node, call: &Call) -> Result<Bytes, Refusal> {
@@ -119,7 +98,7 @@ fn valid_at(sent_at: Mono, freshness: &CommitFreshness) -> Option<Mono> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::freshness::Freshness;
+    use crate::{Warnings, freshness::Freshness};
 
     fn at(seconds: u64) -> Mono {
         Mono::ZERO.after(Duration::from_secs(seconds))

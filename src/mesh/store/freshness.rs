@@ -1,10 +1,13 @@
-//! The latest time at which this node is known to have had all committed entries.
+//! The latest time at which a node is known to have had all committed entries.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::status::Warnings;
 use outrigger_types::Mono;
 
 /// Time up to which the state of this node is complete.
@@ -23,4 +26,25 @@ impl Freshness {
         let at = self.0.load(Relaxed);
         (at != 0).then(|| now.since(Mono::from_nanos(at)))
     }
+}
+
+/// A committed index, and when it was current.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct CommitFreshness {
+    /// Everything committed before that time is at or before this log entry.
+    pub(super) committed: u64,
+    /// Time since a quorum last confirmed the leader, at the time of the response.
+    pub(super) age_ms: u64,
+    /// Earlier releases neither send nor read this field.
+    #[serde(deserialize_with = "if_present", skip_serializing_if = "is_empty")]
+    pub(super) warnings: Warnings,
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "serde requires this signature")]
+fn if_present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Warnings, D::Error> {
+    Ok(Warnings::deserialize(deserializer).unwrap_or_default())
+}
+
+fn is_empty(warnings: &Warnings) -> bool {
+    *warnings == Warnings::default()
 }

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     Kv, POSITION, ReplicaPosition, Replicated as _, Revision,
-    commit_freshness::CommitFreshness,
+    freshness::CommitFreshness,
     protocol::{self, FRESHNESS_METHOD, StoreReply},
 };
 use outrigger_rpc::RpcTarget;
