@@ -109,7 +109,11 @@ async fn without_a_list_of_the_authority_a_member_gets_a_replica_neither_by_a_co
     .await;
     wait_until("the leader has met the member", || leader.log().contains("server may not keep a replica"))
         .await;
-    let (code, _, stderr) = raft(&["add", "node-2", "-a", &web.admin().to_string()]);
+    let (code, _, stderr) = eventually("no other membership change is in progress", async || {
+        let result = raft(&["add", "node-2", "-a", &web.admin().to_string()]);
+        (!result.2.contains("try again")).then_some(result)
+    })
+    .await;
     assert!(code == Some(7) && stderr.contains("store.servers"), "{code:?} {stderr}");
 
     drop((standby, web));
