@@ -8,20 +8,18 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use h2::RecvStream;
 use http::HeaderMap;
 use slab::Slab;
 
-use super::{head_limit::PeerLimit, window};
+use super::{backlog::Backlog, head_limit::PeerLimit, window};
 use crate::message::waker::WakerSlot;
 use outrigger_rt::clock;
 use outrigger_types::Mono;
 
 /// A stream that was read by this many bytes may need a larger window.
 const BULK: u32 = window::BASE / 2;
-/// Maximum size of a piece of joined frames.
-const MAX_PIECE: usize = 64 * 1024;
 /// A sender that has waited this long for the peer's window counts as stalled.
 pub(super) const STALLED_AFTER: Duration = Duration::from_millis(100);
 
@@ -61,7 +59,7 @@ struct Entry {
     /// `None` until the head was received.
     receive: Option<RecvStream>,
     /// Data that was taken from h2 and not read.
-    joined: BytesMut,
+    joined: Backlog,
     /// The reader, if it has waited for h2 since it last got data.
     reader: Option<Waker>,
     /// The largest `extra` that the stream has had; the peer may have used it.
@@ -122,18 +120,17 @@ impl Link {
         self.sample.replace((self.sample.get().0.wrapping_add(1), 0)).1
     }
 
-    /// Joins the frames that wait for their readers. In h2 each one costs 256 bytes, and keeps the buffer that it was
+    /// Joins the small frames that wait for their readers. In h2 each one costs 256 bytes, and keeps the buffer that it was
     /// read into.
     pub(super) fn join_frames(&self) {
         for (_, Entry { receive, joined, reader, .. }) in self.streams.borrow_mut().iter_mut() {
             let Some(receive) = receive else { continue };
-            let (before, mut cx) =
-                (joined.len(), Context::from_waker(reader.as_ref().unwrap_or(Waker::noop())));
+            let mut cx = Context::from_waker(reader.as_ref().unwrap_or(Waker::noop()));
             // h2 reports the end or an error again.
             while let Poll::Ready(Some(Ok(data))) = receive.poll_data(&mut cx) {
-                joined.extend_from_slice(&data);
+                joined.push(data);
             }
-            reader.iter().filter(|_| joined.len() > before).for_each(Waker::wake_by_ref);
+            reader.iter().filter(|_| !joined.is_empty()).for_each(Waker::wake_by_ref);
         }
     }
 
@@ -162,10 +159,9 @@ impl Entry {
 
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
         let Some(receive) = &mut self.receive else { return Poll::Ready(None) };
-        let polled = match self.joined.len() {
-            0 => receive.poll_data(cx),
-            1..=MAX_PIECE => Poll::Ready(Some(Ok(std::mem::take(&mut self.joined).freeze()))),
-            _ => Poll::Ready(Some(Ok(self.joined.split_to(MAX_PIECE).freeze()))),
+        let polled = match self.joined.pop() {
+            None => receive.poll_data(cx),
+            Some(piece) => Poll::Ready(Some(Ok(piece))),
         };
         self.reader = polled.is_pending().then(|| cx.waker().clone());
         if let Poll::Ready(Some(Ok(data))) = &polled {

@@ -10,13 +10,11 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::{head_limit::SettingsReader, link::Link};
+use super::{backlog::LARGE_FRAME, head_limit::SettingsReader, link::Link};
 use crate::message::framing::{
     Cursor, DATA, FLAG_END_STREAM, HEADER_LEN, HEADERS, Role, SETTINGS, WINDOW_UPDATE,
 };
 
-/// DATA frames below this size are small.
-const SMALL: u32 = 16 * 1024;
 /// A request head uses as much of the allowance of its link as this many small frames.
 const HEAD_COST: u32 = 16;
 /// A connection window that has room for the windows of all streams.
@@ -72,7 +70,9 @@ impl<S> LinkIo<S> {
                 }
                 DATA => {
                     let (all, small) = self.link.frames.get();
-                    let is_small = u32::from(frame.length < SMALL && frame.flags & FLAG_END_STREAM == 0);
+                    let is_small = u32::from(
+                        (frame.length as usize) < LARGE_FRAME && frame.flags & FLAG_END_STREAM == 0,
+                    );
                     self.link.frames.set((all.wrapping_add(1), small.wrapping_add(is_small)));
                     self.link.allowance.set(self.link.allowance.get().saturating_sub(is_small));
                 }

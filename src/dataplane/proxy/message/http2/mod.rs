@@ -1,6 +1,7 @@
 //! HTTP/2 on both sides of the proxy, directly on `h2`: hyper's layer above it hides details that a proxy needs (ADR
 //! 0040).
 
+mod backlog;
 mod gather;
 pub(crate) mod head_limit;
 mod link;
