@@ -123,13 +123,39 @@ async fn uploads_that_wait_for_another_service_cost_no_first_request() {
 }
 
 #[tokio::test]
-async fn a_first_body_is_kept_however_late_the_rejection_comes() {
-    let app = App::script(|mut connection| async move {
-        if has_preface(&connection).await {
-            return serve_http2(connection).await;
+async fn a_body_that_cannot_be_kept_waits_for_a_paused_server_and_is_never_sent_over_http1() {
+    let resumes = std::sync::Arc::new(std::sync::OnceLock::new());
+    let app = App::script(move |mut connection| {
+        let resumes =
+            *resumes.get_or_init(|| tokio::time::Instant::now() + std::time::Duration::from_millis(1500));
+        async move {
+            tokio::time::sleep_until(resumes).await;
+            if has_preface(&connection).await {
+                return serve_http2(connection).await;
+            }
+            if connection.wire.stream.read_u8().await.is_ok_and(|first| first == b'P') {
+                connection.send(ok("sent over HTTP/1.1")).await;
+            }
         }
-        if connection.wire.stream.read_u8().await.is_ok_and(|first| first == b'P') {
-            let _ = connection.wire.stream.read_exact(&mut vec![0; 2_900_000]).await;
+    });
+    first_uploads_with_memory_used_up(app.await).await;
+}
+
+#[tokio::test]
+async fn a_body_that_cannot_be_kept_reaches_a_server_that_takes_one_connection_and_ignores_the_preface() {
+    let turn = std::sync::Arc::new(tokio::sync::Mutex::new(()));
+    let app = App::script(move |mut connection| {
+        let turn = std::sync::Arc::clone(&turn);
+        async move {
+            let _turn = turn.lock().await;
+            if has_preface(&connection).await {
+                let _ = connection.wire.stream.read_to_end(&mut Vec::new()).await;
+            } else if let Some(request) = connection.request().await {
+                let size = request.body.data.len();
+                connection
+                    .send(format!("HTTP/1.1 204 No Content\r\nconnection: close\r\nx-size: {size}\r\n\r\n"))
+                    .await;
+            }
         }
     });
     first_uploads_with_memory_used_up(app.await).await;
@@ -154,7 +180,7 @@ async fn first_uploads_with_memory_used_up(app: App) {
         (Http2::connect(sidecar.outbound()).await, Http2::connect(sidecar.outbound()).await);
     let mut waiting = Vec::new();
     // The last one finds the memory used up, and must arrive all the same.
-    for _ in 0..4 {
+    for _ in 0..5 {
         let request = Request::post("http://silent/").body(Bytes::from(vec![0; 5_100_000]));
         waiting.push(greedy.begin(request.expect("a request"), None).await);
         eventually("the upload arrives", async || uploads.try_recv().ok()).await;

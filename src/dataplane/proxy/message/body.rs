@@ -19,7 +19,7 @@ use super::{
     error::{BoxError, causes},
     headers,
     incoming::{Incoming, PolledFrame},
-    reserve::{Reserve, SpareShare},
+    reserve::Reserve,
     stall_watchdog::Flow,
     waker::WakerSlot,
 };
@@ -200,28 +200,11 @@ impl RequestBody {
     }
 
     /// Lets a replayable body exceed its limit by a [`Reserve`] in the current attempt. Only [`Self::is_kept`] takes that into
-    /// account.
-    pub(crate) fn open_reserve(&self) {
-        if let Self::Replayable(replay) = self
-            && replay.is_replayable()
-        {
-            replay.source.borrow_mut().reserve = Some(Box::default());
-        }
-    }
-
-    /// Ready if the body is not read until [`Self::resume`], [`Self::close_reserve`] or the next attempt.
-    pub(crate) fn poll_paused(&self, cx: &Context<'_>) -> Poll<()> {
-        let Self::Replayable(replay) = self else { return Poll::Pending };
-        replay.source.borrow().reserve.as_ref().map_or(Poll::Pending, |reserve| reserve.poll_paused(cx))
-    }
-
-    /// Ends a pause as soon as there is memory to keep the body in. Cancel-safe.
-    pub(crate) async fn resume(&self) {
-        let spare = SpareShare::acquire().await;
-        if let Self::Replayable(replay) = self
-            && let Some(reserve) = &mut replay.source.borrow_mut().reserve
-        {
-            reserve.resume(spare);
+    /// account. Returns false if the memory that the body may need is not free.
+    pub(crate) fn open_reserve(&self) -> bool {
+        match self {
+            Self::Replayable(replay) if replay.is_replayable() => replay.source.borrow_mut().open_reserve(),
+            Self::Empty | Self::Streaming(..) | Self::Replayable(_) => true,
         }
     }
 
@@ -298,6 +281,12 @@ impl Source {
         missing == 0 || self.reserve.as_mut().is_some_and(|reserve| reserve.grow(missing))
     }
 
+    fn open_reserve(&mut self) -> bool {
+        let unread = if self.incoming.is_end_stream() { Some(0) } else { self.incoming.size_hint().upper() };
+        let excess = unread.map(|bytes| bytes.saturating_sub(self.remaining as u64));
+        self.reserve.insert(Box::default()).claim(excess)
+    }
+
     fn close_reserve(&mut self) {
         if let Some(reserve) = &mut self.reserve {
             reserve.close();
@@ -338,7 +327,6 @@ impl Replay {
     pub(crate) fn for_attempt(&self) -> Self {
         let mut source = self.source.borrow_mut();
         source.attempt += 1;
-        source.close_reserve();
         Self { next: 0, attempt: source.attempt, ..self.clone() }
     }
 
@@ -357,12 +345,9 @@ impl Replay {
             self.upload.flow.on_chunk(clock::now());
             return Poll::Ready(Some(Ok(Frame::data(chunk.clone()))));
         }
-        if let Some(reserve) = &source.reserve {
-            ready!(reserve.poll_resumed(cx));
-            if let Some(trailers) = reserve.trailers().filter(|_| self.next == source.buffered.len()) {
-                self.next += 1;
-                return Poll::Ready(Some(Ok(Frame::trailers(trailers.clone()))));
-            }
+        if let Some(trailers) = source.trailers().filter(|_| self.next == source.buffered.len()) {
+            self.next += 1;
+            return Poll::Ready(Some(Ok(Frame::trailers(trailers.clone()))));
         }
         let frame = ready!(self.upload.poll_client(&mut source.incoming, cx));
         if let Some(Ok(frame)) = &frame {
@@ -387,6 +372,9 @@ impl Replay {
                     }
                 }
             }
+        }
+        if self.upload.ended_at.get().is_some() {
+            source.close_reserve();
         }
         Poll::Ready(frame)
     }

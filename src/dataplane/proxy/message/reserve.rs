@@ -1,75 +1,49 @@
 //! Memory in which a request body is kept beyond `retry.max_body`, in case its endpoint turns out to speak only HTTP/2.
 //!
-//! All requests share it. A body that finds it used up keeps one more piece, and is not read further until its endpoint has been
-//! tested. If that speaks only HTTP/2, the body waits for the rejection, or for the one [`SpareShare`]. Uploads to other
-//! kinds of endpoints cannot take that.
+//! All requests share it. A body claims its share before it is sent, so that other uploads cannot take it halfway.
 
-use std::{
-    sync::atomic::{AtomicUsize, Ordering::Relaxed},
-    task::{Context, Poll},
-};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use http::HeaderMap;
-use tokio::sync::{Mutex, MutexGuard};
-
-use super::waker::WakerSlot;
 
 /// The share of one body, which is returned when this is dropped.
 #[derive(Default)]
 pub(super) struct Reserve {
-    bytes: usize,
-    /// With it, `bytes` are not taken from the common memory.
-    spare: Option<SpareShare>,
-    state: State,
-    is_used: bool,
+    claimed: usize,
+    used: usize,
+    is_closed: bool,
     trailers: Option<HeaderMap>,
-    reader: WakerSlot,
-    tester: WakerSlot,
-}
-
-/// The right to keep one more body when the common memory is used up.
-pub(super) struct SpareShare {
-    _turn: MutexGuard<'static, ()>,
-}
-
-impl SpareShare {
-    /// Cancel-safe.
-    pub(super) async fn acquire() -> Self {
-        static SPARE: Mutex<()> = Mutex::const_new(());
-        Self { _turn: SPARE.lock().await }
-    }
-}
-
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum State {
-    #[default]
-    Open,
-    Paused,
-    Closed,
 }
 
 impl Reserve {
+    /// Claims the memory for `bytes`, or the largest share if their number is unknown. Returns whether it was free.
+    pub(super) fn claim(&mut self, bytes: Option<u64>) -> bool {
+        let bytes = bytes.map_or(MAX_SHARE, |bytes| bytes.min(MAX_SHARE as u64) as usize);
+        self.raise_claim((bytes + bytes.div_ceil(SMALL_PIECE) * PIECE_COST).min(MAX_SHARE))
+    }
+
+    fn raise_claim(&mut self, total: usize) -> bool {
+        let more = total.saturating_sub(self.claimed);
+        let is_free = more == 0 || FREE.fetch_update(Relaxed, Relaxed, |free| free.checked_sub(more)).is_ok();
+        if is_free {
+            self.claimed += more;
+        }
+        is_free
+    }
+
     /// Returns whether another piece of `bytes` may be kept.
     pub(super) fn grow(&mut self, bytes: usize) -> bool {
-        let bytes = bytes + PIECE_COST;
-        if self.state != State::Open || self.bytes + bytes > MAX_SHARE {
-            return false;
+        let used = self.used + bytes + PIECE_COST;
+        let fits = !self.is_closed && used <= MAX_SHARE && self.raise_claim(used);
+        if fits {
+            self.used = used;
         }
-        if self.spare.is_some() || FREE.fetch_update(Relaxed, Relaxed, |free| free.checked_sub(bytes)).is_ok()
-        {
-            self.bytes += bytes;
-        } else {
-            self.state = State::Paused;
-            self.tester.wake();
-        }
-        self.is_used = true;
-        true
+        fits
     }
 
     /// Trailers are not counted, because their size has its own limit.
     pub(super) fn keep_trailers(&mut self, trailers: &HeaderMap) {
         self.trailers = Some(trailers.clone());
-        self.is_used = true;
     }
 
     pub(super) fn trailers(&self) -> Option<&HeaderMap> {
@@ -77,70 +51,46 @@ impl Reserve {
     }
 
     pub(super) fn is_used(&self) -> bool {
-        self.is_used
+        self.used > 0 || self.trailers.is_some()
     }
 
-    /// Ready if the body may be read.
-    pub(super) fn poll_resumed(&self, cx: &Context<'_>) -> Poll<()> {
-        self.reader.register(cx);
-        if self.state == State::Paused { Poll::Pending } else { Poll::Ready(()) }
-    }
-
-    /// Ready if the body waits for [`Self::resume`] or [`Self::close`].
-    pub(super) fn poll_paused(&self, cx: &Context<'_>) -> Poll<()> {
-        self.tester.register(cx);
-        if self.state == State::Paused { Poll::Ready(()) } else { Poll::Pending }
-    }
-
-    /// Ends a pause, and goes on keeping pieces.
-    pub(super) fn resume(&mut self, spare: SpareShare) {
-        if self.state == State::Paused {
-            FREE.fetch_add(self.bytes, Relaxed);
-            (self.state, self.spare) = (State::Open, Some(spare));
-            self.reader.wake();
-        }
-    }
-
-    /// Ends a pause, and keeps no further pieces.
+    /// Keeps no further pieces, and returns the unused part of the claim.
     pub(super) fn close(&mut self) {
-        if std::mem::replace(&mut self.state, State::Closed) == State::Paused {
-            self.reader.wake();
-        }
+        FREE.fetch_add(self.claimed - self.used, Relaxed);
+        (self.claimed, self.is_closed) = (self.used, true);
     }
 }
 
 impl Drop for Reserve {
     fn drop(&mut self) {
-        if self.spare.is_none() {
-            FREE.fetch_add(self.bytes, Relaxed);
-        }
+        FREE.fetch_add(self.claimed, Relaxed);
     }
 }
 
 /// For its handle and its allocation. A client may send each byte in a frame of its own.
 const PIECE_COST: usize = 128;
+/// A claim covers pieces of this average size. Smaller ones need memory that is still free.
+const SMALL_PIECE: usize = 256;
 /// Such an endpoint reads little, so only the socket buffers fill. By default, Linux allows 4 MiB for sending (tcp(7)).
 const MAX_SHARE: usize = 5 << 20;
 /// For the whole process.
-static FREE: AtomicUsize = AtomicUsize::new(3 * MAX_SHARE);
+static FREE: AtomicUsize = AtomicUsize::new(4 * MAX_SHARE);
 
 #[cfg(test)]
 mod tests {
-    use std::task::Waker;
-
     use super::*;
 
     #[test]
-    fn each_share_and_their_sum_are_limited() {
-        let cx = Context::from_waker(Waker::noop());
-        let [mut first, mut second, mut third, mut late, mut last] = <[Reserve; 5]>::default();
+    fn each_share_and_their_sum_are_limited_and_a_claim_holds() {
+        let [mut first, mut second, mut third, mut fourth, mut late] = <[Reserve; 5]>::default();
         let share = MAX_SHARE - PIECE_COST;
+        assert!(first.claim(None) && second.claim(Some(u64::MAX)) && third.grow(share) && fourth.claim(None));
+        assert!(late.claim(Some(0)) && !late.claim(Some(1)) && !late.grow(1));
         assert!(first.grow(share) && !first.grow(1));
-        assert!(second.grow(share) && third.grow(share) && third.poll_resumed(&cx).is_ready());
-        assert!(late.grow(1) && late.poll_resumed(&cx).is_pending() && late.poll_paused(&cx).is_ready());
+        second.close();
+        assert!(!second.grow(1));
+        assert_eq!((0..share).take_while(|_| late.grow(1)).count(), 40_642);
         drop(first);
-        late.close();
-        assert!(late.poll_resumed(&cx).is_ready() && !late.grow(1));
-        assert_eq!((0..share).take_while(|_| last.grow(1)).count(), 40_642);
+        assert!(Reserve::default().claim(None));
     }
 }

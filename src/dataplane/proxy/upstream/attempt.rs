@@ -5,6 +5,7 @@ mod unstated;
 
 use std::{
     future::{Future, poll_fn},
+    ops::ControlFlow,
     pin::{Pin, pin},
     rc::Rc,
     sync::Arc,
@@ -209,6 +210,13 @@ pub(crate) async fn run_http1(
         with_deadline(deadline, pin!(H1Lease::checkout(pool, cluster, outgoing.connection, client, started)))
             .await??;
     let may_be_rejected = lease.reuse() == Reuse::New && unstated::applies(cluster, outgoing);
+    if may_be_rejected && !unstated::may_try_http1(pool, cluster, outgoing) {
+        lease =
+            match boxed(|| unstated::test_first(lease, pool, cluster, outgoing, deadline, started)).await? {
+                ControlFlow::Break(response) => return Ok(response),
+                ControlFlow::Continue(lease) => lease,
+            };
+    }
     if outgoing.head.headers.get(header::AUTHORIZATION).is_some_and(headers::authenticates_connection) {
         lease.pin_to(outgoing.client.as_ref());
     }
@@ -220,13 +228,7 @@ pub(crate) async fn run_http1(
     begin_http1(connection, cluster, outgoing, deadline, request_sent_at);
     let on_interim = |head| outgoing.interims.forward(head);
     let responded = poll_fn(|cx| connection.poll_response(on_interim, cx));
-    let result = match &outgoing.body {
-        Some(body @ RequestBody::Replayable(_)) if may_be_rejected => {
-            with_deadline(deadline, boxed(|| unstated::keeping_body(responded, body, pool, cluster))).await?
-        }
-        Some(_) | None => with_deadline(deadline, responded).await?,
-    };
-    let response = match result {
+    let response = match with_deadline(deadline, responded).await? {
         Ok(response) => response.map(Incoming::Http1),
         Err(error) => {
             let unsent =
@@ -234,6 +236,9 @@ pub(crate) async fn run_http1(
             return Err(ProxyError::exchange(error, unsent, lease.reuse()));
         }
     };
+    if may_be_rejected {
+        unstated::on_first_response(&response, pool, outgoing);
+    }
     outgoing.interims.on_response(response.status());
     // A client that got no 100 need not send its body.
     let is_declined = outgoing.interims.expectation().is_some_and(Expectation::is_waiting);

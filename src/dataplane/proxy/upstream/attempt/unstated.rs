@@ -1,21 +1,17 @@
 //! Attempts at an endpoint with `protocol: auto`, for a client that may know that the endpoint speaks only HTTP/2.
 
-use std::{future::poll_fn, pin::pin, rc::Rc, sync::Arc, time::Duration};
+use std::{ops::ControlFlow, pin::pin, rc::Rc, sync::Arc};
 
 use http::{Response, StatusCode, header};
 
 use super::{UpstreamRequest, UpstreamResponse, extended_connect, run_http1, send_http2, with_deadline};
 use crate::{
     message::{body::RequestBody, deadline::Deadline, error::ProxyError},
-    upstream::pool::{EndpointPool, H2Lease},
+    upstream::pool::{EndpointPool, H1Lease, H2Lease},
 };
-use outrigger_rt::boxed;
+use outrigger_rt::{boxed, clock};
 use outrigger_snapshot::{Cluster, Protocol};
 use outrigger_types::{Flag, Mono};
-
-/// How long a paused body waits for memory. The rejection that a test predicts never comes if the connection still belongs to an
-/// earlier program.
-const MEMORY_WAIT: Duration = Duration::from_secs(5);
 
 /// Whether this module concerns the request. WebSockets pass between sidecars as HTTP/1.1, whatever their client uses.
 #[inline]
@@ -78,32 +74,42 @@ async fn if_accepted(
     boxed(|| extended_connect::run(pool, cluster, outgoing, deadline, started)).await.map(Some)
 }
 
-/// Waits for the first response on an HTTP/1.1 connection, and keeps the `body` for [`after_rejection`].
-pub(super) async fn keeping_body<B, E>(
-    responded: impl Future<Output = Result<Response<B>, E>>,
-    body: &RequestBody,
-    pool: &EndpointPool,
-    cluster: &Cluster,
-) -> Result<Response<B>, E> {
-    body.open_reserve();
-    let resuming = async {
-        poll_fn(|cx| body.poll_paused(cx)).await;
-        let is_kept = boxed(|| pool.speaks_only_http2(cluster)).await
-            && tokio::time::timeout(MEMORY_WAIT, body.resume()).await.is_ok();
-        if !is_kept {
-            body.close_reserve();
+/// Prepares the first request on an HTTP/1.1 connection, so that [`after_rejection`] has its body. Returns false if that lacks
+/// the memory, and the request must go through [`test_first`].
+pub(super) fn may_try_http1(pool: &EndpointPool, cluster: &Cluster, outgoing: &UpstreamRequest) -> bool {
+    pool.negotiates_version(cluster)
+        || outgoing.body.as_ref().is_none_or(RequestBody::open_reserve)
+        || pool.only_http2.is_ruled_out()
+}
+
+/// Sends the request over HTTP/2 if the endpoint speaks nothing else. Otherwise returns a connection in place of `unused`.
+pub(super) async fn test_first(
+    unused: H1Lease,
+    pool: &Rc<EndpointPool>,
+    cluster: &Arc<Cluster>,
+    outgoing: &mut UpstreamRequest,
+    deadline: &mut Deadline,
+    started: Mono,
+) -> Result<ControlFlow<Box<UpstreamResponse>, H1Lease>, ProxyError> {
+    // A server that handles one connection at a time would not get to the test.
+    drop(unused);
+    if with_deadline(deadline, pin!(pool.speaks_only_http2_however_slowly(cluster))).await? {
+        outgoing.body.iter().for_each(RequestBody::close_reserve);
+        if let Some(response) = if_accepted(pool, cluster, outgoing, deadline, started).await? {
+            return Ok(ControlFlow::Break(response));
         }
-    };
-    let mut responded = pin!(responded);
-    let result = tokio::select! {
-        biased;
-        result = &mut responded => result,
-        () = resuming => responded.await,
-    };
-    if result.as_ref().is_ok_and(|response| !is_fixed_400(response)) {
-        body.close_reserve();
     }
-    result
+    let checkout =
+        H1Lease::checkout(pool, cluster, outgoing.connection, outgoing.client.as_ref(), clock::now());
+    with_deadline(deadline, pin!(checkout)).await?.map(ControlFlow::Continue)
+}
+
+/// Takes note of the first `response` on an HTTP/1.1 connection.
+pub(super) fn on_first_response<B>(response: &Response<B>, pool: &EndpointPool, outgoing: &UpstreamRequest) {
+    if !is_fixed_400(response) {
+        pool.only_http2.rule_out();
+        outgoing.body.iter().for_each(RequestBody::close_reserve);
+    }
 }
 
 /// Kestrel rejects HTTP/1.1 with a 400 that lacks the `date` of an application's response (RFC 9110 §6.6.1).
@@ -134,8 +140,8 @@ pub(super) async fn after_rejection(
         return result;
     }
     let tested = with_deadline(deadline, pin!(pool.speaks_only_http2(cluster))).await;
+    outgoing.body.iter().for_each(RequestBody::close_reserve);
     if !matches!(tested, Ok(true)) {
-        outgoing.body.iter().for_each(RequestBody::close_reserve);
         return result;
     }
     pool.doubt_protocol();

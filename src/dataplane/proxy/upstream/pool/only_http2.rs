@@ -1,7 +1,11 @@
 //! Finds out whether a request over HTTP/1.1 has failed because its endpoint speaks only HTTP/2. An endpoint that accepts its
 //! requests is tested only when a body finds no memory in which to be kept (proxy/message/reserve.rs).
 
-use std::{cell::RefCell, rc::Rc, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+    time::Duration,
+};
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -12,19 +16,41 @@ use tokio::{
 use super::EndpointPool;
 use crate::message::http2::starts_with_settings;
 use outrigger_identity::Alpn;
+use outrigger_rt::clock;
 use outrigger_snapshot::{Cluster, UpstreamTls};
+use outrigger_types::Mono;
 
 /// What is known about one endpoint.
 #[derive(Default)]
 pub(crate) struct OnlyHttp2 {
     /// The result of the last test. Requests that fail together share it.
-    test: RefCell<Option<Rc<OnceCell<bool>>>>,
+    test: RefCell<Option<Rc<OnceCell<Verdict>>>>,
+    /// When it last responded over a new HTTP/1.1 connection.
+    responded_at: Cell<Option<Mono>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    OnlyHttp2,
+    Other,
+    /// It has not answered the preface in time.
+    Silent,
 }
 
 impl OnlyHttp2 {
     /// Whether the last test has shown it.
     pub(crate) fn is_known(&self) -> bool {
-        self.test.borrow().as_ref().is_some_and(|result| result.get() == Some(&true))
+        self.test.borrow().as_ref().is_some_and(|result| result.get() == Some(&Verdict::OnlyHttp2))
+    }
+
+    /// Called when the endpoint has responded over a new HTTP/1.1 connection.
+    pub(crate) fn rule_out(&self) {
+        self.responded_at.set(Some(clock::now()));
+    }
+
+    /// Whether that is as recent as the result of a test would be.
+    pub(crate) fn is_ruled_out(&self) -> bool {
+        self.responded_at.get().is_some_and(|at| clock::now().since(at) < TEST_TIMEOUT)
     }
 
     /// Called when the endpoint has rejected HTTP/2: another program has taken its port.
@@ -34,32 +60,51 @@ impl OnlyHttp2 {
 }
 
 impl EndpointPool {
+    /// Whether TLS settles the version, so that no test is needed.
+    pub(crate) fn negotiates_version(&self, cluster: &Cluster) -> bool {
+        matches!(cluster.tls, UpstreamTls::External(_))
+            || cluster.tls.peer(&self.endpoint.borrow().address).is_some()
+    }
+
     /// Whether the endpoint accepts HTTP/2 and rejects HTTP/1.1 unread. It has then processed no request of that version.
     /// Cancel-safe.
     pub(crate) async fn speaks_only_http2(&self, cluster: &Cluster) -> bool {
-        // TLS negotiates the version.
-        if matches!(cluster.tls, UpstreamTls::External(_))
-            || cluster.tls.peer(&self.endpoint.borrow().address).is_some()
-        {
-            return false;
+        !self.negotiates_version(cluster) && self.test(cluster).await == Some(Verdict::OnlyHttp2)
+    }
+
+    /// Like [`Self::speaks_only_http2`], but waits for an endpoint that is busy or paused. The caller sets the deadline.
+    pub(crate) async fn speaks_only_http2_however_slowly(&self, cluster: &Cluster) -> bool {
+        let verdict = self.test(cluster).await;
+        if verdict != Some(Verdict::Silent) {
+            return verdict == Some(Verdict::OnlyHttp2);
         }
+        // A working server may ignore one of the two.
+        let answer = tokio::select! {
+            biased;
+            answer = self.answer_to(OPTIONS, cluster) => answer,
+            answer = self.answer_to(PREFACE, cluster) => answer,
+        };
+        answer.is_some_and(is_rejection) && self.speaks_only_http2(cluster).await
+    }
+
+    /// `None` without a connection: a closed port says nothing about the next program that listens there.
+    async fn test(&self, cluster: &Cluster) -> Option<Verdict> {
         let result = {
             let mut last = self.only_http2.test.borrow_mut();
-            // A test that ended before this failure may have been about another program.
+            // A test that has ended may have been about another program.
             last.take_if(|result| result.initialized());
             Rc::clone(last.get_or_insert_default())
         };
+        let ask = |question| timeout(TEST_TIMEOUT, self.answer_to(question, cluster));
+        let rejects =
+            async |question| ask(question).await.map_or(Some(false), |answer| answer.map(is_rejection));
         let testing = async {
-            let is_rejection = |answer: [u8; 12]| !answer.starts_with(b"HTTP/") || answer.ends_with(b" 400");
-            Some(
-                starts_with_settings(&self.answer_to(PREFACE, cluster).await?)
-                    && is_rejection(self.answer_to(OPTIONS, cluster).await?)
-                    && is_rejection(self.answer_to(UNFINISHED, cluster).await?),
-            )
+            let Ok(answer) = ask(PREFACE).await else { return Some(Verdict::Silent) };
+            let is_only =
+                starts_with_settings(&answer?) && rejects(OPTIONS).await? && rejects(UNFINISHED).await?;
+            Some(if is_only { Verdict::OnlyHttp2 } else { Verdict::Other })
         };
-        // A closed port says nothing about the next program that listens there.
-        let testing = || async { timeout(TEST_TIMEOUT, testing).await.unwrap_or(Some(false)).ok_or(()) };
-        result.get_or_try_init(testing).await == Ok(&true)
+        result.get_or_try_init(|| async { testing.await.ok_or(()) }).await.ok().copied()
     }
 
     /// Returns the first bytes of the answer on a new connection, which are zeros if that ends before. `None` without a
@@ -77,6 +122,10 @@ impl EndpointPool {
     }
 }
 
+fn is_rejection(answer: [u8; 12]) -> bool {
+    !answer.starts_with(b"HTTP/") || answer.ends_with(b" 400")
+}
+
 /// With an empty SETTINGS frame (RFC 9113 §3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 /// Concerns no resource (RFC 9110 §9.3.7). Most servers of both versions answer it, which ends the test early.
@@ -84,5 +133,5 @@ const OPTIONS: &[u8] = b"OPTIONS * HTTP/1.1\r\nhost: localhost\r\nconnection: cl
 /// A server that speaks HTTP/1.1 waits for the rest until the test times out, even if it drops all complete requests. Longer than
 /// the 24 bytes that a server of HTTP/2 may read before it looks at them.
 const UNFINISHED: &[u8] = b"GET / HTTP/1.1\r\naccept: */*\r\n";
-/// Short, because it delays the retry of a request that has failed for another reason.
+/// For each question. Short, because it delays the retry of a request that has failed for another reason.
 const TEST_TIMEOUT: Duration = Duration::from_secs(1);
