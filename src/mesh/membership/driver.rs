@@ -3,6 +3,7 @@
 
 mod identity_checks;
 mod key_rotation;
+mod missed_removals;
 mod notices;
 mod peer_sync;
 mod requests;

@@ -87,8 +87,7 @@ async fn a_removed_member_can_call_nobody_and_learns_nothing_while_the_others_lo
     away.start().await;
     away.until_call("shop", "good").await;
     assert_eq!((keys(&away).await, keys(&stolen).await), (new_keys, old_keys));
-    // Only the member that was away may have greeted it, before it has learned of the removal.
-    assert!(stolen.members().await.iter().all(|one| one["node"] == "innocent" || one["node"] == "batch-1"));
+    assert!(stolen.members().await.iter().all(|one| one["node"] == "innocent"));
     assert_ne!(stolen.call("shop").await.text(), "good");
     server.until_members(&["batch-1", "s1", "shop-1", "web-1"]).await;
     assert!(server.succeed(&["status", "--all"]).await.starts_with("no problems"));
@@ -99,6 +98,34 @@ async fn a_removed_member_can_call_nobody_and_learns_nothing_while_the_others_lo
     assert!(refused.code == 6 && refused.text.contains("from before the removal"), "{refused:?}");
     server.succeed(&["members", "remove", "shop-2"]).await;
     server.admit(&["shop"], "shop-2", &[]).await;
+}
+
+#[tokio::test]
+#[ignore = "full level: restarts three members"]
+async fn a_member_that_has_missed_two_removals_gossips_with_neither_machine_although_they_answer_first() {
+    let server = Machine::init("s1", &[]).await;
+    let mut stolen = [server.admit(&["web"], "web-1", &[]).await, server.admit(&["web"], "web-2", &[]).await];
+    let mut away = server.admit(&["batch"], "batch-1", &[]).await;
+    let remembers = |one: &Machine| away.read("mesh/members").contains(&one.address(7946).to_string());
+    wait_until("it remembers all", || remembers(&server) && stolen.iter().all(remembers)).await;
+    away.stop("TERM").await;
+    for (machine, name) in stolen.iter_mut().zip(["web-1", "web-2"]) {
+        server.succeed(&["members", "remove", name]).await;
+        machine.stop("KILL").await;
+        machine.launch().await;
+    }
+    let starts = |one: &Machine| one.read("log").matches("gossip started").count();
+    wait_until("they run again", || stolen.iter().all(|one| starts(one) == 2)).await;
+    server.signal("STOP");
+    away.launch().await;
+    wait_until("it runs again", || starts(&away) == 2).await;
+    tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+    server.signal("CONT");
+    away.until_members(&["batch-1", "s1"]).await;
+    assert_eq!(keys(&away).await, keys(&server).await);
+    for machine in &stolen {
+        assert!(machine.members().await.iter().all(|one| one["node"] != "batch-1"));
+    }
 }
 
 #[tokio::test]
@@ -170,7 +197,10 @@ async fn a_server_is_removed_only_after_a_warning_and_never_at_the_cost_of_the_q
     second.until_members(&["s1", "s2"]).await;
     let refused = remove("s1", &["--yes"]).await;
     assert!(refused.code == 7 && refused.text.contains("would lose its quorum"), "{refused:?}");
-    let revoked = second.run(&["ca", "revoke", &serial(&first).await]).await;
+    let serial = serial(&first).await;
+    let revoke =
+        async || Some(second.run(&["ca", "revoke", &serial]).await).filter(|outcome| outcome.code != 5);
+    let revoked = eventually("the other server knows the new certificate", revoke).await;
     assert!(revoked.code == 7 && revoked.text.contains("no quorum"), "{revoked:?}");
 
     let asked = remove("s3", &[]).await;

@@ -10,7 +10,7 @@ use outrigger_types::{OperatorKey, Secret, sign};
 /// Most members and certificates in an order, so that it fits into the first message of a connection.
 pub const MAX_LISTED: usize = 200;
 /// Most orders that are kept. A member that has missed more of them needs the key by hand.
-const MAX_KEPT: usize = 32;
+pub const MAX_KEPT: usize = 32;
 
 /// The machine to remove.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

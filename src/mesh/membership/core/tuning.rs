@@ -73,6 +73,12 @@ impl Default for Tuning {
 }
 
 impl Tuning {
+    /// How long a member has to answer over a new connection: round trips for TCP, TLS, the start of the session and the request,
+    /// and one to spare.
+    pub fn ask_timeout(&self) -> Duration {
+        5 * self.probe_timeout
+    }
+
     /// Returns the settings for `profile`.
     pub fn for_profile(profile: Profile) -> Self {
         match profile {

@@ -73,8 +73,7 @@ impl Driver {
             if !is_due || asking.len() >= MAX_ASKED / slowdown as usize || !asking.insert(id) {
                 continue;
             }
-            // Round trips for TCP, TLS, the start of the session and the request, and one to spare.
-            let (limit, mut rng) = (5 * tuning.probe_timeout * slowdown, rng.fork());
+            let (limit, mut rng) = (tuning.ask_timeout() * slowdown, rng.fork());
             let request = SyncRequest::Hello(self.machine.own_info());
             let (connector, keyring) = (self.connector.clone(), self.keyring.clone());
             let asking = async move {

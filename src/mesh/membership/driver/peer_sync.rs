@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
+use futures_util::stream::FuturesUnordered;
 use tokio::{task::JoinSet, time::timeout};
 
 use super::{Driver, requests::InboundRequest};
@@ -29,7 +30,7 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(15);
 /// Maximum number of addresses per seed.
 const MAX_SEED_ADDRESSES: usize = 16;
 /// Maximum number of connections in one round, for all seeds together.
-const MAX_ROUND_CONNECTIONS: usize = 64;
+pub(super) const MAX_ROUND_CONNECTIONS: usize = 64;
 
 /// Result of a background task.
 pub(super) enum TaskResult {
@@ -176,6 +177,20 @@ impl PeerSync {
             had_gaps: false,
             last_reconnect: Mono::ZERO,
         }
+    }
+
+    /// Looks up the addresses of each seed. A seed that is not found has none.
+    pub(super) fn seed_addresses(&self) -> FuturesUnordered<impl Future<Output = Vec<SocketAddr>> + use<>> {
+        let resolve = |seed: &Seed| {
+            let (seed, lookup) = (seed.clone(), Arc::clone(&self.lookup));
+            async move {
+                match seed {
+                    Seed::Address(address) => vec![address],
+                    named => lookup(named).await.into_iter().flatten().take(MAX_SEED_ADDRESSES).collect(),
+                }
+            }
+        };
+        self.seeds.iter().map(resolve).collect()
     }
 
     pub(super) fn has_synced(&self) -> bool {
@@ -483,6 +498,7 @@ impl Driver {
     /// Verifies the identity of a member and processes its response.
     pub(super) fn process_response(&mut self, response: PeerResponse) -> Result<(), String> {
         let PeerResponse { info, service, serial, state, bytes } = response;
+        self.refuse_removed(serial.as_deref())?;
         (self.twins.own.was_admitted, self.is_refused_as_revoked) = (true, false);
         self.journal.metrics.record_message(GossipKind::PushPull, GossipSide::Sent, bytes.0);
         self.journal.metrics.record_message(GossipKind::PushPull, GossipSide::Received, bytes.1);

@@ -76,7 +76,10 @@ impl Driver {
             SyncRequest::Notice(info, notice) => Some((info.clone(), *notice)),
             _ => None,
         };
-        let response = self.handle_request(request, service, ip);
+        let response = match self.refuse_removed(serial.as_deref()) {
+            Ok(()) => self.handle_request(request, service, ip),
+            Err(reason) => Err(Box::new(SyncReply::Refused(reason))),
+        };
         if let (Ok(_), Some(sender)) = (&response, sender) {
             self.record_certificate(sender, serial);
         }
@@ -169,10 +172,18 @@ impl Driver {
         Ok(())
     }
 
+    /// Checks the certificate of a connection again, because the removal of its machine may have arrived after the handshake.
+    pub(super) fn refuse_removed(&self, serial: Option<&str>) -> Result<(), String> {
+        if serial.is_some_and(|serial| self.connector.removals.load().bans(serial)) {
+            return Err("the certificate belongs to a machine that was removed from the mesh".to_owned());
+        }
+        Ok(())
+    }
+
     /// Records that a member has just presented a valid certificate, if it has one. If it was removed or revoked, it has
     /// been invited again.
     pub(super) fn record_certificate(&mut self, member: MemberId, serial: Option<Arc<str>>) {
-        let Some(serial) = serial.filter(|serial| !self.connector.removals.load().bans(serial)) else {
+        let Some(serial) = serial else {
             return;
         };
         if self.connector.mesh.as_ref().is_some_and(|mesh| mesh.material().leaf.info.serial == *serial) {

@@ -239,6 +239,7 @@ impl Membership {
         };
         let (requests_tx, requests) = mpsc::channel(QUEUE_CAPACITY);
         let checks = IdentityChecks::new(&tuning, self.handle.pending_handshakes);
+        let patience = tuning.ask_timeout();
         let peer_sync = PeerSync::new(self.lookup, &self.params, self.address, tuning);
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -252,7 +253,7 @@ impl Membership {
         let NodeGeneration { id, generation } = self.node;
         let start = (generation, self.salt);
         let twin = Twin { id, generation, address: self.address, start, is_copy: false, was_admitted: false };
-        let driver = Driver {
+        let mut driver = Driver {
             twins: Twins::new(twin),
             operator: self.operator,
             serials: self.handle.serials,
@@ -290,6 +291,7 @@ impl Membership {
             accept_after: Mono::ZERO,
             unreached: Some(self.address).filter(|own| !own.ip().is_loopback() && !is_local_ip(own.ip())),
         };
+        driver.take_missed_removals(patience).await;
         driver.run(self.sockets.tcp, requests, self.commands, ticks, drain).await;
     }
 }
