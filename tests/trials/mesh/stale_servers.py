@@ -4,23 +4,29 @@ Needs root, iproute2 and /dev/net/tun.
     run.py stale_servers"""
 
 import argparse
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 from harness import testnet
 from harness.checks import check
 from harness.cluster import Cluster
 from harness.needs import skip
-from harness.network_mesh import OUTBOUND, NetworkMember
+from harness.network_mesh import OUTBOUND, ROUTE, NetworkMember
 from harness.sidecar import Config
 from harness.trial import Trial
 
 SECONDS = 30
+CALLS = 40
+# Longer than the silence after which an endpoint counts as hanging.
+HANG_SECONDS = 7
 
 
 class Api(NetworkMember):
     """An instance of `api` without a replica."""
 
     def configuration(self) -> Config:
-        return {**super().configuration(), "store": self.store_client()}
+        patient = {"name": "patient", "match": {"path_prefix": "/patient"}, "service": "api"}
+        return {**super().configuration(), "store": self.store_client(), "routes": [patient, ROUTE]}
 
 
 def start_api(cluster: Cluster) -> Api:
@@ -55,17 +61,31 @@ def bridged(cluster: Cluster, api: Api) -> None:
 
 
 def cut_off(cluster: Cluster, api: Api) -> None:
-    cluster.network.partition([one.host for one in cluster.api])
+    def call_all(timeout: float) -> None:
+        with ThreadPoolExecutor(CALLS) as callers:
+            list(callers.map(lambda _: api.host.ask(OUTBOUND, "/patient", "POST", timeout=timeout), range(CALLS)))
+
+    def check_nobody_is_blamed(when: str) -> None:
+        time.sleep(HANG_SECONDS)
+        blame = [one for one in api.get("/v1/status")["conditions"] if one["name"].startswith(("endpoint-", "port-"))]
+        check(not blame, f"{when}, no endpoint or port is blamed", blame)
+
+    other = Api(cluster, "api-2", cluster.network.hosts[-2]).start().until_ready()
+    call_all(5)
+    cluster.network.partition([one.host for one in (*cluster.api, other)])
+    call_all(1.5)
     cluster.until(lambda: api.condition("mesh-cut-off"), "an instance without a network reports that", SECONDS)
     check(set(api.get("/v1/status")["answers"].values()) == {"no"}, "and that nothing works", api.status())
+    check_nobody_is_blamed("meanwhile")
     cluster.network.heal()
     cluster.until(lambda: not api.condition("mesh-cut-off"), "the condition ends with the fault", SECONDS)
+    check_nobody_is_blamed("afterwards")
 
 
 def main() -> None:
     argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     try:
-        trial = Trial(hosts=4, seed=1)
+        trial = Trial(hosts=5, seed=1)
     except testnet.Unavailable as unavailable:
         skip(*unavailable.args)
     with trial, Cluster(trial, 3) as cluster:

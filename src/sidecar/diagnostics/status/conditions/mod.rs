@@ -340,7 +340,9 @@ impl Conditions {
         let mut history = self.lock();
         history.trends.update(&self.parts.cell.load(), clock::now());
         history.addresses.update(self.parts.state.journal.take_requests_by_address(), clock::now());
-        history.troubles.update(&self.parts.cell.load(), clock::now());
+        let is_cut_off = history.active.contains_key(&("mesh-cut-off", String::new()))
+            && self.parts.membership.as_ref().is_some_and(|mesh| mesh.view().hears_nobody);
+        history.troubles.update(&self.parts.cell.load(), is_cut_off, clock::now());
         self.parts.state.journal.sample_connections(clock::now());
         let connections = self.parts.state.journal.connections(CHECK_INTERVAL, clock::now());
         let connected = connections.iter().filter(|row| row.open > 0 || row.recent != Totals::default());

@@ -1,6 +1,6 @@
 //! Judges single endpoints by their latest attempts: whether one hangs, fails, or is much slower than the others.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use rustc_hash::FxHashMap;
 
@@ -35,6 +35,11 @@ impl Trouble {
             Self::Slow { responses, .. } => responses,
         };
         requests >= MIN_REQUESTS
+    }
+
+    /// Whether a lost network has the same effect.
+    pub(super) fn is_lack_of_response(self) -> bool {
+        !matches!(self, Self::Failing { status: 100..600, .. } | Self::Slow { .. })
     }
 
     /// Continues a sentence that begins with the endpoint.
@@ -86,19 +91,30 @@ pub(super) struct Troubles {
     found: FxHashMap<EndpointId, (Trouble, Mono)>,
     /// The check from which an endpoint has owed a response.
     owing_since: FxHashMap<EndpointId, Mono>,
+    pub(super) is_cut_off: bool,
+    /// When this sidecar last regained the mesh. Requests from before that say nothing about other services.
+    reconnected_at: Option<Mono>,
 }
 
 impl Troubles {
-    pub(super) fn update(&mut self, snapshot: &MeshSnapshot, now: Mono) {
+    pub(super) fn update(&mut self, snapshot: &MeshSnapshot, is_cut_off: bool, now: Mono) {
         let before = std::mem::take(self);
+        self.is_cut_off = is_cut_off;
+        self.reconnected_at =
+            if before.is_cut_off && !is_cut_off { Some(now) } else { before.reconnected_at };
         for cluster in snapshot.all_clusters().filter(|cluster| cluster.live.was_used()) {
             let readings: Vec<_> =
                 cluster.endpoints.iter().map(|one| (&one.live, one.live.waits().read())).collect();
             let pace = Pace::of(readings.iter().map(|(live, reading)| (reading, live.track_record().mean())));
             let memory = if readings.len() > 1 { AVOIDED_MEMORY } else { MEMORY };
+            let reconnected_at =
+                self.reconnected_at.filter(|_| !Arc::ptr_eq(cluster, &snapshot.inbound.cluster));
             for (live, mut reading) in readings {
                 if now.since(reading.given_up_at) > memory {
                     reading.given_up = 0;
+                }
+                if reconnected_at.is_some_and(|at| is_outdated(&reading, at, now)) {
+                    continue;
                 }
                 let owing = before.owing_since.get(&live.id()).copied();
                 let owing = owing.filter(|since| Some(*since) >= reading.responded_at).unwrap_or(now);
@@ -172,6 +188,15 @@ fn silent(reading: &WaitReading, has_usual: bool, silence: Duration) -> Option<T
     })
 }
 
+/// Whether `reading` may only show the time without a network, which ended at `reconnected_at`.
+fn is_outdated(reading: &WaitReading, reconnected_at: Mono, now: Mono) -> bool {
+    let has_later_attempt = reading.responded_at.is_some_and(|at| at > reconnected_at.after(reading.latency));
+    // TCP needs a while to send again what was lost.
+    let settled_at = reconnected_at.after(MIN_SILENCE);
+    let is_still_silent = reading.waiting > 0 || reading.owing > 0 || reading.given_up_at > settled_at;
+    !(has_later_attempt || (now >= settled_at && is_still_silent))
+}
+
 fn stalled(reading: &WaitReading, now: Mono) -> Option<Trouble> {
     let (stuck, silence) = (reading.owing, now.since(reading.owing_since));
     (stuck > 0 && silence >= MIN_SILENCE).then_some(Trouble::Stalled { stuck, silence })
@@ -220,6 +245,18 @@ mod tests {
             alike: 1,
             ..WaitReading::default()
         }
+    }
+
+    #[test]
+    fn only_requests_after_a_lost_network_count_against_an_endpoint() {
+        let given_up = |second| WaitReading { given_up: 3, given_up_at: at(second), ..responded(1, 1) };
+        assert!(is_outdated(&given_up(19), at(20), at(40)) && !is_outdated(&given_up(30), at(20), at(40)));
+        let stuck = WaitReading { waiting: 3, ..responded(1, 1) };
+        assert!(is_outdated(&stuck, at(20), at(21)) && !is_outdated(&stuck, at(20), at(25)));
+        assert!(
+            is_outdated(&responded(22, 9000), at(20), at(23))
+                && !is_outdated(&responded(22, 900), at(20), at(23))
+        );
     }
 
     fn beside(one: &WaitReading, other: &WaitReading, mean_millis: u64, now: u64) -> Option<Trouble> {

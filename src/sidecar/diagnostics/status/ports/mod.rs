@@ -179,6 +179,11 @@ impl PortChecks {
     async fn test(&self, member: Arc<Member>) {
         let (id, view) = (member.id, self.mesh.view());
         let before = self.lock().tested.get(&id).map(|last| last.blocked.clone()).unwrap_or_default();
+        // An outage that ends during a test would look like a blocked port. So a new finding is tested again, and UDP comes last.
+        let (mut blocked, mut is_open) = self.test_tcp(&member).await;
+        if blocked.iter().any(|port| !before.contains(port)) {
+            (blocked, is_open) = self.test_tcp(&member).await;
+        }
         let is_unanswered = || self.mesh.view().unanswered.contains(&id);
         let has_sent_udp =
             is_unanswered() || member.state != MemberState::Alive || before.contains(&Port::GossipUdp);
@@ -186,7 +191,6 @@ impl PortChecks {
             self.mesh.udp_test().send(id);
             sleep(UDP_TIME).await;
         }
-        let (mut blocked, is_open) = self.test_tcp(&member).await;
         if blocked.contains(&Port::GossipTcp) {
             // It cannot be asked, so the probes of the gossip must tell.
             blocked.extend((has_sent_udp && is_unanswered()).then_some(Port::GossipUdp));

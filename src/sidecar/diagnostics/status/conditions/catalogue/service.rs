@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{finding, finding_for, format_duration};
+use super::{finding, finding_for, format_duration, shared::is_alone};
 use crate::status::{
     conditions::{
         ConditionInput, Finding,
@@ -106,12 +106,16 @@ fn kubernetes_port<'a>(input: &'a ConditionInput<'_>, cluster: &Cluster) -> Opti
     input.snapshot.kubernetes.as_ref()?.named(&cluster.params.name)
 }
 
-/// The address of an endpoint, after the name of its member if it has one.
-fn named(endpoint: &Endpoint, input: &ConditionInput<'_>) -> String {
+fn member_at<'a>(endpoint: &Endpoint, input: &'a ConditionInput<'_>) -> Option<&'a str> {
     let names =
         input.node_names.get_or_init(|| NodeNames::of(input.parts.membership.as_ref(), input.snapshot));
+    names.at(&endpoint.label)
+}
+
+/// The address of an endpoint, after the name of its member if it has one.
+fn named(endpoint: &Endpoint, input: &ConditionInput<'_>) -> String {
     let address = &endpoint.label;
-    names.at(address).map_or_else(|| address.to_string(), |node| format!("{node} at {address}"))
+    member_at(endpoint, input).map_or_else(|| address.to_string(), |node| format!("{node} at {address}"))
 }
 
 /// Why an endpoint gets no requests at present; `None` if it does.
@@ -135,8 +139,15 @@ pub(super) fn troubled(input: &ConditionInput<'_>, cluster: &Cluster, condition:
     };
     let troubled = cluster.endpoints.iter().filter_map(|one| {
         let (trouble, since) = input.history.troubles.of(one)?;
-        (condition_of(trouble) == condition && is_in_use(one))
-            .then(|| (format!("{} {}", named(one, input), trouble.text()), since))
+        if condition_of(trouble) != condition || !is_in_use(one) {
+            return None;
+        }
+        if !(trouble.is_lack_of_response() && is_alone(input)) {
+            return Some((format!("{} {}", named(one, input), trouble.text()), since));
+        }
+        // `mesh-cut-off` reports the members.
+        let text = format!("{} does not respond, but this sidecar may have lost its network", one.label);
+        member_at(one, input).is_none().then_some((text, since))
     });
     let (texts, times): (Vec<_>, Vec<_>) = troubled.unzip();
     let (name, since) = (&cluster.params.name, Some(wall_time(times.into_iter().min()?)));

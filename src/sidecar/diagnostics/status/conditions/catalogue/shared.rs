@@ -68,13 +68,25 @@ pub(super) fn member_copied(input: &ConditionInput<'_>) -> Vec<Finding> {
 
 /// A sidecar that hears nobody is slow to declare members dead. The silence of the store shows that more than UDP is affected.
 fn is_cut_off(input: &ConditionInput<'_>, view: &MembershipView) -> bool {
-    let store = input.parts.store.as_ref().and_then(Store::embedded);
+    let store = input.parts.store.as_ref().filter(|store| store.embedded().is_some());
     view.is_isolated
         || (view.hears_nobody
             && !input.lacks_identity()
             && view.unanswered.len() > 1
             && view.members.iter().any(|one| one.state.is_live() && Some(one.id) != view.own)
-            && store.and_then(|store| store.progress().since_contact).is_some_and(|age| age >= CUT_OFF_AFTER))
+            && store.is_some_and(|store| silence_of(store, input) >= CUT_OFF_AFTER))
+}
+
+/// The time since the last contact with a quorum, or since the start if there was none.
+fn silence_of(store: &Store, input: &ConditionInput<'_>) -> Duration {
+    store.progress().since_contact.unwrap_or_else(|| input.now.since(input.parts.state.started_mono))
+}
+
+/// Whether `mesh-cut-off` holds, and not even one member is heard: now, or at the last check of the endpoints.
+pub(super) fn is_alone(input: &ConditionInput<'_>) -> bool {
+    let view = input.parts.membership.as_ref().map(Handle::view);
+    input.history.troubles.is_cut_off
+        || view.is_some_and(|view| view.hears_nobody && is_cut_off(input, &view) && !input.is_shut_out())
 }
 
 pub(super) fn mesh_cut_off(input: &ConditionInput<'_>) -> Option<Finding> {
@@ -220,8 +232,7 @@ pub(super) fn store_unreachable(input: &ConditionInput<'_>) -> Option<Finding> {
         return None;
     }
     let store = input.parts.store.as_ref()?;
-    let contact_age = store.progress().since_contact;
-    let contact_age = contact_age.unwrap_or_else(|| input.now.since(input.parts.state.started_mono));
+    let contact_age = silence_of(store, input);
     let text = match store.external_failure() {
         Some(reasons) => format!("etcd cannot be used, so writes fail: {reasons}"),
         None => "no server of the store with a quorum responds; writes fail".to_owned(),
