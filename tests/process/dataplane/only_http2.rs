@@ -124,8 +124,11 @@ async fn uploads_that_wait_for_another_service_cost_no_first_request() {
 
 #[tokio::test]
 async fn a_body_that_cannot_be_kept_waits_for_a_paused_server_and_is_never_sent_over_http1() {
-    let resumes = std::sync::Arc::new(std::sync::OnceLock::new());
+    let (resumes, asked) =
+        (std::sync::Arc::new(std::sync::OnceLock::new()), tokio::sync::watch::Sender::new(0));
+    let options_requests = asked.subscribe();
     let app = App::script(move |mut connection| {
+        let asked = asked.clone();
         let resumes =
             *resumes.get_or_init(|| tokio::time::Instant::now() + std::time::Duration::from_millis(1500));
         async move {
@@ -133,12 +136,15 @@ async fn a_body_that_cannot_be_kept_waits_for_a_paused_server_and_is_never_sent_
             if has_preface(&connection).await {
                 return serve_http2(connection).await;
             }
-            if connection.wire.stream.read_u8().await.is_ok_and(|first| first == b'P') {
-                connection.send(ok("sent over HTTP/1.1")).await;
+            match connection.wire.stream.read_u8().await {
+                Ok(b'P') => connection.send(ok("sent over HTTP/1.1")).await,
+                Ok(b'O') => asked.send_modify(|count| *count += 1),
+                _ => {}
             }
         }
     });
     first_uploads_with_memory_used_up(app.await).await;
+    assert!(*options_requests.borrow() <= 2, "the uploads share one wait and one test");
 }
 
 #[tokio::test]
@@ -161,7 +167,20 @@ async fn a_body_that_cannot_be_kept_reaches_a_server_that_takes_one_connection_a
     first_uploads_with_memory_used_up(app.await).await;
 }
 
+#[tokio::test]
+async fn the_timeout_of_the_route_ends_the_wait_for_a_server_that_hangs() {
+    let app = App::script(|mut connection| async move {
+        let _ = connection.wire.stream.read_to_end(&mut Vec::new()).await;
+    });
+    assert_eq!(uploads_with_memory_used_up(app.await, "100ms").await.map(|one| one.status), [504; 2]);
+}
+
 async fn first_uploads_with_memory_used_up(app: App) {
+    let [first, second] = uploads_with_memory_used_up(app, "1m").await;
+    assert_eq!([first.field("x-size"), second.field("x-size")], [Some("3000000"); 2]);
+}
+
+async fn uploads_with_memory_used_up(app: App, timeout: &str) -> [Http2Response; 2] {
     let (received, mut uploads) = tokio::sync::mpsc::channel(1);
     let silent = App::script(move |mut connection| {
         let received = received.clone();
@@ -174,7 +193,8 @@ async fn first_uploads_with_memory_used_up(app: App) {
     })
     .await;
     let services = json!({ "silent": { "endpoints": [silent.endpoint()] }, "tested": { "endpoints": [app.endpoint()] } });
-    let routes = ["silent", "tested"].map(|name| json!({ "match": { "hosts": [name] }, "service": name }));
+    let routes = [("silent", "5m"), ("tested", timeout)]
+        .map(|(name, timeout)| json!({ "match": { "hosts": [name] }, "service": name, "timeout": timeout }));
     let sidecar = Sidecar::start(json!({ "services": services, "routes": routes })).await;
     let (greedy, client) =
         (Http2::connect(sidecar.outbound()).await, Http2::connect(sidecar.outbound()).await);
@@ -185,8 +205,7 @@ async fn first_uploads_with_memory_used_up(app: App) {
         waiting.push(greedy.begin(request.expect("a request"), None).await);
         eventually("the upload arrives", async || uploads.try_recv().ok()).await;
     }
-    let (first, second) = tokio::join!(post(&client, "/", 3_000_000), post(&client, "/", 3_000_000));
-    assert_eq!([first.field("x-size"), second.field("x-size")], [Some("3000000"); 2]);
+    tokio::join!(post(&client, "/", 3_000_000), post(&client, "/", 3_000_000)).into()
 }
 
 #[tokio::test]

@@ -199,13 +199,18 @@ impl RequestBody {
         }
     }
 
-    /// Lets a replayable body exceed its limit by a [`Reserve`] in the current attempt. Only [`Self::is_kept`] takes that into
-    /// account. Returns false if the memory that the body may need is not free.
-    pub(crate) fn open_reserve(&self) -> bool {
-        match self {
-            Self::Replayable(replay) if replay.is_replayable() => replay.source.borrow_mut().open_reserve(),
-            Self::Empty | Self::Streaming(..) | Self::Replayable(_) => true,
+    /// Lets a replayable body exceed its limit by a [`Reserve`], until that is closed. Only [`Self::is_kept`] takes it into account.
+    pub(crate) fn open_reserve(&self) {
+        if let Self::Replayable(replay) = self
+            && replay.is_replayable()
+        {
+            replay.source.borrow_mut().reserve = Some(Box::default());
         }
+    }
+
+    /// Claims all memory that the open reserve may need. Returns false if that is not free.
+    pub(crate) fn claim_reserve(&self) -> bool {
+        !matches!(self, Self::Replayable(replay) if !replay.source.borrow_mut().claim_reserve())
     }
 
     pub(crate) fn close_reserve(&self) {
@@ -281,10 +286,10 @@ impl Source {
         missing == 0 || self.reserve.as_mut().is_some_and(|reserve| reserve.grow(missing))
     }
 
-    fn open_reserve(&mut self) -> bool {
+    fn claim_reserve(&mut self) -> bool {
         let unread = if self.incoming.is_end_stream() { Some(0) } else { self.incoming.size_hint().upper() };
         let excess = unread.map(|bytes| bytes.saturating_sub(self.remaining as u64));
-        self.reserve.insert(Box::default()).claim(excess)
+        self.reserve.as_mut().is_none_or(|reserve| reserve.claim(excess))
     }
 
     fn close_reserve(&mut self) {

@@ -83,6 +83,14 @@ impl Deadline {
         self.timeouts.idle
     }
 
+    /// Returns how long the endpoint would have to respond if the request ended now, and the timeout behind that.
+    pub(crate) fn response_timeout(&self) -> (Duration, Expired) {
+        let request = self.timeouts.request.map(|limit| (limit, Expired::Request));
+        let attempt = self.attempt.map(|(limit, _)| (limit, Expired::Try));
+        let shortest = request.into_iter().chain(attempt).min_by_key(|(limit, _)| *limit);
+        shortest.unwrap_or((self.timeouts.idle, Expired::Idle))
+    }
+
     /// Whether the caller announced a deadline.
     pub(crate) fn has_caller_deadline(&self) -> bool {
         self.timeouts.caller.is_some()

@@ -231,6 +231,7 @@ pub(crate) async fn run_http1(
     let response = match with_deadline(deadline, responded).await? {
         Ok(response) => response.map(Incoming::Http1),
         Err(error) => {
+            outgoing.body.iter().for_each(RequestBody::close_reserve);
             let unsent =
                 lease.has_sent_nothing() && outgoing.body.as_ref().is_some_and(RequestBody::is_replayable);
             return Err(ProxyError::exchange(error, unsent, lease.reuse()));

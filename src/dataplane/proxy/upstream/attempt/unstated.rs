@@ -77,9 +77,11 @@ async fn if_accepted(
 /// Prepares the first request on an HTTP/1.1 connection, so that [`after_rejection`] has its body. Returns false if that lacks
 /// the memory, and the request must go through [`test_first`].
 pub(super) fn may_try_http1(pool: &EndpointPool, cluster: &Cluster, outgoing: &UpstreamRequest) -> bool {
-    pool.negotiates_version(cluster)
-        || outgoing.body.as_ref().is_none_or(RequestBody::open_reserve)
-        || pool.only_http2.is_ruled_out()
+    let Some(body) = outgoing.body.as_ref().filter(|_| !pool.negotiates_version(cluster)) else {
+        return true;
+    };
+    body.open_reserve();
+    pool.only_http2.is_ruled_out() || body.claim_reserve()
 }
 
 /// Sends the request over HTTP/2 if the endpoint speaks nothing else. Otherwise returns a connection in place of `unused`.
@@ -93,7 +95,10 @@ pub(super) async fn test_first(
 ) -> Result<ControlFlow<Box<UpstreamResponse>, H1Lease>, ProxyError> {
     // A server that handles one connection at a time would not get to the test.
     drop(unused);
-    if with_deadline(deadline, pin!(pool.speaks_only_http2_however_slowly(cluster))).await? {
+    // The timeouts for a response do not start by themselves while the body is unread.
+    let (patience, expired) = deadline.response_timeout();
+    let tested = with_deadline(deadline, pin!(pool.test_patiently(cluster, patience))).await?;
+    if tested.ok_or_else(|| ProxyError::timeout(expired))? {
         outgoing.body.iter().for_each(RequestBody::close_reserve);
         if let Some(response) = if_accepted(pool, cluster, outgoing, deadline, started).await? {
             return Ok(ControlFlow::Break(response));

@@ -20,11 +20,21 @@ use outrigger_rt::clock;
 use outrigger_snapshot::{Cluster, UpstreamTls};
 use outrigger_types::Mono;
 
+/// The result of the last test. Concurrent requests share it, because their connections could fill the endpoint's backlog.
+type LastTest<T> = RefCell<Option<Rc<OnceCell<T>>>>;
+
+/// Returns the test that is running, or a new one. One that has ended may have been about another program.
+fn unfinished<T>(last: &LastTest<T>) -> Rc<OnceCell<T>> {
+    let mut last = last.borrow_mut();
+    last.take_if(|result| result.initialized());
+    Rc::clone(last.get_or_insert_default())
+}
+
 /// What is known about one endpoint.
 #[derive(Default)]
 pub(crate) struct OnlyHttp2 {
-    /// The result of the last test. Requests that fail together share it.
-    test: RefCell<Option<Rc<OnceCell<Verdict>>>>,
+    test: LastTest<Verdict>,
+    patient_test: LastTest<bool>,
     /// When it last responded over a new HTTP/1.1 connection.
     responded_at: Cell<Option<Mono>>,
 }
@@ -33,7 +43,7 @@ pub(crate) struct OnlyHttp2 {
 enum Verdict {
     OnlyHttp2,
     Other,
-    /// It has not answered the preface in time.
+    /// It has not answered a question in time.
     Silent,
 }
 
@@ -72,45 +82,47 @@ impl EndpointPool {
         !self.negotiates_version(cluster) && self.test(cluster).await == Some(Verdict::OnlyHttp2)
     }
 
-    /// Like [`Self::speaks_only_http2`], but waits for an endpoint that is busy or paused. The caller sets the deadline.
-    pub(crate) async fn speaks_only_http2_however_slowly(&self, cluster: &Cluster) -> bool {
-        let verdict = self.test(cluster).await;
-        if verdict != Some(Verdict::Silent) {
-            return verdict == Some(Verdict::OnlyHttp2);
-        }
-        // A working server may ignore one of the two.
-        let answer = tokio::select! {
-            biased;
-            answer = self.answer_to(OPTIONS, cluster) => answer,
-            answer = self.answer_to(PREFACE, cluster) => answer,
+    /// Like [`Self::speaks_only_http2`], but waits for an endpoint that is busy or paused; `None` if that exceeds `patience`.
+    pub(crate) async fn test_patiently(&self, cluster: &Cluster, patience: Duration) -> Option<bool> {
+        let testing = || async {
+            let verdict = self.test(cluster).await;
+            if verdict != Some(Verdict::Silent) {
+                return verdict == Some(Verdict::OnlyHttp2);
+            }
+            // A working server may ignore one of the two.
+            let answer = tokio::select! {
+                biased;
+                answer = self.answer_to(OPTIONS, cluster) => answer,
+                answer = self.answer_to(PREFACE, cluster) => answer,
+            };
+            answer.is_some_and(is_rejection) && self.speaks_only_http2(cluster).await
         };
-        answer.is_some_and(is_rejection) && self.speaks_only_http2(cluster).await
+        let result = unfinished(&self.only_http2.patient_test);
+        timeout(patience.saturating_add(TEST_TIMEOUT), result.get_or_init(testing)).await.ok().copied()
     }
 
     /// `None` without a connection: a closed port says nothing about the next program that listens there.
     async fn test(&self, cluster: &Cluster) -> Option<Verdict> {
-        let result = {
-            let mut last = self.only_http2.test.borrow_mut();
-            // A test that has ended may have been about another program.
-            last.take_if(|result| result.initialized());
-            Rc::clone(last.get_or_insert_default())
+        let result = unfinished(&self.only_http2.test);
+        let testing = || async {
+            for question in [PREFACE, OPTIONS, UNFINISHED] {
+                let Ok(answer) = timeout(TEST_TIMEOUT, self.answer_to(question, cluster)).await else {
+                    return Ok(Verdict::Silent);
+                };
+                let answer = answer.ok_or(())?;
+                if !(if question == PREFACE { starts_with_settings(&answer) } else { is_rejection(answer) }) {
+                    return Ok::<_, ()>(Verdict::Other);
+                }
+            }
+            Ok(Verdict::OnlyHttp2)
         };
-        let ask = |question| timeout(TEST_TIMEOUT, self.answer_to(question, cluster));
-        let rejects =
-            async |question| ask(question).await.map_or(Some(false), |answer| answer.map(is_rejection));
-        let testing = async {
-            let Ok(answer) = ask(PREFACE).await else { return Some(Verdict::Silent) };
-            let is_only =
-                starts_with_settings(&answer?) && rejects(OPTIONS).await? && rejects(UNFINISHED).await?;
-            Some(if is_only { Verdict::OnlyHttp2 } else { Verdict::Other })
-        };
-        result.get_or_try_init(|| async { testing.await.ok_or(()) }).await.ok().copied()
+        result.get_or_try_init(testing).await.ok().copied()
     }
 
     /// Returns the first bytes of the answer on a new connection, which are zeros if that ends before. `None` without a
     /// connection.
     async fn answer_to(&self, question: &[u8], cluster: &Cluster) -> Option<[u8; 12]> {
-        let mut stream = self.dial_with(cluster, Alpn::Http1, TEST_TIMEOUT, question).await.ok()?;
+        let mut stream = self.dial_with(cluster, Alpn::Http1, CONNECT_TIMEOUT, question).await.ok()?;
         let mut answer = [0; 12];
         // The header of a frame may be all that comes.
         let (start, status) = answer.split_at_mut(9);
@@ -133,5 +145,7 @@ const OPTIONS: &[u8] = b"OPTIONS * HTTP/1.1\r\nhost: localhost\r\nconnection: cl
 /// A server that speaks HTTP/1.1 waits for the rest until the test times out, even if it drops all complete requests. Longer than
 /// the 24 bytes that a server of HTTP/2 may read before it looks at them.
 const UNFINISHED: &[u8] = b"GET / HTTP/1.1\r\naccept: */*\r\n";
+/// Long, so that an endpoint with a full backlog counts as silent rather than closed.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
 /// For each question. Short, because it delays the retry of a request that has failed for another reason.
 const TEST_TIMEOUT: Duration = Duration::from_secs(1);
