@@ -66,8 +66,10 @@ def cut_off(cluster: Cluster, api: Api) -> None:
             list(callers.map(lambda _: api.host.ask(OUTBOUND, "/patient", "POST", timeout=timeout), range(CALLS)))
 
     def check_nobody_is_blamed(when: str) -> None:
-        time.sleep(HANG_SECONDS)
-        blame = [one for one in api.get("/v1/status")["conditions"] if one["name"].startswith(("endpoint-", "port-"))]
+        blame: list[object] = []
+        for _ in range(2 * HANG_SECONDS):
+            blame += [one for one in api.get("/v1/status")["conditions"] if one["name"].startswith(("endpoint-", "port-"))]
+            time.sleep(0.5)
         check(not blame, f"{when}, no endpoint or port is blamed", blame)
 
     other = Api(cluster, "api-2", cluster.network.hosts[-2]).start().until_ready()

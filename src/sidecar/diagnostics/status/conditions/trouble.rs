@@ -1,12 +1,12 @@
 //! Judges single endpoints by their latest attempts: whether one hangs, fails, or is much slower than the others.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use rustc_hash::FxHashMap;
 
 use outrigger_policy::usual::PROMPT;
 use outrigger_snapshot::{Endpoint, EndpointId, MeshSnapshot, WaitReading, Waits};
-use outrigger_types::{Mono, counted, short_duration};
+use outrigger_types::{EndpointAddress, Mono, counted, short_duration};
 
 /// What is wrong with an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,6 +94,8 @@ pub(super) struct Troubles {
     pub(super) is_cut_off: bool,
     /// When this sidecar last regained the mesh. Requests from before that say nothing about other services.
     reconnected_at: Option<Mono>,
+    /// The requests of that time that were given up, for each endpoint that has not responded since.
+    excused: FxHashMap<EndpointId, u32>,
 }
 
 impl Troubles {
@@ -107,21 +109,30 @@ impl Troubles {
                 cluster.endpoints.iter().map(|one| (&one.live, one.live.waits().read())).collect();
             let pace = Pace::of(readings.iter().map(|(live, reading)| (reading, live.track_record().mean())));
             let memory = if readings.len() > 1 { AVOIDED_MEMORY } else { MEMORY };
-            let reconnected_at =
-                self.reconnected_at.filter(|_| !Arc::ptr_eq(cluster, &snapshot.inbound.cluster));
-            for (live, mut reading) in readings {
+            for (endpoint, (live, mut reading)) in cluster.endpoints.iter().zip(readings) {
                 if now.since(reading.given_up_at) > memory {
                     reading.given_up = 0;
                 }
-                if reconnected_at.is_some_and(|at| is_outdated(&reading, at, now)) {
-                    continue;
+                let (mut usual, silence) = live.track_record().silence(now);
+                if let Some(at) = self.reconnected_at.filter(|_| needs_network(endpoint)) {
+                    if reading.responded_at < Some(at) {
+                        let excused = match reading.given_up_at <= at.after(SETTLING_TIME) {
+                            true => live.waits().read().given_up,
+                            false => before.excused.get(&live.id()).copied().unwrap_or_default(),
+                        };
+                        self.excused.insert(live.id(), excused);
+                        reading.given_up = reading.given_up.saturating_sub(excused);
+                        usual = usual.saturating_sub(excused);
+                    }
+                    if is_outdated(&reading, at, now) {
+                        continue;
+                    }
                 }
                 let owing = before.owing_since.get(&live.id()).copied();
                 let owing = owing.filter(|since| Some(*since) >= reading.responded_at).unwrap_or(now);
                 if reading.waiting > 0 || reading.given_up > 0 {
                     self.owing_since.insert(live.id(), owing);
                 }
-                let (usual, silence) = live.track_record().silence(now);
                 let found = silent(&reading, usual > 0, now.since(owing)).map(|trouble| (trouble, owing));
                 let found = found.or_else(|| Some((stalled(&reading, now)?, reading.owing_since)));
                 let is_overdue = silence >= MIN_SILENCE && live.track_record().is_in_doubt(now);
@@ -188,11 +199,14 @@ fn silent(reading: &WaitReading, has_usual: bool, silence: Duration) -> Option<T
     })
 }
 
+pub(super) fn needs_network(endpoint: &Endpoint) -> bool {
+    matches!(endpoint.address, EndpointAddress::Tcp(address) if !address.ip().is_loopback())
+}
+
 /// Whether `reading` may only show the time without a network, which ended at `reconnected_at`.
 fn is_outdated(reading: &WaitReading, reconnected_at: Mono, now: Mono) -> bool {
     let has_later_attempt = reading.responded_at.is_some_and(|at| at > reconnected_at.after(reading.latency));
-    // TCP needs a while to send again what was lost.
-    let settled_at = reconnected_at.after(MIN_SILENCE);
+    let settled_at = reconnected_at.after(SETTLING_TIME);
     let is_still_silent = reading.waiting > 0 || reading.owing > 0 || reading.given_up_at > settled_at;
     !(has_later_attempt || (now >= settled_at && is_still_silent))
 }
@@ -220,6 +234,8 @@ fn worse(reading: &WaitReading, pace: Pace, now: Mono) -> Option<Trouble> {
 
 const MIN_REQUESTS: u32 = 3;
 const MIN_SILENCE: Duration = Duration::from_secs(5);
+/// After an outage, TCP needs a while to send again what was lost.
+const SETTLING_TIME: Duration = Duration::from_secs(5);
 const MAX_LONG_POLL: Duration = Duration::from_secs(130);
 const MIN_SLOW: Duration = Duration::from_millis(100);
 const SLOW_FACTOR: u32 = 5;

@@ -10,6 +10,7 @@ use crate::status::{
         calls::{condition_of, last_limit},
         recent_calls::is_deleted,
         trend::{FAILING_SHARE, LARGE_SHARE},
+        trouble::needs_network,
     },
     endpoint_state::wall_time,
     node_names::NodeNames,
@@ -142,7 +143,7 @@ pub(super) fn troubled(input: &ConditionInput<'_>, cluster: &Cluster, condition:
         if condition_of(trouble) != condition || !is_in_use(one) {
             return None;
         }
-        if !(trouble.is_lack_of_response() && is_alone(input)) {
+        if !(trouble.is_lack_of_response() && needs_network(one) && is_alone(input)) {
             return Some((format!("{} {}", named(one, input), trouble.text()), since));
         }
         // `mesh-cut-off` reports the members.
