@@ -3,6 +3,7 @@
 //! a new certificate does not close connections.
 
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{
@@ -340,7 +341,8 @@ impl MeshTls {
     /// Uses `material`, which must be for the same workload, from the next handshake on. Open connections continue.
     /// Older sessions cannot be resumed, because that would skip the verification of certificates. If trusted roots or
     /// revocation lists have changed, increments [`MeshTls::epoch`] and returns `true`.
-    pub fn replace(&self, material: Material) -> bool {
+    pub fn replace(&self, mut material: Material) -> bool {
+        material.trust.banned = Arc::clone(&self.material.peek().trust.banned);
         let old = self.material.swap(Arc::new(material));
         let changed = !old.trust.equals(&self.material.peek().trust);
         // After the swap. A handshake that started earlier may still issue a ticket, but this ticket is encrypted with
@@ -350,6 +352,16 @@ impl MeshTls {
             self.epoch.fetch_add(1, Release);
         }
         changed
+    }
+
+    /// Sets the serial numbers of certificates that count as revoked, whatever the revocation lists say. Only a server has new
+    /// lists, whereas any member can tell of a removed machine.
+    pub fn ban(&self, serials: BTreeSet<String>) {
+        let serials = Arc::new(serials);
+        if self.material().trust.banned.swap(Arc::clone(&serials)) != serials {
+            self.retire_sessions();
+            self.epoch.fetch_add(1, Release);
+        }
     }
 
     /// Presents no certificate until the next [`MeshTls::replace`], because its issuer has withdrawn the identity.

@@ -1,6 +1,8 @@
 //! Verifies certificate chains against trusted roots, revocation lists and the trust domain. All verification of chains
 //! happens here.
 
+use std::{collections::BTreeSet, sync::Arc};
+
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, TrustAnchor, UnixTime};
 use webpki::{
     CertRevocationList, EndEntityCert, ExpirationPolicy, KeyUsage, OwnedCertRevocationList,
@@ -8,7 +10,7 @@ use webpki::{
 };
 
 use super::{CertificateError, CertificateInfo, PemPart};
-use outrigger_types::{SpiffeId, TrustDomain};
+use outrigger_types::{Live, SpiffeId, TrustDomain};
 
 /// Role of the certificate's holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +54,8 @@ pub(crate) struct Trust {
     pub(super) fingerprint: Box<[u8]>,
     /// Federated trust domains, each with its own roots.
     federated: Vec<(TrustDomain, Vec<TrustAnchor<'static>>)>,
+    /// See [`crate::MeshTls::ban`]. Not part of the fingerprint.
+    pub(super) banned: Arc<Live<BTreeSet<String>>>,
 }
 
 impl std::fmt::Debug for Trust {
@@ -88,7 +92,8 @@ impl Trust {
             digest.update(part);
         }
         let fingerprint = digest.finish().as_ref().into();
-        Ok(Self { domain, roots, anchors, crls: parsed, fingerprint, federated: Vec::new() })
+        let banned = Arc::new(Live::new(Arc::default()));
+        Ok(Self { domain, roots, anchors, crls: parsed, fingerprint, federated: Vec::new(), banned })
     }
 
     /// Also trusts workloads of `domain` whose certificates `roots` verify.
@@ -138,6 +143,9 @@ impl Trust {
             }
         }
         let info = CertificateInfo::read(leaf)?.in_domain(&self.domain);
+        if self.banned.peek().contains(&info.serial) {
+            return Err(VerifyError::Chain(webpki::Error::CertRevoked));
+        }
         if !info.id.belongs_to(&self.domain) {
             return Err(VerifyError::Domain(info.id, self.domain.clone()));
         }

@@ -25,7 +25,7 @@ use super::core::{
 use outrigger_identity::{Alpn, AnyMemberTls, CertificateInfo, MeshTls, TlsRefusal, random_bytes};
 use outrigger_net::{self as net, Stream, tls};
 use outrigger_rt::clock;
-use outrigger_types::{EndpointAddress, Live, short_duration};
+use outrigger_types::{EndpointAddress, Live, OperatorKey, short_duration};
 
 /// Time limit of a connection, unless it is kept for queries. It carries at most some megabytes, within one mesh.
 pub(super) const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -210,6 +210,13 @@ impl MemberConnector {
         let own = session.send_random().await?;
         session.salt = [peer_random, own];
         Ok(session)
+    }
+
+    /// Lets all of the sidecar refuse the removed machines. Without a signature, any member could lock others out this way.
+    pub(super) fn ban_removed(&self, operator: Option<OperatorKey>) {
+        if let Some((mesh, operator)) = self.mesh.as_ref().zip(operator) {
+            mesh.ban(self.removals.load().signed_serials(&operator).cloned().collect());
+        }
     }
 
     /// Starts a session, unless the peer's certificate belongs to a removed machine.

@@ -278,3 +278,31 @@ async fn a_server_that_has_missed_a_removal_rejects_the_first_call_of_that_machi
     eventually("it listens", async || tokio::net::TcpStream::connect(inbound).await.ok()).await;
     assert_eq!(thief.expect_alert(inbound).await, rustls::AlertDescription::CertificateRevoked);
 }
+
+#[tokio::test]
+#[ignore = "full level: restarts a member without a server"]
+async fn a_member_that_learns_of_a_removal_without_a_server_rejects_that_machine() {
+    let (app, mut server) = (App::with_body("secret").await, Machine::init("s1", &[]).await);
+    let (mut witness, stolen) =
+        (server.admit(&["web"], "web-1", &[]).await, server.admit(&["web"], "web-2", &[]).await);
+    server.succeed(&["intentions", "allow", "*", "--to", "*"]).await;
+    let mut away = server.admit(&["shop"], "shop-1", &["--app", &app.endpoint()]).await;
+    let (honest, thief, inbound) = (thief(&witness), thief(&stolen), away.address(15006));
+    assert_eq!(thief.http1(inbound).await.get("shop", "/").await.text(), "secret");
+    let address = witness.address(7946).to_string();
+    wait_until("it remembers the witness", || away.read("mesh/members").contains(&address)).await;
+    away.stop("TERM").await;
+    server.succeed(&["members", "remove", "web-2"]).await;
+    server.stop("KILL").await;
+    let mut restart = async || {
+        away.launch().await;
+        eventually("it listens", async || tokio::net::TcpStream::connect(inbound).await.ok()).await;
+        assert_eq!(thief.expect_alert(inbound).await, rustls::AlertDescription::CertificateRevoked);
+        assert_eq!(honest.http1(inbound).await.get("shop", "/").await.text(), "secret");
+        away.stop("KILL").await;
+    };
+    restart().await;
+    // Now it has only the stored order.
+    witness.stop("KILL").await;
+    restart().await;
+}

@@ -133,6 +133,14 @@ impl Removals {
         self.orders.iter().any(|order| order.machine.serials.iter().any(|banned| banned == serial))
     }
 
+    /// The serial numbers in the orders that `operator` has signed.
+    pub fn signed_serials(&self, operator: &OperatorKey) -> impl Iterator<Item = &String> {
+        self.orders
+            .iter()
+            .filter(|order| order.is_signed_by(operator))
+            .flat_map(|order| &order.machine.serials)
+    }
+
     /// Whether an order has replaced the key with this ID.
     pub fn has_replaced(&self, id: GossipKeyId) -> bool {
         self.orders.iter().any(|order| order.old_keys().any(|key| GossipKeyId::of(&key) == id))

@@ -132,6 +132,9 @@ impl Driver {
                 "the operator has removed a machine from the mesh"
             );
         }
+        if step == RemovalStep::Retire {
+            self.connector.ban_removed(self.operator);
+        }
         for id in removal.machine.members.iter().filter(|id| **id != self.twins.own.id) {
             self.removed.insert(*id);
             self.machine.roster.mark_left(*id);

@@ -33,8 +33,8 @@ impl Driver {
         }
     }
 
-    /// Returns whether the key has changed. A removed machine accepts the old key, and so does a server that was away too. So one
-    /// such answer is not enough. Cancel-safe.
+    /// Returns whether the key has changed. A removed machine accepts the old key, and so does a server that was away too. So it
+    /// waits for most of the servers. Cancel-safe.
     async fn take_next_removal(&mut self) -> bool {
         let (connector, keyring) = (&self.connector.clone(), &self.keyring.clone());
         let mut asked = BTreeSet::from([self.twins.own.address]);

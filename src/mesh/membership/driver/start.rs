@@ -172,7 +172,9 @@ impl Membership {
     }
 
     /// Takes changes of the keyring from other members only with the signature of this operator, if there is one.
+    /// The stored removals with that signature take effect for requests, too.
     pub fn with_operator(self, operator: Option<OperatorKey>) -> Self {
+        self.connector.ban_removed(operator);
         Self { operator, ..self }
     }
 
