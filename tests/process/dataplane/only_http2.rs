@@ -149,6 +149,13 @@ async fn a_body_that_cannot_be_kept_waits_for_a_paused_server_and_is_never_sent_
 
 #[tokio::test]
 async fn a_body_that_cannot_be_kept_reaches_a_server_that_takes_one_connection_and_ignores_the_preface() {
+    tokio::join!(
+        first_uploads_with_memory_used_up(ignoring_the_preface(204).await),
+        first_uploads_with_memory_used_up(ignoring_the_preface(400).await),
+    );
+}
+
+async fn ignoring_the_preface(status_for_options: u16) -> App {
     let turn = std::sync::Arc::new(tokio::sync::Mutex::new(()));
     let app = App::script(move |mut connection| {
         let turn = std::sync::Arc::clone(&turn);
@@ -158,13 +165,58 @@ async fn a_body_that_cannot_be_kept_reaches_a_server_that_takes_one_connection_a
                 let _ = connection.wire.stream.read_to_end(&mut Vec::new()).await;
             } else if let Some(request) = connection.request().await {
                 let size = request.body.data.len();
+                let status = if request.target() == "*" { status_for_options } else { 204 };
                 connection
-                    .send(format!("HTTP/1.1 204 No Content\r\nconnection: close\r\nx-size: {size}\r\n\r\n"))
+                    .send(format!("HTTP/1.1 {status} \r\nconnection: close\r\nx-size: {size}\r\n\r\n"))
                     .await;
             }
         }
     });
-    first_uploads_with_memory_used_up(app.await).await;
+    app.await
+}
+
+/// A server of HTTP/2 that takes longer for each connection than a quick test waits.
+async fn always_stalling() -> App {
+    App::script(|mut connection| async move {
+        tokio::time::sleep(std::time::Duration::from_millis(1200)).await;
+        if has_preface(&connection).await {
+            return serve_http2(connection).await;
+        }
+        let _ = connection.wire.stream.read_u8().await;
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_body_that_cannot_be_kept_reaches_a_server_that_stalls_in_every_test() {
+    first_uploads_with_memory_used_up(always_stalling().await).await;
+}
+
+#[tokio::test]
+#[ignore = "full level: waits for six slow connections"]
+async fn a_rejected_post_reaches_a_server_that_stalls_in_every_test() {
+    let app = always_stalling().await;
+    let (_sidecar, client) = in_front_of(&app).await;
+    assert_eq!(post(&client, "/", 10).await.field("x-size"), Some("10"));
+}
+
+#[tokio::test]
+async fn a_body_that_cannot_be_kept_reaches_a_server_that_has_just_replaced_one_of_http1() {
+    let is_replaced = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
+    let app = App::script(move |mut connection| {
+        let is_replaced = is_replaced.swap(true, std::sync::atomic::Ordering::Relaxed);
+        async move {
+            if is_replaced {
+                return reject_slowly(connection, "").await;
+            }
+            connection.request().await;
+            connection.send("HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n").await;
+        }
+    });
+    let responses = with_memory_used_up(app.await, "1m", async |client| {
+        [post(client, "/", 1).await.status, post(client, "/", 3_000_000).await.status]
+    });
+    assert_eq!(responses.await, [204, 200]);
 }
 
 #[tokio::test]
@@ -181,6 +233,13 @@ async fn first_uploads_with_memory_used_up(app: App) {
 }
 
 async fn uploads_with_memory_used_up(app: App, timeout: &str) -> [Http2Response; 2] {
+    with_memory_used_up(app, timeout, async |client| {
+        tokio::join!(post(client, "/", 3_000_000), post(client, "/", 3_000_000)).into()
+    })
+    .await
+}
+
+async fn with_memory_used_up<T>(app: App, timeout: &str, call: impl AsyncFnOnce(&Http2) -> T) -> T {
     let (received, mut uploads) = tokio::sync::mpsc::channel(1);
     let silent = App::script(move |mut connection| {
         let received = received.clone();
@@ -205,7 +264,7 @@ async fn uploads_with_memory_used_up(app: App, timeout: &str) -> [Http2Response;
         waiting.push(greedy.begin(request.expect("a request"), None).await);
         eventually("the upload arrives", async || uploads.try_recv().ok()).await;
     }
-    tokio::join!(post(&client, "/", 3_000_000), post(&client, "/", 3_000_000)).into()
+    call(&client).await
 }
 
 #[tokio::test]

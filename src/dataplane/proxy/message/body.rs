@@ -28,6 +28,8 @@ use outrigger_types::Mono;
 
 /// Pieces of a kept body below this size are copied.
 const COPY_THRESHOLD: usize = 4096;
+/// A piece below this size is joined with the next. The limits count only bytes, and a client may send each in a frame of its own.
+const MIN_PIECE: usize = 1024;
 
 /// Progress of a request body. Shared by the body, which the connection owns, and the code that handles the request.
 #[derive(Default)]
@@ -286,6 +288,15 @@ impl Source {
         missing == 0 || self.reserve.as_mut().is_some_and(|reserve| reserve.grow(missing))
     }
 
+    fn keep(&mut self, data: &Bytes) {
+        match self.buffered.last_mut() {
+            Some(last) if last.len() < MIN_PIECE => *last = [&last[..], data].concat().into(),
+            // A small piece would keep the whole buffer that it was read into.
+            _ if data.len() < COPY_THRESHOLD => self.buffered.push(Bytes::copy_from_slice(data)),
+            _ => self.buffered.push(data.clone()),
+        }
+    }
+
     fn claim_reserve(&mut self) -> bool {
         let unread = if self.incoming.is_end_stream() { Some(0) } else { self.incoming.size_hint().upper() };
         let excess = unread.map(|bytes| bytes.saturating_sub(self.remaining as u64));
@@ -360,10 +371,8 @@ impl Replay {
                 // No limit would count these.
                 Some(data) if data.is_empty() => {}
                 Some(data) if !source.overflowed && source.make_room(data.len()) => {
-                    // A small piece would keep the whole buffer that it was read into.
-                    let is_small = data.len() < COPY_THRESHOLD;
-                    source.buffered.push(if is_small { Bytes::copy_from_slice(data) } else { data.clone() });
-                    self.next += 1;
+                    source.keep(data);
+                    self.next = source.buffered.len();
                 }
                 Some(_) | None => {
                     if let (Some(trailers), Some(reserve)) = (frame.trailers_ref(), &mut source.reserve) {
@@ -416,6 +425,15 @@ mod tests {
     use http_body_util::BodyExt as _;
 
     use super::*;
+
+    #[test]
+    fn a_body_of_single_bytes_is_kept_in_few_pieces() {
+        let replay = Replay::new(ClientBody::new(Incoming::Empty, Version::HTTP_2), Rc::default(), 0);
+        let (mut source, body) =
+            (replay.source.borrow_mut(), (0..=255).cycle().take(3000).collect::<Bytes>());
+        (0..body.len()).for_each(|at| source.keep(&body.slice(at..=at)));
+        assert_eq!((source.buffered.len(), source.buffered.concat()), (3, body.to_vec()));
+    }
 
     #[tokio::test]
     async fn taps_of_one_body_are_read_independently() {

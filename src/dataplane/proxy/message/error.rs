@@ -94,6 +94,8 @@ pub(crate) struct ProxyError {
     /// Whether a pooled connection ended just as it was reused, which is no fault of the endpoint. `failure` says whether
     /// the request may have been processed.
     pub(crate) was_stale: bool,
+    /// Whether the connection had carried earlier requests over HTTP/1.1.
+    pub(crate) has_served_http1: bool,
     /// Delay after which a retry is useful.
     pub(crate) retry_after: Option<Duration>,
     /// Additional details for the client; safe to show.
@@ -117,6 +119,7 @@ impl ProxyError {
             reason,
             failure,
             was_stale: false,
+            has_served_http1: false,
             retry_after: None,
             details: None,
             source: None,
@@ -200,7 +203,8 @@ impl ProxyError {
         let failure = if unsent { Failure::NothingSent } else { Failure::NoResponseByte };
         let base =
             Self::new(disconnect_reason(&error), Flag::UpstreamReset, TERMINATED, failure).with_source(error);
-        Self { was_stale, ..base }.or_tls_rejected(reuse != Reuse::New)
+        let is_reused = reuse != Reuse::New;
+        Self { was_stale, has_served_http1: is_reused, ..base }.or_tls_rejected(is_reused)
     }
 
     /// A malformed response is still a response: the request has been processed.

@@ -18,8 +18,7 @@ pub(super) struct Reserve {
 impl Reserve {
     /// Claims the memory for `bytes`, or the largest share if their number is unknown. Returns whether it was free.
     pub(super) fn claim(&mut self, bytes: Option<u64>) -> bool {
-        let bytes = bytes.map_or(MAX_SHARE, |bytes| bytes.min(MAX_SHARE as u64) as usize);
-        self.raise_claim((bytes + bytes.div_ceil(SMALL_PIECE) * PIECE_COST).min(MAX_SHARE))
+        self.raise_claim(bytes.map_or(MAX_SHARE, |bytes| bytes.min(MAX_SHARE as u64) as usize))
     }
 
     fn raise_claim(&mut self, total: usize) -> bool {
@@ -33,7 +32,7 @@ impl Reserve {
 
     /// Returns whether another piece of `bytes` may be kept.
     pub(super) fn grow(&mut self, bytes: usize) -> bool {
-        let used = self.used + bytes + PIECE_COST;
+        let used = self.used + bytes;
         let fits = !self.is_closed && used <= MAX_SHARE && self.raise_claim(used);
         if fits {
             self.used = used;
@@ -67,10 +66,6 @@ impl Drop for Reserve {
     }
 }
 
-/// For its handle and its allocation. A client may send each byte in a frame of its own.
-const PIECE_COST: usize = 128;
-/// A claim covers pieces of this average size. Smaller ones need memory that is still free.
-const SMALL_PIECE: usize = 256;
 /// Such an endpoint reads little, so only the socket buffers fill. By default, Linux allows 4 MiB for sending (tcp(7)).
 const MAX_SHARE: usize = 5 << 20;
 /// For the whole process.
@@ -83,13 +78,14 @@ mod tests {
     #[test]
     fn each_share_and_their_sum_are_limited_and_a_claim_holds() {
         let [mut first, mut second, mut third, mut fourth, mut late] = <[Reserve; 5]>::default();
-        let share = MAX_SHARE - PIECE_COST;
-        assert!(first.claim(None) && second.claim(Some(u64::MAX)) && third.grow(share) && fourth.claim(None));
+        assert!(
+            first.claim(None) && second.claim(Some(u64::MAX)) && third.grow(MAX_SHARE) && fourth.claim(None)
+        );
         assert!(late.claim(Some(0)) && !late.claim(Some(1)) && !late.grow(1));
-        assert!(first.grow(share) && !first.grow(1));
+        assert!(first.grow(MAX_SHARE) && !first.grow(1));
         second.close();
         assert!(!second.grow(1));
-        assert_eq!((0..share).take_while(|_| late.grow(1)).count(), 40_642);
+        assert!(late.grow(MAX_SHARE));
         drop(first);
         assert!(Reserve::default().claim(None));
     }

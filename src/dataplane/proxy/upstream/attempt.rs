@@ -238,7 +238,7 @@ pub(crate) async fn run_http1(
         }
     };
     if may_be_rejected {
-        unstated::on_first_response(&response, pool, outgoing);
+        unstated::on_first_response(&response, outgoing);
     }
     outgoing.interims.on_response(response.status());
     // A client that got no 100 need not send its body.

@@ -4,11 +4,14 @@ use std::{ops::ControlFlow, pin::pin, rc::Rc, sync::Arc};
 
 use http::{Response, StatusCode, header};
 
-use super::{UpstreamRequest, UpstreamResponse, extended_connect, run_http1, send_http2, with_deadline};
+use super::{
+    UpstreamRequest, UpstreamResponse, extended_connect, run_http1, run_http2, send_http2, with_deadline,
+};
 use crate::{
     message::{body::RequestBody, deadline::Deadline, error::ProxyError},
     upstream::pool::{EndpointPool, H1Lease, H2Lease},
 };
+use outrigger_policy::retry::Failure;
 use outrigger_rt::{boxed, clock};
 use outrigger_snapshot::{Cluster, Protocol};
 use outrigger_types::{Flag, Mono};
@@ -74,6 +77,22 @@ async fn if_accepted(
     boxed(|| extended_connect::run(pool, cluster, outgoing, deadline, started)).await.map(Some)
 }
 
+/// Sends the request over HTTP/2, which the endpoint has just accepted in a test. So silence now is no rejection.
+async fn after_test(
+    pool: &Rc<EndpointPool>,
+    cluster: &Arc<Cluster>,
+    outgoing: &mut UpstreamRequest,
+    deadline: &mut Deadline,
+    started: Mono,
+) -> Result<Box<UpstreamResponse>, ProxyError> {
+    pool.doubt_protocol();
+    if outgoing.upgrade.is_none() {
+        return run_http2(pool, cluster, outgoing, deadline, started).await;
+    }
+    let response = if_accepted(pool, cluster, outgoing, deadline, started).await?;
+    response.ok_or_else(|| ProxyError::malformed("the endpoint rejects HTTP/1.1"))
+}
+
 /// Prepares the first request on an HTTP/1.1 connection, so that [`after_rejection`] has its body. Returns false if that lacks
 /// the memory, and the request must go through [`test_first`].
 pub(super) fn may_try_http1(pool: &EndpointPool, cluster: &Cluster, outgoing: &UpstreamRequest) -> bool {
@@ -81,7 +100,7 @@ pub(super) fn may_try_http1(pool: &EndpointPool, cluster: &Cluster, outgoing: &U
         return true;
     };
     body.open_reserve();
-    pool.only_http2.is_ruled_out() || body.claim_reserve()
+    body.claim_reserve()
 }
 
 /// Sends the request over HTTP/2 if the endpoint speaks nothing else. Otherwise returns a connection in place of `unused`.
@@ -97,12 +116,10 @@ pub(super) async fn test_first(
     drop(unused);
     // The timeouts for a response do not start by themselves while the body is unread.
     let (patience, expired) = deadline.response_timeout();
-    let tested = with_deadline(deadline, pin!(pool.test_patiently(cluster, patience))).await?;
+    let tested = with_deadline(deadline, pin!(pool.may_need_http2(cluster, patience))).await?;
     if tested.ok_or_else(|| ProxyError::timeout(expired))? {
         outgoing.body.iter().for_each(RequestBody::close_reserve);
-        if let Some(response) = if_accepted(pool, cluster, outgoing, deadline, started).await? {
-            return Ok(ControlFlow::Break(response));
-        }
+        return after_test(pool, cluster, outgoing, deadline, started).await.map(ControlFlow::Break);
     }
     let checkout =
         H1Lease::checkout(pool, cluster, outgoing.connection, outgoing.client.as_ref(), clock::now());
@@ -110,9 +127,8 @@ pub(super) async fn test_first(
 }
 
 /// Takes note of the first `response` on an HTTP/1.1 connection.
-pub(super) fn on_first_response<B>(response: &Response<B>, pool: &EndpointPool, outgoing: &UpstreamRequest) {
+pub(super) fn on_first_response<B>(response: &Response<B>, outgoing: &UpstreamRequest) {
     if !is_fixed_400(response) {
-        pool.only_http2.rule_out();
         outgoing.body.iter().for_each(RequestBody::close_reserve);
     }
 }
@@ -132,6 +148,18 @@ pub(super) fn may_be_rejection(result: &Result<Box<UpstreamResponse>, ProxyError
     }
 }
 
+/// Whether only the test can save the request, so that waiting for a silent endpoint delays no retry at another one.
+fn is_worth_waiting(result: &Result<Box<UpstreamResponse>, ProxyError>, outgoing: &UpstreamRequest) -> bool {
+    let Some(body) = outgoing.body.as_ref().filter(|body| body.is_kept()) else { return false };
+    let Err(error) = result else { return true };
+    let may_be_retried = match error.failure {
+        Failure::NothingSent => true,
+        Failure::NoResponseByte => outgoing.method.is_idempotent() && body.is_replayable(),
+        _ => false,
+    };
+    !may_be_retried && !error.has_served_http1
+}
+
 /// Sends a request again if its endpoint speaks only HTTP/2. Otherwise returns the `result` of its attempt over HTTP/1.1.
 pub(super) async fn after_rejection(
     result: Result<Box<UpstreamResponse>, ProxyError>,
@@ -144,7 +172,8 @@ pub(super) async fn after_rejection(
     if outgoing.body.as_ref().and_then(RequestBody::upload).is_some_and(|upload| upload.fault().is_some()) {
         return result;
     }
-    let tested = with_deadline(deadline, pin!(pool.speaks_only_http2(cluster))).await;
+    let patience = is_worth_waiting(&result, outgoing).then(|| deadline.response_timeout().0);
+    let tested = with_deadline(deadline, pin!(pool.speaks_only_http2(cluster, patience))).await;
     outgoing.body.iter().for_each(RequestBody::close_reserve);
     if !matches!(tested, Ok(true)) {
         return result;
@@ -157,6 +186,6 @@ pub(super) async fn after_rejection(
         // The connection of a response might go on reading the body, beyond what is kept.
         drop(replay.for_attempt());
     }
-    let error = result.err().unwrap_or_else(|| ProxyError::malformed("the endpoint rejects HTTP/1.1"));
-    if_accepted(pool, cluster, outgoing, deadline, started).await?.ok_or(error)
+    drop(result);
+    after_test(pool, cluster, outgoing, deadline, started).await
 }
