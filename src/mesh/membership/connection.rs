@@ -20,7 +20,7 @@ pub(super) use super::core::message::{KeyChange, MemberInfo, SyncReply, SyncRequ
 use super::core::{
     encryption::{Direction, DropReason, Keyring, StreamPosition, message_key, open_message, seal_message},
     message,
-    removal::{Removal, Removals},
+    removal::{MAX_KEPT, Removal, Removals},
 };
 use outrigger_identity::{Alpn, AnyMemberTls, CertificateInfo, MeshTls, TlsRefusal, random_bytes};
 use outrigger_net::{self as net, Stream, tls};
@@ -45,6 +45,9 @@ const MAX_SESSIONS: usize = 128;
 const MAX_SESSIONS_PER_ORIGIN: usize = MAX_SESSIONS / 2;
 /// Maximum number of requests per connection.
 pub(super) const MAX_REQUESTS: u8 = 2;
+/// Asks for missed removals. It tells nothing about the sender, and a member that knows of none refuses it at the start of a
+/// connection.
+pub(super) const REMOVALS_QUESTION: SyncRequest = SyncRequest::OpenQueries;
 
 /// Reason why a request to a member failed.
 #[derive(Debug, thiserror::Error)]
@@ -71,6 +74,9 @@ pub(super) enum CallError {
     NameTaken(SocketAddr),
     #[error("the gossip key was replaced when `{}` was removed", .0.machine.node.escape_debug())]
     KeyReplaced(Box<Removal>),
+    /// The notice of a server's removal, and those of later removals.
+    #[error("the gossip key was replaced when the server `{}` was removed", .0.machine.node.escape_debug())]
+    KeyWithheld(Box<Removal>, Vec<Removal>),
 }
 
 fn cause_of(error: &dyn std::error::Error) -> String {
@@ -236,7 +242,8 @@ impl MemberConnector {
     }
 
     /// Waits for a request on `session`; `None` after the last one. A member that has missed a removal gets its order
-    /// instead of a response: it has a valid certificate and the old key, and the removed machine has only the key.
+    /// instead of a response: it has a valid certificate and the old key, and the removed machine has only the key. A removed
+    /// server has both, so after its removal the member gets only notices.
     pub(super) async fn recv_request(
         &self,
         session: &mut Session,
@@ -247,12 +254,23 @@ impl MemberConnector {
         let removals = self.removals.load();
         let unknown =
             message_key(&sealed).filter(|id| keyring.find(*id).is_none() && session.serial.is_some());
-        let Some((order, old_key)) = unknown.and_then(|id| removals.successor_of(id)) else {
-            return session.open(sealed, Direction::Request, keyring).map(Some);
+        let successor = |id| removals.successor_of(id).map(|(order, key)| (vec![order.clone()], key));
+        let Some((orders, old_key)) =
+            unknown.and_then(|id| successor(id).or_else(|| removals.notices_for(id)))
+        else {
+            let is_first = session.counts[Direction::Request as usize] == 0;
+            let request = session.open(sealed, Direction::Request, keyring)?;
+            // Members that are left behind with the same key still gossip, but tell each other of removals when asked.
+            let missed = removals.missed_with(keyring.primary());
+            if is_first && request == REMOVALS_QUESTION && !missed.is_empty() {
+                let notices: Vec<Removal> = missed.iter().map(Removal::notice).collect();
+                return session.tell_of_removals(&notices, keyring).await.map(|()| None);
+            }
+            return Ok(Some(request));
         };
         let old_keyring = Keyring::new(old_key);
         session.open::<SyncRequest>(sealed, Direction::Request, &old_keyring)?;
-        session.reply(&SyncReply::KeyReplaced(order.clone()), &old_keyring).await?;
+        session.tell_of_removals(&orders, &old_keyring).await?;
         Ok(None)
     }
 
@@ -293,6 +311,13 @@ impl Session {
         match self.receive(Direction::Response, keyring).await?.ok_or(CallError::Closed)? {
             SyncReply::NameTaken { address } => Err(CallError::NameTaken(address)),
             SyncReply::Refused(reason) => Err(CallError::Refused(reason)),
+            SyncReply::KeyReplaced(notice) if notice.is_notice() => {
+                let sealed = self.read_frame(MAX_KEPT * MAX_FIRST_MESSAGE as usize).await?;
+                let mut later: Vec<Removal> =
+                    self.open(sealed.ok_or(CallError::Protocol)?, Direction::Response, keyring)?;
+                later.truncate(MAX_KEPT - 1);
+                Err(CallError::KeyWithheld(Box::new(notice), later))
+            }
             SyncReply::KeyReplaced(order) => Err(CallError::KeyReplaced(Box::new(order))),
             response => Ok(response),
         }
@@ -301,6 +326,13 @@ impl Session {
     /// Sends a response.
     pub(super) async fn reply(&mut self, reply: &SyncReply, keyring: &Keyring) -> Result<(), CallError> {
         self.send(reply, Direction::Response, keyring).await
+    }
+
+    /// Responds with one order, or with notices. Those may not all fit into a first message.
+    async fn tell_of_removals(&mut self, removals: &[Removal], keyring: &Keyring) -> Result<(), CallError> {
+        let (first, later) = removals.split_first().ok_or(CallError::Protocol)?;
+        self.reply(&SyncReply::KeyReplaced(first.clone()), keyring).await?;
+        if first.is_notice() { self.send(&later, Direction::Response, keyring).await } else { Ok(()) }
     }
 
     /// Waits until the peer closes the connection or sends out of turn; it is useless then. Cancel-safe.

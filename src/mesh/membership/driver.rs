@@ -94,6 +94,8 @@ struct Driver {
     keyring: Keyring,
     data_dir: Arc<DataDir>,
     remembered: Remembered,
+    /// Whether machines can be removed from this mesh.
+    has_removals: bool,
     /// The revision of the view that `remembered` has seen; `None` while it is being written.
     remembered_revision: Option<u64>,
     udp: UdpSocket,
@@ -284,7 +286,10 @@ impl Driver {
     /// The members that count now.
     fn current_view(&self) -> MembershipView {
         let mut view = self.machine.view(clock::now());
-        view.removed = view.members.extract_if(.., |one| self.removed.contains(&one.id)).collect();
+        let with_same_key = self.removed_with_same_key();
+        let is_removed = |id| self.removed.contains(&id) || with_same_key.contains(&id);
+        view.removed = view.members.extract_if(.., |one| is_removed(one.id)).collect();
+        view.stranding = self.stranding().map(|reason| reason.to_string().into());
         if self.twins.own.is_copy {
             view.members.retain(|member| view.own == Some(member.id));
             view.is_isolated = false;

@@ -15,7 +15,7 @@ use super::{
 use outrigger_certificates::{Announcement, TRUST_TAG, identity::Identity};
 use outrigger_config::Config;
 use outrigger_directory::dns::Resolver;
-use outrigger_identity::MeshTls;
+use outrigger_identity::{IdentitySource, MeshTls};
 use outrigger_membership::{
     AppProtocol, Facts, Handle, Health, Lookup, Membership, Seed,
     core::{
@@ -58,8 +58,9 @@ pub(super) async fn open(
         let mut membership = None;
         if let Some(params) = bundle.mesh.clone() {
             let bound = Membership::bind(params, mesh.clone(), &registry, lookup).await;
-            membership =
-                Some(bound.map_err(RunError::start(context))?.with_operator(bundle.admin.access.operator));
+            let bound = bound.map_err(RunError::start(context))?.with_operator(bundle.admin.access.operator);
+            let source = bundle.identity.as_ref().map(|identity| &identity.source);
+            membership = Some(bound.with_builtin_ca(matches!(source, Some(IdentitySource::Builtin(_)))));
         }
         let store = store::open(&bundle, membership.as_ref(), mesh, &registry).await?;
         Ok((membership, store))

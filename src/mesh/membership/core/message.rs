@@ -182,6 +182,7 @@ pub enum SyncReply {
     /// The response to a query.
     Answer(Bytes),
     /// Rejected: this order has replaced the client's gossip key. Unknown to releases up to 0.3, like all that follow.
+    /// If it is only a notice, another message follows with a list of the later notices. Release 0.4.0 does not read that.
     KeyReplaced(Removal),
     /// The server has the client's ID.
     Twin(Twin),

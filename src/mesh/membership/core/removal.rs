@@ -1,6 +1,10 @@
 //! The operator's order to remove a machine from the mesh and to replace the gossip keys that it knows. A member keeps the
 //! latest orders, so that it can pass one on to a member that was away.
+//!
+//! An order without keys is a *notice*. It is for a member that has missed the removal of a server: that member cannot prove that
+//! it deserves the new key, but must learn whom to refuse.
 
+use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
 use super::{encryption::Keyring, view::MemberId};
@@ -11,6 +15,9 @@ use outrigger_types::{OperatorKey, Secret, sign};
 pub const MAX_LISTED: usize = 200;
 /// Most orders that are kept. A member that has missed more of them needs the key by hand.
 pub const MAX_KEPT: usize = 32;
+/// Marks the entry of `old_keys` that holds the signature of the notice. Release 0.4.0 skips entries that are no keys, but stores
+/// them and passes them on; it would lose a further field.
+const NOTICE_SIGNATURE: &str = "notice:";
 
 /// The machine to remove.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +37,9 @@ pub struct RemovedMachine {
 pub struct Removal {
     /// The machine to remove.
     pub machine: RemovedMachine,
+    /// In a notice, only their IDs. See also [`NOTICE_SIGNATURE`].
     old_keys: Vec<String>,
+    /// Empty in a notice.
     new_key: String,
     /// Empty in a mesh without an operator token.
     signature: Vec<u8>,
@@ -56,9 +65,39 @@ impl Removal {
         token: Option<&Secret>,
     ) -> Self {
         let old_keys = keyring.keys().map(|(_, key)| key.expose().to_owned()).collect();
-        let order = Self { machine, old_keys, new_key: new_key.expose().to_owned(), signature: Vec::new() };
-        let signature = token.and_then(|token| sign(token.expose(), &order.signed_bytes()));
-        Self { signature: signature.unwrap_or_default(), ..order }
+        let mut order =
+            Self { machine, old_keys, new_key: new_key.expose().to_owned(), signature: Vec::new() };
+        let signature = |order: &Self| token.and_then(|token| sign(token.expose(), &order.signed_bytes()));
+        if let Some(signature) = signature(&order.notice()) {
+            order.old_keys.push(format!("{NOTICE_SIGNATURE}{}", HEXLOWER.encode(&signature)));
+        }
+        Self { signature: signature(&order).unwrap_or_default(), ..order }
+    }
+
+    /// The order without its keys. It has no signature if release 0.4.0 has given the order.
+    pub fn notice(&self) -> Self {
+        if self.is_notice() {
+            return self.clone();
+        }
+        let signature = self.old_keys.iter().find_map(|entry| entry.strip_prefix(NOTICE_SIGNATURE));
+        Self {
+            machine: self.machine.clone(),
+            old_keys: self.old_keys().map(|key| GossipKeyId::of(&key).to_string()).collect(),
+            new_key: String::new(),
+            signature: signature
+                .and_then(|digits| HEXLOWER.decode(digits.as_bytes()).ok())
+                .unwrap_or_default(),
+        }
+    }
+
+    /// Whether it lacks its keys.
+    pub fn is_notice(&self) -> bool {
+        self.new_key.is_empty()
+    }
+
+    /// Whether this is the notice of a server's removal that has replaced the key `id`.
+    pub fn strands(&self, id: GossipKeyId) -> bool {
+        self.is_notice() && self.machine.has_authority && self.old_keys.contains(&id.to_string())
     }
 
     /// Whether the operator with this key has given the order.
@@ -111,7 +150,7 @@ impl std::fmt::Debug for Removal {
     }
 }
 
-/// The latest orders that a member has carried out, the oldest first.
+/// The latest orders that a member has carried out, and the notices that it has taken, the oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removals {
     orders: Vec<Removal>,
@@ -144,6 +183,28 @@ impl Removals {
     /// Whether an order has replaced the key with this ID.
     pub fn has_replaced(&self, id: GossipKeyId) -> bool {
         self.orders.iter().any(|order| order.old_keys().any(|key| GossipKeyId::of(&key) == id))
+    }
+
+    /// The order of `notice`, or the notice itself if only that is known.
+    pub fn find(&self, notice: &Removal) -> Option<&Removal> {
+        self.orders.iter().rfind(|order| order.notice() == *notice)
+    }
+
+    /// If this member is left behind with the key `id`, the notices of the removals since then. The first is that of a server.
+    pub fn missed_with(&self, id: GossipKeyId) -> &[Removal] {
+        self.orders.iter().position(|notice| notice.strands(id)).map_or(&[], |first| &self.orders[first..])
+    }
+
+    /// If a removed server knows the key `id`, the notices of that removal and all later ones, and that key.
+    pub fn notices_for(&self, id: GossipKeyId) -> Option<(Vec<Removal>, GossipKey)> {
+        let old_key = |order: &Removal| order.old_keys().find(|key| GossipKeyId::of(key) == id);
+        let (first, key) =
+            self.orders.iter().enumerate().find_map(|(at, order)| Some((at, old_key(order)?)))?;
+        let mut notices: Vec<Removal> = self.orders[first..].iter().map(Removal::notice).collect();
+        // An interrupted removal may have come before.
+        let server = notices.iter().position(|notice| notice.strands(id))?;
+        notices.swap(0, server);
+        Some((notices, key))
     }
 
     /// The order for a member with a valid certificate that still has the key `id`, and that key. There is none for a key
@@ -208,6 +269,28 @@ mod tests {
         let other_machine = Removal { machine: RemovedMachine::default(), ..signed.clone() };
         assert!(!other_key.is_signed_by(&operator) && !other_machine.is_signed_by(&operator));
         assert!(!format!("{signed:?}").contains(key(2).expose()));
+    }
+
+    #[test]
+    fn notices_are_signed_hold_no_key_and_begin_with_the_server() {
+        let (operator, mut removals) = (OperatorKey::from_token(TOKEN).unwrap(), Removals::default());
+        for number in 1..=3 {
+            removals.add(&order(&Keyring::new(key(number)), number + 1, number == 2));
+        }
+        let id = |number| GossipKeyId::of(&key(number));
+        assert!([1, 3, 4].iter().all(|number| removals.notices_for(id(*number)).is_none()));
+        let (notices, old_key) = removals.notices_for(id(2)).unwrap();
+        assert_eq!((notices.len(), old_key), (2, key(2)));
+        assert!(notices.iter().all(|notice| notice.is_signed_by(&operator)));
+        let text = serde_json::to_string(&notices).unwrap();
+        assert!((1..=4).all(|number| !text.contains(key(number).expose())));
+        assert!(notices[0].applied_to(&Keyring::new(key(2)), RemovalStep::Retire).is_none());
+        let for_another_key = Removal { old_keys: vec![id(4).to_string()], ..notices[0].clone() };
+        assert!(!for_another_key.is_signed_by(&operator));
+
+        let stranded = Removals { orders: notices.clone() };
+        assert_eq!(stranded.missed_with(id(2)), notices);
+        assert!(stranded.missed_with(id(4)).is_empty() && removals.missed_with(id(2)).is_empty());
     }
 
     #[test]

@@ -129,6 +129,8 @@ pub struct MembershipView {
     pub hears_nobody: bool,
     /// Reason why this node cannot join its mesh, while that is the case.
     pub join_problem: Option<Arc<str>>,
+    /// Why this node needs the gossip key by hand, if it does. It may still gossip with others that have the old one.
+    pub stranding: Option<Arc<str>>,
     /// Whether this node has joined.
     pub join_state: JoinState,
     /// Members whose listeners stay open while they restart, as they were before.
@@ -163,7 +165,8 @@ impl MembershipView {
                     .to_owned(),
             );
         }
-        let problem = self.join_problem.as_ref().filter(|_| self.join_state == JoinState::Rejected)?;
+        let problem = self.join_problem.as_ref().filter(|_| self.join_state == JoinState::Rejected);
+        let problem = self.stranding.as_ref().or(problem)?;
         Some(format!("this sidecar cannot join its mesh: {problem}"))
     }
 
@@ -181,6 +184,7 @@ impl MembershipView {
         Self {
             members: Vec::new(),
             join_problem: self.join_problem.clone(),
+            stranding: self.stranding.clone(),
             restarting: self.restarting.clone(),
             unanswered: self.unanswered.clone(),
             removed: self.removed.clone(),

@@ -240,6 +240,9 @@ impl Driver {
         if info.seen.id == self.machine.own_record().id {
             return Err("duplicate node ID: mesh.data_dir was copied between two nodes".to_owned());
         }
+        if self.removed_with_same_key().contains(&info.seen.id) {
+            return Err("the member was removed from the mesh".to_owned());
+        }
         if self.connector.mesh.is_some() && service != Some(&*facts.service) {
             let proved = service.unwrap_or("-");
             return Err(format!(

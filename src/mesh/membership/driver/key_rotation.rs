@@ -120,6 +120,12 @@ impl Driver {
                 removal.new_key().is_some_and(|key| self.keyring.find(GossipKeyId::of(&key)).is_some());
             return if is_done { Ok(()) } else { Err(KeyringError::Changed) };
         };
+        self.exclude(removal, step, sender);
+        self.replace_keyring(keyring, sender)
+    }
+
+    /// Stores a verified order or notice, and takes the part of `step` that concerns the machine.
+    pub(super) fn exclude(&mut self, removal: &Removal, step: RemovalStep, sender: &str) {
         let mut removals = (*self.connector.removals.load()).clone();
         if removals.add(removal) {
             if let Err(error) = self.data_dir.persist_removals(&removals) {
@@ -141,23 +147,6 @@ impl Driver {
             // Earlier, the machine could still read this, and would refute it.
             if step == RemovalStep::Retire {
                 self.machine.mark_dead(*id, clock::now());
-            }
-        }
-        self.replace_keyring(keyring, sender)
-    }
-
-    /// Takes the new key if `error` has the order of a removal that this node has missed, and notes if this node itself is
-    /// turned away as revoked.
-    pub(super) fn learn_of_removal(&mut self, error: &CallError) {
-        if outrigger_identity::refusal_by_peer(error) == Some("tls_own_certificate_revoked") {
-            self.dirty |= !std::mem::replace(&mut self.is_refused_as_revoked, true);
-        }
-        if let CallError::KeyReplaced(removal) = error {
-            match self.apply_removal(removal, RemovalStep::Retire, "a member that was asked") {
-                Ok(()) => self.peer_sync.exchange_soon(),
-                Err(error) => {
-                    tracing::warn!(%error, "cannot take the gossip key that has replaced this node's");
-                }
             }
         }
     }

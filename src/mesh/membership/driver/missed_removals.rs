@@ -1,28 +1,37 @@
-//! Asks for the removals that a member has missed while it was down, before it gossips. Until it knows of them, it has the same
+//! Asks for the removals that a member has missed while it was down or cut off. Until it knows of them, it has the same
 //! key as the removed machines, and would accept their certificates.
 
-use std::{collections::BTreeSet, future::ready, time::Duration};
+use std::{
+    collections::BTreeSet,
+    future::ready,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    time::Duration,
+};
 
 use futures_util::{StreamExt as _, stream};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{
     Driver,
-    peer_sync::{MAX_ROUND_CONNECTIONS, call_member},
+    peer_sync::{MAX_ROUND_CONNECTIONS, TaskResult, call_member},
 };
 use crate::{
-    connection::{CallError, SyncRequest},
-    core::removal::MAX_KEPT,
+    MemberId, MemberState,
+    connection::{CallError, REMOVALS_QUESTION},
+    core::removal::{MAX_KEPT, Removal, RemovalStep},
 };
 
 /// Callers wait while a sidecar restarts.
 const MAX_WAIT: Duration = Duration::from_secs(2);
+/// Shortest wait for the other members once most servers have answered. Those may all have been removed.
+const MIN_GRACE: Duration = Duration::from_millis(100);
+/// The sender of an order, for the log.
+const ASKED: &str = "a member that was asked";
 
 impl Driver {
     /// Takes the missed orders one by one. Waits at most `patience` for each, since the other members may be down too.
     pub(super) async fn take_missed_removals(&mut self, patience: Duration) {
-        // Orders are only passed on over mutual TLS, and only a server gives them.
-        if self.connector.mesh.is_none() || self.remembered.servers.is_empty() {
+        if !self.has_removals {
             return;
         }
         self.publish();
@@ -34,34 +43,114 @@ impl Driver {
     }
 
     /// Returns whether the key has changed. A removed machine accepts the old key, and so does a server that was away too. So it
-    /// waits for most of the servers. Cancel-safe.
+    /// waits for most of the servers, or of the seeds if it remembers none. Cancel-safe.
     async fn take_next_removal(&mut self) -> bool {
         let (connector, keyring) = (&self.connector.clone(), &self.keyring.clone());
         let mut asked = BTreeSet::from([self.twins.own.address]);
-        // This request tells nothing about the sender, and every member with its key refuses it at the start of a connection.
-        let request = &SyncRequest::OpenQueries;
-        let mut answers = stream::iter(self.remembered.addresses().collect::<Vec<_>>())
-            .chain(self.peer_sync.seed_addresses().flat_map(stream::iter))
+        let (request, started) = (&REMOVALS_QUESTION, Instant::now());
+        let servers: Vec<_> = self.remembered.servers.iter().map(|server| server.address).collect();
+        // The only server of a mesh has given all orders itself.
+        let remembered: Vec<_> = self.remembered.addresses().filter(|_| !servers.is_empty()).collect();
+        let (seeds, calls) = (self.peer_sync.seed_addresses(), &AtomicUsize::new(0));
+        let seed_count = seeds.len();
+        let mut answers = stream::iter(remembered)
+            .chain(seeds.flat_map(stream::iter))
             .filter(move |address| ready(asked.insert(*address)))
             .map(|address| async move {
+                calls.fetch_add(1, Relaxed);
                 (address, call_member(connector, address, request, None, keyring, MAX_WAIT).await)
             })
             .buffer_unordered(MAX_ROUND_CONNECTIONS)
             .boxed();
-        let mut agreeing = 0;
-        while let Some((address, answer)) = answers.next().await {
+        let (mut agreeing, mut end) = (0, started + MAX_WAIT);
+        while let Ok(Some((address, answer))) = timeout_at(end, answers.next()).await {
             let Err(error) = answer else { continue };
             self.learn_of_removal(&error);
             if self.keyring.primary() != keyring.primary() {
                 return true;
             }
-            let servers = &self.remembered.servers;
-            let is_server = servers.iter().any(|server| server.address == address);
-            agreeing += usize::from(is_server && matches!(error, CallError::Refused(_)));
-            if 2 * agreeing > servers.len() {
-                break;
+            let counts = servers.is_empty() || servers.contains(&address);
+            agreeing += usize::from(counts && matches!(error, CallError::Refused(_)));
+            let all = if servers.is_empty() { calls.load(Relaxed).max(seed_count) } else { servers.len() };
+            if 2 * agreeing > all {
+                end = end.min(Instant::now() + started.elapsed().max(MIN_GRACE));
             }
         }
         false
+    }
+
+    /// Asks one of the dead members if this node may be on the smaller side of a partition. If a removed server is on that side
+    /// too, nothing else makes it connect to the others, and they can no longer read its packets.
+    pub(super) fn ask_lost_member(&mut self) {
+        let dead: Vec<_> = self.machine.roster.dead_addresses().collect();
+        let count = |state| self.machine.servers().filter(|server| server.state == state).count();
+        let is_minority =
+            dead.len() > self.machine.num_peers() || count(MemberState::Dead) >= count(MemberState::Alive);
+        let chosen = self.peer_sync.rng.choice(dead).filter(|_| self.has_removals && is_minority);
+        let Some(address) = chosen else { return };
+        let (connector, keyring) = (self.connector.clone(), self.keyring.clone());
+        self.peer_sync.tasks.spawn(async move {
+            let answer = call_member(&connector, address, &REMOVALS_QUESTION, None, &keyring, MAX_WAIT).await;
+            answer.err().map_or(TaskResult::Nothing, |error| TaskResult::TurnedAway(Box::new(error)))
+        });
+    }
+
+    /// Takes the order or the notices in `error`, and notes if this node itself is turned away as revoked.
+    pub(super) fn learn_of_removal(&mut self, error: &CallError) {
+        if outrigger_identity::refusal_by_peer(error) == Some("tls_own_certificate_revoked") {
+            self.dirty |= !std::mem::replace(&mut self.is_refused_as_revoked, true);
+        }
+        match error {
+            CallError::KeyReplaced(order) => self.take_order(order),
+            CallError::KeyWithheld(notice, later) => self.take_notices(notice, later),
+            _ => {}
+        }
+    }
+
+    fn take_order(&mut self, order: &Removal) {
+        match self.apply_removal(order, RemovalStep::Retire, ASKED) {
+            Ok(()) => self.peer_sync.exchange_soon(),
+            Err(error) => tracing::warn!(%error, "cannot take the gossip key that has replaced this node's"),
+        }
+    }
+
+    /// The first notice must name this node's key, so that nobody can replay old ones to a member that is up to date.
+    fn take_notices(&mut self, first: &Removal, later: &[Removal]) {
+        let (known, operator) = (self.connector.removals.load(), self.operator);
+        let is_signed = |notice: &Removal| operator.is_none_or(|operator| notice.is_signed_by(&operator));
+        if !first.strands(self.keyring.primary()) {
+            return;
+        }
+        match known.find(first) {
+            // It has missed only the later steps.
+            Some(order) if !order.is_notice() => return self.take_order(order),
+            None if !is_signed(first) => return,
+            _ => {}
+        }
+        for notice in std::iter::once(first).chain(later) {
+            if notice.is_notice() && known.find(notice).is_none() && is_signed(notice) {
+                self.exclude(notice, RemovalStep::Retire, ASKED);
+                self.dirty = true;
+            }
+        }
+    }
+
+    /// The removed members with which this node still shares its gossip key. A server among them can renew its certificate.
+    pub(super) fn removed_with_same_key(&self) -> BTreeSet<MemberId> {
+        let removals = self.connector.removals.load();
+        let missed = removals.missed_with(self.keyring.primary()).iter();
+        missed
+            .flat_map(|notice| &notice.machine.members)
+            .copied()
+            .filter(|id| *id != self.twins.own.id)
+            .collect()
+    }
+
+    /// Why this node needs the gossip key by hand, if it does.
+    pub(super) fn stranding(&self) -> Option<CallError> {
+        let notice = self.connector.removals.load().missed_with(self.keyring.primary()).first()?.clone();
+        // The removed server itself must not get that advice.
+        let is_own = notice.machine.members.contains(&self.twins.own.id);
+        (!is_own).then(|| CallError::KeyWithheld(Box::new(notice), Vec::new()))
     }
 }

@@ -134,7 +134,7 @@ pub(super) struct PeerSync {
     seeds: Vec<Seed>,
     own: SocketAddr,
     tuning: Tuning,
-    rng: fastrand::Rng,
+    pub(super) rng: fastrand::Rng,
     join: NextAttempt,
     pub(super) round: Option<Round>,
     next_seeds: Mono,
@@ -240,6 +240,7 @@ impl Driver {
             } else if peers > 0 && sync.next_seeds <= now {
                 sync.next_seeds = now.after(SEED_INTERVAL);
                 let seeds = sync.seeds.clone();
+                self.ask_lost_member();
                 if !seeds.is_empty() {
                     self.start_round(Purpose::Seeds, seeds);
                 }
@@ -448,7 +449,8 @@ impl Driver {
             | CallError::Decrypt(_)
             | CallError::Tls(..)
             | CallError::Closed
-            | CallError::KeyReplaced(_) => JoinResult::Refused,
+            | CallError::KeyReplaced(_)
+            | CallError::KeyWithheld(..) => JoinResult::Refused,
             _ if round.result == JoinResult::Unresolved => JoinResult::Unreachable,
             _ => round.result,
         };
@@ -526,7 +528,8 @@ fn push_pull_result(error: &CallError) -> PushPullResult {
         | CallError::NameTaken(_)
         | CallError::Tls(..)
         | CallError::Closed
-        | CallError::KeyReplaced(_) => PushPullResult::Refused,
+        | CallError::KeyReplaced(_)
+        | CallError::KeyWithheld(..) => PushPullResult::Refused,
         CallError::Decrypt(_) | CallError::Protocol => PushPullResult::Malformed,
     }
 }

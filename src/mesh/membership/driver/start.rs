@@ -87,6 +87,7 @@ pub struct Membership {
     notices: Notices,
     queries: QueryLink,
     operator: Option<OperatorKey>,
+    has_builtin_ca: bool,
 }
 
 impl Membership {
@@ -166,6 +167,7 @@ impl Membership {
             handle,
             queries,
             operator: None,
+            has_builtin_ca: false,
             // Closed until `Self::notices` is called.
             notices: Notices::new(mpsc::channel(1).1, mpsc::channel(1).0),
         })
@@ -176,6 +178,11 @@ impl Membership {
     pub fn with_operator(self, operator: Option<OperatorKey>) -> Self {
         self.connector.ban_removed(operator);
         Self { operator, ..self }
+    }
+
+    /// States whether the certificates come from the built-in authority, whose servers can remove machines.
+    pub fn with_builtin_ca(self, has_builtin_ca: bool) -> Self {
+        Self { has_builtin_ca, ..self }
     }
 
     /// Returns the handle for other parts of the process.
@@ -258,6 +265,9 @@ impl Membership {
         let mut driver = Driver {
             twins: Twins::new(twin),
             operator: self.operator,
+            // Orders are only passed on over mutual TLS. A member with certificate files may have them from that authority.
+            has_removals: self.connector.mesh.is_some()
+                && (self.has_builtin_ca || !self.remembered.servers.is_empty()),
             serials: self.handle.serials,
             removed: BTreeSet::new(),
             revoked: BTreeSet::new(),

@@ -85,7 +85,10 @@ fn result(report: &RemovalReport) -> String {
         text += &wrap(
             "        ",
             &match server {
-                true => format!("They may still accept the removed machine, and are locked out: {by_hand}"),
+                true => format!(
+                    "Until they reach another member, they may still accept the removed machine. They do not get \
+                     the new key: {by_hand}"
+                ),
                 false => format!(
                     "Until they reach a server, they may still accept the removed machine. They also get the new key, \
                      unless they have release 0.3 or another operator token. In that case, {by_hand}"
