@@ -306,3 +306,60 @@ async fn a_member_that_learns_of_a_removal_without_a_server_rejects_that_machine
     witness.stop("KILL").await;
     restart().await;
 }
+
+#[tokio::test]
+#[ignore = "full level: starts three servers"]
+async fn a_member_that_has_missed_the_removal_of_a_server_rejects_it_and_machines_removed_later() {
+    let (app, mut first) = (App::with_body("secret").await, Machine::init("s1", &[]).await);
+    let (mut second, removed) =
+        (first.admit(&["--server"], "s2", &[]).await, first.admit(&["--server"], "s3", &[]).await);
+    until_voters(&first, 3).await;
+    first.succeed(&["intentions", "allow", "*", "--to", "*"]).await;
+    let (mut witness, stolen) =
+        (first.admit(&["web"], "web-1", &[]).await, first.admit(&["web"], "web-2", &[]).await);
+    let mut away = first.admit(&["shop"], "shop-1", &["--app", &app.endpoint()]).await;
+    let mut late = first.admit(&["shop"], "shop-2", &["--app", &app.endpoint()]).await;
+    let (honest, thieves) = (thief(&witness), [thief(&removed), thief(&stolen)]);
+    for (one, other) in [(&away, &witness), (&late, &away)] {
+        assert_eq!(thieves[0].http1(one.address(15006)).await.get("shop", "/").await.text(), "secret");
+        let address = other.address(7946).to_string();
+        wait_until("it remembers the other", || one.read("mesh/members").contains(&address)).await;
+    }
+    away.stop("TERM").await;
+    late.stop("TERM").await;
+    first.succeed(&["members", "remove", "s3", "--yes"]).await;
+    first.succeed(&["members", "remove", "web-2"]).await;
+    first.stop("KILL").await;
+    second.stop("KILL").await;
+    let comes_back = async |machine: &mut Machine| {
+        let inbound = machine.address(15006);
+        machine.launch().await;
+        eventually("it listens", async || tokio::net::TcpStream::connect(inbound).await.ok()).await;
+        for thief in &thieves {
+            assert_eq!(thief.expect_alert(inbound).await, rustls::AlertDescription::CertificateRevoked);
+        }
+        assert_eq!(honest.http1(inbound).await.get("shop", "/").await.text(), "secret");
+        assert!(machine.members().await.iter().all(|one| one["node"] != "s3" && one["node"] != "web-2"));
+        let status = machine.json("/v1/status").await.to_string();
+        assert!(
+            status.contains("when the server `s3` was removed") && status.contains("copy `keyring`"),
+            "{status}"
+        );
+    };
+    comes_back(&mut away).await;
+    let new_keys = keys(&witness).await;
+    assert_ne!(keys(&away).await, new_keys);
+    // Now only the stored notices tell of the removals.
+    witness.stop("KILL").await;
+    away.stop("KILL").await;
+    comes_back(&mut away).await;
+    comes_back(&mut late).await;
+
+    away.stop("KILL").await;
+    std::fs::copy(first.path("mesh/keyring"), away.path("mesh/keyring")).expect("copy the keyring");
+    first.launch().await;
+    second.launch().await;
+    away.start().await;
+    away.until_members(&["s1", "s2", "shop-1"]).await;
+    assert_eq!((keys(&away).await, away.condition("mesh-not-joined").await), (new_keys, None));
+}

@@ -79,6 +79,8 @@ def cut_off(cluster: Cluster, api: Api) -> None:
     cluster.until(lambda: api.condition("mesh-cut-off"), "an instance without a network reports that", SECONDS)
     check(set(api.get("/v1/status")["answers"].values()) == {"no"}, "and that nothing works", api.status())
     check_nobody_is_blamed("meanwhile")
+    conditions = api.get("/v1/status")["conditions"]
+    check(conditions[0]["name"] == "mesh-cut-off", "the cause comes first", conditions)
     cluster.network.heal()
     cluster.until(lambda: not api.condition("mesh-cut-off"), "the condition ends with the fault", SECONDS)
     check_nobody_is_blamed("afterwards")

@@ -102,6 +102,12 @@ pub(super) static ALL: [Kind; 73] = [
         .remedy("correct the file or URL of the keys; until then all JWTs of this issuer are rejected"),
     self_logged("token-keys-stale", Warning, &[], Each(application::token_keys_stale))
         .remedy("correct the file or URL of the keys; until then the last known keys are used"),
+    // Before the conditions of services, which they cause.
+    self_logged("mesh-not-joined", Error, &[Outbound, Shared], Once(shared::mesh_not_joined))
+        .remedy("change `mesh.node` if the name is taken; otherwise compare `join`, `cluster` and the gossip key in `mesh` \
+         with a sidecar that has joined, and check that others reach this one at `mesh.advertise`"),
+    self_logged("mesh-cut-off", Error, &[Outbound], Once(shared::mesh_cut_off))
+        .remedy("`outrigger members` lists them; if they run, check the network and firewalls (UDP and TCP on the port of `mesh.bind`)"),
     condition("service-unknown", Error, &[Outbound], Each(services_unknown))
         .remedy("start the service, or correct its name; `outrigger members` lists the members"),
     condition("service-down", Error, &[Outbound], Service(service::down))
@@ -151,11 +157,6 @@ pub(super) static ALL: [Kind; 73] = [
         "stop the copy, empty its directories, and let it join with a new invitation; if somebody else has the copy, \
          remove this member with `outrigger members remove`",
     ),
-    self_logged("mesh-not-joined", Error, &[Outbound, Shared], Once(shared::mesh_not_joined))
-        .remedy("change `mesh.node` if the name is taken; otherwise compare `join`, `cluster` and the gossip key in `mesh` \
-         with a sidecar that has joined, and check that others reach this one at `mesh.advertise`"),
-    self_logged("mesh-cut-off", Error, &[Outbound], Once(shared::mesh_cut_off))
-        .remedy("`outrigger members` lists them; if they run, check the network and firewalls (UDP and TCP on the port of `mesh.bind`)"),
     condition("port-blocked-in", Warning, &[Inbound], Each(network::blocked_in)).remedy(ports::REMEDY),
     condition("port-blocked-out", Warning, &[Outbound], Each(network::blocked_out)).remedy(ports::REMEDY),
     condition("rate-limit-cut-off", Warning, &[], Each(shared::rate_limits_cut_off))

@@ -1,8 +1,11 @@
 //! Problems with a service that the application calls.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
-use super::{finding, finding_for, format_duration, shared::is_alone};
+use super::{
+    finding, finding_for, format_duration,
+    shared::{has_partial_view, is_alone},
+};
 use crate::status::{
     conditions::{
         ConditionInput, Finding,
@@ -17,13 +20,29 @@ use crate::status::{
 };
 use outrigger_api::sidecar::RequestCounts;
 use outrigger_journal::OTHER_ADDRESSES;
+use outrigger_membership::MemberState;
 use outrigger_policy::route::HostPattern;
 use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, Protocol, ServicePort};
 use outrigger_types::{Direction, Flag, kubernetes::is_port_name};
 
 /// Most endpoints that one line names.
 const MAX_LISTED: usize = 3;
-const NO_MEMBER: &str = "no member of the mesh provides it";
+
+/// Replaces the remedy for a service of the mesh if the fault may be here.
+fn remedy_if_cut_off(input: &ConditionInput<'_>) -> Option<String> {
+    const REMEDY: &str =
+        "first restore this sidecar's contact with the mesh; the service itself may be working";
+    has_partial_view(input).then(|| REMEDY.to_owned())
+}
+
+fn without_member(input: &ConditionInput<'_>, name: &str) -> Finding {
+    let remedy = remedy_if_cut_off(input);
+    let members = if remedy.is_some() { "that this sidecar reaches" } else { "of the mesh" };
+    Finding {
+        remedy,
+        ..finding_for(name, format!("`{name}` has no endpoints: no member {members} provides it"))
+    }
+}
 
 pub(super) fn unknown(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
     let name = &cluster.params.name;
@@ -36,7 +55,7 @@ pub(super) fn unknown(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<F
         (EndpointSource::Mesh, None) if is_deleted(input.snapshot, cluster) => {
             "Kubernetes has no Service with this name and port"
         }
-        (EndpointSource::Mesh, None) => NO_MEMBER,
+        (EndpointSource::Mesh, None) => return Some(without_member(input, name)),
         (_, None) => "its DNS name has no addresses",
     };
     let since = failed.map(|failed| failed.since);
@@ -50,7 +69,7 @@ pub(super) fn missing(input: &ConditionInput<'_>) -> Vec<Finding> {
     let needed =
         input.parts.state.recent.missing.needed(|name| input.snapshot.has_routes_for_name(name), input.now);
     let missing = needed.iter().filter(|name| !has_appeared(name));
-    missing.map(|name| finding_for(name, format!("`{name}` has no endpoints: {NO_MEMBER}"))).collect()
+    missing.map(|name| without_member(input, name)).collect()
 }
 
 pub(super) fn unrouted(input: &ConditionInput<'_>) -> Option<Finding> {
@@ -86,7 +105,7 @@ pub(super) fn without_backend(input: &ConditionInput<'_>) -> Option<Finding> {
             && one.failure.is_some()
             && input.now.since(one.ended) < MEMORY
     });
-    let routes: std::collections::BTreeSet<&str> = failed.map(|one| one.texts().route).collect();
+    let routes: BTreeSet<&str> = failed.map(|one| one.texts().route).collect();
     let routes: Vec<String> =
         routes.into_iter().filter(|name| is_of_service(name)).map(|name| format!("`{name}`")).collect();
     let subject = match &routes[..] {
@@ -217,6 +236,38 @@ fn unavailable_summary(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<
     (!reasons.is_empty()).then(|| (reasons.len(), first_of(&reasons, ", ")))
 }
 
+/// The members that provide the service and have not left, but are not among its endpoints.
+fn unlisted_members(input: &ConditionInput<'_>, cluster: &Cluster) -> Vec<String> {
+    let mesh =
+        input.parts.membership.as_ref().filter(|_| matches!(cluster.params.source, EndpointSource::Mesh));
+    let Some(view) = mesh.map(outrigger_membership::Handle::view) else { return Vec::new() };
+    let listed: BTreeSet<&str> = cluster.endpoints.iter().filter_map(|one| member_at(one, input)).collect();
+    let unlisted =
+        view.members.iter().filter(|member| member.state != MemberState::Left).filter_map(|member| {
+            let facts = member.facts.as_ref().filter(|facts| *facts.service == *cluster.params.name)?;
+            (facts.endpoint.is_some() && !listed.contains(&*facts.node) && !view.is_replaced(member))
+                .then(|| facts.node.to_string())
+        });
+    unlisted.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// Reports that `count` endpoints are unavailable, and names the instances that the count leaves out.
+fn unavailable(input: &ConditionInput<'_>, cluster: &Cluster, count: usize, summary: &str) -> Finding {
+    let (name, total) = (&cluster.params.name, cluster.endpoints.len());
+    let remedy = remedy_if_cut_off(input).filter(|_| matches!(cluster.params.source, EndpointSource::Mesh));
+    let (endpoint, others) = match &unlisted_members(input, cluster)[..] {
+        [] if remedy.is_some() => ("known endpoint", String::new()),
+        [] => ("endpoint", String::new()),
+        nodes => ("remaining endpoint", format!("; already out of use: {}", first_of(nodes, ", "))),
+    };
+    let subject = match total {
+        1 => format!("the only {endpoint} of `{name}` is"),
+        _ if count == total => format!("all {total} {endpoint}s of `{name}` are"),
+        _ => format!("{count} of {total} {endpoint}s of `{name}` are"),
+    };
+    Finding { remedy, ..finding_for(name, format!("{subject} unavailable: {summary}{others}")) }
+}
+
 pub(super) fn down(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
     let (name, total) = (&cluster.params.name, cluster.endpoints.len());
     if let (0, Some(port)) = (total, kubernetes_port(input, cluster)) {
@@ -227,20 +278,14 @@ pub(super) fn down(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Find
         let text = format!("`{name}` has {lack}: see `kubectl describe service`");
         return Some(finding_for(name, text));
     }
-    let text = match unavailable_summary(input, cluster)? {
-        (1, summary) if total == 1 => format!("the only endpoint of `{name}` is unavailable: {summary}"),
-        (count, summary) if count == total => {
-            format!("all {total} endpoints of `{name}` are unavailable: {summary}")
-        }
-        _ => return None,
-    };
-    Some(finding_for(name, text))
+    let (count, summary) = unavailable_summary(input, cluster).filter(|(count, _)| *count == total)?;
+    Some(unavailable(input, cluster, count, &summary))
 }
 
 pub(super) fn endpoints_out(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
-    let (name, total) = (&cluster.params.name, cluster.endpoints.len());
-    let (count, summary) = unavailable_summary(input, cluster).filter(|(count, _)| *count < total)?;
-    Some(finding_for(name, format!("{count} of {total} endpoints of `{name}` are unavailable: {summary}")))
+    let (count, summary) =
+        unavailable_summary(input, cluster).filter(|(count, _)| *count < cluster.endpoints.len())?;
+    Some(unavailable(input, cluster, count, &summary))
 }
 
 pub(super) fn failing(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {

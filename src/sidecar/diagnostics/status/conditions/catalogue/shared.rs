@@ -31,6 +31,13 @@ const CUT_OFF_AFTER: Duration = Duration::from_secs(5);
 
 pub(super) fn mesh_not_joined(input: &ConditionInput<'_>) -> Option<Finding> {
     let members = input.parts.membership.as_ref().map(Handle::view)?;
+    if let Some(reason) = members.stranding.as_ref().filter(|_| !members.is_shut_out) {
+        let remedy =
+            "copy `keyring` from the `mesh.data_dir` of a server into that of this sidecar, and restart it";
+        let text = format!("this sidecar cannot join its mesh: {reason}");
+        let concerns: Option<&[Concern]> = Some(&[Concern::Inbound, Concern::Outbound, Concern::Shared]);
+        return Some(Finding { remedy: Some(remedy.to_owned()), concerns, ..finding(text) });
+    }
     let is_outside = members.count(MemberState::Alive) <= 1 || members.join_state == JoinState::Trying;
     let problem = members
         .join_problem
@@ -89,13 +96,19 @@ pub(super) fn is_alone(input: &ConditionInput<'_>) -> bool {
         || view.is_some_and(|view| view.hears_nobody && is_cut_off(input, &view) && !input.is_shut_out())
 }
 
+/// Whether this sidecar may only know a part of the members that run.
+pub(super) fn has_partial_view(input: &ConditionInput<'_>) -> bool {
+    input.lacks_identity()
+        || [member_is_copy, mesh_not_joined, mesh_cut_off].iter().any(|detect| detect(input).is_some())
+}
+
 pub(super) fn mesh_cut_off(input: &ConditionInput<'_>) -> Option<Finding> {
     let view = input
         .parts
         .membership
         .as_ref()
         .map(Handle::view)
-        .filter(|view| is_cut_off(input, view) && !input.is_shut_out())?;
+        .filter(|view| is_cut_off(input, view) && !input.is_shut_out() && view.stranding.is_none())?;
     let own = view.member(view.own?)?;
     let contact_age = input.parts.store.as_ref().and_then(|store| store.progress().since_contact);
     let has_store = contact_age.is_some_and(|age| age < CUT_OFF_AFTER);
