@@ -10,6 +10,7 @@ import shutil
 import socket
 import subprocess
 import threading
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -298,6 +299,11 @@ def check_http(client, server):
             check(status == 200, f"curl to web.mesh at {address} is routed by its host name", (status, body))
             check("x-by: client-sidecar" in head, "  the response has the route's header", head)
             check("x-request-id:" in body.lower(), "  the application receives a request ID", body)
+    # Meanwhile, the sidecar at that address finds the port closed.
+    with client.connect(SERVER[0], 80) as late:
+        time.sleep(0.3)
+        late.sendall(b"GET /headers HTTP/1.1\r\nhost: web.mesh\r\n\r\n")
+        check(late.recv(12) == b"HTTP/1.1 200", "so is a request that comes a moment after its connection")
     for address in SERVER:
         with outbound_http(client, "passthrough"), inbound_http(server):
             status, head, body = client.curl(f"http://{host(address)}:{APP}/headers")

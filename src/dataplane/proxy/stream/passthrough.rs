@@ -389,12 +389,14 @@ async fn wait_for_first_bytes(
         }
         Some(FirstSender::Reset(error)) => {
             // A sidecar resets byte streams when its rules begin to allow only requests. A second connection finds that out.
-            let is_http_only = !plan.sidecars.is_empty()
-                && matches!(
-                    Box::pin(dial(worker, plan, destination, None)).await,
-                    Err(ForwardError::Refused(ForwardResult::HttpOnly))
-                );
-            if is_http_only && is_later_request(record, limits, client).await {
+            // It also resets them if the port is closed, which counts like a refusal in `connect`.
+            let may_be_http = destination.port() == DEFAULT_HTTP_PORT
+                || !plan.sidecars.is_empty()
+                    && matches!(
+                        Box::pin(dial(worker, plan, destination, None)).await,
+                        Err(ForwardError::Refused(ForwardResult::HttpOnly))
+                    );
+            if may_be_http && is_later_request(record, limits, client).await {
                 return Err(NotRelayed::Http);
             }
             tracing::debug!(%destination, %error, "redirected connection failed");
