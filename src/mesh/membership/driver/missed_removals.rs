@@ -4,6 +4,7 @@
 use std::{
     collections::BTreeSet,
     future::ready,
+    net::SocketAddr,
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
     time::Duration,
 };
@@ -79,15 +80,27 @@ impl Driver {
         false
     }
 
-    /// Asks one of the dead members if this node may be on the smaller side of a partition. If a removed server is on that side
+    /// Asks a lost server and a lost member if this node may be on the smaller side of a partition. If a removed server is there
     /// too, nothing else makes it connect to the others, and they can no longer read its packets.
     pub(super) fn ask_lost_member(&mut self) {
-        let dead: Vec<_> = self.machine.roster.dead_addresses().collect();
-        let count = |state| self.machine.servers().filter(|server| server.state == state).count();
-        let is_minority =
-            dead.len() > self.machine.num_peers() || count(MemberState::Dead) >= count(MemberState::Alive);
-        let chosen = self.peer_sync.rng.choice(dead).filter(|_| self.has_removals && is_minority);
-        let Some(address) = chosen else { return };
+        let mut live: BTreeSet<_> = self.machine.live_addresses().collect();
+        live.insert(self.twins.own.address);
+        // After a restart, gossip does not tell of members that were dead before.
+        let known = self.machine.servers().filter(|server| server.state != MemberState::Left);
+        let remembered = self.remembered.servers.iter().map(|server| server.address);
+        let servers: BTreeSet<_> = known.map(|server| server.address).chain(remembered).collect();
+        let others: BTreeSet<_> =
+            self.machine.roster.dead_addresses().chain(self.remembered.addresses()).collect();
+        let (lost_servers, lost) = (&servers - &live, &others - &live);
+        let is_minority = lost.len() >= live.len() || 2 * lost_servers.len() >= servers.len();
+        let rng = &mut self.peer_sync.rng;
+        let chosen = [rng.choice(lost_servers), rng.choice(lost)];
+        if self.has_removals && is_minority {
+            chosen.into_iter().flatten().for_each(|address| self.ask_for_removals(address));
+        }
+    }
+
+    fn ask_for_removals(&mut self, address: SocketAddr) {
         let (connector, keyring) = (self.connector.clone(), self.keyring.clone());
         self.peer_sync.tasks.spawn(async move {
             let answer = call_member(&connector, address, &REMOVALS_QUESTION, None, &keyring, MAX_WAIT).await;
