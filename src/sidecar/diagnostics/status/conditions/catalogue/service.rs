@@ -31,7 +31,7 @@ const MAX_LISTED: usize = 3;
 /// Replaces the remedy for a service of the mesh if the fault may be here.
 fn remedy_if_cut_off(input: &ConditionInput<'_>) -> Option<String> {
     const REMEDY: &str =
-        "first restore this sidecar's contact with the mesh; the service itself may be working";
+        "first find out why this sidecar lacks contact with the mesh; the service itself may be working";
     has_partial_view(input).then(|| REMEDY.to_owned())
 }
 
@@ -244,7 +244,8 @@ fn unlisted_members(input: &ConditionInput<'_>, cluster: &Cluster) -> Vec<String
     let listed: BTreeSet<&str> = cluster.endpoints.iter().filter_map(|one| member_at(one, input)).collect();
     let unlisted =
         view.members.iter().filter(|member| member.state != MemberState::Left).filter_map(|member| {
-            let facts = member.facts.as_ref().filter(|facts| *facts.service == *cluster.params.name)?;
+            let facts =
+                member.facts.as_ref().filter(|facts| facts.service == *cluster.params.member_service())?;
             (facts.endpoint.is_some() && !listed.contains(&*facts.node) && !view.is_replaced(member))
                 .then(|| facts.node.to_string())
         });

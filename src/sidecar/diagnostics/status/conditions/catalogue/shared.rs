@@ -98,8 +98,11 @@ pub(super) fn is_alone(input: &ConditionInput<'_>) -> bool {
 
 /// Whether this sidecar may only know a part of the members that run.
 pub(super) fn has_partial_view(input: &ConditionInput<'_>) -> bool {
+    let is_own_fault = |finding: Finding| finding.concerns != Some(&[]);
     input.lacks_identity()
-        || [member_is_copy, mesh_not_joined, mesh_cut_off].iter().any(|detect| detect(input).is_some())
+        || [member_is_copy, mesh_not_joined, mesh_cut_off]
+            .iter()
+            .any(|detect| detect(input).is_some_and(is_own_fault))
 }
 
 pub(super) fn mesh_cut_off(input: &ConditionInput<'_>) -> Option<Finding> {
