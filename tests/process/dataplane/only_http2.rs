@@ -193,11 +193,21 @@ async fn a_body_that_cannot_be_kept_reaches_a_server_that_stalls_in_every_test()
 }
 
 #[tokio::test]
-#[ignore = "full level: waits for six slow connections"]
-async fn a_rejected_post_reaches_a_server_that_stalls_in_every_test() {
-    let app = always_stalling().await;
-    let (_sidecar, client) = in_front_of(&app).await;
-    assert_eq!(post(&client, "/", 10).await.field("x-size"), Some("10"));
+#[ignore = "full level: waits for slow connections"]
+async fn a_rejected_request_reaches_a_server_that_stalls_in_every_test() {
+    for method in ["POST", "GET"] {
+        let app = always_stalling().await;
+        let (_sidecar, client) = in_front_of(&app).await;
+        let request = Request::builder().method(method).uri("http://tested/").body(Bytes::new());
+        assert_eq!(
+            client.send(request.expect("a request")).await.expect("a response").status,
+            200,
+            "{method}"
+        );
+        let connections = app.accepted();
+        assert_eq!(post(&client, "/", 10).await.field("x-size"), Some("10"));
+        assert_eq!(app.accepted(), connections, "the result of the test is kept");
+    }
 }
 
 #[tokio::test]

@@ -141,6 +141,12 @@ impl RetryParams {
         Ok(())
     }
 
+    /// How often a replayable request with this method is retried if its connection ends without a response.
+    #[inline]
+    pub fn retries_after_reset(&self, method: &Method) -> u32 {
+        self.should_retry(Failure::NoResponseByte, method, true, 1).map_or(0, |()| self.attempts)
+    }
+
     /// Whether a request with this method may be sent again although an endpoint may process the first attempt.
     pub fn may_process_twice(&self, method: &Method) -> bool {
         method.is_idempotent() || self.retry_non_idempotent == NonIdempotent::Always

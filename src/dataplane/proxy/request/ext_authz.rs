@@ -195,6 +195,7 @@ fn build_request(authz: &ExtAuthz, original: &ClientRequest) -> Result<UpstreamR
         from_http2: false,
         keeps_http2: false,
         may_retry: false,
+        retries_after_reset: 0,
         client: None,
         is_first: false,
         grpc: false,

@@ -158,6 +158,7 @@ fn into_upstream(
         client: downstream.single_client(head.version),
         is_first: info.hints.is_first || downstream.state.requests() <= 1,
         may_retry: may_retry && matches!(body, RequestBody::Empty | RequestBody::Replayable(_)),
+        retries_after_reset: retry.retries_after_reset(&head.method),
         from_http2,
         keeps_http2: from_http2 && !record.grpc && has_unstated_protocol(downstream, cluster),
         upgrade: info.upgrade,

@@ -67,6 +67,8 @@ pub(crate) struct UpstreamRequest {
     pub(crate) keeps_http2: bool,
     /// Whether another attempt may follow after bytes were sent, so that the head must be kept.
     pub(crate) may_retry: bool,
+    /// How often the route retries the request if its connection ends without a response.
+    pub(crate) retries_after_reset: u32,
     /// The client's connection if only one client uses it, for applications that authenticate connections.
     pub(crate) client: Option<Rc<ConnState>>,
     /// Whether this is the first request on the client's connection. Without a sidecar, the application could not be
@@ -131,6 +133,7 @@ impl UpstreamRequest {
             from_http2: self.from_http2,
             keeps_http2: self.keeps_http2,
             may_retry: self.may_retry,
+            retries_after_reset: self.retries_after_reset,
             client: self.client.clone(),
             is_first: self.is_first,
             grpc: self.grpc,

@@ -156,6 +156,7 @@ impl Caller {
             from_http2: self.keeps_http2,
             keeps_http2: self.keeps_http2,
             may_retry: true,
+            retries_after_reset: 0,
             client: None,
             is_first: false,
             grpc: false,

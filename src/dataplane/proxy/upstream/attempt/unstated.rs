@@ -153,8 +153,8 @@ fn is_worth_waiting(result: &Result<Box<UpstreamResponse>, ProxyError>, outgoing
     let Some(body) = outgoing.body.as_ref().filter(|body| body.is_kept()) else { return false };
     let Err(error) = result else { return true };
     let may_be_retried = match error.failure {
-        Failure::NothingSent => true,
-        Failure::NoResponseByte => outgoing.method.is_idempotent() && body.is_replayable(),
+        Failure::NothingSent => outgoing.may_retry,
+        Failure::NoResponseByte => outgoing.attempt <= outgoing.retries_after_reset && body.is_replayable(),
         _ => false,
     };
     !may_be_retried && !error.has_served_http1

@@ -71,7 +71,13 @@ impl EndpointPool {
         let (Some(Verdict::Silent), Some(patience)) = (verdict, patience) else {
             return verdict == Some(Verdict::OnlyHttp2);
         };
-        let proving = || async { self.offer_patiently(cluster).await && self.rejects_http1(cluster).await };
+        let proving = || async {
+            let is_proved = self.test_slowly(cluster).await;
+            if is_proved {
+                self.only_http2.test.replace(Some(Rc::new(Verdict::OnlyHttp2.into())));
+            }
+            is_proved
+        };
         let result = unfinished(&self.only_http2.patient_proof);
         timeout(patience, result.get_or_init(proving)).await == Ok(&true)
     }
@@ -124,13 +130,19 @@ impl EndpointPool {
         }
     }
 
-    /// Whether a slow endpoint rejects HTTP/1.1 unread. The caller limits the time.
-    async fn rejects_http1(&self, cluster: &Cluster) -> bool {
+    /// Whether a slow endpoint speaks only HTTP/2. The caller limits the time.
+    async fn test_slowly(&self, cluster: &Cluster) -> bool {
         let started = clock::now();
+        if !self.offer_patiently(cluster).await {
+            return false;
+        }
+        let accepted_at = clock::now();
         match self.answer_to(OPTIONS, cluster).await {
             Some(answer) if starts_with_settings(&answer) => true,
             Some(answer) if is_rejection(answer) => {
-                let limit = (TEST_TIMEOUT + clock::now().since(started)).min(MAX_UNFINISHED_WAIT);
+                // The longer of the two may include a pause, or the work of a handler.
+                let latency = accepted_at.since(started).min(clock::now().since(accepted_at));
+                let limit = (latency + TEST_TIMEOUT / 2).min(MAX_UNFINISHED_WAIT);
                 timeout(limit, self.answer_to(UNFINISHED, cluster))
                     .await
                     .ok()
