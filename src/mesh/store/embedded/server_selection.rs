@@ -3,6 +3,7 @@
 
 use std::{
     cmp::Reverse,
+    collections::VecDeque,
     sync::{PoisonError, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -129,7 +130,8 @@ impl EmbeddedStore {
         let is_idempotent = matches!(method, COMMAND | QUERY);
         let mut last_reply = StoreReply::NoQuorum;
         let mut tried = Vec::new();
-        for target in self.servers(destination) {
+        let mut targets = VecDeque::from(self.servers(destination));
+        while let Some(target) = targets.pop_front() {
             tried.push(target.node);
             let response = tokio::select! {
                 response = self.call(&target, method, body.clone(), limit.remaining()) => response,
@@ -153,6 +155,11 @@ impl EmbeddedStore {
             match response {
                 Ok(response) => match protocol::read(&response) {
                     Some(StoreReply::Elsewhere(None)) => last_reply = StoreReply::Elsewhere(None),
+                    // A replica that was removed while it was down never learns of a new leader, and would ask the old one forever.
+                    Some(StoreReply::Elsewhere(Some(leader))) if self.current_replica().is_some() => {
+                        last_reply = StoreReply::Elsewhere(Some(leader));
+                        targets.retain(|target| target.node == leader);
+                    }
                     Some(StoreReply::TimedOut) => {
                         self.forget_leader(target.node);
                         return StoreReply::TimedOut;
