@@ -89,6 +89,8 @@ struct Driver {
     is_refused_as_revoked: bool,
     /// When a packet could last be decrypted.
     heard_at: Mono,
+    /// Whether several other members were already silent at that time.
+    heard_in_partition: bool,
     sealer: Sealer,
     opener: Opener,
     keyring: Keyring,
@@ -202,6 +204,7 @@ impl Driver {
                 Ok((sender, packet)) => {
                     self.dirty |= self.unreached.take().is_some() || self.view.borrow().hears_nobody;
                     self.heard_at = clock::now();
+                    self.heard_in_partition = self.view.borrow().misses_several(self.heard_at);
                     self.udp_test.record_packet(sender, self.heard_at);
                     if self.machine.receive(sender, &packet, clock::now()).is_err() {
                         self.journal.metrics.record_drop(GossipDrop::Decode);
@@ -289,14 +292,14 @@ impl Driver {
         let with_same_key = self.removed_with_same_key();
         let is_removed = |id| self.removed.contains(&id) || with_same_key.contains(&id);
         view.removed = view.members.extract_if(.., |one| is_removed(one.id)).collect();
-        view.stranding = self.stranding().map(|reason| reason.to_string().into());
+        self.show_stranding(&mut view);
         if self.twins.own.is_copy {
             view.members.retain(|member| view.own == Some(member.id));
             view.is_isolated = false;
         }
         view.same_certificate = self.same_certificate.iter().copied().collect();
         view.revoked = self.revoked.iter().copied().collect();
-        view.hears_nobody = !view.unanswered.is_empty() && self.hears_nobody(clock::now());
+        view.hears_nobody = !view.unanswered.is_empty() && self.has_lost_all(clock::now());
         // One member could say that of anybody.
         view.is_shut_out = self.is_refused_as_revoked
             && (self.hears_nobody(clock::now()) || view.is_isolated || view.count(MemberState::Alive) <= 1);

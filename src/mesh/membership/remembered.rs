@@ -26,7 +26,7 @@ pub(super) struct Remembered {
 /// A member and its gossip address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Contact {
-    id: u64,
+    pub(super) id: u64,
     pub(super) address: SocketAddr,
 }
 

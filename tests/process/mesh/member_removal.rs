@@ -363,3 +363,41 @@ async fn a_member_that_has_missed_the_removal_of_a_server_rejects_it_and_machine
     away.until_members(&["s1", "s2", "shop-1"]).await;
     assert_eq!((keys(&away).await, away.condition("mesh-not-joined").await), (new_keys, None));
 }
+
+#[tokio::test]
+#[ignore = "full level: waits until a standby is removed as dead"]
+async fn a_standby_that_was_removed_as_dead_rejoins_under_a_new_leader() {
+    let first = Machine::init("s1", &[]).await;
+    let _voters = [first.admit(&["--server"], "s2", &[]).await, first.admit(&["--server"], "s3", &[]).await];
+    until_voters(&first, 3).await;
+    let mut standby = first.admit(&["--server"], "s4", &[]).await;
+    let is_standby = async |asked: &Machine| {
+        (!asked.json("/v1/raft").await["standbys"].as_array()?.is_empty()).then_some(())
+    };
+    eventually("it has the log", async || is_standby(&standby).await).await;
+    standby.stop("KILL").await;
+    first.until_members(&["s1", "s2", "s3"]).await;
+    wait_until("it is removed", || first.read("log").contains("s4 permanently removed")).await;
+    first.succeed(&["raft", "transfer-leader", "s2"]).await;
+    standby.start().await;
+    standby.succeed(&["kv", "put", "through", "s4"]).await;
+    eventually("it is a standby again", async || is_standby(&first).await).await;
+}
+
+#[tokio::test]
+#[ignore = "full level: starts three servers"]
+async fn a_new_member_whose_only_seed_was_removed_learns_of_that() {
+    let mut first = Machine::init("s1", &[]).await;
+    let new = &mut first.let_join(&["web"], "web-1", &[]).await;
+    let others = [first.admit(&["--server"], "s2", &[]).await, first.admit(&["--server"], "s3", &[]).await];
+    until_voters(&first, 3).await;
+    first.stop("TERM").await;
+    let token = first.path("operator.token").display().to_string();
+    let command = ["members", "remove", "s1", "--yes", "--token-file", &token];
+    eventually("it is removed", async || (others[0].run(&command).await.code == 0).then_some(())).await;
+    first.launch().await;
+    new.launch().await;
+    let knows = || new.read("log").contains("the operator has removed a machine");
+    wait_until("it has asked the servers that its seed remembers", knows).await;
+    new.until_members(&["web-1"]).await;
+}

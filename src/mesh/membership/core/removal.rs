@@ -172,6 +172,11 @@ impl Removals {
         self.orders.iter().any(|order| order.machine.serials.iter().any(|banned| banned == serial))
     }
 
+    /// Whether an order names this member.
+    pub fn names(&self, id: MemberId) -> bool {
+        self.orders.iter().any(|order| order.machine.members.contains(&id))
+    }
+
     /// The serial numbers in the orders that `operator` has signed.
     pub fn signed_serials(&self, operator: &OperatorKey) -> impl Iterator<Item = &String> {
         self.orders

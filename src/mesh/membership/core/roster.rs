@@ -19,7 +19,7 @@ use super::{
 use outrigger_types::Mono;
 
 /// Members that are lost within this time count as lost at once.
-const MASS_LOSS_WINDOW: Duration = Duration::from_secs(20);
+pub(super) const MASS_LOSS_WINDOW: Duration = Duration::from_secs(20);
 /// Penalty for each return from the dead. A member with more than [`DAMPING_THRESHOLD`] gets fewer requests, like the damping of
 /// flapping routes (RFC 2439).
 const FLAP_PENALTY: f64 = 1000.0;

@@ -195,6 +195,17 @@ impl MembershipView {
         }
     }
 
+    /// Whether most members were lost, or several are being lost.
+    pub(crate) fn misses_several(&self, now: Mono) -> bool {
+        let mut missed = self.members.iter().filter(|member| match member.state {
+            MemberState::Alive => self.unanswered.binary_search(&member.id).is_ok(),
+            MemberState::Suspect => true,
+            MemberState::Dead => now.since(member.since) <= super::roster::MASS_LOSS_WINDOW,
+            MemberState::Left => false,
+        });
+        self.is_isolated || missed.nth(1).is_some()
+    }
+
     /// The member with this ID.
     pub fn member(&self, id: MemberId) -> Option<&Arc<Member>> {
         self.members.binary_search_by_key(&id, |member| member.id).ok().map(|index| &self.members[index])

@@ -188,6 +188,15 @@ impl Driver {
         now.since(self.heard_at) > self.checks.tuning.probe_period * SILENT_PROBES * self.machine.slowdown()
     }
 
+    /// Like [`Self::hears_nobody`], but allows for the members on one side of a partition. Their failed probes lower their health,
+    /// so they seldom probe each other.
+    pub(super) fn has_lost_all(&self, now: Mono) -> bool {
+        let tuning = &self.checks.tuning;
+        let longest_pause = tuning.probe_period * SILENT_PROBES * tuning.max_health_score.into();
+        let has_company = self.heard_in_partition && self.machine.num_peers() > 0;
+        self.hears_nobody(now) && !(has_company && now.since(self.heard_at) < longest_pause)
+    }
+
     /// Connects to a member if this node hears nobody. After a removal, gossip has a key that this node lacks, so only a
     /// rejected connection tells it the reason.
     fn inquire_about_silence(&mut self, now: Mono) {

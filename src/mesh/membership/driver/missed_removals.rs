@@ -5,27 +5,38 @@ use std::{
     collections::BTreeSet,
     future::ready,
     net::SocketAddr,
-    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 use futures_util::{StreamExt as _, stream};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{timeout, timeout_at};
 
 use super::{
     Driver,
     peer_sync::{MAX_ROUND_CONNECTIONS, TaskResult, call_member},
 };
 use crate::{
-    MemberId, MemberState,
+    Member, MemberId, MemberState, MembershipView, Routable,
     connection::{CallError, REMOVALS_QUESTION},
-    core::removal::{MAX_KEPT, Removal, RemovalStep},
+    core::{
+        packet::{FullState, MAX_MEMBERS, MemberDigest, SwimState},
+        removal::{MAX_KEPT, Removal, RemovalStep},
+    },
 };
+use outrigger_rt::clock;
 
 /// Callers wait while a sidecar restarts.
 const MAX_WAIT: Duration = Duration::from_secs(2);
 /// Shortest wait for the other members once most servers have answered. Those may all have been removed.
 const MIN_GRACE: Duration = Duration::from_millis(100);
+/// The generation of a server that is only remembered. It is older than any other, so release 0.4.0 takes no harm from it.
+pub(super) const ONLY_REMEMBERED: u64 = 0;
+/// More than the largest store has.
+const MAX_LOST_SERVERS: usize = 8;
 /// The sender of an order, for the log.
 const ASKED: &str = "a member that was asked";
 
@@ -48,7 +59,7 @@ impl Driver {
     async fn take_next_removal(&mut self) -> bool {
         let (connector, keyring) = (&self.connector.clone(), &self.keyring.clone());
         let mut asked = BTreeSet::from([self.twins.own.address]);
-        let (request, started) = (&REMOVALS_QUESTION, Instant::now());
+        let (request, started) = (&REMOVALS_QUESTION, clock::now());
         let servers: Vec<_> = self.remembered.servers.iter().map(|server| server.address).collect();
         // The only server of a mesh has given all orders itself.
         let remembered: Vec<_> = self.remembered.addresses().filter(|_| !servers.is_empty()).collect();
@@ -63,8 +74,8 @@ impl Driver {
             })
             .buffer_unordered(MAX_ROUND_CONNECTIONS)
             .boxed();
-        let (mut agreeing, mut end) = (0, started + MAX_WAIT);
-        while let Ok(Some((address, answer))) = timeout_at(end, answers.next()).await {
+        let (mut agreeing, mut end) = (0, started.after(MAX_WAIT));
+        while let Ok(Some((address, answer))) = timeout_at(clock::instant(end), answers.next()).await {
             let Err(error) = answer else { continue };
             self.learn_of_removal(&error);
             if self.keyring.primary() != keyring.primary() {
@@ -74,7 +85,8 @@ impl Driver {
             agreeing += usize::from(counts && matches!(error, CallError::Refused(_)));
             let all = if servers.is_empty() { calls.load(Relaxed).max(seed_count) } else { servers.len() };
             if 2 * agreeing > all {
-                end = end.min(Instant::now() + started.elapsed().max(MIN_GRACE));
+                let now = clock::now();
+                end = end.min(now.after(now.since(started).max(MIN_GRACE)));
             }
         }
         false
@@ -87,8 +99,12 @@ impl Driver {
         live.insert(self.twins.own.address);
         // After a restart, gossip does not tell of members that were dead before.
         let known = self.machine.servers().filter(|server| server.state != MemberState::Left);
-        let remembered = self.remembered.servers.iter().map(|server| server.address);
-        let servers: BTreeSet<_> = known.map(|server| server.address).chain(remembered).collect();
+        let remembered = self.remembered_servers().map(|(_, address)| address);
+        let servers: BTreeSet<_> = known
+            .map(|server| server.address)
+            .chain(remembered)
+            .chain(self.peer_sync.lost_by_seed.clone())
+            .collect();
         let others: BTreeSet<_> =
             self.machine.roster.dead_addresses().chain(self.remembered.addresses()).collect();
         let (lost_servers, lost) = (&servers - &live, &others - &live);
@@ -97,6 +113,56 @@ impl Driver {
         let chosen = [rng.choice(lost_servers), rng.choice(lost)];
         if self.has_removals && is_minority {
             chosen.into_iter().flatten().for_each(|address| self.ask_for_removals(address));
+        }
+    }
+
+    /// The remembered servers that the operator has not removed.
+    fn remembered_servers(&self) -> impl Iterator<Item = (MemberId, SocketAddr)> {
+        let removals = self.connector.removals.load();
+        let servers = self.remembered.servers.iter().map(|server| (MemberId(server.id), server.address));
+        servers.filter(move |(id, _)| !removals.names(*id))
+    }
+
+    /// The state for a member that has sent `remote`. If that member is new, it includes the servers that this node has lost
+    /// and only remembers, for [`Self::doubt_first_state`].
+    pub(super) fn state_for(&self, remote: &FullState) -> FullState {
+        let mut state = self.machine.local_state();
+        if self.has_removals
+            && remote.members.len() == 1
+            && state.members.len() + MAX_LOST_SERVERS <= MAX_MEMBERS
+        {
+            for (id, address) in self.remembered_servers() {
+                if state.members.iter().chain(&remote.members).all(|one| one.id != id) {
+                    let (generation, standing) = (ONLY_REMEMBERED, SwimState::Down);
+                    state.members.push(MemberDigest { id, generation, address, incarnation: 0, standing });
+                }
+            }
+        }
+        state
+    }
+
+    /// Asks the servers that are dead according to the first `state` that this node gets, unless most are alive. A removed server
+    /// says that of all others, and may be the only seed.
+    pub(super) fn doubt_first_state(&mut self, state: &FullState) {
+        if !self.has_removals || self.peer_sync.has_synced() {
+            return;
+        }
+        let remembered =
+            state.members.iter().filter(|one| one.generation == ONLY_REMEMBERED).map(|one| one.id);
+        let servers = state
+            .facts
+            .iter()
+            .filter(|one| !one.has_left && one.facts.store.is_some_and(|role| role.is_server));
+        let servers: BTreeSet<_> =
+            servers.map(|one| one.id).chain(remembered).filter(|id| *id != self.twins.own.id).collect();
+        let lost =
+            state.members.iter().filter(|one| one.standing == SwimState::Down && servers.contains(&one.id));
+        let lost: Vec<_> = lost.map(|one| one.address).take(MAX_LOST_SERVERS).collect();
+        if 2 * lost.len() >= servers.len() {
+            for address in &lost {
+                self.ask_for_removals(*address);
+            }
+            self.peer_sync.lost_by_seed = lost;
         }
     }
 
@@ -159,11 +225,22 @@ impl Driver {
             .collect()
     }
 
-    /// Why this node needs the gossip key by hand, if it does.
-    pub(super) fn stranding(&self) -> Option<CallError> {
-        let notice = self.connector.removals.load().missed_with(self.keyring.primary()).first()?.clone();
+    /// Notes in `view` if this node needs the gossip key by hand. The others then seem dead, but still take its requests.
+    pub(super) fn show_stranding(&self, view: &mut MembershipView) {
+        let removals = self.connector.removals.load();
+        let notice = removals.missed_with(self.keyring.primary()).first();
         // The removed server itself must not get that advice.
-        let is_own = notice.machine.members.contains(&self.twins.own.id);
-        (!is_own).then(|| CallError::KeyWithheld(Box::new(notice), Vec::new()))
+        let Some(notice) = notice.filter(|notice| !notice.machine.members.contains(&self.twins.own.id))
+        else {
+            return;
+        };
+        view.stranding =
+            Some(CallError::KeyWithheld(Box::new(notice.clone()), Vec::new()).to_string().into());
+        for member in view.members.iter_mut().filter(|one| one.state == MemberState::Dead && one.is_confirmed)
+        {
+            if member.facts.as_ref().is_some_and(|facts| facts.endpoint.is_some() && !facts.is_draining) {
+                *member = Arc::new(Member { routable: Routable::LastResort, ..Member::clone(member) });
+            }
+        }
     }
 }

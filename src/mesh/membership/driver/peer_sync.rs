@@ -150,6 +150,8 @@ pub(super) struct PeerSync {
     had_gaps: bool,
     /// When it last connected to the servers of the store.
     last_reconnect: Mono,
+    /// Servers that were dead according to the first member that this node has reached.
+    pub(super) lost_by_seed: Vec<SocketAddr>,
 }
 
 impl PeerSync {
@@ -176,6 +178,7 @@ impl PeerSync {
             next_gap_check: now.after(GAP_CHECK_INTERVAL),
             had_gaps: false,
             last_reconnect: Mono::ZERO,
+            lost_by_seed: Vec::new(),
         }
     }
 
@@ -454,7 +457,12 @@ impl Driver {
             _ if round.result == JoinResult::Unresolved => JoinResult::Unreachable,
             _ => round.result,
         };
-        round.failures.push(error.to_string());
+        round.failures.push(match error {
+            CallError::Tls(outrigger_identity::TlsRefusal::Revoked, _) => {
+                "a member that it has contacted was removed or revoked".to_owned()
+            }
+            _ => error.to_string(),
+        });
     }
 
     /// Counts a finished connection or look-up of the round.
@@ -506,11 +514,13 @@ impl Driver {
         self.journal.metrics.record_message(GossipKind::PushPull, GossipSide::Received, bytes.1);
         self.verify_identity(&info, service.as_deref())?;
         let (now, id) = (clock::now(), info.seen.id);
-        if let Some(state) = state {
+        if let Some(mut state) = state {
             if !state.is_within_limits() {
                 self.journal.metrics.record_drop(GossipDrop::Size);
                 return Err("too many members in the response".to_owned());
             }
+            self.doubt_first_state(&state);
+            state.members.retain(|member| member.generation != super::missed_removals::ONLY_REMEMBERED);
             self.machine.merge(state, id, now);
         }
         self.machine.record_verified(&info.seen, info.record, now);

@@ -112,7 +112,7 @@ impl Driver {
                 return Ok(if is_same { SyncReply::Same(info) } else { SyncReply::Different(info) });
             }
             SyncRequest::Everything(info, remote) => {
-                let (local, id) = (self.machine.local_state(), info.seen.id);
+                let (local, id) = (self.state_for(&remote), info.seen.id);
                 self.admit_member(info, service)?;
                 if !remote.is_within_limits() {
                     return Ok(SyncReply::Refused("too many members".to_owned()));

@@ -274,6 +274,7 @@ impl Membership {
             same_certificate: BTreeSet::new(),
             is_refused_as_revoked: false,
             heard_at: now,
+            heard_in_partition: false,
             machine: Machine::new(setup, now),
             sealer: Sealer::new(&self.params.cluster, self.node.id, self.node.generation, self.salt),
             opener: Opener::new(&self.params.cluster),
