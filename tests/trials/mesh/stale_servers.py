@@ -85,6 +85,13 @@ def cut_off(cluster: Cluster, api: Api) -> None:
     cluster.until(lambda: not api.condition("mesh-cut-off"), "the condition ends with the fault", SECONDS)
     check_nobody_is_blamed("afterwards")
 
+    cluster.network.partition([one.host for one in cluster.api], [api.host, other.host])
+    answers = []
+    for _ in range(2 * SECONDS):
+        answers.append(api.get("/v1/status")["answers"]["outbound"])
+        time.sleep(0.5)
+    check("no" not in answers and api.serves(), "two instances that keep each other do not say that calls fail", answers)
+
 
 def main() -> None:
     argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()

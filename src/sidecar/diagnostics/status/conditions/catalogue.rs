@@ -69,8 +69,6 @@ pub(super) static ALL: [Kind; 73] = [
         .remedy("if this lasts, fix the reported cause; the sidecar then becomes ready by itself"),
     self_logged("drained", Warning, &[Inbound], Once(process::drained))
         .remedy("when the application runs again, run `outrigger drain --cancel`"),
-    self_logged("rules-awaited", Error, &[Inbound], Once(application::rules_awaited))
-        .remedy("restore the store; clients are accepted once its rules are read"),
     self_logged(
         "certificate-invalid",
         Error,
@@ -102,12 +100,14 @@ pub(super) static ALL: [Kind; 73] = [
         .remedy("correct the file or URL of the keys; until then all JWTs of this issuer are rejected"),
     self_logged("token-keys-stale", Warning, &[], Each(application::token_keys_stale))
         .remedy("correct the file or URL of the keys; until then the last known keys are used"),
-    // Before the conditions of services, which they cause.
+    // These two come before the conditions that they cause.
+    self_logged("mesh-cut-off", Error, &[Outbound], Once(shared::mesh_cut_off))
+        .remedy("`outrigger members` lists them; if they run, check the network and firewalls (UDP and TCP on the port of `mesh.bind`)"),
     self_logged("mesh-not-joined", Error, &[Outbound, Shared], Once(shared::mesh_not_joined))
         .remedy("change `mesh.node` if the name is taken; otherwise compare `join`, `cluster` and the gossip key in `mesh` \
          with a sidecar that has joined, and check that others reach this one at `mesh.advertise`"),
-    self_logged("mesh-cut-off", Error, &[Outbound], Once(shared::mesh_cut_off))
-        .remedy("`outrigger members` lists them; if they run, check the network and firewalls (UDP and TCP on the port of `mesh.bind`)"),
+    self_logged("rules-awaited", Error, &[Inbound], Once(application::rules_awaited))
+        .remedy("restore the store; clients are accepted once its rules are read"),
     condition("service-unknown", Error, &[Outbound], Each(services_unknown))
         .remedy("start the service, or correct its name; `outrigger members` lists the members"),
     condition("service-down", Error, &[Outbound], Service(service::down))
@@ -145,7 +145,7 @@ pub(super) static ALL: [Kind; 73] = [
         .remedy("if this repeats, `outrigger tap --recent --slower 250ms` shows the requests"),
     condition("service-failing", Warning, &[Outbound], Each(services_failing))
         .remedy(FIND_CAUSE),
-    condition("service-slow", Warning, &[Outbound], Service(service::slow))
+    condition("service-slow", Warning, &[Outbound], Service(|input, cluster| Some(shared::mention_outage(input, service::slow(input, cluster)?))))
         .remedy(FIND_CAUSE),
     self_logged("name-unresolved", Warning, &[Outbound], Service(service::name_unresolved))
         .remedy("correct the name or the DNS server; until then the last known addresses are used"),
@@ -266,6 +266,7 @@ fn services_failing(input: &ConditionInput<'_>) -> Vec<Finding> {
         .filter_map(|one| service::failing(input, one))
         .chain(by_address)
         .chain(service::without_backend(input))
+        .map(|finding| shared::mention_outage(input, finding))
         .collect()
 }
 
@@ -275,7 +276,10 @@ fn calls_cancelled(input: &ConditionInput<'_>) -> Vec<Finding> {
     let requests = input
         .services()
         .filter_map(|one| service::unserved(input, one, |all| all.cancelled, LARGE_SHARE, FATE));
-    requests.chain(service::unserved_by_address(input, |all| all.cancelled, LARGE_SHARE, FATE)).collect()
+    requests
+        .chain(service::unserved_by_address(input, |all| all.cancelled, LARGE_SHARE, FATE))
+        .map(|finding| shared::mention_outage(input, finding))
+        .collect()
 }
 
 /// Declares a condition that is logged here.

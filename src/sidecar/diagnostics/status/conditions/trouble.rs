@@ -93,7 +93,7 @@ pub(super) struct Troubles {
     owing_since: FxHashMap<EndpointId, Mono>,
     pub(super) is_cut_off: bool,
     /// When this sidecar last regained the mesh. Requests from before that say nothing about other services.
-    reconnected_at: Option<Mono>,
+    pub(super) reconnected_at: Option<Mono>,
     /// The requests of that time that were given up, for each endpoint that has not responded since.
     excused: FxHashMap<EndpointId, u32>,
 }

@@ -9,7 +9,7 @@ use std::{
 use super::{finding, finding_for};
 use crate::status::conditions::{Concern, ConditionInput, Finding};
 use outrigger_identity::IdentitySource;
-use outrigger_membership::{Handle, JoinState, Member, MemberState, MembershipView};
+use outrigger_membership::{Handle, JoinState, Member, MemberState, MembershipView, Routable};
 use outrigger_process::records::{RecordState, SharedRecord};
 use outrigger_store::{
     DiskProblem, Quorum, QuorumStatus, QuotaUse, Replicated as _, Store, StoreStatus,
@@ -32,10 +32,14 @@ const CUT_OFF_AFTER: Duration = Duration::from_secs(5);
 pub(super) fn mesh_not_joined(input: &ConditionInput<'_>) -> Option<Finding> {
     let members = input.parts.membership.as_ref().map(Handle::view)?;
     if let Some(reason) = members.stranding.as_ref().filter(|_| !members.is_shut_out) {
-        let remedy =
-            "copy `keyring` from the `mesh.data_dir` of a server into that of this sidecar, and restart it";
+        let remedy = "copy `keyring` from the `mesh.data_dir` of a server into that of this sidecar, make sure that `mesh.join` \
+             names a current member, and restart it";
         let text = format!("this sidecar cannot join its mesh: {reason}");
-        let concerns: Option<&[Concern]> = Some(&[Concern::Inbound, Concern::Outbound, Concern::Shared]);
+        // It can still call the members that it knows.
+        let knows_others =
+            members.members.iter().any(|one| members.own != Some(one.id) && one.routable != Routable::No);
+        let all = &[Concern::Outbound, Concern::Inbound, Concern::Shared];
+        let concerns = Some(if knows_others { &all[1..] } else { all });
         return Some(Finding { remedy: Some(remedy.to_owned()), concerns, ..finding(text) });
     }
     let is_outside = members.count(MemberState::Alive) <= 1 || members.join_state == JoinState::Trying;
@@ -46,7 +50,11 @@ pub(super) fn mesh_not_joined(input: &ConditionInput<'_>) -> Option<Finding> {
     let by_hand =
         "; if that lasts, copy `keyring` from the `mesh.data_dir` of a server into its own, and restart it";
     let advice = if problem.contains("gossip key was replaced") { by_hand } else { "" };
-    Some(finding(format!("this sidecar cannot join its mesh: {problem}{advice}")))
+    let is_absent =
+        |cause: &str| cause.starts_with("cannot connect") || cause.ends_with("removed or revoked");
+    let remedy = "check that `mesh.join` names a current member that runs, and the network to it";
+    let remedy = problem.split("; ").all(is_absent).then(|| remedy.to_owned());
+    Some(Finding { remedy, ..finding(format!("this sidecar cannot join its mesh: {problem}{advice}")) })
 }
 
 pub(super) fn member_is_copy(input: &ConditionInput<'_>) -> Option<Finding> {
@@ -129,6 +137,25 @@ pub(super) fn mesh_cut_off(input: &ConditionInput<'_>) -> Option<Finding> {
     Some(Finding { concerns, ..finding(text) })
 }
 
+/// Whether this sidecar lacks a certificate or the gossip key, and so cannot judge the store.
+fn is_locked_out(input: &ConditionInput<'_>) -> bool {
+    input.lacks_identity()
+        || input.parts.membership.as_ref().is_some_and(|mesh| mesh.view().stranding.is_some())
+}
+
+/// Replaces the remedy of a finding about recent requests, if this sidecar had no network for some of them.
+pub(super) fn mention_outage(input: &ConditionInput<'_>, finding: Finding) -> Finding {
+    const MEMORY: Duration = Duration::from_secs(20);
+    const REMEDY: &str =
+        "this sidecar was cut off from the mesh during these requests; ask again 20 s after that has ended";
+    let was_alone = input.history.troubles.reconnected_at.is_some_and(|at| input.now.since(at) < MEMORY);
+    if was_alone || is_alone(input) {
+        Finding { remedy: Some(REMEDY.to_owned()), ..finding }
+    } else {
+        finding
+    }
+}
+
 /// The time that was `age` ago.
 fn ago(input: &ConditionInput<'_>, age: Duration) -> SystemTime {
     input.wall.checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH)
@@ -138,7 +165,7 @@ pub(super) fn store_no_quorum(input: &ConditionInput<'_>) -> Option<Finding> {
     let status = input
         .store_status
         .as_ref()
-        .filter(|store| store.has_quorum == Some(false) && !input.lacks_identity())?;
+        .filter(|store| store.has_quorum == Some(false) && !is_locked_out(input))?;
     let contact_age = status.quorum_heard_ms.or(status.age_ms).map(Duration::from_millis);
     let voters: Vec<&str> = status.voters.iter().map(|voter| voter.node.as_str()).collect();
     let since = contact_age.map(|contact_age| ago(input, contact_age));
@@ -243,7 +270,7 @@ pub(super) fn without_disk(input: &ConditionInput<'_>, reasons: &[DiskProblem]) 
 
 pub(super) fn store_unreachable(input: &ConditionInput<'_>) -> Option<Finding> {
     let has_other_condition =
-        |store: &StoreStatus| store.has_quorum.is_some() || store.failure.is_some() || input.lacks_identity();
+        |store: &StoreStatus| store.has_quorum.is_some() || store.failure.is_some() || is_locked_out(input);
     if input.store_status.as_ref().is_some_and(has_other_condition) {
         return None;
     }
@@ -269,7 +296,7 @@ pub(super) fn store_few_voters(input: &ConditionInput<'_>) -> Option<Finding> {
     let status = input
         .store_status
         .as_ref()
-        .filter(|store| store.has_quorum != Some(false) && !input.lacks_identity())?;
+        .filter(|store| store.has_quorum != Some(false) && !is_locked_out(input))?;
     let shortage = status.warnings.voters.as_ref().filter(|_| store_unreachable(input).is_none())?;
     let few = format!("only {} of {}", shortage.present, counted(shortage.expected, "voter"));
     // A stopped server stays a voter, and the leader hears of its return some seconds later.
