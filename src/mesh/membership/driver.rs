@@ -91,6 +91,8 @@ struct Driver {
     heard_at: Mono,
     /// Whether several other members were already silent at that time.
     heard_in_partition: bool,
+    /// Whether that was so when the view was published. Otherwise a packet causes no search through the members.
+    may_miss_several: bool,
     sealer: Sealer,
     opener: Opener,
     keyring: Keyring,
@@ -204,7 +206,8 @@ impl Driver {
                 Ok((sender, packet)) => {
                     self.dirty |= self.unreached.take().is_some() || self.view.borrow().hears_nobody;
                     self.heard_at = clock::now();
-                    self.heard_in_partition = self.view.borrow().misses_several(self.heard_at);
+                    self.heard_in_partition =
+                        self.may_miss_several && self.view.borrow().misses_several(self.heard_at);
                     self.udp_test.record_packet(sender, self.heard_at);
                     if self.machine.receive(sender, &packet, clock::now()).is_err() {
                         self.journal.metrics.record_drop(GossipDrop::Decode);
@@ -320,6 +323,7 @@ impl Driver {
             None => self.peer_sync.join_problem.clone(),
         };
         view.join_state = self.join_state();
+        self.may_miss_several = view.misses_several(clock::now());
         if let Some(own) = self.unreached.filter(|_| view.join_state == JoinState::Joined) {
             let problem = format!(
                 "no member has reached it at {own}, which is no address of this machine (mesh.advertise)"

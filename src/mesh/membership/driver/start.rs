@@ -275,6 +275,7 @@ impl Membership {
             is_refused_as_revoked: false,
             heard_at: now,
             heard_in_partition: false,
+            may_miss_several: false,
             machine: Machine::new(setup, now),
             sealer: Sealer::new(&self.params.cluster, self.node.id, self.node.generation, self.salt),
             opener: Opener::new(&self.params.cluster),
@@ -304,7 +305,10 @@ impl Membership {
             accept_after: Mono::ZERO,
             unreached: Some(self.address).filter(|own| !own.ip().is_loopback() && !is_local_ip(own.ip())),
         };
-        driver.take_missed_removals(patience).await;
+        // At its first start, nobody knows this member yet, and its only seed tells it the same when it joins.
+        if driver.remembered.own.is_some() || !matches!(self.params.join[..], [crate::Seed::Address(_)]) {
+            driver.take_missed_removals(patience).await;
+        }
         driver.run(self.sockets.tcp, requests, self.commands, ticks, drain).await;
     }
 }
