@@ -14,12 +14,10 @@ use super::{
     fact::Facts,
     packet::{FactRecord, MAX_MEMBERS},
     proof::Proof,
-    view::{Member, MemberId, MemberState, MembershipView, Routable},
+    view::{MASS_LOSS_WINDOW, Member, MemberId, MemberState, MembershipView, Routable},
 };
 use outrigger_types::Mono;
 
-/// Members that are lost within this time count as lost at once.
-pub(super) const MASS_LOSS_WINDOW: Duration = Duration::from_secs(20);
 /// Penalty for each return from the dead. A member with more than [`DAMPING_THRESHOLD`] gets fewer requests, like the damping of
 /// flapping routes (RFC 2439).
 const FLAP_PENALTY: f64 = 1000.0;

@@ -111,6 +111,9 @@ pub enum JoinState {
     Joined,
 }
 
+/// Members that are lost within this time count as lost at once.
+pub(super) const MASS_LOSS_WINDOW: Duration = Duration::from_secs(20);
+
 /// All known members, including this node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MembershipView {
@@ -200,7 +203,7 @@ impl MembershipView {
         let mut missed = self.members.iter().filter(|member| match member.state {
             MemberState::Alive => self.unanswered.binary_search(&member.id).is_ok(),
             MemberState::Suspect => true,
-            MemberState::Dead => now.since(member.since) <= super::roster::MASS_LOSS_WINDOW,
+            MemberState::Dead => now.since(member.since) <= MASS_LOSS_WINDOW,
             MemberState::Left => false,
         });
         self.is_isolated || missed.nth(1).is_some()

@@ -26,6 +26,7 @@ use crate::{
         packet::{FullState, MAX_MEMBERS, MemberDigest, SwimState},
         removal::{MAX_KEPT, Removal, RemovalStep},
     },
+    remembered::ONLY_REMEMBERED,
 };
 use outrigger_rt::clock;
 
@@ -33,8 +34,6 @@ use outrigger_rt::clock;
 const MAX_WAIT: Duration = Duration::from_secs(2);
 /// Shortest wait for the other members once most servers have answered. Those may all have been removed.
 const MIN_GRACE: Duration = Duration::from_millis(100);
-/// The generation of a server that is only remembered. It is older than any other, so release 0.4.0 takes no harm from it.
-pub(super) const ONLY_REMEMBERED: u64 = 0;
 /// More than the largest store has.
 const MAX_LOST_SERVERS: usize = 8;
 /// The sender of an order, for the log.

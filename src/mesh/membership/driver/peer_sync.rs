@@ -520,7 +520,7 @@ impl Driver {
                 return Err("too many members in the response".to_owned());
             }
             self.doubt_first_state(&state);
-            state.members.retain(|member| member.generation != super::missed_removals::ONLY_REMEMBERED);
+            state.members.retain(|member| member.generation != crate::remembered::ONLY_REMEMBERED);
             self.machine.merge(state, id, now);
         }
         self.machine.record_verified(&info.seen, info.record, now);
