@@ -28,7 +28,8 @@ use outrigger_types::Mono;
 
 /// Pieces of a kept body below this size are copied.
 const COPY_THRESHOLD: usize = 4096;
-/// A piece below this size is joined with the next. The limits count only bytes, and a client may send each in a frame of its own.
+/// A piece below this size is joined with the next, if that is copied anyway. The limits count only bytes, and a client may send
+/// each in a frame of its own.
 const MIN_PIECE: usize = 1024;
 
 /// Progress of a request body. Shared by the body, which the connection owns, and the code that handles the request.
@@ -290,10 +291,10 @@ impl Source {
 
     fn keep(&mut self, data: &Bytes) {
         match self.buffered.last_mut() {
+            _ if data.len() >= COPY_THRESHOLD => self.buffered.push(data.clone()),
             Some(last) if last.len() < MIN_PIECE => *last = [&last[..], data].concat().into(),
             // A small piece would keep the whole buffer that it was read into.
-            _ if data.len() < COPY_THRESHOLD => self.buffered.push(Bytes::copy_from_slice(data)),
-            _ => self.buffered.push(data.clone()),
+            _ => self.buffered.push(Bytes::copy_from_slice(data)),
         }
     }
 
@@ -433,6 +434,9 @@ mod tests {
             (replay.source.borrow_mut(), (0..=255).cycle().take(3000).collect::<Bytes>());
         (0..body.len()).for_each(|at| source.keep(&body.slice(at..=at)));
         assert_eq!((source.buffered.len(), source.buffered.concat()), (3, body.to_vec()));
+        let large = Bytes::from(vec![0; COPY_THRESHOLD]);
+        source.keep(&large);
+        assert_eq!(source.buffered[3].as_ptr(), large.as_ptr(), "a large piece is not copied");
     }
 
     #[tokio::test]

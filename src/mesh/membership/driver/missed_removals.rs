@@ -94,6 +94,9 @@ impl Driver {
     /// Asks a lost server and a lost member if this node may be on the smaller side of a partition. If a removed server is there
     /// too, nothing else makes it connect to the others, and they can no longer read its packets.
     pub(super) fn ask_lost_member(&mut self) {
+        if !self.has_removals {
+            return;
+        }
         let mut live: BTreeSet<_> = self.machine.live_addresses().collect();
         live.insert(self.twins.own.address);
         // After a restart, gossip does not tell of members that were dead before.
@@ -110,7 +113,7 @@ impl Driver {
         let is_minority = lost.len() >= live.len() || 2 * lost_servers.len() >= servers.len();
         let rng = &mut self.peer_sync.rng;
         let chosen = [rng.choice(lost_servers), rng.choice(lost)];
-        if self.has_removals && is_minority {
+        if is_minority {
             chosen.into_iter().flatten().for_each(|address| self.ask_for_removals(address));
         }
     }
