@@ -12,7 +12,7 @@ from harness.needs import skip
 from harness.programs import ROOT, TARGET
 
 # The commit of the last release. docs/internals/releasing.md lists all of them.
-LAST = "19f6c5b3"
+LAST = "d884aeb8"
 # For trials of its formats.
 RELEASE_0_2 = "886e3b04"
 
