@@ -145,6 +145,15 @@ mod tests {
         fs::remove_dir_all(directory).unwrap();
     }
 
+    #[test]
+    fn the_addresses_of_release_0_4_1_are_kept() {
+        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/fixtures/d884aeb8");
+        let content: serde_json::Value =
+            serde_json::from_slice(&fs::read(fixture.join("content.json")).unwrap()).unwrap();
+        let address = open(&fixture).find("shop.mesh").unwrap();
+        assert_eq!(content["joined"]["virtual_addresses"]["shop.mesh"], address.to_string());
+    }
+
     #[tokio::test]
     async fn hosts_that_are_looked_up_together_get_different_addresses() {
         let (directory, (one, other)) = (directory("together"), rivals());

@@ -14,8 +14,9 @@ use outrigger::{
         CertificateDir, Material,
         ca::{Authority, Candidate, KeyRequest, MasterKey},
     },
-    membership::core::removal::Removals,
+    membership::core::removal::{Removal, Removals},
     peer::ServerList,
+    types::OperatorKey,
 };
 use regex::{Captures, Regex};
 use serde_json::{Value, json};
@@ -26,13 +27,15 @@ use crate::support::{
 };
 
 /// The commits of the releases, the oldest first.
-pub(crate) const RELEASES: [&str; 4] = ["4cb80de", "886e3b04", "5a321173", "19f6c5b3"];
+pub(crate) const RELEASES: [&str; 5] = ["4cb80de", "886e3b04", "5a321173", "19f6c5b3", "d884aeb8"];
 /// The releases that store a long history, change notes, canaries, rollouts and idempotency records.
 const SINCE_0_2: &[&str] = RELEASES.split_at(1).1;
 /// The releases that store quotas, the directories of `init` and `join`, invitations and a replicated authority.
 const SINCE_0_3: &[&str] = RELEASES.split_at(2).1;
 /// The releases that store removed machines, and the services that may be servers.
 const SINCE_0_4: &[&str] = RELEASES.split_at(3).1;
+/// The releases that store a signed notice with each removal.
+const SINCE_0_4_1: &[&str] = RELEASES.split_at(4).1;
 
 /// A copy of the data of one release, and its reported content.
 struct Fixture {
@@ -360,6 +363,18 @@ fn the_removals_and_server_lists_of_an_earlier_release_still_exclude_others() {
         );
         let servers = ServerList::read(fixture.path("joined/web/identity").as_ref()).expect("a valid file");
         assert!(servers.is_some_and(|servers| servers.includes("shop") && !servers.includes("web")));
+    }
+}
+
+#[test]
+fn a_removal_of_an_earlier_release_and_its_notice_keep_the_signature_of_the_operator() {
+    for release in SINCE_0_4_1 {
+        let fixture = Fixture::unpack(release);
+        let read = |name| fs::read_to_string(fixture.path(name)).expect("a file");
+        let operator = OperatorKey::from_token(read("joined/shop/operator.token").trim()).expect("a token");
+        let written: Value = serde_json::from_str(&read("joined/shop/mesh/removals")).expect("JSON");
+        let order: Removal = serde_json::from_value(written["orders"][0].clone()).expect("an order");
+        assert!(order.is_signed_by(&operator) && order.notice().is_signed_by(&operator));
     }
 }
 
