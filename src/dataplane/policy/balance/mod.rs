@@ -21,7 +21,7 @@ use http::HeaderName;
 
 use self::{
     maglev::MaglevTable, random::Weights, ring::Ring, round_robin::Cursor,
-    slow_start_filter::with_slow_start, weighted::Schedule,
+    slow_start_filter::with_slow_start, two_choices::FirstChoice, weighted::Schedule,
 };
 use super::ewma::Standing;
 use outrigger_types::Mono;
@@ -29,9 +29,9 @@ use outrigger_types::Mono;
 /// A load balancing policy with its parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BalanceParams {
-    /// Round robin; weights are ignored.
+    /// The endpoints in turn, each as often as its weight says (nginx's smooth weighted round robin).
     RoundRobin,
-    /// Smooth weighted round robin.
+    /// The same as [`Self::RoundRobin`], under the name that the file has.
     WeightedRoundRobin,
     /// Random, in proportion to the weights.
     Random,
@@ -147,8 +147,8 @@ enum Policy {
     RoundRobin(Cursor),
     WeightedRoundRobin(Schedule),
     Random(Weights),
-    LeastRequest { full_scan: bool },
-    PeakEwma,
+    LeastRequest { full_scan: bool, first: FirstChoice },
+    PeakEwma(FirstChoice),
     Hashing { lookup: HashLookup, max_load_percent: Option<u32>, fallback: Weights },
 }
 
@@ -170,11 +170,19 @@ impl Balancer {
             fallback: Weights::new(candidates),
         };
         Self(match params {
-            BalanceParams::RoundRobin => Policy::RoundRobin(Cursor::new(seed, candidates.len())),
-            BalanceParams::WeightedRoundRobin => Policy::WeightedRoundRobin(Schedule::new(candidates, seed)),
+            BalanceParams::RoundRobin | BalanceParams::WeightedRoundRobin => {
+                // Computing a schedule takes time in the square of the endpoints.
+                if has_equal_weights(candidates) {
+                    Policy::RoundRobin(Cursor::new(seed, candidates.len()))
+                } else {
+                    Policy::WeightedRoundRobin(Schedule::new(candidates, seed))
+                }
+            }
             BalanceParams::Random => Policy::Random(Weights::new(candidates)),
-            BalanceParams::LeastRequest { full_scan } => Policy::LeastRequest { full_scan: *full_scan },
-            BalanceParams::PeakEwma => Policy::PeakEwma,
+            BalanceParams::LeastRequest { full_scan } => {
+                Policy::LeastRequest { full_scan: *full_scan, first: FirstChoice::new(candidates) }
+            }
+            BalanceParams::PeakEwma => Policy::PeakEwma(FirstChoice::new(candidates)),
             BalanceParams::RingHash(hashing) => hashed(hashing, HashLookup::Ring(Ring::new(candidates))),
             BalanceParams::Maglev(hashing) => {
                 hashed(hashing, HashLookup::Maglev(MaglevTable::new(candidates)))
@@ -205,8 +213,9 @@ impl Balancer {
                 with_slow_start(&choice, rng, |rng| schedule.pick(&choice, rng))
             }
             Policy::Random(weights) => with_slow_start(&choice, rng, |rng| weights.pick(&choice, rng)),
-            Policy::LeastRequest { full_scan } => least_request::pick(&choice, *full_scan, rng),
-            Policy::PeakEwma => peak_ewma::pick(&choice, rng),
+            Policy::LeastRequest { full_scan: false, first } => least_request::of_two(&choice, first, rng),
+            Policy::LeastRequest { full_scan: true, first } => least_request::of_all(&choice, first, rng),
+            Policy::PeakEwma(first) => peak_ewma::pick(&choice, first, rng),
             Policy::Hashing { lookup, max_load_percent, fallback } => {
                 let Some(key) = key else { return fallback.pick(&choice, rng) };
                 let is_full = max_load_percent.map(|percent| bounded::is_full(&choice, percent));
@@ -219,7 +228,7 @@ impl Balancer {
                     HashLookup::Jump => jump_hash::pick(candidates.len(), key, accepts),
                 };
                 // No hash of the key led to an endpoint that takes requests.
-                found.or_else(|| least_request::pick(&choice, false, rng))
+                found.or_else(|| least_request::of_two(&choice, &FirstChoice::Uniform, rng))
             }
         }
     }
@@ -256,6 +265,10 @@ impl<C: Candidate> PickContext<'_, C> {
 
 fn weight(candidate: &impl Candidate) -> u64 {
     u64::from(candidate.weight().max(1))
+}
+
+fn has_equal_weights(candidates: &[impl Candidate]) -> bool {
+    candidates.windows(2).all(|pair| weight(&pair[0]) == weight(&pair[1]))
 }
 
 #[cfg(test)]

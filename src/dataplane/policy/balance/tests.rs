@@ -119,8 +119,36 @@ fn the_same_seed_gives_the_same_picks() {
 }
 
 #[test]
-fn round_robin_goes_around_and_ignores_weights() {
-    let turns = picks(&BalanceParams::RoundRobin, &endpoints(&[1, 9, 5]), 1, 9);
+fn round_robin_heeds_weights() {
+    let turns = picks(&BalanceParams::RoundRobin, &endpoints(&[9, 1]), 1, 100);
+    assert_eq!(shares(&turns, 2), [90, 10]);
+}
+
+#[test]
+fn equally_fast_endpoints_get_the_shares_of_their_weights() {
+    for seed in 0..20 {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut weights: Vec<u32> = (0..rng.usize(1..6)).map(|_| rng.u32(1..4)).collect();
+        weights.push(20);
+        // Hashing needs keys, and has its own tests.
+        for params in all_policies().iter().filter(|params| params.hashing().is_none()) {
+            let drawn = picks(params, &endpoints(&weights), seed, 3000);
+            assert_shares(&shares(&drawn, weights.len()), &weights, &format!("seed {seed}, {params:?}"));
+        }
+    }
+}
+
+#[test]
+fn peak_ewma_avoids_a_heavy_endpoint_that_is_slow() {
+    let mut candidates = endpoints(&[8, 1, 1]);
+    candidates[0].latency = 1.0;
+    let shares = shares(&picks(&BalanceParams::PeakEwma, &candidates, 1, 1000), 3);
+    assert!(shares[0] < 50, "{shares:?}");
+}
+
+#[test]
+fn round_robin_goes_around() {
+    let turns = picks(&BalanceParams::RoundRobin, &endpoints(&[5, 5, 5]), 1, 9);
     for round in turns.windows(4) {
         assert_eq!(round[0], round[3]);
         assert_eq!((round[0] + 1) % 3, round[1]);
@@ -223,14 +251,14 @@ fn least_request_never_takes_the_busiest_of_all() {
 fn least_request_weighs_load_by_weight() {
     let mut candidates = endpoints(&[1, 4]);
     candidates[0].in_flight = 1;
-    candidates[1].in_flight = 6;
-    // 2/1 against 7/4.
+    candidates[1].in_flight = 3;
+    // 1/1 against 3/4.
     assert_eq!(
         shares(&picks(&BalanceParams::LeastRequest { full_scan: false }, &candidates, 1, 100), 2),
         [0, 100]
     );
-    candidates[1].in_flight = 8;
-    // 2/1 against 9/4.
+    candidates[1].in_flight = 5;
+    // 1/1 against 5/4.
     assert_eq!(
         shares(&picks(&BalanceParams::LeastRequest { full_scan: false }, &candidates, 1, 100), 2),
         [100, 0]
@@ -265,9 +293,9 @@ fn the_second_attempt_of_a_key_is_as_stable_as_the_first() {
 
 #[test]
 fn threads_share_one_round_robin_sequence() {
-    let candidates = endpoints(&[3, 1]);
-    for params in [BalanceParams::RoundRobin, BalanceParams::WeightedRoundRobin] {
-        let balancer = Balancer::new(&params, &candidates, 0);
+    for (weights, expected) in [([1, 1], [2000, 2000]), ([3, 1], [3000, 1000])] {
+        let candidates = endpoints(&weights);
+        let balancer = Balancer::new(&BalanceParams::RoundRobin, &candidates, 0);
         let work = || {
             let mut rng = fastrand::Rng::with_seed(0);
             (0..1000).map(|_| balancer.pick(&candidates, &[], None, Mono::ZERO, &mut rng).unwrap()).collect()
@@ -276,7 +304,6 @@ fn threads_share_one_round_robin_sequence() {
             let threads: Vec<_> = (0..4).map(|_| scope.spawn(work)).collect();
             threads.into_iter().map(|thread| thread.join().unwrap()).collect()
         });
-        let expected = if params == BalanceParams::RoundRobin { [2000, 2000] } else { [3000, 1000] };
         assert_eq!(shares(&turns.concat(), 2), expected);
     }
 }
