@@ -320,7 +320,7 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
     # neither `endpoints` nor `dns` is discovered in the mesh
     endpoints:
       - unix:/run/api.sock
-      - address: 10.0.0.1:8443 # The address, as `ip:port` or `unix:/absolute/path`; example
+      - address: 10.0.0.1:8443 # The address, as `ip:port`, `name:port` or `unix:/absolute/path`; example
         weight: 1 # The share of the requests, relative to the other endpoints
         # Requests go to the endpoints with the lowest number. If some of these fail, each healthy one takes up to 1.4 times its
         # normal share. The remaining requests go to the endpoints with the next higher number
@@ -338,9 +338,9 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
     load_balancer: # How the sidecar chooses an endpoint. Default: `defaults.load_balancer`
       # `peak_ewma` compares two random endpoints, and avoids one that is much slower, has stopped answering, or has just
       # failed. `least_request` compares two random endpoints, and takes the one with fewer concurrent requests;
-      # with `full_scan: true`, it compares all endpoints. `round_robin` takes the endpoints in turn, `weighted_round_robin` in
-      # turn by weight, and `random` randomly by weight. `ring_hash`, `maglev` and `jump_hash` choose by `hash_on`. `jump_hash`
-      # has no weights, and needs a list of endpoints that grows only at its end
+      # with `full_scan: true`, it compares all endpoints. `round_robin` and its other name `weighted_round_robin` take the
+      # endpoints in turn, and `random` randomly. `ring_hash`, `maglev` and `jump_hash` choose by `hash_on`. All heed weights,
+      # except for `jump_hash`, which also needs a list of endpoints that grows only at its end
       policy: peak_ewma
     # The timeout for a whole request to this service, unless its route has one; `0s` means none. Default: `defaults.timeout`
     timeout: 0s
@@ -459,13 +459,13 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
       # With `mesh`, the identity that the endpoints must have. It can be in another trust domain. Default: the identity of the
       # service that this section describes
       # identity: spiffe://other.mesh/service/payments
-      server_name: payments.example.com # SNI, and expected name in the certificate. Default: the name under `dns`; example
+      server_name: payments.example.com # SNI, and expected name in the certificate. Default: the only host name; example
       ca_file: /etc/ssl/payments-ca.pem # Trusted CAs, or the server's own certificate; PEM. Default: the trust store of the system
       cert_file: /etc/outrigger/client.pem # The client certificate in PEM, followed by its chain. Required for `mutual`; example
       # The key of the client certificate in PEM; other users must not be able to change the file. Required for `mutual`; example
       key_file: /etc/outrigger/client.key
       min_version: tls1.2 # The oldest accepted version of TLS
-    dns_refresh: 5s # The shortest time between two DNS queries
+    dns_refresh: 5s # The shortest time between two DNS queries for a name under `dns` or `endpoints`
     load_balancer:
       policy: maglev
       # For the policies that use a hash, the maximum load of one endpoint in percent of the average load. Further requests go to

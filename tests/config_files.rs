@@ -2,6 +2,8 @@
 
 #[path = "config/causes.rs"]
 mod causes;
+#[path = "config/endpoints.rs"]
+mod endpoints;
 #[path = "config/etcd.rs"]
 mod etcd;
 #[path = "config/examples.rs"]

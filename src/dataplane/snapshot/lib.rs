@@ -49,7 +49,7 @@ pub use names::{MESH_DOMAIN, NamedService, ServiceNames, VirtualAddresses};
 pub use neighbours::{AnnouncedPorts, Neighbours, Redirection};
 pub use params::{
     ClusterParams, EndpointParams, EndpointSource, FailureProtection, HealthCheckKind, HealthCheckParams,
-    Limits, Protocol, StatusRange, SubsetFallback, UpstreamTlsParams,
+    Limits, NamedEndpoint, Protocol, StatusRange, SubsetFallback, UpstreamTlsParams,
 };
 pub use passthrough::{Passthrough, PassthroughParams, PassthroughSide};
 pub use route::{Destination, Fault, Forward, Mirror, Route, RouteAction, Traffic};

@@ -109,8 +109,56 @@ pub enum EndpointSource {
         /// Shortest time between lookups, however short the TTL is.
         min_refresh: Duration,
     },
+    /// A list with at least one host name. Names are resolved like that of [`Self::Dns`].
+    Named {
+        /// The items that are addresses.
+        addresses: Vec<EndpointParams>,
+        /// The items that are names.
+        names: Vec<NamedEndpoint>,
+        /// Shortest time between lookups of one name.
+        min_refresh: Duration,
+    },
     /// Members of the mesh that announce an instance of the service.
     Mesh,
+}
+
+impl EndpointSource {
+    /// The endpoints whose addresses are in the file.
+    pub fn addresses(&self) -> &[EndpointParams] {
+        match self {
+            Self::Static(addresses) | Self::Named { addresses, .. } => addresses,
+            Self::Dns { .. } | Self::Mesh => &[],
+        }
+    }
+
+    /// The endpoints that the file lists by name.
+    pub fn names(&self) -> &[NamedEndpoint] {
+        match self {
+            Self::Named { names, .. } => names,
+            Self::Static(_) | Self::Dns { .. } | Self::Mesh => &[],
+        }
+    }
+
+    /// The tags of each endpoint that the file lists.
+    pub fn listed_tags(&self) -> impl Iterator<Item = &Tags> {
+        let of_addresses = self.addresses().iter().map(|endpoint| &endpoint.tags);
+        of_addresses.chain(self.names().iter().map(|endpoint| &endpoint.tags))
+    }
+}
+
+/// An endpoint that is given by its host name. Each of its addresses gets the weight, the priority and the tags.
+#[derive(Clone, Debug, PartialEq)]
+pub struct NamedEndpoint {
+    /// In lower case.
+    pub host: Arc<str>,
+    /// Above 0.
+    pub port: u16,
+    /// As in [`EndpointParams`].
+    pub weight: u32,
+    /// As in [`EndpointParams`].
+    pub priority: u8,
+    /// Its tags.
+    pub tags: Tags,
 }
 
 /// One endpoint, as configured or discovered.
@@ -124,7 +172,8 @@ pub struct EndpointParams {
     pub priority: u8,
     /// Its tags.
     pub tags: Tags,
-    /// Name of its member, which identifies it for hashing and affinity; `None` if the address does.
+    /// Name of its member, or its host name with the port, which identifies it for hashing and affinity; `None` if the
+    /// address does.
     pub node: Option<Arc<str>>,
 }
 

@@ -3,6 +3,7 @@
 pub(super) mod canary;
 pub(super) mod demand;
 pub(super) mod members;
+mod named;
 pub(super) mod pods;
 
 use std::{cell::LazyCell, sync::Arc, time::Duration};
@@ -11,7 +12,12 @@ use http::HeaderName;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use self::canary::Share;
-use super::{DirectoryParams, LiveTable, inputs::Inputs, params::PASSTHROUGH, reuse};
+use super::{
+    DirectoryParams, LiveTable,
+    inputs::{Inputs, Query},
+    params::PASSTHROUGH,
+    reuse,
+};
 use outrigger_policy::{
     affinity::SessionId,
     balance::BalanceParams,
@@ -161,24 +167,39 @@ impl Builder<'_> {
         let cached = self.live.last.cluster(params)?;
         let found = match &params.source {
             EndpointSource::Static(_) => None,
-            EndpointSource::Dns { .. } | EndpointSource::Mesh => Some(self.endpoint_params(params)),
+            EndpointSource::Dns { .. } | EndpointSource::Named { .. } | EndpointSource::Mesh => {
+                Some(self.endpoint_params(params))
+            }
         };
         let is_same_zone = cached.zone.as_deref() == self.zone();
         let split = cached.versions.as_ref().map(|versions| &versions.split);
         let is_same_split = split == self.inputs.params.versions.get(&params.name);
         let is_same_kind = matches!(cached.tls, UpstreamTls::Pods(_)) == self.is_service_port(params);
+        // Those of a listed name are no endpoints, so they can change alone.
+        let has_same_alternates = match (&params.source, &found) {
+            (EndpointSource::Named { .. }, Some(found)) => cached
+                .endpoints
+                .iter()
+                .map(|endpoint| &endpoint.alternate)
+                .eq(&self.alternates(params, found)),
+            _ => true,
+        };
         (is_same_zone
+            && has_same_alternates
             && is_same_split
             && is_same_kind
             && reuse::is_unchanged(&cached, found.as_deref(), subsets))
         .then_some(cached)
     }
 
-    /// The endpoints of a service, each address once. Sorted by address, but members for `jump_hash` by node name.
+    /// The endpoints of a service, each address once. Sorted by address, but members and hosts for `jump_hash` by name.
     fn endpoint_params(&self, params: &ClusterParams) -> Vec<EndpointParams> {
         let mut found: Vec<EndpointParams> = match &params.source {
             EndpointSource::Static(endpoints) => endpoints.clone(),
-            EndpointSource::Dns { .. } => self.inputs.resolved.get(&params.name).cloned().unwrap_or_default(),
+            EndpointSource::Dns { name, port, .. } => {
+                self.inputs.resolved.get(&Query::new(&params.name, name, *port)).cloned().unwrap_or_default()
+            }
+            EndpointSource::Named { .. } => named::endpoints(params, self.inputs.resolved),
             EndpointSource::Mesh => {
                 let known = self.inputs.members.get(&params.name);
                 known.map(|known| known.endpoints.clone()).unwrap_or_default()
@@ -193,14 +214,23 @@ impl Builder<'_> {
         found
     }
 
+    /// For each of the endpoints `found`, an address of the other IP version.
+    fn alternates(&self, params: &ClusterParams, found: &[EndpointParams]) -> Vec<Option<EndpointAddress>> {
+        match &params.source {
+            EndpointSource::Static(_) | EndpointSource::Mesh => vec![None; found.len()],
+            EndpointSource::Dns { .. } => alternates(found),
+            EndpointSource::Named { .. } => {
+                let mut alternates = named::alternates(params, self.inputs.resolved);
+                found.iter().map(|endpoint| alternates.remove(&endpoint.address)).collect()
+            }
+        }
+    }
+
     /// Builds a service with the `subsets` that routes select.
     fn cluster(&mut self, params: &Arc<ClusterParams>, subsets: &[Tags], local: bool) -> Cluster {
         let live = self.live.cluster(local, &params.name, self.inputs.discovered_at.unwrap_or(Mono::ZERO));
         let found = self.endpoint_params(params);
-        let alternates = match &params.source {
-            EndpointSource::Static(_) | EndpointSource::Mesh => vec![None; found.len()],
-            EndpointSource::Dns { .. } => alternates(&found),
-        };
+        let alternates = self.alternates(params, &found);
         let metrics = ClusterMetrics::resolve(self.registry, &params.name);
         self.describe_instances(params, &found);
         let protection = Arc::new(FailureProtection {

@@ -6,6 +6,8 @@ use std::{
     time::SystemTime,
 };
 
+use super::inputs::Query;
+
 /// The last failed lookup of a name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailedLookup {
@@ -15,31 +17,39 @@ pub struct FailedLookup {
     pub error: String,
 }
 
-/// Failed lookups by service; clones share the list.
+/// Failed lookups; clones share the list.
 #[derive(Clone, Debug, Default)]
-pub struct FailedLookups(Arc<Mutex<BTreeMap<Arc<str>, FailedLookup>>>);
+pub struct FailedLookups(Arc<Mutex<BTreeMap<Query, FailedLookup>>>);
 
 impl FailedLookups {
-    /// Records that the lookup for `service` failed at `now`.
-    pub(super) fn record(&self, service: &Arc<str>, error: String, now: SystemTime) {
+    /// Records that `query` failed at `now`.
+    pub(super) fn record(&self, query: &Query, error: String, now: SystemTime) {
         let mut all = self.lock();
-        let known = all
-            .entry(Arc::clone(service))
-            .or_insert_with(|| FailedLookup { since: now, error: String::new() });
+        let known =
+            all.entry(query.clone()).or_insert_with(|| FailedLookup { since: now, error: String::new() });
         known.error = error;
     }
 
-    /// Removes `service`: its name was resolved, or is no longer needed.
-    pub(super) fn clear(&self, service: &str) {
-        self.lock().remove(service);
+    /// Removes `query`: its name was resolved, or is no longer needed.
+    pub(super) fn clear(&self, query: &Query) {
+        self.lock().remove(query);
     }
 
-    /// Returns all failed lookups.
+    /// Returns the failures by service. Those of one service are joined, with the time of the first.
     pub fn all(&self) -> BTreeMap<Arc<str>, FailedLookup> {
-        self.lock().clone()
+        let mut by_service: BTreeMap<Arc<str>, FailedLookup> = BTreeMap::new();
+        for (query, failed) in self.lock().iter() {
+            if let Some(joined) = by_service.get_mut(&query.service) {
+                joined.since = joined.since.min(failed.since);
+                joined.error = format!("{}; {}", joined.error, failed.error);
+            } else {
+                by_service.insert(Arc::clone(&query.service), failed.clone());
+            }
+        }
+        by_service
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, FailedLookup>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Query, FailedLookup>> {
         // Each statement leaves the map consistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -51,14 +61,29 @@ mod tests {
 
     use super::*;
 
+    fn query(name: &str) -> Query {
+        Query::new(&"db".into(), &name.into(), Some(5432))
+    }
+
     #[test]
     fn a_failed_lookup_keeps_its_first_time_and_its_latest_error() {
-        let (failed, at, service) = (FailedLookups::default(), SystemTime::UNIX_EPOCH, Arc::from("db"));
-        failed.record(&service, "timeout".to_owned(), at);
-        failed.record(&service, "NXDOMAIN".to_owned(), at + Duration::from_secs(9));
+        let failed = FailedLookups::default();
+        let at = SystemTime::UNIX_EPOCH;
+        failed.record(&query("a"), "timeout".to_owned(), at);
+        failed.record(&query("a"), "NXDOMAIN".to_owned(), at + Duration::from_secs(9));
         let expected = FailedLookup { since: at, error: "NXDOMAIN".to_owned() };
         assert_eq!(failed.all().get("db"), Some(&expected));
-        failed.clear("db");
+        failed.clear(&query("a"));
         assert!(failed.all().is_empty());
+    }
+
+    #[test]
+    fn a_name_that_resolves_does_not_hide_the_failure_of_another() {
+        let failed = FailedLookups::default();
+        for name in ["a", "b", "c"] {
+            failed.record(&query(name), format!("no {name}"), SystemTime::UNIX_EPOCH);
+        }
+        failed.clear(&query("b"));
+        assert_eq!(failed.all()["db"].error, "no a; no c");
     }
 }

@@ -13,6 +13,26 @@ use outrigger_types::{EndpointAddress, Mono};
 /// The inbound listener of a member, its service, and what it announces about its ports.
 pub type SidecarListener = (SocketAddr, Arc<str>, Option<Box<str>>);
 
+/// The last known addresses of each name that has had any, sorted.
+pub type Resolved = FxHashMap<Query, Vec<EndpointParams>>;
+
+/// A DNS name that a service needs.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Query {
+    /// The service.
+    pub service: Arc<str>,
+    /// The name, as in the file.
+    pub name: Arc<str>,
+    /// `None` for SRV records.
+    pub port: Option<u16>,
+}
+
+impl Query {
+    pub(super) fn new(service: &Arc<str>, name: &Arc<str>, port: Option<u16>) -> Self {
+        Self { service: Arc::clone(service), name: Arc::clone(name), port }
+    }
+}
+
 /// Inputs of a snapshot.
 #[derive(Debug)]
 pub struct Inputs<'a> {
@@ -24,8 +44,8 @@ pub struct Inputs<'a> {
     pub names: Option<&'a Arc<ServiceNames>>,
     /// The Services of Kubernetes; `None` until the store was read.
     pub kubernetes: Option<&'a Arc<KubernetesServices>>,
-    /// Endpoints from DNS, by service.
-    pub resolved: &'a FxHashMap<Arc<str>, Vec<EndpointParams>>,
+    /// Endpoints from DNS.
+    pub resolved: &'a Resolved,
     /// Endpoints from the mesh, by service.
     pub members: &'a FxHashMap<Arc<str>, Instances>,
     /// Inbound listeners of sidecars that use mutual TLS, with their services.

@@ -8,6 +8,7 @@ mod discovery;
 mod failed_lookups;
 mod inputs;
 mod live;
+mod lookups;
 mod names;
 mod neighbours;
 mod params;
@@ -24,7 +25,7 @@ pub use build::{
 };
 pub use called_routes::CalledRoutes;
 pub use failed_lookups::{FailedLookup, FailedLookups};
-pub use inputs::{Inputs, Instances, SidecarListener};
+pub use inputs::{Inputs, Instances, Query, Resolved, SidecarListener};
 pub use live::LiveTable;
 pub use names::named_route;
 pub use params::{ByNameParams, CanaryShare, DirectoryParams, InFile, LocalServiceParams, PASSTHROUGH};

@@ -1,20 +1,18 @@
-//! Publishes snapshots to the workers. Owns their inputs: applies new configuration, resolves names, and follows the
-//! members.
+//! Publishes snapshots to the workers. Owns their inputs: applies new configuration, and follows DNS and the members.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc};
 
-use rustc_hash::{FxHashMap, FxHashSet};
-use tokio::{
-    sync::{mpsc, oneshot, watch},
-    task::AbortHandle,
-};
+use rustc_hash::FxHashSet;
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
     DirectoryParams, Inputs, LiveTable,
     build::{self, build, canary},
     discovery::{Discovery, ViewChange},
-    dns::{LookupError, Resolution, Resolver},
+    dns::Resolver,
     failed_lookups::FailedLookups,
+    inputs::Resolved,
+    lookups::Lookups,
     names::Names,
     params,
 };
@@ -22,23 +20,17 @@ use outrigger_identity::MeshTls;
 use outrigger_membership::MembershipView;
 use outrigger_policy::{authz::overbroad_denials, route::Action};
 use outrigger_rt::{DrainWatch, Phase, clock, run_blocking};
-use outrigger_snapshot::{
-    ClusterParams, EndpointParams, EndpointSource, KubernetesServices, MeshSnapshot, SnapshotCell,
-};
+use outrigger_snapshot::{KubernetesServices, MeshSnapshot, SnapshotCell};
 use outrigger_telemetry::{
-    metrics::{ConfigMetrics, DnsMetrics, DnsResult, LiveLabels, Registry, RouteLabels},
+    metrics::{ConfigMetrics, LiveLabels, Registry, RouteLabels},
     trace::TraceParams,
 };
-use outrigger_types::{Backoff, Direction, Live, Mono};
+use outrigger_types::{Direction, Live, Mono};
 
 /// Length of the queue of changes. Senders wait when it is full, so no change is lost.
 const QUEUE_CAPACITY: usize = 64;
 /// Most rules in one log line.
 const MAX_LOGGED_RULES: usize = 20;
-/// Delay after a failed lookup, doubled for each failure. The service's refresh interval may limit it further.
-const BACKOFF: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(64) };
-/// How long the first snapshot waits for DNS.
-const INITIAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 enum Change {
     Configure {
@@ -46,11 +38,6 @@ enum Change {
         tracing: TraceParams,
         detected_at: Mono,
         done: oneshot::Sender<u64>,
-    },
-    Resolved {
-        service: Arc<str>,
-        source: EndpointSource,
-        endpoints: Vec<EndpointParams>,
     },
     Certificates,
 }
@@ -96,23 +83,19 @@ impl Publisher {
 pub struct Directory {
     params: DirectoryParams,
     tracing: TraceParams,
-    resolved: FxHashMap<Arc<str>, Vec<EndpointParams>>,
+    lookups: Lookups,
     discovery: Discovery,
     names: Names,
     live: LiveTable,
     registry: Arc<Registry>,
     metrics: ConfigMetrics,
-    resolver: Arc<Resolver>,
     mesh: Option<Arc<MeshTls>>,
-    lookups: FxHashMap<Arc<str>, (EndpointSource, AbortHandle)>,
-    failed_lookups: FailedLookups,
     seed: u64,
     generation: u64,
     /// Rules that are already logged as denying more than their text suggests.
     overbroad: Vec<Arc<str>>,
     cell: SnapshotCell,
     changes: mpsc::Receiver<Change>,
-    sender: mpsc::Sender<Change>,
     published: watch::Sender<u64>,
     applied_view: watch::Sender<u64>,
 }
@@ -134,7 +117,9 @@ impl Directory {
         let mut live = LiveTable::default();
         live.note_configured(&params.clusters, Mono::ZERO);
         let params = names.configure(params);
-        let resolved = initial_lookup(params.clusters.clone(), Arc::clone(&resolver)).await;
+        let mut lookups = Lookups::new(resolver, Arc::clone(&registry), failed_lookups.clone());
+        let found = lookups.resolve_new(&params.clusters).await;
+        lookups.follow(&params.clusters, found);
         // After DNS, so that the first snapshot has all members that are known by then.
         let discovery = Discovery::new(members, &params);
         names.learn(&discovery.view, None);
@@ -144,7 +129,7 @@ impl Directory {
             called: &names.routes,
             names: names.table.as_ref(),
             kubernetes: None,
-            resolved: &resolved,
+            resolved: lookups.resolved(),
             members: &discovery.instances,
             sidecars: &discovery.sidecars,
             claims: &discovery.claims,
@@ -163,36 +148,31 @@ impl Directory {
         let (published, watch) = watch::channel(1);
         let applied_view = watch::Sender::new(0);
         let publisher = Publisher {
-            changes: sender.clone(),
+            changes: sender,
             published: watch,
             applied_view: applied_view.subscribe(),
             kubernetes: discovery.latest_services.clone(),
-            failed_lookups: failed_lookups.clone(),
+            failed_lookups,
         };
         let metrics = ConfigMetrics::resolve(&registry);
         let mut directory = Self {
             params,
             tracing,
-            resolved,
+            lookups,
             discovery,
             names,
             live,
             metrics,
             registry,
-            resolver,
             mesh,
-            lookups: FxHashMap::default(),
-            failed_lookups,
             seed,
             generation: 1,
             overbroad: Vec::new(),
             cell: Arc::clone(&cell),
             changes,
-            sender,
             published,
             applied_view,
         };
-        directory.reconcile_lookups();
         directory.log_overbroad_rules();
         (directory, cell, publisher)
     }
@@ -211,9 +191,13 @@ impl Directory {
                     self.build_called(params);
                     continue;
                 }
-                change = self.changes.recv() => change,
+                () = self.lookups.changed() => {
+                    self.publish();
+                    continue;
+                }
+                // Members and names are followed also when no publisher is left.
+                Some(change) = self.changes.recv() => change,
             };
-            let Some(change) = change else { return };
             match change {
                 Change::Configure { params, tracing, detected_at, done } => {
                     let found = self.look_up_new_names(&params).await;
@@ -224,8 +208,7 @@ impl Directory {
                         self.live.read_external(&self.params.clusters);
                     });
                     self.tracing = tracing;
-                    self.reconcile_lookups();
-                    self.resolved.extend(found);
+                    self.lookups.follow(&self.params.clusters, found);
                     self.discover();
                     self.publish();
                     self.log_overbroad_rules();
@@ -235,16 +218,6 @@ impl Directory {
                 }
                 Change::Certificates => {
                     if run_blocking(|| self.live.read_external(&self.params.clusters)) {
-                        self.publish();
-                    }
-                }
-                Change::Resolved { service, source, endpoints } => {
-                    // Ignore results for a source that was replaced by a reload.
-                    let is_current =
-                        self.lookups.get(&service).is_some_and(|(current, _)| *current == source);
-                    if is_current && self.resolved.get(&service) != Some(&endpoints) {
-                        tracing::info!(%service, endpoints = endpoints.len(), "resolved addresses of the service changed");
-                        self.resolved.insert(service, endpoints);
                         self.publish();
                     }
                 }
@@ -261,17 +234,8 @@ impl Directory {
 
     /// Resolves the names of `params` that have no addresses yet, so that a new service is not published without endpoints.
     /// Meanwhile, first requests get their routes from the present configuration.
-    async fn look_up_new_names(
-        &mut self,
-        params: &DirectoryParams,
-    ) -> FxHashMap<Arc<str>, Vec<EndpointParams>> {
-        let is_known = |cluster: &ClusterParams| {
-            let running = self.lookups.get(&cluster.name);
-            self.resolved.contains_key(&cluster.name)
-                && running.is_some_and(|(source, _)| is_same_query(source, &cluster.source))
-        };
-        let new = params.clusters.iter().filter(|cluster| !is_known(cluster)).cloned().collect();
-        let mut lookup = pin!(initial_lookup(new, Arc::clone(&self.resolver)));
+    async fn look_up_new_names(&mut self, params: &DirectoryParams) -> Resolved {
+        let mut lookup = pin!(self.lookups.resolve_new(&params.clusters));
         loop {
             tokio::select! {
                 found = &mut lookup => return found,
@@ -325,7 +289,7 @@ impl Directory {
             called: &self.names.routes,
             names: self.names.table.as_ref(),
             kubernetes: self.discovery.services.as_ref(),
-            resolved: &self.resolved,
+            resolved: self.lookups.resolved(),
             members: &self.discovery.instances,
             sidecars: &self.discovery.sidecars,
             claims: &self.discovery.claims,
@@ -345,162 +309,6 @@ impl Directory {
         // Requests keep the parts of the old snapshot that they use. The rest is freed here, not on a worker.
         drop(self.cell.swap(Arc::new(snapshot)));
     }
-
-    /// Starts lookups of new names and stops those of removed names.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "one look-up task per name, aborted when the name leaves or the directory is dropped"
-    )]
-    fn reconcile_lookups(&mut self) {
-        let clusters = self.params.clusters.iter();
-        let named = clusters.filter(|cluster| matches!(cluster.source, EndpointSource::Dns { .. }));
-        let desired: FxHashMap<Arc<str>, EndpointSource> =
-            named.map(|cluster| (Arc::clone(&cluster.name), cluster.source.clone())).collect();
-        let resolved = &mut self.resolved;
-        self.lookups.retain(|service, (source, task)| {
-            let current = desired.get(service);
-            let keep = current == Some(source);
-            if !keep {
-                task.abort();
-                self.failed_lookups.clear(service);
-            }
-            // A change of the refresh interval keeps the addresses.
-            if !current.is_some_and(|current| is_same_query(current, source)) {
-                resolved.remove(service);
-            }
-            keep
-        });
-        for (service, source) in desired {
-            if self.lookups.contains_key(&service) {
-                continue;
-            }
-            let work = resolve_periodically(
-                Arc::clone(&self.resolver),
-                Arc::clone(&service),
-                source.clone(),
-                self.sender.clone(),
-                self.failed_lookups.clone(),
-                DnsMetrics::resolve(&self.registry, &service),
-            );
-            let task = tokio::spawn(work).abort_handle();
-            self.lookups.insert(service, (source, task));
-        }
-    }
-}
-
-impl Drop for Directory {
-    fn drop(&mut self) {
-        for (_, task) in self.lookups.values() {
-            task.abort();
-        }
-    }
-}
-
-/// Whether two sources have the same name and port, and so the same addresses.
-fn is_same_query(one: &EndpointSource, other: &EndpointSource) -> bool {
-    let query = |source: &EndpointSource| match source {
-        EndpointSource::Dns { name, port, .. } => Some((Arc::clone(name), *port)),
-        EndpointSource::Static(_) | EndpointSource::Mesh => None,
-    };
-    query(one) == query(other)
-}
-
-/// Resolves the names of services, waiting a few seconds at most.
-async fn initial_lookup(
-    clusters: Vec<Arc<ClusterParams>>,
-    resolver: Arc<Resolver>,
-) -> FxHashMap<Arc<str>, Vec<EndpointParams>> {
-    let mut found = FxHashMap::default();
-    let mut running = tokio::task::JoinSet::new();
-    for cluster in clusters {
-        let EndpointSource::Dns { name, port, .. } = cluster.source.clone() else { continue };
-        let (resolver, service) = (Arc::clone(&resolver), Arc::clone(&cluster.name));
-        running.spawn(async move { (service, resolver.lookup(&name, port).await) });
-    }
-    let all = async {
-        while let Some(done) = running.join_next().await {
-            // The periodic lookups log failures.
-            if let Ok((service, Ok(answer))) = done {
-                found.insert(service, answer.endpoints);
-            }
-        }
-    };
-    if tokio::time::timeout(INITIAL_LOOKUP_TIMEOUT, all).await.is_err() {
-        tracing::warn!("some service names are not resolved yet; starting without them");
-    }
-    found
-}
-
-async fn resolve_periodically(
-    resolver: Arc<Resolver>,
-    service: Arc<str>,
-    source: EndpointSource,
-    changes: mpsc::Sender<Change>,
-    failed: FailedLookups,
-    metrics: DnsMetrics,
-) {
-    let EndpointSource::Dns { name, port, min_refresh } = &source else { return };
-    let mut failures: u32 = 0;
-    let mut last_logged: Option<LookupError> = None;
-    let mut ignored = 0;
-    loop {
-        let (failure, answer) = match resolver.lookup(name, *port).await {
-            Ok(mut answer) => (answer.failure.take(), Some(answer)),
-            Err(failure) => (Some(failure), None),
-        };
-        metrics.record_lookup(failure.as_ref().map_or(DnsResult::Ok, |failure| failure.error.result()));
-        let wait = if let Some(unresolved) = &failure {
-            failed.record(&service, describe_lookup_error(unresolved), clock::wall());
-            log_lookup_error(&service, unresolved, &mut last_logged);
-            failures = failures.saturating_add(1);
-            BACKOFF.delay(failures).min((*min_refresh).max(BACKOFF.first))
-        } else {
-            failures = 0;
-            failed.clear(&service);
-            if let Some(LookupError { name, .. }) = last_logged.take() {
-                let endpoints = answer.as_ref().map(|answer| answer.endpoints.len());
-                tracing::info!(%service, name, endpoints, "service name resolved again");
-            }
-            answer.as_ref().map_or(*min_refresh, |answer| answer.ttl.max(*min_refresh))
-        };
-        if let Some(Resolution { endpoints, ignored: left_out, .. }) = answer {
-            if left_out > 0 && ignored == 0 {
-                let used = endpoints.len();
-                tracing::warn!(%service, used, left_out, "service name resolves to too many addresses; ignoring the rest");
-            }
-            ignored = left_out;
-            let resolved =
-                Change::Resolved { service: Arc::clone(&service), source: source.clone(), endpoints };
-            if changes.send(resolved).await.is_err() {
-                return;
-            }
-        }
-        tokio::time::sleep(wait).await;
-    }
-}
-
-/// Logs a failed lookup, unless the same failure was logged last.
-fn log_lookup_error(service: &str, unresolved: &LookupError, last_logged: &mut Option<LookupError>) {
-    if last_logged.as_ref().is_some_and(|last_logged| is_same_failure(last_logged, unresolved)) {
-        return;
-    }
-    let LookupError { name, servers, error } = unresolved;
-    tracing::warn!(
-        service, name, ?servers, answer = error.result().as_str(), %error,
-        "cannot resolve service name; keeping the last known addresses"
-    );
-    *last_logged = Some(unresolved.clone());
-}
-
-/// Describes a failed lookup: the name, the servers and the cause.
-fn describe_lookup_error(LookupError { name, servers, error }: &LookupError) -> String {
-    let by_servers = if servers.is_empty() { String::new() } else { format!(" by {}", servers.join(", ")) };
-    format!("cannot resolve {name}{by_servers}: {error}")
-}
-
-/// Whether two lookups failed for the same reason, regardless of the exact message.
-fn is_same_failure(one: &LookupError, other: &LookupError) -> bool {
-    one.name == other.name && one.error.result() == other.error.result()
 }
 
 /// The labels of what is built in `snapshot`.

@@ -85,13 +85,13 @@ pub(super) fn endpoint_address(node: &Node, report: &mut Report) -> Option<Endpo
         Ok(address) => Some(address),
         Err(reason) => {
             let finding = malformed(node, scalar, "an address to connect to").label(reason.to_string());
-            let host = address.rsplit_once(':').map(|(host, _)| host);
-            let is_hostname =
-                host.is_some_and(|host| is_host(host) && host.contains(|c: char| c.is_ascii_alphabetic()));
-            match is_hostname && !scalar.secret {
-                true => finding.help(format!("to resolve a name, use `dns: {address}`")),
+            let is_name = address.rsplit_once(':').is_some_and(|(host, _)| is_host_name(host));
+            match is_name && !address.starts_with("https://") && !address.starts_with("unix:") {
+                true => {
+                    finding.help("write an IP address here; host names are for the `endpoints` of `services`")
+                }
                 false if address.starts_with("https://") => {
-                    finding.help("write `ip:port`, and set `tls` in the service")
+                    finding.help("write `host:port`, and set `tls` in the service")
                 }
                 false => match complete_address(&address, "8080") {
                     Some(example) if !scalar.secret => finding.help(format!("for example `{example}`")),
@@ -200,6 +200,13 @@ pub(super) fn is_host(host: &str) -> bool {
             && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
     };
     host.len() <= 253 && host.strip_suffix('.').unwrap_or(host).split('.').all(label)
+}
+
+/// Returns whether `host` is a name, as opposed to an IP address. `10.0.0.256` is neither: the last label of a name is not a
+/// number (RFC 1123 section 2.1).
+pub(super) fn is_host_name(host: &str) -> bool {
+    let last_label = host.trim_end_matches('.').rsplit('.').next().unwrap_or_default();
+    is_host(host) && !host.starts_with('[') && !last_label.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// Reads a host without a port; returns it in lower case.

@@ -25,7 +25,7 @@ use super::{
     yaml,
 };
 use outrigger_directory::{DirectoryParams, InFile, LocalServiceParams};
-use outrigger_snapshot::{EndpointSource, Protocol};
+use outrigger_snapshot::Protocol;
 use outrigger_types::{EncodingError, EndpointAddress, decode_text};
 
 /// Like [`parse`], for raw bytes, and with the variable `OUTRIGGER_SETTINGS` merged over them.
@@ -264,11 +264,10 @@ fn check_application(
 }
 
 fn check_endpoints(service: &services::Service, bound: &[BindAddress], report: &mut Report) {
-    let EndpointSource::Static(endpoints) = &service.params.source else { return };
     // The outbound listener would route its own requests to itself again.
     let outbound: Vec<BindAddress> =
         bound.iter().filter(|bound| bound.name == "listeners.outbound").copied().collect();
-    for (endpoint, span) in endpoints.iter().zip(&service.endpoints) {
+    for (endpoint, span) in service.params.source.addresses().iter().zip(&service.endpoints) {
         check_loop(&endpoint.address, *span, &outbound, report);
     }
 }

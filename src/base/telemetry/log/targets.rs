@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 /// Prefixes of module paths, and the targets that they stand for. The first match counts. Code that moves to another
 /// crate keeps its released target by a row here.
-const TARGETS: [(&str, &str); 14] = [
+const TARGETS: [(&str, &str); 15] = [
     ("outrigger_authority", "outrigger::peer"),
     ("outrigger_certificates", "outrigger::app::certificates"),
     ("outrigger_changes::http", "outrigger::admin"),
@@ -15,6 +15,7 @@ const TARGETS: [(&str, &str); 14] = [
     ("outrigger_diagnostics::span_export::collector", "outrigger::peer::collector"),
     ("outrigger_diagnostics::span_export::target", "outrigger::app::spans"),
     ("outrigger_diagnostics::status", "outrigger::app"),
+    ("outrigger_directory::lookups", "outrigger::directory::publish"),
     ("outrigger_idempotency", "outrigger::app::idempotency"),
     ("outrigger_lifecycle", "outrigger::app"),
     ("outrigger_process", "outrigger::app"),

@@ -1,10 +1,11 @@
 //! Effects of mesh members: which changes build a snapshot, and which are applied without one.
 
+use std::time::Duration;
+
 use super::*;
 use crate::{
     InFile, LocalServiceParams,
     build::members::tests::{facts, member, of_mesh, view},
-    dns::DnsError,
 };
 use outrigger_membership::{Facts, Health, Member, MemberState, Routable};
 use outrigger_policy::{
@@ -16,7 +17,7 @@ use outrigger_policy::{
     route::{Action, HeaderEdits, Rewrite, RouteMatch, RouteParams, Target},
     traffic::TrafficParams,
 };
-use outrigger_snapshot::{Cluster, Protocol, ReportedHealth, SelectionId};
+use outrigger_snapshot::{Cluster, ClusterParams, Protocol, ReportedHealth, SelectionId};
 use outrigger_types::{FEATURES, Tags, TrustDomain};
 
 const ALL_SHARED: InFile = InFile { routes: 0, services: 0 };
@@ -380,24 +381,6 @@ async fn a_newly_configured_service_gets_its_members_and_keeps_them_after_member
     assert_eq!(counts, [2, 1]);
     drain.advance(Phase::Stopped);
     tokio::time::timeout(limit, running).await.unwrap().unwrap();
-}
-
-#[test]
-fn a_lookup_failure_is_reported_only_when_its_name_or_error_kind_changes() {
-    let failed = |name: &str, error| LookupError { name: name.to_owned(), servers: Vec::new(), error };
-    let unreachable = |text: &str| failed("db.test.", DnsError::Unreachable(text.to_owned()));
-    let mut last_logged = None;
-    let mut is_logged = |unresolved: LookupError| {
-        let before = last_logged.clone();
-        log_lookup_error("db", &unresolved, &mut last_logged);
-        last_logged != before
-    };
-    assert!(is_logged(unreachable("try 1")) && !is_logged(unreachable("try 2")));
-    assert!(
-        is_logged(failed("db.test.", DnsError::NoSuchName))
-            && is_logged(failed("web.test.", DnsError::NoSuchName))
-    );
-    assert!(!is_logged(failed("web.test.", DnsError::NoSuchName)));
 }
 
 /// A member that hashes by node name.

@@ -174,12 +174,9 @@ impl Base {
     /// Returns the problem with the name of a zone. Without members, a zone has no effect.
     fn check_zone(&self, zone: &str, known_services: &KnownServices) -> Option<ReferenceProblem> {
         let members = known_services.present.values().flatten().filter_map(Tags::zone);
-        let in_files = self.bundle().directory.clusters.iter().flat_map(|cluster| match &cluster.source {
-            EndpointSource::Static(endpoints) => endpoints.as_slice(),
-            EndpointSource::Dns { .. } | EndpointSource::Mesh => &[],
-        });
-        let known: BTreeSet<&str> =
-            members.chain(in_files.filter_map(|endpoint| endpoint.tags.zone())).collect();
+        let in_files =
+            self.bundle().directory.clusters.iter().flat_map(|cluster| cluster.source.listed_tags());
+        let known: BTreeSet<&str> = members.chain(in_files.filter_map(Tags::zone)).collect();
         let exists = match zone.strip_suffix('*') {
             Some(prefix) => known.iter().any(|known| known.starts_with(prefix)),
             None => known.contains(zone),

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::{
     egress::EGRESS,
+    endpoints,
     health_check::{CHECKS, LOCAL_CHECKS, use_strict_defaults},
     load_balancer::{AFFINITY, BALANCER, FALLBACKS, TAGS, ZONE_ROUTING},
     process::POOL_IDLE_TIMEOUT,
@@ -22,22 +23,19 @@ use crate::{
     codec::{Codec, Count, DURATION, FLAG, LIMIT, Plain, WAIT, Words, text},
     codes,
     defaults::{self, Inherited},
-    fields::{AllowMissing, Fields, list, named_entries},
+    fields::{Fields, named_entries},
     form,
     keys::{OptionalMapping, all, keys},
     report::{Report, error, warning},
-    show::put,
     span::Span,
     suggest::closest,
-    tree::{Content, Node},
     value,
 };
 use outrigger_directory::LocalServiceParams;
 use outrigger_policy::{
-    balance::BalanceParams, call::CallParams, egress::EgressParams, locality::MAX_PRIORITY,
-    traffic::TrafficParams,
+    balance::BalanceParams, call::CallParams, egress::EgressParams, traffic::TrafficParams,
 };
-use outrigger_snapshot::{ClusterParams, EndpointParams, EndpointSource, Protocol, UpstreamTlsParams};
+use outrigger_snapshot::{ClusterParams, EndpointSource, Protocol, UpstreamTlsParams};
 use outrigger_types::{EndpointAddress, ProxyVersion, Tags};
 
 pub(super) const MAX_WEIGHT: u32 = 1000;
@@ -61,6 +59,7 @@ const PROXY_VERSION: Plain<Option<ProxyVersion>> = Plain {
 #[derive(Debug)]
 pub(crate) struct Service {
     pub(crate) params: ClusterParams,
+    /// One for each of [`EndpointSource::addresses`].
     pub(crate) endpoints: Vec<Span>,
 }
 
@@ -175,11 +174,13 @@ pub(super) fn check_subset(
 ) {
     let Some(found) = services.iter().find(|found| *found.params.name == *service) else { return };
     let (has_match, help) = match &found.params.source {
-        EndpointSource::Static(endpoints) => (
-            endpoints.iter().any(|endpoint| endpoint.tags.contains_all(subset)),
+        EndpointSource::Static(_) | EndpointSource::Named { .. } => (
+            found.params.source.listed_tags().any(|tags| tags.contains_all(subset)),
             "add tags to the endpoints: `{ address: 10.0.0.1:80, tags: { version: v2 } }`",
         ),
-        EndpointSource::Dns { .. } => (false, "endpoints discovered with DNS have no tags"),
+        EndpointSource::Dns { .. } => {
+            (false, "the endpoints of `dns` have no tags; names under `endpoints` can have them")
+        }
         // The tags of members are only known at run time.
         EndpointSource::Mesh => return,
     };
@@ -200,7 +201,7 @@ fn read_service(
     discovery: Discovery,
     report: &mut Report,
 ) -> Option<Service> {
-    let source = source(fields, discovery, report);
+    let source = endpoints::source(fields, discovery, report);
     let mut params =
         ClusterParams { name: name.into(), protocol: default_protocol, ..default_service(inherited) };
     CLUSTER.fill(&mut params, fields, report);
@@ -217,8 +218,9 @@ fn read_service(
             .help("it is configured in `mtls`")
             .add_to(report);
     }
-    params.tls = upstream_tls::with_default_server_name(&source, params.tls);
+    params.tls = upstream_tls::with_default_server_name(&source, params.tls, fields, report);
     params.source = source;
+    endpoints::check_weights(&params, fields, report);
     Some(Service { params, endpoints })
 }
 
@@ -317,119 +319,12 @@ pub(crate) fn show(cluster: &ClusterParams) -> Value {
     if cluster.protocol == Protocol::Tcp {
         fields.retain(|key, _| key != "timeout" && key != "retry");
     }
-    match &cluster.source {
-        EndpointSource::Static(endpoints) => {
-            put(&mut fields, "endpoints", endpoints.iter().map(show_endpoint).collect::<Value>());
-        }
-        EndpointSource::Dns { name, port, min_refresh } => {
-            let name = port.map_or_else(|| name.to_string(), |port| format!("{name}:{port}"));
-            put(&mut fields, "dns", name);
-            put(&mut fields, "dns_refresh", DURATION.show(min_refresh));
-        }
-        EndpointSource::Mesh => {}
-    }
+    endpoints::show(&cluster.source, &mut fields);
     Value::Object(fields)
 }
 
-fn source(
-    fields: &Fields<'_>,
-    discovery: Discovery,
-    report: &mut Report,
-) -> Option<(EndpointSource, Vec<Span>)> {
-    let min_refresh = fields.value("dns_refresh", &WAIT, defaults::DNS_REFRESH, report);
-    let allow_missing = match discovery {
-        Discovery::None => AllowMissing::No,
-        Discovery::Mesh => AllowMissing::Yes,
-    };
-    let Some((key, node)) = fields.one_of(&["endpoints", "dns"], allow_missing, report) else {
-        fields.reject_key("dns_refresh", "without `dns`", "only for `dns`", report);
-        return (discovery == Discovery::Mesh).then(|| (EndpointSource::Mesh, Vec::new()));
-    };
-    if key == "dns" {
-        let (name, port) = dns_name(node, report)?;
-        return Some((EndpointSource::Dns { name, port, min_refresh }, Vec::new()));
-    }
-    fields.reject_key("dns_refresh", "with `endpoints`", "only for `dns`", report);
-    let (endpoints, spans) = endpoints(node, report)?;
-    Some((EndpointSource::Static(endpoints), spans))
-}
-
-/// Reads a DNS name: `name:port` for address records, `_service._proto.name` for SRV records.
-fn dns_name(node: &Node, report: &mut Report) -> Option<(Arc<str>, Option<u16>)> {
-    let scalar = value::text_scalar(node, "a name with a port", "api.internal:80", report)?;
-    let address = form::strip_url(&scalar.text);
-    let parsed = match address.rsplit_once(':') {
-        Some((name, port)) => port.parse().ok().filter(|port| *port != 0).map(|port| (name, Some(port))),
-        None if address.starts_with('_') => Some((address, None)),
-        None => None,
-    };
-    match parsed {
-        Some((name, port)) if form::is_host(name) && name.parse::<IpAddr>().is_err() => {
-            Some((name.to_ascii_lowercase().into(), port))
-        }
-        _ => form::malformed(node, scalar, "a valid DNS name")
-            .label("expected `name:port`, or an SRV name")
-            .help(
-                "for example `api.internal:80` or `_http._tcp.api.internal`; for IP addresses use `endpoints`",
-            )
-            .fail(report),
-    }
-}
-
-fn endpoints(node: &Node, report: &mut Report) -> Option<(Vec<EndpointParams>, Vec<Span>)> {
-    let items = list(node, "addresses", report)?;
-    if items.is_empty() {
-        return error(codes::MISSING_KEY, node.span, "a service needs at least one endpoint")
-            .label("the list is empty")
-            .help("add an address: `[10.0.0.1:8443]`")
-            .fail(report);
-    }
-    let mut seen: HashMap<EndpointAddress, Span> = HashMap::new();
-    let (mut endpoints, mut spans) = (Vec::with_capacity(items.len()), Vec::with_capacity(items.len()));
-    for item in items {
-        let Some((endpoint, span)) = endpoint(item, report) else { continue };
-        if let Some(first) = seen.insert(endpoint.address.clone(), span) {
-            error(codes::DUPLICATE_ENDPOINT, span, "duplicate endpoint")
-                .repeated(first)
-                .help("use `weight` to send it more requests")
-                .add_to(report);
-        }
-        endpoints.push(endpoint);
-        spans.push(span);
-    }
-    Some((endpoints, spans))
-}
-
-keys! {
-    static ENDPOINT: EndpointParams = "endpoint", "address: 10.0.0.1:8443, weight: 2" {
-        "address" => address: text(form::endpoint_address); needs "10.0.0.1:8443"; aliases ["url", "host"],
-        "weight" => weight: Count(1..=MAX_WEIGHT),
-        "priority" => priority: Count(0..=MAX_PRIORITY.into()),
-        "tags" => tags: TAGS; aliases ["metadata", "labels"],
-    }
-    rest { node: _ }
-}
-
-/// Returns the endpoint and the position of its address.
-fn endpoint(node: &Node, report: &mut Report) -> Option<(EndpointParams, Span)> {
-    if !matches!(node.content, Content::Map(_)) {
-        let address = form::endpoint_address(node, report)?;
-        return Some((EndpointParams::new(address), node.span));
-    }
-    let endpoint = ENDPOINT.read(node, &EndpointParams::new(NO_ADDRESS), report)?;
-    Some((endpoint, node.get("address")?.span))
-}
-
-fn show_endpoint(endpoint: &EndpointParams) -> Value {
-    let address = &endpoint.address;
-    if *endpoint == EndpointParams::new(address.clone()) {
-        return address.to_string().into();
-    }
-    ENDPOINT.show(endpoint)
-}
-
 /// Stands for a required address until it is read.
-const NO_ADDRESS: EndpointAddress =
+pub(super) const NO_ADDRESS: EndpointAddress =
     EndpointAddress::Tcp(SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0));
 
 keys! {

@@ -98,17 +98,29 @@ fn read(node: &Node, report: &mut Report) -> Option<UpstreamTlsParams> {
     Some(UpstreamTlsParams::External(ExternalTlsParams { server_name, roots, client, min_version }))
 }
 
-/// Sets the DNS name of a service as its expected server name, unless the file sets another one.
-pub(crate) fn with_default_server_name(source: &EndpointSource, tls: UpstreamTlsParams) -> UpstreamTlsParams {
-    match (tls, source) {
-        (UpstreamTlsParams::External(params), EndpointSource::Dns { name, port: Some(_), .. })
-            if params.server_name.is_none() =>
-        {
-            let server_name = Some(name.trim_end_matches('.').into());
-            UpstreamTlsParams::External(ExternalTlsParams { server_name, ..params })
-        }
-        (tls, _) => tls,
+/// Sets the DNS name of a service as its expected server name, unless the file sets another one. Several names are an error.
+pub(crate) fn with_default_server_name(
+    source: &EndpointSource,
+    tls: UpstreamTlsParams,
+    service: &Fields<'_>,
+    report: &mut Report,
+) -> UpstreamTlsParams {
+    let UpstreamTlsParams::External(mut params) = tls else { return tls };
+    let mut hosts: Vec<&str> = source.names().iter().map(|named| named.host.trim_end_matches('.')).collect();
+    if let EndpointSource::Dns { name, port: Some(_), .. } = source {
+        hosts.push(name.trim_end_matches('.'));
     }
+    hosts.dedup();
+    match hosts[..] {
+        _ if params.server_name.is_some() => {}
+        [] => {}
+        [host] => params.server_name = Some(host.into()),
+        [..] => error(codes::MISSING_KEY, service.span_of("tls"), "`server_name` is missing in `tls`")
+            .label("the endpoints have different host names")
+            .help("add `server_name`, with a name that the certificates of all endpoints have")
+            .add_to(report),
+    }
+    UpstreamTlsParams::External(params)
 }
 
 fn show(tls: &UpstreamTlsParams) -> Value {

@@ -9,6 +9,7 @@ use super::{CheckFailure, Schedule, check_once, other_port};
 use outrigger_policy::health::{CheckResult, HealthState, Thresholds, Transition};
 use outrigger_rt::clock;
 use outrigger_snapshot::{Cluster, Endpoint, EndpointId, HealthCheckParams, SelectionId, SnapshotCell};
+use outrigger_types::EndpointAddress;
 
 /// Time between two connections to an application that has refused one.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
@@ -122,6 +123,31 @@ fn reconcile<'a>(
     *running = updated;
 }
 
+async fn check_address(
+    cluster: &Cluster,
+    address: &EndpointAddress,
+    params: &HealthCheckParams,
+) -> Result<(), CheckFailure> {
+    let service = &cluster.params.name;
+    let HealthCheckParams { ref kind, port, timeout, .. } = *params;
+    match port {
+        Some(port) => other_port::check(kind, service, (address, port), &cluster.tls, timeout).await,
+        None => check_once(kind, cluster.params.protocol, service, address, &cluster.tls, timeout).await,
+    }
+}
+
+/// The IPv6 address of a listed name, at which requests reach a host that refuses IPv4. With `dns`, such an address is an
+/// endpoint with checks of its own.
+fn alternate_of_listed_name<'a>(
+    cluster: &'a Cluster,
+    address: &EndpointAddress,
+) -> Option<&'a EndpointAddress> {
+    if cluster.params.source.names().is_empty() {
+        return None;
+    }
+    cluster.endpoints.iter().find(|endpoint| endpoint.address == *address)?.alternate.as_ref()
+}
+
 async fn check_loop(
     cluster: watch::Receiver<Arc<Cluster>>,
     endpoint: Arc<Endpoint>,
@@ -135,16 +161,13 @@ async fn check_loop(
         tokio::time::sleep_until(clock::instant(schedule.due())).await;
         let current = Arc::clone(&cluster.borrow());
         let service = &current.params.name;
-        let HealthCheckParams { ref kind, port, timeout, .. } = params;
-        let checked = match port {
-            Some(port) => {
-                other_port::check(kind, service, (&endpoint.address, port), &current.tls, timeout).await
-            }
-            None => {
-                check_once(kind, current.params.protocol, service, &endpoint.address, &current.tls, timeout)
-                    .await
-            }
-        };
+        let mut checked = check_address(&current, &endpoint.address, &params).await;
+        if let Err(CheckFailure::Connect(_)) = checked
+            && let Some(alternate) = alternate_of_listed_name(&current, &endpoint.address)
+            && check_address(&current, alternate, &params).await.is_ok()
+        {
+            checked = Ok(());
+        }
         let passed = checked.is_ok();
         let has_declined = matches!(checked, Err(CheckFailure::Status { .. } | CheckFailure::NotServing(_)));
         current.metrics.record_health_check(passed);

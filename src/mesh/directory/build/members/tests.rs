@@ -18,7 +18,7 @@ use outrigger_policy::{
 use outrigger_snapshot::{Limits, Protocol, SubsetFallback, VersionSplit};
 use outrigger_types::{Mono, Tags, VersionTags};
 
-fn cluster(name: &str, source: EndpointSource, tls: UpstreamTlsParams) -> ClusterParams {
+pub(crate) fn cluster(name: &str, source: EndpointSource, tls: UpstreamTlsParams) -> ClusterParams {
     let second = std::time::Duration::from_secs(1);
     ClusterParams {
         name: name.into(),

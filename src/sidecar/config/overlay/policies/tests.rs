@@ -99,6 +99,7 @@ fn what_depends_on_the_application_has_no_default() {
         ("policies/*", "health_check: { path: /healthz }", "cannot be set for all services"),
         ("policies/*", "session_affinity: { cookie: a }", "cannot be set for all services"),
         ("policies/*", "dns: a.example:80", "cannot be set in a shared policy"),
+        ("policies/*", "endpoints: [a.example:80]", "cannot be set in a shared policy"),
         ("policies/*", "timeot: 1s", "unknown key"),
         ("policies/pay*", "timeout: 1s", "name"),
         ("policies/pay", "{ timeout: 1s, retry: { per_try_timeout: 2s } }", "OR210"),

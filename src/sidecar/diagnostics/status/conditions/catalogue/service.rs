@@ -319,6 +319,10 @@ pub(super) fn slow(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Find
 pub(super) fn name_unresolved(input: &ConditionInput<'_>, cluster: &Cluster) -> Option<Finding> {
     let name = &cluster.params.name;
     let failed = input.failed_lookups.get(name).filter(|_| !cluster.endpoints.is_empty())?;
-    let text = format!("`{name}` uses its last known addresses: {}", failed.error);
+    // One of several names may never have had an address.
+    let text = match cluster.params.source.names() {
+        [] => format!("`{name}` uses its last known addresses: {}", failed.error),
+        _ => format!("`{name}` uses the addresses that are known: {}", failed.error),
+    };
     Some(Finding { since: Some(failed.since), ..finding_for(name, text) })
 }
