@@ -72,7 +72,7 @@ pub(super) fn clone_error(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), error.to_string())
 }
 
-/// Format version. It changes with openraft's types, which are alpha, and with our own, unless fields are only added at
+/// Format version. It changes with openraft's types and with our own, unless fields are only added at
 /// the end.
 const FORMAT: u8 = 1;
 /// Format of entries with a [`Request::Admitted`]; otherwise the same as [`FORMAT`].

@@ -13,6 +13,7 @@ mod state;
 mod tests;
 mod timing;
 mod types;
+mod wire;
 
 use std::{io, sync::Arc};
 
@@ -22,7 +23,8 @@ pub(crate) use self::{
     network::{Network, SnapshotPart},
     node::{CompactionProgress, LeadershipCheck, Node, ReplicaStatus, inbox::read_append},
     offline_replica::{LogPosition, OfflineReplica, init_single_voter, read},
-    types::{Ballot, TransferRequest},
+    types::TransferRequest,
+    wire::read_ballot,
 };
 pub use self::{
     log::{LogReader, LogStore},

@@ -11,9 +11,7 @@ use openraft::{
     base::{BoxFuture, BoxStream},
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable},
     network::{RPCOption, RPCTypes, stream_append_sequential},
-    raft::{
-        AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderResponse, VoteResponse,
-    },
+    raft::{AppendResult, SnapshotResponse, TransferLeaderResponse, VoteResponse},
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::oneshot, task::JoinSet, time::timeout_at};
@@ -23,6 +21,7 @@ use super::{
     types::{
         Append, Ballot, LogId, Snapshot, SnapshotData, SnapshotMeta, TransferRequest, TypeConfig, Vote, Voter,
     },
+    wire::AppendResponse,
 };
 use crate::{Peers, ServerServices, fence::Fence, peers, protocol};
 use outrigger_rpc::{Caller, Lane, RpcError, RpcFailure, RpcTarget, transfer_time};
@@ -54,7 +53,7 @@ const COMMIT_DELAY: Duration = Duration::from_millis(1);
 /// Response of the other replica.
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 /// Results of a stream of [`Append`] messages.
-type AppendResults<'s> = BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>;
+type AppendResults<'s> = BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>;
 
 /// A part of a snapshot. Parts are sent in order.
 #[derive(Serialize, Deserialize)]
@@ -172,7 +171,7 @@ impl Link {
 
     /// Sends a heartbeat. openraft stops waiting for the response when the next heartbeat is due, and a cancelled call
     /// is not delivered, so the call runs in its own task.
-    async fn heartbeat(&mut self, request: &Append) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+    async fn heartbeat(&mut self, request: &Append) -> RpcResult<AppendResponse> {
         if self.links.heartbeat_pause.is_due(self.since) {
             return Err(failed("no contact to most voters; heartbeats paused to allow an election"));
         }
@@ -192,7 +191,7 @@ impl Link {
 
     /// Sends entries. A new leader does not know which entries a follower has, and searches by sending some that it may
     /// have. For large entries, it first asks whether the follower has the last one.
-    async fn append(&mut self, request: &Append) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+    async fn append(&mut self, request: &Append) -> RpcResult<AppendResponse> {
         let body = self.links.network.fence.encode_as_replica(request);
         let last = request.entries.last().map(|entry| entry.log_id);
         let is_next = self.matching == Some(request.prev_log_id);
@@ -206,16 +205,16 @@ impl Link {
             };
             let route = (self.lane, APPEND);
             match self.send_rpc(RPCTypes::AppendEntries, route, &probe, APPEND_TIMEOUT).await? {
-                AppendEntriesResponse::Conflict => {}
+                AppendResponse::Conflict => {}
                 response => {
-                    self.matching = matches!(response, AppendEntriesResponse::Success).then_some(Some(last));
+                    self.matching = matches!(response, AppendResponse::Success).then_some(Some(last));
                     return Ok(response);
                 }
             }
         }
         let response = self.call((self.lane, APPEND), body, APPEND_TIMEOUT).await;
         let response = self.decode_response(RPCTypes::AppendEntries, response)?;
-        if matches!(response, AppendEntriesResponse::Success) {
+        if matches!(response, AppendResponse::Success) {
             self.matching = Some(last.or(request.prev_log_id));
         }
         Ok(response)
@@ -289,11 +288,13 @@ impl RaftNetworkV2<TypeConfig> for Link {
         &mut self,
         request: Append,
         _option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        if self.lane == Lane::Heartbeat {
-            return self.heartbeat(&request).await;
-        }
-        self.append(&request).await
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        let response = if self.lane == Lane::Heartbeat {
+            self.heartbeat(&request).await?
+        } else {
+            self.append(&request).await?
+        };
+        response.into_result(&request).ok_or_else(|| failed("unexpected response"))
     }
 
     async fn vote(&mut self, request: Ballot, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
@@ -303,7 +304,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
 
     async fn pre_vote(&mut self, request: Ballot, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
         self.links.lease_promise.wait_for_expiry(&request).await;
-        self.send_rpc(RPCTypes::Vote, (Lane::Heartbeat, PRE_VOTE), &request, option.hard_ttl()).await
+        self.send_rpc(RPCTypes::PreVote, (Lane::Heartbeat, PRE_VOTE), &request, option.hard_ttl()).await
     }
 
     async fn full_snapshot(

@@ -117,7 +117,9 @@ impl LeasePromise {
     /// Waits until taking part in this election does not break the promise. A leadership transfer requested by the
     /// leader never breaks it.
     pub(super) async fn wait_for_expiry(self, ballot: &Ballot) {
-        if let Some(end) = self.0.filter(|end| !ballot.leadership_transfer && clock::now() < *end) {
+        if let Some(end) =
+            self.0.filter(|end| ballot.leadership_transfer_from.is_none() && clock::now() < *end)
+        {
             tokio::time::sleep_until(clock::instant(end)).await;
         }
     }

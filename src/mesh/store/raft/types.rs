@@ -18,7 +18,6 @@ openraft::declare_raft_types!(
         R = Outcomes,
         NodeId = u64,
         Node = Voter,
-        AsyncRuntime = openraft_rt_tokio::TokioRuntime,
 );
 
 /// A log entry with commands that were waiting at the same time, in order.

@@ -5,7 +5,7 @@ use std::sync::PoisonError;
 use bytes::Bytes;
 use http::StatusCode;
 use openraft::{Raft, entry::RaftEntry};
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
 
 use super::{Node, elections};
 use crate::{
@@ -14,6 +14,7 @@ use crate::{
         machine::StateMachine,
         network::{APPEND, PRE_VOTE, PartResponse, SNAPSHOT, SnapshotPart, TRANSFER, VOTE},
         types::{Append, Ballot, LogId, Snapshot, TransferRequest, TypeConfig, Vote},
+        wire::{AppendResponse, last_log_id, read_ballot},
     },
 };
 use outrigger_rpc::{Call, Refusal};
@@ -39,9 +40,11 @@ impl Node {
             let reason = "the replica of this node is not running";
             return Some(Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, reason)));
         };
-        let append = |request: Append| {
+        let append = async |request: Append| {
+            let last = last_log_id(&request);
             let membership = request.entries.iter().rev().find_map(RaftEntry::get_membership);
-            elections::deliver(&raft, self.id, membership, raft.append_entries(request))
+            let result = elections::deliver(&raft, self.id, membership, raft.append_entries(request)).await;
+            result.map(|result| AppendResponse::new(result, last))
         };
         let vote = async |ballot: Ballot| {
             // Taking part in this election must break no promise of this replica.
@@ -51,12 +54,11 @@ impl Node {
             if call.method.as_str() == VOTE { raft.vote(ballot).await } else { raft.pre_vote(ballot).await }
         };
         Some(match call.method.as_str() {
-            APPEND if !is_bounded(&call.body) => Err(parse_error()),
-            APPEND => dispatch(call, |request: &Append| &request.vote, append).await,
-            VOTE | PRE_VOTE => dispatch(call, |request: &Ballot| &request.vote, vote).await,
+            APPEND => dispatch(call, read_append, |request: &Append| &request.vote, append).await,
+            VOTE | PRE_VOTE => dispatch(call, read_ballot, |request: &Ballot| &request.vote, vote).await,
             TRANSFER => {
-                dispatch(call, TransferRequest::from_leader, |request| raft.handle_transfer_leader(request))
-                    .await
+                let transfer = |request| raft.handle_transfer_leader(request);
+                dispatch(call, protocol::read, TransferRequest::from_leader, transfer).await
             }
             SNAPSHOT => match protocol::read::<SnapshotPart>(&call.body) {
                 Some(part) if is_senders_vote(&part.vote, call.from) => {
@@ -131,16 +133,16 @@ fn is_senders_vote(vote: &Vote, from: u64) -> bool {
 
 async fn dispatch<Q, A, F, E>(
     call: &Call,
+    read: fn(&[u8]) -> Option<Q>,
     vote: impl FnOnce(&Q) -> &Vote,
     handler: impl FnOnce(Q) -> F,
 ) -> Result<Bytes, Refusal>
 where
-    Q: DeserializeOwned,
     A: Serialize,
     F: Future<Output = Result<A, E>>,
     E: std::fmt::Display,
 {
-    let request = protocol::read(&call.body).ok_or_else(parse_error)?;
+    let request = read(&call.body).ok_or_else(parse_error)?;
     if !is_senders_vote(vote(&request), call.from) {
         return Err(wrong_sender());
     }
