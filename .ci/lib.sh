@@ -7,8 +7,6 @@ export CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-never}
 export MALLOC_CONF=${MALLOC_CONF:-thp:always,metadata_thp:always}
 # Most tests wait most of the time.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) * 3))}
-# One cluster leaves half of two cores idle.
-export OUTRIGGER_TWO_CLUSTERS=1
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 # CI and a fresh clone build each crate once, so incremental files would only cost time and disk space.

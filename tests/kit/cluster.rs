@@ -3,8 +3,11 @@
 
 use std::{cell::OnceCell, env, fs::File, thread, time::Duration};
 
-/// Blocks until no other test of this test binary has a cluster, or only one if `OUTRIGGER_TWO_CLUSTERS` is set. The calling
-/// test then holds its slot until its thread ends; further calls on that thread return at once.
+/// One cluster leaves half of two cores idle.
+const SLOTS: usize = 2;
+
+/// Blocks until at most one other test of this test binary has a cluster. The calling test then holds its slot until its
+/// thread ends; further calls on that thread return at once.
 pub fn take_cluster_slot() {
     thread_local! {
         static HELD: OnceCell<File> = const { OnceCell::new() };
@@ -18,9 +21,8 @@ pub fn take_cluster_slot() {
 /// process, and a panic does not poison it.
 fn wait_for_slot() -> File {
     let binary = env::current_exe().expect("the path of the test binary");
-    let count = if env::var_os("OUTRIGGER_TWO_CLUSTERS").is_some() { 2 } else { 1 };
     loop {
-        let mut slots = binary.ancestors().take(count).map(|path| File::open(path).expect("open a slot"));
+        let mut slots = binary.ancestors().take(SLOTS).map(|path| File::open(path).expect("open a slot"));
         if let Some(slot) = slots.find(|slot| slot.try_lock().is_ok()) {
             return slot;
         }

@@ -51,6 +51,7 @@ async fn a_head_that_drips_in_is_answered_408_at_the_header_timeout() {
 }
 
 #[tokio::test]
+#[ignore = "full level: the gate has the same for a first request"]
 async fn a_slow_head_of_a_later_request_is_cut_as_well() {
     let (_app, sidecar, mut other) = sidecar(json!({ "header_timeout": SHORT_TIMEOUT })).await;
     let mut slow = Client::connect(sidecar.outbound()).await;

@@ -40,7 +40,6 @@ pub(super) async fn until_voters(server: &Machine, count: usize) {
 }
 
 #[tokio::test]
-#[ignore = "full level: keeps a mesh under load"]
 async fn a_removed_member_can_call_nobody_and_learns_nothing_while_the_others_lose_no_request() {
     let (good, stolen_app) = (App::with_body("good").await, App::with_body("stolen").await);
     let server = Machine::init("s1", &[]).await;
@@ -242,6 +241,7 @@ async fn a_revoked_member_that_still_runs_holds_up_no_rotation_of_the_gossip_key
 }
 
 #[tokio::test]
+#[ignore = "full level: the security model tests who may change a keyring"]
 async fn a_member_without_the_operator_token_changes_no_keyring_but_its_own() {
     let server = Machine::init("s1", &[]).await;
     let mut web = server.admit(&["web"], "web-1", &[]).await;
@@ -262,7 +262,6 @@ async fn a_member_without_the_operator_token_changes_no_keyring_but_its_own() {
 }
 
 #[tokio::test]
-#[ignore = "full level: starts three servers"]
 async fn a_server_that_has_missed_a_removal_rejects_the_first_call_of_that_machine() {
     let (app, server) = (App::with_body("secret").await, Machine::init("s1", &[]).await);
     let _second = server.admit(&["--server"], "s2", &[]).await;

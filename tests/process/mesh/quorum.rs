@@ -38,7 +38,6 @@ async fn wait_ready(trio: &Trio) {
 }
 
 #[tokio::test]
-#[ignore = "full level: starts three servers of the store"]
 async fn a_quorum_write_is_readable_on_all_servers_and_a_restarted_server_is_repaired() {
     let mut trio = trio().await;
     wait_ready(&trio).await;

@@ -87,7 +87,6 @@ fn the_page_has_a_row_for_each_route_call_request_and_kind_of_key() {
 }
 
 #[tokio::test]
-#[ignore = "full level: sends two thousand requests to a mesh of four"]
 async fn each_party_can_do_what_the_page_says_and_no_more() {
     let mesh = Mesh::start().await;
     let mut differences = Vec::new();

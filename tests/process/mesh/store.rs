@@ -183,7 +183,6 @@ async fn three_servers_bootstrap_a_store_and_a_write_is_readable_on_all() {
 }
 
 #[tokio::test]
-#[ignore = "full level: starts three servers of the store"]
 async fn a_killed_leader_is_replaced_and_rejoins_with_its_data() {
     let mut trio = Trio::start().await;
     put(trio.node(0), "before", "1");
@@ -204,7 +203,6 @@ async fn a_killed_leader_is_replaced_and_rejoins_with_its_data() {
 }
 
 #[tokio::test]
-#[ignore = "full level: starts three servers of the store"]
 async fn acknowledged_writes_survive_killing_all_servers() {
     let mut trio = Trio::start().await;
     for number in 0..20 {
@@ -221,7 +219,6 @@ async fn acknowledged_writes_survive_killing_all_servers() {
 }
 
 #[tokio::test]
-#[ignore = "full level: starts three servers of the store"]
 async fn without_a_quorum_writes_are_refused_and_old_values_still_read() {
     let mut trio = Trio::start().await;
     put(trio.node(0), "a", "1");

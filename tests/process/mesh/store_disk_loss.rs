@@ -7,7 +7,6 @@ use crate::{
 };
 
 #[tokio::test]
-#[ignore = "full level: starts three servers of the store"]
 async fn a_server_that_lost_its_disk_does_not_elect_a_leader_that_lacks_acknowledged_writes() {
     let mut trio = Trio::start_with(fast_timeouts()).await;
     trio.kill(1);

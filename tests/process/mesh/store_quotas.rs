@@ -180,6 +180,7 @@ async fn idempotency_records_are_closed_to_other_services_and_have_a_quota_for_e
 }
 
 #[tokio::test]
+#[ignore = "full level: the security model tests who may write each kind of key"]
 async fn own_keys_of_the_mesh_need_the_operator_token() {
     let shop = Shop::start().await;
     shop.as_operator(&shop.pay, &["kv", "put", "routes/pay", r#"{"service": "pay"}"#]);

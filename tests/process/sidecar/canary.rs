@@ -138,7 +138,6 @@ async fn a_good_version_is_promoted_and_one_command_rolls_it_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full level: starts three servers of the store"]
 async fn a_bad_version_is_rolled_back_automatically_with_a_reason() {
     let old = App::with_body("old").await;
     let broken = "HTTP/1.1 500 Internal Server Error\r\ncontent-length: 6\r\n\r\nbroken";

@@ -152,7 +152,6 @@ async fn a_session_stays_at_its_version_while_that_has_a_share() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_version_whose_application_is_down_fails_no_request() {
     let (old, new) = (App::with_body("v1").await, App::with_body("v2").await);
     let pair = Pair::start(json!({ "routes": [{ "name": "shop", "service": "shop" }] })).await;
@@ -297,6 +296,7 @@ async fn a_much_slower_version_is_rolled_back_by_default() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: the gate has another rollback of a bad version"]
 async fn a_version_whose_responses_break_off_is_rolled_back() {
     let old = App::with_body("old").await;
     let torn = App::script(async |mut connection| {

@@ -83,7 +83,6 @@ async fn a_good_change_reaches_one_sidecar_and_then_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full level: starts three servers of the store"]
 async fn a_change_that_does_harm_is_withdrawn_before_others_have_it() {
     let old = App::with_body("old").await;
     let broken = "HTTP/1.1 500 Internal Server Error\r\ncontent-length: 6\r\n\r\nbroken";
