@@ -401,10 +401,10 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
     limits: # Limits for open and waiting requests of this sidecar
       max_requests: 100000 # The most concurrent requests; further ones get 503
       max_retries: 1024 # The most concurrent retries
-      # The most connections per endpoint, divided among the workers. With `protocol: tcp` the limit is for the whole sidecar, and
-      # further connections are closed at once
+      # The most connections per endpoint, with any number of workers. HTTP/1 and HTTP/2 are counted separately. Further requests
+      # wait; with `protocol: tcp`, further connections are closed at once
       max_connections: 50000
-      max_pending_requests: 100000 # The most requests that wait for a connection, per endpoint and worker; further ones get 503
+      max_pending_requests: 100000 # The most requests that wait for a connection, per endpoint; further ones get 503
       queue_timeout: 30s # Maximum wait for a connection
       max_requests_per_connection: 0 # Close a connection after this number of requests; 0 means never
       max_connection_age: 0s # No new requests on a connection after this time; `0s` means never

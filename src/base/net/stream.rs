@@ -2,6 +2,7 @@
 
 use std::{
     io,
+    os::fd::AsFd,
     pin::Pin,
     task::{Context, Poll},
 };
@@ -54,6 +55,24 @@ impl Stream {
     #[must_use]
     pub fn batched(self) -> Self {
         if let Self::Tcp(stream) = self { Self::Batched(BatchedTcp::new(stream)) } else { self }
+    }
+
+    /// Lets the runtime of this thread watch an idle stream that another one has opened, which may end earlier.
+    ///
+    /// # Errors
+    /// If no descriptor is free. The stream is then unchanged.
+    pub fn move_to_this_runtime(&mut self) -> io::Result<()> {
+        // A copy of the descriptor, because TLS does not give its socket back.
+        let copy_tcp = |socket: &TcpStream| TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into());
+        match self {
+            Self::Tcp(stream) => *stream = copy_tcp(stream)?,
+            Self::Batched(stream) => *stream = BatchedTcp::new(copy_tcp(stream.socket())?),
+            Self::Unix(stream) => {
+                *stream = UnixStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?
+            }
+            Self::Tls(stream) => stream.get_mut().0.io.move_to_this_runtime()?,
+        }
+        Ok(())
     }
 
     /// Offers a message for the [batch](super::send_batches) of this thread. Returns its length if it was taken; otherwise

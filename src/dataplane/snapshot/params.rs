@@ -205,9 +205,9 @@ pub struct Limits {
     pub max_requests: u32,
     /// Retries in flight.
     pub max_retries: u32,
-    /// Connections per endpoint; divided evenly among the workers, at least one each.
+    /// Connections per endpoint, of all workers together.
     pub max_connections: u32,
-    /// Requests per endpoint and worker that may wait for a connection.
+    /// Requests per endpoint that may wait for a connection.
     pub max_pending_requests: u32,
     /// Longest wait for a connection once `max_connections` is reached.
     pub queue_timeout: Duration,

@@ -67,6 +67,23 @@ async fn requests_beyond_the_connections_of_an_endpoint_wait_and_those_beyond_th
 }
 
 #[tokio::test]
+async fn the_limit_on_connections_is_the_same_with_many_workers() {
+    let (app, gate) = gated().await;
+    let settings = json!({ "workers": 8, "services": { "api": { "limits": { "max_connections": 4 } } } });
+    let sidecar = Sidecar::start(with(api(&[app.endpoint()]), settings)).await;
+    let mut clients = Vec::new();
+    for _ in 0..24 {
+        clients.push(start_request(&sidecar, "/").await);
+    }
+    sidecar.until_metric("outrigger_upstream_pending_requests", &["service=\"api\""], 20.0).await;
+    gate.add_permits(clients.len());
+    for client in &mut clients {
+        assert_eq!(client.response().await.status, 200);
+    }
+    assert_eq!(app.accepted(), 4);
+}
+
+#[tokio::test]
 async fn the_wait_for_a_connection_ends_at_the_queue_timeout() {
     let (app, gate) = gated().await;
     let limits = json!({ "max_connections": 1, "queue_timeout": "200ms" });

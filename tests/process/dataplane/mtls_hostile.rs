@@ -186,6 +186,19 @@ async fn a_handshake_that_stalls_is_closed_in_time() {
 }
 
 #[tokio::test]
+async fn all_workers_share_the_limit_on_handshakes() {
+    let limits = json!({ "workers": 8, "mtls": { "handshake_timeout": "60s", "max_handshakes": 1 } });
+    let service = Service::start(limits).await;
+    let mut stalled = Vec::new();
+    for _ in 0..2 {
+        let mut client = Client::connect(service.sidecar.inbound()).await;
+        client.send(b"\x16\x03\x01\x02\x00\x01").await;
+        stalled.push(client);
+    }
+    service.sidecar.until_metric(HANDSHAKES, &["direction=\"inbound\"", "result=\"overflow\""], 1.0).await;
+}
+
+#[tokio::test]
 async fn a_flood_of_stalled_handshakes_is_bounded_and_passes() {
     let limits = json!({ "mtls": { "handshake_timeout": SHORT_TIMEOUT, "max_handshakes": 4 } });
     let service = Service::start(limits).await;

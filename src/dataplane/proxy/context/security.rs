@@ -104,7 +104,7 @@ pub(crate) struct MeshTlsAcceptor {
     pub(crate) mesh: Arc<MeshTls>,
     pub(crate) metrics: Arc<TlsMetrics>,
     pub(crate) registry: Arc<Registry>,
-    pub(crate) handshakes: HandshakeSlots,
+    pub(crate) handshakes: Arc<HandshakeSlots>,
     log_throttles: RefCell<[LogThrottle; TlsRefusal::ALL.len()]>,
     plaintext_clients: RefCell<FxHashSet<IpAddr>>,
     pub(crate) verifications: VerificationCache,
@@ -115,14 +115,14 @@ impl MeshTlsAcceptor {
     pub(crate) fn new(
         mesh: Arc<MeshTls>,
         registry: Arc<Registry>,
-        max_handshakes: u32,
+        handshakes: Arc<HandshakeSlots>,
         certificates: Arc<CertificateCache>,
     ) -> Self {
         Self {
             mesh,
             metrics: handshake_metrics(&registry, Direction::Inbound),
             registry,
-            handshakes: HandshakeSlots::new(max_handshakes),
+            handshakes,
             log_throttles: RefCell::default(),
             plaintext_clients: RefCell::default(),
             verifications: VerificationCache::default(),
@@ -164,25 +164,25 @@ impl MeshTlsAcceptor {
 pub(crate) struct Edge {
     pub(crate) tls: Arc<EdgeTls>,
     pub(crate) metrics: Arc<TlsMetrics>,
-    pub(crate) handshakes: HandshakeSlots,
+    pub(crate) handshakes: Arc<HandshakeSlots>,
 }
 
 impl Edge {
-    pub(crate) fn new(tls: Arc<EdgeTls>, registry: &Arc<Registry>, max_handshakes: u32) -> Self {
+    pub(crate) fn new(tls: Arc<EdgeTls>, registry: &Arc<Registry>, handshakes: Arc<HandshakeSlots>) -> Self {
         // Callers of the mesh never use the outbound direction, so the metrics do not mix.
         let metrics = handshake_metrics(registry, Direction::Outbound);
-        Self { tls, metrics, handshakes: HandshakeSlots::new(max_handshakes) }
+        Self { tls, metrics, handshakes }
     }
 }
 
-/// Slots for concurrent handshakes.
+/// Slots for the concurrent handshakes of all workers.
 pub(crate) struct HandshakeSlots {
     pub(crate) free: Semaphore,
     capacity: usize,
 }
 
 impl HandshakeSlots {
-    fn new(max: u32) -> Self {
+    pub(crate) fn new(max: u32) -> Self {
         let capacity = max.max(1) as usize;
         Self { free: Semaphore::new(capacity), capacity }
     }

@@ -12,6 +12,7 @@ use super::{
     tcp::TcpListener,
     worker::{self, ListenerKind, ListenerSocket, Shared},
 };
+use crate::context::security::HandshakeSlots;
 use outrigger_net::{self as net, BindError, KeptSockets, SockDiag, SynGate};
 use outrigger_snapshot::listeners::{ListenersParams, TcpListenerParams};
 use outrigger_telemetry::metrics::{CallerLabel, ListenerMetrics, Registry, TcpMetrics};
@@ -89,6 +90,9 @@ impl DataPlane {
             certificates: Arc::default(),
             anonymous_labels: [unknown, caller],
             server_first: Arc::default(),
+            quotas: Arc::default(),
+            mesh_handshakes: Arc::new(HandshakeSlots::new(listeners.mtls.max_handshakes)),
+            edge_handshakes: Arc::new(HandshakeSlots::new(listeners.mtls.max_handshakes)),
         };
         let starts = sockets_by_worker.into_iter().zip(updates).zip(syns).enumerate();
         let workers = starts.map(|(index, ((sockets, updates), syns))| {

@@ -34,10 +34,10 @@ use crate::{
         pod_watch::PodWatch,
         pressure::Pressure,
         run_claims::RunClaims,
-        security::{CertificateCache, Edge, MeshTlsAcceptor},
+        security::{CertificateCache, Edge, HandshakeSlots, MeshTlsAcceptor},
         sweeper::{self, PolicyChanges, Sweeper},
     },
-    upstream::pool::Pools,
+    upstream::pool::{Pools, Quotas},
 };
 use outrigger_identity::{MeshTls, edge::EdgeTls};
 use outrigger_net::{HeldSyn, KeptSockets, SockDiag, TcpAcceptor, descriptors};
@@ -108,6 +108,10 @@ pub(super) struct Shared {
     pub(super) certificates: Arc<CertificateCache>,
     pub(super) anonymous_labels: [CallerLabel; 2],
     pub(super) server_first: Arc<ServerFirstDestinations>,
+    pub(super) quotas: Arc<Quotas>,
+    /// Apart from `edge_handshakes`, so that clients outside of the mesh cannot keep its members out.
+    pub(super) mesh_handshakes: Arc<HandshakeSlots>,
+    pub(super) edge_handshakes: Arc<HandshakeSlots>,
 }
 
 /// Starts the thread of worker `index`, which accepts on `sockets` and on listeners that are added later.
@@ -148,16 +152,18 @@ fn build_worker(index: usize, shared: Shared) -> Worker {
         certificates,
         anonymous_labels,
         server_first,
+        quotas,
+        mesh_handshakes,
+        edge_handshakes,
     } = shared;
-    let PlaneParams { workers, listeners: limits, snapshot, registry, .. } = params;
+    let PlaneParams { listeners: limits, snapshot, registry, .. } = params;
     let sweeper = Rc::<Sweeper>::default();
-    let max_handshakes = limits.peek().mtls.max_handshakes / u32::try_from(workers).unwrap_or(1);
-    let mesh_tls = params
-        .mesh
-        .map(|mesh| Rc::new(MeshTlsAcceptor::new(mesh, Arc::clone(&registry), max_handshakes, certificates)));
+    let mesh_tls = params.mesh.map(|mesh| {
+        Rc::new(MeshTlsAcceptor::new(mesh, Arc::clone(&registry), mesh_handshakes, certificates))
+    });
     Worker {
         index,
-        pools: Rc::new(Pools::new(workers, Rc::clone(&sweeper.flows), &registry)),
+        pools: Rc::new(Pools::new(quotas, Rc::clone(&sweeper.flows), &registry)),
         rng: RefCell::new(random::seeded(index as u64)),
         clock: Rc::new(Cell::new(clock::now())),
         epoch: Cell::new(clock::epoch()),
@@ -173,7 +179,7 @@ fn build_worker(index: usize, shared: Shared) -> Worker {
         listener_metrics,
         inbound_tcp,
         mesh_tls,
-        edge: params.edge.map(|edge| Rc::new(Edge::new(edge, &registry, max_handshakes))),
+        edge: params.edge.map(|edge| Rc::new(Edge::new(edge, &registry, edge_handshakes))),
         authz: AuthzState::new(
             Arc::clone(&registry),
             denial_log,
@@ -233,13 +239,14 @@ async fn run(
         .await;
     drop(outbound_open);
     listeners.wait_closed(Direction::Outbound).await;
-    while listeners.connections() > 0 && drain.phase() < Phase::Stopped {
+    while (listeners.connections() > 0 || worker.pools.has_loans()) && drain.phase() < Phase::Stopped {
         let _ = tokio::time::timeout(DRAIN_TICK, drain.reached(Phase::Stopped)).await;
     }
     let connections = listeners.connections();
     if connections > 0 {
         tracing::warn!(worker = index, connections, "drain deadline reached; closing remaining connections");
     }
+    worker.pools.close(clock::now());
     sweeper_task.abort();
     batch_task.abort();
     hold_task.abort();

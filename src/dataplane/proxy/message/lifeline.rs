@@ -61,15 +61,28 @@ impl Lifeline {
     }
 }
 
+const HAS_STREAM: &str = "only `into_stream` takes the stream, and it consumes `self`";
+
 /// A connection on a lifeline.
 pub(crate) struct Tethered<S: BorrowMut<Stream> = Stream> {
-    pub(crate) stream: S,
+    /// `None` only after [`Tethered::into_stream`], since nothing can be moved out of a type with `Drop`.
+    stream: Option<S>,
     line: Rc<Lifeline>,
 }
 
 impl<S: BorrowMut<Stream>> Tethered<S> {
     pub(crate) fn new(stream: S, line: Rc<Lifeline>) -> Self {
-        Self { stream, line }
+        Self { stream: Some(stream), line }
+    }
+
+    #[expect(clippy::expect_used, reason = "see the message")]
+    pub(crate) fn stream(&self) -> &S {
+        self.stream.as_ref().expect(HAS_STREAM)
+    }
+
+    /// Takes the connection off its lifeline; `None` if that was cut, which closes it.
+    pub(crate) fn into_stream(mut self) -> Option<S> {
+        if self.line.is_cut() { None } else { self.stream.take() }
     }
 
     pub(crate) fn line(&self) -> &Rc<Lifeline> {
@@ -81,14 +94,16 @@ impl<S: BorrowMut<Stream>> Tethered<S> {
         self.io().queue(message, after_end)
     }
 
+    #[expect(clippy::expect_used, reason = "see the message")]
     fn io(&mut self) -> Pin<&mut Stream> {
-        Pin::new(self.stream.borrow_mut())
+        let stream = self.stream.as_mut().expect(HAS_STREAM);
+        Pin::new(S::borrow_mut(stream))
     }
 }
 
 impl<S: BorrowMut<Stream>> Drop for Tethered<S> {
     fn drop(&mut self) {
-        if self.line.has_request.get() || self.line.is_cut.get() {
+        if self.stream.is_some() && (self.line.has_request.get() || self.line.is_cut.get()) {
             // If that fails, the connection is already gone.
             let _ = self.io().reset_on_close();
         }

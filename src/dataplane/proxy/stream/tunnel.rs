@@ -47,7 +47,7 @@ pub(crate) trait TunnelIo: AsyncRead + AsyncWrite + Unpin {
 impl TunnelIo for Tethered {
     fn reset_on_close(&self) {
         // If the reset fails, the connection is already gone.
-        let _ = self.stream.reset_on_close();
+        let _ = self.stream().reset_on_close();
     }
 }
 

@@ -25,9 +25,9 @@ use crate::message::{
     body::RequestBody,
     framing::{HeadLimits, MAX_RESPONSE_FIELDS, MAX_RESPONSE_HEAD, Role},
     http2::{
-        CONNECTION_WINDOW, Gathering, Inflow, Link, LinkIo, MESH_MAX_FRAME_SIZE, Monitor, REMEMBERED_RESETS,
-        SEND_BUFFER, SMALL_FRAME_BUDGET, STREAM_WINDOW, StreamBody, TunnelStream, head_limit, limit_unsent,
-        pipe::Pipe, prepare_fields,
+        CONNECTION_WINDOW, Gathering, Inflow, Link, LinkIo, MESH_MAX_FRAME_SIZE, Monitor, Peer,
+        REMEMBERED_RESETS, SEND_BUFFER, SMALL_FRAME_BUDGET, STREAM_WINDOW, StreamBody, TunnelStream,
+        head_limit, limit_unsent, pipe::Pipe, prepare_fields,
     },
     incoming::Incoming,
     interim::InterimSink,
@@ -123,6 +123,11 @@ impl Sender {
         self.requests.is_extended_connect_protocol_enabled()
     }
 
+    /// Returns a handle for one request of another worker.
+    pub(crate) fn lend(&self) -> LentSender {
+        LentSender { requests: self.requests.clone(), peer: self.link.peer() }
+    }
+
     fn prepare(&self, head: &mut Parts) -> Result<(), SendError> {
         let size = prepare_fields(&mut head.headers, &self.link) + head_limit::pseudo_size(head);
         if self.link.head_limit.get().admits(&head.headers, size) { Ok(()) } else { Err(SendError::TooLarge) }
@@ -150,6 +155,19 @@ impl Sender {
             self.flows.watch(upload, task.abort_handle());
         }
         UploadTask(Some(task))
+    }
+}
+
+/// A [`Sender`] on its way to another worker.
+pub(crate) struct LentSender {
+    requests: SendRequest<Bytes>,
+    peer: Peer,
+}
+
+impl LentSender {
+    /// Called on the worker that sends the request.
+    pub(crate) fn into_sender(self, flows: Rc<StallWatchdog>) -> Sender {
+        Sender { requests: self.requests, flows, link: Link::without_driver(self.peer) }
     }
 }
 
@@ -249,7 +267,7 @@ pub(crate) async fn connect(
     flows: Rc<StallWatchdog>,
     to_sidecar: bool,
 ) -> Result<(Sender, Driver), h2::Error> {
-    limit_unsent(&stream.stream);
+    limit_unsent(stream.stream());
     let (link, socket) = (Rc::new(Link::default()), Gathering::new(EarlyResponse::new(stream)));
     let mut builder = h2::client::Builder::new();
     if to_sidecar {

@@ -160,6 +160,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> EndpointIo<S> {
         &self.state
     }
 
+    /// Returns the socket. What the guard holds is lost.
+    pub(crate) fn into_inner(self) -> S {
+        self.io
+    }
+
     /// Returns the socket; `None` if the endpoint has not switched protocols.
     pub(crate) fn into_switched(self) -> Option<SwitchedIo<S>> {
         let Switched { received, passed } = self.state.switched.take()?;

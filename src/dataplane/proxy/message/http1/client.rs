@@ -204,6 +204,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, B: SentBody> Client<S, B> {
         }
     }
 
+    /// Takes the stream of a connection that [is idle](Self::is_idle). Any other is closed.
+    pub(crate) fn take_idle(&self) -> Option<S> {
+        let is_idle = self.is_idle();
+        self.was_idle.set(false);
+        let State::Open(_, connection) = self.state.replace(State::Closed) else { return None };
+        let parts = connection.into_parts();
+        (is_idle && parts.read_buf.is_empty()).then(|| parts.io.into_inner().into_inner())
+    }
+
     /// Closes the connection, and drops the rest of the request.
     pub(crate) fn close(&self) {
         self.state.replace(State::Closed);

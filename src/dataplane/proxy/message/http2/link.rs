@@ -22,6 +22,8 @@ use outrigger_types::Mono;
 const BULK: u32 = window::BASE / 2;
 /// A sender that has waited this long for the peer's window counts as stalled.
 pub(super) const STALLED_AFTER: Duration = Duration::from_millis(100);
+/// How often a link without a driver does the driver's work for its streams.
+const UPKEEP_INTERVAL: Duration = Duration::from_millis(50);
 
 thread_local! {
     /// The part of [`window::BUDGET`] that this worker has granted.
@@ -69,7 +71,40 @@ struct Entry {
     sample: (u32, u32),
 }
 
+/// What is known about the peer of a connection.
+#[derive(Clone, Copy)]
+pub(crate) struct Peer {
+    is_isolating: bool,
+    head_limit: PeerLimit,
+}
+
 impl Link {
+    /// Returns a link for streams on a connection that another worker drives, which cannot reach them.
+    #[expect(clippy::disallowed_methods, reason = "ends one interval after the link was dropped")]
+    pub(crate) fn without_driver(peer: Peer) -> Rc<Self> {
+        let link = Rc::new(Self {
+            is_peer_isolating: Cell::new(peer.is_isolating),
+            head_limit: Cell::new(peer.head_limit),
+            has_sent_head: Cell::new(true),
+            ..Self::default()
+        });
+        let kept = Rc::downgrade(&link);
+        tokio::task::spawn_local(async move {
+            loop {
+                tokio::time::sleep(UPKEEP_INTERVAL).await;
+                let Some(link) = kept.upgrade() else { return };
+                link.join_frames();
+                link.renew_windows();
+            }
+        });
+        link
+    }
+
+    /// Returns what [`Self::without_driver`] needs.
+    pub(crate) fn peer(&self) -> Peer {
+        Peer { is_isolating: self.is_peer_isolating.get(), head_limit: self.head_limit.get() }
+    }
+
     /// Lets h2 read nothing in this poll of the connection. An attempt wakes the driver again.
     pub(crate) fn pause_reading(&self) {
         self.allowance.set(0);

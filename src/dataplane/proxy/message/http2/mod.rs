@@ -20,7 +20,7 @@ use super::headers::remove_all;
 use outrigger_net::{BULK_IO_SIZE, Stream};
 
 pub(crate) use gather::Gathering;
-pub(crate) use link::{Inflow, Link};
+pub(crate) use link::{Inflow, Link, Peer};
 pub(crate) use link_io::LinkIo;
 pub(crate) use monitor::Monitor;
 pub(crate) use stream_body::{ClientStream, StreamBody};

@@ -1,5 +1,7 @@
 //! Attempts of a busy worker on a reused HTTP/1 connection that its endpoint resets, on loopback.
 
+mod workers;
+
 use std::{cell::Cell, net::SocketAddr};
 
 use tokio::{
@@ -72,7 +74,8 @@ async fn a_client_that_has_chosen_http2_reaches_a_server_of_either_version() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let registry = Registry::new(100, 1);
         let cluster = Arc::new(cluster(listener.local_addr().unwrap(), &registry));
-        let pool = Pools::new(1, Rc::default(), &registry).for_endpoint(&cluster.endpoints[0], &cluster);
+        let pool = Pools::new(Arc::default(), Rc::default(), &registry)
+            .for_endpoint(&cluster.endpoints[0], &cluster);
         let caller = Caller { cluster, pool, keeps_http2: true };
         let post = async || caller.send(Method::POST).await.map(|one| one.response.version()).ok();
         let http1 = async |expected: &[u8], response: &[u8]| {
@@ -120,7 +123,8 @@ impl Caller {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, registry) = (listener.local_addr().unwrap(), Registry::new(100, 1));
         let cluster = Arc::new(cluster(address, &registry));
-        let pool = Pools::new(1, Rc::default(), &registry).for_endpoint(&cluster.endpoints[0], &cluster);
+        let pool = Pools::new(Arc::default(), Rc::default(), &registry)
+            .for_endpoint(&cluster.endpoints[0], &cluster);
         let caller = Self { cluster, pool, keeps_http2: false };
         let responding = async {
             let mut endpoint = listener.accept().await.unwrap().0;

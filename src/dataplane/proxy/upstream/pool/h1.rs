@@ -1,33 +1,39 @@
-//! HTTP/1 connection pool. Each connection has one request at a time, so the pool is a stack of idle connections, a
-//! count of open ones and a queue of waiting requests. A request whose connection is still being opened also accepts
-//! any that is released first.
+//! HTTP/1 connection pool. Each connection has one request at a time, so the pool is a stack of idle connections. At the
+//! limit, a connection that is released moves to the request that has waited longest, on whichever worker. A request whose
+//! connection is still being opened also accepts any that is released first.
 
 use std::{
     cell::{Cell, RefCell},
     collections::VecDeque,
     future::poll_fn,
+    ops::ControlFlow,
     pin::pin,
     rc::{Rc, Weak},
+    sync::Arc,
     task::{Context, Poll},
+    thread::{self, ThreadId},
     time::Duration,
 };
 
 use http::Method;
 use tokio::{sync::oneshot, task::AbortHandle};
 
-use super::{ConnectionOptions, EndpointPool, PeerExpiry};
+use super::{
+    ConnectionOptions, EndpointPool, PeerExpiry,
+    quota::{Demand, Grant, Permit, Share},
+};
 use crate::{
     message::{
         body::RequestBody,
         error::{ProxyError, Reuse},
         framing::{ConnState, EndpointIo, SwitchedIo},
-        http1::Client,
+        http1::{Client, Settings},
         lifeline::{Lifeline, Tethered},
     },
     upstream::gauge::{ConnectionGauge, GaugeGuard},
 };
 use outrigger_identity::Alpn;
-use outrigger_net::AfterEnd;
+use outrigger_net::{AfterEnd, Stream};
 use outrigger_rt::{boxed, clock};
 use outrigger_snapshot::{Cluster, Limits, TlsEpoch};
 use outrigger_telemetry::metrics::{ConnectionProtocol, LimitKind};
@@ -37,18 +43,17 @@ use outrigger_types::Mono;
 pub(crate) struct TunnelParts {
     pub(crate) switched: SwitchedIo<Tethered>,
     /// Counts the connection as open until this is dropped.
-    _open: (Slot, Rc<ConnectionGauge>),
+    _open: (Slot, Permit<Parcel>, Rc<ConnectionGauge>),
 }
 
-#[derive(Default)]
 pub(super) struct H1Pool {
     /// Idle connections, most recently used last.
     idle: RefCell<Vec<Idle>>,
     /// Idle connections on which the endpoint has authenticated a client, with that client's connection.
     pinned: RefCell<Vec<(Weak<ConnState>, Connection)>>,
-    /// Number of connections that are open or being opened.
+    /// Number of this worker's connections that are open or being opened.
     open: Cell<u32>,
-    waiters: RefCell<VecDeque<oneshot::Sender<Grant>>>,
+    share: Share<Parcel>,
     /// Requests that are opening a connection and also accept a released one.
     connecting: RefCell<VecDeque<oneshot::Sender<Connection>>>,
 }
@@ -58,27 +63,72 @@ struct Idle {
     since: Mono,
 }
 
-/// What a waiting request receives.
-enum Grant {
-    /// A released connection.
-    Reuse(Connection),
-    /// Permission to open a connection.
-    Open(Slot),
+/// An idle connection on its way to a waiting request, without the parts that belong to one thread.
+pub(super) struct Parcel {
+    stream: Stream,
+    /// After `stream`, so that a connection is closed before another one may be opened.
+    permit: Permit<Self>,
+    /// The worker whose runtime watches the socket.
+    worker: ThreadId,
+    history: History,
+    idle_since: Mono,
+}
+
+/// What decides whether a connection takes another request.
+#[derive(Clone, Copy)]
+struct History {
+    opened: Mono,
+    /// TLS settings that it was opened with.
+    epoch: TlsEpoch,
+    peer_expiry: PeerExpiry,
+    served: u32,
+}
+
+impl History {
+    fn is_trusted(&self, epoch: TlsEpoch, now: Mono) -> bool {
+        self.epoch == epoch && !self.peer_expiry.has_passed(now)
+    }
 }
 
 /// An open connection. Dropping it closes it, and thereby cancels a request.
 struct Connection {
     http: Rc<Client<Tethered, RequestBody>>,
     line: Rc<Lifeline>,
-    opened: Mono,
-    /// TLS settings that it was opened with.
-    epoch: TlsEpoch,
-    peer_expiry: PeerExpiry,
-    served: u32,
+    history: History,
     gauge: Rc<ConnectionGauge>,
     slot: Slot,
+    /// After `http`, as in [`Parcel`].
+    permit: Permit<Parcel>,
     /// Sends the rest of a request whose response has begun.
     upload: Option<UploadTask>,
+}
+
+impl Connection {
+    fn new(slot: Slot, permit: Permit<Parcel>, stream: Stream, history: History, http1: Settings) -> Self {
+        let pool = &slot.0;
+        let stream = Tethered::new(stream, pool.lifeline());
+        Self {
+            line: Rc::clone(stream.line()),
+            http: Client::new(EndpointIo::new(stream), http1),
+            history,
+            gauge: Rc::new(ConnectionGauge::new(&pool.metrics, ConnectionProtocol::Http1)),
+            slot,
+            permit,
+            upload: None,
+        }
+    }
+}
+
+impl Idle {
+    /// Returns the connection for a waiting request; only its permit if it cannot be used again.
+    fn into_grant(self) -> Grant<Parcel> {
+        let Connection { http, history, permit, .. } = self.connection;
+        let Some(stream) = http.take_idle().and_then(Tethered::into_stream) else {
+            return Grant::Open(permit);
+        };
+        let worker = thread::current().id();
+        Grant::Offer(Parcel { stream, permit, worker, history, idle_since: self.since })
+    }
 }
 
 /// A task that sends the rest of a request. Aborted on drop.
@@ -90,11 +140,11 @@ impl Drop for UploadTask {
     }
 }
 
-/// Permission for one open connection. Dropping it passes the permission to the next request in the queue.
-pub(crate) struct Slot(Rc<EndpointPool>);
+/// Counts a connection in the pool of its worker, which stays until it has none.
+struct Slot(Rc<EndpointPool>);
 
 impl Slot {
-    fn acquire(pool: &Rc<EndpointPool>) -> Self {
+    fn new(pool: &Rc<EndpointPool>) -> Self {
         pool.h1.open.set(pool.h1.open.get() + 1);
         Self(Rc::clone(pool))
     }
@@ -103,19 +153,20 @@ impl Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         self.0.h1.open.set(self.0.h1.open.get() - 1);
-        loop {
-            let Some(waiter) = self.0.h1.waiters.borrow_mut().pop_front() else { return };
-            if waiter.is_closed() {
-                continue;
-            }
-            // If the request was cancelled meanwhile, dropping the grant passes the slot on.
-            drop(waiter.send(Grant::Open(Slot::acquire(&self.0))));
-            return;
-        }
     }
 }
 
 impl H1Pool {
+    pub(super) fn new(share: Share<Parcel>) -> Self {
+        Self {
+            idle: RefCell::default(),
+            pinned: RefCell::default(),
+            open: Cell::default(),
+            share,
+            connecting: RefCell::default(),
+        }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.open.get() == 0
     }
@@ -129,7 +180,7 @@ impl H1Pool {
         let mut at = 0;
         while at < kept.len() {
             let connection = &kept[at].connection;
-            let is_unusable = !connection.http.is_idle() || connection.epoch != epoch;
+            let is_unusable = !connection.http.is_idle() || connection.history.epoch != epoch;
             if is_unusable || now.since(kept[at].since) >= idle_timeout {
                 dropped.push(kept.remove(at));
             } else {
@@ -146,7 +197,7 @@ impl H1Pool {
             let (kept, dropped) = self.pinned.take().into_iter().partition(|(client, connection)| {
                 !is_retired
                     && client.strong_count() > 0
-                    && connection.epoch == epoch
+                    && connection.history.epoch == epoch
                     && connection.http.is_idle()
             });
             self.pinned.replace(kept);
@@ -163,10 +214,10 @@ impl H1Pool {
         let at = pinned.iter().position(|(owner, _)| std::ptr::eq(owner.as_ptr(), client))?;
         let (_, connection) = pinned.swap_remove(at);
         drop(pinned);
-        (connection.epoch == epoch && connection.http.is_idle()).then_some(connection)
+        (connection.history.epoch == epoch && connection.http.is_idle()).then_some(connection)
     }
 
-    /// Closes a connection reserved for a client, so that a waiting request gets its slot.
+    /// Closes a connection reserved for a client, so that a waiting request gets its permit.
     fn drop_pinned(&self) {
         let oldest = {
             let mut pinned = self.pinned.borrow_mut();
@@ -188,8 +239,7 @@ impl H1Pool {
     fn pop(&self, epoch: TlsEpoch, max_idle: Duration, now: Mono) -> Option<Idle> {
         loop {
             let idle = self.idle.borrow_mut().pop_if(|idle| now.since(idle.since) < max_idle)?;
-            let is_trusted = idle.connection.epoch == epoch && !idle.connection.peer_expiry.has_passed(now);
-            if is_trusted && idle.connection.http.is_idle() {
+            if idle.connection.history.is_trusted(epoch, now) && idle.connection.http.is_idle() {
                 return Some(idle);
             }
         }
@@ -205,7 +255,7 @@ pub(crate) struct H1Lease {
     /// From when on the connection takes no further request.
     expires: Option<Mono>,
     /// Set if the endpoint authenticates the connection, so that only this client may use it. The connection is closed
-    /// after the request if its client is unknown, or if other requests wait for the slot.
+    /// after the request if its client is unknown, or if other requests wait for one.
     owner: Option<Option<Weak<ConnState>>>,
     /// How long the rest of the request may pause after the response has ended.
     upload_pause: Duration,
@@ -226,51 +276,37 @@ impl H1Lease {
     /// Takes an idle connection, opens a new one, or waits in the queue for either. Cancel-safe.
     pub(crate) async fn checkout(
         pool: &Rc<EndpointPool>,
-        cluster: &Cluster,
+        cluster: &Arc<Cluster>,
         options: ConnectionOptions,
         client: Option<&Rc<ConnState>>,
         now: Mono,
     ) -> Result<Self, ProxyError> {
         pool.idle_timeout.set(cluster.params.idle_timeout);
+        pool.h1.share.follow(&cluster.params.limits);
         if let Some(connection) = pool.h1.take_pinned(client, cluster.tls.epoch()) {
             connection.gauge.set_idle(false);
             let mut lease = Self::new(pool, connection, Reuse::Reused);
             lease.pin_to(client);
             return Ok(lease);
         }
-        let may_reuse = !options.max_idle.is_zero();
         if let Some(Idle { connection, since }) = pool.h1.pop(cluster.tls.epoch(), options.max_idle, now) {
             connection.gauge.set_idle(false);
-            let has_paused = now.since(since) >= ConnectionOptions::SAFE_IDLE;
-            return Ok(Self::new(
-                pool,
-                connection,
-                if has_paused { Reuse::AfterPause } else { Reuse::Reused },
-            ));
+            return Ok(Self::new(pool, connection, reuse_after(now.since(since))));
         }
         // The new connection replaces an idle one that cannot be used: the endpoint may have one worker per connection.
         pool.h1.drop_oldest();
-        let max = pool.max_connections(cluster);
-        if pool.h1.open.get() >= max {
-            pool.h1.drop_pinned();
-        }
-        let slot = if pool.h1.open.get() < max {
-            Slot::acquire(pool)
-        } else {
+        let permit = match pool.h1.share.quota.try_acquire(&cluster.params.limits) {
+            Some(permit) => permit,
             // Boxed, as opening is: both are rare, and the future of every request would include their size.
-            match boxed(|| wait_in_queue(pool, cluster)).await? {
-                Grant::Reuse(connection) if connection.epoch == cluster.tls.epoch() => {
-                    return Ok(Self::new(pool, connection, Reuse::Reused));
-                }
-                // Its TLS settings are outdated, but its slot can be used.
-                Grant::Reuse(_) => Slot::acquire(pool),
-                Grant::Open(slot) => slot,
-            }
+            None => match boxed(|| wait_in_queue(pool, cluster, options)).await? {
+                ControlFlow::Break(lease) => return Ok(lease),
+                ControlFlow::Continue(permit) => permit,
+            },
         };
-        let (connection, reused) = if may_reuse {
-            boxed(|| open_or_take(pool, cluster, slot, options)).await?
+        let (connection, reused) = if options.max_idle.is_zero() {
+            (boxed(|| open(pool, cluster, permit, options)).await?, false)
         } else {
-            (boxed(|| open(pool, cluster, slot, options)).await?, false)
+            boxed(|| open_or_take(pool, cluster, permit, options)).await?
         };
         Ok(Self::new(pool, connection, if reused { Reuse::Reused } else { Reuse::New }))
     }
@@ -305,7 +341,7 @@ impl H1Lease {
 
     /// Counts the request towards the connection's `limits`.
     pub(crate) fn count_request(&mut self, limits: &Limits) {
-        let Connection { served, opened, .. } = &mut self.connection;
+        let History { served, opened, .. } = &mut self.connection.history;
         *served = served.saturating_add(1);
         let is_last = limits.max_requests_per_connection.is_some_and(|max| *served >= max);
         self.expires =
@@ -356,9 +392,9 @@ impl H1Lease {
 
     /// Returns the stream when [`Self::poll_switch`] has completed; `None` if there is no tunnel.
     pub(crate) fn into_tunnel(self) -> Option<TunnelParts> {
-        let Connection { http, line, gauge, slot, .. } = self.connection;
+        let Connection { http, line, gauge, slot, permit, .. } = self.connection;
         line.has_request.set(false);
-        Some(TunnelParts { switched: http.take_switched()?, _open: (slot, gauge) })
+        Some(TunnelParts { switched: http.take_switched()?, _open: (slot, permit, gauge) })
     }
 
     /// Returns the connection to the pool after a complete response. Closes it instead if it has reached its maximum
@@ -370,15 +406,14 @@ impl H1Lease {
     pub(crate) fn release(mut self, now: Mono) {
         self.connection.upload = None;
         let is_unusable = self.expires.is_some_and(|expires| now >= expires)
-            || self.connection.epoch != self.pool.epoch()
-            || self.connection.peer_expiry.has_passed(now)
+            || !self.connection.history.is_trusted(self.pool.epoch(), now)
             || self.pool.is_retired();
         let Self { pool, connection, owner, upload_pause, .. } = self;
         connection.line.has_request.set(false);
         let checkin = move |pool: &Rc<EndpointPool>, connection: Connection, now| match owner {
             _ if is_unusable => {}
             None => checkin(pool, connection, now),
-            Some(Some(owner)) if pool.h1.waiters.borrow().is_empty() && connection.http.is_idle() => {
+            Some(Some(owner)) if connection.http.is_idle() && demand(pool).is_none() => {
                 connection.gauge.set_idle(true);
                 pool.h1.pinned.borrow_mut().push((owner, connection));
             }
@@ -418,13 +453,9 @@ fn checkin(pool: &Rc<EndpointPool>, mut connection: Connection, now: Mono) {
     if !connection.http.is_idle() {
         return;
     }
-    loop {
-        let Some(waiter) = pool.h1.waiters.borrow_mut().pop_front() else { break };
-        match waiter.send(Grant::Reuse(connection)) {
-            Ok(()) => return,
-            Err(Grant::Reuse(returned)) => connection = returned,
-            Err(Grant::Open(_)) => return,
-        }
+    if pool.h1.share.is_alerted() {
+        let Some(kept) = pass_on(pool, Idle { connection, since: now }) else { return };
+        connection = kept.connection;
     }
     loop {
         let Some(waiter) = pool.h1.connecting.borrow_mut().pop_front() else { break };
@@ -437,27 +468,69 @@ fn checkin(pool: &Rc<EndpointPool>, mut connection: Connection, now: Mono) {
     pool.h1.idle.borrow_mut().push(Idle { connection, since: now });
 }
 
-async fn wait_in_queue(pool: &Rc<EndpointPool>, cluster: &Cluster) -> Result<Grant, ProxyError> {
-    let limits = &cluster.params.limits;
-    let grant = {
-        let mut waiters = pool.h1.waiters.borrow_mut();
-        waiters.retain(|waiter| !waiter.is_closed());
-        if waiters.len() >= limits.max_pending_requests as usize {
-            pool.metrics.record_rejection(LimitKind::PendingRequests);
-            return Err(ProxyError::overflow());
-        }
-        let (sender, receiver) = oneshot::channel();
-        waiters.push_back(sender);
-        receiver
-    };
-    let _pending = GaugeGuard::new(pool.metrics.pending());
-    match tokio::time::timeout(limits.queue_timeout, grant).await {
-        Ok(Ok(grant)) => Ok(grant),
-        Ok(Err(_)) | Err(_) => {
-            pool.metrics.record_rejection(LimitKind::QueueTimeout);
-            Err(ProxyError::overflow())
+fn reuse_after(idle_time: Duration) -> Reuse {
+    if idle_time >= ConnectionOptions::SAFE_IDLE { Reuse::AfterPause } else { Reuse::Reused }
+}
+
+fn demand(pool: &Rc<EndpointPool>) -> Option<Demand> {
+    pool.h1.share.demand(pool, on_alert)
+}
+
+/// Gives up idle connections for as long as the quota asks for them.
+fn on_alert(pool: &Rc<EndpointPool>) {
+    pool.h1.share.on_alert();
+    let now = clock::now();
+    while let Some(idle) = pool.h1.pop(pool.epoch(), Duration::MAX, now) {
+        if let Some(kept) = pass_on(pool, idle) {
+            return pool.h1.idle.borrow_mut().push(kept);
         }
     }
+    while !pool.h1.pinned.borrow().is_empty() && demand(pool).is_some() {
+        pool.h1.drop_pinned();
+    }
+}
+
+/// Gives a connection to the next waiting request, or closes it if there are too many. Otherwise returns it.
+fn pass_on(pool: &Rc<EndpointPool>, idle: Idle) -> Option<Idle> {
+    loop {
+        match demand(pool) {
+            None => return Some(idle),
+            Some(Demand::Close) => return None,
+            Some(Demand::Offer(_)) => {}
+        }
+        // Another worker may have been faster.
+        if let Some(waiter) = pool.h1.share.quota.next_waiter() {
+            waiter.give(idle.into_grant());
+            return None;
+        }
+    }
+}
+
+/// Waits for a connection that a worker releases, or for the permission to open one.
+async fn wait_in_queue(
+    pool: &Rc<EndpointPool>,
+    cluster: &Arc<Cluster>,
+    options: ConnectionOptions,
+) -> Result<ControlFlow<H1Lease, Permit<Parcel>>, ProxyError> {
+    let _pending = GaugeGuard::new(pool.metrics.pending());
+    let waiting = pool.h1.share.quota.wait(cluster);
+    let parcel = match tokio::time::timeout(cluster.params.limits.queue_timeout, waiting).await {
+        Ok(Grant::Offer(parcel)) => parcel,
+        Ok(Grant::Open(permit)) => return Ok(ControlFlow::Continue(permit)),
+        Ok(Grant::QueueFull) => return Err(pool.overflow(LimitKind::PendingRequests)),
+        Ok(Grant::Failed) => return Err(ProxyError::shared_dial()),
+        Err(_) => return Err(pool.overflow(LimitKind::QueueTimeout)),
+    };
+    let Parcel { mut stream, permit, worker, history, idle_since } = parcel;
+    let now = clock::now();
+    let is_usable = history.is_trusted(cluster.tls.epoch(), now)
+        && now.since(idle_since) < options.max_idle
+        && (worker == thread::current().id() || stream.move_to_this_runtime().is_ok());
+    if !is_usable {
+        return Ok(ControlFlow::Continue(permit));
+    }
+    let connection = Connection::new(Slot::new(pool), permit, stream, history, options.http1);
+    Ok(ControlFlow::Break(H1Lease::new(pool, connection, reuse_after(now.since(idle_since)))))
 }
 
 /// Opens a connection, or takes one that another request releases first; the flag says which. If the endpoint's accept
@@ -465,7 +538,7 @@ async fn wait_in_queue(pool: &Rc<EndpointPool>, cluster: &Cluster) -> Result<Gra
 async fn open_or_take(
     pool: &Rc<EndpointPool>,
     cluster: &Cluster,
-    slot: Slot,
+    permit: Permit<Parcel>,
     options: ConnectionOptions,
 ) -> Result<(Connection, bool), ProxyError> {
     let (sender, mut freed) = oneshot::channel();
@@ -477,7 +550,7 @@ async fn open_or_take(
         }
         others.push_back(sender);
     }
-    let mut connecting = pin!(open(pool, cluster, slot, options));
+    let mut connecting = pin!(open(pool, cluster, permit, options));
     let opened = tokio::select! {
         biased;
         opened = &mut connecting => opened,
@@ -493,22 +566,13 @@ async fn open_or_take(
 async fn open(
     pool: &Rc<EndpointPool>,
     cluster: &Cluster,
-    slot: Slot,
+    permit: Permit<Parcel>,
     options: ConnectionOptions,
 ) -> Result<Connection, ProxyError> {
+    let slot = Slot::new(pool);
     let epoch = cluster.tls.epoch();
     let stream = pool.dial(cluster, Alpn::Http1, options.connect_timeout).await?;
     let peer_expiry = PeerExpiry::of(&stream, cluster);
-    let stream = Tethered::new(stream.batched(), pool.lifeline());
-    Ok(Connection {
-        line: Rc::clone(stream.line()),
-        http: Client::new(EndpointIo::new(stream), options.http1),
-        opened: clock::now(),
-        epoch,
-        peer_expiry,
-        served: 0,
-        gauge: Rc::new(ConnectionGauge::new(&pool.metrics, ConnectionProtocol::Http1)),
-        slot,
-        upload: None,
-    })
+    let history = History { opened: clock::now(), epoch, peer_expiry, served: 0 };
+    Ok(Connection::new(slot, permit, stream.batched(), history, options.http1))
 }

@@ -1,23 +1,28 @@
 //! HTTP/2 connection pool. Each connection has many requests at a time, so the pool is a short list of shared
-//! connections, and another one is opened when all are full.
+//! connections, and another one is opened when all are full. At the limit, a request borrows a stream from any worker
+//! that has a free one: a connection cannot move while it has streams, and these may never end.
 
 use std::{
     cell::{Cell, RefCell},
     collections::VecDeque,
     future::poll_fn,
-    iter,
+    pin::pin,
     rc::{Rc, Weak},
     sync::Arc,
     task::Poll,
     time::Duration,
 };
 
+use futures_util::future::Either;
 use tokio::{
     sync::{Notify, oneshot},
     task::JoinHandle,
 };
 
-use super::{ConnectionOptions, EndpointPool, PeerExpiry};
+use super::{
+    ConnectionOptions, EndpointPool, PeerExpiry,
+    quota::{self, Demand, Permit, Share},
+};
 use crate::{
     message::{
         error::ProxyError,
@@ -26,7 +31,7 @@ use crate::{
     },
     upstream::{
         gauge::{ConnectionGauge, GaugeGuard},
-        http2_client::{self, STREAM_LIMIT_UNKNOWN, Sender},
+        http2_client::{self, LentSender, STREAM_LIMIT_UNKNOWN, Sender},
     },
 };
 use outrigger_identity::Alpn;
@@ -52,13 +57,16 @@ const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// connection.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
 
-#[derive(Default)]
 pub(super) struct H2Pool {
     connections: RefCell<Vec<Rc<Connection>>>,
-    /// Whether a request is opening a connection. Others wait for it instead of opening one each.
-    is_connecting: Cell<bool>,
+    /// Number of requests that are opening a connection. Others wait for them instead of opening one each.
+    connecting: Cell<u32>,
+    /// Requests that wait for a connection which this worker is opening.
     waiters: RefCell<VecDeque<oneshot::Sender<Grant>>>,
     streams: Cell<u32>,
+    /// The streams among them that are lent.
+    loans: Cell<u32>,
+    share: Share<Loan>,
     /// The service's configuration as of the last request that had to wait, because code that frees a stream has no
     /// snapshot.
     cluster: RefCell<Option<Arc<Cluster>>>,
@@ -72,6 +80,17 @@ enum Grant {
     Open(ConnectPermit),
     /// The connection that it waited for could not be opened, and there is no other.
     Failed,
+    /// This worker has no free stream and may open no connection, so the request has to wait at the quota.
+    AtLimit,
+}
+
+/// One stream for a request that has waited at the quota. The worker that has the connection keeps driving it.
+pub(super) struct Loan {
+    sender: LentSender,
+    max_streams: usize,
+    epoch: TlsEpoch,
+    /// Dropping it returns the stream.
+    receipt: oneshot::Sender<()>,
 }
 
 /// State shared with the task that drives a connection.
@@ -104,7 +123,18 @@ struct Connection {
     idle_since: Cell<Mono>,
     /// When the first request since the last response was sent. Cancelled requests count, too.
     unanswered_since: Cell<Option<Mono>>,
-    gauge: Rc<ConnectionGauge>,
+    origin: Origin,
+}
+
+enum Origin {
+    /// This worker has opened the connection.
+    Own {
+        gauge: Rc<ConnectionGauge>,
+        /// Given up when the connection takes no more requests, so that long streams cannot keep its successor out.
+        permit: Cell<Option<Permit<Loan>>>,
+    },
+    /// It stands for a [`Loan`], and is in no pool.
+    Borrowed { _receipt: oneshot::Sender<()> },
 }
 
 impl Drop for Connection {
@@ -115,6 +145,23 @@ impl Drop for Connection {
 }
 
 impl Connection {
+    fn set_idle(&self, idle: bool) {
+        if let Origin::Own { gauge, .. } = &self.origin {
+            gauge.set_idle(idle);
+        }
+    }
+
+    /// Called when it leaves the pool. Its requests in progress keep it open.
+    fn release_permit(&self) {
+        if let Origin::Own { permit, .. } = &self.origin {
+            permit.take();
+        }
+    }
+
+    fn has_settings(&self) -> bool {
+        self.shared.max_streams.get() != STREAM_LIMIT_UNKNOWN
+    }
+
     fn has_capacity(&self) -> bool {
         let max_streams = match self.shared.max_streams.get() {
             // The request that opened the connection need not wait for the SETTINGS. All others do: if the endpoint
@@ -134,7 +181,7 @@ impl Connection {
 
     /// Whether its SETTINGS are still expected.
     fn awaits_settings(&self, now: Mono) -> bool {
-        self.shared.max_streams.get() == STREAM_LIMIT_UNKNOWN && now.since(self.opened) < SETTINGS_TIMEOUT
+        !self.has_settings() && now.since(self.opened) < SETTINGS_TIMEOUT
     }
 
     /// Whether it accepts no more requests. Stream IDs have 31 bits, and a client uses every second one.
@@ -153,16 +200,31 @@ impl Connection {
 /// streams stays open until they end.
 pub(super) fn sweep(pool: &Rc<EndpointPool>, now: Mono, idle_timeout: Duration) {
     let epoch = pool.epoch();
-    let is_dropped = |connection: &mut Rc<Connection>| {
+    let is_dropped = |connection: &Connection| {
         let old = connection.epoch != epoch || now.since(connection.idle_since.get()) >= idle_timeout;
         connection.shared.is_closed.get() || (connection.shared.streams.get() == 0 && old)
     };
-    let dropped: Vec<_> = pool.h2.connections.borrow_mut().extract_if(.., is_dropped).collect();
-    drop(dropped);
+    pool.h2.remove(is_dropped);
     serve_waiters(pool);
 }
 
 impl H2Pool {
+    pub(super) fn new(share: Share<Loan>) -> Self {
+        Self {
+            connections: RefCell::default(),
+            connecting: Cell::default(),
+            waiters: RefCell::default(),
+            streams: Cell::default(),
+            loans: Cell::default(),
+            share,
+            cluster: RefCell::default(),
+        }
+    }
+
+    pub(super) fn has_loans(&self) -> bool {
+        self.loans.get() > 0
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.streams.get() == 0 && self.connections.borrow().is_empty()
     }
@@ -181,50 +243,151 @@ impl H2Pool {
             .collect()
     }
 
-    /// Returns a connection with a free stream. A silent or congested one is used only if no other may be opened.
-    fn find_available(&self, cluster: &Cluster, max: u32, now: Mono) -> Option<Rc<Connection>> {
-        let mut connections = self.connections.borrow_mut();
-        // Connections that accept no more requests are removed; their requests in progress keep them open.
-        connections.retain(|connection| !connection.is_exhausted(cluster, now));
-        let available = || connections.iter().filter(|connection| connection.has_capacity());
-        let last_resort = || available().next().filter(|_| connections.len() >= max as usize);
-        let is_good = |connection: &&Rc<Connection>| {
-            !connection.is_unresponsive(now) && !connection.sender.is_congested(now)
-        };
-        available().find(is_good).or_else(last_resort).map(Rc::clone)
+    /// Removes connections from the pool.
+    fn remove(&self, is_removed: impl Fn(&Connection) -> bool) {
+        self.connections.borrow_mut().retain(|connection| {
+            let is_removed = is_removed(connection);
+            if is_removed {
+                connection.release_permit();
+            }
+            !is_removed
+        });
     }
 
-    /// Whether another connection may be opened, and waiting for a new one to receive its SETTINGS would not be better.
-    fn may_open(&self, max: u32, now: Mono) -> bool {
+    /// Returns the first connection that has a free stream and `is_fit`.
+    fn find(&self, is_fit: impl Fn(&Connection) -> bool) -> Option<Rc<Connection>> {
         let connections = self.connections.borrow();
-        !self.is_connecting.get()
-            && connections.len() < max as usize
-            && !connections.iter().any(|connection| connection.awaits_settings(now))
+        connections.iter().find(|connection| connection.has_capacity() && is_fit(connection)).map(Rc::clone)
     }
+
+    /// Returns a connection with a free stream that is neither silent nor congested.
+    fn find_good(&self, cluster: &Cluster, now: Mono) -> Option<Rc<Connection>> {
+        self.remove(|connection| connection.is_exhausted(cluster, now));
+        self.find(|connection| !connection.is_unresponsive(now) && !connection.sender.is_congested(now))
+    }
+
+    /// Returns a connection that can lend a stream. It has its SETTINGS, because a borrower would not learn of them.
+    fn find_lender(&self, cluster: &Cluster, now: Mono) -> Option<Rc<Connection>> {
+        // Otherwise an endpoint that never sends them would keep the permit.
+        self.remove(|connection| !connection.has_settings() && connection.shared.streams.get() == 0);
+        let good = self.find_good(cluster, now).filter(|connection| connection.has_settings());
+        good.or_else(|| self.find(Connection::has_settings))
+    }
+
+    /// Whether a connection is being opened or awaits its SETTINGS, so that waiting is better than opening another one.
+    fn is_opening(&self, now: Mono) -> bool {
+        self.connecting.get() > 0
+            || self.connections.borrow().iter().any(|connection| connection.awaits_settings(now))
+    }
+}
+
+/// Returns what the next request of this worker gets; `None` if it has to wait for a connection that is being opened.
+fn next_grant(pool: &Rc<EndpointPool>, cluster: &Cluster, now: Mono) -> Option<Grant> {
+    let lease = |connection| Grant::Lease(H2Lease::new(pool, connection, true, now));
+    if let Some(connection) = pool.h2.find_good(cluster, now) {
+        return Some(lease(connection));
+    }
+    if pool.h2.is_opening(now) {
+        return None;
+    }
+    if let Some(permit) = pool.h2.share.quota.try_acquire(&cluster.params.limits) {
+        return Some(Grant::Open(ConnectPermit::new(pool, permit)));
+    }
+    // A silent or congested connection is used only if no other may be opened.
+    Some(pool.h2.find(|_| true).map_or(Grant::AtLimit, lease))
 }
 
 /// Serves waiting requests in order. Called whenever something may have become available.
 fn serve_waiters(pool: &Rc<EndpointPool>) {
+    if pool.h2.share.is_alerted() {
+        serve_quota(pool);
+    }
     if pool.h2.waiters.borrow().is_empty() {
         return;
     }
     let Some(cluster) = pool.h2.cluster.borrow().clone() else { return };
     let now = clock::now();
     loop {
-        let max = pool.max_connections(&cluster);
-        let connection = pool.h2.find_available(&cluster, max, now);
-        if connection.is_none() && !pool.h2.may_open(max, now) {
-            return;
+        let Some(waiter) = pool.h2.waiters.borrow_mut().pop_front() else { return };
+        if waiter.is_closed() {
+            continue;
         }
-        let mut waiters = iter::from_fn(|| pool.h2.waiters.borrow_mut().pop_front());
-        let Some(waiter) = waiters.find(|waiter| !waiter.is_closed()) else { return };
-        let grant = match connection {
-            Some(connection) => Grant::Lease(H2Lease::new(pool, connection, true, now)),
-            None => Grant::Open(ConnectPermit::acquire(pool)),
+        let Some(grant) = next_grant(pool, &cluster, now) else {
+            return pool.h2.waiters.borrow_mut().push_front(waiter);
         };
-        // If the request was cancelled, dropping the grant passes it on.
+        // If the request is cancelled, dropping the grant passes it on.
         drop(waiter.send(grant));
     }
+}
+
+fn on_alert(pool: &Rc<EndpointPool>) {
+    pool.h2.share.on_alert();
+    serve_waiters(pool);
+}
+
+/// Lends free streams, or gives up connections, for as long as the quota asks for them.
+fn serve_quota(pool: &Rc<EndpointPool>) {
+    while !pool.h2.connections.borrow().is_empty() {
+        match pool.h2.share.demand(pool, on_alert) {
+            None => return,
+            Some(Demand::Close) => {
+                if let Some(newest) = pool.h2.connections.borrow_mut().pop() {
+                    newest.release_permit();
+                }
+            }
+            Some(Demand::Offer(cluster)) => {
+                let now = clock::now();
+                let Some(connection) = pool.h2.find_lender(&cluster, now) else { return };
+                // Another worker may have been faster.
+                if let Some(waiter) = pool.h2.share.quota.next_waiter() {
+                    waiter.give(quota::Grant::Offer(lend(pool, connection, now)));
+                }
+            }
+        }
+    }
+}
+
+/// Keeps a slot on `connection` until the loan is dropped.
+#[expect(clippy::disallowed_methods, reason = "ends with the borrower's request; the worker waits for it")]
+fn lend(pool: &Rc<EndpointPool>, connection: Rc<Connection>, now: Mono) -> Loan {
+    let (receipt, returned) = oneshot::channel();
+    let loan = Loan {
+        sender: connection.sender.lend(),
+        max_streams: connection.shared.max_streams.get(),
+        epoch: connection.epoch,
+        receipt,
+    };
+    // This worker will not see the response, so it must not miss it.
+    let unanswered_since = connection.unanswered_since.get();
+    let lease = H2Lease::new(pool, connection, true, now);
+    lease.connection.unanswered_since.set(unanswered_since);
+    pool.h2.loans.set(pool.h2.loans.get() + 1);
+    tokio::task::spawn_local(async move {
+        // Nothing is ever sent.
+        let _ = returned.await;
+        let loans = &lease.pool.h2.loans;
+        loans.set(loans.get() - 1);
+        drop(lease);
+    });
+    loan
+}
+
+/// Returns the lease for a request that got `loan`.
+fn borrow(pool: &Rc<EndpointPool>, loan: Loan) -> H2Lease {
+    let Loan { sender, max_streams, epoch, receipt } = loan;
+    let now = clock::now();
+    let connection = Connection {
+        sender: sender.into_sender(Rc::clone(&pool.flows)),
+        shared: Rc::new(SharedState { max_streams: Cell::new(max_streams), ..SharedState::default() }),
+        served: Cell::new(0),
+        opened: now,
+        epoch,
+        peer_expiry: PeerExpiry(None),
+        idle_since: Cell::new(now),
+        unanswered_since: Cell::default(),
+        origin: Origin::Borrowed { _receipt: receipt },
+    };
+    H2Lease::new(pool, Rc::new(connection), true, now)
 }
 
 /// A slot for one request on a shared connection. Dropping it frees the slot; the stream itself ends with the request
@@ -246,29 +409,20 @@ impl H2Lease {
         now: Mono,
     ) -> Result<Self, ProxyError> {
         pool.idle_timeout.set(cluster.params.idle_timeout);
-        if pool.h2.waiters.borrow().is_empty() {
-            let max = pool.max_connections(cluster);
-            if let Some(connection) = pool.h2.find_available(cluster, max, now) {
-                return Ok(Self::new(pool, connection, true, now));
-            }
-            if pool.h2.may_open(max, now) {
-                return boxed(|| open(pool, cluster, ConnectPermit::acquire(pool), options.connect_timeout))
-                    .await;
-            }
+        pool.h2.share.follow(&cluster.params.limits);
+        if pool.h2.waiters.borrow().is_empty()
+            && let Some(connection) = pool.h2.find_good(cluster, now)
+        {
+            return Ok(Self::new(pool, connection, true, now));
         }
-        // Boxed, as opening is: both are rare, and the future of every request would include their size.
-        match boxed(|| wait_in_queue(pool, cluster, options.connect_timeout)).await? {
-            Grant::Lease(lease) => Ok(lease),
-            Grant::Open(permit) => boxed(|| open(pool, cluster, permit, options.connect_timeout)).await,
-            // Not retried for each waiting request: they would all queue for the same failure.
-            Grant::Failed => Err(ProxyError::shared_dial()),
-        }
+        // Boxed: it is rare, and the future of every request would include its size.
+        boxed(|| open_or_wait(pool, cluster, options.connect_timeout, now)).await
     }
 
     fn new(pool: &Rc<EndpointPool>, connection: Rc<Connection>, reused: bool, now: Mono) -> Self {
         connection.unanswered_since.set(connection.unanswered_since.get().or(Some(now)));
         connection.shared.streams.set(connection.shared.streams.get() + 1);
-        connection.gauge.set_idle(false);
+        connection.set_idle(false);
         connection.served.set(connection.served.get() + 1);
         pool.h2.streams.set(pool.h2.streams.get() + 1);
         Self { pool: Rc::clone(pool), connection, reused, upload: None }
@@ -293,7 +447,7 @@ impl H2Lease {
 
     /// Whether the SETTINGS of the endpoint were received.
     pub(crate) fn has_settings(&self) -> bool {
-        self.connection.shared.max_streams.get() != STREAM_LIMIT_UNKNOWN
+        self.connection.has_settings()
     }
 
     /// Waits a short time for the SETTINGS of the endpoint. Cancel-safe.
@@ -358,7 +512,7 @@ impl Drop for H2Lease {
         self.pool.h2.streams.set(self.pool.h2.streams.get() - 1);
         if self.connection.shared.streams.get() == 0 {
             self.connection.idle_since.set(clock::now());
-            self.connection.gauge.set_idle(true);
+            self.connection.set_idle(true);
         }
         serve_waiters(&self.pool);
     }
@@ -367,57 +521,90 @@ impl Drop for H2Lease {
 /// Permission to open a connection. When it is dropped, waiting requests are served again.
 struct ConnectPermit {
     pool: Rc<EndpointPool>,
+    /// `None` once the connection has it.
+    permit: Option<Permit<Loan>>,
     failed: bool,
 }
 
 impl ConnectPermit {
-    fn acquire(pool: &Rc<EndpointPool>) -> Self {
-        pool.h2.is_connecting.set(true);
-        Self { pool: Rc::clone(pool), failed: false }
+    fn new(pool: &Rc<EndpointPool>, permit: Permit<Loan>) -> Self {
+        pool.h2.connecting.set(pool.h2.connecting.get() + 1);
+        Self { pool: Rc::clone(pool), permit: Some(permit), failed: false }
     }
 }
 
 impl Drop for ConnectPermit {
     fn drop(&mut self) {
-        self.pool.h2.is_connecting.set(false);
+        let h2 = &self.pool.h2;
+        h2.connecting.set(h2.connecting.get() - 1);
         // A cancelled request says nothing about the endpoint: then one of the others opens a connection.
-        if self.failed && self.pool.h2.connections.borrow().is_empty() {
-            for waiter in self.pool.h2.waiters.take() {
+        if self.failed && h2.connections.borrow().is_empty() {
+            for waiter in h2.waiters.take() {
                 // Cancelled requests are ignored.
                 drop(waiter.send(Grant::Failed));
             }
+            h2.share.quota.on_connect_failure();
         }
+        self.permit = None;
         serve_waiters(&self.pool);
     }
 }
 
-async fn wait_in_queue(
+/// For a request that has found no good connection.
+async fn open_or_wait(
     pool: &Rc<EndpointPool>,
     cluster: &Arc<Cluster>,
     connect_timeout: Duration,
-) -> Result<Grant, ProxyError> {
-    let limits = &cluster.params.limits;
+    now: Mono,
+) -> Result<H2Lease, ProxyError> {
+    let is_first = pool.h2.waiters.borrow().is_empty();
+    let mut grant = if is_first { next_grant(pool, cluster, now) } else { None };
+    // Most requests that wait do so for a connection that another one is opening.
+    let limit = cluster.params.limits.queue_timeout.max(connect_timeout);
+    let mut expiry = pin!(tokio::time::sleep(limit));
+    loop {
+        let waiting = match grant {
+            Some(Grant::Lease(lease)) => return Ok(lease),
+            Some(Grant::Open(permit)) => return open(pool, cluster, permit, connect_timeout).await,
+            // Not retried for each waiting request: they would all queue for the same failure.
+            Some(Grant::Failed) => return Err(ProxyError::shared_dial()),
+            Some(Grant::AtLimit) => Either::Left(wait_at_quota(pool, cluster)),
+            None => Either::Right(wait_for_opening(pool, cluster)),
+        };
+        let _pending = GaugeGuard::new(pool.metrics.pending());
+        grant = tokio::select! {
+            biased;
+            granted = waiting => Some(granted?),
+            () = &mut expiry => return Err(pool.overflow(LimitKind::QueueTimeout)),
+        };
+    }
+}
+
+/// Waits until the connection that this worker is opening has a stream, or has failed. Cancel-safe.
+async fn wait_for_opening(pool: &Rc<EndpointPool>, cluster: &Arc<Cluster>) -> Result<Grant, ProxyError> {
+    let Some(_place) = pool.h2.share.quota.try_take_place(&cluster.params.limits) else {
+        return Err(pool.overflow(LimitKind::PendingRequests));
+    };
     pool.h2.cluster.replace(Some(Arc::clone(cluster)));
-    let grant = {
+    let (waiter, granted) = oneshot::channel();
+    {
         let mut waiters = pool.h2.waiters.borrow_mut();
         waiters.retain(|waiter| !waiter.is_closed());
-        if waiters.len() >= limits.max_pending_requests as usize {
-            pool.metrics.record_rejection(LimitKind::PendingRequests);
-            return Err(ProxyError::overflow());
-        }
-        let (sender, receiver) = oneshot::channel();
-        waiters.push_back(sender);
-        receiver
-    };
+        waiters.push_back(waiter);
+    }
     // If all earlier requests in the queue were cancelled, nothing else would serve this one.
     serve_waiters(pool);
-    let _pending = GaugeGuard::new(pool.metrics.pending());
-    // Most requests here wait for a connection that another one is opening.
-    if let Ok(Ok(grant)) = tokio::time::timeout(limits.queue_timeout.max(connect_timeout), grant).await {
-        return Ok(grant);
+    Ok(granted.await.unwrap_or(Grant::Failed))
+}
+
+/// Waits for a stream of any worker, or for the permission to open a connection. Cancel-safe.
+async fn wait_at_quota(pool: &Rc<EndpointPool>, cluster: &Arc<Cluster>) -> Result<Grant, ProxyError> {
+    match pool.h2.share.quota.wait(cluster).await {
+        quota::Grant::Offer(loan) => Ok(Grant::Lease(borrow(pool, loan))),
+        quota::Grant::Open(permit) => Ok(Grant::Open(ConnectPermit::new(pool, permit))),
+        quota::Grant::QueueFull => Err(pool.overflow(LimitKind::PendingRequests)),
+        quota::Grant::Failed => Ok(Grant::Failed),
     }
-    pool.metrics.record_rejection(LimitKind::QueueTimeout);
-    Err(ProxyError::overflow())
 }
 
 #[expect(
@@ -458,7 +645,7 @@ async fn open(
         peer_expiry,
         idle_since: Cell::new(now),
         unanswered_since: Cell::default(),
-        gauge,
+        origin: Origin::Own { gauge, permit: Cell::new(permit.permit.take().map(Permit::establish)) },
     });
     pool.h2.connections.borrow_mut().push(Rc::clone(&connection));
     // Before the others are served, because the first stream belongs to the request that opened the connection.

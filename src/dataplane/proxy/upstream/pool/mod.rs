@@ -1,15 +1,16 @@
-//! Upstream connection pools of one worker: one per endpoint, with limits, last-in-first-out. Independent of routes and
-//! retries; the retry loop (proxy/request/retry.rs) uses them.
+//! Upstream connection pools of one worker: one per endpoint, last-in-first-out, with limits that all workers share.
+//! Independent of routes and retries; the retry loop (proxy/request/retry.rs) uses them.
 
 mod h1;
 mod h2;
 mod only_http2;
+mod quota;
 mod vanished;
 
 use std::{
     cell::{Cell, RefCell},
     rc::Rc,
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError, Weak},
     time::Duration,
 };
 
@@ -35,7 +36,7 @@ use outrigger_rt::clock;
 use outrigger_snapshot::{
     Cluster, Endpoint, EndpointId, EndpointSource, OnBehalfOf, Onward, TlsEpoch, UpstreamTls,
 };
-use outrigger_telemetry::metrics::{ClusterMetrics, ConnectResult, Registry, TlsMetrics};
+use outrigger_telemetry::metrics::{ClusterMetrics, ConnectResult, LimitKind, Registry, TlsMetrics};
 use outrigger_types::{Direction, EndpointAddress, Mono};
 
 pub(crate) use h1::{H1Lease, TunnelParts};
@@ -83,22 +84,58 @@ const CALLERS_PER_SWEEP: u32 = 64;
 /// An endpoint. For a local application also its port, of which it may have many, and its caller; otherwise 0 and `None`.
 type PoolKey = (EndpointId, u16, Option<OnBehalfOf>);
 
+/// The quotas of one endpoint. A connection serves only one version of HTTP, so each version has its own: otherwise long
+/// streams of one could leave the other without any connection.
+#[derive(Default)]
+struct EndpointQuotas {
+    h1: Arc<quota::Quota<h1::Parcel>>,
+    h2: Arc<quota::Quota<h2::Loan>>,
+}
+
+/// The limits of all endpoints that have a pool at any worker.
+#[derive(Default)]
+pub(crate) struct Quotas(Mutex<FxHashMap<PoolKey, Weak<EndpointQuotas>>>);
+
+impl Quotas {
+    fn for_endpoint(&self, key: PoolKey) -> Arc<EndpointQuotas> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(quotas) = all.get(&key).and_then(Weak::upgrade) {
+            return quotas;
+        }
+        // Endpoints without a pool are only removed when the table would grow.
+        if all.len() == all.capacity() {
+            all.retain(|_, quotas| quotas.strong_count() > 0);
+            let in_use = all.len();
+            all.reserve(in_use);
+        }
+        let quotas = Arc::default();
+        all.insert(key, Arc::downgrade(&quotas));
+        quotas
+    }
+}
+
 /// All upstream connections of one worker.
 pub(crate) struct Pools {
     endpoints: RefCell<FxHashMap<PoolKey, Rc<EndpointPool>>>,
     new_callers: Cell<u32>,
-    workers: u32,
+    quotas: Arc<Quotas>,
+    /// For all endpoints without limits. A redirected connection may have a pool of its own, which then shares nothing.
+    unlimited: Arc<EndpointQuotas>,
     flows: Rc<StallWatchdog>,
     handshakes: Arc<TlsMetrics>,
 }
 
 impl Pools {
-    /// Creates the pools without connections. Limits per process are divided by `workers`; `flows` watches uploads over
-    /// HTTP/2.
-    pub(crate) fn new(workers: usize, flows: Rc<StallWatchdog>, registry: &Arc<Registry>) -> Self {
-        let workers = u32::try_from(workers).unwrap_or(u32::MAX).max(1);
-        let handshakes = handshake_metrics(registry, Direction::Outbound);
-        Self { endpoints: RefCell::default(), new_callers: Cell::default(), workers, flows, handshakes }
+    /// Creates the pools without connections. All workers have the same `quotas`; `flows` watches uploads over HTTP/2.
+    pub(crate) fn new(quotas: Arc<Quotas>, flows: Rc<StallWatchdog>, registry: &Arc<Registry>) -> Self {
+        Self {
+            endpoints: RefCell::default(),
+            new_callers: Cell::default(),
+            quotas,
+            unlimited: Arc::default(),
+            flows,
+            handshakes: handshake_metrics(registry, Direction::Outbound),
+        }
     }
 
     /// Returns the metrics of outbound handshakes.
@@ -126,7 +163,11 @@ impl Pools {
         if id.2.is_some() {
             self.count_caller();
         }
-        let pool = Rc::new(EndpointPool::new(Arc::clone(endpoint), cluster, self));
+        let quotas = match cluster.params.limits.max_connections {
+            quota::UNLIMITED => Arc::clone(&self.unlimited),
+            _ => self.quotas.for_endpoint(id),
+        };
+        let pool = Rc::new(EndpointPool::new(Arc::clone(endpoint), cluster, quotas, self));
         pool.lifelines.has_alternatives.set(cluster.endpoints.len() > 1);
         self.endpoints.borrow_mut().insert(id, Rc::clone(&pool));
         pool
@@ -182,6 +223,19 @@ impl Pools {
         }
     }
 
+    /// Whether requests of other workers use connections of this one, which must then keep running.
+    pub(crate) fn has_loans(&self) -> bool {
+        self.endpoints.borrow().values().any(|pool| pool.h2.has_loans())
+    }
+
+    /// Closes all idle connections of a worker that ends, so that the others can open theirs.
+    pub(crate) fn close(&self, now: Mono) {
+        for pool in self.endpoints.borrow().values() {
+            pool.h1.sweep(now, Duration::ZERO, pool.epoch());
+            h2::sweep(pool, now, Duration::ZERO);
+        }
+    }
+
     /// Closes the connections to endpoints that are cut off, and looks for endpoints whose machine has vanished. Returns
     /// whether waiting requests must be woken for one.
     pub(crate) fn check_members(&self, now: Mono) -> bool {
@@ -204,7 +258,8 @@ pub(crate) fn handshake_metrics(registry: &Arc<Registry>, direction: Direction) 
 pub(crate) struct EndpointPool {
     endpoint: RefCell<Arc<Endpoint>>,
     metrics: Arc<ClusterMetrics>,
-    workers: u32,
+    /// Keeps the entry in [`Quotas`].
+    _quotas: Arc<EndpointQuotas>,
     /// Idle timeout as of the last request, because the sweeper has no snapshot.
     idle_timeout: Cell<Duration>,
     flows: Rc<StallWatchdog>,
@@ -228,15 +283,16 @@ pub(crate) struct EndpointPool {
 }
 
 impl EndpointPool {
-    fn new(endpoint: Arc<Endpoint>, cluster: &Cluster, pools: &Pools) -> Self {
+    fn new(endpoint: Arc<Endpoint>, cluster: &Cluster, quotas: Arc<EndpointQuotas>, pools: &Pools) -> Self {
+        let limits = &cluster.params.limits;
         Self {
             endpoint: RefCell::new(endpoint),
-            workers: pools.workers,
             idle_timeout: Cell::default(),
             is_member: cluster.params.source == EndpointSource::Mesh,
             lifelines: vanished::Lifelines::default(),
-            h1: h1::H1Pool::default(),
-            h2: h2::H2Pool::default(),
+            h1: h1::H1Pool::new(quota::Share::new(Arc::clone(&quotas.h1), limits)),
+            h2: h2::H2Pool::new(quota::Share::new(Arc::clone(&quotas.h2), limits)),
+            _quotas: quotas,
             flows: Rc::clone(&pools.flows),
             tls: RefCell::new(cluster.tls.clone()),
             stream_tls: RefCell::default(),
@@ -323,9 +379,10 @@ impl EndpointPool {
         self.endpoint.borrow().live.is_retired()
     }
 
-    /// Returns the maximum number of connections of this worker to the endpoint.
-    fn max_connections(&self, cluster: &Cluster) -> u32 {
-        (cluster.params.limits.max_connections / self.workers).max(1)
+    /// Counts a request that `limit` has refused, and returns its error.
+    fn overflow(&self, limit: LimitKind) -> ProxyError {
+        self.metrics.record_rejection(limit);
+        ProxyError::overflow()
     }
 
     /// Returns the current trust settings: connections opened with other ones accept no new requests.
