@@ -37,6 +37,17 @@ async fn the_sidecar_answers_preflights_and_forwards_other_options_requests() {
 }
 
 #[tokio::test]
+async fn a_route_answers_the_preflights_for_its_methods() {
+    let app = App::with_body("yes").await;
+    let cors = json!({ "allow_origins": [SHOP], "allow_methods": ["PUT"] });
+    let route = json!({ "service": "s0", "match": { "methods": ["GET", "PUT"] }, "cors": cors });
+    let sidecar = sidecar(route, &[&app]).await;
+    assert_eq!(send(sidecar.outbound(), preflight(SHOP)).await.status, 204);
+    assert_eq!(send(sidecar.outbound(), "OPTIONS / HTTP/1.1\r\nhost: h\r\n\r\n").await.status, 404);
+    assert!(app.requests().is_empty());
+}
+
+#[tokio::test]
 async fn only_an_allowed_origin_may_read_responses_and_replies_of_the_sidecar() {
     let open = b"HTTP/1.1 200 OK\r\naccess-control-allow-origin: *\r\ncontent-length: 0\r\n\r\n";
     let app = App::responding(|_| open.to_vec()).await;

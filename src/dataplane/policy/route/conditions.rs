@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use http::{HeaderMap, HeaderName, HeaderValue, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 
 use super::{
     HeaderMatch, PathPattern, QueryMatch, RequestView, RouteMatch, ValueMatch,
@@ -14,17 +14,25 @@ use crate::request::query_value;
 
 /// Whether all conditions other than host and path match.
 pub(super) fn all_match(matcher: &RouteMatch, request: &RequestView<'_>) -> bool {
-    (matcher.methods.is_empty() || matcher.methods.contains(request.method))
+    method_matches(matcher, request.method)
         && matcher.headers.iter().all(|condition| request_header_matches(condition, request))
-        && matcher.query.iter().all(|QueryMatch { name, value }| {
-            let parameter = request.query.and_then(|query| query_value(query, name));
-            optional_matches(value, parameter.map(str::as_bytes))
-        })
+        && query_matches(matcher, request)
+}
+
+pub(super) fn method_matches(matcher: &RouteMatch, method: &Method) -> bool {
+    matcher.methods.is_empty() || matcher.methods.contains(method)
+}
+
+pub(super) fn query_matches(matcher: &RouteMatch, request: &RequestView<'_>) -> bool {
+    matcher.query.iter().all(|QueryMatch { name, value }| {
+        let parameter = request.query.and_then(|query| query_value(query, name));
+        optional_matches(value, parameter.map(str::as_bytes))
+    })
 }
 
 /// Whether a header condition matches. `Host` and `Upgrade` are not among the other fields: the host is normalised
 /// separately, and an upgrade belongs to the connection.
-fn request_header_matches(condition: &HeaderMatch, request: &RequestView<'_>) -> bool {
+pub(super) fn request_header_matches(condition: &HeaderMatch, request: &RequestView<'_>) -> bool {
     if condition.name == header::HOST {
         let host = normalise_host(request.host);
         return match &condition.value {
@@ -118,7 +126,6 @@ fn join_values<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<Cow<'a, 
 
 #[cfg(test)]
 mod tests {
-    use http::{HeaderValue, Method};
     use regex::Regex;
 
     use super::*;

@@ -1,5 +1,6 @@
 //! Routing: selects the route of a request. Routes are compiled once per configuration. This file has the parameters.
-//! `table` looks up routes, `conditions` evaluates one route's conditions, `precedence` lists routes in order, `shadow`
+//! `table` looks up routes, `conditions` evaluates one route's conditions, `preflight` does so for the request that a CORS
+//! preflight announces, `precedence` lists routes in order, `shadow`
 //! finds routes that can never match, `action` has the pure parts of route actions (rewrites, redirects, header edits,
 //! the weighted split), `sample` copies requests, and `replay` compares the routing of two configurations.
 
@@ -12,6 +13,7 @@ mod literals;
 mod pattern;
 mod precedence;
 mod prefix;
+mod preflight;
 mod replay;
 mod sample;
 mod shadow;

@@ -12,6 +12,7 @@ use super::{
     key_lengths::key_lengths,
     precedence,
     prefix::{is_segment_boundary, prefix_key},
+    preflight::{Announced, Fit},
     shortlist::{Haystack, Needs, Shortlist},
 };
 use crate::request::RequestView;
@@ -29,6 +30,9 @@ use crate::request::RequestView;
 /// 7. earlier in the file.
 ///
 /// If no route of the exact host matches a request, the routes for suffixes and then those for any host are tried.
+///
+/// A CORS preflight that no route matches gets the route of the request that it announces, if that has `cors` and so
+/// answers it.
 #[derive(Debug, Default)]
 pub struct RouteTable {
     pub(super) routes: Vec<Arc<RouteParams>>,
@@ -39,6 +43,7 @@ pub struct RouteTable {
     suffix_lengths: Vec<usize>,
     any: HostRoutes,
     criteria: MatchCriteria,
+    has_cors: bool,
 }
 
 /// Routes of one host pattern. The lists have route indices in order of precedence.
@@ -72,6 +77,7 @@ impl RouteTable {
             order: precedence::order(routes),
             criteria: MatchCriteria::of(routes.iter().map(|route| &route.matcher)),
             routes: routes.to_vec(),
+            has_cors: routes.iter().any(|route| route.traffic.cors.is_some()),
             ..Self::default()
         };
         // Inserting in order of precedence keeps every list in that order.
@@ -119,7 +125,12 @@ impl RouteTable {
 
     /// Like [`RouteTable::find`], among the routes for `host`. Conditions on the header `Host` see that of `request`.
     pub fn find_for(&self, host: &str, request: &RequestView<'_>) -> Option<usize> {
-        self.candidates(&normalise_host(host)).find_map(|routes| self.find_in_host(routes, request))
+        let host = normalise_host(host);
+        let found = self.candidates(&host).find_map(|routes| self.find_in_host(routes, request));
+        if found.is_some() || !self.has_cors {
+            return found;
+        }
+        self.find_for_preflight(&host, request)
     }
 
     /// Returns the route at `index` of the compiled slice.
@@ -142,11 +153,7 @@ impl RouteTable {
     pub fn reads_path_for(&self, host: &str, request: &RequestView<'_>) -> bool {
         let host = normalise_host(host);
         let decide = |routes: &HostRoutes| {
-            let list = match routes {
-                HostRoutes::Few(list) => list,
-                HostRoutes::Many(by_path) => &by_path.selective,
-            };
-            let mut matchers = list.iter().map(|route| &self.routes[*route].matcher);
+            let mut matchers = routes.selective().iter().map(|route| &self.routes[*route].matcher);
             if matchers.any(|one| one.path.is_selective() && conditions::all_match(one, request)) {
                 return Some(true);
             }
@@ -156,7 +163,37 @@ impl RouteTable {
                 Action::Direct(_) => false,
             })
         };
-        self.candidates(&host).find_map(decide).unwrap_or(false)
+        self.candidates(&host).find_map(decide).unwrap_or_else(|| self.preflight_reads_path(&host, request))
+    }
+
+    /// Whether `request` is a preflight whose path decides if a route answers it.
+    fn preflight_reads_path(&self, host: &str, request: &RequestView<'_>) -> bool {
+        let Some(announced) = Announced::by(request) else { return false };
+        let may_match = |route: usize| announced.fit(&self.routes[route].matcher) != Fit::No;
+        let is_selective = |route: usize| self.routes[route].matcher.path.is_selective();
+        let mut selective = self.candidates(host).flat_map(HostRoutes::selective);
+        self.has_cors && selective.any(|route| is_selective(*route) && may_match(*route))
+    }
+
+    /// Returns the route that answers a preflight in place of the request that it announces. If that request may end at a
+    /// route without `cors`, there is none: the answer would let the pages of other origins send it there.
+    fn find_for_preflight(&self, host: &str, request: &RequestView<'_>) -> Option<usize> {
+        let announced = Announced::by(request)?;
+        let fit = |route: usize| announced.fit(&self.routes[route].matcher);
+        let has_cors = |route: usize| self.routes[route].traffic.cors.is_some();
+        // Without the index, which looks for the values of headers.
+        let first = |is_wanted: &dyn Fn(usize) -> bool| {
+            self.candidates(host).find_map(|routes| self.find_by(routes, request.path, || None, is_wanted))
+        };
+        let decisive = first(&|route| match fit(route) {
+            Fit::No => false,
+            Fit::Maybe => !has_cors(route),
+            Fit::Yes => true,
+        });
+        if decisive.is_some_and(|route| !has_cors(route)) {
+            return None;
+        }
+        first(&|route| fit(route) != Fit::No)
     }
 
     /// Returns the routes for a normalised host, in order of precedence.
@@ -173,7 +210,21 @@ impl RouteTable {
         let haystack = || {
             Some(Haystack { target: [path, request.query.unwrap_or_default(), ""], headers: request.headers })
         };
-        let conditions_match = |route: &usize| conditions::all_match(&self.routes[*route].matcher, request);
+        self.find_by(routes, path, haystack, |route| {
+            conditions::all_match(&self.routes[route].matcher, request)
+        })
+    }
+
+    /// Returns the first of `routes` that matches `path`, and whose other conditions are met.
+    #[inline]
+    fn find_by<'r>(
+        &self,
+        routes: &HostRoutes,
+        path: &str,
+        haystack: impl Fn() -> Option<Haystack<'r>> + Copy,
+        meets_conditions: impl Fn(usize) -> bool,
+    ) -> Option<usize> {
+        let conditions_match = |route: &usize| meets_conditions(*route);
         let first_of = |list: &Shortlist<usize>| list.find(haystack, conditions_match).copied();
         // The other conditions are cheaper than a regex.
         let matches =
@@ -193,6 +244,16 @@ impl RouteTable {
     /// Returns the routes in the order in which they are matched.
     pub fn precedence(&self) -> Vec<precedence::PrecedenceRow> {
         precedence::rows(&self.order, &self.routes)
+    }
+}
+
+impl HostRoutes {
+    /// Returns at least those that do not match every path.
+    fn selective(&self) -> &[usize] {
+        match self {
+            Self::Few(list) => list,
+            Self::Many(by_path) => &by_path.selective,
+        }
     }
 }
 

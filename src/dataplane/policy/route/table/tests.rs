@@ -8,6 +8,7 @@ use regex::Regex;
 
 use super::*;
 use crate::{
+    cors::{CorsParams, Names},
     route::{
         Action, DirectResponse, HeaderEdits, HeaderMatch, PrecedenceRow, QueryMatch, RouteMatch, ValueMatch,
         shadowed,
@@ -401,4 +402,80 @@ fn a_route_that_rewrites_the_path_reads_it() {
         let action = Action::Forward { targets: Vec::new(), rewrite: Rewrite { path, host: None } };
         assert_eq!(reads_path(&[RouteParams { action, ..route(on(&[], prefix("/"))) }], "a"), expected);
     }
+}
+
+fn with_cors(matcher: RouteMatch) -> RouteParams {
+    let cors = CorsParams {
+        allow_origins: Vec::new(),
+        allow_methods: Names::Any,
+        allow_headers: Names::Any,
+        expose_headers: Names::None,
+        allow_credentials: false,
+        max_age: std::time::Duration::ZERO,
+    };
+    RouteParams {
+        traffic: Arc::new(TrafficParams { cors: Some(cors), ..TrafficParams::default() }),
+        ..route(matcher)
+    }
+}
+
+fn put(path: &str, headers: &[HeaderMatch]) -> RouteMatch {
+    RouteMatch { methods: vec![Method::GET, Method::PUT], headers: headers.to_vec(), ..on(&[], prefix(path)) }
+}
+
+fn is(name: &'static str, value: &str) -> HeaderMatch {
+    HeaderMatch { name: HeaderName::from_static(name), value: ValueMatch::Exact(value.into()) }
+}
+
+/// The route of a preflight for `/api/x`, which must be the same in a short table and in one with an index.
+fn preflight(routes: &[RouteParams], method: &str, announced: &str) -> Option<usize> {
+    let mut headers = HeaderMap::new();
+    headers.insert("origin", HeaderValue::from_static("https://shop.example"));
+    headers.insert("access-control-request-method", method.parse().unwrap());
+    headers.insert("access-control-request-headers", announced.parse().unwrap());
+    let method = &Method::OPTIONS;
+    let request =
+        RequestView { host: "a", path: "/api/x", query: None, method, headers: &headers, upgrade: None };
+    let mut routes: Vec<_> = routes.iter().cloned().map(Arc::new).collect();
+    let short = RouteTable::compile(&routes);
+    assert!(short.find(&request).is_none() || short.reads_path(&request));
+    routes.extend((0..FEW).map(|_| Arc::new(route(put("/other", &[])))));
+    assert_eq!(RouteTable::compile(&routes).find(&request), short.find(&request));
+    short.find(&request)
+}
+
+#[test]
+fn a_preflight_matches_a_route_with_cors_by_the_method_that_it_asks_about() {
+    assert_eq!(preflight(&[with_cors(put("/api", &[]))], "PUT", ""), Some(0));
+    assert_eq!(preflight(&[with_cors(put("/api", &[]))], "DELETE", ""), None);
+    assert_eq!(preflight(&[with_cors(put("/shop", &[]))], "PUT", ""), None);
+    assert_eq!(preflight(&[route(put("/api", &[])), with_cors(put("/shop", &[]))], "PUT", ""), None);
+}
+
+#[test]
+fn a_preflight_meets_conditions_on_the_headers_that_its_request_may_have() {
+    let on_header =
+        |condition, announced| preflight(&[with_cors(put("/api", &[condition]))], "PUT", announced);
+    assert_eq!(on_header(is("x-version", "2"), "authorization, X-Version"), Some(0));
+    assert_eq!(on_header(is("x-version", "2"), "authorization"), None);
+    assert_eq!(on_header(has("cookie"), ""), Some(0));
+    assert_eq!(on_header(is("origin", "https://other.example"), ""), None);
+    let absent = HeaderMatch { value: ValueMatch::Present(false), ..has("x-debug") };
+    assert_eq!(on_header(absent, "x-debug"), None);
+}
+
+#[test]
+fn a_route_that_takes_a_preflight_as_it_is_keeps_it() {
+    let options = RouteMatch { methods: vec![Method::OPTIONS], ..on(&[], prefix("/api")) };
+    assert_eq!(preflight(&[with_cors(put("/api/x", &[])), route(options)], "PUT", ""), Some(1));
+}
+
+#[test]
+fn no_preflight_is_answered_for_a_request_that_may_reach_a_route_without_cors() {
+    assert_eq!(preflight(&[with_cors(put("/api", &[])), route(put("/api/x", &[]))], "PUT", ""), None);
+    assert_eq!(preflight(&[with_cors(put("/api/x", &[])), route(put("/api", &[]))], "PUT", ""), Some(0));
+    let by_value = [with_cors(put("/api", &[is("x-version", "2")])), route(put("/api", &[]))];
+    assert_eq!(preflight(&by_value, "PUT", "x-version"), None);
+    let by_name = [with_cors(put("/api", &[has("x-version")])), route(put("/api", &[]))];
+    assert_eq!(preflight(&by_name, "PUT", "x-version"), Some(0));
 }
