@@ -158,6 +158,11 @@ impl Reloader {
         let warnings = if findings.is_empty() { String::new() } else { findings.render_text(Style::Plain) };
         let Diff { changed, restart_required } = Diff::between(&running, &file);
         let effective = file.clone().with_restart_keys_of(&running);
+        if let Some(name) = effective.listener_at_application() {
+            return Err(ReloadError::Listen(format!(
+                "`{name}` has the address of the application, and `listeners.inbound` stays open until a restart"
+            )));
+        }
         let pending = Diff::between(&effective, &file).restart_required;
         let fingerprint = text.fingerprint();
         let report = Reloaded { changed, restart_required, warnings, hash: fingerprint.to_string() };

@@ -88,6 +88,11 @@ impl Config {
         self.store.clone_from(&running.store);
         self.kubernetes.clone_from(&running.kubernetes);
         self.listeners.mtls.max_handshakes = running.listeners.mtls.max_handshakes;
+        if self.listeners.inbound.is_none() && running.listeners.inbound.is_some() {
+            // Callers still arrive, and the address in the file was not checked for them.
+            self.directory.local.address.clone_from(&running.directory.local.address);
+            self.directory.local.all_ports = running.directory.local.all_ports;
+        }
         self.listeners.inbound.clone_from(&running.listeners.inbound);
         self.listeners.outbound.clone_from(&running.listeners.outbound);
         self.listeners.dns = running.listeners.dns;
@@ -227,6 +232,19 @@ mtls: { mode: disabled }
         let applied = Diff::between(&old, &new.with_restart_keys_of(&old));
         assert_eq!(applied.changed, ["listeners.max_headers", "services.api.endpoints"]);
         assert!(applied.restart_required.is_empty());
+    }
+
+    #[test]
+    fn an_inbound_listener_that_stays_until_the_restart_leads_to_no_other_listener() {
+        let running = bundle(BASE);
+        let at_admin = BASE.replace(":8080", ":15000") + "listeners: { inbound: { enabled: false } }";
+        let effective = bundle(&at_admin).with_restart_keys_of(&running);
+        assert_eq!(effective.directory.local.address, running.directory.local.address);
+
+        let with_tcp = BASE.replace("services: {", "services: { db: { endpoints: [127.0.0.1:5432] },")
+            + "listeners: { inbound: { enabled: false }, tcp: [{ name: db, address: 127.0.0.1:8080, service: db }] }";
+        assert_eq!(bundle(&with_tcp).listener_at_application(), None);
+        assert_eq!(bundle(&with_tcp).with_restart_keys_of(&running).listener_at_application(), Some("db"));
     }
 
     #[test]

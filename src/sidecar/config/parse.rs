@@ -25,7 +25,7 @@ use super::{
     yaml,
 };
 use outrigger_directory::{DirectoryParams, InFile, LocalServiceParams};
-use outrigger_snapshot::Protocol;
+use outrigger_snapshot::{Protocol, listeners::ListenersParams};
 use outrigger_types::{EncodingError, EndpointAddress, decode_text};
 
 /// Like [`parse`], for raw bytes, and with the variable `OUTRIGGER_SETTINGS` merged over them.
@@ -208,7 +208,7 @@ pub(super) fn bundle(
     routes.check_against(&services.valid, report);
     listeners::check_subsets(&fields, &services, report);
     lint::shadowed_routes(&routes, report);
-    check_application(local.as_ref(), &fields, &bound, report);
+    check_application(local.as_ref(), &listeners, &fields, &bound, report);
     services.valid.iter().for_each(|service| check_endpoints(service, &bound, report));
     let by_name = mesh::by_name(&fields, &inherited, &routes, report);
     dns::check(&fields, &listeners, mesh.as_ref(), by_name.is_some(), report);
@@ -254,13 +254,35 @@ fn into_arcs<T>(items: impl IntoIterator<Item = T>) -> Vec<Arc<T>> {
 
 fn check_application(
     local: Option<&(LocalServiceParams, Span)>,
+    listeners: &ListenersParams,
     root: &Fields<'_>,
     bound: &[BindAddress],
     report: &mut Report,
 ) {
     let Some((local, span)) = local else { return };
     check_needs_http(local, root, report);
-    check_loop(&local.address, *span, bound, report);
+    if uses_address(local, listeners) {
+        check_loop(&local.address, *span, bound, report);
+    }
+}
+
+/// Whether the sidecar connects to `service.address`. Otherwise that is a placeholder, as `join` and pods write it.
+fn uses_address(local: &LocalServiceParams, listeners: &ListenersParams) -> bool {
+    local.health_check.is_some() || (listeners.inbound.is_some() && !local.all_ports)
+}
+
+impl Config {
+    /// Returns the name of a TCP listener that would get the calls for the application. No valid file has one, but
+    /// [`Config::with_restart_keys_of`] may keep an inbound listener that the file disables.
+    pub fn listener_at_application(&self) -> Option<&str> {
+        let local = &self.directory.local;
+        let EndpointAddress::Tcp(address) = local.address else { return None };
+        if !uses_address(local, &self.listeners) {
+            return None;
+        }
+        let listener = self.listeners.tcp.iter().find(|listener| reaches(address, listener.address))?;
+        Some(&listener.name)
+    }
 }
 
 fn check_endpoints(service: &services::Service, bound: &[BindAddress], report: &mut Report) {
@@ -305,4 +327,29 @@ fn reaches(address: SocketAddr, listener: SocketAddr) -> bool {
     listener.port() != 0
         && address.port() == listener.port()
         && (address.ip() == listener.ip() || (listener.ip().is_unspecified() && address.ip().is_loopback()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ProcessEnvironment;
+
+    /// Parses a file with a TCP listener at `service.address`, and these further keys.
+    fn with_listener_at_application(service: &str, listeners: &str) -> Option<Config> {
+        let text = format!(
+            "version: 1\nmtls: {{ mode: disabled }}\nservices: {{ db: {{ endpoints: [127.0.0.1:5432] }} }}\n\
+             service: {{ name: web, address: 127.0.0.1:8080, {service} }}\n\
+             listeners: {{ tcp: [{{ name: db, address: 127.0.0.1:8080, service: db }}], {listeners} }}"
+        );
+        parse("test", &text, &ProcessEnvironment).ok().map(|(config, _)| config)
+    }
+
+    #[test]
+    fn only_an_address_that_the_sidecar_calls_can_be_a_loop() {
+        let is_valid = |service, listeners| with_listener_at_application(service, listeners).is_some();
+        assert!(is_valid("", "inbound: { enabled: false }"));
+        assert!(is_valid("all_ports: true", "transparent: true"));
+        assert!(!is_valid("", ""));
+        assert!(!is_valid("health_check: { path: / }", "inbound: { enabled: false }"));
+    }
 }
