@@ -198,7 +198,7 @@ fn dns_names(leaf: &CertificateDer<'_>) -> Option<Vec<String>> {
 /// Whether a name in a certificate matches the requested one: the same name, or with `*` one more label (RFC 6125
 /// §6.4.3).
 fn matches_name(name: &str, requested: &str) -> bool {
-    let requested = requested.to_ascii_lowercase();
+    let requested = requested.strip_suffix('.').unwrap_or(requested).to_ascii_lowercase();
     match name.strip_prefix("*.") {
         None => name == requested,
         Some(parent) => {
@@ -218,5 +218,11 @@ mod tests {
         assert!(!matches_name("*.shop.example", "shop.example"));
         assert!(!matches_name("*.shop.example", "a.b.shop.example"));
         assert!(!matches_name("*.shop.example", ".shop.example"));
+    }
+
+    #[test]
+    fn the_final_dot_of_a_requested_name_is_ignored() {
+        assert!(matches_name("shop.example", "shop.example."));
+        assert!(matches_name("*.shop.example", "a.shop.example."));
     }
 }

@@ -173,7 +173,10 @@ impl ResolvesServerCert for CertResolver {
     /// `None`, and an alert, for another server name: the client has reached the wrong server and should learn that
     /// before it sends data.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let known = |requested: &str| self.names.iter().any(|name| name.eq_ignore_ascii_case(requested));
+        let known = |requested: &str| {
+            let requested = requested.strip_suffix('.').unwrap_or(requested);
+            self.names.iter().any(|name| name.eq_ignore_ascii_case(requested))
+        };
         hello.server_name().is_none_or(known).then(|| self.material.peek().leaf.presented())?
     }
 }

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::route::{
     self, Haystack, HeaderMatch, Needs, PathPattern, ValueMatch, host_without_port, lower_case,
-    normalise_host, upgrade_matches, value_matches,
+    normalise_authority, normalise_host, upgrade_matches, value_matches,
 };
 use outrigger_types::Claims;
 
@@ -306,7 +306,21 @@ fn host_matches(condition: &ValueMatch, host: &[u8]) -> bool {
     let lower = host.to_ascii_lowercase();
     let name = std::str::from_utf8(&lower).map(|host| normalise_host(host_without_port(host)));
     let name = name.as_ref().map_or(&*lower, |name| name.as_bytes());
-    [host, &lower, name].into_iter().any(|host| value_matches(condition, host))
+    if [host, &lower, name].into_iter().any(|host| value_matches(condition, host)) {
+        return true;
+    }
+    let Ok(authority) = std::str::from_utf8(host) else { return false };
+    match condition {
+        ValueMatch::Exact(expected) => {
+            let (expected_name, expected_port) = expected.split_at(host_without_port(expected).len());
+            let port = &authority[host_without_port(authority).len()..];
+            let expected_name = expected_name.strip_suffix('.').unwrap_or(expected_name);
+            expected_name.as_bytes() == name && (expected_port.is_empty() || expected_port == port)
+        }
+        ValueMatch::Prefix(_) | ValueMatch::Regex(_) | ValueMatch::Present(_) => {
+            authority.contains(".:") && value_matches(condition, normalise_authority(authority).as_bytes())
+        }
+    }
 }
 
 const METHOD_OVERRIDES: [&str; 3] = ["x-http-method-override", "x-http-method", "x-method-override"];

@@ -161,6 +161,22 @@ fn conditions_see_the_host_the_protocol_and_each_item_of_a_list() {
 }
 
 #[test]
+fn allow_and_deny_ignore_the_final_dot_of_a_host() {
+    for (written, sent) in
+        [("api.test.", "api.test"), ("api.test", "api.test."), ("api.test:80", "api.test.:80")]
+    {
+        let headers = HeaderMap::from_iter([(http::header::HOST, HeaderValue::from_static(sent))]);
+        let request = TestRequest { headers, ..get("/") };
+        let on_host = |action| {
+            let host = HeaderMatch { name: http::header::HOST, value: ValueMatch::Exact(written.into()) };
+            vec![rule("web", action, permission(&[], PathPattern::Any, vec![host]))]
+        };
+        assert!(passes(&with(Action::Deny, on_host(Action::Allow)), "web", &request), "{written}");
+        assert!(!passes(&with(Action::Allow, on_host(Action::Deny)), "web", &request), "{written}");
+    }
+}
+
+#[test]
 fn one_rule_that_denies_wins_over_all_that_allow() {
     for rules in [vec![allow("web"), deny("*")], vec![deny("*"), allow("web")], vec![allow("*"), deny("we*")]]
     {

@@ -24,6 +24,12 @@ pub fn normalise_host(host: &str) -> Cow<'_, str> {
     lower_case(host.strip_suffix('.').unwrap_or(host))
 }
 
+/// Like [`normalise_host`] for a host that may have a port, which stays.
+pub fn normalise_authority(authority: &str) -> String {
+    let (host, port) = authority.split_at(host_without_port(authority).len());
+    format!("{}{port}", normalise_host(host))
+}
+
 /// Converts to lower case. Allocates only for text in mixed case.
 pub(crate) fn lower_case(text: &str) -> Cow<'_, str> {
     if text.bytes().any(|byte| byte.is_ascii_uppercase()) {
@@ -54,6 +60,12 @@ mod tests {
         for (authority, host) in cases {
             assert_eq!(host_without_port(authority), host, "{authority}");
         }
+    }
+
+    #[test]
+    fn an_authority_loses_the_dot_before_its_port() {
+        assert_eq!(normalise_authority("API.test.:8080"), "api.test:8080");
+        assert_eq!(normalise_authority("api.test."), "api.test");
     }
 
     #[test]

@@ -22,7 +22,7 @@ mod table;
 
 pub use super::request::RequestView;
 pub use action::{RequestOrigin, TargetError, pick_target, redirect_location, rewrite_target};
-pub use host::{host_without_port, normalise_host};
+pub use host::{host_without_port, normalise_authority, normalise_host};
 pub use pattern::{CompiledPattern, Pattern};
 pub use precedence::PrecedenceRow;
 pub use replay::{Flows, RouteDestination, Routing};
@@ -105,9 +105,9 @@ pub struct RouteMatch {
 /// Pattern for the host in `Host` or `:authority`, without its port and without regard to case.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HostPattern {
-    /// Exact name, stored in lower case.
+    /// Exact name, stored in lower case and without a final dot.
     Exact(String),
-    /// `*.suffix`: one or more labels before the suffix; stored in lower case without `*`, as `.suffix`.
+    /// `*.suffix`: one or more labels before the suffix; stored in the same way, without `*`, as `.suffix`.
     Suffix(String),
 }
 

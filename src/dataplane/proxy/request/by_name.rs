@@ -155,11 +155,16 @@ pub(super) fn routed_view<'a>(
     }
     // A client with the search domain `mesh` sends the short name, which may have routes of its own.
     if let Some(host) = virtual_host(client)
-        && !(host.strip_suffix(MESH_DOMAIN) == Some(view.host) && snapshot.table.has_host(view.host))
+        && !short_name(host, view.host).is_some_and(|name| snapshot.table.has_host(name))
     {
         view.host = host;
     }
     view
+}
+
+/// Returns `NAME` of the virtual host `NAME.mesh`, if that is the host that the client has `sent`.
+fn short_name<'a>(virtual_host: &'a str, sent: &str) -> Option<&'a str> {
+    virtual_host.strip_suffix(MESH_DOMAIN).filter(|name| *name == normalise_host(sent))
 }
 
 /// The host whose virtual address the client has connected to. It has chosen that service, whatever its requests say: a
@@ -308,3 +313,14 @@ const BUILD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pauses between looks at the snapshot.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 const MAX_PAUSE: Duration = Duration::from_millis(50);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_short_name_may_have_any_case_and_a_final_dot() {
+        assert_eq!(short_name("shop.mesh", "Shop."), Some("shop"));
+        assert_eq!(short_name("shop.mesh", "cart"), None);
+    }
+}

@@ -24,7 +24,10 @@ use crate::{
     context::run_claims::{Decision, IdempotentRequest, Outcome, Refusal, StoredResponse},
     message::{body::UploadFault, client_body::ClientBody, headers::RequestInfo, incoming::Incoming},
 };
-use outrigger_policy::idempotency::{IdempotencyParams, WithoutStore};
+use outrigger_policy::{
+    idempotency::{IdempotencyParams, WithoutStore},
+    route::normalise_authority,
+};
 use outrigger_snapshot::{Route, RouteAction};
 use outrigger_types::{Direction, Flag, idempotency_key};
 
@@ -105,7 +108,7 @@ fn describe(
 ) -> IdempotentRequest {
     let ClientRequest { head, info, record, .. } = request;
     let downstream = &record.downstream;
-    let host = || String::from_utf8_lossy(info.authority.as_bytes()).to_lowercase();
+    let host = || normalise_authority(&String::from_utf8_lossy(info.authority.as_bytes()));
     IdempotentRequest {
         key,
         service: Arc::clone(&downstream.worker.snapshot.load().inbound.cluster.params.name),

@@ -228,9 +228,7 @@ fn route_names<'r>(records: &[&'r Record]) -> FxHashSet<&'r str> {
 /// The texts of its host patterns; an empty one if it is for all hosts.
 fn hosts(route: &RouteParams) -> impl Iterator<Item = &str> {
     let patterns = &route.matcher.hosts;
-    let texts = patterns
-        .iter()
-        .map(|(HostPattern::Exact(text) | HostPattern::Suffix(text))| text.trim_end_matches('.'));
+    let texts = patterns.iter().map(|(HostPattern::Exact(text) | HostPattern::Suffix(text))| text.as_str());
     texts.chain(patterns.is_empty().then_some(""))
 }
 

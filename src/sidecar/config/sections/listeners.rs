@@ -500,6 +500,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_server_name_is_stored_without_its_final_dot() {
+        let text = "{ version: 1, service: { name: web, address: 127.0.0.1:8080 }, mtls: { mode: disabled }, \
+                    services: { db: { endpoints: [127.0.0.1:5432] } }, listeners: { tcp: [{ name: tls, \
+                    address: 127.0.0.1:8443, routes: [{ sni: [API.test., '*.db.test.'], service: db }] }] } }";
+        let (config, _) = crate::parse("test", text, &crate::ProcessEnvironment).unwrap();
+        let expected = [HostPattern::Exact("api.test".into()), HostPattern::Suffix(".db.test".into())];
+        assert_eq!(config.listeners.tcp[0].routes[0].names, expected);
+    }
+
+    #[test]
     fn a_wildcard_address_clashes_with_other_addresses_on_its_port() {
         let clash = |a: &str, b: &str| clash(a.parse().unwrap(), b.parse().unwrap());
         assert!(clash("0.0.0.0:1", "127.0.0.1:1"));

@@ -14,7 +14,9 @@ use crate::{
     tree::Node,
     value, wildcards,
 };
-use outrigger_policy::route::{HeaderMatch, HostPattern, PathPattern, QueryMatch, RouteMatch, ValueMatch};
+use outrigger_policy::route::{
+    HeaderMatch, HostPattern, PathPattern, QueryMatch, RouteMatch, ValueMatch, normalise_host,
+};
 
 keys! {
     static MATCH: RouteMatch = "match", "path_prefix: /api" {
@@ -108,9 +110,9 @@ pub(super) fn path_pattern(fields: &Fields<'_>, report: &mut Report) -> Option<P
 fn host_pattern(node: &Node, report: &mut Report) -> Option<HostPattern> {
     let text = value::text(node, report)?;
     match text.strip_prefix('*') {
-        None => form::host(node, report).map(HostPattern::Exact),
+        None => form::host(node, report).map(|host| HostPattern::Exact(normalise_host(&host).into_owned())),
         Some(suffix) if suffix.strip_prefix('.').is_some_and(form::is_host) => {
-            Some(HostPattern::Suffix(suffix.to_ascii_lowercase()))
+            Some(HostPattern::Suffix(normalise_host(suffix).into_owned()))
         }
         Some(_) => error(codes::MALFORMED, node.span, "not a host pattern")
             .label("`*` can only replace whole labels at the start")

@@ -4,6 +4,7 @@ use http::{HeaderName, HeaderValue, Method, Request, Uri, header, request::Parts
 use serde::{Deserialize, Serialize};
 
 use outrigger_api::explain::ExplainRequest;
+use outrigger_policy::route::normalise_host;
 
 /// The head of a request.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -76,7 +77,7 @@ impl Head {
         let (host, port) = (uri.host().filter(|host| !host.is_empty())?, uri.port_u16());
         // No user, and no invalid port.
         let is_plain = Self::of_connection(host, port).target == self.target.trim_end_matches('/');
-        is_plain.then(|| (host.to_ascii_lowercase(), port))
+        is_plain.then(|| (normalise_host(host).into_owned(), port))
     }
 
     pub(crate) fn of(head: &Parts) -> Self {

@@ -35,7 +35,7 @@ pub enum HelloError {
 /// The relevant parts of a complete ClientHello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// The server name in lower case; `None` if there is none.
+    /// The server name in lower case and without a final dot; `None` if there is none.
     pub server_name: Option<String>,
 }
 
@@ -197,6 +197,8 @@ fn host_name(mut extension: Cursor<'_>) -> Result<Option<String>, HelloError> {
 /// Returns the name in lower case if it is valid, because it is compared with patterns and logged.
 fn normalise_name(name: &[u8]) -> Option<String> {
     let name = std::str::from_utf8(name).ok()?;
+    // RFC 6066 §3 forbids the final dot, but Python and Node send it if the URL has one.
+    let name = name.strip_suffix('.').unwrap_or(name);
     let label = |label: &str| {
         (1..=63).contains(&label.len())
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))

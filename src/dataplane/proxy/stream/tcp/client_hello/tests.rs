@@ -62,6 +62,15 @@ fn the_name_is_found_among_other_extensions_and_put_in_lower_case() {
 }
 
 #[test]
+fn the_final_dot_of_a_name_is_ignored() {
+    let hello = |name: &[u8]| records(&message(Some(&server_name(name))), &[]);
+    assert_eq!(name_of(&hello(b"API.test.")).as_deref(), Some("api.test"));
+    for name in [&b"."[..], b"api.test.."] {
+        assert_eq!(read(&hello(name)), Err(HelloError::Malformed));
+    }
+}
+
+#[test]
 fn a_client_hello_without_sni_has_no_server_name() {
     assert_eq!(name_of(&records(&message(None), &[])), None);
     assert_eq!(name_of(&records(&message(Some(b"")), &[])), None);
