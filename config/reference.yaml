@@ -409,14 +409,17 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
       max_requests_per_connection: 0 # Close a connection after this number of requests; 0 means never
       max_connection_age: 0s # No new requests on a connection after this time; `0s` means never
     health_check: # Active health checks of the endpoints. Default: none, and every endpoint counts as healthy
-      path: /healthz # The path that the sidecar requests. Use only one of `path`, `tcp` and `grpc`; example
+      # The path that the sidecar requests. Use at most one of `path`, `tcp` and `grpc`. Without them, the check opens a
+      # connection, or requests `/` if `host`, `headers` or `expected_statuses` is set; example
+      path: /healthz
       # The port that is asked on the machine of each endpoint. Default: the endpoint itself; example
       port: 8008
       host: api.internal # The Host header of a check. Default: the name of the service
       headers: { x-probe: outrigger } # Further headers of a check. Default: none
       expected_statuses: ["200-299"] # The statuses that count as healthy
       interval: 10s # The time between two checks of an endpoint, with a jitter of 10 %. While the checks fail, the interval is 1s
-      timeout: 1s # The timeout for one check; it must be shorter than `interval`
+      # The timeout for one check; it must be shorter than `interval`. If you set only one of the two, the other one adapts
+      timeout: 1s
       healthy_threshold: 2 # Consecutive successes until an endpoint is healthy
       unhealthy_threshold: 3 # Consecutive failures until an endpoint is unhealthy
     # With `true`, the sidecar uses only endpoints that have passed their health check, and closes its connections to the
@@ -488,7 +491,8 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
     # `limits.max_connections` is per endpoint for the whole sidecar; more connections are closed immediately.
     protocol: tcp
     load_balancer: { policy: least_request, full_scan: false } # The default of TCP services
-    send_proxy_protocol: none # With `v1` or `v2`, the sidecar sends the client's address to a TCP endpoint in a PROXY header
+    # With `v1` or `v2`, the sidecar sends the client's address in a PROXY header. The default of `protocol` is then `tcp`
+    send_proxy_protocol: none
     health_check: { tcp: true }
 
 # Mutual TLS between sidecars. The identity of this sidecar is spiffe://<trust_domain>/service/<service.name>. `ca` is
@@ -516,7 +520,7 @@ mtls:
   ca: # Where the sidecar gets its certificate.     restart
     # `files` reads `cert_file`, `key_file`, `ca_file` and `crl_file` every second, and applies them only if all are valid.
     # `spiffe` asks a local SPIFFE agent, such as SPIRE. `builtin` uses Outrigger's own certificate authority (CA). With `spiffe`
-    # and `builtin`, the certificate is renewed automatically
+    # and `builtin`, the certificate is renewed automatically. Without this key, the other keys select the mode
     mode: files
     cert_file: /etc/outrigger/tls.crt # With `files`, the certificate, followed by the intermediate certificates; example
     # With `files`, the key. Other users must not be able to change the file, and should not be able to read it; example
@@ -656,7 +660,7 @@ intentions:
 
 # store: # Default: none. Replicated store for the shared data of the mesh; needs `mesh`, except for `backend: etcd`
 #   # `embedded` keeps the store in the sidecars. `etcd` uses an external etcd; then only the keys `data_dir` and `etcd` have an
-#   # effect.     restart
+#   # effect. With the key `etcd` and no keys of the embedded store, the default is `etcd`.     restart
 #   backend: embedded
 #   # A `server` can keep a replica of the store. Three or five servers vote, up to two more are standbys that keep a replica
 #   # without voting, and any further servers act as clients. A `client` sends its requests to the servers.     restart
@@ -709,9 +713,9 @@ intentions:
 #       level: quorum
 #       replicas: 3 # Servers that store each key, 1 to 7.     restart
 #       # The replicas that must answer a quorum read. The sum of `quorum_reads` and `quorum_writes` must exceed `replicas`.
-#       # Default: a majority.     restart
+#       # Default: a majority, or more if `quorum_writes` is below a majority.     restart
 #       quorum_reads: 2
-#       quorum_writes: 2 # Replicas that must confirm a write. Default: a majority.     restart
+#       quorum_writes: 2 # Replicas that must confirm a write. Default: as for `quorum_reads`.     restart
 #       read_timeout: 1s # The timeout for a read: 50ms to 3s.     restart
 #       write_timeout: 1s # The timeout for a write: 50ms to 3s.     restart
 

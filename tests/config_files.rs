@@ -2,6 +2,8 @@
 
 #[path = "config/causes.rs"]
 mod causes;
+#[path = "config/defaults.rs"]
+mod defaults;
 #[path = "config/endpoints.rs"]
 mod endpoints;
 #[path = "config/etcd.rs"]

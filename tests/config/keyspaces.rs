@@ -40,6 +40,16 @@ fn the_quorum_defaults_to_a_majority_of_the_replicas() {
 }
 
 #[test]
+fn the_missing_numbers_of_a_keyspace_adapt_to_its_quorum() {
+    for (keys, expected) in
+        [("quorum_reads: 1", [3, 1, 3]), ("quorum_writes: 1", [3, 3, 1]), ("quorum_writes: 5", [5, 3, 5])]
+    {
+        let spec = keyspace(&text(&format!("{{ a: {{ {keys} }} }}")), "a").unwrap().spec;
+        assert_eq!([spec.replicas, spec.reads, spec.writes], expected, "{keys}");
+    }
+}
+
+#[test]
 fn the_effective_keyspace_config_round_trips() {
     let text = text("{ a: { replicas: 5, quorum_writes: 4, write_timeout: 2s }, b: { level: eventual } }");
     let bundle = valid(&text);
@@ -52,8 +62,7 @@ fn the_effective_keyspace_config_round_trips() {
 #[test]
 fn inconsistent_replica_and_quorum_counts_are_rejected() {
     for (spaces, codes) in [
-        ("{ a: { quorum_reads: 1 } }", &["OR112"][..]),
-        ("{ a: { quorum_writes: 1 } }", &["OR112"]),
+        ("{ a: { quorum_reads: 1, quorum_writes: 2 } }", &["OR112"][..]),
         ("{ a: { replicas: 2, quorum_writes: 3 } }", &["OR112"]),
         ("{ a: { level: strong } }", &["OR109"]),
         ("{ a: { level: weak } }", &["OR109"]),

@@ -189,7 +189,7 @@ pub(super) const ZONES_MIN_ENDPOINTS: u32 = 6;
 pub(super) const HEALTH_INTERVAL: Duration = Duration::from_secs(10);
 /// The application is local and its health is announced to others, so it is checked more often.
 pub(super) const LOCAL_HEALTH_INTERVAL: Duration = Duration::from_secs(5);
-/// The kind has no default and must be set.
+/// A check that names no kind opens a connection, as in HAProxy.
 pub(super) const HEALTH_CHECK: HealthCheckParams = HealthCheckParams {
     kind: HealthCheckKind::Tcp,
     port: None,

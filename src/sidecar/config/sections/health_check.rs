@@ -21,6 +21,9 @@ use outrigger_snapshot::{HealthCheckKind, HealthCheckParams, StatusRange};
 
 const MAX_THRESHOLD: u32 = 1000;
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
+/// The default interval exceeds a long timeout by this much.
+const PAUSE_AFTER_TIMEOUT: Duration = Duration::from_secs(1);
+const HTTP_ONLY_KEYS: [&str; 3] = ["host", "headers", "expected_statuses"];
 
 /// `health_check` of a service.
 pub(super) const CHECKS: Plain<HealthCheckParams> =
@@ -69,24 +72,48 @@ keys! {
         "unhealthy_threshold" => unhealthy_threshold: Count(1..=MAX_THRESHOLD); aliases ["fall"],
     }
     rest { kind: _ }
-    check |params, fields, report| {
-        if params.timeout >= params.interval {
-            let node = fields.get("timeout").or(fields.get("interval"));
-            let span = node.map_or(fields.span, |node| node.span);
-            let (interval, timeout) = (show_duration(params.interval), show_duration(params.timeout));
-            let message = "the timeout of a health check is not shorter than its interval";
-            error(codes::CHECK_TIMEOUT, span, message)
-                .label(format!("`timeout` is {timeout}, `interval` is {interval}"))
-                .help("make `timeout` smaller than `interval`")
-                .add_to(report);
-        }
+    check fit_timeout_into_interval;
+}
+
+/// Keeps the timeout shorter than the interval, so that checks do not overlap. The one that the file does not set gives way.
+fn fit_timeout_into_interval(params: &mut HealthCheckParams, fields: &Fields<'_>, report: &mut Report) {
+    if params.timeout < params.interval {
+        return;
+    }
+    let Some(timeout) = fields.get("timeout") else {
+        // Nine tenths, as with `only_healthy`, and in whole milliseconds like every duration of the file.
+        let millis = params.interval.as_millis() * 9 / 10;
+        params.timeout = Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX));
+        return;
     };
+    if fields.get("interval").is_none() {
+        params.interval = params.timeout + PAUSE_AFTER_TIMEOUT;
+        return;
+    }
+    let label = format!(
+        "`timeout` is {}, `interval` is {}",
+        show_duration(params.timeout),
+        show_duration(params.interval)
+    );
+    error(
+        codes::CHECK_TIMEOUT,
+        timeout.span,
+        "the timeout of a health check is not shorter than its interval",
+    )
+    .label(label)
+    .help("make `timeout` smaller than `interval`, or remove it")
+    .add_to(report);
 }
 
 fn kind(fields: &Fields<'_>, report: &mut Report) -> Option<HealthCheckKind> {
-    let (key, node) = fields.one_of(&["path", "tcp", "grpc"], AllowMissing::No, report)?;
+    let Some((key, node)) = fields.one_of(&["path", "tcp", "grpc"], AllowMissing::Yes, report) else {
+        if HTTP_ONLY_KEYS.iter().any(|key| fields.get(key).is_some()) {
+            return Some(http("/".to_owned(), fields, report));
+        }
+        return Some(HealthCheckKind::Tcp);
+    };
     if key != "path" {
-        for http_only in ["host", "headers", "expected_statuses"] {
+        for http_only in HTTP_ONLY_KEYS {
             let label = "only checks with `path` are HTTP requests";
             fields.reject_key(http_only, &format!("with `{key}`"), label, report);
         }
@@ -94,7 +121,7 @@ fn kind(fields: &Fields<'_>, report: &mut Report) -> Option<HealthCheckKind> {
     match key {
         "tcp" => only_true(node, report).map(|()| HealthCheckKind::Tcp),
         "grpc" => grpc(node, report),
-        _ => http(node, fields, report),
+        _ => form::path_and_query(node, report).map(|path| http(path, fields, report)),
     }
 }
 
@@ -110,11 +137,10 @@ fn grpc(node: &Node, report: &mut Report) -> Option<HealthCheckKind> {
     Some(HealthCheckKind::Grpc { service })
 }
 
-fn http(path: &Node, fields: &Fields<'_>, report: &mut Report) -> Option<HealthCheckKind> {
-    let path = form::path_and_query(path, report)?;
+fn http(path: String, fields: &Fields<'_>, report: &mut Report) -> HealthCheckKind {
     let host = fields.optional("host", report, form::authority);
     let default = vec![StatusRange { first: 200, last: 299 }];
-    Some(HealthCheckKind::Http {
+    HealthCheckKind::Http {
         path,
         host: host.and_then(|host| host.to_str().ok().map(str::to_owned)),
         headers: fields.or("headers", Vec::new(), report, |node, report| {
@@ -127,7 +153,7 @@ fn http(path: &Node, fields: &Fields<'_>, report: &mut Report) -> Option<HealthC
             Some(entries.iter().filter_map(header).collect())
         }),
         expected: fields.value("expected_statuses", &STATUSES, default, report),
-    })
+    }
 }
 
 /// A list of statuses or ranges of them.

@@ -268,8 +268,10 @@ keys! {
 fn ca(node: &Node, environment: &dyn Environment, report: &mut Report) -> Option<IdentitySource> {
     let fields = Fields::open(node, CA.section, report)?;
     let modes = CA_MODES.map(|mode| (mode.0, mode));
+    let implied = CA_MODES.into_iter().find(|(_, keys, _)| keys.iter().any(|key| fields.get(key).is_some()));
+    let default = implied.unwrap_or(CA_MODES[0]);
     let (chosen, _, read) =
-        fields.or("mode", CA_MODES[0], report, |node, report| value::word(node, &modes, &[], report));
+        fields.or("mode", default, report, |node, report| value::word(node, &modes, &[], report));
     for (mode, keys, _) in CA_MODES.iter().filter(|(mode, ..)| *mode != chosen) {
         for (key, node) in keys.iter().filter_map(|key| Some((key, fields.get(key)?))) {
             let message = format!("`{key}` is only for `mode: {mode}`");

@@ -49,6 +49,9 @@ keys! {
     rest { error_rate: _, window: _, min_requests: _, probe_timeout: _ }
     check |params, fields, report| {
         apply_legacy_default(&mut params.errors, fields, &["consecutive_errors", "error_rate"]);
+        if fields.get("open_time").is_none() {
+            params.open_time = params.open_time.min(params.max_open_time);
+        }
         if params.max_open_time < params.open_time {
             error(codes::OUT_OF_RANGE, fields.span, "`max_open_time` is shorter than `open_time`")
                     .label("the first open period is `open_time`").add_to(report);

@@ -47,6 +47,9 @@ keys! {
         "max" => max (>= base): WAIT; aliases ["max_interval"],
     }
     check |params, fields, report| {
+        if fields.get("base").is_none() {
+            params.base = params.base.min(params.max);
+        }
         if params.max < params.base {
             error(codes::OUT_OF_RANGE, fields.span, "`max` is shorter than `base`")
                     .label("the longest wait is `max`").add_to(report);

@@ -3,7 +3,7 @@
 mod references;
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     ops::RangeInclusive,
     sync::{Arc, LazyLock},
 };
@@ -84,8 +84,15 @@ pub(crate) fn read(root: &Fields<'_>, inherited: &Inherited, report: &mut Report
     let items =
         root.optional("routes", report, |node, report| list(node, "routes", report)).unwrap_or_default();
     let mut names: HashMap<Arc<str>, Span> = HashMap::new();
+    let written: HashSet<&str> =
+        items.iter().filter_map(|item| Some(item.get("name")?.scalar()?.text.as_str())).collect();
     for (index, item) in items.iter().enumerate() {
-        let Some((route, name_span)) = route(item, index + 1, inherited, &mut routes.references, report)
+        let unused_name = |action: &Action| {
+            // In steps of the whole list, so that it cannot become the default name of another route.
+            let mut names = (index + 1..).step_by(items.len()).map(|number| default_name(action, number));
+            names.find(|name| !written.contains(&**name)).unwrap_or_default()
+        };
+        let Some((route, name_span)) = route(item, unused_name, inherited, &mut routes.references, report)
         else {
             continue;
         };
@@ -130,10 +137,10 @@ keys! {
     };
 }
 
-/// Returns the route and the position of its name.
+/// Returns the route and the position of its name. `unused_name` names a route that has no `name`.
 fn route(
     node: &Node,
-    number: usize,
+    unused_name: impl FnOnce(&Action) -> Arc<str>,
     inherited: &Inherited,
     references: &mut Vec<Reference>,
     report: &mut Report,
@@ -154,7 +161,7 @@ fn route(
     }
     route.action = action?;
     if route.name.is_empty() {
-        route.name = default_name(&route.action, number);
+        route.name = unused_name(&route.action);
     }
     for (number, mut limit) in (1..).zip(fields.value("rate_limit", &RATE_LIMITS, Vec::new(), report)) {
         limit.name = if number == 1 { route.name.clone() } else { format!("{}#{number}", route.name).into() };

@@ -291,6 +291,9 @@ keys! {
 
 /// Reports keys that have no effect with the protocol, and selects the load balancer for it.
 fn check_protocol(params: &mut ClusterParams, fields: &Fields<'_>, report: &mut Report) {
+    if params.send_proxy.is_some() && fields.get("protocol").is_none() {
+        params.protocol = Protocol::Tcp;
+    }
     if params.protocol != Protocol::Tcp {
         if params.send_proxy.is_some() {
             fields.reject_key(

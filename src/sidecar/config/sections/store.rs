@@ -123,7 +123,10 @@ pub(crate) fn read(
         strict_servers: false,
         wait_for_rules: true,
     };
-    if fields.value("backend", &Words(&[("embedded", false), ("etcd", true)]), false, report) {
+    // With keys of both backends the file must choose: a wrong guess would leave the data behind.
+    let implies_etcd =
+        fields.get("etcd").is_some() && EMBEDDED_ONLY_KEYS.iter().all(|key| fields.get(key).is_none());
+    if fields.value("backend", &Words(&[("embedded", false), ("etcd", true)]), implies_etcd, report) {
         return read_etcd(store, &fields, mesh, report);
     }
     if let Some(node) = fields.get("etcd") {
@@ -450,6 +453,9 @@ fn keyspace(entry: &Entry, report: &mut Report) -> Option<Keyspace> {
 
 /// Sets the missing quorums, and checks that reads overlap with writes.
 fn check_quorums(spec: &mut Spec, fields: &Fields<'_>, report: &mut Report) {
+    if fields.get("replicas").is_none() {
+        spec.replicas = spec.replicas.max(spec.reads).max(spec.writes);
+    }
     let replicas = spec.replicas;
     let majority = replicas / 2 + 1;
     for (key, count) in [("quorum_reads", &mut spec.reads), ("quorum_writes", &mut spec.writes)] {
@@ -464,15 +470,21 @@ fn check_quorums(spec: &mut Spec, fields: &Fields<'_>, report: &mut Report) {
             *count = majority;
         }
     }
-    let (reads, writes) = (spec.reads, spec.writes);
+    // A missing quorum grows until it overlaps with the other one.
+    if fields.get("quorum_reads").is_none() {
+        spec.reads = spec.reads.max(replicas + 1 - spec.writes);
+    }
+    if fields.get("quorum_writes").is_none() {
+        spec.writes = spec.writes.max(replicas + 1 - spec.reads);
+    }
+    let Spec { reads, writes, .. } = *spec;
     if reads + writes <= replicas {
-        let key = if fields.get("quorum_reads").is_some() { "quorum_reads" } else { "quorum_writes" };
         let message = format!(
             "{} and {} of {replicas} replicas may not overlap",
             counted(reads, "read"),
             counted(writes, "write")
         );
-        error(codes::MALFORMED, fields.span_of(key), message)
+        error(codes::MALFORMED, fields.span_of("quorum_reads"), message)
             .label("a quorum read could miss the value of a quorum write")
             .help(format!(
                 "`quorum_reads` + `quorum_writes` > `replicas`, such as {majority} and {majority}; for weaker \

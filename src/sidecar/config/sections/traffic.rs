@@ -329,6 +329,9 @@ keys! {
         "max" => max (>= min): Count(1..=1_000_000); aliases ["max_limit"],
     }
     check |params, fields, report| {
+        if fields.get("min").is_none() {
+            params.min = params.min.min(params.max);
+        }
         if params.max < params.min {
             let message = "`max` is smaller than `min`";
             error(codes::OUT_OF_RANGE, fields.span, message).label("the range is empty").add_to(report);
