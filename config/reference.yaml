@@ -7,13 +7,15 @@
 # into any value; both are masked in all output. Write `$${` for a literal `${`.
 # "restart" marks keys that need a restart; all other keys are applied by a reload.
 
-version: 1 # Required. The version of the file format; 1 is the only one
+version: 1 # The version of the file format; 1 is the only one
 
-service: # Required. The application that runs beside this sidecar
-  # Required. The name of the application's service: 1 to 64 of the characters a-z A-Z 0-9 . _ and -. Metrics use it as a label;
-  # example.     restart
+service: # The application that runs beside this sidecar. A plain proxy, which has none and is in no mesh, needs no `service`
+  # The name of the application's service: 1 to 64 of the characters a-z A-Z 0-9 . _ and -. Metrics use it as a label. Required,
+  # except in a plain proxy, which is named `outrigger`; example.     restart
   name: web
-  address: 127.0.0.1:8080 # Required. The address of the application: `ip:port` or `unix:/absolute/path`; example
+  # The address of the application: `ip:port` or `unix:/absolute/path`. Required for `listeners.inbound`, `listeners.transparent`
+  # and `health_check`; example
+  address: 127.0.0.1:8080
   # With `true` and `listeners.transparent`, every port of this machine belongs to the application, as in a pod. Callers then
   # choose the port, and the sidecar does not use `address`
   all_ports: false
@@ -51,7 +53,8 @@ service: # Required. The application that runs beside this sidecar
 
 listeners: # The ports on which the sidecar accepts traffic, and the limits for their clients
   inbound: # The listener for requests from the network to the application
-    enabled: true # Whether the sidecar opens this listener.     restart
+    # Whether the sidecar opens this listener. A file without `service.address` and without this section has none.     restart
+    enabled: true
     address: "0.0.0.0:15006" # The address, as `ip:port`. Port 0 selects a free port.     restart
     # How connections are distributed over the workers. `exact` gives each one to the worker with the fewest connections, which
     # suits few, long-lived connections. With `kernel` the kernel chooses, which is cheaper for many short connections
@@ -496,7 +499,7 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
     health_check: { tcp: true }
 
 # Mutual TLS between sidecars. The identity of this sidecar is spiffe://<trust_domain>/service/<service.name>. `ca` is
-# required, unless the mesh is explicitly in plaintext (`mode: disabled`).
+# required, unless the mesh is explicitly in plaintext (`mode: disabled`). A plain proxy needs no `mtls`.
 mtls:
   # `strict` accepts only callers of the mesh, `permissive` also accepts plaintext, and `disabled` uses no TLS. A change from or
   # to `disabled` needs a restart

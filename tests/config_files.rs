@@ -14,6 +14,8 @@ mod examples;
 mod keyspaces;
 #[path = "config/mesh.rs"]
 mod mesh;
+#[path = "config/plain_proxy.rs"]
+mod plain_proxy;
 #[path = "config/released.rs"]
 mod released;
 #[path = "config/spans.rs"]
@@ -300,7 +302,7 @@ fn json_findings_carry_positions_in_characters_and_key_paths() {
 #[test]
 fn a_missing_key_is_reported_at_its_mapping_and_not_at_the_first_key() {
     let path = |text: &str| parse(text).unwrap_err().items()[0].path.clone();
-    assert_eq!(path("service: { name: web, address: 127.0.0.1:8080 }\nmtls: { mode: disabled }\n"), "");
+    assert_eq!(path("version: 1\nmtls: { mode: disabled }\n"), "");
     assert_eq!(path(&with("routes:\n  - name: a\n    service: b\n  - timeout: 1s\n")), "routes[0].service");
     assert_eq!(
         path(&with("routes:\n  - name: a\n    redirect: { port: 1 }\n  - timeout: 1s\n")),

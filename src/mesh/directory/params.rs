@@ -92,8 +92,8 @@ pub struct CanaryShare {
 pub struct LocalServiceParams {
     /// Name of the service; metric label.
     pub name: Arc<str>,
-    /// Address of the application.
-    pub address: EndpointAddress,
+    /// Address of the application; `None` if the sidecar only makes calls.
+    pub address: Option<EndpointAddress>,
     /// Whether every port of this machine is the application's, in place of `address`.
     pub all_ports: bool,
     /// Its tags. The tag `zone` is the zone of this sidecar.
@@ -176,11 +176,11 @@ impl LocalServiceParams {
         )))
     }
 
-    /// The application as a service with one endpoint.
+    /// The application as a service with one endpoint, or with none if there is no application.
     pub(super) fn cluster(&self) -> ClusterParams {
         ClusterParams {
             name: Arc::clone(&self.name),
-            source: EndpointSource::Static(vec![EndpointParams::new(self.address.clone())]),
+            source: EndpointSource::Static(self.address.iter().cloned().map(EndpointParams::new).collect()),
             instances_of: None,
             protocol: self.protocol,
             tls: UpstreamTlsParams::Disabled,

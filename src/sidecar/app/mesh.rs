@@ -187,8 +187,8 @@ impl FactSources {
             false => return None,
         };
         let application = match local.address {
-            EndpointAddress::Tcp(address) => address.port(),
-            EndpointAddress::Unix(_) => 0,
+            Some(EndpointAddress::Tcp(address)) => address.port(),
+            Some(EndpointAddress::Unix(_)) | None => 0,
         };
         let others = [bundle.authority_address(), bundle.admin.metrics_address].into_iter().flatten();
         let listeners =

@@ -105,7 +105,8 @@ codes! {
         disagree on where a message ends. For the Host header use `rewrite.host`.";
     PLAINTEXT = "OR213", "Sidecars use mutual TLS for their connections. Each one needs a certificate, a \
         private key and the trusted roots: set them in `mtls.ca`, and create them with `outrigger ca`. To \
-        run a mesh in plaintext, set `mtls: { mode: disabled }` explicitly.";
+        run a mesh in plaintext, set `mtls: { mode: disabled }` explicitly. Only a plain proxy, which has no \
+        application and is in no mesh, needs no `mtls`.";
     BAD_STATUS = "OR214", "This action cannot send the status: redirects use 301, 302, 303, 307 or 308, \
         direct responses 200 to 599.";
     LOOP = "OR215", "The proxy would send requests to one of its own listeners in a loop, until a limit is \

@@ -26,6 +26,8 @@ use outrigger_snapshot::{
     listeners::{MtlsMode, MtlsParams},
 };
 
+/// `service.name` of a plain proxy, in logs and metrics.
+pub(super) const PROXY_NAME: &str = "outrigger";
 pub(super) const INBOUND: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 15006);
 pub(super) const OUTBOUND: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 15001);
 pub(super) const ADMIN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 15000);

@@ -34,6 +34,7 @@ mod precedence;
 mod redact;
 mod report;
 mod reuse;
+mod role;
 mod schema;
 mod sections;
 mod settings;

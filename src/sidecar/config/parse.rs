@@ -11,6 +11,7 @@ use super::{
     keys::keys,
     lint, lookalikes,
     report::{Report, error},
+    role::Role,
     sections::{
         admin, dns, ext_authz, intentions, jwt, kubernetes,
         listeners::{self, BindAddress},
@@ -41,8 +42,7 @@ pub fn load(text: &Text, environment: &dyn Environment) -> Result<(Config, Findi
 /// `check --strict` with an earlier release must still pass.
 pub fn obsolete_keys(text: &Text) -> Vec<&'static str> {
     let root = decode(text).ok().and_then(|content| Some(tree(text.name(), &content).ok()?.1));
-    let is_set =
-        |key: &&str| root.as_ref().and_then(|root| key.split('.').try_fold(root, Node::get)).is_some();
+    let is_set = |key: &&str| root.as_ref().and_then(|root| root.at(key)).is_some();
     ["listeners.http1_codec"].into_iter().filter(is_set).collect()
 }
 
@@ -87,6 +87,26 @@ pub(super) struct ParsedFile {
     pub(super) sources: Sources,
     pub(super) bundle: Config,
     pub(super) findings: Findings,
+}
+
+impl ParsedFile {
+    /// Checks that this file can replace `previous` in a running sidecar. The inbound listener and the certificate stay until
+    /// a restart, so a file that has lost the keys for them, perhaps because it was cut short, must not be applied.
+    pub(super) fn check_successor_of(&self, previous: &Self) -> Result<(), Findings> {
+        let has_inbound = previous.bundle.listeners.inbound.is_some();
+        let has_identity = previous.bundle.identity.is_some();
+        let mut report = Report::default();
+        for (key, is_in_use) in [("service.address", has_inbound), ("mtls", has_inbound || has_identity)] {
+            if is_in_use && self.root.at(key).is_none() {
+                error(codes::MISSING_KEY, self.root.span, format!("`{key}` is missing"))
+                    .label("the running sidecar uses it")
+                    .help("add it again, or restart the sidecar with this file")
+                    .of_mapping()
+                    .add_to(&mut report);
+            }
+        }
+        if report.failed() { Err(self.sources.findings(&self.root, report)) } else { Ok(()) }
+    }
 }
 
 /// Like [`parse`], but merges `settings` over the text, and keeps the tree.
@@ -162,13 +182,14 @@ pub(super) fn bundle(
     report: &mut Report,
 ) -> Option<Config> {
     let fields = Fields::open(root, &ROOT, report)?;
-    fields.required("version", "version: 1", report, process::version);
-    let mtls = mtls::read(&fields, environment, report);
+    fields.optional("version", report, process::version);
+    let role = Role::of(root);
+    let mtls = mtls::read(&fields, role, environment, report);
     let workers = fields.value("workers", &process::WORKERS, None, report);
     let inherited: Inherited = process::inherited(&fields, &mtls, report);
-    let local = services::local(&fields, &inherited, report);
+    let local = services::local(&fields, role, &inherited, report);
     let (mut bound, mut forwards) = (Vec::new(), Vec::new());
-    let mut listeners = listeners::read(&fields, &mut bound, &mut forwards, report);
+    let mut listeners = listeners::read(&fields, role, &mut bound, &mut forwards, report);
     listeners.mtls = mtls.listener.clone();
     let admin = admin::read(&fields, &mut bound, report);
     let mesh = mesh::read(&fields, listeners.inbound.is_some(), environment, &mut bound, report);
@@ -186,7 +207,7 @@ pub(super) fn bundle(
     // Without issuers, tokens are not verified.
     let jwt = jwt.filter(|jwt| !jwt.issuers.is_empty());
     let routes = routes::read(&fields, &inherited, report);
-    let rules = intentions::read(&fields, intentions.as_ref(), &mtls, jwt.as_ref(), report);
+    let rules = intentions::read(&fields, role, intentions.as_ref(), &mtls, jwt.as_ref(), report);
     let telemetry = telemetry::read(&fields, environment, report);
     let reload = fields.value("reload", &process::RELOAD, defaults::RELOAD, report);
     let overload = fields.value("overload", &traffic::OVERLOAD, defaults::OVERLOAD, report);
@@ -261,8 +282,10 @@ fn check_application(
 ) {
     let Some((local, span)) = local else { return };
     check_needs_http(local, root, report);
-    if uses_address(local, listeners) {
-        check_loop(&local.address, *span, bound, report);
+    if let Some(address) = &local.address
+        && uses_address(local, listeners)
+    {
+        check_loop(address, *span, bound, report);
     }
 }
 
@@ -276,7 +299,7 @@ impl Config {
     /// [`Config::with_restart_keys_of`] may keep an inbound listener that the file disables.
     pub fn listener_at_application(&self) -> Option<&str> {
         let local = &self.directory.local;
-        let EndpointAddress::Tcp(address) = local.address else { return None };
+        let Some(EndpointAddress::Tcp(address)) = local.address else { return None };
         if !uses_address(local, &self.listeners) {
             return None;
         }

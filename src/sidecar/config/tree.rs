@@ -124,6 +124,11 @@ impl Node {
         self.entry(key).map(|entry| &entry.value)
     }
 
+    /// Returns the value at a path of keys, such as `listeners.inbound`.
+    pub(super) fn at(&self, path: &str) -> Option<&Node> {
+        path.split('.').try_fold(self, Node::get)
+    }
+
     /// Returns whether the value must not be shown.
     pub(super) fn secret(&self) -> bool {
         self.scalar().is_some_and(|scalar| scalar.secret)

@@ -163,10 +163,10 @@ fn read(file: &Path) -> Result<Config, Failure> {
 fn ports_to_serve(bundle: &Config, closes_others: bool) -> InboundPorts {
     let passes = bundle.listeners.inbound.as_ref().is_some_and(|listener| listener.passthrough);
     match &bundle.directory.local.address {
-        EndpointAddress::Tcp(application) if passes && !closes_others => {
+        Some(EndpointAddress::Tcp(application)) if passes && !closes_others => {
             InboundPorts::Only(Ports::new([application.port()..=application.port()]))
         }
-        EndpointAddress::Tcp(_) | EndpointAddress::Unix(_) => InboundPorts::All,
+        Some(EndpointAddress::Tcp(_) | EndpointAddress::Unix(_)) | None => InboundPorts::All,
     }
 }
 
@@ -174,7 +174,7 @@ fn ports_to_serve(bundle: &Config, closes_others: bool) -> InboundPorts {
 /// redirected at their source, so they arrive like those of other clients.
 fn has_open_dns(bundle: &Config) -> bool {
     let is_application = bundle.directory.local.all_ports
-        || matches!(&bundle.directory.local.address, EndpointAddress::Tcp(to) if to.port() == DNS_PORT);
+        || matches!(&bundle.directory.local.address, Some(EndpointAddress::Tcp(to)) if to.port() == DNS_PORT);
     bundle.listeners.inbound.as_ref().is_some_and(|listener| listener.passthrough) && !is_application
 }
 
@@ -207,7 +207,7 @@ fn apply_config(
     let others = control_addresses(bundle).chain(tcp).map(|address| address.port());
     let own_ports = inbound.into_iter().chain(desired.outbound).chain(others).filter(|port| *port != 0);
     desired.own_ports = desired.own_ports.with(own_ports.map(|port| port..=port));
-    if let EndpointAddress::Tcp(address) = &bundle.directory.local.address {
+    if let Some(EndpointAddress::Tcp(address)) = &bundle.directory.local.address {
         desired.app_port = Some(address.port());
         desired.application = non_loopback(*address);
     }

@@ -31,7 +31,7 @@ fn params(clusters: Vec<ClusterParams>) -> DirectoryParams {
     DirectoryParams {
         local: LocalServiceParams {
             name: "web".into(),
-            address: "127.0.0.1:1".parse().unwrap(),
+            address: "127.0.0.1:1".parse().ok(),
             all_ports: false,
             tags: Tags::default(),
             protocol: Protocol::Auto,

@@ -235,6 +235,7 @@ impl Base {
     /// All findings, sorted by position, if there are errors.
     pub fn reload(&self, text: &Text, environment: &dyn Environment) -> Result<Self, Findings> {
         let mut next = Self::load(text, environment)?;
+        next.parsed.check_successor_of(&self.parsed)?;
         next.parsed.bundle.reuse(self.bundle());
         Ok(next)
     }

@@ -53,7 +53,7 @@ impl SharedFile {
     pub fn resembles(text: &Text) -> bool {
         let Ok(text) = parse::decode(text) else { return false };
         let (sections, _) = read_sections(&without_marks(&text), &mut Report::default());
-        sections.iter().all(|section| !["version", "service"].contains(&&*section.key))
+        sections.iter().all(|section| !["version", "service", "listeners", "mtls"].contains(&&*section.key))
             && sections.iter().any(|section| kind_of(section).is_some() && section.value.items().is_empty())
     }
 

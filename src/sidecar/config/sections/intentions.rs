@@ -19,6 +19,7 @@ use crate::{
     form,
     keys::keys,
     report::{Report, error, warning},
+    role::Role as SidecarRole,
     show::{json_list, json_mapping, put},
     span::Span,
     suggest::closest,
@@ -66,6 +67,7 @@ keys! {
 /// Reads the rules of `intentions`; `fields` is its mapping, if present.
 pub(crate) fn read(
     root: &Fields<'_>,
+    sidecar: SidecarRole,
     fields: Option<&Fields<'_>>,
     mtls: &Mtls,
     jwt: Option<&JwtParams>,
@@ -77,7 +79,7 @@ pub(crate) fn read(
     let has_rules =
         |fields: &&Fields<'_>| has_any(fields, &RULE_KEYS) || !has_any(fields, &["jwt", "ext_authz"]);
     let Some(fields) = fields.filter(has_rules) else {
-        if default_action == Action::Deny {
+        if default_action == Action::Deny && sidecar == SidecarRole::Server {
             warning(codes::NO_INTENTIONS, root.span, "`intentions` is missing, so no caller is allowed")
                 .of_mapping()
                 .label("every caller would be rejected")

@@ -19,6 +19,7 @@ use crate::{
     form,
     keys::{OptionalMapping, keys},
     report::{Report, error, warning},
+    role::Role,
     show::{json_list, put},
     span::Span,
     tree::{Content, Node},
@@ -52,13 +53,20 @@ pub(crate) struct BindAddress {
 
 pub(crate) fn read(
     root: &Fields<'_>,
+    role: Role,
     bound: &mut Vec<BindAddress>,
     forwards: &mut Vec<ServiceRef>,
     report: &mut Report,
 ) -> ListenersParams {
     let fields = root.section("listeners", LISTENERS.section, root.span, report);
+    // By default the inbound listener is open only if there is an application to forward to.
+    let inbound = if role == Role::Server || fields.get("inbound").is_some() {
+        listener(root, &fields, "listeners.inbound", (defaults::INBOUND, true), bound, report)
+    } else {
+        None
+    };
     let mut params = ListenersParams {
-        inbound: listener(root, &fields, "listeners.inbound", (defaults::INBOUND, true), bound, report),
+        inbound,
         outbound: listener(root, &fields, "listeners.outbound", (defaults::OUTBOUND, false), bound, report),
         tcp: Vec::new(),
         tcp_idle_timeout: defaults::TCP_IDLE_TIMEOUT,

@@ -14,6 +14,7 @@ use crate::{
     form,
     keys::keys,
     report::{Finding, Report, error, warning},
+    role::Role,
     show::{json_list, json_mapping, put, without_nulls},
     span::Span,
     tree::{Entry, Node},
@@ -99,8 +100,13 @@ keys! {
     }
 }
 
-/// Reads the section. It is required, so that a mesh is never in plaintext by accident.
-pub(crate) fn read(root: &Fields<'_>, environment: &dyn Environment, report: &mut Report) -> Mtls {
+/// Reads the section. Only a plain proxy may lack it, so that a mesh is never in plaintext by accident.
+pub(crate) fn read(
+    root: &Fields<'_>,
+    role: Role,
+    environment: &dyn Environment,
+    report: &mut Report,
+) -> Mtls {
     let mut mtls = Mtls {
         listener: MtlsParams { mode: MtlsMode::Strict, ..defaults::MTLS },
         domain: TrustDomain::default(),
@@ -108,7 +114,12 @@ pub(crate) fn read(root: &Fields<'_>, environment: &dyn Environment, report: &mu
         source: None,
     };
     let Some(node) = root.get("mtls") else {
-        no_certificates(root.span, "`mtls` is missing").of_mapping().add_to(report);
+        match role {
+            Role::Proxy => mtls.listener.mode = MtlsMode::Disabled,
+            Role::Caller | Role::Server => {
+                no_certificates(root.span, "`mtls` is missing").of_mapping().add_to(report);
+            }
+        }
         return mtls;
     };
     let Some(fields) = Fields::open(node, MTLS.section, report) else { return mtls };

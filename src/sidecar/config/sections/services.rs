@@ -27,6 +27,7 @@ use crate::{
     form,
     keys::{OptionalMapping, all, keys},
     report::{Report, error, warning},
+    role::Role,
     span::Span,
     suggest::closest,
     value,
@@ -332,9 +333,8 @@ pub(super) const NO_ADDRESS: EndpointAddress =
 
 keys! {
     static SERVICE: LocalServiceParams = "service", "name: web, address: 127.0.0.1:8080" {
-        "name" => name: text(form::service_name); needs "web"; aliases ["id"],
-        "address" => address: text(form::endpoint_address); needs "127.0.0.1:8080";
-            aliases ["upstream", "app", "port"],
+        "name" => name: text(form::service_name); aliases ["id"],
+        "address" => address: text(form::endpoint_address); aliases ["upstream", "app", "port"],
         "all_ports" => all_ports: FLAG,
         "protocol" => protocol: Words(&PROTOCOLS),
         "tags" => tags: TAGS,
@@ -352,13 +352,38 @@ keys! {
 /// Reads the local application; `None` if it is invalid.
 pub(crate) fn local(
     root: &Fields<'_>,
+    role: Role,
     inherited: &Inherited,
     report: &mut Report,
 ) -> Option<(LocalServiceParams, Span)> {
+    // A certificate is for a name.
+    let has_certificate = root.get("mtls").is_some_and(|mtls| mtls.get("ca").is_some());
+    let needs_name = role != Role::Proxy || has_certificate;
+    let mut local = default_local(inherited);
+    if !needs_name && root.get("service").is_none() {
+        return Some((local, root.span));
+    }
     let node = root.require("service", "service: { name: web, address: 127.0.0.1:8080 }", report)?;
-    let default = LocalServiceParams {
-        name: "".into(),
-        address: NO_ADDRESS,
+    let fields = Fields::open(node, SERVICE.section, report)?;
+    SERVICE.fill(&mut local, &fields, report);
+    let lacks_name = needs_name && fields.require("name", "name: web", report).is_none();
+    if role == Role::Server {
+        fields.require("address", "address: 127.0.0.1:8080", report);
+    }
+    if lacks_name || (role == Role::Server && local.address.is_none()) {
+        return None;
+    }
+    for (number, limit) in (1..).zip(&mut local.traffic.limits) {
+        limit.name = format!("inbound#{number}").into();
+    }
+    Some((local, fields.span_of("address")))
+}
+
+/// Returns the `service` of a file that has none.
+pub(crate) fn default_local(inherited: &Inherited) -> LocalServiceParams {
+    LocalServiceParams {
+        name: defaults::PROXY_NAME.into(),
+        address: None,
         all_ports: false,
         tags: Tags::default(),
         protocol: Protocol::Auto,
@@ -369,10 +394,5 @@ pub(crate) fn local(
         traffic: TrafficParams::default(),
         concurrency: defaults::CONCURRENCY,
         egress: None,
-    };
-    let mut local = SERVICE.read(node, &default, report)?;
-    for (number, limit) in (1..).zip(&mut local.traffic.limits) {
-        limit.name = format!("inbound#{number}").into();
     }
-    Some((local, node.get("address")?.span))
 }

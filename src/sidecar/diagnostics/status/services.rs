@@ -8,10 +8,12 @@ use outrigger_api::{
 use outrigger_snapshot::{Cluster, Endpoint, Group, MeshSnapshot, Selection};
 use outrigger_types::{EndpointState, Mono};
 
-/// All upstream services, followed by the sidecar's own application.
+/// All upstream services, followed by the sidecar's own application if it has one.
 pub fn list(snapshot: &MeshSnapshot, now: Mono) -> ServiceList {
     let mut items: Vec<_> = snapshot.clusters.iter().map(|one| service(one, "outbound", now)).collect();
-    items.push(service(&snapshot.inbound.cluster, "inbound", now));
+    if !snapshot.inbound.cluster.endpoints.is_empty() {
+        items.push(service(&snapshot.inbound.cluster, "inbound", now));
+    }
     ServiceList { items }
 }
 
