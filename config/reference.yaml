@@ -614,7 +614,8 @@ intentions:
       jwks_refresh: 5m
       ca_file: /etc/ssl/other-ca.pem # Trusted CA certificates, PEM. Default: the trust store of the system
     - issuer: internal
-      # The secret for HS256, at least 32 bytes. Other users must not be able to change the file; example
+      # The secret for HS256, at least 32 bytes. It is accepted with and without the spaces and blank lines around it. Other users
+      # must not be able to change the file; example
       secret_file: /etc/outrigger/secret
   ext_authz: # Default: none. External authorization: this service is queried before a request is forwarded to the application
     # Required. The authorization service, which must be one of `services`. It receives the method, the path, the host,

@@ -18,6 +18,8 @@ mod mesh;
 mod plain_proxy;
 #[path = "config/released.rs"]
 mod released;
+#[path = "config/secret_files.rs"]
+mod secret_files;
 #[path = "config/spans.rs"]
 mod spans;
 

@@ -251,7 +251,12 @@ pub(super) fn header_name_at(name: &str, span: Span, report: &mut Report) -> Opt
 pub(super) fn header(entry: &Entry, report: &mut Report) -> Option<(HeaderName, HeaderValue)> {
     let name = header_name_at(&entry.key, entry.key_span, report);
     let scalar = text_scalar(&entry.value, "text", "\"1\"", report)?;
-    let Ok(mut value) = HeaderValue::from_str(&scalar.text) else {
+    let mut parsed = HeaderValue::from_str(&scalar.text);
+    if parsed.is_err() && scalar.secret {
+        // The file of a token may end with blank lines.
+        parsed = HeaderValue::from_str(scalar.text.trim());
+    }
+    let Ok(mut value) = parsed else {
         return error(codes::MALFORMED, entry.value.span, "invalid header value")
             .label("control characters are not allowed")
             .fail(report);

@@ -175,7 +175,9 @@ impl AdminError {
 
     fn hint(&self) -> Option<&'static str> {
         match self {
-            Self::Token(..) => Some("the file must contain the value of `admin.token` on one line"),
+            Self::Token(..) => {
+                Some("the file must contain the operator token, or the value of `admin.token`, on one line")
+            }
             Self::Unreachable(..) => {
                 Some("is the sidecar running? Set another address with --admin or OUTRIGGER_ADMIN")
             }
@@ -184,7 +186,7 @@ impl AdminError {
                 Some("only the user of the sidecar can use the socket: run this command as that user")
             }
             Self::Rejected(401, _) => Some(
-                "pass a file with the admin token (`admin.token`) in --token-file or OUTRIGGER_TOKEN_FILE",
+                "pass a file with the admin token (`admin.token`) or the operator token in --token-file or OUTRIGGER_TOKEN_FILE",
             ),
             Self::Rejected(403, detail) if detail.starts_with("the Host") => {
                 Some("use the IP address of the sidecar, or add the name to its `admin.hosts`")
@@ -386,17 +388,23 @@ pub fn default_token_file() -> Option<PathBuf> {
     Some(dir.join("outrigger/token"))
 }
 
-/// Reads a token from a file with one line.
+/// Reads a token from a file. Spaces and blank lines around it are ignored.
 pub fn read_token(file: &Path) -> Result<String, AdminError> {
     let failed = |what: String| AdminError::Token(file.to_owned(), what);
     let text = secrets::read(file, MAX_TOKEN).map_err(failed)?;
-    let line = text.strip_suffix('\n').unwrap_or(&text);
-    let line = line.strip_suffix('\r').unwrap_or(line);
-    // Other bytes would break the header.
-    if line.is_empty() || !line.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(failed("expected one line of visible ASCII".to_owned()));
+    token_in(&text).map_err(failed)
+}
+
+fn token_in(text: &str) -> Result<String, String> {
+    let token = text.trim();
+    if token.is_empty() {
+        return Err("the file is empty".to_owned());
     }
-    Ok(line.to_owned())
+    // Other characters would break the header.
+    match token.chars().find(|character| !character.is_ascii_graphic()) {
+        Some(other) => Err(format!("expected one line of visible ASCII, found U+{:04X}", u32::from(other))),
+        None => Ok(token.to_owned()),
+    }
 }
 
 /// A file from the admin API.
@@ -500,6 +508,15 @@ mod tests {
             }
             other => panic!("{other:?}"),
         }
+    }
+
+    #[test]
+    fn spaces_and_blank_lines_around_a_token_are_ignored() {
+        for text in ["s3cret", "s3cret \n", "s3cret\r\n\r\n", "\n\ts3cret\u{a0}\n"] {
+            assert_eq!(token_in(text).as_deref(), Ok("s3cret"), "{text:?}");
+        }
+        assert!(token_in("s3cret\nmore").is_err_and(|reason| reason.ends_with("U+000A")));
+        assert!(token_in(" \n").is_err());
     }
 
     #[test]

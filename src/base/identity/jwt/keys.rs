@@ -165,7 +165,7 @@ impl KeySet {
         &self.ignored
     }
 
-    /// Creates a set with an HS256 secret.
+    /// Creates a set with an HS256 secret. If spaces or blank lines surround it, the set has it with and without them.
     ///
     /// # Errors
     /// If the secret is too short.
@@ -174,10 +174,18 @@ impl KeySet {
         if secret.len() < MIN_SECRET {
             return Err(KeySetError::ShortSecret(secret.len()));
         }
-        let decoding_key =
-            DecodingKey::from_secret(secret).map_err(|_| KeySetError::ShortSecret(secret.len()))?;
-        let key = Key { id: KeyId::Any, algorithms: vec![Algorithm::HS256], decoding_key };
-        Ok(Self::new(vec![key], Some(sha256(text))))
+        let key = |secret: &[u8]| {
+            let decoding_key =
+                DecodingKey::from_secret(secret).map_err(|_| KeySetError::ShortSecret(secret.len()))?;
+            Ok::<_, KeySetError>(Key { id: KeyId::Any, algorithms: vec![Algorithm::HS256], decoding_key })
+        };
+        let mut keys = vec![key(secret)?];
+        // Only the issuer knows whether these bytes are part of the secret or were added by an editor.
+        let trimmed = secret.trim_ascii();
+        if trimmed != secret && trimmed.len() >= MIN_SECRET {
+            keys.push(key(trimmed)?);
+        }
+        Ok(Self::new(keys, Some(sha256(text))))
     }
 
     /// The number of keys.

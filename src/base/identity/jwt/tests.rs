@@ -566,6 +566,13 @@ fn a_malformed_jwks_is_rejected() {
 }
 
 #[test]
+fn spaces_and_blank_lines_around_a_secret_are_optional() {
+    let keys = KeySet::from_secret(&[SECRET, b" \r\n\r\n"].concat()).unwrap();
+    assert_eq!(keys.len(), 2);
+    accepted(&verifier(params(), keys), &token(&claims().to_string()));
+}
+
+#[test]
 fn a_secret_is_stripped_of_bom_and_newline_and_has_a_minimum_length() {
     for lines in [[SECRET, b"\n"].concat(), [b"\xEF\xBB\xBF", SECRET, b"\r\n"].concat()] {
         accepted(&verifier(params(), KeySet::from_secret(&lines).unwrap()), &token(&claims().to_string()));

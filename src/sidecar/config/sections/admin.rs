@@ -90,7 +90,8 @@ fn check_exposure(address: &EndpointAddress, at: Span, token: Option<&Node>, rep
 /// Reads a token that fits into a header and is hard to guess. Messages do not show it.
 fn token(node: &Node, report: &mut Report) -> Option<Secret> {
     let scalar = value::text_scalar(node, "a token", "${file:/etc/outrigger/admin.token}", report)?;
-    let text = scalar.text.as_str();
+    // Editors add spaces and blank lines to a file, and no token has any.
+    let text = scalar.text.trim();
     let malformed = |message, label| {
         error(codes::MALFORMED, node.span, message).label(label).help(
             "create a token with `outrigger keyring generate --out /etc/outrigger/admin.token`, and use `${file:…}`",

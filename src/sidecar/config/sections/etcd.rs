@@ -13,7 +13,7 @@ use crate::{
     fields::{Fields, each},
     form,
     keys::keys,
-    report::{Report, error},
+    report::{Report, error, warning},
     show::without_nulls,
     tree::Node,
     value,
@@ -136,14 +136,22 @@ fn login(fields: &Fields<'_>, report: &mut Report) -> Option<Option<EtcdLogin>> 
                 .fail(report);
         }
     };
-    let user = name?.into();
+    let user = name?.trim_end_matches(['\r', '\n']).into();
     let Some(text) = value::secret(password, report).filter(|text| !text.trim().is_empty()) else {
         return error(codes::MALFORMED, password.span, "invalid password")
             .label("expected text")
             .help("use a file, such as `${file:/etc/outrigger/etcd.password}`")
             .fail(report);
     };
-    let password = Secret::new(text.trim_end_matches(['\r', '\n']));
+    let line = text.trim_end_matches(['\r', '\n']);
+    // Unlike a token, a password may have spaces at its ends, so they stay.
+    if password.secret() && line.trim() != line {
+        warning(codes::LOOKALIKE, password.span, "the password begins or ends with a space")
+            .label("it is sent to etcd as part of the password")
+            .help("delete it from the file or the variable, unless the password has it")
+            .add_to(report);
+    }
+    let password = Secret::new(line);
     Some(Some(EtcdLogin { user, password }))
 }
 
