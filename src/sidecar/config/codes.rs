@@ -168,7 +168,7 @@ codes! {
     LOOKALIKE = "OR308", "Word processors and web pages replace spaces, quotation marks and dashes with other \
         characters. They look alike, but YAML treats them as letters: `“secret”` is two letters longer than \
         `secret`. Use the ordinary character, or put the whole value between `\"` if the character is \
-        intended.";
+        intended. A space at the end of a file with a password is part of the password, too.";
     SHADOWED = "OR310", "No request can reach this route: another one has precedence and matches all of its \
         requests. The path counts before other conditions: a route with `path_prefix: /` wins over every route \
         without a path, so give both the same kind of path. Among equals the earlier route wins, so put the \

@@ -277,7 +277,7 @@ fn diagnostic(
     });
     let mut notes = finding.notes;
     if finding.severity == Severity::Error {
-        notes.extend(lookalikes::describe_near(text, span.start));
+        notes.extend(lookalikes::describe_near(text, span.clone()));
         // A finding that was moved from another text may have the note already.
         notes.dedup();
     }
@@ -306,11 +306,18 @@ fn clamp_to_chars(span: Span, text: &str) -> Range<usize> {
     start..boundary(span.end).unwrap_or(text.len()).max(start)
 }
 
-/// Shortens text to one line.
+/// Shortens text to one line, in which invisible characters are escaped.
 pub(super) fn shorten(text: &str) -> String {
     const MAX_CHARS: usize = 60;
-    let text = text.trim();
-    let mut line: String = text.chars().take(MAX_CHARS).map(sanitise_char).collect();
+    let text = text.trim_ascii();
+    let mut line = String::new();
+    for character in text.chars().take(MAX_CHARS) {
+        if lookalikes::is_invisible(character) && !character.is_control() {
+            line.extend(character.escape_unicode());
+        } else {
+            line.push(sanitise_char(character));
+        }
+    }
     if text.chars().nth(MAX_CHARS).is_some() {
         line.push('…');
     }
