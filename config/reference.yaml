@@ -399,7 +399,7 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
       failure_percentage_minimum_hosts: 5 # With fewer endpoints, `failure_percentage_threshold` does not apply
       failure_percentage_request_volume: 50 # `failure_percentage_threshold` ignores endpoints with fewer requests in the interval
     # The time in which a new endpoint gradually reaches its full share of the requests. For an endpoint that returns after an
-    # ejection, this time is always 10s
+    # ejection, this time is always 10s. The policies that use a hash ignore it
     slow_start: 0s
     limits: # Limits for open and waiting requests of this sidecar
       max_requests: 100000 # The most concurrent requests; further ones get 503
@@ -431,7 +431,7 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
     only_healthy: false
     # If less than this percentage of the endpoints is healthy, the sidecar uses all endpoints, including the unhealthy ones.
     # Circuit breakers leave at least this percentage of the endpoints available, and never block the last endpoint. With 0,
-    # circuit breakers can block all endpoints
+    # circuit breakers and health checks can block all endpoints, so that a service with one endpoint fails fast
     panic_threshold: 50
     zones: # Distribution of requests over the zones of the endpoints, see `tags`. Default: `defaults.zones`
       # `none` ignores zones. `local` keeps requests in the sidecar's zone while at least 5/7 of the endpoints there are healthy.
@@ -483,7 +483,9 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
     health_check: { tcp: true } # Healthy if the endpoint accepts a connection
 
   ledger:
-    endpoints: [10.0.0.9:9000]
+    endpoints:
+      - { address: 10.0.0.9:9000, tags: { zone: eu-1 } }
+      - { address: 10.0.0.10:9000, tags: { zone: eu-2 } }
     protocol: http2
     zones: { mode: weighted, weights: { eu-1: 3, eu-2: 1 } } # example
     health_check: { grpc: { service: shop.Ledger } } # grpc.health.v1; `{}` checks the whole server

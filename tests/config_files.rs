@@ -868,13 +868,14 @@ fn keys_of_tls_that_would_have_no_effect_are_refused() {
         |tls: &str| with(&format!("services: {{ api: {{ endpoints: [127.0.0.1:9], tls: {tls} }} }}\n"));
     for good in [
         "{ mode: disabled }",
-        "{ mode: mesh }",
         "{ mode: simple, server_name: api.example }",
         "{ mode: mutual, cert_file: /a.pem, key_file: /a.key, min_version: tls1.3 }",
     ] {
         assert_eq!(findings_of(&service(good)), Vec::<String>::new(), "{good}");
     }
     for (wrong, codes) in [
+        // This file has `mtls.mode: disabled`.
+        ("{ mode: mesh }", vec!["OR304 4:53"]),
         ("{ server_name: a }", vec!["OR106 4:51"]),
         ("{ mode: disabled, ca_file: /a.pem }", vec!["OR114 4:78"]),
         ("{ mode: simple, key_file: /a.key }", vec!["OR114 4:77"]),

@@ -152,7 +152,9 @@ codes! {
     PERMISSIVE = "OR303", "With `mtls.mode: permissive`, callers without a certificate are accepted as \
         anonymous, in addition to authenticated callers. This mode is for the migration of a mesh to mTLS. \
         When `outrigger_mtls_plaintext_connections_total` no longer increases, switch to `strict`.";
-    NO_EFFECT = "OR304", "The key has no effect in combination with another key. Remove one of them.";
+    NO_EFFECT = "OR304", "Another key, or its default, leaves this key without effect. The message names both, and \
+        the help says what to change. For example, `panic_threshold` keeps the only endpoint of a service in use, \
+        so its circuit breaker cannot open unless `panic_threshold` is 0.";
     NO_INTENTIONS = "OR305", "With mTLS, callers are rejected unless a rule under `intentions` allows them, and \
         there are no rules: every request from another service would get a 403 reply. Add rules for the \
         callers of this service; `intentions: { rules: [{ source: \"*\", action: allow }] }` allows every \

@@ -1,8 +1,8 @@
 //! Reads the YAML configuration, reports all problems with their positions, and creates the params of the other
 //! modules. No lower module imports this one.
 //!
-//! `yaml` parses the text into a `tree` with positions, `sections` create the params, `lint` adds warnings,
-//! `diagnostic` formats the findings. This module does not use sockets or tasks.
+//! `yaml` parses the text into a `tree` with positions, `sections` create the params, `lint` and `no_effect` add
+//! warnings, `diagnostic` formats the findings. This module does not use sockets or tasks.
 //!
 //! `keys!` declares each key once, in the file of its section: in most cases with its place in the params and a kind of
 //! value from `codec`. Where the params have another form than the file, the section reads its keys by `fields` and
@@ -26,6 +26,7 @@ mod keys;
 mod lint;
 mod lookalikes;
 mod mask;
+mod no_effect;
 mod overlay;
 mod parse;
 mod patterns;

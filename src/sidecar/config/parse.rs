@@ -9,7 +9,7 @@ use super::{
     environment,
     fields::Fields,
     keys::keys,
-    lint, lookalikes,
+    lint, lookalikes, no_effect,
     report::{Report, error},
     role::Role,
     sections::{
@@ -38,8 +38,8 @@ pub fn load(text: &Text, environment: &dyn Environment) -> Result<(Config, Findi
     Ok((parsed.bundle, parsed.findings))
 }
 
-/// Returns the keys in `text` that are accepted but have no effect. They are no findings, because a file that has passed
-/// `check --strict` with an earlier release must still pass.
+/// Returns the keys in `text` that are accepted but have no effect. They are no findings, because nothing is wrong with
+/// a file that has them, and it must still pass `check --strict`.
 pub fn obsolete_keys(text: &Text) -> Vec<&'static str> {
     let root = decode(text).ok().and_then(|content| Some(tree(text.name(), &content).ok()?.1));
     let is_set = |key: &&str| root.as_ref().and_then(|root| root.at(key)).is_some();
@@ -128,6 +128,9 @@ pub(super) fn read(
         lint::unannounced_tags(bundle, tags, &mut report);
     }
     let failed = report.failed();
+    if let (Some(bundle), false) = (&bundle, failed) {
+        no_effect::warn(&root, bundle, &mut report);
+    }
     let findings = sources.findings(&root, report);
     match bundle {
         Some(bundle) if !failed => Ok(ParsedFile { root, sources, bundle, findings }),

@@ -220,8 +220,10 @@ mod tests {
 
     #[test]
     fn an_obsolete_key_gets_a_note_and_passes_the_strict_check() {
-        let released = "../tests/fixtures/5a321173/config/config-reference.yaml";
-        let (code, _, err) = outcome(released, |args| (args.skip_files, args.strict) = (true, true));
+        let file = std::env::temp_dir().join(format!("outrigger-obsolete-key-{}.yaml", std::process::id()));
+        std::fs::write(&file, "listeners: { http1_codec: hyper }\nroutes: []\n").unwrap();
+        let (code, _, err) = outcome(file.to_str().unwrap(), |args| args.strict = true);
+        std::fs::remove_file(&file).unwrap();
         assert_eq!(
             (code, err.as_str()),
             (0, "note: `listeners.http1_codec` has no effect, and can be removed\n")
