@@ -366,7 +366,7 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
       # none
       slow_calls: { duration: 1s, percent: 80 }
       # How long the circuit stays open, plus a random time of up to 50 %. A successful health check or connection to the endpoint
-      # closes the circuit at once
+      # ends this time early, and the circuit is then half-open
       open_time: 500ms
       # `open_time` doubles after each failed test request, up to this limit. If the endpoint asks for a pause with Retry-After,
       # the circuit also stays open for at most this time. Default: `open_time`

@@ -79,13 +79,13 @@ enum Verb {
     /// Read and write the replicated store
     #[command(subcommand)]
     Kv(kv::KvCommand),
-    /// List and change the shared routes, with their timeouts and retries
+    /// List and change the shared routes, which choose the service for a request
     #[command(subcommand)]
     Routes(routes::RoutesCommand),
     /// List and change the rules about who may call a service
     #[command(subcommand)]
     Intentions(intentions::IntentionsCommand),
-    /// List and change how calls to a service are balanced and protected
+    /// List and change the timeouts, retries, balancing and protection of calls to a service
     #[command(subcommand)]
     Policies(policies::PoliciesCommand),
     /// List and change the rate limits that all sidecars share

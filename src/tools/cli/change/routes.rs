@@ -9,7 +9,7 @@ use outrigger_console::{
     failure::Failure,
 };
 
-/// List and change the shared routes, with their timeouts and retries
+/// List and change the shared routes, which choose the service for a request
 #[derive(clap::Subcommand, Debug)]
 #[command(
     after_help = "A route in the store replaces the route with the same name in the file, on every sidecar.\n\n\
