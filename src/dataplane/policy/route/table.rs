@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use http::Method;
 use rustc_hash::FxHashMap;
 
 use super::{
@@ -31,8 +32,8 @@ use crate::request::RequestView;
 ///
 /// If no route of the exact host matches a request, the routes for suffixes and then those for any host are tried.
 ///
-/// A CORS preflight that no route matches gets the route of the request that it announces, if that has `cors` and so
-/// answers it.
+/// A CORS preflight gets the route of the request that it announces, if that has `cors` and so answers it. Only a route that
+/// lists `OPTIONS` takes it first.
 #[derive(Debug, Default)]
 pub struct RouteTable {
     pub(super) routes: Vec<Arc<RouteParams>>,
@@ -127,10 +128,13 @@ impl RouteTable {
     pub fn find_for(&self, host: &str, request: &RequestView<'_>) -> Option<usize> {
         let host = normalise_host(host);
         let found = self.candidates(&host).find_map(|routes| self.find_in_host(routes, request));
-        if found.is_some() || !self.has_cors {
+        if !self.has_cors || request.method != Method::OPTIONS {
             return found;
         }
-        self.find_for_preflight(&host, request)
+        if found.is_some_and(|route| self.routes[route].matcher.methods.contains(&Method::OPTIONS)) {
+            return found;
+        }
+        self.find_for_preflight(&host, request).or(found)
     }
 
     /// Returns the route at `index` of the compiled slice.
@@ -163,7 +167,7 @@ impl RouteTable {
                 Action::Direct(_) => false,
             })
         };
-        self.candidates(&host).find_map(decide).unwrap_or_else(|| self.preflight_reads_path(&host, request))
+        self.candidates(&host).find_map(decide).unwrap_or(false) || self.preflight_reads_path(&host, request)
     }
 
     /// Whether `request` is a preflight whose path decides if a route answers it.

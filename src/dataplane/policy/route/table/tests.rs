@@ -438,7 +438,8 @@ fn preflight(routes: &[RouteParams], method: &str, announced: &str) -> Option<us
         RequestView { host: "a", path: "/api/x", query: None, method, headers: &headers, upgrade: None };
     let mut routes: Vec<_> = routes.iter().cloned().map(Arc::new).collect();
     let short = RouteTable::compile(&routes);
-    assert!(short.find(&request).is_none() || short.reads_path(&request));
+    let is_answered = short.find(&request).is_some_and(|route| routes[route].traffic.cors.is_some());
+    assert!(!is_answered || short.reads_path(&request));
     routes.extend((0..FEW).map(|_| Arc::new(route(put("/other", &[])))));
     assert_eq!(RouteTable::compile(&routes).find(&request), short.find(&request));
     short.find(&request)
@@ -465,7 +466,14 @@ fn a_preflight_meets_conditions_on_the_headers_that_its_request_may_have() {
 }
 
 #[test]
-fn a_route_that_takes_a_preflight_as_it_is_keeps_it() {
+fn a_route_for_all_requests_gets_only_the_preflights_that_no_route_with_cors_answers() {
+    let routes = [with_cors(put("/api", &[])), route(on(&[], prefix("/")))];
+    assert_eq!(preflight(&routes, "PUT", ""), Some(0));
+    assert_eq!(preflight(&routes, "DELETE", ""), Some(1));
+}
+
+#[test]
+fn a_route_that_lists_options_keeps_a_preflight() {
     let options = RouteMatch { methods: vec![Method::OPTIONS], ..on(&[], prefix("/api")) };
     assert_eq!(preflight(&[with_cors(put("/api/x", &[])), route(options)], "PUT", ""), Some(1));
 }
