@@ -230,9 +230,12 @@ async fn a_listener_at_its_limit_closes_further_connections() {
 }
 
 #[tokio::test]
-async fn a_service_at_its_limit_takes_no_further_connection() {
+async fn a_service_at_its_limit_takes_no_further_connection_and_sends_none_to_its_backup() {
     let app = echo().await;
-    let limits = json!({ "services": { "postgres": { "limits": { "max_connections": 1 } } } });
+    let backup = greeting("backup").await;
+    let endpoints = json!([app.endpoint(), { "address": backup.endpoint(), "priority": 1 }]);
+    let limits =
+        json!({ "services": { "postgres": { "endpoints": endpoints, "limits": { "max_connections": 1 } } } });
     let sidecar = Sidecar::start(sidecar::with(postgres(&[app.endpoint()]), limits)).await;
     let listener = address(&sidecar, "db").await;
     let mut first = Client::connect(listener).await;

@@ -435,6 +435,7 @@ pub(crate) async fn connect(
     let key = source_hash(cluster, client.source);
     let header = proxy_header(cluster, client);
     let mut tried = [usize::MAX; MAX_ATTEMPTS];
+    let mut full_priority: Option<u8> = None;
     let mut last_failure = ConnectFailure { result: TcpResult::NoHealthyEndpoint, reason: "" };
     if cluster.params.only_healthy
         && cluster.awaits_checks()
@@ -458,8 +459,13 @@ pub(crate) async fn connect(
         let Some((index, mut admission)) = chosen else { return Err(last_failure) };
         tried[attempt] = index;
         let endpoint = &cluster.endpoints[index];
+        // A full endpoint has not failed, so its clients must not reach a backup, such as the standby of a database.
+        if full_priority.is_some_and(|full| endpoint.priority > full) {
+            continue;
+        }
         // Counts the new connection as well.
         if endpoint.live.in_flight() > cluster.params.limits.max_connections {
+            full_priority = Some(endpoint.priority);
             last_failure = ConnectFailure { result: TcpResult::UpstreamOverflow, reason: "" };
             continue;
         }
