@@ -460,7 +460,7 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
     dns: payments.example.com:80
     tls: # Default: none. TLS to services outside of the mesh
       # With `simple`, only the endpoint has a certificate. With `mutual`, the sidecar has one, too. `mesh` uses the mutual TLS of
-      # the mesh; example
+      # the mesh. Default: the mode that the other keys are for; example
       mode: mutual
       # With `mesh`, the identity that the endpoints must have. It can be in another trust domain. Default: the identity of the
       # service that this section describes

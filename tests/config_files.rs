@@ -422,7 +422,7 @@ fn every_shape_mistake_has_its_code_and_place() {
         ("services: { a: { endpoints: [] } }", "OR106 4:29"),
         ("services: { a: {} }", "OR114 4:16"),
         ("services: { a: { endpoints: [10.0.0.1:1], dns: 'a:1' } }", "OR114 4:43"),
-        ("services: { a: { endpoints: ['api:80'] } }", "OR112 4:30"),
+        ("services: { a: { endpoints: ['api:x'] } }", "OR112 4:30"),
         ("services: { a: { dns: api } }", "OR112 4:23"),
         ("telemetry: { access_log: { sample: 5 } }", "OR108 4:36"),
         ("telemetry: { log: { level: loud } }", "OR109 4:28"),
@@ -863,12 +863,24 @@ proptest! {
 }
 
 #[test]
+fn a_variable_of_another_proxy_in_a_header_gets_a_warning() {
+    for (value, warnings) in [("$remote_addr", 1), ("'%[src]'", 1), ("$5", 0)] {
+        let route =
+            format!("{{ service: api, headers: {{ request: {{ set: {{ x-real-ip: {value} }} }} }} }}");
+        let text = with(&format!("routes: [{route}]\nservices: {{ api: {{ endpoints: [127.0.0.1:9] }} }}"));
+        assert_eq!(parse(&text).unwrap().1.items().len(), warnings, "{value}");
+    }
+}
+
+#[test]
 fn keys_of_tls_that_would_have_no_effect_are_refused() {
     let service =
         |tls: &str| with(&format!("services: {{ api: {{ endpoints: [127.0.0.1:9], tls: {tls} }} }}\n"));
     for good in [
         "{ mode: disabled }",
         "{ mode: simple, server_name: api.example }",
+        "{ server_name: api.example }",
+        "{ cert_file: /a.pem, key_file: /a.key }",
         "{ mode: mutual, cert_file: /a.pem, key_file: /a.key, min_version: tls1.3 }",
     ] {
         assert_eq!(findings_of(&service(good)), Vec::<String>::new(), "{good}");
@@ -876,7 +888,7 @@ fn keys_of_tls_that_would_have_no_effect_are_refused() {
     for (wrong, codes) in [
         // This file has `mtls.mode: disabled`.
         ("{ mode: mesh }", vec!["OR304 4:53"]),
-        ("{ server_name: a }", vec!["OR106 4:51"]),
+        ("{}", vec!["OR106 4:51"]),
         ("{ mode: disabled, ca_file: /a.pem }", vec!["OR114 4:78"]),
         ("{ mode: simple, key_file: /a.key }", vec!["OR114 4:77"]),
         ("{ mode: mutual, cert_file: /a.pem }", vec!["OR106 4:51"]),

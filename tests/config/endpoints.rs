@@ -21,6 +21,7 @@ fn names_and_addresses_can_be_in_one_list() {
     assert_eq!(names, [("app1", 8080, 1, 0), ("app_2.test.", 81, 3, 1)]);
     let addresses: Vec<_> = source.addresses().iter().map(|endpoint| endpoint.address.to_string()).collect();
     assert_eq!(addresses, ["127.0.0.1:82", "unix:/run/a"]);
+    assert_eq!(source.addresses()[0].alternate, "[::1]:82".parse().ok());
     assert!(matches!(source, EndpointSource::Named { min_refresh, .. } if min_refresh.as_secs() == 1));
 }
 

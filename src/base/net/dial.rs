@@ -55,7 +55,7 @@ pub async fn dial(address: &EndpointAddress, timeout: Duration) -> Result<Stream
 /// connection is used. Cancel-safe as [`dial`].
 ///
 /// # Errors
-/// The failure of the last attempt, or [`DialError::TimedOut`] after `timeout` for both together.
+/// A prompt refusal of `first` or else the failure of the last attempt, or [`DialError::TimedOut`] after `timeout` for both together.
 pub async fn dial_happy_eyeballs(
     first: &EndpointAddress,
     second: &EndpointAddress,
@@ -229,6 +229,10 @@ async fn race(first: &EndpointAddress, second: &EndpointAddress) -> io::Result<S
     let mut one = pin!(connect(first));
     match tokio::time::timeout(CONNECTION_ATTEMPT_DELAY, &mut one).await {
         Ok(Ok(stream)) => return Ok(stream),
+        // A refusal says more than that this machine lacks the other IP version.
+        Ok(Err(refusal)) if refusal.kind() == io::ErrorKind::ConnectionRefused => {
+            return connect(second).await.map_err(|_| refusal);
+        }
         Ok(Err(_)) => return connect(second).await,
         Err(_) => {}
     }

@@ -166,6 +166,8 @@ pub struct NamedEndpoint {
 pub struct EndpointParams {
     /// Its address.
     pub address: EndpointAddress,
+    /// An address of the same host with the other IP version, for a second connection attempt.
+    pub alternate: Option<EndpointAddress>,
     /// 1 to 1000.
     pub weight: u32,
     /// 0 is used first, [`MAX_PRIORITY`](outrigger_policy::locality::MAX_PRIORITY) last.
@@ -180,7 +182,7 @@ pub struct EndpointParams {
 impl EndpointParams {
     /// Creates an endpoint with default weight and priority, and without tags.
     pub fn new(address: EndpointAddress) -> Self {
-        Self { address, weight: 1, priority: 0, tags: Tags::default(), node: None }
+        Self { address, alternate: None, weight: 1, priority: 0, tags: Tags::default(), node: None }
     }
 }
 

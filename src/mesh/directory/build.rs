@@ -175,17 +175,7 @@ impl Builder<'_> {
         let split = cached.versions.as_ref().map(|versions| &versions.split);
         let is_same_split = split == self.inputs.params.versions.get(&params.name);
         let is_same_kind = matches!(cached.tls, UpstreamTls::Pods(_)) == self.is_service_port(params);
-        // Those of a listed name are no endpoints, so they can change alone.
-        let has_same_alternates = match (&params.source, &found) {
-            (EndpointSource::Named { .. }, Some(found)) => cached
-                .endpoints
-                .iter()
-                .map(|endpoint| &endpoint.alternate)
-                .eq(&self.alternates(params, found)),
-            _ => true,
-        };
         (is_same_zone
-            && has_same_alternates
             && is_same_split
             && is_same_kind
             && reuse::is_unchanged(&cached, found.as_deref(), subsets))
@@ -197,7 +187,10 @@ impl Builder<'_> {
         let mut found: Vec<EndpointParams> = match &params.source {
             EndpointSource::Static(endpoints) => endpoints.clone(),
             EndpointSource::Dns { name, port, .. } => {
-                self.inputs.resolved.get(&Query::new(&params.name, name, *port)).cloned().unwrap_or_default()
+                let found = self.inputs.resolved.get(&Query::new(&params.name, name, *port));
+                let found = found.map_or(&[][..], Vec::as_slice);
+                let paired = found.iter().zip(alternates(found));
+                paired.map(|(endpoint, alternate)| EndpointParams { alternate, ..endpoint.clone() }).collect()
             }
             EndpointSource::Named { .. } => named::endpoints(params, self.inputs.resolved),
             EndpointSource::Mesh => {
@@ -214,23 +207,10 @@ impl Builder<'_> {
         found
     }
 
-    /// For each of the endpoints `found`, an address of the other IP version.
-    fn alternates(&self, params: &ClusterParams, found: &[EndpointParams]) -> Vec<Option<EndpointAddress>> {
-        match &params.source {
-            EndpointSource::Static(_) | EndpointSource::Mesh => vec![None; found.len()],
-            EndpointSource::Dns { .. } => alternates(found),
-            EndpointSource::Named { .. } => {
-                let mut alternates = named::alternates(params, self.inputs.resolved);
-                found.iter().map(|endpoint| alternates.remove(&endpoint.address)).collect()
-            }
-        }
-    }
-
     /// Builds a service with the `subsets` that routes select.
     fn cluster(&mut self, params: &Arc<ClusterParams>, subsets: &[Tags], local: bool) -> Cluster {
         let live = self.live.cluster(local, &params.name, self.inputs.discovered_at.unwrap_or(Mono::ZERO));
         let found = self.endpoint_params(params);
-        let alternates = self.alternates(params, &found);
         let metrics = ClusterMetrics::resolve(self.registry, &params.name);
         self.describe_instances(params, &found);
         let protection = Arc::new(FailureProtection {
@@ -246,8 +226,7 @@ impl Builder<'_> {
             .is_some_and(|check| params.only_healthy || (local && check.port.is_some()));
         let mut endpoints: Vec<Arc<Endpoint>> = found
             .into_iter()
-            .zip(alternates)
-            .map(|(endpoint, alternate)| {
+            .map(|endpoint| {
                 let label: Arc<str> = endpoint.address.to_string().into();
                 let (endpoint_live, is_new) =
                     self.live.endpoint(local, &params.name, &endpoint.address, self.inputs.seed);
@@ -261,7 +240,7 @@ impl Builder<'_> {
                     endpoint_live.warm_up(discovered_at);
                 }
                 Arc::new(Endpoint {
-                    alternate,
+                    alternate: endpoint.alternate,
                     serves_external_clients,
                     on_behalf_of: None,
                     live: endpoint_live,

@@ -246,6 +246,9 @@ impl Reloader {
         // Freeing a large configuration takes time as well.
         run_blocking(|| drop((before, replaced)));
         tracing::info!(trigger = trigger.as_str(), generation, changed = ?report.changed, "configuration reloaded");
+        if !report.warnings.is_empty() && trigger != ReloadTrigger::Store {
+            tracing::warn!("the configuration has warnings; `outrigger check` shows them");
+        }
         if !report.restart_required.is_empty() {
             tracing::warn!(keys = ?report.restart_required, "some changed configuration keys require a restart");
         }

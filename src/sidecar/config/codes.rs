@@ -198,7 +198,7 @@ codes! {
         the file with the roots in `mtls.federates_with`, or correct the identity.";
     WILDCARD = "OR326", "`*` and `{id}` are wildcards in other programs, but literal characters here, so the \
         path matches hardly any request. Use `path_prefix` for all paths below a path, and `path_regex` for \
-        other patterns.";
+        other patterns. Likewise, `$remote_addr` and `%[src]` in the value of a header are text.";
     MISSPELLED_CONDITION = "OR327", "The condition needs something that no request has when it is compared: a line \
         break (`>` and `|` of YAML keep the last one, `>-` does not), a space, a query or `..` in a path. Or it is \
         an empty prefix, which every value has.";

@@ -106,7 +106,7 @@ fn find_in_line(line: &str) -> Option<Found> {
             (None, '#') if last.is_whitespace() => return None,
             // A quotation mark that is not closed may have a typographic partner.
             (None, '"' | '\'') if !last.is_alphanumeric() && line[at + 1..].contains(character) => {
-                quote = Some(character)
+                quote = Some(character);
             }
             (None, _) => {
                 if let Some(found) = lookalike_at(line, at) {

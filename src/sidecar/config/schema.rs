@@ -52,7 +52,7 @@ mod tests {
             http_edits::TARGET_HEADERS.section,
             cors::CORS.section,
             services::CLUSTER.section,
-            services::ENDPOINT.section,
+            services::endpoints::ENDPOINT.section,
             &load_balancer::LOAD_BALANCER,
             &load_balancer::HASH_ON,
             resilience::LIMITS.section,

@@ -250,6 +250,7 @@ impl<'a> Candidate<'a> {
     fn endpoint(&self) -> EndpointParams {
         EndpointParams {
             address: self.address.clone(),
+            alternate: None,
             weight: u32::from(self.facts.weight).clamp(1, MAX_WEIGHT),
             priority: 0,
             tags: self.facts.tags.clone(),

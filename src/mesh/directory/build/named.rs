@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use rustc_hash::FxHashMap;
-
 use crate::inputs::{Query, Resolved};
 use outrigger_snapshot::{ClusterParams, EndpointParams, NamedEndpoint};
 use outrigger_types::EndpointAddress;
@@ -14,27 +12,14 @@ const MAX_WEIGHT: u32 = 1000;
 /// The listed addresses, and those of the listed names; sorted, each address once. A name that has no address yet is left out.
 ///
 /// A name with both IP versions gives only its IPv4 addresses, because it would otherwise have twice its weight. The
-/// others are [`alternates`].
+/// others are their alternates.
 pub(super) fn endpoints(params: &ClusterParams, resolved: &Resolved) -> Vec<EndpointParams> {
     let mut found = params.source.addresses().to_vec();
     for named in params.source.names() {
-        let (preferred, _) = by_family(&params.name, named, resolved);
-        found.extend(of_name(named, &preferred));
+        let (preferred, others) = by_family(&params.name, named, resolved);
+        found.extend(of_name(named, &preferred, &others));
     }
     merge_duplicates(found)
-}
-
-/// For each IPv4 address of a name, one of its IPv6 addresses.
-pub(super) fn alternates(
-    params: &ClusterParams,
-    resolved: &Resolved,
-) -> FxHashMap<EndpointAddress, EndpointAddress> {
-    let mut alternates = FxHashMap::default();
-    for named in params.source.names() {
-        let (preferred, others) = by_family(&params.name, named, resolved);
-        alternates.extend(preferred.into_iter().zip(others.into_iter().cycle()));
-    }
-    alternates
 }
 
 /// The addresses of the preferred IP version that the name has, and the others.
@@ -50,12 +35,18 @@ fn by_family(
     if v4.is_empty() { (v6, v4) } else { (v4, v6) }
 }
 
-fn of_name(named: &NamedEndpoint, addresses: &[EndpointAddress]) -> Vec<EndpointParams> {
+fn of_name(
+    named: &NamedEndpoint,
+    addresses: &[EndpointAddress],
+    alternates: &[EndpointAddress],
+) -> Vec<EndpointParams> {
     // A host that comes back with another address keeps its hash keys and its sessions.
     let node: Option<Arc<str>> =
         (addresses.len() == 1).then(|| format!("{}:{}", named.host, named.port).into());
+    let mut alternates = alternates.iter().cycle();
     let endpoint = |address: &EndpointAddress| EndpointParams {
         address: address.clone(),
+        alternate: alternates.next().cloned(),
         weight: named.weight,
         priority: named.priority,
         tags: named.tags.clone(),
@@ -130,9 +121,9 @@ mod tests {
             [("a", 3, &["10.0.0.1:80", "[fd00::1]:80"]), ("b", 2, &["[fd00::2]:80"])];
         assert_eq!(weights(&items), ["10.0.0.1:80 3", "10.0.0.9:80 1", "[fd00::2]:80 2"]);
         let (params, resolved) = service(&items);
-        let pairs: Vec<_> =
-            alternates(&params, &resolved).iter().map(|(v4, v6)| format!("{v4} {v6}")).collect();
-        assert_eq!(pairs, ["10.0.0.1:80 [fd00::1]:80"]);
+        let alternates: Vec<_> =
+            endpoints(&params, &resolved).into_iter().map(|endpoint| endpoint.alternate).collect();
+        assert_eq!(alternates, ["[fd00::1]:80".parse().ok(), None, None]);
     }
 
     #[test]

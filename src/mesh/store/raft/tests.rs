@@ -423,7 +423,7 @@ fn a_leader_is_always_in_contact_with_itself() {
 #[test]
 fn a_restarted_replica_grants_no_vote_until_its_promise_to_the_leader_expires() {
     let backend: Arc<dyn StorageBackend> = Arc::new(Memory::default());
-    let ballot = protocol::write(&Ballot::new(Vote::new(1 << 20, 7), Some(log_id(1 << 19, 1 << 20))));
+    let ballot = protocol::write(&types::Ballot::new(Vote::new(1 << 20, 7), Some(log_id(1 << 19, 1 << 20))));
     let call = |method| Call {
         method: Method::parse(method).unwrap(),
         from: 7,

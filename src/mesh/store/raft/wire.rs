@@ -22,8 +22,8 @@ pub(super) enum AppendResponse {
 
 impl AppendResponse {
     /// `last` is the [`last_log_id`] of the request.
-    pub(super) fn new(result: AppendResult<TypeConfig>, last: Option<LogId>) -> Self {
-        match result {
+    pub(super) fn new(result: &AppendResult<TypeConfig>, last: Option<LogId>) -> Self {
+        match *result {
             Ok(accepted) if accepted == last => Self::Success,
             Ok(accepted) => Self::PartialSuccess(accepted),
             Err(AppendError::Conflict { .. }) => Self::Conflict,
@@ -85,7 +85,7 @@ mod tests {
             (Err(AppendError::Conflict { log_id: log_id(4), hint: None }), &[2]),
             (Err(AppendError::HigherVote(Vote::new(3, 8))), &[3, 3, 8, 0]),
         ] {
-            assert_eq!(protocol::write(&AppendResponse::new(result.clone(), last_log_id(&request))), bytes);
+            assert_eq!(protocol::write(&AppendResponse::new(&result, last_log_id(&request))), bytes);
             assert_eq!(protocol::read::<AppendResponse>(bytes).unwrap().into_result(&request), Some(result));
         }
         assert_eq!(AppendResponse::PartialSuccess(Some(log_id(7))).into_result(&request), None);

@@ -75,6 +75,8 @@ fn warn_on_rate_limits(owner: &Node, limits: &[RateLimitParams], config: &Config
 fn max_endpoints(service: &ClusterParams) -> Option<usize> {
     match &service.source {
         EndpointSource::Static(endpoints) => Some(endpoints.len()),
+        // A listed name is usually one host; `dns` is for a name that stands for many.
+        EndpointSource::Named { addresses, names, .. } => Some(addresses.len() + names.len()),
         EndpointSource::Dns { .. } | EndpointSource::Mesh => None,
     }
 }

@@ -13,7 +13,10 @@ use outrigger_policy::{
     outlier::{ConsecutiveParams, OutlierParams, SuccessRateParams},
     panic_threshold::{PriorityLevel, in_panic},
 };
-use outrigger_snapshot::{ClusterParams, EndpointSource, Protocol, UpstreamTlsParams};
+use outrigger_snapshot::{
+    ClusterParams, EndpointSource, Protocol, UpstreamTlsParams, listeners::TcpListenerParams,
+};
+use outrigger_types::Tags;
 
 /// A service, and how it is used.
 #[derive(Debug)]
@@ -51,7 +54,7 @@ pub(super) fn with_their_use(config: &Config) -> Services<'_> {
             service.calls.push(service.params.calls.clone());
         }
     }
-    for (name, subset) in config.listeners.tcp.iter().flat_map(|listener| listener.targets()) {
+    for (name, subset) in config.listeners.tcp.iter().flat_map(TcpListenerParams::targets) {
         let Some(service) = services.get_mut(&**name) else { continue };
         service.has_tcp_listener = true;
         service.has_subset |= !subset.is_empty();
@@ -185,7 +188,8 @@ fn circuit_breaker(service: &ClusterParams, keys: &mut Cancelled) {
         keys.add(
             &["circuit_breaker"],
             "cannot open: `panic_threshold` keeps the only endpoint in use",
-            "set `panic_threshold: 0` in the service to fail fast with 503, or add an endpoint",
+            "set `panic_threshold: 0` in the service to fail fast with 503, or add an endpoint; a name with several \
+             addresses belongs under `dns`",
         );
     } else if count.map_or(threshold == 100, keeps_all) {
         keys.add(
@@ -278,10 +282,11 @@ fn health_check(service: &ClusterParams, keys: &mut Cancelled) {
 
 /// Returns whether a single unhealthy or ejected endpoint starts panic mode, in which it is used again.
 fn panics_at_first_failure(service: &ClusterParams) -> bool {
-    let (EndpointSource::Static(endpoints), Some(count)) = (&service.source, max_endpoints(service)) else {
-        return false;
-    };
-    let has_failover = endpoints.windows(2).any(|pair| pair[0].priority != pair[1].priority);
+    let Some(count) = max_endpoints(service) else { return false };
+    let of_addresses = service.source.addresses().iter().map(|endpoint| endpoint.priority);
+    let priorities: Vec<u8> =
+        of_addresses.chain(service.source.names().iter().map(|named| named.priority)).collect();
+    let has_failover = priorities.windows(2).any(|pair| pair[0] != pair[1]);
     if service.only_healthy || has_failover {
         return false;
     }
@@ -292,12 +297,9 @@ fn panics_at_first_failure(service: &ClusterParams) -> bool {
 
 fn zones(service: &ClusterParams, config: &Config, keys: &mut Cancelled) {
     // Only the members of a mesh may be in any zone.
-    let has_endpoint = |is_in: &dyn Fn(&str) -> bool| match &service.source {
-        EndpointSource::Static(endpoints) => {
-            endpoints.iter().filter_map(|endpoint| endpoint.tags.zone()).any(is_in)
-        }
-        EndpointSource::Dns { .. } => false,
-        EndpointSource::Mesh => true,
+    let has_endpoint = |is_in: &dyn Fn(&str) -> bool| {
+        service.source == EndpointSource::Mesh
+            || service.source.listed_tags().filter_map(Tags::zone).any(is_in)
     };
     if service.zones.groups_by_zone() && !has_endpoint(&|_| true) {
         keys.add(

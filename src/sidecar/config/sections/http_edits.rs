@@ -9,7 +9,7 @@ use crate::{
     fields::named_entries,
     form,
     keys::keys,
-    report::{Report, error},
+    report::{Report, error, warning},
     show::headers,
     span::Span,
     tree::Node,
@@ -60,11 +60,25 @@ pub(super) fn header_values(node: &Node, report: &mut Report) -> Option<Vec<(Hea
                 .label("header names are case-insensitive")
                 .add_to(report);
         }
+        warn_on_variable(&entry.value, report);
         if check_editable(&name, entry.key_span, report).is_some() {
             fields.push((name, value));
         }
     }
     Some(fields)
+}
+
+/// Warns about a value that is a variable of nginx or HAProxy, such as `$remote_addr` or `%[src]`.
+fn warn_on_variable(value: &Node, report: &mut Report) {
+    let Some(scalar) = value.scalar().filter(|scalar| !scalar.secret) else { return };
+    let is_name =
+        |name: &str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+    if scalar.text.strip_prefix('$').is_some_and(is_name) || scalar.text.contains("%[") {
+        warning(codes::WILDCARD, value.span, "header values have no variables")
+            .label("sent as this text")
+            .help("the sidecar sets `X-Forwarded-For`, `X-Forwarded-Host` and `X-Forwarded-Proto` by itself")
+            .add_to(report);
+    }
 }
 
 /// Reports headers that only the proxy may set.

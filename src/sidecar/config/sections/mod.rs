@@ -4,7 +4,6 @@ pub(super) mod admin;
 pub(super) mod cors;
 pub(super) mod dns;
 pub(super) mod egress;
-mod endpoints;
 pub(super) mod etcd;
 pub(super) mod ext_authz;
 pub(super) mod health_check;

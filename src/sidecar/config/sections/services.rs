@@ -1,16 +1,13 @@
 //! `services` (destinations of routes) and `service` (the local application).
 
-use std::{
-    collections::HashMap,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
-    sync::Arc,
-};
+pub(crate) mod endpoints;
+
+use std::{collections::HashMap, sync::Arc};
 
 use serde_json::Value;
 
 use super::{
     egress::EGRESS,
-    endpoints,
     health_check::{CHECKS, LOCAL_CHECKS, use_strict_defaults},
     load_balancer::{AFFINITY, BALANCER, FALLBACKS, TAGS, ZONE_ROUTING},
     process::POOL_IDLE_TIMEOUT,
@@ -20,7 +17,7 @@ use super::{
     upstream_tls::{self, UPSTREAM},
 };
 use crate::{
-    codec::{Codec, Count, DURATION, FLAG, LIMIT, Plain, WAIT, Words, text},
+    codec::{Count, DURATION, FLAG, LIMIT, Plain, WAIT, Words, text},
     codes,
     defaults::{self, Inherited},
     fields::{Fields, named_entries},
@@ -37,7 +34,7 @@ use outrigger_policy::{
     balance::BalanceParams, call::CallParams, egress::EgressParams, traffic::TrafficParams,
 };
 use outrigger_snapshot::{ClusterParams, EndpointSource, Protocol, UpstreamTlsParams};
-use outrigger_types::{EndpointAddress, ProxyVersion, Tags};
+use outrigger_types::{ProxyVersion, Tags};
 
 pub(super) const MAX_WEIGHT: u32 = 1000;
 /// Values of `protocol`.
@@ -326,10 +323,6 @@ pub(crate) fn show(cluster: &ClusterParams) -> Value {
     endpoints::show(&cluster.source, &mut fields);
     Value::Object(fields)
 }
-
-/// Stands for a required address until it is read.
-pub(super) const NO_ADDRESS: EndpointAddress =
-    EndpointAddress::Tcp(SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0));
 
 keys! {
     static SERVICE: LocalServiceParams = "service", "name: web, address: 127.0.0.1:8080" {

@@ -56,8 +56,18 @@ keys! {
 
 fn read(node: &Node, report: &mut Report) -> Option<UpstreamTlsParams> {
     let fields = Fields::open(node, &UPSTREAM_TLS, report)?;
-    let mode = fields
-        .required("mode", "mode: simple", report, |node, report| value::word(node, &MODES, &[], report))?;
+    let mode = match fields.get("mode") {
+        Some(node) => value::word(node, &MODES, &[], report)?,
+        None if fields.get("identity").is_some() => UpstreamTlsMode::Mesh,
+        None if fields.get("cert_file").is_some() || fields.get("key_file").is_some() => {
+            UpstreamTlsMode::Mutual
+        }
+        None if EXTERNAL_ONLY_KEYS.iter().any(|key| fields.get(key).is_some()) => UpstreamTlsMode::Simple,
+        None => {
+            fields.require("mode", "mode: simple", report);
+            return None;
+        }
+    };
     let identity = fields.optional("identity", report, |node, report| {
         form::parsed(
             node,

@@ -8,7 +8,9 @@ use tokio::{sync::watch, task::AbortHandle};
 use super::{CheckFailure, Schedule, check_once, other_port};
 use outrigger_policy::health::{CheckResult, HealthState, Thresholds, Transition};
 use outrigger_rt::clock;
-use outrigger_snapshot::{Cluster, Endpoint, EndpointId, HealthCheckParams, SelectionId, SnapshotCell};
+use outrigger_snapshot::{
+    Cluster, Endpoint, EndpointId, EndpointSource, HealthCheckParams, SelectionId, SnapshotCell,
+};
 use outrigger_types::EndpointAddress;
 
 /// Time between two connections to an application that has refused one.
@@ -136,13 +138,10 @@ async fn check_address(
     }
 }
 
-/// The IPv6 address of a listed name, at which requests reach a host that refuses IPv4. With `dns`, such an address is an
+/// The IPv6 address at which requests reach a host that refuses IPv4. With `dns`, such an address is an
 /// endpoint with checks of its own.
-fn alternate_of_listed_name<'a>(
-    cluster: &'a Cluster,
-    address: &EndpointAddress,
-) -> Option<&'a EndpointAddress> {
-    if cluster.params.source.names().is_empty() {
+fn alternate_of<'a>(cluster: &'a Cluster, address: &EndpointAddress) -> Option<&'a EndpointAddress> {
+    if matches!(cluster.params.source, EndpointSource::Dns { .. }) {
         return None;
     }
     cluster.endpoints.iter().find(|endpoint| endpoint.address == *address)?.alternate.as_ref()
@@ -163,7 +162,7 @@ async fn check_loop(
         let service = &current.params.name;
         let mut checked = check_address(&current, &endpoint.address, &params).await;
         if let Err(CheckFailure::Connect(_)) = checked
-            && let Some(alternate) = alternate_of_listed_name(&current, &endpoint.address)
+            && let Some(alternate) = alternate_of(&current, &endpoint.address)
             && check_address(&current, alternate, &params).await.is_ok()
         {
             checked = Ok(());

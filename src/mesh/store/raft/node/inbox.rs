@@ -44,7 +44,7 @@ impl Node {
             let last = last_log_id(&request);
             let membership = request.entries.iter().rev().find_map(RaftEntry::get_membership);
             let result = elections::deliver(&raft, self.id, membership, raft.append_entries(request)).await;
-            result.map(|result| AppendResponse::new(result, last))
+            result.map(|result| AppendResponse::new(&result, last))
         };
         let vote = async |ballot: Ballot| {
             // Taking part in this election must break no promise of this replica.

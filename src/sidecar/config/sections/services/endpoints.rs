@@ -1,13 +1,15 @@
 //! `endpoints`, `dns` and `dns_refresh` of a service: where its endpoints come from.
 
-use std::{collections::HashMap, fmt, net::IpAddr, sync::Arc};
+use std::{
+    collections::HashMap,
+    fmt,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::Arc,
+};
 
 use serde_json::{Map, Value};
 
-use super::{
-    load_balancer::TAGS,
-    services::{Discovery, MAX_WEIGHT, NO_ADDRESS},
-};
+use super::{Discovery, MAX_WEIGHT};
 use crate::{
     codec::{Codec, Count, DURATION, WAIT, text},
     codes, defaults,
@@ -15,6 +17,7 @@ use crate::{
     form,
     keys::keys,
     report::{Report, error, warning},
+    sections::load_balancer::TAGS,
     show::put,
     span::Span,
     tree::{Content, Node},
@@ -28,6 +31,7 @@ use outrigger_types::{EndpointAddress, Tags};
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Item {
     address: Target,
+    alternate: Option<EndpointAddress>,
     weight: u32,
     priority: u8,
     tags: Tags,
@@ -43,9 +47,10 @@ keys! {
     static ENDPOINT: Item = "endpoint", "address: 10.0.0.1:8443, weight: 2" {
         "address" => address: text(target); needs "10.0.0.1:8443"; aliases ["url", "host"],
         "weight" => weight: Count(1..=MAX_WEIGHT),
-        "priority" => priority: Count(0..=MAX_PRIORITY.into()),
+        "priority" => priority: Count(0..=MAX_PRIORITY.into()); aliases ["backup"],
         "tags" => tags: TAGS; aliases ["metadata", "labels"],
     }
+    rest { alternate: _ }
 }
 
 /// Reads the source of a service's endpoints, and the position of each of its [`EndpointSource::addresses`].
@@ -71,10 +76,10 @@ pub(super) fn source(
     let mut addresses = Vec::new();
     let mut spans = Vec::new();
     let mut names = Vec::new();
-    for (Item { address, weight, priority, tags }, span) in items(node, report)? {
+    for (Item { address, alternate, weight, priority, tags }, span) in items(node, report)? {
         match address {
             Target::Address(address) => {
-                addresses.push(EndpointParams { address, weight, priority, tags, node: None });
+                addresses.push(EndpointParams { address, alternate, weight, priority, tags, node: None });
                 spans.push(span);
             }
             Target::Name(host, port) => names.push(NamedEndpoint { host, port, weight, priority, tags }),
@@ -175,11 +180,18 @@ fn items(node: &Node, report: &mut Report) -> Option<Vec<(Item, Span)>> {
 }
 
 fn item(node: &Node, report: &mut Report) -> Option<(Item, Span)> {
-    if !matches!(node.content, Content::Map(_)) {
-        return Some((Item::new(target(node, report)?), node.span));
+    let (mut item, address) = if matches!(node.content, Content::Map(_)) {
+        (ENDPOINT.read(node, &Item::new(Target::Address(NO_ADDRESS)), report)?, node.get("address")?)
+    } else {
+        (Item::new(target(node, report)?), node)
+    };
+    // `localhost` is read as 127.0.0.1, but a server that listens on that name may have only ::1, as those of Node do.
+    if let Target::Address(EndpointAddress::Tcp(v4)) = item.address
+        && form::strip_url(&address.scalar()?.text).starts_with("localhost:")
+    {
+        item.alternate = Some(EndpointAddress::Tcp((Ipv6Addr::LOCALHOST, v4.port()).into()));
     }
-    let item = ENDPOINT.read(node, &Item::new(Target::Address(NO_ADDRESS)), report)?;
-    Some((item, node.get("address")?.span))
+    Some((item, address.span))
 }
 
 /// Reads `ip:port`, `name:port` or `unix:/path`.
@@ -209,12 +221,14 @@ fn target(node: &Node, report: &mut Report) -> Option<Target> {
 fn to_items(source: &EndpointSource) -> Vec<Item> {
     let addresses = source.addresses().iter().map(|endpoint| Item {
         address: Target::Address(endpoint.address.clone()),
+        alternate: None,
         weight: endpoint.weight,
         priority: endpoint.priority,
         tags: endpoint.tags.clone(),
     });
     let names = source.names().iter().map(|endpoint| Item {
         address: Target::Name(Arc::clone(&endpoint.host), endpoint.port),
+        alternate: None,
         weight: endpoint.weight,
         priority: endpoint.priority,
         tags: endpoint.tags.clone(),
@@ -231,7 +245,7 @@ fn show_item(item: &Item) -> Value {
 
 impl Item {
     fn new(address: Target) -> Self {
-        Self { address, weight: 1, priority: 0, tags: Tags::default() }
+        Self { address, alternate: None, weight: 1, priority: 0, tags: Tags::default() }
     }
 }
 
@@ -243,3 +257,7 @@ impl fmt::Display for Target {
         }
     }
 }
+
+/// Stands for a required address until it is read.
+const NO_ADDRESS: EndpointAddress =
+    EndpointAddress::Tcp(SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0));
