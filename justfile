@@ -35,5 +35,5 @@ peers *ARGS:
 
 # Show where the time and the instructions of a request go; needs perf, valgrind, strace and h2load
 profile *ARGS:
-    OUTRIGGER_TEXT_ORDER=off cargo build --locked --release --bins --examples
+    cargo build --locked --release --bins --examples
     python3 benches/peers/budget.py {{ ARGS }}

@@ -1,4 +1,4 @@
-//! What the linker gets: the settings of the allocator, and for optimised builds an order that places the functions that
+//! What the linker gets: the settings of the allocator, and for distributed builds an order that places the functions that
 //! every sidecar runs next to each other (ADR 0036).
 //!
 //! `OUTRIGGER_TEXT_ORDER=off` disables the order, for linkers without support for linker scripts. build/pgo.sh
@@ -14,8 +14,8 @@ use std::{
 const ORDER: &str = "build/text.order";
 const SWITCH: &str = "OUTRIGGER_TEXT_ORDER";
 const LIST: &str = "OUTRIGGER_TEXT_LIST";
-/// Profiles for distributed or measured builds. Others are linked too often.
-const ORDERED_PROFILES: [&str; 4] = ["release", "dist", "pgo", "profiling"];
+/// Profiles for distributed builds. Linking with the order takes more than half a minute.
+const ORDERED_PROFILES: [&str; 2] = ["dist", "pgo"];
 /// Linkers without support for `SECTIONS`.
 const WITHOUT_SCRIPTS: [&str; 3] = ["mold", "wild", "gold"];
 /// Flags of rustc that select a linker.

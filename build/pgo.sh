@@ -47,7 +47,7 @@ build() {
     local flags
     read -ra flags <<<"${RUSTFLAGS:-}"
     CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && flags+=("$1") && echo "${flags[*]}") cargo build "${cargo_flags[@]}" \
-        --profile pgo --bin outrigger --features kubernetes --target "$tuple" --target-dir "$work"
+        --profile pgo --package outrigger --bin outrigger --features kubernetes --target "$tuple" --target-dir "$work"
 }
 
 app=${ECHO_APP_BIN:-$target/debug/examples/echo_app}

@@ -2,7 +2,7 @@
 """Shows where the cost of a request goes in one sidecar: CPU time by part (perf), instructions by part, allocations and
 cache misses (callgrind), and system calls (strace). The counts are stable on a busy machine; the times are not.
 
-    OUTRIGGER_TEXT_ORDER=off cargo build --release --bins --examples && benches/peers/budget.py
+    cargo build --release --bins --examples && benches/peers/budget.py
 
 With the usual order of functions, callgrind would not find their names."""
 
@@ -35,7 +35,7 @@ TIMED_REQUESTS = 256_000
 PARTS = {
     "kernel": r"^\[k\]",
     "copying and comparing memory": r"mem(cpy|move|set|cmp)|bcmp",
-    "allocator": r"_rjem_|__rust_(de|re)?alloc|tcache|raw_vec",
+    "allocator": r"_rjem_|__rust_(de|re)?alloc|tcache|^(arena|bin|edata|eset|extent|pa)_|raw_vec",
     "clock": r"clock_gettime|vdso|Timespec|time::Instant|rt::clock",
     "framing guard": r"message::framing",
     "HTTP/1 codec": r"message::http1|httparse|hyper",

@@ -207,6 +207,7 @@ pub struct AnyMemberTls {
 
 impl AnyMemberTls {
     /// As [`PeerTls::epoch`].
+    #[inline]
     pub fn epoch(&self) -> u64 {
         self.generation.load(Acquire)
     }
@@ -265,6 +266,7 @@ impl PeerTls {
 
     /// Number of replacements of the TLS material. A connection from before the last one takes no new requests: it was
     /// opened with the old certificate, or the server's certificate may no longer be trusted.
+    #[inline]
     pub fn epoch(&self) -> u64 {
         self.generation.load(Acquire)
     }
@@ -334,6 +336,7 @@ impl MeshTls {
     }
 
     /// Number of changes of the trusted roots or revocation lists. Older connections should be closed soon.
+    #[inline]
     pub fn epoch(&self) -> u64 {
         self.epoch.load(Acquire)
     }
@@ -371,6 +374,7 @@ impl MeshTls {
     }
 
     /// Whether the identity is withdrawn.
+    #[inline]
     pub fn is_withdrawn(&self) -> bool {
         self.material.peek().leaf.is_withdrawn.load(Acquire)
     }

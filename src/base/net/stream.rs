@@ -68,7 +68,7 @@ impl Stream {
             Self::Tcp(stream) => *stream = copy_tcp(stream)?,
             Self::Batched(stream) => *stream = BatchedTcp::new(copy_tcp(stream.socket())?),
             Self::Unix(stream) => {
-                *stream = UnixStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?
+                *stream = UnixStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?;
             }
             Self::Tls(stream) => stream.get_mut().0.io.move_to_this_runtime()?,
         }
@@ -119,6 +119,7 @@ impl Stream {
 }
 
 impl AsyncRead for Stream {
+    #[inline]
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_read(cx, buf),
@@ -130,6 +131,7 @@ impl AsyncRead for Stream {
 }
 
 impl AsyncWrite for Stream {
+    #[inline]
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_write(cx, buf),
@@ -139,6 +141,7 @@ impl AsyncWrite for Stream {
         }
     }
 
+    #[inline]
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -160,6 +163,7 @@ impl AsyncWrite for Stream {
         true
     }
 
+    #[inline]
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Tcp(stream) => Pin::new(stream).poll_flush(cx),

@@ -21,6 +21,8 @@ pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
 /// before it starts more of the same.
 #[must_use = "whoever starts the work waits for it"]
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    // Boxed for the same reason as in `Spawner::spawn`.
+    let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
     tokio::task::spawn_blocking(work)
 }
 

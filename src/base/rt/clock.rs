@@ -25,11 +25,13 @@ fn origin() -> Instant {
 }
 
 /// Monotonic time since the first call in this process. Never goes back, whatever the wall clock does.
+#[inline]
 pub fn now() -> Mono {
     Mono::from_nanos(u64::try_from(origin().elapsed().as_nanos()).unwrap_or(u64::MAX))
 }
 
 /// Converts `at` to an instant for the async runtime's timers.
+#[inline]
 pub fn instant(at: Mono) -> Instant {
     origin() + Duration::from_nanos(at.as_nanos())
 }

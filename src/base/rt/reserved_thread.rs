@@ -1,6 +1,6 @@
 //! A thread that is reserved for a few tasks.
 
-use std::{io, time::Duration};
+use std::{io, pin::Pin, time::Duration};
 
 use tokio::{
     runtime::{Builder, Handle, Runtime},
@@ -63,6 +63,8 @@ impl Spawner {
         tasks: &mut JoinSet<T>,
         work: impl Future<Output = T> + Send + 'static,
     ) {
+        // tokio compiles its machinery for tasks once for each type of future, so all futures get the same type.
+        let work: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(work);
         tasks.spawn_on(work, &self.0);
     }
 }

@@ -4,6 +4,7 @@
 mod address;
 mod backoff;
 mod claims;
+mod collect_map;
 mod decode;
 mod endpoint_state;
 mod error_chain;
@@ -33,6 +34,7 @@ pub mod virtual_network;
 pub use address::{AddressError, BYPASS_SOURCE_PORTS, DNS_PORT, EndpointAddress};
 pub use backoff::Backoff;
 pub use claims::Claims;
+pub use collect_map::CollectMap;
 pub use decode::{EncodingError, decode_text, secret_line};
 pub use endpoint_state::{Circuit, EjectionCause, EndpointState, TripCause};
 pub use error_chain::error_chain;

@@ -269,6 +269,7 @@ impl TrackRecord {
     }
 
     /// Returns how many usual requests are unanswered, and for how long the endpoint has answered nothing.
+    #[inline]
     pub fn silence(&self, now: Mono) -> (u32, Duration) {
         (self.unanswered_usual.load(Relaxed), now.since(self.silent_since.get()))
     }
@@ -382,6 +383,7 @@ impl Time {
         self.0.store(time.as_nanos(), Relaxed);
     }
 
+    #[inline]
     fn is_within(&self, span: Duration, now: Mono) -> bool {
         self.get() != Mono::ZERO && now.since(self.get()) < span
     }

@@ -59,6 +59,7 @@ impl Cluster {
     /// Counts a request as in flight until the guard is dropped. Returns `None`, without counting, if the limit is
     /// reached.
     #[must_use]
+    #[inline]
     pub fn try_begin_request(&self) -> Option<ActiveRequest> {
         // Increment before the comparison: of two requests that see the last free slot, only one may get it.
         let before = self.live.requests.fetch_add(1, Relaxed);
@@ -202,6 +203,7 @@ impl Cluster {
     }
 
     /// The endpoints for requests with the selection `id`. An ID from another snapshot selects all endpoints.
+    #[inline]
     pub fn selection(&self, id: SelectionId) -> &Selection {
         self.selections.get(id.0).unwrap_or(&self.selections.0)
     }

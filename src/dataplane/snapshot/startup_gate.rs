@@ -36,6 +36,7 @@ impl StartupGate {
     }
 
     /// Whether callers are admitted.
+    #[inline]
     pub fn is_open(&self) -> bool {
         self.is_open.load(Acquire)
     }

@@ -78,6 +78,7 @@ impl UpstreamTls {
     }
 
     /// Changes when existing connections should take no new requests.
+    #[inline]
     pub fn epoch(&self) -> TlsEpoch {
         match self {
             Self::None => TlsEpoch::Plain,

@@ -21,7 +21,7 @@ use outrigger_snapshot::{
     ClusterParams, EndpointSource, KubernetesServices, MeshSnapshot, NamedService, Protocol, ServiceNames,
     SnapshotCell, VirtualAddresses,
 };
-use outrigger_types::{Live, Mono, Tags};
+use outrigger_types::{CollectMap as _, Live, Mono, Tags};
 
 /// Name of the route to a service that is called by its name. No written route has a colon in its name.
 pub fn named_route(service: &str) -> String {
@@ -228,7 +228,7 @@ impl Names {
         let Some(params) = self.configured.as_ref().filter(|params| params.by_name.is_some()) else { return };
         let with_http = self.announced.iter().filter(|(_, is_tcp)| !**is_tcp).map(|(name, _)| name);
         let mut known: BTreeMap<&Arc<str>, Option<usize>> =
-            with_http.chain(self.kubernetes.port_names()).map(|name| (name, None)).collect();
+            with_http.chain(self.kubernetes.port_names()).map(|name| (name, None)).collect_map();
         known.extend(params.clusters.iter().map(|cluster| (&cluster.name, None)));
         // A service that a canary has replaced may have no members left.
         known.extend(params.canaries.iter().map(|canary| (&canary.service, None)));
@@ -237,7 +237,7 @@ impl Names {
             known.remove(&cluster.name);
         }
         let mut is_tcp: BTreeMap<_, _> =
-            self.announced.iter().map(|(name, is_tcp)| (name, *is_tcp)).collect();
+            self.announced.iter().map(|(name, is_tcp)| (name, *is_tcp)).collect_map();
         // Settings such as a timeout do not say that a service of the mesh uses HTTP.
         let declared = params
             .clusters

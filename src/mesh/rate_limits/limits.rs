@@ -6,7 +6,7 @@ use crate::core::{Ledger, LimitId, MAX_ROWS, Report};
 use outrigger_identity::sha256;
 use outrigger_policy::limit::{LimitKey, RateLimitParams};
 use outrigger_snapshot::{RateLimiter, ShareTable};
-use outrigger_types::{Direction, Mono};
+use outrigger_types::{CollectMap as _, Direction, Mono};
 
 #[derive(Debug, Default)]
 pub(crate) struct Limits {
@@ -58,7 +58,7 @@ impl Limits {
         let limits = self.limits.iter().filter_map(|(id, limit)| {
             Some((exported_id(*id, &limit.params), report.limits.get(id)?.clone()))
         });
-        Report { round: report.round, limits: limits.collect() }
+        Report { round: report.round, limits: limits.collect_map() }
     }
 
     /// Undoes the [`Self::export`] of an instance of another service.
@@ -67,7 +67,7 @@ impl Limits {
             .limits
             .iter()
             .filter_map(|(id, limit)| Some((*id, report.limits.remove(&exported_id(*id, &limit.params))?)));
-        Report { limits: limits.collect(), round: report.round }
+        Report { limits: limits.collect_map(), round: report.round }
     }
 
     pub(crate) fn forget(&mut self, is_gone: impl Fn(u64) -> bool) {

@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 
 use outrigger_api::sidecar::{MemberCounts, MemberList, MeshMember};
 use outrigger_membership::{Health, Member, MemberId, MemberState, MembershipView, Routable};
-use outrigger_types::{CERTIFICATE_TAG, Mono};
+use outrigger_types::{CERTIFICATE_TAG, CollectMap as _, Mono};
 
 /// All members, sorted by name; those without a known name come last.
 pub fn member_list(view: &MembershipView, now: Mono) -> MemberList {
-    let names: BTreeMap<MemberId, &str> =
-        view.members.iter().filter_map(|member| Some((member.id, &*member.facts.as_ref()?.node))).collect();
+    let names: BTreeMap<MemberId, &str> = view
+        .members
+        .iter()
+        .filter_map(|member| Some((member.id, &*member.facts.as_ref()?.node)))
+        .collect_map();
     let mut members: Vec<&Member> = view.members.iter().map(AsRef::as_ref).collect();
     members.sort_by_key(|member| (!names.contains_key(&member.id), names.get(&member.id), member.id));
     MemberList {
@@ -55,7 +58,7 @@ fn member(member: &Member, view: &MembershipView, names: &BTreeMap<MemberId, &st
         endpoint: facts.and_then(|facts| facts.endpoint).map(|endpoint| endpoint.to_string()),
         zone: facts.and_then(|facts| facts.tags.zone()).map(str::to_owned),
         version: facts.map(|facts| facts.version.to_string()),
-        tags: facts.map(|facts| facts.tags.iter().map(tag).collect()),
+        tags: facts.map(|facts| facts.tags.iter().map(tag).collect_map()),
         weight: facts.map(|facts| facts.weight),
         health: facts.map(|facts| health(facts.health).to_owned()),
         certificate_problem: certificate_problem.map(str::to_owned),

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use outrigger_api::sidecar::{ScrapeTarget, ScrapeTargets};
 use outrigger_membership::{Facts, Member, MemberState, MembershipView};
-use outrigger_types::{METRICS_TAG, usual_metrics_address};
+use outrigger_types::{CollectMap as _, METRICS_TAG, usual_metrics_address};
 
 /// The members that have proved their service and have not left. A dead one stays, so that its `up` is 0.
 pub(super) fn scrape_targets(view: &MembershipView) -> ScrapeTargets {
@@ -22,7 +22,7 @@ pub(super) fn scrape_targets(view: &MembershipView) -> ScrapeTargets {
             let facts = member.facts.as_deref()?;
             Some((metrics_address(member.address, facts)?, facts))
         })
-        .collect();
+        .collect_map();
     ScrapeTargets(by_address.into_iter().map(|(address, facts)| target(address, facts)).collect())
 }
 
@@ -35,7 +35,7 @@ fn target(address: SocketAddr, facts: &Facts) -> ScrapeTarget {
     let labels =
         [("service", Some(&*facts.service)), ("node", Some(&*facts.node)), ("zone", facts.tags.zone())];
     let labels = labels.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned())));
-    ScrapeTarget { targets: vec![address.to_string()], labels: labels.collect() }
+    ScrapeTarget { targets: vec![address.to_string()], labels: labels.collect_map() }
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use outrigger_membership::{MemberId, MembershipView};
 use outrigger_process::Members;
 use outrigger_rt::{clock, random};
 use outrigger_store::ServerServices;
-use outrigger_types::{Backoff, EndpointAddress};
+use outrigger_types::{Backoff, CollectMap as _, EndpointAddress};
 
 /// Follows the list for one sidecar.
 pub struct ServerListFollower {
@@ -108,7 +108,7 @@ impl ServerListFollower {
                 facts.store.is_some_and(|role| role.is_server) && !is_confirmed(&facts.service)
             })
         });
-        claimants.map(|member| (member.id, member.generation)).collect()
+        claimants.map(|member| (member.id, member.generation)).collect_map()
     }
 
     /// Asks the authority; returns whether it has answered.

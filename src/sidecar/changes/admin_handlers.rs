@@ -25,7 +25,7 @@ use outrigger_snapshot::SnapshotCell;
 use outrigger_store::Store;
 use outrigger_store_core::key::Revision;
 use outrigger_telemetry::metrics::Registry;
-use outrigger_types::{Feature, Tags, UnknownNames};
+use outrigger_types::{CollectMap as _, Feature, Tags, UnknownNames};
 
 /// The parts of a running sidecar that a change needs.
 pub struct Changes {
@@ -217,7 +217,7 @@ impl SharedBackend for Changes {
             let members = self.calls.store_users(&self.calls.view(), |_| true);
             let own = health::local(&self.state, &self.registry, &self.observations, filter.as_slice());
             let all = health::collect_all(&self.calls, members, (&self.state, own), filter.as_slice()).await;
-            Ok(all.into_iter().map(|(node, health)| (node.to_string(), health.into_minute())).collect())
+            Ok(all.into_iter().map(|(node, health)| (node.to_string(), health.into_minute())).collect_map())
         })
     }
 }

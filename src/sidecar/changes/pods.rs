@@ -23,7 +23,10 @@ use outrigger_store_core::{
     kv::Kv,
     outcome::{Change, Versioned},
 };
-use outrigger_types::kubernetes::{Pod, SERVICES_PREFIX, Service, is_of_cluster, namespace_of};
+use outrigger_types::{
+    CollectMap as _,
+    kubernetes::{Pod, SERVICES_PREFIX, Service, is_of_cluster, namespace_of},
+};
 
 /// What the servers of the store give to pods.
 #[derive(Debug, Default)]
@@ -168,7 +171,7 @@ impl EntriesForPods {
                 .then_some((name, RolloutChange { text, seen: if has_old { seen } else { 0 } }))
         };
         let rollout = Rollout {
-            changes: rollout.changes.into_iter().filter_map(part).collect(),
+            changes: rollout.changes.into_iter().filter_map(part).collect_map(),
             mark: String::new(),
             touched: None,
             before: RequestStats::default(),
@@ -215,7 +218,7 @@ pub(crate) fn part_of_changes(
         let text = text.clone().filter(|text| view.includes_text(key, text));
         (text.is_some() || has.contains(key)).then(|| (key.clone(), text))
     };
-    changes.iter().filter_map(part).collect()
+    changes.iter().filter_map(part).collect_map()
 }
 
 /// Waits until this sidecar knows whether the mesh has pods. Before that, the patterns of its rules would reach too far.

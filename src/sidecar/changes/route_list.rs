@@ -9,12 +9,13 @@ use outrigger_directory::{named_route, preview_targets};
 use outrigger_policy::route::{Action, RouteParams};
 use outrigger_process::state::Running;
 use outrigger_snapshot::{ClusterParams, MeshSnapshot};
+use outrigger_types::CollectMap as _;
 
 /// Returns the routes in the order of evaluation.
 pub(super) fn list(snapshot: &MeshSnapshot, running: Running) -> RouteList {
     let (shared, bundle) = (running.shared, &*running.bundle);
     let configured: Configured<'_> =
-        bundle.directory.clusters.iter().map(|one| (&*one.name, &**one)).collect();
+        bundle.directory.clusters.iter().map(|one| (&*one.name, &**one)).collect_map();
     let items = config::precedence(bundle, &snapshot.table).into_iter().filter_map(|row| {
         let (params, built) = (snapshot.table.route(row.route)?, snapshot.route(row.route));
         let entry = shared::applied_entry(&shared, RecordKind::Route, &params.name);
@@ -38,7 +39,7 @@ pub(super) fn list(snapshot: &MeshSnapshot, running: Running) -> RouteList {
 
 /// Describes the routes to the services that can be called by their name, also those that nobody has called yet.
 fn routes_by_name(snapshot: &MeshSnapshot, bundle: &Config, configured: &Configured<'_>) -> Vec<RouteItem> {
-    let services: BTreeMap<_, _> = snapshot.names.iter().flat_map(|names| &names.services).collect();
+    let services: BTreeMap<_, _> = snapshot.names.iter().flat_map(|names| &names.services).collect_map();
     let default = bundle.directory.by_name.as_ref().map(|by_name| &by_name.service);
     let items = services.into_iter().map(|(host, named)| {
         let service = configured.get(&*named.service).copied().or(default);

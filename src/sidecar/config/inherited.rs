@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::{Config, ProcessEnvironment, effective::document, parse::parse};
+use outrigger_types::CollectMap as _;
 
 /// Returns the keys of `config` that must be the same in a mesh and differ from their defaults, by JSON pointer. None of
 /// them is secret.
@@ -13,7 +14,7 @@ pub fn common_settings(config: &Config) -> BTreeMap<String, Value> {
     let defaults = parse("defaults", DEFAULTS, &ProcessEnvironment).map(|(config, _)| document(&config));
     let defaults = defaults.unwrap_or_default();
     let changed = POINTERS.iter().filter(|pointer| own.pointer(pointer) != defaults.pointer(pointer));
-    changed.filter_map(|pointer| Some(((*pointer).to_owned(), own.pointer(pointer)?.clone()))).collect()
+    changed.filter_map(|pointer| Some(((*pointer).to_owned(), own.pointer(pointer)?.clone()))).collect_map()
 }
 
 const POINTERS: [&str; 10] = [

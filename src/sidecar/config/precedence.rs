@@ -5,7 +5,7 @@ use rustc_hash::FxHashMap;
 use super::{Config, mask::MASK};
 use outrigger_api::shared::RouteTarget;
 use outrigger_policy::route::{Action, PrecedenceRow, RouteTable, Target};
-use outrigger_types::is_unsafe_char;
+use outrigger_types::{CollectMap as _, is_unsafe_char};
 
 /// Formats one line per route and host, highest precedence first: rank, name, host, path, other conditions.
 pub fn routes_in_order(bundle: &Config) -> String {
@@ -54,7 +54,7 @@ pub fn masked_targets(bundle: &Config, index: usize, targets: &[Target]) -> Vec<
             (name.to_owned(), shown(value, &key, &|one| one.subset.get(name)))
         };
         let service = shown(service, "service", &|one| Some(&*one.service));
-        RouteTarget { service, weight: *weight, subset: subset.iter().map(tag).collect() }
+        RouteTarget { service, weight: *weight, subset: subset.iter().map(tag).collect_map() }
     };
     targets.iter().map(describe).collect()
 }

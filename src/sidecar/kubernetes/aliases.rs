@@ -16,7 +16,7 @@ use crate::{
 };
 use outrigger_rt::{Tasks, clock};
 use outrigger_snapshot::MeshSnapshot;
-use outrigger_types::Mono;
+use outrigger_types::{CollectMap as _, Mono};
 
 /// Never returns. `wanted` returns the names that should resolve.
 pub(crate) async fn keep(cluster: Cluster, wanted: impl Fn() -> BTreeSet<String>) {
@@ -34,7 +34,7 @@ pub(crate) async fn keep(cluster: Cluster, wanted: impl Fn() -> BTreeSet<String>
         let mut missing = wanted();
         let unused = aliases.objects.keys().filter(|alias| !missing.remove(&alias.name));
         let since = |name: &String| unused_since.get(name).copied().unwrap_or(now);
-        unused_since = unused.map(|alias| (alias.name.clone(), since(&alias.name))).collect();
+        unused_since = unused.map(|alias| (alias.name.clone(), since(&alias.name))).collect_map();
         let expired = unused_since.iter().filter(|(_, since)| now.since(**since) >= RETENTION);
         let expired: Vec<&String> = expired.map(|(name, _)| name).collect();
         let pause = match missing.is_empty() && expired.is_empty() {

@@ -32,7 +32,7 @@ use outrigger_admin::Problem;
 use outrigger_changes::{APPLIED_PREFIX, OwnedChange, SharedBackend, apply_owned, vote_on_owned};
 use outrigger_rt::{Tasks, clock, run_blocking};
 use outrigger_store::{Level, Store, StoreError};
-use outrigger_types::{Mono, RecordKind};
+use outrigger_types::{CollectMap as _, Mono, RecordKind};
 
 /// Where entries go.
 pub(crate) trait Mesh: Clone + Send + Sync + 'static {
@@ -65,7 +65,7 @@ impl Mesh for (Arc<dyn SharedBackend>, Store) {
             let entries = keys.iter().filter_map(|key| Some((key.clone(), all.get(key)?.clone())));
             (format!("{OWNER_PREFIX}{owner}"), entries.collect::<Entries>())
         });
-        Ok(owned.collect())
+        Ok(owned.collect_map())
     }
 
     async fn vote(self, namespace: Option<String>, changes: Changes) -> Verdict {

@@ -8,7 +8,10 @@ use super::{
     networks::Family,
     tools::{ToolError, run},
 };
-use outrigger_types::preserve_source::{ARRIVAL_PRIORITIES, Arrivals};
+use outrigger_types::{
+    CollectMap as _,
+    preserve_source::{ARRIVAL_PRIORITIES, Arrivals},
+};
 
 const HOOK: &str = "dev lo ingress";
 
@@ -81,7 +84,7 @@ fn read_interfaces(listed: &str, mut arrivals: Arrivals) -> Vec<Interface> {
         let mut words = str::split_whitespace(line);
         Some((words.next()?.strip_suffix(':')?.parse().ok()?, words.next().filter(|name| *name != "lo")?))
     };
-    let names: BTreeMap<u32, &str> = listed.lines().filter_map(read).collect();
+    let names: BTreeMap<u32, &str> = listed.lines().filter_map(read).collect_map();
     arrivals.retain(|index| names.contains_key(&index));
     let interface = |(index, name): (u32, &str)| {
         Some(Interface { index, ttl: arrivals.add(index)?, name: name.to_owned() })

@@ -13,7 +13,7 @@ use super::machine::{Machine, PodRole, PodSettings};
 use outrigger_authority::joining::{Role, Settings};
 use outrigger_console::layout::Layout;
 use outrigger_identity::ServerAddress;
-use outrigger_types::kubernetes::INBOUND_PORT;
+use outrigger_types::{CollectMap as _, kubernetes::INBOUND_PORT};
 
 /// Names in [`Layout::config`].
 pub(super) const GOSSIP_KEY: &str = "gossip.key";
@@ -73,7 +73,7 @@ impl ConfigFile<'_> {
                 "  inbound: { enabled: false } # no application is offered here".to_owned(),
             ),
         };
-        let tags: BTreeMap<_, _> = self.machine.tags.iter().cloned().collect();
+        let tags: BTreeMap<_, _> = self.machine.tags.iter().cloned().collect_map();
         let tags: Vec<_> =
             tags.iter().map(|(name, value)| format!("{}: {}", quote(name), quote(value))).collect();
         let tags =

@@ -1,9 +1,9 @@
 """Writes build/text.order: the functions that a sidecar runs at startup, at rest and at shutdown, followed by those
 that it runs for requests. Profiles a sidecar in a small mesh with callgrind, first without requests, then with
-requests. Needs a release build without an order, valgrind, curl and nm; takes some minutes. ADR 0036 explains the
+requests. Needs a build of the profile `dist` without an order, valgrind, curl and nm; takes some minutes. ADR 0036 explains the
 order; an old one only costs memory.
 
-    OUTRIGGER_TEXT_ORDER=off cargo build --release --locked --bin outrigger --example echo_app
+    OUTRIGGER_TEXT_ORDER=off cargo build --profile dist --locked --bin outrigger --example echo_app
     run.py text_order             # writes the order
     run.py text_order --check     # fails if a build uses too little of the order; only needs nm"""
 
@@ -159,7 +159,7 @@ def main():
     options.add_argument("--check", action="store_true", help="only check how much of the order the build uses")
     args = options.parse_args()
     # Only distributed builds use the order, so debug builds are ignored.
-    os.environ.setdefault("OUTRIGGER_BIN", str(TARGET / "release/outrigger"))
+    os.environ.setdefault("OUTRIGGER_BIN", str(TARGET / "dist/outrigger"))
     program = Path(os.environ["OUTRIGGER_BIN"]).resolve()
     if args.check:
         need_tools("nm")

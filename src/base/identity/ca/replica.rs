@@ -23,6 +23,7 @@ use super::{
     seal::{Keys, MasterKey},
     state::{CRL_RETENTION, CaState, Crl, Leaf, Reason, Token},
 };
+use outrigger_types::CollectMap as _;
 
 /// Prefix of the records in the store of a mesh.
 pub const RECORDS_PREFIX: &str = "outrigger/ca/";
@@ -99,7 +100,7 @@ impl Authority {
         let parts = decode(&self.keys, stored)?;
         let ((), state) = self.update(now, |state| self.merge_parts(state, &parts))?;
         let mut rest: BTreeMap<&str, &str> =
-            stored.iter().map(|record| (&*record.name, &*record.text)).collect();
+            stored.iter().map(|record| (&*record.name, &*record.text)).collect_map();
         let mut put = Vec::new();
         let mut compare = |record: Record, needed_until: Stamp| {
             if needed_until.plus(REMOVAL_DELAY) > now

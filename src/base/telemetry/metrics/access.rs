@@ -71,6 +71,7 @@ impl AuthzMetrics {
     }
 
     /// Counts a decision. The first of its kind locks the registry.
+    #[inline]
     pub fn record_decision(&self, action: AuthzAction, reason: AuthzReason) {
         let counter = self.decisions[action as usize][reason as usize].get_or_init(|| {
             let labels =

@@ -87,11 +87,13 @@ impl HotGauge {
     }
 
     /// Adds one.
+    #[inline]
     pub fn increment(&self) {
         local_shard(&self.shards).0.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Subtracts one.
+    #[inline]
     pub fn decrement(&self) {
         local_shard(&self.shards).0.fetch_sub(1, Ordering::Relaxed);
     }

@@ -252,6 +252,7 @@ impl HttpMetrics {
     /// Counts the request as in flight until the guard is dropped. The guard dereferences to the metrics, so one
     /// reference serves for both.
     #[must_use]
+    #[inline]
     pub fn begin_request(self: &Arc<Self>) -> InFlight {
         self.in_flight.increment();
         InFlight(Arc::clone(self))

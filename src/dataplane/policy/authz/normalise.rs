@@ -5,6 +5,7 @@
 use std::{borrow::Cow, cell::OnceCell};
 
 /// Whether two lower-case field names are equal for a server that treats `_` as `-`, as CGI does.
+#[inline]
 pub fn is_header_alias(one: &str, other: &str) -> bool {
     let dash = |byte: u8| if byte == b'_' { b'-' } else { byte };
     one.len() == other.len() && one.bytes().map(dash).eq(other.bytes().map(dash))

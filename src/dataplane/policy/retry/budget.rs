@@ -32,6 +32,7 @@ pub struct RetryBudget {
 
 impl RetryBudget {
     /// Counts a request, once, regardless of its attempts.
+    #[inline]
     pub fn deposit(&self, now: Mono) {
         self.requests.add(Tick::of(now, WINDOW));
     }

@@ -23,7 +23,7 @@ use crate::{
 };
 use outrigger_identity::TlsRefusal;
 use outrigger_rt::{clock, random};
-use outrigger_types::{Backoff, Mono};
+use outrigger_types::{Backoff, CollectMap as _, Mono};
 
 /// The checks that run, and when the next ones may begin.
 pub(super) struct IdentityChecks {
@@ -62,7 +62,8 @@ impl Driver {
     pub(super) fn ask_doubted_members(&mut self, now: Mono) {
         let (members, slowdown) = (self.machine.num_peers() + 1, self.machine.slowdown());
         let ask_after = self.checks.tuning.ask_suspect_after(members) * slowdown;
-        let doubted: BTreeMap<MemberId, SocketAddr> = self.machine.roster.doubted(now, ask_after).collect();
+        let doubted: BTreeMap<MemberId, SocketAddr> =
+            self.machine.roster.doubted(now, ask_after).collect_map();
         self.checks.ask_backoffs.retain(|id, _| doubted.contains_key(id));
         for (id, address) in doubted {
             let can_wait = self.machine.roster.can_wait_for(id);
@@ -126,7 +127,7 @@ impl Driver {
     }
 
     pub(super) fn verify_members(&mut self, now: Mono) {
-        let unconfirmed: BTreeMap<MemberId, SocketAddr> = self.machine.roster.unconfirmed().collect();
+        let unconfirmed: BTreeMap<MemberId, SocketAddr> = self.machine.roster.unconfirmed().collect_map();
         self.checks.verify_backoffs.retain(|id, next| next.failures > 0 || unconfirmed.contains_key(id));
         let most = (MAX_VERIFICATIONS / self.machine.slowdown() as usize).max(2);
         let own = &self.machine.own_record().facts;

@@ -23,6 +23,7 @@ use outrigger_process::{
 use outrigger_rpc::Refusal;
 use outrigger_rt::clock;
 use outrigger_telemetry::metrics::{Registry, RouteLabels};
+use outrigger_types::CollectMap as _;
 
 /// Question to a member: health of a sidecar.
 pub const HEALTH_METHOD: &str = "health";
@@ -95,7 +96,7 @@ pub fn local(
             .into_iter()
             .take(MAX_REJECTED)
             .map(|(one, code)| (one.record.key(), code))
-            .collect(),
+            .collect_map(),
         filtered: filters.iter().map(filtered).collect(),
     }
 }
@@ -120,5 +121,9 @@ pub async fn collect_all(
 ) -> BTreeMap<Arc<str>, Health> {
     let responses = calls.ask_all::<Health>(members, HEALTH_METHOD, filters).await;
     let own = (Arc::clone(state.running().bundle.node()), own);
-    responses.into_iter().filter_map(|(node, _, health)| Some((node, health.ok()?))).chain([own]).collect()
+    responses
+        .into_iter()
+        .filter_map(|(node, _, health)| Some((node, health.ok()?)))
+        .chain([own])
+        .collect_map()
 }

@@ -15,7 +15,7 @@ use crate::core::step_analysis::{Decision, Tally, VersionTallies};
 use outrigger_api::shared::{StepCounts, StepProgress};
 use outrigger_process::calls::MemberCalls;
 use outrigger_store::{Store, StoreError};
-use outrigger_types::Mono;
+use outrigger_types::{CollectMap as _, Mono};
 
 /// Question to the servers of the store: progress of the steps that they observe.
 pub const PROGRESS_METHOD: &str = "canary/progress";
@@ -100,7 +100,7 @@ impl ProgressBoard {
         let own = self.steps().clone();
         let Some(store) = store.and_then(Store::embedded) else { return BTreeMap::new() };
         if !own.is_empty() {
-            return own.into_iter().map(|(name, progress)| (name, progress.into())).collect();
+            return own.into_iter().map(|(name, progress)| (name, progress.into())).collect_map();
         }
         let mut servers = calls.store_users(&calls.view(), |_| true);
         servers.retain(|member| store.is_server(member.id.0));

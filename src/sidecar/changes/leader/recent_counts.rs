@@ -9,7 +9,7 @@ use std::{
 use crate::core::step_analysis::RequestStats;
 use outrigger_api::shared::RequestFilter;
 use outrigger_telemetry::metrics::{Registry, RouteLabels, Totals};
-use outrigger_types::{Direction, Mono};
+use outrigger_types::{CollectMap as _, Direction, Mono};
 
 /// Interval of the samples, and how many are kept: those of one minute.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -77,7 +77,7 @@ pub(super) fn is_selected(filter: &RequestFilter, service: &str, route: &RouteLa
 pub(super) fn numbers(totals: Totals) -> RequestStats {
     let Totals { requests, errors, rejected: refused, latency_buckets: waits, diverted: _ } = totals;
     let micros = |nanos: u64| if nanos == u64::MAX { nanos } else { nanos / 1000 };
-    let waits = waits.into_iter().map(|(nanos, count)| (micros(nanos), count)).collect();
+    let waits = waits.into_iter().map(|(nanos, count)| (micros(nanos), count)).collect_map();
     RequestStats { requests, errors, refused, waits }
 }
 

@@ -17,7 +17,7 @@ use outrigger_policy::route::{
     Action, HostPattern, RequestView, RouteDestination, RouteMatch, RouteParams, RouteTable, Routing,
 };
 use outrigger_snapshot::recent_requests::RecentRequests;
-use outrigger_types::Tags;
+use outrigger_types::{CollectMap as _, Tags};
 
 /// Most flows in the response of one sidecar; those with the most requests are kept.
 const MAX_FLOWS: usize = 500;
@@ -187,7 +187,7 @@ fn item(from: &RequestDestination, to: &BTreeMap<RequestDestination, f64>) -> Tr
         from: kind.to_owned(),
         service: service.cloned(),
         requests: rounded(to.values().sum()),
-        to: services.collect(),
+        to: services.collect_map(),
         answered: count_to(&RequestDestination::Answered),
         passed_on: count_to(&RequestDestination::PassedOn),
         no_route: count_to(&RequestDestination::NoRoute),

@@ -14,6 +14,7 @@ use crate::Config;
 use outrigger_directory::{ByNameParams, DirectoryParams, InFile};
 use outrigger_policy::route::RouteParams;
 use outrigger_snapshot::{ClusterParams, Protocol};
+use outrigger_types::CollectMap as _;
 
 impl Base {
     /// Returns the effective configuration: the parts that records affect from `composed` (the file with `live`, read
@@ -47,7 +48,7 @@ impl Base {
             routes: self.merged_routes(routes, live),
             local,
             canaries: live.iter().filter_map(Candidate::canary).collect(),
-            versions: live.iter().filter_map(Candidate::version_split).collect(),
+            versions: live.iter().filter_map(Candidate::version_split).collect_map(),
             ..base.directory
         };
         Some(Config { directory, masked: composed.masked, ..base })

@@ -27,6 +27,7 @@ use outrigger_telemetry::{
     spans::{CollectorParams, CollectorUrl, OtlpProtocol, SpanParams},
     trace::SpanRules,
 };
+use outrigger_types::CollectMap as _;
 
 /// Disables the export, regardless of environment variables.
 const DISABLED: &str = "none";
@@ -113,7 +114,8 @@ pub(super) fn show(spans: Option<&SpanParams>) -> Value {
     };
     let SpanRules { sample_rate: share, follows_parent, slow } = rules;
     let CollectorParams { endpoint, protocol, headers, timeout, ca_file } = collector;
-    let resource: BTreeMap<&str, &str> = resource.iter().map(|(name, value)| (&**name, &**value)).collect();
+    let resource: BTreeMap<&str, &str> =
+        resource.iter().map(|(name, value)| (&**name, &**value)).collect_map();
     without_nulls(json!({
         "endpoint": endpoint.to_string(),
         "protocol": Words(&PROTOCOLS).show(protocol),
@@ -154,5 +156,5 @@ fn attributes(node: &Node, report: &mut Report) -> Option<BTreeMap<String, Strin
         let value = value::text(&entry.value, report)?;
         Some((entry.key.clone(), value.to_owned()))
     });
-    Some(read.collect())
+    Some(read.collect_map())
 }

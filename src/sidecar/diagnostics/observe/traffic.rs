@@ -18,7 +18,7 @@ use outrigger_admin::{Problem, query::Query};
 use outrigger_api::mesh::{Traffic, TrafficRow};
 use outrigger_journal::{ANONYMOUS, Call, ConnectionRow, Counts, Filter};
 use outrigger_rt::clock;
-use outrigger_types::{Direction, Secret};
+use outrigger_types::{CollectMap as _, Direction, Secret};
 
 pub(crate) static TOPIC: Topic<Question, Report> = Topic { name: "observe/traffic", answer: report };
 
@@ -201,7 +201,7 @@ fn sum(reports: &[Answer<Report>], by: Detail, names: &NodeNames) -> Vec<Traffic
     let lines: Vec<_> = reports.iter().map(|one| (one, one.body.all_lines())).collect();
     let reporting: BTreeSet<&str> = reports.iter().map(|one| &*one.service).collect();
     let ports: BTreeMap<&str, u16> =
-        reports.iter().filter_map(|one| Some((&*one.service, one.body.port?))).collect();
+        reports.iter().filter_map(|one| Some((&*one.service, one.body.port?))).collect_map();
     // Without an identity, the calls of a member arrive like those of clients outside the mesh.
     let (mut called_anonymously, mut connected) = (BTreeSet::new(), BTreeSet::new());
     for (member, lines) in &lines {

@@ -6,7 +6,7 @@ use outrigger_api::{
     sidecar::{EndpointCounts, EndpointGroup, Service, ServiceEndpoint, ServiceList},
 };
 use outrigger_snapshot::{Cluster, Endpoint, Group, MeshSnapshot, Selection};
-use outrigger_types::{EndpointState, Mono};
+use outrigger_types::{CollectMap as _, EndpointState, Mono};
 
 /// All upstream services, followed by the sidecar's own application if it has one.
 pub fn list(snapshot: &MeshSnapshot, now: Mono) -> ServiceList {
@@ -60,7 +60,7 @@ fn endpoint(endpoint: &Endpoint, now: Mono) -> ServiceEndpoint {
         address: endpoint.label.to_string(),
         weight: endpoint.weight,
         priority: endpoint.priority,
-        tags: endpoint.tags.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+        tags: endpoint.tags.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect_map(),
         state: state.as_str().to_owned(),
         reason,
         since: since.map(rfc3339),

@@ -17,6 +17,7 @@ use outrigger_process::state::{LastReload, ProcessState, Running};
 use outrigger_rt::clock;
 use outrigger_snapshot::MeshSnapshot;
 use outrigger_store::{Role, Store, StoreStatus};
+use outrigger_types::CollectMap as _;
 
 /// Status of a running sidecar.
 pub fn running(parts: &Parts, conditions: &Conditions) -> Status {
@@ -72,7 +73,7 @@ fn listeners(running: &Running) -> ListenerAddresses {
     ListenerAddresses {
         inbound: running.inbound.map(|address| address.to_string()),
         outbound: running.outbound.map(|address| address.to_string()),
-        tcp: running.tcp.iter().map(|(name, address)| (name.to_string(), address.to_string())).collect(),
+        tcp: running.tcp.iter().map(|(name, address)| (name.to_string(), address.to_string())).collect_map(),
         admin: running.bundle.admin.address.to_string(),
     }
 }

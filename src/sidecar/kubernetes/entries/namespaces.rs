@@ -15,7 +15,7 @@ use crate::{
     objects::{Mirror, Name, Update},
 };
 use outrigger_rt::clock;
-use outrigger_types::{Mono, RecordKind};
+use outrigger_types::{CollectMap as _, Mono, RecordKind};
 
 pub(super) enum Message {
     Service(Update<gateway::Service>),
@@ -186,7 +186,7 @@ impl Objects {
                 let Translation { groups, kept, .. } = &namespace.translation;
                 let wanted = groups.iter().map(|(owner, entries)| (&**owner, Some(entries)));
                 let wanted = wanted.chain(kept.keys().map(|owner| (&**owner, None)));
-                schedule.want(&format!("{ROUTE_OWNERS}{name}/"), &wanted.collect(), started);
+                schedule.want(&format!("{ROUTE_OWNERS}{name}/"), &wanted.collect_map(), started);
             }
             let ended = clock::now();
             namespace.version += 1;
@@ -205,7 +205,7 @@ impl Objects {
         let config_maps = self.config_maps.in_namespace(namespace).map(|(_, config_map)| config_map);
         let rules = gateway::rules_after(first, config_maps, &self.services_by_name, own, &schedule.stored);
         let wanted = rules.iter().map(|one| (&*one.owner, one.entries.as_ref().ok()));
-        schedule.want(&format!("{RULE_OWNERS}{namespace}/"), &wanted.collect(), clock::now());
+        schedule.want(&format!("{RULE_OWNERS}{namespace}/"), &wanted.collect_map(), clock::now());
         if namespace == own {
             let mut policies = BTreeMap::new();
             for one in &rules {
@@ -218,7 +218,7 @@ impl Objects {
                 self.namespaces.values_mut().for_each(|other| other.are_rules_stale = true);
             }
         }
-        rules.into_iter().map(|one| (one.name.clone(), one)).collect()
+        rules.into_iter().map(|one| (one.name.clone(), one)).collect_map()
     }
 }
 

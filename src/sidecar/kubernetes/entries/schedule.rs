@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::gateway::{Entries, ROUTE_OWNERS, RULE_OWNERS};
-use outrigger_types::{Mono, RecordKind};
+use outrigger_types::{CollectMap as _, Mono, RecordKind};
 
 /// By owner: whether its present entries were applied, or why not. One without a verdict yet is missing.
 pub(super) type Verdicts = BTreeMap<String, Result<(), String>>;
@@ -58,7 +58,7 @@ impl Schedule {
     pub(super) fn want(&mut self, prefix: &str, wanted: &BTreeMap<&str, Option<&Entries>>, now: Mono) {
         let known: Vec<String> = with_prefix(&self.owners, prefix).map(|(name, _)| name.clone()).collect();
         let mut before: BTreeMap<String, Owner> =
-            known.iter().filter_map(|name| self.owners.remove_entry(name)).collect();
+            known.iter().filter_map(|name| self.owners.remove_entry(name)).collect_map();
         let nothing = Entries::new();
         let gone = with_prefix(&self.stored, prefix).filter(|(name, _)| !wanted.contains_key(name.as_str()));
         let present = wanted.iter().filter_map(|(name, entries)| Some((*name, (*entries)?, false)));
@@ -120,7 +120,7 @@ impl Schedule {
             entries += owner.entries.len();
             batch.push((
                 name.clone(),
-                owner.entries.clone().into_iter().chain(self.passed_on(name)).collect(),
+                owner.entries.clone().into_iter().chain(self.passed_on(name)).collect_map(),
             ));
         }
         batch
@@ -139,7 +139,10 @@ impl Schedule {
             })
         };
         let given_up = with_prefix(stored, POLICIES).filter(|(key, _)| !owner.entries.contains_key(*key));
-        given_up.filter(|(key, _)| is_awaited(key)).map(|(key, text)| (key.clone(), text.clone())).collect()
+        given_up
+            .filter(|(key, _)| is_awaited(key))
+            .map(|(key, text)| (key.clone(), text.clone()))
+            .collect_map()
     }
 
     /// Whether `owner` is to have a policy that it has not stored yet.
@@ -162,7 +165,7 @@ impl Schedule {
         match (outcome, &owner.outcome) {
             (applied @ Outcome::Applied(_), _) => {
                 owner.outcome = kept.is_empty().then_some(applied);
-                let entries: Entries = owner.entries.clone().into_iter().chain(kept).collect();
+                let entries: Entries = owner.entries.clone().into_iter().chain(kept).collect_map();
                 if !entries.is_empty() {
                     return self.stored.insert(name.to_owned(), entries.clone()) != Some(entries);
                 }
@@ -215,7 +218,7 @@ impl Schedule {
         };
         self.in_namespace(namespace)
             .filter_map(|(name, owner)| Some((name.clone(), verdict(owner)?)))
-            .collect()
+            .collect_map()
     }
 
     fn in_namespace(&self, namespace: &str) -> impl Iterator<Item = (&String, &Owner)> {

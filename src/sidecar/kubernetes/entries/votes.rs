@@ -14,6 +14,7 @@ use tokio::{
 use crate::gateway::Entries;
 use outrigger_admin::Problem;
 use outrigger_api::shared::VoteCounts;
+use outrigger_types::CollectMap as _;
 
 /// New texts by key; `None` deletes an entry.
 pub(crate) type Changes = BTreeMap<String, Option<String>>;
@@ -34,7 +35,7 @@ impl Ballot {
             entries.iter().filter(|(key, text)| stored.and_then(|stored| stored.get(*key)) != Some(text));
         let changes = (gone.map(|key| (key.clone(), None)))
             .chain(new.map(|(key, text)| (key.clone(), Some(text.clone()))))
-            .collect();
+            .collect_map();
         Self { owner, entries, changes }
     }
 }

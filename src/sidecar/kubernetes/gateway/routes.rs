@@ -20,7 +20,7 @@ use crate::gateway::{
     status::{self, Cause, Condition},
 };
 use outrigger_config::{CONSUMER_ROUTES, Record, RecordKind};
-use outrigger_types::kubernetes::port_name;
+use outrigger_types::{CollectMap as _, kubernetes::port_name};
 
 /// The routes of a cluster, as shared entries.
 #[derive(Clone, Debug, Default)]
@@ -84,7 +84,7 @@ pub(crate) fn translate_after<'a>(
             (owner(namespace, service), group(namespace, service, attached))
         })
         .filter(|(owner, _)| !usage.kept.contains_key(owner))
-        .collect();
+        .collect_map();
     let outcome = |Route { kind, metadata, parents, unresolved, .. }: Route<'_>| {
         ((kind, metadata.namespace.to_owned(), metadata.name.to_owned()), (parents, unresolved))
     };
@@ -92,7 +92,7 @@ pub(crate) fn translate_after<'a>(
         groups,
         others: usage.others,
         kept: usage.kept,
-        outcomes: routes.into_iter().map(outcome).collect(),
+        outcomes: routes.into_iter().map(outcome).collect_map(),
     }
 }
 

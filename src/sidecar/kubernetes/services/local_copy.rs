@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::Published;
 use outrigger_rt::{files::replace_private, spawn_blocking};
 use outrigger_snapshot::{KubernetesService, KubernetesServices, Location};
-use outrigger_types::kubernetes::Service;
+use outrigger_types::{CollectMap as _, kubernetes::Service};
 
 /// Its name in `mesh.data_dir`.
 pub(super) const FILE_NAME: &str = "services.json";
@@ -65,7 +65,7 @@ fn read(path: &Path) -> io::Result<KubernetesServices> {
 }
 
 fn write(path: &Path, services: &KubernetesServices) -> io::Result<()> {
-    let copy = LocalCopy { format: FORMAT, services: services.by_name().collect() };
+    let copy = LocalCopy { format: FORMAT, services: services.by_name().collect_map() };
     replace_private(path, &serde_json::to_vec(&copy)?)
 }
 

@@ -12,7 +12,7 @@ use super::model::{Message, Model};
 use crate::objects::Name;
 use outrigger_membership::{Handle, MemberState, MembershipView};
 use outrigger_types::{
-    ADDRESS_TAGS, ALT_ADDRESS, Mono,
+    ADDRESS_TAGS, ALT_ADDRESS, CollectMap as _, Mono,
     kubernetes::{is_of_cluster, node_name},
 };
 
@@ -50,7 +50,7 @@ impl Members {
         let absent =
             model.started_pods().filter(|pod| !known.contains(&*node_name(&pod.name, &pod.namespace)));
         let since = |pod: &Name| self.absent_since.get(pod).copied().unwrap_or(now);
-        self.absent_since = absent.map(|pod| (pod.clone(), since(pod))).collect();
+        self.absent_since = absent.map(|pod| (pod.clone(), since(pod))).collect_map();
         let lasting = self.absent_since.iter().filter(|(_, since)| now.since(**since) >= PATIENCE);
         let lasting: Vec<String> = lasting.map(|(pod, _)| pod.to_string()).collect();
         if *self.outsiders.borrow() != lasting {

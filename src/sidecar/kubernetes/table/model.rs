@@ -14,7 +14,7 @@ use super::{
 };
 use crate::objects::{Mirror, Name, Update};
 use outrigger_store_core::command::MAX_VALUE;
-use outrigger_types::kubernetes as table;
+use outrigger_types::{CollectMap as _, kubernetes as table};
 
 pub(super) enum Message {
     Service(Update<Service>),
@@ -102,7 +102,7 @@ impl Model {
         if !self.departed.is_empty() {
             let endpoints = self.slices.objects.values().flat_map(|slice| &slice.endpoints);
             let names = endpoints.filter_map(|endpoint| endpoint.pod.as_ref());
-            self.departed = names.filter_map(|name| self.departed.remove_entry(name)).collect();
+            self.departed = names.filter_map(|name| self.departed.remove_entry(name)).collect_map();
         }
         let (stale, mut changes) = (std::mem::take(&mut self.stale), Changes::new());
         for (name, entry) in self.entries(stale) {

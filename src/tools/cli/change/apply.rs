@@ -31,7 +31,7 @@ use outrigger_console::{
     failure::{Failure, ensure},
     output::{Output, print_text},
 };
-use outrigger_types::counted;
+use outrigger_types::{CollectMap as _, counted};
 
 /// Apply shared configuration from files in one transaction
 #[derive(clap::Args, Debug)]
@@ -154,7 +154,7 @@ struct DesiredState {
 fn read_desired(args: &ApplyArgs) -> Result<(DesiredState, SharedFiles), Failure> {
     let read = SharedFiles::read(&args.file)?.valid()?;
     let entry = |record: Record| (record.key(), String::from_utf8_lossy(&record.text).into_owned());
-    let entries: BTreeMap<String, String> = read.records().into_iter().map(entry).collect();
+    let entries: BTreeMap<String, String> = read.records().into_iter().map(entry).collect_map();
     let mut files = args.owner.as_ref().map(|_| read.describe());
     if args.allow_empty {
         files.iter_mut().for_each(|files| files.empty.clear());

@@ -17,7 +17,7 @@ use crate::core::{
     tuning::{MAX_PACKET, Tuning},
     view::MemberId,
 };
-use outrigger_types::Mono;
+use outrigger_types::{CollectMap as _, Mono};
 
 /// Maximum number of suspected members with a list of suspecting members. Above it, an arbitrary one is removed.
 const MAX_SUSPECTS: usize = 1024;
@@ -199,7 +199,7 @@ impl Hooks {
     pub(super) fn postpone(&mut self, lag: Duration) {
         let timers = std::mem::take(&mut self.timers);
         self.timers =
-            timers.into_iter().map(|((at, order), action)| ((at.after(lag), order), action)).collect();
+            timers.into_iter().map(|((at, order), action)| ((at.after(lag), order), action)).collect_map();
         self.suspicions.values_mut().for_each(|pending| pending.suspicion.postpone(lag));
         self.health.degrade(1);
     }

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use super::Tally;
+use outrigger_types::CollectMap as _;
 
 /// Request results with a histogram of the time to the response head.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +48,7 @@ impl RequestStats {
                 .waits
                 .iter()
                 .map(|(bucket, count)| (*bucket, count.saturating_sub(previous_count(bucket))))
-                .collect(),
+                .collect_map(),
         }
     }
 

@@ -24,7 +24,7 @@ use outrigger_api::shared::{AppliedFiles, ChangeNote, SharedChange, VoteCounts};
 use outrigger_config::{MAX_RECORD_BYTES, MAX_RECORDS};
 use outrigger_store::Store;
 use outrigger_store_core::key::Key;
-use outrigger_types::RecordKind;
+use outrigger_types::{CollectMap as _, RecordKind};
 
 /// Begins the detail of a problem if the shared configuration is full.
 pub const NO_ROOM: &str = "the mesh has no room";
@@ -130,8 +130,9 @@ impl Stored {
         self.ownership.turn_to(owner)?;
         let (ownership, desired) = (&self.ownership, desired_entries(entries)?);
         let keys = ownership.listed().chain(desired.keys().cloned());
-        let items =
-            keys.filter_map(|key| self.entries.items.get(&key).cloned().map(|entry| (key, entry))).collect();
+        let items = keys
+            .filter_map(|key| self.entries.items.get(&key).cloned().map(|entry| (key, entry)))
+            .collect_map();
         let mut plan = Plan::new(Entries { revision: self.entries.revision, items });
         for (key, text) in &desired {
             if !plan.has(backend, key, text) {
@@ -169,7 +170,7 @@ impl Stored {
         let needs_all = drafts.iter().any(|draft| draft.is_privileged);
         let is_needed = |key: &Key| needs_all || key.as_str().starts_with(RecordKind::Canary.prefix());
         let mut entries: BTreeMap<&Key, _> =
-            self.entries.items.iter().filter(|(key, _)| is_needed(key)).collect();
+            self.entries.items.iter().filter(|(key, _)| is_needed(key)).collect_map();
         for Draft { plan, .. } in drafts {
             entries.retain(|key, _| plan.keys.binary_search(key).is_err());
             entries.extend(plan.keys.iter().filter_map(|key| plan.target.items.get_key_value(key)));

@@ -34,7 +34,7 @@ use outrigger_store_core::{
     key::{Key, Revision},
     outcome::Versioned,
 };
-use outrigger_types::RecordKind;
+use outrigger_types::{CollectMap as _, RecordKind};
 
 /// A rollout that is ready to start.
 pub(super) struct PreparedRollout {
@@ -64,7 +64,7 @@ impl RolloutsByKey {
         let read = |(key, entry): (Key, Versioned)| {
             (key, (entry.modified, serde_json::from_slice(&entry.value).ok()))
         };
-        Ok(Self(entries.into_iter().map(read).collect()))
+        Ok(Self(entries.into_iter().map(read).collect_map()))
     }
 
     /// The rollouts that a write of `keys` ends: the leader withdraws one as soon as any of its keys changes.
@@ -214,7 +214,8 @@ impl PreparedRollout {
         bundle: &ChangeNote,
     ) -> Result<Revision, Problem> {
         let Self { key, prev_revision, mut rollout } = self;
-        let texts = rollout.changes.iter().map(|(key, change)| (key.clone(), change.text.clone())).collect();
+        let texts =
+            rollout.changes.iter().map(|(key, change)| (key.clone(), change.text.clone())).collect_map();
         let mut traffic = Arc::clone(backend).touched_traffic(texts).await?;
         // Only the services that rules and limits are for have voted on them, and only those say what they touch.
         let mut kinds = rollout.changes.keys().filter_map(|key| RecordKind::from_key(key));
@@ -230,7 +231,7 @@ impl PreparedRollout {
             .map(|(node, MinuteCounts { requests, errors, refused, waits })| {
                 (node, RequestStats { requests, errors, refused, waits })
             })
-            .collect();
+            .collect_map();
         rollout.sidecars = rollout_order(sidecars, (&traffic, &minutes), &rollout.mark);
         rollout.record_baseline(minutes.iter().map(|(node, minute)| (&**node, minute)));
         store.author().clone_into(&mut rollout.author);

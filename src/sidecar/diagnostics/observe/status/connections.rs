@@ -8,7 +8,7 @@ use crate::{
     status::connections::{combine, sort},
 };
 use outrigger_api::sidecar::ConnectionCounts;
-use outrigger_types::Direction;
+use outrigger_types::{CollectMap as _, Direction};
 
 /// Caller, service, host outside the mesh, and port.
 type Key<'a> = (&'a str, &'a str, Option<&'a str>, Option<u16>);
@@ -17,7 +17,7 @@ type Key<'a> = (&'a str, &'a str, Option<&'a str>, Option<u16>);
 /// sidecar knows of a caller that does not report.
 pub(super) fn of_mesh(reports: &[Answer<Report>]) -> Vec<ConnectionCounts> {
     let ports: BTreeMap<&str, u16> =
-        reports.iter().filter_map(|one| Some((&*one.service, one.body.port?))).collect();
+        reports.iter().filter_map(|one| Some((&*one.service, one.body.port?))).collect_map();
     let mut sums = BTreeMap::<_, [ConnectionCounts; 2]>::new();
     for Answer { service, body, .. } in reports {
         for one in &body.connections {

@@ -9,6 +9,7 @@ use super::{
 use crate::observe::members::{Answer, Answers};
 use outrigger_api::mesh::{Cause, InstanceStatus, ServiceStatus};
 use outrigger_membership::MembershipView;
+use outrigger_types::CollectMap as _;
 
 pub(super) fn services(
     answers: &Answers<Report>,
@@ -21,7 +22,7 @@ pub(super) fn services(
         .iter()
         .filter_map(|one| one.facts.as_ref())
         .map(|facts| (&*facts.node, facts.endpoint))
-        .collect();
+        .collect_map();
     let states = states(answers, silent);
     let mut services = BTreeMap::<&str, Vec<&str>>::new();
     for answer in &answers.given {
@@ -52,7 +53,7 @@ pub(super) fn services(
 
 /// Marks the instances that only pass on the trouble of a service that they call, so that the cause looks worst.
 pub(super) fn mark_affected(services: &mut [ServiceStatus], reports: &[Answer<Report>], causes: &[Cause]) {
-    let reports: BTreeMap<_, _> = reports.iter().map(|one| (&one.node, &one.body)).collect();
+    let reports: BTreeMap<_, _> = reports.iter().map(|one| (&one.node, &one.body)).collect_map();
     for ServiceStatus { name, instances } in services {
         let further_on = causes.iter().find(|cause| cause.effects.iter().any(|effect| effect.from == *name));
         let Some(further_on) = further_on else { continue };

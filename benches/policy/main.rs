@@ -1,12 +1,9 @@
 //! Measures single decisions of the request path: route matching, load balancing, header edits. Run with `cargo bench
-//! --bench policy`; see benches/README.md.
+//! -p outrigger-policy-bench`; see benches/README.md.
 #![allow(missing_docs, reason = "criterion's macros make public items without documentation")]
 
-#[path = "policy/authz.rs"]
 mod authz;
-#[path = "policy/breaker.rs"]
 mod breaker;
-#[path = "policy/limit.rs"]
 mod limit;
 
 use std::{hint::black_box, sync::Arc, time::Duration};
