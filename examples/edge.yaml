@@ -1,9 +1,6 @@
 # Edge proxy: terminates TLS for external clients (HTTP/2 or HTTP/1.1) and forwards requests to the application on
 # port 9000. docs/guides/traffic/https.md has the command that creates a test certificate.
-version: 1
-service: { name: edge, address: 127.0.0.1:9000 }
 listeners:
-  inbound: { enabled: false } # no way in without TLS
   outbound:
     address: "0.0.0.0:8443"
     tls: { certificates: [{ cert_file: target/edge.crt, key_file: target/edge.key }] }
@@ -11,5 +8,4 @@ routes:
   - service: web
 services:
   web: { endpoints: [127.0.0.1:9000] }
-mtls: { mode: disabled }
 admin: { address: 127.0.0.1:15000, metrics_address: 127.0.0.1:15020 }

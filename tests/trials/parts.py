@@ -145,6 +145,7 @@ PARTS: dict[str, list[Entry]] = {
     ],
     "docs": [
         Entry(Lane.OTHERS, "generated_pages"),
+        Entry(Lane.OTHERS, "balancing"),
         Entry(Lane.ALONE, "start_path", limit_seconds=1200),
         Entry(Lane.ALONE, "guides", limit_seconds=1200),
     ],
