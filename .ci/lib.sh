@@ -9,8 +9,6 @@ export MALLOC_CONF=${MALLOC_CONF:-thp:always,metadata_thp:always}
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) * 3))}
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
-# CI and a fresh clone build each crate once, so incremental files would only cost time and disk space.
-if [ "${CI:-}" = true ] || [ ! -d "$target" ]; then export CARGO_INCREMENTAL=0; fi
 # The output of each step, the rows of the summary, and the lines about what was not tested.
 records=$target/ci/$(basename "$0")
 failures=0

@@ -2,7 +2,7 @@
 """Measures what the views of the whole mesh cost: the memory of a full ring, the CPU of the asked sidecar while a dashboard
 is open on 100 members with 500 services, and the delay that a stopped member causes.
 
-    cargo build --release && OUTRIGGER_BIN=target/release/outrigger benches/observe.py
+    cargo build --release -p outrigger && OUTRIGGER_BIN=target/release/outrigger benches/observe.py
 
 Real processes on loopback with mutual TLS. Standard library only."""
 

@@ -3,7 +3,7 @@
 sidecars vote and then writes the change, compared with the vote alone (`dry_run`) and with a write without a vote (`PUT
 /v1/routes/NAME`), in turns.
 
-    cargo build --release && benches/votes.py [--report DIR]
+    cargo build --release -p outrigger && benches/votes.py [--report DIR]
 
 Real processes on loopback with mutual TLS; three of them are servers of the store. Most changes are sent to one sidecar
 that is not a server; afterwards some other sidecars get one change each, for which they must first connect to the
