@@ -11,7 +11,7 @@ use crate::support::{
     authority::{Authority, CertDir},
     frames::{self, DATA, END_HEADERS, END_STREAM, Frames, GOAWAY, HEADERS, frame},
     http2::{self, Http2},
-    sidecar::{api, with},
+    sidecar::{api, free_address, with},
 };
 
 /// How far the server gets with a request.
@@ -256,6 +256,26 @@ async fn a_post_does_not_run_again_because_its_application_passes_on_the_reply_t
     let pair = Pair::start(&app).await;
     assert!(!post(&pair.web, Some(&Http2::connect(pair.web.outbound()).await), 5, true).await);
     assert_eq!(app.requests().len(), 1);
+}
+
+#[tokio::test]
+async fn a_post_does_not_run_again_because_an_endpoint_without_a_sidecar_passes_on_such_a_reply() {
+    // The reply is made by the outbound listener itself, or by an inbound listener behind it.
+    let from_inbound =
+        "HTTP/1.1 502 Bad Gateway\r\nx-outrigger-flag: upstream_connect\r\ncontent-length: 0\r\n\r\n";
+    let inbound = App::responding(move |_| from_inbound.into()).await;
+    for called in [free_address().to_string(), inbound.endpoint()] {
+        let own = Sidecar::start(api(&[called])).await;
+        let reply = Client::connect(own.outbound()).await.get("api", "/").await;
+        let fields = ["x-outrigger-flag", "x-outrigger-listener"]
+            .map(|name| reply.field(name).map(|value| format!("{name}: {value}\r\n")).unwrap_or_default());
+        assert_eq!(fields[0], "x-outrigger-flag: upstream_connect\r\n");
+        let relayed = format!("HTTP/1.1 502 Bad Gateway\r\n{}content-length: 0\r\n\r\n", fields.concat());
+        let app = App::responding(move |_| relayed.clone().into()).await;
+        let caller = Sidecar::start(api(&[app.endpoint()])).await;
+        assert!(!post(&caller, Some(&Http2::connect(caller.outbound()).await), 5, true).await);
+        assert_eq!(app.requests().len(), 1);
+    }
 }
 
 #[tokio::test]

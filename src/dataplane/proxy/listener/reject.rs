@@ -20,12 +20,12 @@ use outrigger_telemetry::{
 };
 use outrigger_types::{Direction, Flag, Hop};
 
-const OVERLOAD_RESPONSE: &str = "HTTP/1.1 503 Service Unavailable\r\n\
+const OVERLOAD_HEAD: &str = "HTTP/1.1 503 Service Unavailable\r\n\
     proxy-status: outrigger; error=connection_limit_reached\r\n\
     x-outrigger-flag: overload\r\n\
     retry-after: 1\r\n\
     content-length: 0\r\n\
-    connection: close\r\n\r\n";
+    connection: close\r\n";
 const NO_TLS: &str = "this port requires mutual TLS; connect through a sidecar\n";
 
 /// Maximum number of connections above the limit that get a response at the same time, per worker; further ones are
@@ -62,7 +62,8 @@ pub(super) fn refuse(worker: &Worker, mut stream: TcpStream, side: Direction) {
     if Rc::strong_count(&active) - 2 < MAX_REPLIES {
         tokio::task::spawn_local(async move {
             let _active = active;
-            reply(&mut stream, OVERLOAD_RESPONSE).await;
+            let mark = if side == Direction::Outbound { "x-outrigger-listener: outbound\r\n" } else { "" };
+            reply(&mut stream, &format!("{OVERLOAD_HEAD}{mark}\r\n")).await;
         });
     }
 }

@@ -70,6 +70,10 @@ struct SpecialFields {
 
 /// Header with the [flag](outrigger_types::Flag) of a reply.
 pub(crate) const FLAG_HEADER: HeaderName = HeaderName::from_static("x-outrigger-flag");
+/// Accompanies every flag that an outbound listener sends. Its client may pass the response on, and the flag then says nothing
+/// about the request that this client got.
+pub(crate) const LISTENER_HEADER: HeaderName = HeaderName::from_static("x-outrigger-listener");
+pub(crate) const OUTBOUND_LISTENER: HeaderValue = HeaderValue::from_static("outbound");
 pub(crate) const PROXY_STATUS: HeaderName = HeaderName::from_static("proxy-status");
 pub(crate) const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 static PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");

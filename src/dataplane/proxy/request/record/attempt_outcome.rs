@@ -8,7 +8,7 @@ use http_body::Body as _;
 use crate::{
     message::{
         error::ProxyError,
-        headers::{FLAG_HEADER, PROXY_STATUS},
+        headers::{FLAG_HEADER, LISTENER_HEADER, OUTBOUND_LISTENER, PROXY_STATUS},
     },
     upstream::attempt::{UpstreamRequest, UpstreamResponse},
 };
@@ -19,11 +19,25 @@ use outrigger_policy::{
 };
 use outrigger_snapshot::Admission;
 use outrigger_telemetry::metrics::RetryReason;
-use outrigger_types::{Flag, Mono};
+use outrigger_types::{Direction, Flag, Mono};
 
 /// The flags of replies to requests that the application may have processed.
 pub(crate) const MAY_HAVE_RUN: [Flag; 4] =
     [Flag::UpstreamReset, Flag::UpstreamTimeout, Flag::Deadline, Flag::Internal];
+
+/// Removes a flag that says "not processed", unless it comes straight from an inbound listener. Otherwise an application passes
+/// on the reply to a call of its own, and may well have processed this request. Must run before anything reads the flag.
+pub(crate) fn screen_flag(upstream: &mut UpstreamResponse, side: Direction, grpc: bool) {
+    let Some(flag) = sidecar_flag(upstream, grpc) else { return };
+    let may_have_run = is_one_of(flag, &MAY_HAVE_RUN);
+    let headers = upstream.response.headers_mut();
+    let is_relayed = headers.remove(LISTENER_HEADER).is_some() || side == Direction::Inbound;
+    if is_relayed && !may_have_run {
+        headers.remove(FLAG_HEADER);
+    } else if side == Direction::Outbound {
+        headers.insert(LISTENER_HEADER, OUTBOUND_LISTENER);
+    }
+}
 
 /// Returns the response as a failure, if a route may want to retry it.
 pub(crate) fn classify(upstream: &UpstreamResponse, grpc: bool) -> Option<Failure> {
@@ -78,8 +92,7 @@ pub(crate) fn retry_reason(
     }
 }
 
-/// Returns the failure that the endpoint's sidecar reports in its response. An application that sets this header itself
-/// only harms itself.
+/// Returns the failure that the endpoint's sidecar reports in its response.
 fn reported_failure(flag: &HeaderValue) -> Option<Failure> {
     if is_one_of(flag, &[Flag::UpstreamConnect, Flag::NoHealthyEndpoint, Flag::Draining]) {
         // The request never reached the application.

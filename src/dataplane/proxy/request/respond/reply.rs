@@ -12,14 +12,14 @@ use crate::{
     message::{
         body::UploadFault,
         error::{HTTP2_UNSUPPORTED, ProxyError, Refused},
-        headers::{GRPC_MESSAGE, PROXY_STATUS},
+        headers::{GRPC_MESSAGE, LISTENER_HEADER, OUTBOUND_LISTENER, PROXY_STATUS},
     },
     request::{record::RequestRecord, respond::response_body::ResponseBody},
 };
 use outrigger_journal::HostDenial;
 use outrigger_policy::classify::GRPC_STATUS;
 use outrigger_telemetry::request_id::REQUEST_ID;
-use outrigger_types::{Flag, GrpcStatus};
+use outrigger_types::{Direction, Flag, GrpcStatus};
 
 pub(crate) const GRPC_PUSHBACK: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");
 
@@ -149,6 +149,9 @@ fn local_response(
     mut record: Box<RequestRecord>,
 ) -> Response<ResponseBody> {
     let (mut head, mut body) = response.into_parts();
+    if record.downstream.side == Direction::Outbound {
+        head.headers.insert(LISTENER_HEADER, OUTBOUND_LISTENER);
+    }
     record.capture_response_headers(&head.headers);
     if record.method == Method::HEAD
         && let Some(body) = body.take()

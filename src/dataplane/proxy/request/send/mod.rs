@@ -22,11 +22,10 @@ use crate::{
     message::{
         deadline::Deadline,
         error::{Expired, ProxyError},
-        headers::FLAG_HEADER,
     },
     request::record::{
         Choice, RequestRecord,
-        attempt_outcome::{self, MAY_HAVE_RUN, classify, is_flag, is_one_of, retry_after, sidecar_flag},
+        attempt_outcome::{self, classify, is_flag, is_one_of, retry_after, sidecar_flag},
         decision_log,
     },
     upstream::{
@@ -42,7 +41,7 @@ use outrigger_policy::{
 };
 use outrigger_rt::{boxed, clock};
 use outrigger_snapshot::{ActiveRetry, Admission, Cluster, SelectionId};
-use outrigger_types::{Direction, Flag, Mono, RetryDenied};
+use outrigger_types::{Flag, Mono, RetryDenied};
 
 /// Result of an attempt, or of all of them.
 pub(crate) type AttemptResult = Result<Box<UpstreamResponse>, ProxyError>;
@@ -285,12 +284,7 @@ impl RetryLoop<'_> {
                 return Err(error);
             }
         };
-        if self.downstream.side == Direction::Inbound
-            && sidecar_flag(&upstream, self.grpc).is_some_and(|flag| !is_one_of(flag, &MAY_HAVE_RUN))
-        {
-            // The application passes on the reply to a call of its own. That does not mean that it has not processed this one.
-            upstream.response.headers_mut().remove(FLAG_HEADER);
-        }
+        attempt_outcome::screen_flag(&mut upstream, self.downstream.side, self.grpc);
         let now = upstream.head_received_at;
         upstream.outcome = self.outcome_of(&upstream);
         match upstream.outcome {
