@@ -158,7 +158,7 @@ tests:
       - series: 'outrigger_http_requests_total{instance="web-1",direction="outbound",source="web",service="api",status="503"}'
         values: 0+1x20
       - { series: 'outrigger_endpoints{instance="web-1",service="db",state="healthy"}', values: 0x20 }
-      - { series: 'outrigger_tcp_connections_total{instance="web-1",direction="outbound",service="db"}', values: 0+1x20 }
+      - { series: 'outrigger_peer_connections_total{instance="web-1",direction="outbound",peer="db"}', values: 0+1x20 }
     alert_rule_test:
       - alertname: OutriggerServiceDown
         eval_time: 10m
@@ -190,7 +190,7 @@ tests:
     input_series:
       - series: 'outrigger_endpoints{instance="web-1",service="db",state="healthy"}'
         values: 1x10
-      - series: 'outrigger_tcp_connections_total{instance="web-1",service="db",direction="outbound"}'
+      - series: 'outrigger_peer_connections_total{instance="web-1",peer="db",direction="outbound"}'
         values: 0+9x10
       - series: 'outrigger_upstream_connects_total{instance="web-1",service="db",result="refused"}'
         values: 0+3x10
@@ -198,7 +198,7 @@ tests:
         values: 5x10
       - series: 'outrigger_endpoints{instance="web-1",service="cache",state="healthy"}'
         values: 1x10
-      - series: 'outrigger_tcp_connections_total{instance="web-1",service="cache",direction="outbound"}'
+      - series: 'outrigger_peer_connections_total{instance="web-1",peer="cache",direction="outbound"}'
         values: 0+9x10
       - series: 'outrigger_upstream_connects_total{instance="web-1",service="cache",result="refused"}'
         values: 0+3x10
@@ -206,7 +206,7 @@ tests:
         values: 0+6x10
       - series: 'outrigger_endpoints{instance="web-1",service="queue",state="healthy"}'
         values: 1x10
-      - series: 'outrigger_tcp_connections_total{instance="web-1",service="queue",direction="outbound"}'
+      - series: 'outrigger_peer_connections_total{instance="web-1",peer="queue",direction="outbound"}'
         values: 0+9x10
       - series: 'outrigger_upstream_connects_total{instance="web-1",service="queue",result="refused"}'
         values: 0+3x10

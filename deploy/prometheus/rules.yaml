@@ -98,7 +98,7 @@ groups:
           )
           and on (service) (
             source_service_status:outrigger_http_requests:rate5m > 0
-            or rate(outrigger_tcp_connections_total{direction="outbound"}[5m]) > 0
+            or label_replace(rate(outrigger_peer_connections_total{direction="outbound"}[5m]) > 0, "service", "$1", "peer", "(.*)")
           )
         for: 3m
         labels: { severity: critical }

@@ -29,7 +29,7 @@ from sidecar.monitoring.files import RULES, Query, choices_of_services, dashboar
 # Panels that may be empty, and metrics of rules that may be missing. Their names are still checked.
 NO_DATA = {
     "TCP connections": "the demo has only HTTP",
-    "outrigger_tcp_connections_total": "the demo has only HTTP",
+    "outrigger_peer_connections_total": "the demo has only HTTP",
     "outrigger_ca_copy_behind_seconds": "the demo's certificates are files",
     "outrigger_ca_superseded": "the demo's certificates are files",
 }

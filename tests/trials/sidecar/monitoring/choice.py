@@ -27,7 +27,8 @@ def growing(queries: list[Query]) -> Iterator[str]:
         for instance, direction, service in (("caller", "outbound", PORT), ("callee", "inbound", ACCOUNT)):
             if name == "outrigger_retries_total" and instance == "callee":
                 continue
-            labels = f'instance="{instance}",direction="{direction}",service="{service}",source="{CALLER}",status="500"'
+            label = "peer" if name.startswith("outrigger_peer_") else "service"
+            labels = f'instance="{instance}",direction="{direction}",{label}="{service}",source="{CALLER}",status="500"'
             for bound in (',le="1"', ',le="+Inf"') if name.endswith("_bucket") else ("",):
                 yield f"{name}{{{labels}{bound}}}"
 
