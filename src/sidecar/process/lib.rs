@@ -4,6 +4,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
 
 pub mod calls;
+pub mod changes;
 pub mod queries;
 pub mod records;
 pub mod reload;

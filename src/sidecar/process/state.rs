@@ -9,7 +9,7 @@ use std::{
 
 use tokio::sync::{Notify, watch};
 
-use super::{records::SharedView, tenants::Tenants};
+use super::{changes::Change, records::SharedView, tenants::Tenants};
 use outrigger_config::Config;
 use outrigger_identity::Validity;
 use outrigger_journal::Journal;
@@ -124,6 +124,8 @@ pub struct Running {
     pub certificate_files: Arc<[CertificateFiles]>,
     /// The shared configuration.
     pub shared: Arc<SharedView>,
+    /// The latest changes that concern this sidecar, the newest first.
+    pub changes: Arc<[Change]>,
 }
 
 /// Certificate files that are used together.
@@ -183,6 +185,7 @@ impl ProcessState {
             pods_outside: Vec::new(),
             certificate_files: Arc::default(),
             shared: Arc::new(shared),
+            changes: Arc::default(),
         };
         Self {
             started: wall,
