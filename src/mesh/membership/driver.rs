@@ -27,7 +27,8 @@ use tokio::{
 };
 
 use super::{
-    Facts, GossipKeyUsage, JoinState, KeyringRequest, MemberId, MemberState, MembershipView, UdpTest,
+    Facts, GossipKeyUsage, JoinObstacle, JoinState, KeyringRequest, MemberId, MemberState, MembershipView,
+    UdpTest,
     connection::{MemberConnector, MemberInfo, SessionLimiter},
     core::{
         encryption::{Keyring, MAX_SEALED, Opener, Sealer},
@@ -324,9 +325,11 @@ impl Driver {
         };
         self.same_certificate.retain(is_live);
         let mut view = self.current_view();
-        view.join_problem = match view.original {
-            Some(original) => Some(format!("it is a copy of the member at {original}").into()),
-            None => self.peer_sync.join_problem.clone(),
+        (view.join_problem, view.join_obstacle) = match view.original {
+            Some(original) => {
+                (Some(format!("it is a copy of the member at {original}").into()), JoinObstacle::Other)
+            }
+            None => (self.peer_sync.join_problem.clone(), self.peer_sync.join_obstacle),
         };
         view.join_state = self.join_state();
         view.gone_addresses.clone_from(&self.addresses.gone);
@@ -336,6 +339,7 @@ impl Driver {
                 "no member has reached it at {own}, which is no address of this machine (mesh.advertise)"
             );
             (view.join_state, view.join_problem) = (JoinState::Trying, Some(problem.into()));
+            view.join_obstacle = JoinObstacle::Other;
         }
         view.restarting = self.notices.update_restarting(&view, clock::now());
         let usage = key_rotation::key_usage(&self.keyring, &view);

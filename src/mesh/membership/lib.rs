@@ -24,7 +24,7 @@ pub use self::{
         fact::{AppProtocol, Facts, Health, StoreRole},
         message::{Notice, Usage},
         removal::RemovedMachine,
-        view::{JoinState, Member, MemberId, MemberState, MembershipView, Routable},
+        view::{JoinObstacle, JoinState, Member, MemberId, MemberState, MembershipView, Routable},
     },
     data_dir::{DataDirError, is_in_use, store_keys, stored_contacts, stored_id, stored_keys},
     driver::{Membership, StartError},

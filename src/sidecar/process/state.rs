@@ -7,9 +7,11 @@ use std::{
     time::SystemTime,
 };
 
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
 use super::{changes::Change, records::SharedView, tenants::Tenants};
+use outrigger_api::sidecar::ScrapeTarget;
 use outrigger_config::Config;
 use outrigger_identity::Validity;
 use outrigger_journal::Journal;
@@ -120,12 +122,30 @@ pub struct Running {
     pub kubernetes_problems: Vec<String>,
     /// Pods whose sidecars run and are no members, as `NAMESPACE/NAME`. Only the leader of the servers knows them.
     pub pods_outside: Vec<String>,
+    /// Sorted by name. Only servers know them.
+    pub absent_machines: Arc<[AbsentMachine]>,
+    /// Where the metrics of those were, and of machines that may yet turn out to be absent.
+    pub absent_targets: Arc<[ScrapeTarget]>,
     /// The certificate files for TLS with parties outside of the mesh.
     pub certificate_files: Arc<[CertificateFiles]>,
     /// The shared configuration.
     pub shared: Arc<SharedView>,
     /// The latest changes that concern this sidecar, the newest first.
     pub changes: Arc<[Change]>,
+}
+
+/// A machine that takes no part in the mesh, although it has neither left nor been removed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AbsentMachine {
+    /// Its name as a member.
+    pub node: String,
+    /// Its service.
+    pub service: String,
+    /// Its last gossip address; may be empty.
+    pub address: String,
+    /// When a server first missed it, in seconds since 1970.
+    pub since: u64,
 }
 
 /// Certificate files that are used together.
@@ -183,6 +203,8 @@ impl ProcessState {
             pending_restart: Vec::new(),
             kubernetes_problems: Vec::new(),
             pods_outside: Vec::new(),
+            absent_machines: Arc::default(),
+            absent_targets: Arc::default(),
             certificate_files: Arc::default(),
             shared: Arc::new(shared),
             changes: Arc::default(),

@@ -76,6 +76,8 @@ pub struct Roster {
     retracted: BTreeSet<MemberId>,
     /// Members that were lost when most members were lost at once.
     lost: Option<BTreeSet<MemberId>>,
+    /// See [`MembershipView::left_earlier`].
+    left_earlier: Arc<BTreeMap<MemberId, u64>>,
 }
 
 impl Roster {
@@ -122,6 +124,18 @@ impl Roster {
             record.has_left = true;
         }
         self.review(id);
+    }
+
+    /// Notes which of `records` are of unknown members that have left.
+    pub fn note_departures(&mut self, records: &[FactRecord]) {
+        for record in records.iter().filter(|one| one.has_left && !self.statuses.contains_key(&one.id)) {
+            // The first ones matter: a node that runs sees departures for itself.
+            if self.left_earlier.len() < MAX_MEMBERS
+                && self.left_earlier.get(&record.id) < Some(&record.generation)
+            {
+                Arc::make_mut(&mut self.left_earlier).insert(record.id, record.generation);
+            }
+        }
     }
 
     /// Must be called after each change of the state, the facts or the proof of a member.
@@ -473,6 +487,7 @@ impl Roster {
             own: Some(self.own),
             members,
             unlocated,
+            left_earlier: Arc::clone(&self.left_earlier),
             is_isolated: self.lost.as_ref().is_some_and(is_mostly_silent),
             ..MembershipView::default()
         }

@@ -1,6 +1,7 @@
 //! The mesh as one member sees it, from which `directory` creates endpoints; also for display.
 
 use std::{
+    collections::BTreeMap,
     fmt,
     net::{IpAddr, SocketAddr},
     sync::Arc,
@@ -116,6 +117,19 @@ pub enum JoinState {
     Joined,
 }
 
+/// The kind of problem that keeps a node from joining its mesh.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum JoinObstacle {
+    /// None of the others, or no problem.
+    #[default]
+    Other,
+    /// Every seed accepts no connection, or was removed or revoked.
+    SeedsAbsent,
+    /// A member says that the gossip key of this node was replaced.
+    KeyReplaced,
+}
+
 /// Members that are lost within this time count as lost at once.
 pub(super) const MASS_LOSS_WINDOW: Duration = Duration::from_secs(20);
 
@@ -140,6 +154,8 @@ pub struct MembershipView {
     pub hears_nobody: bool,
     /// Reason why this node cannot join its mesh, while that is the case.
     pub join_problem: Option<Arc<str>>,
+    /// The kind of `join_problem`.
+    pub join_obstacle: JoinObstacle,
     /// Why this node lacks the gossip key, while no member hands it over. It may still gossip with others that have the old one.
     pub stranding: Option<Arc<str>>,
     /// Addresses that this node announces or listens at, and that its machine has had but has no longer.
@@ -152,6 +168,8 @@ pub struct MembershipView {
     pub unanswered: Vec<MemberId>,
     /// Members that the operator has removed. They are not among `members`.
     pub removed: Vec<Arc<Member>>,
+    /// Members that have left before this node knew them, with their last generations. Only servers note them.
+    pub left_earlier: Arc<BTreeMap<MemberId, u64>>,
     /// Members that have presented a revoked certificate.
     pub revoked: Vec<MemberId>,
     /// Whether its machine is banned, or it no longer hears the other members, and they say that its certificate is revoked.
@@ -203,6 +221,7 @@ impl MembershipView {
             restarting: self.restarting.clone(),
             unanswered: self.unanswered.clone(),
             removed: self.removed.clone(),
+            left_earlier: Arc::clone(&self.left_earlier),
             revoked: self.revoked.clone(),
             copies: self.copies.clone(),
             same_certificate: self.same_certificate.clone(),

@@ -8,11 +8,12 @@ use tokio::{task::JoinSet, time::timeout};
 
 use super::{Driver, requests::InboundRequest};
 use crate::{
-    JoinState, KeyringError, KeyringReport, Lookup, Member, MemberId, MemberState, Params, Seed,
+    JoinObstacle, JoinState, KeyringError, KeyringReport, Lookup, Member, MemberId, MemberState, Params,
+    Seed,
     connection::{CallError, MemberConnector, MemberInfo, SESSION_TIMEOUT, Session, SyncReply, SyncRequest},
     core::{encryption::Keyring, message::Twin, packet::FullState, tuning::Tuning},
 };
-use outrigger_identity::CertificateInfo;
+use outrigger_identity::{CertificateInfo, TlsRefusal};
 use outrigger_rt::{clock, random};
 use outrigger_telemetry::metrics::{GossipDrop, GossipKind, GossipSide, JoinResult, PushPullResult};
 use outrigger_types::{Backoff, Mono};
@@ -106,6 +107,8 @@ pub(super) struct Round {
     /// Metrics result of the last failure.
     result: JoinResult,
     failures: Vec<String>,
+    /// The kind of each failure.
+    obstacles: Vec<JoinObstacle>,
 }
 
 /// The response of a member.
@@ -160,6 +163,7 @@ pub(super) struct PeerSync {
     next_seeds: Mono,
     next_push_pull: Mono,
     pub(super) join_problem: Option<Arc<str>>,
+    pub(super) join_obstacle: JoinObstacle,
     /// When the first full state exchange with another member took place.
     pub(super) synced_at: Option<Mono>,
     has_joined: bool,
@@ -189,6 +193,7 @@ impl PeerSync {
             next_seeds: now.after(SEED_INTERVAL),
             next_push_pull: now.after(first),
             join_problem: None,
+            join_obstacle: JoinObstacle::Other,
             synced_at: None,
             has_joined: false,
             last_join: None,
@@ -371,6 +376,7 @@ impl Driver {
                 .any(|seed| seed != self.peer_sync.own),
             result: JoinResult::Unresolved,
             failures: Vec::new(),
+            obstacles: Vec::new(),
         });
         self.contact(seeds);
     }
@@ -443,7 +449,10 @@ impl Driver {
                 .take(MAX_SEED_ADDRESSES)
                 .for_each(|address| self.start_push_pull(address)),
             Err(reason) => {
-                self.peer_sync.round.iter_mut().for_each(|round| round.failures.push(reason.clone()));
+                if let Some(round) = &mut self.peer_sync.round {
+                    round.failures.push(reason);
+                    round.obstacles.push(JoinObstacle::Other);
+                }
             }
         }
         self.finish_pending();
@@ -469,6 +478,7 @@ impl Driver {
         }
         self.journal.metrics.record_join(JoinResult::Ok);
         self.dirty |= self.peer_sync.join_problem.take().is_some();
+        self.peer_sync.join_obstacle = JoinObstacle::Other;
         self.peer_sync.join.failures = 0;
         if !std::mem::replace(&mut self.peer_sync.has_joined, true) {
             tracing::info!(members = self.machine.num_peers() + 1, "joined the mesh");
@@ -495,8 +505,9 @@ impl Driver {
             _ if round.result == JoinResult::Unresolved => JoinResult::Unreachable,
             _ => round.result,
         };
+        round.obstacles.push(obstacle_of(error));
         round.failures.push(match error {
-            CallError::Tls(outrigger_identity::TlsRefusal::Revoked, _) => {
+            CallError::Tls(TlsRefusal::Revoked, _) => {
                 "a member that it has contacted was removed or revoked".to_owned()
             }
             _ => error.to_string(),
@@ -511,7 +522,7 @@ impl Driver {
 
     /// Ends the round when nothing is pending.
     fn finish_round_if_done(&mut self) {
-        let Some(Round { purpose, succeeded, has_other_seed, result, mut failures, .. }) =
+        let Some(Round { purpose, succeeded, has_other_seed, result, mut failures, obstacles, .. }) =
             self.peer_sync.round.take_if(|round| round.pending == 0)
         else {
             return;
@@ -539,6 +550,7 @@ impl Driver {
         if !problem.is_empty() && sync.join_problem.as_deref() != Some(&problem) {
             tracing::warn!(reason = %problem, "cannot join the mesh; retrying");
             sync.join_problem = Some(problem.into());
+            sync.join_obstacle = main_obstacle(&obstacles);
             self.dirty = true;
         }
     }
@@ -566,6 +578,27 @@ impl Driver {
         self.dirty = true;
         Ok(())
     }
+}
+
+fn obstacle_of(error: &CallError) -> JoinObstacle {
+    match error {
+        CallError::Unreachable(_) | CallError::Tls(TlsRefusal::Revoked, _) => JoinObstacle::SeedsAbsent,
+        CallError::KeyReplaced(_) | CallError::KeyWithheld(_) => JoinObstacle::KeyReplaced,
+        CallError::Tls(..)
+        | CallError::TimedOut(_)
+        | CallError::Io(_)
+        | CallError::Decrypt(_)
+        | CallError::Closed
+        | CallError::Protocol
+        | CallError::Refused(_)
+        | CallError::NameTaken(_) => JoinObstacle::Other,
+    }
+}
+
+/// What the failures of one round amount to.
+fn main_obstacle(obstacles: &[JoinObstacle]) -> JoinObstacle {
+    let by_weight = [JoinObstacle::KeyReplaced, JoinObstacle::Other, JoinObstacle::SeedsAbsent];
+    by_weight.into_iter().find(|one| obstacles.contains(one)).unwrap_or_default()
 }
 
 fn push_pull_result(error: &CallError) -> PushPullResult {
@@ -612,6 +645,19 @@ pub(super) async fn call_member(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_seeds_are_absent_only_if_all_are_and_one_word_of_a_replaced_key_is_enough() {
+        let [down, revoked, closed] = [
+            CallError::Unreachable(String::new()),
+            CallError::Tls(TlsRefusal::Revoked, String::new()),
+            CallError::Closed,
+        ]
+        .map(|error| obstacle_of(&error));
+        assert_eq!(main_obstacle(&[down, revoked]), JoinObstacle::SeedsAbsent);
+        assert_eq!(main_obstacle(&[down, closed]), JoinObstacle::Other);
+        assert_eq!(main_obstacle(&[down, closed, JoinObstacle::KeyReplaced]), JoinObstacle::KeyReplaced);
+    }
 
     #[tokio::test]
     async fn a_timeout_names_the_limit_that_has_passed() {
