@@ -10,6 +10,7 @@ mod dial;
 mod keepalive;
 mod kept;
 mod knock;
+mod links;
 mod listen;
 mod local_ip;
 mod original;
@@ -33,6 +34,7 @@ pub use dial::{
 };
 pub use kept::KeptSockets;
 pub use knock::knock;
+pub use links::{Link, LinkMonitor};
 pub use listen::{BindError, bind, bind_other_family, bind_overlapping, probe};
 pub use local_ip::{
     advertised_address, further_addresses, is_absent_ip, is_local_ip, local_addresses, obvious_ip,

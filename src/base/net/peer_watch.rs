@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use super::{SockDiag, Stream, canonical, knock, sock_diag::Contact};
+use super::{SockDiag, Stream, knock, links::Ends, sock_diag::Contact};
 use outrigger_rt::clock;
 use outrigger_types::Mono;
 
@@ -30,10 +30,11 @@ pub enum Opener {
 
 /// Watches `stream` for as long as `owner` exists, if it leads to another machine. This thread must call [`sweep`].
 pub fn add(stream: &Stream, opener: Opener, owner: Weak<dyn Cut>) {
-    let Some(socket) = stream.tcp() else { return };
-    let remote = |address: io::Result<_>| address.ok().map(canonical).filter(|end| !end.ip().is_loopback());
-    let Some(local) = remote(socket.local_addr()) else { return };
-    let Some(peer) = remote(socket.peer_addr()).filter(|peer| peer.ip() != local.ip()) else { return };
+    let Some(ends @ Ends { local, peer }) = Ends::of(stream) else { return };
+    // For a mesh without TLS.
+    if opener == Opener::Own && !matches!(stream, Stream::Tls(_)) {
+        ends.offer();
+    }
     WATCHED.with_borrow_mut(|all| {
         // For threads that do not sweep.
         if all.len() == all.capacity() {

@@ -54,6 +54,26 @@ pub(super) struct Contact {
     pub(super) repeats: u8,
 }
 
+/// What has become of the data of a connection since its start.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Delivery {
+    /// Segments with data, including `resent`.
+    pub(super) sent: u32,
+    pub(super) resent: u32,
+    /// Segments that the peer has reported as received twice (RFC 2883).
+    pub(super) duplicates: u32,
+    pub(super) bytes_acked: u64,
+    pub(super) bytes_resent: u64,
+    /// Retransmission timeouts since the last progress.
+    pub(super) timeouts: u8,
+    /// The time since data was last sent or resent.
+    pub(super) since_sent: Duration,
+    /// Whether the peer has a later segment than one that it lacks.
+    pub(super) has_gap: bool,
+    /// Whether all resent segments are acknowledged.
+    pub(super) is_repaired: bool,
+}
+
 impl SockDiag {
     /// Opens the netlink socket.
     ///
@@ -118,11 +138,25 @@ impl SockDiag {
 
     /// Returns how the peer of such a connection responds.
     pub(super) fn contact(&self, source: SocketAddr, destination: SocketAddr) -> Option<Contact> {
+        parse_contact(self.tcp_info(source, destination, &mut [0; 1024])?)
+    }
+
+    /// Returns what has become of the data of such a connection.
+    pub(super) fn delivery(&self, source: SocketAddr, destination: SocketAddr) -> Option<Delivery> {
+        parse_delivery(self.tcp_info(source, destination, &mut [0; 1024])?)
+    }
+
+    /// Returns `struct tcp_info` of linux/tcp.h, as a part of `response`.
+    fn tcp_info<'a>(
+        &self,
+        source: SocketAddr,
+        destination: SocketAddr,
+        response: &'a mut [u8],
+    ) -> Option<&'a [u8]> {
         let mut request = encode_request(source, destination);
         request[HEADER_LEN + 2] = 1 << (INET_DIAG_INFO - 1);
-        let mut response = [0; 1024];
-        let length = self.exchange(&request, &mut response)?;
-        parse_contact(&response[..length])
+        let length = self.exchange(&request, response)?;
+        find_tcp_info(&response[..length])
     }
 
     /// Whether a program listens at `address`, a local address. `None` if the kernel does not respond. Opens no
@@ -199,17 +233,35 @@ fn parse_number(response: &[u8], offset: usize) -> Option<u32> {
     (kind == SOCK_DIAG_BY_FAMILY && response[STATE_OFFSET] != LISTENING).then(|| u32::from_ne_bytes(number))
 }
 
-/// Reads `struct tcp_info` of linux/tcp.h.
-fn parse_contact(response: &[u8]) -> Option<Contact> {
+fn find_tcp_info(response: &[u8]) -> Option<&[u8]> {
     parse_number(response, INODE_OFFSET)?;
     let mut rest = response.get(ATTRIBUTES_OFFSET..)?;
-    let info = loop {
+    loop {
         let length = usize::from(u16::from_ne_bytes(*rest.first_chunk()?));
         if u16::from_ne_bytes(*rest.get(2..)?.first_chunk()?) == INET_DIAG_INFO {
-            break rest.get(4..length)?;
+            return rest.get(4..length);
         }
         rest = rest.get(length.max(4).next_multiple_of(4)..)?;
-    };
+    }
+}
+
+fn parse_delivery(info: &[u8]) -> Option<Delivery> {
+    let u32_at = |offset: usize| Some(u32::from_ne_bytes(*info.get(offset..)?.first_chunk()?));
+    let u64_at = |offset: usize| Some(u64::from_ne_bytes(*info.get(offset..)?.first_chunk()?));
+    Some(Delivery {
+        sent: u32_at(156)?,                                    // tcpi_data_segs_out
+        resent: u32_at(100)?,                                  // tcpi_total_retrans
+        duplicates: u32_at(216)?,                              // tcpi_dsack_dups
+        bytes_acked: u64_at(120)?,                             // tcpi_bytes_acked
+        bytes_resent: u64_at(208)?,                            // tcpi_bytes_retrans
+        timeouts: *info.get(2)?,                               // tcpi_retransmits
+        since_sent: Duration::from_millis(u32_at(44)?.into()), // tcpi_last_data_sent
+        has_gap: u32_at(28)? > 0,                              // tcpi_sacked
+        is_repaired: u32_at(36)? == 0,                         // tcpi_retrans
+    })
+}
+
+fn parse_contact(info: &[u8]) -> Option<Contact> {
     let millis_at = |offset: usize| Some(u32::from_ne_bytes(*info.get(offset..)?.first_chunk()?));
     let [_, _, retransmits, probes] = *info.first_chunk()?;
     let last_data_sent = millis_at(44)?;

@@ -10,7 +10,7 @@ use rustls::{CommonState, HandshakeKind, pki_types::CertificateDer};
 use tokio::io::AsyncWriteExt as _;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake, TlsAcceptor, TlsConnector, server};
 
-use super::{ReadAhead, Stream};
+use super::{ReadAhead, Stream, links::Ends};
 use outrigger_identity::{
     self as identity, Alpn, AnyMemberTls, AuthorityClientTls, AuthorityTls, CertificateInfo, InboundTls,
     PeerTls, TlsRefusal, UnverifiedTls, edge::EdgeTls, external::ExternalTls,
@@ -86,8 +86,7 @@ pub struct Accepted {
 /// # Errors
 /// The reason for the rejection. The client gets a TLS alert, if it still reads.
 pub async fn accept(stream: Stream, tls: &InboundTls, timeout: Duration) -> Result<Accepted, TlsError> {
-    let accepted =
-        with_timeout(timeout, TlsAcceptor::from(tls.config()).accept(ReadAhead::new(stream))).await?;
+    let accepted = with_timeout(timeout, TlsAcceptor::from(tls.config()).accept(measured(stream))).await?;
     authenticated(accepted, tls)
 }
 
@@ -131,7 +130,7 @@ impl Hello {
     /// The client does not speak TLS, or is silent.
     pub async fn read(stream: Stream, timeout: Duration) -> Result<Self, TlsError> {
         let deadline = clock::now().after(timeout);
-        let reading = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), ReadAhead::new(stream));
+        let reading = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), measured(stream));
         let start = with_timeout(timeout, reading).await?;
         Ok(Self { start, left: deadline.since(clock::now()) })
     }
@@ -213,8 +212,7 @@ pub async fn connect(
         TlsTarget::External(external) => (external.config(alpn), external.name.clone()),
         TlsTarget::Authority(authority) => (Arc::clone(&authority.0), identity::no_name()),
     };
-    let connected =
-        with_timeout(timeout, TlsConnector::from(config).connect(name, ReadAhead::new(stream))).await?;
+    let connected = with_timeout(timeout, TlsConnector::from(config).connect(name, measured(stream))).await?;
     let session = connected.get_ref().1;
     let negotiated = Alpn::negotiated(session.alpn_protocol());
     let alpn_matches = match tls {
@@ -271,7 +269,7 @@ pub async fn connect_onward(
     timeout: Duration,
 ) -> Result<Option<Stream>, TlsError> {
     let connecting =
-        TlsConnector::from(peer.config(Alpn::Tunnel)).connect(peer.server_name(), ReadAhead::new(stream));
+        TlsConnector::from(peer.config(Alpn::Tunnel)).connect(peer.server_name(), measured(stream));
     let connected = with_timeout(timeout, connecting).await?;
     let session = connected.get_ref().1;
     unexpired_facts(peer_certificate(session)?)?;
@@ -294,7 +292,7 @@ pub async fn connect_any_member(
     timeout: Duration,
 ) -> Result<(Stream, CertificateInfo), TlsError> {
     let connecting = TlsConnector::from(Arc::clone(&tls.by_alpn[alpn as usize]))
-        .connect(identity::no_name(), ReadAhead::new(stream));
+        .connect(identity::no_name(), measured(stream));
     let connected = with_timeout(timeout, connecting).await?;
     let session = connected.get_ref().1;
     let facts = unexpired_facts(peer_certificate(session)?)?.in_domain(&tls.domain);
@@ -337,6 +335,14 @@ pub fn negotiated(stream: &Stream) -> Option<Alpn> {
 pub fn peer_expiry(stream: &Stream) -> Option<SystemTime> {
     let Stream::Tls(stream) = stream else { return None };
     Some(CertificateInfo::read(peer_certificate(stream.get_ref().1).ok()?).ok()?.not_after)
+}
+
+/// Offers the connection to the monitor of links before the handshake, which may never end if large packets are lost.
+fn measured(stream: Stream) -> ReadAhead<Stream> {
+    if let Some(ends) = Ends::of(&stream) {
+        ends.offer();
+    }
+    ReadAhead::new(stream)
 }
 
 fn peer_certificate(session: &CommonState) -> Result<&CertificateDer<'static>, TlsError> {
