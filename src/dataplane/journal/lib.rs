@@ -7,6 +7,7 @@ mod entry;
 mod figures;
 mod filter;
 mod hosts;
+mod rejected;
 mod ring;
 mod taps;
 #[cfg(test)]
@@ -22,8 +23,8 @@ use std::{
 };
 
 use self::{
-    by_address::ByAddress, connections::Connections, figures::Figures, hosts::DeniedHosts, ring::Ring,
-    taps::Taps,
+    by_address::ByAddress, connections::Connections, figures::Figures, hosts::DeniedHosts,
+    rejected::RejectedClients, ring::Ring, taps::Taps,
 };
 pub use self::{
     by_address::{OTHER_ADDRESSES, RequestsByAddress},
@@ -32,6 +33,7 @@ pub use self::{
     figures::{Counts, Row, Sample},
     filter::{ANONYMOUS, Filter},
     hosts::{DeniedHost, HostDenial},
+    rejected::{RejectedCall, RejectedClient},
     ring::Kept,
     taps::{TapOwner, TapPage, TapRequest},
 };
@@ -57,6 +59,7 @@ pub struct Journal {
     /// One for each worker.
     by_address: Mutex<Vec<Arc<Mutex<ByAddress>>>>,
     denied_hosts: Mutex<DeniedHosts>,
+    rejected_clients: Mutex<RejectedClients>,
     tapped_until: AtomicU64,
     counted_since: AtomicU64,
     counted_until: AtomicU64,
@@ -113,6 +116,11 @@ impl Journal {
     /// The hosts that a list of allowed hosts has denied last, sorted by name.
     pub fn denied_hosts(&self) -> Vec<DeniedHost> {
         lock(&self.denied_hosts).all()
+    }
+
+    /// At most 64 clients that were rejected in the last 70 seconds for lack of a certificate, the most frequent first.
+    pub fn rejected_clients(&self, now: Mono) -> Vec<RejectedClient> {
+        lock(&self.rejected_clients).recent(now)
     }
 
     /// Notes the counts of connections, from which [`Self::connections`] subtracts. Call it once a second.
@@ -192,6 +200,11 @@ impl Writer {
     /// Notes that the list of allowed hosts has denied a host, or would have.
     pub fn deny_host(&self, denied: DeniedHost) {
         lock(&self.journal.denied_hosts).insert(denied);
+    }
+
+    /// Notes that a client was rejected because it has no certificate of the mesh.
+    pub fn reject_client(&self, call: RejectedCall, now: Mono) {
+        lock(&self.journal.rejected_clients).insert(call, now);
     }
 
     /// Counts a connection as open until both meters are dropped. The first is for bytes from the client.

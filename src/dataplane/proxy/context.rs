@@ -183,6 +183,8 @@ pub(crate) struct Downstream {
     pub(crate) source: CallerLabel,
     /// Whether the client has no certificate although one is required, so that only platform probes are allowed.
     pub(crate) only_probes: bool,
+    /// With `only_probes`, the port that the client has called.
+    pub(crate) probed_port: u16,
     /// What access decisions need of the caller.
     pub(crate) decisions: CallerState,
     pub(crate) state: Rc<ConnState>,

@@ -285,6 +285,9 @@ fn serve_http(
     };
     let socket = stream.tcp().filter(|_| side == Direction::Inbound);
     let caller_address = socket.and_then(|socket| CallerAddress::of(&limits, socket)).map(Box::new);
+    let probed = socket
+        .filter(|_| only_probes)
+        .and_then(|socket| tls::redirected_from(socket).or_else(|| socket.local_addr().ok()));
     let io = GuardedIo::on_socket(stream.batched(), Rc::clone(&state), Rc::new((&*limits).into()));
     let downstream = Rc::new(Downstream {
         worker,
@@ -294,6 +297,7 @@ fn serve_http(
         caller,
         source,
         only_probes,
+        probed_port: probed.map_or(0, |called| called.port()),
         decisions: CallerState::default(),
         state,
         limits,
@@ -360,6 +364,7 @@ fn inside_tunnel(outer: &Downstream, round: u32) -> Rc<Downstream> {
         caller: None,
         source: outer.source.clone(),
         only_probes: false,
+        probed_port: 0,
         decisions: CallerState::default(),
         state: watched_state(&outer.worker, &outer.limits, outer.side, None, round),
         limits: Arc::clone(&outer.limits),

@@ -11,7 +11,10 @@ use std::{
 
 use tokio::net::TcpStream;
 
-use super::service_connection::{self, Carried, ServiceConnection};
+use super::{
+    service_connection::{self, Carried, ServiceConnection},
+    tls,
+};
 use crate::{
     context::{
         Worker,
@@ -139,6 +142,9 @@ pub(super) async fn admit_to(
         };
         observed::deny(worker, side, None, destination.port(), reason);
         tracing::debug!(%destination, %peer, "redirected connection rejected");
+        if side == Direction::Inbound && passthrough.inbound.allowed && client.ip() != destination.ip() {
+            Box::pin(tls::note_at_closed_port(worker, stream, peer, destination.port())).await;
+        }
     }
     action
 }

@@ -15,6 +15,7 @@ use crate::{
     stream::server_name::{self, Opening},
 };
 use outrigger_identity::{Alpn, TlsRefusal};
+use outrigger_journal::RejectedCall;
 use outrigger_net::{Stream, local_address, original_destination, tls};
 use outrigger_rt::clock;
 use outrigger_snapshot::{Protocol, listeners::ListenersParams};
@@ -24,6 +25,8 @@ use outrigger_types::Direction;
 const HANDSHAKE_RECORD: u8 = 0x16;
 /// Long enough for a lost ClientHello to be sent again: a sidecar may have the port of the application as its endpoint.
 const UNKNOWN_GREETING_TIMEOUT: Duration = Duration::from_secs(1);
+/// A client that speaks first sends its data right behind the packet that opens the connection.
+const CLOSED_PORT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A connection with the identity of its client.
 pub(super) struct Identified {
@@ -66,9 +69,10 @@ pub(super) async fn identify(
     if let Some(port) = pod_port.filter(|_| !limits.mtls.is_strict()) {
         return Box::pin(accept_at_open_port(worker, security, limits, stream, (peer, port))).await;
     }
-    let called = if limits.transparent && limits.mtls.is_strict() { redirected_from(&stream) } else { None };
-    let identified = Box::pin(authenticate(worker, security, limits, stream, peer)).await;
+    let called = if limits.transparent { redirected_from(&stream) } else { None };
+    let identified = Box::pin(authenticate(worker, security, limits, stream, (peer, called))).await;
     if let Some(called) = called.filter(|_| identified.as_ref().is_none_or(|client| client.only_probes))
+        && limits.mtls.is_strict()
         && let Some(passthrough) = &worker.snapshot.peek().passthrough
     {
         passthrough.sidecars.record_plaintext(peer.ip().to_canonical(), called, clock::now());
@@ -97,7 +101,7 @@ async fn accept_at_open_port(
         None => false,
     };
     if server_name::opening_if_sent(&stream).await == Opening::Sidecar {
-        return handshake(security, limits, stream, peer).await;
+        return handshake(security, limits, stream, peer).await.ok();
     }
     Some(Identified { is_silent, ..accept_plaintext(security, stream, peer) })
 }
@@ -124,14 +128,21 @@ async fn authenticate(
     security: &MeshTlsAcceptor,
     limits: &ListenersParams,
     stream: TcpStream,
-    peer: SocketAddr,
+    (peer, called): (SocketAddr, Option<SocketAddr>),
 ) -> Option<Identified> {
+    let port = called.or_else(|| stream.local_addr().ok()).map_or(0, |called| called.port());
     let patience = greeting_timeout(worker, limits, &stream);
     let first = match first_byte(&stream, patience.unwrap_or(limits.header_timeout)).await {
         Err(TlsRefusal::Timeout) if patience.is_some() => {
             return Some(accept_plaintext(security, stream, peer));
         }
-        Ok(HANDSHAKE_RECORD) => return handshake(security, limits, stream, peer).await,
+        Ok(HANDSHAKE_RECORD) => {
+            let result = handshake(security, limits, stream, peer).await;
+            if result.as_ref().is_err_and(|reason| is_outsider(*reason, called)) {
+                note_rejection(worker, peer, port, HANDSHAKE_RECORD);
+            }
+            return result.ok();
+        }
         Ok(first) => first,
         Err(reason) => {
             let is_timeout = reason == TlsRefusal::Timeout;
@@ -148,11 +159,48 @@ async fn authenticate(
         return Some(Identified { only_probes: true, ..Identified::anonymous(Stream::Tcp(stream)) });
     }
     security.refuse_plaintext(peer);
+    note_rejection(worker, peer, port, first);
     if is_http {
         // Boxed, as above.
         Box::pin(reject::reply_tls_required(worker, stream, peer)).await;
     }
     None
+}
+
+/// Notes a client at a `port` that only members may call, unless it sends nothing. Cancel-safe.
+pub(super) async fn note_at_closed_port(worker: &Worker, stream: &TcpStream, peer: SocketAddr, port: u16) {
+    if let Ok(first) = first_byte(stream, CLOSED_PORT_TIMEOUT).await {
+        note_rejection(worker, peer, port, first);
+    }
+}
+
+fn note_rejection(worker: &Worker, peer: SocketAddr, port: u16, first_byte: u8) {
+    let call = RejectedCall { client: peer.ip(), port, is_tls: first_byte == HANDSHAKE_RECORD };
+    worker.journal.reject_client(call, clock::now());
+}
+
+/// Whether a handshake has failed as those of clients outside the mesh do. `called` is where it was redirected from.
+fn is_outsider(reason: TlsRefusal, called: Option<SocketAddr>) -> bool {
+    match reason {
+        TlsRefusal::Absent
+        | TlsRefusal::UnknownIssuer
+        | TlsRefusal::WrongUsage
+        | TlsRefusal::Identity
+        | TlsRefusal::BadCertificate
+        | TlsRefusal::Plaintext
+        | TlsRefusal::Protocol
+        | TlsRefusal::ServerName
+        | TlsRefusal::Alpn
+        | TlsRefusal::RefusedByPeer => true,
+        // Some clients reject a certificate without an alert. Sidecars also give up, but they call the listener itself.
+        TlsRefusal::Closed => called.is_some(),
+        TlsRefusal::Expired
+        | TlsRefusal::NotYetValid
+        | TlsRefusal::Revoked
+        | TlsRefusal::WrongService
+        | TlsRefusal::Timeout
+        | TlsRefusal::Overflow => false,
+    }
 }
 
 /// Returns after how much silence a client is taken for one without TLS that waits for the greeting of the application. `None`
@@ -181,10 +229,10 @@ async fn handshake(
     limits: &ListenersParams,
     stream: TcpStream,
     peer: SocketAddr,
-) -> Option<Identified> {
+) -> Result<Identified, TlsRefusal> {
     let refuse = |reason, elapsed, detail: &dyn Display| {
         security.refuse(reason, elapsed, peer, detail);
-        None
+        Err(reason)
     };
     let started = clock::now();
     let limit = security.handshakes.timeout(limits.mtls.handshake_timeout);
@@ -211,7 +259,7 @@ async fn handshake(
     security.metrics.record_handshake(if accepted.resumed { "resumed" } else { "ok" }, elapsed);
     security.certificates.insert(&caller.id, peer.ip(), &caller.certificate, clock::wall());
     let caller = Some(Rc::new(caller));
-    Some(Identified { caller, alpn: accepted.alpn, ..Identified::anonymous(accepted.stream) })
+    Ok(Identified { caller, alpn: accepted.alpn, ..Identified::anonymous(accepted.stream) })
 }
 
 /// Performs a TLS handshake with a client outside of the mesh, without a client certificate. Returns `None` if it

@@ -15,6 +15,8 @@ use crate::{
     },
     upstream::health::GRPC_CHECK,
 };
+use outrigger_journal::RejectedCall;
+use outrigger_rt::clock;
 use outrigger_snapshot::{MeshSnapshot, RouteAction};
 use outrigger_types::Flag;
 
@@ -35,6 +37,8 @@ pub(crate) async fn serve(
     }
     if let Some(mesh_tls) = downstream.worker.mesh_tls_for(&downstream.limits, downstream.side) {
         mesh_tls.refuse_plaintext(downstream.peer);
+        let call = RejectedCall { client: downstream.peer.ip(), port: downstream.probed_port, is_tls: false };
+        downstream.worker.journal.reject_client(call, clock::now());
     }
     record.set_metrics(snapshot.unrouted.for_direction(record.downstream.side));
     let reason = Reason::new(StatusCode::BAD_REQUEST, Flag::BadRequest, "tls_certificate_error", "plaintext");
