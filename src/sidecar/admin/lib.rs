@@ -47,6 +47,7 @@ pub use self::{
     reload::register_reload,
     response::Problem,
     server::{Listener, ServeParams, serve},
+    targets::scrape_target,
     timeouts::STORE_TIMEOUT,
 };
 pub use outrigger_api::{

@@ -6,8 +6,14 @@ use outrigger_api::sidecar::{ScrapeTarget, ScrapeTargets};
 use outrigger_membership::{Facts, Member, MemberState, MembershipView};
 use outrigger_types::{CollectMap as _, METRICS_TAG, usual_metrics_address};
 
-/// The members that have proved their service and have not left. A dead one stays, so that its `up` is 0.
-pub(super) fn scrape_targets(view: &MembershipView) -> ScrapeTargets {
+/// The target of `member`; `None` if other machines cannot reach its metrics.
+pub fn scrape_target(member: &Member) -> Option<ScrapeTarget> {
+    let facts = member.facts.as_deref()?;
+    Some(target(metrics_address(member.address, facts)?, facts))
+}
+
+/// The members that have proved their service and have not left. Dead and `absent` ones stay, so that their `up` is 0.
+pub(super) fn scrape_targets(view: &MembershipView, absent: &[ScrapeTarget]) -> ScrapeTargets {
     let is_listed = |one: &Member| {
         (one.is_identified || view.own == Some(one.id))
             && one.state != MemberState::Left
@@ -30,7 +36,13 @@ pub(super) fn scrape_targets(view: &MembershipView) -> ScrapeTargets {
             Some((metrics_address(member.address, facts)?, facts))
         })
         .collect_map();
-    ScrapeTargets(by_address.into_iter().map(|(address, facts)| target(address, facts)).collect())
+    let mut listed: Vec<_> = by_address.into_iter().map(|(address, facts)| target(address, facts)).collect();
+    for machine in absent {
+        if listed.iter().all(|one| one.targets != machine.targets) {
+            listed.push(machine.clone());
+        }
+    }
+    ScrapeTargets(listed)
 }
 
 fn metrics_address(gossip: SocketAddr, facts: &Facts) -> Option<SocketAddr> {
@@ -106,7 +118,10 @@ mod tests {
             { "targets": ["10.0.0.1:15120"], "labels": { "service": "api", "node": "offset", "zone": "a" } },
             { "targets": ["10.0.0.2:9100"], "labels": { "service": "api", "node": "lost" } },
             { "targets": ["[fd00::3]:15020"], "labels": { "service": "api", "node": "elsewhere" } },
+            { "targets": ["10.0.0.8:15020"], "labels": { "service": "api", "node": "absent", "zone": "a" } },
         ]);
-        assert_eq!(json!(scrape_targets(&view)), expected);
+        let absent = ["10.0.0.1:8046", "10.0.0.8:7946"]
+            .map(|address| scrape_target(&member("absent", address, Dead, zone)).unwrap());
+        assert_eq!(json!(scrape_targets(&view, &absent)), expected);
     }
 }

@@ -264,8 +264,9 @@ fn register_features(
     changes.register(handlers);
     rpc_methods::serve(&changes, process);
     admin::register_reload(handlers, reload.clone());
-    admin::register_mesh(handlers, membership.clone());
-    CertificateHandlers { identity: identity.clone(), renewal, signer, membership }.register(handlers);
+    let state = Arc::clone(&parts.state);
+    admin::register_mesh(handlers, membership.clone(), Arc::clone(&state));
+    CertificateHandlers { identity: identity.clone(), renewal, signer, membership, state }.register(handlers);
     diagnostics::start(handlers, parts, reload.clone(), process);
     kubernetes.start(changes, identity, process);
 }

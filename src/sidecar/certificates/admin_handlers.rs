@@ -15,6 +15,7 @@ use outrigger_api::{
     sidecar::{RemovalReport, RemovalRequest, Renewal},
 };
 use outrigger_membership as membership;
+use outrigger_process::state::ProcessState;
 use outrigger_store::Store;
 use outrigger_types::Secret;
 
@@ -28,6 +29,8 @@ pub struct CertificateHandlers {
     pub signer: Option<Signer>,
     /// `None` without a mesh.
     pub membership: Option<membership::Handle>,
+    /// The state of the process.
+    pub state: Arc<ProcessState>,
 }
 
 impl CertificateHandlers {
@@ -64,6 +67,7 @@ impl CertificateHandlers {
             authority: Arc::clone(signer.authority()),
             signer,
             members,
+            absent: self.state.running().absent_machines,
             store,
             renewal: self.renewal.clone(),
             token,

@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 
 use super::{
     announcement::{self, Announcement},
-    copy,
+    copy, machines,
     removal::is_running,
     replica::{BATCH, Replica, with_authority},
     signer::Signer,
@@ -62,6 +62,13 @@ impl Hosted {
             store.filter(|_| location.is_replicated).map(|store| Replica::new(Arc::clone(&authority), store));
         if let Some(store) = replica.as_ref().and_then(|replica| replica.store.embedded()) {
             orders.server_list.get_or_init(|| store.server_services().list());
+        }
+        // Only where every server can remove a machine, which is how an absence is ended.
+        let embedded = store.filter(|store| location.is_replicated && store.embedded().is_some());
+        if let Some((store, members)) = embedded.cloned().zip(members.clone()) {
+            let following =
+                machines::follow(store, members, signer.trust().clone(), Arc::clone(&process.state));
+            process.spawn_until(Phase::Stopped, "list of machines", following);
         }
         if replica.is_none() {
             copy::start(Arc::clone(&authority), store, process);

@@ -13,6 +13,7 @@ mod copy;
 pub mod files;
 mod hosted;
 pub mod identity;
+mod machines;
 pub mod outside;
 mod removal;
 mod replica;

@@ -21,6 +21,7 @@ use outrigger_identity::{
     random_bytes,
 };
 use outrigger_membership::{GossipKey, Handle, KeyringError, KeyringReport, RemovedMachine};
+use outrigger_process::state::AbsentMachine;
 use outrigger_rt::clock;
 use outrigger_store::{EmbeddedStore, Store};
 use outrigger_store_core::operator_command::{MembershipError, OperatorCommand};
@@ -52,6 +53,8 @@ pub struct Remover {
     pub signer: Signer,
     /// Its membership.
     pub members: Handle,
+    /// Gossip and the authority may both have forgotten these.
+    pub absent: Arc<[AbsentMachine]>,
     /// The store, on behalf of the operator.
     pub store: Option<Store>,
     /// Applies the new revocation list here.

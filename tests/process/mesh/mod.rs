@@ -1,5 +1,6 @@
 //! Several sidecars together: gossip, the store, the certificate authority, and who may do what.
 
+mod absent_machines;
 mod backup;
 mod ca_replicas;
 mod ca_restore;

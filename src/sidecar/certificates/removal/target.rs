@@ -78,7 +78,10 @@ impl Target {
         let is_name = |service: &&str| {
             remover.authority.trust_domain().service(service).is_ok() && node.parse::<NodeName>().is_ok()
         };
+        let absent =
+            remover.absent.iter().find(|machine| machine.node == node && is_wanted(&machine.service));
         let service = service
+            .or(absent.map(|machine| &*machine.service))
             .or_else(|| was_server.then(|| wanted.unwrap_or_else(|| only_server_service(held.record()))))
             .or(wanted.filter(|service| is_forced && is_name(service)))
             .ok_or_else(|| RemovalError::Unknown(name.to_owned()))?

@@ -22,6 +22,7 @@ pub(super) fn example(kind: &str, subject: &str) -> (String, String) {
         "outrigger/idempotency/" => (format!("{subject}/1/2"), json!({})),
         "outrigger/tombstones/" => ("0000000000000001".to_owned(), json!({})),
         "outrigger/servers/" => ("mesh-server".to_owned(), json!({})),
+        "outrigger/machines/" => ("nobody".to_owned(), json!({})),
         "outrigger/ca/" => ("changed".to_owned(), json!({})),
         "outrigger/kubernetes/services/" => ("default/kubernetes".to_owned(), json!({})),
         "outrigger/kubernetes/writers/" => ("other.prod".to_owned(), json!({})),

@@ -1,0 +1,65 @@
+//! The servers know which machines should be there, also when gossip does not.
+
+use serde_json::{Value, json};
+
+use crate::support::{eventually, machine::Machine};
+
+async fn entry(server: &Machine, node: &str) -> Option<Value> {
+    let stored = server.json(&format!("/v1/kv?key=outrigger/machines/{node}")).await;
+    serde_json::from_str(stored["value"].as_str()?).ok()
+}
+
+async fn until_unlisted(server: &Machine, node: &str) {
+    let target = format!("/v1/kv?key=outrigger/machines/{node}");
+    let is_unlisted = async || (server.admin("GET", &target, "").await.status == 404).then_some(());
+    eventually(&format!("{node} is off the list"), is_unlisted).await;
+}
+
+async fn until_targets(server: &Machine, expected: &[&str]) {
+    eventually(&format!("the targets are {expected:?}"), async || {
+        let targets = server.json("/v1/members/targets").await;
+        let mut nodes: Vec<_> =
+            targets.as_array()?.iter().filter_map(|one| one["labels"]["node"].as_str()).collect();
+        nodes.sort_unstable();
+        (nodes == expected).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_restarted_server_misses_a_lost_machine_until_its_removal_but_none_that_has_left_meanwhile() {
+    let mut server = Machine::init("s1", &[]).await;
+    let witness = server.admit(&["web"], "witness", &[]).await;
+    let mut retired = server.admit(&["web"], "retired", &[]).await;
+    let mut lost = server.admit(&["web"], "lost", &[]).await;
+    eventually("the last machine is listed", async || entry(&server, "lost").await).await;
+    lost.stop("KILL").await;
+    let absence =
+        async |server: &Machine| entry(server, "lost").await.filter(|entry| !entry["absent_since"].is_null());
+    let before = eventually("it is absent", async || absence(&server).await).await;
+
+    server.stop("TERM").await;
+    retired.stop("TERM").await;
+    witness.until_members(&["witness"]).await;
+    server.start().await;
+    until_unlisted(&server, "retired").await;
+    until_targets(&server, &["lost", "s1", "witness"]).await;
+    assert_eq!(absence(&server).await, Some(before));
+
+    server.succeed(&["members", "remove", "lost"]).await;
+    until_unlisted(&server, "lost").await;
+    until_targets(&server, &["s1", "witness"]).await;
+}
+
+#[tokio::test]
+#[ignore = "full level: waits until the server misses a machine"]
+async fn an_absent_machine_can_be_removed_after_gossip_and_the_authority_have_forgotten_it() {
+    let server = Machine::init("s1", &[]).await;
+    let mut old = eventually("the server is listed", async || entry(&server, "s1").await).await;
+    (old["id"], old["service"]) = (json!(1), json!("web"));
+    server.succeed(&["kv", "put", "outrigger/machines/old", &old.to_string()]).await;
+    let is_absent = async || entry(&server, "old").await.filter(|entry| !entry["absent_since"].is_null());
+    eventually("it is absent", is_absent).await;
+    server.succeed(&["members", "remove", "old"]).await;
+    until_unlisted(&server, "old").await;
+}
