@@ -4,6 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::waiting::Waiting;
 use outrigger_authority::joining::{self, Explanation, JoinError, JoinRequest, LOOKUP_TIMEOUT, Welcome};
 use outrigger_console::{exit, failure::Failure};
 use outrigger_identity::{
@@ -25,11 +26,11 @@ pub(super) struct Contact<'a> {
 }
 
 impl Contact<'_> {
-    pub(super) fn run(mut self) -> Result<Welcome, Failure> {
-        until_signal(Some(REPEAT), self.rounds())
+    pub(super) fn run(mut self, waiting: &Waiting<'_>) -> Result<Welcome, Failure> {
+        until_signal(Some(REPEAT), waiting.during(self.rounds(waiting)))
     }
 
-    async fn rounds(&mut self) -> Result<Welcome, Failure> {
+    async fn rounds(&mut self, waiting: &Waiting<'_>) -> Result<Welcome, Failure> {
         let (deadline, mut rng) = (clock::now().after(self.patience), random::seeded(0));
         let mut round = 0;
         loop {
@@ -50,6 +51,9 @@ impl Contact<'_> {
             if clock::now() >= deadline || !failures.iter().any(|(_, error)| may_pass(error)) {
                 return Err(explain(&failures));
             }
+            let causes: Vec<_> =
+                failures.iter().map(|(server, error)| format!("{server}: {}", describe(error).1)).collect();
+            waiting.report(&causes.join("; "));
             tokio::time::sleep(BACKOFF.jittered(round, Backoff::FULL_JITTER, rng.f64())).await;
             round = round.saturating_add(1);
         }

@@ -11,6 +11,7 @@ use super::{
     machine::{self, Machine},
     setup::{Origin, Setup, in_the_way, new_secret, read_configuration, write_line},
     token::TokenArgs,
+    waiting::Waiting,
 };
 use outrigger_authority::{
     ServerList,
@@ -267,8 +268,8 @@ impl JoinArgs {
             time: 0,
         };
         let patience = self.timeout.unwrap_or(PATIENCE);
-        let welcome =
-            Contact { servers: &servers, pins: token.pins(), request, patience, may_be_counted }.run()?;
+        let contact = Contact { servers: &servers, pins: token.pins(), request, patience, may_be_counted };
+        let welcome = contact.run(&Waiting::new(&self.machine))?;
         Ok(Answer { machine_key: Some(machine_key), ..Answer::new(welcome, &key)? })
     }
 

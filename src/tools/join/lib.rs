@@ -13,6 +13,7 @@ mod replication;
 mod setup;
 mod token;
 mod variables;
+mod waiting;
 
 pub use self::{
     init::{InitArgs, init},

@@ -51,6 +51,9 @@ pub(super) struct Machine {
     /// `None` outside of Kubernetes.
     #[arg(skip)]
     pub(super) pod: Option<PodSettings>,
+    /// Whether this process goes on to run the sidecar.
+    #[arg(skip)]
+    pub(super) is_starting: bool,
 }
 
 /// What the variables of a pod add to its configuration.

@@ -39,7 +39,8 @@ pub fn configuration_file(dir: Option<&Path>) -> Result<PathBuf, Failure> {
     let given = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     if given(kubernetes::KIND).is_some() {
         let layout = if layout == Layout::system() { Layout::container() } else { layout };
-        Pod::new(from_variables(&layout)?, PodVolume(POD_VOLUME.into()), &given)?.prepare()?;
+        let machine = Machine { is_starting: true, ..from_variables(&layout)? };
+        Pod::new(machine, PodVolume(POD_VOLUME.into()), &given)?.prepare()?;
         return Ok(layout.file());
     }
     let variable = |name| std::env::var(name).unwrap_or_default().trim().to_ascii_lowercase();
@@ -66,6 +67,7 @@ pub fn configuration_file(dir: Option<&Path>) -> Result<PathBuf, Failure> {
     } else {
         let mut args: JoinArgs = from_variables(&layout)?;
         args.timeout.get_or_insert(PATIENCE);
+        args.machine.is_starting = true;
         if is_set_up {
             let mut settings = saved(&layout, args.service.as_deref())?;
             args.add_given_servers(&mut settings)?;

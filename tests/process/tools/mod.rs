@@ -9,3 +9,4 @@ mod demo;
 mod dry_runs;
 mod inject;
 mod secrets;
+mod waiting_to_join;

@@ -3,7 +3,7 @@
 use std::{io::ErrorKind, net::SocketAddr, ops::Range, time::Duration};
 
 use super::{Pod, api_server::CONFIG_MAP};
-use crate::{contact::until_signal, join::Answer};
+use crate::{contact::until_signal, join::Answer, waiting::Waiting};
 use outrigger_authority::joining::{
     self, CONNECT_TIMEOUT, Explanation, JoinError, LOOKUP_TIMEOUT, PodRequest,
 };
@@ -38,10 +38,11 @@ impl From<Failure> for Obstacle {
 }
 
 impl Pod {
-    /// Tries until there is an outcome, a rejection or a signal. Logs each new reason for waiting.
+    /// Tries until there is an outcome, a rejection or a signal. Reports each reason for waiting.
     pub(super) fn wait(&self) -> Result<Outcome, Failure> {
-        until_signal(None, async {
-            let (mut rng, mut round, mut logged) = (random::seeded(0), 0_u32, String::new());
+        let waiting = Waiting::new(&self.machine);
+        let joining = async {
+            let (mut rng, mut round) = (random::seeded(0), 0_u32);
             let mut quiet_since = None;
             loop {
                 let connect_timeout = if round == 0 { FIRST_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
@@ -58,13 +59,12 @@ impl Pod {
                     Err(Obstacle::Final(failure)) => return Err(failure),
                     Err(Obstacle::Passing(why)) => why,
                 };
-                if why != logged {
-                    note(format!("waiting to join the mesh: {why}"));
-                }
+                waiting.report(&why);
                 tokio::time::sleep(BACKOFF.jittered(round, JITTER, rng.f64())).await;
-                (round, logged, quiet_since) = (round.saturating_add(1), why, None);
+                (round, quiet_since) = (round.saturating_add(1), None);
             }
-        })
+        };
+        until_signal(None, waiting.during(joining))
     }
 
     /// Asks each server once, beginning with the one that `turn` selects.

@@ -118,6 +118,7 @@ impl Cluster {
             port_offset: Some(self.address.port() - ServerAddress::DEFAULT_PORT),
             tags: Vec::new(),
             restrict_admin: false,
+            is_starting: false,
             capture: false,
             pod: None,
         };
