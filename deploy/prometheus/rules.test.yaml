@@ -452,6 +452,28 @@ tests:
               summary: "The copy of the certificate authority is out of date, or another authority has taken over"
               runbook: docs/reference/troubleshooting.md#outriggerauthorityatrisk
 
+  - name: two servers miss four machines, and restart meanwhile
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_condition{instance="a",condition="member-absent",severity="warning"}', values: 4x5 0 4x10 }
+      - { series: 'outrigger_condition{instance="b",condition="member-absent",severity="warning"}', values: 4x5 0 4x10 }
+    alert_rule_test:
+      - alertname: OutriggerMachinesAbsent
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "Machines that are absent, and have neither left nor been removed: 4"
+              runbook: docs/reference/troubleshooting.md#outriggermachinesabsent
+
+  - name: a machine crashes, and is back after five minutes
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_condition{instance="a",condition="member-absent",severity="warning"}', values: 1x5 0x10 }
+    alert_rule_test:
+      - { alertname: OutriggerMachinesAbsent, eval_time: 5m, exp_alerts: [] }
+      - { alertname: OutriggerMachinesAbsent, eval_time: 11m, exp_alerts: [] }
+
   - name: two groups do not see each other
     interval: 1m
     input_series:

@@ -207,6 +207,15 @@ groups:
           summary: The copy of the certificate authority is out of date, or another authority has taken over
           runbook: docs/reference/troubleshooting.md#outriggerauthorityatrisk
 
+      # Every server counts the same machines. The window bridges the restart of the only one.
+      - alert: OutriggerMachinesAbsent
+        expr: max(max_over_time(outrigger_condition{condition="member-absent"}[2m])) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Machines that are absent, and have neither left nor been removed: {{ $value }}"
+          runbook: docs/reference/troubleshooting.md#outriggermachinesabsent
+
       - alert: OutriggerMeshSplit
         expr: max(outrigger_gossip_members{state="alive"}) - min(outrigger_gossip_members{state="alive"}) > 0
         for: 10m
