@@ -13,6 +13,7 @@ use outrigger_directory::Publisher;
 use outrigger_net::BindError;
 use outrigger_process::reload::{Current, ReloadError, ReloadRequest, ReloadRequests, Reloaded, invalid};
 use outrigger_process::{
+    changes::{Change, with_newest},
     records::{SharedRecords, SharedView},
     state::{LastReload, ProcessState},
 };
@@ -230,6 +231,7 @@ impl Reloader {
         }
         self.metrics.set_active_config(&report.hash, &effective.directory.local.name);
         let before = self.state.running().bundle;
+        let changes = run_blocking(|| Change::of_file(&before, &effective, clock::wall_ms() / 1000));
         let replaced = std::mem::replace(&mut self.file.base, base);
         self.file.fingerprint = fingerprint;
         shared.report_rejections(&mut self.logged_rejections, &self.shared_metrics);
@@ -239,6 +241,7 @@ impl Reloader {
             running.loaded = clock::wall();
             running.generation = generation;
             running.pending_restart = pending;
+            running.changes = with_newest(changes, &running.changes);
             running.unreadable = None;
             running.tcp = self.tcp.addresses();
             running.shared = Arc::new(shared);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rustc_hash::FxHashSet;
 use serde_json::Value;
 
-use super::{Config, effective::document};
+use super::{Config, effective::document, sections::services};
 use outrigger_directory::DirectoryParams;
 use outrigger_membership::{self as membership};
 use outrigger_policy::route::RouteParams;
@@ -68,6 +68,18 @@ impl Diff {
         changed.sort();
         let restart_required = changed.iter().filter(|path| needs_restart(path)).cloned().collect();
         Self { changed, restart_required }
+    }
+
+    /// Returns both configurations in the format of the file, without the routes and services that they share. They have
+    /// secrets, so they are for comparison only.
+    pub fn documents(old: &Config, new: &Config) -> [Value; 2] {
+        <[Config; 2]>::from(without_common(old, new)).map(|config| {
+            let mut shown = document(&config);
+            if let Some(by_name) = &config.directory.by_name {
+                shown["defaults"] = services::show(&by_name.service);
+            }
+            shown
+        })
     }
 
     /// Returns whether there are no differences.

@@ -4,8 +4,11 @@
 //! them.
 
 mod client_admission;
+mod limit_effect;
 mod local_copy;
 mod neighbours;
+pub(crate) mod no_effect;
+mod recent_changes;
 pub(crate) mod rollouts;
 mod route_effect;
 mod rule_effect;
@@ -75,6 +78,12 @@ pub fn start(
                 trust.await;
             }
             known_tx.send_replace(true);
+            // Pods may not read the history, and reading that of etcd writes to it.
+            if tenants_store.embedded().is_some()
+                && !state.tenants.is_pod(&state.running().bundle.directory.local.name)
+            {
+                Box::pin(recent_changes::read_history(tenants_store, state)).await;
+            }
         }
     });
     let saved = match (has_copy, process.state.running().has_inherited_sockets) {
@@ -87,7 +96,7 @@ pub fn start(
     let mut follower = Follower::new(
         store.reading_newest(),
         reload,
-        (Arc::clone(bundle.node()), first),
+        (Arc::clone(&process.state), first),
         persist_tx,
         applied_tx,
     );

@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 
+use super::recent_changes::Write;
 use crate::{
     core::rollout::{Rollout, RolloutChange},
     http::canary::ROLLOUTS,
@@ -62,21 +63,68 @@ impl StoredConfig {
     /// The shared configuration, with the changes of rollouts that include the sidecar `node`.
     pub(crate) fn effective_for(&self, node: &str) -> Vec<StoredRecord> {
         let mut effective = Cow::Borrowed(&self.entries);
-        let mut touched: HashSet<&str> = HashSet::new();
-        for (revision, rollout) in self.rollouts.values().filter(|(_, rollout)| rollout.applies_to(node)) {
-            let fits = |(key, change): (&String, &RolloutChange)| {
-                !touched.contains(&**key) && self.is_applicable(key, change)
-            };
-            if !rollout.changes.iter().all(fits) {
-                continue;
-            }
+        for (_, (revision, rollout)) in self.rollouts_at(node) {
             for (key, change) in &rollout.changes {
-                touched.insert(key);
                 let text = change.text.as_ref().map(|text| Bytes::copy_from_slice(text.as_bytes()));
                 effective.to_mut().set(key, text.map(|text| (text, *revision)));
             }
         }
         effective.to_vec()
+    }
+
+    /// The entry with this key, without the changes of rollouts.
+    pub(super) fn record(&self, key: &str) -> Option<Record> {
+        self.entries.get(key).map(|stored| stored.record.clone())
+    }
+
+    /// What rollouts change at the sidecar `node`, as seen at the time `at`.
+    pub(super) fn writes_of_rollouts(&self, node: &str, at: u64) -> Vec<Write> {
+        let writes = self.rollouts_at(node).flat_map(|(name, (revision, rollout))| {
+            rollout.changes.iter().map(move |(key, change)| Write {
+                states: [
+                    self.record(key),
+                    change.text.clone().and_then(|text| Record::from_key(key, text.into())),
+                ],
+                revision: *revision,
+                at,
+                rollout: Some(format!("{ROLLOUTS}{name}")),
+            })
+        });
+        writes.collect()
+    }
+
+    /// The writes that lead here from `old`, the content at the revision `seen`. A deletion gets the first revision that it
+    /// can have, so that a revert to the one before undoes it.
+    pub(super) fn writes_since(&self, old: &Self, seen: Revision, at: u64) -> Vec<Write> {
+        let written = self.entries.0.values().flatten().filter_map(|StoredRecord { record, revision }| {
+            let states = [old.record(&record.key()), Some(record.clone())];
+            let at = if *revision > seen { at } else { 0 };
+            (states[0] != states[1]).then_some(Write { states, revision: *revision, at, rollout: None })
+        });
+        let deleted =
+            old.entries.0.values().flatten().filter(|one| self.entries.get(&one.record.key()).is_none());
+        let revision = Revision(seen.0.saturating_add(1));
+        written
+            .chain(deleted.map(|one| Write {
+                states: [Some(one.record.clone()), None],
+                revision,
+                at,
+                rollout: None,
+            }))
+            .collect()
+    }
+
+    /// The rollouts that the sidecar `node` applies, by name.
+    fn rollouts_at(&self, node: &str) -> impl Iterator<Item = (&String, &(Revision, Rollout))> {
+        let mut touched: HashSet<&String> = HashSet::new();
+        self.rollouts.iter().filter(move |&(_, (_, rollout))| {
+            let fits = |(key, change): (&String, &RolloutChange)| {
+                !touched.contains(key) && self.is_applicable(key, change)
+            };
+            let applies = rollout.applies_to(node) && rollout.changes.iter().all(fits);
+            touched.extend(rollout.changes.keys().filter(|_| applies));
+            applies
+        })
     }
 
     /// Whether `change` still applies to the current entry. Keys that are not entries are checked at the end of the
@@ -150,6 +198,19 @@ mod tests {
     }
 
     #[test]
+    fn a_deletion_that_was_missed_follows_the_last_revision_that_had_the_entry() {
+        let [mut old, mut new] = <[StoredConfig; 2]>::default();
+        put(&mut old, "routes/same", "1", 1);
+        put(&mut old, "routes/gone", "1", 2);
+        put(&mut new, "routes/same", "1", 1);
+        put(&mut new, "routes/new", "1", 9);
+        let writes = new.writes_since(&old, Revision(4), 0);
+        assert!(
+            writes.iter().map(|one| (one.revision.0, one.states[1].is_some())).eq([(9, true), (5, false)])
+        );
+    }
+
+    #[test]
     fn sidecars_in_the_ring_apply_all_changes_and_others_none() {
         let mut found = StoredConfig::default();
         put(&mut found, "routes/a", "1", 1);
@@ -162,6 +223,14 @@ mod tests {
         assert_eq!(effective(&found, "web-1"), ["routes/a=2", "routes/c=2"]);
         assert_eq!(effective(&found, "web-2"), ["routes/a=1", "routes/b=1"]);
         assert_eq!(found.shared().len(), 2, "the shared records (and disk copy) must exclude the rollout");
+        let writes = |node| {
+            found
+                .writes_of_rollouts(node, 0)
+                .into_iter()
+                .filter(|one| one.states != [None, None])
+                .map(|one| one.rollout.unwrap())
+        };
+        assert!(writes("web-1").eq(["rollouts/x"; 3]) && writes("web-2").count() == 0);
         found.update("rollouts/x", None);
         assert_eq!(effective(&found, "web-1"), ["routes/a=1", "routes/b=1"]);
     }

@@ -7,8 +7,11 @@ use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration}
 use futures_util::future::{select_all, try_join_all};
 use tokio::sync::watch;
 
-use super::rollouts::{PREFIXES, StoredConfig};
-use outrigger_process::{records::SharedRecords, reload::ReloadHandle};
+use super::{
+    recent_changes::{self, Write},
+    rollouts::{PREFIXES, StoredConfig},
+};
+use outrigger_process::{records::SharedRecords, reload::ReloadHandle, state::ProcessState};
 use outrigger_rt::clock;
 use outrigger_store::{
     Level, Readable as _, Replicated as _, Role, Scan, Store, StoreError, StoreWatch, Watch as _,
@@ -16,7 +19,7 @@ use outrigger_store::{
 };
 use outrigger_store_core::{key::Revision, outcome::Change};
 use outrigger_telemetry::metrics::SharedMetrics;
-use outrigger_types::{Backoff, Mono};
+use outrigger_types::{Backoff, Mono, RecordKind};
 
 /// Changes within this time are applied together.
 const BATCH_WINDOW: Duration = Duration::from_millis(5);
@@ -40,8 +43,7 @@ pub(super) struct Follower {
     store: Store,
     reload: ReloadHandle,
     persist_tx: watch::Sender<Option<Arc<SharedRecords>>>,
-    /// Name of this sidecar.
-    node: Arc<str>,
+    state: Arc<ProcessState>,
     /// Records that are applied.
     applied: Arc<SharedRecords>,
     /// Content of the store.
@@ -87,7 +89,7 @@ impl Follower {
     pub(super) fn new(
         store: Store,
         reload: ReloadHandle,
-        (node, applied): (Arc<str>, Arc<SharedRecords>),
+        (state, applied): (Arc<ProcessState>, Arc<SharedRecords>),
         persist_tx: watch::Sender<Option<Arc<SharedRecords>>>,
         rules_applied: watch::Sender<bool>,
     ) -> Self {
@@ -100,7 +102,7 @@ impl Follower {
             store,
             reload,
             persist_tx,
-            node,
+            state,
             applied,
             stored: StoredConfig::default(),
             revision,
@@ -152,8 +154,23 @@ impl Follower {
             return Ok(());
         }
         stored.reuse(&self.applied.items);
+        self.replace(stored, revision, 0).await
+    }
+
+    /// Applies the whole content of the store. `at` is the time of the changes in it, or 0 if that is unknown.
+    async fn replace(
+        &mut self,
+        stored: StoredConfig,
+        revision: Revision,
+        at: u64,
+    ) -> Result<(), FollowError> {
+        let mut writes = stored.writes_since(&self.stored, self.revision, at);
+        if self.state.tenants.is_pod(&self.state.running().bundle.directory.local.name) {
+            // A pod also loses the routes and policies of services that it may no longer call.
+            writes.retain(|write| !matches!(&write.states, [Some(old), None] if matches!(old.kind, RecordKind::Route | RecordKind::Policy)));
+        }
         (self.stored, self.revision) = (stored, revision);
-        self.apply().await
+        self.apply(writes).await
     }
 
     /// Reads everything and applies it.
@@ -178,9 +195,9 @@ impl Follower {
                 scanned
             }
         };
+        let is_other_epoch = self.store_id.is_some() && self.store_id != store_id;
         if revision < self.revision {
             // Another epoch will not catch up: the clock of its server was behind.
-            let is_other_epoch = self.store_id.is_some() && self.store_id != store_id;
             if !is_other_epoch && self.is_catching_up() {
                 return Err(FollowError::Behind);
             }
@@ -190,9 +207,13 @@ impl Follower {
         }
         self.has_old_copy = false;
         stored.reuse(&self.applied.items);
-        (self.stored, self.revision, self.behind_since) = (stored, revision, None);
-        self.store_id = store_id;
-        self.apply().await?;
+        let mut at = if *self.rules_applied.borrow() { clock::wall_ms() / 1000 } else { 0 };
+        if revision < self.revision || is_other_epoch {
+            recent_changes::forget(&self.state);
+            (self.stored, at) = (StoredConfig::default(), 0);
+        }
+        (self.store_id, self.behind_since) = (store_id, None);
+        self.replace(stored, revision, at).await?;
         // The state of another server can be trusted like one's own. An own replica may be incomplete shortly after its
         // creation.
         let is_remote = self.store.role() == Role::Watcher && revision > Revision::default();
@@ -259,20 +280,37 @@ impl Follower {
             let mut changes = result.map_err(|_| FollowError::Resync)??;
             tokio::time::sleep(BATCH_WINDOW).await;
             changes.extend(align_watches(&mut watches, self.revision).await?);
-            changes.into_iter().for_each(|change| self.record_change(change));
-            self.apply().await?;
+            let writes = changes.into_iter().map(|change| self.record_change(change)).collect();
+            self.apply(writes).await?;
         }
     }
 
-    fn record_change(&mut self, change: Change) {
+    fn record_change(&mut self, change: Change) -> Write {
         let Change { revision, key, after, .. } = change;
         self.revision = self.revision.max(revision);
+        let before = self.stored.record(key.as_str());
         self.stored.update(key.as_str(), after.map(|entry| (entry.value, entry.modified)));
+        // By the clock of this sidecar, which also has the times of its calls.
+        Write {
+            states: [before, self.stored.record(key.as_str())],
+            revision,
+            at: clock::wall_ms() / 1000,
+            rollout: None,
+        }
     }
 
-    /// Applies the records and saves them.
-    async fn apply(&mut self) -> Result<(), FollowError> {
-        let items = self.stored.effective_for(&self.node);
+    /// Applies the records, and remembers the `writes` that have led to them.
+    async fn apply(&mut self, mut writes: Vec<Write>) -> Result<(), FollowError> {
+        let (node, previous) = (Arc::clone(self.state.running().bundle.node()), self.state.running().shared);
+        self.publish(&node).await?;
+        writes.extend(self.stored.writes_of_rollouts(&node, clock::wall_ms() / 1000));
+        recent_changes::record(&self.state, &previous, writes);
+        Ok(())
+    }
+
+    /// Passes the records for the sidecar `node` to the reloader, and saves them.
+    async fn publish(&mut self, node: &str) -> Result<(), FollowError> {
+        let items = self.stored.effective_for(node);
         let records = Arc::new(SharedRecords { revision: self.revision, items });
         if *records == *self.applied {
             return Ok(());

@@ -11,9 +11,12 @@ use tokio::sync::watch;
 
 use super::*;
 use outrigger_client::grpc::test_server::{GrpcTestServer, ScriptedReply};
-use outrigger_config::{ProcessEnvironment, Record, RecordKind, parse};
-use outrigger_process::records::StoredRecord;
+use outrigger_config::{Base, ProcessEnvironment, Record, RecordKind, Text, parse};
 use outrigger_process::reload::{ReloadRequest, ReloadRequests};
+use outrigger_process::{
+    records::{SharedView, StoredRecord},
+    state::ProcessState,
+};
 use outrigger_rt::{Drain, clock};
 use outrigger_store::{EtcdParams, EtcdStore, MemoryStore, Transactional as _, Writable as _};
 use outrigger_store_core::{
@@ -38,6 +41,7 @@ fn directory(name: &str) -> PathBuf {
 /// A follower of `store` whose reloader is the test.
 struct Following {
     store: Store,
+    state: Arc<ProcessState>,
     updates: SharedUpdates,
     kept: watch::Receiver<Option<Arc<SharedRecords>>>,
     read: watch::Receiver<bool>,
@@ -52,13 +56,40 @@ fn follow_store(store: Store, first: SharedRecords) -> Following {
     let updates = SharedUpdates(updates);
     let (keep, kept) = watch::channel(None);
     let (is_read, read) = watch::channel(false);
-    let mut follower = Follower::new(store.clone(), reload, ("web-1".into(), Arc::new(first)), keep, is_read);
+    let file = "{ version: 1, service: { name: web-1, address: 127.0.0.1:80 }, mtls: { mode: disabled } }";
+    let base = Base::load(&Text::read("a.yaml", file.as_bytes()).unwrap(), &ProcessEnvironment).unwrap();
+    let state = Arc::new(ProcessState::new(
+        Arc::new(base.bundle().clone()),
+        String::new(),
+        SharedView::default(),
+        Drain::default().watch(),
+    ));
+    let mut follower =
+        Follower::new(store.clone(), reload, (Arc::clone(&state), Arc::new(first)), keep, is_read);
     follower.catch_up_timeout = CATCH_UP_TIMEOUT;
     tokio::spawn(follower.run());
-    Following { store, updates, kept, read }
+    Following { store, state, updates, kept, read }
 }
 
 impl Following {
+    /// Applies updates up to `revision`, and returns the changes that the sidecar then knows.
+    async fn changes_at(&mut self, revision: u64) -> Vec<String> {
+        while self.next().await.revision.0 < revision {}
+        self.kept
+            .wait_for(|kept| kept.as_ref().is_some_and(|kept| kept.revision.0 == revision))
+            .await
+            .unwrap();
+        self.changes()
+    }
+
+    fn changes(&self) -> Vec<String> {
+        let changes = self.state.running().changes;
+        changes
+            .iter()
+            .map(|one| format!("{} {} {:?} {:?}", one.revision, one.key, one.edit, one.topics))
+            .collect()
+    }
+
     async fn next(&mut self) -> Arc<SharedRecords> {
         tokio::time::timeout(SOON, self.updates.next()).await.unwrap().unwrap()
     }
@@ -89,6 +120,30 @@ async fn written_entries_are_applied_and_deleted_ones_are_dropped() {
     assert_eq!(keys(&*following.next().await), ["intentions/b"]);
     let kept = following.kept.wait_for(|kept| kept.as_ref().is_some_and(|kept| kept.items.len() == 1));
     tokio::time::timeout(SOON, kept).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn each_change_for_this_sidecar_is_known_with_its_revision_also_after_a_restart() {
+    let mut following = follow(SharedRecords::default());
+    following.put("intentions/a", "{ source: x, destination: web-1 }").await;
+    following.changes_at(1).await;
+    following.put("policies/pay", "timeout: 1s").await;
+    following.store.delete(Store::next_op().unwrap(), Key::new("intentions/a").unwrap()).await.unwrap();
+    following.put("policies/pay", "{ timeout: 1s, retry: { attempts: 1 } }").await;
+    following.put("intentions/b", "{ source: x, destination: other }").await;
+    let all = [
+        "4 policies/pay Changed [Other]",
+        "3 intentions/a Removed [Access]",
+        "2 policies/pay Added [Timeout]",
+        "1 intentions/a Added [Access]",
+    ];
+    assert_eq!(following.changes_at(5).await, all);
+
+    let mut restarted = follow_store(following.store.clone(), SharedRecords::default());
+    assert_eq!(restarted.changes_at(5).await, ["4 policies/pay Added [Timeout, Other]"]);
+    restarted.state.update(|running| Arc::make_mut(&mut running.shared).revision = Revision(5));
+    recent_changes::read_history(restarted.store.clone(), Arc::clone(&restarted.state)).await;
+    assert_eq!(restarted.changes(), all);
 }
 
 #[tokio::test]
