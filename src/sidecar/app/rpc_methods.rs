@@ -23,7 +23,7 @@ use outrigger_store::Store;
 /// Starts to answer other members, if there is a mesh.
 pub(super) fn serve(changes: &Arc<Changes>, process: &mut Process) {
     let Some(mesh) = &changes.membership else { return };
-    let voter = Voter::new(Arc::clone(&changes.state), changes.reload.clone());
+    let voter = changes.voter();
     let answers = Arc::new(Answers { changes: Arc::clone(changes), voter });
     let embedded = changes.store.as_ref().and_then(Store::embedded);
     let mut topics = vec![authz_dry_run::METHOD];

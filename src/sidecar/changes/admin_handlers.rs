@@ -88,6 +88,16 @@ impl Changes {
         }
     }
 
+    /// What evaluates ballots.
+    pub fn voter(&self) -> Voter {
+        Voter::new(
+            Arc::clone(&self.state),
+            self.reload.clone(),
+            Arc::clone(&self.registry),
+            Arc::clone(&self.observations),
+        )
+    }
+
     /// What finds the requests that a change touches.
     pub fn survey(&self) -> TrafficSurvey {
         TrafficSurvey {
@@ -151,10 +161,9 @@ impl SharedBackend for Changes {
         changed: HashSet<String>,
         silence: Silence,
     ) -> ReportFuture<VoteResult> {
-        Box::pin(async move {
-            let voter = Voter::new(Arc::clone(&self.state), self.reload.clone());
-            Ok(voter.collect_votes(&self.calls, (entries, changed), silence).await)
-        })
+        Box::pin(
+            async move { Ok(self.voter().collect_votes(&self.calls, (entries, changed), silence).await) },
+        )
     }
 
     fn vote_in(
@@ -163,8 +172,7 @@ impl SharedBackend for Changes {
         changes: BTreeMap<String, Option<String>>,
     ) -> ReportFuture<Poll> {
         Box::pin(async move {
-            let voter = Voter::new(Arc::clone(&self.state), self.reload.clone());
-            Ok(voter.collect_votes_in(&self.calls, namespace.as_deref(), changes).await)
+            Ok(self.voter().collect_votes_in(&self.calls, namespace.as_deref(), changes).await)
         })
     }
 

@@ -1,14 +1,23 @@
 //! Describes what a change would do to recent requests and to running rollouts, in the same words for the admin API, the
 //! log and the command line. The sidecars do the counting.
 
+use std::time::Duration;
+
+use crate::shared::no_effect::Cause;
 use outrigger_api::shared::{
-    AccessEffect, AccessShift, EndedRollout, Poll, RouteCapture, SharedChange, TrafficShift,
+    AccessEffect, AccessShift, EndedRollout, LowRateLimit, Poll, RouteCapture, SharedChange, ShortTimeout,
+    TrafficShift,
 };
-use outrigger_types::{counted, sanitise_char};
+use outrigger_types::{counted, sanitise_char, short_duration};
 
 /// What its author must know about a change: the calls that it would deny or send elsewhere, and its [`side_effects`]. Each
 /// line is a warning.
 pub fn warnings(change: &SharedChange) -> String {
+    without_effect(change) + &risks(change)
+}
+
+/// The [`warnings`] that a person must confirm.
+pub fn risks(change: &SharedChange) -> String {
     let poll = change.poll.as_ref();
     let denied =
         poll.and_then(|poll| poll.access.as_ref()).into_iter().flat_map(|access| &access.items).flat_map(
@@ -22,15 +31,63 @@ pub fn warnings(change: &SharedChange) -> String {
     });
     let lines =
         denied.flatten().chain(unknown).chain(moved.filter(|item| item.from != "no_route").filter_map(line));
-    side_effects(change) + &lines.map(|line| format!("warning: {line}")).collect::<String>()
+    other_risks(change) + &lines.map(|line| format!("warning: {line}")).collect::<String>()
 }
 
-/// The warnings that [`format_effect`] does not have: routes that would take the calls of other services, and the rollouts
-/// that the change would end.
+/// The warnings that [`format_effect`] does not have: entries without effect, routes that would take the calls of other
+/// services, timeouts and rate limits that recent requests exceed, and the rollouts that the change would end.
 pub fn side_effects(change: &SharedChange) -> String {
+    without_effect(change) + &other_risks(change)
+}
+
+fn without_effect(change: &SharedChange) -> String {
+    let line = |(key, cause): (&String, &String)| {
+        // The check of the entry itself finds unknown names, and what shadows it at the queried sidecar.
+        let has_finding = change.findings.iter().any(|found| found.file == *key);
+        let (part, why) = match Cause::ALL.into_iter().find(|one| one.as_str() == cause)? {
+            Cause::NoSidecar | Cause::Shadowed if has_finding => return None,
+            Cause::NoSidecar => ("", "it applies to no running sidecar"),
+            Cause::Shadowed => ("", "other routes or rules decide all of its requests"),
+            Cause::Uncaptured => ("`egress` in ", "none of its sidecars captures connections"),
+            Cause::Overridden => (
+                "`timeout` in ",
+                "all requests so far get their timeout from a route or a more specific setting",
+            ),
+            Cause::Same => ("the change of ", "all sidecars have these settings already, or override them"),
+        };
+        Some(format!("warning: {part}`{}` has no effect: {why}\n", printable(key)))
+    };
+    change.poll.iter().flat_map(|poll| &poll.no_effect).filter_map(line).collect()
+}
+
+fn other_risks(change: &SharedChange) -> String {
     let effect = change.poll.as_ref().and_then(|poll| poll.effect.as_ref());
     let captures = effect.into_iter().flat_map(|effect| &effect.captures).map(capture_line);
-    captures.chain(change.ends.iter().map(ended_line)).collect()
+    let timeouts = change.poll.iter().flat_map(|poll| &poll.timeouts).map(timeout_line);
+    let rates = change.poll.iter().flat_map(|poll| &poll.rate_limits).map(rate_line);
+    captures.chain(timeouts).chain(rates).chain(change.ends.iter().map(ended_line)).collect()
+}
+
+fn timeout_line(ShortTimeout { from, to, setting, timeout_ms, requests, slower }: &ShortTimeout) -> String {
+    let [from, to, setting] = [from, to, setting].map(|text| printable(text));
+    format!(
+        "warning: {}{slower} of the last {} {from} → {to} took longer than the new `{setting}` of {}\n",
+        if slower < requests { "at least " } else { "" },
+        counted(requests, "request"),
+        short_duration(Duration::from_millis(*timeout_ms))
+    )
+}
+
+fn rate_line(LowRateLimit { name, service, limit_per_second, recent_per_second }: &LowRateLimit) -> String {
+    let is_whole = |(seconds, _): &(f64, &str)| (limit_per_second * seconds + 1e-9).fract() < 1e-6;
+    let (seconds, unit) = [(1.0, "s"), (60.0, "m")].into_iter().find(is_whole).unwrap_or((3600.0, "h"));
+    format!(
+        "warning: recent requests at {} have reached {:.0}/{unit}, but the rate limit `{}` allows {:.0}/{unit}\n",
+        printable(service),
+        (recent_per_second * seconds).ceil(),
+        printable(name),
+        limit_per_second * seconds
+    )
 }
 
 fn capture_line(RouteCapture { route, services }: &RouteCapture) -> String {

@@ -1,12 +1,16 @@
-//! Predicted effect of a route change on recent requests, shown before the change is made.
+//! Predicted effect of a change on recent requests, shown before the change is made, and its record in the history.
+
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use crate::{
-    mesh::store::Trio,
+    mesh::store::{Trio, node},
     support::{
-        App, Client, Sidecar, eventually,
-        sidecar::{Directory, run},
+        App, Client, Sidecar,
+        app::ok,
+        eventually, get,
+        sidecar::{Directory, free_address, run, with},
     },
 };
 
@@ -68,4 +72,131 @@ async fn a_route_change_previews_its_effect_on_recent_requests() {
         !dry_run(trio.node(2), &limit, &[]).contains("recent"),
         "a rate limit change must not show a routing preview"
     );
+}
+
+/// A server, and a sidecar of `web` whose application and whose services `pay` and `fixed` are `app`.
+async fn server_and_web(app: &App, directory: &Directory) -> (Sidecar, Sidecar) {
+    let gossip = free_address().to_string();
+    let alone = json!({ "service": { "name": "server" }, "store": { "bootstrap_expect": 1 } });
+    let server = Sidecar::start(with(node("server", &[], &gossip, Some(directory)), alone)).await;
+    let config = json!({
+        "service": { "name": "web", "address": app.endpoint() },
+        "services": { "pay": { "endpoints": [app.endpoint()] }, "fixed": { "endpoints": [app.endpoint()] } },
+        "routes": [
+            { "name": "pay", "match": { "hosts": ["pay"] }, "service": "pay" },
+            { "name": "fixed", "match": { "hosts": ["fixed"] }, "service": "fixed", "timeout": "1m" },
+        ],
+        "intentions": { "rules": [{ "source": "anonymous", "action": "allow" }] },
+    });
+    let web = Sidecar::start(with(node("web-1", &[&gossip], "127.0.0.1:0", None), config)).await;
+    eventually("web votes", async || {
+        command(&server, "policies set * timeout=1h --dry-run").1.contains("1 of 1 other").then_some(())
+    })
+    .await;
+    (server, web)
+}
+
+/// Runs a command; returns whether it succeeded, and all that it printed.
+fn command(sidecar: &Sidecar, line: &str) -> (bool, String) {
+    let admin = sidecar.admin().to_string();
+    let result = run(&line.split(' ').chain(["--admin", &admin]).collect::<Vec<_>>());
+    (result.status.success(), String::from_utf8_lossy(&[result.stderr, result.stdout].concat()).into_owned())
+}
+
+#[tokio::test]
+async fn a_change_warns_of_limits_that_requests_exceed_and_of_entries_without_effect() {
+    let app = App::script(async |mut connection| {
+        while let Some(request) = connection.request().await {
+            if request.target() == "/slow" {
+                tokio::time::sleep(Duration::from_millis(300)).await;
+            }
+            connection.send(ok("")).await;
+        }
+    })
+    .await;
+    let directory = Directory::new();
+    let (server, web) = server_and_web(&app, &directory).await;
+    for host in ["pay", "pay", "fixed"] {
+        assert_eq!(get(web.outbound(), host, "/slow").await.status, 200);
+    }
+    for _ in 0..10 {
+        assert_eq!(get(web.inbound(), "web", "/").await.status, 200);
+    }
+    let printed = |line: &str| {
+        let (is_success, output) = command(&server, line);
+        assert!(is_success, "{line}: {output}");
+        output
+    };
+    let apply = |document: &str, flags: &str| {
+        let file = directory.0.join("shared.yaml");
+        std::fs::write(&file, document).expect("the file is writable");
+        printed(&format!("apply -f {} {flags}", file.display()))
+    };
+    let slow = "2 of the last 2 requests web → pay took longer than the new `timeout` of 250ms";
+    let route =
+        |keys: &str| format!("routes: {{ new: {{ service: pay, only: {{ services: [web] }}, {keys} }} }}");
+    let all = "match: { hosts: [pay], path: /slow }";
+    for (document, expected) in [
+        ("policies: { pay: { timeout: 250ms } }", slow),
+        ("policies: { '*': { timeout: 250ms } }", slow),
+        (&route(&format!("{all}, timeout: 250ms")), slow),
+        (&route("match: { hosts: [pay], path: /other }, timeout: 250ms"), ""),
+        ("policies: { pay: { retry: { per_try_timeout: 290ms } } }", "`retry.per_try_timeout` of 290ms"),
+        ("policies: { pay: { timeout: 1m } }", ""),
+        ("ratelimits: { a: { destination: web, rate: 1/m } }", "the rate limit `a` allows 1/m"),
+        ("ratelimits: { a: { destination: web, rate: 1/m, burst: 20 } }", ""),
+        ("ratelimits: { a: { destination: web, rate: 1/m, shadow: true } }", ""),
+        (&route(&format!("{all}, rate_limit: {{ rate: 1/h }}")), "the rate limit `new` allows 1/h"),
+        ("policies: { fixed: { timeout: 250ms } }", "`timeout` in `policies/fixed` has no effect"),
+        ("policies: { pay: { connect_timeout: 5s } }", "the change of `policies/pay` has no effect"),
+        ("policies: { web: { egress: { hosts: [a.example] } } }", "`egress` in `policies/web` has no effect"),
+        ("ratelimits: { a: { rate: 1/m, only: { nodes: [none] } } }", "it applies to no running sidecar"),
+        (
+            "intentions: { b: { source: anonymous, action: allow, destination: web } }",
+            "other routes or rules",
+        ),
+    ] {
+        let output = apply(document, "--dry-run --force");
+        let warnings = output.lines().filter(|line| line.starts_with("warning: ")).count();
+        assert!(
+            output.contains(expected) && warnings == usize::from(!expected.is_empty()),
+            "{document}\n{output}"
+        );
+    }
+
+    assert!(printed("policies set pay timeout=250ms --dry-run").contains(slow));
+    assert!(printed("policies set pay timeout=250ms").contains(slow));
+    printed("policies set pay timeout=1m --wait 30s");
+    let newest = &server.admin_json("/v1/state/log").await["items"][0];
+    assert_eq!(newest["values"], json!(["timeout: 250ms → 1m"]));
+    let before = newest["revision"].as_u64().expect("a revision") - 1;
+    assert!(printed(&format!("state revert {before} --only policies/pay")).contains(slow));
+
+    apply(
+        "intentions: { b: { source: anonymous, action: deny, destination: web, permissions: [{ methods: [PUT], path_prefix: /a }] } }",
+        "--wait 30s",
+    );
+    for sidecar in [&server, &web] {
+        let list = command(sidecar, "intentions ls").1;
+        assert!(list.contains("b     PUT /a*\n"), "{list}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "full level: the history has its figures after 70 seconds"]
+async fn the_history_counts_denied_requests_as_failed() {
+    let (app, directory) = (App::with_body("").await, Directory::new());
+    let (server, web) = server_and_web(&app, &directory).await;
+    // A new leader looks at the history once a second, and skips the changes before its first look.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert!(command(&server, "intentions deny anonymous --to web --wait 30s").0);
+    for _ in 0..70 {
+        assert_eq!(get(web.inbound(), "web", "/").await.status, 403);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    let after = eventually("the figures", async || {
+        Some(command(&server, "state log").1.split_once("after: ")?.1.to_owned())
+    })
+    .await;
+    assert!(after.contains("100.0 % failed"), "{after}");
 }

@@ -100,7 +100,8 @@ async fn a_sidecar_without_a_mesh_explains_what_its_routes_do() {
     assert_eq!(steps(&rewritten, "rewrite", "text"), [format!("path {}", one.only_request().target())]);
     assert_eq!(steps(&rewritten, "timeout", "text")[0], "40s for the request");
     assert!(steps(&rewritten, "timeout", "source")[0].contains(".yaml:"), "{rewritten:#}");
-    assert_eq!(steps(&rewritten, "retry", "source"), ["default"; 2]);
+    assert_eq!(steps(&rewritten, "retry", "source"), ["default"; 4]);
+    assert_eq!(steps(&rewritten, "retry", "text")[2], "also at up to 5 other endpoints if not sent");
     for (request, status) in [
         ("GET http://a/hidden", 200),
         ("GET http://a/?q=hunter2", 302),

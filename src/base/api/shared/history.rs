@@ -103,4 +103,7 @@ pub struct SharedLogItem {
     /// The write.
     #[serde(flatten)]
     pub change: EntryChange,
+    /// The first values that differ, for display, such as `timeout: 5s → 1s`. Values of headers are left out.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub values: Vec<String>,
 }

@@ -36,5 +36,8 @@ pub use self::{
         StepCounts, StepProgress,
     },
     touched::{RequestFilter, SidecarTraffic, TouchedRequests, Usage},
-    votes::{AccessEffect, AccessShift, Poll, RouteCapture, TrafficEffect, TrafficShift, Vote},
+    votes::{
+        AccessEffect, AccessShift, LowRateLimit, Poll, RouteCapture, ShortTimeout, TrafficEffect,
+        TrafficShift, Vote,
+    },
 };

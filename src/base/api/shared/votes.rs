@@ -20,6 +20,49 @@ pub struct Poll {
     /// The effect on recent calls, for a change of access rules.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub access: Option<AccessEffect>,
+    /// New timeouts that recent requests have exceeded.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub timeouts: Vec<ShortTimeout>,
+    /// New rate limits that recent requests have exceeded.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub rate_limits: Vec<LowRateLimit>,
+    /// Why written entries have no effect, by key: `no_sidecar`, `shadowed`, `uncaptured`, `overridden` or `same`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub no_effect: BTreeMap<String, String>,
+}
+
+/// A new timeout for the requests of one caller to one service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ShortTimeout {
+    /// The calling service.
+    pub from: String,
+    /// The called service.
+    pub to: String,
+    /// `timeout` or `retry.per_try_timeout`.
+    pub setting: String,
+    /// Its new value.
+    pub timeout_ms: u64,
+    /// Recent requests.
+    pub requests: u64,
+    /// At least so many of them took longer.
+    pub slower: u64,
+}
+
+/// A new rate limit at the sidecars of one service.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct LowRateLimit {
+    /// Name of the limit.
+    pub name: String,
+    /// The service whose sidecars apply it.
+    pub service: String,
+    /// Its rate.
+    pub limit_per_second: f64,
+    /// A rate that the requests which count together have reached lately.
+    pub recent_per_second: f64,
 }
 
 /// What the new access rules would do to recent calls.

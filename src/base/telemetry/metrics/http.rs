@@ -96,6 +96,10 @@ pub struct Totals {
     pub errors: u64,
     /// Responses with 4xx.
     pub rejected: u64,
+    /// Requests that were denied, were over a rate limit or had no route. Not counted for watched requests.
+    pub blocked: u64,
+    /// Sum of the latencies in `latency_buckets`. Not counted for watched requests.
+    pub waited: Duration,
     /// Requests that went to another version, because no endpoint was available. They are not among `requests`.
     pub diverted: u64,
     /// Number of responses per histogram bucket, by its upper bound in nanoseconds. The bound of each is the lower
@@ -240,10 +244,15 @@ impl HttpMetrics {
                 _ => {}
             }
             totals.requests += count;
+            let has_flag = |flag: Flag| (combination >> 16) as u8 == flag as u8;
+            if [Flag::Denied, Flag::RateLimited, Flag::NoRoute].into_iter().any(has_flag) {
+                totals.blocked += count;
+            }
         }
         totals.errors += self.grpc.get().map_or(0, |calls| calls.server_faults());
-        let mut previous = 0;
-        for (bound, cumulative) in self.time_to_first_byte.snapshot().cumulative {
+        let (latencies, mut previous) = (self.time_to_first_byte.snapshot(), 0);
+        totals.waited += Duration::from_secs_f64(latencies.sum_seconds);
+        for (bound, cumulative) in latencies.cumulative {
             *totals.latency_buckets.entry(bound.unwrap_or(u64::MAX)).or_default() += cumulative - previous;
             previous = cumulative;
         }

@@ -39,6 +39,10 @@ pub struct Resendable<'a> {
 }
 
 impl RetryParams {
+    /// Number of unreachable endpoints that one request may skip without using retries: half of a service can fail at once,
+    /// and a refused connection costs the others nothing.
+    pub const MAX_UNSENT: usize = 5;
+
     /// Whether `request` may be sent again. Budgets and the remaining time may still prevent it.
     ///
     /// One that is not idempotent (RFC 9110 §9.2.2) is repeated only if none of it was written, if the protocol says that it was

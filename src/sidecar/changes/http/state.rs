@@ -22,6 +22,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use bytes::Bytes;
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
 
@@ -62,14 +63,15 @@ struct Entries {
     items: BTreeMap<Key, Versioned>,
 }
 
-/// A change without its values.
+/// A change of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct HistoryEntry {
     revision: Revision,
     at_ms: u64,
     author: Arc<str>,
     key: Key,
-    is_put: bool,
+    /// Its text before and after.
+    texts: [Option<Bytes>; 2],
     /// The new state of a canary or a rollout.
     state: Option<String>,
 }
@@ -148,7 +150,7 @@ async fn log(store: &Store, limit: usize) -> Result<SharedLog, Problem> {
     let latest = events.get(events.len().saturating_sub(limit)..).unwrap_or_default();
     let before = latest.first().map_or(now, |first| Revision(first.revision.0.saturating_sub(1)));
     let bundles = bundle::between(store, before, now).await;
-    Ok(documents::log(now, oldest, latest.iter().rev(), &bundles))
+    Ok(outrigger_rt::run_blocking(|| documents::log(now, oldest, latest.iter().rev(), &bundles)))
 }
 
 /// The first revision in the history.
@@ -240,14 +242,14 @@ async fn history_of(
 
 impl HistoryEntry {
     fn of(change: Change) -> Self {
-        let Change { revision, at_ms, author, key, after, .. } = change;
+        let Change { revision, at_ms, author, key, before, after } = change;
         let has_state = ["canaries/", "rollouts/"].iter().any(|prefix| key.as_str().starts_with(prefix));
         let state = after.as_ref().filter(|_| has_state).and_then(|entry| {
             Some(
                 serde_json::from_slice::<serde_json::Value>(&entry.value).ok()?["state"].as_str()?.to_owned(),
             )
         });
-        Self { revision, at_ms, author, key, is_put: after.is_some(), state }
+        Self { revision, at_ms, author, key, texts: [before, after].map(|entry| Some(entry?.value)), state }
     }
 }
 

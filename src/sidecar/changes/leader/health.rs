@@ -37,6 +37,9 @@ pub struct Health {
     pub(crate) all: RequestStats,
     /// Counts of the last minute.
     pub(crate) minute: RequestStats,
+    /// Those of `minute` that were denied, were over a rate limit or had no route; 0 from sidecars of release 0.4.
+    #[serde(default)]
+    pub(crate) blocked: u64,
     /// Revision of the shared configuration that it applies.
     pub(crate) revision: u64,
     /// Rejected entries by key, with their error code. The full reason quotes the entry and must not be stored.
@@ -73,7 +76,7 @@ pub fn local(
 ) -> Health {
     let Running { shared, bundle, .. } = state.running();
     let (current, mut all) = (by_route(registry), RequestStats::default());
-    current.values().for_each(|stats| all.add(stats));
+    current.values().for_each(|counts| all.add(&counts.stats));
     let filtered = |filter: &RequestFilter| {
         observations.progress.record_query(clock::now());
         let selects = |route: &RouteLabels| is_selected(filter, &bundle.directory.local.name, route);
@@ -90,6 +93,10 @@ pub fn local(
     left_out.sort_by_key(|(one, _)| Reverse(one.revision));
     Health {
         minute: observations.last_minute.delta_to(&current, |_| true),
+        blocked: current
+            .iter()
+            .map(|(route, counts)| observations.last_minute.part_of(route, counts).blocked)
+            .sum(),
         all,
         revision: shared.revision.0,
         left_out: left_out

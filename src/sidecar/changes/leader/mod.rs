@@ -6,7 +6,7 @@ pub mod health;
 mod idle;
 pub mod judges;
 pub mod progress;
-mod recent_counts;
+pub(crate) mod recent_counts;
 pub mod rollout;
 mod shared_rules;
 pub mod touched;
@@ -38,7 +38,7 @@ pub struct Observations {
     /// Progress of the canaries and rollouts that this sidecar advances.
     pub progress: progress::ProgressBoard,
     /// Counts of recent requests.
-    last_minute: recent_counts::LastMinute,
+    pub(crate) last_minute: recent_counts::LastMinute,
     /// Who may call which service.
     pub callers: judges::KnownCallers,
     /// Lets one survey of a change run at a time, because each builds a whole configuration.

@@ -17,7 +17,17 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_SAMPLES: usize = 7;
 
 /// The counts since the start of each route that had requests.
-pub(super) type ByRoute = HashMap<RouteLabels, Arc<RequestStats>>;
+pub(crate) type ByRoute = HashMap<RouteLabels, Arc<RouteCounts>>;
+
+/// The requests of one route.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RouteCounts {
+    pub(crate) stats: RequestStats,
+    /// Those that were denied, were over a rate limit or had no route.
+    pub(crate) blocked: u64,
+    /// Sum of their latencies.
+    pub(crate) waited: Duration,
+}
 
 /// Samples of this sidecar's counts during the last minute.
 #[derive(Debug, Default)]
@@ -45,21 +55,46 @@ impl LastMinute {
 
     /// The requests of the last minute on the routes that `selects` selects. In the first minute, all since the start.
     pub(super) fn delta_to(&self, current: &ByRoute, selects: impl Fn(&RouteLabels) -> bool) -> RequestStats {
-        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let oldest = samples.front().filter(|_| samples.len() == MAX_SAMPLES).map(|(_, sample)| sample);
         let mut sum = RequestStats::default();
-        for (route, stats) in current.iter().filter(|(route, _)| selects(route)) {
-            match oldest.and_then(|oldest| oldest.get(route)) {
-                Some(before) => sum.add(&stats.since(before)),
-                None => sum.add(stats),
-            }
+        for (route, counts) in current.iter().filter(|(route, _)| selects(route)) {
+            sum.add(&self.part_of(route, counts).stats);
         }
         sum
     }
+
+    /// The part of the current `counts` of `route` that is from the last minute.
+    pub(crate) fn part_of(&self, route: &RouteLabels, counts: &RouteCounts) -> RouteCounts {
+        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let oldest = samples.front().filter(|_| samples.len() == MAX_SAMPLES);
+        let Some(before) = oldest.and_then(|(_, sample)| sample.get(route)) else { return counts.clone() };
+        RouteCounts {
+            stats: counts.stats.since(&before.stats),
+            blocked: counts.blocked.saturating_sub(before.blocked),
+            waited: counts.waited.saturating_sub(before.waited),
+        }
+    }
+
+    /// The requests since the start on the routes that `selects` selects: at each sample, and `now`.
+    pub(crate) fn timeline(
+        &self,
+        (now, current): (Mono, &ByRoute),
+        selects: impl Fn(&RouteLabels) -> bool,
+    ) -> Vec<(Mono, u64)> {
+        let sum = |all: &ByRoute| {
+            all.iter().filter(|(route, _)| selects(route)).map(|(_, one)| one.stats.requests).sum()
+        };
+        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        samples.iter().map(|(at, sample)| (*at, sum(sample))).chain([(now, sum(current))]).collect()
+    }
 }
 
-pub(super) fn by_route(registry: &Registry) -> ByRoute {
-    registry.totals_by_route().into_iter().map(|(route, totals)| (route, Arc::new(numbers(totals)))).collect()
+pub(crate) fn by_route(registry: &Registry) -> ByRoute {
+    let counts = |totals: Totals| RouteCounts {
+        blocked: totals.blocked,
+        waited: totals.waited,
+        stats: numbers(totals),
+    };
+    registry.totals_by_route().into_iter().map(|(route, totals)| (route, Arc::new(counts(totals)))).collect()
 }
 
 /// Whether `filter` selects the requests on `route` at a sidecar of `service`.
@@ -75,7 +110,7 @@ pub(super) fn is_selected(filter: &RequestFilter, service: &str, route: &RouteLa
 }
 
 pub(super) fn numbers(totals: Totals) -> RequestStats {
-    let Totals { requests, errors, rejected: refused, latency_buckets: waits, diverted: _ } = totals;
+    let Totals { requests, errors, rejected: refused, latency_buckets: waits, .. } = totals;
     let micros = |nanos: u64| if nanos == u64::MAX { nanos } else { nanos / 1000 };
     let waits = waits.into_iter().map(|(nanos, count)| (micros(nanos), count)).collect_map();
     RequestStats { requests, errors, refused, waits }
@@ -94,7 +129,8 @@ mod tests {
                     service: "shop".into(),
                     route: name.into(),
                 };
-                (labels, Arc::new(RequestStats { requests, ..RequestStats::default() }))
+                let stats = RequestStats { requests, ..RequestStats::default() };
+                (labels, Arc::new(RouteCounts { stats, ..RouteCounts::default() }))
             };
             [route("busy", requests), route("idle", 5)].into()
         };

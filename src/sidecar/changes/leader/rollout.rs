@@ -147,7 +147,10 @@ impl RolloutDriver {
             healths.remove(running.bundle.node());
         }
         let mut all = RequestStats::default();
-        healths.values().for_each(|health| all.add(&health.minute));
+        for Health { mut minute, blocked, .. } in healths.into_values() {
+            minute.errors = minute.errors.saturating_add(blocked).min(minute.requests);
+            all.add(&minute);
+        }
         all.figures()
     }
 

@@ -63,7 +63,7 @@ pub fn intentions(bundle: &Config, view: &SharedView) -> IntentionList {
         source: record.record.field("source"),
         action: record.record.field("action"),
         destination: destination(Some(record), bundle),
-        settings: Map::new(),
+        settings: conditions(record),
     });
     let service = bundle.directory.local.name.to_string();
     IntentionList {
@@ -182,6 +182,15 @@ fn listed(name: &str, record: Option<&SharedRecord>, state: Option<&RecordState>
 fn destination(record: Option<&SharedRecord>, bundle: &Config) -> String {
     let Some(SharedRecord { record, .. }) = record else { return bundle.directory.local.name.to_string() };
     record.field("destination").unwrap_or_else(|| "*".to_owned())
+}
+
+/// The keys that limit a rule to some requests, as they are written.
+fn conditions(record: &SharedRecord) -> Map<String, Value> {
+    let rule = record.record.to_json().unwrap_or_default();
+    ["permissions", "role", "claims"]
+        .into_iter()
+        .filter_map(|key| Some((key.to_owned(), rule.get(key)?.clone())))
+        .collect()
 }
 
 fn named_destination(record: &SharedRecord) -> EntryDestination {

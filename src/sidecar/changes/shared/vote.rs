@@ -4,6 +4,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    iter::repeat,
     sync::Arc,
     time::Duration,
 };
@@ -16,7 +17,9 @@ use tokio::task::JoinSet;
 use xxhash_rust::xxh64::Xxh64;
 
 use super::{
+    limit_effect::{self, Load, Observed},
     neighbours::other_sidecars,
+    no_effect::{self, Verdicts},
     route_effect::{Effect, TotalEffect, captures, reroutes},
     rule_effect::{self, changes_rules},
     verdict::{MAX_WAIT, Verdict, judge},
@@ -25,9 +28,10 @@ use super::{
 use crate::{
     audience::Audience,
     backend::{Silence, VoteResult},
+    leader::{Observations, recent_counts::by_route},
 };
 use outrigger_api::{
-    shared::{AccessShift, Poll, RouteCapture, Vote},
+    shared::{AccessShift, Poll, RouteCapture, ShortTimeout, Vote},
     sidecar::ConfigFindings,
 };
 use outrigger_config::{KnownServices, Record, RecordStatus, UnknownNames};
@@ -41,6 +45,7 @@ use outrigger_process::{
 };
 use outrigger_rpc::Refusal;
 use outrigger_rt::{clock, run_blocking};
+use outrigger_telemetry::metrics::Registry;
 use outrigger_types::{Feature, kubernetes::namespace_of, short_duration};
 
 /// Question to a member: vote on a change.
@@ -83,6 +88,23 @@ struct Prediction {
     routes: Value,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     access: Option<Vec<AccessShift>>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    timeouts: Vec<ShortTimeout>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    loads: Vec<Load>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    verdicts: Option<Verdicts>,
+}
+
+/// A poll with only the timeouts and rate limits that requests have exceeded, from predictions with their services.
+fn exceeded_limits<'a>(all: impl Iterator<Item = (&'a str, &'a Prediction)> + Clone) -> Poll {
+    let timeouts = all.clone().flat_map(|(service, one)| repeat(service).zip(&one.timeouts));
+    let loads = all.flat_map(|(service, one)| repeat(service).zip(&one.loads));
+    Poll {
+        timeouts: limit_effect::total_timeouts(timeouts),
+        rate_limits: limit_effect::total_loads(loads),
+        ..Poll::default()
+    }
 }
 
 const fn usually() -> bool {
@@ -99,13 +121,20 @@ pub fn shutting_down() -> Refusal {
 pub struct Voter {
     state: Arc<ProcessState>,
     reload: ReloadHandle,
+    registry: Arc<Registry>,
+    observations: Arc<Observations>,
     queue: Arc<VoteQueue>,
 }
 
 impl Voter {
     /// Creates the voter of this sidecar.
-    pub fn new(state: Arc<ProcessState>, reload: ReloadHandle) -> Self {
-        Self { state, reload, queue: Arc::default() }
+    pub(crate) fn new(
+        state: Arc<ProcessState>,
+        reload: ReloadHandle,
+        registry: Arc<Registry>,
+        observations: Arc<Observations>,
+    ) -> Self {
+        Self { state, reload, registry, observations, queue: Arc::default() }
     }
 
     /// Responds to another sidecar.
@@ -168,7 +197,24 @@ impl Voter {
                     &self.state.recent.inbound.calls(clock::now()),
                 )
             });
-            (Prediction { routes: serde_json::to_value(effect).unwrap_or_default(), access }, concerned)
+            let observed = Observed {
+                counts: by_route(&self.registry),
+                last_minute: &self.observations.last_minute,
+                recent: &self.state.recent,
+                started: self.state.started_mono,
+                now: clock::now(),
+            };
+            let sides = [&running.bundle.directory, &proposed.bundle.directory];
+            let flows = observed.flows(sides);
+            let prediction = Prediction {
+                routes: serde_json::to_value(effect).unwrap_or_default(),
+                access,
+                timeouts: observed.timeouts(&flows),
+                loads: observed.loads(sides, &flows),
+                verdicts: (changed.len() <= no_effect::MAX_ENTRIES)
+                    .then(|| no_effect::judge(&running, (records, &proposed), changed, &flows)),
+            };
+            (prediction, concerned)
         })
     }
 
@@ -217,6 +263,17 @@ impl Voter {
                 own.access.as_deref(),
             )]))
         });
+        let all = responses
+            .iter()
+            .map(|(vote, one)| (&*vote.service, one))
+            .chain([(&*config.directory.local.name, &own)]);
+        // The change may have its effect at a sidecar that has not reported.
+        let verdicts: Option<Vec<_>> = all.clone().map(|(_, one)| one.verdicts.as_ref()).collect();
+        let no_effect = verdicts
+            .filter(|_| not_asked == 0)
+            .map(|all| no_effect::total(&records, &changed, &all))
+            .unwrap_or_default();
+        let limits = exceeded_limits(all);
         let (votes, effects): (Vec<Vote>, Vec<Prediction>) = responses.into_iter().unzip();
         let mut total = TotalEffect::default();
         effects.into_iter().chain([own]).for_each(|effect| total.add(effect.routes));
@@ -225,7 +282,7 @@ impl Voter {
         } else {
             None
         };
-        let poll = Poll { votes, not_asked, effect, access };
+        let poll = Poll { votes, not_asked, effect, access, no_effect, ..limits };
         VoteResult { poll, own_node, is_concerned: concerned }
     }
 
@@ -258,6 +315,7 @@ impl Voter {
         let reports = responses.iter().filter(|(vote, _)| vote.concerned || !vote.is_yes());
         let reports = reports.map(|(vote, effect)| (&*vote.node, &*vote.service, effect.access.as_deref()));
         let access = changes_rules(&changed).then(|| rule_effect::total(reports));
+        let limits = exceeded_limits(responses.iter().map(|(vote, one)| (&*vote.service, one)));
         let (votes, effects): (Vec<Vote>, Vec<Prediction>) = responses.into_iter().unzip();
         let mut total = TotalEffect::default();
         effects.into_iter().for_each(|effect| total.add(effect.routes));
@@ -266,6 +324,7 @@ impl Voter {
             not_asked,
             effect: reroutes(changed.iter()).then(|| total.to_document(Vec::new())),
             access,
+            ..limits
         }
     }
 

@@ -194,6 +194,12 @@ impl Record {
 }
 
 impl RecordStatus {
+    /// Returns whether the record is a route or rule that others leave no request to.
+    pub fn is_shadowed(&self) -> bool {
+        let Self::Applied(warnings) = self else { return false };
+        warnings.items().iter().any(|item| [codes::SHADOWED, codes::SHADOWED_RULE].contains(&item.code))
+    }
+
     /// Returns the reason for the rejection in one line; `None` if the record is not rejected.
     pub fn reason(&self) -> Option<String> {
         let (findings, effect) = match self {

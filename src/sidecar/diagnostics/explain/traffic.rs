@@ -10,7 +10,7 @@ use outrigger_config::RecordKind;
 use outrigger_policy::{
     limit::{LimitKey, RateLimitParams},
     percent::Percent,
-    retry::{NonIdempotent, RetryParams},
+    retry::{Failure, NonIdempotent, RetryParams},
 };
 use outrigger_proxy::dry_run::{Check, DryRun};
 use outrigger_snapshot::Route;
@@ -102,6 +102,13 @@ pub(crate) fn describe_retries(
     }
     answer.setting("retry", section, "retry.attempts", format!("up to {}", counted(retry.attempts, "time")));
     answer.setting("retry", section, "retry.retry_on", format!("on {}", retry.retry_on.names().join(", ")));
+    if retry.retry_on.matches(Failure::NotConnected) {
+        let text = format!("also at up to {} other endpoints if not sent", RetryParams::MAX_UNSENT);
+        answer.setting("retry", section, "retry.retry_on", text);
+    }
+    if head.method.is_idempotent() {
+        answer.setting("retry", section, "retry.attempts", "also if an endpoint in doubt fails it");
+    }
     let has_key = retry.retry_non_idempotent == NonIdempotent::WithKey
         && matches!(idempotency_key(&head.headers), Ok(Some(_)));
     if !retry.may_process_twice(&head.method) && !has_key {

@@ -1,6 +1,7 @@
 //! `outrigger intentions`: lists and changes the rules about who may call a service.
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::{
     intentions_test::{self, TestArgs},
@@ -11,7 +12,7 @@ use outrigger_api::shared::{IntentionItem, IntentionList};
 use outrigger_config::RecordKind;
 use outrigger_console::{
     admin::{AdminArgs, QueryArgs},
-    columns::{cell, format_columns, optional_cell},
+    columns::{cell, format_columns, optional_cell, section},
     failure::Failure,
 };
 
@@ -118,12 +119,56 @@ fn format_table(response: &IntentionList) -> String {
     let default = default.map(|action| format!("\ndefault action: {action}\n"));
     table
         + &default.unwrap_or_default()
+        + &section(
+            "limited to some requests",
+            ["NAME", "PERMISSIONS"],
+            response.items.iter().flat_map(permissions),
+        )
         + &notes(response.items.iter().map(|item| &item.entry), response.status.as_ref())
 }
 
 fn row(IntentionItem { entry, source, action, destination, .. }: &IntentionItem) -> [String; 6] {
     let [source, action] = [source, action].map(|text| optional_cell(text.as_ref()));
     [cell(&entry.name), origin(entry), source, action, cell(destination), shared::entry_state(entry)]
+}
+
+/// One row for each permission of a rule, such as `GET, HEAD /public*`; none if it is for all requests.
+fn permissions(IntentionItem { entry, settings, .. }: &IntentionItem) -> Vec<[String; 2]> {
+    let permission = |one: &Value| {
+        let form = |key: &str, before: &str, after: &str| {
+            Some(words(&one[key]))
+                .filter(|text| !text.is_empty())
+                .map(|text| format!("{before}{text}{after}"))
+        };
+        let path = form("path", "", "").or(form("path_prefix", "", "*")).or(form("path_regex", "regex ", ""));
+        let parts = [
+            form("methods", "", ""),
+            path.or(Some("any path".to_owned())),
+            form("headers", "depending on header ", ""),
+        ];
+        parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
+    };
+    let mut rows: Vec<String> =
+        settings.get("permissions").and_then(Value::as_array).into_iter().flatten().map(permission).collect();
+    rows.extend(settings.get("role").map(|role| format!("role {}", words(role))));
+    let claims = settings.get("claims").and_then(Value::as_object).into_iter().flatten();
+    let claims: String =
+        claims.map(|(name, values)| format!(" with claim {name}={}", words(values))).collect();
+    if rows.is_empty() && !claims.is_empty() {
+        rows.push("any path".to_owned());
+    }
+    rows.into_iter().map(|row| [cell(&entry.name), cell(row + &claims)]).collect()
+}
+
+/// Formats a value or a list of them. A condition on a header is shown by its name.
+fn words(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        Value::Array(items) => items.iter().map(words).collect::<Vec<_>>().join(", "),
+        Value::Object(_) => words(&value["name"]),
+        Value::Bool(_) | Value::Number(_) => value.to_string(),
+    }
 }
 
 const API_PATH: &str = "/v1/intentions";

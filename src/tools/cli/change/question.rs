@@ -28,7 +28,7 @@ impl QuestionArgs {
         let Some(terminal) = Terminal::find().filter(|_| !self.yes && output == Output::Text) else {
             return Ok(String::new());
         };
-        let warnings = dry_run()?.as_ref().map(preview::warnings).unwrap_or_default();
+        let warnings = dry_run()?.as_ref().map(preview::risks).unwrap_or_default();
         note_text(&warnings);
         if warnings.is_empty() || terminal.confirms("Make this change?") {
             return Ok(warnings);

@@ -17,9 +17,6 @@ use outrigger_types::RetryDenied;
 /// Maximum wait before a retry of a request without a timeout. If a longer one is needed, the client gets the current
 /// response with its `Retry-After`.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Number of unreachable endpoints that one request may skip without using retries: half of a service can fail at once,
-/// and a refused connection costs the others nothing.
-const MAX_UNSENT: usize = 5;
 
 impl RetryLoop<'_> {
     /// Returns the wait before the next attempt, and records the retry; `None` if the last attempt is final.
@@ -72,7 +69,7 @@ impl RetryLoop<'_> {
             return Err(None);
         }
         let skips_endpoint = failure.is_unsent()
-            && history.unsent < MAX_UNSENT
+            && history.unsent < retry::RetryParams::MAX_UNSENT
             && history.attempts + (self.policy.attempts as usize) < MAX_ATTEMPTS
             && self.has_untried(history, 0);
         if skips_endpoint {

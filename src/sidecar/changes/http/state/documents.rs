@@ -1,12 +1,13 @@
 //! Shared configuration and its changes as documents of the admin API.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::{Entries, HistoryEntry};
 use outrigger_admin::kv::json;
 use outrigger_api::shared::{
     ChangeNote, EntryChange, EntryDifference, SharedDiff, SharedLog, SharedLogItem, SharedState,
 };
+use outrigger_config::{Record, RecordKind};
 use outrigger_store_core::{
     key::{Key, Revision},
     outcome::Versioned,
@@ -36,15 +37,18 @@ pub(super) fn diff(
     SharedDiff { from: before.revision.0, to: after.revision.0, items: items.collect() }
 }
 
-/// Changes without their values. `oldest` is the first revision in the history.
+/// The latest changes. `oldest` is the first revision in the history.
 pub(super) fn log<'s>(
     now: Revision,
     oldest: Revision,
     events: impl Iterator<Item = &'s HistoryEntry>,
     bundles: &HashMap<Revision, ChangeNote>,
 ) -> SharedLog {
-    let item =
-        |one: &HistoryEntry| SharedLogItem { key: one.key.as_str().to_owned(), change: step(one, bundles) };
+    let item = |one: &HistoryEntry| SharedLogItem {
+        key: one.key.as_str().to_owned(),
+        change: step(one, bundles),
+        values: values(one),
+    };
     SharedLog { revision: now.0, oldest: oldest.0, items: events.map(item).collect() }
 }
 
@@ -74,10 +78,41 @@ pub(super) fn difference(
 fn step(step: &HistoryEntry, bundles: &HashMap<Revision, ChangeNote>) -> EntryChange {
     EntryChange {
         revision: step.revision.0,
-        change: if step.is_put { "put" } else { "delete" }.to_owned(),
+        change: if step.texts[1].is_some() { "put" } else { "delete" }.to_owned(),
         state: step.state.clone(),
         at: json::time(step.at_ms),
         author: step.author.to_string(),
         bundle: bundles.get(&step.revision).cloned(),
     }
 }
+
+/// The values that a write changes. Canaries and rollouts have their state instead.
+fn values(HistoryEntry { key, texts, .. }: &HistoryEntry) -> Vec<String> {
+    if texts.iter().flatten().any(|text| text.len() > MAX_COMPARED_BYTES) {
+        return Vec::new();
+    }
+    let [before, after]: [BTreeMap<String, String>; 2] = texts.clone().map(|text| {
+        let record = text
+            .and_then(|text| Record::from_key(key.as_str(), text))
+            .filter(|one| one.kind != RecordKind::Canary);
+        record.and_then(|one| one.values_by_path()).into_iter().flatten().collect()
+    });
+    let line = |path: &String| match (before.get(path), after.get(path)) {
+        (old, new) if old == new || path == "name" => None,
+        _ if path.contains("headers") => Some(path.clone()),
+        (Some(old), Some(new)) => Some(format!("{path}: {old} → {new}")),
+        (Some(old), None) if texts[1].is_some() => Some(format!("{path}: {old} → unset")),
+        (old, new) => Some(format!("{path}: {}", old.or(new)?)),
+    };
+    let mut lines: Vec<String> =
+        before.keys().chain(after.keys()).collect::<BTreeSet<_>>().into_iter().filter_map(line).collect();
+    if lines.len() > MAX_VALUES {
+        let more = lines.split_off(MAX_VALUES).len();
+        lines.push(format!("and {more} more"));
+    }
+    lines
+}
+
+/// A list has hundreds of changes; the comparison of two revisions has all values.
+const MAX_VALUES: usize = 4;
+const MAX_COMPARED_BYTES: usize = 4096;

@@ -24,7 +24,7 @@ pub(super) fn diff(diff: &SharedDiff) -> String {
 
 /// Formats the history. Below the rows of one transaction are its reason, the votes and its effect on requests.
 pub(super) fn log(SharedLog { items, .. }: &SharedLog) -> String {
-    let row = |SharedLogItem { key, change }: &SharedLogItem| {
+    let row = |SharedLogItem { key, change, .. }: &SharedLogItem| {
         let at = optional_cell(change.at.as_ref());
         [change.revision.to_string(), at, cell(&change.change), cell(key), cell(&change.author)]
     };

@@ -93,7 +93,7 @@ function history(selected) {
     "History",
     filterBox("Filter changes"),
     loaded(polled, ({ items }) => {
-      const rows = filtered(items, (item) => [item.key, item.author, item.bundle?.message]);
+      const rows = filtered(items, (item) => [item.key, item.author, item.bundle?.message, item.values?.join(" ")]);
       const none = items.length ? "No change matches." : "Nothing has been changed yet.";
       return [
         table(
@@ -111,6 +111,7 @@ function history(selected) {
               kind: "long",
               cell: (row) => [
                 h("a.name", { href: linkHere({ revision: String(row.revision) }) }, row.key),
+                aside(row.values?.join(", ")),
                 aside(row.bundle?.message),
               ],
             },
