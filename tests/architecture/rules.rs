@@ -333,6 +333,7 @@ const PURE: &[&str] = &[
     "src/mesh/store_core/",
     "src/mesh/trust/core/",
     "src/sidecar/changes/core/",
+    "src/sidecar/diagnostics/diagnosis/",
     "src/mesh/rate_limits/core/",
     "src/mesh/store/etcd/plan",
     "src/mesh/directory/build.rs",

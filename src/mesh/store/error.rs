@@ -7,7 +7,7 @@ use outrigger_store_core::quorum_failure::QuorumFailure;
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// Too few voters are reachable to commit anything.
-    #[error("the store has no quorum: too few of its voters are reachable (see outrigger raft status)")]
+    #[error("the store has no quorum: too few of its voters take part (see outrigger raft status)")]
     NoQuorum,
     /// No server is reachable, and nothing has changed.
     #[error("the store is unreachable: {0}")]

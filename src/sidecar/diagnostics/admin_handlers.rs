@@ -9,7 +9,7 @@ use crate::{
     observe::Observer,
     status::{
         authz_dry_run::{RequestEvaluator, parse_dry_run},
-        conditions::{self, Conditions, Parts},
+        conditions::{Conditions, Parts},
         health, services, summary,
     },
 };
@@ -36,7 +36,7 @@ pub fn start(handlers: &mut Handlers, parts: Parts, reload: ReloadHandle, proces
     let own = &Arc::new(Diagnostics { parts, conditions, explainer, observer, reload });
     handlers.liveness.register(own, |_| health::liveness());
     handlers.readiness.register(own, |own| health::readiness(&own.parts));
-    handlers.conditions.register(own, |own| conditions::names(&own.conditions.current()));
+    handlers.conditions.register(own, |own| own.conditions.names());
     handlers.status.register(own, |own| Ok(summary::running(&own.parts, &own.conditions)));
     handlers.services.register(own, |own| Ok(services::list(&own.parts.cell.load(), clock::now())));
     handlers.evaluate_request.register(own, Diagnostics::evaluate_request);

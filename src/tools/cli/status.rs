@@ -1,12 +1,12 @@
 //! `outrigger status`: shows the status of a running sidecar.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use outrigger_api::{
     Received,
     sidecar::{
-        Answers, Condition, HealthReport, IdentityStatus, KeyspaceUsage, RunningStatus, ServiceCalls, Status,
-        StoreSummary, WaitingStatus,
+        Condition, ConditionKey, HealthReport, IdentityStatus, KeyspaceUsage, RunningStatus, ServiceCalls,
+        Status, StoreSummary, WaitingStatus,
     },
 };
 use outrigger_console::{
@@ -21,7 +21,7 @@ use outrigger_types::{counted, short_duration};
 /// Show the status of a running sidecar: problems, since when, and how to fix them
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Exit codes: 0 no problems, 1 cannot read the token, 2 usage error, 4 cannot reach the sidecar, 6\n\
+    after_help = "Exit codes: 0 no problems, 1 cannot use the token or FILE, 2 usage error, 4 cannot reach the sidecar, 6\n\
                   access denied, 9 an error or a warning is reported, or the sidecar waits for its certificate\n\
                   (with --fail: only if the sidecar is not ready)."
 )]
@@ -31,6 +31,13 @@ pub(super) struct StatusArgs {
     /// Ask all members of the mesh, and show causes before their effects
     #[arg(long, conflicts_with = "fail")]
     all: bool,
+    /// Like --all, and write what the members have observed to this file, for a bug report. It has names and addresses, but no
+    /// secrets
+    #[arg(long, value_name = "FILE", conflicts_with = "fail")]
+    save: Option<PathBuf>,
+    /// Ask nobody, and make the diagnosis from a file of --save
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["fail", "save"])]
+    replay: Option<PathBuf>,
     /// For probes: exit with 9 if the sidecar is not ready and with 0 if it is, regardless of other problems
     #[arg(long)]
     fail: bool,
@@ -45,9 +52,12 @@ pub(super) struct StatusArgs {
 /// Prints the status.
 pub(super) fn status(args: &StatusArgs) -> Result<(), Failure> {
     let quiet = |failure: Failure| if args.quiet { Failure::silent(failure.code) } else { failure };
-    if args.all {
-        let output = (!args.quiet).then_some(args.output);
-        return crate::observe::status_all(&args.admin, output).map_err(quiet);
+    let output = (!args.quiet).then_some(args.output);
+    if let Some(file) = &args.replay {
+        return crate::observe::replay_status(file, output).map_err(quiet);
+    }
+    if args.all || args.save.is_some() {
+        return crate::observe::status_all(&args.admin, args.save.as_deref(), output).map_err(quiet);
     }
     if args.fail && args.quiet {
         return match args.admin.get::<HealthReport>("/readyz") {
@@ -74,9 +84,10 @@ fn has_problems(status: &RunningStatus) -> bool {
 }
 
 /// Answers the three most important questions. An older sidecar has no answers.
-fn answers(answers: &Answers) -> String {
+fn answers(RunningStatus { answers, listeners, .. }: &RunningStatus) -> String {
+    let is_plain_proxy = listeners.inbound.is_none() && listeners.outbound.is_some();
     let questions = [
-        ("can the application be called?", &*answers.inbound),
+        ("can the application be called?", if is_plain_proxy { "" } else { &*answers.inbound }),
         ("can it call its services?", &*answers.outbound),
         ("does the store work?", answers.shared.as_deref().unwrap_or_default()),
     ];
@@ -88,20 +99,30 @@ fn answers(answers: &Answers) -> String {
     questions.into_iter().map(line).collect()
 }
 
-/// Formats each problem with its start and a remedy.
+/// Formats each cause with its start, its effects and a remedy.
 fn format_problems(conditions: &[Condition]) -> String {
     let line = |text: &str| text.lines().map(printable).collect::<Vec<_>>().join("\n         ");
-    let format_problem = |one: &Condition| {
-        format!(
-            "\n{:<8} {}\n         since {} ({})\n         -> {}\n",
-            one.severity.to_uppercase(),
-            line(&one.text),
-            one.since,
-            one.name,
-            line(&one.remedy),
-        )
-    };
-    conditions.iter().map(format_problem).collect()
+    let has_cause = |effect: &&Condition| conditions.iter().any(|cause| follows(effect, cause));
+    let (mut effects, causes): (Vec<_>, Vec<_>) = conditions.iter().partition(has_cause);
+    let mut text = String::new();
+    for cause in causes {
+        let Condition { severity, since, name, .. } = cause;
+        text += &format!(
+            "\n{:<8} {}\n         since {since} ({name})\n",
+            severity.to_uppercase(),
+            line(&cause.text)
+        );
+        for effect in effects.extract_if(.., |effect| follows(effect, cause)) {
+            text += &format!("         therefore {} ({})\n", line(&effect.text), effect.name);
+        }
+        text += &format!("         -> {}\n", line(&cause.remedy));
+    }
+    text
+}
+
+fn follows(effect: &Condition, cause: &Condition) -> bool {
+    let is_it = |other: &ConditionKey| other.name == cause.name && other.subject == cause.subject;
+    cause.follows_from.is_none() && effect.follows_from.as_ref().is_some_and(is_it)
 }
 
 /// Lists the services that the application may call, as seen by this sidecar.
@@ -241,7 +262,7 @@ fn format_running(status: &RunningStatus) -> String {
     ]);
     let problems = format_problems(&status.conditions);
     let connections = crate::observe::connection_table(&status.connections);
-    format!("{}{problems}\n{}\n{}{connections}", answers(&status.answers), table(&lines), services(status))
+    format!("{}{problems}\n{}\n{}{connections}", answers(status), table(&lines), services(status))
 }
 
 /// Formats the status of a sidecar that is still waiting for its certificate.

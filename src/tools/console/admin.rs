@@ -25,7 +25,10 @@ use super::{
     output::{Output, note},
     secrets,
 };
-use outrigger_api::{Received, sidecar::ProblemDocument};
+use outrigger_api::{
+    mesh::MeshStatus,
+    {Received, sidecar::ProblemDocument},
+};
 use outrigger_rt::clock;
 use outrigger_types::{Mono, sanitise_char};
 
@@ -274,7 +277,7 @@ impl AdminArgs {
     ) -> Result<T, AdminError> {
         let request = AdminRequest { method, path, body: body.to_string(), idempotency_key };
         let (addr, response) = self.round_trip(&request, MAX_RESPONSE)?;
-        parse_document(&response, &addr)
+        parse_document(&response, &addr).map_err(|error| self.with_cause(error, path))
     }
 
     /// Sends a POST request, for callers that explain a rejection themselves.
@@ -290,7 +293,8 @@ impl AdminArgs {
         let (addr, response) =
             self.round_trip(&request, MAX_RESPONSE).map_err(|error| (error, Box::default()))?;
         let problem = || serde_json::from_slice(response.body()).ok();
-        parse_document(&response, &addr).map_err(|error| (error, problem().unwrap_or_default()))
+        parse_document(&response, &addr)
+            .map_err(|error| (self.with_cause(error, path), problem().unwrap_or_default()))
     }
 
     /// Downloads the file at `path`, at most `max_bytes` bytes.
@@ -307,6 +311,25 @@ impl AdminArgs {
         // An error response is a JSON document.
         let unexpected = AdminError::NoSidecar(addr.to_string(), "the response is not a file".to_owned());
         Err(parse_response(&response, &addr).err().unwrap_or(unexpected))
+    }
+
+    /// Adds what the diagnosis of the mesh knows, if the store may be why the request for `path` has failed.
+    fn with_cause(&self, error: AdminError, path: &str) -> AdminError {
+        const DIAGNOSIS: &str = "/v1/mesh/status";
+        const WITHOUT_STORE: [&str; 4] = ["/readyz", "/v1/mesh/", "/v1/status", "/v1/drain"];
+        let AdminError::Rejected(status @ (503 | 504 | 507), detail) = &error else { return error };
+        if WITHOUT_STORE.iter().any(|start| path.starts_with(start)) {
+            return error;
+        }
+        let causes = self.get::<MeshStatus>(DIAGNOSIS).unwrap_or_default().causes;
+        let of_store = causes.iter().filter(|cause| cause.concerns.iter().any(|concern| concern == "shared"));
+        let Some(cause) = of_store.min_by_key(|cause| cause.severity != "error") else { return error };
+        let found = printable(&format!("{}: {} ({})", cause.nodes.join(", "), cause.text, cause.condition));
+        let remedy = printable(&cause.remedy);
+        AdminError::Rejected(
+            *status,
+            format!("{detail}\n`outrigger status --all` reports {found}\n-> {remedy}"),
+        )
     }
 
     fn round_trip(

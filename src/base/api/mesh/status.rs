@@ -21,6 +21,9 @@ pub struct MeshStatus {
     pub connections: Vec<ConnectionCounts>,
     /// The members that did not answer.
     pub unanswered: Vec<Unanswered>,
+    /// With `?observations`: what the diagnosis was made from, for `outrigger status --replay`. Its fields may change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub observations: Option<serde_json::Value>,
 }
 
 impl Document for MeshStatus {
@@ -32,11 +35,13 @@ impl Document for MeshStatus {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct Cause {
-    /// Name of the condition, `member-silent` or `shared-outdated`.
+    /// Name of the condition, or `port-blocked`.
     pub condition: String,
     /// `error`, `warning` or `note`.
     pub severity: String,
-    /// The members that report this problem.
+    /// What it and its effects harm: `inbound`, `outbound`, `shared`.
+    pub concerns: Vec<String>,
+    /// The members that have this problem.
     pub nodes: Vec<String>,
     /// The service of the first member in `nodes`.
     pub service: String,
@@ -48,7 +53,7 @@ pub struct Cause {
     pub since: Option<String>,
     /// The affected calls, starting with those closest to the cause.
     pub effects: Vec<Effect>,
-    /// The problems of the store and of shared rate limits that follow from it, each once.
+    /// The problems that follow from it and that `effects` does not show, each once.
     pub consequences: Vec<Consequence>,
 }
 

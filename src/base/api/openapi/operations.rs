@@ -41,7 +41,9 @@ fn sidecar() -> Vec<Operation> {
 
 fn mesh() -> Vec<Operation> {
     vec![
-        get("/v1/mesh/status", "Read the problems of all members, and their causes").returns::<MeshStatus>(),
+        get("/v1/mesh/status", "Read the problems of all members, and their causes")
+            .parameters(&[OBSERVATIONS])
+            .returns::<MeshStatus>(),
         get("/v1/mesh/traffic", "Read rates, failures and latencies")
             .parameters(&[BY, CALLER, CALLED])
             .returns::<Traffic>(),

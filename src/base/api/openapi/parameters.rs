@@ -67,6 +67,8 @@ const MOMENT: Values = Values::Pattern(concat!(
 const STORE_KEY: Values = Values::Pattern(r"[ -~]{1,4096}|[^\x00-\x1f\x7f-\x9f]{1,1024}");
 
 pub(super) const VERBOSE: Parameter = Parameter::new("query", "verbose", "boolean", "Lists each check.");
+pub(super) const OBSERVATIONS: Parameter =
+    Parameter::new("query", "observations", "boolean", "Adds what the diagnosis was made from.");
 pub(super) const DRY_RUN: Parameter =
     Parameter::new("query", "dry_run", "boolean", "Only validates and compares.");
 pub(super) const FORCE: Parameter = Parameter::new(

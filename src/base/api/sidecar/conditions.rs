@@ -21,6 +21,19 @@ pub struct Condition {
     pub remedy: String,
     /// When it began (RFC 3339).
     pub since: String,
+    /// The condition of this sidecar that causes it; null for a cause.
+    pub follows_from: Option<ConditionKey>,
+}
+
+/// Identifies a condition of a sidecar.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ConditionKey {
+    /// Its name.
+    pub name: String,
+    /// Its subject.
+    pub subject: Option<String>,
 }
 
 /// A condition without its details.

@@ -15,7 +15,7 @@ mod status;
 
 pub use self::{
     certificates::{Certificates, IdentityStatus, Renewal, RenewalProblem},
-    conditions::{Answers, Condition, ConditionName},
+    conditions::{Answers, Condition, ConditionKey, ConditionName},
     config::{ConfigHash, ConfigStatus, EffectiveConfig, LogChange, LogLevel, ReloadAttempt, ReloadReport},
     connections::ConnectionCounts,
     drain::DrainReport,

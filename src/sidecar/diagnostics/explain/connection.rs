@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use crate::{
+    diagnosis::words::how_to_allow,
     explain::{
         answer::{Answer, Hop, Outcome, Step},
         egress,
@@ -224,7 +225,7 @@ fn is_allowed(local: &Local, caller: &str, answer: &mut Answer) -> bool {
     });
     let Some(denial) = denial else { return true };
     if decision.reason == Reason::Default {
-        answer.step("hint", denial.remedy);
+        answer.step("hint", how_to_allow(&denial, caller, own));
     }
     false
 }

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    diagnosis::{self, catalogue::Kind},
     explain::{
         answer::{Answer, Outcome},
         connection,
@@ -11,7 +12,6 @@ use crate::{
         settings::Local,
         traffic,
     },
-    status::conditions,
 };
 use outrigger_policy::authz::{Action, EnforcementMode, Reason, Scope, is_header_alias};
 use outrigger_proxy::dry_run::{Check, DryRun};
@@ -163,9 +163,10 @@ impl Inbound {
 
 /// Callers take an instance for healthy until their requests fail.
 fn describe_application(local: &Local, answer: &mut Answer) {
-    let all = conditions::details(&local.conditions.current());
-    if let Some(worst) = all.into_iter().find(|one| one.name.starts_with("application-")) {
-        answer.step("status", worst.text).problem();
+    let all = diagnosis::conditions(&local.conditions.observe());
+    let of_application = Kind::ApplicationUnreachable..=Kind::ApplicationHanging;
+    if let Some(worst) = all.into_iter().find(|held| of_application.contains(&held.kind)) {
+        answer.step("status", worst.document.text).problem();
     }
 }
 

@@ -12,14 +12,18 @@ use std::sync::Arc;
 use serde::{Serialize, de::DeserializeOwned};
 
 use self::members::{Recent, Topic};
-pub use self::{figures::format_millis, requests::parse_status};
-use crate::status::{
-    conditions::{Conditions, Parts},
-    node_names::NodeNames,
+pub use self::{figures::format_millis, requests::parse_status, status::replay};
+use crate::{
+    diagnosis::mesh,
+    status::{
+        conditions::{Conditions, Parts},
+        node_names::NodeNames,
+    },
 };
 use outrigger_admin::{
     Problem,
     inspect::{InspectRequest, View},
+    query::parse_flag,
     response::{self, AdminResponse},
 };
 use outrigger_api::{API, Document, mesh::MeshStatus};
@@ -60,13 +64,19 @@ impl Observer {
     /// # Errors
     /// 400 for an invalid parameter, 404 for an unknown member.
     pub async fn respond(&self, view: View, request: InspectRequest) -> Result<AdminResponse, Problem> {
-        let InspectRequest { name, query, token, .. } = request;
+        let InspectRequest { name, mut query, token, .. } = request;
         // Only a pod sees more of status and traffic with the token. Those answers are not shared with other viewers.
         let widening = token.as_ref().filter(|_| self.parts.state.tenants.is_pod(&self.service()));
         Ok(match view {
             View::Status => {
+                let saves = query.take_as("observations", "true or false", parse_flag)?;
                 query.finish()?;
-                let gathering = status::gather(self, widening);
+                if saves == Some(true) {
+                    let survey = status::survey(self, widening).await;
+                    let observations = serde_json::to_value(&survey).ok();
+                    return Ok(compact(&MeshStatus { observations, ..mesh::status(&survey) }));
+                }
+                let gathering = async { mesh::status(&status::survey(self, widening).await) };
                 compact(&*if widening.is_some() {
                     Arc::new(gathering.await)
                 } else {

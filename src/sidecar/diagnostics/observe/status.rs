@@ -1,118 +1,101 @@
-//! The status of the mesh: collects the reports of the members. `diagnosis` finds the causes in them.
+//! Collects the observations of all members, and reads saved ones. `diagnosis` finds the causes in them.
 
-mod connections;
-mod diagnosis;
-mod graph;
-mod instances;
-mod network;
-mod outdated;
 mod report;
-#[cfg(test)]
-mod tests;
 
-use std::{collections::BTreeSet, time::Duration};
+use rustc_hash::FxHashMap;
 
 use self::report::Report;
 use crate::{
+    diagnosis::{
+        mesh,
+        observations::{Silence, Silent, Survey},
+    },
     observe::{
         Observer,
-        members::{Audience, Missing, Topic},
+        members::{Answer, Audience, Missing, Topic},
     },
-    status::endpoint_state::wall_time,
+    status::{
+        endpoint_state::{unix, wall_time},
+        ports::is_server,
+    },
 };
-use outrigger_api::{
-    mesh::{Cause, MemberStatus, MeshStatus},
-    rfc3339,
-};
+use outrigger_api::mesh::MeshStatus;
 use outrigger_identity::TlsRefusal;
 use outrigger_membership::{Handle, MemberState, QueryError};
-use outrigger_rt::clock;
 use outrigger_types::Secret;
 
-pub(crate) static TOPIC: Topic<(), Report> = Topic { name: "observe/status", answer: report::own };
+pub(crate) static TOPIC: Topic<(), Report> =
+    Topic { name: "observe/status", answer: |observer, (), _| Ok(Report::of(&report::public(observer))) };
 
-pub(crate) async fn gather(observer: &Observer, token: Option<&Secret>) -> MeshStatus {
-    let audience = Audience::everybody(token);
-    let (mut answers, ()) = tokio::join!(observer.ask(&TOPIC, &(), &audience), observer.refresh_ports());
-    let (node, names) = (observer.node(), observer.node_names());
-    answers.given.iter_mut().for_each(|answer| answer.body.prepare(&names));
-    let silent: Vec<_> = answers.missing.iter().filter_map(silence).collect();
-    let view = observer.parts.membership.as_ref().map(Handle::view).unwrap_or_default();
-    if let Some(own) = answers.given.iter_mut().find(|answer| answer.node == node) {
-        // Its report was made before its ports were tested.
-        own.body.blocked = report::blocked_ports(observer);
+/// Makes the diagnosis from the field `observations` of an earlier status, as JSON.
+///
+/// # Errors
+/// Why `json` has no observations.
+pub fn replay(json: &str) -> Result<MeshStatus, String> {
+    let survey: Survey = serde_json::from_str(json).map_err(|error| error.to_string())?;
+    match survey.members.iter().any(|seen| seen.member.node == survey.asker && !survey.asker.is_empty()) {
+        true => Ok(mesh::status(&survey)),
+        false => Err("the field `asker` names none of `members`".to_owned()),
     }
+}
+
+pub(crate) async fn survey(observer: &Observer, token: Option<&Secret>) -> Survey {
+    let audience = Audience::everybody(token);
+    let (answers, ()) = tokio::join!(observer.ask(&TOPIC, &(), &audience), observer.refresh_ports());
     if let Some(checks) = &observer.conditions.ports {
-        let missing = answers.missing.iter().filter_map(|one| one.member.as_ref());
+        let missing = answers.missing.iter().filter_map(|missing| missing.member.as_ref());
         checks.doubt(missing.filter(|member| member.state.is_live()).map(|member| member.id));
     }
-    network::share_countdown(&mut answers.given, clock::wall());
-    let [for_calls, for_servers] = network::take_blocked_ports(&mut answers.given, &view);
-    let is_explained = |cause: &&Cause| {
-        cause.condition == "member-silent"
-            && for_calls.iter().any(|port| cause.nodes.iter().all(|node| port.nodes.contains(node)))
-    };
-    let unreachable: Vec<_> =
-        silent.iter().filter(|cause| !is_explained(cause)).chain(&for_calls).cloned().collect();
-    let servers = view.members.iter().filter_map(|member| member.facts.as_deref());
-    let servers = servers.filter(|facts| facts.store.is_some_and(|role| role.is_server));
-    let servers: BTreeSet<&str> = servers.map(|facts| &*facts.node).collect();
-    let mut causes = diagnosis::causes(&node, &answers.given, &unreachable, &servers);
-    let first_note = causes.iter().position(|cause| cause.severity == "note").unwrap_or(causes.len());
-    causes.splice(first_note..first_note, outdated::causes(&answers.given));
-    network::put_first(&mut causes, for_calls.into_iter().chain(for_servers));
-    let members = answers.given.iter().map(|answer| MemberStatus {
-        node: answer.node.clone(),
-        service: answer.service.clone(),
-        ..answer.body.member.clone()
+    let view = observer.parts.membership.as_ref().map(Handle::view).unwrap_or_default();
+    let live = view
+        .members
+        .iter()
+        .filter(|member| member.state.is_live())
+        .filter_map(|member| member.facts.as_ref());
+    let addresses: FxHashMap<_, _> = live.filter_map(|facts| Some((&*facts.node, facts.endpoint?))).collect();
+    let names = observer.node_names();
+    let asker = observer.node();
+    let members = answers.given.into_iter().map(|Answer { node, service, body }| {
+        let mut seen = body.into_observations();
+        if node == asker {
+            // Its answer was made before its ports were tested.
+            seen = report::public(observer);
+            seen.calls.extend(observer.conditions.idle_services());
+        }
+        for endpoint in seen.calls.iter_mut().flat_map(|call| &mut call.endpoints) {
+            endpoint.node = names.at(&endpoint.address).map(str::to_owned);
+        }
+        seen.address = addresses.get(&*node).map(ToString::to_string);
+        // A member speaks only under the names that it has proved.
+        seen.member.node = node;
+        seen.member.service = service;
+        seen
     });
-    let mut services = instances::services(&answers, &silent, &view);
-    instances::mark_affected(&mut services, &answers.given, &causes);
-    MeshStatus {
-        causes,
-        members: members.collect(),
-        services,
-        connections: connections::of_mesh(&answers.given).into_iter().take(MAX_CONNECTIONS).collect(),
-        unanswered: answers.unanswered(),
-        node,
-    }
+    let silent = answers.missing.into_iter().filter_map(|missing| silent(observer, missing));
+    Survey { members: members.collect(), silent: silent.collect(), asker }
 }
 
-/// What it means that a member gives no answer; `None` if it is no problem.
-fn silence(Missing { named, member, error }: &Missing) -> Option<Cause> {
-    const RENEW: &str = "run `outrigger status` on that machine; it says how to get a new certificate";
-    let member = member.as_ref()?;
-    let is_long_dead = member.state == MemberState::Dead && clock::now().since(member.since) > RECENTLY_DEAD;
-    let (condition, severity, text, remedy) = match error {
-        QueryError::Unsupported => return None,
-        QueryError::Certificate(TlsRefusal::Revoked) => {
-            ("certificate-revoked", "error", "its certificate is revoked".to_owned(), RENEW)
-        }
-        QueryError::Certificate(TlsRefusal::Expired) => {
-            ("certificate-invalid", "error", "its certificate has expired".to_owned(), RENEW)
-        }
-        QueryError::Certificate(_) => ("certificate-invalid", "error", error.to_string(), RENEW),
-        _ if member.facts.as_ref().is_some_and(|facts| facts.is_draining) => return None,
-        _ => (
-            "member-silent",
-            if is_long_dead { "note" } else { "warning" },
-            format!("the sidecar does not answer: {error}"),
-            "check the machine, its sidecar, and the network to the port of `mesh.bind`",
-        ),
-    };
-    Some(Cause {
-        condition: condition.to_owned(),
-        severity: severity.to_owned(),
-        nodes: vec![named.node.clone()],
-        service: named.service.clone(),
-        text,
-        remedy: remedy.to_owned(),
-        since: (member.state != MemberState::Alive).then(|| rfc3339(wall_time(member.since))),
-        ..Cause::default()
+fn silent(observer: &Observer, Missing { named, member, error }: Missing) -> Option<Silent> {
+    let member = member?;
+    let facts = member.facts.as_ref()?;
+    Some(Silent {
+        cause: match error {
+            QueryError::Unsupported => Silence::Expected,
+            QueryError::Certificate(TlsRefusal::Revoked) => Silence::Revoked,
+            QueryError::Certificate(TlsRefusal::Expired) => Silence::Expired,
+            QueryError::Certificate(_) => Silence::BadCertificate,
+            _ if facts.is_draining => Silence::Expected,
+            _ if member.state == MemberState::Dead => Silence::Dead,
+            QueryError::Refused(_) | QueryError::TimedOut | QueryError::Unreachable(_) => {
+                Silence::Unreachable
+            }
+        },
+        node: named.node,
+        service: named.service,
+        address: facts.endpoint.map(|address| address.to_string()),
+        is_server: is_server(&member),
+        is_pod: observer.parts.state.tenants.is_pod(&facts.service),
+        error: named.reason,
+        since: (member.state != MemberState::Alive).then(|| unix(wall_time(member.since))),
     })
 }
-
-/// Rows about connections in the status of the mesh.
-const MAX_CONNECTIONS: usize = 200;
-/// After this time a dead member is only a note: it was probably removed on purpose.
-const RECENTLY_DEAD: Duration = Duration::from_secs(300);

@@ -68,21 +68,6 @@ pub fn sort(all: &mut [ConnectionCounts]) {
     });
 }
 
-/// Names the known ones of `ports`, as in ` on ports 80, 443`; empty if there are none.
-pub fn on_ports(ports: impl IntoIterator<Item = u16>) -> String {
-    const MAX_LISTED: usize = 4;
-    let mut ports: Vec<_> = ports.into_iter().filter(|port| *port != 0).collect();
-    ports.sort_unstable();
-    ports.dedup();
-    let listed = ports.iter().take(MAX_LISTED).map(u16::to_string).collect::<Vec<_>>().join(", ");
-    match ports.len() {
-        0 => String::new(),
-        1 => format!(" on port {listed}"),
-        2..=MAX_LISTED => format!(" on ports {listed}"),
-        all => format!(" on ports {listed} and {} more", all - MAX_LISTED),
-    }
-}
-
 fn harmed(counts: &ConnectionCounts) -> u64 {
     counts.failed.saturating_add(counts.denied)
 }

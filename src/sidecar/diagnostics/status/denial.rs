@@ -1,6 +1,6 @@
-//! Why the rules of this sidecar keep a caller out, and the command that lets it in.
+//! Why the rules of this sidecar keep a caller out.
 
-use crate::status::authz_dry_run::shared_rule;
+use crate::{diagnosis::observations::Barrier, status::authz_dry_run::shared_rule};
 use outrigger_config::Config;
 use outrigger_journal::ANONYMOUS;
 use outrigger_policy::authz::{Action, EnforcementMode, Intentions, Policy, Reason};
@@ -19,14 +19,6 @@ pub struct Rules<'a> {
     pub has_store: bool,
 }
 
-/// A caller that may not connect.
-pub struct Denial {
-    /// The start of a sentence that ends with the call, such as `no rule allows`.
-    pub by: String,
-    /// How to allow the call.
-    pub remedy: String,
-}
-
 impl Rules<'_> {
     /// The identity of `caller`, which is a service or a SPIFFE ID; `None` for `anonymous`.
     pub fn identity(&self, caller: &str) -> Option<SpiffeId> {
@@ -38,42 +30,32 @@ impl Rules<'_> {
         }
     }
 
-    /// What denies the connections of `caller` now. It names no rule of the file, because any member may read it.
-    pub fn denial(&self, caller: &str) -> Option<Denial> {
+    /// What denies the connections of `caller` now.
+    pub(crate) fn denial(&self, caller: &str) -> Option<Barrier> {
         let decision = self.policy.decide_connection(self.identity(caller).as_ref());
         if decision.action == Action::Allow || self.policy.mode() == EnforcementMode::Audit {
             return None;
         }
-        let own = &self.config.directory.local.name;
-        let allow = format!("outrigger intentions allow {caller} --to {own}");
-        let whom = if caller == ANONYMOUS { "every client without a sidecar" } else { "this caller" };
-        let Reason::Rule(index) = decision.reason else {
-            let remedy = match self.has_store {
-                true if self.config.directory.namespace().is_some() => format!(
-                    "to allow {whom}, add `{{ source: {caller}, destination: {own}, action: allow }}` to `intentions` in a \
-                     ConfigMap with the label `outrigger.dev/rules`"
-                ),
-                true => format!("`{allow}` allows {whom}"),
-                false => format!(
-                    "to allow {whom}, add `{{ source: {caller}, action: allow }}` to `intentions.rules` of {own}"
-                ),
-            };
-            return Some(Denial { by: "no rule allows".to_owned(), remedy });
-        };
-        let Some(entry) = self.policy.name(index).and_then(|name| shared_rule(self.shared, name)) else {
-            let remedy =
-                format!("remove the rule; `outrigger explain --from {caller} tcp://{own}` shows its place");
-            return Some(Denial { by: "a rule in the configuration file denies".to_owned(), remedy });
-        };
-        let name = &entry.record.name;
+        Some(match decision.reason {
+            Reason::Rule(index) => self.rule(self.policy.name(index).map_or("", |name| name)),
+            Reason::Default => self.no_rule(),
+        })
+    }
+
+    pub(crate) fn no_rule(&self) -> Barrier {
+        match self.has_store {
+            true if self.config.directory.namespace().is_some() => Barrier::NoPodRule,
+            true => Barrier::NoSharedRule,
+            false => Barrier::NoFileRule,
+        }
+    }
+
+    pub(crate) fn rule(&self, name: &str) -> Barrier {
+        let Some(entry) = shared_rule(self.shared, name) else { return Barrier::FileRule };
         let default = match &self.config.directory.intentions {
             Intentions::Absent(action) => *action,
             Intentions::Configured(params) => params.default_action,
         };
-        let then = if default == Action::Deny { format!(" && {allow}") } else { String::new() };
-        let remedy = format!(
-            "`outrigger intentions rm {name}{then}` allows {whom}, and removes the rule for all others, too"
-        );
-        Some(Denial { by: format!("the rule `{name}` denies"), remedy })
+        Barrier::SharedRule { name: entry.record.name.to_string(), default_denies: default == Action::Deny }
     }
 }

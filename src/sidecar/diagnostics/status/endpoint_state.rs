@@ -11,6 +11,11 @@ pub fn wall_time(at: Mono) -> SystemTime {
     clock::epoch() + at.since(Mono::ZERO)
 }
 
+/// Seconds since 1970.
+pub(crate) fn unix(time: SystemTime) -> u64 {
+    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
 /// Why an endpoint is in `state`, and since when.
 pub fn state_reason(endpoint: &Endpoint, state: EndpointState) -> (Option<String>, Option<SystemTime>) {
     let with_wall_time = |(at, reason): (Mono, &str)| (Some(reason.to_owned()), Some(wall_time(at)));

@@ -1,8 +1,11 @@
 //! Builds the document of `/v1/status` from the parts of the process.
 
-use crate::status::{
-    conditions::{self, Conditions, Parts},
-    connections, services,
+use crate::{
+    diagnosis,
+    status::{
+        conditions::{Conditions, Parts},
+        services,
+    },
 };
 use outrigger_admin::member_summary;
 use outrigger_api::{
@@ -21,18 +24,17 @@ use outrigger_types::CollectMap as _;
 
 /// Status of a running sidecar.
 pub fn running(parts: &Parts, conditions: &Conditions) -> Status {
-    let (running, snapshot, active) = (parts.state.running(), parts.cell.load(), conditions.current());
+    let (running, snapshot) = (parts.state.running(), parts.cell.load());
     let (now, wall) = (clock::now(), clock::wall());
     let identity = parts.identity.as_ref();
-    let expired = identity.and_then(|identity| identity.invalid_reason(wall)).map(|_| "certificate_invalid");
-    let rows = parts.state.journal.connections(connections::RECENT, now);
-    let connections = connections::summarise(&rows, &running.bundle.directory.local.name);
+    let seen = conditions.observe();
+    let active = diagnosis::conditions(&seen);
     Status::Running(Box::new(RunningStatus {
         version: VERSION.to_owned(),
         service: running.bundle.directory.local.name.to_string(),
-        state: parts.state.not_ready_reason().or(expired).unwrap_or("ready").to_owned(),
-        answers: conditions::answers(&active, parts.store.is_some()),
-        conditions: conditions::details(&active),
+        answers: diagnosis::answers(&seen, &active),
+        conditions: active.into_iter().map(|held| held.document).collect(),
+        state: seen.member.state,
         started_at: rfc3339(parts.state.started),
         uptime_seconds: now.since(parts.state.started_mono).as_secs_f64(),
         listeners: listeners(&running),
@@ -46,8 +48,8 @@ pub fn running(parts: &Parts, conditions: &Conditions) -> Status {
             pending_restart: running.pending_restart,
         },
         services: snapshot.clusters.len(),
-        calls: conditions.calls(&connections),
-        connections: connections.into_iter().take(MAX_CONNECTIONS).collect(),
+        calls: conditions.calls(&seen.connections),
+        connections: seen.connections,
         routes: snapshot.routes.len(),
         endpoints: services::count_endpoints(&snapshot, now),
         store: parts.store.as_ref().and_then(Store::status).map(store_summary),
@@ -96,7 +98,7 @@ fn reload_attempt(last: LastReload) -> ReloadAttempt {
     }
 }
 
-fn store_summary(store: StoreStatus) -> StoreSummary {
+pub(super) fn store_summary(store: StoreStatus) -> StoreSummary {
     let role = match store.role {
         Role::Leader => "leader",
         Role::Follower => "follower",
@@ -129,6 +131,4 @@ fn keyspace_usage(store: &Store) -> Option<KeyspaceUsage> {
     })
 }
 
-/// Rows about connections in one status.
-const MAX_CONNECTIONS: usize = 50;
-const VERSION: &str = env!("CARGO_PKG_VERSION");
+pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");

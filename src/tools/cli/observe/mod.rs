@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 pub(crate) use self::{
     connections::connection_table,
     explain::explain_id,
-    status::status_all,
+    status::{replay_status, status_all},
     tap::{TapArgs, tap},
     top::{TopArgs, top},
 };

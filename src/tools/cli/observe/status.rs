@@ -1,26 +1,52 @@
 //! `outrigger status --all`: the causes in the whole mesh, each with what follows from it.
 
+use std::{fs, path::Path};
+
 use super::{connection_table, get, unanswered_lines, wrap};
 use outrigger_api::{
-    Received,
+    Document as _, Received,
     mesh::{Cause, MeshStatus},
 };
 use outrigger_console::{
     admin::{AdminArgs, printable},
     exit,
-    failure::{Failure, ensure},
+    failure::{Failure, context, ensure},
     output::Output,
 };
+use outrigger_diagnostics::observe::replay;
 use outrigger_types::counted;
 
-/// Prints the status of the mesh, unless `output` is `None`.
+/// Prints the status of the mesh, unless `output` is `None`, and writes its observations to the file `save`.
 ///
 /// # Errors
-/// The sidecar does not answer, or reports an error or a warning.
-pub(crate) fn status_all(admin: &AdminArgs, output: Option<Output>) -> Result<(), Failure> {
-    let status: Received<MeshStatus> = get(admin, "/v1/mesh/status")?;
+/// The sidecar does not answer, the file cannot be written, or there is an error or a warning.
+pub(crate) fn status_all(
+    admin: &AdminArgs,
+    save: Option<&Path>,
+    output: Option<Output>,
+) -> Result<(), Failure> {
+    let query = if save.is_some() { "?observations=true" } else { "" };
+    let status: Received<MeshStatus> = get(admin, &format!("/v1/mesh/status{query}"))?;
+    if let Some((file, observations)) = save.zip(status.observations.as_ref()) {
+        fs::write(file, format!("{observations:#}\n"))
+            .map_err(context(format!("cannot write {}", file.display())))?;
+        return print(&MeshStatus { observations: None, ..status.document }, output);
+    }
     output.inspect(|output| output.print(&status, |status| text(status)));
     ensure(problems(&status) == 0, exit::UNHEALTHY)
+}
+
+/// Like [`status_all`], from saved observations.
+pub(crate) fn replay_status(file: &Path, output: Option<Output>) -> Result<(), Failure> {
+    let json = fs::read_to_string(file).map_err(context(format!("cannot read {}", file.display())))?;
+    let status = replay(json.trim_start_matches('\u{feff}'))
+        .map_err(context(format!("{} is not a file of `outrigger status --save`", file.display())))?;
+    print(&status, output)
+}
+
+fn print(status: &MeshStatus, output: Option<Output>) -> Result<(), Failure> {
+    output.inspect(|output| output.print(&status.to_json(), |_| text(status)));
+    ensure(problems(status) == 0, exit::UNHEALTHY)
 }
 
 fn problems(status: &MeshStatus) -> usize {
@@ -30,7 +56,7 @@ fn problems(status: &MeshStatus) -> usize {
 fn text(status: &MeshStatus) -> String {
     let problems = match (problems(status), status.causes.len()) {
         (0, 0) => "no problems".to_owned(),
-        (0, notes) => counted(notes, "note"),
+        (0, notes) => format!("no problems, {}", counted(notes, "note")),
         (count, _) => counted(count, "problem"),
     };
     let members = counted(status.members.len() + status.unanswered.len(), "member");

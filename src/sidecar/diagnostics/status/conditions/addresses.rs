@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use super::{streak::MAX_PAUSE, trend::Trend};
-use outrigger_api::sidecar::RequestCounts;
+use crate::diagnosis::observations::{Call, Way, harmed};
 use outrigger_journal::{OTHER_ADDRESSES, RequestsByAddress};
 use outrigger_types::Mono;
 
@@ -19,14 +19,6 @@ struct Address {
     called: Mono,
     /// The requests of the current check: served, failed, denied and cancelled.
     new: [u32; 4],
-}
-
-/// The requests of one kind to the addresses of a peer at which they are many.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Harm {
-    pub(super) part: u32,
-    pub(super) all: u32,
-    pub(super) addresses: Vec<SocketAddr>,
 }
 
 impl Addresses {
@@ -47,30 +39,18 @@ impl Addresses {
         self.0.values_mut().for_each(|one| one.trend.add_requests(std::mem::take(&mut one.new), now));
     }
 
-    /// The recent requests, by peer.
-    pub(super) fn requests(&self) -> BTreeMap<&str, RequestCounts> {
-        let mut peers = BTreeMap::<_, RequestCounts>::new();
-        for one in self.0.values() {
-            let (sum, more) = (peers.entry(&*one.peer).or_default(), one.trend.recent_requests());
-            sum.total = sum.total.saturating_add(more.total);
-            sum.failed = sum.failed.saturating_add(more.failed);
-            sum.denied = sum.denied.saturating_add(more.denied);
-            sum.cancelled = sum.cancelled.saturating_add(more.cancelled);
-        }
-        peers
-    }
-
-    /// The peers with an address at which `count` selects `share` of the requests.
-    pub(super) fn harmed(&self, count: fn(&RequestCounts) -> u32, share: f64) -> BTreeMap<&str, Harm> {
-        let mut peers = BTreeMap::<_, Harm>::new();
-        for (address, one) in &self.0 {
-            if let Some((part, all)) = one.trend.many_requests(count, share) {
-                let harm = peers.entry(&*one.peer).or_default();
-                (harm.part, harm.all) = (harm.part.saturating_add(part), harm.all.saturating_add(all));
-                harm.addresses.push(*address);
-            }
-        }
-        peers
+    /// The addresses at which a recent request was not served.
+    pub(super) fn calls(&self) -> impl Iterator<Item = Call> {
+        self.0.iter().filter_map(|(address, called)| {
+            let traffic = called.trend.traffic();
+            (harmed(&traffic.requests) > 0).then(|| Call {
+                service: called.peer.to_string(),
+                way: Way::Address,
+                place: (*address != OTHER_ADDRESSES.0).then(|| address.to_string()),
+                traffic,
+                ..Call::default()
+            })
+        })
     }
 }
 
@@ -81,7 +61,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::status::conditions::trend::FAILING_SHARE;
+    use crate::diagnosis::{conditions, observations::Observations};
 
     #[test]
     fn requests_that_fail_slowly_are_reported_without_a_gap_beside_a_busy_port() {
@@ -96,10 +76,8 @@ mod tests {
                     (second.is_multiple_of(pause) && *second < 300).then(|| (broken, requests(0, 1))),
                 );
                 addresses.update(more, Mono::ZERO.after(Duration::from_secs(*second)));
-                addresses
-                    .harmed(|all| all.failed, FAILING_SHARE)
-                    .get("db")
-                    .is_some_and(|harm| harm.addresses == [broken])
+                let seen = Observations { calls: addresses.calls().collect(), ..Observations::default() };
+                conditions(&seen).iter().any(|held| held.document.text.contains(&broken.to_string()))
             };
             let seconds: Vec<_> = (0..500).filter(is_reported).collect();
             let (first, last) = (seconds[0], seconds[seconds.len() - 1]);

@@ -4,57 +4,24 @@ use std::path::{Path, PathBuf};
 
 use tokio::task::JoinHandle;
 
+use crate::diagnosis::observations::Disk;
 use outrigger_config::Config;
 use outrigger_identity::IdentitySource;
 use outrigger_telemetry::AccessLogSink;
 
 /// The disks are measured once per this many checks.
 const CHECKS_PER_MEASUREMENT: u32 = 5;
-/// Free space is low below this fraction of the disk (one in 20), or below this many bytes if that is less.
-const LOW_DIVISOR: u64 = 20;
-const LOW_BYTES: u64 = 1 << 30;
-/// The disk counts as full below this fraction (one in 100), or below this many bytes if that is less.
-const FULL_DIVISOR: u64 = 100;
-const FULL_BYTES: u64 = 16 << 20;
-
-/// Free space of a directory.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct DiskSpace {
-    pub(super) directory: PathBuf,
-    pub(super) free: u64,
-    pub(super) size: u64,
-    /// Whether the sidecar writes only logs to the directory.
-    pub(super) has_only_logs: bool,
-}
-
-impl DiskSpace {
-    /// Whether the next write may fail.
-    pub(super) fn is_full(&self) -> bool {
-        self.free < (self.size / FULL_DIVISOR).min(FULL_BYTES)
-    }
-
-    /// Whether the disk will be full soon.
-    pub(super) fn is_low(&self) -> bool {
-        !self.is_full() && self.free < (self.size / LOW_DIVISOR).min(LOW_BYTES)
-    }
-
-    fn measure(directory: &Path) -> Option<Self> {
-        let stats = rustix::fs::statvfs(directory).ok()?;
-        let (free, size) = (stats.f_bavail * stats.f_frsize, stats.f_blocks * stats.f_frsize);
-        (size > 0).then(|| Self { directory: directory.to_owned(), free, size, has_only_logs: false })
-    }
-}
 
 /// Measures periodically, one measurement at a time: a disk that does not respond must not block more than one thread.
 #[derive(Debug, Default)]
 pub(super) struct DiskMonitor {
     checks: u32,
-    measuring: Option<JoinHandle<Vec<DiskSpace>>>,
+    measuring: Option<JoinHandle<Vec<Disk>>>,
 }
 
 impl DiskMonitor {
     /// Returns the result of the last measurement, once it has finished.
-    pub(super) async fn poll_measurement(&mut self, bundle: &Config) -> Option<Vec<DiskSpace>> {
+    pub(super) async fn poll_measurement(&mut self, bundle: &Config) -> Option<Vec<Disk>> {
         if let Some(measuring) = self.measuring.take_if(|measuring| measuring.is_finished()) {
             return measuring.await.ok();
         }
@@ -69,14 +36,25 @@ impl DiskMonitor {
 }
 
 /// Measures `directories`, and the directories of those `logs` that are regular files.
-fn measure_all(directories: &[PathBuf], logs: &[PathBuf]) -> Vec<DiskSpace> {
-    let mut spaces: Vec<_> = directories.iter().filter_map(|one| DiskSpace::measure(one)).collect();
+fn measure_all(directories: &[PathBuf], logs: &[PathBuf]) -> Vec<Disk> {
+    let mut spaces: Vec<_> = directories.iter().filter_map(|one| measure(one)).collect();
     for file in logs.iter().filter_map(|log| log.canonicalize().ok()).filter(|file| file.is_file()) {
-        let directory = file.parent().filter(|parent| spaces.iter().all(|known| known.directory != *parent));
-        let space = directory.and_then(DiskSpace::measure);
-        spaces.extend(space.map(|space| DiskSpace { has_only_logs: true, ..space }));
+        let directory =
+            file.parent().filter(|parent| spaces.iter().all(|known| Path::new(&known.directory) != *parent));
+        let space = directory.and_then(measure);
+        spaces.extend(space.map(|space| Disk { has_only_logs: true, ..space }));
     }
     spaces
+}
+
+fn measure(directory: &Path) -> Option<Disk> {
+    let stats = rustix::fs::statvfs(directory).ok()?;
+    Some(Disk {
+        directory: directory.display().to_string(),
+        free: stats.f_bavail * stats.f_frsize,
+        size: stats.f_blocks * stats.f_frsize,
+        has_only_logs: false,
+    })
 }
 
 /// The paths that lead to the logs. A standard stream may be a file, too.
@@ -112,26 +90,10 @@ mod tests {
         let measured = |directories: &[PathBuf]| -> Vec<_> {
             measure_all(directories, &logs)
                 .into_iter()
-                .map(|one| (one.directory, one.has_only_logs))
+                .map(|one| (PathBuf::from(one.directory), one.has_only_logs))
                 .collect()
         };
         assert_eq!(measured(&[]), [(directory.clone(), true)]);
         assert_eq!(measured(std::slice::from_ref(&directory)), [(directory.clone(), false)]);
-    }
-
-    #[test]
-    fn the_low_space_threshold_scales_with_the_disk_size_up_to_a_cap() {
-        let space = |free, size| DiskSpace { directory: PathBuf::new(), free, size, has_only_logs: false };
-        let low_and_full = |free: u64, size: u64| (space(free, size).is_low(), space(free, size).is_full());
-        assert_eq!(low_and_full(10 << 20, 64 << 20), (false, false));
-        assert_eq!(low_and_full(2 << 20, 64 << 20), (true, false));
-        assert_eq!(low_and_full(100, 64 << 20), (false, true));
-        assert_eq!(
-            low_and_full(20 << 30, 10 << 40),
-            (false, false),
-            "20 GiB free on a 10 TiB disk must not count as low"
-        );
-        assert_eq!(low_and_full(500 << 20, 10 << 40), (true, false));
-        assert_eq!(low_and_full(1 << 20, 10 << 40), (false, true));
     }
 }

@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 use rustc_hash::FxHashMap;
 
 use super::streak::Streak;
+use crate::diagnosis::{detect::MIN_FAILURES, observations::Traffic};
 use outrigger_api::sidecar::RequestCounts;
 use outrigger_policy::classify::Outcome;
 use outrigger_snapshot::{
@@ -25,11 +26,6 @@ const SLOW_RISE_CHECKS: f64 = 1800.0;
 /// recovers below half of both limits.
 const SLOW_FACTOR: f64 = 5.0;
 const SLOW_MARGIN_SECS: f64 = 0.2;
-/// A service is failing from this share of failed requests, as in the alert for Prometheus.
-pub(super) const FAILING_SHARE: f64 = 0.05;
-/// The same for what is often harmless: attempts that are retried, and denied, limited or cancelled requests.
-pub(super) const LARGE_SHARE: f64 = 0.25;
-const MIN_FAILURES: u64 = 5;
 
 /// Trends of all services, including the local application.
 #[derive(Debug, Default)]
@@ -50,6 +46,8 @@ pub(super) struct Trend {
     baseline: Option<f64>,
     latest: Option<f64>,
     is_slow: bool,
+    /// The last check that saw a served request.
+    pub(super) served_at: Option<Mono>,
     streak: Streak,
     /// The requests of `streak`, if it counted at the last check.
     lasting: Option<RequestCounts>,
@@ -59,13 +57,13 @@ pub(super) struct Trend {
 
 /// Attempts, and how many of them failed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Counts {
-    pub(super) attempts: u64,
-    pub(super) failures: u64,
+struct Counts {
+    attempts: u64,
+    failures: u64,
     /// Cancelled attempts. They are not part of `attempts`, because their outcome is unknown.
-    pub(super) cancelled: u64,
+    cancelled: u64,
     /// Attempts whose response broke off or stalled. Those whose client gave up are not part of `failures`.
-    pub(super) broken_off: u64,
+    broken_off: u64,
     /// Requests that were served, failed, were denied, limited and cancelled. The counters wrap.
     results: [u32; 5],
 }
@@ -154,6 +152,9 @@ impl Trend {
         let since = *self.since.get_or_insert(now);
         let [served, failed, denied, _, cancelled] = counts.results_since(self.counts[0]);
         self.streak.add(served, [failed, denied, if self.is_by_address { cancelled } else { 0 }], now);
+        if served > 0 {
+            self.served_at = Some(now);
+        }
         self.lasting = self.streak.lasting(now);
         self.counts[0] = counts;
         if now.since(since) >= WINDOW {
@@ -177,44 +178,24 @@ impl Trend {
         self.baseline = Some(baseline + (median - baseline) / time_constant);
     }
 
-    /// Attempts and failures of the last 10 to 20 seconds. Those of removed endpoints are missing.
-    pub(super) fn recent_counts(&self) -> Counts {
+    /// The last 10 to 20 seconds, without stuck requests and the attempts at removed endpoints. If that time has too few
+    /// requests to judge by, those of a streak.
+    pub(super) fn traffic(&self) -> Traffic {
         let [now, _, before] = self.counts;
         let attempts = now.attempts.saturating_sub(before.attempts);
-        Counts {
-            attempts,
-            failures: now.failures.saturating_sub(before.failures).min(attempts),
-            cancelled: now.cancelled.saturating_sub(before.cancelled),
-            broken_off: now.broken_off.saturating_sub(before.broken_off).min(attempts),
-            results: now.results_since(before),
-        }
-    }
-
-    /// The requests of the same time, without the stuck ones. If those are few, the ones of a streak.
-    pub(super) fn recent_requests(&self) -> RequestCounts {
-        self.rare_requests().unwrap_or_else(|| self.requests_in_windows())
-    }
-
-    fn requests_in_windows(&self) -> RequestCounts {
-        let results @ [_, failed, denied, limited, cancelled] = self.recent_counts().results;
+        let results @ [_, failed, denied, limited, cancelled] = now.results_since(before);
         let total = results.into_iter().fold(0, u32::saturating_add);
-        RequestCounts { total, failed, denied, limited, cancelled, stuck: 0 }
-    }
-
-    /// The requests of a streak, if the windows have too few to judge by.
-    pub(super) fn rare_requests(&self) -> Option<RequestCounts> {
-        self.lasting.filter(|_| u64::from(self.requests_in_windows().total) < MIN_FAILURES)
-    }
-
-    /// The recent requests that `count` selects, and all, if they are at least `share`. Of a streak they must be half.
-    pub(super) fn many_requests(&self, count: fn(&RequestCounts) -> u32, share: f64) -> Option<(u32, u32)> {
-        let recent = self.recent_requests();
-        let (part, all) = (count(&recent), recent.total);
-        let is_many = match self.rare_requests() {
-            Some(_) => part >= all.div_ceil(2),
-            None => is_many(part.into(), all.into(), share),
-        };
-        is_many.then_some((part, all))
+        let series = self.lasting.filter(|_| u64::from(total) < MIN_FAILURES);
+        Traffic {
+            requests: series.unwrap_or(RequestCounts { total, failed, denied, limited, cancelled, stuck: 0 }),
+            is_series: series.is_some(),
+            is_tcp: false,
+            attempts,
+            failed_attempts: now.failures.saturating_sub(before.failures).min(attempts),
+            cancelled_attempts: now.cancelled.saturating_sub(before.cancelled),
+            broken_off: now.broken_off.saturating_sub(before.broken_off).min(attempts),
+            slowness: self.slowness(),
+        }
     }
 
     /// Median of the recent latencies; `None` if there are too few responses.
@@ -222,28 +203,11 @@ impl Trend {
         self.latest.map(Duration::from_secs_f64)
     }
 
-    /// Current and usual median latency, if the service is slow.
-    pub(super) fn slowness(&self) -> Option<(Duration, Duration)> {
-        let (latest, baseline) = (self.latest?, self.baseline?);
-        self.is_slow.then(|| (Duration::from_secs_f64(latest), Duration::from_secs_f64(baseline)))
+    /// Current and usual median latency in milliseconds, if the service is slow.
+    fn slowness(&self) -> Option<(u64, u64)> {
+        let [latest, baseline] = [self.latest?, self.baseline?].map(|seconds| (seconds * 1000.0) as u64);
+        self.is_slow.then_some((latest, baseline))
     }
-
-    /// Recent attempts and failures, if the service is failing.
-    pub(super) fn failing(&self) -> Option<Counts> {
-        let recent = self.recent_counts();
-        is_many(recent.failures, recent.attempts, LARGE_SHARE).then_some(recent)
-    }
-
-    /// Recent attempts, if at least as many were cancelled by clients as completed, and at least [`MIN_FAILURES`]. A few
-    /// cancellations are normal: a client disconnects, or sends a hedged request.
-    pub(super) fn hanging(&self) -> Option<Counts> {
-        let recent = self.recent_counts();
-        (recent.cancelled >= MIN_FAILURES && recent.cancelled >= recent.attempts).then_some(recent)
-    }
-}
-
-pub(super) fn is_many(part: u64, all: u64, share: f64) -> bool {
-    part >= MIN_FAILURES && part as f64 >= all as f64 * share
 }
 
 #[cfg(test)]
@@ -267,7 +231,7 @@ mod tests {
         assert_eq!(trend.slowness(), None, "10 ms to 100 ms is within the margin and must not be slow");
         after(&mut trend, 62, 5, 1.0);
         let (now, baseline) = trend.slowness().unwrap();
-        assert!(now == Duration::from_secs(1) && baseline < Duration::from_millis(20), "{baseline:?}");
+        assert!(now == 1000 && baseline < 20, "{baseline:?}");
         after(&mut trend, 67, 1, 0.010);
         assert_eq!(trend.slowness(), None);
     }
@@ -290,27 +254,13 @@ mod tests {
     }
 
     #[test]
-    fn an_application_is_hanging_when_most_requests_are_cancelled() {
-        let mut trend = Trend::default();
-        let counts = |attempts, cancelled| Counts { attempts, cancelled, ..Counts::default() };
-        trend.update(counts(10, 0), None, at(1));
-        trend.update(counts(30, 6), None, at(2));
-        assert_eq!(trend.hanging(), None, "must not count as hanging while most requests complete");
-        trend.update(counts(30, 40), None, at(3));
-        assert_eq!(trend.hanging(), Some(counts(20, 40)));
-    }
-
-    #[test]
-    fn failures_are_reported_only_while_recent_and_above_a_threshold() {
+    fn failures_count_only_while_they_are_recent() {
         let mut trend = Trend::default();
         let counts = |attempts, failures| Counts { attempts, failures, ..Counts::default() };
         trend.update(counts(1000, 900), None, at(1));
-        assert_eq!(trend.failing(), None, "failures before the first sample must not count");
-        trend.update(counts(1100, 904), None, at(2));
-        assert_eq!(trend.failing(), None);
         trend.update(counts(1100, 950), None, at(3));
-        assert_eq!(trend.failing(), Some(counts(100, 50)));
+        assert_eq!((trend.traffic().attempts, trend.traffic().failed_attempts), (100, 50));
         (4..40).for_each(|second| trend.update(counts(1100 + second, 950), None, at(second)));
-        assert_eq!(trend.failing(), None);
+        assert_eq!(trend.traffic().failed_attempts, 0);
     }
 }

@@ -4,85 +4,10 @@ use std::time::Duration;
 
 use rustc_hash::FxHashMap;
 
+use crate::diagnosis::observations::Trouble;
 use outrigger_policy::usual::PROMPT;
-use outrigger_snapshot::{Endpoint, EndpointId, MeshSnapshot, WaitReading, Waits};
-use outrigger_types::{EndpointAddress, Mono, counted, short_duration};
-
-/// What is wrong with an endpoint.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Trouble {
-    /// It has not responded for `silence`.
-    Silent { stuck: u32, given_up: u32, silence: Duration },
-    /// These responses have not continued for about `silence`.
-    Stalled { stuck: u32, silence: Duration },
-    /// It has finished none of its last requests in `silence`, although the service usually answers them promptly. Their
-    /// clients may have left, and it may still send heads or continue old streams.
-    Unfinished { requests: u32, silence: Duration },
-    /// Its last attempts failed, the very last with `status`, or 0 without a response.
-    Failing { attempts: u32, status: u16 },
-    /// Its last responses took about `latency`.
-    Slow { responses: u32, latency: Duration, others: Duration },
-}
-
-impl Trouble {
-    /// Whether enough requests show it. One or two may just have been hard ones.
-    pub(super) fn is_confirmed(self) -> bool {
-        let requests = match self {
-            Self::Silent { stuck, given_up, .. } => stuck.saturating_add(given_up),
-            Self::Stalled { stuck, .. } => stuck,
-            Self::Unfinished { requests, .. } => requests,
-            Self::Failing { attempts, .. } => attempts,
-            Self::Slow { responses, .. } => responses,
-        };
-        requests >= MIN_REQUESTS
-    }
-
-    /// Whether a lost network has the same effect.
-    pub(super) fn is_lack_of_response(self) -> bool {
-        !matches!(self, Self::Failing { status: 100..600, .. } | Self::Slow { .. })
-    }
-
-    /// Continues a sentence that begins with the endpoint.
-    pub(super) fn text(self) -> String {
-        let verb = if self.is_confirmed() { "hangs" } else { "may hang" };
-        match self {
-            Self::Stalled { stuck, silence } => {
-                let silence = short_duration(Duration::from_secs(silence.as_secs()));
-                format!("{verb}: {} stuck after the headers, for about {silence}", counted(stuck, "response"))
-            }
-            Self::Silent { stuck, given_up, silence } => {
-                let counts =
-                    [(stuck, "stuck"), (given_up, "given up")].into_iter().filter(|(count, _)| *count > 0);
-                let counts: Vec<_> =
-                    counts.map(|(count, what)| format!("{} {what}", counted(count, "request"))).collect();
-                let silence = short_duration(Duration::from_secs(silence.as_secs()));
-                format!("{verb}: no response for {silence}, {}", counts.join(", "))
-            }
-            Self::Unfinished { requests, silence } => {
-                let silence = short_duration(Duration::from_secs(silence.as_secs()));
-                format!("{verb}: it has finished none of {} in {silence}", counted(requests, "request"))
-            }
-            Self::Failing { attempts, status: 0 } => {
-                format!("is failing: its last {attempts} requests got no response")
-            }
-            Self::Failing { attempts, status: Waits::BROKEN_OFF } => {
-                format!("is failing: its last {attempts} requests failed, and the last response did not end")
-            }
-            Self::Failing { attempts, status: 200 } => {
-                format!("is failing: its last {attempts} calls got a gRPC error")
-            }
-            Self::Failing { attempts, status } => {
-                format!("is failing: status {status} to its last {attempts} requests")
-            }
-            Self::Slow { responses, latency, others } => {
-                let last =
-                    if responses == 1 { "response".to_owned() } else { counted(responses, "response") };
-                let (latency, others) = (short_duration(latency), short_duration(others));
-                format!("is slow: its last {last} took {latency}, other instances take {others}")
-            }
-        }
-    }
-}
+use outrigger_snapshot::{Endpoint, EndpointId, MeshSnapshot, WaitReading};
+use outrigger_types::{EndpointAddress, Mono};
 
 /// The troubles of all endpoints, including the application, as of the last check.
 #[derive(Debug, Default)]
@@ -139,7 +64,7 @@ impl Troubles {
                 let found = match found {
                     Some((trouble, _)) if trouble.is_confirmed() => found,
                     _ if is_overdue && usual >= 2 => {
-                        Some((Trouble::Unfinished { requests: usual, silence }, now))
+                        Some((Trouble::Unfinished { requests: usual, seconds: silence.as_secs() }, now))
                     }
                     _ => found,
                 };
@@ -195,11 +120,11 @@ fn silent(reading: &WaitReading, has_usual: bool, silence: Duration) -> Option<T
     ((stuck > 0 || given_up > 0) && silence >= patience).then_some(Trouble::Silent {
         stuck,
         given_up,
-        silence,
+        seconds: silence.as_secs(),
     })
 }
 
-pub(super) fn needs_network(endpoint: &Endpoint) -> bool {
+fn needs_network(endpoint: &Endpoint) -> bool {
     matches!(endpoint.address, EndpointAddress::Tcp(address) if !address.ip().is_loopback())
 }
 
@@ -213,7 +138,7 @@ fn is_outdated(reading: &WaitReading, reconnected_at: Mono, now: Mono) -> bool {
 
 fn stalled(reading: &WaitReading, now: Mono) -> Option<Trouble> {
     let (stuck, silence) = (reading.owing, now.since(reading.owing_since));
-    (stuck > 0 && silence >= MIN_SILENCE).then_some(Trouble::Stalled { stuck, silence })
+    (stuck > 0 && silence >= MIN_SILENCE).then_some(Trouble::Stalled { stuck, seconds: silence.as_secs() })
 }
 
 /// Compares an endpoint with the working ones.
@@ -222,17 +147,20 @@ fn worse(reading: &WaitReading, pace: Pace, now: Mono) -> Option<Trouble> {
     if responded_at.since(pace.responded_at) > MEMORY {
         return None;
     }
-    if reading.failures >= MIN_REQUESTS {
+    if reading.failures >= Trouble::MIN_REQUESTS {
         return Some(Trouble::Failing { attempts: reading.failures, status: reading.status });
     }
     let is_slow = reading.latency >= MIN_SLOW.max(pace.latency * SLOW_FACTOR).max(pace.mean * SLOW_FACTOR);
     let may_be_long_poll = !reading.was_usual && reading.latency >= PROMPT && pace.latency < PROMPT;
     let is_avoided = pace.responded_at.since(responded_at) >= MIN_AVOIDED;
-    let slow = Trouble::Slow { responses: reading.alike, latency: reading.latency, others: pace.latency };
+    let slow = Trouble::Slow {
+        responses: reading.alike,
+        millis: reading.latency.as_millis() as u64,
+        others_micros: pace.latency.as_micros() as u64,
+    };
     (is_slow && !may_be_long_poll && (is_avoided || slow.is_confirmed())).then_some(slow)
 }
 
-const MIN_REQUESTS: u32 = 3;
 const MIN_SILENCE: Duration = Duration::from_secs(5);
 /// After an outage, TCP needs a while to send again what was lost.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
@@ -285,7 +213,7 @@ mod tests {
         let slow = responded(100, 500);
         assert_eq!(beside(&slow, &responded(99, 2), 5, 105), None, "nothing shows that it is avoided");
         let found = beside(&slow, &responded(160, 2), 5, 160).unwrap();
-        assert_eq!(found.text(), "is slow: its last response took 500ms, other instances take 2ms");
+        assert_eq!(found, Trouble::Slow { responses: 1, millis: 500, others_micros: 2000 });
         assert!(!found.is_confirmed());
         assert_eq!(beside(&slow, &responded(200, 2), 5, 200), None);
     }
@@ -317,8 +245,8 @@ mod tests {
         assert_eq!(silent(&waiting(2), false, Duration::from_secs(60)), None);
         assert_eq!(silent(&waiting(2), true, Duration::from_secs(4)), None);
         assert_eq!(
-            silent(&waiting(2), true, Duration::from_secs(6)).unwrap().text(),
-            "hangs: no response for 6s, 18 requests stuck"
+            silent(&waiting(2), true, Duration::from_secs(6)).unwrap(),
+            Trouble::Silent { stuck: 18, given_up: 0, seconds: 6 }
         );
         assert_eq!(silent(&waiting(300_000), false, Duration::from_secs(400)), None);
     }

@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-pub(crate) use self::probe::Port;
+use crate::diagnosis::observations::Port;
 use outrigger_membership::{Handle, Member, MemberId, MemberState, MembershipView};
 use outrigger_process::{
     queries::{answer_members, ask_members},
@@ -28,11 +28,6 @@ use outrigger_types::{EndpointAddress, Mono};
 
 /// The name of the question with which a member is told the result, and asked whether UDP has arrived.
 const TOPIC: &str = "observe/ports";
-
-/// What to do about a blocked port.
-pub(crate) const REMEDY: &str = "open this port in the firewalls between these machines, or correct its mapping; \
-                                 `outrigger members` has their addresses, and `outrigger status` on the receiver tells \
-                                 if it has lost its own";
 
 /// The tests of one sidecar, and their results.
 pub(crate) struct PortChecks {
@@ -264,18 +259,6 @@ impl PortChecks {
     }
 }
 
-/// Says that `port`, as [`Port::name_at`] gives it, is blocked between the members with these names.
-pub(crate) fn describe(port: &str, from: &BTreeSet<&str>, to: &BTreeSet<&str>) -> String {
-    let listed = |names: &BTreeSet<&str>| {
-        let first = names.iter().copied().take(MAX_LISTED).collect::<Vec<_>>().join(", ");
-        match names.len().saturating_sub(MAX_LISTED) {
-            0 => first,
-            more => format!("{first} and {more} more"),
-        }
-    };
-    format!("{port} from {} to {} does not arrive", listed(from), listed(to))
-}
-
 /// Whether `member` is another one whose ports should be open.
 fn is_expected(member: &Member, view: &MembershipView) -> bool {
     view.own != Some(member.id)
@@ -283,7 +266,7 @@ fn is_expected(member: &Member, view: &MembershipView) -> bool {
         && member.facts.as_ref().is_some_and(|facts| !facts.is_draining)
 }
 
-fn is_server(member: &Member) -> bool {
+pub(crate) fn is_server(member: &Arc<Member>) -> bool {
     Port::Authority.of(member).is_some()
         || member.facts.as_ref().and_then(|facts| facts.store).is_some_and(|role| role.is_server)
 }
@@ -331,8 +314,6 @@ const UDP_TIME: Duration = Duration::from_millis(1200);
 const QUESTION_TIME: Duration = Duration::from_secs(2);
 /// Longer than a whole test.
 const UDP_MEMORY: Duration = Duration::from_secs(7);
-/// Most names on each side of a text.
-const MAX_LISTED: usize = 5;
 
 #[cfg(test)]
 mod tests {
@@ -341,11 +322,5 @@ mod tests {
     #[test]
     fn a_small_mesh_tests_all_pairs_and_a_large_one_has_one_partner_for_each_member() {
         assert_eq!([0, 1, 8, 16, 64, 5000].map(partner_count), [0, 1, 8, 4, 1, 1]);
-    }
-
-    #[test]
-    fn the_text_names_protocol_port_and_a_few_machines_of_both_sides() {
-        let text = describe("UDP 7946", &["a", "b", "c", "d", "e", "f", "g"].into(), &["web-1"].into());
-        assert_eq!(text, "UDP 7946 from a, b, c, d, e and 2 more to web-1 does not arrive");
     }
 }

@@ -7,23 +7,12 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
+use crate::diagnosis::observations::Port;
 use outrigger_membership::Member;
 use outrigger_rt::clock;
 use outrigger_types::TRUST_TAG;
-
-/// What a port is for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Port {
-    GossipUdp,
-    GossipTcp,
-    Requests,
-    Store,
-    Authority,
-}
 
 impl Port {
     pub(super) const TCP: [Self; 4] = [Self::GossipTcp, Self::Requests, Self::Store, Self::Authority];
@@ -48,11 +37,6 @@ impl Port {
     pub(crate) fn name_at(self, member: &Member) -> Option<String> {
         let protocol = if self == Self::GossipUdp { "UDP" } else { "TCP" };
         Some(format!("{protocol} {}", self.of(member)?.port()))
-    }
-
-    /// Whether requests to the member depend on it.
-    pub(crate) fn carries_calls(self) -> bool {
-        matches!(self, Self::GossipUdp | Self::GossipTcp | Self::Requests)
     }
 }
 

@@ -2,11 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::report::Report;
-use crate::{
-    observe::members::Answer,
-    status::connections::{combine, sort},
-};
+use super::observations::Observations;
+use crate::status::connections::{combine, sort};
 use outrigger_api::sidecar::ConnectionCounts;
 use outrigger_types::{CollectMap as _, Direction};
 
@@ -15,12 +12,15 @@ type Key<'a> = (&'a str, &'a str, Option<&'a str>, Option<u16>);
 
 /// Takes the larger of the two accounts: only the caller knows of a connection that never arrived, and only the called
 /// sidecar knows of a caller that does not report.
-pub(super) fn of_mesh(reports: &[Answer<Report>]) -> Vec<ConnectionCounts> {
-    let ports: BTreeMap<&str, u16> =
-        reports.iter().filter_map(|one| Some((&*one.service, one.body.port?))).collect_map();
+pub(super) fn of_mesh(members: &[Observations]) -> Vec<ConnectionCounts> {
+    let ports: BTreeMap<&str, u16> = members
+        .iter()
+        .filter_map(|seen| Some((&*seen.member.service, seen.application.as_ref()?.port?)))
+        .collect_map();
     let mut sums = BTreeMap::<_, [ConnectionCounts; 2]>::new();
-    for Answer { service, body, .. } in reports {
-        for one in &body.connections {
+    for seen in members {
+        let service = &seen.member.service;
+        for one in &seen.connections {
             let is_outbound = one.direction.as_deref() == Some(Direction::Outbound.as_str());
             // A member speaks only for its own end.
             let (from, to) = if is_outbound { (&**service, &*one.to) } else { (&*one.from, &**service) };
@@ -49,19 +49,4 @@ pub(super) fn of_mesh(reports: &[Answer<Report>]) -> Vec<ConnectionCounts> {
     let mut all: Vec<_> = sums.into_iter().map(row).collect();
     sort(&mut all);
     all
-}
-
-/// What happens to the connections between two services; `None` if all are served.
-pub(super) fn describe(all: &[ConnectionCounts], from: &str, to: &str) -> Option<String> {
-    let mut sum = ConnectionCounts::default();
-    for one in all.iter().filter(|one| one.from == from && one.to == to && (one.failed > 0 || one.denied > 0))
-    {
-        combine(&mut sum, one, u64::saturating_add);
-    }
-    let harmed =
-        [("fails", sum.failed), ("is denied", sum.denied)].into_iter().filter(|(_, count)| *count > 0);
-    let parts: Vec<_> = harmed
-        .map(|(fate, count)| format!("{fate} {count} of {} connections", sum.total.max(count)))
-        .collect();
-    (!parts.is_empty()).then(|| parts.join(", "))
 }

@@ -1,0 +1,279 @@
+//! What a sidecar has seen, as one value that can be sent and saved. It has no secret and no single request. Texts of errors are
+//! only quoted; whatever a decision needs has a type.
+
+/// Declares structs in which every field may be left out, so that other releases and short tests can be read.
+macro_rules! observed {
+    ($($(#[$doc:meta])* struct $name:ident { $($(#[$field_doc:meta])* $field:ident: $type:ty,)* })*) => {$(
+        $(#[$doc])*
+        #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
+        #[serde(default)]
+        #[cfg_attr(test, serde(deny_unknown_fields))]
+        pub(crate) struct $name { $($(#[$field_doc])* pub(crate) $field: $type,)* }
+    )*};
+}
+
+mod calls;
+
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::calls::*;
+use outrigger_api::{
+    mesh::MemberStatus,
+    sidecar::{Condition, ConnectionCounts},
+};
+use outrigger_journal::RejectedClient;
+use outrigger_membership::JoinObstacle;
+use outrigger_net::Link;
+use outrigger_process::{changes::Change, state::AbsentMachine};
+use outrigger_store::{DiskProblem, Warnings};
+
+/// Seconds since 1970, by the clock of the observer.
+pub(crate) type Time = u64;
+
+observed! {
+    /// The observations of all members, as one of them has collected them.
+    struct Survey {
+        asker: String,
+        members: Vec<Observations>,
+        silent: Vec<Silent>,
+    }
+
+    /// A member without an answer.
+    struct Silent {
+        node: String,
+        service: String,
+        address: Option<String>,
+        is_server: bool,
+        is_pod: bool,
+        cause: Silence,
+        error: String,
+        /// When gossip began to miss it.
+        since: Option<Time>,
+    }
+
+    /// The observations of one sidecar.
+    struct Observations {
+        at: Time,
+        member: MemberStatus,
+        /// Where members call it.
+        address: Option<String>,
+        process: Process,
+        /// `None` without an inbound listener.
+        application: Option<Application>,
+        certificates: Certificates,
+        mesh: Mesh,
+        store: Option<Store>,
+        calls: Vec<Call>,
+        failures: Vec<Failures>,
+        connections: Vec<ConnectionCounts>,
+        denied_callers: Vec<DeniedCaller>,
+        rejected_clients: Vec<RejectedClient>,
+        hosts: Option<Hosts>,
+        /// Newest first.
+        changes: Vec<Change>,
+        /// The conditions of the last check: name, subject, and when each began.
+        held: Vec<(String, String, Time)>,
+        /// What a sidecar of another release has found by itself.
+        reported: Vec<Condition>,
+    }
+
+    /// An error, with what it is about.
+    struct Error {
+        subject: String,
+        text: String,
+        since: Option<Time>,
+    }
+
+    struct Process {
+        started: Time,
+        is_pod: bool,
+        /// What it waits for before it is ready.
+        awaited: Option<String>,
+        awaits_application: bool,
+        awaits_rules: bool,
+        drained_since: Option<Time>,
+        is_stopping: bool,
+        is_overloaded: bool,
+        lacks_descriptors: bool,
+        has_full_listener: bool,
+        has_open_admin: bool,
+        capture_gap: Option<CaptureGap>,
+        disks: Vec<Disk>,
+        refused_configuration: Option<Error>,
+        pending_restart: Vec<String>,
+        rejected_entries: Vec<Error>,
+        /// The number of its shared entries, and the revision of the newest.
+        entries: (usize, u64),
+        kubernetes_errors: Vec<String>,
+        pods_outside: Vec<String>,
+        span_export: Option<Error>,
+    }
+
+    struct Disk {
+        directory: String,
+        free: u64,
+        size: u64,
+        has_only_logs: bool,
+    }
+
+    struct Certificates {
+        /// Start and end of the sidecar's own.
+        validity: Option<(Time, Time)>,
+        invalid: Option<String>,
+        is_revoked: bool,
+        is_untrusted: bool,
+        /// Whether no server renews it.
+        lacks_authority: bool,
+        has_exposed_root: bool,
+        renewal: Option<Error>,
+        /// Its issuers, and the certificates for TLS outside the mesh.
+        others: Vec<Certificate>,
+        unusable_files: Vec<Error>,
+        /// Issuers of JWTs whose keys cannot be read, without and with older keys.
+        missing_token_keys: Vec<Error>,
+        stale_token_keys: Vec<Error>,
+    }
+
+    struct Certificate {
+        /// The key of the configuration that names it; `None` for those of the mesh.
+        key: Option<String>,
+        subject: String,
+        role: String,
+        is_root: bool,
+        warn_from: Time,
+        ends: Time,
+    }
+
+    struct Mesh {
+        is_server: bool,
+        /// Why it is outside its mesh.
+        join_error: Option<(JoinObstacle, String)>,
+        /// Why it lacks the gossip key.
+        missing_key: Option<String>,
+        /// Whether the members turn it away as revoked.
+        is_shut_out: bool,
+        has_lost_most: bool,
+        has_lost_only_servers: bool,
+        hears_nobody: bool,
+        /// Whether it was without a network during some of the recent requests.
+        was_cut_off: bool,
+        unanswered_probes: usize,
+        /// Other members that are alive or suspected, and the servers among them.
+        live: usize,
+        live_servers: usize,
+        /// Members that are alive at other addresses: on other machines, and in pods that may share this one.
+        elsewhere: usize,
+        fellow_pods: usize,
+        can_call_others: bool,
+        gone_addresses: Vec<IpAddr>,
+        /// A caller, and the address of this machine that it has called in plaintext.
+        unannounced_call: Option<(String, String)>,
+        /// The member of which this is a copy.
+        original: Option<SocketAddr>,
+        /// Copies of this member. Those that have only its certificate have a name.
+        copies: Vec<(SocketAddr, Option<String>)>,
+        blocked_in: Vec<BlockedPort>,
+        blocked_out: Vec<BlockedPort>,
+        /// Links to live members on which TCP has lost segments.
+        links: Vec<(Peer, Link)>,
+        absent: Vec<AbsentMachine>,
+        /// Shared rate limits that miss half of their instances, each with the share of this one in percent.
+        cut_off_limits: Vec<(String, u8)>,
+    }
+
+    struct Peer {
+        node: String,
+        service: String,
+    }
+
+    struct BlockedPort {
+        /// The member at the other end.
+        peer: Peer,
+        port: Port,
+        /// Such as `UDP 7946`.
+        name: String,
+    }
+
+    struct Store {
+        is_external: bool,
+        external_error: Option<String>,
+        /// Since the last contact with a quorum, or since the start.
+        silent_seconds: u64,
+        /// Only a replica knows.
+        has_quorum: Option<bool>,
+        voters: Vec<String>,
+        /// Those that gossip has as alive.
+        live_voters: Vec<String>,
+        failure: Option<String>,
+        disk: Option<(DiskProblem, String)>,
+        /// Why it starts no store.
+        obstacle: Option<String>,
+        /// Whether the certificate authority does not list its service among those of servers.
+        is_unlisted: bool,
+        /// The stores that members use, by ID; empty if all use the same.
+        stores: Vec<(u64, Vec<String>)>,
+        warnings: Warnings,
+        keyspaces: Keyspaces,
+    }
+
+    struct Keyspaces {
+        percent: usize,
+        bytes: usize,
+        removed_bytes: usize,
+        max_bytes: usize,
+    }
+}
+
+/// Why a member gives no answer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Silence {
+    #[default]
+    Unreachable,
+    Dead,
+    /// It is stopping, or its release cannot answer.
+    Expected,
+    Revoked,
+    Expired,
+    BadCertificate,
+}
+
+/// What capture lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum CaptureGap {
+    AllRules,
+    Capability,
+    SourceRules,
+    /// The filter of the interface with this index.
+    Interface(u32),
+    Gate,
+}
+
+/// What a port is for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Port {
+    GossipUdp,
+    GossipTcp,
+    #[default]
+    Requests,
+    Store,
+    Authority,
+}
+
+impl Port {
+    /// Whether requests to the member depend on it.
+    pub(crate) fn carries_calls(self) -> bool {
+        matches!(self, Self::GossipUdp | Self::GossipTcp | Self::Requests)
+    }
+}
+
+impl Observations {
+    /// The seconds since `time`.
+    pub(crate) fn age(&self, time: Time) -> u64 {
+        self.at.saturating_sub(time)
+    }
+}

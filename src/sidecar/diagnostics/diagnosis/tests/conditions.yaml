@@ -1,0 +1,399 @@
+# What one sidecar concludes from its own observations. ../tests.rs describes the form.
+
+nothing is wrong:
+  seen: { application: {}, store: {} }
+  is: ""
+
+a stopped application hides its other symptoms:
+  seen: { application: { address: "127.0.0.1:80", refusal: it refused, failed_check: {} } }
+  is: error application-unreachable
+  says: ["127.0.0.1:80"]
+
+a failed check:
+  seen: { application: { failed_check: { text: status 503 } } }
+  is: error application-unhealthy
+  says: ["status 503"]
+
+a pod that is not ready:
+  seen: { application: { is_pod_unready: true } }
+  is: error pod-not-ready
+
+5 % fail:
+  seen: { application: { traffic: { attempts: 100, failed_attempts: 5 } } }
+  is: warning application-failing
+
+4 % fail:
+  seen: { application: { traffic: { attempts: 200, failed_attempts: 8 } } }
+  is: ""
+
+4 % still fail:
+  seen: { application: { traffic: { attempts: 200, failed_attempts: 8 } }, held: [[application-failing, "", 60]] }
+  is: warning application-failing
+  says: ["1970-01-01T00:01:00Z"]
+
+a slow application:
+  seen: { application: { traffic: { slowness: [900, 9] } } }
+  is: warning application-slow
+
+a silent application:
+  seen: { application: { trouble: [{ silent: { stuck: 3, given_up: 0, seconds: 6 } }, 994] } }
+  is: error application-hanging
+
+most clients give up:
+  seen: { application: { traffic: { attempts: 20, cancelled_attempts: 40 } } }
+  is: error application-hanging
+
+some clients give up:
+  seen: { application: { traffic: { attempts: 20, cancelled_attempts: 6 } } }
+  is: ""
+
+the command for a host keeps the allowed ones:
+  seen: { hosts: { is_captured: true, is_enforced: true, policy: web, allowed: ["*.a.example"], unlisted: [b.example] } }
+  is: warning hosts-denied
+  says: ["web 'egress.hosts=[\\\"*.a.example\\\", b.example]'"]
+
+an audited host:
+  seen: { hosts: { is_captured: true, unlisted: [b.example] } }
+  is: note hosts-audited
+
+a list without capture:
+  seen: { hosts: { policy: web } }
+  is: warning hosts-unchecked
+
+an address that is not announced:
+  seen: { mesh: { unannounced_call: [cart, "10.0.0.9:80"] } }
+  is: warning address-unannounced
+
+one denied connection:
+  seen: { denied_callers: [{ caller: cart, ports: [5432] }] }
+  is: warning callers-denied
+  says: ["intentions allow cart --to web"]
+
+a load balancer without a sidecar:
+  seen: { rejected_clients: [{ address: 10.0.0.9, port: 8443, count: 3 }] }
+  is: note clients-rejected
+  says: ["10.0.0.9", "8443"]
+
+a port scan:
+  seen: { rejected_clients: [{ address: 10.0.0.9, port: 8443, count: 1 }] }
+  is: ""
+
+overload:
+  seen: { process: { is_overloaded: true } }
+  is: error overloaded
+
+few descriptors:
+  seen: { process: { lacks_descriptors: true } }
+  is: warning descriptors-low
+
+a full listener:
+  seen: { process: { has_full_listener: true } }
+  is: warning listener-full
+
+no firewall rules:
+  seen: { process: { capture_gap: all_rules } }
+  is: error capture-missing
+
+no capability:
+  seen: { process: { capture_gap: capability } }
+  is: warning capture-incomplete
+
+a normal start:
+  seen: { process: { started: 998, awaited: the rules, awaits_rules: true } }
+  is: note rules-awaited | so starting
+
+a start that lasts:
+  seen: { process: { awaited: the rules, awaits_rules: true } }
+  is: error rules-awaited | so starting
+
+an application that starts after its sidecar:
+  seen: { process: { started: 998 }, application: { refusal: it refused, has_never_worked: true } }
+  is: note application-unreachable
+
+a drained machine:
+  seen: { process: { drained_since: 990 }, application: { refusal: it refused } }
+  is: warning drained | so application-unreachable
+
+a pod that terminates:
+  seen: { process: { is_pod: true, drained_since: 990 }, application: { is_pod_unready: true } }
+  is: note pod-not-ready | note stopping
+
+a full disk:
+  seen: { process: { disks: [{ directory: /d, free: 100, size: 64000000 }] } }
+  is: error disk-full
+
+a small disk that is low:
+  seen: { process: { disks: [{ directory: /d, free: 2000000, size: 64000000 }] } }
+  is: warning disk-low
+
+20 GB left of 10 TB:
+  seen: { process: { disks: [{ directory: /d, free: 20000000000, size: 10000000000000 }] } }
+  is: ""
+
+an invalid file:
+  seen: { process: { refused_configuration: { text: unknown key } } }
+  is: warning configuration-refused
+
+a key that needs a restart:
+  seen: { process: { pending_restart: [workers] } }
+  is: note restart-awaited
+
+a rejected entry:
+  seen: { process: { rejected_entries: [{ subject: routes/a, text: no service }] } }
+  is: warning shared-left-out
+  says: ["routes/a"]
+
+no API server:
+  seen: { process: { kubernetes_errors: [no answer] } }
+  is: warning kubernetes-failing
+
+pods of another mesh:
+  seen: { process: { pods_outside: [prod/a] } }
+  is: warning pods-outside-mesh
+
+an open admin API:
+  seen: { process: { has_open_admin: true } }
+  is: note admin-unrestricted
+
+no collector:
+  seen: { process: { span_export: { text: the collector } } }
+  is: note span-export-failing
+
+without a certificate it blames nobody else:
+  seen: { certificates: { invalid: it expired }, store: { has_quorum: false } }
+  is: error certificate-invalid
+
+a removed member:
+  seen: { mesh: { is_shut_out: true, has_lost_most: true }, certificates: { renewal: { text: it refused } } }
+  is: error certificate-revoked
+
+an expired file:
+  seen: { certificates: { others: [{ key: listeners.outbound.tls, ends: 999 }] } }
+  is: error certificate-file-expired
+
+a fifth of the lifetime is left:
+  seen: { certificates: { validity: [0, 1200] } }
+  is: warning certificate-expiring
+
+no authority:
+  seen: { certificates: { validity: [0, 4600], lacks_authority: true, renewal: { text: no server } } }
+  is: warning certificate-not-renewed | so certificate-renewal-failed
+  says: ["expires in 1h"]
+
+a foreign root:
+  seen: { certificates: { is_untrusted: true } }
+  is: note certificate-untrusted
+
+an exposed root:
+  seen: { certificates: { has_exposed_root: true } }
+  is: warning root-exposed
+
+no keys for tokens:
+  seen: { certificates: { missing_token_keys: [{ subject: issuer, text: not found }] } }
+  is: error token-keys-missing
+
+old keys for tokens:
+  seen: { certificates: { stale_token_keys: [{ subject: issuer, text: not found }] } }
+  is: warning token-keys-stale
+
+the last instance was stopped:
+  seen: { calls: [{ service: pay, left_members: [pay-1] }] }
+  is: error service-unknown
+  says: ["pay-1"]
+
+a Service without ready pods:
+  seen: { calls: [{ service: pay, source: { pods: 2 } }] }
+  is: error service-down
+
+a timeout:
+  seen: { failures: [{ peer: pay, reason: request_timeout, status: 504, millis: 1000, count: 3, total: 3 }] }
+  is: warning calls-timed-out
+  says: ["1s"]
+
+injected faults:
+  seen: { failures: [{ peer: pay, route: chaos, reason: fault_injected, status: 503, count: 9, total: 9 }] }
+  is: warning calls-rejected
+  says: ["chaos"]
+
+404s are everyday life:
+  seen: { failures: [{ peer: pay, reason: not_found, status: 404, count: 90, total: 90 }] }
+  is: ""
+
+so are strangers without a token:
+  seen: { failures: [{ is_inbound: true, peer: anonymous, reason: token_missing, status: 401, count: 90, total: 90 }] }
+  is: ""
+
+commands that look like HTTP:
+  seen: { failures: [{ is_inbound: true, is_tcp: true, peer: nginx, reason: http, count: 1, total: 1 }] }
+  is: warning protocol-mismatch
+  says: ["`protocol: tcp`"]
+
+an ejected endpoint:
+  seen: { calls: [{ service: pay, endpoint_count: 2, endpoints: [{ node: pay-1, outage: [ejected, {}] }] }] }
+  is: warning endpoints-out
+  says: ["1 of 2"]
+
+a standby:
+  seen: { calls: [{ service: db, endpoint_count: 2, endpoints: [{ is_standby: true, outage: [unhealthy, {}] }] }] }
+  is: ""
+
+three rare failures in a row:
+  seen: { calls: [{ service: pay, endpoint_count: 1, traffic: { is_series: true, requests: { total: 3, failed: 3 } } }] }
+  is: warning service-failing
+
+a slow service:
+  seen: { calls: [{ service: pay, endpoint_count: 1, traffic: { slowness: [900, 9] } }] }
+  is: warning service-slow
+
+old addresses:
+  seen: { calls: [{ service: pay, endpoint_count: 1, failed_lookup: { text: no answer } }] }
+  is: warning name-unresolved
+
+denied calls:
+  seen: { calls: [{ service: pay, endpoint_count: 1, traffic: { requests: { total: 20, denied: 5 } } }] }
+  is: error calls-denied
+
+failing connections:
+  seen: { calls: [{ service: db, way: connections, place: "5432", traffic: { requests: { total: 5, failed: 5 } } }] }
+  is: warning connections-failing
+  says: ["db (TCP)", "5432"]
+
+limited calls:
+  seen: { calls: [{ service: pay, endpoint_count: 1, traffic: { requests: { total: 20, limited: 5 } } }] }
+  is: warning calls-limited
+
+cancelled calls:
+  seen: { calls: [{ service: pay, endpoint_count: 1, traffic: { requests: { total: 20, cancelled: 5 } } }] }
+  is: warning calls-cancelled
+
+no route:
+  seen: { failures: [{ peer: pya, reason: no_route, status: 404, count: 1, total: 1 }] }
+  is: note calls-unrouted
+  says: ["pya"]
+
+stalled responses:
+  seen: { calls: [{ endpoint_count: 2, endpoints: [{ trouble: [{ stalled: { stuck: 3, seconds: 6 } }, 0] }] }] }
+  is: warning endpoint-hanging
+
+one stalled response:
+  seen: { calls: [{ endpoint_count: 2, endpoints: [{ trouble: [{ stalled: { stuck: 1, seconds: 6 } }, 0] }] }] }
+  is: note endpoint-late
+
+a failing endpoint:
+  seen: { calls: [{ endpoint_count: 2, endpoints: [{ trouble: [{ failing: { attempts: 3, status: 500 } }, 0] }] }] }
+  is: warning endpoint-failing
+
+a slow endpoint:
+  seen: { calls: [{ endpoint_count: 2, endpoints: [{ trouble: [{ slow: { responses: 3, millis: 500, others_micros: 9 } }, 0] }] }] }
+  is: warning endpoint-slow
+
+a lost address:
+  seen: { mesh: { gone_addresses: [10.0.0.1] } }
+  is: error address-gone
+
+no seed runs:
+  seen: { mesh: { join_error: [seeds_absent, no answer] } }
+  is: error mesh-not-joined
+  says: ["names a current member"]
+
+no network:
+  seen: { mesh: { hears_nobody: true, unanswered_probes: 2, live: 3, live_servers: 1 }, store: { silent_seconds: 5 } }
+  is: error mesh-cut-off | so store-unreachable
+
+only UDP is lost:
+  seen: { mesh: { hears_nobody: true, unanswered_probes: 2, live: 3 }, store: {} }
+  is: ""
+
+a blocked port here:
+  seen: { mesh: { blocked_in: [{ peer: { node: a }, name: TCP 15006 }] } }
+  is: warning port-blocked-in
+  says: ["TCP 15006 from a to web-1"]
+
+a blocked port there:
+  seen: { mesh: { blocked_out: [{ peer: { node: a }, name: TCP 15006 }] } }
+  is: warning port-blocked-out
+  says: ["TCP 15006 from web-1 to a"]
+
+large packets are lost:
+  seen: { mesh: { links: [[{ node: a }, { stalled: 1, only_large: true }]] } }
+  is: warning link-lossy
+  says: ["MTU"]
+
+a busy link:
+  seen: { mesh: { links: [[{ node: a }, { sent: 10000, resent: 100 }]] } }
+  is: ""
+
+an absent machine:
+  seen: { mesh: { absent: [{ node: pay-1, service: pay }] } }
+  is: warning member-absent
+  says: ["members remove pay-1"]
+
+a copy:
+  seen: { mesh: { original: "10.0.0.1:7946", join_error: [other, a copy] } }
+  is: error member-is-copy
+
+an original:
+  seen: { mesh: { copies: [["10.0.0.2:7946", null]] } }
+  is: warning member-copied
+
+half of a rate limit:
+  seen: { mesh: { cut_off_limits: [[all, 50]] } }
+  is: warning rate-limit-cut-off
+
+two stores:
+  seen: { store: { stores: [[1, [a]], [2, [b]]] } }
+  is: error store-split
+
+a service without servers:
+  seen: { store: { disk: [joining, no log], is_unlisted: true } }
+  is: warning store-not-started
+
+voters that run must not be recovered:
+  seen: { store: { has_quorum: false, voters: [a, b, c], live_voters: [a, b] } }
+  is: error store-no-quorum
+  says: ["do not recover"]
+
+an election:
+  seen: { store: { silent_seconds: 14 } }
+  is: ""
+
+a missing voter:
+  seen: { store: { voters: [a, b], live_voters: [a], warnings: { quotas: [], voters: { present: 1, expected: 2, excluded: [] } } } }
+  is: warning store-few-voters
+  says: ["not running: b"]
+
+a stopped store:
+  seen: { store: { failure: an error, silent_seconds: 60 } }
+  is: error store-stopped
+
+no space for the store:
+  seen: { store: { disk: [full, no space] } }
+  is: error store-disk-full
+
+a directory in use:
+  seen: { store: { disk: [in-use, it is locked] } }
+  is: error store-disk-unusable
+
+a file of another release:
+  seen: { store: { disk: [other-release, version 9] } }
+  is: error store-other-release
+
+a damaged log:
+  seen: { store: { disk: [damaged, bad checksum] } }
+  is: error store-log-lost
+
+a full quota:
+  seen: { store: { warnings: { quotas: [{ name: mesh, keys: 1, bytes: 100, max_bytes: 100, has_rejected: false }] } } }
+  is: error store-quota-full
+
+a low quota:
+  seen: { store: { warnings: { quotas: [{ name: mesh, keys: 1, bytes: 85, max_bytes: 100, has_rejected: false }] } } }
+  is: warning store-quota-low
+
+full keyspaces:
+  seen: { store: { keyspaces: { percent: 99 } } }
+  is: error keyspaces-full
+
+low keyspaces:
+  seen: { store: { keyspaces: { percent: 80 } } }
+  is: warning keyspaces-low

@@ -1,0 +1,199 @@
+//! What to do about a finding, where its facts allow more than the catalogue says.
+
+use super::View;
+use crate::diagnosis::{
+    catalogue::{Kind, Severity},
+    finding::{Fact, Finding},
+    observations::{Barrier, Failures, Hosts, Outage, Source, Way},
+};
+use outrigger_config::ALL_SERVICES;
+use outrigger_journal::ANONYMOUS;
+use outrigger_membership::JoinObstacle;
+use outrigger_process::changes::{Change, Topic};
+
+pub(super) fn remedy(group: &[&Finding<'_>], view: View) -> String {
+    let finding = group[0];
+    let remedy = specific(finding, view).unwrap_or_else(|| {
+        let is_alone = group.iter().all(|other| other.node == finding.node);
+        let node = if is_alone { finding.node } else { "NODE" };
+        finding
+            .kind
+            .entry()
+            .remedy
+            .replace("NODE", node)
+            .replace("SERVICE", finding.callee.unwrap_or_default())
+    });
+    match finding.change.map(|change| undo(change, finding)) {
+        Some(undo) if finding.follows_change => format!("{undo}; or {remedy}"),
+        Some(undo) => format!("{remedy}; if that change was a mistake, {undo}"),
+        None if finding.severity == Severity::Passing => {
+            format!("this is normal during a start or a stop; if it lasts: {remedy}")
+        }
+        None => remedy,
+    }
+}
+
+/// How to let `caller` reach `own`.
+pub(crate) fn how_to_allow(barrier: &Barrier, caller: &str, own: &str) -> String {
+    let allow = format!("outrigger intentions allow {caller} --to {own}");
+    let whom = if caller == ANONYMOUS { "every client without a sidecar" } else { "this caller" };
+    match barrier {
+        Barrier::NoSharedRule => format!("`{allow}` allows {whom}"),
+        Barrier::NoPodRule => format!(
+            "to allow {whom}, add `{{ source: {caller}, destination: {own}, action: allow }}` to `intentions` in a \
+             ConfigMap with the label `outrigger.dev/rules`"
+        ),
+        Barrier::NoFileRule => {
+            format!(
+                "to allow {whom}, add `{{ source: {caller}, action: allow }}` to `intentions.rules` of {own}"
+            )
+        }
+        Barrier::SharedRule { name, default_denies } => {
+            let then = if *default_denies { format!(" && {allow}") } else { String::new() };
+            format!(
+                "`outrigger intentions rm {}{then}` allows {whom}, and removes the rule for all others, too",
+                word(name)
+            )
+        }
+        Barrier::FileRule => {
+            format!("remove the rule; `outrigger intentions test --from {caller} --to {own}` names it")
+        }
+        Barrier::Passthrough => format!("set it to `true` for {own}, and restart the sidecar"),
+        Barrier::RequestChecks => format!("remove `intentions.ext_authz` and the required JWT of {own}"),
+        Barrier::ExternalAuthorization => "check the service in `intentions.ext_authz`, and its log".into(),
+        Barrier::Lifted => ENDS_SOON.into(),
+    }
+}
+
+fn undo(change: &Change, finding: &Finding<'_>) -> String {
+    let key = &change.key;
+    if key.is_empty() {
+        "undo that change of the file".into()
+    } else if change.is_rollout {
+        format!("`outrigger rollout abort {}` undoes it", word(key.split_once('/').unwrap_or_default().1))
+    } else {
+        let note = if finding.observer.process.is_pod {
+            "; an entry from Kubernetes must be changed there"
+        } else {
+            ""
+        };
+        format!(
+            "`outrigger state revert {} --only {}` undoes it{note}",
+            change.revision.saturating_sub(1),
+            word(key)
+        )
+    }
+}
+
+fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
+    const COPY_KEY: &str = "start a member that has the key, and check the network to it; or copy `keyring` from the \
+        `mesh.data_dir` of such a member into that of this sidecar, and restart it. If all of them are lost, rotate the \
+        gossip key on a server";
+    let process = &finding.observer.process;
+    let text = match finding.fact {
+        Fact::Reported(condition) => &condition.remedy,
+        Fact::MissingKey(_) | Fact::JoinError(JoinObstacle::KeyReplaced, _) => COPY_KEY,
+        Fact::JoinError(JoinObstacle::SeedsAbsent, _) => {
+            "check that `mesh.join` names a current member that runs, and the network to it"
+        }
+        Fact::Reconnected => ENDS_SOON,
+        Fact::Silent(_) if finding.kind != Kind::MemberSilent => {
+            "run `outrigger status` on that machine; it says how to get a new certificate"
+        }
+        // The others may have a quorum without this server, and a recovery would then split the store.
+        Fact::VotersRunning(_) => {
+            "ask again in a few seconds, because a server may have just stopped; if this message stays, check that the \
+             servers reach each other on the port of the store, run `outrigger raft status` on each, and do not recover the store"
+        }
+        Fact::Link(link) if link.only_large => {
+            "compare the MTU of both machines and of any tunnel between them, and let ICMP pass the firewalls"
+        }
+        Fact::NoEndpoints(call) => match call.source {
+            Source::Dns | Source::List => "correct the name or the DNS server",
+            Source::Pods(_) | Source::DeletedService => {
+                "`kubectl describe service` shows the Service and its pods"
+            }
+            Source::Members | Source::OtherMembers => return None,
+        },
+        Fact::AllOut(call)
+            if call.endpoints.iter().all(|one| matches!(one.outage, Some((Outage::Unhealthy, _)))) =>
+        {
+            "compare port and path in `health_check` of the service with what its instances serve"
+        }
+        Fact::Failures(group) => setting(finding, group)?,
+        Fact::Denial(denied) => &how_to_allow(&denied.barrier, &denied.caller, finding.service),
+        Fact::Client(client) if process.is_pod => &format!(
+            "if it should get in, exempt the port with the annotation `outrigger.dev/skip-inbound: \"{}\"`",
+            client.port
+        ),
+        Fact::UnlistedHosts(hosts) => &allow_hosts(finding, hosts),
+        Fact::UnresolvedHosts(_) => {
+            "make the name resolve on this machine, or add the called address to `egress.hosts`"
+        }
+        // Without a sidecar, `tap --to` does not know the name of the peer.
+        Fact::Share(..) if finding.call.is_some_and(|call| call.way == Way::Address) => {
+            "`outrigger tap --recent --failed` shows the requests"
+        }
+        _ if !matches!(finding.kind, Kind::ServiceFailing | Kind::ServiceSlow | Kind::CallsDenied) => {
+            return None;
+        }
+        _ if view == View::Sidecar && finding.observer.mesh.live > 0 => {
+            "`outrigger status --all` looks for the cause; in Kubernetes, run it on a server"
+        }
+        _ if finding.follows_change => return None,
+        _ => &format!(
+            "the cause is not known; `outrigger tap --recent --to {}` shows the calls",
+            finding.callee?
+        ),
+    };
+    Some(text.to_owned())
+}
+
+fn setting(finding: &Finding<'_>, group: &Failures) -> Option<&'static str> {
+    Some(match group.setting()? {
+        (Kind::CallsRejected, Topic::Capacity) => "raise the limit, or send less",
+        (Kind::CallsRejected, Topic::Token) => {
+            "let the caller send a valid token, or correct the settings for JWTs"
+        }
+        (Kind::CallsRejected, _) if finding.observer.process.is_pod => {
+            "a backend may be missing; `kubectl describe` shows the conditions of the HTTPRoute or GRPCRoute"
+        }
+        (Kind::CallsRejected, _) => "correct the route; `outrigger routes ls` shows it",
+        _ if group.reason == "tls_plaintext" => "compare `tls` of the service with what the endpoint speaks",
+        _ if group.reason == "http2_unsupported" => {
+            "remove `protocol: http2`, or let the endpoint speak HTTP/2"
+        }
+        _ => return None,
+    })
+}
+
+fn allow_hosts(finding: &Finding<'_>, hosts: &Hosts) -> String {
+    let own = finding.service;
+    let is_pod = finding.observer.process.is_pod;
+    let place = match (hosts.policy.as_deref(), &hosts.allowed) {
+        (None, _) if is_pod => "`service.egress.hosts` in the settings of the pod".to_owned(),
+        (None, _) => "`service.egress.hosts` in the configuration file".to_owned(),
+        (Some(ALL_SERVICES), _) => {
+            format!("`egress.hosts` of the policy for `*`, or give `{own}` a policy with a list of its own")
+        }
+        (Some(policy), _) if is_pod => format!("`egress.hosts` of the policy `{policy}`, in its ConfigMap"),
+        (Some(policy), None) => format!("`egress.hosts` of the policy `{policy}`"),
+        (Some(policy), Some(allowed)) => {
+            let quoted =
+                |host: &String| if host.contains(['*', '[']) { format!("\"{host}\"") } else { host.clone() };
+            let all: Vec<_> = allowed.iter().chain(hosts.unlisted.iter().take(20)).map(quoted).collect();
+            let setting = word(&format!("egress.hosts=[{}]", all.join(", ")));
+            format!("the list: `outrigger policies set {policy} {setting}`")
+        }
+    };
+    let next = if hosts.is_enforced { "" } else { "; then set `egress.mode` to `enforce`" };
+    format!("add the hosts that {own} needs to {place}{next}")
+}
+
+/// `text` as one word of a shell.
+fn word(text: &str) -> String {
+    let is_plain = text.chars().all(|char| char.is_ascii_alphanumeric() || "._-/".contains(char));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
+const ENDS_SOON: &str = "ask again in 20 s, when these calls no longer count";

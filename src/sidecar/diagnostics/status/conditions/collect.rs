@@ -1,0 +1,208 @@
+//! Reads the parts of the running sidecar into [`Observations`]. Judges nothing.
+
+mod access;
+mod calls;
+mod mesh;
+
+use std::{
+    cell::OnceCell,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use super::{Conditions, History, Parts};
+use crate::{
+    diagnosis::observations::*,
+    status::{
+        connections::{RECENT, summarise},
+        endpoint_state::{unix, wall_time},
+        node_names::NodeNames,
+        ports::PortChecks,
+        summary::{VERSION, store_summary},
+    },
+};
+use outrigger_api::{mesh::MemberStatus, rfc3339};
+use outrigger_authority::validity_period;
+use outrigger_certificates::identity::Invalidity;
+use outrigger_identity::{ChainRole, Validity, jwt::Verifier};
+use outrigger_journal::ConnectionRow;
+use outrigger_membership::{Handle, MembershipView};
+use outrigger_process::{records::RecordState, state::Running};
+use outrigger_rt::{Phase, clock};
+use outrigger_snapshot::MeshSnapshot;
+use outrigger_types::{EndpointAddress, Mono};
+
+/// The sidecar at one moment.
+pub(super) struct Collector<'a> {
+    parts: &'a Parts,
+    ports: Option<&'a PortChecks>,
+    history: &'a History,
+    running: Running,
+    snapshot: Arc<MeshSnapshot>,
+    view: Arc<MembershipView>,
+    connections: Vec<ConnectionRow>,
+    /// Built only if an endpoint must be named.
+    node_names: OnceCell<NodeNames>,
+    now: Mono,
+}
+
+impl<'a> Collector<'a> {
+    pub(super) fn new(conditions: &'a Conditions, history: &'a History) -> Self {
+        let parts = &*conditions.parts;
+        let now = clock::now();
+        Self {
+            parts,
+            ports: conditions.ports.as_deref(),
+            history,
+            running: parts.state.running(),
+            snapshot: parts.cell.load(),
+            view: parts.membership.as_ref().map(Handle::view).unwrap_or_default(),
+            connections: parts.state.journal.connections(RECENT, now),
+            node_names: OnceCell::new(),
+            now,
+        }
+    }
+
+    pub(super) fn observations(&self) -> Observations {
+        let Parts { state, identity, store, .. } = self.parts;
+        let service = &self.running.bundle.directory.local.name;
+        let certificates = self.certificates();
+        let invalid = certificates.invalid.as_ref().map(|_| "certificate_invalid");
+        let store_status = store.as_ref().and_then(outrigger_store::Store::status);
+        let mut failures: Vec<_> = self.history.failures.all().cloned().collect();
+        // The names of rules in the file are only for the operator.
+        failures.iter_mut().filter(|group| group.status != 429).for_each(|group| group.rule.clear());
+        let held = self.history.active.iter();
+        Observations {
+            at: unix(clock::wall()),
+            store: self.store(store_status.as_ref()),
+            member: MemberStatus {
+                node: self.running.bundle.node().to_string(),
+                service: service.to_string(),
+                version: VERSION.to_owned(),
+                state: state.not_ready_reason().or(invalid).unwrap_or("ready").to_owned(),
+                config_hash: self.running.hash.clone(),
+                shared_revision: self.running.shared.revision.0,
+                store_role: store_status.map(|status| store_summary(status).role),
+                certificate_expires_at: identity
+                    .as_ref()
+                    .map(|own| rfc3339(own.mesh.material().leaf.valid_until)),
+            },
+            address: None,
+            process: self.process(),
+            application: self.application(),
+            certificates,
+            mesh: self.mesh(),
+            calls: self.calls(),
+            failures,
+            connections: summarise(&self.connections, service).into_iter().take(MAX_ITEMS).collect(),
+            denied_callers: self.denied_callers(),
+            rejected_clients: state.journal.rejected_clients(self.now),
+            hosts: self.hosts(),
+            changes: self.running.changes.to_vec(),
+            held: held
+                .map(|((kind, subject), (since, _))| (kind.entry().name.into(), subject.clone(), *since))
+                .collect(),
+            reported: Vec::new(),
+        }
+    }
+
+    fn process(&self) -> Process {
+        let running = &self.running;
+        let state = &self.parts.state;
+        let admin = &running.bundle.admin;
+        let is_open = matches!(admin.address, EndpointAddress::Tcp(_)) && admin.access.token.is_none();
+        let records = &running.shared.records;
+        let rejected = records.iter().filter_map(|entry| match &entry.state {
+            RecordState::Quarantined { reason, .. } => Some(error(&entry.record.key(), reason, None)),
+            RecordState::Applied | RecordState::Elsewhere => None,
+        });
+        let refused =
+            running.last_reload.as_ref().and_then(|last| Some((last.at, first_lines(last.error.as_ref()?))));
+        let span_export = self.parts.span_export.borrow();
+        Process {
+            started: unix(wall_time(state.started_mono)),
+            is_pod: running.bundle.directory.namespace().is_some(),
+            awaited: running.awaited.clone(),
+            awaits_application: running.awaits_application,
+            awaits_rules: !state.opening.is_open(),
+            drained_since: running.draining_since.map(|since| unix(wall_time(since))),
+            is_stopping: state.drain.phase() > Phase::Running,
+            is_overloaded: running.overloaded,
+            lacks_descriptors: running.lacks_descriptors,
+            has_full_listener: running.has_full_listener,
+            // Without an operator, every member may change nearly everything anyway.
+            has_open_admin: is_open && !admin.access.is_restricted && admin.access.operator.is_some(),
+            capture_gap: self.history.capture_gap,
+            disks: self.history.disks.clone(),
+            refused_configuration: running
+                .unreadable
+                .clone()
+                .or(refused)
+                .map(|(at, text)| error("", &text, Some(at))),
+            pending_restart: running.pending_restart.clone(),
+            rejected_entries: rejected.collect(),
+            entries: (records.len(), records.iter().map(|entry| entry.revision.0).max().unwrap_or(0)),
+            kubernetes_errors: running.kubernetes_problems.clone(),
+            pods_outside: running.pods_outside.clone(),
+            span_export: span_export.as_ref().map(|problem| error("", &problem.text, Some(problem.since))),
+        }
+    }
+
+    fn certificates(&self) -> Certificates {
+        let mut seen = Certificates::default();
+        let other = |key: Option<&String>, validity: &Validity| Certificate {
+            key: key.cloned(),
+            subject: validity.subject.clone(),
+            role: validity.role.to_string(),
+            is_root: validity.role == ChainRole::Root,
+            warn_from: unix(validity.warn_from),
+            ends: unix(validity.not_after),
+        };
+        for files in self.running.certificate_files.iter() {
+            seen.others.extend(files.validities.iter().map(|validity| other(Some(&files.key), validity)));
+            seen.unusable_files.extend(files.problem.as_ref().map(|text| error(&files.key, text, None)));
+        }
+        for issuer in self.snapshot.inbound.jwt.as_deref().map(Verifier::issuers).unwrap_or_default() {
+            let has_keys = !issuer.keys.load().is_empty();
+            let list = if has_keys { &mut seen.stale_token_keys } else { &mut seen.missing_token_keys };
+            list.extend(issuer.keys.last_error().map(|text| error(&issuer.params.issuer, &text, None)));
+        }
+        let Some(identity) = &self.parts.identity else { return seen };
+        let material = identity.mesh.material();
+        let (start, lifetime) = validity_period(&material.leaf.info);
+        seen.others.extend(material.issuers.iter().map(|validity| other(None, validity)));
+        Certificates {
+            validity: Some((unix(start), unix(start + lifetime))),
+            invalid: identity.invalid_reason(clock::wall()),
+            is_revoked: identity.invalidity(clock::wall()) == Some(Invalidity::Revoked),
+            is_untrusted: self.history.is_untrusted,
+            lacks_authority: identity.problem.blocks_renewal(),
+            // Only a server can rotate it.
+            has_exposed_root: self.running.bundle.authority_address().is_some()
+                && identity.trust.as_ref().is_some_and(|trust| trust.held().record().has_exposed_root()),
+            renewal: identity.problem.last().map(|(since, text)| error("", &text, Some(since))),
+            ..seen
+        }
+    }
+
+    fn is_within(&self, time: Mono, age: Duration) -> bool {
+        self.now.since(time) < age
+    }
+}
+
+fn error(subject: &str, text: &str, since: Option<SystemTime>) -> Error {
+    Error { subject: subject.to_owned(), text: text.to_owned(), since: since.map(unix) }
+}
+
+fn first_lines(error: &str) -> String {
+    const MAX_LINES: usize = 12;
+    let mut lines: Vec<&str> = error.trim_end().lines().take(MAX_LINES + 1).collect();
+    if lines.len() > MAX_LINES {
+        lines[MAX_LINES] = "... and more; run `outrigger check` for all errors";
+    }
+    lines.join("\n")
+}
+
+/// Most rows about connections, and most denied callers.
+const MAX_ITEMS: usize = 50;
