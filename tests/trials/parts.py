@@ -89,6 +89,8 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.ALONE, "crowd --members 150", limit_seconds=1800),
         Entry(Lane.ALONE, "confirmation", limit_seconds=1800),
         Entry(Lane.CLUSTERS, "causes", limit_seconds=1200),
+        Entry(Lane.CLUSTERS, "lossy_links"),
+        Entry(Lane.CLUSTERS, "healthy_life", "healthy_life --minutes 20"),
         Entry(Lane.ALONE, "fifty --settle 0 --seconds 2", "fifty"),
     ],
     "store": [
@@ -118,6 +120,7 @@ PARTS: dict[str, list[Entry]] = {
     "capture": [
         quick(Lane.OTHERS, "captured"),
         Entry(Lane.OTHERS, "capture_rules"),
+        Entry(Lane.OTHERS, "rejected_clients"),
         Entry(Lane.CLUSTERS, "addresses"),
         Entry(Lane.CLUSTERS, "false_claims"),
         Entry(Lane.CLUSTERS, "egress --only names_without_a_list list_of_hosts with_preserve_source audit_then_enforce "
@@ -161,7 +164,7 @@ PARTS: dict[str, list[Entry]] = {
     "week": [
         Entry(Lane.ALONE, "week", "week --minutes 20 --seed 1 2 3 4 5"),
         Entry(Lane.ALONE, f"week --life --jobs 5 --seed {TWENTY_SEEDS}", f"week --life --jobs 5 --steps 60 --seed {TWENTY_SEEDS}",
-              limit_seconds=1800),
+              limit_seconds=10800),
         Entry(Lane.ALONE, "week --life --story", limit_seconds=1800),
     ],
     "bugs": [

@@ -3,6 +3,7 @@ backups are restored. Meanwhile sidecars are killed, paused, cut off, switched o
 
 Safety: a sidecar that has refused a banned machine never admits it again, whatever is restarted or restored.
 Recovery: when a fault ends, every machine that is not banned calls and serves again without a command.
+Status: `status --all` finds a problem once calls have failed for 15 s, and none within a minute after the recovery.
 
     run.py week --life                                # one life, from seed 1
     run.py week --life --seed $(seq 20) --jobs 5      # twenty, in which each operation and fault must come up
@@ -14,32 +15,28 @@ The seed decides the operations, the faults and their victims. A failure prints 
 and the directory with the logs. The logs have the shifted time of the mesh. Needs libfaketime.
 
 A new case is a function and a row, in operations.py, faults.py or stories.py of week/life. model.py says what should be true,
-and safety.py and recovery.py check it."""
+and safety.py, recovery.py and status.py check it."""
 
 import argparse
 import re
 import time
 from collections import Counter
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from harness import testnet
 from harness.checks import check
-from harness.needs import SKIPPED, skip
-from harness.programs import outrigger_binary
+from harness.needs import SKIPPED
 from harness.releases import last_release
-from harness.trial import Trial
 from week.journal import LIMIT_SECONDS, Journal
 from week.life.bugs import BUGS
 from week.life.episodes import live
 from week.life.faults import FAULTS, Fault, no_fault
 from week.life.operations import OPERATIONS, Operation
 from week.life.promises import Promise
+from week.life.stage import need_world, new_world
 from week.life.stories import STORIES
 from week.life.upgrade import upgrade
-from week.life.world import HOSTS, THREADS, World
-from week.members import Release
+from week.life.world import World
 from week.runs import judge_run, side_by_side
 
 STEPS = 7
@@ -47,7 +44,7 @@ STEP_NAMES = list(dict.fromkeys(one.__name__ for one in (*OPERATIONS, *FAULTS)))
 STORY_BY_NAME = {story.__name__: story for story in STORIES}
 # With so many seeds, everything must come up.
 ENOUGH_SEEDS = 20
-EVERYTHING = [Promise.SAFETY, Promise.RECOVERY, Promise.BANS, *STEP_NAMES]
+EVERYTHING = [Promise.SAFETY, Promise.RECOVERY, Promise.BANS, Promise.ALARM, Promise.ALL_CLEAR, *STEP_NAMES]
 COUNT = re.compile(r"^ok: seed \d+: (.*) \((\d+) times\)\n", re.MULTILINE)
 
 
@@ -67,11 +64,8 @@ def play(world: World, given: argparse.Namespace) -> None:
 
 def run_life(journal: Journal, given: argparse.Namespace, name: str) -> None:
     journal.limit_seconds = given.patience
-    with Trial(HOSTS, given.seed[0], journal.path.parent) as trial, ThreadPoolExecutor(THREADS) as threads:
-        with World(trial, journal, Release(Path(outrigger_binary())), threads) as world:
-            play(world, given)
-            for machine in world.nodes.values():
-                journal.verify(Promise.RECOVERY, "panicked" not in machine.log(), f"{machine} has panicked")
+    with new_world(journal, given.seed[0]) as world:
+        play(world, given)
     for counted in EVERYTHING:
         if journal.checked[counted] and not given.story:
             print(f"ok: {name}: {counted} ({journal.checked[counted]} times)")
@@ -120,10 +114,7 @@ def main() -> None:
     given = parser.parse_args()
     if given.story == []:
         given.story = list(STORY_BY_NAME)
-    if unmet := testnet.missing():
-        skip(*unmet)
-    if testnet.faketime_library() is None:
-        skip("faketime", "not installed: libfaketime")
+    need_world()
     if len(given.seed) == 1 and len(given.story or []) <= 1:
         one_life(given)
     else:

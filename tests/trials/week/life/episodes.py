@@ -10,6 +10,7 @@ from week.life.faults import Fault
 from week.life.machine import Machine
 from week.life.operations import NEED_ALL_SERVERS, Operation, restore, rotate_root
 from week.life.recovery import settle
+from week.life.status import Callers, repeating, until_no_problems
 from week.life.world import World
 from week.members import SHORT_EJECTIONS
 from week.runs import rounds
@@ -44,7 +45,7 @@ def victims_for(world: World, operations: Sequence[Operation]) -> list[Machine]:
     return world.shuffled(candidates)[:world.chance.randint(1, 2)]
 
 
-def live_episode(world: World, fault: Fault, operations: Sequence[Operation]) -> None:
+def live_episode(world: World, callers: Callers, fault: Fault, operations: Sequence[Operation]) -> None:
     journal, model = world.journal, world.model
     bans = len(model.banned)
     with contextlib.contextmanager(fault)(world, victims_for(world, operations)):
@@ -52,6 +53,9 @@ def live_episode(world: World, fault: Fault, operations: Sequence[Operation]) ->
             journal.note(f" {operation.__name__}")
             operation(world)
             journal.count(operation.__name__)
+        # A power cut must follow the last command at once.
+        if world.away:
+            callers.prolong_fault()
     journal.count(fault.__name__)
     if banned := [machine for machine in model.banned if not machine.is_scrapped]:
         machine = world.chance.choice(banned)
@@ -64,6 +68,7 @@ def live_episode(world: World, fault: Fault, operations: Sequence[Operation]) ->
         with restarted_alone(world, witness):
             pass
         settle(world)
+    until_no_problems(world)
 
 
 def live(world: World, operations: Sequence[Operation], faults: Sequence[Fault], steps: int) -> None:
@@ -75,4 +80,6 @@ def live(world: World, operations: Sequence[Operation], faults: Sequence[Fault],
     for number, (episode, fault) in enumerate(zip(episodes, rounds(faults, random.Random(f"{seed}/faults"))), 1):
         world.journal.step(f"episode {number}: {' and '.join(one.__name__ for one in episode)}, with {fault.__name__}")
         world.chance = random.Random(f"{seed}/episode/{number}")
-        live_episode(world, fault, episode)
+        callers = Callers(world)
+        with repeating(world, callers.round):
+            live_episode(world, callers, fault, episode)

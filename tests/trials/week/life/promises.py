@@ -9,5 +9,7 @@ class Promise(StrEnum):
     BANS = "a banned machine can call nobody, and gets no calls"
     STEERS = "the mesh can be steered"
     STATUS = "`status` names the cause"
+    ALARM = "`status --all` finds a problem once calls have failed for 15 s"
+    ALL_CLEAR = "`status --all` finds no problem within a minute after the recovery"
     IN_TIME = "it happens within its time limit"
     NO_FAILURE = "no request fails during an upgrade"
