@@ -194,6 +194,8 @@ async fn all_workers_share_the_limit_on_handshakes() {
         let mut client = Client::connect(service.sidecar.inbound()).await;
         client.send(b"\x16\x03\x01\x02\x00\x01").await;
         stalled.push(client);
+        // Two that arrive at once would both see a free slot, and get the long timeout.
+        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
     }
     service.sidecar.until_metric(HANDSHAKES, &["direction=\"inbound\"", "result=\"overflow\""], 1.0).await;
 }

@@ -2,11 +2,12 @@
 
 use serde_json::{Value, json};
 
+use super::state::outrigger;
 use crate::support::{
     App, Sidecar,
     app::{ok, responder},
     eventually, get,
-    sidecar::{api, free_address},
+    sidecar::{api, free_address, with},
     wait_until,
 };
 
@@ -130,4 +131,29 @@ async fn no_metric_is_minus_zero() {
     })
     .await;
     assert_eq!(metrics.lines().find(|line| line.ends_with(" -0")), None);
+}
+
+#[tokio::test]
+async fn a_new_timeout_is_named_with_a_command_that_undoes_it_also_in_a_replay() {
+    let app = App::script(|mut connection| async move { connection.until_closed().await }).await;
+    let trio = crate::mesh::store::Trio::start().await;
+    let web = Sidecar::start(with(trio.client("web-1"), api(&[app.endpoint()]))).await;
+    let (code, text) = outrigger(&web, &["policies", "set", "api", "timeout=100ms"]);
+    assert_eq!(code, Some(0), "{text}");
+    for _ in 0..6 {
+        assert_eq!(get(web.outbound(), "api", "/private?token=secret").await.status, 504);
+    }
+    let (condition, _) = until_condition(&web, "calls-timed-out").await;
+
+    let file = web.directory().join("observations.json").display().to_string();
+    let live = outrigger(&web, &["status", "--save", &file]);
+    assert!(live.0 == Some(9) && live.1.contains("policies/api"), "{live:?}");
+    assert_eq!(outrigger(&web, &["status", "--replay", &file]), live);
+    assert!(!std::fs::read_to_string(&file).expect("it was saved").contains("private"));
+
+    let command =
+        condition["remedy"].as_str().and_then(|remedy| remedy.split('`').nth(1)).expect("a command");
+    let (code, text) = outrigger(&web, &command.split(' ').skip(1).collect::<Vec<_>>());
+    assert_eq!(code, Some(0), "{command}: {text}");
+    assert!(!outrigger(&web, &["state", "at"]).1.contains("100ms"));
 }
