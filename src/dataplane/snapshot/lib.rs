@@ -44,7 +44,7 @@ pub use kubernetes::{
 pub use limit_shares::ShareTable;
 pub use limiter::{KeyStore, Limited, RateLimiter};
 pub use mesh::{ExtAuthz, ExtAuthzParams, InboundApp, MeshSnapshot, SnapshotCell, Unrouted};
-pub use missing_services::MissingServices;
+pub use missing_services::{LastCall, MissingServices};
 pub use names::{MESH_DOMAIN, NamedService, ServiceNames, VirtualAddresses};
 pub use neighbours::{AnnouncedPorts, Neighbours, Redirection};
 pub use params::{

@@ -17,8 +17,27 @@ pub struct MissingServices(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     expected: BTreeSet<String>,
-    /// The number of calls, the time of the last one, and whether its host had routes.
-    calls: BTreeMap<String, (u32, Mono, bool)>,
+    /// The number of calls, the last one, and whether its host had routes.
+    calls: BTreeMap<String, (u32, LastCall, bool)>,
+}
+
+/// When the application last called a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LastCall {
+    at: Mono,
+    is_rare: bool,
+}
+
+impl LastCall {
+    /// A call that follows `previous`.
+    pub fn after(previous: Option<Self>, now: Mono) -> Self {
+        Self { at: now, is_rare: previous.is_some_and(|previous| now.since(previous.at) >= SHORT_MEMORY) }
+    }
+
+    /// Whether the application still seems to need the service.
+    pub fn is_recent(self, now: Mono) -> bool {
+        now.since(self.at) < if self.is_rare { MEMORY } else { SHORT_MEMORY }
+    }
 }
 
 impl MissingServices {
@@ -39,9 +58,10 @@ impl MissingServices {
             return;
         }
         let State { expected, calls } = &mut *self.lock();
-        calls.retain(|_, (_, last, _)| now.since(*last) < MEMORY);
+        calls.retain(|_, (_, last, _)| now.since(last.at) < MEMORY);
         let count = calls.get(name).map_or(1, |(count, ..)| REPEATED.min(count + 1));
-        calls.insert(name.to_owned(), (count, now, has_routes));
+        let last = LastCall::after(calls.get(name).map(|(_, last, _)| *last), now);
+        calls.insert(name.to_owned(), (count, last, has_routes));
         if calls.len() > MAX_NAMES
             && let Some((least, _)) = calls.iter().min_by_key(|(name, one)| (expected.contains(*name), **one))
         {
@@ -54,7 +74,7 @@ impl MissingServices {
     pub fn needed(&self, has_routes: impl Fn(&str) -> bool, now: Mono) -> Vec<String> {
         let State { expected, calls } = &*self.lock();
         let needed = calls.iter().filter(|(name, (count, last, had_routes))| {
-            now.since(*last) < MEMORY
+            last.is_recent(now)
                 && (*count == REPEATED || expected.contains(*name))
                 && (*had_routes || !has_routes(name))
         });
@@ -80,6 +100,8 @@ impl MeshSnapshot {
 
 /// Longer than the pauses of an application that calls once a minute.
 const MEMORY: Duration = Duration::from_secs(70);
+/// For one that calls more often, so that its problem ends within a minute of its last call.
+const SHORT_MEMORY: Duration = Duration::from_secs(45);
 /// Fewer calls may be somebody's typing error.
 const REPEATED: u32 = 3;
 const MAX_NAMES: usize = 64;
@@ -89,6 +111,15 @@ const MAX_NAME_BYTES: usize = 253;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_rare_caller_is_remembered_for_over_a_minute() {
+        let at = |seconds| Mono::ZERO.after(Duration::from_secs(seconds));
+        let pausing = |seconds: u64| LastCall::after(Some(LastCall::after(None, at(100 - seconds))), at(100));
+        assert!(
+            pausing(60).is_recent(at(165)) && pausing(1).is_recent(at(140)) && !pausing(1).is_recent(at(150))
+        );
+    }
 
     #[test]
     fn a_flood_of_wrong_names_hides_no_needed_service() {

@@ -94,7 +94,7 @@ impl Changes {
             Arc::clone(&self.state),
             self.reload.clone(),
             Arc::clone(&self.registry),
-            Arc::clone(&self.observations),
+            Arc::clone(&self.observations.last_minute),
         )
     }
 

@@ -15,6 +15,7 @@ pub mod leader;
 mod ownership;
 mod pods;
 pub mod preview;
+mod recent_counts;
 mod refusal;
 mod route_list;
 pub mod shared;

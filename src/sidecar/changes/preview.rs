@@ -3,12 +3,27 @@
 
 use std::time::Duration;
 
-use crate::shared::no_effect::Cause;
 use outrigger_api::shared::{
     AccessEffect, AccessShift, EndedRollout, LowRateLimit, Poll, RouteCapture, SharedChange, ShortTimeout,
     TrafficShift,
 };
 use outrigger_types::{counted, sanitise_char, short_duration};
+
+outrigger_types::text_enum! {
+    /// Why an entry has no effect, the most specific cause first.
+    pub(crate) enum Cause {
+        /// It applies to no sidecar.
+        NoSidecar = "no_sidecar",
+        /// Other routes or rules leave it no request.
+        Shadowed = "shadowed",
+        /// Its list of hosts is at sidecars that capture no connections.
+        Uncaptured = "uncaptured",
+        /// The requests that it is for get their timeout elsewhere.
+        Overridden = "overridden",
+        /// The effective configuration stays as it is.
+        Same = "same",
+    }
+}
 
 /// What its author must know about a change: the calls that it would deny or send elsewhere, and its [`side_effects`]. Each
 /// line is a warning.

@@ -267,15 +267,16 @@ fn format_running(status: &RunningStatus) -> String {
 
 /// Formats the status of a sidecar that is still waiting for its certificate.
 fn format_waiting(status: &WaitingStatus) -> String {
-    let known = table(&[
+    let mut known = vec![
         ("state", "waiting".to_owned()),
         ("reason", cell(&status.reason)),
         ("service", cell(&status.service)),
         ("version", cell(&status.version)),
         ("started", cell(&status.started_at)),
         ("config", cell(&status.config.hash)),
-    ]);
-    known + "\n"
+    ];
+    known.retain(|(_, value)| *value != cell(""));
+    table(&known) + "\n"
 }
 
 fn table(lines: &[(&str, String)]) -> String {

@@ -98,7 +98,7 @@ async fn the_end_of_the_own_root_and_of_that_of_another_domain_is_announced() {
     files.write("other.pem", &Authority::until("other", end).root());
     let federation = json!({ "mtls": { "federates_with": { "other.local": files.path("other.pem") } } });
     let sidecar = Sidecar::start(with(api_config(&files), federation)).await;
-    assert_eq!(subjects(&sidecar, "certificate-expiring").await, ["mtls CN=own", "mtls CN=other"]);
+    assert_eq!(subjects(&sidecar, "certificate-expiring").await, ["mtls CN=other", "mtls CN=own"]);
     assert_expiry(&sidecar, "ca", end).await;
 }
 

@@ -195,7 +195,11 @@ async fn status_says_that_only_some_requests_of_a_caller_are_denied() {
         Some(cause["text"].clone())
     })
     .await;
-    assert_eq!(text, "no rule matched some requests of web → api");
+    assert!(
+        text.as_str()
+            .is_some_and(|text| text.starts_with("no rule matched some requests of web → api on port")),
+        "{text}"
+    );
 }
 
 #[tokio::test]

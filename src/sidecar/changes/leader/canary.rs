@@ -13,7 +13,6 @@ use super::{
     entries::{Entries, Stage, StoredEntry},
     judges::Judges,
     progress::Progress,
-    recent_counts::numbers,
 };
 use crate::{
     core::{
@@ -23,6 +22,7 @@ use crate::{
         },
         step_analysis::{FirstFailure, RequestStats},
     },
+    recent_counts::numbers,
     shared::sidecars_without,
 };
 use outrigger_config::RecordKind;

@@ -6,12 +6,10 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Observations,
-    recent_counts::{by_route, is_selected, numbers},
-};
+use super::Observations;
 use crate::backend::MinuteCounts;
 use crate::core::rollout::RequestStats;
+use crate::recent_counts::{by_route, is_selected, numbers};
 use outrigger_api::shared::RequestFilter;
 use outrigger_membership::Member;
 use outrigger_process::{

@@ -6,13 +6,13 @@ pub mod health;
 mod idle;
 pub mod judges;
 pub mod progress;
-pub(crate) mod recent_counts;
 pub mod rollout;
 mod shared_rules;
 pub mod touched;
 
 use std::sync::Arc;
 
+use crate::recent_counts::LastMinute;
 use outrigger_process::{calls::MemberCalls, state::ProcessState};
 use outrigger_store::Store;
 use outrigger_telemetry::metrics::Registry;
@@ -38,7 +38,7 @@ pub struct Observations {
     /// Progress of the canaries and rollouts that this sidecar advances.
     pub progress: progress::ProgressBoard,
     /// Counts of recent requests.
-    pub(crate) last_minute: recent_counts::LastMinute,
+    pub(crate) last_minute: Arc<LastMinute>,
     /// Who may call which service.
     pub callers: judges::KnownCallers,
     /// Lets one survey of a change run at a time, because each builds a whole configuration.

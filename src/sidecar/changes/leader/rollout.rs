@@ -16,7 +16,6 @@ use super::{
     health::{self, Health},
     judges::Judges,
     progress::Progress,
-    recent_counts::by_route,
 };
 use crate::{
     audience::Audience,
@@ -32,6 +31,7 @@ use crate::{
         state::{APPLIED_PREFIX, BUNDLE_KEY, NUMBERS_KEY},
     },
     json::sorted,
+    recent_counts::by_route,
 };
 use outrigger_api::shared::{ChangeNumbers, RequestFilter};
 use outrigger_config::Record;

@@ -9,11 +9,8 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use super::{
-    Observations,
-    judges::Judges,
-    recent_counts::{by_route, is_selected},
-};
+use super::{Observations, judges::Judges};
+use crate::recent_counts::{by_route, is_selected};
 use outrigger_api::shared::{RequestFilter, SidecarTraffic, TouchedRequests, Usage};
 use outrigger_config::{Record, RecordKind, RecordStatus, Succession};
 use outrigger_directory::{NO_ROUTE, PASSTHROUGH, named_route};

@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::leader::recent_counts::{ByRoute, LastMinute, RouteCounts};
+use crate::recent_counts::{ByRoute, LastMinute, RouteCounts};
 use outrigger_api::shared::{LowRateLimit, ShortTimeout};
 use outrigger_directory::{DirectoryParams, named_route};
 use outrigger_policy::{

@@ -7,7 +7,7 @@ mod client_admission;
 mod limit_effect;
 mod local_copy;
 mod neighbours;
-pub(crate) mod no_effect;
+mod no_effect;
 mod recent_changes;
 pub(crate) mod rollouts;
 mod route_effect;

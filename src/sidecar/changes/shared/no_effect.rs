@@ -4,25 +4,9 @@
 use std::collections::{BTreeMap, HashSet};
 
 use super::limit_effect::Flow;
+use crate::preview::Cause;
 use outrigger_config::{CombinedConfig, Config, Diff, Record, RecordKind, RecordStatus};
 use outrigger_process::{records::RecordState, state::Running};
-use outrigger_types::text_enum;
-
-text_enum! {
-    /// Why an entry has no effect, the most specific cause first.
-    pub enum Cause {
-        /// It applies to no sidecar.
-        NoSidecar = "no_sidecar",
-        /// Other routes or rules leave it no request.
-        Shadowed = "shadowed",
-        /// Its list of hosts is at sidecars that capture no connections.
-        Uncaptured = "uncaptured",
-        /// The requests that it is for get their timeout elsewhere.
-        Overridden = "overridden",
-        /// The effective configuration stays as it is.
-        Same = "same",
-    }
-}
 
 /// Whether each cause holds at one sidecar, for the entries that apply there before or after the change. Causes are names, so
 /// that those of later releases do no harm.

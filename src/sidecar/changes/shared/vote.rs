@@ -28,7 +28,7 @@ use super::{
 use crate::{
     audience::Audience,
     backend::{Silence, VoteResult},
-    leader::{Observations, recent_counts::by_route},
+    recent_counts::{LastMinute, by_route},
 };
 use outrigger_api::{
     shared::{AccessShift, Poll, RouteCapture, ShortTimeout, Vote},
@@ -122,7 +122,7 @@ pub struct Voter {
     state: Arc<ProcessState>,
     reload: ReloadHandle,
     registry: Arc<Registry>,
-    observations: Arc<Observations>,
+    last_minute: Arc<LastMinute>,
     queue: Arc<VoteQueue>,
 }
 
@@ -132,9 +132,9 @@ impl Voter {
         state: Arc<ProcessState>,
         reload: ReloadHandle,
         registry: Arc<Registry>,
-        observations: Arc<Observations>,
+        last_minute: Arc<LastMinute>,
     ) -> Self {
-        Self { state, reload, registry, observations, queue: Arc::default() }
+        Self { state, reload, registry, last_minute, queue: Arc::default() }
     }
 
     /// Responds to another sidecar.
@@ -199,7 +199,7 @@ impl Voter {
             });
             let observed = Observed {
                 counts: by_route(&self.registry),
-                last_minute: &self.observations.last_minute,
+                last_minute: &self.last_minute,
                 recent: &self.state.recent,
                 started: self.state.started_mono,
                 now: clock::now(),

@@ -124,7 +124,8 @@ catalogue! {
         CallersDenied = "callers-denied", Warning, [], Counted, "", "";
         /// In the last 70 s, strict mutual TLS rejected one client without a certificate of the mesh at least three times.
         ClientsRejected = "clients-rejected", Note, [], Counted, "and was rejected because it has no certificate of the mesh",
-            "if it should get in, give it a sidecar, or set `mtls.mode: permissive` and allow the caller `anonymous`";
+            "if it should get in, give it a sidecar, or set `mtls.mode: permissive` and allow the caller `anonymous`; for a health \
+             check, list its path in `mtls.probes`";
     }
     "The sidecar and its machine" {
         /// The sidecar rejects all requests, because it is out of memory or a worker thread is stuck.

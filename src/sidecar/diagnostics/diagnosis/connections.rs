@@ -1,9 +1,8 @@
 //! The connections of the whole mesh. Two sidecars report each, and it counts once.
 
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use super::observations::Observations;
-use crate::status::connections::{combine, sort};
 use outrigger_api::sidecar::ConnectionCounts;
 use outrigger_types::{CollectMap as _, Direction};
 
@@ -49,4 +48,30 @@ pub(super) fn of_mesh(members: &[Observations]) -> Vec<ConnectionCounts> {
     let mut all: Vec<_> = sums.into_iter().map(row).collect();
     sort(&mut all);
     all
+}
+
+/// Joins each figure of `sum` with that of `more`.
+pub(crate) fn combine(sum: &mut ConnectionCounts, more: &ConnectionCounts, join: fn(u64, u64) -> u64) {
+    if sum.reason.is_none() || harmed(more) > harmed(sum) {
+        sum.reason.clone_from(&more.reason);
+    }
+    sum.open = join(sum.open, more.open);
+    sum.total = join(sum.total, more.total);
+    sum.failed = join(sum.failed, more.failed);
+    sum.denied = join(sum.denied, more.denied);
+    sum.bytes_in = join(sum.bytes_in, more.bytes_in);
+    sum.bytes_out = join(sum.bytes_out, more.bytes_out);
+}
+
+/// Puts the most failures and denials first, and then the most open connections. The ports of a scan have one denial each,
+/// so they come after all rows that have more to tell.
+pub(crate) fn sort(all: &mut [ConnectionCounts]) {
+    all.sort_by_key(|one| {
+        let harmed = harmed(one);
+        Reverse((if harmed > 1 { harmed } else { 0 }, one.open, one.total))
+    });
+}
+
+fn harmed(counts: &ConnectionCounts) -> u64 {
+    counts.failed.saturating_add(counts.denied)
 }

@@ -291,7 +291,7 @@ fn reaches_others(finding: &Finding<'_>) -> bool {
 }
 
 fn isolates(finding: &Finding<'_>) -> bool {
-    finding.kind != MeshCutOff || !reaches_others(finding)
+    !finding.concerns.is_empty() && (finding.kind != MeshCutOff || !reaches_others(finding))
 }
 
 /// Whether a lost network has the same effect.

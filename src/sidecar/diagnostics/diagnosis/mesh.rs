@@ -61,7 +61,9 @@ fn identity<'a>(finding: &'a Finding<'_>) -> (Kind, &'a str, &'a str) {
     match (finding.change, finding.fact) {
         (Some(change), _) if !change.key.is_empty() => (Kind::Unknown, &change.key, ""),
         (_, Fact::Reported(condition)) if kind == Kind::Unknown => (kind, &condition.name, &finding.subject),
-        (_, Fact::Silent(_) | Fact::Absent(_) | Fact::Link(_)) => (kind, "", finding.severity.as_str()),
+        (_, Fact::Silent(_) | Fact::Absent(_) | Fact::Link(_) | Fact::Disk(_)) => {
+            (kind, "", finding.severity.as_str())
+        }
         _ if ENDPOINT.contains(&kind) => (Kind::EndpointsOut, finding.node, ""),
         (_, Fact::Denial(_) | Fact::UnlistedHosts(_) | Fact::Client(_)) => {
             (kind, finding.service, &finding.subject)
@@ -106,13 +108,13 @@ fn cause(graph: &Graph<'_>, roots: &[usize], survey: &Survey, counts: &[Connecti
     });
     let (text, remedy) = words::describe(&group, View::Mesh);
     let depth = effects.iter().map(|effect| effect.depth).max();
-    let instances = instances(&group);
+    let nodes: BTreeSet<_> = group.iter().map(|finding| finding.node).collect();
     let cause = Cause {
         condition: name(first),
         severity: severity.as_str().to_owned(),
         concerns: concerns.into_iter().map(str::to_owned).collect(),
-        nodes: instances.iter().map(|(node, _)| (*node).to_owned()).collect(),
-        service: instances[0].1.to_owned(),
+        nodes: nodes.into_iter().map(str::to_owned).collect(),
+        service: group.iter().min_by_key(|finding| finding.node).unwrap_or(&first).service.to_owned(),
         text,
         remedy,
         since: group.iter().filter_map(|finding| finding.since).min().map(words::time),
@@ -120,20 +122,6 @@ fn cause(graph: &Graph<'_>, roots: &[usize], survey: &Survey, counts: &[Connecti
         consequences: consequences.collect(),
     };
     ((severity == Severity::Note, Reverse(depth), severity, first.kind), cause)
-}
-
-/// The instances that a cause is about. Of bad links, the end that most of them share.
-fn instances<'a>(group: &[&Finding<'a>]) -> Vec<(&'a str, &'a str)> {
-    let mut links = BTreeMap::<(&str, &str), usize>::new();
-    for finding in group {
-        let count = links.entry((finding.node, finding.service)).or_default();
-        if finding.kind == Kind::LinkLossy {
-            *count += 1;
-            *links.entry((&finding.observer.member.node, &finding.observer.member.service)).or_default() += 1;
-        }
-    }
-    let most = links.values().max().copied();
-    links.into_iter().filter(|(_, count)| Some(*count) == most).map(|(instance, _)| instance).collect()
 }
 
 /// Whether an effect needs a line of its own, because no call shows it, or because it names another change.

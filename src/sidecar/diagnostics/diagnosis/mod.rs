@@ -2,7 +2,7 @@
 //! what, and `words` writes the English, which nothing reads. The status of one sidecar and that of the mesh share all steps.
 
 pub(crate) mod catalogue;
-mod connections;
+pub(crate) mod connections;
 pub(crate) mod detect;
 mod explains;
 mod finding;

@@ -89,6 +89,7 @@ observed! {
     struct Process {
         started: Time,
         is_pod: bool,
+        inbound_port: Option<u16>,
         /// What it waits for before it is ready.
         awaited: Option<String>,
         awaits_application: bool,

@@ -180,6 +180,7 @@ fn describe_change(change: &Change, finding: &Finding<'_>) -> String {
     };
     let lead = if finding.follows_change { "this began when " } else { "" };
     let verb = match change.edit {
+        Edit::Added if change.at == 0 => "last written",
         Edit::Added => "added",
         Edit::Changed => "changed",
         Edit::Removed => "removed",
@@ -219,9 +220,9 @@ fn ports(group: &[&Finding<'_>]) -> String {
 fn lossy_link(from: &str, to: &str, Link { sent, resent, only_large, .. }: &Link) -> String {
     match only_large {
         true => format!("large packets from {from} to {to} are lost, while small ones arrive"),
-        false => format!(
-            "packets between {from} and {to} are lost: {from} sent {resent} of {sent} TCP segments again"
-        ),
+        false => {
+            format!("packets from {from} to {to} are lost: {from} sent {resent} of {sent} TCP segments again")
+        }
     }
 }
 

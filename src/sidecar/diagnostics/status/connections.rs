@@ -1,14 +1,15 @@
 //! Sums up the connections that the workers forward as bytes, by caller, service, outside host and port.
 
-use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
+use crate::diagnosis::connections::{combine, sort};
 use outrigger_api::sidecar::ConnectionCounts;
 use outrigger_journal::ConnectionRow;
 
 /// The time that the counts cover, about as long as for requests.
 pub const RECENT: Duration = Duration::from_secs(15);
 
-/// The active connections of a sidecar of the service `own`, sorted as by [`sort`].
+/// The active connections of a sidecar of the service `own`, those with problems first.
 pub fn summarise(rows: &[ConnectionRow], own: &str) -> Vec<ConnectionCounts> {
     let mut sums = BTreeMap::<_, ConnectionCounts>::new();
     for row in rows.iter().filter(|row| row.is_active()) {
@@ -44,30 +45,4 @@ pub fn summarise(rows: &[ConnectionRow], own: &str) -> Vec<ConnectionCounts> {
     let mut all: Vec<_> = sums.into_values().collect();
     sort(&mut all);
     all
-}
-
-/// Joins each figure of `sum` with that of `more`.
-pub fn combine(sum: &mut ConnectionCounts, more: &ConnectionCounts, join: fn(u64, u64) -> u64) {
-    if sum.reason.is_none() || harmed(more) > harmed(sum) {
-        sum.reason.clone_from(&more.reason);
-    }
-    sum.open = join(sum.open, more.open);
-    sum.total = join(sum.total, more.total);
-    sum.failed = join(sum.failed, more.failed);
-    sum.denied = join(sum.denied, more.denied);
-    sum.bytes_in = join(sum.bytes_in, more.bytes_in);
-    sum.bytes_out = join(sum.bytes_out, more.bytes_out);
-}
-
-/// Puts the most failures and denials first, and then the most open connections. The ports of a scan have one denial each,
-/// so they come after all rows that have more to tell.
-pub fn sort(all: &mut [ConnectionCounts]) {
-    all.sort_by_key(|one| {
-        let harmed = harmed(one);
-        Reverse((if harmed > 1 { harmed } else { 0 }, one.open, one.total))
-    });
-}
-
-fn harmed(counts: &ConnectionCounts) -> u64 {
-    counts.failed.saturating_add(counts.denied)
 }

@@ -19,7 +19,7 @@ use outrigger_identity::jwt::{Issuer, Verifier};
 use outrigger_process::state::{LastReload, ProcessState, Running};
 use outrigger_rt::clock;
 use outrigger_snapshot::MeshSnapshot;
-use outrigger_store::{Role, Store, StoreStatus};
+use outrigger_store::{Store, StoreStatus};
 use outrigger_types::CollectMap as _;
 
 /// Status of a running sidecar.
@@ -52,7 +52,7 @@ pub fn running(parts: &Parts, conditions: &Conditions) -> Status {
         connections: seen.connections,
         routes: snapshot.routes.len(),
         endpoints: services::count_endpoints(&snapshot, now),
-        store: parts.store.as_ref().and_then(Store::status).map(store_summary),
+        store: parts.store.as_ref().and_then(Store::status).zip(seen.member.store_role).map(store_summary),
         keyspaces: parts.store.as_ref().and_then(keyspace_usage),
         members: parts.membership.as_ref().map(|handle| member_summary(&handle.view())),
     }))
@@ -98,18 +98,10 @@ fn reload_attempt(last: LastReload) -> ReloadAttempt {
     }
 }
 
-pub(super) fn store_summary(store: StoreStatus) -> StoreSummary {
-    let role = match store.role {
-        Role::Leader => "leader",
-        Role::Follower => "follower",
-        Role::Candidate => "candidate",
-        Role::Standby => "standby",
-        Role::Watcher => "watcher",
-        Role::Searching => "searching",
-    };
+fn store_summary((store, role): (StoreStatus, String)) -> StoreSummary {
     let leader = store.voters.iter().find(|one| Some(&one.id) == store.leader.as_ref());
     StoreSummary {
-        role: role.to_owned(),
+        role,
         leader: leader.map(|one| one.node.clone()),
         has_quorum: store.has_quorum,
         age_ms: store.age_ms,
@@ -131,4 +123,4 @@ fn keyspace_usage(store: &Store) -> Option<KeyspaceUsage> {
     })
 }
 
-pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
+const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -19,8 +19,13 @@ fn membership(found: &mut Findings<'_>) {
     let seen = found.seen;
     let mesh = &seen.mesh;
     if let Some(reason) = &mesh.missing_key {
-        found.add(MeshNotJoined, Fact::MissingKey(reason)).concerns =
-            if mesh.can_call_others { &[Inbound, Shared] } else { &[Outbound, Inbound, Shared] };
+        let has_quorum = seen.store.as_ref().is_some_and(|store| store.has_quorum == Some(true));
+        found.add(MeshNotJoined, Fact::MissingKey(reason)).concerns = match mesh.can_call_others {
+            // A restored server works with all that have its older key.
+            _ if has_quorum => &[],
+            true => &[Inbound, Shared],
+            false => &[Outbound, Inbound, Shared],
+        };
     } else if let Some((obstacle, text)) = &mesh.join_error {
         found.add(MeshNotJoined, Fact::JoinError(*obstacle, text));
     }

@@ -187,7 +187,9 @@ pub(super) fn failures(finding: &Finding<'_>, group: &Failures) -> String {
         }
         ("not_found", _) => format!("{calls} on the route `{route}` got status 404"),
         ("unknown_host", _) => format!("{calls} failed, because DNS has no address for their host"),
-        ("http", _) => format!("{calls} began with other data, continued like HTTP, and had to be cut"),
+        ("http", _) => {
+            format!("{calls} had to be cut: what looks like HTTP must not bypass the checks of requests")
+        }
         ("bad_answer", _) => format!("{calls} got a response that is not HTTP"),
         ("http2_unsupported", _) => format!("{calls} needed HTTP/2, which the endpoint does not speak"),
         ("tls_plaintext", _) => format!("{calls} used TLS, and the endpoint answered in plaintext"),
@@ -201,6 +203,9 @@ pub(super) fn failures(finding: &Finding<'_>, group: &Failures) -> String {
 
 pub(super) fn denial(service: &str, denied: &DeniedCaller) -> String {
     let by = match &denied.barrier {
+        Barrier::NoSharedRule | Barrier::NoPodRule | Barrier::NoFileRule if denied.is_partial => {
+            "no rule matched"
+        }
         Barrier::NoSharedRule | Barrier::NoPodRule | Barrier::NoFileRule => "no rule allows",
         Barrier::SharedRule { name, .. } => &format!("the rule `{name}` denies"),
         Barrier::FileRule => "a rule in the configuration file denies",
@@ -257,8 +262,12 @@ pub(crate) fn effect(
     }
     let groups =
         callers().flat_map(|seen| &seen.failures).filter(|group| !group.is_inbound && group.peer == to);
-    let rejected =
-        groups.filter(|group| group.count > 0 && group.status >= 400 && group.reason != "not_found");
+    let rejected = groups.filter(|group| {
+        group.count > 0
+            && group.status >= 400
+            && group.reason != "status"
+            && (group.reason != "not_found" || u64::from(group.count) * 2 > total)
+    });
     let is_down = |call: &&Call| {
         call.endpoints.iter().filter(|one| one.outage.is_some()).count() == call.endpoint_count
     };

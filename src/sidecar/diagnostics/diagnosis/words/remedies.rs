@@ -10,6 +10,7 @@ use outrigger_config::ALL_SERVICES;
 use outrigger_journal::ANONYMOUS;
 use outrigger_membership::JoinObstacle;
 use outrigger_process::changes::{Change, Topic};
+use outrigger_types::RecordKind;
 
 pub(super) fn remedy(group: &[&Finding<'_>], view: View) -> String {
     let finding = group[0];
@@ -71,6 +72,8 @@ fn undo(change: &Change, finding: &Finding<'_>) -> String {
         "undo that change of the file".into()
     } else if change.is_rollout {
         format!("`outrigger rollout abort {}` undoes it", word(key.split_once('/').unwrap_or_default().1))
+    } else if let Some(service) = key.strip_prefix(RecordKind::Canary.prefix()) {
+        format!("`outrigger canary abort {}` undoes it", word(service))
     } else {
         let note = if finding.observer.process.is_pod {
             "; an entry from Kubernetes must be changed there"
@@ -90,6 +93,7 @@ fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
         `mesh.data_dir` of such a member into that of this sidecar, and restart it. If all of them are lost, rotate the \
         gossip key on a server";
     let process = &finding.observer.process;
+    let own_port = finding.observer.application.as_ref().and_then(|own| own.port);
     let text = match finding.fact {
         Fact::Reported(condition) => &condition.remedy,
         Fact::MissingKey(_) | Fact::JoinError(JoinObstacle::KeyReplaced, _) => COPY_KEY,
@@ -121,11 +125,21 @@ fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
             "compare port and path in `health_check` of the service with what its instances serve"
         }
         Fact::Failures(group) => setting(finding, group)?,
+        Fact::Denial(denied) if denied.is_partial && denied.barrier != Barrier::ExternalAuthorization => {
+            "compare the requests in `outrigger tap --recent --status 403` with the permissions in `outrigger intentions ls`"
+        }
         Fact::Denial(denied) => &how_to_allow(&denied.barrier, &denied.caller, finding.service),
         Fact::Client(client) if process.is_pod => &format!(
             "if it should get in, exempt the port with the annotation `outrigger.dev/skip-inbound: \"{}\"`",
             client.port
         ),
+        Fact::Client(client) if ![own_port, process.inbound_port].contains(&Some(client.port)) => {
+            "if it should get in, give it a sidecar, or add the port to `mtls.open_ports`"
+        }
+        Fact::Client(client) if client.is_tls => {
+            "if it should get in, give it a sidecar, or let it call the application directly; under capture, that needs \
+             `--skip-inbound` for the port"
+        }
         Fact::UnlistedHosts(hosts) => &allow_hosts(finding, hosts),
         Fact::UnresolvedHosts(_) => {
             "make the name resolve on this machine, or add the called address to `egress.hosts`"

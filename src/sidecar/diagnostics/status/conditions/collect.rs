@@ -10,6 +10,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use serde_json::json;
+
 use super::{Conditions, History, Parts};
 use crate::{
     diagnosis::observations::*,
@@ -18,7 +20,6 @@ use crate::{
         endpoint_state::{unix, wall_time},
         node_names::NodeNames,
         ports::PortChecks,
-        summary::{VERSION, store_summary},
     },
 };
 use outrigger_api::{mesh::MemberStatus, rfc3339};
@@ -79,11 +80,11 @@ impl<'a> Collector<'a> {
             member: MemberStatus {
                 node: self.running.bundle.node().to_string(),
                 service: service.to_string(),
-                version: VERSION.to_owned(),
+                version: env!("CARGO_PKG_VERSION").to_owned(),
                 state: state.not_ready_reason().or(invalid).unwrap_or("ready").to_owned(),
                 config_hash: self.running.hash.clone(),
                 shared_revision: self.running.shared.revision.0,
-                store_role: store_status.map(|status| store_summary(status).role),
+                store_role: store_status.and_then(|status| json!(status.role).as_str().map(str::to_owned)),
                 certificate_expires_at: identity
                     .as_ref()
                     .map(|own| rfc3339(own.mesh.material().leaf.valid_until)),
@@ -97,7 +98,7 @@ impl<'a> Collector<'a> {
             failures,
             connections: summarise(&self.connections, service).into_iter().take(MAX_ITEMS).collect(),
             denied_callers: self.denied_callers(),
-            rejected_clients: state.journal.rejected_clients(self.now),
+            rejected_clients: self.rejected_clients(),
             hosts: self.hosts(),
             changes: self.running.changes.to_vec(),
             held: held
@@ -123,6 +124,7 @@ impl<'a> Collector<'a> {
         Process {
             started: unix(wall_time(state.started_mono)),
             is_pod: running.bundle.directory.namespace().is_some(),
+            inbound_port: running.inbound.map(|address| address.port()),
             awaited: running.awaited.clone(),
             awaits_application: running.awaits_application,
             awaits_rules: !state.opening.is_open(),

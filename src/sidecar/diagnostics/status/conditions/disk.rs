@@ -1,6 +1,10 @@
 //! Measures the free space in the directories that the sidecar writes to.
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeSet,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
 
 use tokio::task::JoinHandle;
 
@@ -35,16 +39,17 @@ impl DiskMonitor {
     }
 }
 
-/// Measures `directories`, and the directories of those `logs` that are regular files.
+/// Measures the disks of `directories`, and of those `logs` that are regular files. The first directory stands for its disk.
 fn measure_all(directories: &[PathBuf], logs: &[PathBuf]) -> Vec<Disk> {
-    let mut spaces: Vec<_> = directories.iter().filter_map(|one| measure(one)).collect();
-    for file in logs.iter().filter_map(|log| log.canonicalize().ok()).filter(|file| file.is_file()) {
-        let directory =
-            file.parent().filter(|parent| spaces.iter().all(|known| Path::new(&known.directory) != *parent));
-        let space = directory.and_then(measure);
-        spaces.extend(space.map(|space| Disk { has_only_logs: true, ..space }));
-    }
-    spaces
+    let files = logs.iter().filter_map(|log| log.canonicalize().ok()).filter(|file| file.is_file());
+    let all = directories.iter().cloned().chain(files.filter_map(|file| Some(file.parent()?.to_owned())));
+    let mut devices = BTreeSet::new();
+    let first = all.filter(|directory| directory.metadata().is_ok_and(|found| devices.insert(found.dev())));
+    first
+        .filter_map(|directory| {
+            Some(Disk { has_only_logs: !directories.contains(&directory), ..measure(&directory)? })
+        })
+        .collect()
 }
 
 fn measure(directory: &Path) -> Option<Disk> {
@@ -94,6 +99,6 @@ mod tests {
                 .collect()
         };
         assert_eq!(measured(&[]), [(directory.clone(), true)]);
-        assert_eq!(measured(std::slice::from_ref(&directory)), [(directory.clone(), false)]);
+        assert_eq!(measured(&[directory.clone(), directory.join("..")]), [(directory.clone(), false)]);
     }
 }

@@ -25,7 +25,7 @@ pub(super) struct FailureGroups {
 struct Group {
     failures: Failures,
     last: Mono,
-    /// How many each recent check has added.
+    /// How many each recent second has added.
     added: VecDeque<(Mono, u32)>,
 }
 
@@ -84,7 +84,7 @@ impl FailureGroups {
         }
         group.last = group.last.max(entry.ended);
         match group.added.back_mut() {
-            Some((at, count)) if *at == now => *count += 1,
+            Some((at, count)) if now.since(*at).as_secs() == 0 => *count += 1,
             _ => group.added.push_back((now, 1)),
         }
         let failures = &mut group.failures;

@@ -85,6 +85,8 @@ pub struct Conditions {
 struct History {
     /// Why the application refuses connections; `None` if nothing indicates that.
     application_error: Option<String>,
+    /// Whether the sidecar was in service when it looked. A drain ends only when the application listens again.
+    was_in_service: bool,
     has_application_worked: bool,
     capture_gap: Option<CaptureGap>,
     disks: Vec<Disk>,
@@ -118,7 +120,9 @@ impl Conditions {
 
     /// What this sidecar sees now.
     pub(crate) fn observe(&self) -> Observations {
-        Collector::new(self, &self.lock()).observations()
+        let history = &mut *self.lock();
+        history.failures.update(&self.parts.state.journal, &history.trends, clock::now());
+        Collector::new(self, history).observations()
     }
 
     /// The services that [`Self::observe`] leaves out, because they have neither calls nor problems.
@@ -143,6 +147,7 @@ impl Conditions {
         let mut disks = disk::DiskMonitor::default();
         let mut links = self.parts.membership.as_ref().map(|_| LinkMonitor::default());
         loop {
+            let was_in_service = !self.parts.state.is_draining();
             let application_error = match self.parts.state.running().inbound {
                 Some(_) => {
                     application::refusal_reason(kernel.as_ref(), &self.parts.cell.load().inbound).await
@@ -155,6 +160,7 @@ impl Conditions {
                 let links = links.as_mut().map(|links| links.sample(clock::now()));
                 let mut history = self.lock();
                 history.application_error = application_error;
+                history.was_in_service = was_in_service;
                 history.capture_gap = capture_gap;
                 history.links = links.unwrap_or_default();
                 if let Some(spaces) = spaces {

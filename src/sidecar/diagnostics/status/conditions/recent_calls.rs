@@ -1,15 +1,12 @@
 //! Which services the application has called lately. A sidecar reports the problems of those and of the services in its file.
 //! Any other service is the business of its own callers.
 
-use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use rustc_hash::FxHashMap;
 
 use outrigger_snapshot::{
-    Cluster, MeshSnapshot,
+    Cluster, LastCall, MeshSnapshot,
     RequestResult::{Cancelled, Denied, Failed, Limited, Served},
     RouteAction,
 };
@@ -28,9 +25,9 @@ pub(super) struct RecentCalls {
 struct Calls {
     ended: u32,
     /// The check that last saw a call.
-    at: Option<Mono>,
+    at: Option<LastCall>,
     failed: u32,
-    failed_at: Option<Mono>,
+    failed_at: Option<LastCall>,
 }
 
 impl RecentCalls {
@@ -47,13 +44,17 @@ impl RecentCalls {
             let (last, failed) = (before.of(name), cluster.live.results(Failed));
             let calls = Calls {
                 ended: ended_requests(cluster),
-                at: if before.has_new_calls(cluster) { Some(now) } else { last.at },
+                at: if before.has_new_calls(cluster) { Some(LastCall::after(last.at, now)) } else { last.at },
                 failed,
-                failed_at: if failed == last.failed { last.failed_at } else { Some(now) },
+                failed_at: if failed == last.failed {
+                    last.failed_at
+                } else {
+                    Some(LastCall::after(last.failed_at, now))
+                },
             };
             self.services.insert(Arc::clone(name), calls);
         }
-        connected.for_each(|service| self.note(service, now));
+        connected.for_each(|service| self.note(service, &before, now));
         // A new version without instances counts no requests, because the old one serves them.
         for route in snapshot.built_routes() {
             let (RouteAction::Forward(forward), hits @ 1..) = (&route.action, route.hits.load(Relaxed))
@@ -66,7 +67,7 @@ impl RecentCalls {
                     .shares
                     .iter()
                     .filter(|share| share.weight > 0)
-                    .for_each(|share| self.note(&share.service, now));
+                    .for_each(|share| self.note(&share.service, &before, now));
             }
         }
     }
@@ -74,7 +75,7 @@ impl RecentCalls {
     /// Whether the problems of `cluster` concern this sidecar.
     pub(super) fn concerns(&self, snapshot: &MeshSnapshot, cluster: &Cluster, now: Mono) -> bool {
         let name = &cluster.params.name;
-        let (last, is_recent) = (self.of(name), |at: Mono| now.since(at) < MEMORY);
+        let (last, is_recent) = (self.of(name), |call: LastCall| call.is_recent(now));
         if snapshot.on_demand.binary_search(name).is_err() {
             return true;
         }
@@ -94,9 +95,9 @@ impl RecentCalls {
         self.services.get(service).copied().unwrap_or_default()
     }
 
-    fn note(&mut self, service: &str, now: Mono) {
+    fn note(&mut self, service: &str, before: &Self, now: Mono) {
         if let Some(calls) = self.services.get_mut(service) {
-            calls.at = Some(now);
+            calls.at = Some(LastCall::after(before.of(service).at, now));
         }
     }
 }
@@ -113,6 +114,3 @@ fn ended_requests(cluster: &Cluster) -> u32 {
     let counts = [Served, Failed, Denied, Limited, Cancelled].map(|result| cluster.live.results(result));
     counts.into_iter().fold(0, u32::wrapping_add)
 }
-
-/// How long a call counts. A client that tries once a minute keeps its problem on the screen.
-const MEMORY: Duration = Duration::from_secs(70);

@@ -7,7 +7,7 @@ use crate::{
     diagnosis::observations::{Barrier, DeniedCaller, Hosts},
     status::denial::Rules,
 };
-use outrigger_journal::{CONNECTION_MEMORY, DeniedHost, HostDenial};
+use outrigger_journal::{CONNECTION_MEMORY, DeniedHost, HostDenial, RejectedClient};
 use outrigger_policy::egress::Egress;
 use outrigger_process::changes::Topic;
 use outrigger_types::Direction;
@@ -73,6 +73,16 @@ impl Collector<'_> {
         let named =
             callers.into_iter().map(|(caller, denied)| DeniedCaller { caller: caller.into(), ..denied });
         named.take(MAX_ITEMS).collect()
+    }
+
+    pub(super) fn rejected_clients(&self) -> Vec<RejectedClient> {
+        let mut clients = self.parts.state.journal.rejected_clients(self.now);
+        // The failed handshake of a member looks the same, and has other conditions.
+        let is_member = |ip: IpAddr| {
+            !ip.is_loopback() && self.view.members.iter().any(|member| member.address.ip() == ip)
+        };
+        clients.retain(|client| !client.is_tls || !client.address.parse().is_ok_and(is_member));
+        clients
     }
 
     pub(super) fn hosts(&self) -> Option<Hosts> {

@@ -28,7 +28,8 @@ impl Collector<'_> {
         let inbound = &self.snapshot.inbound;
         let endpoint = inbound.cluster.endpoints.first()?;
         let check = (!endpoint.live.is_healthy()).then(|| endpoint.live.health_result());
-        let refusal = self.history.application_error.clone();
+        let is_current = self.history.was_in_service || self.parts.state.is_draining();
+        let refusal = if is_current { self.history.application_error.clone() } else { None };
         let pod = self.pod_state();
         let responded_at = endpoint.live.waits().read().responded_at;
         let is_listed = pod == Some(PodState::Ready) || !inbound.has_all_ports;

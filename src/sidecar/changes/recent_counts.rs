@@ -35,7 +35,7 @@ pub(crate) struct LastMinute(Mutex<VecDeque<(Mono, ByRoute)>>);
 
 impl LastMinute {
     /// Takes a sample if one is due. Called every second.
-    pub(super) fn sample(&self, current: impl FnOnce() -> ByRoute, now: Mono) {
+    pub(crate) fn sample(&self, current: impl FnOnce() -> ByRoute, now: Mono) {
         let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if samples.back().is_some_and(|(at, _)| now.since(*at) < SAMPLE_INTERVAL) {
             return;
@@ -54,7 +54,7 @@ impl LastMinute {
     }
 
     /// The requests of the last minute on the routes that `selects` selects. In the first minute, all since the start.
-    pub(super) fn delta_to(&self, current: &ByRoute, selects: impl Fn(&RouteLabels) -> bool) -> RequestStats {
+    pub(crate) fn delta_to(&self, current: &ByRoute, selects: impl Fn(&RouteLabels) -> bool) -> RequestStats {
         let mut sum = RequestStats::default();
         for (route, counts) in current.iter().filter(|(route, _)| selects(route)) {
             sum.add(&self.part_of(route, counts).stats);
@@ -98,7 +98,7 @@ pub(crate) fn by_route(registry: &Registry) -> ByRoute {
 }
 
 /// Whether `filter` selects the requests on `route` at a sidecar of `service`.
-pub(super) fn is_selected(filter: &RequestFilter, service: &str, route: &RouteLabels) -> bool {
+pub(crate) fn is_selected(filter: &RequestFilter, service: &str, route: &RouteLabels) -> bool {
     match route.direction {
         Direction::Inbound => filter.inbound.contains(service),
         Direction::Outbound => {
@@ -109,7 +109,7 @@ pub(super) fn is_selected(filter: &RequestFilter, service: &str, route: &RouteLa
     }
 }
 
-pub(super) fn numbers(totals: Totals) -> RequestStats {
+pub(crate) fn numbers(totals: Totals) -> RequestStats {
     let Totals { requests, errors, rejected: refused, latency_buckets: waits, .. } = totals;
     let micros = |nanos: u64| if nanos == u64::MAX { nanos } else { nanos / 1000 };
     let waits = waits.into_iter().map(|(nanos, count)| (micros(nanos), count)).collect_map();
