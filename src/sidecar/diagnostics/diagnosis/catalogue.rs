@@ -96,13 +96,13 @@ catalogue! {
             "`kubectl describe pod` shows the probe that fails";
         /// At least 5 % of the recent requests, and at least five, got a 5xx or no complete response. It ends below half of that.
         ApplicationFailing = "application-failing", Warning, [Inbound], Logged, "the application is failing: ",
-            "check the application's log";
+            "the application's log has the cause, which may be in a database or another host that it calls";
         /// The median latency is five times its usual value, and at least 0.2 s above it. A latency that lasts becomes usual within an
         /// hour.
         ApplicationSlow = "application-slow", Warning, [Inbound], Logged, "the application is slow",
             "check what the application waits for: its database, other services, the CPU";
         /// Three requests have [had no response](#single-endpoints) for 5 s, or clients gave up at least half of the recent requests.
-        ApplicationHanging = "application-hanging", Error, [Inbound], Logged, "the application hangs or is very slow: ",
+        ApplicationHanging = "application-hanging", Error, [Inbound], Logged, "the application hangs, or is too slow for its callers: ",
             "check whether the application runs, and what it waits for";
         /// In the last 10 minutes, the [list of allowed hosts](egress.md) denied a call, and it would do so again. The entry names the
         /// hosts and the fix.
@@ -174,7 +174,7 @@ catalogue! {
         DiskLow = "disk-low", Warning, [], Logged, "", "free disk space";
         /// The configuration file is missing, unreadable or invalid. The sidecar keeps its previous configuration.
         ConfigurationRefused = "configuration-refused", Warning, [], Counted, "",
-            "correct the file (`outrigger check` shows the errors); until then the previous configuration is used";
+            "correct the file (`outrigger status` there shows the errors); until then the previous configuration is used";
         /// Some changed keys of the configuration file take effect only after a restart.
         RestartAwaited = "restart-awaited", Note, [], Counted, "these changed keys require a restart: ",
             "restart the sidecar at a convenient time";
@@ -360,14 +360,14 @@ catalogue! {
         /// message says what is missing.
         StoreNotStarted = "store-not-started", Warning, [Shared], Logged, "this server has no store and starts none: ",
             "start the missing servers and seeds; all need the same `mesh.join`, which must lead to the addresses that they advertise";
-        /// This server has no contact with a quorum, so writes through it fail. Sidecars use the last known configuration.
+        /// This server has no contact with a quorum, so writes through it fail. During an election, this is a note.
         StoreNoQuorum = "store-no-quorum", Error, [Shared], Counted, "the store has NO QUORUM",
             "restart the other servers, or restore the network to them; only if most are lost permanently, recover from one disk with \
              `outrigger raft recover`";
         /// This sidecar has no replica, and has not reached etcd or a server with a quorum for 15 s; sooner with `mesh-cut-off`.
         StoreUnreachable = "store-unreachable", Error, [Shared], Counted,
             "no server of the store with a quorum responds; writes fail",
-            "run `outrigger raft status` on a server of the store, or check etcd and `store.etcd`; until then the last known \
+            "run `outrigger raft status` on a server of the store; until then the last known \
              configuration is used";
         /// Only in `status --all`: a member cannot use the store, and has missed a change that others apply.
         SharedOutdated = "shared-outdated", Warning, [], Unrecorded, "",
@@ -427,7 +427,7 @@ const NO_REPLICA: &str = "this server has no replica of the store at present: ";
 const TAP: &str = "`outrigger tap --recent --failed` shows the calls";
 const CHECK_ENDPOINT: &str = "check the application and the sidecar there, and the network to them";
 const FIND_MEMBER: &str = "check the machine and its network, and start its sidecar or run `outrigger status` there; if it is gone for good, run \
-    `outrigger members remove NODE` on a server";
+    `outrigger members remove NODE` on a server that has the operator token";
 const OPEN_PORT: &str = "open this port in the firewalls between these machines, or correct its mapping; `outrigger members` has \
     their addresses, and `outrigger status` on the receiver tells if it has lost its own";
 const QUOTA_REMEDY: &str = "for applications, remove keys or raise `outrigger/limits`; for idempotency records, shorten \

@@ -59,6 +59,7 @@ pub(crate) enum Fact<'a> {
     Unannounced(&'a str, &'a str),
     Port(&'a BlockedPort),
     Link(&'a Link),
+    Stalled(u32),
     Silent(&'a Silent),
     Absent(&'a AbsentMachine),
     Behind(&'a str),

@@ -31,7 +31,7 @@ impl<'a> Graph<'a> {
             });
         }
         // Of findings that explain each other, the first becomes the cause.
-        findings.sort_by_key(|finding| (!finding.follows_change, finding.kind));
+        findings.sort_by_key(|finding| (!finding.follows_change, finding.kind, finding.severity));
         let mut effects = vec![Vec::new(); findings.len()];
         for Rule(cause, _, effect) in RULES.iter().filter(|rule| rule.1 == Verdict::Explains) {
             let mut junctions = FxHashMap::default();

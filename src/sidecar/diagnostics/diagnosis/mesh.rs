@@ -18,6 +18,7 @@ use outrigger_api::{
     mesh::{Cause, Consequence, Effect, InstanceStatus, MeshStatus, ServiceStatus, Unanswered},
     sidecar::ConnectionCounts,
 };
+use outrigger_process::changes::{Change, Topic};
 
 pub(crate) fn status(survey: &Survey) -> MeshStatus {
     let graph = Graph::new(detect::in_mesh(survey));
@@ -61,9 +62,8 @@ fn identity<'a>(finding: &'a Finding<'_>) -> (Kind, &'a str, &'a str) {
     match (finding.change, finding.fact) {
         (Some(change), _) if !change.key.is_empty() => (Kind::Unknown, &change.key, ""),
         (_, Fact::Reported(condition)) if kind == Kind::Unknown => (kind, &condition.name, &finding.subject),
-        (_, Fact::Silent(_) | Fact::Absent(_) | Fact::Link(_) | Fact::Disk(_)) => {
-            (kind, "", finding.severity.as_str())
-        }
+        _ if kind == Kind::LinkLossy => (kind, "", ""),
+        (_, Fact::Silent(_) | Fact::Absent(_) | Fact::Disk(_)) => (kind, "", finding.severity.as_str()),
         _ if ENDPOINT.contains(&kind) => (Kind::EndpointsOut, finding.node, ""),
         (_, Fact::Denial(_) | Fact::UnlistedHosts(_) | Fact::Client(_)) => {
             (kind, finding.service, &finding.subject)
@@ -127,7 +127,10 @@ fn cause(graph: &Graph<'_>, roots: &[usize], survey: &Survey, counts: &[Connecti
 /// Whether an effect needs a line of its own, because no call shows it, or because it names another change.
 fn is_consequence(finding: &Finding<'_>, cause: &Finding<'_>) -> bool {
     let key = |finding: &Finding<'_>| finding.change.map(|change| change.revision);
-    let is_other_change = finding.change.is_some() && key(finding) != key(cause);
+    let has_acted = |change: &Change| {
+        matches!(finding.fact, Fact::Failures(_) | Fact::AllOut(_)) || change.topics.contains(&Topic::Route)
+    };
+    let is_other_change = finding.change.is_some_and(has_acted) && key(finding) != key(cause);
     let is_unseen = (finding.concerns == [Concern::Shared] && !matches!(finding.fact, Fact::Silent(_)))
         || matches!(finding.kind, Kind::RateLimitCutOff | Kind::CertificateNotRenewed | Kind::SharedOutdated);
     finding.severity <= Severity::Warning && (is_other_change || is_unseen)

@@ -41,9 +41,13 @@ pub(super) fn describe(group: &[&Finding<'_>], view: View) -> (String, String) {
             )
         }
         Fact::Outage(_) if view == View::Sidecar => calls::some_out(group),
-        Fact::Link(_) | Fact::Denial(_) | Fact::Client(_) | Fact::Absent(_) => distinct(group, view),
+        Fact::Link(_) | Fact::Denial(_) | Fact::Client(_) | Fact::Absent(_) | Fact::Behind(_) => {
+            distinct(group, view)
+        }
         _ if view == View::Sidecar => distinct(group, view),
-        // The others have their own figures and addresses.
+        Fact::Share(..) | Fact::Failures(_) if group.iter().any(|other| other.node != first.node) => {
+            format!("{} (counted at {})", text(first, view), first.node)
+        }
         _ => text(first, view),
     };
     if let Some(change) = first.change {
@@ -94,6 +98,11 @@ fn text(finding: &Finding<'_>, view: View) -> String {
         }
         Fact::Unannounced(caller, address) => format!("`{caller}` called {address} {lead}"),
         Fact::Link(link) => lossy_link(&finding.observer.member.node, node, link),
+        Fact::Stalled(count) => format!(
+            "packets between {} and {node} are lost: data on {} is not acknowledged, while the small packets of gossip arrive",
+            finding.observer.member.node,
+            counted(count, "connection")
+        ),
         Fact::Silent(member) => match member.cause {
             Silence::Revoked => "its certificate is revoked".into(),
             Silence::Expired => "its certificate has expired".into(),
@@ -172,11 +181,11 @@ fn describe_change(change: &Change, finding: &Finding<'_>) -> String {
         0 => String::new(),
         at => format!(", {} ago", seconds(finding.observer.age(at))),
     };
-    let settings = match change.settings.join("`, `") {
-        names if names.is_empty() || (change.edit != Edit::Changed && !change.key.is_empty()) => {
-            String::new()
-        }
-        names => format!(" (`{names}`)"),
+    let settings = match change.settings.first() {
+        Some(_) if change.edit == Edit::Changed => format!(" (`{}`)", change.settings.join("`, `")),
+        // A whole service or route of the file, whose keys include all defaults.
+        Some(path) if change.key.is_empty() => format!(" (`{}`)", first_of(path.split('.').take(2), 2, ".")),
+        _ => String::new(),
     };
     let lead = if finding.follows_change { "this began when " } else { "" };
     let verb = match change.edit {

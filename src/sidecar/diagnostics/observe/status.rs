@@ -2,6 +2,8 @@
 
 mod report;
 
+use std::time::Duration;
+
 use rustc_hash::FxHashMap;
 
 use self::report::Report;
@@ -22,6 +24,7 @@ use crate::{
 use outrigger_api::mesh::MeshStatus;
 use outrigger_identity::TlsRefusal;
 use outrigger_membership::{Handle, MemberState, QueryError};
+use outrigger_rt::clock;
 use outrigger_types::Secret;
 
 pub(crate) static TOPIC: Topic<(), Report> =
@@ -41,7 +44,11 @@ pub fn replay(json: &str) -> Result<MeshStatus, String> {
 
 pub(crate) async fn survey(observer: &Observer, token: Option<&Secret>) -> Survey {
     let audience = Audience::everybody(token);
-    let (answers, ()) = tokio::join!(observer.ask(&TOPIC, &(), &audience), observer.refresh_ports());
+    let (mut answers, ()) = tokio::join!(observer.ask(&TOPIC, &(), &audience), observer.refresh_ports());
+    if clock::now().since(audience.deadline) > Duration::from_millis(500) {
+        // This process was paused, so the others are not to blame for the time that has passed.
+        answers = observer.ask(&TOPIC, &(), &Audience::everybody(token)).await;
+    }
     if let Some(checks) = &observer.conditions.ports {
         let missing = answers.missing.iter().filter_map(|missing| missing.member.as_ref());
         checks.doubt(missing.filter(|member| member.state.is_live()).map(|member| member.id));

@@ -28,6 +28,7 @@ def revoke(world: World, member: Machine) -> None:
         world.insist(member, "cert", "renew")
         world.insist(server, "ca", "revoke", "--cert", member.leaf().path)
     world.model.ban(member)
+    world.model.revoked.append(member)
 
 
 @contextlib.contextmanager

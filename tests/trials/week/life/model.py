@@ -26,6 +26,8 @@ class Model:
     servers: list[Machine] = field(default_factory=list)
     members: list[Machine] = field(default_factory=list)
     banned: list[Machine] = field(default_factory=list)
+    # Those of them that were never removed.
+    revoked: list[Machine] = field(default_factory=list)
     # Pairs of a calling and a called service. All other calls are allowed.
     denied: set[tuple[str, str]] = field(default_factory=set)
     # Pairs of a sidecar and a banned machine, with the monotonic time since which the sidecar is known to refuse it.

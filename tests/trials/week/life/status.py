@@ -56,12 +56,14 @@ def until_no_problems(world: World) -> None:
 
 
 def is_clear(world: World, found: Diagnosis) -> bool:
-    """Two problems stay true after a recovery: a removed server has the key of the root, and a revoked machine still runs."""
+    """Two problems stay true after a recovery: a removed server has the key of the root, and a revoked machine is locked out."""
     model = world.model
 
     def is_true(cause: dict[str, Any]) -> bool:
         if cause["condition"] == "root-exposed":
             return model.was_restored or any(machine.is_server for machine in model.banned)
+        if cause["condition"] in ("member-absent", "member-silent", "certificate-invalid"):
+            return set(cause["nodes"]) <= set(map(str, model.revoked))
         return cause["condition"] == "certificate-revoked" and set(cause["nodes"]) <= set(map(str, model.banned))
 
     problems = [cause for cause in found.causes if cause["severity"] != "note"]

@@ -90,9 +90,14 @@ fn network(found: &mut Findings<'_>) {
     for (peer, link) in &mesh.links {
         // A busy link loses a percent or two.
         let loses_many = link.resent >= 10 && link.resent >= link.sent / 10;
-        if loses_many || (link.stalled > 0 && link.only_large) {
-            found.add(LinkLossy, Fact::Link(link)).subject(&peer.node).about(&peer.node, &peer.service);
-        }
+        let (fact, severity) = match link.stalled {
+            _ if loses_many => (Fact::Link(link), Severity::Warning),
+            1.. if link.only_large => (Fact::Link(link), Severity::Warning),
+            // A member whose own large packets are lost cannot report that.
+            1.. if link.resent == 0 => (Fact::Stalled(link.stalled), Severity::Hidden),
+            _ => continue,
+        };
+        found.add(LinkLossy, fact).subject(&peer.node).about(&peer.node, &peer.service).severity = severity;
     }
 }
 
@@ -107,7 +112,11 @@ fn store<'a>(found: &mut Findings<'a>, store: &'a Store) {
     if store.has_quorum == Some(false) {
         let most_run = store.live_voters.len() * 2 > store.voters.len();
         let fact = if most_run { Fact::VotersRunning(store) } else { Fact::VotersLost(store) };
-        found.add(StoreNoQuorum, fact).since = last_contact;
+        let finding = found.add(StoreNoQuorum, fact);
+        finding.since = last_contact;
+        if most_run && store.silent_seconds < ELECTION_SECONDS {
+            finding.severity = Severity::Passing;
+        }
     } else if store.has_quorum.is_none() && store.silent_seconds >= patience {
         let fact = store.external_error.as_deref().map_or(Fact::None, Fact::ExternalStore);
         found.add(StoreUnreachable, fact).since = last_contact;
@@ -142,6 +151,8 @@ fn store<'a>(found: &mut Findings<'a>, store: &'a Store) {
     }
 }
 
+/// Voters that run elect a leader within this time, also on a busy machine.
+const ELECTION_SECONDS: u64 = 8;
 /// How long no server of the store may respond. An election is shorter.
 const UNREACHABLE_SECONDS: u64 = 15;
 /// The same if most members were lost. A sidecar asks a server every two seconds.

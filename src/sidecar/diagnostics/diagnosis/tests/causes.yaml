@@ -268,3 +268,10 @@ the conditions of other releases take part:
           - { name: application-hanging, severity: error, concerns: [inbound], text: it hangs }
           - { name: moon-full, severity: warning, text: a later release }
   is: error application-hanging pay-1; cart>pay | warning moon-full pay-1
+
+a member whose large packets are lost cannot say so, but its callers can:
+  mesh:
+    members: [{ member: cart-1, mesh: { links: [[{ node: pay-1, service: pay }, { sent: 19, stalled: 3 }]] } }]
+    silent: [{ node: pay-1, service: pay, error: no answer }]
+  is: warning link-lossy pay-1
+  says: [MTU]

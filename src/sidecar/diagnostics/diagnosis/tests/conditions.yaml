@@ -349,7 +349,7 @@ a service without servers:
   is: warning store-not-started
 
 voters that run must not be recovered:
-  seen: { store: { has_quorum: false, voters: [a, b, c], live_voters: [a, b] } }
+  seen: { store: { has_quorum: false, silent_seconds: 9, voters: [a, b, c], live_voters: [a, b] } }
   is: error store-no-quorum
   says: ["do not recover"]
 
@@ -397,3 +397,16 @@ full keyspaces:
 low keyspaces:
   seen: { store: { keyspaces: { percent: 80 } } }
   is: warning keyspaces-low
+
+an election at a server:
+  seen: { store: { has_quorum: false, silent_seconds: 2, voters: [a, b, c], live_voters: [a, b] } }
+  is: note store-no-quorum
+
+a few failed calls that began together with those of the application are mentioned:
+  seen:
+    application: { traffic: { attempts: 65, failed_attempts: 65, requests: { total: 65, failed: 65 } } }
+    failures:
+      - { is_inbound: true, peer: edge, reason: status, status: 500, count: 79, first: 980 }
+      - { is_tcp: true, peer: redis, reason: upstream_reset, count: 4, total: 4, first: 981 }
+  is: warning application-failing
+  says: [redis, upstream_reset]

@@ -15,7 +15,8 @@ use outrigger_types::{counted, short_duration};
 
 /// Continues a sentence that begins with the endpoint.
 pub(super) fn trouble(trouble: Trouble) -> String {
-    let verb = if trouble.is_confirmed() { "hangs or is very slow" } else { "has not answered yet" };
+    let verb =
+        if trouble.is_confirmed() { "hangs, or is too slow for its callers" } else { "has not answered yet" };
     let requests = counted(trouble.requests(), "request");
     match trouble {
         Trouble::Silent { stuck, given_up, seconds: time } => {
@@ -137,13 +138,24 @@ pub(super) fn share(finding: &Finding<'_>, part: u64, all: u64, fate: Fate) -> S
         (_, None) => format!(" to `{service}`"),
     });
     let fate = match fate {
-        Fate::Failed | Fate::AttemptFailed => &format!("failed{}", reason(finding)),
+        Fate::Failed | Fate::AttemptFailed => {
+            &format!("failed{}{}", reason(finding), also_failing(finding).unwrap_or_default())
+        }
         Fate::BrokenOff => "got responses that broke off or stalled after their headers",
         Fate::Denied => "were denied",
         Fate::Limited => &format!("exceeded its rate limit{}", limit(finding).unwrap_or_default()),
         Fate::Cancelled => "were given up by their clients before a response",
     };
     format!("{part} of the last {all} {unit}{} {fate}", target.unwrap_or_default())
+}
+
+/// The calls that began to fail together with the application. They may be too few to count as its cause.
+fn also_failing(finding: &Finding<'_>) -> Option<String> {
+    let first = finding.failures.filter(|group| group.is_inbound)?.first;
+    let outbound = finding.observer.failures.iter().filter(|group| !group.is_inbound && group.count > 0);
+    let Failures { total, peer, reason, .. } =
+        outbound.filter(|group| group.first >= first.saturating_sub(1)).max_by_key(|group| group.total)?;
+    Some(format!("; since then, {total} of its own calls to `{peer}` ended with `{reason}`"))
 }
 
 fn limit(finding: &Finding<'_>) -> Option<String> {
@@ -158,6 +170,7 @@ fn reason(finding: &Finding<'_>) -> String {
     let Some(group) = finding.failures else { return String::new() };
     let reason = match &*group.reason {
         "status" => format!("status {} from the application", group.status),
+        "no_endpoint" => "`no_endpoint`: no instance is usable and fits the route".to_owned(),
         reason if group.is_remote => format!("`{reason}` at the called sidecar"),
         reason => format!("`{reason}`"),
     };
@@ -178,7 +191,9 @@ pub(super) fn failures(finding: &Finding<'_>, group: &Failures) -> String {
     let callee = finding.callee.unwrap_or_default();
     let calls = format!("{count} from `{}` to `{callee}`", finding.caller.unwrap_or_default());
     let text = match (&**reason, group.setting()) {
-        ("request_timeout", _) => format!("the `timeout` ended {calls} after {}", millis(group.millis)),
+        ("request_timeout", _) => {
+            format!("the `timeout` ended {calls}, the last after {}", millis(group.millis))
+        }
         ("try_timeout", _) => format!("the timeout of each attempt ended {calls}"),
         ("rate_limit", _) => format!("the rate limit `{rule}` of `{callee}` rejected {count}"),
         ("fault_injected", _) => format!("the route `{route}` injects faults: {calls} got status {status}"),

@@ -9,6 +9,7 @@ use crate::diagnosis::{
 use outrigger_config::ALL_SERVICES;
 use outrigger_journal::ANONYMOUS;
 use outrigger_membership::JoinObstacle;
+use outrigger_net::Link;
 use outrigger_process::changes::{Change, Topic};
 use outrigger_types::RecordKind;
 
@@ -28,7 +29,7 @@ pub(super) fn remedy(group: &[&Finding<'_>], view: View) -> String {
         Some(undo) if finding.follows_change => format!("{undo}; or {remedy}"),
         Some(undo) => format!("{remedy}; if that change was a mistake, {undo}"),
         None if finding.severity == Severity::Passing => {
-            format!("this is normal during a start or a stop; if it lasts: {remedy}")
+            format!("this is normal for a short time; if it lasts: {remedy}")
         }
         None => remedy,
     }
@@ -100,6 +101,9 @@ fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
         Fact::JoinError(JoinObstacle::SeedsAbsent, _) => {
             "check that `mesh.join` names a current member that runs, and the network to it"
         }
+        Fact::ExternalStore(_) => {
+            "check etcd and `store.etcd`; until then the last known configuration is used"
+        }
         Fact::Reconnected => ENDS_SOON,
         Fact::Silent(_) if finding.kind != Kind::MemberSilent => {
             "run `outrigger status` on that machine; it says how to get a new certificate"
@@ -109,7 +113,7 @@ fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
             "ask again in a few seconds, because a server may have just stopped; if this message stays, check that the \
              servers reach each other on the port of the store, run `outrigger raft status` on each, and do not recover the store"
         }
-        Fact::Link(link) if link.only_large => {
+        Fact::Stalled(_) | Fact::Link(Link { only_large: true, .. }) => {
             "compare the MTU of both machines and of any tunnel between them, and let ICMP pass the firewalls"
         }
         Fact::NoEndpoints(call) => match call.source {

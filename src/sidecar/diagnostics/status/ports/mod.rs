@@ -232,6 +232,11 @@ impl PortChecks {
         let began = clock::now();
         let replies = probe::test_tcp(&ports).await;
         let is_heard = self.mesh.udp_test().last_heard(member.id).is_some_and(|at| at > began);
+        let gossips = is_heard
+            || (member.state == MemberState::Alive && !self.mesh.view().unanswered.contains(&member.id));
+        if !gossips && probe::is_waiting(&replies) {
+            return (Vec::new(), true);
+        }
         (probe::blocked(&replies, is_heard), replies.contains(&(Port::GossipTcp, probe::Reply::Open)))
     }
 

@@ -85,6 +85,16 @@ pub(super) fn blocked(replies: &[(Port, Reply)], is_heard: bool) -> Vec<Port> {
     replies.iter().filter(|(_, reply)| is_blocked(*reply)).map(|(port, _)| *port).collect()
 }
 
+/// Whether this is how a sidecar answers that waits for a certificate: it has opened the port of the gossip, and no other.
+pub(super) fn is_waiting(replies: &[(Port, Reply)]) -> bool {
+    replies.iter().all(|(port, reply)| match port {
+        Port::GossipTcp => *reply == Reply::Open,
+        // systemd may hold it.
+        Port::Requests => *reply != Reply::Silent,
+        Port::GossipUdp | Port::Store | Port::Authority => *reply == Reply::Refused,
+    })
+}
+
 /// The first answer to several attempts. The kernel would repeat a lost SYN only after a second.
 async fn knock(address: SocketAddr) -> io::Result<()> {
     let mut attempts = FuturesUnordered::new();
@@ -123,6 +133,12 @@ mod tests {
         assert_eq!(verdict([Refused, Open, Open], false), [GossipTcp]);
         assert_eq!(verdict([Silent, Open, Silent], false), [GossipTcp, Store]);
         assert_eq!(verdict([Silent; 3], true), [GossipTcp, Requests, Store]);
+    }
+
+    #[test]
+    fn a_sidecar_without_a_certificate_refuses_connections_and_drops_none() {
+        assert!(is_waiting(&[(GossipTcp, Open), (Requests, Refused), (Store, Refused)]));
+        assert!(!is_waiting(&[(GossipTcp, Open), (Requests, Silent), (Store, Refused)]));
     }
 
     #[test]

@@ -31,8 +31,13 @@ impl Collector<'_> {
         let join_error = view.join_problem.as_ref().map(|text| (view.join_obstacle, text.to_string()));
         let unannounced = self.snapshot.passthrough.as_ref().and_then(|all| all.sidecars.unannounced_call());
         let unannounced = unannounced.filter(|call| self.is_within(call.at, CONNECTION_MEMORY));
+        let gossips =
+            |member: &Member| member.state == MemberState::Alive && !view.unanswered.contains(&member.id);
         let links = self.history.links.iter().flat_map(|link| {
             let there = live().filter(|member| Some(member.address.ip()) == link.peer);
+            // The connections to a lost machine stall, too.
+            let has_losses = link.resent > 0 || link.only_large;
+            let there = there.filter(move |member| has_losses || gossips(member));
             there.filter_map(|member| Some((peer(member.facts.as_ref()?), link.clone())))
         });
         let routes = self.snapshot.built_routes().chain([&self.snapshot.inbound.route]);
@@ -115,6 +120,9 @@ impl Collector<'_> {
             seen.keyspaces = Keyspaces { percent: usage.percent_full(), bytes, removed_bytes, max_bytes };
         }
         let Some((status, embedded)) = status.zip(store.embedded()) else { return Some(seen) };
+        if let (Some(false), Some(millis)) = (status.has_quorum, status.quorum_heard_ms.or(status.age_ms)) {
+            seen.silent_seconds = millis / 1000;
+        }
         let services = embedded.server_services();
         seen.voters = status.voters.iter().map(|voter| voter.node.clone()).collect();
         let mut stores = Vec::<(u64, Vec<&str>)>::new();
