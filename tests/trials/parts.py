@@ -147,6 +147,8 @@ PARTS: dict[str, list[Entry]] = {
         quick(Lane.CLUSTERS, "upgrade"),
         Entry(Lane.CLUSTERS, "admin_json"),
         Entry(Lane.CLUSTERS, "egress --only neighbours"),
+        Entry(Lane.CLUSTERS, "causes --only wrong-port --last-release web-1 cart-1 pay-2"),
+        Entry(Lane.CLUSTERS, "causes --only wrong-port --last-release edge-1 cart-1"),
         Entry(Lane.CLUSTERS, "keys releases"),
         Entry(Lane.CLUSTERS, "keys markers"),
         Entry(Lane.CLUSTERS, "restarts last_release"),

@@ -84,7 +84,8 @@ impl Voters {
             let cluster_state = self.cluster_state(&status, now);
             if let Some(step) = decide(&cluster_state, now) {
                 self.execute_step(step, now).await;
-            } else if !status.is_changing && self.node.has_quorum() == Some(true) {
+            } else if !status.is_changing && self.node.has_quorum() == Some(true) && self.node.age().is_some()
+            {
                 self.record_moved_member(&status).await;
             }
         }

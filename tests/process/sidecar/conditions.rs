@@ -7,7 +7,7 @@ use crate::support::{
     App, Sidecar,
     app::{ok, responder},
     eventually, get,
-    sidecar::{api, free_address, with},
+    sidecar::{api, free_address, run, with},
     wait_until,
 };
 
@@ -156,4 +156,22 @@ async fn a_new_timeout_is_named_with_a_command_that_undoes_it_also_in_a_replay()
     let (code, text) = outrigger(&web, &command.split(' ').skip(1).collect::<Vec<_>>());
     assert_eq!(code, Some(0), "{command}: {text}");
     assert!(!outrigger(&web, &["state", "at"]).1.contains("100ms"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: must outlast the start of the servers"]
+async fn a_leader_that_is_busy_with_writes_never_reports_a_lost_quorum() {
+    let trio = crate::mesh::store::Trio::start().await;
+    let end = std::time::Instant::now() + std::time::Duration::from_secs(20);
+    let leader = trio.node(trio.leader().await);
+    let admin = leader.admin().to_string();
+    let writing = std::thread::spawn(move || {
+        while std::time::Instant::now() < end {
+            assert!(run(&["kv", "put", "data/key", "value", "--admin", &admin]).status.success());
+        }
+    });
+    while !writing.is_finished() {
+        assert_eq!(leader.admin_json("/v1/raft").await["has_quorum"], true);
+    }
+    writing.join().expect("all writes succeed");
 }

@@ -19,6 +19,7 @@ from harness.hosts import free_ports
 from harness.member import Member, merged
 from harness.mesh import Mesh
 from harness.programs import outrigger
+from harness.releases import last_release
 from harness.sidecar import Config
 from harness.trial import Trial
 
@@ -175,9 +176,14 @@ class Shop(Mesh):
 
 
 @contextlib.contextmanager
-def open_shop(names: tuple[str, ...] = NODES, has_store: bool = False) -> Iterator[Shop]:
-    with Trial() as trial, Shop(trial, names, has_store) as shop:
-        yield shop
+def open_shop(names: tuple[str, ...] = NODES, has_store: bool = False, older: tuple[str, ...] = ()) -> Iterator[Shop]:
+    """The sidecars in `older` run the last release."""
+    with Trial() as trial:
+        shop = Shop(trial, names, has_store)
+        for name in older:
+            shop.nodes[name].program = last_release()
+        with shop:
+            yield shop
 
 
 @contextlib.contextmanager

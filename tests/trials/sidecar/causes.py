@@ -2,7 +2,8 @@
 put the instance and the cause first, keep to that, and report no problem once the fault is mended.
 
     run.py causes
-    run.py causes --only hangs slow"""
+    run.py causes --only hangs slow
+    run.py causes --last-release edge-1 cart-1    # these sidecars run the last release"""
 
 import time
 
@@ -31,9 +32,9 @@ def wait_for_status(shop: Shop, what: str, failure: Failure | None) -> None:
         time.sleep(1)
 
 
-def case(name: str, failure: Failure) -> cases.Case:
+def case(name: str, failure: Failure, older: list[str]) -> cases.Case:
     def run() -> None:
-        with open_shop() as shop, shop.load():
+        with open_shop(older=tuple(older)) as shop, shop.load():
             time.sleep(5)
             with failure.cause(shop):
                 wait_for_status(shop, f"{name}: the edge blames {failure.node}", failure)
@@ -48,5 +49,10 @@ def case(name: str, failure: Failure) -> cases.Case:
 
 
 if __name__ == "__main__":
-    CASES = [case(name, failure) for name, failure in FAILURES.items()]
-    cases.run(CASES, cases.options(__doc__, CASES).parse_args().only, at_once=2)
+    OLDER: list[str] = []
+    CASES = [case(name, failure, OLDER) for name, failure in FAILURES.items()]
+    parser = cases.options(__doc__, CASES)
+    parser.add_argument("--last-release", nargs="+", default=[], metavar="NODE")
+    arguments = parser.parse_args()
+    OLDER += arguments.last_release
+    cases.run(CASES, arguments.only, at_once=1 if OLDER else 2)

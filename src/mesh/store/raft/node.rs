@@ -327,8 +327,10 @@ impl Node {
         let role = self.role();
         let is_member = matches!(role, Role::Leader | Role::Follower | Role::Candidate | Role::Standby);
         let now = clock::now();
+        // Not the age of the state, which a leader does not know between a commit and its application.
+        let silence = self.with_metrics(since_acknowledgement).flatten().or_else(|| self.freshness.age(now));
         // After a start, the replica may not have received any message yet.
-        is_member.then(|| self.age().unwrap_or_else(|| now.since(Mono::ZERO)) <= QUORUM_LOSS_TIMEOUT)
+        is_member.then(|| silence.unwrap_or_else(|| now.since(Mono::ZERO)) <= QUORUM_LOSS_TIMEOUT)
     }
 
     /// Waits until the entry is applied. Returns whether that happened in time.
@@ -351,10 +353,18 @@ fn age(metrics: &RaftMetrics<TypeConfig>, freshness: Option<Duration>) -> Option
     };
     let is_current =
         is_current_term(&metrics.local_committed) && metrics.last_applied >= metrics.local_committed;
-    if metrics.membership_config.membership().voter_ids().eq([metrics.id]) {
-        return is_current.then_some(Duration::ZERO);
+    if is_current { since_acknowledgement(metrics) } else { None }
+}
+
+/// Returns how long ago a quorum has confirmed this node as its leader; `None` on other nodes.
+fn since_acknowledgement(metrics: &RaftMetrics<TypeConfig>) -> Option<Duration> {
+    if metrics.state != ServerState::Leader {
+        return None;
     }
-    metrics.last_quorum_acked.filter(|_| is_current).map(|acked| acked.elapsed())
+    if metrics.membership_config.membership().voter_ids().eq([metrics.id]) {
+        return Some(Duration::ZERO);
+    }
+    metrics.last_quorum_acked.map(|acked| acked.elapsed())
 }
 
 /// Elections.

@@ -360,7 +360,7 @@ catalogue! {
         /// message says what is missing.
         StoreNotStarted = "store-not-started", Warning, [Shared], Logged, "this server has no store and starts none: ",
             "start the missing servers and seeds; all need the same `mesh.join`, which must lead to the addresses that they advertise";
-        /// This server has no contact with a quorum, so writes through it fail. During an election, this is a note.
+        /// This server has no contact with a quorum, so writes through it fail. Sidecars use the last known configuration.
         StoreNoQuorum = "store-no-quorum", Error, [Shared], Counted, "the store has NO QUORUM",
             "restart the other servers, or restore the network to them; only if most are lost permanently, recover from one disk with \
              `outrigger raft recover`";

@@ -112,11 +112,7 @@ fn store<'a>(found: &mut Findings<'a>, store: &'a Store) {
     if store.has_quorum == Some(false) {
         let most_run = store.live_voters.len() * 2 > store.voters.len();
         let fact = if most_run { Fact::VotersRunning(store) } else { Fact::VotersLost(store) };
-        let finding = found.add(StoreNoQuorum, fact);
-        finding.since = last_contact;
-        if most_run && store.silent_seconds < ELECTION_SECONDS {
-            finding.severity = Severity::Passing;
-        }
+        found.add(StoreNoQuorum, fact).since = last_contact;
     } else if store.has_quorum.is_none() && store.silent_seconds >= patience {
         let fact = store.external_error.as_deref().map_or(Fact::None, Fact::ExternalStore);
         found.add(StoreUnreachable, fact).since = last_contact;
@@ -151,8 +147,6 @@ fn store<'a>(found: &mut Findings<'a>, store: &'a Store) {
     }
 }
 
-/// Voters that run elect a leader within this time, also on a busy machine.
-const ELECTION_SECONDS: u64 = 8;
 /// How long no server of the store may respond. An election is shorter.
 const UNREACHABLE_SECONDS: u64 = 15;
 /// The same if most members were lost. A sidecar asks a server every two seconds.

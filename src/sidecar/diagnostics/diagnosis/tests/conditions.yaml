@@ -398,10 +398,6 @@ low keyspaces:
   seen: { store: { keyspaces: { percent: 80 } } }
   is: warning keyspaces-low
 
-an election at a server:
-  seen: { store: { has_quorum: false, silent_seconds: 2, voters: [a, b, c], live_voters: [a, b] } }
-  is: note store-no-quorum
-
 a few failed calls that began together with those of the application are mentioned:
   seen:
     application: { traffic: { attempts: 65, failed_attempts: 65, requests: { total: 65, failed: 65 } } }

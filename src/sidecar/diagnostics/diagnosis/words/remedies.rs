@@ -29,7 +29,7 @@ pub(super) fn remedy(group: &[&Finding<'_>], view: View) -> String {
         Some(undo) if finding.follows_change => format!("{undo}; or {remedy}"),
         Some(undo) => format!("{remedy}; if that change was a mistake, {undo}"),
         None if finding.severity == Severity::Passing => {
-            format!("this is normal for a short time; if it lasts: {remedy}")
+            format!("this is normal during a start or a stop; if it lasts: {remedy}")
         }
         None => remedy,
     }

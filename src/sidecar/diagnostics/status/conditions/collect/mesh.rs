@@ -120,7 +120,7 @@ impl Collector<'_> {
             seen.keyspaces = Keyspaces { percent: usage.percent_full(), bytes, removed_bytes, max_bytes };
         }
         let Some((status, embedded)) = status.zip(store.embedded()) else { return Some(seen) };
-        if let (Some(false), Some(millis)) = (status.has_quorum, status.quorum_heard_ms.or(status.age_ms)) {
+        if let Some(millis) = status.quorum_heard_ms {
             seen.silent_seconds = millis / 1000;
         }
         let services = embedded.server_services();
