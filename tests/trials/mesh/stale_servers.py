@@ -51,7 +51,8 @@ def bridged(cluster: Cluster, api: Api) -> None:
         cluster.until(lambda: api.host.ask(OUTBOUND, "/")[0] == 403, "the instance applies it", SECONDS)
         cluster.until(lambda: (api.metric("outrigger_store_staleness_seconds") or 0) < 4, "its rules are current", SECONDS)
         check("may lack later changes" in lone.cli("intentions", "ls").stderr, f"{lone} warns that its rules may be old")
-        causes = [(one["condition"], one["nodes"]) for one in api.get("/v1/mesh/status")["causes"]]
+        causes = [(effect["condition"], cause["nodes"]) for cause in api.get("/v1/mesh/status")["causes"]
+                  for effect in cause["consequences"]]
         check(("shared-outdated", [lone.name]) in causes, "and `status --all` says so", causes)
         cluster.until(lambda: cluster.followers(lone)[0].condition("store-few-voters"), "the others miss a voter", SECONDS)
         cluster.network.heal()

@@ -480,13 +480,10 @@ def causes_of_denials() -> None:
         expect("prod/other", url, "403", "a caller has no rule")
     time.sleep(1)
     causes = json.loads(on_server("status", "--all", "-o", "json").stdout)["causes"]
-    texts = [one["text"] for one in causes if one["condition"] == "calls-denied"]
-    expected = [f"no rule allows other.prod → {called}" for called in ("api.prod", "api.prod_80")]
-    check(sorted(texts) == expected, "`status --all` says why, for both ways", causes)
-    advice = re.findall(r"`outrigger (explain .*?)`", "".join(one["remedy"] for one in causes))
-    said = [on_server(*one.split()).stdout for one in advice]
-    check(said and all("api.prod denies other.prod" in one for one in said),
-          "  and so does the command that it advises", (advice, said))
+    denials = [one for one in causes if one["condition"] == "calls-denied"]
+    check([one["text"] for one in denials] == ["no rule allows other.prod → api.prod"], "`status --all` says why, once", causes)
+    check({one["to"] for one in denials[0]["effects"]} == {"api.prod", "api.prod_80"}, "  for both ways", causes)
+    check("source: other.prod, destination: api.prod" in denials[0]["remedy"], "  with the rule that is missing", causes)
 
 
 def unknown_service() -> None:

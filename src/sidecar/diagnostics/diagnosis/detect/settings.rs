@@ -83,16 +83,19 @@ fn weigh(finding: &mut Finding<'_>, group: &Failures, traffic: Option<&Traffic>)
     let all = traffic.filter(|traffic| !traffic.is_series).map_or(0, |traffic| traffic.requests.total);
     let is_frequent = group.total >= Trouble::MIN_REQUESTS
         && u64::from(group.count) * 100 >= u64::from(all) * FAILING_PERCENT;
-    // A 4xx is everyday life, unless it began with a change, or a service of the mesh gets little else.
+    // A 4xx is everyday life, unless it has just begun with a change, or a service of the mesh gets little else.
     let locks_out = group.is_inbound && group.peer != ANONYMOUS && group.count > all;
+    let is_new = finding.follows_change && finding.observer.age(group.first) < ACCEPTED_SECONDS;
     if finding.kind == CallsUnrouted {
         finding.subject.clear();
     }
     finding.severity = match finding.kind {
-        _ if is_frequent && finding.follows_change => Severity::Warning,
+        _ if is_frequent && is_new => Severity::Warning,
         CallsUnrouted => Severity::Note,
         // A client with a pool of connections makes few of them.
         ProtocolMismatch if group.is_tcp => Severity::Warning,
+        // A route of the Gateway API answers like this for a backend that does not exist.
+        CallsRejected if finding.observer.process.is_pod && group.status == 500 => Severity::Warning,
         _ if !is_frequent || group.reason == "not_found" => return false,
         _ if group.is_client_error() && !locks_out => Severity::Hidden,
         _ => Severity::Warning,
@@ -186,5 +189,7 @@ const ONSET_SECONDS: u64 = 10;
 const MAX_IDLE_SECONDS: u64 = 600;
 /// The same for what only checks notice. A health check needs several intervals.
 const CHECK_SECONDS: u64 = 40;
+/// A change that is left to cause 4xx for this long was meant to.
+const ACCEPTED_SECONDS: u64 = 15 * 60;
 /// Times are rounded, and that of a change may be from another machine.
 const CLOCK_SECONDS: u64 = 1;

@@ -406,3 +406,15 @@ a few failed calls that began together with those of the application are mention
       - { is_tcp: true, peer: redis, reason: upstream_reset, count: 4, total: 4, first: 981 }
   is: warning application-failing
   says: [redis, upstream_reset]
+
+404s that have begun with a new route:
+  seen:
+    failures: [{ peer: pay, route: new, reason: not_found, status: 404, count: 9, total: 9, first: 990 }]
+    changes: [{ key: routes/new, route: new, revision: 8, at: 990, topics: [route] }]
+  is: warning calls-rejected
+
+the same a quarter of an hour later:
+  seen:
+    failures: [{ peer: pay, route: new, reason: not_found, status: 404, count: 9, total: 900, first: 90 }]
+    changes: [{ key: routes/new, route: new, revision: 8, at: 90, topics: [route] }]
+  is: ""

@@ -132,8 +132,7 @@ pub(super) fn share(finding: &Finding<'_>, part: u64, all: u64, fate: Fate) -> S
         _ => "requests",
     };
     let target = finding.call.map(|Call { service, way, place, .. }| match (way, place) {
-        (Way::Address, Some(address)) => format!(" that passed through to `{service}` at {address}"),
-        (Way::Address, None) => format!(" that passed through to `{service}`"),
+        (Way::Address, _) => format!(" that passed through to `{service}`"),
         (_, Some(port)) => format!(" to `{service}` on port {port}"),
         (_, None) => format!(" to `{service}`"),
     });
@@ -146,7 +145,9 @@ pub(super) fn share(finding: &Finding<'_>, part: u64, all: u64, fate: Fate) -> S
         Fate::Limited => &format!("exceeded its rate limit{}", limit(finding).unwrap_or_default()),
         Fate::Cancelled => "were given up by their clients before a response",
     };
-    format!("{part} of the last {all} {unit}{} {fate}", target.unwrap_or_default())
+    let address = finding.call.filter(|call| call.way == Way::Address).and_then(|call| call.place.as_ref());
+    let address = address.map(|address| format!(", at {address}")).unwrap_or_default();
+    format!("{part} of the last {all} {unit}{} {fate}{address}", target.unwrap_or_default())
 }
 
 /// The calls that began to fail together with the application. They may be too few to count as its cause.

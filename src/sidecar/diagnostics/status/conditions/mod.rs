@@ -96,6 +96,8 @@ struct History {
     troubles: Troubles,
     recent_calls: RecentCalls,
     failures: FailureGroups,
+    /// The last check at which the store knew the age of its state, and that age. It forgets it when its role changes.
+    store_contact: Option<(Mono, Duration)>,
     is_untrusted: bool,
     /// The certificate and roots of that verdict, and when they are verified again.
     verified: (Weak<Material>, Mono),
@@ -198,7 +200,7 @@ impl Conditions {
     }
 
     fn measure(&self, history: &mut History) {
-        let Parts { state, cell, membership, identity, .. } = &*self.parts;
+        let Parts { state, cell, membership, identity, store, .. } = &*self.parts;
         let snapshot = cell.load();
         let now = clock::now();
         // Before the trends, which must still say when a request was served before the new failures.
@@ -214,6 +216,9 @@ impl Conditions {
         let connected = connections.iter().filter(|row| row.is_active()).map(ConnectionRow::ends);
         let outbound = connected.filter(|ends| ends.direction == Direction::Outbound);
         history.recent_calls.update(&snapshot, outbound.map(|ends| ends.peer), now);
+        if let Some(age) = store.as_ref().and_then(|store| store.progress().since_contact) {
+            history.store_contact = Some((now, age));
+        }
         if let Some(identity) = identity {
             let material = Arc::downgrade(&identity.mesh.material());
             if !material.ptr_eq(&history.verified.0) || now >= history.verified.1 {

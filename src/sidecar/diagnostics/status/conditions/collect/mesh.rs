@@ -107,7 +107,9 @@ impl Collector<'_> {
 
     pub(super) fn store(&self, status: Option<&StoreStatus>) -> Option<Store> {
         let store = self.parts.store.as_ref()?;
-        let silence = store.progress().since_contact.unwrap_or(self.now.since(self.parts.state.started_mono));
+        let (checked, age) =
+            self.history.store_contact.unwrap_or((self.parts.state.started_mono, Duration::ZERO));
+        let silence = store.progress().since_contact.unwrap_or(self.now.since(checked) + age);
         let mut seen = Store {
             is_external: store.embedded().is_none(),
             external_error: store.external_failure().map(|errors| errors.to_string()),
@@ -120,9 +122,6 @@ impl Collector<'_> {
             seen.keyspaces = Keyspaces { percent: usage.percent_full(), bytes, removed_bytes, max_bytes };
         }
         let Some((status, embedded)) = status.zip(store.embedded()) else { return Some(seen) };
-        if let Some(millis) = status.quorum_heard_ms {
-            seen.silent_seconds = millis / 1000;
-        }
         let services = embedded.server_services();
         seen.voters = status.voters.iter().map(|voter| voter.node.clone()).collect();
         let mut stores = Vec::<(u64, Vec<&str>)>::new();
