@@ -174,7 +174,7 @@ catalogue! {
         DiskLow = "disk-low", Warning, [], Logged, "", "free disk space";
         /// The configuration file is missing, unreadable or invalid. The sidecar keeps its previous configuration.
         ConfigurationRefused = "configuration-refused", Warning, [], Counted, "",
-            "correct the file (`outrigger status` there shows the errors); until then the previous configuration is used";
+            "correct the file (`outrigger check` there shows the errors); until then the previous configuration is used";
         /// Some changed keys of the configuration file take effect only after a restart.
         RestartAwaited = "restart-awaited", Note, [], Counted, "these changed keys require a restart: ",
             "restart the sidecar at a convenient time";
