@@ -112,10 +112,15 @@ fn format_problems(conditions: &[Condition]) -> String {
             severity.to_uppercase(),
             line(&cause.text)
         );
+        let mut remedies = vec![&cause.remedy];
         for effect in effects.extract_if(.., |effect| follows(effect, cause)) {
             text += &format!("         therefore {} ({})\n", line(&effect.text), effect.name);
+            // The store can be repaired even if the cause stays.
+            if effect.concerns == ["shared"] {
+                remedies.push(&effect.remedy);
+            }
         }
-        text += &format!("         -> {}\n", line(&cause.remedy));
+        text.extend(remedies.iter().map(|remedy| format!("         -> {}\n", line(remedy))));
     }
     text
 }

@@ -296,7 +296,11 @@ async fn quorum_loss_is_reported_by_the_status_and_raft_commands() {
     assert!(status.contains("no leader\n") && status.contains(" has NO QUORUM"), "{status}");
     assert!(!status.contains(") are running"), "{status}");
     eventually("gossip has noticed that both servers are gone", async || {
-        cli(&["status"]).1.contains("\nERROR    the store has NO QUORUM: ").then_some(())
+        let (_, status) = cli(&["status"]);
+        ["\nERROR ", "the store has NO QUORUM: ", "outrigger raft recover"]
+            .iter()
+            .all(|part| status.contains(part))
+            .then_some(())
     })
     .await;
     let (code, members) = cli(&["raft", "members"]);
