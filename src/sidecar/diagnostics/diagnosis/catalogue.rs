@@ -262,8 +262,8 @@ catalogue! {
         CallsRejected = "calls-rejected", Warning, [Outbound], Logged, "", TAP;
         /// Calls fail because one side speaks another protocol than the sidecar expects.
         ProtocolMismatch = "protocol-mismatch", Warning, [Outbound], Logged, "",
-            "if `SERVICE` does not speak HTTP, set `protocol: tcp` in the section `service` of its sidecars, or in the callers' \
-             `services` if it has none; otherwise check its log";
+            "set `service.protocol` at the sidecars of `SERVICE`, or without them `protocol` at its callers: `protocol: tcp` if it \
+             does not speak HTTP, `http2` if it speaks only that; otherwise check its log";
         /// Some endpoints of a service are unavailable.
         EndpointsOut = "endpoints-out", Warning, [Outbound], Logged, "", CHECK_ENDPOINT;
         /// At least 5 % of the recent requests to a service failed, or 25 % of the attempts, and at least five.
