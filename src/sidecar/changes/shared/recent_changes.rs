@@ -49,7 +49,7 @@ pub(super) fn record(state: &ProcessState, previous: &SharedView, writes: Vec<Wr
 /// Forgets the changes of a store that was replaced or restored, because their revisions mean nothing now.
 pub(super) fn forget(state: &ProcessState) {
     state.update(|running| {
-        running.changes = running.changes.iter().filter(|one| one.key.is_empty()).cloned().collect()
+        running.changes = running.changes.iter().filter(|one| one.key.is_empty()).cloned().collect();
     });
 }
 
