@@ -1,5 +1,5 @@
 """Machines with real systemd as process 1. Each is an overlay over the file system of this one, in its own namespaces. It has
-none of the services of this machine, and cannot change the kernel's settings. Needs root."""
+none of the services of this machine, and can change only those settings of the kernel that belong to its network. Needs root."""
 
 import contextlib
 import os
@@ -14,7 +14,8 @@ from harness.processes import end
 from harness.programs import ROOT, echo_binary, outrigger_binary
 from tools.steps import PATH
 
-# Runs in an empty directory. The loop boots the machine again whenever process 1 ends.
+# Runs in an empty directory. The loop boots the machine again whenever process 1 ends. The network namespace outlives a boot,
+# so the loop removes from it what a kernel would forget.
 PREPARE = """
 mount --make-rprivate /
 mount -t tmpfs tmpfs "$PWD"; cd "$PWD"; mkdir upper work root
@@ -28,6 +29,7 @@ while true; do
     find "$GROUP" -mindepth 1 -depth -type d -delete || true
     for name in $(cat "$GROUP/cgroup.subtree_control"); do echo "-$name" > "$GROUP/cgroup.subtree_control" || true; done
     (echo 0 > "$GROUP/cgroup.procs" && exec unshare --mount --uts --ipc --cgroup --pid --fork bash -ec "$BOOT") || sleep 0.5
+    bash -c "$FORGET" 2>/dev/null || true
 done
 """
 CLEAN = """
@@ -42,8 +44,20 @@ sed -i '/^outrigger:/d' /etc/{passwd,group,shadow,gshadow}
 useradd --system --user-group outrigger
 install -d -m 0750 -o outrigger -g outrigger /etc/outrigger /var/lib/outrigger
 """
+FORGET = """
+nft flush ruleset; conntrack -F; tc qdisc delete dev lo clsact; tc qdisc delete dev lo ingress
+for link in mesh0 docker0 podman0; do ip link delete $link; done
+for version in -4 -6; do
+    ip $version rule flush; ip $version rule add priority 32766 table main; ip $version route flush table 15006
+done
+ip rule add priority 32767 table default
+"""
+# Some settings in net/netfilter apply to all namespaces.
 BOOT = """
-mount -t proc proc proc; mount --bind -o ro proc/sys proc/sys
+mount -t proc proc proc
+mount --bind proc/sys/net proc/sys/net; mount --rbind proc/sys proc/sys; mount -o remount,bind,ro proc/sys
+test ! -d proc/sys/net/netfilter || mount --bind -o ro proc/sys/net/netfilter proc/sys/net/netfilter
+test ! -w proc/sys/kernel/panic
 mount -t sysfs -o ro sysfs sys; mount -t cgroup2 cgroup2 sys/fs/cgroup
 mount -t tmpfs -o mode=755 tmpfs run; mount -t tmpfs tmpfs tmp; mount -t tmpfs -o mode=755 tmpfs dev
 cp -a /dev/{null,zero,full,random,urandom,tty} dev/; mkdir dev/{pts,shm}; ln -s pts/ptmx dev/ptmx
@@ -61,9 +75,9 @@ class BootedMachine:
         stack.callback(end, self.network.holder)
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="outrigger-booted-"))
         cgroups = subprocess.check_output(["findmnt", "-nt", "cgroup2", "-o", "TARGET"], text=True).split()[0]
-        self.group = Path(cgroups, f"outrigger-trial-{os.getpid()}-{name}")
+        self.group = Path(cgroups, f"outrigger-trial-{self.network.pid}-{name}")
         variables = {"PATH": PATH, "NAME": name, "SOURCE": str(ROOT), "OUTRIGGER": str(outrigger_binary()),
-                     "ECHO_APP": str(echo_binary()), "CLEAN": CLEAN, "BOOT": BOOT, "GROUP": str(self.group)}
+                     "ECHO_APP": str(echo_binary()), "CLEAN": CLEAN, "BOOT": BOOT, "FORGET": FORGET, "GROUP": str(self.group)}
         self.group.mkdir()
         with self.network.inside():
             self.loop = subprocess.Popen(["unshare", "--mount", "bash", "-ec", PREPARE], cwd=folder, env=variables,
@@ -98,7 +112,6 @@ class BootedMachine:
 
     def reboot(self) -> None:
         """As after a loss of power. The firewall is empty then, but the addresses of the network stay."""
-        self.run("outrigger iptables remove; nft flush ruleset; ip link delete mesh0 || true")
         os.kill(self.pid, signal.SIGKILL)
         self.wait_for_boot()
 
