@@ -122,6 +122,9 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
   tcp_idle_timeout: 1h
   # With `true`, the sidecar accepts connections that `outrigger iptables` redirects, for IPv4 and IPv6.     restart
   transparent: false
+  # Which outbound connections `outrigger iptables` redirects: `all`, or with `mesh` only those to `NAME.mesh` and to the addresses
+  # of members. `mesh` needs `dns`, and `outrigger iptables watch` must run
+  capture: all
   # With `true` and `transparent`, servers on this machine see the addresses of their callers, and `connect()` fails if the
   # destination does not accept. Needs the capability CAP_NET_RAW, and `outrigger iptables apply -c` with this file.     restart
   preserve_source: false

@@ -126,6 +126,8 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.CLUSTERS, "egress --only names_without_a_list list_of_hosts with_preserve_source audit_then_enforce "
                              "without_passthrough"),
         Entry(Lane.ALONE, "stateful", limit_seconds=1200),
+        Entry(Lane.ALONE, "stateful --capture-all", limit_seconds=1200),
+        Entry(Lane.ALONE, "coexistence", limit_seconds=1800),
         quick(Lane.CLUSTERS, "gone_peers"),
         Entry(Lane.CLUSTERS, "capture_guide"),
         Entry(Lane.CLUSTERS, "late_network"),

@@ -149,15 +149,17 @@ pub(super) struct Source {
     /// Whether the address is that of another machine, which needs CAP_NET_RAW.
     pub(super) is_foreign: bool,
     pub(super) ttl: Option<u8>,
+    /// Whether the handshake is reset instead of completed, as by [`knock`](crate::knock).
+    pub(super) only_knocks: bool,
 }
 
 impl Source {
     const fn own(ip: IpAddr) -> Self {
-        Self { ip, is_foreign: false, ttl: None }
+        Self { ip, is_foreign: false, ttl: None, only_knocks: false }
     }
 
     pub(super) const fn foreign(ip: IpAddr) -> Self {
-        Self { ip, is_foreign: true, ttl: None }
+        Self { ip, is_foreign: true, ttl: None, only_knocks: false }
     }
 }
 
@@ -196,6 +198,9 @@ async fn connect_from(source: Source, port: u16, destination: SocketAddr) -> io:
         None => {}
         Some(ttl) if source.ip.is_ipv4() => options.set_ttl_v4(ttl)?,
         Some(ttl) => options.set_unicast_hops_v6(ttl)?,
+    }
+    if source.only_knocks {
+        super::knock::prepare(&socket)?;
     }
     socket.bind(SocketAddr::new(source.ip, port))?;
     socket.connect(destination).await.map_err(|error| match error.kind() {

@@ -12,10 +12,14 @@ use tokio::net::TcpSocket;
 /// The kernel's error: the port is closed, or a firewall rejects the connection.
 pub async fn knock(address: SocketAddr) -> io::Result<()> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // Linux then delays the last packet of the handshake, and closes the socket with a reset.
-    SockRef::from(&socket).set_tcp_quickack(false)?;
-    SockRef::from(&socket).set_linger(Some(Duration::ZERO))?;
+    prepare(&socket)?;
     socket.connect(address).await.map(drop)
+}
+
+/// Lets Linux delay the last packet of the handshake, and close the socket with a reset.
+pub(super) fn prepare(socket: &TcpSocket) -> io::Result<()> {
+    SockRef::from(socket).set_tcp_quickack(false)?;
+    SockRef::from(socket).set_linger(Some(Duration::ZERO))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 mod accept;
 mod arrival;
 mod batch;
+pub mod capture;
 pub mod descriptors;
 mod dial;
 mod keepalive;
@@ -44,7 +45,7 @@ pub use original::{canonical, local_address, original_destination, redirects_vir
 pub use read_ahead::{BULK_IO_SIZE, ReadAhead};
 pub use route::arrival_filters;
 pub use sock_diag::{SockDiag, SocketOwner};
-pub use source::{SourceProblem, dial_as_caller, source_problem};
+pub use source::{SourceProblem, dial_as_caller, is_closed_for, source_problem};
 pub use stream::Stream;
 pub use syn_gate::{HeldSyn, SynGate};
 pub use unix::{SocketFile, UnixError, bind_unix};

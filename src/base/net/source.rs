@@ -26,6 +26,8 @@ const CALLER_PORTS: RangeInclusive<u16> = 32768..=65535;
 /// A connection within the machine is made at once, unless the server's backlog is full or the rules are missing.
 const PATIENCE: Duration = Duration::from_millis(100);
 const TEST_TIMEOUT: Duration = Duration::from_millis(200);
+/// Long enough for two repeated SYNs, in case the server's backlog is full.
+const KNOCK_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a failure is reported if no connection follows that succeeds.
 const FAILURE_MEMORY: Duration = Duration::from_secs(60);
 /// The dummy address of RFC 7600, which no host has.
@@ -101,6 +103,28 @@ pub async fn dial_as_caller(
         Some(dialed) => dialed,
         None => connecting.await,
     })
+}
+
+/// Whether the machine's own firewall would have kept `caller` from `called`, had the connection not been redirected. False if this
+/// machine cannot tell. The server normally notices nothing. Cancel-safe.
+pub async fn is_closed_for(caller: IpAddr, called: SocketAddr) -> bool {
+    let is_ready =
+        FAMILIES[usize::from(caller.is_ipv6())].is_ready.load(Relaxed) || missing_part(caller).is_none();
+    if !is_ready || !is_routable(&caller) {
+        return false;
+    }
+    let Some(arrival) = arrival::Arrival::of(caller, called.ip()) else { return false };
+    let source = Source { ttl: Some(arrival.ttl), only_knocks: true, ..Source::foreign(caller) };
+    let knocked = with_timeout(KNOCK_TIMEOUT, || connect_from_ports(source, CALLER_PORTS, called)).await;
+    arrival.record(!matches!(knocked, Err(DialError::TimedOut(_))));
+    match knocked {
+        Ok(_) => false,
+        // The application may listen only on loopback.
+        Err(DialError::Refused(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            sock_diag::SockDiag::new().is_ok_and(|kernel| kernel.has_listener(called) == Some(true))
+        }
+        Err(_) => true,
+    }
 }
 
 /// Tests what [`dial_as_caller`] and [`Arrival`](crate::Arrival) need, and lets them know the result. No packet leaves the

@@ -21,7 +21,7 @@ use super::{
     is_local_ip,
     syn::{self, QUESTION_MAGIC, Seen, Syn},
 };
-use outrigger_types::preserve_source::HELD_MARK;
+use outrigger_types::preserve_source::{HELD_MARK, MARK_MASK};
 
 /// A SYN is remembered until between one and two times this many others have followed: as many as a listener's backlog.
 const GENERATION_SIZE: usize = 4096;
@@ -238,10 +238,11 @@ impl Wire {
 }
 
 /// Returns the classic BPF program that accepts marked SYNs and answers, on the loopback interface only.
-fn filter(header_len: u32) -> [SockFilter; 10] {
+fn filter(header_len: u32) -> [SockFilter; 11] {
     const LOAD_WORD: u16 = 0x20;
     const LOAD_HALF: u16 = 0x28;
     const LOAD_BYTE: u16 = 0x30;
+    const AND: u16 = 0x54;
     const IF_EQUAL: u16 = 0x15;
     const RETURN: u16 = 0x06;
     /// SKF_AD_IFINDEX and SKF_AD_MARK.
@@ -252,8 +253,9 @@ fn filter(header_len: u32) -> [SockFilter; 10] {
     // Code, instructions to skip if true and if false, operand.
     [
         (LOAD_WORD, 0, 0, INTERFACE),
-        (IF_EQUAL, 0, 7, LOOPBACK),
+        (IF_EQUAL, 0, 8, LOOPBACK),
         (LOAD_WORD, 0, 0, MARK),
+        (AND, 0, 0, MARK_MASK),
         (IF_EQUAL, 4, 0, HELD_MARK),
         (LOAD_BYTE, 0, 0, protocol_at),
         (IF_EQUAL, 0, 3, icmp),

@@ -2,14 +2,17 @@
 
 use std::{collections::BTreeMap, net::Ipv6Addr, ops::RangeInclusive};
 
+/// The bits of a mark that Outrigger uses. Cilium, Podman, Kubernetes, Calico and Tailscale test higher ones. The marks of release
+/// 0.4 have the same low bits, so open connections survive an upgrade.
+pub const MARK_MASK: u32 = 0xff;
 /// The mark of a redirected SYN that waits for the sidecar.
-pub const HELD_MARK: u32 = 15001;
-/// The mark, the conntrack zone and the routing table of connections that the sidecar opens from the address of a caller.
-pub const CALLER_MARK: u32 = 15006;
+pub const HELD_MARK: u32 = 0x99;
+/// The mark of connections that the sidecar opens from the address of a caller.
+pub const CALLER_MARK: u32 = 0x9e;
 /// An address of the discard prefix (RFC 6666). A route to it shows the sidecar that the routing rules for IPv6 exist.
 pub const TEST_ADDRESS_V6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1);
 /// The mark of a SYN with one of [`ARRIVAL_TTLS`].
-pub const ARRIVAL_MARK: u32 = 15007;
+pub const ARRIVAL_MARK: u32 = 0x9f;
 /// The values of [`Arrivals::ttl_of`]. No system uses one of them by default.
 pub const ARRIVAL_TTLS: RangeInclusive<u8> = 160..=223;
 /// The priorities of the filters of `tc` on the loopback interface, for IPv4 and IPv6.

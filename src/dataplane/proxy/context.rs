@@ -149,6 +149,15 @@ impl Worker {
         }
     }
 
+    /// Like [`Self::wait_for_drain`], for a connection that has carried nothing. One that the application opens during the drain
+    /// gets the time for its first bytes.
+    pub(crate) async fn wait_to_close_unused(&self, side: Direction) {
+        if side == Direction::Outbound && self.is_outbound_draining.get() {
+            Box::pin(tokio::time::sleep(std::time::Duration::from_secs(1))).await;
+        }
+        self.wait_for_drain(side).await;
+    }
+
     /// Returns the metrics name of clients on `side` without a verified identity: on the outbound side, the
     /// application.
     pub(crate) fn anonymous_label(&self, side: Direction) -> &CallerLabel {

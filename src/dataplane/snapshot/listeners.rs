@@ -28,6 +28,8 @@ pub struct ListenersParams {
     pub detect_timeout: Option<Duration>,
     /// Whether connections are redirected by a firewall, so that their original destination has to be determined.
     pub transparent: bool,
+    /// Which outbound connections the firewall should redirect.
+    pub capture: CaptureScope,
     /// Address of the DNS server for the names of services; `None` disables it.
     pub dns: Option<SocketAddr>,
     /// Whether servers see the addresses of their callers, and `connect()` fails as it would directly. Only with `transparent`.
@@ -94,6 +96,15 @@ impl MtlsParams {
     }
 }
 
+/// Which outbound connections the firewall should redirect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CaptureScope {
+    /// Those to any destination.
+    All,
+    /// Those to the names and the members of the mesh, unless other settings need all.
+    Mesh,
+}
+
 /// Which clients the inbound listener accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MtlsMode {
@@ -126,6 +137,12 @@ pub struct ListenerParams {
 }
 
 impl ListenersParams {
+    /// Whether connections to hosts outside the mesh bypass the sidecar, as long as there is no list of allowed hosts.
+    pub fn captures_only_mesh(&self) -> bool {
+        self.capture == CaptureScope::Mesh
+            && self.outbound.as_ref().is_some_and(|listener| listener.passthrough)
+    }
+
     /// Returns the HTTP listener on `side`.
     pub fn listener(&self, side: Direction) -> Option<&ListenerParams> {
         match side {

@@ -106,8 +106,8 @@ impl AcceptedPorts {
 pub struct SidecarLive {
     /// Time of the response in milliseconds, above 20 bits for its content; 0 without a response.
     response: AtomicU64,
-    /// Epoch of our certificate that was last presented to it.
-    presented_epoch: AtomicU64,
+    /// The epoch of our newest certificate, with each source address from which that was presented to it.
+    presented: Mutex<Vec<(u64, Option<IpAddr>)>>,
     /// When it last failed to respond, in milliseconds.
     failed_at: AtomicU64,
     /// When its claim to its address was first tested, and when it may be tested again, in milliseconds.
@@ -164,14 +164,15 @@ impl SidecarLive {
         self.next_test.store(now + now.saturating_sub(first).clamp(MIN_TEST_PAUSE, MAX_TEST_PAUSE), Relaxed);
     }
 
-    /// Returns true to one caller if our certificate of this epoch was not presented yet; that caller presents it.
-    pub fn claim_proof(&self, epoch: u64) -> bool {
-        self.presented_epoch.swap(epoch, Relaxed) != epoch
-    }
-
-    /// Records that the certificate was not presented after all.
-    pub fn release_proof(&self) {
-        self.presented_epoch.store(u64::MAX, Relaxed);
+    /// Gives one caller the task to present our certificate of this epoch from `source`, unless that is done.
+    pub fn claim_proof(&self, epoch: u64, source: Option<IpAddr>) -> Option<Proof<'_>> {
+        let mut presented = self.presented.lock().unwrap_or_else(PoisonError::into_inner);
+        presented.retain(|(its, _)| *its == epoch);
+        if presented.contains(&(epoch, source)) {
+            return None;
+        }
+        presented.push((epoch, source));
+        Some(Proof { live: self, unfinished: Some((epoch, source)) })
     }
 
     /// Records a response at `now`.
@@ -184,6 +185,27 @@ impl SidecarLive {
             }
         };
         self.response.store(millis(now) << SHIFT_TIME | flags, Relaxed);
+    }
+}
+
+/// The task to present a certificate. If it is dropped unfinished, the next caller gets it.
+#[derive(Debug)]
+pub struct Proof<'a> {
+    live: &'a SidecarLive,
+    unfinished: Option<(u64, Option<IpAddr>)>,
+}
+
+impl Proof<'_> {
+    /// Records that the sidecar has seen the certificate.
+    pub fn finish(mut self) {
+        self.unfinished = None;
+    }
+}
+
+impl Drop for Proof<'_> {
+    fn drop(&mut self) {
+        let mut presented = self.live.presented.lock().unwrap_or_else(PoisonError::into_inner);
+        presented.retain(|one| Some(*one) != self.unfinished);
     }
 }
 
@@ -228,6 +250,11 @@ impl Sidecars {
             Some(sidecars) => sidecars,
             None => self.holder(ip).map(std::slice::from_ref).unwrap_or_default(),
         }
+    }
+
+    /// The addresses that are known to have a sidecar.
+    pub fn machines(&self) -> impl Iterator<Item = IpAddr> {
+        self.by_machine.keys().copied()
     }
 
     /// The sidecars through which a call to `destination` goes. The metrics of a sidecar must stay readable when its mutual TLS
@@ -325,6 +352,16 @@ impl Sidecars {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_certificate_is_presented_once_from_each_address_and_again_after_a_failure() {
+        let (live, second) = (SidecarLive::default(), Some(IpAddr::from([10, 0, 0, 2])));
+        live.claim_proof(1, None).unwrap().finish();
+        drop(live.claim_proof(1, second).unwrap());
+        live.claim_proof(1, second).unwrap().finish();
+        assert!(live.claim_proof(1, None).is_none() && live.claim_proof(1, second).is_none());
+        assert!(live.claim_proof(2, second).is_some());
+    }
 
     #[test]
     fn the_accepted_ports_of_a_sidecar_expire_after_the_ttl() {

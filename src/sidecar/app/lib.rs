@@ -4,6 +4,7 @@
 
 mod admin_handlers;
 mod admin_sockets;
+mod capture;
 mod config_file;
 pub mod files;
 mod kubernetes;

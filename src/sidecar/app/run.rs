@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use super::{
     admin_handlers,
     admin_sockets::AdminSockets,
+    capture,
     config_file::LoadedFile,
     kubernetes::{self, Kubernetes},
     mesh::{self, FactSources},
@@ -184,6 +185,7 @@ async fn start(
     process.tasks.spawn("spans", exporter.run(process.drain.watch()));
     let (claims, claim_requests) = RunClaims::new();
     start_dns(&bundle, &cell, &kept, process)?;
+    capture::start(&cell, &publisher, members.clone(), process);
     let (plane, tcp, limits) =
         start_plane((&cell, &publisher), tls.clone(), &access_log, queue, claims, &kept, process)?;
     let failed_lookups = publisher.failed_lookups.clone();

@@ -57,7 +57,14 @@ impl Changes {
         });
         handlers.policies.register(self, |own| {
             let running = own.state.running();
-            Ok(shared::policies(&running.bundle, &running.shared))
+            let mut list = shared::policies(&running.bundle, &running.shared);
+            let name = running.pending_policy().unwrap_or(&running.bundle.directory.local.name);
+            for item in
+                list.items.iter_mut().filter(|item| running.is_list_pending() && item.entry.name == name)
+            {
+                item.entry.state = Some("pending".to_owned());
+            }
+            Ok(list)
         });
         handlers.rate_limits.register(self, |own| {
             let (running, snapshot) = (own.state.running(), own.cell.load());

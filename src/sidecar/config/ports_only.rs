@@ -12,15 +12,17 @@ use super::{
 };
 
 /// The keys that the rules depend on. Items of a list have the path of the list.
-const PORT_KEYS: [&str; 17] = [
+const PORT_KEYS: [&str; 19] = [
     "/service/address",
     "/listeners/transparent",
+    "/listeners/capture",
     "/listeners/preserve_source",
     "/listeners/inbound/enabled",
     "/listeners/inbound/address",
     "/listeners/inbound/passthrough",
     "/listeners/outbound/enabled",
     "/listeners/outbound/address",
+    "/listeners/outbound/passthrough",
     "/listeners/tcp/address",
     "/listeners/dns",
     "/mtls/mode",

@@ -67,6 +67,8 @@ impl Lifecycle {
             self.waits_for("the endpoints of other services");
             within(DISCOVERY_TIMEOUT, || self.knows_endpoints(mesh)).await;
         }
+        self.waits_for("the firewall to redirect connections to the members");
+        within(DISCOVERY_TIMEOUT, || self.state.running().capture.lacks_members_since.is_none()).await;
     }
 
     async fn enter_service(&self) {

@@ -106,6 +106,8 @@ pub struct Running {
     pub lacks_descriptors: bool,
     /// Whether a client has recently found a listener at its `max_connections`.
     pub has_full_listener: bool,
+    /// What the firewall captures.
+    pub capture: CaptureState,
     /// Bound address of the inbound listener.
     pub inbound: Option<SocketAddr>,
     /// Bound address of the outbound listener.
@@ -132,6 +134,31 @@ pub struct Running {
     pub shared: Arc<SharedView>,
     /// The latest changes that concern this sidecar, the newest first.
     pub changes: Arc<[Change]>,
+}
+
+impl Running {
+    /// Whether there is a list of allowed hosts, but the firewall does not redirect the connections that it is about.
+    pub fn is_list_pending(&self) -> bool {
+        self.bundle.directory.local.egress.is_some()
+            && self.bundle.listeners.dns.is_some()
+            && !self.capture.takes_hosts
+    }
+
+    /// The name of the policy that has such a list.
+    pub fn pending_policy(&self) -> Option<&str> {
+        self.bundle.directory.local.egress.as_ref().filter(|_| self.is_list_pending())?.policy.as_deref()
+    }
+}
+
+/// How far the firewall's rules follow the sidecar. Only a sidecar with `listeners.dns` knows.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CaptureState {
+    /// Whether there is a list of allowed hosts, and connections to all hosts are redirected.
+    pub takes_hosts: bool,
+    /// Since when connections to some members are not redirected.
+    pub lacks_members_since: Option<Mono>,
+    /// Whether the machine's own rules for outbound connections block or miss what is, or should be, redirected.
+    pub conflicts_with_firewall: bool,
 }
 
 /// A machine that takes no part in the mesh, although it has neither left nor been removed.
@@ -195,6 +222,7 @@ impl ProcessState {
             overloaded: false,
             lacks_descriptors: false,
             has_full_listener: false,
+            capture: CaptureState::default(),
             inbound: None,
             outbound: None,
             tcp: Vec::new(),

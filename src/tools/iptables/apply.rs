@@ -5,9 +5,10 @@ use std::fs;
 use super::{
     change::FirewallRules,
     networks::Family,
+    preserve,
     rules::RedirectRules,
     sockets::Sockets,
-    tools::{FirewallBackend, Flavor, Tool, ToolError, backends},
+    tools::{FirewallBackend, Flavor, Tool, ToolError, backends, run},
 };
 
 /// IPv6 addresses of this machine; the file does not exist if the kernel has no IPv6.
@@ -92,7 +93,7 @@ struct FirewallChange {
 /// If a tool fails; the error describes which rules are active.
 pub(super) fn apply(desired: &RedirectRules, tool: Tool, ipv6: Ipv6) -> Result<ChangeSummary, ChangeError> {
     let mut summary = ChangeSummary::default();
-    let (primary, before) = choose_backend(tool)?;
+    let (primary, before) = choose_backend(desired, tool)?;
     let has_ipv6 = fs::metadata(IPV6_ADDRESSES).is_ok();
     match ipv6 {
         Ipv6::Required if !has_ipv6 => return Err(ChangeError::NoIpv6),
@@ -124,7 +125,7 @@ pub(super) fn apply(desired: &RedirectRules, tool: Tool, ipv6: Ipv6) -> Result<C
             Err(_) => {}
         }
     }
-    let used = if primary == FirewallBackend::Nft { Tool::Nft } else { Tool::Any };
+    let used = if primary == FirewallBackend::Nft { Tool::Nft } else { Tool::Iptables };
     for backend in backends().into_iter().filter(|backend| !backend.belongs_to(used)) {
         // Tools that cannot list their rules are skipped, because the new rules were made with another one.
         let Ok(before) = backend.read() else { continue };
@@ -198,19 +199,35 @@ pub(super) fn find_installed(
 }
 
 /// Returns the place for new rules, and its current rules.
-fn choose_backend(tool: Tool) -> Result<(FirewallBackend, FirewallRules), ToolError> {
+fn choose_backend(
+    desired: &RedirectRules,
+    tool: Tool,
+) -> Result<(FirewallBackend, FirewallRules), ToolError> {
     let iptables = FirewallBackend::Iptables(Flavor::Default, Family::V4);
     let nft = || FirewallBackend::Nft.read().map(|before| (FirewallBackend::Nft, before));
-    if tool == Tool::Nft {
+    // The kernel may lack nftables, or one of its modules.
+    let nft_works = || run("nft", &["--check", "-f", "-"], &nft_script(desired, true)).is_ok();
+    if tool == Tool::Nft || (tool == Tool::Any && nft_works()) {
         return nft();
     }
     match iptables.read() {
         Ok(before) => Ok((iptables, before)),
-        Err(error) if error.means_no_rules() => nft().map_err(|other| match other {
+        Err(error) if tool == Tool::Any && error.means_no_rules() => nft().map_err(|other| match other {
             ToolError::Missing(_) => error,
             other => other,
         }),
         Err(error) => Err(error),
+    }
+}
+
+/// Formats the rules for `nft -f`, for a machine with or without Outrigger rules.
+pub(super) fn nft_script(desired: &RedirectRules, ipv6: bool) -> String {
+    let script = FirewallRules::Table(String::new()).script(&FirewallRules::Table(desired.nft(ipv6)));
+    let families = if ipv6 { &Family::ALL[..] } else { &[Family::V4] };
+    if desired.preserves_source {
+        script + &preserve::print(desired, FirewallBackend::Nft, families)
+    } else {
+        script
     }
 }
 

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fmt::Write as _};
 
 use super::{
     networks::Family,
-    tools::{ToolError, run},
+    tools::{ToolError, run, run_words},
 };
 use outrigger_types::{
     CollectMap as _,
@@ -144,7 +144,7 @@ fn place(family: Family) -> String {
 }
 
 fn tc(command: &str) -> Result<String, ToolError> {
-    run("tc", &command.split(' ').collect::<Vec<_>>(), "")
+    run_words("tc", command)
 }
 
 #[cfg(test)]

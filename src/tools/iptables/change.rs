@@ -1,7 +1,11 @@
 //! Computes the change from the installed rules to the wanted rules: one script per place, which the tool applies
 //! atomically. A rollback works the same way. Applying the rules twice has the same result as applying them once. Pure.
 
-use std::{collections::BTreeMap, fmt::Write as _};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+    net::IpAddr,
+};
 
 use super::{
     networks::Family,
@@ -33,17 +37,17 @@ pub(super) struct Chains {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Jump {
     line: String,
-    /// Position in the chain, from 1; `None` means the end.
-    at: Option<usize>,
+    /// Position in the chain, from 1.
+    at: usize,
 }
 
 impl FirewallRules {
-    /// Returns the wanted rules for iptables.
+    /// Returns the wanted rules for iptables. The jumps come first, or Docker would forward its published ports past them.
     pub(super) fn wanted(wanted: &RedirectRules, family: Family) -> Self {
         let rules = |chain: &Chain| (chain.name().to_owned(), wanted.iptables(*chain, family));
         let chains = wanted.chains();
         Self::Chains(Chains {
-            jumps: chains.iter().map(|chain| Jump { line: chain.jump(), at: None }).collect(),
+            jumps: chains.iter().map(|chain| Jump { line: chain.jump(), at: 1 }).collect(),
             chains: chains.iter().map(rules).collect(),
         })
     }
@@ -67,7 +71,7 @@ impl FirewallRules {
             let number = numbers.entry(chain).or_default();
             *number += 1;
             if line.rsplit_once(" -j ").is_some_and(|(_, target)| is_own_chain(target)) {
-                owned.jumps.push(Jump { line: line.to_owned(), at: Some(*number) });
+                owned.jumps.push(Jump { line: line.to_owned(), at: *number });
             }
         }
         Self::Chains(owned)
@@ -92,6 +96,18 @@ impl FirewallRules {
             Self::Chains(owned) => !owned.jumps.is_empty(),
             Self::Table(text) => text.contains(" jump "),
         }
+    }
+
+    /// Returns whether a rule of another program comes before a jump.
+    pub(super) fn is_overtaken(&self) -> bool {
+        matches!(self, Self::Chains(owned) if owned.jumps.iter().any(|jump| jump.at > 1))
+    }
+
+    /// Returns the addresses in the sets of nft, which stand before the chains.
+    pub(super) fn elements(&self) -> BTreeSet<IpAddr> {
+        let Self::Table(text) = self else { return BTreeSet::new() };
+        let words = text.split_whitespace().take_while(|word| *word != "chain");
+        words.filter_map(|word| word.trim_end_matches(',').parse().ok()).collect()
     }
 
     /// Returns the jumps into the Outrigger chains and their rules, one per line.
@@ -162,29 +178,11 @@ impl Chains {
         // Declaring a chain creates it, or flushes it.
         lines.extend(target.names().chain(obsolete.iter().copied()).map(|name| format!(":{name} - [0:0]")));
 
-        let mut missing: Vec<&Jump> = target.jumps.iter().collect();
-        let mut replaced: Vec<&Jump> = Vec::new();
-        for jump in &self.jumps {
-            match missing.iter().position(|wanted| wanted.line == jump.line) {
-                Some(found) => _ = missing.remove(found),
-                // A duplicate, a jump in another form, or a jump to a chain that is removed.
-                None => {
-                    lines.push(jump.line.replacen("-A", "-D", 1));
-                    replaced.push(jump);
-                }
-            }
-        }
+        let has_jumps = self.jumps == target.jumps;
+        lines.extend(self.jumps.iter().filter(|_| !has_jumps).map(|jump| jump.line.replacen("-A", "-D", 1)));
         lines.extend(target.chains.iter().flat_map(|(_, rules)| rules).cloned());
-        // Jumps come last, so that no connection enters an incomplete chain. A new jump takes the position of the old
-        // one, because the order relative to the rules of others may matter.
-        for jump in missing {
-            let before = replaced.iter().find(|old| old.target() == jump.target()).and_then(|old| old.at);
-            let inserted = jump.at.or(before).and_then(|at| {
-                let (chain, rest) = jump.line.strip_prefix("-A ")?.split_once(' ')?;
-                Some(format!("-I {chain} {at} {rest}"))
-            });
-            lines.push(inserted.unwrap_or_else(|| jump.line.clone()));
-        }
+        // Jumps come last, so that no connection enters an incomplete chain.
+        lines.extend(target.jumps.iter().filter(|_| !has_jumps).filter_map(Jump::insertion));
         lines.extend(obsolete.iter().map(|name| format!("-X {name}")));
         lines.push("COMMIT".to_owned());
         lines.join("\n") + "\n"
@@ -196,8 +194,9 @@ impl Chains {
 }
 
 impl Jump {
-    fn target(&self) -> Option<&str> {
-        self.line.rsplit_once(" -j ").map(|(_, target)| target)
+    fn insertion(&self) -> Option<String> {
+        let (chain, rest) = self.line.strip_prefix("-A ")?.split_once(' ')?;
+        Some(format!("-I {chain} {} {rest}", self.at))
     }
 }
 

@@ -8,12 +8,11 @@ use std::{
 use super::{
     RuleArgs,
     apply::Ipv6,
+    neighbours::Neighbours,
     networks::Family,
     ports::{InboundPorts, Ports},
-    preserve,
     rules::{OWN_PORTS, RedirectRules, non_loopback},
     sockets::Sockets,
-    tools,
     users::User,
 };
 use outrigger_config::{self as config, Config, FileSource, ProcessEnvironment, Style};
@@ -22,6 +21,7 @@ use outrigger_console::{
     failure::{Failure, context},
     layout::Layout,
 };
+use outrigger_net::capture::{self, OutputFilter, REQUEST_FILE, Request};
 use outrigger_types::{DNS_PORT, EndpointAddress};
 
 /// Default ports of the listeners.
@@ -54,6 +54,7 @@ pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Resu
         desired.skip_inbound = desired.skip_inbound.with(local.map(|port| port..=port));
         desired.own_ports = Ports::default();
     }
+    let mut is_strict = true;
     if let Some(file) = &args.config {
         let bundle = read(file)?;
         apply_config(&mut desired, &bundle, warnings)?;
@@ -63,7 +64,7 @@ pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Resu
         }
         // Strict mTLS closes all local ports to clients without a certificate, except the open ones.
         let mtls = &bundle.listeners.mtls;
-        let is_strict = mtls.is_strict();
+        is_strict = mtls.is_strict();
         desired.skip_inbound = desired.skip_inbound.with(mtls.open_ports.iter().map(|port| *port..=*port));
         if let (None, Some((_, ports))) = (&args.inbound_ports, &mut desired.inbound) {
             *ports = ports_to_serve(&bundle, is_strict);
@@ -88,11 +89,71 @@ pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Resu
         }
         warnings.push(error);
     }
-    desired.has_input_filter = preserve::has_other_ports(&desired) && tools::filters_input();
+    desired.neighbours = Neighbours::read(desired.outbound);
+    read_members(&mut desired, warnings);
+    warnings.extend(output_filter_warning(&desired));
+    if desired.neighbours.filter_input && desired.inbound.is_some() && !is_strict && !desired.preserves_source
+    {
+        warnings.push(
+            "without `listeners.preserve_source`, the firewall of this machine no longer closes the redirected ports".to_owned(),
+        );
+    }
     if desired.users.contains(&User(0)) {
         warnings.push("--uid 0: connections of all root processes bypass the sidecar".to_owned());
     }
     Ok(desired)
+}
+
+/// Returns the `active` rules with those changes of the file that the sidecar applies without a restart.
+///
+/// # Errors
+/// If the file is invalid.
+pub(super) fn reloaded_rules(args: &RuleArgs, active: &RedirectRules) -> Result<RedirectRules, Failure> {
+    let mut rules = active.clone();
+    if !args.config.as_deref().map(read).transpose()?.is_some_and(|bundle| bundle.reload.watch) {
+        return Ok(rules);
+    }
+    let new = desired_rules(args, &mut Vec::new())?;
+    if let (Some((_, ports)), Some((_, new_ports))) = (&mut rules.inbound, new.inbound) {
+        (*ports, rules.skip_inbound) = (new_ports, new.skip_inbound);
+        (rules.app_port, rules.application) = (new.app_port, new.application);
+    }
+    // The sidecar keeps most of its listeners until its restart, and lists the members only while it has `dns`.
+    rules.own_ports = rules.own_ports.with(new.own_ports.0);
+    if rules.has_virtual_addresses && new.has_virtual_addresses {
+        (rules.request_file, rules.has_host_list) = (new.request_file, new.has_host_list);
+    }
+    Ok(rules)
+}
+
+/// Sets the destinations to those that the sidecar asks for. A list of hosts must not switch the machine's own rules off.
+pub(super) fn read_members(rules: &mut RedirectRules, warnings: &mut Vec<String>) {
+    rules.members = None;
+    let Some(file) = &rules.request_file else { return };
+    match capture::read::<Request>(file).map(Option::unwrap_or_default) {
+        Ok(Request { scope, .. }) => {
+            let may_widen = rules.neighbours.output_filter == OutputFilter::Compatible;
+            let is_widened = (scope.everything || rules.has_host_list) && may_widen;
+            rules.members = (!is_widened).then_some(scope.members);
+        }
+        Err(error) => warnings.push(format!(
+            "all destinations are redirected, because {} cannot be read: {error}",
+            file.display()
+        )),
+    }
+}
+
+fn output_filter_warning(rules: &RedirectRules) -> Option<String> {
+    let port = rules.outbound?;
+    let consequence = match rules.neighbours.output_filter {
+        OutputFilter::Compatible => return None,
+        OutputFilter::Bypassed => "its rules for destinations no longer apply to them",
+        OutputFilter::Blocking => "it blocks them",
+    };
+    Some(format!(
+        "the firewall of this machine sees captured connections go to port {port} of loopback, so {consequence}; add a rule for \
+         that port, such as `ufw allow out to 127.0.0.1 port {port} proto tcp`"
+    ))
 }
 
 /// Compares the rules with the processes that are listening now. Without listeners there is nothing to compare.
@@ -142,7 +203,7 @@ pub(super) fn format_users(users: &[User]) -> String {
     names.join(", ")
 }
 
-fn read(file: &Path) -> Result<Config, Failure> {
+pub(super) fn read(file: &Path) -> Result<Config, Failure> {
     let name = file.display();
     let text = FileSource::new(file)
         .read()
@@ -203,6 +264,17 @@ fn apply_config(
     desired.outbound = port(outbound, "outbound", reached_outbound, "127.0.0.1:15001")?;
     desired.inbound = inbound.and_then(|port| desired.inbound.take().map(|(_, ports)| (port, ports)));
     desired.has_virtual_addresses = listeners.dns.is_some();
+    let directory = bundle
+        .mesh
+        .as_ref()
+        .and_then(|mesh| mesh.data_dir.as_ref())
+        .filter(|_| listeners.captures_only_mesh());
+    desired.request_file = directory.map(|directory| directory.join(REQUEST_FILE));
+    if desired.request_file.as_ref().is_some_and(|file| file.is_relative()) {
+        return Err(Failure::failed("`listeners.capture: mesh` needs an absolute path in `mesh.data_dir`")
+            .with_hint("write the whole path, without a variable"));
+    }
+    desired.has_host_list = bundle.directory.local.egress.is_some();
     let tcp = listeners.tcp.iter().map(|listener| listener.address);
     let others = control_addresses(bundle).chain(tcp).map(|address| address.port());
     let own_ports = inbound.into_iter().chain(desired.outbound).chain(others).filter(|port| *port != 0);

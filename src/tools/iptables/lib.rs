@@ -1,5 +1,6 @@
 //! `outrigger iptables`: firewall rules that redirect the connections of an unmodified application through the sidecar.
-//! from_config.rs decides what to redirect, rules.rs creates the rules, change.rs and apply.rs install them.
+//! from_config.rs decides what to redirect, rules.rs creates the rules, change.rs and apply.rs install them, and watch.rs
+//! keeps them in force.
 
 #![expect(missing_docs, reason = "clap would show a doc comment as help")]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
@@ -7,28 +8,38 @@
 mod apply;
 mod arrival;
 mod change;
+mod events;
 mod from_config;
+mod install;
+mod neighbours;
 mod networks;
 mod parse;
 mod ports;
 mod preserve;
+pub mod preview;
+mod purge;
+mod record;
+mod routes;
 mod rules;
 mod sockets;
 mod status;
+mod tailscale;
 mod tools;
+pub mod units;
 mod users;
 mod watch;
 
 use std::path::PathBuf;
 
+use serde::{Deserialize, Serialize};
+
 use self::{
-    apply::{ChangeError, ChangeSummary, Ipv6},
+    apply::{ChangeError, Ipv6},
     change::{Chains, FirewallRules},
-    from_config::{check_sockets, desired_rules},
+    from_config::desired_rules,
     networks::{Family, Network},
     ports::{InboundPorts, Ports},
     rules::RedirectRules,
-    sockets::Sockets,
     tools::{FirewallBackend, Flavor, Tool},
     users::User,
 };
@@ -61,18 +72,30 @@ pub enum IptablesCommand {
     /// Apply the firewall rules; safe to run again
     Apply(RuleArgs),
     /// Remove the firewall rules, regardless of the tool that made them; succeeds if there are none
-    Remove(ToolArgs),
+    Remove(RemoveArgs),
     /// Compare the active firewall rules with those that `apply` would create with the same flags
     Status(StatusArgs),
-    /// Extend the rules for `listeners.preserve_source` to each new network interface; runs until it is stopped
+    /// Keep the rules of the last `apply` in force while members, interfaces and the configuration change
     Watch,
 }
 
 #[derive(clap::Args, Debug)]
+pub struct RemoveArgs {
+    #[command(flatten)]
+    tool: ToolArgs,
+    /// Turn capture off for good: also remove the keys and the units of `--capture`, and restart the sidecar
+    #[arg(long, conflicts_with = "no_ipv6")]
+    purge: bool,
+}
+
+#[derive(clap::Args, Clone, Debug, Default, Serialize, Deserialize)]
 pub struct ToolArgs {
-    /// Use nft instead of iptables. Default: only if iptables is not installed
-    #[arg(long)]
+    /// Use only nft. Default: nft if it works, and otherwise iptables; `print` shows the rules for iptables
+    #[arg(long, conflicts_with = "no_nft")]
     nft: bool,
+    /// Use only iptables
+    #[arg(long)]
+    no_nft: bool,
     /// Fail if the kernel or the tools do not support IPv6. Default: print a warning and continue
     #[arg(long, conflicts_with = "no_ipv6")]
     ipv6: bool,
@@ -81,7 +104,8 @@ pub struct ToolArgs {
     no_ipv6: bool,
 }
 
-#[derive(clap::Args, Debug)]
+#[derive(clap::Args, Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct RuleArgs {
     #[command(flatten)]
     tool: ToolArgs,
@@ -141,7 +165,20 @@ impl ToolArgs {
     }
 
     fn tool(&self) -> Tool {
-        if self.nft { Tool::Nft } else { Tool::Any }
+        match (self.nft, self.no_nft) {
+            (true, _) => Tool::Nft,
+            (false, true) => Tool::Iptables,
+            (false, false) => Tool::Any,
+        }
+    }
+
+    /// Where the rules are, once the tool is chosen.
+    fn backend(&self) -> FirewallBackend {
+        if self.nft { FirewallBackend::Nft } else { FirewallBackend::Iptables(Flavor::Default, Family::V4) }
+    }
+
+    fn families(&self) -> &'static [Family] {
+        if self.no_ipv6 { &[Family::V4] } else { &Family::ALL }
     }
 }
 
@@ -167,75 +204,21 @@ fn run(command: &IptablesCommand, warnings: &mut Vec<String>) -> Result<(String,
         IptablesCommand::Print(args) => {
             let desired = desired_rules(args, warnings)?;
             let ipv6 = args.tool.ipv6() != Ipv6::Never;
-            if args.tool.nft { nft_script(&desired, ipv6) } else { iptables_script(&desired, ipv6) }
+            if args.tool.nft { apply::nft_script(&desired, ipv6) } else { iptables_script(&desired, ipv6) }
         }
-        IptablesCommand::Apply(args) => {
-            let desired = desired_rules(args, warnings)?;
-            check_sockets(&desired, &Sockets::read(), warnings)?;
-            let summary = apply::apply(&desired, args.tool.tool(), args.tool.ipv6())?;
-            warnings.extend(
-                summary.ipv6_skip_reason.iter().map(|reason| format!("IPv6 is not redirected: {reason}")),
-            );
-            let replaced = |tool| format!("removed additional rules that were made with {tool}");
-            warnings.extend(summary.replaced.iter().map(replaced));
-            warnings.extend(open_connections_warning(&summary));
-            // The redirection works without them, and so the sidecar must be able to start.
-            let changed = match summary.backend.filter(|_| desired.preserves_source) {
-                Some(backend) => preserve::install(&desired, backend, &summary.families),
-                None => preserve::remove().map(drop),
-            };
-            warnings.extend(changed.err().map(|error| preserve_warning(&error)));
-            describe_changes(&desired, &summary)
-        }
-        IptablesCommand::Remove(tool) => {
-            let summary = apply::remove(tool.tool(), tool.ipv6())?;
-            if summary.ipv6_kept {
-                warnings.push("IPv6 is still redirected because of --no-ipv6".to_owned());
-            }
-            warnings.extend(open_connections_warning(&summary));
-            let mut has_removed = summary.was_redirecting;
-            if summary.open_connections == 0 && !summary.ipv6_kept {
-                match preserve::remove() {
-                    Ok(had_rules) => has_removed |= had_rules,
-                    Err(error) => warnings.push(preserve_warning(&error)),
-                }
-            }
-            if has_removed { "removed\n" } else { "nothing to remove\n" }.to_owned()
+        IptablesCommand::Apply(args) => install::apply(args, warnings)?,
+        IptablesCommand::Remove(RemoveArgs { tool, purge: true }) => purge::purge(tool, warnings)?,
+        IptablesCommand::Remove(RemoveArgs { tool, purge: false }) => {
+            if install::remove(tool, warnings)? { "removed\n" } else { "nothing to remove\n" }.to_owned()
         }
         IptablesCommand::Status(args) => return status::status(args, warnings),
         IptablesCommand::Watch => {
-            // Without the permission to read the rules, it would find nothing to extend.
+            // Without the permission to read the rules, it could do nothing.
             apply::find_installed(Tool::Any, Ipv6::Never).map_err(ChangeError::from)?;
-            return Err(ChangeError::from(watch::watch()).into());
+            return Err(watch::watch());
         }
     };
     Ok((text, 0))
-}
-
-fn preserve_warning(error: &tools::ToolError) -> String {
-    format!(
-        "the rules for `listeners.preserve_source` were not changed completely: {error}; {}",
-        error.hint()
-    )
-}
-
-/// Describes the rules that remain for open connections.
-fn open_connections_warning(summary: &ChangeSummary) -> Option<String> {
-    (summary.open_connections > 0).then(|| {
-        format!(
-            "open connections through the sidecar: {}. A rule that redirects nothing keeps them open; the next `apply` or \
-             `remove` after they have closed deletes it",
-            summary.open_connections
-        )
-    })
-}
-
-fn describe_changes(desired: &RedirectRules, summary: &ChangeSummary) -> String {
-    let families: Vec<&str> = summary.families.iter().map(|family| family.as_str()).collect();
-    let inbound = desired.inbound.as_ref().map(|(port, _)| format!(" inbound to port {port}"));
-    let outbound = desired.outbound.map(|port| format!(" outbound to port {port}"));
-    let directions: Vec<String> = inbound.into_iter().chain(outbound).collect();
-    format!("redirected over {}:{}\n", families.join(" and "), directions.join(","))
 }
 
 /// Formats the rules for iptables-restore, for a machine without Outrigger rules.
@@ -249,17 +232,6 @@ fn iptables_script(desired: &RedirectRules, ipv6: bool) -> String {
     };
     let tools = [(Family::V4, "iptables-restore"), (Family::V6, "ip6tables-restore")];
     tools.into_iter().filter(|(family, _)| ipv6 || *family == Family::V4).map(print).collect()
-}
-
-/// Formats the rules for `nft -f`, for a machine with or without Outrigger rules.
-fn nft_script(desired: &RedirectRules, ipv6: bool) -> String {
-    let script = FirewallRules::Table(String::new()).script(&FirewallRules::Table(desired.nft(ipv6)));
-    let families = if ipv6 { &Family::ALL[..] } else { &[Family::V4] };
-    if desired.preserves_source {
-        script + &preserve::print(desired, FirewallBackend::Nft, families)
-    } else {
-        script
-    }
 }
 
 #[cfg(test)]

@@ -2,10 +2,12 @@
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
+use serde::{Deserialize, Serialize};
+
 use outrigger_types::text_enum;
 
 /// IP network in CIDR notation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Network {
     /// First address; the bits after the prefix are zero, as the tools print it.
     first: IpAddr,
@@ -66,6 +68,7 @@ impl fmt::Display for Network {
 
 text_enum! {
     /// IP version.
+    #[derive(Serialize, Deserialize)]
     pub(super) enum Family {
         V4 = "IPv4",
         V6 = "IPv6",
@@ -80,10 +83,14 @@ impl Family {
         }
     }
 
-    /// Loopback, link-local networks and cloud metadata services, which identify a machine by its connection.
+    /// Loopback, link-local networks and the services of clouds that identify a machine or a user by the connection.
     pub(super) fn local(self) -> Vec<Network> {
         match self {
-            Self::V4 => vec![self.loopback(), Network::new([169, 254, 0, 0], 16)],
+            Self::V4 => vec![
+                self.loopback(),
+                Network::new([169, 254, 0, 0], 16),
+                Network::new([168, 63, 129, 16], 32),
+            ],
             Self::V6 => vec![
                 self.loopback(),
                 Network::new([0xfe80, 0, 0, 0, 0, 0, 0, 0], 10),

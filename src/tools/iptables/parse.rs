@@ -78,9 +78,15 @@ impl ParsedRules {
             ("inbound_except_ports", inbound_except_ports),
             ("inbound_except_networks", inbound_except_networks),
             ("outbound_listener", outbound_listener),
+            ("outbound_scope", json!(self.outbound_scope())),
             ("outbound_except_ports", outbound_except_ports),
             ("outbound_except_networks", outbound_except_networks),
         ]
+    }
+
+    fn outbound_scope(&self) -> Option<&'static str> {
+        let takes_all = |line: &Line| line.chain == Chain::Outbound.as_str() && line.conditions.is_empty();
+        self.enters(Chain::Outbound).then(|| if self.0.iter().any(takes_all) { "all" } else { "mesh" })
     }
 
     /// Returns the port of the listener, the redirected ports, and the excluded ports and networks.

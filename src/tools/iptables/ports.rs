@@ -2,8 +2,10 @@
 
 use std::{fmt, ops::RangeInclusive, str::FromStr};
 
+use serde::{Deserialize, Serialize};
+
 /// Port ranges in ascending order that neither overlap nor touch.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Ports(pub(super) Vec<RangeInclusive<u16>>);
 
 impl Ports {
@@ -21,6 +23,10 @@ impl Ports {
             }
         }
         Self(merged)
+    }
+
+    pub(super) fn contains(&self, port: u16) -> bool {
+        self.0.iter().any(|range| range.contains(&port))
     }
 
     /// Returns the union of both sets.
@@ -53,7 +59,7 @@ impl FromStr for Ports {
 }
 
 /// Local ports to redirect.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum InboundPorts {
     /// All ports.
     All,

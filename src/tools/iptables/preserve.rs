@@ -6,22 +6,24 @@ use std::fmt::Write as _;
 use super::{
     arrival,
     networks::Family,
+    routes,
     rules::{RedirectRules, SYN_MATCH},
     tools::{FirewallBackend, ToolError, backends, run},
 };
-use outrigger_types::preserve_source::{ARRIVAL_MARK, ARRIVAL_TTLS, CALLER_MARK, HELD_MARK, TEST_ADDRESS_V6};
+use outrigger_types::preserve_source::{ARRIVAL_MARK, ARRIVAL_TTLS, CALLER_MARK, HELD_MARK, MARK_MASK};
 
 const NFT_TABLE: &str = "inet outrigger_source";
 /// The chains of iptables: table, built-in chain, own chain. The sidecar tests the zone, so that one is written last.
-const CHAINS: [(&str, &str, &str); 5] = [
+const CHAINS: [(&str, &str, &str); 6] = [
+    ("mangle", "PREROUTING", "OUTRIGGER_REPLY"),
     ("mangle", "INPUT", "OUTRIGGER_HELD"),
     ("mangle", "POSTROUTING", "OUTRIGGER_HOLD"),
     ("mangle", "OUTPUT", "OUTRIGGER_SOURCE"),
     ("raw", "PREROUTING", "OUTRIGGER_ARRIVAL"),
     ("raw", "OUTPUT", "OUTRIGGER_ZONE"),
 ];
-/// Before the routing rules of VPNs and of machines with several uplinks.
-const RULE_PRIORITY: &str = "10";
+/// The conntrack zone of the connections that the sidecar opens from the address of a caller.
+const ZONE: u16 = 15006;
 
 /// Installs the routes and the rules for `families`, with the tool of `backend`, and removes all others.
 ///
@@ -33,16 +35,33 @@ pub(super) fn install(
     families: &[Family],
 ) -> Result<(), ToolError> {
     let places = places(backend, families);
+    // The routes come first: they must know the mark when a reply gets it.
+    let routed = families.iter().copied().try_for_each(routes::install);
     for &place in &places {
         place.write(&script(place, &listed(place)?, Some(wanted)))?;
     }
-    for &family in families {
-        for command in route_commands(family, &listed_rules(family)) {
-            run("ip", &command.split(' ').collect::<Vec<_>>(), "")?;
-        }
-    }
+    routed?;
     remove_except(&places, families)?;
     if has_other_ports(wanted) { arrival::install(families) } else { arrival::remove() }
+}
+
+/// Writes only the parts that differ, so that a part which this machine lacks does not keep the others changing.
+///
+/// # Errors
+/// If a tool fails.
+pub(super) fn restore(
+    wanted: &RedirectRules,
+    backend: FirewallBackend,
+    families: &[Family],
+) -> Result<(), ToolError> {
+    for place in places(backend, families) {
+        let listed = listed(place)?;
+        if !has_rules(wanted, place, &listed) {
+            place.write(&script(place, &listed, Some(wanted)))?;
+        }
+    }
+    families.iter().copied().filter(|family| !routes::is_installed(*family)).try_for_each(routes::install)?;
+    if has_other_ports(wanted) { arrival::install(families) } else { Ok(()) }
 }
 
 /// Removes the rules and the routes. Returns whether there were rules.
@@ -66,12 +85,11 @@ pub(super) fn update_filters() -> Result<(), ToolError> {
     if !backends().into_iter().any(has_arrivals) {
         return Ok(());
     }
-    let has_routes = |family: &Family| listed_rules(*family).contains(&routing_rules(*family)[0]);
-    arrival::install(&Family::ALL.into_iter().filter(has_routes).collect::<Vec<_>>())
+    arrival::install(&Family::ALL.into_iter().filter(|family| routes::has_route(*family)).collect::<Vec<_>>())
 }
 
 /// Whether the sidecar may connect for a caller to a port that is not the application's. In a pod, all are the application's.
-pub(super) fn has_other_ports(wanted: &RedirectRules) -> bool {
+fn has_other_ports(wanted: &RedirectRules) -> bool {
     wanted.preserves_source && wanted.inbound.is_some() && wanted.app_port.is_some()
 }
 
@@ -82,23 +100,9 @@ pub(super) fn difference(
     family: Family,
 ) -> Option<&'static str> {
     let place = places(backend, &[family])[0];
-    let listed = listed(place).unwrap_or_default();
-    let has_rules = match place {
-        // The versions of nft print rules differently, but not their comments.
-        FirewallBackend::Nft => comments(&listed) == comments(&nft_table(wanted)),
-        FirewallBackend::Iptables(..) => CHAINS.iter().all(|&(_, hook, chain)| {
-            let prefix = format!("-A {chain} ");
-            let rules = listed.lines().filter_map(|line| line.strip_prefix(&prefix));
-            jumps(&listed, hook, chain) == 1 && rules.eq(iptables_rules(wanted, chain, family))
-        }),
-    };
-    let routes = ip(family, &format!("route show table {CALLER_MARK}")).unwrap_or_default();
-    let rules = listed_rules(family);
-    if !has_rules {
+    if !has_rules(wanted, place, &listed(place).unwrap_or_default()) {
         Some("the firewall rules for `listeners.preserve_source` are missing or differ")
-    } else if !routes.contains("local default")
-        || !routing_rules(family).iter().all(|rule| rules.contains(rule))
-    {
+    } else if !routes::is_installed(family) {
         Some("the routes for `listeners.preserve_source` are missing")
     } else if has_other_ports(wanted) && !arrival::is_installed(family) {
         Some("the filters of `tc` for `listeners.preserve_source` are missing, or are for other interfaces")
@@ -107,11 +111,23 @@ pub(super) fn difference(
     }
 }
 
+fn has_rules(wanted: &RedirectRules, place: FirewallBackend, listed: &str) -> bool {
+    match place {
+        // The versions of nft print rules differently, but not their comments.
+        FirewallBackend::Nft => comments(listed) == comments(&nft_table(wanted)),
+        FirewallBackend::Iptables(_, family) => CHAINS.iter().all(|&(_, hook, chain)| {
+            let prefix = format!("-A {chain} ");
+            let rules = listed.lines().filter_map(|line| line.strip_prefix(&prefix));
+            jumps(listed, hook, chain) == 1 && rules.eq(iptables_rules(wanted, chain, family))
+        }),
+    }
+}
+
 /// Returns the script for the tool of `place`, for a machine without these rules. The routes are in comments.
 pub(super) fn print(wanted: &RedirectRules, place: FirewallBackend, families: &[Family]) -> String {
     let mut text = script(place, "", Some(wanted));
     for &family in families {
-        text.extend(route_commands(family, "").iter().map(|command| format!("# also run: ip {command}\n")));
+        text.extend(routes::print(family).iter().map(|command| format!("# also run: ip {command}\n")));
         if has_other_ports(wanted) {
             text.extend(
                 arrival::commands(family).lines().map(|command| format!("# also run: tc {command}\n")),
@@ -140,14 +156,7 @@ fn remove_except(places: &[FirewallBackend], families: &[Family]) -> Result<bool
             place.write(&script(place, &listed, None))?;
         }
     }
-    for family in Family::ALL.into_iter().filter(|family| !families.contains(family)) {
-        let listed = listed_rules(family);
-        for rule in routing_rules(family).iter().filter(|rule| listed.contains(*rule)) {
-            ip(family, &format!("rule del {rule}"))?;
-        }
-        // Fails if there is none.
-        let _ = ip(family, &format!("route del local default dev lo table {CALLER_MARK}"));
-    }
+    Family::ALL.into_iter().filter(|family| !families.contains(family)).try_for_each(routes::remove)?;
     Ok(had_rules)
 }
 
@@ -202,36 +211,59 @@ fn iptables_rules(wanted: &RedirectRules, chain: &str, family: Family) -> Vec<St
     const SYN: &str = "--tcp-flags FIN,SYN,RST,ACK SYN";
     const FOREIGN: &str = "-m addrtype ! --src-type LOCAL";
     let owners = wanted.users.iter().map(|user| format!("-m owner --uid-owner {}", user.0));
-    let (caller, held) = (format!("{CALLER_MARK:#x}"), format!("{HELD_MARK:#x}"));
-    let (arrival, has_arrivals) = (format!("{ARRIVAL_MARK:#x}"), has_other_ports(wanted));
+    let [caller, held, arrival] =
+        [CALLER_MARK, HELD_MARK, ARRIVAL_MARK].map(|mark| format!("{mark:#x}/{MARK_MASK:#x}"));
+    let has_arrivals = has_other_ports(wanted);
+    let reply =
+        format!("-m connmark --mark {caller} -m conntrack --ctdir REPLY -j MARK --set-xmark {caller}");
     let ttl = if family == Family::V4 { "ttl" } else { "hl" };
     let ttls = format!(
         "-m {ttl} --{ttl}-gt {} -m {ttl} --{ttl}-lt {}",
         ARRIVAL_TTLS.start() - 1,
         ARRIVAL_TTLS.end() + 1
     );
-    let arrivals = (owners.clone().filter(|_| has_arrivals)).map(|owner| {
-        format!("-o lo -p tcp -m tcp {SYN} {owner} {ttls} -j MARK --set-xmark {arrival}/0xffffffff")
-    });
+    let arrivals = (owners.clone().filter(|_| has_arrivals))
+        .map(|owner| format!("-o lo -p tcp -m tcp {SYN} {owner} {ttls} -j MARK --set-xmark {arrival}"));
     match (chain, wanted.outbound) {
-        ("OUTRIGGER_ZONE", _) => vec![format!("-o lo -p tcp {FOREIGN} -j CT --zone-orig {CALLER_MARK}")],
+        ("OUTRIGGER_ZONE", _) => vec![format!("-o lo -p tcp {FOREIGN} -j CT --zone-orig {ZONE}")],
         ("OUTRIGGER_ARRIVAL", _) if has_arrivals => {
-            vec![format!("-m mark --mark {arrival} {FOREIGN} -j CT --zone-orig {CALLER_MARK}")]
+            vec![format!("-m mark --mark {arrival} {FOREIGN} -j CT --zone-orig {ZONE}")]
         }
         ("OUTRIGGER_SOURCE", _) => owners
-            .map(|owner| format!("-o lo -p tcp -m tcp {SYN} {owner} {FOREIGN} -j CONNMARK --set-xmark {caller}/0xffffffff"))
-            .chain([format!("-m connmark --mark {caller} -m conntrack --ctdir REPLY -j MARK --set-xmark {caller}/0xffffffff")])
+            .map(|owner| {
+                format!("-o lo -p tcp -m tcp {SYN} {owner} {FOREIGN} -j CONNMARK --set-xmark {caller}")
+            })
+            .chain([reply])
             .chain(arrivals)
             .collect(),
-        ("OUTRIGGER_HOLD", Some(port)) => {
-            let listener = if family == Family::V4 { "127.0.0.1/32" } else { "::1/128" };
-            let addresses = format!("! -s {} -d {listener}", family.loopback());
-            let mark = format!("{addresses} -p tcp -m tcp --dport {port} {SYN} -j MARK --set-xmark {held}/0xffffffff");
-            owners.map(|owner| format!("{owner} -j RETURN")).chain([mark]).collect()
+        ("OUTRIGGER_REPLY", _) => vec![format!("! -i lo {reply}")],
+        ("OUTRIGGER_HOLD", outbound) => {
+            let mut rules = Vec::new();
+            if has_arrivals && wanted.neighbours.filter_published_ports {
+                for ports in &wanted.skip_inbound.0 {
+                    let last = if ports.len() > 1 { format!(":{}", ports.end()) } else { String::new() };
+                    rules.push(format!(
+                        "-m mark --mark {arrival} -m conntrack --ctorigdstport {}{last} -j RETURN",
+                        ports.start()
+                    ));
+                }
+                rules.push(format!("! -o lo -m mark --mark {arrival} -j DROP"));
+            }
+            if let Some(port) = outbound {
+                let listener = if family == Family::V4 { "127.0.0.1/32" } else { "::1/128" };
+                let addresses = format!("! -s {} -d {listener}", family.loopback());
+                rules.extend(owners.map(|owner| format!("{owner} -j RETURN")));
+                rules.push(format!(
+                    "{addresses} -p tcp -m tcp --dport {port} {SYN} -j MARK --set-xmark {held}"
+                ));
+            }
+            rules
         }
         ("OUTRIGGER_HELD", outbound) => {
-            let held = outbound.map(|_| format!("-m mark --mark {held} -m socket --transparent --nowildcard -j DROP"));
-            let unmoved = wanted.has_input_filter.then(|| format!("-i lo -m mark --mark {arrival} -j DROP"));
+            let held = outbound
+                .map(|_| format!("-m mark --mark {held} -m socket --transparent --nowildcard -j DROP"));
+            let unmoved = (has_arrivals && wanted.neighbours.filter_input)
+                .then(|| format!("-i lo -m mark --mark {arrival} -j DROP"));
             held.into_iter().chain(unmoved).collect()
         }
         _ => Vec::new(),
@@ -241,24 +273,34 @@ fn iptables_rules(wanted: &RedirectRules, chain: &str, family: Family) -> Vec<St
 fn nft_table(wanted: &RedirectRules) -> String {
     let users = wanted.users.iter().map(|user| user.0.to_string()).collect::<Vec<_>>().join(", ");
     let foreign = "oifname \"lo\" meta l4proto tcp fib saddr type != local";
+    let for_caller = set_mark("ct", CALLER_MARK);
+    let reply =
+        format!("{} ct direction reply {}", has_mark("ct", CALLER_MARK), set_mark("meta", CALLER_MARK));
     // The caller may have a real connection with the same addresses and ports. Any user can send from a foreign IPv6 address,
-    // but gets no reply without the mark.
+    // but gets no reply without the mark. The reply of a container is marked late, or a check of its reverse path would fail.
     let mut text = format!(
         "table {NFT_TABLE} {{
   chain zone {{
     type filter hook output priority -300; policy accept;
-    {foreign} ct original zone set {CALLER_MARK} comment \"tracked apart from the caller's own connections\"
+    {foreign} ct original zone set {ZONE} comment \"tracked apart from the caller's own connections\"
   }}
   chain source {{
     type route hook output priority -150; policy accept;
-    {SYN_MATCH} meta skuid {{ {users} }} {foreign} ct mark set {CALLER_MARK} comment \"user {users} connects for a caller\"
-    ct mark {CALLER_MARK} ct direction reply meta mark set {CALLER_MARK} comment \"the replies stay on this machine\"
+    {SYN_MATCH} meta skuid {{ {users} }} {foreign} {for_caller} comment \"user {users} connects for a caller\"
+    {reply} comment \"the replies stay on this machine\"
+  }}
+  chain replies {{
+    type filter hook prerouting priority 100; policy accept;
+    iifname != \"lo\" {reply} comment \"so do those of a container\"
   }}
 "
     );
     if let Some(port) = wanted.outbound {
-        let syn =
-            format!("tcp dport {port} {SYN_MATCH} meta skuid != {{ {users} }} meta mark set {HELD_MARK}");
+        let syn = format!(
+            "tcp dport {port} {SYN_MATCH} meta skuid != {{ {users} }} {}",
+            set_mark("meta", HELD_MARK)
+        );
+        let is_held = has_mark("meta", HELD_MARK);
         let _ = write!(
             text,
             "  chain hold {{
@@ -268,23 +310,24 @@ fn nft_table(wanted: &RedirectRules) -> String {
   }}
   chain held {{
     type filter hook input priority -150; policy accept;
-    meta mark {HELD_MARK} socket transparent 1 drop comment \"the sidecar sends it again when the destination has accepted\"
+    {is_held} socket transparent 1 drop comment \"the sidecar sends it again when the destination has accepted\"
   }}
 "
         );
     }
     if has_other_ports(wanted) {
-        text += &nft_arrival(&users, wanted.has_input_filter);
+        text += &nft_arrival(&users, wanted);
     }
     text + "}\n"
 }
 
 /// Returns the chains for the packets that arrival.rs moves to another interface, where the kernel looks their connection up
-/// again. A packet that was not moved would bypass the machine's firewall.
-fn nft_arrival(users: &str, has_input_filter: bool) -> String {
+/// again. A packet that was not moved would bypass the machine's firewall, and so would one that goes on to a container.
+fn nft_arrival(users: &str, wanted: &RedirectRules) -> String {
+    let (arrive, is_arriving) = (set_mark("meta", ARRIVAL_MARK), has_mark("meta", ARRIVAL_MARK));
     let ttls = format!("{}-{}", ARRIVAL_TTLS.start(), ARRIVAL_TTLS.end());
     let mark = format!(
-        "oifname \"lo\" {SYN_MATCH} meta skuid {{ {users} }} meta mark set {ARRIVAL_MARK} comment \"must arrive like its caller\""
+        "oifname \"lo\" {SYN_MATCH} meta skuid {{ {users} }} {arrive} comment \"must arrive like its caller\""
     );
     let mut text = format!(
         "  chain leaving {{
@@ -294,16 +337,32 @@ fn nft_arrival(users: &str, has_input_filter: bool) -> String {
   }}
   chain arriving {{
     type filter hook prerouting priority -300; policy accept;
-    meta mark {ARRIVAL_MARK} fib saddr type != local ct original zone set {CALLER_MARK} comment \"stays in its zone\"
+    {is_arriving} fib saddr type != local ct original zone set {ZONE} comment \"stays in its zone\"
   }}
 "
     );
-    if has_input_filter {
+    if wanted.neighbours.filter_published_ports {
+        let open = &wanted.skip_inbound;
+        let closed = if open.0.is_empty() {
+            String::new()
+        } else {
+            format!("meta l4proto tcp ct original proto-dst != {{ {open} }}")
+        };
+        let _ = write!(
+            text,
+            "  chain published {{
+    type filter hook postrouting priority -150; policy accept;
+    oifname != \"lo\" {is_arriving} {closed} drop comment \"would bypass the rules for forwarded packets\"
+  }}
+"
+        );
+    }
+    if wanted.neighbours.filter_input {
         let _ = write!(
             text,
             "  chain unmoved {{
     type filter hook input priority -150; policy accept;
-    iifname \"lo\" meta mark {ARRIVAL_MARK} drop comment \"would bypass the firewall of this machine\"
+    iifname \"lo\" {is_arriving} drop comment \"would bypass the firewall of this machine\"
   }}
 "
         );
@@ -315,42 +374,13 @@ fn comments(table: &str) -> Vec<&str> {
     table.lines().filter_map(|line| Some(line.split_once(" comment ")?.1)).collect()
 }
 
-/// Returns the routing rules as `ip rule` prints them.
-fn routing_rules(family: Family) -> [String; 2] {
-    // IPv4 has no route for a reply from loopback, so the firewall never gets to mark it. The sidecar also tests this rule.
-    let loopback = match family {
-        Family::V4 => "from 127.0.0.0/8".to_owned(),
-        Family::V6 => format!("from ::1 to {TEST_ADDRESS_V6}"),
-    };
-    [
-        format!("from all fwmark {CALLER_MARK:#x} lookup {CALLER_MARK}"),
-        format!("{loopback} iif lo lookup {CALLER_MARK}"),
-    ]
+/// `of` is `meta` for the packet, or `ct` for its connection.
+fn has_mark(of: &str, mark: u32) -> String {
+    format!("{of} mark & {MARK_MASK:#x} == {mark:#x}")
 }
 
-/// Returns the arguments of `ip` that add the route, and the rules that are not `listed`. systemd-networkd deletes the routes
-/// and rules that it does not know, unless their protocol is `kernel`.
-fn route_commands(family: Family, listed: &str) -> Vec<String> {
-    let route = format!("route replace local default dev lo table {CALLER_MARK}");
-    let missing = routing_rules(family).into_iter().filter(|rule| !listed.contains(rule));
-    let commands =
-        [route].into_iter().chain(missing.map(|rule| format!("rule add priority {RULE_PRIORITY} {rule}")));
-    commands.map(|command| format!("{} {command} protocol kernel", ip_option(family))).collect()
-}
-
-fn listed_rules(family: Family) -> String {
-    ip(family, "rule show").unwrap_or_default()
-}
-
-fn ip(family: Family, command: &str) -> Result<String, ToolError> {
-    run("ip", &[ip_option(family)].into_iter().chain(command.split(' ')).collect::<Vec<_>>(), "")
-}
-
-const fn ip_option(family: Family) -> &'static str {
-    match family {
-        Family::V4 => "-4",
-        Family::V6 => "-6",
-    }
+fn set_mark(of: &str, mark: u32) -> String {
+    format!("{of} mark set {of} mark & {:#x} | {mark:#x}", !MARK_MASK)
 }
 
 #[cfg(test)]
@@ -371,15 +401,5 @@ mod tests {
             "{applied}"
         );
         assert!(script(V4, listed, None).ends_with(&format!("{deleted}-X OUTRIGGER_ZONE\nCOMMIT\n")));
-    }
-
-    #[test]
-    fn routing_rules_that_exist_are_not_added_again() {
-        let commands = route_commands(Family::V4, "10:\tfrom all fwmark 0x3a9e lookup 15006\n");
-        let expected = [
-            "-4 route replace local default dev lo table 15006 protocol kernel",
-            "-4 rule add priority 10 from 127.0.0.0/8 iif lo lookup 15006 protocol kernel",
-        ];
-        assert_eq!(commands, expected);
     }
 }

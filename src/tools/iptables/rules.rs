@@ -1,20 +1,31 @@
 //! Creates the redirect rules in the formats of iptables-restore and nft. Only produces text; apply.rs runs the tools.
 
-use std::{fmt::Write as _, net::SocketAddr, ops::RangeInclusive};
+use std::{
+    collections::BTreeSet,
+    fmt::Write as _,
+    net::{IpAddr, SocketAddr},
+    ops::RangeInclusive,
+    path::PathBuf,
+};
+
+use serde::{Deserialize, Serialize};
 
 use super::{
+    neighbours::Neighbours,
     networks::{Family, Network},
     ports::{InboundPorts, Ports},
     users::User,
 };
 use outrigger_types::{
-    BYPASS_SOURCE_PORTS, DNS_PORT, preserve_source::CALLER_MARK, text_enum, virtual_network,
+    BYPASS_SOURCE_PORTS, DNS_PORT,
+    preserve_source::{CALLER_MARK, MARK_MASK},
+    text_enum, virtual_network,
 };
 
 /// Ports of the sidecar that are never redirected: gossip; listeners, admin API, metrics.
 pub(super) const OWN_PORTS: [RangeInclusive<u16>; 2] = [7946..=7947, 15000..=15020];
 /// SSH stays reachable even if the sidecar fails.
-const SSH: u16 = 22;
+pub(super) const SSH: u16 = 22;
 
 /// Name of the nft table; it contains only Outrigger rules.
 pub(super) const TABLE: &str = "outrigger";
@@ -22,16 +33,25 @@ pub(super) const TABLE: &str = "outrigger";
 /// connection would look like a new connection to a kernel that did not track it before, and would be redirected to a
 /// sidecar that does not know the connection.
 pub(super) const SYN_MATCH: &str = "tcp flags & (fin | syn | rst | ack) == syn";
+/// Before Docker and Podman (-100) and firewalld (-90). Of two chains with one priority, the newer one would come first.
+const PRIORITY: i32 = -110;
 /// Maximum number of ports in one iptables rule; a range counts as two.
 const MAX_MULTIPORT: usize = 15;
 
 /// Connections to redirect.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct RedirectRules {
     /// Port of the inbound listener and the local ports that are redirected to it; `None` disables inbound redirection.
     pub(super) inbound: Option<(u16, InboundPorts)>,
     /// Port of the outbound listener; `None` disables outbound redirection.
     pub(super) outbound: Option<u16>,
+    /// The only destinations of outbound connections that are redirected, besides virtual addresses; `None` for all.
+    pub(super) members: Option<BTreeSet<IpAddr>>,
+    /// Where the sidecar lists them; `None` if the configuration asks for all.
+    pub(super) request_file: Option<PathBuf>,
+    /// Whether the configuration file has a list of allowed hosts.
+    pub(super) has_host_list: bool,
     /// Whether the sidecar's DNS server gives out virtual addresses.
     pub(super) has_virtual_addresses: bool,
     /// IP version of the inbound listener, if it accepts only one.
@@ -54,8 +74,8 @@ pub(super) struct RedirectRules {
     pub(super) skip_networks: Vec<Network>,
     /// Whether the sidecar connects to local servers from the addresses of their callers; see preserve.rs.
     pub(super) preserves_source: bool,
-    /// Whether another firewall of this machine rejects some inbound packets.
-    pub(super) has_input_filter: bool,
+    /// The other firewalls of this machine.
+    pub(super) neighbours: Neighbours,
     /// Port of the application, if known.
     pub(super) app_port: Option<u16>,
     /// Address of the application, if the sidecar reaches it by an address other than loopback.
@@ -80,10 +100,11 @@ impl Chain {
     }
 
     /// The rule that jumps to this chain, in the format of `iptables-save`. Only for the first packet of a connection,
-    /// see [`SYN_MATCH`].
+    /// see [`SYN_MATCH`]. Packets that this machine forwards, as for its containers, are left alone.
     pub(super) fn jump(self) -> String {
         let hook = self.hook().to_uppercase();
-        format!("-A {hook} -p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN -j {}", self.name())
+        let local = if self == Self::Inbound { " -m addrtype --dst-type LOCAL" } else { "" };
+        format!("-A {hook} -p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN{local} -j {}", self.name())
     }
 
     /// Name of the built-in chain that jumps to this chain, in lower case.
@@ -114,6 +135,8 @@ enum RuleMatch {
     From(Network),
     To(Network),
     NotTo(Network),
+    /// A set in nft, and a rule for each in iptables.
+    ToMembers(Family, Vec<Network>),
     Ports(Ports),
 }
 
@@ -145,6 +168,19 @@ impl RedirectRules {
         (!self.redirects_ssh).then_some(SSH..=SSH)
     }
 
+    fn skipped_inbound(&self) -> Ports {
+        self.skip_inbound.with(self.own_ports.0.iter().cloned()).with(self.skipped_ssh())
+    }
+
+    /// Whether connections from other machines to `port` are redirected.
+    pub(super) fn takes_inbound(&self, port: u16) -> bool {
+        let is_selected = self.inbound.as_ref().is_some_and(|(_, ports)| match ports {
+            InboundPorts::All => true,
+            InboundPorts::Only(ports) => ports.contains(port),
+        });
+        is_selected && !self.skipped_inbound().contains(port)
+    }
+
     fn inbound_rules(&self) -> Vec<Rule> {
         let Some((to, ports)) = &self.inbound else { return Vec::new() };
         let mut rules = Vec::new();
@@ -154,7 +190,7 @@ impl RedirectRules {
             let comment = "the inbound listener has no address of this IP version";
             rules.push(return_rule(comment, vec![RuleMatch::Version(family)]));
         }
-        let skipped = self.skip_inbound.with(self.own_ports.0.iter().cloned()).with(self.skipped_ssh());
+        let skipped = self.skipped_inbound();
         rules.push(return_rule("own ports, SSH, --skip-inbound", vec![RuleMatch::Ports(skipped)]));
         for network in &self.skip_inbound_networks {
             rules.push(return_rule("excluded source networks", vec![RuleMatch::From(*network)]));
@@ -230,7 +266,16 @@ impl RedirectRules {
             rules.push(return_rule("own ports, SSH, DNS, --skip-outbound", vec![RuleMatch::Ports(skipped)]));
         }
         let comment = "redirect to the outbound listener";
-        rules.push(Rule { conditions: Vec::new(), verdict: RuleAction::Redirect(to), comment });
+        let redirect = |conditions| Rule { conditions, verdict: RuleAction::Redirect(to), comment };
+        match &self.members {
+            None => rules.push(redirect(Vec::new())),
+            Some(members) => rules.extend(Family::ALL.map(|family| {
+                redirect(vec![RuleMatch::ToMembers(
+                    family,
+                    of_family(members.iter(), family).map(Network::host).collect(),
+                )])
+            })),
+        }
         rules
     }
 
@@ -243,6 +288,20 @@ impl RedirectRules {
     /// Formats all rules as an nft table.
     pub(super) fn nft(&self, ipv6: bool) -> String {
         let mut text = format!("table inet {TABLE} {{\n");
+        if let Some(members) = &self.members {
+            for family in Family::ALL {
+                let _ = writeln!(
+                    text,
+                    "  set {} {{\n    type {}_addr",
+                    set_name(family),
+                    family.as_str().to_lowercase()
+                );
+                text.extend(
+                    elements(members.iter(), family).map(|elements| format!("    elements = {elements}\n")),
+                );
+                text.push_str("  }\n");
+            }
+        }
         for chain in self.chains() {
             let _ = writeln!(text, "  chain {} {{", chain.as_str());
             for rule in self.rules(chain) {
@@ -253,19 +312,50 @@ impl RedirectRules {
             text.push_str("  }\n");
         }
         for chain in self.chains() {
-            // Priorities are numbers, because some versions of nft do not support the name `dstnat` for every hook.
             let hook = chain.hook();
             let _ = writeln!(text, "  chain {hook} {{");
-            let _ = writeln!(text, "    type nat hook {hook} priority -100; policy accept;");
+            let _ = writeln!(text, "    type nat hook {hook} priority {PRIORITY}; policy accept;");
             if !ipv6 {
                 text.push_str("    meta nfproto ipv6 return\n");
             }
-            let _ = writeln!(text, "    {SYN_MATCH} jump {}", chain.as_str());
+            let local = if chain == Chain::Inbound { "fib daddr type local " } else { "" };
+            let _ = writeln!(text, "    {local}{SYN_MATCH} jump {}", chain.as_str());
             text.push_str("  }\n");
         }
         text.push_str("}\n");
         text
     }
+
+    /// Returns the script for nft that leads here from `before`, if only the members differ.
+    pub(super) fn nft_change_of_members(&self, before: &Self) -> Option<String> {
+        let (old, new) = before.members.as_ref().zip(self.members.as_ref())?;
+        let mut script = String::new();
+        for family in Family::ALL {
+            for (verb, addresses) in [("add", new.difference(old)), ("delete", old.difference(new))] {
+                let command =
+                    |elements| format!("{verb} element inet {TABLE} {} {elements}\n", set_name(family));
+                script.extend(elements(addresses, family).map(command));
+            }
+        }
+        (*before == Self { members: before.members.clone(), ..self.clone() }).then_some(script)
+    }
+}
+
+fn set_name(family: Family) -> String {
+    format!("members_{}", family.as_str().to_lowercase())
+}
+
+fn of_family<'a>(
+    addresses: impl Iterator<Item = &'a IpAddr>,
+    family: Family,
+) -> impl Iterator<Item = IpAddr> {
+    addresses.copied().filter(move |ip| Network::host(*ip).family() == family)
+}
+
+/// `None` without an address, because nft rejects an empty list.
+fn elements<'a>(addresses: impl Iterator<Item = &'a IpAddr>, family: Family) -> Option<String> {
+    let texts: Vec<String> = of_family(addresses, family).map(|ip| ip.to_string()).collect();
+    (!texts.is_empty()).then(|| format!("{{ {} }}", texts.join(", ")))
 }
 
 fn return_rule(comment: &'static str, conditions: Vec<RuleMatch>) -> Rule {
@@ -276,7 +366,7 @@ impl Rule {
     /// Returns the IP version that the conditions imply; `None` means both.
     fn family(&self) -> Option<Family> {
         self.conditions.iter().find_map(|condition| match condition {
-            RuleMatch::Version(family) => Some(*family),
+            RuleMatch::Version(family) | RuleMatch::ToMembers(family, _) => Some(*family),
             RuleMatch::From(net) | RuleMatch::To(net) | RuleMatch::NotTo(net) => Some(net.family()),
             RuleMatch::Users(_)
             | RuleMatch::ToLoopbackDevice
@@ -286,9 +376,9 @@ impl Rule {
         })
     }
 
-    /// Formats the rule for iptables. Several users, or more ports than fit into one rule, need several lines.
+    /// Formats the rule for iptables. Several users or members, or more ports than fit into one rule, need several lines.
     fn iptables(&self, chain: Chain) -> Vec<String> {
-        let (mut owners, mut ports) = (vec![String::new()], vec![String::new()]);
+        let (mut owners, mut targets) = (vec![String::new()], vec![String::new()]);
         let mut middle = String::new();
         for condition in &self.conditions {
             match condition {
@@ -298,14 +388,19 @@ impl Rule {
                     owners = users.iter().map(|user| format!(" -m owner --uid-owner {}", user.0)).collect();
                 }
                 RuleMatch::ToLoopbackDevice => middle += " -o lo",
-                RuleMatch::ForCaller => middle += &format!(" -m connmark --mark {CALLER_MARK:#x}"),
+                RuleMatch::ForCaller => {
+                    middle += &format!(" -m connmark --mark {CALLER_MARK:#x}/{MARK_MASK:#x}")
+                }
                 RuleMatch::FromPorts(from) => middle += &format!(" --sport {}:{}", from.start(), from.end()),
                 RuleMatch::From(net) => middle += &format!(" -s {net}"),
                 RuleMatch::To(net) => middle += &format!(" -d {net}"),
                 RuleMatch::NotTo(net) => middle += &format!(" ! -d {net}"),
+                RuleMatch::ToMembers(_, members) => {
+                    targets = members.iter().map(|member| format!(" -d {member}")).collect()
+                }
                 RuleMatch::Ports(these) => {
                     let lists = multiports(these).into_iter();
-                    ports = lists.map(|list| format!(" -m multiport --dports {list}")).collect();
+                    targets = lists.map(|list| format!(" -m multiport --dports {list}")).collect();
                 }
             }
         }
@@ -315,8 +410,8 @@ impl Rule {
             RuleAction::Redirect(port) => format!("REDIRECT --to-ports {port}"),
         };
         let start = format!("-A {} -p tcp", chain.name());
-        let line = |owner: &String, ports: &String| format!("{start}{owner}{middle}{ports} -j {end}");
-        owners.iter().flat_map(|owner| ports.iter().map(move |ports| line(owner, ports))).collect()
+        let line = |owner: &String, target: &String| format!("{start}{owner}{middle}{target} -j {end}");
+        owners.iter().flat_map(|owner| targets.iter().map(move |target| line(owner, target))).collect()
     }
 
     fn nft(&self) -> String {
@@ -347,11 +442,12 @@ impl RuleMatch {
                 }
             },
             Self::ToLoopbackDevice => "oifname \"lo\"".to_owned(),
-            Self::ForCaller => format!("ct mark {CALLER_MARK:#010x}"),
+            Self::ForCaller => format!("ct mark & {MARK_MASK:#010x} == {CALLER_MARK:#010x}"),
             Self::FromPorts(ports) => format!("tcp sport {}-{}", ports.start(), ports.end()),
             Self::From(net) => format!("{} saddr {net}", ip(net)),
             Self::To(net) => format!("{} daddr {net}", ip(net)),
             Self::NotTo(net) => format!("{} daddr != {net}", ip(net)),
+            Self::ToMembers(family, _) => format!("{} daddr @{}", ip(&family.loopback()), set_name(*family)),
             Self::Ports(ports) => format!("tcp dport {{ {ports} }}"),
         }
     }
@@ -394,20 +490,9 @@ impl RedirectRules {
         Self {
             inbound: Some((15006, InboundPorts::All)),
             outbound: Some(15001),
-            has_virtual_addresses: false,
-            inbound_only: None,
             users: vec![User(1337)],
             own_ports: Ports::new(OWN_PORTS),
-            skip_inbound: Ports::default(),
-            skip_outbound: Ports::default(),
-            redirects_ssh: false,
-            redirects_dns: false,
-            skip_inbound_networks: Vec::new(),
-            skip_networks: Vec::new(),
-            preserves_source: false,
-            has_input_filter: false,
-            app_port: None,
-            application: None,
+            ..Self::default()
         }
     }
 }

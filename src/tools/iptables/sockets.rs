@@ -11,10 +11,12 @@ const PROC_FILES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 pub(super) struct Sockets(Vec<Socket>);
 
 #[derive(Debug)]
-struct Socket {
+pub(super) struct Socket {
     family: Family,
-    port: u16,
-    owner: User,
+    is_loopback: bool,
+    pub(super) port: u16,
+    pub(super) owner: User,
+    pub(super) inode: u64,
     state: SocketState,
 }
 
@@ -38,6 +40,11 @@ impl Sockets {
         self.matching(ports, SocketState::Listening).map(|socket| socket.owner).collect()
     }
 
+    /// Returns the listeners that other machines can reach.
+    pub(super) fn public_listeners(&self) -> impl Iterator<Item = &Socket> {
+        self.0.iter().filter(|socket| socket.state == SocketState::Listening && !socket.is_loopback)
+    }
+
     /// Returns the number of open connections of these IP versions to one of these ports.
     pub(super) fn count_open(&self, ports: &[u16], families: &[Family]) -> usize {
         self.matching(ports, SocketState::Open).filter(|socket| families.contains(&socket.family)).count()
@@ -56,6 +63,12 @@ fn socket(line: &str) -> Option<Socket> {
     let is_v4 = address.len() == 8 || address.starts_with("0000000000000000FFFF0000");
     Some(Socket {
         family: if is_v4 { Family::V4 } else { Family::V6 },
+        is_loopback: if is_v4 {
+            address.ends_with("7F")
+        } else {
+            address == "00000000000000000000000001000000"
+        },
+        inode: words.get(9)?.parse().ok()?,
         port: u16::from_str_radix(port, 16).ok()?,
         owner: User(words.get(7)?.parse().ok()?),
         state: match *words.get(3)? {

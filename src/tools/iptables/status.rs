@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{
-    StatusArgs,
+    StatusArgs, ToolArgs,
     apply::{ChangeError, Ipv6, find_installed, is_ipv6_used},
     change::FirewallRules,
     from_config::{desired_rules, format_users, sidecar_users},
@@ -22,6 +22,8 @@ struct Comparison {
     family: Family,
     /// Tools with active redirect rules.
     tools: Vec<&'static str>,
+    /// The place of the first of them.
+    backend: Option<FirewallBackend>,
     in_force: Vec<(&'static str, Value)>,
     wanted: Vec<(&'static str, Value)>,
     /// Description of the difference.
@@ -44,7 +46,14 @@ pub(super) fn status(args: &StatusArgs, warnings: &mut Vec<String>) -> Result<(S
     };
     let versions = Family::ALL.map(|family| {
         let is_wanted = family == Family::V4 || with_ipv6;
-        compare(&installed, is_wanted.then_some(&wanted), tool, family)
+        let mut comparison = compare(&installed, is_wanted.then_some(&wanted), tool, family);
+        if let (None, Some(backend), true) =
+            (&comparison.problem, comparison.backend, wanted.preserves_source)
+        {
+            comparison.problem =
+                preserve::difference(&wanted, backend, family).map(|problem| format!("{family}: {problem}"));
+        }
+        comparison
     });
     let users: Vec<User> = sidecar_users(&wanted, &Sockets::read()).collect();
     let mut problems: Vec<String> = versions.iter().filter_map(|version| version.problem.clone()).collect();
@@ -65,6 +74,21 @@ pub(super) fn status(args: &StatusArgs, warnings: &mut Vec<String>) -> Result<(S
     }
     let text = args.output.format(&document, |_| text(&versions, &users, &problems, &fix));
     Ok((text, if problems.is_empty() { 0 } else { exit::UNHEALTHY }))
+}
+
+/// Returns how the redirection differs from the `wanted` one that `tool` has written.
+///
+/// # Errors
+/// If the firewall cannot be read.
+pub(super) fn redirection_problem(
+    wanted: &RedirectRules,
+    tool: &ToolArgs,
+) -> Result<Option<String>, ChangeError> {
+    let installed = find_installed(tool.tool(), tool.ipv6())?;
+    Ok(tool
+        .families()
+        .iter()
+        .find_map(|family| compare(&installed, Some(wanted), tool.tool(), *family).problem))
 }
 
 fn text(versions: &[Comparison], users: &[User], problems: &[String], fix: &str) -> String {
@@ -105,7 +129,9 @@ fn compare(
     let tools: Vec<&str> = readings.iter().map(|(backend, _)| backend.name()).collect();
     // Compare in the format of the tool that made the rules, because each tool splits them differently.
     let is_nft = readings.first().map_or(tool == Tool::Nft, |(backend, _)| *backend == FirewallBackend::Nft);
-    let preserved = wanted.filter(|wanted| wanted.preserves_source);
+    let backend = readings.first().map(|(backend, _)| *backend);
+    let active = installed.iter().find(|(place, _)| Some(*place) == backend).map(|(_, rules)| rules);
+    let members = wanted.and_then(|wanted| wanted.members.as_ref()).filter(|_| is_nft);
     let wanted = wanted.map(|wanted| {
         let with_ipv6 = true;
         let rules = if is_nft {
@@ -129,12 +155,22 @@ fn compare(
         ([(backend, _)], Some(_)) if tool == Tool::Nft && *backend != FirewallBackend::Nft => {
             Some(format!("the rules were made with {}, not with nft", backend.name()))
         }
-        ([(backend, _)], Some(_)) => {
-            preserved.and_then(|wanted| preserve::difference(wanted, *backend, family)).map(str::to_owned)
+        ([_], Some(_)) if tool == Tool::Iptables && is_nft => {
+            Some("the rules were made with nft, not with iptables".to_owned())
         }
+        ([_], Some(_)) if active.is_some_and(FirewallRules::is_overtaken) => {
+            Some("the rules of another program come first".to_owned())
+        }
+        ([_], Some(_))
+            if members.zip(active).is_some_and(|(members, active)| active.elements() != *members) =>
+        {
+            Some("the addresses of the members differ".to_owned())
+        }
+        ([_], Some(_)) => None,
     };
     Comparison {
         family,
+        backend,
         in_force: readings.first().map(|(_, reading)| reading.summary()).unwrap_or_default(),
         wanted: wanted.as_ref().map(ParsedRules::summary).unwrap_or_default(),
         tools,

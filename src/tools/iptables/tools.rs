@@ -31,8 +31,9 @@ pub(super) enum Flavor {
 /// Tool for new rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Tool {
-    /// iptables, or nft if iptables is not installed.
+    /// nft if it works, and otherwise iptables.
     Any,
+    Iptables,
     Nft,
 }
 
@@ -64,7 +65,7 @@ impl ToolError {
                 "`outrigger iptables print` shows the rules; `--no-ipv6` skips those for IPv6"
             }
             Self::Failed { .. } => {
-                "`outrigger iptables print` shows the rules; `--nft` and the iptables-legacy alternative use other \
+                "`outrigger iptables print` shows the rules; `--nft`, `--no-nft` and iptables-legacy use different \
                  interfaces of the same kernel"
             }
             Self::Unusable { .. } => "check that the file is an executable for this machine",
@@ -94,7 +95,7 @@ impl FirewallBackend {
     /// Returns whether the tool uses this place.
     pub(super) fn belongs_to(self, tool: Tool) -> bool {
         match tool {
-            Tool::Any => matches!(self, Self::Iptables(Flavor::Default, _)),
+            Tool::Any | Tool::Iptables => matches!(self, Self::Iptables(Flavor::Default, _)),
             Tool::Nft => self == Self::Nft,
         }
     }
@@ -177,22 +178,6 @@ pub(super) fn backends() -> Vec<FirewallBackend> {
     backends
 }
 
-/// Whether another firewall on this machine rejects some inbound packets.
-pub(super) fn filters_input() -> bool {
-    // Without a table as an argument, the tools create none.
-    let saved = ["iptables-save", "ip6tables-save"].map(|tool| run(tool, &[], "").unwrap_or_default());
-    let listed = run("nft", &["list", "chains"], "").unwrap_or_default();
-    saved.iter().map(String::as_str).chain([&*listed]).flat_map(str::lines).any(is_input_filter)
-}
-
-fn is_input_filter(line: &str) -> bool {
-    let rejects = line.contains("-j DROP") || line.contains("-j REJECT");
-    line.starts_with(":INPUT DROP")
-        || (line.starts_with("-A INPUT ") && rejects)
-        || (line.contains("hook input") && line.contains("policy drop"))
-        || line.starts_with("table inet firewalld ")
-}
-
 /// Listing the rules of iptables-legacy would create its table, which then processes every connection. So they are only
 /// listed if the table exists.
 fn has_legacy_table(family: Family) -> bool {
@@ -201,6 +186,11 @@ fn has_legacy_table(family: Family) -> bool {
         Family::V6 => "/proc/net/ip6_tables_names",
     };
     fs::read_to_string(tables).is_ok_and(|names| names.lines().any(|name| name == "nat"))
+}
+
+/// Runs `tool` with arguments that are separated by spaces.
+pub(super) fn run_words(tool: &'static str, arguments: &str) -> Result<String, ToolError> {
+    run(tool, &arguments.split_whitespace().collect::<Vec<_>>(), "")
 }
 
 pub(super) fn run(tool: &'static str, arguments: &[&str], input: &str) -> Result<String, ToolError> {

@@ -2,10 +2,12 @@
 
 use std::{fmt, fs, process::Command, str::FromStr};
 
+use serde::{Deserialize, Serialize};
+
 const PASSWD_PATH: &str = "/etc/passwd";
 
 /// User ID; the name is looked up for display.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct User(pub(super) u32);
 
 impl FromStr for User {

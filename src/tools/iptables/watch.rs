@@ -1,62 +1,141 @@
-//! `outrigger iptables watch`: keeps the filters of arrival.rs up to date while interfaces come and go. The sidecar cannot,
-//! because it lacks CAP_NET_ADMIN.
+//! `outrigger iptables watch`: keeps the rules of the last `apply` in force, and lets them follow the members, the configuration
+//! and the machine. The sidecar cannot, because it lacks CAP_NET_ADMIN.
 
 use std::{
-    io::{BufRead as _, BufReader, ErrorKind},
-    process::{Command, Stdio},
-    sync::mpsc::{self, RecvTimeoutError},
-    thread,
-    time::Duration,
+    env,
+    os::unix::process::CommandExt as _,
+    process::Command,
+    time::{Duration, SystemTime},
 };
 
-use super::{preserve, tools::ToolError};
-use outrigger_console::output::note;
+use super::{
+    apply::ChangeError,
+    events::Events,
+    from_config, install,
+    neighbours::Neighbours,
+    preserve,
+    record::{self, Record},
+    rules::RedirectRules,
+    status, tailscale,
+    tools::FirewallBackend,
+};
+use outrigger_console::{failure::Failure, output::note};
+use outrigger_net::capture;
+use outrigger_rt::clock;
+use outrigger_types::Mono;
 
-/// After an error, and after the start, when `ip` may have missed a change.
-const SOON: Duration = Duration::from_secs(1);
-/// Another program may have removed the filters.
-const ROUTINE: Duration = Duration::from_secs(60);
+/// Between two looks at the files, and at rules whose changes the kernel does not report.
+const TICK: Duration = Duration::from_secs(1);
+/// Between two checks of the other rules, if nothing is reported.
+const ROUTINE: Duration = Duration::from_secs(10);
+/// The least time between two checks. Each runs a dozen tools, and other programs change their rules in bursts.
+const CHECK_PAUSE: Duration = Duration::from_millis(200);
+/// An editor may still be writing a younger file.
+const SETTLING_TIME: Duration = Duration::from_millis(300);
 
-/// Runs until the process is stopped, or a tool cannot be used at all. Returns that error.
-pub(super) fn watch() -> ToolError {
-    let mut command = Command::new("ip");
-    let mut monitor = match command.args(["-oneline", "monitor", "address"]).stdout(Stdio::piped()).spawn() {
-        Ok(monitor) => monitor,
-        Err(error) if error.kind() == ErrorKind::NotFound => return ToolError::Missing("ip"),
-        Err(source) => return ToolError::Unusable { tool: "ip", source },
+/// Runs until the process is stopped, or cannot go on. Returns that error.
+pub(super) fn watch() -> Failure {
+    let events = match Events::new() {
+        Ok(events) => events,
+        Err(error) => return Failure::failed(format!("cannot follow the changes of the network: {error}")),
     };
-    let ((changed, changes), output) = (mpsc::sync_channel(1), monitor.stdout.take());
-    thread::scope(|scope| {
-        scope.spawn(move || {
-            let lines =
-                output.into_iter().flat_map(|output| BufReader::new(output).lines().map_while(Result::ok));
-            // The interfaces of containers have only link-local addresses.
-            for _ in lines.filter(|line| line.contains("scope global")) {
-                let _ = changed.try_send(());
-            }
-        });
-        let error = follow(&changes);
-        let _ = monitor.kill().and_then(|()| monitor.wait());
-        error
-    })
-}
-
-fn follow(changes: &mpsc::Receiver<()>) -> ToolError {
-    let (mut pause, mut has_failed) = (SOON, false);
+    let program = env::current_exe().unwrap_or_default();
+    let (mut checked_at, mut next_check, mut said) = (Mono::ZERO, Mono::ZERO, Vec::new());
     loop {
-        match preserve::update_filters() {
-            Ok(()) => has_failed = false,
-            Err(error @ (ToolError::Missing(_) | ToolError::Denied { .. })) => return error,
-            Err(error) => {
-                if !std::mem::replace(&mut has_failed, true) {
-                    note(format!("warning: cannot update the filters; trying again: {error}"));
-                }
-                pause = SOON;
-            }
+        // After an upgrade, this version would undo what the new one applies.
+        if env::current_exe().is_ok_and(|running| running != program) {
+            let _ = Command::new(&program).args(env::args_os().skip(1)).exec();
         }
-        if changes.recv_timeout(std::mem::replace(&mut pause, ROUTINE)) == Err(RecvTimeoutError::Disconnected)
-        {
-            return ToolError::Failed { tool: "ip", stderr: "it has stopped reporting changes".to_owned() };
+        let (checks, mut warnings) = (clock::now() >= next_check, Vec::new());
+        let pause = round(&events, checks, &mut warnings).unwrap_or_else(|error| {
+            warnings.push(format!("{error}; trying again"));
+            TICK
+        });
+        warnings
+            .iter()
+            .filter(|new| !said.contains(*new))
+            .for_each(|warning| note(format!("warning: {warning}")));
+        if checks {
+            (checked_at, said) = (clock::now(), Vec::new());
+            next_check = checked_at.after(pause);
+        }
+        said.extend(warnings);
+        if events.wait(next_check.since(clock::now()).min(TICK)) {
+            next_check = checked_at.after(CHECK_PAUSE);
         }
     }
+}
+
+/// Follows the files. If it `checks`, it also compares the active rules with the record. Returns the time until the next check.
+fn round(events: &Events, checks: bool, warnings: &mut Vec<String>) -> Result<Duration, ChangeError> {
+    let _lock = record::lock();
+    events.watch(&capture::applied_file());
+    let Some(mut record) = Record::read() else {
+        // The rules may have been written from the output of `print`.
+        if checks {
+            preserve::update_filters()?;
+        }
+        return Ok(ROUTINE);
+    };
+    let before = record.clone();
+    follow_configuration(&mut record, warnings);
+    if checks {
+        record.rules.neighbours = Neighbours::read(record.rules.outbound);
+    }
+    record.rules.request_file.iter().for_each(|file| events.watch(file));
+    from_config::read_members(&mut record.rules, warnings);
+    let mut has_changed = record.rules != before.rules;
+    if has_changed && !(record.args.tool.nft && change_members(&before.rules, &record.rules)) {
+        install::rules(&mut record, warnings)?;
+    } else if checks {
+        has_changed |= restore(&mut record, warnings)?;
+    }
+    if has_changed || record.modified != before.modified {
+        install::save(&record, warnings);
+    }
+    Ok(if record.args.tool.nft { ROUTINE } else { TICK })
+}
+
+/// Writes again what differs from `record`. Returns whether that was the redirection itself.
+fn restore(record: &mut Record, warnings: &mut Vec<String>) -> Result<bool, ChangeError> {
+    if let Some(problem) = status::redirection_problem(&record.rules, &record.args.tool)? {
+        install::rules(record, warnings)?;
+        warnings.push(format!("restored the rules; {problem}"));
+        return Ok(true);
+    }
+    tailscale::exempt_loopback(true)?;
+    if record.rules.preserves_source {
+        preserve::restore(&record.rules, record.args.tool.backend(), record.args.tool.families())?;
+    }
+    Ok(false)
+}
+
+/// Changes the sets of nft, if nothing else differs. Returns whether it has.
+fn change_members(before: &RedirectRules, after: &RedirectRules) -> bool {
+    after.nft_change_of_members(before).is_some_and(|script| FirewallBackend::Nft.write(&script).is_ok())
+}
+
+fn follow_configuration(record: &mut Record, warnings: &mut Vec<String>) {
+    let Some(file) = &record.args.config else { return };
+    let Some(modified) = record::modified(&record.args) else {
+        return warnings.push(format!(
+            "cannot read {}, so the rules do not follow it; the command may need CAP_DAC_READ_SEARCH",
+            file.display()
+        ));
+    };
+    if Some(modified) == record.modified || is_fresh(modified) {
+        return;
+    }
+    record.modified = Some(modified);
+    match from_config::reloaded_rules(&record.args, &record.rules) {
+        Ok(rules) => record.rules = rules,
+        Err(_) => warnings.push(format!(
+            "the rules stay as they are: `outrigger iptables print -c {}` fails",
+            file.display()
+        )),
+    }
+}
+
+fn is_fresh(modified: SystemTime) -> bool {
+    clock::wall().duration_since(modified).is_ok_and(|age| age < SETTLING_TIME)
 }

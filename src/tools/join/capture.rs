@@ -1,26 +1,24 @@
-//! What `--capture` needs besides the configuration: the units that keep the firewall rules and grant the capability, or
-//! the commands that do this without systemd.
+//! What `--capture` does besides the configuration: it says what will change, and installs the units that keep the firewall
+//! rules and grant the capability, or prints the commands that do this without systemd.
 
-use std::{
-    fs::{self, File, Permissions},
-    io::{self, ErrorKind, Write as _},
-    os::unix::fs::PermissionsExt as _,
-    path::Path,
-    process::Command,
-};
+use std::{collections::BTreeSet, path::Path};
 
 use super::{file::DNS_PORT, machine::Machine};
 use outrigger_console::output::note_text;
+use outrigger_iptables::{
+    preview,
+    units::{self, DIRECTORY as UNITS, DROP_IN},
+};
+use outrigger_types::EndpointAddress;
 
 /// Installs the units if `machine` needs them, and returns the commands that start its sidecar. The machine is a member
 /// by now, so a failure is only a warning.
 pub(super) fn prepare_start(machine: &Machine) -> String {
-    let (units, is_running) = (Path::new(UNITS), Path::new("/run/systemd/system").exists());
     if !machine.capture {
-        if machine.dir.is_none() && units.join(DROP_IN).exists() {
+        if machine.dir.is_none() && Path::new(UNITS).join(DROP_IN).exists() {
             note_text(&format!(
                 "warning: {UNITS}/{DROP_IN} redirects connections, but this sidecar is set up without --capture\n  \
-                 help: remove that file, then run `systemctl daemon-reload` and `outrigger iptables remove`\n"
+                 help: run `outrigger iptables remove --purge`\n"
             ));
         }
         return machine.start_command();
@@ -29,8 +27,8 @@ pub(super) fn prepare_start(machine: &Machine) -> String {
     let has_unit =
         [UNITS, "/lib/systemd/system"].iter().any(|dir| Path::new(dir).join("outrigger.service").exists());
     let mut start = manual_start(machine);
-    if machine.dir.is_none() && (is_running || has_unit) {
-        match install(units).and_then(|()| if is_running { reload_systemd() } else { Ok(()) }) {
+    if machine.dir.is_none() && (units::is_systemd_running() || has_unit) {
+        match units::install() {
             Ok(()) => "systemctl enable --now outrigger".clone_into(&mut start),
             Err(error) => note_text(&format!("warning: cannot install {UNITS}/{DROP_IN}: {error}\n")),
         }
@@ -41,29 +39,31 @@ pub(super) fn prepare_start(machine: &Machine) -> String {
     )
 }
 
-/// Writes the files that do not exist. The others may have changes of the user.
-fn install(units: &Path) -> io::Result<()> {
-    let directory = units.join("outrigger.service.d");
-    if !directory.exists() {
-        fs::create_dir_all(&directory)?;
-        fs::set_permissions(&directory, Permissions::from_mode(0o755))?;
-    }
-    for (name, text) in FILES {
-        let mut file = match File::create_new(units.join(name)) {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
-            created => created?,
-        };
-        let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
-        written.inspect_err(|_| drop(fs::remove_file(units.join(name))))?;
-        file.set_permissions(Permissions::from_mode(0o644))?;
-    }
-    Ok(())
+/// Returns `machine` with what `init` and `join` find out about it for `--capture`.
+pub(super) fn inspected(machine: &Machine) -> Machine {
+    let mut ssh_ports = if machine.capture { preview::ssh_ports() } else { BTreeSet::new() };
+    ssh_ports.retain(|port| !matches!(machine.app, Some(EndpointAddress::Tcp(app)) if app.port() == *port));
+    Machine { ssh_ports, has_watch: machine.capture, ..machine.clone() }
 }
 
-/// Otherwise `systemctl start` would use the unit as it was loaded before, and redirect nothing.
-fn reload_systemd() -> io::Result<()> {
-    let is_done = Command::new("systemctl").arg("daemon-reload").status()?.success();
-    if is_done { Ok(()) } else { Err(io::Error::other("`systemctl daemon-reload` has failed")) }
+/// Prints the warnings about other firewalls, and returns the lines that say which ports the start will close.
+pub(super) fn consequences(machine: &Machine) -> String {
+    if !machine.capture {
+        return String::new();
+    }
+    let (closed, warnings) = preview::closed_ports(&machine.layout().file());
+    warnings.iter().for_each(|warning| note_text(&format!("warning: {warning}\n")));
+    if machine.app.is_none() {
+        return "closes:         no port, because there is no --app\n".to_owned();
+    }
+    let closed = if closed.is_empty() { "no port that listens now".to_owned() } else { closed.join(", ") };
+    let ssh: Vec<String> = [22].iter().chain(&machine.ssh_ports).map(u16::to_string).collect();
+    format!(
+        "closes:         {closed}\n                \
+         from the start on, only members reach this machine's TCP ports; its own containers are no members\n\
+         stays open:     SSH ({}), DNS, and what you add to `mtls.open_ports`\n",
+        ssh.join(", ")
+    )
 }
 
 /// The commands for root, one on each line.
@@ -87,29 +87,4 @@ fn manual_start(machine: &Machine) -> String {
         format!("  outrigger run -c {file}"),
     ]
     .join("\n                ")
-}
-
-const UNITS: &str = "/etc/systemd/system";
-const DROP_IN: &str = "outrigger.service.d/capture.conf";
-/// The drop-in comes last, because it turns capture on.
-const FILES: [(&str, &str); 3] = [
-    ("outrigger-capture.service", include_str!("../../../examples/systemd/outrigger-capture.service")),
-    ("outrigger-interfaces.service", include_str!("../../../examples/systemd/outrigger-interfaces.service")),
-    (DROP_IN, include_str!("../../../examples/systemd/capture.conf")),
-];
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_units_are_installed_without_replacing_a_file_of_the_user() {
-        let units = std::env::temp_dir().join(format!("outrigger-units-{}", std::process::id()));
-        install(&units).unwrap();
-        fs::write(units.join(DROP_IN), "changed").unwrap();
-        install(&units).unwrap();
-        let read = |name| fs::read_to_string(units.join(name)).unwrap();
-        assert_eq!(FILES.map(|(name, _)| read(name)), [FILES[0].1, FILES[1].1, "changed"]);
-        fs::remove_dir_all(units).unwrap();
-    }
 }

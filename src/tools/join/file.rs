@@ -13,6 +13,7 @@ use super::machine::{Machine, PodRole, PodSettings};
 use outrigger_authority::joining::{Role, Settings};
 use outrigger_console::layout::Layout;
 use outrigger_identity::ServerAddress;
+use outrigger_iptables::preview::SSH_COMMENT;
 use outrigger_types::{CollectMap as _, kubernetes::INBOUND_PORT};
 
 /// Names in [`Layout::config`].
@@ -96,11 +97,19 @@ impl ConfigFile<'_> {
         let source =
             "  preserve_source: true # servers see the address of their caller; needs CAP_NET_RAW".to_owned();
         match (self.machine.capture, &self.machine.pod) {
-            (true, None) => vec![
-                "  transparent: true # `outrigger iptables apply` redirects connections".to_owned(),
-                source,
-                format!("  dns: \"127.0.0.1:{}\" # answers for NAME.mesh", self.port(DNS_PORT)),
-            ],
+            (true, None) => {
+                let mut lines = vec![
+                    "  transparent: true # `outrigger iptables apply` redirects connections".to_owned(),
+                    source,
+                    format!("  dns: \"127.0.0.1:{}\" # answers for NAME.mesh", self.port(DNS_PORT)),
+                ];
+                if self.machine.has_watch {
+                    lines.push(
+                        "  capture: mesh # calls to hosts outside the mesh bypass the sidecar".to_owned(),
+                    );
+                }
+                lines
+            }
             (true, Some(_)) if self.sidecar_pod().is_some() => vec![source],
             _ => Vec::new(),
         }
@@ -178,6 +187,10 @@ impl ConfigFile<'_> {
             format!("    node: {}", quote(node)),
             format!("    dir: {}", self.state(IDENTITY)),
         ];
+        if self.machine.app.is_some() && !self.machine.ssh_ports.is_empty() {
+            let ports: Vec<String> = self.machine.ssh_ports.iter().map(u16::to_string).collect();
+            lines.insert(1, format!("  open_ports: [{}] {SSH_COMMENT}", ports.join(", ")));
+        }
         let role = self.machine.pod.as_ref().map(|pod| &pod.role);
         if let Some(PodRole::Sidecar { mtls, volume }) = role {
             lines.insert(1, format!("  mode: {mtls}"));

@@ -42,9 +42,9 @@ pub struct InitArgs {
 /// Nothing was written.
 pub fn init(args: &InitArgs) -> Result<(), Failure> {
     let placed = Placed::new(&args.machine)?;
-    let args = &InitArgs { machine: placed.machine.clone(), ..args.clone() };
+    let args = &InitArgs { machine: capture::inspected(&placed.machine), ..args.clone() };
     let Settings { service, node, .. } = found(args, Origin::Command)?;
-    let ports = placed.write_environment()?;
+    let ports = placed.write_environment()? + &capture::consequences(&args.machine);
     let layout = args.machine.layout();
     let dir = args.machine.dir.as_ref().map(|dir| format!(" --dir {}", dir.display())).unwrap_or_default();
     print_text(&format!(

@@ -68,7 +68,7 @@ pub struct JoinArgs {
 /// Nothing was written.
 pub fn join(args: &JoinArgs) -> Result<(), Failure> {
     let placed = Placed::new(&args.machine)?;
-    let args = &JoinArgs { machine: placed.machine.clone(), ..args.clone() };
+    let args = &JoinArgs { machine: capture::inspected(&placed.machine), ..args.clone() };
     let layout = args.machine.layout();
     let file = layout.file();
     if file.exists() {
@@ -84,7 +84,7 @@ pub fn join(args: &JoinArgs) -> Result<(), Failure> {
     }
     let Settings { service, node, role, .. } = become_member(args, Origin::Command)?;
     let start = capture::prepare_start(&args.machine);
-    let ports = placed.write_environment()?;
+    let ports = placed.write_environment()? + &capture::consequences(&args.machine);
     let role = match (role, &args.machine.app) {
         (Role::Server, _) => ", and a server",
         (_, None) => "; without --app it only calls others",

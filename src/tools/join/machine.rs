@@ -1,6 +1,7 @@
 //! What `init` and `join` are told about this machine, and what they find out themselves.
 
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _},
     path::PathBuf,
 };
@@ -44,10 +45,16 @@ pub(super) struct Machine {
     /// application can use only the keys that begin with SERVICE/
     #[arg(long, env = "OUTRIGGER_RESTRICT_ADMIN", value_parser = clap::builder::BoolishValueParser::new())]
     pub(super) restrict_admin: bool,
-    /// Redirect the TCP connections of this machine through the sidecar, and answer DNS queries for NAME.mesh. With
-    /// systemd, the service then keeps the firewall rules
+    /// Redirect inbound TCP connections and those to the mesh through the sidecar, and answer DNS queries for
+    /// NAME.mesh. With systemd, the service then keeps the firewall rules
     #[arg(long, env = "OUTRIGGER_CAPTURE", value_parser = clap::builder::BoolishValueParser::new())]
     pub(super) capture: bool,
+    /// Whether `outrigger iptables watch` will run. Beside a container that starts from variables, it does not.
+    #[arg(skip)]
+    pub(super) has_watch: bool,
+    /// The ports besides 22 that capture must leave open.
+    #[arg(skip)]
+    pub(super) ssh_ports: BTreeSet<u16>,
     /// `None` outside of Kubernetes.
     #[arg(skip)]
     pub(super) pod: Option<PodSettings>,

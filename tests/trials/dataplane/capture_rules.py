@@ -9,6 +9,7 @@ import os
 import re
 import shutil
 import socket
+import subprocess
 import sys
 import tempfile
 import threading
@@ -224,18 +225,18 @@ def path_with(**scripts):
 
 def check_all_or_nothing(home):
     """If a tool fails for one IP version, the rules of the other one do not change either."""
-    machine = Machine(home)
+    machine = Machine(home, flags=["--no-nft"])
     broken = "cat >/dev/null; echo broken on purpose >&2; exit 4"
     empty = machine.ours()
     with path_with(**{"ip6tables-restore": broken}) as path:
-        code, said, warned = machine.outrigger("apply", path=path)
+        code, said, warned = machine.outrigger("apply", "--no-nft", path=path)
         words = ("broken on purpose", "the rules were not changed", "--no-ipv6")
         check(code == FAILED and said == "" and all(word in warned for word in words),
               "a first `apply` that fails for IPv6 reports it", (code, said, warned))
         check(machine.ours() == empty == [], "  and leaves no rules", machine.ours())
         machine.iptables("apply", "--ipv6", "--skip-outbound", "3306")
         before = machine.rules()
-        code, said, warned = machine.outrigger("apply", "--ipv6", "--skip-outbound", "5432", path=path)
+        code, said, warned = machine.outrigger("apply", "--no-nft", "--ipv6", "--skip-outbound", "5432", path=path)
         check(code == FAILED and said == "", "so does a second one", (code, said, warned))
         check(machine.rules() == before, "  and keeps the rules of the first, in the same order", machine.rules())
         code, said, warned = machine.outrigger("remove", path=path)
@@ -312,8 +313,11 @@ def check_one_set(home):
               "without iptables, `apply` uses nft", (code, said, warned))
         code, said, _ = machine.outrigger("remove", path=path)
         check((code, said, machine.ours()) == (0, "removed\n", []), "  and `remove` removes it", said)
-    for flags, other in (([], "nft"), (["--nft"], "iptables")):
-        machine.iptables("apply")
+    with path_with(nft="echo 'Error: Could not process rule: Operation not supported' >&2; exit 1") as path:
+        code, said, warned = machine.outrigger("apply", path=path)
+        check(code == 0 and "OUTRIGGER_INBOUND" in str(machine.ours()), "where nft fails, `apply` uses iptables", said + warned)
+    for flags, other in ((["--no-nft"], "nft"), ([], "iptables")):
+        machine.iptables("apply", "--no-nft")
         both = machine.outrigger("print", "--nft")[1]
         check(machine.namespace.run("nft", "-f", "-", input=both).returncode == 0, "rules of both tools exist")
         code, said, _ = machine.outrigger("status")
@@ -365,7 +369,7 @@ def check_preserved_source(home: Namespace, flags: list[str]) -> None:
         machine.iptables("apply", "-c", file.name)
         check(not warned and installed() == once, "the rules for `preserve_source` can be applied twice", (warned, once))
         machine.iptables("status", "-c", file.name)
-        home.run("ip", "-6", "rule", "del", "fwmark", "15006")
+        home.run("ip", "-6", "rule", "del", "fwmark", "0x9e/0xff")
         code, said, _ = machine.outrigger("status", "-c", file.name, *flags)
         check(code == DIFFERENT and "IPv6: the routes" in said, "  `status` finds a missing routing rule", said)
         machine.iptables("apply")
@@ -373,6 +377,51 @@ def check_preserved_source(home: Namespace, flags: list[str]) -> None:
         machine.iptables("apply", "-c", file.name)
         machine.iptables("remove")
         check(installed() == [], "  and so does `remove`", installed())
+
+
+def check_watch(home: Namespace, flags: list[str]) -> None:
+    """`watch` follows the files and restores each part of the rules, until `remove`."""
+    machine, settings = Machine(home, flags=flags), plain_config()
+    with tempfile.TemporaryDirectory() as folder, open(f"{folder}/log", "w+", encoding="utf-8") as log:
+        file = Path(folder, "outrigger.yaml")
+        settings["listeners"].update(preserve_source=True, capture="mesh", dns="127.0.0.1:15053")
+        settings["mesh"] = {"node": "a", "gossip_key": "5a" * 32, "data_dir": folder, "route_by_name": True}
+        file.write_text(json.dumps(settings), encoding="utf-8")
+
+        def until_in_force(what: str, scope: str = "mesh") -> None:
+            def status() -> dict:
+                return json.loads(machine.outrigger("status", "-c", file, "-o", "json", *flags)[1])
+            wait_for(lambda: status()["equal"], what, 30, lambda: status()["problems"])
+            check(status()["ipv4"]["in_force"]["outbound_scope"] == scope, what, status())
+
+        def request(everything: bool, *members: str) -> None:
+            text = json.dumps({"scope": {"everything": everything, "members": members}, "expiring": {}})
+            Path(folder, "draft").write_text(text, encoding="utf-8")
+            Path(folder, "draft").rename(Path(folder, "capture"))
+
+        machine.iptables("apply", "-c", file)
+        with home.inside():
+            watch = subprocess.Popen([outrigger_binary(), "iptables", "watch"], stderr=log)
+        try:
+            request(False, *CLIENT, *(f"10.9.{number // 250}.{number % 250}" for number in range(2000)))
+            until_in_force("`watch` adds 2,000 members")
+            request(True, *CLIENT)
+            until_in_force("  takes all destinations for a list of hosts", "all")
+            request(False, *CLIENT)
+            until_in_force("  and only the members afterwards")
+            log.seek(0)
+            check(not (said := log.read()), "  it leaves rules alone that nobody has disturbed", said)
+            for command in ("nft flush set inet outrigger members_ipv6", "nft flush ruleset", "iptables -t nat -I PREROUTING -j ACCEPT",
+                            "iptables -t mangle -F", "ip rule del priority 10", "tc qdisc del dev lo clsact", "iptables -P FORWARD DROP"):
+                home.run("sh", "-c", command)
+                until_in_force(f"  the rules are in force after `{command}`")
+            settings["service"]["address"], settings["listeners"]["outbound"]["address"] = "127.0.0.1:8765", "127.0.0.1:15002"
+            file.write_text(json.dumps(settings), encoding="utf-8")
+            wait_for(lambda: "8765" in str(machine.rules()), "the rules follow the file")
+            check("15002" not in str(machine.rules()), "  they follow the file, except for keys that need a restart")
+            machine.iptables("remove")
+        finally:
+            end(watch)
 
 
 def main():
@@ -397,13 +446,15 @@ def main():
             check_networks(stranger, home, flags)
             check_status(home, flags)
             check_preserved_source(home, flags)
+            check_watch(home, flags)
     for flavor in ("legacy", "nft"):
         if shutil.which(f"iptables-{flavor}-save"):
             print(f"-- iptables-{flavor}")
             with usually(flavor):
-                check_open_connections([])
+                check_open_connections(["--no-nft"])
                 with wired_namespaces() as (_, home):
-                    check_preserved_source(home, [])
+                    check_preserved_source(home, ["--no-nft"])
+                    check_watch(home, ["--no-nft"])
     print("-- changes under load")
     check_changes_under_load(usable, rounds)
     names = [name for name, _, _ in usable]

@@ -462,10 +462,10 @@ def sidecar(namespace, settings):
 def tools():
     """Returns the tools of this machine that can create rules, after testing each."""
     found = []
-    if shutil.which("iptables-restore") and shutil.which("ip6tables-restore"):
-        found.append(("iptables", [], ["iptables", "-t", "nat", "-L"]))
     if shutil.which("nft"):
         found.append(("nft", ["--nft"], ["nft", "list", "tables"]))
+    if shutil.which("iptables-restore") and shutil.which("ip6tables-restore"):
+        found.append(("iptables", ["--no-nft"], ["iptables", "-t", "nat", "-L"]))
     return found
 
 

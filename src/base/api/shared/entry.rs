@@ -18,8 +18,8 @@ pub struct ListedEntry {
     /// Revision of the entry, if it is from the store.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
-    /// `applied`, `elsewhere` (meant for other sidecars) or `quarantined` (invalid on this sidecar). Absent for the routes
-    /// that the sidecar uses.
+    /// `applied`, `elsewhere` (meant for other sidecars), `quarantined` (invalid on this sidecar) or `pending` (its list of
+    /// hosts is not enforced yet). Absent for the routes that the sidecar uses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
     /// The sidecars to which the entry applies, as written in the entry.

@@ -75,6 +75,12 @@ pub(super) async fn accept(
             }
             ForwardResult::HttpOnly
         }
+        // A member must not be worse off than a stranger.
+        (Owner::Program, _)
+            if limits.mtls.open_ports.contains(&destination.port()) && !may_connect(&snapshot, caller) =>
+        {
+            ForwardResult::Bypass
+        }
         (Owner::Program, Some(passthrough)) => {
             let plan = PassthroughPlan::inbound(destination, addresses.source, &passthrough.inbound.metrics);
             drop(snapshot);
@@ -141,8 +147,7 @@ fn check(
     caller: &Caller,
 ) -> ForwardResult {
     let (application, id) = (&snapshot.inbound, Some(&caller.id));
-    let may_connect = application.authz.mode() != EnforcementMode::Enforce
-        || application.authz.decide_connection(id).action != Action::Deny;
+    let may_connect = may_connect(snapshot, caller);
     let server = match owner(worker, limits, snapshot, destination) {
         Owner::Application if may_connect || application.allows_only_http(id) => {
             match application.cluster.endpoints.first().map(|endpoint| &endpoint.address) {
@@ -168,6 +173,12 @@ fn check(
     } else {
         ForwardResult::Accepted
     }
+}
+
+fn may_connect(snapshot: &MeshSnapshot, caller: &Caller) -> bool {
+    let rules = &snapshot.inbound.authz;
+    rules.mode() != EnforcementMode::Enforce
+        || rules.decide_connection(Some(&caller.id)).action != Action::Deny
 }
 
 fn owner(

@@ -72,10 +72,26 @@ pub(crate) async fn admit(
     let Some(destination) = original_destination(limits, stream, peer, side) else {
         return InterceptAction::Http(None);
     };
-    if side == Direction::Inbound && limits.preserve_source && is_on_behalf_of_caller(stream, peer) {
-        return InterceptAction::Refused;
+    if side == Direction::Inbound && limits.preserve_source {
+        if is_on_behalf_of_caller(stream, peer) {
+            return InterceptAction::Refused;
+        }
+        if may_serve_outsiders(&worker.snapshot.load(), limits, destination)
+            && Box::pin(net::is_closed_for(net::canonical(peer).ip(), destination)).await
+        {
+            tracing::debug!(%destination, %peer, "redirected connection rejected: the firewall closes its port");
+            return InterceptAction::Refused;
+        }
     }
     admit_to(worker, limits, stream, peer, side, destination).await
+}
+
+/// Whether `destination` is the application of a machine, and a client without a certificate may reach it. The machine's firewall
+/// has seen only the port of the listener.
+fn may_serve_outsiders(snapshot: &MeshSnapshot, limits: &ListenersParams, destination: SocketAddr) -> bool {
+    let application = snapshot.inbound.cluster.endpoints.first().filter(|_| !snapshot.inbound.has_all_ports);
+    (!limits.mtls.is_strict() || !limits.mtls.probes.is_empty())
+        && application.is_some_and(|endpoint| is_application(&endpoint.address, destination))
 }
 
 /// Whether this sidecar has opened `stream` from the address of a caller, and incomplete rules have redirected it. Only local

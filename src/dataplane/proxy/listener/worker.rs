@@ -237,6 +237,9 @@ async fn run(
     }
     drain_outbound(&worker, &listeners.loads(Direction::Inbound), &listeners.loads(Direction::Outbound))
         .await;
+    if needs_outbound(&worker) {
+        listeners.wait_for_lasting_connections().await;
+    }
     drop(outbound_open);
     listeners.wait_closed(Direction::Outbound).await;
     while (listeners.connections() > 0 || worker.pools.has_loans()) && drain.phase() < Phase::Stopped {
@@ -258,8 +261,6 @@ async fn run(
 async fn drain_outbound(worker: &Worker, inbound: &[Arc<Load>], outbound: &[Arc<Load>]) {
     let mut drain = worker.drain.clone();
     let in_use = |loads: &[Arc<Load>]| loads.iter().any(|load| load.is_in_use());
-    // With kept sockets, its connections wait for the next process.
-    let needs_time = worker.limits.peek().transparent && !worker.kept.has_keeper;
     let (mut last_inbound, mut last_activity) = (clock::now(), clock::now());
     while drain.phase() < Phase::Stopped {
         let now = clock::now();
@@ -269,7 +270,7 @@ async fn drain_outbound(worker: &Worker, inbound: &[Arc<Load>], outbound: &[Arc<
             worker.close_outbound();
             let is_over = now.since(last_inbound) >= OUTBOUND_GRACE_PERIOD
                 || now.since(last_activity) >= DRAIN_IDLE_TIMEOUT;
-            if is_over || !needs_time {
+            if is_over || !needs_outbound(worker) {
                 return;
             }
         }
@@ -278,6 +279,12 @@ async fn drain_outbound(worker: &Worker, inbound: &[Arc<Load>], outbound: &[Arc<
         }
         let _ = tokio::time::timeout(DRAIN_TICK, drain.reached(Phase::Stopped)).await;
     }
+}
+
+/// Whether the application's connections fail once the outbound listener has closed. With kept sockets, they wait for the next
+/// process.
+fn needs_outbound(worker: &Worker) -> bool {
+    worker.limits.peek().transparent && !worker.kept.has_keeper
 }
 
 /// Kind of a listener.
@@ -341,6 +348,8 @@ struct WorkerListeners {
 /// What the listeners of a worker share.
 struct ListenerContext {
     worker: Rc<Worker>,
+    /// Each connection has a weak reference to the value that was here when it was accepted.
+    cohort: RefCell<Rc<()>>,
 }
 
 struct RunningListener {
@@ -351,7 +360,7 @@ struct RunningListener {
 
 impl WorkerListeners {
     fn new(worker: &Rc<Worker>, outbound_closed: watch::Receiver<()>) -> Self {
-        let context = Rc::new(ListenerContext { worker: Rc::clone(worker) });
+        let context = Rc::new(ListenerContext { worker: Rc::clone(worker), cohort: RefCell::default() });
         Self { context, outbound_closed, running: Vec::new() }
     }
 
@@ -404,6 +413,20 @@ impl WorkerListeners {
     /// Returns the number of open connections.
     fn connections(&self) -> usize {
         Rc::weak_count(&self.context)
+    }
+
+    /// Waits while a lasting connection keeps the process alive anyway. A steady flow of short ones does not count.
+    async fn wait_for_lasting_connections(&self) {
+        let mut drain = self.context.worker.drain.clone();
+        loop {
+            let (cohort, started) = (self.context.cohort.take(), clock::now());
+            while Rc::weak_count(&cohort) > 0 && drain.phase() < Phase::Stopped {
+                let _ = tokio::time::timeout(DRAIN_TICK, drain.reached(Phase::Stopped)).await;
+            }
+            if clock::now().since(started) < OUTBOUND_GRACE_PERIOD {
+                return;
+            }
+        }
     }
 
     /// Waits until no more connections are accepted on `side`.
@@ -514,6 +537,7 @@ impl AcceptLoop {
         sweeper::on_client(&self.context.worker);
         let worker = Rc::clone(&self.context.worker);
         let open = worker.clients.enter(self.side);
+        let cohort = Rc::downgrade(&self.context.cohort.borrow());
         let is_application = self.side == Direction::Outbound
             && (peer.ip().to_canonical().is_loopback() || worker.limits.peek().transparent);
         // Clients of the inbound listener are recorded after their handshake.
@@ -527,7 +551,7 @@ impl AcceptLoop {
                     return reject::refuse(&worker, stream, side);
                 };
                 tokio::task::spawn_local(async move {
-                    let (round, _guards) = (open.round, (guards, open));
+                    let (round, _guards) = (open.round, (guards, open, cohort));
                     connection::serve(worker, stream, peer, side, round).await;
                 });
             }
@@ -538,7 +562,7 @@ impl AcceptLoop {
                     return listener.refuse(stream);
                 };
                 tokio::task::spawn_local(async move {
-                    let _guards = (guards, open);
+                    let _guards = (guards, open, cohort);
                     listener.serve(worker, stream, peer).await;
                 });
             }

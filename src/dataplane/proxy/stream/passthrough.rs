@@ -263,7 +263,11 @@ pub(crate) async fn run(
     match Box::pin(connect(&mut record, limits, &client)).await {
         Ok(upstream) => {
             let (proving, denied) = (
-                sidecar_tunnel::present_certificate_loop(&plan.sidecars, worker.pools.handshakes()),
+                sidecar_tunnel::present_certificate_loop(
+                    &plan.sidecars,
+                    plan.intercepted.source,
+                    worker.pools.handshakes(),
+                ),
                 record.until_denied(generation),
             );
             let abort = async {
@@ -571,7 +575,7 @@ async fn wait_for_data<T>(
 ) -> Option<T> {
     tokio::select! {
         waited = tokio::time::timeout(idle_timeout, waiting) => waited.ok(),
-        () = worker.wait_for_drain(Direction::Outbound) => None,
+        () = worker.wait_to_close_unused(Direction::Outbound) => None,
     }
 }
 

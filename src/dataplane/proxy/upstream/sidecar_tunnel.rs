@@ -324,28 +324,37 @@ pub(crate) async fn locate(
 
 /// Presents each new certificate of this sidecar to the sidecars of a machine: otherwise they would close open
 /// connections when the old certificate expires. Never returns.
-pub(crate) async fn present_certificate_loop(sidecars: &[Arc<Sidecar>], handshakes: &TlsMetrics) {
+pub(crate) async fn present_certificate_loop(
+    sidecars: &[Arc<Sidecar>],
+    source: Option<IpAddr>,
+    handshakes: &TlsMetrics,
+) {
     if sidecars.is_empty() {
         return std::future::pending().await;
     }
     loop {
         tokio::time::sleep(PRESENT_INTERVAL).await;
-        present_certificate(sidecars, handshakes).await;
+        present_certificate(sidecars, source, handshakes).await;
     }
 }
 
-/// Presents the current certificate to the sidecars of a machine, unless they have seen it. Takes at most a few seconds
-/// for each.
-pub(crate) async fn present_certificate(sidecars: &[Arc<Sidecar>], handshakes: &TlsMetrics) {
-    for sidecar in sidecars.iter().filter(|sidecar| sidecar.live.claim_proof(sidecar.tls.epoch())) {
-        let query = tokio::time::timeout(
-            PRESENT_TIMEOUT,
-            send_request(sidecar, ForwardRequest::Query, None, handshakes, PRESENT_TIMEOUT),
-        );
-        if !matches!(query.await, Ok(Ok(_))) {
-            sidecar.live.release_proof();
+/// Presents the current certificate to the sidecars of a machine, unless they have seen it from `source`: they keep one for each
+/// address. Returns false if that has failed. Takes at most a few seconds for each.
+pub(crate) async fn present_certificate(
+    sidecars: &[Arc<Sidecar>],
+    source: Option<IpAddr>,
+    handshakes: &TlsMetrics,
+) -> bool {
+    let mut is_presented = true;
+    for sidecar in sidecars {
+        let Some(proof) = sidecar.live.claim_proof(sidecar.tls.epoch(), source) else { continue };
+        let query = send_request(sidecar, ForwardRequest::Query, source, handshakes, PRESENT_TIMEOUT);
+        match tokio::time::timeout(PRESENT_TIMEOUT, query).await {
+            Ok(Ok(_)) => proof.finish(),
+            Ok(Err(_)) | Err(_) => is_presented = false,
         }
     }
+    is_presented
 }
 
 /// Sends a request to a sidecar and returns its response; `None` if it does not support this protocol. Stores what the

@@ -14,12 +14,13 @@ use outrigger_process::{
     calls::{CallError, MemberCalls},
     queries::{Question, reply},
     records::{RecordState, SharedRecord, SharedView},
-    state::ProcessState,
+    state::{ProcessState, Running},
 };
 use outrigger_rpc::Refusal;
-use outrigger_rt::run_blocking;
+use outrigger_rt::{clock, run_blocking};
 use outrigger_store::Store;
 use outrigger_store_core::key::Revision;
+use outrigger_types::RecordKind;
 
 /// Question to a member: status of the shared configuration.
 pub const STATUS_METHOD: &str = "shared/standing";
@@ -69,6 +70,9 @@ struct SidecarStatus {
     /// State of the requested entry, if it exists: `applied`, `elsewhere`, `quarantined`.
     state: Option<String>,
     left_out: Vec<LeftOutEntry>,
+    /// Why it does not get beyond `revision`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    obstacle: Option<String>,
 }
 
 /// Responds to another sidecar.
@@ -76,7 +80,34 @@ pub async fn answer(state: &ProcessState, question: &Question) -> Result<Bytes, 
     reply(&wait_for_status(state, &question.parse()?).await)
 }
 
+/// A list of allowed hosts counts as applied only once it is enforced.
 async fn wait_for_status(state: &ProcessState, request: &StatusRequest) -> SidecarStatus {
+    const POLL_INTERVAL: Duration = Duration::from_millis(20);
+    const OBSTACLE: &str =
+        "its firewall does not redirect calls to other hosts yet; `outrigger status` there says why";
+    let started = clock::now();
+    let status = wait_for_revision(state, request).await;
+    while let Some(pending) = pending_list(&state.running(), request) {
+        if clock::now().since(started) >= Duration::from_millis(request.wait_ms) {
+            let revision = Revision(pending.min(request.revision).0.saturating_sub(1));
+            return SidecarStatus { revision, obstacle: Some(OBSTACLE.to_owned()), ..status };
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    status
+}
+
+/// The revision of the policy whose list is not enforced yet, if `request` is about it.
+fn pending_list(running: &Running, request: &StatusRequest) -> Option<Revision> {
+    let policy = running.shared.applied(RecordKind::Policy, running.pending_policy()?)?;
+    let is_meant = match &request.key {
+        Some(key) => *key == policy.record.key(),
+        None => request.entries.is_some() || request.revision <= policy.revision,
+    };
+    is_meant.then_some(policy.revision)
+}
+
+async fn wait_for_revision(state: &ProcessState, request: &StatusRequest) -> SidecarStatus {
     let view = state.running().shared;
     if request.entries == Some(summary(&view.records)) && *state.served().borrow() >= view.revision {
         let status = local_status(&view, request.key.as_deref());
@@ -104,6 +135,7 @@ fn local_status(view: &SharedView, key: Option<&str>) -> SidecarStatus {
         revision: view.revision,
         state: found.map(|record| record.state.as_str().to_owned()),
         left_out: records().filter_map(left_out).take(MAX_REJECTED).collect(),
+        obstacle: None,
     }
 }
 
@@ -189,7 +221,10 @@ fn item(
             item.revision = Some(status.revision.0);
             item.left_out = Some(status.left_out.clone());
             match (&request.key, &status.state) {
-                _ if status.revision < request.revision => "behind",
+                _ if status.revision < request.revision => {
+                    item.reason.clone_from(&status.obstacle);
+                    "behind"
+                }
                 (Some(_), Some(state)) => {
                     item.reason = status.left_out.first().map(|first| first.reason.clone());
                     state

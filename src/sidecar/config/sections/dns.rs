@@ -64,6 +64,7 @@ mod tests {
             ("127.0.0.1:15053", "0.0.0.0:15053", "must be a loopback address"),
             ("127.0.0.1:15053", "127.130.0.1:15053", "must be a loopback address"),
             ("15053", "15001", "use the same port"),
+            ("dns: 127.0.0.1:15053", "capture: mesh", "needs `listeners.dns`"),
             ("transparent: true", "transparent: false", "needs `listeners.transparent: true`"),
             ("enabled: true", "enabled: false", "needs `listeners.outbound`"),
             ("route_by_name: true", "route_by_name: false", "needs `mesh.route_by_name: true`"),

@@ -33,7 +33,7 @@ use outrigger_policy::route::HostPattern;
 use outrigger_snapshot::{
     PassthroughParams, Protocol,
     listeners::{
-        ListenerParams, ListenersParams, ServerNameRoute, TcpListenerParams,
+        CaptureScope, ListenerParams, ListenersParams, ServerNameRoute, TcpListenerParams,
         message::{EscapedSlashes, HeaderCase, Http1Codec, Normalisation, Underscores},
     },
 };
@@ -72,6 +72,7 @@ pub(crate) fn read(
         tcp_idle_timeout: defaults::TCP_IDLE_TIMEOUT,
         detect_timeout: None,
         transparent: fields.value("transparent", &FLAG, false, report),
+        capture: CaptureScope::All,
         dns: None,
         preserve_source: false,
         max_connections: defaults::MAX_LISTENER_CONNECTIONS,
@@ -112,6 +113,12 @@ pub(crate) fn read(
         .label("only with `transparent`")
         .help("set `listeners.transparent: true`, or delete this key")
         .add_to(report);
+    }
+    if params.capture == CaptureScope::Mesh && params.dns.is_none() {
+        error(codes::MISSING_KEY, fields.span_of("capture"), "`capture: mesh` needs `listeners.dns`")
+            .label("it captures the names that this server answers for")
+            .help("write `dns: 127.0.0.1:15053`, or delete this key")
+            .add_to(report);
     }
     if let Some(node) = fields.get("tcp") {
         params.tcp = tcp_listeners(node, &params, bound, forwards, report);
@@ -154,6 +161,7 @@ keys! {
         "tcp_idle_timeout" => tcp_idle_timeout: WAIT,
         "detect_timeout" => detect_timeout: LIMIT; aliases ["sniff_timeout"],
         "transparent"; aliases ["original_dst", "use_original_dst"],
+        "capture" => capture: Words(&CAPTURE_SCOPES),
         "preserve_source" => preserve_source: FLAG,
         "max_connections" => max_connections: Count(1..=1_000_000); aliases ["maxconn"],
         "connection_rate" => connection_rate: CONNECTION_RATE,
@@ -208,6 +216,8 @@ fn shadowed_server_names(routes: &[ServerNameRoute], nodes: &[Node], report: &mu
         }
     }
 }
+
+const CAPTURE_SCOPES: [(&str, CaptureScope); 2] = [("all", CaptureScope::All), ("mesh", CaptureScope::Mesh)];
 
 const HEADER_CASES: [(&str, HeaderCase); 3] =
     [("title", HeaderCase::Title), ("preserve", HeaderCase::Preserve), ("lower", HeaderCase::Lower)];

@@ -109,7 +109,8 @@ catalogue! {
         HostsDenied = "hosts-denied", Warning, [], Logged, "the list of allowed hosts denies", "";
         /// In the last 24 hours, the application called hosts that only `egress.mode: audit` allows. The entry names them.
         HostsAudited = "hosts-audited", Note, [], Logged, "the list of allowed hosts would deny", "";
-        /// The service has a list of allowed hosts, but this sidecar captures no connections. For the list of `*`, this is a note.
+        /// The service has a list of allowed hosts, but calls to them are not captured. For the list of `*` on a sidecar without
+        /// capture, this is a note.
         HostsUnchecked = "hosts-unchecked", Warning, [], Logged,
             "the list of allowed hosts has no effect, because no connections are captured",
             "set `listeners.transparent: true` and run `outrigger iptables apply -c FILE`, or remove `egress`";
@@ -148,8 +149,8 @@ catalogue! {
             "the firewall redirects nothing: other machines reach this one without mutual TLS and access rules, its programs call \
              others in plaintext, and names of the mesh do not resolve",
             "restart the sidecar's unit, or run `outrigger iptables apply -c FILE`; then find the program that removes firewall rules";
-        /// [`listeners.preserve_source`](capture.md#preserve-the-source-address) is set, but the capability or the rules are missing.
-        /// The message says what is lost.
+        /// [`listeners.preserve_source`](capture.md#preserve-the-source-address) lacks its capability or its rules, some members are
+        /// not captured, or the machine's [outbound rules](capture.md#outbound-rules) conflict with capture. The message says which.
         CaptureIncomplete = "capture-incomplete", Warning, [], Logged, "",
             "give the sidecar CAP_NET_RAW, and run `outrigger iptables apply -c FILE`; `outrigger iptables status -c FILE` shows what \
              is missing";

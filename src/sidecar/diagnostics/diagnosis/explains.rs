@@ -5,7 +5,7 @@ use self::{Place::*, Verdict::*};
 use super::{
     catalogue::{Concern, Kind, Kind::*, Severity},
     finding::{Fact, Finding},
-    observations::{Barrier, Failures, Outage, Silence, Source, Trouble, Way, harmed},
+    observations::{Barrier, CaptureGap, Failures, Outage, Silence, Source, Trouble, Way, harmed},
 };
 use outrigger_api::sidecar::RequestCounts;
 use outrigger_journal::ANONYMOUS;
@@ -90,6 +90,7 @@ pub(super) static RULES: &[Rule] = &[
     Rule(at(Observer, &[CertificateNotRenewed, CertificateInvalid]), Explains, at(Observer, RENEWAL).when(is_own_certificate)),
     Rule(at(Observer, &[TokenKeysMissing]), Explains, at(Observer, &[CallsRejected]).when(is_inbound)),
     Rule(at(Observer, &[CallsTimedOut, ProtocolMismatch]).when(is_inbound), Explains, at(Observer, &[ApplicationFailing])),
+    Rule(at(Observer, &[CaptureMissing, CaptureIncomplete]).when(limits_capture), Explains, at(Observer, &[HostsUnchecked])),
     Rule(at(Observer, &[HostsDenied]), Explains, at(Observer, &[ApplicationFailing, CallersAffected])),
 
     // Machines that are lost or cut off, and the network.
@@ -279,6 +280,13 @@ fn delays_start(finding: &Finding<'_>) -> bool {
 
 fn lacks_key(finding: &Finding<'_>) -> bool {
     matches!(finding.fact, Fact::MissingKey(_))
+}
+
+fn limits_capture(finding: &Finding<'_>) -> bool {
+    matches!(
+        finding.fact,
+        Fact::Capture(CaptureGap::AllRules | CaptureGap::Members | CaptureGap::OutboundRule(_))
+    )
 }
 
 fn hears_nobody(finding: &Finding<'_>) -> bool {

@@ -246,6 +246,12 @@ pub(crate) enum Silence {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum CaptureGap {
     AllRules,
+    /// The addresses of some members.
+    Members,
+    /// The hosts outside the mesh, although there is a list of allowed ones.
+    Hosts,
+    /// A rule of the machine's own firewall for the outbound listener at this port.
+    OutboundRule(u16),
     Capability,
     SourceRules,
     /// The filter of the interface with this index.

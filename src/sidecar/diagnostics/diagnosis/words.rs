@@ -241,6 +241,18 @@ fn capture(gap: CaptureGap) -> String {
         "`connect()` succeeds for closed ports and absent hosts, so clients may not fail over";
     match gap {
         CaptureGap::AllRules => Kind::CaptureMissing.entry().text.to_owned(),
+        CaptureGap::Members => {
+            "the firewall's rules lack the addresses of some members, so programs call them in plaintext"
+                .to_owned()
+        }
+        CaptureGap::Hosts => {
+            "the list of allowed hosts is not enforced: calls to hosts outside the mesh are not redirected"
+                .to_owned()
+        }
+        CaptureGap::OutboundRule(port) => format!(
+            "this machine's firewall has rules for outbound connections, but none for port {port} of loopback, where captured ones \
+             go: it blocks all of them or checks none"
+        ),
         CaptureGap::Capability => format!("the sidecar lacks CAP_NET_RAW: {SOURCE}, and {CONNECT}"),
         CaptureGap::SourceRules => {
             format!(

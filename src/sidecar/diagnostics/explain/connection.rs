@@ -65,6 +65,11 @@ pub(crate) fn outbound(local: &Local, host: &str, port: Option<u16>) -> Answer {
             Some(_) => answer.unknown("listener", &why),
             None => reject(&mut answer, "listener", &why),
         };
+    } else if is_left_alone(local, name, ip) {
+        answer
+            .step("listener", "only calls within the mesh are captured")
+            .at(local.section(&["listeners"]).place("capture"));
+        answer.end(Outcome::Forwarded, format!("sent directly to {name}, outside the mesh"));
     } else {
         answer.step("listener", "captured").at(local.section(&["listeners"]).place("transparent"));
         captured(local, name, ip, port, &mut answer);
@@ -166,6 +171,16 @@ fn to_sidecars(
     );
     let request = Forwarded { head: Head::of_connection(service, port), caller, withheld: Vec::new() };
     answer.hops.push(Hop { service: service.to_owned(), request, addresses });
+}
+
+/// Whether the firewall redirects only calls within the mesh, and no sidecar is known at `ip`, or for the service `name`.
+fn is_left_alone(local: &Local, name: &str, ip: Option<IpAddr>) -> bool {
+    let Some(passthrough) = &local.snapshot.passthrough else { return false };
+    let is_outside = match ip {
+        Some(ip) => passthrough.sidecars.announcing(ip).is_none(),
+        None => inbound_listeners(local, name).is_empty(),
+    };
+    is_outside && local.config.listeners.captures_only_mesh() && passthrough.egress.is_none()
 }
 
 /// A captured connection goes to the address that the client has chosen: `ip`, or that of any member of the service `name`.

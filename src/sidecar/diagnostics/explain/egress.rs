@@ -14,6 +14,12 @@ pub(crate) fn admit(local: &Local, host: &str, port: u16, answer: &mut Answer) -
     let (Some(list), Some(params)) = (local.snapshot.egress(), &local.config.directory.local.egress) else {
         return true;
     };
+    if local.parts.state.running().is_list_pending() {
+        answer
+            .step("egress", "the list of allowed hosts is not enforced: such calls are not redirected yet")
+            .problem();
+        return true;
+    }
     let ip = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
     let is_listed = match ip {
         Some(ip) => list.allows_address(SocketAddr::new(ip, port)),

@@ -70,11 +70,10 @@ pub(super) fn summary(response: &SidecarList) -> String {
             text.push_str(&format!("; {what} {}{more}", shown.join(", ")));
         }
     };
-    let reason = |item: &SidecarStanding| {
-        item.reason.as_deref().map_or(String::new(), |message| format!(": {}", printable(message)))
-    };
     append("rejected by", &["quarantined"], reason);
-    append("pending on", &["behind"], |item| format!(" (at revision {})", or_dash(item.revision)));
+    append("pending on", &["behind"], |item| {
+        format!(" (at revision {}){}", or_dash(item.revision), reason(item))
+    });
     append("no response from", &["silent"], reason);
     append("unknown (older version):", &["untold"], |_| String::new());
     append("without this store:", &["no_store"], |_| String::new());
@@ -82,6 +81,10 @@ pub(super) fn summary(response: &SidecarList) -> String {
         more @ 1.. => text + &format!("; {more} more not queried"),
         0 => text,
     }
+}
+
+fn reason(item: &SidecarStanding) -> String {
+    item.reason.as_deref().map_or(String::new(), |message| format!(": {}", printable(message)))
 }
 
 /// Returns a table with one line per sidecar, and the entries that each has rejected.

@@ -10,8 +10,8 @@ const SAVED: &str = "\
 :DOCKER - [0:0]
 :OUTRIGGER_INBOUND - [0:0]
 :OUTRIGGER_OUTBOUND - [0:0]
+-A PREROUTING -p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN -m addrtype --dst-type LOCAL -j OUTRIGGER_INBOUND
 -A PREROUTING -m addrtype --dst-type LOCAL -j DOCKER
--A PREROUTING -p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN -j OUTRIGGER_INBOUND
 -A OUTPUT -p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN -j OUTRIGGER_OUTBOUND
 -A OUTRIGGER_INBOUND -p tcp -j REDIRECT --to-ports 15006
 -A OUTRIGGER_OUTBOUND ! -d 127.0.0.0/8 -o lo -p tcp -m owner --uid-owner 1337 -j OUTRIGGER_INBOUND
@@ -51,11 +51,42 @@ fn applying_again_refills_the_chains_and_adds_no_second_jump() {
 }
 
 #[test]
+fn a_jump_behind_the_rule_of_another_program_moves_to_the_front() {
+    let late =
+        FirewallRules::saved(&SAVED.replacen("-A PREROUTING", "-A PREROUTING -j OTHER\n-A PREROUTING", 1));
+    assert!(late.is_overtaken() && !installed().is_overtaken());
+    assert!(late.script(&everything()).contains("\n-I PREROUTING 1 -p tcp"));
+    assert!(everything().script(&late).contains("\n-I PREROUTING 2 -p tcp"));
+}
+
+#[test]
+fn only_the_members_are_redirected_and_their_sets_change_in_place() {
+    let to = |members: &[&str]| RedirectRules {
+        members: Some(members.iter().map(|ip| ip.parse().unwrap()).collect()),
+        ..RedirectRules::everything()
+    };
+    let (before, after) = (to(&["10.0.0.1", "fd00::1"]), to(&["10.0.0.1", "10.0.0.2"]));
+    assert_eq!(Some(FirewallRules::Table(before.nft(true)).elements()), before.members);
+    let mut lines = before.iptables(Chain::Outbound, Family::V4);
+    lines.retain(|line| line.contains("REDIRECT"));
+    assert_eq!(lines, ["-A OUTRIGGER_OUTBOUND -p tcp -d 10.0.0.1/32 -j REDIRECT --to-ports 15001"]);
+    assert_eq!(
+        after.nft_change_of_members(&before).unwrap(),
+        "add element inet outrigger members_ipv4 { 10.0.0.2 }\ndelete element inet outrigger members_ipv6 { fd00::1 }\n"
+    );
+    assert_eq!(RedirectRules { redirects_ssh: true, ..after }.nft_change_of_members(&before), None);
+    assert_eq!(RedirectRules::everything().nft_change_of_members(&before), None);
+}
+
+#[test]
 fn duplicate_or_outdated_jumps_are_replaced_in_place() {
     let before = FirewallRules::saved(JUMPS_BEFORE);
     let text = before.script(&everything());
     assert_eq!(text.matches("-D OUTPUT -p tcp -j OUTRIGGER_OUTBOUND\n").count(), 2, "{text}");
-    assert!(text.contains("\n-I PREROUTING 1 -p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN -j"), "{text}");
+    assert!(
+        text.contains("\n-I PREROUTING 1 -p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN -m addrtype"),
+        "{text}"
+    );
     assert!(!text.contains("SOMEBODY"), "{text}");
 }
 
@@ -79,7 +110,7 @@ fn removing_takes_away_jumps_before_chains_and_nothing_else() {
 *nat
 :OUTRIGGER_INBOUND - [0:0]
 :OUTRIGGER_OUTBOUND - [0:0]
--D PREROUTING -p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN -j OUTRIGGER_INBOUND
+-D PREROUTING -p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN -m addrtype --dst-type LOCAL -j OUTRIGGER_INBOUND
 -D OUTPUT -p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN -j OUTRIGGER_OUTBOUND
 -X OUTRIGGER_INBOUND
 -X OUTRIGGER_OUTBOUND

@@ -252,7 +252,7 @@ def connect_fails_as_it_would_directly(site: Site, a: End, b: End) -> None:
 
 def nothing_else_is_lost_without_rules(site: Site, a: End, b: End) -> None:
     wait_for(lambda: problem(b) == "", "`status` has no problem with the rules")
-    mangle = ["nft", "flush", "chain", "inet", "outrigger_source", "source"] if site.flags else ["iptables", "-t", "mangle", "-F"]
+    mangle = ("iptables -t mangle -F" if "--no-nft" in site.flags else "nft flush chain inet outrigger_source source").split()
     for command in (["ip", "rule", "flush", "table", "15006"], mangle):
         b.namespace.run(*command)
         seen = said(a.namespace, LAN["b"][0], WHO)
@@ -412,6 +412,41 @@ def each_port_has_one_service(site: Site, a: End) -> None:
     check(seen == "", "  and its port stays closed when it has stopped", seen)
 
 
+def a_bound_client_outlasts_a_certificate(site: Site) -> None:
+    """The called sidecar has to see the next certificate from the address of the connection."""
+    def issue(*options: str) -> None:
+        outrigger("ca", "issue", "a", "--dir", site.folder / "ca", "--node", "a", "--out", site.folder / "a", *options)
+
+    issue("--ttl", "60s")
+    expiry = time.monotonic() + 60
+    with site.pair(WEB, CAPABILITY, preserve_source=True) as (a, _), connect(a.namespace, LAN["b"][0], MOVED_WEB, SECOND[0]) as bound:
+        bound.sendall(b"\0")
+        bound.recv(4096)
+        issue()
+        while time.monotonic() < expiry + 15:
+            time.sleep(1)
+            bound.sendall(b"\0")
+            check_quietly(SECOND[0].encode() in bound.recv(4096), "the connection is open")
+        check(True, "a client that is bound to a second address outlasts the certificate")
+
+
+def a_stopping_sidecar_serves_while_it_waits(site: Site) -> None:
+    settings = site.settings("b", WEB, preserve_source=True) | {"shutdown": {"grace": "0s", "drain_timeout": "60s"}}
+    with site.sidecar("b", settings, CAPABILITY) as b:
+        site.apply(b)
+        with connect(b.namespace, LAN["c"][0], WEB) as idle:
+            idle.sendall(b"\0")
+            idle.recv(4096)
+            b.sidecar.child.send_signal(signal.SIGTERM)
+            # Without the idle connection, the listener would close after 5 s.
+            for _ in range(7):
+                time.sleep(1)
+                for port, sent in ((WHO, b""), (WEB, REQUEST)):
+                    check_quietly(said(b.namespace, LAN["c"][0], port, sent).endswith(LAN["c"][0]), f"port {port} answers")
+        check(b.sidecar.child.wait(30) == 0, "a stopping sidecar takes new calls while it waits for a connection, and then ends")
+    End(site.machines["b"], None).iptables("remove", *site.flags)
+
+
 def run(machines: Machines, folder: Path, flags: list[str]) -> None:
     site = Site(machines, folder, flags)
     machines["a"].run("ip", "addr", "add", f"{SECOND[0]}/24", "dev", "wire")
@@ -432,5 +467,7 @@ def run(machines: Machines, folder: Path, flags: list[str]) -> None:
             a_moved_application_is_found(a, b)
             each_port_has_one_service(site, a)
         a_greeting_is_learnt(site)
+        a_stopping_sidecar_serves_while_it_waits(site)
         if not QUICK:
+            a_bound_client_outlasts_a_certificate(site)
             many_connections_reach_another_port(site)

@@ -15,6 +15,7 @@ CASES = [clusters.redis_cluster, clusters.sentinel, clusters.nats, clusters.etcd
 if __name__ == "__main__":
     options = cases.options(__doc__, CASES)
     options.add_argument("--direct", action="store_true", help="start no sidecars")
+    options.add_argument("--capture-all", action="store_true", help="also capture calls to hosts outside the mesh")
     only = options.parse_args().only
     need_root("create network namespaces and firewall rules")
     need_tools("ip", "unshare", "nsenter", "setpriv", "iptables", "openssl", "dnsmasq", "redis-server", "redis-cli",

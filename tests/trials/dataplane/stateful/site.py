@@ -24,6 +24,7 @@ from tools.joining.machines import Machine
 
 T = TypeVar("T")
 DIRECT = "--direct" in sys.argv
+CAPTURES_ALL = "--capture-all" in sys.argv
 # Only a broken program reaches it.
 PATIENCE = 40
 # A host without a sidecar and without servers, and addresses that no host has.
@@ -97,8 +98,11 @@ class Node(Machine):
         if not has_capture_option():
             # So that the trial can run with a release before that option, with which it must fail.
             self.edit("listeners:\n", "listeners:\n  transparent: true\n")
+        if CAPTURES_ALL:
+            self.edit("capture: mesh", "capture: all")
         self.config.write_text(edit(self.config.read_text()))
         self.run(f"outrigger iptables apply -c {CONFIG} --uid outrigger --ipv6")
+        self.host.spawn(self.command("exec outrigger iptables watch"), log=self.folder / "watch.log")
         self.start(f"{AS_SIDECAR} outrigger run")
         wait_for(self.is_ready, f"the sidecar of {self.name} is ready", PATIENCE, pause=0.1)
 

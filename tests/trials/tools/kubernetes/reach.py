@@ -108,6 +108,7 @@ def machine(name: str, number: int, application: int, *options: str) -> Iterator
                 "--app", f"127.0.0.1:{application}", *options)
             if "--capture" in options:
                 run(*inside, binary, "iptables", "apply", "-c", config)
+                children.append(subprocess.Popen([*inside, binary, "iptables", "watch"], stdout=log, stderr=log))
             for command in (["env", f"NAME={name}", sys.executable, str(APP), "serve"],
                             [*AS_SIDECAR, binary, "run", "-c", config]):
                 children.append(subprocess.Popen([*inside, *command], stdout=log, stderr=log))

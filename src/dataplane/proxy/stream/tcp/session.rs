@@ -369,7 +369,7 @@ async fn wait_for_first_bytes(
 /// Completes when clients are asked to close, if the connection was not used until then: some clients open connections
 /// for later.
 async fn drained_unused(worker: &Worker, side: Direction, is_used: &Cell<bool>) {
-    worker.wait_for_drain(side).await;
+    worker.wait_to_close_unused(side).await;
     if is_used.get() {
         std::future::pending::<()>().await;
     }

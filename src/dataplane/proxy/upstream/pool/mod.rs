@@ -345,8 +345,11 @@ impl EndpointPool {
         let (epoch, tls) = (self.epoch(), self.tls.borrow().clone());
         let endpoint = Arc::clone(&self.endpoint.borrow());
         let Some(peer) = tls.peer(&endpoint.address) else {
-            if let Some(onward) = tls.onward(&endpoint.address) {
-                sidecar_tunnel::present_certificate(&onward.sidecars, &self.handshakes).await;
+            if let Some(onward) = tls.onward(&endpoint.address)
+                && !sidecar_tunnel::present_certificate(&onward.sidecars, onward.source, &self.handshakes)
+                    .await
+            {
+                return;
             }
             return self.presented_epoch.set(epoch);
         };

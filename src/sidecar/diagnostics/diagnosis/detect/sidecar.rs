@@ -107,6 +107,9 @@ fn hosts(found: &mut Findings<'_>) {
             finding.severity = Severity::Note;
         }
     }
+    if hosts.is_pending {
+        found.add(HostsUnchecked, Fact::Capture(CaptureGap::Hosts));
+    }
     let kind = if hosts.is_enforced { HostsDenied } else { HostsAudited };
     if !hosts.unlisted.is_empty() {
         found.add(kind, Fact::UnlistedHosts(hosts)).subject("not listed");

@@ -104,6 +104,8 @@ observed! {
         /// `None` if it is long.
         allowed: Option<Vec<String>>,
         is_captured: bool,
+        /// Whether the firewall redirects only the connections within the mesh.
+        is_pending: bool,
         is_enforced: bool,
         /// Hosts that were called lately, as items of the list.
         unlisted: Vec<String>,

@@ -94,6 +94,16 @@ no firewall rules:
   seen: { process: { capture_gap: all_rules } }
   is: error capture-missing
 
+members that are not captured:
+  seen: { process: { capture_gap: members } }
+  is: warning capture-incomplete
+  says: [plaintext, iptables watch]
+
+a list of hosts beside outbound rules of the machine:
+  seen: { process: { capture_gap: { outbound_rule: 15001 } }, hosts: { is_captured: true, is_pending: true } }
+  is: warning capture-incomplete | so hosts-unchecked
+  says: [port 15001]
+
 no capability:
   seen: { process: { capture_gap: capability } }
   is: warning capture-incomplete

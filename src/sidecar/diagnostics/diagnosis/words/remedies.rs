@@ -4,7 +4,7 @@ use super::View;
 use crate::diagnosis::{
     catalogue::{Kind, Severity},
     finding::{Fact, Finding},
-    observations::{Barrier, Failures, Hosts, Outage, Source, Way},
+    observations::{Barrier, CaptureGap, Failures, Hosts, Outage, Source, Way},
 };
 use outrigger_config::ALL_SERVICES;
 use outrigger_journal::ANONYMOUS;
@@ -103,6 +103,15 @@ fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
         }
         Fact::ExternalStore(_) => {
             "check etcd and `store.etcd`; until then the last known configuration is used"
+        }
+        Fact::Capture(CaptureGap::Members | CaptureGap::Hosts) => {
+            "`outrigger iptables watch` must run: `systemctl restart outrigger-interfaces`; if this stays, read the log of that unit, \
+             and check that the sidecar can write to `mesh.data_dir`"
+        }
+        Fact::Capture(CaptureGap::OutboundRule(port)) => {
+            return Some(format!(
+                "add a rule that says who may connect there, such as `ufw allow out to 127.0.0.1 port {port} proto tcp`"
+            ));
         }
         Fact::Reconnected => ENDS_SOON,
         Fact::Silent(_) if finding.kind != Kind::MemberSilent => {

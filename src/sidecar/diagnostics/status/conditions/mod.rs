@@ -37,7 +37,7 @@ use outrigger_identity::{CertificateStatus, Material};
 use outrigger_journal::ConnectionRow;
 use outrigger_membership::{self as membership};
 use outrigger_net::{self as net, Link, LinkMonitor, SockDiag, SourceProblem, SynGate};
-use outrigger_process::state::{Process, ProcessState};
+use outrigger_process::state::{Process, ProcessState, Running};
 use outrigger_rt::{Phase, clock, run_blocking};
 use outrigger_snapshot::SnapshotCell;
 use outrigger_store::{Replicated as _, Store};
@@ -179,12 +179,18 @@ impl Conditions {
     }
 
     async fn capture_gap(&self) -> Option<CaptureGap> {
-        let bundle = self.parts.state.running().bundle;
+        let Running { bundle, capture, outbound, .. } = self.parts.state.running();
         let listeners = &bundle.listeners;
         if let Some(dns) = listeners.dns
             && net::redirects_virtual_addresses(dns.port()).await == Some(false)
         {
             return Some(CaptureGap::AllRules);
+        }
+        if capture.lacks_members_since.is_some_and(|since| clock::now().since(since) > CAPTURE_DELAY) {
+            return Some(CaptureGap::Members);
+        }
+        if let Some(listener) = outbound.filter(|_| capture.conflicts_with_firewall) {
+            return Some(CaptureGap::OutboundRule(listener.port()));
         }
         if !listeners.preserve_source {
             return None;
@@ -276,6 +282,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive checks that must find a condition before it is logged and counted in the metric. Many problems last only
 /// for a moment, especially at the start.
 const DEBOUNCE_CHECKS: u32 = 3;
+/// `outrigger iptables watch` needs far less for a new member.
+const CAPTURE_DELAY: Duration = Duration::from_secs(3);
 /// Silence of the store after which the ports of its servers are tested. An election is shorter.
 const STORE_SILENCE: Duration = Duration::from_secs(10);
 /// For an unchanged certificate with unchanged roots. Verifying it is the most expensive check of an idle sidecar.

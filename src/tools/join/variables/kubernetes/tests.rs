@@ -119,6 +119,8 @@ impl Cluster {
             tags: Vec::new(),
             restrict_admin: false,
             is_starting: false,
+            has_watch: false,
+            ssh_ports: [].into(),
             capture: false,
             pod: None,
         };

@@ -98,6 +98,7 @@ impl Collector<'_> {
             allowed: (params.hosts.len() <= MAX_HOSTS)
                 .then(|| params.hosts.iter().map(ToString::to_string).collect()),
             is_captured: self.snapshot.passthrough.is_some(),
+            is_pending: self.running.is_list_pending(),
             ..Hosts::default()
         };
         let Some(list) = self.snapshot.egress() else { return Some(hosts) };

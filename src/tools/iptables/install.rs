@@ -1,0 +1,146 @@
+//! `outrigger iptables apply` and `remove`: the redirection, all that goes with it, and the record of it.
+
+use super::{
+    RuleArgs, ToolArgs,
+    apply::{self, ChangeError, ChangeSummary},
+    from_config::{check_sockets, desired_rules, read_members},
+    networks::Family,
+    preserve,
+    record::{self, Record},
+    rules::RedirectRules,
+    sockets::Sockets,
+    tailscale,
+    tools::{FirewallBackend, ToolError},
+};
+use outrigger_console::failure::{Failure, context};
+
+/// Returns the output of the command.
+///
+/// # Errors
+/// If the configuration is invalid, or the firewall cannot be changed.
+pub(super) fn apply(args: &RuleArgs, warnings: &mut Vec<String>) -> Result<String, Failure> {
+    let lock = record::lock();
+    let modified = record::modified(args);
+    let desired = desired_rules(args, warnings).inspect_err(|_| restore_last_boot(args, warnings))?;
+    check_sockets(&desired, &Sockets::read(), warnings)?;
+    // `watch` may run in another directory.
+    let config = args.config.as_ref().and_then(|file| std::path::absolute(file).ok());
+    let mut record = Record { args: RuleArgs { config, ..args.clone() }, rules: desired, modified };
+    let summary = rules(&mut record, warnings)?;
+    // A pod needs no record.
+    if lock.is_some() || record.rules.request_file.is_some() {
+        save(&record, warnings);
+    }
+    Ok(describe_changes(&record.rules, &summary))
+}
+
+/// Keeps the closed ports closed, and SSH open, on a machine that boots with a mistake in its configuration.
+fn restore_last_boot(args: &RuleArgs, warnings: &mut Vec<String>) {
+    let Some(mut record) = Record::of_last_boot(args) else { return };
+    read_members(&mut record.rules, warnings);
+    if rules(&mut record, warnings).is_ok() {
+        save(&record, warnings);
+        warnings.push("applied the rules from before the boot".to_owned());
+    }
+}
+
+/// Writes the rules of `record`, and notes in it which tool and which IP versions have worked.
+///
+/// # Errors
+/// If the redirection cannot be changed. It works without the other rules, and so the sidecar must be able to start.
+pub(super) fn rules(record: &mut Record, warnings: &mut Vec<String>) -> Result<ChangeSummary, ChangeError> {
+    let (desired, tool) = (&record.rules, &mut record.args.tool);
+    withdraw_all_destinations(desired, warnings);
+    let summary = apply::apply(desired, tool.tool(), tool.ipv6())?;
+    let nft = summary.backend == Some(FirewallBackend::Nft);
+    *tool = ToolArgs { nft, no_nft: !nft, ipv6: false, no_ipv6: !summary.families.contains(&Family::V6) };
+    warnings
+        .extend(summary.ipv6_skip_reason.iter().map(|reason| format!("IPv6 is not redirected: {reason}")));
+    warnings.extend(
+        summary.replaced.iter().map(|tool| format!("removed additional rules that were made with {tool}")),
+    );
+    warnings.extend(open_connections_warning(&summary));
+    let changed = if desired.preserves_source {
+        preserve::install(desired, tool.backend(), &summary.families)
+    } else {
+        preserve::remove().map(drop)
+    };
+    warnings.extend(changed.err().as_ref().map(preserve_warning));
+    warnings.extend(tailscale::exempt_loopback(true).err().as_ref().map(tailscale_warning));
+    Ok(summary)
+}
+
+/// The record must never claim more than the kernel captures, even if this process is killed. So it narrows first, and widens last.
+fn withdraw_all_destinations(next: &RedirectRules, warnings: &mut Vec<String>) {
+    if let Some(mut last) =
+        Record::read().filter(|last| last.rules.members.is_none() && next.members.is_some())
+    {
+        last.rules.members.clone_from(&next.members);
+        last.rules.request_file.clone_from(&next.request_file);
+        save(&last, warnings);
+    }
+}
+
+pub(super) fn save(record: &Record, warnings: &mut Vec<String>) {
+    warnings.extend(
+        record
+            .save()
+            .err()
+            .map(|error| format!("cannot record the rules for `outrigger iptables watch`: {error}")),
+    );
+}
+
+/// Returns whether there were rules.
+///
+/// # Errors
+/// If the firewall cannot be changed.
+pub(super) fn remove(tool: &ToolArgs, warnings: &mut Vec<String>) -> Result<bool, Failure> {
+    let _lock = record::lock();
+    let summary = apply::remove(tool.tool(), tool.ipv6())?;
+    Record::delete().map_err(context(
+        "cannot delete the record from which `outrigger iptables watch` restores the rules",
+    ))?;
+    if summary.ipv6_kept {
+        warnings.push("IPv6 is still redirected because of --no-ipv6".to_owned());
+    }
+    warnings.extend(open_connections_warning(&summary));
+    let mut has_removed = summary.was_redirecting;
+    if summary.open_connections == 0 && !summary.ipv6_kept {
+        match preserve::remove() {
+            Ok(had_rules) => has_removed |= had_rules,
+            Err(error) => warnings.push(preserve_warning(&error)),
+        }
+        warnings.extend(tailscale::exempt_loopback(false).err().as_ref().map(tailscale_warning));
+    }
+    Ok(has_removed)
+}
+
+fn tailscale_warning(error: &ToolError) -> String {
+    format!("cannot change the rule that lets captured connections pass the chain of Tailscale: {error}")
+}
+
+fn preserve_warning(error: &ToolError) -> String {
+    format!(
+        "the rules for `listeners.preserve_source` were not changed completely: {error}; {}",
+        error.hint()
+    )
+}
+
+/// Describes the rules that remain for open connections.
+fn open_connections_warning(summary: &ChangeSummary) -> Option<String> {
+    (summary.open_connections > 0).then(|| {
+        format!(
+            "open connections through the sidecar: {}. A rule that redirects nothing keeps them open; the next `apply` or \
+             `remove` after they have closed deletes it",
+            summary.open_connections
+        )
+    })
+}
+
+fn describe_changes(desired: &RedirectRules, summary: &ChangeSummary) -> String {
+    let families: Vec<&str> = summary.families.iter().map(|family| family.as_str()).collect();
+    let inbound = desired.inbound.as_ref().map(|(port, _)| format!(" inbound to port {port}"));
+    let outbound = desired.outbound.map(|port| format!(" outbound to port {port}"));
+    let directions: Vec<String> = inbound.into_iter().chain(outbound).collect();
+    format!("redirected over {}:{}\n", families.join(" and "), directions.join(","))
+}

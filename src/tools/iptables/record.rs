@@ -1,0 +1,110 @@
+//! The record of the last `apply`. `watch` keeps it in force, the sidecar reads in it what is captured, and `remove` deletes it.
+
+use std::{
+    fs::{self, File, OpenOptions, Permissions},
+    io::{self, Write as _},
+    os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _},
+    path::Path,
+    time::SystemTime,
+};
+
+use rustix::fs::{FlockOperation, flock};
+use serde::{Deserialize, Serialize};
+
+use super::{RuleArgs, rules::RedirectRules};
+use outrigger_console::layout::Layout;
+use outrigger_net::capture::{self, APPLIED_DIRECTORY, Applied, Scope};
+use outrigger_rt::files::remove_if_exists;
+
+/// A copy for a boot with an invalid configuration. Not in a directory of the sidecar, because root acts on it.
+const BOOT_COPY: &str = "/var/lib/outrigger-capture.json";
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) args: RuleArgs,
+    pub(super) rules: RedirectRules,
+    /// The time of the configuration file from which the rules are.
+    pub(super) modified: Option<SystemTime>,
+}
+
+#[derive(Serialize)]
+struct RecordFile<'a> {
+    #[serde(flatten)]
+    applied: Applied,
+    #[serde(flatten)]
+    record: &'a Record,
+}
+
+impl Record {
+    pub(super) fn read() -> Option<Self> {
+        capture::read(&capture::applied_file()).ok()?
+    }
+
+    /// The record from before the boot, if it was for the file of `args`, and nothing has been applied since.
+    pub(super) fn of_last_boot(args: &RuleArgs) -> Option<Self> {
+        let record: Self = capture::read(Path::new(BOOT_COPY)).ok()??;
+        (record.args.config == args.config && Self::read().is_none()).then_some(record)
+    }
+
+    /// Must be called with the [`lock`].
+    pub(super) fn save(&self) -> io::Result<()> {
+        let scope = self
+            .rules
+            .members
+            .clone()
+            .map_or(Scope::EVERYTHING, |members| Scope { everything: false, members });
+        let applied = Applied { scope, output_filter: self.rules.neighbours.output_filter };
+        let content = serde_json::to_vec(&RecordFile { applied, record: self })?;
+        publish(&capture::applied_file(), &content)?;
+        if self.is_of_system() { publish(Path::new(BOOT_COPY), &content) } else { Ok(()) }
+    }
+
+    pub(super) fn delete() -> io::Result<()> {
+        let Some(record) = Self::read() else { return Ok(()) };
+        remove_if_exists(&capture::applied_file())?;
+        if record.is_of_system() { remove_if_exists(Path::new(BOOT_COPY)) } else { Ok(()) }
+    }
+
+    fn is_of_system(&self) -> bool {
+        self.args.config == Some(Layout::system().file())
+    }
+}
+
+/// When the configuration file of `args` was last changed.
+pub(super) fn modified(args: &RuleArgs) -> Option<SystemTime> {
+    fs::metadata(args.config.as_ref()?).ok()?.modified().ok()
+}
+
+/// Keeps other commands from changing the rules until the file is closed. `None` where /run cannot be written, as in a pod.
+pub(super) fn lock() -> Option<File> {
+    if fs::create_dir(APPLIED_DIRECTORY).is_ok() {
+        fs::set_permissions(APPLIED_DIRECTORY, Permissions::from_mode(0o755)).ok()?;
+    }
+    // Any user who could open it could hold the lock.
+    let file = OpenOptions::new()
+        .append(true)
+        .create(true)
+        .mode(0o600)
+        .open(capture::applied_file().with_extension("lock"))
+        .ok()?;
+    flock(&file, FlockOperation::LockExclusive).ok().map(|()| file)
+}
+
+/// Deletes the files that only a later `apply` would use.
+pub(super) fn purge() -> io::Result<()> {
+    remove_if_exists(Path::new(BOOT_COPY))?;
+    remove_if_exists(&capture::applied_file().with_extension("lock"))?;
+    // Fails if another network namespace uses it.
+    let _ = fs::remove_dir(APPLIED_DIRECTORY);
+    Ok(())
+}
+
+/// Replaces a file with one that the sidecar can read from its first moment, whatever the umask is.
+fn publish(path: &Path, content: &[u8]) -> io::Result<()> {
+    let draft = path.with_extension("draft");
+    let mut file = File::create(&draft)?;
+    file.set_permissions(Permissions::from_mode(0o644))?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(draft, path)
+}
