@@ -118,10 +118,10 @@ def first(site: Site, name: str, options: str) -> None:
 
 def second(site: Site, name: str, options: str) -> None:
     site.join(options)
-    # Rules in shared tables, or after `flush ruleset`, can only be restored.
-    guard = contextlib.nullcontext if options or name == "nftables" else site.never_open
     for site.step in ("start", *NEIGHBOURS[name].reloads, "boot"):
-        with guard():
+        # Rules in shared tables, or after `flush ruleset`, can only be restored.
+        may_open = options or (name == "nftables" and site.step != "boot")
+        with contextlib.nullcontext() if may_open else site.never_open():
             if site.step == "start":
                 start(site, name)
             elif site.step == "boot":
