@@ -389,14 +389,14 @@ impl Rule {
                 }
                 RuleMatch::ToLoopbackDevice => middle += " -o lo",
                 RuleMatch::ForCaller => {
-                    middle += &format!(" -m connmark --mark {CALLER_MARK:#x}/{MARK_MASK:#x}")
+                    middle += &format!(" -m connmark --mark {CALLER_MARK:#x}/{MARK_MASK:#x}");
                 }
                 RuleMatch::FromPorts(from) => middle += &format!(" --sport {}:{}", from.start(), from.end()),
                 RuleMatch::From(net) => middle += &format!(" -s {net}"),
                 RuleMatch::To(net) => middle += &format!(" -d {net}"),
                 RuleMatch::NotTo(net) => middle += &format!(" ! -d {net}"),
                 RuleMatch::ToMembers(_, members) => {
-                    targets = members.iter().map(|member| format!(" -d {member}")).collect()
+                    targets = members.iter().map(|member| format!(" -d {member}")).collect();
                 }
                 RuleMatch::Ports(these) => {
                     let lists = multiports(these).into_iter();

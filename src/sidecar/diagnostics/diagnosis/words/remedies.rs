@@ -35,6 +35,18 @@ pub(super) fn remedy(group: &[&Finding<'_>], view: View) -> String {
     }
 }
 
+fn capture(gap: CaptureGap) -> Option<String> {
+    const WATCH: &str = "`outrigger iptables watch` must run: `systemctl restart outrigger-interfaces`; if this stays, read the \
+        log of that unit, and check that the sidecar can write to `mesh.data_dir`";
+    match gap {
+        CaptureGap::Members | CaptureGap::Hosts => Some(WATCH.to_owned()),
+        CaptureGap::OutboundRule(port) => Some(format!(
+            "add a rule that says who may connect there, such as `ufw allow out to 127.0.0.1 port {port} proto tcp`"
+        )),
+        _ => None,
+    }
+}
+
 /// How to let `caller` reach `own`.
 pub(crate) fn how_to_allow(barrier: &Barrier, caller: &str, own: &str) -> String {
     let allow = format!("outrigger intentions allow {caller} --to {own}");
@@ -104,15 +116,7 @@ fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
         Fact::ExternalStore(_) => {
             "check etcd and `store.etcd`; until then the last known configuration is used"
         }
-        Fact::Capture(CaptureGap::Members | CaptureGap::Hosts) => {
-            "`outrigger iptables watch` must run: `systemctl restart outrigger-interfaces`; if this stays, read the log of that unit, \
-             and check that the sidecar can write to `mesh.data_dir`"
-        }
-        Fact::Capture(CaptureGap::OutboundRule(port)) => {
-            return Some(format!(
-                "add a rule that says who may connect there, such as `ufw allow out to 127.0.0.1 port {port} proto tcp`"
-            ));
-        }
+        Fact::Capture(gap) => return capture(gap),
         Fact::Reconnected => ENDS_SOON,
         Fact::Silent(_) if finding.kind != Kind::MemberSilent => {
             "run `outrigger status` on that machine; it says how to get a new certificate"
