@@ -10,8 +10,8 @@ use outrigger_net::capture::OutputFilter;
 pub(super) struct Neighbours {
     /// Whether they reject some inbound packets.
     pub(super) filter_input: bool,
-    /// Whether they may close a port that a container publishes.
-    pub(super) filter_published_ports: bool,
+    /// Whether they have rules for forwarded packets, which may close a port that a container publishes.
+    pub(super) filter_forwarded: bool,
     pub(super) output_filter: OutputFilter,
 }
 
@@ -41,12 +41,6 @@ impl Neighbours {
         let mut chains = iptables_chains(saved);
         chains.extend(nft_chains(listed));
         let at = |hook| chains.iter().filter(move |chain| chain.hook == hook);
-        let named = |name| chains.iter().filter(move |chain| chain.name == name);
-        // Docker closes FORWARD itself, but not for its published ports.
-        let is_of_docker =
-            |chain: &FilterChain<'_>| chain.name == "FORWARD" && named("DOCKER").next().is_some();
-        let has_user_rules =
-            |chain: &FilterChain<'_>| chain.rules.iter().any(|rule| !has_word(rule, "return"));
         let is_named = |port: u16| {
             chains.iter().flat_map(|chain| &chain.rules).any(|rule| has_word(rule, &port.to_string()))
         };
@@ -61,8 +55,7 @@ impl Neighbours {
         };
         Self {
             filter_input: at("input").any(FilterChain::rejects),
-            filter_published_ports: named("DOCKER-USER").any(has_user_rules)
-                || at("forward").any(|chain| chain.drops_by_default && !is_of_docker(chain)),
+            filter_forwarded: at("forward").any(|chain| chain.drops_by_default || !chain.rules.is_empty()),
             output_filter,
         }
     }
@@ -156,11 +149,10 @@ mod tests {
     }
 
     #[test]
-    fn the_own_rules_of_docker_close_no_published_port() {
-        let docker = ":FORWARD DROP [0:0]\n:DOCKER - [0:0]\n:DOCKER-USER - [0:0]\n-A DOCKER-USER -j RETURN";
-        assert!(!of_iptables(docker).filter_published_ports);
-        assert!(of_iptables(&format!("{docker}\n-A DOCKER-USER -i eth0 -j DROP")).filter_published_ports);
-        assert!(of_iptables(":FORWARD DROP [0:0]").filter_published_ports);
+    fn any_rule_for_forwarded_packets_may_close_a_published_port() {
+        assert!(!of_iptables(":FORWARD ACCEPT [0:0]").filter_forwarded);
+        assert!(of_iptables(":FORWARD ACCEPT [0:0]\n-A FORWARD -j DOCKER-USER").filter_forwarded);
+        assert!(of_iptables(":FORWARD DROP [0:0]").filter_forwarded);
     }
 
     #[test]

@@ -181,6 +181,7 @@ fn parse_nft_rule(chain: &str, line: &str, family: Family) -> Option<Line> {
                 ("skuid", users) => (USER, users.to_owned()),
                 (what, value) => ("other", format!("{what} {value}")),
             },
+            "fib" => ("address type", words.nth(2)?.to_owned()),
             "oifname" => ("device", words.next()?.trim_matches('"').to_owned()),
             "ip" | "ip6" if word == other => return None,
             "ip" | "ip6" => match (words.next()?, words.next()?) {

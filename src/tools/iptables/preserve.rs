@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use super::{
     arrival,
     networks::Family,
-    routes,
+    routes::{self, CONTAINER_MARK},
     rules::{RedirectRules, SYN_MATCH},
     tools::{FirewallBackend, ToolError, backends, run},
 };
@@ -15,7 +15,7 @@ use outrigger_types::preserve_source::{ARRIVAL_MARK, ARRIVAL_TTLS, CALLER_MARK, 
 const NFT_TABLE: &str = "inet outrigger_source";
 /// The chains of iptables: table, built-in chain, own chain. The sidecar tests the zone, so that one is written last.
 const CHAINS: [(&str, &str, &str); 6] = [
-    ("mangle", "PREROUTING", "OUTRIGGER_REPLY"),
+    ("mangle", "PREROUTING", "OUTRIGGER_CONTAINER"),
     ("mangle", "INPUT", "OUTRIGGER_HELD"),
     ("mangle", "POSTROUTING", "OUTRIGGER_HOLD"),
     ("mangle", "OUTPUT", "OUTRIGGER_SOURCE"),
@@ -91,6 +91,17 @@ pub(super) fn update_filters() -> Result<(), ToolError> {
 /// Whether the sidecar may connect for a caller to a port that is not the application's. In a pod, all are the application's.
 fn has_other_ports(wanted: &RedirectRules) -> bool {
     wanted.preserves_source && wanted.inbound.is_some() && wanted.app_port.is_some()
+}
+
+/// Whether the kernel must first see such a connection at the caller's interface. If it had tracked it on its way out, a published
+/// port would lead to its container past the rules for forwarded packets.
+fn is_tracked_on_arrival(wanted: &RedirectRules) -> bool {
+    has_other_ports(wanted) && wanted.neighbours.filter_forwarded
+}
+
+/// Whether a packet that has not been moved to the caller's interface would bypass a firewall.
+fn drops_unmoved(wanted: &RedirectRules) -> bool {
+    has_other_ports(wanted) && (wanted.neighbours.filter_input || wanted.neighbours.filter_forwarded)
 }
 
 /// Returns how the rules and routes of `family` differ from the `wanted` ones, which the tool of `backend` would have made.
@@ -211,11 +222,10 @@ fn iptables_rules(wanted: &RedirectRules, chain: &str, family: Family) -> Vec<St
     const SYN: &str = "--tcp-flags FIN,SYN,RST,ACK SYN";
     const FOREIGN: &str = "-m addrtype ! --src-type LOCAL";
     let owners = wanted.users.iter().map(|user| format!("-m owner --uid-owner {}", user.0));
-    let [caller, held, arrival] =
-        [CALLER_MARK, HELD_MARK, ARRIVAL_MARK].map(|mark| format!("{mark:#x}/{MARK_MASK:#x}"));
+    let [caller, held, arrival, container] = [CALLER_MARK, HELD_MARK, ARRIVAL_MARK, CONTAINER_MARK]
+        .map(|mark| format!("{mark:#x}/{MARK_MASK:#x}"));
     let has_arrivals = has_other_ports(wanted);
-    let reply =
-        format!("-m connmark --mark {caller} -m conntrack --ctdir REPLY -j MARK --set-xmark {caller}");
+    let reply = format!("-m connmark --mark {caller} -m conntrack --ctdir REPLY -j MARK --set-xmark");
     let ttl = if family == Family::V4 { "ttl" } else { "hl" };
     let ttls = format!(
         "-m {ttl} --{ttl}-gt {} -m {ttl} --{ttl}-lt {}",
@@ -225,7 +235,11 @@ fn iptables_rules(wanted: &RedirectRules, chain: &str, family: Family) -> Vec<St
     let arrivals = (owners.clone().filter(|_| has_arrivals))
         .map(|owner| format!("-o lo -p tcp -m tcp {SYN} {owner} {ttls} -j MARK --set-xmark {arrival}"));
     match (chain, wanted.outbound) {
-        ("OUTRIGGER_ZONE", _) => vec![format!("-o lo -p tcp {FOREIGN} -j CT --zone-orig {ZONE}")],
+        ("OUTRIGGER_ZONE", _) => owners
+            .filter(|_| is_tracked_on_arrival(wanted))
+            .map(|owner| format!("-o lo -p tcp -m tcp {SYN} {owner} {ttls} {FOREIGN} -j CT --notrack"))
+            .chain([format!("-o lo -p tcp {FOREIGN} -j CT --zone-orig {ZONE}")])
+            .collect(),
         ("OUTRIGGER_ARRIVAL", _) if has_arrivals => {
             vec![format!("-m mark --mark {arrival} {FOREIGN} -j CT --zone-orig {ZONE}")]
         }
@@ -233,21 +247,18 @@ fn iptables_rules(wanted: &RedirectRules, chain: &str, family: Family) -> Vec<St
             .map(|owner| {
                 format!("-o lo -p tcp -m tcp {SYN} {owner} {FOREIGN} -j CONNMARK --set-xmark {caller}")
             })
-            .chain([reply])
+            .chain([format!("{reply} {caller}")])
             .chain(arrivals)
             .collect(),
-        ("OUTRIGGER_REPLY", _) => vec![format!("! -i lo {reply}")],
+        ("OUTRIGGER_CONTAINER", _) => {
+            let arrived = format!("-m mark --mark {arrival} {FOREIGN} -j CONNMARK --set-xmark {caller}");
+            let arrived = is_tracked_on_arrival(wanted).then_some(arrived);
+            arrived.into_iter().chain([format!("! -i lo {reply} {container}")]).collect()
+        }
         ("OUTRIGGER_HOLD", outbound) => {
             let mut rules = Vec::new();
-            if has_arrivals && wanted.neighbours.filter_published_ports {
-                for ports in &wanted.skip_inbound.0 {
-                    let last = if ports.len() > 1 { format!(":{}", ports.end()) } else { String::new() };
-                    rules.push(format!(
-                        "-m mark --mark {arrival} -m conntrack --ctorigdstport {}{last} -j RETURN",
-                        ports.start()
-                    ));
-                }
-                rules.push(format!("! -o lo -m mark --mark {arrival} -j DROP"));
+            if is_tracked_on_arrival(wanted) {
+                rules.push(format!("! -o lo -m mark --mark {arrival} -m addrtype --src-type LOCAL -j DROP"));
             }
             if let Some(port) = outbound {
                 let listener = if family == Family::V4 { "127.0.0.1/32" } else { "::1/128" };
@@ -262,8 +273,7 @@ fn iptables_rules(wanted: &RedirectRules, chain: &str, family: Family) -> Vec<St
         ("OUTRIGGER_HELD", outbound) => {
             let held = outbound
                 .map(|_| format!("-m mark --mark {held} -m socket --transparent --nowildcard -j DROP"));
-            let unmoved = (has_arrivals && wanted.neighbours.filter_input)
-                .then(|| format!("-i lo -m mark --mark {arrival} -j DROP"));
+            let unmoved = drops_unmoved(wanted).then(|| format!("-i lo -m mark --mark {arrival} -j DROP"));
             held.into_iter().chain(unmoved).collect()
         }
         _ => Vec::new(),
@@ -275,23 +285,31 @@ fn nft_table(wanted: &RedirectRules) -> String {
     let foreign = "oifname \"lo\" meta l4proto tcp fib saddr type != local";
     let for_caller = set_mark("ct", CALLER_MARK);
     let reply =
-        format!("{} ct direction reply {}", has_mark("ct", CALLER_MARK), set_mark("meta", CALLER_MARK));
+        |mark| format!("{} ct direction reply {}", has_mark("ct", CALLER_MARK), set_mark("meta", mark));
+    let (local_reply, container_reply) = (reply(CALLER_MARK), reply(CONTAINER_MARK));
+    let untracked = |ttl| {
+        format!(
+            "{ttl} {SYN_MATCH} meta skuid {{ {users} }} {foreign} notrack accept comment \"tracked when it arrives\"\n    "
+        )
+    };
+    let untracked =
+        if is_tracked_on_arrival(wanted) { arrival_ttls().map(untracked).concat() } else { String::new() };
     // The caller may have a real connection with the same addresses and ports. Any user can send from a foreign IPv6 address,
     // but gets no reply without the mark. The reply of a container is marked late, or a check of its reverse path would fail.
     let mut text = format!(
         "table {NFT_TABLE} {{
   chain zone {{
     type filter hook output priority -300; policy accept;
-    {foreign} ct original zone set {ZONE} comment \"tracked apart from the caller's own connections\"
+    {untracked}{foreign} ct original zone set {ZONE} comment \"tracked apart from the caller's own connections\"
   }}
   chain source {{
     type route hook output priority -150; policy accept;
     {SYN_MATCH} meta skuid {{ {users} }} {foreign} {for_caller} comment \"user {users} connects for a caller\"
-    {reply} comment \"the replies stay on this machine\"
+    {local_reply} comment \"the replies stay on this machine\"
   }}
   chain replies {{
     type filter hook prerouting priority 100; policy accept;
-    iifname != \"lo\" {reply} comment \"so do those of a container\"
+    iifname != \"lo\" {container_reply} comment \"so do those of a container\"
   }}
 "
     );
@@ -322,18 +340,18 @@ fn nft_table(wanted: &RedirectRules) -> String {
 }
 
 /// Returns the chains for the packets that arrival.rs moves to another interface, where the kernel looks their connection up
-/// again. A packet that was not moved would bypass the machine's firewall, and so would one that goes on to a container.
+/// again.
 fn nft_arrival(users: &str, wanted: &RedirectRules) -> String {
     let (arrive, is_arriving) = (set_mark("meta", ARRIVAL_MARK), has_mark("meta", ARRIVAL_MARK));
-    let ttls = format!("{}-{}", ARRIVAL_TTLS.start(), ARRIVAL_TTLS.end());
+    let [ipv4, ipv6] = arrival_ttls();
     let mark = format!(
         "oifname \"lo\" {SYN_MATCH} meta skuid {{ {users} }} {arrive} comment \"must arrive like its caller\""
     );
     let mut text = format!(
         "  chain leaving {{
     type filter hook output priority -140; policy accept;
-    ip ttl {ttls} {mark}
-    ip6 hoplimit {ttls} {mark}
+    {ipv4} {mark}
+    {ipv6} {mark}
   }}
   chain arriving {{
     type filter hook prerouting priority -300; policy accept;
@@ -341,23 +359,22 @@ fn nft_arrival(users: &str, wanted: &RedirectRules) -> String {
   }}
 "
     );
-    if wanted.neighbours.filter_published_ports {
-        let open = &wanted.skip_inbound;
-        let closed = if open.0.is_empty() {
-            String::new()
-        } else {
-            format!("meta l4proto tcp ct original proto-dst != {{ {open} }}")
-        };
+    if is_tracked_on_arrival(wanted) {
+        let for_caller = set_mark("ct", CALLER_MARK);
         let _ = write!(
             text,
-            "  chain published {{
+            "  chain arrived {{
+    type filter hook prerouting priority -150; policy accept;
+    {is_arriving} fib saddr type != local {for_caller} comment \"is the sidecar's\"
+  }}
+  chain published {{
     type filter hook postrouting priority -150; policy accept;
-    oifname != \"lo\" {is_arriving} {closed} drop comment \"would bypass the rules for forwarded packets\"
+    oifname != \"lo\" {is_arriving} meta skuid {{ {users} }} drop comment \"would bypass the rules for forwarded packets\"
   }}
 "
         );
     }
-    if wanted.neighbours.filter_input {
+    if drops_unmoved(wanted) {
         let _ = write!(
             text,
             "  chain unmoved {{
@@ -368,6 +385,10 @@ fn nft_arrival(users: &str, wanted: &RedirectRules) -> String {
         );
     }
     text
+}
+
+fn arrival_ttls() -> [String; 2] {
+    ["ip ttl", "ip6 hoplimit"].map(|field| format!("{field} {}-{}", ARRIVAL_TTLS.start(), ARRIVAL_TTLS.end()))
 }
 
 fn comments(table: &str) -> Vec<&str> {

@@ -14,6 +14,15 @@ use outrigger_rt::files::{self, remove_if_exists};
 
 /// The keys of `listeners` that `--capture` writes.
 const KEYS: [&str; 4] = ["transparent:", "capture:", "preserve_source:", "dns:"];
+/// Where distributions save the rules of a firewall for the next boot.
+const SAVED_RULES: [&str; 6] = [
+    "/etc/nftables.conf",
+    "/etc/sysconfig/nftables.conf",
+    "/etc/iptables/rules.v4",
+    "/etc/iptables/rules.v6",
+    "/etc/sysconfig/iptables",
+    "/etc/sysconfig/ip6tables",
+];
 
 /// Returns the output of the command. After a failure, it can be run again.
 ///
@@ -44,6 +53,15 @@ pub(super) fn purge(tool: &ToolArgs, warnings: &mut Vec<String>) -> Result<Strin
     }
     // The connections through the sidecar have ended with it.
     install::remove(tool, warnings)?;
+    for saved in SAVED_RULES {
+        if fs::read_to_string(saved)
+            .is_ok_and(|rules| rules.contains("inet outrigger") || rules.contains(":OUTRIGGER_"))
+        {
+            warnings.push(format!(
+                "{saved} has a copy of the rules; save it again, or the next boot brings them back"
+            ));
+        }
+    }
     let deleted = data_dir.map_or(Ok(()), |directory| remove_if_exists(&directory.join(REQUEST_FILE)));
     deleted.and_then(|()| record::purge()).map_err(context("cannot delete the files of capture"))?;
     Ok("capture is off; names of the mesh no longer resolve, so you can undo what you have set up for them\n"

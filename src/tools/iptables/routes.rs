@@ -9,6 +9,8 @@ use super::{
 };
 use outrigger_types::preserve_source::{CALLER_MARK, MARK_MASK, TEST_ADDRESS_V6};
 
+/// The mark of such a reply that arrives from a container.
+pub(super) const CONTAINER_MARK: u32 = 0x9d;
 const ROUTE: &str = "local default dev lo table 15006";
 const LOOKUP: &str = "lookup 15006";
 /// Before the routing rules of VPNs and of machines with several uplinks.
@@ -66,10 +68,12 @@ fn commands(listed: &[String], wanted: &[String]) -> Vec<String> {
 
 /// Sorted, and in the words of `ip rule`.
 fn wanted(family: Family) -> Vec<String> {
-    let mut rules = vec![format!("{PRIORITY} from all fwmark {CALLER_MARK:#x}/{MARK_MASK:#x} {LOOKUP}")];
+    let marked = |mark| format!("{PRIORITY} from all fwmark {mark:#x}/{MARK_MASK:#x} {LOOKUP}");
+    let mut rules = vec![marked(CALLER_MARK), marked(CONTAINER_MARK)];
     // IPv4 has no route for a reply from loopback, so the firewall never gets to mark it. The sidecar also tests this rule.
     if family == Family::V4 {
         rules.push(format!("{PRIORITY} from 127.0.0.0/8 iif lo {LOOKUP}"));
+        rules.push(reverse_path());
         rules.extend(
             networks_of_loopback().iter().map(|network| format!("{EXCEPTION} {network} iif lo lookup main")),
         );
@@ -79,6 +83,11 @@ fn wanted(family: Family) -> Vec<String> {
     rules.sort_unstable();
     rules.dedup();
     rules
+}
+
+/// With `src_valid_mark`, which VPNs set, the kernel checks the source of a reply by its mark. It must find the container.
+fn reverse_path() -> String {
+    format!("priority 9 from all fwmark {CONTAINER_MARK:#x}/{MARK_MASK:#x} iif lo lookup main")
 }
 
 /// The networks to which packets from 127.0.0.1 may go. Podman publishes ports at that address in this way.
@@ -111,7 +120,7 @@ fn own_rules(shown: &str) -> Vec<String> {
         shown.lines().filter_map(|line| line.trim_end().trim_end_matches(" proto kernel").split_once(":\t"));
     let mut rules: Vec<String> =
         rules.map(|(priority, rule)| format!("priority {priority} {rule}")).collect();
-    rules.retain(|rule| rule.ends_with(LOOKUP) || rule.starts_with(EXCEPTION));
+    rules.retain(|rule| rule.ends_with(LOOKUP) || rule.starts_with(EXCEPTION) || *rule == reverse_path());
     rules.sort_unstable();
     rules
 }
@@ -137,6 +146,7 @@ mod tests {
                      10:\tfrom ::1 to 100::1 iif lo lookup 15006\n10:\tfrom all fwmark 0x1 lookup 7\n";
         let expected = [
             "route replace local default dev lo table 15006 protocol kernel",
+            "rule add priority 10 from all fwmark 0x9d/0xff lookup 15006 protocol kernel",
             "rule add priority 10 from all fwmark 0x9e/0xff lookup 15006 protocol kernel",
             "rule del priority 10 from all fwmark 0x3a9e lookup 15006",
         ];

@@ -190,6 +190,12 @@ impl RedirectRules {
             let comment = "the inbound listener has no address of this IP version";
             rules.push(return_rule(comment, vec![RuleMatch::Version(family)]));
         }
+        if self.preserves_source {
+            rules.push(return_rule(
+                "from the sidecar, with the address of a caller",
+                vec![RuleMatch::ForCaller],
+            ));
+        }
         let skipped = self.skipped_inbound();
         rules.push(return_rule("own ports, SSH, --skip-inbound", vec![RuleMatch::Ports(skipped)]));
         for network in &self.skip_inbound_networks {

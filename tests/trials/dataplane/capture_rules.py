@@ -392,7 +392,8 @@ def check_watch(home: Namespace, flags: list[str]) -> None:
             def status() -> dict:
                 return json.loads(machine.outrigger("status", "-c", file, "-o", "json", *flags)[1])
             wait_for(lambda: status()["equal"], what, 30, lambda: status()["problems"])
-            check(status()["ipv4"]["in_force"]["outbound_scope"] == scope, what, status())
+            active = status()["ipv4"]["in_force"]
+            check((active["outbound_scope"], active["inbound_listener"]) == (scope, 15006), what, active)
 
         def request(everything: bool, *members: str) -> None:
             text = json.dumps({"scope": {"everything": everything, "members": members}, "expiring": {}})
@@ -411,8 +412,9 @@ def check_watch(home: Namespace, flags: list[str]) -> None:
             until_in_force("  and only the members afterwards")
             log.seek(0)
             check(not (said := log.read()), "  it leaves rules alone that nobody has disturbed", said)
-            for command in ("nft flush set inet outrigger members_ipv6", "nft flush ruleset", "iptables -t nat -I PREROUTING -j ACCEPT",
-                            "iptables -t mangle -F", "ip rule del priority 10", "tc qdisc del dev lo clsact", "iptables -P FORWARD DROP"):
+            for command in ("nft flush set inet outrigger members_ipv6", "nft flush chain inet outrigger prerouting",
+                            "nft flush ruleset", "iptables -t nat -I PREROUTING -j ACCEPT", "iptables -t mangle -F",
+                            "ip rule del priority 10", "tc qdisc del dev lo clsact", "iptables -P FORWARD DROP"):
                 home.run("sh", "-c", command)
                 until_in_force(f"  the rules are in force after `{command}`")
             settings["service"]["address"], settings["listeners"]["outbound"]["address"] = "127.0.0.1:8765", "127.0.0.1:15002"

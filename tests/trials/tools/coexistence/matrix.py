@@ -97,6 +97,7 @@ def check_containers(site: Site, engine: str, options: str) -> None:
     site.soon(lambda: container_gets(site, engine, CLOSED), "--skip-inbound-networks lets it in")
     if engine == "docker":
         site.step = "with a rule in DOCKER-USER"
+        shop.run("iptables -I DOCKER-USER -s 192.0.2.1 -j DROP; echo 1 > /proc/sys/net/ipv4/conf/all/src_valid_mark")
         site.reaches(site.web, OTHER)
         shop.run("iptables -I DOCKER-USER -i lan -p tcp --syn -j DROP")
         site.soon(lambda: not site.web.gets(OTHER), "the other published port closes")
