@@ -64,10 +64,9 @@ fn without_effect(change: &SharedChange) -> String {
             Cause::NoSidecar => ("", "it applies to no running sidecar"),
             Cause::Shadowed => ("", "other routes or rules decide all of its requests"),
             Cause::Uncaptured => ("`egress` in ", "none of its sidecars captures connections"),
-            Cause::Overridden => (
-                "`timeout` in ",
-                "all requests so far get their timeout from a route or a more specific setting",
-            ),
+            Cause::Overridden => {
+                ("`timeout` in ", "recent requests get their timeout from a route or a more specific setting")
+            }
             Cause::Same => ("the change of ", "all sidecars have these settings already, or override them"),
         };
         Some(format!("warning: {part}`{}` has no effect: {why}\n", printable(key)))

@@ -81,6 +81,7 @@ async fn server_and_web(app: &App, directory: &Directory) -> (Sidecar, Sidecar) 
     let server = Sidecar::start(with(node("server", &[], &gossip, Some(directory)), alone)).await;
     let config = json!({
         "service": { "name": "web", "address": app.endpoint() },
+        "mesh": { "route_by_name": true },
         "services": { "pay": { "endpoints": [app.endpoint()] }, "fixed": { "endpoints": [app.endpoint()] } },
         "routes": [
             { "name": "pay", "match": { "hosts": ["pay"] }, "service": "pay" },
@@ -180,6 +181,23 @@ async fn a_change_warns_of_limits_that_requests_exceed_and_of_entries_without_ef
         let list = command(sidecar, "intentions ls").1;
         assert!(list.contains("b     PUT /a*\n"), "{list}");
     }
+}
+
+#[tokio::test]
+async fn requests_from_before_a_route_took_them_over_do_not_hide_that_a_timeout_has_no_effect() {
+    let (app, directory) = (App::with_body("").await, Directory::new());
+    let (server, web) = server_and_web(&app, &directory).await;
+    eventually("a call by name", async || {
+        (get(web.outbound(), "web", "/").await.status == 200).then_some(())
+    })
+    .await;
+    let file = directory.0.join("route.yaml");
+    std::fs::write(&file, "{ name: own, match: { hosts: [web] }, service: web, timeout: 1m }")
+        .expect("the file is writable");
+    assert!(command(&server, &format!("routes put -f {} --wait 30s", file.display())).0);
+    assert_eq!(get(web.outbound(), "web", "/").await.status, 200);
+    let (_, output) = command(&server, "policies set web timeout=30s --dry-run");
+    assert!(output.contains("`timeout` in `policies/web` has no effect"), "{output}");
 }
 
 #[tokio::test]

@@ -76,14 +76,17 @@ impl Observed<'_> {
         self.counts.keys().filter(|labels| labels.direction == Direction::Outbound).filter_map(flow).collect()
     }
 
-    /// The route that the sampled requests of each route would take; `None` if they would part.
+    /// The route that the sampled requests of each route would take; `None` if they would part, or if other routes have
+    /// taken over the calls of a service by its name.
     fn next_routes(&self, [current, proposed]: [&DirectoryParams; 2]) -> HashMap<String, Option<String>> {
         let mut next = HashMap::new();
-        if current.routes == proposed.routes || self.counts.is_empty() {
+        let may_be_taken_over = current.by_name.is_some() && !current.routes.is_empty();
+        if (current.routes == proposed.routes && !may_be_taken_over) || self.counts.is_empty() {
             return next;
         }
         let tables = [current, proposed].map(|side| (RouteTable::compile(&side.routes), &side.routes));
-        for sample in self.recent.samples(tables[0].0.criteria()) {
+        let samples = self.recent.samples(tables[0].0.criteria());
+        for sample in &samples {
             let [from, to] = tables.each_ref().map(|(table, routes)| {
                 let route = table.find(&sample.view()).and_then(|at| routes.get(at));
                 route
@@ -94,6 +97,10 @@ impl Observed<'_> {
             if *known != to {
                 *known = None;
             }
+        }
+        // The counters of such a route outlast its use.
+        for service in samples.iter().filter_map(|sample| sample.named_service.as_deref()) {
+            next.entry(named_route(service)).or_insert(None);
         }
         next
     }
@@ -202,22 +209,23 @@ pub(super) fn total_timeouts<'a>(
 
 /// Like [`total_timeouts`], for rate limits.
 pub(super) fn total_loads<'a>(reports: impl Iterator<Item = (&'a str, &'a Load)>) -> Vec<LowRateLimit> {
-    let is_exceeded = |one: &Load| one.limit.recent_per_second > one.allowed_per_second;
-    let mut sums: BTreeMap<_, Load> = BTreeMap::new();
-    for (service, one) in reports.filter(|(_, one)| one.is_shared || is_exceeded(one)) {
-        let add = |sum: &mut Load| {
-            let (rate, more) = (sum.limit.recent_per_second, one.limit.recent_per_second);
-            sum.limit.recent_per_second = if one.is_shared { rate + more } else { rate.max(more) };
-            sum.allowed_per_second = sum.allowed_per_second.min(one.allowed_per_second);
-        };
-        sums.entry((service, &one.limit.name)).and_modify(add).or_insert_with(|| one.clone());
+    let mut sums = BTreeMap::new();
+    for (service, Load { limit, allowed_per_second, is_shared }) in reports {
+        // Instances report spans of different lengths, and a short one allows a higher rate. So their usages add up.
+        let usage = limit.recent_per_second / allowed_per_second;
+        if *is_shared || usage > 1.0 {
+            let first = || {
+                (0.0, LowRateLimit { service: service.to_owned(), recent_per_second: 0.0, ..limit.clone() })
+            };
+            let (total_usage, sum) = sums.entry((service, &limit.name)).or_insert_with(first);
+            let (rate, more) = (sum.recent_per_second, limit.recent_per_second);
+            sum.recent_per_second = if *is_shared { rate + more } else { rate.max(more) };
+            *total_usage += usage;
+        }
     }
     let exceeded =
-        sums.into_iter().filter(|(_, sum)| is_exceeded(sum) && sum.limit.recent_per_second.is_finite());
-    exceeded
-        .map(|((service, _), sum)| LowRateLimit { service: service.to_owned(), ..sum.limit })
-        .take(MAX_ITEMS)
-        .collect()
+        sums.into_values().filter(|(usage, sum)| *usage > 1.0 && sum.recent_per_second.is_finite());
+    exceeded.map(|(_, sum)| sum).take(MAX_ITEMS).collect()
 }
 
 /// The least number of requests that took longer than `timeout`. Buckets are wide, so the sum of the latencies decides about the
@@ -251,6 +259,15 @@ mod tests {
             [1000, 1200, 1600, 9000].map(|ms| slower_than(Duration::from_millis(ms), &counts)),
             [10, 3, 0, 0]
         );
+    }
+
+    #[test]
+    fn a_burst_that_fits_is_not_judged_by_the_longer_span_of_another_instance() {
+        let [burst, quiet] = [(15.0, 20.0), (1.0, 12.0)].map(|(recent_per_second, allowed_per_second)| {
+            let limit = LowRateLimit { recent_per_second, ..LowRateLimit::default() };
+            Load { limit, allowed_per_second, is_shared: true }
+        });
+        assert!(total_loads([("pay", &burst), ("pay", &quiet)].into_iter()).is_empty());
     }
 
     #[test]
