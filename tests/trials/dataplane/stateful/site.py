@@ -165,6 +165,7 @@ class Site:
             return next(filter(None, commands), None)
 
         found = until(command, f"`status --all` names {caller}, port {port} and a command", lambda: status)[1]
+        self.expect(f"--only intentions/{caller}/{self.service}" in status, "`status --all` names the removed rule", status)
         self.web.run(found)
         until(works, f"`{found}` mends it")
         check(True, f"`status --all` names {caller} and port {port}, and `{found}` mends it")

@@ -70,14 +70,17 @@ impl FailureGroups {
         let trend = if is_inbound { Some(trends.inbound()) } else { trends.outbound(peer) };
         let served_at = trend.and_then(|trend| trend.served_at);
         let group = self.groups.entry((is_inbound, peer.into(), texts.route.into(), reason)).or_default();
-        let has_recovered = served_at > Some(group.last) && entry.started.since(group.last) > RECOVERY;
+        // A connection, or a stream that a new rule ends, may have worked for days.
+        let has_worked = entry.transfer.is_some() || reason == "intentions";
+        let began = if has_worked { entry.ended } else { entry.started };
+        let has_recovered = served_at > Some(group.last) && began.since(group.last) > RECOVERY;
         if group.failures.total == 0 || has_recovered {
             group.failures = Failures {
                 is_inbound,
                 peer: peer.to_owned(),
                 route: texts.route.to_owned(),
                 reason: reason.to_owned(),
-                first: unix(wall_time(entry.started)),
+                first: unix(wall_time(began)),
                 served_before: served_at.map_or(0, |at| unix(wall_time(at))),
                 ..Failures::default()
             };
