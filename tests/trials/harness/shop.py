@@ -239,8 +239,8 @@ FAILURES = {
         "rules": [{"name": "no-carts", "source": "cart", "action": "deny"}]}), "pay-2", "denies cart → pay"),
     "hangs": Failure(lambda shop: behaving(shop, "hang"), "pay-2", "hangs"),
     "slow": Failure(lambda shop: behaving(shop, "slow"), "pay-2", "is slow"),
-    "errors": Failure(lambda shop: behaving(shop, "error"), "pay-2", "is failing"),
-    "some-errors": Failure(lambda shop: behaving(shop, "flaky", ("pay-1", "pay-2")), "pay-", "is failing"),
+    "errors": Failure(lambda shop: behaving(shop, "error"), "pay-2", "status 500"),
+    "some-errors": Failure(lambda shop: behaving(shop, "flaky", ("pay-1", "pay-2")), "pay-", "status 500"),
     "stalls": Failure(lambda shop: behaving(shop, "stall"), "pay-2", "headers"),
     "breaks-off": Failure(lambda shop: behaving(shop, "cut"), "pay-2", "broke off"),
     # The resolver answers names in .invalid itself (RFC 6761).

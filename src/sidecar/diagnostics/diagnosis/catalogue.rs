@@ -95,8 +95,8 @@ catalogue! {
             "Kubernetes takes this pod for not ready, so its Services send it nothing",
             "`kubectl describe pod` shows the probe that fails";
         /// At least 5 % of the recent requests, and at least five, got a 5xx or no complete response. It ends below half of that.
-        ApplicationFailing = "application-failing", Warning, [Inbound], Logged, "the application is failing: ",
-            "the mesh does not see why: read the application's log; the cause may be in a database that it calls";
+        ApplicationFailing = "application-failing", Warning, [Inbound], Logged, "",
+            "the mesh cannot tell whether the cause is in the application or in something that it uses; read its log";
         /// The median latency is five times its usual value, and at least 0.2 s above it. A latency that lasts becomes usual within an
         /// hour.
         ApplicationSlow = "application-slow", Warning, [Inbound], Logged, "the application is slow",

@@ -130,7 +130,9 @@ fn is_consequence(finding: &Finding<'_>, cause: &Finding<'_>) -> bool {
     let has_acted = |change: &Change| {
         matches!(finding.fact, Fact::Failures(_) | Fact::AllOut(_)) || change.topics.contains(&Topic::Route)
     };
-    let is_other_change = finding.change.is_some_and(has_acted) && key(finding) != key(cause);
+    // A setting that worked until another one was changed is not to blame.
+    let is_cleared = cause.follows_change && !finding.follows_change;
+    let is_other_change = !is_cleared && finding.change.is_some_and(has_acted) && key(finding) != key(cause);
     let is_unseen = (finding.concerns == [Concern::Shared] && !matches!(finding.fact, Fact::Silent(_)))
         || matches!(finding.kind, Kind::RateLimitCutOff | Kind::CertificateNotRenewed | Kind::SharedOutdated);
     finding.severity <= Severity::Warning && (is_other_change || is_unseen)

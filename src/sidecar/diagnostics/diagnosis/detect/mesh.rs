@@ -94,8 +94,8 @@ fn network(found: &mut Findings<'_>) {
             _ if loses_many => (Fact::Link(link), Severity::Warning),
             1.. if link.only_large => (Fact::Link(link), Severity::Warning),
             // A member whose own large packets are lost cannot report that.
-            1.. if link.resent == 0 => (Fact::Stalled(link.stalled), Severity::Hidden),
-            _ => continue,
+            1.. => (Fact::Stalled(link.stalled), Severity::Hidden),
+            0 => continue,
         };
         found.add(LinkLossy, fact).subject(&peer.node).about(&peer.node, &peer.service).severity = severity;
     }

@@ -144,6 +144,7 @@ a database loses its rule for etcd, and so its primary:
           - { service: db, endpoint_count: 1, endpoints: [{ node: db-1, outage: [unhealthy, {}] }] }
           - { service: db, way: connections, traffic: { requests: { total: 9, failed: 9 } } }
         connections: [{ direction: outbound, from: web, to: db, total: 9, failed: 9 }]
+        changes: [{ key: policies/db, revision: 7, at: 900, topics: [health_check], services: [db] }]
       - member: db-1
         calls: [{ service: etcd, way: address, traffic: { requests: { total: 30, denied: 30 } } }]
       - member: etcd-1
@@ -275,3 +276,19 @@ a member whose large packets are lost cannot say so, but its callers can:
     silent: [{ node: pay-1, service: pay, error: no answer }]
   is: warning link-lossy pay-1
   says: [MTU]
+
+one segment that was sent again does not hide the stalled connections:
+  mesh:
+    members: [{ member: cart-1, mesh: { links: [[{ node: pay-1, service: pay }, { sent: 15, resent: 1, stalled: 3 }]] } }]
+    silent: [{ node: pay-1, service: pay, error: no answer }]
+  is: warning link-lossy pay-1
+
+an application is not blamed for errors that its database may have sent:
+  mesh:
+    members:
+      - member: cart-1
+        application: { traffic: *failing }
+        failures: [{ is_inbound: true, peer: web, reason: status, status: 500, count: 90 }]
+        connections: [{ direction: outbound, from: cart, to: redis, total: 60 }]
+  is: warning application-failing cart-1
+  says: ["`redis` over TCP", cannot tell]

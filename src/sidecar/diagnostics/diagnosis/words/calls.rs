@@ -1,6 +1,6 @@
 //! The words for what happens to requests and connections.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use super::{View, clause, first_of, millis, seconds};
 use crate::diagnosis::{
@@ -11,7 +11,7 @@ use crate::diagnosis::{
 use outrigger_api::sidecar::{ConnectionCounts, RequestCounts};
 use outrigger_process::changes::Topic;
 use outrigger_snapshot::Waits;
-use outrigger_types::{counted, short_duration};
+use outrigger_types::{Direction, counted, short_duration};
 
 /// Continues a sentence that begins with the endpoint.
 pub(super) fn trouble(trouble: Trouble) -> String {
@@ -136,10 +136,14 @@ pub(super) fn share(finding: &Finding<'_>, part: u64, all: u64, fate: Fate) -> S
         (_, Some(port)) => format!(" to `{service}` on port {port}"),
         (_, None) => format!(" to `{service}`"),
     });
+    let target =
+        target.or_else(|| (finding.kind == Kind::ApplicationFailing).then(|| " to the application".into()));
     let fate = match fate {
-        Fate::Failed | Fate::AttemptFailed => {
-            &format!("failed{}{}", reason(finding), also_failing(finding).unwrap_or_default())
-        }
+        Fate::Failed | Fate::AttemptFailed => &format!(
+            "failed{}{}",
+            reason(finding),
+            also_failing(finding).or_else(|| opaque_calls(finding)).unwrap_or_default()
+        ),
         Fate::BrokenOff => "got responses that broke off or stalled after their headers",
         Fate::Denied => "were denied",
         Fate::Limited => &format!("exceeded its rate limit{}", limit(finding).unwrap_or_default()),
@@ -157,6 +161,18 @@ fn also_failing(finding: &Finding<'_>) -> Option<String> {
     let Failures { total, peer, reason, .. } =
         outbound.filter(|group| group.first >= first.saturating_sub(1)).max_by_key(|group| group.total)?;
     Some(format!("; since then, {total} of its own calls to `{peer}` ended with `{reason}`"))
+}
+
+/// The services that the application uses over TCP. A database that answers with errors looks healthy to the mesh.
+fn opaque_calls(finding: &Finding<'_>) -> Option<String> {
+    finding.failures.filter(|group| group.is_inbound)?;
+    let rows = finding.observer.connections.iter();
+    let outbound = rows.filter(|row| row.direction.as_deref() == Some(Direction::Outbound.as_str()));
+    let names: BTreeSet<_> =
+        outbound.map(|row| format!("`{}`", row.host.as_ref().unwrap_or(&row.to))).collect();
+    (!names.is_empty()).then(|| {
+        format!("; it uses {} over TCP, where the mesh cannot see error replies", first_of(names, 3, ", "))
+    })
 }
 
 fn limit(finding: &Finding<'_>) -> Option<String> {

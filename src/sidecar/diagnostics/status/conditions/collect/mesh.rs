@@ -10,6 +10,7 @@ use crate::{
 use outrigger_identity::IdentitySource;
 use outrigger_journal::CONNECTION_MEMORY;
 use outrigger_membership::{Facts, JoinState, Member, MemberId, MemberState, Routable};
+use outrigger_net::Link;
 use outrigger_store::{Quorum, QuorumStatus, Replicated as _, StoreStatus, core::bootstrap::StoreId};
 use outrigger_types::kubernetes::is_of_cluster;
 
@@ -35,10 +36,11 @@ impl Collector<'_> {
             |member: &Member| member.state == MemberState::Alive && !view.unanswered.contains(&member.id);
         let links = self.history.links.iter().flat_map(|link| {
             let there = live().filter(|member| Some(member.address.ip()) == link.peer);
-            // The connections to a lost machine stall, too.
-            let has_losses = link.resent > 0 || link.only_large;
-            let there = there.filter(move |member| has_losses || gossips(member));
-            there.filter_map(|member| Some((peer(member.facts.as_ref()?), link.clone())))
+            there.filter_map(|member| {
+                // The connections to a lost machine stall, too.
+                let stalled = if link.only_large || gossips(member) { link.stalled } else { 0 };
+                Some((peer(member.facts.as_ref()?), Link { stalled, ..*link }))
+            })
         });
         let routes = self.snapshot.built_routes().chain([&self.snapshot.inbound.route]);
         let cut_off_limits = routes.flat_map(|route| &route.traffic.limits).filter_map(|limit| {
