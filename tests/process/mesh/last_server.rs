@@ -89,4 +89,11 @@ async fn a_returning_member_takes_rules_and_revocations_and_knows_that_it_still_
     assert_eq!(shop.condition("certificate-not-renewed").await, None);
     last.stop("KILL").await;
     eventually("the countdown begins", async || shop.condition("certificate-not-renewed").await).await;
+    let status = eventually("the store counts as lost", async || {
+        Some(shop.run(&["status", "--all"]).await.text).filter(|text| text.contains("(store-unreachable)"))
+    })
+    .await;
+    // The denied call of `web` may still have an entry, too.
+    let entry = status.split("\n\n").find(|entry| entry.contains("(member-silent)")).unwrap_or_default();
+    assert!(entry.contains("(store-unreachable)") && entry.contains("(certificate-not-renewed)"), "{status}");
 }

@@ -379,6 +379,19 @@ def rolling_updates() -> None:
         until(lambda: len(get("/api/v1/namespaces/prod/pods?labelSelector=app%3Dapi")["items"]) == 2, "the old pods are gone")
 
 
+def termination() -> None:
+    shop()
+    apply("prod", pod("leaving", "api", lifecycle={"preStop": {"exec": {"command": ["sleep", "25"]}}}), service("leaving"))
+    ready("prod", "leaving")
+    kubectl("delete -n prod pod/leaving --wait=false")
+    site.status_says("prod/leaving", "pod-not-ready", "a pod that terminates is no longer ready")
+    done = attempt("kubectl", "exec", "-n", "prod", "leaving", "-c", "outrigger", "--", "outrigger", "status")
+    check(done.returncode == 0 and "drain --cancel" not in done.stdout, "  which is no problem in its status", done)
+    of_mesh = guides.on_server("status --all").stdout
+    check("members answered" in of_mesh and "leaving" not in of_mesh, "  nor in that of the mesh", of_mesh)
+    kubectl("delete -n prod service/leaving")
+
+
 def job() -> None:
     shop()
     template = site.template("job", "web", command=["app", "call", "http://api/", "1"], readinessProbe=None)
@@ -636,8 +649,8 @@ def explained(case: cases.Case) -> cases.Case:
 FEATURES = (
     three_commands, without_policy, services, other_protocols, permissive, affinity, callers, probes, hooks, not_ready,
     allowed_hosts, mesh_profile, beyond_the_share,
-    namespaces, patterns, tenants, without_capture, filter_and_policy, rolling_updates, job, broken_sidecar, routes, tokens,
-    *injection.CASES,
+    namespaces, patterns, tenants, without_capture, filter_and_policy, rolling_updates, termination, job, broken_sidecar,
+    routes, tokens, *injection.CASES,
     machine, *reach.CASES, start_of_a_pod, watches, servers_restart, outage, thousand_services)
 INSTALLATIONS = (*guides.CASES, argo_cd, reach.founded_anew, uninstall, injection.helm_template)
 # Each group can have a cluster of its own. Only `load` measures times, and needs the machine for itself.
