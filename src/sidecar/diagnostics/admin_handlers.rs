@@ -5,7 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::{
-    explain::Explainer,
+    explain,
+    members::Sidecar,
     observe::Observer,
     status::{
         authz_dry_run::{RequestEvaluator, parse_dry_run},
@@ -31,16 +32,16 @@ use outrigger_types::{Live, Secret};
 pub fn start(handlers: &mut Handlers, parts: Parts, reload: ReloadHandle, process: &mut Process) {
     let parts = Arc::new(parts);
     let conditions = Conditions::start(Arc::clone(&parts), process);
-    let explainer = Explainer::start(Arc::clone(&parts), Arc::clone(&conditions), reload.clone(), process);
-    let observer = Observer::start(Arc::clone(&parts), Arc::clone(&conditions), process);
-    let own = &Arc::new(Diagnostics { parts, conditions, explainer, observer, reload });
+    let own = &Arc::new(Sidecar { parts, conditions, reload });
+    explain::serve(own, process);
+    let observer = Observer::start(Arc::clone(own), process);
     handlers.liveness.register(own, |_| health::liveness());
     handlers.readiness.register(own, |own| health::readiness(&own.parts));
     handlers.conditions.register(own, |own| own.conditions.names());
     handlers.status.register(own, |own| Ok(summary::running(&own.parts, &own.conditions)));
     handlers.services.register(own, |own| Ok(services::list(&own.parts.cell.load(), clock::now())));
-    handlers.evaluate_request.register(own, Diagnostics::evaluate_request);
-    handlers.inspect.register(own, Diagnostics::inspect);
+    handlers.evaluate_request.register(own, evaluate_request);
+    handlers.inspect.register(&observer, inspect);
 }
 
 /// Registers the handlers of a sidecar that waits for its first certificate. `reason` says why it has none.
@@ -50,34 +51,23 @@ pub fn register_waiting(handlers: &mut Handlers, state: Arc<ProcessState>, reaso
     handlers.status.register(reason, move |reason| Ok(summary::waiting(&state, &reason.load())));
 }
 
-struct Diagnostics {
-    parts: Arc<Parts>,
-    conditions: Arc<Conditions>,
-    explainer: Explainer,
-    observer: Arc<Observer>,
-    reload: ReloadHandle,
+async fn evaluate_request(
+    sidecar: Arc<Sidecar>,
+    (body, token): (Bytes, Option<Secret>),
+) -> Result<DryRunReport, Problem> {
+    let trial = parse_dry_run(&body)?;
+    let Parts { state, membership, store, .. } = &*sidecar.parts;
+    let calls =
+        MemberCalls::new(&state.running().bundle, membership.clone(), store.clone()).with_token(token);
+    let evaluator = RequestEvaluator { state: Arc::clone(state), reload: sidecar.reload.clone() };
+    evaluator.query_all(trial, &calls).await
 }
 
-impl Diagnostics {
-    async fn evaluate_request(
-        self: Arc<Self>,
-        (body, token): (Bytes, Option<Secret>),
-    ) -> Result<DryRunReport, Problem> {
-        let trial = parse_dry_run(&body)?;
-        let Parts { state, membership, store, .. } = &*self.parts;
-        let calls =
-            MemberCalls::new(&state.running().bundle, membership.clone(), store.clone()).with_token(token);
-        RequestEvaluator { state: Arc::clone(state), reload: self.reload.clone() }
-            .query_all(trial, &calls)
-            .await
-    }
-
-    async fn inspect(self: Arc<Self>, request: InspectRequest) -> Result<AdminResponse, Problem> {
-        let token = request.token.as_ref();
-        match request.path {
-            InspectPath::Observe(view) => self.observer.respond(view, request).await,
-            InspectPath::Explain => Ok(document(&self.explainer.explain(&request.body, token).await?)),
-            InspectPath::Access => Ok(document(&self.explainer.access(token).await)),
-        }
+async fn inspect(observer: Arc<Observer>, request: InspectRequest) -> Result<AdminResponse, Problem> {
+    let (sidecar, token) = (&observer.sidecar, request.token.as_ref());
+    match request.path {
+        InspectPath::Observe(view) => observer.respond(view, request).await,
+        InspectPath::Explain => Ok(document(&explain::explain(sidecar, &request.body, token).await?)),
+        InspectPath::Access => Ok(document(&explain::access::collect(sidecar, token).await)),
     }
 }

@@ -1,4 +1,4 @@
-//! Helps people find out what happens: [`status`] is about this sidecar, [`observe`] about the whole mesh, and [`explain`]
+//! Helps people find out what happens: [`status`] is about this sidecar, [`observe`] about the whole mesh, and `explain`
 //! about a request that nobody sent. [`span_export`] sends traces to a collector. `diagnosis` finds the causes for both.
 //! Nothing here changes the mesh.
 
@@ -6,7 +6,8 @@
 
 mod admin_handlers;
 mod diagnosis;
-pub mod explain;
+mod explain;
+mod members;
 pub mod observe;
 pub mod span_export;
 pub mod status;

@@ -307,7 +307,11 @@ fn quota_usage(quota: &QuotaUse) -> String {
 }
 
 /// At most `limit` items, and the number of the others.
-fn first_of(items: impl IntoIterator<Item = impl ToString>, limit: usize, separator: &str) -> String {
+pub(crate) fn first_of(
+    items: impl IntoIterator<Item = impl ToString>,
+    limit: usize,
+    separator: &str,
+) -> String {
     let mut items = items.into_iter();
     let first: Vec<_> = items.by_ref().take(limit).map(|item| item.to_string()).collect();
     match items.count() {

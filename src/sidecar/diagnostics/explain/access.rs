@@ -4,15 +4,18 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::explain::{
-    members::{Answers, Question, Sidecar},
-    settings::{Local, MASK},
+use crate::{
+    explain::{
+        listeners, proved_nodes,
+        settings::{Local, MASK},
+    },
+    members::{Question, Role, Sidecar, usual_deadline},
 };
 use outrigger_api::explain::{CallerAccess, InstanceRateLimit, MeshAccess, ServiceAccess};
 use outrigger_changes::shared;
+use outrigger_journal::ANONYMOUS;
 use outrigger_policy::authz::{Action, EnforcementMode, Intentions, RuleSource};
-use outrigger_process::queries::ANSWER_TIMEOUT;
-use outrigger_rt::{clock, run_blocking};
+use outrigger_rt::run_blocking;
 use outrigger_snapshot::listeners::MtlsMode;
 use outrigger_types::{NamespacePattern, Secret, SpiffeId};
 
@@ -20,16 +23,17 @@ use outrigger_types::{NamespacePattern, Secret, SpiffeId};
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Access {}
 
-/// Asks all sidecars that take requests, and joins the instances that agree.
+/// Asks all sidecars that take requests, and joins the instances that agree. Cancel-safe.
 pub(crate) async fn collect(sidecar: &Sidecar, token: Option<&Secret>) -> MeshAccess {
-    let nodes = sidecar.nodes().into_iter().filter(|node| node.inbound.is_some()).collect();
-    let Answers { given, missing } =
-        sidecar.ask(nodes, &Access {}, token, clock::now().after(ANSWER_TIMEOUT)).await;
+    let mut nodes = proved_nodes(sidecar);
+    nodes.retain(|node| !listeners(sidecar, node).is_empty());
+    let answers = sidecar.ask(nodes, &Access {}, token, usual_deadline()).await;
+    let unanswered = answers.unanswered();
     let mut items: Vec<ServiceAccess> = Vec::new();
-    for (node, mut new) in given {
+    for (node, mut new) in answers.given {
         // A member speaks only for itself.
-        (new.service, new.nodes) = (node.service.to_string(), vec![node.name.to_string()]);
-        new.rate_limits.iter_mut().for_each(|limit| limit.node = node.name.to_string());
+        (new.service, new.nodes) = (node.service, vec![node.name.clone()]);
+        new.rate_limits.iter_mut().for_each(|limit| limit.node.clone_from(&node.name));
         let agrees = |one: &&mut ServiceAccess| {
             (&one.service, &one.mtls, &one.default_action, &one.mode, &one.callers)
                 == (&new.service, &new.mtls, &new.default_action, &new.mode, &new.callers)
@@ -42,14 +46,15 @@ pub(crate) async fn collect(sidecar: &Sidecar, token: Option<&Secret>) -> MeshAc
         }
     }
     items.sort_by(|one, other| one.service.cmp(&other.service));
-    MeshAccess { items, unanswered: missing }
+    MeshAccess { items, unanswered }
 }
 
 impl Question for Access {
     const TOPIC: &'static str = "explain/access";
     type Answer = ServiceAccess;
 
-    fn answer(&self, local: &Local) -> Result<ServiceAccess, String> {
+    async fn answer(&self, sidecar: &Sidecar, role: Role) -> Result<ServiceAccess, String> {
+        let local = &Local::of(sidecar, role).await?;
         let mtls = match local.config.listeners.mtls.mode {
             MtlsMode::Strict => "strict",
             MtlsMode::Permissive => "permissive",
@@ -156,6 +161,5 @@ fn rate_limits(local: &Local) -> Vec<InstanceRateLimit> {
     items.into_iter().take(own).map(|limit| InstanceRateLimit { node: String::new(), limit }).collect()
 }
 
-const ANONYMOUS: &str = "anonymous";
 /// Completes a pattern to a service that no other rule names, and that has no namespace unless the pattern has.
 const UNNAMED: &str = "_-_";

@@ -5,19 +5,25 @@ use std::{collections::BTreeSet, time::Duration};
 use futures_util::future::join_all;
 use http::StatusCode;
 
-use crate::explain::{
+use super::{
     answer::{Hop, Outcome},
     inbound::Inbound,
-    members::{Node, Sidecar},
+    listeners,
     outbound::Outbound,
+    proved_nodes,
     request::Head,
     tree::Tree,
 };
+use crate::members::{Node, Sidecar};
 use outrigger_admin::Problem;
 use outrigger_api::explain::{ExplainRequest, Explanation};
 use outrigger_rt::clock;
 use outrigger_types::Secret;
 
+/// Explains the request that `body` describes. `token` may be the operator's. Cancel-safe.
+///
+/// # Errors
+/// 400 if the body is invalid, 404 if its caller is unknown.
 pub(crate) async fn explain(
     sidecar: &Sidecar,
     body: &[u8],
@@ -27,23 +33,23 @@ pub(crate) async fn explain(
     // The parser's message may quote a value.
     let mut request: ExplainRequest =
         serde_json::from_slice(body).map_err(|_| invalid(format!("expected a body like {EXAMPLE}")))?;
-    let (from, started, nodes) = (request.from.take(), clock::now(), sidecar.nodes());
+    let (from, started, nodes) = (request.from.take(), clock::now(), proved_nodes(sidecar));
     let question = Outbound { head: Head::parse(request).map_err(invalid)? };
     let callers =
         sidecar.ask(callers(&nodes, from.as_deref())?, &question, token, started.after(ROUND)).await;
     let mut tree = Tree::default();
     let hops = distinct(callers.given.iter().flat_map(|(_, answer)| &answer.hops), &mut tree);
-    tree.add("from", callers);
+    tree.add("from", &callers);
     let mut questions = Vec::new();
     for Hop { service, request, addresses } in hops {
         let mut addresses = BTreeSet::from_iter(addresses);
-        let mut called: Vec<_> = nodes
-            .iter()
-            .filter(|node| node.inbound.is_some_and(|at| addresses.remove(&at)))
-            .cloned()
-            .collect();
-        let others = nodes.iter().filter(|node| *node.service == *service);
-        called.extend(others.filter(|node| node.also_at.iter().any(|at| addresses.remove(at))).cloned());
+        let is_called =
+            |node: &&Node| listeners(sidecar, node).first().is_some_and(|at| addresses.remove(at));
+        let mut called: Vec<_> = nodes.iter().filter(is_called).cloned().collect();
+        let is_called_elsewhere =
+            |node: &&Node| listeners(sidecar, node).iter().any(|at| addresses.remove(at));
+        called
+            .extend(nodes.iter().filter(|node| node.service == service).filter(is_called_elsewhere).cloned());
         match (addresses.is_empty(), &request.caller) {
             (true, _) => {}
             (false, None) => tree.end(Outcome::Forwarded, format!("forwarded to {service}")),
@@ -57,7 +63,7 @@ pub(crate) async fn explain(
         });
     }
     for answers in join_all(questions).await {
-        tree.add("to", answers);
+        tree.add("to", &answers);
     }
     Ok(tree.finish())
 }
@@ -65,10 +71,10 @@ pub(crate) async fn explain(
 /// The sidecars of the service `from`, else the one with that name. Without it, this sidecar.
 fn callers(nodes: &[Node], from: Option<&str>) -> Result<Vec<Node>, Problem> {
     let Some(from) = from else { return Ok(nodes.iter().take(1).cloned().collect()) };
-    let is_service = nodes.iter().any(|node| *node.service == *from);
+    let is_service = nodes.iter().any(|node| node.service == from);
     let found: Vec<_> = nodes
         .iter()
-        .filter(|node| if is_service { *node.service == *from } else { *node.name == *from })
+        .filter(|node| if is_service { node.service == from } else { node.name == from })
         .cloned()
         .collect();
     if found.is_empty() {

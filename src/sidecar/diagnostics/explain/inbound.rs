@@ -7,11 +7,11 @@ use crate::{
     explain::{
         answer::{Answer, Outcome},
         connection,
-        members::Question,
         request::{Forwarded, PATH},
         settings::Local,
         traffic,
     },
+    members::{Question, Role, Sidecar},
 };
 use outrigger_policy::authz::{Action, EnforcementMode, Reason, Scope, is_header_alias};
 use outrigger_proxy::dry_run::{Check, DryRun};
@@ -28,7 +28,8 @@ impl Question for Inbound {
     const TOPIC: &'static str = "explain/inbound";
     type Answer = Answer;
 
-    fn answer(&self, local: &Local) -> Result<Answer, String> {
+    async fn answer(&self, sidecar: &Sidecar, role: Role) -> Result<Answer, String> {
+        let local = &Local::of(sidecar, role).await?;
         let (mut answer, listeners) = (Answer::default(), &local.config.listeners);
         let (service, inbound) = (&local.config.directory.local.name, &local.snapshot.inbound);
         let caller =

@@ -4,13 +4,12 @@
 //! answer in `inbound`. Both only describe: `proxy::dry_run` decides. `connection` has both answers for TCP.
 //! `tree` puts the answers together.
 
-mod access;
+pub(crate) mod access;
 mod answer;
 mod connection;
 mod egress;
 mod explanation;
 mod inbound;
-mod members;
 mod outbound;
 mod request;
 mod service;
@@ -18,43 +17,34 @@ mod settings;
 mod traffic;
 mod tree;
 
-use std::sync::Arc;
+use std::net::SocketAddr;
 
-use self::{access::Access, inbound::Inbound, members::Sidecar, outbound::Outbound};
-use crate::status::conditions::{Conditions, Parts};
-use outrigger_admin::Problem;
-use outrigger_api::explain::{Explanation, MeshAccess};
-use outrigger_process::{reload::ReloadHandle, state::Process};
-use outrigger_types::Secret;
+pub(crate) use self::explanation::explain;
+use crate::members::{Node, Sidecar};
+use outrigger_process::state::Process;
+use outrigger_types::{ADDRESS_TAGS, ALT_ADDRESS};
 
-/// Asks members, and answers them.
-pub struct Explainer(Sidecar);
+/// Starts the tasks that answer other members.
+pub(crate) fn serve(sidecar: &Sidecar, process: &mut Process) {
+    sidecar.serve::<outbound::Outbound>(process);
+    sidecar.serve::<inbound::Inbound>(process);
+    sidecar.serve::<access::Access>(process);
+}
 
-impl Explainer {
-    /// Starts the tasks that answer other members.
-    pub fn start(
-        parts: Arc<Parts>,
-        conditions: Arc<Conditions>,
-        reload: ReloadHandle,
-        process: &mut Process,
-    ) -> Self {
-        let sidecar = Sidecar { parts, conditions, reload };
-        sidecar.serve::<Outbound>(process);
-        sidecar.serve::<Inbound>(process);
-        sidecar.serve::<Access>(process);
-        Self(sidecar)
-    }
+/// A question may have credentials, so it goes only to members that have proved their service.
+fn proved_nodes(sidecar: &Sidecar) -> Vec<Node> {
+    let mut nodes = sidecar.nodes();
+    nodes.retain(|node| node.member.as_ref().is_none_or(|one| one.is_identified || !one.state.is_live()));
+    nodes
+}
 
-    /// Explains the request that `body` describes. `token` may be the operator's. Cancel-safe.
-    ///
-    /// # Errors
-    /// 400 if the body is invalid, 404 if its caller is unknown.
-    pub async fn explain(&self, body: &[u8], token: Option<&Secret>) -> Result<Explanation, Problem> {
-        explanation::explain(&self.0, body, token).await
-    }
-
-    /// Asks all members who may call them. Cancel-safe.
-    pub async fn access(&self, token: Option<&Secret>) -> MeshAccess {
-        access::collect(&self.0, token).await
-    }
+/// The inbound listener of `node` as the mesh knows it, and then the same at the other addresses that it announces.
+fn listeners(sidecar: &Sidecar, node: &Node) -> Vec<SocketAddr> {
+    let view = sidecar.parts.view();
+    let facts = node.member.as_ref().or_else(|| view.member(view.own?)).and_then(|one| one.facts.as_ref());
+    let own = || sidecar.parts.state.running().inbound.filter(|_| node.member.is_none());
+    let other =
+        |tag: &str| Some(SocketAddr::new(facts?.tags.get(tag)?.parse().ok()?, facts?.endpoint?.port()));
+    let others = ADDRESS_TAGS.into_iter().chain([ALT_ADDRESS]).filter_map(other);
+    facts.and_then(|facts| facts.endpoint).or_else(own).into_iter().chain(others).collect()
 }

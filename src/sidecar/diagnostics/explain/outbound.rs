@@ -5,15 +5,15 @@ use std::sync::Arc;
 use http::{HeaderValue, Uri, header, request::Parts};
 use serde::{Deserialize, Serialize};
 
-use crate::explain::{
+use super::{
     answer::{Answer, Outcome},
     connection, egress,
-    members::Question,
     request::{Forwarded, Head, PATH},
     service,
     settings::{Local, MASK, Section},
     traffic,
 };
+use crate::members::{Question, Role, Sidecar};
 use outrigger_config::is_secret_header;
 use outrigger_directory::{named_route, preview_named_route, preview_route};
 use outrigger_policy::route::{HeaderEdits, host_without_port};
@@ -32,7 +32,8 @@ impl Question for Outbound {
     const TOPIC: &'static str = "explain/outbound";
     type Answer = Answer;
 
-    fn answer(&self, local: &Local) -> Result<Answer, String> {
+    async fn answer(&self, sidecar: &Sidecar, role: Role) -> Result<Answer, String> {
+        let local = &Local::of(sidecar, role).await?;
         if let Some((host, port)) = self.head.connection() {
             return Ok(connection::outbound(local, &host, port));
         }

@@ -2,9 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::status::{
-    authz_dry_run::shared_rule,
-    conditions::{Conditions, Parts},
+use crate::{
+    members::{Role, Sidecar},
+    status::{
+        authz_dry_run::{may_see_file, shared_rule},
+        conditions::{Conditions, Parts},
+    },
 };
 use outrigger_config::{ALL_SERVICES, Base, Config, Place, RecordKind};
 use outrigger_membership::MembershipView;
@@ -37,6 +40,19 @@ pub(crate) struct Section<'a> {
 }
 
 impl Local {
+    pub(crate) async fn of(sidecar: &Sidecar, role: Role) -> Result<Self, String> {
+        let Sidecar { parts, conditions, reload } = sidecar.clone();
+        let (file, _) = reload.current().await.map_err(|error| error.to_string())?;
+        let running = parts.state.running();
+        let (config, shared) = (running.bundle, running.shared);
+        let is_trusted = match role {
+            Role::Local | Role::LocalOperator => true,
+            Role::Member(asker) => may_see_file(&asker, &config),
+        };
+        let (snapshot, view) = (parts.cell.load(), parts.view());
+        Ok(Self { parts, conditions, snapshot, view, file, config, shared, is_trusted })
+    }
+
     /// An outbound route. A shared one replaces that of the file as a whole.
     pub(crate) fn route(&self, route: &Route) -> Section<'_> {
         let shared = self.shared.applied(RecordKind::Route, &route.name);

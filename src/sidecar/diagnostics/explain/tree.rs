@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::explain::{
-    answer::{Answer, End, Outcome, Step},
+use crate::{
+    diagnosis::words::first_of,
+    explain::answer::{Answer, End, Outcome, Step},
     members::{Answers, Node},
 };
 use outrigger_api::{
@@ -22,13 +23,14 @@ pub(crate) struct Tree {
 
 impl Tree {
     /// Adds the answers to one question, below a step with `topic` for each group that agrees.
-    pub(crate) fn add(&mut self, topic: &str, Answers { given, missing }: Answers<Answer>) {
+    pub(crate) fn add(&mut self, topic: &str, answers: &Answers<Answer>) {
+        let (given, missing) = (&answers.given, answers.unanswered());
         if let Some(first) = missing.first().filter(|_| given.is_empty()) {
             self.end(Outcome::Unknown, format!("unknown: no sidecar of {} answered", first.service));
         }
         self.unanswered.extend(missing);
         self.ends.extend(given.iter().flat_map(|(_, answer)| answer.ends.iter().cloned()));
-        let groups = grouped(&given, |(node, answer)| {
+        let groups = grouped(given, |(node, answer)| {
             (&node.service, answer.steps.iter().map(|step| (&step.topic, &step.text)).collect::<Vec<_>>())
         });
         let kinds: BTreeSet<_> = given.iter().map(|(_, answer)| &answer.ends).collect();
@@ -115,12 +117,8 @@ fn grouped<'a, T, K: PartialEq>(items: &'a [T], key_of: impl Fn(&'a T) -> K) -> 
     groups
 }
 
-fn names<'a>(mut nodes: impl Iterator<Item = &'a Node>) -> String {
-    let first = nodes.by_ref().take(MAX_NAMES).map(|node| &*node.name).collect::<Vec<_>>().join(", ");
-    match nodes.count() {
-        0 => first,
-        more => format!("{first} and {more} more"),
-    }
+fn names<'a>(nodes: impl Iterator<Item = &'a Node>) -> String {
+    first_of(nodes.map(|node| &node.name), MAX_NAMES, ", ")
 }
 
 /// As many as fit into a line.

@@ -7,40 +7,36 @@ mod verdict;
 
 use std::{collections::BTreeSet, ops::RangeInclusive, time::Duration};
 
-use self::own::{Found, Page, Question};
-use crate::observe::{
-    Observer,
-    members::{Answers, Audience, Topic},
-};
+pub(super) use self::own::Question;
+use self::own::{Found, Page};
+use crate::members::{Answers, Node, Sidecar, usual_deadline};
 use outrigger_admin::{
     Problem,
     query::{Query, number, parse_flag},
 };
 use outrigger_api::mesh::{RequestList, RequestTree};
 use outrigger_journal::Filter;
-use outrigger_process::queries::{ANSWER_TIMEOUT, live_members};
+use outrigger_process::queries::live_members;
 use outrigger_rt::{clock, random};
 use outrigger_types::{Direction, Secret};
 
-pub(crate) static TOPIC: Topic<Question, Page> = Topic { name: "observe/requests", answer: own::answer };
-
 pub(crate) async fn tap(
-    observer: &Observer,
+    sidecar: &Sidecar,
     mut query: Query,
     token: Option<&Secret>,
 ) -> Result<RequestList, Problem> {
     let session = query.take_as("session", "the `session` of an earlier response", number)?;
     let session = session.unwrap_or_else(|| random::seeded(clock::now().as_nanos()).u64(..));
-    let list = list(observer, query, token, |filter, limit| Question::Tap { session, filter, limit }).await?;
+    let list = list(sidecar, query, token, |filter, limit| Question::Tap { session, filter, limit }).await?;
     Ok(RequestList { session: Some(session.to_string()), ..list })
 }
 
 pub(crate) async fn latest(
-    observer: &Observer,
+    sidecar: &Sidecar,
     query: Query,
     token: Option<&Secret>,
 ) -> Result<RequestList, Problem> {
-    let mut list = list(observer, query, token, |filter, limit| Question::Latest {
+    let mut list = list(sidecar, query, token, |filter, limit| Question::Latest {
         filter,
         limit: limit.min(MAX_LATEST),
     })
@@ -51,28 +47,25 @@ pub(crate) async fn latest(
 
 /// Asks for `id`, and again for the other IDs that the answers reveal: an application may pass on only one of them.
 pub(crate) async fn follow(
-    observer: &Observer,
+    sidecar: &Sidecar,
     id: String,
     token: Option<&Secret>,
 ) -> Result<RequestTree, Problem> {
     if id.len() > MAX_ID || !id.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(Problem::bad_request(format!("an ID has up to {MAX_ID} visible ASCII characters")));
     }
-    let (own, end) = (observer.node(), clock::now().after(FOLLOW_TIMEOUT));
-    let mut result = RequestTree { id, local_only: is_local_only(observer, token), ..RequestTree::default() };
+    let end = clock::now().after(FOLLOW_TIMEOUT);
+    let mut result = RequestTree { id, local_only: is_local_only(sidecar, token), ..RequestTree::default() };
     let (mut ids, mut hops) = (BTreeSet::from([result.id.clone()]), Vec::new());
     let mut skipped = 0;
     for _ in 0..MAX_ROUNDS {
-        let includes = |node: &str| {
-            (token.is_some() || node == own) && result.unanswered.iter().all(|one| one.node != node)
-        };
-        let audience =
-            Audience { includes: &includes, token, deadline: clock::now().after(ANSWER_TIMEOUT).min(end) };
-        let answers = observer.ask(&TOPIC, &Question::Ids(ids.iter().cloned().collect()), &audience).await;
+        let nodes = readable(sidecar, token, |node| result.unanswered.iter().all(|one| one.node != node));
+        let question = Question::Ids(ids.iter().cloned().collect());
+        let answers = sidecar.ask(nodes, &question, token, usual_deadline().min(end)).await;
         result.unanswered.extend(answers.unanswered());
         // Those of a member that has stopped answering stay.
-        hops.retain(|found: &Found| answers.given.iter().all(|answer| answer.node != found.hop.node));
-        let page = combine(observer, answers, own::MAX_HOPS);
+        hops.retain(|found: &Found| answers.given.iter().all(|(node, _)| node.name != found.hop.node));
+        let page = combine(sidecar, answers, own::MAX_HOPS);
         hops.extend(page.hops);
         skipped = page.skipped;
         let known = ids.len();
@@ -102,25 +95,23 @@ pub fn parse_status(text: &str) -> Option<RangeInclusive<u16>> {
 }
 
 async fn list(
-    observer: &Observer,
+    sidecar: &Sidecar,
     mut query: Query,
     token: Option<&Secret>,
     question: impl FnOnce(Filter, usize) -> Question,
 ) -> Result<RequestList, Problem> {
-    let (own, only) = (observer.node(), query.take("node"));
+    let only = query.take("node");
     let filter = parse_filter(query)?;
-    let includes =
-        |node: &str| (token.is_some() || node == own) && only.as_ref().is_none_or(|only| only == node);
-    let others = observer.parts.membership.as_ref().map_or(0, |mesh| live_members(&mesh.view()).count());
+    let nodes = readable(sidecar, token, |node| only.as_ref().is_none_or(|only| only == node));
+    let others = live_members(&sidecar.parts.view()).count();
     let limit =
         if only.is_some() || token.is_none() { MAX_PAGE } else { (MAX_PAGE / (others + 1)).max(MIN_SHARE) };
-    let audience = Audience { includes: &includes, ..Audience::everybody(token) };
-    let answers = observer.ask(&TOPIC, &question(filter, limit), &audience).await;
-    let (unanswered, local_only) = (answers.unanswered(), is_local_only(observer, token));
+    let answers = sidecar.ask(nodes, &question(filter, limit), token, usual_deadline()).await;
+    let (unanswered, local_only) = (answers.unanswered(), is_local_only(sidecar, token));
     if answers.given.is_empty() && unanswered.is_empty() && !local_only {
         return Err(Problem::not_found("no member has this name; `outrigger members` lists them"));
     }
-    let Page { hops, skipped } = combine(observer, answers, limit);
+    let Page { hops, skipped } = combine(sidecar, answers, limit);
     let mut items: Vec<_> = hops.into_iter().map(|found| found.hop).collect();
     items.sort_by(|one, other| one.at.cmp(&other.at));
     Ok(RequestList { items, session: None, skipped, local_only, unanswered })
@@ -143,22 +134,28 @@ fn parse_filter(mut query: Query) -> Result<Filter, Problem> {
     query.finish().map(|()| filter)
 }
 
-fn is_local_only(observer: &Observer, token: Option<&Secret>) -> bool {
-    token.is_none() && observer.parts.membership.is_some()
+/// The sidecars whose requests the client may see, selected by their names.
+fn readable(sidecar: &Sidecar, token: Option<&Secret>, selects: impl Fn(&str) -> bool) -> Vec<Node> {
+    let nodes = sidecar.nodes().into_iter();
+    nodes.filter(|node| (token.is_some() || node.member.is_none()) && selects(&node.name)).collect()
+}
+
+fn is_local_only(sidecar: &Sidecar, token: Option<&Secret>) -> bool {
+    token.is_none() && sidecar.parts.membership.is_some()
 }
 
 /// Joins up to `limit` hops of each member, which speaks only for itself.
-fn combine(observer: &Observer, answers: Answers<Page>, limit: usize) -> Page {
-    let (mut all, names) = (Page::default(), observer.node_names());
-    for answer in answers.given {
-        all.skipped += answer.body.skipped.min(u32::MAX.into());
-        for mut found in answer.body.hops.into_iter().take(limit) {
+fn combine(sidecar: &Sidecar, answers: Answers<Page>, limit: usize) -> Page {
+    let (mut all, names) = (Page::default(), sidecar.node_names());
+    for (node, page) in answers.given {
+        all.skipped += page.skipped.min(u32::MAX.into());
+        for mut found in page.hops.into_iter().take(limit) {
             let hop = &mut found.hop;
-            hop.node.clone_from(&answer.node);
+            hop.node.clone_from(&node.name);
             if hop.direction == Direction::Inbound.as_str() {
-                hop.to.clone_from(&answer.service);
+                hop.to.clone_from(&node.service);
             } else {
-                hop.from.clone_from(&answer.service);
+                hop.from.clone_from(&node.service);
                 hop.attempts.iter_mut().for_each(|one| one.node = names.at(&one.endpoint).map(str::to_owned));
             }
             all.hops.push(found);

@@ -5,6 +5,7 @@ mod report;
 use std::time::Duration;
 
 use rustc_hash::FxHashMap;
+use serde::{Deserialize, Serialize};
 
 use self::report::Report;
 use crate::{
@@ -12,10 +13,7 @@ use crate::{
         mesh,
         observations::{Silence, Silent, Survey},
     },
-    observe::{
-        Observer,
-        members::{Answer, Audience, Missing, Topic},
-    },
+    members::{self, Node, Role, Sidecar, usual_deadline},
     status::{
         endpoint_state::{unix, wall_time},
         ports::is_server,
@@ -23,12 +21,25 @@ use crate::{
 };
 use outrigger_api::mesh::MeshStatus;
 use outrigger_identity::TlsRefusal;
-use outrigger_membership::{Handle, MemberState, QueryError};
+use outrigger_membership::{MemberState, QueryError};
 use outrigger_rt::clock;
 use outrigger_types::Secret;
 
-pub(crate) static TOPIC: Topic<(), Report> =
-    Topic { name: "observe/status", answer: |observer, (), _| Ok(Report::of(&report::public(observer))) };
+/// What do you see?
+#[derive(Serialize, Deserialize)]
+pub(super) struct Question;
+
+impl members::Question for Question {
+    const TOPIC: &'static str = "observe/status";
+    type Answer = Report;
+
+    async fn answer(&self, sidecar: &Sidecar, role: Role) -> Result<Report, String> {
+        if matches!(role, Role::Member(_)) {
+            refresh_ports(sidecar).await;
+        }
+        Ok(Report::of(&report::public(sidecar)))
+    }
+}
 
 /// Makes the diagnosis from the field `observations` of an earlier status, as JSON.
 ///
@@ -42,32 +53,33 @@ pub fn replay(json: &str) -> Result<MeshStatus, String> {
     }
 }
 
-pub(crate) async fn survey(observer: &Observer, token: Option<&Secret>) -> Survey {
-    let audience = Audience::everybody(token);
-    let (mut answers, ()) = tokio::join!(observer.ask(&TOPIC, &(), &audience), observer.refresh_ports());
-    if clock::now().since(audience.deadline) > Duration::from_millis(500) {
+pub(crate) async fn survey(sidecar: &Sidecar, token: Option<&Secret>) -> Survey {
+    let ask = |deadline| sidecar.ask(sidecar.audience(token), &Question, token, deadline);
+    let deadline = usual_deadline();
+    let (mut answers, ()) = tokio::join!(ask(deadline), refresh_ports(sidecar));
+    if clock::now().since(deadline) > Duration::from_millis(500) {
         // This process was paused, so the others are not to blame for the time that has passed.
-        answers = observer.ask(&TOPIC, &(), &Audience::everybody(token)).await;
+        answers = ask(usual_deadline()).await;
     }
-    if let Some(checks) = &observer.conditions.ports {
-        let missing = answers.missing.iter().filter_map(|missing| missing.member.as_ref());
+    if let Some(checks) = &sidecar.conditions.ports {
+        let missing = answers.missing.iter().filter_map(|(node, _)| node.member.as_ref());
         checks.doubt(missing.filter(|member| member.state.is_live()).map(|member| member.id));
     }
-    let view = observer.parts.membership.as_ref().map(Handle::view).unwrap_or_default();
+    let view = sidecar.parts.view();
     let live = view
         .members
         .iter()
         .filter(|member| member.state.is_live())
         .filter_map(|member| member.facts.as_ref());
     let addresses: FxHashMap<_, _> = live.filter_map(|facts| Some((&*facts.node, facts.endpoint?))).collect();
-    let names = observer.node_names();
-    let asker = observer.node();
-    let members = answers.given.into_iter().map(|Answer { node, service, body }| {
-        let mut seen = body.into_observations();
+    let names = sidecar.node_names();
+    let asker = sidecar.node();
+    let members = answers.given.into_iter().map(|(Node { name: node, service, .. }, report)| {
+        let mut seen = report.into_observations();
         if node == asker {
             // Its answer was made before its ports were tested.
-            seen = report::public(observer);
-            seen.calls.extend(observer.conditions.idle_services());
+            seen = report::public(sidecar);
+            seen.calls.extend(sidecar.conditions.idle_services());
         }
         for endpoint in seen.calls.iter_mut().flat_map(|call| &mut call.endpoints) {
             endpoint.node = names.at(&endpoint.address).map(str::to_owned);
@@ -78,12 +90,18 @@ pub(crate) async fn survey(observer: &Observer, token: Option<&Secret>) -> Surve
         seen.member.service = service;
         seen
     });
-    let silent = answers.missing.into_iter().filter_map(|missing| silent(observer, missing));
+    let silent = answers.missing.into_iter().filter_map(|missing| silent(sidecar, missing));
     Survey { members: members.collect(), silent: silent.collect(), asker }
 }
 
-fn silent(observer: &Observer, Missing { named, member, error }: Missing) -> Option<Silent> {
-    let member = member?;
+async fn refresh_ports(sidecar: &Sidecar) {
+    if let Some(checks) = &sidecar.conditions.ports {
+        checks.refresh().await;
+    }
+}
+
+fn silent(sidecar: &Sidecar, (node, error): (Node, QueryError)) -> Option<Silent> {
+    let member = node.member?;
     let facts = member.facts.as_ref()?;
     Some(Silent {
         cause: match error {
@@ -97,12 +115,12 @@ fn silent(observer: &Observer, Missing { named, member, error }: Missing) -> Opt
                 Silence::Unreachable
             }
         },
-        node: named.node,
-        service: named.service,
+        node: node.name,
+        service: node.service,
         address: facts.endpoint.map(|address| address.to_string()),
         is_server: is_server(&member),
-        is_pod: observer.parts.state.tenants.is_pod(&facts.service),
-        error: named.reason,
+        is_pod: sidecar.parts.state.tenants.is_pod(&facts.service),
+        error: error.to_string(),
         since: (member.state != MemberState::Alive).then(|| unix(wall_time(member.since))),
     })
 }

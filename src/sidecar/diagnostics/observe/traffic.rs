@@ -8,10 +8,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    observe::{
-        Observer,
-        members::{Answer, Answers, Audience, Role, Topic},
-    },
+    members::{self, Answers, Node, Role, Sidecar, usual_deadline},
+    observe::Observer,
     status::node_names::NodeNames,
 };
 use outrigger_admin::{Problem, query::Query};
@@ -19,8 +17,6 @@ use outrigger_api::mesh::{Traffic, TrafficRow};
 use outrigger_journal::{ANONYMOUS, Call, ConnectionRow, Counts, Filter};
 use outrigger_rt::clock;
 use outrigger_types::{CollectMap as _, Direction, Secret};
-
-pub(crate) static TOPIC: Topic<Question, Report> = Topic { name: "observe/traffic", answer: report };
 
 pub(crate) type Reports = Answers<Report>;
 
@@ -81,8 +77,17 @@ struct Figures {
 /// The other service, the route and the endpoint; the last two only if they were asked for.
 type Names = [String; 3];
 
+impl members::Question for Question {
+    const TOPIC: &'static str = "observe/traffic";
+    type Answer = Report;
+
+    async fn answer(&self, sidecar: &Sidecar, _: Role) -> Result<Report, String> {
+        Ok(report(sidecar, self))
+    }
+}
+
 pub(crate) async fn gather(
-    observer: &Observer,
+    Observer { sidecar, traffic, .. }: &Observer,
     mut query: Query,
     token: Option<&Secret>,
 ) -> Result<Traffic, Problem> {
@@ -90,25 +95,23 @@ pub(crate) async fn gather(
         .take_as("by", "`service`, `route` or `instance`", |text| serde_json::from_value(text.into()).ok())?;
     let filter = Filter { from: query.take("from"), to: query.take("to"), ..Filter::default() };
     query.finish()?;
-    let (question, audience) =
-        (Question { by: by.unwrap_or_default(), filter, takes_lines: true }, Audience::everybody(token));
-    let asking = observer.ask(&TOPIC, &question, &audience);
+    let question = Question { by: by.unwrap_or_default(), filter, takes_lines: true };
+    let asking = sidecar.ask(sidecar.audience(token), &question, token, usual_deadline());
     let reports = if question == (Question { takes_lines: true, ..Question::default() }) && token.is_none() {
-        observer.traffic.or_fetch(asking).await
+        traffic.or_fetch(asking).await
     } else {
         asking.await.into()
     };
+    let window_ms = reports.given.iter().map(|(_, report)| report.window_ms).max().unwrap_or_default();
     Ok(Traffic {
-        window_seconds: f64::from(
-            reports.given.iter().map(|one| one.body.window_ms).max().unwrap_or_default(),
-        ) / 1e3,
-        items: sum(&reports.given, question.by, &observer.node_names()),
+        window_seconds: f64::from(window_ms) / 1e3,
+        items: sum(&reports.given, question.by, &sidecar.node_names()),
         unanswered: reports.unanswered(),
     })
 }
 
-fn report(observer: &Observer, question: &Question, _: Role) -> Result<Report, String> {
-    let (journal, now, own) = (&observer.parts.state.journal, clock::now(), observer.service());
+fn report(sidecar: &Sidecar, question: &Question) -> Report {
+    let (journal, now, own) = (&sidecar.parts.state.journal, clock::now(), sidecar.service());
     let (window, rows) = journal.figures(now);
     let groups =
         if question.takes_lines { journal.connections(window.max(MIN_SPAN), now) } else { Vec::new() };
@@ -141,19 +144,19 @@ fn report(observer: &Observer, question: &Question, _: Role) -> Result<Report, S
     }
     let mut report = Report {
         window_ms: u32::try_from(window.as_millis()).unwrap_or(u32::MAX),
-        has_identity: observer.parts.identity.is_some(),
-        port: observer.parts.cell.load().inbound.port(),
+        has_identity: sidecar.parts.identity.is_some(),
+        port: sidecar.parts.cell.load().inbound.port(),
         ..Report::default()
     };
     if question.takes_lines {
         report.lines = lines.into_iter().collect();
-        return Ok(report);
+        return report;
     }
     for (Key { is_inbound, names, .. }, Figures { counts, .. }) in lines {
         let list = if is_inbound { &mut report.inbound } else { &mut report.outbound };
         list.push((names, counts));
     }
-    Ok(report)
+    report
 }
 
 impl Report {
@@ -197,22 +200,22 @@ impl Figures {
 }
 
 /// A request passes two sidecars and counts once: at its caller, or at the called sidecar if no caller reports it.
-fn sum(reports: &[Answer<Report>], by: Detail, names: &NodeNames) -> Vec<TrafficRow> {
-    let lines: Vec<_> = reports.iter().map(|one| (one, one.body.all_lines())).collect();
-    let reporting: BTreeSet<&str> = reports.iter().map(|one| &*one.service).collect();
+fn sum(reports: &[(Node, Report)], by: Detail, names: &NodeNames) -> Vec<TrafficRow> {
+    let lines: Vec<_> = reports.iter().map(|(node, body)| (node, body, body.all_lines())).collect();
+    let reporting: BTreeSet<&str> = reports.iter().map(|(node, _)| &*node.service).collect();
     let ports: BTreeMap<&str, u16> =
-        reports.iter().filter_map(|one| Some((&*one.service, one.body.port?))).collect_map();
+        reports.iter().filter_map(|(node, body)| Some((&*node.service, body.port?))).collect_map();
     // Without an identity, the calls of a member arrive like those of clients outside the mesh.
     let (mut called_anonymously, mut connected) = (BTreeSet::new(), BTreeSet::new());
-    for (member, lines) in &lines {
+    for (member, body, lines) in &lines {
         for (Key { names: [to, ..], port, .. }, _) in lines.iter().filter(|(key, _)| !key.is_inbound) {
-            called_anonymously.extend((!member.body.has_identity).then_some(&**to));
+            called_anonymously.extend((!body.has_identity).then_some(&**to));
             connected.extend(port.map(|_| (&*member.service, &**to)));
         }
     }
     let mut sums = BTreeMap::<([&str; 4], Option<u16>), (f64, Figures)>::new();
     let mut denials = BTreeMap::<_, u64>::new();
-    for (Answer { node, service, body }, lines) in &lines {
+    for (Node { name: node, service, .. }, body, lines) in &lines {
         let (service, instance) = (&**service, if by == Detail::Instance { &**node } else { "" });
         for (Key { is_inbound, names: [other, route, endpoint], port }, figures) in lines {
             let (other, route) = (&**other, &**route);
@@ -292,15 +295,12 @@ mod tests {
 
     use super::*;
 
-    fn answer(service: &str, report: Value) -> Answer<Report> {
-        Answer {
-            node: format!("{service}-1"),
-            service: service.to_owned(),
-            body: serde_json::from_value(report).unwrap(),
-        }
+    fn answer(service: &str, report: Value) -> (Node, Report) {
+        let node = Node { name: format!("{service}-1"), service: service.to_owned(), member: None };
+        (node, serde_json::from_value(report).unwrap())
     }
 
-    fn rates(reports: &[Answer<Report>]) -> Vec<String> {
+    fn rates(reports: &[(Node, Report)]) -> Vec<String> {
         let rows = sum(reports, Detail::Service, &NodeNames::default());
         rows.iter().map(|row| format!("{} {} {}", row.from, row.to, row.rate)).collect()
     }

@@ -180,9 +180,7 @@ impl RequestEvaluator {
     /// Responds to another sidecar.
     pub async fn answer(&self, question: &Question) -> Result<Bytes, Refusal> {
         let trial: DryRunRequest = question.parse()?;
-        let (bundle, Asker { service, is_operator }) = (self.state.running().bundle, &question.asker);
-        let show_local_rules =
-            *service == bundle.directory.local.name || *is_operator || bundle.identity.is_none();
+        let show_local_rules = may_see_file(&question.asker, &self.state.running().bundle);
         let item = self.decide_locally(&trial, show_local_rules).await;
         Ok(serde_json::to_value(item).unwrap_or_default().to_string().into())
     }
@@ -236,6 +234,11 @@ pub fn shared_rule<'a>(shared: &'a SharedView, name: &str) -> Option<&'a SharedR
     // An invalid rule that denies is applied under its key.
     let widened = || shared.find(RecordKind::Intention, name.strip_prefix(RecordKind::Intention.prefix())?);
     shared.applied(RecordKind::Intention, name).or_else(widened)
+}
+
+/// Whether `asker` is this service or an operator. Without certificates, anybody could claim to be this service.
+pub(crate) fn may_see_file(asker: &Asker, config: &Config) -> bool {
+    asker.is_operator || asker.service == config.directory.local.name || config.identity.is_none()
 }
 
 /// A denial before any rule is evaluated.

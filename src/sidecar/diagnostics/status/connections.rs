@@ -7,10 +7,10 @@ use outrigger_api::sidecar::ConnectionCounts;
 use outrigger_journal::ConnectionRow;
 
 /// The time that the counts cover, about as long as for requests.
-pub const RECENT: Duration = Duration::from_secs(15);
+pub(crate) const RECENT: Duration = Duration::from_secs(15);
 
 /// The active connections of a sidecar of the service `own`, those with problems first.
-pub fn summarise(rows: &[ConnectionRow], own: &str) -> Vec<ConnectionCounts> {
+pub(crate) fn summarise(rows: &[ConnectionRow], own: &str) -> Vec<ConnectionCounts> {
     let mut sums = BTreeMap::<_, ConnectionCounts>::new();
     for row in rows.iter().filter(|row| row.is_active()) {
         let (ends, recent) = (row.ends(), row.recent);

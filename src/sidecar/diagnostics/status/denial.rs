@@ -8,20 +8,20 @@ use outrigger_process::records::SharedView;
 use outrigger_types::SpiffeId;
 
 /// The access rules of this sidecar.
-pub struct Rules<'a> {
+pub(crate) struct Rules<'a> {
     /// The configuration in force.
-    pub config: &'a Config,
+    pub(crate) config: &'a Config,
     /// The shared entries in it.
-    pub shared: &'a SharedView,
+    pub(crate) shared: &'a SharedView,
     /// Its compiled rules.
-    pub policy: &'a Policy,
+    pub(crate) policy: &'a Policy,
     /// Whether there is a store that takes rules.
-    pub has_store: bool,
+    pub(crate) has_store: bool,
 }
 
 impl Rules<'_> {
     /// The identity of `caller`, which is a service or a SPIFFE ID; `None` for `anonymous`.
-    pub fn identity(&self, caller: &str) -> Option<SpiffeId> {
+    pub(crate) fn identity(&self, caller: &str) -> Option<SpiffeId> {
         let domain = &self.config.directory.trust_domain;
         match caller {
             ANONYMOUS => None,

@@ -7,7 +7,7 @@ use outrigger_snapshot::Endpoint;
 use outrigger_types::{EndpointState, Mono};
 
 /// The time of day at `at`.
-pub fn wall_time(at: Mono) -> SystemTime {
+pub(crate) fn wall_time(at: Mono) -> SystemTime {
     clock::epoch() + at.since(Mono::ZERO)
 }
 
@@ -17,7 +17,10 @@ pub(crate) fn unix(time: SystemTime) -> u64 {
 }
 
 /// Why an endpoint is in `state`, and since when.
-pub fn state_reason(endpoint: &Endpoint, state: EndpointState) -> (Option<String>, Option<SystemTime>) {
+pub(crate) fn state_reason(
+    endpoint: &Endpoint,
+    state: EndpointState,
+) -> (Option<String>, Option<SystemTime>) {
     let with_wall_time = |(at, reason): (Mono, &str)| (Some(reason.to_owned()), Some(wall_time(at)));
     match state {
         EndpointState::Unhealthy | EndpointState::Healthy => {

@@ -3,11 +3,11 @@
 
 pub mod authz_dry_run;
 pub mod conditions;
-pub mod connections;
-pub mod denial;
-pub mod endpoint_state;
+pub(crate) mod connections;
+pub(crate) mod denial;
+pub(crate) mod endpoint_state;
 pub mod health;
-pub mod node_names;
+pub(crate) mod node_names;
 pub(crate) mod ports;
-pub mod services;
-pub mod summary;
+pub(crate) mod services;
+pub(crate) mod summary;

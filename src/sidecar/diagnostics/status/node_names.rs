@@ -12,7 +12,7 @@ use outrigger_snapshot::MeshSnapshot;
 
 /// Finds the member behind an address.
 #[derive(Debug, Default)]
-pub struct NodeNames {
+pub(crate) struct NodeNames {
     by_endpoint: FxHashMap<SocketAddr, Arc<str>>,
     /// In Kubernetes an endpoint is any port of a pod.
     by_pod: FxHashMap<IpAddr, Arc<str>>,
@@ -20,7 +20,7 @@ pub struct NodeNames {
 
 impl NodeNames {
     /// Indexes the members that this sidecar knows.
-    pub fn of(mesh: Option<&Handle>, snapshot: &MeshSnapshot) -> Self {
+    pub(crate) fn of(mesh: Option<&Handle>, snapshot: &MeshSnapshot) -> Self {
         let mut names = Self::default();
         let Some(mesh) = mesh else { return names };
         let (view, has_pods) = (mesh.view(), snapshot.kubernetes.as_ref().is_some_and(|all| !all.is_empty()));
@@ -39,7 +39,7 @@ impl NodeNames {
     }
 
     /// The name of the member that takes the requests to `address`.
-    pub fn at(&self, address: &str) -> Option<&str> {
+    pub(crate) fn at(&self, address: &str) -> Option<&str> {
         let address: SocketAddr = address.parse().ok()?;
         self.by_endpoint.get(&address).or_else(|| self.by_pod.get(&address.ip())).map(|name| &**name)
     }

@@ -9,7 +9,7 @@ use outrigger_snapshot::{Cluster, Endpoint, Group, MeshSnapshot, Selection};
 use outrigger_types::{CollectMap as _, EndpointState, Mono};
 
 /// All upstream services, followed by the sidecar's own application if it has one.
-pub fn list(snapshot: &MeshSnapshot, now: Mono) -> ServiceList {
+pub(crate) fn list(snapshot: &MeshSnapshot, now: Mono) -> ServiceList {
     let mut items: Vec<_> = snapshot.clusters.iter().map(|one| service(one, "outbound", now)).collect();
     if !snapshot.inbound.cluster.endpoints.is_empty() {
         items.push(service(&snapshot.inbound.cluster, "inbound", now));

@@ -23,7 +23,7 @@ use outrigger_store::{Store, StoreStatus};
 use outrigger_types::CollectMap as _;
 
 /// Status of a running sidecar.
-pub fn running(parts: &Parts, conditions: &Conditions) -> Status {
+pub(crate) fn running(parts: &Parts, conditions: &Conditions) -> Status {
     let (running, snapshot) = (parts.state.running(), parts.cell.load());
     let (now, wall) = (clock::now(), clock::wall());
     let identity = parts.identity.as_ref();
@@ -59,7 +59,7 @@ pub fn running(parts: &Parts, conditions: &Conditions) -> Status {
 }
 
 /// Status of a sidecar that has no certificate yet, for this `reason`.
-pub fn waiting(state: &ProcessState, reason: &str) -> Status {
+pub(crate) fn waiting(state: &ProcessState, reason: &str) -> Status {
     let running = state.running();
     Status::Waiting(Box::new(WaitingStatus {
         version: VERSION.to_owned(),

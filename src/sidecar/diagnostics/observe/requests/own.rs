@@ -5,11 +5,12 @@ use std::{cmp::Reverse, sync::Arc};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    observe::{Observer, members::Role},
+    members::{self, Role, Sidecar},
     status::endpoint_state::wall_time,
 };
 use outrigger_api::mesh::{ConnectionHop, RequestAttempt, RequestHop};
 use outrigger_journal::{Attempt, Entry, Filter, SLOW, TapOwner, TapRequest};
+use outrigger_process::queries::Asker;
 use outrigger_rt::clock;
 use outrigger_types::{Direction, GrpcStatus, Mono};
 
@@ -40,19 +41,28 @@ pub(super) struct Found {
     pub(super) started: f64,
 }
 
-pub(super) fn answer(observer: &Observer, question: &Question, role: Role) -> Result<Page, String> {
-    let state = &observer.parts.state;
+impl members::Question for Question {
+    const TOPIC: &'static str = "observe/requests";
+    type Answer = Page;
+
+    async fn answer(&self, sidecar: &Sidecar, role: Role) -> Result<Page, String> {
+        page(sidecar, self, &role)
+    }
+}
+
+fn page(sidecar: &Sidecar, question: &Question, role: &Role) -> Result<Page, String> {
+    let state = &sidecar.parts.state;
     let owner = match role {
-        Role::Operator | Role::LocalOperator => TapOwner::Operator,
+        Role::Member(Asker { is_operator: true, .. }) | Role::LocalOperator => TapOwner::Operator,
         Role::Local => TapOwner::Local,
-        Role::Member if state.running().bundle.admin.access.operator.is_none() => {
+        Role::Member(_) if state.running().bundle.admin.access.operator.is_none() => {
             return Err("it has no `admin.operator_token`".to_owned());
         }
-        Role::Member => {
+        Role::Member(_) => {
             return Err("this is not its operator token, or the clocks differ by over 5 minutes".to_owned());
         }
     };
-    let (journal, service) = (&state.journal, observer.service());
+    let (journal, service) = (&state.journal, sidecar.service());
     let (entries, skipped) = match question {
         Question::Tap { session, filter, limit } => {
             let tap = TapRequest {

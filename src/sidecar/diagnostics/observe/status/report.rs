@@ -8,7 +8,7 @@ use crate::{
         self,
         observations::{Application, Call, Observations, Process, Source, Traffic, Way, harmed},
     },
-    observe::Observer,
+    members::Sidecar,
     status::endpoint_state::unix,
 };
 use outrigger_api::{
@@ -40,8 +40,8 @@ struct CallReport {
 }
 
 /// The observations that any member may read, in a size that fits an answer.
-pub(super) fn public(observer: &Observer) -> Observations {
-    let mut seen = observer.conditions.observe();
+pub(super) fn public(sidecar: &Sidecar) -> Observations {
+    let mut seen = sidecar.conditions.observe();
     for error in seen.process.refused_configuration.iter_mut().chain(&mut seen.process.rejected_entries) {
         // Further lines quote the configuration.
         if let Some((first, _)) = error.text.split_once('\n') {

@@ -27,7 +27,7 @@ use outrigger_authority::validity_period;
 use outrigger_certificates::identity::Invalidity;
 use outrigger_identity::{ChainRole, Validity, jwt::Verifier};
 use outrigger_journal::ConnectionRow;
-use outrigger_membership::{Handle, MembershipView};
+use outrigger_membership::MembershipView;
 use outrigger_process::{records::RecordState, state::Running};
 use outrigger_rt::{Phase, clock};
 use outrigger_snapshot::MeshSnapshot;
@@ -57,7 +57,7 @@ impl<'a> Collector<'a> {
             history,
             running: parts.state.running(),
             snapshot: parts.cell.load(),
-            view: parts.membership.as_ref().map(Handle::view).unwrap_or_default(),
+            view: parts.view(),
             connections: parts.state.journal.connections(RECENT, now),
             node_names: OnceCell::new(),
             now,

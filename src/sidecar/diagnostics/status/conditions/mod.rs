@@ -63,6 +63,11 @@ pub struct Parts {
 }
 
 impl Parts {
+    /// The members; none without a mesh.
+    pub(crate) fn view(&self) -> Arc<membership::MembershipView> {
+        self.membership.as_ref().map(membership::Handle::view).unwrap_or_default()
+    }
+
     /// Whether the certificate authority or the store does not respond.
     fn lacks_servers(&self) -> bool {
         let silence = self.store.as_ref().map(|store| store.progress().since_contact);
