@@ -369,6 +369,17 @@ impl Roster {
         needs_check.then_some(status.address)
     }
 
+    /// The servers of the store that have proved their identity and are not suspected, sorted.
+    pub fn live_servers(&self) -> Vec<(MemberId, MemberStatus)> {
+        let servers =
+            self.records.values().filter(|record| record.facts.store.is_some_and(|role| role.is_server));
+        let mut found: Vec<_> =
+            servers.filter_map(|record| Some((record.id, *self.statuses.get(&record.id)?))).collect();
+        found.retain(|(id, status)| status.state == MemberState::Alive && self.is_identified(*id));
+        found.sort_unstable_by_key(|(id, _)| *id);
+        found
+    }
+
     /// Gossip addresses of dead members.
     pub fn dead_addresses(&self) -> impl Iterator<Item = SocketAddr> + '_ {
         self.statuses.values().filter(|status| status.state == MemberState::Dead).map(|status| status.address)

@@ -71,6 +71,9 @@ pub(super) struct Hooks {
     pub(super) timers: BTreeMap<(Mono, u64), ScheduledAction>,
     timer_sequence: u64,
     probe: Option<Probe>,
+    /// The engine's requests to repeat that probe, and the first answer that a member has relayed.
+    pub(super) relay_requests: Vec<Header<Identity>>,
+    pub(super) relayed_answer: Option<Header<Identity>>,
     pub(super) suspicions: BTreeMap<MemberId, LocalSuspicion>,
     pub(super) accusers: BTreeMap<SuspectKey, BTreeSet<MemberId>>,
     /// Members that this node declared dead in its current generation, with their generations and the time.
@@ -256,7 +259,11 @@ impl Hooks {
                 self.unanswered.remove(&source);
                 self.on_ack(source, *number);
             }
-            Message::ForwardedAck { origin, probe_number } => self.on_ack(origin.id, *probe_number),
+            Message::ForwardedAck { origin, probe_number } => {
+                if self.on_ack(origin.id, *probe_number) {
+                    self.relayed_answer = Some(header.clone());
+                }
+            }
             Message::PingReq { target, probe_number } => {
                 let after = self.tuning.probe_timeout * NACK_PERCENT / 100;
                 let action =
@@ -269,10 +276,11 @@ impl Hooks {
         }
     }
 
-    fn on_ack(&mut self, by: MemberId, number: u8) {
+    /// Returns whether it is the first answer to the current probe.
+    fn on_ack(&mut self, by: MemberId, number: u8) -> bool {
         let now = self.now;
         let is_new = |probe: &&mut Probe| (probe.target, probe.number, probe.acked) == (by, number, false);
-        let Some(probe) = self.probe.as_mut().filter(is_new) else { return };
+        let Some(probe) = self.probe.as_mut().filter(is_new) else { return false };
         probe.acked = true;
         let round_trip = now.since(probe.sent_at);
         if probe.relays == 0 {
@@ -280,6 +288,7 @@ impl Hooks {
             self.out.push(Output::Event(Event::ProbeAcked(round_trip)));
         }
         self.health.improve();
+        true
     }
 
     /// Another member reports that the target does not respond to it either, so the problem is probably not this node.
@@ -299,11 +308,13 @@ impl Hooks {
             Message::Ping(number) => {
                 let (target, number, sent_at) = (header.dst.id, *number, self.now);
                 self.probe = Some(Probe { target, number, sent_at, acked: false, relays: 0, nacks: 0 });
+                self.relay_requests.clear();
             }
             Message::PingReq { .. } => {
                 if let Some(probe) = &mut self.probe {
                     probe.relays = probe.relays.saturating_add(1);
                     self.unanswered.insert(probe.target);
+                    self.relay_requests.push(header.clone());
                 }
             }
             Message::ForwardedAck { origin, probe_number } => {

@@ -6,6 +6,7 @@ mod event;
 mod hooks;
 mod identity;
 mod push_pull;
+mod relay;
 mod scan;
 
 use std::{net::SocketAddr, num::NonZeroUsize, time::Duration};
@@ -82,6 +83,7 @@ impl Machine {
                 self.hooks.flush_refutations(None);
                 return Err(MalformedPacket);
             }
+            self.pass_on_answer();
         }
         self.sync_roster(sender);
         self.send_refutations(sender);
@@ -203,9 +205,13 @@ impl Machine {
             }
         }
         let is_gossip = matches!(timer, Timer::PeriodicGossip(_));
+        let is_indirect_probe = matches!(timer, Timer::SendIndirectProbe { .. });
         self.hooks.sent_swim = false;
         // Notifications here concern this node itself: a probe that was interrupted by a new generation.
         let _ = self.swim.handle_timer(timer, &mut self.hooks);
+        if is_indirect_probe && self.hooks.sent_swim {
+            self.probe_through_servers();
+        }
         if is_gossip && !self.hooks.sent_swim && self.hooks.broadcasts.has_pending(self.hooks.transmissions())
         {
             self.gossip_updates();

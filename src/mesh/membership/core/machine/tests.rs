@@ -6,7 +6,7 @@ use super::*;
 use crate::{
     Profile,
     core::{
-        fact::tests::facts,
+        fact::{StoreRole, tests::facts},
         packet::{FullState, MemberDigest, SwimState},
     },
 };
@@ -60,7 +60,20 @@ struct TestMesh {
 
 impl TestMesh {
     fn of(count: u64) -> Self {
+        Self::with_servers(count, 0)
+    }
+
+    fn with_servers(count: u64, servers: usize) -> Self {
         let mut machines: Vec<Machine> = (0..count).map(machine).collect();
+        for (number, one) in machines.iter_mut().enumerate() {
+            let role = StoreRole {
+                address: one.swim.identity().address,
+                is_server: true,
+                founded: None,
+                keyspaces: 0,
+            };
+            one.own_record.facts.store = (number < servers).then_some(role);
+        }
         let all: Vec<FullState> = machines.iter().map(Machine::local_state).collect();
         for machine in &mut machines {
             all.iter().for_each(|knowledge| machine.merge(knowledge.clone(), MemberId(0), Mono::ZERO));
@@ -137,6 +150,29 @@ fn nacks_from_indirect_probes_keep_the_local_health_of_the_prober() {
     let scores: Vec<u8> = (0..4).map(|node| table.score(node)).collect();
     assert!(table.has(0, |event| matches!(event, Event::ProbeFailed(MemberId(4)))));
     assert_eq!(scores, [0; 4]);
+}
+
+#[test]
+fn teams_that_reach_only_themselves_and_the_servers_suspect_only_the_dead() {
+    let passes = |from: usize, to: usize| from < 3 || to < 3 || from / 3 == to / 3;
+    let failed_probes = |mesh: &TestMesh| -> std::collections::BTreeSet<u64> {
+        let failed = |(at, event): &(usize, Event)| match event {
+            Event::ProbeFailed(id) if ![0, 5].contains(at) => Some(id.0),
+            _ => None,
+        };
+        mesh.events.iter().filter_map(failed).collect()
+    };
+    let mut without = TestMesh::of(33);
+    without.run(5 * SECOND, passes);
+    assert!(failed_probes(&without).len() > 10);
+
+    let mut mesh = TestMesh::with_servers(33, 3);
+    mesh.run(300 * SECOND, passes);
+    assert_eq!(failed_probes(&mesh), [].into());
+    // A server and another member die.
+    mesh.run(30 * SECOND, |from, to| passes(from, to) && ![from, to].iter().any(|one| [0, 5].contains(one)));
+    assert_eq!(failed_probes(&mesh), [0, 5].into());
+    assert_eq!(mesh.machines[4].state(MemberId(5)), Some(MemberState::Dead));
 }
 
 #[test]
