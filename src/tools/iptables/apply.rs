@@ -168,6 +168,18 @@ pub(super) fn remove(tool: Tool, ipv6: Ipv6) -> Result<ChangeSummary, ChangeErro
     Ok(summary)
 }
 
+/// Removes the rules that [`remove`] has left for open connections.
+///
+/// # Errors
+/// If a tool fails.
+pub(super) fn clear(tool: Tool) -> Result<(), ChangeError> {
+    for (backend, rest) in find_installed(tool, Ipv6::IfPossible)?.iter().filter(|(_, rest)| !rest.is_empty())
+    {
+        backend.write(&rest.script(&rest.cleared())).map_err(ChangeError::CleanupFailed)?;
+    }
+    Ok(())
+}
+
 /// Finds all Outrigger rules on this machine.
 ///
 /// # Errors

@@ -8,11 +8,11 @@ use std::{
 use super::{
     RuleArgs,
     apply::Ipv6,
-    neighbours::Neighbours,
     networks::Family,
     ports::{InboundPorts, Ports},
     rules::{OWN_PORTS, RedirectRules, non_loopback},
     sockets::Sockets,
+    tools::read_neighbours,
     users::User,
 };
 use outrigger_config::{self as config, Config, FileSource, ProcessEnvironment, Style};
@@ -89,7 +89,7 @@ pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Resu
         }
         warnings.push(error);
     }
-    desired.neighbours = Neighbours::read(desired.outbound);
+    desired.neighbours = read_neighbours(desired.outbound);
     read_members(&mut desired, warnings);
     warnings.extend(output_filter_warning(&desired));
     if desired.neighbours.filter_input && desired.inbound.is_some() && !is_strict && !desired.preserves_source

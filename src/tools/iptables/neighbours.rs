@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::tools::run;
 use outrigger_net::capture::OutputFilter;
 
 /// What the other firewalls of this machine do.
@@ -26,18 +25,8 @@ struct FilterChain<'a> {
 }
 
 impl Neighbours {
-    /// `outbound` is the port of the outbound listener. A tool that does not work here has no rules here.
-    pub(super) fn read(outbound: Option<u16>) -> Self {
-        // Without a table as an argument, the tools create none.
-        let saved = ["iptables-save", "ip6tables-save"].map(|tool| run(tool, &[], "").unwrap_or_default());
-        Self::parse(
-            &saved.concat(),
-            &run("nft", &["--terse", "list", "ruleset"], "").unwrap_or_default(),
-            outbound,
-        )
-    }
-
-    fn parse(saved: &str, listed: &str, outbound: Option<u16>) -> Self {
+    /// Reads the output of `iptables-save` and of `nft list ruleset`. `outbound` is the port of the outbound listener.
+    pub(super) fn parse(saved: &str, listed: &str, outbound: Option<u16>) -> Self {
         let mut chains = iptables_chains(saved);
         chains.extend(nft_chains(listed));
         let at = |hook| chains.iter().filter(move |chain| chain.hook == hook);

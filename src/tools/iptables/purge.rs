@@ -2,12 +2,13 @@
 
 use std::{fs, path::Path};
 
-use super::{ToolArgs, from_config, install, preview::SSH_COMMENT, record, units};
+use super::{ToolArgs, apply, from_config, install, preview::SSH_COMMENT, record, units};
 use outrigger_config::{ProcessEnvironment, Text, load_ports};
 use outrigger_console::{
     exit,
     failure::{Failure, context},
     layout::Layout,
+    output::note,
 };
 use outrigger_net::capture::REQUEST_FILE;
 use outrigger_rt::files::{self, remove_if_exists};
@@ -43,15 +44,20 @@ pub(super) fn purge(tool: &ToolArgs, warnings: &mut Vec<String>) -> Result<Strin
         let written = files::replace_private(&file, text.as_bytes());
         written.map_err(context(format!("cannot write {}", file.display())))?;
     }
+    let is_restarted = has_units && units::is_systemd_running();
     if had_rules || edited.is_some() {
-        if has_units && units::is_systemd_running() {
+        if is_restarted {
+            note("restarting the sidecar, which first waits for its open connections");
             warnings
                 .extend(units::systemctl(&["try-restart", "outrigger"]).err().map(|error| error.to_string()));
         } else {
             warnings.push("restart the sidecar, and stop `outrigger iptables watch`".to_owned());
         }
     }
-    // The connections through the sidecar have ended with it.
+    // The redirected connections have ended with the old sidecar, but callers of the new one would count as such.
+    if is_restarted {
+        apply::clear(tool.tool())?;
+    }
     install::remove(tool, warnings)?;
     for saved in SAVED_RULES {
         if fs::read_to_string(saved)

@@ -11,13 +11,11 @@ use std::{
 use super::{
     apply::ChangeError,
     events::Events,
-    from_config, install,
-    neighbours::Neighbours,
-    preserve,
+    from_config, install, preserve,
     record::{self, Record},
     rules::RedirectRules,
     status, tailscale,
-    tools::FirewallBackend,
+    tools::{FirewallBackend, read_neighbours},
 };
 use outrigger_console::{failure::Failure, output::note};
 use outrigger_net::capture;
@@ -80,7 +78,7 @@ fn round(events: &Events, checks: bool, warnings: &mut Vec<String>) -> Result<Du
     let before = record.clone();
     follow_configuration(&mut record, warnings);
     if checks {
-        record.rules.neighbours = Neighbours::read(record.rules.outbound);
+        record.rules.neighbours = read_neighbours(record.rules.outbound);
     }
     record.rules.request_file.iter().for_each(|file| events.watch(file));
     from_config::read_members(&mut record.rules, warnings);

@@ -61,7 +61,7 @@ pub(super) fn consequences(machine: &Machine) -> String {
     format!(
         "closes:         {closed}\n                \
          from the start on, only members reach this machine's TCP ports; its own containers are no members\n\
-         stays open:     SSH ({}), DNS, and what you add to `mtls.open_ports`\n",
+         stays open:     SSH ({}), DNS, 7946-7947, 15000-15020, and what you add to `mtls.open_ports`\n",
         ssh.join(", ")
     )
 }

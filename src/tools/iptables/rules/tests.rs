@@ -19,6 +19,7 @@ fn ipv4_rules_redirect_all_traffic_except_the_exclusions() {
 -A OUTRIGGER_OUTBOUND -p tcp -m owner --uid-owner 1337 -j RETURN
 -A OUTRIGGER_OUTBOUND -p tcp -d 127.0.0.0/8 -j RETURN
 -A OUTRIGGER_OUTBOUND -p tcp -d 169.254.0.0/16 -j RETURN
+-A OUTRIGGER_OUTBOUND -p tcp -d 168.63.129.16/32 -j RETURN
 -A OUTRIGGER_OUTBOUND -p tcp -m multiport --dports 22,53,7946:7947,15000:15020 -j RETURN
 -A OUTRIGGER_OUTBOUND -p tcp -j REDIRECT --to-ports 15001";
     assert_eq!(lines(&RedirectRules::everything(), Family::V4), expected);
@@ -56,6 +57,7 @@ fn nft_rules_redirect_all_traffic_except_the_exclusions() {
     meta skuid 1337 return comment "connections from the sidecar"
     ip daddr 127.0.0.0/8 return comment "loopback, link-local addresses, metadata services"
     ip daddr 169.254.0.0/16 return comment "loopback, link-local addresses, metadata services"
+    ip daddr 168.63.129.16/32 return comment "loopback, link-local addresses, metadata services"
     ip6 daddr ::1/128 return comment "loopback, link-local addresses, metadata services"
     ip6 daddr fe80::/10 return comment "loopback, link-local addresses, metadata services"
     ip6 daddr fd00:ec2::254/128 return comment "loopback, link-local addresses, metadata services"
@@ -63,11 +65,11 @@ fn nft_rules_redirect_all_traffic_except_the_exclusions() {
     meta l4proto tcp redirect to :15001 comment "redirect to the outbound listener"
   }
   chain prerouting {
-    type nat hook prerouting priority -100; policy accept;
-    tcp flags & (fin | syn | rst | ack) == syn jump inbound
+    type nat hook prerouting priority -110; policy accept;
+    fib daddr type local tcp flags & (fin | syn | rst | ack) == syn jump inbound
   }
   chain output {
-    type nat hook output priority -100; policy accept;
+    type nat hook output priority -110; policy accept;
     tcp flags & (fin | syn | rst | ack) == syn jump outbound
   }
 }
