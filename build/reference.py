@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes the generated pages of docs/reference from the binary and the sources.
+"""Writes the generated pages of docs/reference, and the schema of the chart's values, from the binary and the sources.
 
     cargo build && build/reference.py target/debug/outrigger"""
 
@@ -12,6 +12,7 @@ import reference_commands
 import reference_keys
 import reference_metrics
 import reference_routes
+import reference_values
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -24,6 +25,7 @@ def pages(binary: Path, folder: Path) -> dict[Path, str]:
         folder / "configuration-keys.md": reference_keys.page(binary, read(ROOT / "config/reference.yaml")),
         folder / "admin-routes.md": reference_routes.page(read(ROOT / "src/base/api/openapi.json")),
         folder / "metrics.md": reference_metrics.page("\n".join(map(read, sources)), read(folder / "metrics.md")),
+        ROOT / "deploy/helm/outrigger/values.schema.json": reference_values.schema(binary),
     }
 
 

@@ -7,6 +7,12 @@ resources:
   requests: { cpu: "10m", memory: "32Mi" }
 # Their requests and limits in a `Guaranteed` pod. In a `BestEffort` pod, and in one with `spec.resources`, they get none.
 guaranteed: { cpu: "250m", memory: "128Mi" }
+# In a `Burstable` pod, they get each of those limits that all containers have. They get this one instead if a container has as
+# much, so a LimitRange that admits the container admits it too.
+large: { cpu: "1", memory: "512Mi" }
+
+# The command of a sidecar that preserves the addresses of callers.
+preserveSource: [/usr/lib/outrigger/setpriv, "--inh-caps=+net_raw", "--ambient-caps=+net_raw", /usr/bin/outrigger]
 
 # Absent without capture.
 rules:

@@ -14,7 +14,8 @@ storage:
   className: ""
 
 # The version of MutatingAdmissionPolicy, which adds the sidecars: `v1`, `v1beta1` or `auto`. With `auto`, Helm asks the cluster,
-# and fails if that has neither; `helm template` cannot ask, and takes `v1beta1`. With `none`, you use `outrigger inject` instead.
+# and fails if that has neither; `helm template` cannot ask, and takes `v1` from `--kube-version 1.36.0` on.
+# With `none`, you use `outrigger inject` instead.
 admissionPolicy: auto
 
 machines:
@@ -22,10 +23,11 @@ machines:
   names: true
 
 sidecar:
-  # Added to the requests in sidecar.yaml, for both injected containers. A ResourceQuota may need limits. In a `Guaranteed` pod,
-  # the limits are also the requests.
+  # Added to the requests in sidecar.yaml, for both injected containers. In a `Guaranteed` pod, the limits are also the requests.
+  # The annotation outrigger.dev/resources of a pod overrides them.
   resources: {}
   # Whether servers see the address of their caller (`listeners.preserve_source`). The sidecar then gets the capability NET_RAW.
+  # The annotation outrigger.dev/preserve-source of a pod overrides it.
   preserveSource: false
   # Keys of the configuration for each injected sidecar. The annotation outrigger.dev/settings of a pod is merged over them.
   settings: {}
@@ -39,7 +41,17 @@ servers:
   imagePullSecrets: []
   nodeSelector: {}
   tolerations: []
+  # Empty: the chart creates the class `outrigger-servers`. `none`: no class.
   priorityClassName: ""
+
+# Opens the ports of the mesh for pods that a NetworkPolicy of yours isolates. Copy the fields from that policy: a pod that only
+# the entry selects becomes isolated.
+#   api:
+#     namespace: shop
+#     podSelector: { matchLabels: { app: api } }
+#     policyTypes: [Ingress]       # the default
+#     from: [{ podSelector: {} }]  # who may call; `to` for Egress. Default: all pods with a sidecar
+networkPolicies: {}
 
 # Objects that make the Prometheus Operator scrape all sidecars and servers. They need the operator's resource definitions.
 podMonitors:

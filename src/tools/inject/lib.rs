@@ -3,6 +3,7 @@
 
 mod handlers;
 mod lenient;
+mod neighbours;
 mod node;
 mod pod;
 mod ports;
@@ -18,9 +19,8 @@ mod write;
 use std::path::{Path, PathBuf};
 
 use self::{
-    pod::{Capture, Params},
-    read::SyntaxError,
-    stream::Document,
+    neighbours::Neighbours, pod::Params, ports::Capture, read::SyntaxError, stream::Document,
+    workload::Remarks,
 };
 use outrigger_console::{
     exit,
@@ -39,6 +39,8 @@ use outrigger_types::{decode_text, sanitise_char};
                   Annotations of a pod:\n  \
                   outrigger.dev/skip-inbound, outrigger.dev/skip-outbound: ports that bypass the sidecar\n  \
                   outrigger.dev/mtls: `permissive` also accepts callers without a sidecar\n  \
+                  outrigger.dev/preserve-source: `true` lets the application see the addresses of its callers\n  \
+                  outrigger.dev/resources: those of the sidecar, such as `requests.cpu=50m,limits.memory=256Mi`\n  \
                   outrigger.dev/settings: YAML that is merged over the configuration of its sidecar\n\n\
                   Exit codes: 0 success, 1 cannot read a file, 2 usage error, 3 invalid YAML, or a warning with\n\
                   --strict. After an error, standard output is empty.\n\n\
@@ -82,7 +84,7 @@ pub fn inject(args: &InjectArgs) -> Result<(), Failure> {
         let name = if file == Path::new("-") { "standard input".into() } else { file.to_string_lossy() };
         let filtered =
             args.filter(&name, &read_input(file).map_err(context(format!("cannot read {name}")))?)?;
-        filtered.warnings.iter().for_each(note);
+        filtered.warnings.iter().chain(&filtered.advice).for_each(note);
         documents.extend(filtered.documents);
         found += filtered.pods + filtered.warnings.len();
     }
@@ -102,6 +104,8 @@ pub struct Filtered {
     pub pods: usize,
     /// A line for each reason why a workload was skipped or may not start.
     pub warnings: Vec<String>,
+    /// A line for each conflict with another object of the file. `--strict` does not make these errors.
+    pub advice: Vec<String>,
 }
 
 impl InjectArgs {
@@ -113,6 +117,7 @@ impl InjectArgs {
         let invalid = |error: String| Failure::new(exit::INVALID, format!("{name}: {error}"));
         let text =
             decode_text(content).map_err(|error| invalid(error.to_string()).with_hint("save it as UTF-8"))?;
+        let documents = stream::split(&text).ok_or_else(|| too_much(name))?;
         let params = Params {
             image: &self.image,
             pull_policy: &self.image_pull_policy,
@@ -120,9 +125,10 @@ impl InjectArgs {
             capture: if self.without_capture { Capture::Off } else { Capture::On },
             settings: self.settings.as_deref().unwrap_or_default(),
             added: read::yaml(ADDED).map_err(|error| Failure::failed(error.message))?,
+            neighbours: Neighbours::among(&documents),
         };
-        let documents = stream::split(&text).ok_or_else(|| too_much(name))?;
-        let mut filtered = Filtered { documents: Vec::new(), pods: 0, warnings: Vec::new() };
+        let mut filtered =
+            Filtered { documents: Vec::new(), pods: 0, warnings: Vec::new(), advice: Vec::new() };
         let (mut errors, mut bytes) = (Vec::new(), 0);
         for document in documents {
             let located = |level: &str, line: usize, text: &str| -> String {
@@ -132,7 +138,7 @@ impl InjectArgs {
                     .collect()
             };
             match filter_document(&document, &params) {
-                Ok(Outcome { text, pods, warnings }) => {
+                Ok(Outcome { text, pods, remarks: Remarks { warnings, advice } }) => {
                     let (list, level) = if self.strict {
                         (&mut errors, "error")
                     } else {
@@ -140,8 +146,9 @@ impl InjectArgs {
                     };
                     let line = document.header().lines().count();
                     list.extend(warnings.iter().map(|warning| located(level, line, warning)));
+                    filtered.advice.extend(advice.iter().map(|text| located("warning", line, text)));
                     filtered.pods += pods;
-                    bytes += text.len() + warnings.iter().map(String::len).sum::<usize>();
+                    bytes += text.len() + warnings.iter().chain(&advice).map(String::len).sum::<usize>();
                     filtered.documents.push(text);
                 }
                 Err(error) => errors.push(located(
@@ -166,14 +173,17 @@ impl InjectArgs {
 struct Outcome {
     text: String,
     pods: usize,
-    warnings: Vec<String>,
+    remarks: Remarks,
 }
 
 fn filter_document(document: &Document<'_>, params: &Params<'_>) -> Result<Outcome, SyntaxError> {
     let unchanged = |warning: Option<&str>| Outcome {
         text: document.text.to_owned(),
         pods: 0,
-        warnings: warning.into_iter().map(|why| format!("this document is skipped: {why}")).collect(),
+        remarks: Remarks {
+            warnings: warning.into_iter().map(|why| format!("this document is skipped: {why}")).collect(),
+            advice: Vec::new(),
+        },
     };
     let has_no_pods = || document.kind().is_some_and(|kind| !workload::may_have_pods(kind));
     if document.is_too_large() {
@@ -185,8 +195,8 @@ fn filter_document(document: &Document<'_>, params: &Params<'_>) -> Result<Outco
         Err(_) if has_no_pods() => return Ok(unchanged(None)),
         Err(error) => return Err(error),
     };
-    let (mut root, mut warnings) = (original.clone(), Vec::new());
-    let pods = workload::inject(&mut root, params, &mut warnings);
+    let (mut root, mut remarks) = (original.clone(), Remarks::default());
+    let pods = workload::inject(&mut root, params, &mut remarks);
     let is_same = root == original;
     drop(original);
     let Some(mut text) = (if is_same { Some(document.text.to_owned()) } else { document.rewrite(&root) })
@@ -195,8 +205,9 @@ fn filter_document(document: &Document<'_>, params: &Params<'_>) -> Result<Outco
         return Ok(Outcome { pods, ..unchanged(Some(why)) });
     };
     // Helm hides the standard error of a post-renderer, but it keeps these.
-    document.add_comments(&mut text, &warnings);
-    Ok(Outcome { text, pods, warnings })
+    document.add_comments(&mut text, &remarks.warnings);
+    document.add_comments(&mut text, &remarks.advice);
+    Ok(Outcome { text, pods, remarks })
 }
 
 fn too_much(name: &str) -> Failure {

@@ -3,9 +3,10 @@
 
 use crate::{
     handlers,
+    neighbours::Neighbours,
     node::Node,
-    ports,
-    problems::{self, MTLS, SETTINGS, SKIPPED_PORTS},
+    ports::{self, Capture},
+    problems::{self, MTLS, PRESERVE_SOURCE, RESOURCES, SETTINGS, SKIPPED_PORTS},
     resources,
 };
 use outrigger_probes::{Probe, VARIABLE as PROBES};
@@ -19,13 +20,7 @@ pub(crate) struct Params<'a> {
     pub(crate) settings: &'a str,
     /// The content of sidecar.yaml.
     pub(crate) added: Node,
-}
-
-/// Whether the firewall of the pod redirects its connections.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Capture {
-    On,
-    Off,
+    pub(crate) neighbours: Neighbours,
 }
 
 /// Returns a warning for each problem. A pod that cannot be injected stays as it is, but loses an earlier sidecar: on the
@@ -57,6 +52,7 @@ pub(crate) fn inject(pod: &mut Node, params: &Params<'_>) -> Vec<String> {
     if !problems.is_empty() {
         if !old.is_null() {
             pod.entry("metadata").entry("labels").remove(SIDECAR_LABEL);
+            unmark_volume(pod.entry("metadata").entry("annotations"));
         }
         return skipped(problems);
     }
@@ -70,8 +66,8 @@ fn add_sidecar(pod: &mut Node, old: &Node, params: &Params<'_>) {
     let annotations = pod["metadata"]["annotations"].clone();
     let mesh_port =
         Node::pair("OUTRIGGER_MESH_PORT", &ports::mesh_port(problems::containers(pod)).to_string());
-    let (usual, limits) = (&params.added["resources"], &params.added["guaranteed"]);
-    let resources = resources::for_pod(pod, usual, limits);
+    let resources = resources::for_pod(pod, &problems::containers(pod).collect::<Vec<_>>(), &params.added);
+    let chosen = resources::parse(&annotations[RESOURCES]).unwrap_or(Node::NULL);
     let mut sidecar = container("sidecar", params);
     let variables = sidecar.entry("env").list();
     variables.push(Node::pair("OUTRIGGER_JOIN", &params.join));
@@ -95,7 +91,11 @@ fn add_sidecar(pod: &mut Node, old: &Node, params: &Params<'_>) {
             let list = serde_json::to_string(&probes).unwrap_or_default().replace('$', "\\u0024");
             variables.push(Node::pair(PROBES, &list));
         }
-        added.push(rules(&annotations, mesh_port, params));
+        let mut rules = rules(&annotations, mesh_port, params);
+        if annotations[PRESERVE_SOURCE].as_str() == "true" {
+            preserve_source(&mut rules, &mut sidecar, params);
+        }
+        added.push(rules);
     } else {
         each_container(pod.entry("spec"), |container| {
             if !container["env"].named(PROXY.0).is_null() {
@@ -110,10 +110,12 @@ fn add_sidecar(pod: &mut Node, old: &Node, params: &Params<'_>) {
     added.push(sidecar);
     for new in &mut added {
         let earlier = old.named(new["name"].as_str());
-        let is_default = resources::is_default(&earlier["resources"], usual, limits);
+        let is_default = resources::is_default(&earlier["resources"], &params.added);
         *new.entry("resources") = if is_default { &resources } else { &earlier["resources"] }.clone();
+        resources::overlay(new.entry("resources"), &chosen);
         keep_additions(new, earlier);
     }
+    mark_volume(pod.entry("metadata").entry("annotations"));
     *pod.entry("metadata").entry("labels").entry(SIDECAR_LABEL) = Node::text("true");
     let spec = pod.entry("spec");
     outlast_drain(spec);
@@ -137,7 +139,12 @@ fn take_sidecar(spec: &mut Node, params: &Params<'_>) -> Result<Node, serde_json
         list => serde_json::from_str(list)?,
     };
     let is_ours = |one: &mut Node| ["rules", "sidecar"].iter().any(|key| added[key]["name"] == one["name"]);
-    let old = spec.entry("initContainers").list().extract_if(.., is_ours).collect();
+    let mut old: Vec<_> = spec.entry("initContainers").list().extract_if(.., is_ours).collect();
+    // These would otherwise count as additions of the user.
+    for container in old.iter_mut().filter(|one| one["command"] == added["preserveSource"]) {
+        container.remove("command");
+        container.entry("env").list().retain(|variable| variable["name"].as_str() != CAPTURE_VARIABLE);
+    }
     spec.entry("volumes").list().retain(|volume| added["volumes"].named(volume["name"].as_str()).is_null());
     handlers::restore(spec, &probes);
     Ok(Node::List(old))
@@ -186,6 +193,34 @@ fn rules(annotations: &Node, mesh_port: Node, params: &Params<'_>) -> Node {
     rules
 }
 
+/// The Dockerfile says why the sidecar needs another command and group.
+fn preserve_source(rules: &mut Node, sidecar: &mut Node, params: &Params<'_>) {
+    rules.entry("args").list().push(Node::text("--preserve-source"));
+    sidecar.entry("env").list().push(Node::pair(CAPTURE_VARIABLE, "true"));
+    *sidecar.entry("command") = params.added["preserveSource"].clone();
+    let context = sidecar.entry("securityContext");
+    context.entry("capabilities").entry("add").list().push(Node::text("NET_RAW"));
+    *context.entry("runAsGroup") = Node::number(1338_u16);
+}
+
+/// The cluster autoscaler keeps the node of a pod that has an `emptyDir` without this mark.
+fn mark_volume(annotations: &mut Node) {
+    let mut volumes = other_evictable_volumes(annotations);
+    volumes.push(STATE_VOLUME);
+    *annotations.entry(EVICTABLE) = Node::text(volumes.join(","));
+}
+
+fn unmark_volume(annotations: &mut Node) {
+    match &*other_evictable_volumes(annotations).join(",") {
+        "" => annotations.remove(EVICTABLE),
+        others => *annotations.entry(EVICTABLE) = Node::text(others),
+    }
+}
+
+fn other_evictable_volumes(annotations: &Node) -> Vec<&str> {
+    annotations[EVICTABLE].as_str().split(',').filter(|name| !["", STATE_VOLUME].contains(name)).collect()
+}
+
 /// Keeps what the user has given the `old` container: further fields, variables and mounts.
 fn keep_additions(new: &mut Node, old: &Node) {
     for (key, value) in old.entries() {
@@ -220,7 +255,10 @@ fn outlast_drain(spec: &mut Node) {
 
 /// The default of `shutdown.grace`, the longest wait of a drain for its callers, in seconds.
 const PAUSE: u64 = 5;
-const SIDECAR_LABEL: &str = "outrigger.dev/sidecar";
+pub(crate) const SIDECAR_LABEL: &str = "outrigger.dev/sidecar";
+const EVICTABLE: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
+const STATE_VOLUME: &str = "outrigger-state";
+const CAPTURE_VARIABLE: &str = "OUTRIGGER_CAPTURE";
 const MTLS_VARIABLE: &str = "OUTRIGGER_MTLS";
 const SETTINGS_VARIABLE: &str = "OUTRIGGER_SETTINGS";
 /// The variable that leads to the outbound listener without capture.

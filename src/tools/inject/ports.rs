@@ -5,6 +5,13 @@ use std::ops::RangeInclusive;
 use crate::node::Node;
 use outrigger_types::kubernetes::{INBOUND_PORT, METRICS_PORT};
 
+/// Whether the firewall of the pod redirects its connections.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Capture {
+    On,
+    Off,
+}
+
 /// The port of gossip; the store has the next one. They move if one of `containers` declares either.
 pub(crate) fn mesh_port<'a>(mut containers: impl Iterator<Item = &'a Node>) -> u16 {
     let is_usual = |port: &Node| number(port).is_some_and(|port| [USUAL, USUAL + 1].contains(&port));
@@ -38,5 +45,5 @@ pub(crate) const METRICS: u16 = METRICS_PORT;
 /// Applications, other sidecars and the kubelet expect the listeners there.
 const FIXED: [u16; 3] = [15001, INBOUND_PORT, METRICS];
 /// It stays where it can, because network policies and firewalls name it.
-const USUAL: u16 = 7946;
+pub(crate) const USUAL: u16 = 7946;
 const MOVED: u16 = 15007;

@@ -1,17 +1,23 @@
 //! Why a pod cannot be injected, each with its remedy. The admission policy of the chart has the same checks.
 
-use crate::{node::Node, ports};
+use crate::{node::Node, ports, resources};
 
 /// Annotations with ports that bypass the sidecar, and their options of `outrigger iptables`.
 pub(crate) const SKIPPED_PORTS: [(&str, &str); 2] =
     [("outrigger.dev/skip-inbound", "--skip-inbound"), ("outrigger.dev/skip-outbound", "--skip-outbound")];
 pub(crate) const MTLS: &str = "outrigger.dev/mtls";
+pub(crate) const PRESERVE_SOURCE: &str = "outrigger.dev/preserve-source";
+pub(crate) const RESOURCES: &str = "outrigger.dev/resources";
 pub(crate) const SETTINGS: &str = "outrigger.dev/settings";
 
 /// Whether the lists and maps that injection extends have their types. It would replace anything else.
 pub(crate) fn of_structure(pod: &Node) -> Vec<String> {
     let (metadata, spec) = (&pod["metadata"], &pod["spec"]);
-    let mut maps = vec![("metadata", metadata), ("labels", &metadata["labels"])];
+    let mut maps = vec![
+        ("metadata", metadata),
+        ("labels", &metadata["labels"]),
+        ("annotations", &metadata["annotations"]),
+    ];
     let mut lists = ["containers", "initContainers", "volumes"].map(|key| (key, &spec[key])).to_vec();
     for container in containers(pod) {
         maps.extend([("container", container), ("lifecycle", &container["lifecycle"])]);
@@ -68,8 +74,15 @@ pub(crate) fn of_annotations(annotations: &Node) -> Vec<String> {
     if matches!(annotations[SETTINGS], Node::Map(_) | Node::List(_)) {
         problems.push(format!("the annotation `{SETTINGS}` is no text: begin its value with `|`"));
     }
-    if !annotations[MTLS].is_null() && !matches!(annotations[MTLS].as_str(), "strict" | "permissive") {
-        problems.push(format!("the annotation `{MTLS}` is invalid: write `strict` or `permissive`"));
+    for (key, one, other) in [(MTLS, "strict", "permissive"), (PRESERVE_SOURCE, "true", "false")] {
+        if !annotations[key].is_null() && ![one, other].contains(&annotations[key].as_str()) {
+            problems.push(format!("the annotation `{key}` is invalid: write `{one}` or `{other}`"));
+        }
+    }
+    if !annotations[RESOURCES].is_null() && resources::parse(&annotations[RESOURCES]).is_none() {
+        problems.push(format!(
+            "the annotation `{RESOURCES}` is invalid: write amounts, such as \"requests.cpu=50m,limits.memory=256Mi\""
+        ));
     }
     problems
 }

@@ -147,14 +147,19 @@ fn a_pod_keeps_its_class_of_service_also_after_an_earlier_injection() {
     let usual = json!({ "requests": { "cpu": "10m", "memory": "32Mi" } });
     let limits = json!({ "cpu": "250m", "memory": "128Mi" });
     let (fixed, none) = (json!({ "requests": limits, "limits": limits }), json!({}));
+    let limited = |limits: Value| json!({ "requests": usual["requests"], "limits": limits });
     let earlier = run(format!("{BARE}      resources: {{ requests: {{ cpu: 1 }} }}\n"), "").unwrap();
     for (resources, expected) in [
         ("{}", &none),
         ("{ requests: { cpu: 0, ephemeral-storage: 1Gi } }", &none),
         ("{ limits: { cpu: 1, memory: 1Gi } }", &fixed),
         ("{ limits: { cpu: 0.1, memory: 1Gi }, requests: { cpu: 100m, memory: 1024Mi } }", &fixed),
-        ("{ limits: { cpu: 1, memory: 1Gi }, requests: { memory: 1G } }", &usual),
-        ("{ limits: { memory: 1Gi } }", &usual),
+        (
+            "{ limits: { cpu: 1, memory: 1Gi }, requests: { memory: 1G } }",
+            &limited(json!({ "cpu": "1", "memory": "512Mi" })),
+        ),
+        ("{ limits: { memory: 500Mi } }", &limited(json!({ "memory": "128Mi" }))),
+        ("{ limits: { memory: 1Gi } }\n    - { name: unlimited }", &usual),
         ("{ requests: { cpu: 1 } }\n  resources: { limits: { cpu: 1 } }", &none),
     ] {
         let new = format!("{BARE}      resources: {resources}\n");
@@ -164,6 +169,92 @@ fn a_pod_keeps_its_class_of_service_also_after_an_earlier_injection() {
                 assert_eq!(as_json(&container["resources"]), *expected, "{text}");
             }
         }
+    }
+}
+
+fn annotated(annotation: &str) -> String {
+    BARE.replace(
+        "metadata:\n",
+        &format!("metadata:\n  labels: {{ app: a }}\n  annotations: {{ {annotation} }}\n"),
+    )
+}
+
+#[test]
+fn an_annotation_sets_resources_and_the_other_amount_follows_where_it_must() {
+    for (own, chosen, expected) in [
+        ("{}", "requests.cpu=50m", ["50m", ""]),
+        ("{ limits: { cpu: 500m } }", "requests.cpu=50m", ["50m", "250m"]),
+        ("{ limits: { cpu: 500m } }", "requests.cpu=0.3", ["0.3", "0.3"]),
+        ("{ limits: { cpu: 500m } }", "limits.cpu=5m", ["5m", "5m"]),
+        ("{ limits: { cpu: 1, memory: 1Gi } }", "limits.cpu=2", ["2", "2"]),
+        ("{ limits: { cpu: 1, memory: 1Gi } }", "limits.cpu=2, requests.cpu=1", ["1", "2"]),
+    ] {
+        let pod = annotated(&format!("outrigger.dev/resources: '{chosen}'"));
+        for container in spec(&format!("{pod}      resources: {own}\n"), "--strict")["initContainers"].items()
+        {
+            assert_eq!(
+                ["requests", "limits"].map(|kind| container["resources"][kind]["cpu"].as_str()),
+                expected,
+                "{chosen}"
+            );
+        }
+    }
+}
+
+#[test]
+fn the_capability_for_source_addresses_ends_with_its_annotation() {
+    let with = run(annotated("outrigger.dev/preserve-source: 'true'"), "").unwrap();
+    assert!(with.contains("setpriv") && with.contains("--preserve-source"));
+    let without = with.replace("preserve-source: \"true\"", "preserve-source: \"false\"");
+    assert_eq!(run(without, ""), run(annotated("outrigger.dev/preserve-source: 'false'"), ""));
+}
+
+#[test]
+fn the_state_is_evictable_beside_the_volumes_of_the_application() {
+    let pod = annotated("cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: cache");
+    assert!(run(pod, "").unwrap().contains("cache,outrigger-state"));
+}
+
+#[test]
+fn a_network_policy_that_closes_a_port_of_the_mesh_gets_advice() {
+    for (spec, expected) in [
+        ("ingress: [{ ports: [{ port: 8080 }] }]", Some("no ingress on port 15006")),
+        ("ingress: [{ ports: [{ port: 15006, protocol: UDP }] }]", Some("no ingress on port 15006")),
+        ("ingress: [{ ports: [{ port: 15006 }] }]", Some("no ingress on port 7946")),
+        ("policyTypes: [Egress], podSelector: { matchLabels: { app: a } }", Some("no egress on port 15006")),
+        ("ingress: [{ ports: [{ port: 7000, endPort: 16000 }] }]", None),
+        ("ingress: [{ from: [{ podSelector: {} }] }]", None),
+        ("podSelector: { matchLabels: { app: b } }", None),
+        ("podSelector: { matchExpressions: [{ key: app, operator: NotIn, values: [a] }] }", None),
+    ] {
+        let policy =
+            format!("---\napiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nspec: {{ {spec} }}\n");
+        let Filtered { documents, advice, .. } = filter(annotated("") + &policy, "--strict").unwrap();
+        assert_eq!(advice.len(), expected.iter().len(), "{spec}");
+        assert!(
+            expected.is_none_or(|text| advice[0].contains(text) && documents[0].contains(text)),
+            "{advice:?}"
+        );
+        assert_eq!(run(documents.concat(), ""), Ok(documents[0].clone() + &policy));
+    }
+}
+
+#[test]
+fn a_port_that_the_api_server_calls_gets_advice_until_it_is_skipped() {
+    let service = "kind: Service\nmetadata: { name: s }\nspec: { selector: { app: a }, ports: [{ port: 443, targetPort: tls }] }";
+    for caller in [
+        "ValidatingWebhookConfiguration\nwebhooks: [{ clientConfig: { service: { name: s } } }]",
+        "APIService\nspec: { service: { name: s, port: 443 } }",
+        "CustomResourceDefinition\nspec: { conversion: { strategy: Webhook, webhook: { clientConfig: { service: { name: s } } } } }",
+    ] {
+        let rest = format!(
+            "      ports: [{{ name: tls, containerPort: 9443 }}]\n---\n{service}\n---\nkind: {caller}\n"
+        );
+        let advice =
+            |annotation, options| filter(annotated(annotation) + &rest, options).unwrap().advice.concat();
+        let remedy = "outrigger.dev/skip-inbound: \"9443\"";
+        assert!(advice("", "").contains(remedy), "{caller}");
+        assert_eq!([advice(remedy, ""), advice("", WITHOUT_CAPTURE)], ["", ""]);
     }
 }
 
@@ -177,7 +268,7 @@ fn the_kubelet_probes_a_skipped_port_itself() {
 fn a_document_that_is_too_large_is_not_read_and_does_not_fail_its_neighbours() {
     let data = format!("data: [{}]\n", "a,".repeat(500_000));
     let file = format!("kind: ConfigMap\n{data}---\n{BARE}{data}---\n{BARE}");
-    let Filtered { documents, warnings, pods } = filter(&file, "").unwrap();
+    let Filtered { documents, warnings, pods, .. } = filter(&file, "").unwrap();
     assert!(file.starts_with(&documents[..2].concat()) && documents[2].contains("outrigger-rules"));
     assert!(pods == 1 && warnings.len() == 1 && warnings[0].contains("too large"), "{warnings:?}");
     for many in ["---\n", "{}"] {

@@ -17,6 +17,8 @@
     {{- fail (print "this cluster has no MutatingAdmissionPolicy, so no pod would get a sidecar. Start the API server with "
       "`--feature-gates=MutatingAdmissionPolicy=true --runtime-config=admissionregistration.k8s.io/v1beta1=true`, "
       "or use `--set admissionPolicy=none` and add the sidecars with `outrigger inject`") -}}
+  {{- else if semverCompare ">=1.36.0-0" .Capabilities.KubeVersion.Version -}}
+    v1
   {{- else -}}
     v1beta1
   {{- end -}}
@@ -94,6 +96,9 @@ object.spec.?initContainers.orValue([]).exists(c, c.name == 'outrigger'
 # The port of gossip; the store has the next one.
 - name: meshPort
   expression: "variables.containers.exists(c, c.?ports.orValue([]).exists(p, p.containerPort in [7946, 7947])) ? 15007 : 7946"
+# The items of the annotation, each as key and amount.
+- name: chosen
+  expression: string(variables.annotations[?'outrigger.dev/resources'].orValue('')).replace(' ', '').split(',').map(item, item.split('='))
 - name: problems
   expression: >-
     variables.containers.filter(c, c.name in ['outrigger', 'outrigger-rules'])
@@ -114,6 +119,11 @@ object.spec.?initContainers.orValue([]).exists(c, c.name == 'outrigger'
       .map(key, 'the annotation `' + key + '` is invalid: write ports and ranges, such as "5432,9000-9010"')
     + (variables.annotations[?'outrigger.dev/mtls'].orValue('strict') in ['strict', 'permissive'] ? []
       : ['the annotation `outrigger.dev/mtls` is invalid: write `strict` or `permissive`'])
+    + (variables.annotations[?'outrigger.dev/preserve-source'].orValue('true') in ['true', 'false'] ? []
+      : ['the annotation `outrigger.dev/preserve-source` is invalid: write `true` or `false`'])
+    + (!('outrigger.dev/resources' in variables.annotations) || variables.chosen.all(item,
+        item.join('=').matches('^(requests|limits)[.](cpu|memory)=[0-9]+([.][0-9]+)?(m|k|M|G|Ki|Mi|Gi)?$')) ? []
+      : ['the annotation `outrigger.dev/resources` is invalid: write amounts, such as "requests.cpu=50m,limits.memory=256Mi"'])
 {{- end }}
 
 {{- /* `described` has the probes and hooks that still lead to the application. */}}
@@ -177,4 +187,15 @@ object.spec.?initContainers.orValue([]).exists(c, c.name == 'outrigger'
 variables.probes.map(p, JSONPatch{op: 'remove', path: p.at + '/' + p.kind})
 + variables.probes.map(p, JSONPatch{op: 'add', path: p.at + '/httpGet',
     value: {'path': dyn('/probes/' + p.name), 'port': dyn(15020), 'scheme': dyn('HTTP')}})
+{{- end }}
+
+{{- /* Gives the first init container its resources. The API server drops the maps that stay empty. */}}
+{{- define "outrigger.injection.resources" -}}
+[JSONPatch{op: 'add', path: '/spec/initContainers/0/resources', value: variables.resources}]
++ ['requests', 'limits'].filter(kind, !(kind in variables.resources))
+  .map(kind, JSONPatch{op: 'add', path: '/spec/initContainers/0/resources/' + kind, value: {}})
+{{- range list "requests" "limits" }}
++ variables.pairs.filter(p, p.{{ . }} != '')
+  .map(p, JSONPatch{op: 'add', path: '/spec/initContainers/0/resources/{{ . }}/' + p.name, value: p.{{ . }}})
+{{- end }}
 {{- end }}

@@ -48,16 +48,56 @@ spec:
       expression: >-
         variables.containers.map(c, ['cpu', 'memory'].map(name, [
           string(c.?resources.?requests[?name].orValue('0')), string(c.?resources.?limits[?name].orValue('0'))]))
+    - name: hasBudget
+      expression: size(object.spec.?resources.?requests.orValue({})) + size(object.spec.?resources.?limits.orValue({})) > 0
     # The pod stays inside its own budget, and in its class of service.
     - name: resources
       expression: >-
-        size(object.spec.?resources.?requests.orValue({})) + size(object.spec.?resources.?limits.orValue({})) > 0 ? dyn({})
+        variables.hasBudget ? dyn({})
         : variables.amounts.all(c, c.all(pair, pair[1] != '0' && quantity(pair[0]).compareTo(quantity(pair[1])) == 0))
           ? {{ include "outrigger.injection.literal" (dict "requests" $limits "limits" $limits) }}
         {{- if not $chosen }}
         : variables.amounts.all(c, c.all(pair, pair == ['0', '0'])) ? dyn({})
         {{- end }}
         : {{ include "outrigger.injection.literal" $usual }}
+    # For CPU and memory: the request and the limit without the annotation, and those in it. A quota on a limit rejects a pod
+    # unless each of its containers has that limit.
+    - name: candidates
+      expression: >-
+        [
+        {{- range $index, $name := list "cpu" "memory" }}
+        {{- $large := get $added.large $name }}
+        [string(variables.resources.?requests.?{{ $name }}.orValue(''))].map(asked, {
+          'name': '{{ $name }}', 'request': asked,
+          'limit': string(variables.resources.?limits.?{{ $name }}.orValue(
+            variables.hasBudget || variables.amounts.exists(c, c[{{ $index }}][1] == '0') ? ''
+            : [variables.amounts.all(c, quantity(c[{{ $index }}][1]).isLessThan(quantity('{{ $large }}')))
+                ? '{{ get $limits $name }}' : '{{ $large }}']
+              .map(limit, asked != '' && quantity(asked).isGreaterThan(quantity(limit)) ? asked : limit)[0])),
+          {{- range $key, $kind := dict "newRequest" "requests" "newLimit" "limits" }}
+          '{{ $key }}': [[''] + variables.chosen.filter(item, item[0] == '{{ $kind }}.{{ $name }}').map(item, string(item[1]))]
+            .map(found, found[size(found) - 1])[0],
+          {{- end }}
+        })[0],
+        {{- end }}
+        ]
+    # An amount follows the other one if both were equal, or if the request would exceed the limit.
+    - name: pairs
+      expression: >-
+        variables.candidates.map(p, {'name': p.name,
+          'requests': p.newRequest != '' ? p.newRequest : p.newLimit != '' && p.request != ''
+            && (p.request == p.limit || quantity(p.request).isGreaterThan(quantity(p.newLimit))) ? p.newLimit : p.request,
+          'limits': p.newLimit != '' ? p.newLimit : p.newRequest != '' && p.limit != ''
+            && (p.request == p.limit || quantity(p.newRequest).isGreaterThan(quantity(p.limit))) ? p.newRequest : p.limit})
+    # The cluster autoscaler keeps the node of a pod that has an `emptyDir` which is not in this list.
+    - name: evictable
+      expression: >-
+        (string(variables.annotations[?'cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes'].orValue('')).split(',')
+          .filter(name, !(name in ['', 'outrigger-state'])) + ['outrigger-state']).join(',')
+    - name: preservesSource
+      expression: >-
+        variables.captures
+        && variables.annotations[?'outrigger.dev/preserve-source'].orValue('{{ not (empty .Values.sidecar.preserveSource) }}') == 'true'
     # The documents of OUTRIGGER_SETTINGS. The kubelet expands `$(NAME)`, and turns `$$` into `$`.
     - name: settings
       expression: >-
@@ -105,16 +145,18 @@ spec:
               JSONPatch{op: 'replace', path: c.at + c.env.transformList(i, v, v.name == 'OUTRIGGER_MESH_PORT', string(i))[0],
                 value: {'name': 'OUTRIGGER_MESH_PORT', 'value': string(variables.meshPort)}})
           :
-          (has(object.metadata.labels) ? [] : [JSONPatch{op: 'add', path: '/metadata/labels', value: {}}])
+          ['labels', 'annotations'].filter(key, !(key in object.metadata)).map(key, JSONPatch{op: 'add', path: '/metadata/' + key, value: {}})
           + ['initContainers', 'volumes'].filter(key, !(key in object.spec)).map(key, JSONPatch{op: 'add', path: '/spec/' + key, value: []})
           + [
             {{- range $index, $volume := $added.volumes }}
             JSONPatch{op: 'add', path: '/spec/volumes/{{ $index }}', value: {{ include "outrigger.injection.literal" $volume }}},
             {{- end }}
             JSONPatch{op: 'add', path: '/metadata/labels/outrigger.dev~1sidecar', value: 'true'},
+            JSONPatch{op: 'add', path: '/metadata/annotations/cluster-autoscaler.kubernetes.io~1safe-to-evict-local-volumes',
+              value: variables.evictable},
             JSONPatch{op: 'add', path: '/spec/initContainers/0', value: {{ include "outrigger.injection.literal" $added.sidecar }}}]
-          + [JSONPatch{op: 'add', path: '/spec/initContainers/0/resources', value: variables.resources},
-            JSONPatch{op: 'add', path: '/spec/initContainers/0/env/-',
+          + {{- include "outrigger.injection.resources" . | nindent 10 }}
+          + [JSONPatch{op: 'add', path: '/spec/initContainers/0/env/-',
               value: {'name': 'OUTRIGGER_MESH_PORT', 'value': string(variables.meshPort)}}]
           + ['outrigger.dev/mtls'].filter(key, key in variables.annotations).map(key, JSONPatch{op: 'add',
               path: '/spec/initContainers/0/env/-', value: {'name': 'OUTRIGGER_MTLS', 'value': string(variables.annotations[key])}})
@@ -124,22 +166,19 @@ spec:
               path: '/spec/initContainers/0/env/-', value: {'name': 'OUTRIGGER_PROBES', 'value': '[' + string(variables.probeList) + ']'}}])
           + (!variables.captures ? [] :
             [JSONPatch{op: 'add', path: '/spec/initContainers/0', value: {{ include "outrigger.injection.literal" $added.rules }}},
-              JSONPatch{op: 'add', path: '/spec/initContainers/0/resources', value: variables.resources},
               JSONPatch{op: 'add', path: '/spec/initContainers/0/env',
                 value: [{'name': 'OUTRIGGER_MESH_PORT', 'value': string(variables.meshPort)}]}]
+            + {{- include "outrigger.injection.resources" . | nindent 12 }}
             + ['skip-inbound', 'skip-outbound'].filter(key, 'outrigger.dev/' + key in variables.annotations).map(key,
               JSONPatch{op: 'add', path: '/spec/initContainers/0/args/-',
                 value: '--' + key + '=' + string(variables.annotations['outrigger.dev/' + key]).replace(' ', '')}))
-          {{- if .Values.sidecar.preserveSource }}
           {{- /* The Dockerfile says why the sidecar needs another command and group. */}}
-          + (!variables.captures ? [] : [
+          + (!variables.preservesSource ? [] : [
             JSONPatch{op: 'add', path: '/spec/initContainers/0/args/-', value: '--preserve-source'},
             JSONPatch{op: 'add', path: '/spec/initContainers/1/env/-', value: {'name': 'OUTRIGGER_CAPTURE', 'value': 'true'}},
             JSONPatch{op: 'add', path: '/spec/initContainers/1/securityContext/capabilities/add', value: ['NET_RAW']},
             JSONPatch{op: 'replace', path: '/spec/initContainers/1/securityContext/runAsGroup', value: 1338},
-            JSONPatch{op: 'add', path: '/spec/initContainers/1/command',
-              value: ['/usr/lib/outrigger/setpriv', '--inh-caps=+net_raw', '--ambient-caps=+net_raw', '/usr/bin/outrigger']}])
-          {{- end }}
+            JSONPatch{op: 'add', path: '/spec/initContainers/1/command', value: {{ toJson $added.preserveSource }}}])
           )
 ---
 apiVersion: admissionregistration.k8s.io/{{ $version }}

@@ -56,8 +56,8 @@ spec:
       imagePullSecrets: {{ toJson .Values.servers.imagePullSecrets }}
       nodeSelector: {{ toJson .Values.servers.nodeSelector }}
       tolerations: {{ toJson .Values.servers.tolerations }}
-      {{- with .Values.servers.priorityClassName }}
-      priorityClassName: {{ quote . }}
+      {{- if ne (toString .Values.servers.priorityClassName) "none" }}
+      priorityClassName: {{ .Values.servers.priorityClassName | default "outrigger-servers" | quote }}
       {{- end }}
       containers:
         - name: outrigger
@@ -73,6 +73,10 @@ spec:
             - { name: OUTRIGGER_NODE_ADDRESS, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
             - { name: OUTRIGGER_JOIN, value: outrigger.{{ .Release.Namespace }}.svc }
             - { name: OUTRIGGER_TRUST_DOMAIN, value: {{ quote .Values.trustDomain }} }
+            {{- if not (.Values.servers.settings).workers }}
+            # The default is one for each core of the node, but no application calls through a server.
+            - { name: OUTRIGGER_WORKERS, value: "1" }
+            {{- end }}
             {{- with .Values.servers.settings }}
             # The kubelet turns `$$` into `$`.
             - { name: OUTRIGGER_SETTINGS, value: {{ toYaml . | replace "$" "$$" | toJson }} }
@@ -136,3 +140,14 @@ spec:
   maxUnavailable: 1
   selector:
     matchLabels: { app.kubernetes.io/name: outrigger }
+{{- if not .Values.servers.priorityClassName }}
+---
+# Not `system-cluster-critical`: some clusters, such as those of GKE, admit that only with a ResourceQuota for it.
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata:
+  name: outrigger-servers
+  labels: { app.kubernetes.io/name: outrigger }
+value: 1000000
+description: No pod with a sidecar can start without the servers of Outrigger.
+{{- end }}

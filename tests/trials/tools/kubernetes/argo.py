@@ -43,7 +43,7 @@ def argo_cd() -> None:
             change_the_route(repository)
     finally:
         attempt("kubectl", "delete", "--ignore-not-found", "-f", "deploy/argocd", "-f", "examples/kubernetes")
-        chart = run("helm", "template", "outrigger", "deploy/helm/outrigger", "--namespace", SERVERS)
+        chart = run("helm", "template", "outrigger", "deploy/helm/outrigger", "--namespace", SERVERS, site.kube_version())
         attempt("kubectl", "delete", "--ignore-not-found", "-f-", given=chart)
         attempt("kubectl", "label", "namespace", SERVERS, f"{site.TRIAL_LABEL}=true")
         guides.empty_cluster()

@@ -177,10 +177,10 @@ def helm_template() -> None:
     release = ("outrigger", CHART, "-n", SERVERS)
     attempt("helm", "uninstall", "outrigger", "-n", SERVERS, "--wait")
     site.install.cache_clear()
-    rendered = run("helm", "template", *release)
+    rendered = run("helm", "template", *release, site.kube_version())
     for helm in helms():
         installed = json.loads(run(helm, "install", *release, "--dry-run=server", "-ojson"))["manifest"]
-        check(objects(installed) == objects(run(helm, "template", *release)) == objects(rendered),
+        check(objects(installed) == objects(run(helm, "template", *release, site.kube_version())) == objects(rendered),
               f"`{helm} install` and `{helm} template` give the same objects")
         lacking = attempt(helm, "template", *release, "--api-versions=v1/Pod")
         check(lacking.returncode != 0 and "admissionPolicy=none" in lacking.stderr,

@@ -66,6 +66,11 @@ def has_policy() -> bool:
     return int(get("/version")["minor"]) >= 34
 
 
+def kube_version() -> str:
+    """The option that `helm template` needs for this cluster."""
+    return f"--kube-version=1.{get('/version')['minor']}.0"
+
+
 def apply(namespace: str, *objects: Json) -> None:
     manifest = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects})
     if not has_policy() and "outrigger.dev/inject" in get(f"/api/v1/namespaces/{namespace}").get("metadata", {}).get("labels", {}):
