@@ -215,6 +215,11 @@ a Service without ready pods:
   seen: { calls: [{ service: pay, source: { pods: 2 } }] }
   is: error service-down
 
+a pod behind a NetworkPolicy:
+  seen: { calls: [{ service: pay, source: { pods: 1 }, endpoint_count: 1, endpoints: [{ outage: [unreachable, {}] }] }] }
+  is: error service-down
+  says: ["NetworkPolicy must allow port 15006"]
+
 a timeout:
   seen: { failures: [{ peer: pay, reason: request_timeout, status: 504, millis: 1000, count: 3, total: 3 }] }
   is: warning calls-timed-out

@@ -4,7 +4,7 @@ use super::View;
 use crate::diagnosis::{
     catalogue::{Kind, Severity},
     finding::{Fact, Finding},
-    observations::{Barrier, CaptureGap, Failures, Hosts, Outage, Source, Way},
+    observations::{Barrier, CaptureGap, Endpoint, Failures, Hosts, Outage, Source, Trouble, Way},
 };
 use outrigger_config::ALL_SERVICES;
 use outrigger_journal::ANONYMOUS;
@@ -25,6 +25,7 @@ pub(super) fn remedy(group: &[&Finding<'_>], view: View) -> String {
             .replace("NODE", node)
             .replace("SERVICE", finding.callee.unwrap_or_default())
     });
+    let remedy = if may_be_network_policy(finding) { format!("{remedy}; {NETWORK_POLICY}") } else { remedy };
     match finding.change.map(|change| undo(change, finding)) {
         Some(undo) if finding.follows_change => format!("{undo}; or {remedy}"),
         Some(undo) => format!("{remedy}; if that change was a mistake, {undo}"),
@@ -32,6 +33,26 @@ pub(super) fn remedy(group: &[&Finding<'_>], view: View) -> String {
             format!("this is normal during a start or a stop; if it lasts: {remedy}")
         }
         None => remedy,
+    }
+}
+
+/// Whether pods do not respond at all. Their probes pass under any policy, so Kubernetes shows no problem.
+fn may_be_network_policy(finding: &Finding<'_>) -> bool {
+    let is_silent = |endpoint: &Endpoint| {
+        matches!(endpoint.outage, Some((Outage::Unreachable, _)))
+            || matches!(
+                endpoint.trouble,
+                Some((Trouble::Silent { .. } | Trouble::Failing { status: 0, .. }, _))
+            )
+    };
+    let is_pod = finding.observer.process.is_pod;
+    let cannot_connect =
+        finding.failures.is_some_and(|group| !group.is_remote && group.reason == "connect_timeout");
+    match finding.call {
+        Some(call) => {
+            matches!(call.source, Source::Pods(_)) && (cannot_connect || call.endpoints.iter().any(is_silent))
+        }
+        None => is_pod && matches!(finding.kind, Kind::PortBlockedIn | Kind::PortBlockedOut),
     }
 }
 
@@ -227,4 +248,6 @@ fn word(text: &str) -> String {
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
+const NETWORK_POLICY: &str = "between pods with sidecars, a NetworkPolicy must allow port 15006 and the other ports of the mesh: \
+    see `networkPolicies` in the chart";
 const ENDS_SOON: &str = "ask again in 20 s, when these calls no longer count";

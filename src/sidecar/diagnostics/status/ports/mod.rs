@@ -8,6 +8,7 @@ mod probe;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -45,6 +46,8 @@ struct State {
     told: BTreeMap<MemberId, Outcome>,
     /// Members that get a whole test next.
     doubted: BTreeSet<MemberId>,
+    /// The hosts of the endpoints that do not respond to calls.
+    silent: BTreeSet<IpAddr>,
     next_refresh: Mono,
 }
 
@@ -155,7 +158,11 @@ impl PortChecks {
             endpoints.filter(|one| is_silent(one)).map(|one| &one.address).take(MAX_FAILING).collect();
         let partners: Vec<MemberId> = partners(&view).iter().map(|one| one.id).collect();
         let mut state = self.lock();
-        let State { tested, told, doubted, .. } = &mut *state;
+        let State { tested, told, doubted, silent, .. } = &mut *state;
+        *silent = failing
+            .iter()
+            .filter_map(|address| if let EndpointAddress::Tcp(at) = address { Some(at.ip()) } else { None })
+            .collect();
         let is_known = |id: &MemberId| view.member(*id).is_some_and(|one| is_expected(one, &view));
         tested.retain(|id, _| is_known(id));
         doubted.retain(is_known);
@@ -165,6 +172,7 @@ impl PortChecks {
             let is_recent = member.state.is_live() || now.since(member.since) < GIVE_UP_AFTER;
             let has_symptom = view.unanswered.binary_search(&member.id).is_ok()
                 || Port::Requests.of(member).is_some_and(|at| failing.contains(&&EndpointAddress::Tcp(at)))
+                || (silent.contains(&member.address.ip()) && self.is_pod(member))
                 || (is_partner
                     && (member.state != MemberState::Alive || (lacks_servers && is_server(member))));
             let is_sick = is_recent && has_symptom;
@@ -225,9 +233,9 @@ impl PortChecks {
 
     /// Returns the blocked ports, and whether that of the gossip is open.
     async fn test_tcp(&self, member: &Member) -> (Vec<Port>, bool) {
-        // Calls to a pod go to the ports of its application, and a NetworkPolicy may allow no others.
-        let is_pod = member.facts.as_ref().is_some_and(|facts| self.process.tenants.is_pod(&facts.service));
-        let ports = Port::TCP.into_iter().filter(|port| !is_pod || *port != Port::Requests);
+        // A NetworkPolicy may open a pod only to its callers, so only one whose calls hang tests that port.
+        let tests_requests = !self.is_pod(member) || self.lock().silent.contains(&member.address.ip());
+        let ports = Port::TCP.into_iter().filter(|port| tests_requests || *port != Port::Requests);
         let ports: Vec<_> = ports.filter_map(|port| Some((port, port.of(member)?))).collect();
         let began = clock::now();
         let replies = probe::test_tcp(&ports).await;
@@ -256,6 +264,10 @@ impl PortChecks {
         blocked.extend(is_missing.then_some(Port::GossipUdp));
         self.lock().told.insert(from, Outcome { at: now, blocked });
         is_missing
+    }
+
+    fn is_pod(&self, member: &Member) -> bool {
+        member.facts.as_ref().is_some_and(|facts| self.process.tenants.is_pod(&facts.service))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
