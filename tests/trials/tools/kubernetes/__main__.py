@@ -24,7 +24,7 @@ from harness.hosts import ask
 from harness.needs import need_tools
 from harness.processes import end
 from harness.programs import ROOT, outrigger_binary, python_module
-from tools.kubernetes import definitions, guides, images, injection, reach, site
+from tools.kubernetes import definitions, guides, images, injection, reach, restrictions, site
 from tools.kubernetes.argo import argo_cd
 from tools.kubernetes.cluster import PODS, READY, Api, Json, load_image, need_cluster_tools, until
 from tools.kubernetes.egress import allowed_hosts
@@ -620,8 +620,7 @@ def thousand_services() -> None:
 
 def uninstall() -> None:
     site.install()
-    for command in commands("Remove"):
-        shell(command)
+    shell(commands("Remove")[-1])
     kinds = ",".join(set(kubectl("api-resources --verbs=list -o name").split()) - {"events", "events.events.k8s.io"})
 
     def left() -> list[str]:
@@ -650,9 +649,9 @@ FEATURES = (
     three_commands, without_policy, services, other_protocols, permissive, affinity, callers, probes, hooks, not_ready,
     allowed_hosts, mesh_profile, beyond_the_share,
     namespaces, patterns, tenants, without_capture, filter_and_policy, rolling_updates, termination, job, broken_sidecar,
-    routes, tokens, *injection.CASES,
+    routes, tokens, *injection.CASES, *restrictions.CASES,
     machine, *reach.CASES, start_of_a_pod, watches, servers_restart, outage, thousand_services)
-INSTALLATIONS = (*guides.CASES, argo_cd, reach.founded_anew, uninstall, injection.helm_template)
+INSTALLATIONS = (*guides.CASES, restrictions.enter_and_leave, argo_cd, reach.founded_anew, uninstall, injection.helm_template)
 # Each group can have a cluster of its own. Only `load` measures times, and needs the machine for itself.
 GROUPS: dict[str, tuple[cases.Case, ...]] = {"features": FEATURES, "load": (greed, forty_teams), "installations": INSTALLATIONS}
 CASES = [explained(case) for group in GROUPS.values() for case in group]

@@ -4,7 +4,8 @@
     app serve              HTTP on 8080 and 8081, a greeting on 2525 and $GREETING_PORT, an echo on 6379, gRPC's health service
                            on 9090. Responses name the pod. The file /tmp/no-http, /tmp/no-tcp or /tmp/no-grpc makes that kind of
                            probe fail. A request with the header `x-echo` gets its own path and headers as JSON
-    app relay [URL]        HTTP on 8080 that passes each request on to URL. Unlike `serve`, it ends without a failed request
+    app relay [URL]        HTTP on 8080 that passes each request on to URL. Unlike `serve`, it ends without a failed request.
+                           With $WEBHOOK_PEM, a key and its certificate, it is also an admission webhook on 9443
     app call URL TIMES [HEADER=VALUE…]    prints how often each response came, as JSON. URL may be tcp://HOST:PORT, or
                            echo://HOST:PORT/LINE
     app load URL [kept]    the same for GET and POST, on new and on kept connections, until /tmp/stop exists"""
@@ -19,6 +20,7 @@ import os
 import signal
 import socket
 import socketserver
+import ssl
 import sys
 import threading
 import time
@@ -90,6 +92,25 @@ class Relay(Http):
     do_POST = do_GET
 
 
+class Admission(Http):
+    def setup(self) -> None:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain("/tmp/webhook.pem")
+        self.request = context.wrap_socket(self.request, server_side=True)
+        super().setup()
+
+    def do_POST(self) -> None:
+        review = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        review["response"] = {"uid": review.pop("request")["uid"], "allowed": True, "warnings": [f"reviewed by {NAME}"]}
+        body = json.dumps(review).encode()
+        self.send_response(200)
+        self.send_header("content-type", "application/json")
+        self.send_header("content-length", str(len(body)))
+        self.send_header("connection", "close")
+        self.end_headers()
+        self.wfile.write(body)
+
+
 class Greeting(socketserver.StreamRequestHandler):
     def handle(self) -> None:
         self.wfile.write(f"{NAME} 2525 ".encode())
@@ -152,6 +173,10 @@ def serve() -> None:
 def relay(onward: str = "") -> None:
     Relay.onward = onward
     signal.signal(signal.SIGTERM, lambda *_: Relay.stopping.set())
+    if pem := os.environ.get("WEBHOOK_PEM"):
+        with open("/tmp/webhook.pem", "w", encoding="utf-8") as file:
+            file.write(pem)
+        listen(9443, Admission)
     listen(8080, Relay)
     # Another thread may receive the signal. Python runs the handler only in this one, and does not wake it for that.
     while not Relay.stopping.is_set():
