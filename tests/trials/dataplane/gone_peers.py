@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 
+from dataplane.stateful import site as sites
 from dataplane.stateful.site import Node, machines, until
 from harness import cases
 from harness.needs import need_packages, need_root, need_tools
@@ -172,5 +173,7 @@ if __name__ == "__main__":
     only = options.parse_args().only
     need_root("create network namespaces and firewall rules")
     need_tools("ip", "ss", "unshare", "nsenter", "setpriv", "iptables")
+    # Otherwise no sidecar would carry the connections to strangers.
+    sites.CAPTURES_ALL = True
     end_in_good_order()
     cases.run(CASES, only, at_once=1)

@@ -260,9 +260,7 @@ impl Hooks {
                 self.on_ack(source, *number);
             }
             Message::ForwardedAck { origin, probe_number } => {
-                if self.on_ack(origin.id, *probe_number) {
-                    self.relayed_answer = Some(header.clone());
-                }
+                self.relayed_answer = self.on_ack(origin.id, *probe_number).then(|| header.clone());
             }
             Message::PingReq { target, probe_number } => {
                 let after = self.tuning.probe_timeout * NACK_PERCENT / 100;
