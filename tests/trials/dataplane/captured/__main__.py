@@ -374,8 +374,11 @@ def main():
             loops_end_at_once(machines, folder, flags)
             an_application_at_the_machines_address_is_no_loop(machines, folder, flags)
             calls_go_on_until_the_last_request_is_done(machines, folder, flags)
-        for _, flags, _ in usable:
-            unnoticed.run(machines, folder, flags)
+    for _, flags, _ in usable:
+        with tempfile.TemporaryDirectory(prefix="outrigger-captured-") as place, lan() as machines:
+            os.chmod(place, 0o755)
+            certificates(Path(place))
+            unnoticed.run(machines, Path(place), flags)
 
 
 if __name__ == "__main__":
