@@ -41,7 +41,7 @@ EXPECTED = [
     expected("requests without a body may get `Content-Length: 0`", r"\+ body: seen content-length: 0"),
     expected("responses get a `Date`", r"\+ (field|field of 101|trailer): date: .*"),
     expected("gRPC deadlines may be reported by a sidecar",
-             r"[-+] status: \S+ deadline.*|\+ trailer: (proxy-status|x-outrigger-flag|x-request-id): .*",
+             r"[-+] status: \S+ deadline.*|\+ trailer: (proxy-status|x-outrigger-(flag|listener)|x-request-id): .*",
              "grpcio: a deadline"),
     expected("header names are spelled like `Content-Type`", r"spelled differently: .*"),
     expected("`Expect: 100-continue` may be answered by a sidecar",
