@@ -63,7 +63,7 @@ def read_command(binary: Path, words: list[str]) -> Command:
     text = subprocess.run([binary, *words, "--help"], env={}, capture_output=True, check=True, encoding="utf-8").stdout
     about, rest = text.split("Usage: ", 1)
     usage, *sections = re.split(r"\n\n+(?=\S)", rest.strip())
-    usage = re.sub(rf"^ *{re.escape(binary.name)}", "outrigger", usage, flags=re.MULTILINE)
+    usage = re.sub(rf"^ *({re.escape(binary.name)}|outrigger)", "outrigger", usage, flags=re.MULTILINE)
     command = Command(" ".join(["outrigger", *words]), about.strip().split("\n\n"), usage)
     for section in sections:
         heading, _, body = section.partition(":\n")
