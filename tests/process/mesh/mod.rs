@@ -21,6 +21,7 @@ mod queries;
 mod quorum;
 mod route_by_name;
 mod security_model;
+mod services_without_pods;
 pub(crate) mod store;
 mod store_disk_loss;
 mod store_impostors;

@@ -193,7 +193,7 @@ async fn forward_bytes(
             Some((stream, Some(plan.intercepted)))
         }
         InterceptAction::Raw(plan) => {
-            let stream = Box::pin(passthrough::run(worker, limits, stream, &plan)).await?;
+            let stream = Box::pin(passthrough::run(worker, limits, stream, &plan, last_pods)).await?;
             if_reachable(worker, stream, plan.intercepted).await
         }
         InterceptAction::Refused => {

@@ -185,7 +185,8 @@ async fn test(downstream: &Downstream) -> bool {
 /// False if the original destination has failed, and does not just stand in for a service. Cancel-safe.
 async fn may_be_there(worker: &Worker, intercepted: &Intercepted) -> bool {
     let (snapshot, destination) = (worker.snapshot.load(), intercepted.destination);
-    if destination.port() == DEFAULT_HTTP_PORT {
+    // A connection to a Service outlives its ClusterIP.
+    if destination.port() == DEFAULT_HTTP_PORT || intercepted.service_port.is_some() {
         return true;
     }
     let mut same = Intercepted::new(destination, intercepted.client, CalledPort::Unknown);

@@ -11,14 +11,14 @@ use tokio::{net::TcpStream, sync::Notify};
 
 pub(crate) use self::first_bytes::{FirstBytes, sniff};
 use self::hosts::{Admission, Speaker};
-use super::observed;
 use super::tcp::{FirstSender, Flow, RelayError, first_sender, relay};
+use super::{observed, routed_service};
 use crate::{
     context::{
         Worker,
         caller_address::CallerAddress,
         intercepted::{CalledPort, Intercepted},
-        last_pods,
+        last_pods::{self, LastPods},
         security::Caller,
         sweeper::ConnectionPermission,
     },
@@ -251,17 +251,23 @@ impl Drop for Record<'_> {
 /// connection continues while the process drains, and is closed at the drain deadline. A connection that cannot be made
 /// or that ends early is reset on both sides, so that it does not look complete.
 ///
-/// Returns the connection if the client was silent and then sent HTTP before the server sent anything.
+/// Returns the connection if the client was silent and then sent HTTP before the server sent anything. `last_pods` then has a pod
+/// of its Kubernetes Service, which may have lost them all by that time.
 pub(crate) async fn run(
     worker: &Worker,
     limits: &ListenersParams,
     client: TcpStream,
     plan: &PassthroughPlan,
+    last_pods: &LastPods,
 ) -> Option<TcpStream> {
+    if plan.is_silent {
+        last_pods.update_for(&plan.intercepted, &worker.snapshot.peek(), &worker.pod_watch);
+    }
     let generation = worker.policy_changes.generation.get();
     let mut record = Record::new(worker, plan, None);
     match Box::pin(connect(&mut record, limits, &client)).await {
         Ok(upstream) => {
+            last_pods.keep_only_sidecars();
             let (proving, denied) = (
                 sidecar_tunnel::present_certificate_loop(
                     &plan.sidecars,
@@ -335,7 +341,10 @@ async fn connect(
             let may_be_http = record.address.port() == DEFAULT_HTTP_PORT
                 || matches!(error, ForwardError::Refused(ForwardResult::HttpOnly));
             // The destination may not exist if service names resolve to it: the requests are routed elsewhere.
-            if is_silent && may_be_http && is_later_request(record, limits, client).await {
+            if is_silent
+                && (may_be_http || routed_service::client_speaks(worker, client, record.address).await)
+                && is_later_request(record, limits, client).await
+            {
                 return Err(NotRelayed::Http);
             }
             record.read_name(client).await;
@@ -377,13 +386,14 @@ async fn wait_for_first_bytes(
             waiting.await
         }
     };
-    // Only `upstream` still leads to a pod then.
-    let must_stay = last_pods::has_lost_service(&plan.intercepted, &worker.snapshot.peek());
     let (speaker, mut early_data) = match first {
-        Some(FirstSender::Client(_))
-            if !must_stay && is_http(worker, plan, client, limits.header_timeout).await =>
-        {
+        Some(FirstSender::Client(settings)) if is_http(worker, plan, client, limits.header_timeout).await => {
             worker.server_first.record(destination, b"");
+            // If no pod is known, only `upstream` still leads to one. It is of no use once its SETTINGS have been read.
+            if settings.is_empty() && last_pods::has_lost_service(&plan.intercepted, &worker.snapshot.peek())
+            {
+                prepared::keep(Key::Direct { client: plan.intercepted.client, destination }, upstream);
+            }
             return Err(NotRelayed::Http);
         }
         Some(FirstSender::Client(settings)) => (Speaker::Client, settings),

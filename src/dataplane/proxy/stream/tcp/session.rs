@@ -12,7 +12,7 @@ use super::{
 use crate::{
     context::{Origin, Worker, intercepted::ServerFirstDestinations, security::Caller},
     message::lifeline::Tethered,
-    stream::observed,
+    stream::{observed, routed_service},
     upstream::{
         gauge::GaugeGuard,
         health,
@@ -319,8 +319,13 @@ async fn is_later_request(worker: &Worker, arrival: &Arrival<'_>, client: &Strea
     else {
         return false;
     };
-    if reason != HTTP_ONLY && arrival.origin.destination.is_none_or(|called| called.port() != 80) {
-        return false;
+    if reason != HTTP_ONLY {
+        let Some(called) = arrival.origin.destination else { return false };
+        if called.port() != 80
+            && (reason == DENIED || !routed_service::client_speaks(worker, client, called).await)
+        {
+            return false;
+        }
     }
     let limits = worker.limits.load();
     tokio::select! {
