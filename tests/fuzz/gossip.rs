@@ -222,6 +222,7 @@ pub(crate) fn gossip_message(input: &[u8]) {
             | SyncRequest::SignedKeyring(_)
             | SyncRequest::Remove(..)
             | SyncRequest::Twin(_)
+            | SyncRequest::Relay(_)
             | SyncRequest::OpenQueries
             | SyncRequest::Query { .. },
         )

@@ -87,6 +87,9 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.ALONE, "votes"),
         Entry(Lane.ALONE, "many_routes --timed"),
         Entry(Lane.ALONE, "crowd --members 150", limit_seconds=1800),
+        Entry(Lane.ALONE, "sizing --members 20 60", "sizing", limit_seconds=1800),
+        Entry(Lane.ALONE, "teams --teams 4 --seconds 30", "teams", limit_seconds=1200),
+        Entry(Lane.CLUSTERS, "rare_caller --pause 5", "rare_caller"),
         Entry(Lane.ALONE, "confirmation", limit_seconds=1800),
         Entry(Lane.CLUSTERS, "causes", limit_seconds=1200),
         Entry(Lane.CLUSTERS, "lossy_links"),
@@ -148,6 +151,7 @@ PARTS: dict[str, list[Entry]] = {
     "upgrade": [
         quick(Lane.CLUSTERS, "upgrade"),
         Entry(Lane.CLUSTERS, "admin_json"),
+        Entry(Lane.CLUSTERS, "rare_caller --last-release --pause 5", "rare_caller --last-release"),
         Entry(Lane.CLUSTERS, "egress --only neighbours"),
         Entry(Lane.CLUSTERS, "causes --only wrong-port --last-release web-1 cart-1 pay-2"),
         Entry(Lane.CLUSTERS, "causes --only wrong-port --last-release edge-1 cart-1"),

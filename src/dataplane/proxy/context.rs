@@ -4,6 +4,7 @@ pub(super) mod authz_state;
 pub(super) mod caller_address;
 pub(super) mod caller_samples;
 pub(super) mod egress;
+pub(super) mod first_call;
 pub(super) mod intercepted;
 pub(super) mod last_pods;
 pub(super) mod log_throttle;

@@ -55,7 +55,8 @@ pub use passthrough::{Passthrough, PassthroughParams, PassthroughSide};
 pub use route::{Destination, Fault, Forward, Mirror, Route, RouteAction, Traffic};
 pub use selection::{Group, Selection, SelectionId};
 pub use sidecars::{
-    AcceptedPorts, Proof, Sidecar, SidecarLive, Sidecars, UnannouncedCall, UnannouncedCalls, Vacancy,
+    AcceptedPorts, Proof, Sidecar, SidecarLive, Sidecars, UnannouncedCall, UnannouncedCalls, Uncalled,
+    Vacancy,
 };
 pub use startup_gate::StartupGate;
 pub use upstream_tls::{Onward, TlsEpoch, UpstreamTls};

@@ -11,6 +11,7 @@ use std::{
 };
 
 use rustc_hash::FxHashMap;
+use tokio::sync::mpsc;
 
 use outrigger_identity::PeerTls;
 use outrigger_types::{
@@ -228,6 +229,15 @@ pub struct UnannouncedCall {
 #[derive(Debug, Default)]
 pub struct UnannouncedCalls(Mutex<Option<UnannouncedCall>>);
 
+/// The addresses of members that no connection has needed yet. Only gossip says who is there.
+#[derive(Debug, Default)]
+pub struct Uncalled {
+    /// The service and the inbound listener of a member at each.
+    pub members: FxHashMap<IpAddr, (Arc<str>, SocketAddr)>,
+    /// Takes the addresses that connections wait for. If it is full, they ask again.
+    pub wanted: Option<mpsc::Sender<IpAddr>>,
+}
+
 /// The sidecars of the mesh by the address of their machine, and the ports of services that have no sidecar.
 #[derive(Debug, Default)]
 pub struct Sidecars {
@@ -236,6 +246,8 @@ pub struct Sidecars {
     claims: FxHashMap<IpAddr, Vec<Arc<Sidecar>>>,
     /// Calls that have failed because an address of this machine is not among these.
     pub unannounced: Arc<UnannouncedCalls>,
+    /// At these addresses, the lists above may be incomplete.
+    pub uncalled: Arc<Uncalled>,
     plain: FxHashMap<IpAddr, Vec<u16>>,
     /// Machines without a usable sidecar that had a member, or are getting one.
     pub vacancies: FxHashMap<IpAddr, Arc<Vacancy>>,
@@ -299,9 +311,10 @@ impl Sidecars {
     /// Notes that a connection from `client` to `destination` on this machine came without mutual TLS, if the reason is that
     /// a member could not know the address.
     pub fn record_plaintext(&self, client: IpAddr, destination: SocketAddr, at: Mono) {
-        let caller = self.announcing(client).and_then(<[_]>::first);
+        let caller = self.announcing(client).and_then(<[_]>::first).map(|sidecar| &sidecar.service);
+        let caller = caller.or_else(|| self.uncalled.members.get(&client).map(|(service, _)| service));
         if let Some(caller) = caller.filter(|_| self.announcing(destination.ip()).is_none()) {
-            let call = UnannouncedCall { caller: Arc::clone(&caller.service), destination, at };
+            let call = UnannouncedCall { caller: Arc::clone(caller), destination, at };
             *self.unannounced.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(call);
         }
     }

@@ -38,10 +38,8 @@ impl CalledRoutes {
             || params.routes.get(index).is_some_and(|route| self.hits.contains_key(&route.name))
     }
 
-    pub(super) fn call(&mut self, routes: Vec<Arc<str>>) {
-        for route in routes {
-            self.hits.entry(route).or_default();
-        }
+    pub(super) fn call(&mut self, route: Arc<str>) {
+        self.hits.entry(route).or_default();
     }
 
     /// Forgets the routes that are only among those `before` a change.

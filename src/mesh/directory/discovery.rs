@@ -17,7 +17,7 @@ use super::{
     inputs::{Instances, SidecarListener},
     neighbours::NeighbourWatch,
 };
-use outrigger_membership::{Member, MemberState, MembershipView};
+use outrigger_membership::MembershipView;
 use outrigger_rt::clock;
 use outrigger_snapshot::{Cluster, KubernetesServices, MeshSnapshot, Neighbours, ReportedHealth};
 use outrigger_types::Mono;
@@ -73,10 +73,9 @@ impl Discovery {
         discovery
     }
 
-    /// Whether there is a mesh in which no other member is known yet, or some member is not authenticated yet.
+    /// Whether there is a mesh in which no other member is known yet, or a followed one is not authenticated yet.
     pub(super) fn awaits_members(&self) -> bool {
-        let is_new = |member: &Arc<Member>| member.state == MemberState::Alive && !member.is_confirmed;
-        self.views.is_some() && (self.view.members.len() <= 1 || self.view.members.iter().any(is_new))
+        self.views.is_some() && (self.view.members.len() <= 1 || self.view.awaits_proofs())
     }
 
     /// Revision of the view that the endpoints are from.
@@ -84,10 +83,13 @@ impl Discovery {
         self.view.revision
     }
 
-    /// Waits for a new view or new Services; never returns without a mesh. Cancel-safe: yes.
-    pub(super) async fn changed(&mut self) {
+    /// Waits for a new view or new Services; never returns without a mesh. `is_awaited` skips the pause after the last
+    /// snapshot. Cancel-safe: yes.
+    pub(super) async fn changed(&mut self, is_awaited: bool) {
         if let Some(views) = &mut self.views {
-            tokio::time::sleep_until(clock::instant(self.not_before)).await;
+            if !is_awaited {
+                tokio::time::sleep_until(clock::instant(self.not_before)).await;
+            }
             let mut services = self.latest_services.subscribe();
             let is_open = tokio::select! {
                 changed = views.changed() => changed.is_ok(),

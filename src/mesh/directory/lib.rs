@@ -6,6 +6,7 @@ mod build;
 mod called_routes;
 mod discovery;
 mod failed_lookups;
+mod following;
 mod inputs;
 mod live;
 mod lookups;

@@ -16,7 +16,7 @@ use outrigger_identity::{
 use outrigger_policy::limit::{LimitKey, LimitScope, Period, RateLimitParams};
 use outrigger_snapshot::{
     AdaptiveLive, Cluster, ClusterLive, ClusterParams, EndpointLive, EndpointSource, KeyStore, Sidecar,
-    SidecarLive, Sidecars, UnannouncedCalls, UpstreamTls, UpstreamTlsParams, Vacancy,
+    SidecarLive, Sidecars, UnannouncedCalls, Uncalled, UpstreamTls, UpstreamTlsParams, Vacancy,
 };
 use outrigger_telemetry::metrics::Registry;
 use outrigger_types::{Direction, EndpointAddress, Live, Mono, SpiffeId, error_chain, kubernetes};
@@ -52,6 +52,7 @@ pub struct LiveTable {
     occupants: FxHashMap<SocketAddr, Arc<Live<PeerTls>>>,
     vacancies: FxHashMap<IpAddr, Arc<Vacancy>>,
     unannounced: Arc<UnannouncedCalls>,
+    pub(super) uncalled: Arc<Uncalled>,
     /// Parts of the last snapshot, for reuse.
     pub(super) last: SnapshotCache,
     /// Includes the cache of verified tokens.
@@ -220,6 +221,7 @@ impl LiveTable {
                 known.add_claim(Sidecar { address: *address, service, tls, occupant: None, live });
             }
         }
+        known.uncalled = Arc::clone(&self.uncalled);
         known.unannounced = Arc::clone(&self.unannounced);
         self.occupants.retain(|_, occupant| Arc::strong_count(occupant) > 1);
         known

@@ -10,6 +10,7 @@ use tokio::{sync::mpsc, time::sleep_until};
 use super::{
     ByNameParams, DirectoryParams,
     called_routes::{CalledRoutes, is_in_use},
+    following::{Services, member_services, time_for_checks},
 };
 use outrigger_membership::{AppProtocol, MembershipView};
 use outrigger_policy::{
@@ -33,7 +34,7 @@ pub fn named_route(service: &str) -> String {
 pub(super) struct Names {
     /// The configuration as it was received.
     configured: Option<DirectoryParams>,
-    /// Services that a member has proved, and whether all their members have `protocol: tcp`.
+    /// Services that a member announces, and whether all their members have `protocol: tcp`.
     announced: BTreeMap<Arc<str>, bool>,
     addresses: Arc<Live<VirtualAddresses>>,
     /// Each of their ports is a service.
@@ -47,7 +48,16 @@ pub(super) struct Names {
     sender: mpsc::Sender<Arc<str>>,
     pub(super) routes: CalledRoutes,
     wanted_routes: mpsc::Receiver<Arc<str>>,
+    /// First calls whose instances are being checked: since when, and the services that they need.
+    waiting: BTreeMap<Call, (Mono, Services)>,
     next_sweep: Mono,
+}
+
+/// What a first request asks for.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Call {
+    Service(Arc<str>),
+    Route(Arc<str>),
 }
 
 /// A service that was called. Its parameters stay the same in memory, so that it is not rebuilt for the next one.
@@ -78,6 +88,7 @@ impl Names {
             sender,
             routes: CalledRoutes::new(route_sender),
             wanted_routes,
+            waiting: BTreeMap::new(),
             next_sweep,
         }
     }
@@ -109,18 +120,14 @@ impl Names {
         if self.configured.as_ref().is_none_or(|params| params.by_name.is_none()) {
             return false;
         }
-        let mut announced = BTreeMap::new();
+        let (mut announced, mut proved) = (BTreeMap::new(), BTreeMap::new());
         for member in &view.members {
             let Some(facts) = &member.facts else { continue };
-            // A name stays known while its only member restarts.
-            if member.is_identified
-                || view.own == Some(member.id)
-                || self.announced.contains_key(&facts.service)
-            {
-                *announced.entry(Arc::clone(&facts.service)).or_insert(true) &=
-                    facts.speaks == AppProtocol::Tcp;
-            }
+            let services = if member.is_identified { &mut proved } else { &mut announced };
+            *services.entry(Arc::clone(&facts.service)).or_insert(true) &= facts.speaks == AppProtocol::Tcp;
         }
+        // Gossip can add a name, but cannot change the protocol of a service that is in use.
+        announced.append(&mut proved);
         let mut has_changed = announced != self.announced;
         if let Some(new) = kubernetes.filter(|new| !Arc::ptr_eq(new, &self.kubernetes)) {
             let old = std::mem::replace(&mut self.kubernetes, Arc::clone(new));
@@ -142,40 +149,67 @@ impl Names {
     }
 
     /// Waits until other services or routes are called than before, or a service has new settings, and returns what to
-    /// build. Cancel-safe.
-    pub(super) async fn changed(&mut self, cell: &SnapshotCell) -> DirectoryParams {
-        if std::mem::take(&mut self.has_new_settings)
-            && let Some(params) = self.configured.clone()
-        {
-            return self.with_called(params);
-        }
+    /// build. A call counts when `view` has its instances; until then the result is `None`. Cancel-safe.
+    pub(super) async fn changed(
+        &mut self,
+        cell: &SnapshotCell,
+        view: &MembershipView,
+    ) -> Option<DirectoryParams> {
+        let (before, waiting) = ((self.called.len(), self.routes.count()), self.waiting.len());
         loop {
-            let (before, mut services, mut routes) =
-                ((self.called.len(), self.routes.count()), Vec::new(), Vec::new());
+            let next_call = self.take_checked_calls(view);
+            if before.0 != self.called.len() {
+                self.update_table();
+            }
+            if std::mem::take(&mut self.has_new_settings)
+                || before != (self.called.len(), self.routes.count())
+            {
+                return self.configured.clone().map(|params| self.with_called(params));
+            }
+            if waiting != self.waiting.len() {
+                return None;
+            }
+            let (mut services, mut routes) = (Vec::new(), Vec::new());
             tokio::select! {
-                _ = self.wanted.recv_many(&mut services, QUEUE_CAPACITY) => self.call(services),
-                _ = self.wanted_routes.recv_many(&mut routes, QUEUE_CAPACITY) => self.routes.call(routes),
+                _ = self.wanted.recv_many(&mut services, QUEUE_CAPACITY) => {}
+                _ = self.wanted_routes.recv_many(&mut routes, QUEUE_CAPACITY) => {}
+                () = sleep_until(clock::instant(next_call.unwrap_or(Mono::ZERO))), if next_call.is_some() => {}
                 () = sleep_until(clock::instant(self.next_sweep)), if before != (0, 0) => self.sweep(&cell.load()),
             }
-            let has_changed = before != (self.called.len(), self.routes.count());
-            if let Some(params) = self.configured.as_ref().filter(|_| has_changed).cloned() {
-                if before.0 != self.called.len() {
-                    self.update_table();
+            for call in services.into_iter().map(Call::Service).chain(routes.into_iter().map(Call::Route)) {
+                if let Some(params) = self.configured.as_ref().filter(|_| !self.waiting.contains_key(&call)) {
+                    let services = call.services(params);
+                    self.waiting.insert(call, (clock::now(), services));
                 }
-                return self.with_called(params);
             }
         }
     }
 
-    fn call(&mut self, services: Vec<Arc<str>>) {
-        let Some(by_name) = self.configured.as_ref().and_then(|params| params.by_name.as_ref()) else {
-            return;
-        };
-        for service in services {
-            self.called
-                .entry(service)
-                .or_insert_with_key(|service| Called::new(service, by_name, &self.kubernetes));
+    /// The services for whose instances first calls wait.
+    pub(super) fn awaited_services(&self) -> Services {
+        self.waiting.values().flat_map(|(_, services)| services).cloned().collect()
+    }
+
+    /// The services of the members that would be called with `params`.
+    pub(super) fn services_with(&self, params: &DirectoryParams) -> Services {
+        member_services(&self.with_called(params.clone()).clusters)
+    }
+
+    /// Takes the calls that need not wait any longer. Returns when the next one is due.
+    fn take_checked_calls(&mut self, view: &MembershipView) -> Option<Mono> {
+        let due = |(since, services): &(Mono, Services)| since.after(time_for_checks(services, view));
+        let by_name = self.configured.as_ref().and_then(|params| params.by_name.as_ref());
+        for (call, _) in self.waiting.extract_if(.., |_, waiting| due(waiting) <= clock::now()) {
+            match (call, by_name) {
+                (Call::Route(route), _) => self.routes.call(route),
+                (Call::Service(service), Some(by_name)) => {
+                    let entry = self.called.entry(service);
+                    entry.or_insert_with_key(|service| Called::new(service, by_name, &self.kubernetes));
+                }
+                (Call::Service(_), None) => {}
+            }
         }
+        self.waiting.values().map(due).min()
     }
 
     /// Forgets the services and routes that have neither instances nor requests.
@@ -197,12 +231,7 @@ impl Names {
         let mut needed: FxHashSet<Arc<str>> =
             needed.chain(self.called.keys()).chain(&self.routes.left_services).cloned().collect();
         params.routes.extend(self.called.values().map(|called| Arc::clone(&called.route)));
-        // A new version may itself have a canary.
-        while params
-            .canaries
-            .iter()
-            .any(|one| needed.contains(&one.service) && needed.insert(Arc::clone(&one.to)))
-        {}
+        add_new_versions(&mut needed, &params);
         params.clusters.retain(|cluster| needed.remove(&cluster.name));
         // A policy that only sets a timeout must not end the affinity that Kubernetes asks for.
         let default_balance = params.by_name.as_ref().map(|by_name| &by_name.service.balance);
@@ -262,6 +291,32 @@ impl Names {
             wanted,
         }));
     }
+}
+
+impl Call {
+    /// The services of the members that may get its requests.
+    fn services(&self, params: &DirectoryParams) -> Services {
+        let mut names: FxHashSet<Arc<str>> = match self {
+            Self::Service(name) => [Arc::clone(name)].into_iter().collect(),
+            Self::Route(name) => {
+                let routes = params.routes.iter().filter(|route| route.name == *name);
+                routes.flat_map(|route| super::reuse::services(route)).cloned().collect()
+            }
+        };
+        add_new_versions(&mut names, params);
+        let configured: Vec<_> =
+            params.clusters.iter().filter(|one| names.remove(&one.name)).cloned().collect();
+        member_services(&configured).into_iter().chain(names).collect()
+    }
+}
+
+/// Adds the services to which canaries send requests for `services`. A new version may itself have a canary.
+fn add_new_versions(services: &mut FxHashSet<Arc<str>>, params: &DirectoryParams) {
+    while params
+        .canaries
+        .iter()
+        .any(|one| services.contains(&one.service) && services.insert(Arc::clone(&one.to)))
+    {}
 }
 
 impl Called {

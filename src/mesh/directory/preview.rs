@@ -11,7 +11,7 @@ use super::{
     names::Called,
 };
 use outrigger_identity::MeshTls;
-use outrigger_membership::MembershipView;
+use outrigger_membership::{MembershipView, Routable};
 use outrigger_policy::route::{RouteParams, Target};
 use outrigger_rt::clock;
 use outrigger_snapshot::{Destination, MeshSnapshot, Route, RouteAction};
@@ -55,6 +55,7 @@ pub fn preview_route(
         }
     }
     let demand = Demand { versions: Some(&params.versions), ..Demand::default() };
+    let view = &after_checks(view);
     let mut members = discover_endpoints(&new, &demand, view).instances;
     members.extend(discover_pods(&new, &kubernetes, view));
     let inputs = Inputs {
@@ -86,4 +87,15 @@ pub fn preview_route(
         }
     }
     route
+}
+
+/// `view` as it will be if the checks succeed that a first request starts.
+fn after_checks(view: &MembershipView) -> MembershipView {
+    let mut expected = view.clone();
+    for member in expected.members.iter_mut().filter(|member| view.is_unchecked_instance(member)) {
+        let member = Arc::make_mut(member);
+        let is_draining = member.facts.as_ref().is_some_and(|facts| facts.is_draining);
+        member.routable = if is_draining { Routable::LastResort } else { Routable::Yes };
+    }
+    expected
 }

@@ -3,7 +3,10 @@
 use std::{pin::pin, sync::Arc};
 
 use rustc_hash::FxHashSet;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time::sleep_until,
+};
 
 use super::{
     DirectoryParams, Inputs, LiveTable,
@@ -11,13 +14,14 @@ use super::{
     discovery::{Discovery, ViewChange},
     dns::Resolver,
     failed_lookups::FailedLookups,
+    following::{Following, Services, member_services, time_for_checks},
     inputs::Resolved,
     lookups::Lookups,
     names::Names,
     params,
 };
 use outrigger_identity::MeshTls;
-use outrigger_membership::MembershipView;
+use outrigger_membership::{Handle, MembershipView};
 use outrigger_policy::{authz::overbroad_denials, route::Action};
 use outrigger_rt::{DrainWatch, Phase, clock, run_blocking};
 use outrigger_snapshot::{KubernetesServices, MeshSnapshot, SnapshotCell};
@@ -86,6 +90,9 @@ pub struct Directory {
     lookups: Lookups,
     discovery: Discovery,
     names: Names,
+    following: Following,
+    /// The services that only the next configuration calls.
+    upcoming: Services,
     live: LiveTable,
     registry: Arc<Registry>,
     metrics: ConfigMetrics,
@@ -161,6 +168,8 @@ impl Directory {
             lookups,
             discovery,
             names,
+            following: Following::new(),
+            upcoming: Services::new(),
             live,
             metrics,
             registry,
@@ -177,30 +186,25 @@ impl Directory {
         (directory, cell, publisher)
     }
 
+    /// Lets `membership` follow only the members that this sidecar calls.
+    pub fn limit(&mut self, membership: Handle) {
+        self.following.membership = Some(membership);
+        self.refresh_members();
+    }
+
     /// Applies changes until the process stops.
     pub async fn run(mut self, mut drain: DrainWatch) {
+        let mut changes = std::mem::replace(&mut self.changes, mpsc::channel(1).1);
         loop {
-            self.applied_view.send_replace(self.discovery.revision());
             let change = tokio::select! {
                 () = drain.reached(Phase::Stopped) => return,
-                () = self.discovery.changed() => {
-                    self.refresh_members();
-                    continue;
-                }
-                params = self.names.changed(&self.cell) => {
-                    self.build_called(params);
-                    continue;
-                }
-                () = self.lookups.changed() => {
-                    self.publish();
-                    continue;
-                }
+                () = self.follow_inputs() => continue,
                 // Members and names are followed also when no publisher is left.
-                Some(change) = self.changes.recv() => change,
+                Some(change) = changes.recv() => change,
             };
             match change {
                 Change::Configure { params, tracing, detected_at, done } => {
-                    let found = self.look_up_new_names(&params).await;
+                    let found = self.prepare(&params).await;
                     // The old params may be large and are freed here, too.
                     run_blocking(|| {
                         self.live.note_configured(&params.clusters, clock::now());
@@ -232,16 +236,53 @@ impl Directory {
         self.publish();
     }
 
-    /// Resolves the names of `params` that have no addresses yet, so that a new service is not published without endpoints.
-    /// Meanwhile, first requests get their routes from the present configuration.
-    async fn look_up_new_names(&mut self, params: &DirectoryParams) -> Resolved {
+    /// Applies the next change of the members, the calls or DNS. Cancel-safe.
+    async fn follow_inputs(&mut self) {
+        self.applied_view.send_replace(self.discovery.revision());
+        let view = Arc::clone(&self.discovery.view);
+        let is_awaited = self.following.is_awaited() || !self.awaited_services().is_empty();
+        tokio::select! {
+            () = self.discovery.changed(is_awaited) => self.refresh_members(),
+            () = self.following.address_called() => self.refresh_members(),
+            params = self.names.changed(&self.cell, &view) => match params {
+                Some(params) => self.build_called(params),
+                None => self.refresh_members(),
+            },
+            () = self.lookups.changed() => self.publish(),
+        }
+    }
+
+    fn awaited_services(&self) -> Services {
+        &self.names.awaited_services() | &self.upcoming
+    }
+
+    /// Resolves the names and checks the members that only `params` has, so that a new service is not published without
+    /// endpoints. Meanwhile, requests follow the present configuration.
+    async fn prepare(&mut self, params: &DirectoryParams) -> Resolved {
         let mut lookup = pin!(self.lookups.resolve_new(&params.clusters));
-        loop {
+        let found = loop {
             tokio::select! {
-                found = &mut lookup => return found,
-                params = self.names.changed(&self.cell) => self.build_called(params),
+                found = &mut lookup => break found,
+                () = self.follow_inputs() => {}
+            }
+        };
+        let started = clock::now();
+        while self.following.membership.is_some() {
+            // In each turn, because a route may have got its first request.
+            self.upcoming =
+                run_blocking(|| &self.names.services_with(params) - &member_services(&self.params.clusters));
+            self.refresh_members();
+            let due = started.after(time_for_checks(&self.upcoming, &self.discovery.view));
+            if due <= clock::now() {
+                break;
+            }
+            tokio::select! {
+                () = sleep_until(clock::instant(due)) => {}
+                () = self.follow_inputs() => {}
             }
         }
+        self.upcoming.clear();
+        found
     }
 
     /// Logs once which rules deny more than their text suggests.
@@ -271,7 +312,14 @@ impl Directory {
         let has_new_names = self.names.learn(&self.discovery.view, self.discovery.services.as_ref());
         // The first table of Services confines the patterns of rules.
         let has_first_table = self.discovery.services.is_some() && self.cell.load().kubernetes.is_none();
-        if has_new_names || has_first_table || has_moved { ViewChange::Endpoints } else { change }
+        let (awaited, Discovery { services, view, .. }) = (self.awaited_services(), &self.discovery);
+        let has_new_addresses = self.following.update(&self.params, awaited, services.as_deref(), view);
+        self.live.uncalled = Arc::clone(&self.following.uncalled);
+        if has_new_names || has_new_addresses || has_first_table || has_moved {
+            ViewChange::Endpoints
+        } else {
+            change
+        }
     }
 
     fn refresh_members(&mut self) {

@@ -2,6 +2,8 @@
 //! key of the mesh, for its position on its connection. If the mesh has mTLS, the connection uses it, and both sides
 //! authenticate.
 
+mod detour;
+
 use std::{
     collections::BTreeMap,
     io,
@@ -16,6 +18,7 @@ use tokio::{
     time::timeout,
 };
 
+pub(super) use self::detour::Detours;
 pub(super) use super::core::message::{KeyChange, MemberInfo, SyncReply, SyncRequest};
 use super::core::{
     encryption::{Direction, DropReason, Keyring, StreamPosition, message_key, open_message, seal_message},
@@ -49,6 +52,11 @@ const MAX_SESSIONS: usize = 128;
 const MAX_SESSIONS_PER_ORIGIN: usize = MAX_SESSIONS / 2;
 /// Maximum number of requests per connection.
 pub(super) const MAX_REQUESTS: u8 = 2;
+/// A server sends this byte before the TLS of a member for which it relays, so that nobody takes its address for the member's.
+pub(super) const RELAYED: u8 = 0xf5;
+/// The answer to it.
+pub(super) const RELAY_ACCEPTED: u8 = 0xf6;
+
 /// Reason why a request to a member failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CallError {
@@ -86,6 +94,25 @@ impl From<ExchangeError> for CallError {
             other => Self::Io(io::Error::other(other.to_string())),
         }
     }
+}
+
+/// Opens a TCP connection to a gossip port.
+pub(super) async fn dial(address: SocketAddr) -> Result<Stream, CallError> {
+    let dialled = net::dial(&EndpointAddress::Tcp(address), CONNECT_TIMEOUT).await;
+    dialled.map_err(|error| CallError::Unreachable(cause_of(&error)))
+}
+
+/// Reads and answers [`RELAYED`], if `stream` begins with it.
+async fn read_relay_mark(stream: &mut Stream) -> Result<bool, CallError> {
+    let (Stream::Tcp(tcp), mut first) = (stream, [0]) else { return Ok(false) };
+    timeout(CONNECT_TIMEOUT, tcp.peek(&mut first))
+        .await
+        .map_err(|_| CallError::TimedOut(CONNECT_TIMEOUT))??;
+    if first == [RELAYED] {
+        tcp.read_u8().await?;
+        tcp.write_u8(RELAY_ACCEPTED).await?;
+    }
+    Ok(first == [RELAYED])
 }
 
 fn cause_of(error: &dyn std::error::Error) -> String {
@@ -153,6 +180,8 @@ pub(super) struct MemberConnector {
     pub(super) trust: Option<Trust>,
     /// The orders that release 0.4 gives and needs.
     pub(super) removals: Arc<Live<Removals>>,
+    /// With these, it also reaches members behind a firewall.
+    pub(super) detours: Option<Detours>,
 }
 
 /// One side of a connection between members.
@@ -169,6 +198,8 @@ pub(super) struct Session {
     pub(super) service: Option<Arc<str>>,
     /// The certificate with which it has.
     pub(super) certificate: Option<Arc<CertificateInfo>>,
+    /// Whether it leads through a server, so that it says nothing about the address of the peer.
+    pub(super) is_relayed: bool,
     /// Bytes sent and received.
     pub(super) bytes: (usize, usize),
 }
@@ -178,14 +209,20 @@ impl MemberConnector {
     #[cfg(test)]
     pub(super) fn plain(cluster: &str) -> Self {
         let removals = Arc::new(Live::new(Arc::default()));
-        Self { cluster: cluster.into(), mesh: None, client_tls: None, trust: None, removals }
+        Self { cluster: cluster.into(), mesh: None, client_tls: None, trust: None, removals, detours: None }
     }
 
     /// Connects to the member at `address`. Cancel-safe: dropping the future closes the connection.
     pub(super) async fn connect(&self, address: SocketAddr) -> Result<Session, CallError> {
-        let plain = net::dial(&EndpointAddress::Tcp(address), CONNECT_TIMEOUT)
-            .await
-            .map_err(|error| CallError::Unreachable(cause_of(&error)))?;
+        let (stream, is_relayed) = match &self.detours {
+            Some(detours) => Box::pin(detours.dial(self, address)).await?,
+            None => (dial(address).await?, false),
+        };
+        Ok(Session { is_relayed, ..self.begin(stream).await? })
+    }
+
+    /// Begins a session as the client.
+    async fn begin(&self, plain: Stream) -> Result<Session, CallError> {
         let epoch = self.epoch();
         let (stream, peer) = match &self.client_tls {
             None => (plain, None),
@@ -207,7 +244,8 @@ impl MemberConnector {
 
     /// Accepts a connection; `None` after it has served as an exchange of the record of trust. Cancel-safe as
     /// [`MemberConnector::connect`].
-    pub(super) async fn accept(&self, stream: Stream) -> Result<Option<Session>, CallError> {
+    pub(super) async fn accept(&self, mut stream: Stream) -> Result<Option<Session>, CallError> {
+        let is_relayed = self.mesh.is_some() && read_relay_mark(&mut stream).await?;
         let epoch = self.epoch();
         let (stream, peer) = match &self.mesh {
             None => (stream, None),
@@ -233,7 +271,7 @@ impl MemberConnector {
             .map_err(|_| CallError::TimedOut(CONNECT_TIMEOUT))??;
         let own = session.send_random().await?;
         session.salt = [peer_random, own];
-        Ok(Some(session))
+        Ok(Some(Session { is_relayed, ..session }))
     }
 
     /// Whether `certificate` belongs to a removed machine, or is revoked.
@@ -307,8 +345,14 @@ impl Session {
             proof,
             service,
             certificate,
+            is_relayed: false,
             bytes: (0, 0),
         }
+    }
+
+    /// The connection, after its last message.
+    pub(super) fn into_stream(self) -> Stream {
+        self.stream
     }
 
     /// Sends the random bytes of this side, and returns them.

@@ -28,9 +28,10 @@ use tokio::{
 
 use super::{
     Facts, GossipKeyUsage, JoinObstacle, JoinState, KeyringRequest, MemberId, MemberState, MembershipView,
-    UdpTest,
+    Needs, UdpTest,
     connection::{MemberConnector, MemberInfo, SessionLimiter},
     core::{
+        calls_tag::with_calls,
         encryption::{Keyring, MAX_SEALED, Opener, Sealer},
         machine::{Event, Machine, Output},
         message::Twin,
@@ -111,6 +112,10 @@ struct Driver {
     udp_test: UdpTest,
     journal: EventLog,
     connector: MemberConnector,
+    /// The same with detours through the servers.
+    far_connector: MemberConnector,
+    /// `None` to follow all members.
+    needs: watch::Sender<Option<Needs>>,
     peer_sync: PeerSync,
     checks: IdentityChecks,
     sessions: JoinSet<SessionOutcome>,
@@ -145,6 +150,8 @@ impl Driver {
         mut drain: DrainWatch,
     ) {
         let mut buffer = vec![0; MAX_SEALED + 1];
+        let (mut needs, mut requested) = (self.needs.subscribe(), self.checks.requested.subscribe());
+        self.publish_facts();
         if let Some(before) = self.remembered.own.filter(|before| *before != self.twins.own.address) {
             self.compare_with(before);
         }
@@ -179,6 +186,16 @@ impl Driver {
                     // The sender is gone; the last facts remain valid.
                     Err(_) => self.facts_closed = true,
                 },
+                Ok(()) = needs.changed() => {
+                    // First, so that the members learn of their new caller during their checks.
+                    self.publish_facts();
+                    self.checks.are_awaited = true;
+                    self.start_due_tasks();
+                }
+                Ok(()) = requested.changed() => {
+                    self.checks.are_awaited = true;
+                    self.start_due_tasks();
+                }
                 _ = ticks.tick() => {
                     self.tick();
                     if let slowdown @ 2.. = self.machine.slowdown() {
@@ -242,6 +259,8 @@ impl Driver {
                     self.journal.record(&event, &self.machine, clock::wall());
                     if let Event::DuplicateId(address) = event {
                         self.compare_with(address);
+                    } else if let Event::ProbeOverdue(id) = event {
+                        self.probe_over_tcp(id);
                     }
                 }
             }
@@ -307,6 +326,7 @@ impl Driver {
             view.is_isolated = false;
         }
         view.same_certificate = self.same_certificate.iter().copied().collect();
+        view.failed_checks = self.checks.failed();
         view.revoked = self.revoked.iter().copied().collect();
         view.hears_nobody = !view.unanswered.is_empty() && self.has_lost_all(clock::now());
         // One member could say that of anybody.
@@ -357,12 +377,31 @@ impl Driver {
         self.journal.update_metrics(&self.view.borrow());
     }
 
-    /// Publishes the current facts of this node.
+    /// Publishes the current facts of this node with the services that it calls, and follows those. A server follows all.
     fn publish_facts(&mut self) {
         let facts = self.local_facts.borrow_and_update().clone();
-        let facts = Facts { keys: key_ids(&self.keyring), ..facts };
-        self.machine.set_facts(facts, unix_micros(clock::wall()));
+        let needs = self.needs.borrow().clone().filter(|_| !facts.is_server());
+        let tags = match &needs {
+            Some(needs) => with_calls(&facts.tags, &needs.called_services()),
+            None => facts.tags.clone(),
+        };
+        let before = &self.machine.own_record().facts;
+        let is_urgent = (before.endpoint, before.is_draining) != (facts.endpoint, facts.is_draining);
+        self.machine
+            .set_facts(Facts { keys: key_ids(&self.keyring), tags, ..facts }, unix_micros(clock::wall()));
+        self.follow(needs);
         self.dirty = true;
+        if is_urgent {
+            self.published_at = Mono::ZERO;
+            self.introduce();
+        }
+    }
+
+    /// Tells some members at once whether this node takes requests.
+    fn introduce(&mut self) {
+        if self.peer_sync.has_synced && self.machine.own_record().facts.endpoint.is_some() {
+            self.machine.introduce();
+        }
     }
 
     /// Handles a connection if the limits allow it; otherwise closes and counts it.
@@ -408,7 +447,7 @@ impl Driver {
         self.follow_address();
         self.remember_members();
         self.tend_record();
-        self.start_handshakes();
+        self.reconnect_servers(clock::now());
         self.start_due_tasks();
     }
 

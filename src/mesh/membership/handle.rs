@@ -4,13 +4,17 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, PoisonError},
+    time::Duration,
 };
 
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time::timeout,
+};
 
 use super::{
     GossipKey, GossipKeyId, GossipKeyUsage, KeyringCommand, KeyringError, KeyringReport, MemberId,
-    MembershipView, Queries, UdpTest,
+    MembershipView, Needs, Queries, UdpTest,
     connection::CallError,
     core::{
         encryption::Keyring,
@@ -19,6 +23,9 @@ use super::{
 };
 use outrigger_identity::CertificateInfo;
 use outrigger_types::Secret;
+
+/// Leaves time to respond within two seconds.
+const PROOF_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// An order, and the channel for its result. If the receiver is dropped, the order is still executed.
 pub type KeyringRequest = (KeyringOrder, oneshot::Sender<Result<KeyringReport, KeyringError>>);
@@ -49,8 +56,9 @@ pub struct Handle {
     view: watch::Receiver<Arc<MembershipView>>,
     keys: watch::Receiver<Arc<Vec<GossipKeyUsage>>>,
     commands: mpsc::Sender<KeyringRequest>,
-    /// Members to which this node must prove its identity.
-    pub(super) pending_handshakes: Arc<Mutex<BTreeSet<MemberId>>>,
+    /// Members that are to get an identity check.
+    pub(super) requested: watch::Sender<BTreeSet<MemberId>>,
+    pub(super) needs: watch::Sender<Option<Needs>>,
     /// The certificate that each member has last presented.
     pub(super) certificates: Arc<Mutex<BTreeMap<MemberId, Arc<CertificateInfo>>>>,
     pub(super) keyring: Option<watch::Receiver<Keyring>>,
@@ -65,8 +73,8 @@ impl Handle {
         keys: watch::Receiver<Arc<Vec<GossipKeyUsage>>>,
         commands: mpsc::Sender<KeyringRequest>,
     ) -> Self {
-        let (pending_handshakes, certificates, queries, udp_test) = Default::default();
-        Self { view, keys, commands, pending_handshakes, certificates, keyring: None, queries, udp_test }
+        let (requested, needs, certificates, queries, udp_test) = Default::default();
+        Self { view, keys, commands, requested, needs, certificates, keyring: None, queries, udp_test }
     }
 
     /// Returns the interface for queries between members.
@@ -89,10 +97,37 @@ impl Handle {
         self.keys.borrow().to_vec()
     }
 
-    /// Makes this node and these members prove their identities to each other, within half a second. Needed when one
+    /// Makes this node and these members prove their identities to each other. Needed when one
     /// side has not yet verified the other.
     pub fn request_handshakes(&self, members: impl IntoIterator<Item = MemberId>) {
-        self.pending_handshakes.lock().unwrap_or_else(PoisonError::into_inner).extend(members);
+        self.requested.send_modify(|requested| requested.extend(members));
+    }
+
+    /// Changes whom this node follows. Before the first call it follows all members.
+    pub fn update_needs(&self, update: impl FnOnce(&mut Needs)) {
+        self.needs.send_if_modified(|needs| {
+            let before = needs.clone();
+            update(needs.get_or_insert_default());
+            before != *needs
+        });
+    }
+
+    /// Checks the identity of all live members that have not proved it, and returns the view. Checks that take longer than
+    /// 1.5 s go on. Cancel-safe.
+    pub async fn proved_view(&self) -> Arc<MembershipView> {
+        let unproved = |view: &MembershipView| -> Vec<MemberId> {
+            let live = view.members.iter().filter(|member| member.state.is_live());
+            live.filter(|member| !member.is_confirmed).map(|member| member.id).collect()
+        };
+        let asked = unproved(&self.view());
+        if !asked.is_empty() {
+            self.request_handshakes(asked.iter().copied());
+            let is_done = |view: &Arc<MembershipView>| {
+                unproved(view).iter().all(|id| view.failed_checks.contains(id) || !asked.contains(id))
+            };
+            let _ = timeout(PROOF_TIMEOUT, self.view.clone().wait_for(is_done)).await;
+        }
+        self.view()
     }
 
     /// The certificate that `member` has last presented to this node.

@@ -23,6 +23,7 @@ pub use self::{
     core::{
         fact::{AppProtocol, Facts, Health, StoreRole},
         message::{Notice, Usage},
+        needs::Needs,
         removal::RemovedMachine,
         view::{JoinObstacle, JoinState, Member, MemberId, MemberState, MembershipView, Routable},
     },

@@ -4,6 +4,7 @@
 
 mod budget;
 mod pool;
+mod relay;
 mod server;
 mod topics;
 

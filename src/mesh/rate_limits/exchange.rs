@@ -85,6 +85,9 @@ impl Exchange {
             let outbound = snapshot.outbound_limits();
             self.limits.configure(inbound.chain(outbound.map(|limit| (Direction::Outbound, limit))));
             let before = std::mem::replace(&mut self.related, snapshot.inbound.related_services.clone());
+            let own = Arc::clone(&snapshot.inbound.cluster.params.name);
+            let partners = self.related.iter().cloned().chain([own]).filter(|_| !self.limits.is_empty());
+            self.members.update_needs(|needs| needs.partners = partners.collect());
             // The end of a canary must not look like a partition.
             let (view, related) = (self.members.view(), &self.related);
             self.limits.forget(|peer| {

@@ -122,7 +122,8 @@ async fn call_handler(
             handlers.inspect.run(inspect::read(*path, &name, token, request).await?).await
         }
         Handler::Certificates => Ok(response::document(&handlers.certificates.read()?)),
-        Handler::Members => Ok(response::document(&handlers.members.read()?)),
+        Handler::Members => Ok(response::document(&handlers.members.run(()).await?)),
+        Handler::Targets => Ok(response::document(&handlers.scrape_targets.run(()).await?)),
         Handler::RemoveMember => remove_member(context, caller, request).await,
         Handler::Keyring if guard::is_change(request.method()) => {
             context.auth.require_operator(request.headers())?;

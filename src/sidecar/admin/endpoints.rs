@@ -31,6 +31,7 @@ pub(super) enum Handler {
     Inspect(InspectPath),
     Certificates,
     Members,
+    Targets,
     RemoveMember,
     Keyring,
     Kv,
@@ -191,12 +192,7 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 51] = [
         "what would happen to the request {\"from\", \"method\", \"url\", \"headers\"}",
     ),
     ("/v1/members", Members, READ, "members of the mesh"),
-    (
-        TARGETS,
-        Document(|own| Ok(own.scrape_targets.read()?.to_json())),
-        READ,
-        "members as targets for Prometheus",
-    ),
+    (TARGETS, Targets, READ, "members as targets for Prometheus"),
     (
         "/v1/members/remove",
         RemoveMember,

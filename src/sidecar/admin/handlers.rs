@@ -77,9 +77,9 @@ pub struct Handlers {
 
     // `admin` itself, for the crates that it imports
     /// The members of the mesh; 404 without a mesh.
-    pub members: View<Result<MemberList, Problem>>,
+    pub members: Action<(), MemberList>,
     /// The members as targets for Prometheus; 404 without a mesh.
-    pub scrape_targets: View<Result<ScrapeTargets, Problem>>,
+    pub scrape_targets: Action<(), ScrapeTargets>,
     /// The gossip keys, by their marks; 404 without a mesh.
     pub keyring: View<Result<GossipKeyList, Problem>>,
     /// Changes the keyrings of all members, signed with the operator's token. Continues if the client disconnects.
@@ -132,8 +132,8 @@ impl Handlers {
             remove_member: Action::unavailable(not_started),
             drain: Action::unavailable(reason),
             cancel_drain: Action::unavailable(reason),
-            members: View::unavailable(reason),
-            scrape_targets: View::unavailable(reason),
+            members: Action::unavailable(reason),
+            scrape_targets: Action::unavailable(reason),
             keyring: View::unavailable(reason),
             keyring_command: Action::unavailable(reason),
             reload: Action::unavailable(reason),
@@ -257,7 +257,7 @@ mod tests {
 
         let expected = Problem::new(StatusCode::SERVICE_UNAVAILABLE, "waiting for a certificate");
         assert_eq!(handlers.drain.run(()).await.err(), Some(expected.clone()));
-        assert_eq!(handlers.members.read().err(), Some(expected));
+        assert_eq!(handlers.keyring.read().err(), Some(expected));
         assert!(handlers.readiness.read().iter().any(|check| !check.ok));
     }
 }

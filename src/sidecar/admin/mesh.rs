@@ -11,22 +11,19 @@ use outrigger_membership::Handle;
 use outrigger_process::state::ProcessState;
 use outrigger_rt::clock;
 
-/// Most members that one request for the targets has checked.
-const MAX_HANDSHAKES: usize = 32;
-
 /// Registers the handlers. They answer 404 if `mesh` is `None`.
 pub fn register_mesh(handlers: &mut Handlers, mesh: Option<Handle>, state: Arc<ProcessState>) {
     let mesh = &Arc::new(mesh);
-    handlers
-        .members
-        .register(mesh, |mesh| Ok(member_list(&require_mesh(mesh.as_ref())?.view(), clock::now())));
-    handlers.scrape_targets.register(mesh, move |mesh| {
-        let mesh = require_mesh(mesh.as_ref())?;
-        let view = mesh.view();
-        // Nothing else makes a member prove its service if it takes no requests and has no store.
-        let unproved = view.members.iter().filter(|one| one.state.is_live() && !one.is_identified);
-        mesh.request_handshakes(unproved.map(|one| one.id).take(MAX_HANDSHAKES));
-        Ok(scrape_targets(&view, &state.running().absent_targets))
+    handlers.members.register(mesh, |mesh, ()| async move {
+        let view = require_mesh(Option::as_ref(&mesh))?.proved_view().await;
+        Ok(member_list(&view, clock::now()))
+    });
+    handlers.scrape_targets.register(mesh, move |mesh, ()| {
+        let state = Arc::clone(&state);
+        async move {
+            let view = require_mesh(Option::as_ref(&mesh))?.proved_view().await;
+            Ok(scrape_targets(&view, &state.running().absent_targets))
+        }
     });
     handlers.keyring.register(mesh, |mesh| Ok(key_list(&require_mesh(mesh.as_ref())?.keys())));
     handlers.keyring_command.register(mesh, |mesh, (command, token)| async move {

@@ -126,8 +126,10 @@ impl Fake {
         handlers.status.register(self, |fake| Ok(fake.status()));
         handlers.config.register(self, |_| Ok(EffectiveConfig(json!({ "token": "***" }))));
         handlers.certificates.register(self, |_| Ok(Certificates::default()));
-        handlers.members.register(self, |fake| fake.meshed(MemberList::default()));
-        handlers.scrape_targets.register(self, |fake| fake.meshed(ScrapeTargets::default()));
+        handlers.members.register(self, |fake, ()| async move { fake.meshed(MemberList::default()) });
+        handlers
+            .scrape_targets
+            .register(self, |fake, ()| async move { fake.meshed(ScrapeTargets::default()) });
         handlers.keyring.register(self, |fake| fake.meshed(GossipKeyList::default()));
         handlers.services.register(self, |_| Ok(ServiceList::default()));
         handlers.routes.register(self, |_| Ok(RouteList::default()));

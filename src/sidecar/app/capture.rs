@@ -12,7 +12,7 @@ use std::{
 use tokio::sync::watch;
 
 use outrigger_directory::Publisher;
-use outrigger_membership::{Member, MembershipView};
+use outrigger_membership::MembershipView;
 use outrigger_net::{
     self as net,
     capture::{self, Applied, OutputFilter, REQUEST_FILE, Request, Scope},
@@ -20,7 +20,7 @@ use outrigger_net::{
 use outrigger_process::state::{CaptureState, Process, ProcessState};
 use outrigger_rt::{Phase, clock, files, run_blocking};
 use outrigger_snapshot::{SnapshotCell, listeners::CaptureScope};
-use outrigger_types::{ADDRESS_TAGS, ALT_ADDRESS, Mono};
+use outrigger_types::Mono;
 
 /// How long an address stays after its member has given it up. A floating address has no member for a moment.
 const KEPT_SECONDS: u64 = 60;
@@ -102,7 +102,7 @@ impl Follower {
     /// The addresses of all members, also of those that are down, and of the configured endpoints that have a sidecar.
     fn addresses(&self) -> BTreeSet<IpAddr> {
         let (view, snapshot) = (Arc::clone(&self.members.borrow()), self.cell.load());
-        let members = view.members.iter().chain(&view.restarting).flat_map(|member| addresses_of(member));
+        let members = view.members.iter().chain(&view.restarting).flat_map(|member| member.addresses());
         let sidecars = snapshot.passthrough.iter().flat_map(|known| known.sidecars.machines());
         let all = members.chain(sidecars).map(|ip| ip.to_canonical());
         all.filter(|ip| !ip.is_loopback() && !ip.is_unspecified()).collect()
@@ -131,16 +131,6 @@ impl Follower {
             },
         }
     }
-}
-
-fn addresses_of(member: &Member) -> Vec<IpAddr> {
-    let mut addresses = vec![member.address.ip()];
-    if let Some(facts) = &member.facts {
-        addresses.extend(facts.endpoint.map(|endpoint| endpoint.ip()));
-        let tags = ADDRESS_TAGS.into_iter().chain([ALT_ADDRESS]);
-        addresses.extend(tags.filter_map(|name| facts.tags.get(name)?.parse::<IpAddr>().ok()));
-    }
-    addresses
 }
 
 /// Adds the `known` addresses to `request`. The others that it has stay for `kept` seconds.

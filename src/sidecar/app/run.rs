@@ -455,7 +455,7 @@ async fn start_control(
     let resolver = Resolver::new().map_err(RunError::start("cannot read the DNS configuration"))?;
     let resolver = Arc::new(resolver);
     let (membership, store) = mesh::open(bundle, identity.cloned(), &resolver, process).await?;
-    let (directory, cell, publisher) = Directory::start(
+    let (mut directory, cell, publisher) = Directory::start(
         bundle.directory.clone(),
         bundle.telemetry.tracing(),
         Arc::clone(&process.registry),
@@ -465,6 +465,9 @@ async fn start_control(
         random::seeded(u64::MAX).u64(..),
     )
     .await;
+    if let Some(membership) = &membership {
+        directory.limit(membership.handle());
+    }
     let Process { registry, drain, tasks, .. } = process;
     tasks.spawn("directory", directory.run(drain.watch()));
     // Reads key files first, so that the first request can be verified.

@@ -1,16 +1,19 @@
 //! Sends callers to other instances, and brings them back. Closes no listener; `shutdown` does.
 
 use std::{
-    net::IpAddr,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
 use tokio::time::{sleep, timeout};
 
-use crate::{Lifecycle, mesh_link::Receipts, wait::within};
+use crate::{
+    Lifecycle,
+    mesh_link::{Receipts, as_client},
+    wait::within,
+};
 use outrigger_api::sidecar::DrainReport;
-use outrigger_membership::{Member, MemberId, Notice, Receipt, Usage};
+use outrigger_membership::{MemberId, Notice, Receipt, Usage};
 use outrigger_rt::{Phase, clock};
 use outrigger_types::Mono;
 
@@ -78,10 +81,10 @@ impl Lifecycle {
         since.after(self.state.running().bundle.shutdown.grace)
     }
 
-    /// Tells all members, since any of them may be about to call.
+    /// Tells the callers. A member that calls for the first time learns it from its identity check.
     pub(crate) async fn announce_drain(&self, notice: Notice) -> Receipts {
         match self.mesh.as_ref().filter(|_| self.state.running().inbound.is_some()) {
-            Some(mesh) => mesh.announce(mesh.live(), notice, |facts| facts.is_draining).await,
+            Some(mesh) => mesh.announce(mesh.callers(), notice, |facts| facts.is_draining).await,
             None => Receipts::new(),
         }
     }
@@ -121,7 +124,7 @@ impl Lifecycle {
             let Some(facts) = &member.facts else { continue };
             // Without mutual TLS, any member may have been the anonymous caller.
             let mut has_called = anonymous_callers && !facts.secured && receipts.contains_key(&member.id);
-            for caller in addresses(member).map(|address| (address, facts.service.to_string())) {
+            for caller in as_client(member) {
                 has_called |= callers.contains(&caller);
                 strangers.remove(&caller);
             }
@@ -156,12 +159,6 @@ impl Lifecycle {
         })
         .await
     }
-}
-
-/// The addresses that the connections of `member` may come from.
-fn addresses(member: &Member) -> impl Iterator<Item = IpAddr> {
-    let endpoint = member.facts.as_ref().and_then(|facts| facts.endpoint);
-    endpoint.into_iter().chain([member.address]).map(|address| address.ip().to_canonical())
 }
 
 /// Wait before the remaining callers are asked again; they may have found another instance.

@@ -1,11 +1,13 @@
-//! Obtains from the members the confirmation that their requests follow this sidecar's facts, and gives them the same.
+//! Obtains from the callers the confirmation that their requests follow this sidecar's facts, and gives them the same.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream};
 use tokio::{sync::watch, time::timeout};
 
-use outrigger_membership::{Facts, MemberId, Membership, MembershipView, Notice, Notifier, Receipt, Usage};
+use outrigger_membership::{
+    Facts, Member, MemberId, Membership, MembershipView, Notice, Notifier, Receipt, Usage,
+};
 use outrigger_process::{
     Members,
     state::{Process, ProcessState},
@@ -57,9 +59,18 @@ impl MeshLink {
         *self.applied_view.borrow() >= view.revision
     }
 
-    /// All live members, with this one, which may call itself.
-    pub(crate) fn live(&self) -> Vec<MemberId> {
-        self.view().members.iter().filter(|member| member.state.is_live()).map(|member| member.id).collect()
+    /// The live members that say that they call this service, or have called this instance; and this one.
+    pub(crate) fn callers(&self) -> Vec<MemberId> {
+        let (view, seen) = (self.view(), self.state.clients.identified());
+        let is_caller = |member: &&Arc<Member>| {
+            view.callers.binary_search(&member.id).is_ok() || as_client(member).any(|one| seen.contains(&one))
+        };
+        view.members
+            .iter()
+            .filter(|member| member.state.is_live())
+            .filter(is_caller)
+            .map(|member| member.id)
+            .collect()
     }
 
     /// Waits until the facts of this sidecar are `expected`, and brings them to `members`. Those that have not responded
@@ -115,6 +126,14 @@ impl MeshLink {
         };
         self.cell.load().clusters.iter().map(usage).max().unwrap_or(Usage::Unused)
     }
+}
+
+/// The addresses that the connections of `member` may come from, each with its service.
+pub(crate) fn as_client(member: &Member) -> impl Iterator<Item = (IpAddr, String)> {
+    member.facts.iter().flat_map(|facts| {
+        let addresses = facts.endpoint.into_iter().chain([member.address]);
+        addresses.map(|address| (address.ip().to_canonical(), facts.service.to_string()))
+    })
 }
 
 /// By then gossip has brought the facts to all members that work.

@@ -1,7 +1,7 @@
 //! The steps from bound listeners to readiness: mesh, rules, endpoints, application, callers. Each is taken once, so a
 //! sidecar that serves stays ready when seeds or the store go away.
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::{future::pending, time::Duration};
 
 use sd_notify::NotifyState;
 use tokio::time::sleep;
@@ -14,7 +14,7 @@ use crate::{
     wait::{POLL_INTERVAL, until, within},
 };
 use outrigger_diagnostics::status::health::services_without_endpoints;
-use outrigger_membership::{Facts, JoinState, Member, MemberState, Notice, Receipt};
+use outrigger_membership::{Facts, JoinState, Notice, Receipt};
 use outrigger_net::{self as net, SockDiag};
 use outrigger_rt::clock;
 use outrigger_store::{Store, StoreMode};
@@ -95,18 +95,19 @@ impl Lifecycle {
         notify(&[NotifyState::Ready, NotifyState::Status("serving")]);
     }
 
-    /// Tells all members that this instance takes requests, if it does. Returns those that have not confirmed it.
+    /// Tells the callers that this instance takes requests, if it does. Returns those that have not confirmed it.
     pub(crate) async fn invite_callers(&self) -> Vec<String> {
         let takes_requests = self.state.running().inbound.is_some() && self.state.opening.is_open();
         let Some(mesh) = self.mesh.as_ref().filter(|_| takes_requests) else { return Vec::new() };
         let (view, is_offered) =
             (mesh.view(), |facts: &Facts| facts.endpoint.is_some() && !facts.is_draining);
-        let receipts = mesh.announce(mesh.live(), Notice::Change, is_offered).await;
+        let callers = mesh.callers();
+        let receipts = mesh.announce(callers.clone(), Notice::Change, is_offered).await;
         if receipts.values().any(|receipt| *receipt == Receipt::Delivered) {
             sleep(UNCONFIRMED_DELAY).await;
         }
-        let live = view.members.iter().filter(|member| member.state.is_live());
-        let silent = live.filter(|member| !matches!(receipts.get(&member.id), Some(Receipt::Confirmed(_))));
+        let asked = callers.into_iter().filter_map(|id| view.member(id));
+        let silent = asked.filter(|member| !matches!(receipts.get(&member.id), Some(Receipt::Confirmed(_))));
         silent.filter_map(|member| Some(member.facts.as_ref()?.node.to_string())).collect()
     }
 
@@ -170,12 +171,8 @@ impl Lifecycle {
     }
 
     fn knows_endpoints(&self, mesh: &MeshLink) -> bool {
-        let is_pending = |member: &Arc<Member>| {
-            let has_endpoint = member.facts.as_ref().is_none_or(|facts| facts.endpoint.is_some());
-            member.state == MemberState::Alive && has_endpoint && !member.is_confirmed
-        };
         let view = mesh.view();
-        !view.members.iter().any(is_pending)
+        !view.awaits_proofs()
             && mesh.has_applied(&view)
             && services_without_endpoints(&self.cell.load()).is_empty()
     }

@@ -84,6 +84,12 @@ impl MemberCalls {
         self.mesh.as_ref().map(Handle::view).unwrap_or_default()
     }
 
+    /// The same, after the members that have not proved their identity were asked to. Cancel-safe.
+    pub async fn proved_view(&self) -> Arc<MembershipView> {
+        let Some(mesh) = &self.mesh else { return Arc::default() };
+        mesh.proved_view().await
+    }
+
     /// Whether the member with `facts` says that it uses the store of this sidecar.
     pub fn shares_store(&self, facts: &Facts) -> bool {
         match &self.etcd {
@@ -150,7 +156,9 @@ impl MemberCalls {
             let (body, queries) =
                 (envelope(member, (topic, question), self.token.as_ref(), limit), mesh.queries());
             let answer = Box::pin(queries.ask_as_known(member, topic, body, limit)).await;
-            Bytes::from(answer.map_err(|error| CallError::of_query(error, member))?)
+            Bytes::from(answer.map_err(|error| {
+                CallError::of_query(error, !member.is_identified && mesh.view().follows(member))
+            })?)
         };
         serde_json::from_slice(&answer).map_err(|error| CallError::Failed(error.to_string()))
     }
@@ -166,13 +174,13 @@ impl MemberCalls {
 }
 
 impl CallError {
-    fn of_query(error: QueryError, member: &Member) -> Self {
+    fn of_query(error: QueryError, lacks_proof: bool) -> Self {
         match error {
             QueryError::Refused(reason) if [UNKNOWN_TOPIC, UNKNOWN_QUESTION].contains(&&*reason) => {
                 Self::Unknown
             }
             QueryError::Certificate(TlsRefusal::Revoked | TlsRefusal::Expired) => Self::LockedOut,
-            QueryError::TimedOut | QueryError::Unreachable(_) if !member.is_identified => Self::Unverified,
+            QueryError::TimedOut | QueryError::Unreachable(_) if lacks_proof => Self::Unverified,
             error => Self::Failed(error.to_string()),
         }
     }

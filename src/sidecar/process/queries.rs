@@ -88,7 +88,7 @@ pub async fn ask_members<A: DeserializeOwned>(
     let ask = |member: Arc<Member>| {
         let body = envelope(&member, (topic, &question), token, deadline.since(clock::now()));
         async move {
-            let answer = queries.ask(member.id, topic, body, deadline.since(clock::now())).await;
+            let answer = queries.ask_as_known(&member, topic, body, deadline.since(clock::now())).await;
             let unreadable = |_| QueryError::Refused("its answer cannot be read".to_owned());
             (member, answer.and_then(|answer| serde_json::from_slice(&answer).map_err(unreadable)))
         }

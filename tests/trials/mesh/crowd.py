@@ -1,14 +1,15 @@
 """Many members join without a pause, with the defaults of `outrigger join`, on a machine that has too little CPU for that. The
 mesh must become whole, and declare no member dead. Then all are stopped for a while, and it must become whole again.
 
-    run.py crowd [--members 250] [--timed]      --timed checks the times, which needs a release binary and two idle cores"""
+    run.py crowd [--members 250] [--profile wan] [--timed]
+
+--timed checks the times, which needs a release binary and two idle cores"""
 
 import argparse
 import contextlib
 import os
 import re
 import signal
-import statistics
 import tempfile
 import time
 from pathlib import Path
@@ -16,7 +17,6 @@ from pathlib import Path
 from harness.checks import check, check_quietly
 from harness.hosts import ask
 from harness.joined import METRICS, START_SECONDS, Joined
-from harness.processes import cpu_seconds
 from harness.programs import echo_app
 
 JOIN_SECONDS, STOP_SECONDS, RETURN_SECONDS, REST_SECONDS = 120, 30, 60, 10
@@ -52,22 +52,10 @@ def check_logs(members: list[Joined], what: str) -> None:
     check(not deaths, f"  no member is declared dead {what}", f"{len(deaths)} lines, such as {deaths[:3]}")
 
 
-def private_megabytes(member: Joined) -> float:
-    return int(re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{member.child.pid}/status").read_text())[0]) * 1024 / 1e6
-
-
-def measure_rest(members: list[Joined]) -> None:
-    before = [cpu_seconds(member.child.pid) for member in members]
-    time.sleep(REST_SECONDS)
-    shares = [(cpu_seconds(member.child.pid) - start) / REST_SECONDS * 100 for member, start in zip(members, before, strict=True)]
-    print(f"measured: at rest, a member takes {statistics.mean(shares[1:]):.2f} % of a core and "
-          f"{statistics.median(map(private_megabytes, members)):.1f} MB of private memory; "
-          f"the server {shares[0]:.2f} % and {private_megabytes(members[0]):.1f} MB", flush=True)
-
-
-def crowd(folder: Path, count: int, is_timed: bool) -> None:
+def crowd(folder: Path, count: int, profile: str, is_timed: bool) -> None:
     with echo_app() as app, contextlib.ExitStack() as processes:
         members = [server := Joined(folder, "server", ["init"])]
+        server.use_profile(profile)
         server.start(processes)
         server.wait_until_it_runs()
         # Made before, because each takes half a second, in which the mesh could rest.
@@ -75,14 +63,14 @@ def crowd(folder: Path, count: int, is_timed: bool) -> None:
         began = time.monotonic()
         for number in range(1, count + 1):
             members.append(server.admit(f"m{number}", invitations[number // INSTANCES], app))
+            members[-1].use_profile(profile)
             members[-1].start(processes)
             if number % 50 == 0:
                 print(f"measured: {number} have started after {time.monotonic() - began:.0f} s, load {os.getloadavg()[0]:.0f}",
                       flush=True)
         took = seconds_until_whole(members, began)
-        check(took <= JOIN_SECONDS or not is_timed, f"{count} members join within {took:.0f} s")
+        check(took <= JOIN_SECONDS or not is_timed, f"{count} members join within {took:.1f} s")
         check_logs(members, "while they join")
-        measure_rest(members)
         for member in members:
             member.child.send_signal(signal.SIGSTOP)
         time.sleep(STOP_SECONDS)
@@ -99,10 +87,11 @@ def crowd(folder: Path, count: int, is_timed: bool) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--members", type=int, default=250)
+    parser.add_argument("--profile", default="lan")
     parser.add_argument("--timed", action="store_true")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        crowd(Path(folder), arguments.members, arguments.timed)
+        crowd(Path(folder), arguments.members, arguments.profile, arguments.timed)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ use std::{
 
 use tokio::time::{sleep, sleep_until};
 
-use super::Worker;
+use super::{Worker, first_call};
 use crate::upstream::sidecar_tunnel;
 use outrigger_net as net;
 use outrigger_rt::clock;
@@ -33,6 +33,7 @@ pub(crate) async fn wait_for(worker: &Worker, address: SocketAddr) -> Option<Soc
     let ask = async |stream| {
         let any = worker.mesh_tls.as_ref()?.mesh.any_member().ok()?;
         let answer = sidecar_tunnel::locate(stream, &any, ANSWER_TIMEOUT).await?;
+        first_call::wait_for_checks(worker, answer.1.ip()).await;
         own_address(answer, |ip, service| worker.snapshot.peek().has_sidecar(ip, service))
     };
     Box::pin(wait_while(&calls, address, || unassigned().is_some(), connect, ask)).await

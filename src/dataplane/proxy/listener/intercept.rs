@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     context::{
-        Worker,
+        Worker, first_call,
         intercepted::{CalledPort, Intercepted},
         new_service,
     },
@@ -193,6 +193,7 @@ async fn wait_for_service(
 /// Waits until it is known whether `destination` has a sidecar. Takes a few seconds at most, and mostly no time.
 pub(super) async fn wait_for_sidecars(worker: &Worker, destination: SocketAddr) {
     wait_for_members(worker).await;
+    first_call::wait_for_checks(worker, destination.ip()).await;
     let claims = worker
         .snapshot
         .peek()

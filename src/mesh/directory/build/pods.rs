@@ -68,8 +68,10 @@ fn machines(view: &MembershipView) -> Vec<SidecarListener> {
     found.retain(|(_, service, _)| !is_of_cluster(service));
     let taken: FxHashSet<IpAddr> = found.iter().map(|(listener, ..)| listener.ip()).collect();
     found.extend(members::claims(view).into_iter().filter(|(listener, ..)| !taken.contains(&listener.ip())));
-    // Gossip may be wrong about a death, and the calls must not turn to plaintext then.
-    for member in view.members.iter().filter(|one| one.state == MemberState::Dead && one.is_identified) {
+    // Gossip may be wrong about a death, or a member may not be checked yet. The calls must not be plaintext then.
+    let may_be_there =
+        |one: &&Arc<Member>| one.state == MemberState::Dead || (one.state.is_live() && !one.is_confirmed);
+    for member in view.members.iter().filter(may_be_there) {
         let Some(facts) = member.facts.as_deref().filter(|facts| facts.secured) else { continue };
         let ports: Option<Box<str>> = facts.tags.get(PORTS_TAG).map(Box::from);
         let listener = facts.endpoint.filter(|at| view.is_at(member, at.ip()) || !taken.contains(&at.ip()));

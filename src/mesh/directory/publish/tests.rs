@@ -441,7 +441,7 @@ async fn an_affinity_cookie_follows_its_member_and_one_by_address_stays_valid() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_many_proved_names_only_called_ones_are_built_until_they_are_gone_and_unused() {
+async fn of_many_names_only_called_ones_are_built_until_they_are_gone_and_unused() {
     let instance = |port: u16| member(port.into(), Routable::Yes, facts(&format!("S{port}"), port));
     let unproved = Member { is_identified: false, ..member(2000, Routable::No, facts("claimed", 2000)) };
     let mut mesh = Mesh::start(of_mesh("api"), (1..=1000).map(instance).chain([unproved]).collect()).await;
@@ -458,11 +458,9 @@ async fn of_many_proved_names_only_called_ones_are_built_until_they_are_gone_and
     mesh.directory.params = mesh.directory.names.configure(configured);
     mesh.directory.refresh_members();
     let names = mesh.cell.load().names.clone().unwrap();
-    assert_eq!((names.services.len(), mesh.cell.load().clusters.len()), (1000, 0));
+    assert_eq!((names.services.len(), mesh.cell.load().clusters.len()), (1001, 0));
     let next_routes = async |mesh: &mut Mesh| {
-        mesh.directory.params = mesh.directory.names.changed(&mesh.cell).await;
-        mesh.directory.discover();
-        mesh.directory.publish();
+        mesh.follow_calls().await;
         mesh.cell.load().built_routes().map(|route| route.name.to_string()).collect::<Vec<_>>()
     };
     for name in ["s1", "s2"] {
@@ -544,7 +542,7 @@ impl Mesh {
 
     /// Waits for the next first request or sweep that changes something.
     async fn follow_calls(&mut self) {
-        let params = self.directory.names.changed(&self.cell).await;
+        let params = self.directory.names.changed(&self.cell, &self.directory.discovery.view).await.unwrap();
         self.directory.build_called(params);
     }
 
@@ -647,4 +645,25 @@ async fn a_new_address_of_this_machine_retires_the_connections_from_the_old_one(
     mesh.now_has(vec![own(3), usual(1)]);
     assert!(before.endpoints[0].live.is_retired());
     assert!(!mesh.cluster().endpoints[0].live.is_retired());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_first_request_waits_for_the_checks_of_all_instances_but_not_long_for_a_silent_one() {
+    let unchecked = |port| Member { is_confirmed: false, routable: Routable::No, ..usual(port) };
+    for (checked, seconds) in [(2, 0), (1, 1), (0, 4)] {
+        let mut mesh = Mesh::start(of_mesh("own"), vec![unchecked(1), unchecked(2)]).await;
+        mesh.configure(["own", "api"].iter(), vec![route("own", "own"), route("shared", "api")]);
+        mesh.directory.names.routes.sender.try_send("shared".into()).unwrap();
+        mesh.directory.follow_inputs().await;
+        assert_eq!(mesh.built(), ["own", "own"]);
+        assert_eq!(mesh.directory.awaited_services(), ["api".into()].into());
+
+        let began = tokio::time::Instant::now();
+        mesh.now_has(
+            (1..=2).map(|port| if port <= checked { usual(port) } else { unchecked(port) }).collect(),
+        );
+        mesh.follow_calls().await;
+        assert_eq!(began.elapsed().as_secs(), seconds);
+        assert_eq!(mesh.cell.load().cluster("api").unwrap().endpoints.len(), usize::from(checked));
+    }
 }

@@ -38,13 +38,18 @@ pub fn with_addresses(tags: Tags, addresses: &[IpAddr]) -> Tags {
     let mut all: Vec<_> = tags.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     for (name, address) in ADDRESS_TAGS.into_iter().filter(|name| tags.get(name).is_none()).zip(addresses) {
         all.push((name.to_owned(), address.to_string()));
-        let bytes: usize = all.iter().map(|(name, value)| name.len() + value.len()).sum();
-        if all.len() > MAX_TAGS || bytes > MAX_TAG_BYTES + 3 * MAX_NAME {
+        if !fits(&all) {
             all.pop();
             break;
         }
     }
     Tags::new(all)
+}
+
+/// Whether a member may announce all of `tags`.
+pub(super) fn fits(tags: &[(String, String)]) -> bool {
+    let bytes: usize = tags.iter().map(|(name, value)| name.len() + value.len()).sum();
+    tags.len() <= MAX_TAGS && bytes <= MAX_TAG_BYTES + 3 * MAX_NAME
 }
 
 #[cfg(test)]

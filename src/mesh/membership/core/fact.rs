@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
-use outrigger_types::Tags;
+use outrigger_types::{TRUST_TAG, Tags};
 
 /// Maximum length of a node name, a service name, and the name or value of a tag, in bytes.
 pub const MAX_NAME: usize = 64;
@@ -54,6 +54,11 @@ pub struct Facts {
 }
 
 impl Facts {
+    /// Whether the member says that it serves the store or the certificate authority.
+    pub fn is_server(&self) -> bool {
+        self.store.is_some_and(|role| role.is_server) || self.tags.get(TRUST_TAG).is_some()
+    }
+
     /// Whether the member runs release 0.4 or an earlier one, which keep no record of trust.
     pub fn is_of_release_0_4(&self) -> bool {
         ["0.1.", "0.2.", "0.3.", "0.4."].iter().any(|release| self.version.starts_with(release))

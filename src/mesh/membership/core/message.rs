@@ -57,6 +57,8 @@ pub enum SyncRequest {
     Remove(Removal, RemovalStep),
     /// Compares the client with the server, which may have the same ID.
     Twin(Twin),
+    /// Asks a server to connect this connection to the member with this gossip address. Unknown to releases up to 0.4.
+    Relay(SocketAddr),
 }
 
 impl SyncRequest {
@@ -72,7 +74,8 @@ impl SyncRequest {
             | Self::Query { .. }
             | Self::SignedKeyring(_)
             | Self::Remove(..)
-            | Self::Twin(_) => None,
+            | Self::Twin(_)
+            | Self::Relay(_) => None,
         }
     }
 }

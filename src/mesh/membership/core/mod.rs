@@ -2,11 +2,14 @@
 
 pub mod announced_tags;
 pub mod broadcast;
+pub mod calls_tag;
 pub mod encryption;
 pub mod fact;
 pub mod lifeguard;
 pub mod machine;
+mod member_id;
 pub mod message;
+pub mod needs;
 pub mod packet;
 mod proof;
 pub mod removal;

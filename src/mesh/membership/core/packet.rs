@@ -165,6 +165,30 @@ pub fn trust_digest(packet: &[u8]) -> Option<u64> {
 /// No SWIM message, then a kind that no variant of [`Item`] may ever get.
 const TRUST_DIGEST: [u8; 3] = [0, 0, 127];
 
+/// The two ways of a packet through a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hop {
+    /// The ID is that of the receiver.
+    ToServer = 126,
+    /// The ID is that of the sender.
+    FromServer = 125,
+}
+
+/// What [`wrap`] adds to a packet.
+pub const WRAPPING: usize = 11;
+
+/// Wraps `packet` for a hop. [`decode`] finds no item in the result.
+#[must_use]
+pub fn wrap(hop: Hop, id: MemberId, packet: &[u8]) -> Vec<u8> {
+    [&[0, 0, hop as u8], &id.0.to_be_bytes()[..], packet].concat()
+}
+
+/// Reads a packet of [`wrap`].
+pub fn unwrap(hop: Hop, packet: &[u8]) -> Option<(MemberId, &[u8])> {
+    let (id, inner) = packet.strip_prefix(&[0, 0, hop as u8])?.split_first_chunk()?;
+    Some((MemberId(u64::from_be_bytes(*id)), inner))
+}
+
 /// State of a member in a state exchange.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberDigest {

@@ -3,7 +3,11 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use super::{fact::Facts, packet::FactRecord};
+use super::{
+    calls_tag::{CALLS_TAG, without_calls},
+    fact::Facts,
+    packet::FactRecord,
+};
 use outrigger_types::Mono;
 
 /// The holder of a certificate for the service in `facts` has presented them.
@@ -18,7 +22,7 @@ pub(super) struct Proof {
     pub(super) since: Mono,
     /// When it last answered.
     pub(super) at: Mono,
-    /// Whether it has failed to answer since. Gossip is then believed.
+    /// Whether it has failed to answer since, or was not worth asking. Gossip is then believed.
     pub(super) is_silent: bool,
     /// Whether one of its connections since [`Self::since`] had the IP address of [`Self::address`] at its end.
     pub(super) is_located: bool,
@@ -29,7 +33,7 @@ pub(super) struct Proof {
 impl Proof {
     pub(super) fn new(address: SocketAddr, record: &FactRecord, now: Mono) -> Self {
         let FactRecord { generation, sequence, has_left, .. } = *record;
-        let facts = Arc::new(record.facts.clone());
+        let facts = Arc::new(without_calls(&record.facts));
         Self {
             address,
             generation,
@@ -79,7 +83,8 @@ impl Proof {
         } = &record.facts;
         let own = &*self.facts;
         !record.has_left
-            && (node, service, version, tags) == (&own.node, &own.service, &own.version, &own.tags)
+            && (node, service, version) == (&own.node, &own.service, &own.version)
+            && tags.iter().filter(|(name, _)| *name != CALLS_TAG).eq(own.tags.iter())
             && (*endpoint, *speaks, *secured, *weight) == (own.endpoint, own.speaks, own.secured, own.weight)
             && (*health, *is_draining, *store) == (own.health, own.is_draining, own.store)
     }

@@ -11,7 +11,9 @@ use std::{
 use rustc_hash::FxHashMap;
 
 use super::{
+    calls_tag::{may_call, without_calls},
     fact::Facts,
+    needs::Needs,
     packet::{FactRecord, MAX_MEMBERS},
     proof::Proof,
     view::{MASS_LOSS_WINDOW, Member, MemberId, MemberState, MembershipView, Routable},
@@ -58,6 +60,8 @@ impl Penalty {
 pub struct Roster {
     own: MemberId,
     needs_proof: bool,
+    /// Whom this node follows; `None` for all members.
+    needs: Option<Arc<Needs>>,
     statuses: FxHashMap<MemberId, MemberStatus>,
     records: FxHashMap<MemberId, FactRecord>,
     /// The facts in `records`, shared with each view.
@@ -86,6 +90,30 @@ impl Roster {
         Self { own, needs_proof, ..Self::default() }
     }
 
+    /// Follows the members of `needs`, or all.
+    pub fn follow(&mut self, needs: Option<Arc<Needs>>) {
+        self.needs = needs;
+        for id in self.statuses.keys().copied().collect::<Vec<_>>() {
+            self.review(id);
+        }
+    }
+
+    /// Whether this node follows a member. Gossip cannot end that by giving it another service.
+    pub fn follows(&self, id: MemberId) -> bool {
+        self.needs.as_ref().is_none_or(|needs| {
+            self.records.get(&id).is_some_and(|record| needs.includes(id, &record.facts))
+                || self.proofs.get(&id).is_some_and(|proof| needs.includes(id, &proof.facts))
+        })
+    }
+
+    /// Believes gossip about the members that this node has met, but does not follow. Returns whether that changes anything.
+    pub fn trust_gossip_about_others(&mut self) -> bool {
+        let is_outdated = |id: &MemberId| self.contradicted_proof(*id).is_some() && !self.follows(*id);
+        let outdated: Vec<MemberId> = self.unsettled.iter().copied().filter(is_outdated).collect();
+        outdated.iter().for_each(|id| self.mark_silent(*id));
+        !outdated.is_empty()
+    }
+
     /// The state of a member.
     pub fn status_of(&self, id: MemberId) -> Option<&MemberStatus> {
         self.statuses.get(&id)
@@ -112,7 +140,7 @@ impl Roster {
             if before.is_none_or(|before| before.facts.node != record.facts.node) {
                 self.named_at.insert(record.id, self.last_packet);
             }
-            self.shared_facts.insert(record.id, Arc::new(record.facts.clone()));
+            self.shared_facts.insert(record.id, Arc::new(without_calls(&record.facts)));
             self.review(record.id);
         }
         is_new
@@ -145,6 +173,7 @@ impl Roster {
         }
         let is_suspect = self.statuses.get(&id).is_some_and(|status| status.state == MemberState::Suspect);
         if is_suspect
+            || self.contradicted_proof(id).is_some()
             || self.doubt(id, Mono::ZERO, Duration::MAX).is_some()
             || self.lack_of_proof(id).is_some()
         {
@@ -291,17 +320,7 @@ impl Roster {
                 && now.since(status.since) >= ask_after;
             is_suspect || self.contradicted_proof(id).is_some()
         };
-        is_doubted.then_some(proof.address)
-    }
-
-    /// Whether no request depends on what a doubted member will answer, or only those that it is going to ask for by itself:
-    /// it is no server, and has either proved no endpoint or is believed anyway. It may be suspected, as a busy newcomer often is.
-    pub fn can_wait_for(&self, id: MemberId) -> bool {
-        let is_live = self.statuses.get(&id).is_some_and(|status| status.state.is_live());
-        let is_server = |record: &FactRecord| record.facts.store.is_some_and(|role| role.is_server);
-        is_live
-            && !self.records.get(&id).is_some_and(is_server)
-            && self.standing_proof(id).is_none_or(|proof| proof.facts.endpoint.is_none())
+        (is_doubted && self.follows(id)).then_some(proof.address)
     }
 
     /// The state of a member, unless only gossip says that it has ended or moved.
@@ -354,7 +373,7 @@ impl Roster {
         })
     }
 
-    /// Live members that accept requests or store RPCs, but have not proved their identity or their role as a server; and
+    /// Followed live members that accept requests or store RPCs, but have not proved their identity or their role as a server; and
     /// those that have not proved their address.
     pub fn unconfirmed(&self) -> impl Iterator<Item = (MemberId, SocketAddr)> {
         self.unsettled.iter().filter_map(|id| Some((*id, self.lack_of_proof(*id)?)))
@@ -366,13 +385,12 @@ impl Roster {
             && (((facts.endpoint.is_some() || facts.store.is_some()) && !self.is_confirmed(id))
                 || self.outdated_server_proof(id).is_some()
                 || self.is_unlocated(id));
-        needs_check.then_some(status.address)
+        (needs_check && self.follows(id)).then_some(status.address)
     }
 
-    /// The servers of the store that have proved their identity and are not suspected, sorted.
+    /// The servers that have proved their identity and are not suspected, sorted.
     pub fn live_servers(&self) -> Vec<(MemberId, MemberStatus)> {
-        let servers =
-            self.records.values().filter(|record| record.facts.store.is_some_and(|role| role.is_server));
+        let servers = self.records.values().filter(|record| record.facts.is_server());
         let mut found: Vec<_> =
             servers.filter_map(|record| Some((record.id, *self.statuses.get(&record.id)?))).collect();
         found.retain(|(id, status)| status.state == MemberState::Alive && self.is_identified(*id));
@@ -487,15 +505,24 @@ impl Roster {
             member(id, &status, self.believed_facts(id), self.routable(id, &status, now))
         }));
         let is_mostly_silent = |lost: &BTreeSet<MemberId>| {
-            2 * lost.iter().filter(|id| self.standing_proof(**id).is_none()).count() > lost.len()
+            let asked = || lost.iter().filter(|id| self.follows(**id));
+            let answering = asked().filter(|id| self.standing_proof(**id).is_some()).count();
+            answering == 0 || 2 * answering < asked().count()
         };
-        members.push(member(self.own, own, Some(Arc::new(record.facts.clone())), own_routable));
+        members.push(member(self.own, own, Some(Arc::new(without_calls(&record.facts))), own_routable));
         members.sort_unstable_by_key(|member| member.id);
         let unlocated = self.proofs.iter().filter(|(_, proof)| self.needs_proof && !proof.is_located);
         let mut unlocated: Vec<MemberId> = unlocated.map(|(id, _)| *id).collect();
         unlocated.sort_unstable();
+        let is_caller = |member: &&Arc<Member>| {
+            let said = self.records.get(&member.id);
+            member.state.is_live()
+                && said.is_none_or(|said| may_call(&said.facts.tags, &record.facts.service))
+        };
         MembershipView {
             own: Some(self.own),
+            needs: self.needs.clone(),
+            callers: members.iter().filter(is_caller).map(|member| member.id).collect(),
             members,
             unlocated,
             left_earlier: Arc::clone(&self.left_earlier),

@@ -45,9 +45,6 @@ pub const MAX_SWIM: usize = 1000;
 
 const ASK_SUSPECT_AFTER: Duration = Duration::from_millis(500);
 pub(super) const LARGE_MESH: usize = 32;
-/// For each member, and for all together.
-const VISIT_TIME: Duration = Duration::from_millis(10);
-const MAX_VISIT_TIME: Duration = Duration::from_secs(5);
 
 /// The settings for [`Profile::Lan`].
 impl Default for Tuning {
@@ -119,15 +116,9 @@ impl Tuning {
     }
 
     /// A member that is suspected for this long is asked, so that its silence is known when it is declared dead. That is as
-    /// late as possible, because all members ask, and most false suspicions end sooner.
+    /// late as possible, because all its callers ask, and most false suspicions end sooner.
     pub fn ask_suspect_after(&self, members: usize) -> Duration {
         ASK_SUSPECT_AFTER + self.min_suspicion(members).saturating_sub(self.min_suspicion(1))
-    }
-
-    /// How long a member waits for one that will connect to all `members` by itself. In a small mesh, a second connection costs
-    /// less than the wait.
-    pub fn visit_time(&self, members: usize) -> Duration {
-        if members < LARGE_MESH { Duration::ZERO } else { (VISIT_TIME * members as u32).min(MAX_VISIT_TIME) }
     }
 
     /// Number of confirmations after which the minimum applies, limited to what `members` allow.

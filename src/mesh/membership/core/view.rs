@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
@@ -10,31 +9,9 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::fact::Facts;
-use outrigger_types::{CERTIFICATE_TAG, Mono, text_enum};
-
-/// ID of a node, for the lifetime of its data directory. Chosen at random.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct MemberId(#[serde(with = "fixed")] pub u64);
-
-/// Encoded as eight bytes: a random number would be longer in a variable-length encoding.
-mod fixed {
-    use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
-        number.to_be_bytes().serialize(serializer)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-        <[u8; 8]>::deserialize(deserializer).map(u64::from_be_bytes)
-    }
-}
-
-impl fmt::Display for MemberId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
-    }
-}
+pub use super::member_id::MemberId;
+use super::{fact::Facts, needs::Needs};
+use outrigger_types::{ADDRESS_TAGS, ALT_ADDRESS, CERTIFICATE_TAG, Mono, text_enum};
 
 text_enum! {
     /// State of a member. Its name is for display and for metric labels.
@@ -101,6 +78,19 @@ pub struct Member {
     pub round_trip: Option<Duration>,
 }
 
+impl Member {
+    /// All IP addresses that it announces, perhaps more than once.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let further = self.facts.iter().flat_map(|facts| {
+            let tags =
+                facts.tags.iter().filter(|(name, _)| *name == ALT_ADDRESS || ADDRESS_TAGS.contains(name));
+            tags.filter_map(|(_, value)| value.parse().ok())
+                .chain(facts.endpoint.map(|endpoint| endpoint.ip()))
+        });
+        further.chain([self.address.ip()])
+    }
+}
+
 /// How far a node has come with joining its mesh.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum JoinState {
@@ -145,6 +135,14 @@ pub struct MembershipView {
     /// Members that have proved their service, but only on connections with another IP address than their gossip address
     /// has. Sorted; empty without mTLS.
     pub unlocated: Vec<MemberId>,
+    /// Whom this node follows; `None` for all members.
+    pub needs: Option<Arc<Needs>>,
+    /// Members whose last identity check has failed, sorted.
+    pub failed_checks: Vec<MemberId>,
+    /// Live members that may call the service of this node, sorted.
+    pub callers: Vec<MemberId>,
+    /// Members whose answer to the last probe came only through another member, sorted.
+    pub relayed: Vec<MemberId>,
     /// Local health score of this node: 0 is healthy, at most 7. Scales the intervals and timeouts of its probes,
     /// and so delays its suspicions.
     pub health_score: u8,
@@ -215,6 +213,10 @@ impl MembershipView {
         Self {
             members: Vec::new(),
             unlocated: self.unlocated.clone(),
+            needs: self.needs.clone(),
+            failed_checks: self.failed_checks.clone(),
+            callers: self.callers.clone(),
+            relayed: self.relayed.clone(),
             gone_addresses: self.gone_addresses.clone(),
             join_problem: self.join_problem.clone(),
             stranding: self.stranding.clone(),
@@ -254,6 +256,33 @@ impl MembershipView {
     /// machine.
     pub fn is_at(&self, member: &Member, ip: IpAddr) -> bool {
         member.is_identified && member.address.ip() == ip && self.unlocated.binary_search(&member.id).is_err()
+    }
+
+    /// Whether this node is a server.
+    pub fn is_server(&self) -> bool {
+        self.own.and_then(|own| self.member(own)?.facts.as_ref()).is_some_and(|facts| facts.is_server())
+    }
+
+    /// Whether this node proves the identity of `member` by itself, and checks what gossip says about it.
+    pub fn follows(&self, member: &Member) -> bool {
+        let known = self.needs.as_ref().zip(member.facts.as_ref());
+        known.is_none_or(|(needs, facts)| needs.includes(member.id, facts))
+    }
+
+    /// Whether `member` is not proved, but nothing says that a check would fail now.
+    pub fn is_unchecked(&self, member: &Member) -> bool {
+        let has_failed = self.failed_checks.binary_search(&member.id).is_ok() && self.follows(member);
+        member.state.is_live() && !member.is_confirmed && !has_failed
+    }
+
+    /// Whether `member` is [unchecked](Self::is_unchecked), and may offer an endpoint.
+    pub fn is_unchecked_instance(&self, member: &Member) -> bool {
+        self.is_unchecked(member) && member.facts.as_ref().is_none_or(|facts| facts.endpoint.is_some())
+    }
+
+    /// Whether checks are under way that may bring endpoints.
+    pub fn awaits_proofs(&self) -> bool {
+        self.members.iter().any(|member| self.is_unchecked_instance(member) && self.follows(member))
     }
 
     /// Number of members in `state`.

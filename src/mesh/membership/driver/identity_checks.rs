@@ -1,23 +1,26 @@
-//! Connections on which a member describes itself with its certificate: to members that have not proved their identity, to
-//! those about which gossip says something new, and to those that no longer know this node.
+//! Connections on which a member describes itself with its certificate: to followed members that have not proved their
+//! identity or about which gossip says something new, to those that somebody asks for, and to those that miss a probe.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     future::Future,
     net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 
 use super::{
     Driver,
     peer_sync::{NextAttempt, PeerResponse, TaskResult, call_member},
 };
 use crate::{
-    MemberId,
-    connection::{CallError, MemberInfo, SESSION_TIMEOUT, SyncRequest},
+    MemberId, Needs,
+    connection::{CallError, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncRequest},
     core::tuning::Tuning,
     event_log,
 };
@@ -27,22 +30,23 @@ use outrigger_types::{Backoff, CollectMap as _, Mono};
 
 /// The checks that run, and when the next ones may begin.
 pub(super) struct IdentityChecks {
-    verify_backoffs: BTreeMap<MemberId, NextAttempt>,
+    /// The members whose last check has failed, with their generations.
+    verify_backoffs: BTreeMap<MemberId, (NextAttempt, u64)>,
     verifying: BTreeSet<MemberId>,
     ask_backoffs: BTreeMap<MemberId, NextAttempt>,
     asking: BTreeSet<MemberId>,
     tuning: Tuning,
     rng: fastrand::Rng,
-    /// Members that do not know this node.
-    pending_handshakes: Arc<Mutex<BTreeSet<MemberId>>>,
-    /// Those of them to which it has connected recently.
-    last_handshake: BTreeMap<MemberId, Mono>,
-    /// When a node that hears nobody may ask again for the reason.
-    next_inquiry: Mono,
+    /// Members that get one check, whether they are followed or not.
+    pub(super) requested: watch::Sender<BTreeSet<MemberId>>,
+    /// Those of them to which this node has connected recently.
+    last_requested: BTreeMap<MemberId, Mono>,
+    /// Whether somebody waits for the checks that run.
+    pub(super) are_awaited: bool,
 }
 
 impl IdentityChecks {
-    pub(super) fn new(tuning: &Tuning, pending_handshakes: Arc<Mutex<BTreeSet<MemberId>>>) -> Self {
+    pub(super) fn new(tuning: &Tuning, requested: watch::Sender<BTreeSet<MemberId>>) -> Self {
         Self {
             verify_backoffs: BTreeMap::new(),
             verifying: BTreeSet::new(),
@@ -50,14 +54,32 @@ impl IdentityChecks {
             asking: BTreeSet::new(),
             tuning: tuning.clone(),
             rng: random::seeded(0),
-            pending_handshakes,
-            last_handshake: BTreeMap::new(),
-            next_inquiry: Mono::ZERO,
+            requested,
+            last_requested: BTreeMap::new(),
+            are_awaited: false,
         }
+    }
+
+    pub(super) fn failed(&self) -> Vec<MemberId> {
+        self.verify_backoffs.keys().copied().collect()
     }
 }
 
 impl Driver {
+    /// Follows the members of `needs`, or all.
+    pub(super) fn follow(&mut self, mut needs: Option<Needs>) {
+        let own = &self.machine.own_record().facts;
+        // With the certificate of another node, this may be a copy of it. The two only notice that when they meet.
+        let holder = self.connector.mesh.as_ref().and_then(|mesh| mesh.material().leaf.info.node.clone());
+        if let Some(needs) = needs.as_mut().filter(|_| holder.is_some_and(|node| *node.as_str() != *own.node))
+        {
+            needs.partners.insert(Arc::clone(&own.service));
+        }
+        // Nobody has repeated the checks of the others.
+        self.checks.verify_backoffs.retain(|id, _| self.machine.roster.follows(*id));
+        self.machine.roster.follow(needs.map(Arc::new));
+    }
+
     /// Asks the members themselves before gossip about them is believed.
     pub(super) fn ask_doubted_members(&mut self, now: Mono) {
         let (members, slowdown) = (self.machine.num_peers() + 1, self.machine.slowdown());
@@ -66,12 +88,9 @@ impl Driver {
             self.machine.roster.doubted(now, ask_after).collect_map();
         self.checks.ask_backoffs.retain(|id, _| doubted.contains_key(id));
         for (id, address) in doubted {
-            let can_wait = self.machine.roster.can_wait_for(id);
-            let first = self.first_attempt(can_wait, now);
             let IdentityChecks { ask_backoffs, asking, tuning, rng, .. } = &mut self.checks;
-            let next = ask_backoffs.entry(id).or_insert(first);
-            let is_due = next.at <= now || (next.failures == 0 && !can_wait);
-            if !is_due || asking.len() >= MAX_ASKED / slowdown as usize || !asking.insert(id) {
+            let next = ask_backoffs.entry(id).or_insert(NextAttempt { at: now, failures: 0 });
+            if next.at > now || asking.len() >= MAX_ASKED / slowdown as usize || !asking.insert(id) {
                 continue;
             }
             let (limit, mut rng) = (tuning.ask_timeout() * slowdown, rng.fork());
@@ -81,7 +100,7 @@ impl Driver {
                 let mut failures = 0;
                 loop {
                     match call_member(&connector, address, &request, None, &keyring, limit).await {
-                        // All members ask at once, and it closes the connections that are above its limit.
+                        // All its callers ask at once, and it closes the connections that are above its limit.
                         Err(CallError::Closed | CallError::Io(_)) => {}
                         outcome => return outcome,
                     }
@@ -94,15 +113,6 @@ impl Driver {
                 TaskResult::Asked { id, outcome: Box::new(outcome) }
             });
         }
-    }
-
-    /// A member that starts connects to all others, and again when it takes requests. If they all connected to it as well, it
-    /// would close most of their connections. So those that `can_wait` do, and not all for the same time.
-    fn first_attempt(&mut self, can_wait: bool, now: Mono) -> NextAttempt {
-        let time = self.checks.tuning.visit_time(self.machine.num_peers() + 1) * self.machine.slowdown();
-        let wait =
-            if can_wait { time.mul_f64(1.0 + VISIT_SPREAD * self.checks.rng.f64()) } else { Duration::ZERO };
-        NextAttempt { at: now.after(wait), failures: 0 }
     }
 
     pub(super) fn on_asked(&mut self, id: MemberId, outcome: Result<PeerResponse, CallError>) {
@@ -119,30 +129,45 @@ impl Driver {
         self.dirty = true;
         let (now, before) = (clock::now(), self.checks.ask_backoffs.get(&id).map_or(0, |next| next.failures));
         let pause = ASK_BACKOFF.jittered(before, 0.75..1.25, self.checks.rng.f64()) * self.machine.slowdown();
-        let at = self.first_attempt(self.machine.roster.can_wait_for(id), now).at.after(pause);
-        let next = NextAttempt { at, failures: before.saturating_add(1) };
+        let next = NextAttempt { at: now.after(pause), failures: before.saturating_add(1) };
         self.checks.ask_backoffs.insert(id, next);
         // Also forgets that pause, if no doubt remains.
         self.ask_doubted_members(now);
     }
 
+    /// Begins the checks that are due: those of followed members first, since requests may wait for them.
     pub(super) fn verify_members(&mut self, now: Mono) {
-        let unconfirmed: BTreeMap<MemberId, SocketAddr> = self.machine.roster.unconfirmed().collect_map();
-        self.checks.verify_backoffs.retain(|id, next| next.failures > 0 || unconfirmed.contains_key(id));
-        let most = (MAX_VERIFICATIONS / self.machine.slowdown() as usize).max(2);
-        let own = &self.machine.own_record().facts;
-        // Others have no reason to connect to a member that offers nothing.
-        let since = self.peer_sync.synced_at.filter(|_| own.endpoint.is_some() || own.store.is_some());
-        for (id, address) in unconfirmed {
-            let roster = &self.machine.roster;
-            let is_newer = since.zip(roster.status_of(id)).is_some_and(|(own, other)| other.since > own);
-            let first = self.first_attempt(is_newer && roster.can_wait_for(id), now);
-            let is_due = self.checks.verify_backoffs.entry(id).or_insert(first).at <= now;
-            if !is_due || self.checks.verifying.len() >= most || self.checks.verifying.contains(&id) {
-                continue;
+        let (roster, checks) = (&self.machine.roster, &mut self.checks);
+        checks.verify_backoffs.retain(|id, (_, generation)| {
+            roster.status_of(*id).is_some_and(|status| status.generation == *generation)
+        });
+        checks.last_requested.retain(|_, at| now.since(*at) < REQUEST_INTERVAL);
+        let mut due = Vec::new();
+        for (id, address) in roster.unconfirmed() {
+            let is_due = checks.verify_backoffs.get(&id).is_none_or(|(next, _)| next.at <= now);
+            if is_due && checks.verifying.len() < MAX_VERIFICATIONS && checks.verifying.insert(id) {
+                due.push((id, address, &self.connector));
             }
-            let handshake = self.handshake(address);
-            self.checks.verifying.insert(id);
+        }
+        checks.requested.send_if_modified(|requested| {
+            while checks.verifying.len() < MAX_VERIFICATIONS / 2
+                && let Some(id) = requested.pop_first()
+            {
+                let status = roster.status_of(id).filter(|_| !checks.last_requested.contains_key(&id));
+                if let Some(status) = status
+                    && checks.verifying.insert(id)
+                {
+                    checks.last_requested.insert(id, now);
+                    due.push((id, status.address, &self.far_connector));
+                }
+            }
+            false
+        });
+        if checks.verifying.is_empty() && std::mem::take(&mut checks.are_awaited) {
+            self.published_at = Mono::ZERO;
+        }
+        for (id, address, connector) in due {
+            let handshake = self.handshake(connector, address, SESSION_TIMEOUT);
             self.peer_sync
                 .tasks
                 .spawn(async move { TaskResult::Handshake { id, outcome: Box::new(handshake.await) } });
@@ -152,36 +177,35 @@ impl Driver {
     /// Exchanges descriptions with the member at `address`.
     fn handshake(
         &self,
+        connector: &MemberConnector,
         address: SocketAddr,
+        limit: Duration,
     ) -> impl Future<Output = Result<PeerResponse, CallError>> + Send + use<> {
         let request = SyncRequest::Hello(self.machine.own_info());
-        let (connector, keyring) = (self.connector.clone(), self.keyring.clone());
-        async move { call_member(&connector, address, &request, None, &keyring, SESSION_TIMEOUT).await }
+        let (connector, keyring) = (connector.clone(), self.keyring.clone());
+        async move { call_member(&connector, address, &request, None, &keyring, limit).await }
     }
 
-    /// Connects to members that do not know this node, which happens when all members that had verified it were
-    /// restarted at once; and to the servers of the store if none of them responds.
-    pub(super) fn start_handshakes(&mut self) {
-        let now = clock::now();
-        self.checks.last_handshake.retain(|_, at| now.since(*at) < HANDSHAKE_INTERVAL);
-        let pending_handshakes = std::mem::take(
-            &mut *self.checks.pending_handshakes.lock().unwrap_or_else(PoisonError::into_inner),
-        );
-        for id in pending_handshakes {
-            let is_recent = self.checks.last_handshake.contains_key(&id);
-            let Some(member) = self.machine.roster.status_of(id).filter(|_| !is_recent) else { continue };
-            self.checks.last_handshake.insert(id, now);
-            let handshake = self.handshake(member.address);
-            self.peer_sync.tasks.spawn(async move {
-                match handshake.await {
-                    Ok(response) => TaskResult::Handshake { id, outcome: Box::new(Ok(response)) },
-                    // The next rejected call adds the member again.
-                    Err(_) => TaskResult::Nothing,
-                }
-            });
+    /// Repeats the probe of `id` over TCP.
+    pub(super) fn probe_over_tcp(&mut self, id: MemberId) {
+        let Some(status) = self.machine.roster.status_of(id) else { return };
+        // Otherwise each probe of a dead member would cost a server a handshake.
+        let may_be_blocked = self.machine.is_behind_firewall() || self.hears_nobody(clock::now());
+        let connector = if may_be_blocked { &self.far_connector } else { &self.connector };
+        let limit = self.checks.tuning.ask_timeout() * self.machine.slowdown();
+        let handshake = self.handshake(connector, status.address, limit);
+        self.peer_sync
+            .tasks
+            .spawn(async move { TaskResult::Probed { id, outcome: Box::new(handshake.await) } });
+    }
+
+    pub(super) fn on_probed(&mut self, id: MemberId, outcome: Result<PeerResponse, CallError>) {
+        let response = outcome.inspect_err(|error| self.learn_from_refusal(error));
+        if response
+            .is_ok_and(|response| response.info.seen.id == id && self.process_response(response).is_ok())
+        {
+            self.machine.record_tcp_answer(id, clock::now());
         }
-        self.reconnect_servers(now);
-        self.inquire_about_silence(now);
     }
 
     /// Whether no packet has arrived that this node can read, although several probes should have been answered.
@@ -196,19 +220,6 @@ impl Driver {
         let longest_pause = tuning.probe_period * SILENT_PROBES * tuning.max_health_score.into();
         let has_company = self.heard_in_partition && self.machine.num_peers() > 0;
         self.hears_nobody(now) && !(has_company && now.since(self.heard_at) < longest_pause)
-    }
-
-    /// Connects to a member if this node hears nobody. Only a rejected connection can tell it the reason.
-    fn inquire_about_silence(&mut self, now: Mono) {
-        if !self.hears_nobody(now) || now < self.checks.next_inquiry {
-            return;
-        }
-        self.checks.next_inquiry = now.after(self.checks.tuning.probe_period * 2 * self.machine.slowdown());
-        let Some((_, address)) = self.machine.random_peer() else { return };
-        let handshake = self.handshake(address);
-        self.peer_sync.tasks.spawn(async move {
-            handshake.await.err().map_or(TaskResult::Nothing, |error| TaskResult::TurnedAway(Box::new(error)))
-        });
     }
 
     pub(super) fn on_handshake(&mut self, id: MemberId, outcome: Result<PeerResponse, CallError>) {
@@ -229,8 +240,12 @@ impl Driver {
             return;
         };
         let now = clock::now();
-        let before = self.checks.verify_backoffs.get(&id).map_or(0, |next| next.failures);
-        if before == 0 {
+        let before = self.checks.verify_backoffs.get(&id).map_or(0, |(next, _)| next.failures);
+        let Some(generation) = self.machine.roster.status_of(id).map(|status| status.generation) else {
+            return;
+        };
+        self.dirty = true;
+        if before == 0 && self.machine.roster.unconfirmed().any(|(other, _)| other == id) {
             let node = event_log::member_name(id, &self.machine);
             if self.machine.roster.is_unlocated(id) {
                 tracing::warn!(%node, reason = %reason, "member does not respond at the address that it announces");
@@ -238,10 +253,11 @@ impl Driver {
                 tracing::warn!(%node, reason = %reason, "member has not proved its identity; not sending requests to it");
             }
         }
-        self.checks.verify_backoffs.retain(|id, _| self.machine.state(*id).is_some());
         let pause = VERIFY_BACKOFF.jittered(before, 0.75..1.25, self.checks.rng.f64());
         let at = now.after(pause * self.machine.slowdown());
-        self.checks.verify_backoffs.insert(id, NextAttempt { at, failures: before.saturating_add(1) });
+        self.checks
+            .verify_backoffs
+            .insert(id, (NextAttempt { at, failures: before.saturating_add(1) }, generation));
     }
 
     /// Checks whether the description of a member matches the service that it has proved.
@@ -264,16 +280,14 @@ impl Driver {
     }
 }
 
-/// Those that a newcomer has not reached in its time connect to it over this many such times. It is short of CPU then.
-const VISIT_SPREAD: f64 = 4.0;
 /// Wait before a member is asked for its identity again.
 const VERIFY_BACKOFF: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(30) };
-/// Minimum interval between connections to a member that does not know this node.
-const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum interval between requested checks of one member.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of probe periods without a packet after which a node asks for the reason.
 const SILENT_PROBES: u32 = 3;
 /// Maximum number of concurrent identity checks.
-const MAX_VERIFICATIONS: usize = 8;
+const MAX_VERIFICATIONS: usize = 64;
 /// Wait before a member is asked again, while gossip goes on contradicting it.
 const ASK_BACKOFF: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(5) };
 /// Maximum number of members that are asked at once. A split of the network silences many together.

@@ -7,10 +7,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{
-    Driver,
-    peer_sync::{PeerResponse, TaskResult},
-};
+use super::{Driver, peer_sync::TaskResult};
 use crate::{
     Member, MemberId, MembershipView, Notice, Receipt, ReceivedNotice, Routable,
     connection::{MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest},
@@ -54,34 +51,24 @@ impl Driver {
         let known = self.machine.roster.believed_status(id).filter(|_| !self.twins.own.is_copy);
         let Some(address) = known.map(|status| status.address) else { return };
         let (connector, keyring, info) =
-            (self.connector.clone(), self.keyring.clone(), self.machine.own_info());
+            (self.far_connector.clone(), self.keyring.clone(), self.machine.own_info());
         let call = async move {
             let mut session = connector.connect(address).await.ok()?;
             // All releases understand the first request. Older ones close the connection at the second.
-            let hello = session.request(&SyncRequest::Hello(info.clone()), &keyring).await.ok()?;
+            session.request(&SyncRequest::Hello(info.clone()), &keyring).await.ok()?;
             let receipt = match session.request(&SyncRequest::Notice(info, notice), &keyring).await {
                 Ok(SyncReply::Confirmed(usage)) => Receipt::Confirmed(usage),
                 Ok(_) | Err(_) => Receipt::Delivered,
             };
-            Some((receipt, hello, session))
+            Some(receipt)
         };
-        // The member has proved its identity on the way, which saves a connection.
-        let needs_proof = !self.machine.roster.is_confirmed(id);
-        // A member that misses the news of a start has to ask for it, with another handshake.
-        let may_cancel = self.machine.own_record().facts.is_draining;
         self.peer_sync.tasks.spawn(async move {
             let called = tokio::select! {
-                () = reply.closed(), if may_cancel => None,
+                () = reply.closed() => None,
                 called = timeout(SESSION_TIMEOUT, call) => called.ok().flatten(),
             };
-            let _ = reply.send(called.as_ref().map_or(Receipt::Failed, |(receipt, ..)| *receipt));
-            match called {
-                Some((_, SyncReply::Hello(info), session)) if needs_proof => TaskResult::Handshake {
-                    id,
-                    outcome: Box::new(Ok(PeerResponse::on(session, address, info, None))),
-                },
-                _ => TaskResult::Nothing,
-            }
+            let _ = reply.send(called.unwrap_or(Receipt::Failed));
+            TaskResult::Nothing
         });
     }
 

@@ -87,7 +87,7 @@ impl Driver {
         self.peer_sync.rejoin_from(address);
         if self.machine.num_peers() == 0 {
             // As after a start, it then calls the members that it remembers: those that are off know only the old address.
-            self.peer_sync.synced_at = None;
+            self.peer_sync.has_synced = false;
         }
         // A machine that was cloned while it ran also gets a new address. The original is then still at the old one.
         self.twins.own.start.0 = self.machine.generation();

@@ -36,8 +36,8 @@ const MAX_ROUND_CONNECTIONS: usize = 64;
 
 /// Result of a background task.
 pub(super) enum TaskResult {
-    /// Why a member has not accepted this node, which hears nobody.
-    TurnedAway(Box<CallError>),
+    /// A probe was repeated over TCP.
+    Probed { id: MemberId, outcome: Box<Result<PeerResponse, CallError>> },
     /// The addresses of a seed were resolved for the current round.
     Resolved(Result<Vec<SocketAddr>, String>),
     /// A state exchange of the current round has ended.
@@ -114,8 +114,8 @@ pub(super) struct Round {
 /// The response of a member.
 pub(super) struct PeerResponse {
     pub(super) info: MemberInfo,
-    /// Where it has responded.
-    address: SocketAddr,
+    /// Where it has responded; `None` through a server.
+    address: Option<SocketAddr>,
     /// The service that the member has proved.
     pub(super) service: Option<Arc<str>>,
     /// The certificate with which it has.
@@ -133,7 +133,7 @@ impl PeerResponse {
     ) -> Self {
         Self {
             info,
-            address,
+            address: (!session.is_relayed).then_some(address),
             service: session.service,
             certificate: session.certificate,
             state,
@@ -164,8 +164,8 @@ pub(super) struct PeerSync {
     next_push_pull: Mono,
     pub(super) join_problem: Option<Arc<str>>,
     pub(super) join_obstacle: JoinObstacle,
-    /// When the first full state exchange with another member took place.
-    pub(super) synced_at: Option<Mono>,
+    /// Whether a full state exchange with another member has taken place.
+    pub(super) has_synced: bool,
     has_joined: bool,
     /// Result of the last failed attempt to join.
     last_join: Option<JoinResult>,
@@ -194,7 +194,7 @@ impl PeerSync {
             next_push_pull: now.after(first),
             join_problem: None,
             join_obstacle: JoinObstacle::Other,
-            synced_at: None,
+            has_synced: false,
             has_joined: false,
             last_join: None,
             is_own_seed: params.join.is_empty() || params.join.iter().any(|seed| seed.address() == Some(own)),
@@ -230,10 +230,6 @@ impl PeerSync {
         self.next_seeds = Mono::ZERO;
     }
 
-    pub(super) fn has_synced(&self) -> bool {
-        self.synced_at.is_some()
-    }
-
     /// Exchanges the state with the seeds and a member as soon as possible.
     pub(super) fn exchange_soon(&mut self) {
         self.join = NextAttempt { at: Mono::ZERO, failures: 0 };
@@ -251,23 +247,26 @@ impl Driver {
         let now = clock::now();
         let peers = self.machine.num_peers();
         let servers = self.recorded_servers();
+        let is_deaf = self.hears_nobody(now);
         let sync = &mut self.peer_sync;
         let mut is_gap = false;
         if sync.next_gap_check <= now {
             sync.next_gap_check = now.after(GAP_CHECK_INTERVAL * self.machine.slowdown());
             is_gap = std::mem::replace(&mut sync.had_gaps, self.machine.has_missing_facts()) && sync.had_gaps;
+            // Without UDP, this is its only news. And only a rejected connection can tell it another reason for the silence.
+            is_gap |= is_deaf;
         }
         if sync.round.is_none() {
             // Gossip may arrive first, but it lacks facts that were published long ago.
-            let needs_join = peers == 0 || !(sync.has_synced() || sync.seeds.is_empty());
+            let needs_join = peers == 0 || !(sync.has_synced || sync.seeds.is_empty());
             // A restarted node without seeds is found by others, and needs their facts just as soon.
             let was_discovered = sync.seeds.is_empty()
-                && !sync.has_synced()
+                && !sync.has_synced
                 && sync.join.at <= now
                 && self.machine.has_missing_facts();
             let mut lost: Vec<SocketAddr> =
                 if needs_join { self.machine.roster.dead_addresses().collect() } else { Vec::new() };
-            if needs_join && !sync.has_synced() {
+            if needs_join && !sync.has_synced {
                 lost.extend(self.remembered.addresses());
             }
             if needs_join {
@@ -299,6 +298,7 @@ impl Driver {
                 }
             }
         }
+        self.dirty |= self.machine.roster.trust_gossip_about_others();
         self.verify_members(now);
         self.ask_doubted_members(now);
     }
@@ -307,7 +307,7 @@ impl Driver {
         let sync = &self.peer_sync;
         match sync.last_join {
             _ if self.twins.own.is_copy => JoinState::Rejected,
-            _ if sync.has_synced() => JoinState::Joined,
+            _ if sync.has_synced => JoinState::Joined,
             None if !sync.seeds.is_empty() || self.remembered.addresses().next().is_some() => {
                 JoinState::Trying
             }
@@ -325,7 +325,7 @@ impl Driver {
         let is_lost = self.machine.servers().all(|server| server.state != MemberState::Alive);
         // Before the first exchange, the attempts to join contact the same addresses.
         let since_start =
-            (self.peer_sync.has_synced() && !self.remembered.servers.is_empty()).then_some(Mono::ZERO);
+            (self.peer_sync.has_synced && !self.remembered.servers.is_empty()).then_some(Mono::ZERO);
         let lost_at = self.machine.servers().map(|server| server.since).max().or(since_start);
         let Some(lost_at) = lost_at.filter(|_| is_lost) else { return };
         let delay = (now.since(lost_at) / 8).clamp(MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY);
@@ -354,6 +354,8 @@ impl Driver {
     fn start_round(&mut self, purpose: Purpose, seeds: Vec<Seed>) {
         let (info, digest, state) =
             (self.machine.own_info(), self.machine.digest(), self.machine.local_state());
+        // The digest leaves out suspicions, which a node without UDP must learn of to refute them.
+        let digest = if self.hears_nobody(clock::now()) { 0 } else { digest };
         let is_joining = purpose == Purpose::Join;
         let mut contacted = BTreeSet::from([self.peer_sync.own]);
         if purpose == Purpose::Seeds {
@@ -406,7 +408,9 @@ impl Driver {
             return;
         }
         round.pending += 1;
-        let (connector, keyring) = (self.connector.clone(), self.keyring.clone());
+        let connector =
+            if round.purpose == Purpose::Periodic { &self.far_connector } else { &self.connector };
+        let (connector, keyring) = (connector.clone(), self.keyring.clone());
         let (request, full_state) = (Arc::clone(&round.request), Arc::clone(&round.full_state));
         sync.tasks.spawn(async move {
             let outcome =
@@ -420,7 +424,7 @@ impl Driver {
     pub(super) fn on_task_done(&mut self, result: TaskResult) {
         match result {
             TaskResult::Nothing => {}
-            TaskResult::TurnedAway(error) => self.learn_from_refusal(&error),
+            TaskResult::Probed { id, outcome } => self.on_probed(id, *outcome),
             TaskResult::Remembered => self.remembered_revision = Some(0),
             TaskResult::Handshake { id, outcome } => {
                 self.on_handshake(id, *outcome);
@@ -471,7 +475,9 @@ impl Driver {
 
     /// Records a successful state exchange.
     fn record_success(&mut self) {
-        self.peer_sync.synced_at.get_or_insert_with(clock::now);
+        if !std::mem::replace(&mut self.peer_sync.has_synced, true) {
+            self.introduce();
+        }
         let Some(round) = &mut self.peer_sync.round else { return };
         if std::mem::replace(&mut round.succeeded, true) || round.purpose != Purpose::Join {
             return;
@@ -542,7 +548,7 @@ impl Driver {
         sync.join.at = clock::now().after(delay);
         sync.join.failures = sync.join.failures.saturating_add(1);
         // The first member of a mesh has no problem if those that it remembers are gone.
-        if !has_other_seed && !sync.has_synced() && result != JoinResult::Conflict {
+        if !has_other_seed && !sync.has_synced && result != JoinResult::Conflict {
             failures.clear();
         }
         // No failure: the only seed is this node itself, which therefore is the first member.
@@ -573,7 +579,9 @@ impl Driver {
             self.machine.merge(state, id, now);
         }
         self.machine.record_verified(&info.seen, info.record, now);
-        self.machine.roster.locate(id, address.ip());
+        if let Some(address) = address {
+            self.machine.roster.locate(id, address.ip());
+        }
         self.record_certificate(id, certificate);
         self.dirty = true;
         Ok(())

@@ -35,6 +35,8 @@ pub(super) struct InboundRequest {
     service: Option<Arc<str>>,
     certificate: Option<Arc<CertificateInfo>>,
     pub(super) ip: IpAddr,
+    /// Whether `ip` is that of a server in between.
+    is_relayed: bool,
     pub(super) reply: oneshot::Sender<SyncReply>,
 }
 
@@ -73,7 +75,7 @@ impl Driver {
     /// Responds to a request whose sender may be admitted.
     pub(super) fn handle(
         &mut self,
-        InboundRequest { request, service, certificate, ip, reply }: InboundRequest,
+        InboundRequest { request, service, certificate, ip, is_relayed, reply }: InboundRequest,
     ) {
         let sender = request.description().map(|info| info.seen.id);
         let notice = match &request {
@@ -85,7 +87,9 @@ impl Driver {
             Err(reason) => Err(Box::new(SyncReply::Refused(reason))),
         };
         if let (Ok(_), Some(sender)) = (&response, sender) {
-            self.machine.roster.locate(sender, ip);
+            if !is_relayed {
+                self.machine.roster.locate(sender, ip);
+            }
             self.record_certificate(sender, certificate);
         }
         match (response, notice) {
@@ -123,11 +127,11 @@ impl Driver {
                     return Ok(SyncReply::Refused("too many members".to_owned()));
                 }
                 self.machine.merge(remote, id, clock::now());
-                self.peer_sync.synced_at.get_or_insert_with(clock::now);
+                self.peer_sync.has_synced = true;
                 self.dirty = true;
                 return Ok(SyncReply::Everything(self.machine.own_info(), local));
             }
-            SyncRequest::OpenQueries | SyncRequest::Query { .. } => {
+            SyncRequest::OpenQueries | SyncRequest::Relay(_) | SyncRequest::Query { .. } => {
                 return Ok(SyncReply::Refused("the connection is not open for queries".to_owned()));
             }
             SyncRequest::Keyring(change) => self.apply_key_change(change, &sender()).map_err(refused)?,
@@ -250,14 +254,21 @@ pub(super) async fn serve_session(
                 && let Some(member) = admitted.take()
                 && let Ok(handover) = queries.reserve().await
             {
-                handover.send((session, member));
+                handover.send(Handover::Queries(session, Box::new(member)));
+                break;
+            }
+            if let SyncRequest::Relay(address) = request
+                && let Ok(handover) = queries.reserve().await
+            {
+                handover.send(Handover::Relay(session, address));
                 break;
             }
             let member = if let SyncRequest::Hello(member) = &request { Some(member.clone()) } else { None };
             let (reply, reply_rx) = oneshot::channel();
             let service = session.service.clone();
             let certificate = session.certificate.clone();
-            let inbound = InboundRequest { request, service, certificate, ip, reply };
+            let inbound =
+                InboundRequest { request, service, certificate, ip, is_relayed: session.is_relayed, reply };
             if requests.send(inbound).await.is_err() {
                 break;
             }

@@ -27,11 +27,12 @@ use super::{
 use crate::{
     DataDirError, Facts, GossipKeyId, GossipKeyUsage, Handle, KeyringRequest, MemberId, MembershipView,
     Notifier, Params, ReceivedNotice,
-    connection::{MemberConnector, SessionLimiter},
+    connection::{Detours, MemberConnector, SessionLimiter},
     core::{
         encryption::{Keyring, Opener, Sealer},
         machine::{Machine, Setup},
         message::Twin,
+        removal::Removals,
         tuning::Tuning,
     },
     data_dir::{DataDir, NodeGeneration},
@@ -87,6 +88,7 @@ pub struct Membership {
     address: SocketAddr,
     addresses: AddressWatch,
     connector: MemberConnector,
+    far_connector: MemberConnector,
     metrics: GossipMetrics,
     lookup: Lookup,
     salt: u32,
@@ -124,15 +126,7 @@ impl Membership {
         });
         let (data_dir, node, keyring, remembered, removals) =
             opened.await.map_err(|_| StartError::ShuttingDown)??;
-        let configured = GossipKeyId::of(&params.key);
-        let is_retired = trust.as_ref().is_some_and(|trust| is_retired(trust, &params.cluster, &params.key));
-        if keyring.find(configured).is_none() && !is_retired && !removals.has_replaced(configured) {
-            tracing::warn!(
-                %configured,
-                primary = %keyring.primary(),
-                "mesh.gossip_key is not in the keyring of mesh.data_dir; using the keyring"
-            );
-        }
+        warn_of_unused_key(&params, &keyring, trust.as_ref(), &removals);
         let sockets = Sockets::bind(params.bind)?;
         let remembered = remembered.for_seeds(&params.join);
         let addresses = AddressWatch::new(&params, sockets.local, &lookup).await;
@@ -145,8 +139,14 @@ impl Membership {
         if let Some(trust) = &trust {
             trust.hold_keys(gossip_keys(&params.cluster, &keyring));
         }
-        let connector =
-            MemberConnector { cluster: Arc::clone(&params.cluster), mesh, client_tls, trust, removals };
+        let connector = MemberConnector {
+            cluster: Arc::clone(&params.cluster),
+            mesh,
+            client_tls,
+            trust,
+            removals,
+            detours: None,
+        };
         let (view, view_rx) = watch::channel(Arc::new(MembershipView::default()));
         let (keys, keys_rx) = watch::channel(Arc::new(Vec::new()));
         let (commands_tx, commands) = mpsc::channel(QUEUE_CAPACITY);
@@ -162,7 +162,9 @@ impl Membership {
         };
         let mut handle = Handle::new(view_rx, keys_rx, commands_tx);
         handle.keyring = Some(queries.keyring.subscribe());
-        handle.queries = Queries::new(connector.clone(), state);
+        let detours = Some(Detours::new(view.subscribe(), queries.keyring.subscribe()));
+        let far_connector = MemberConnector { detours, ..connector.clone() };
+        handle.queries = Queries::new(far_connector.clone(), state);
         Ok(Self {
             remembered,
             params,
@@ -173,6 +175,7 @@ impl Membership {
             address,
             addresses,
             connector,
+            far_connector,
             metrics: GossipMetrics::resolve(registry),
             lookup,
             salt: u32::from_be_bytes(random_bytes()?),
@@ -256,7 +259,7 @@ impl Membership {
             rng,
         };
         let (requests_tx, requests) = mpsc::channel(QUEUE_CAPACITY);
-        let checks = IdentityChecks::new(&tuning, self.handle.pending_handshakes);
+        let checks = IdentityChecks::new(&tuning, self.handle.requested);
         let patience = tuning.ask_timeout();
         let peer_sync = PeerSync::new(self.lookup, &self.params, self.address, tuning);
         let mut ticks = interval(TICK);
@@ -294,6 +297,8 @@ impl Membership {
             udp_test: self.handle.udp_test,
             journal: EventLog::new(self.metrics, self.node.id),
             connector: self.connector,
+            far_connector: self.far_connector,
+            needs: self.handle.needs,
             peer_sync,
             checks,
             sessions: JoinSet::new(),
@@ -315,6 +320,18 @@ impl Membership {
         };
         driver.catch_up(patience).await;
         driver.run(self.sockets.tcp, requests, self.commands, ticks, drain).await;
+    }
+}
+
+fn warn_of_unused_key(params: &Params, keyring: &Keyring, trust: Option<&Trust>, removals: &Removals) {
+    let configured = GossipKeyId::of(&params.key);
+    let is_retired = trust.is_some_and(|trust| is_retired(trust, &params.cluster, &params.key));
+    if keyring.find(configured).is_none() && !is_retired && !removals.has_replaced(configured) {
+        tracing::warn!(
+            %configured,
+            primary = %keyring.primary(),
+            "mesh.gossip_key is not in the keyring of mesh.data_dir; using the keyring"
+        );
     }
 }
 

@@ -1,8 +1,8 @@
 //! Answers queries on the connections that the driver has admitted.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use tokio::{
     sync::mpsc,
     time::{MissedTickBehavior, interval, timeout},
@@ -12,6 +12,7 @@ use super::{
     ENVELOPE, IDLE_TIMEOUT, MAX_LARGE_QUERY, MAX_QUERY, Queries,
     budget::{Budget, Caller},
     pool::Pool,
+    relay::{relay, target_at},
     topics::Topics,
 };
 use crate::{
@@ -19,8 +20,13 @@ use crate::{
     core::encryption::Direction,
 };
 
-/// A connection that waits for the response to [`SyncRequest::OpenQueries`], and the member that was admitted on it.
-pub(crate) type Handover = (Session, MemberInfo);
+/// A connection that waits for a response.
+pub(crate) enum Handover {
+    /// To [`SyncRequest::OpenQueries`], with the member that was admitted on it.
+    Queries(Session, Box<MemberInfo>),
+    /// To [`SyncRequest::Relay`].
+    Relay(Session, SocketAddr),
+}
 
 /// The owner of the connections for queries.
 pub struct QueryServer {
@@ -32,18 +38,27 @@ impl QueryServer {
     /// Answers queries and closes unused connections, until the membership ends.
     pub async fn run(mut self) {
         let Some(pool) = &self.queries.pool else { return };
-        let mut budget = Budget::default();
+        let (mut budget, mut relay_budget) = (Budget::default(), Budget::default());
         // In one task, so that a flood on many connections gets no more turns than any other task of the runtime.
         let mut connections = FuturesUnordered::new();
         let mut sweeps = interval(SWEEP_INTERVAL);
         sweeps.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                admitted = self.admitted.recv() => {
-                    let Some((session, info)) = admitted else { return };
-                    let caller = budget.admit(info.seen.id, info.record.facts.service);
-                    connections.push(serve(session, caller, pool, &self.queries.topics));
-                }
+                admitted = self.admitted.recv() => match admitted {
+                    Some(Handover::Queries(session, info)) => {
+                        let caller = budget.admit(info.seen.id, info.record.facts.service);
+                        connections.push(serve(session, caller, pool, &self.queries.topics).left_future());
+                    }
+                    Some(Handover::Relay(session, address)) => {
+                        // Counted by the member at the other end, since one that asks may ask all.
+                        let target = target_at(&pool.driver.view.borrow(), address);
+                        let service = session.service.clone().unwrap_or_default();
+                        let caller = target.and_then(|id| relay_budget.admit(id, service));
+                        connections.push(relay(session, address, caller, pool).right_future());
+                    }
+                    None => return,
+                },
                 Some(ended) = connections.next() => if let Err(error) = ended {
                     tracing::debug!(%error, "connection for queries of a member failed");
                 },

@@ -81,7 +81,7 @@ impl Judges {
         for service in &asked {
             services.extend(accounts_behind(service, store).await);
         }
-        let view = calls.view();
+        let view = calls.proved_view().await;
         let names: Names = view.members.iter().filter_map(service_of).map(str::to_owned).collect();
         let mut instances = calls.store_users(&view, |facts| services.contains(&*facts.service));
         instances.retain(|member| member.is_identified);

@@ -177,7 +177,10 @@ fn to_sidecars(
 fn is_left_alone(local: &Local, name: &str, ip: Option<IpAddr>) -> bool {
     let Some(passthrough) = &local.snapshot.passthrough else { return false };
     let is_outside = match ip {
-        Some(ip) => passthrough.sidecars.announcing(ip).is_none(),
+        Some(ip) => {
+            passthrough.sidecars.announcing(ip).is_none()
+                && !passthrough.sidecars.uncalled.members.contains_key(&ip)
+        }
         None => inbound_listeners(local, name).is_empty(),
     };
     is_outside && local.config.listeners.captures_only_mesh() && passthrough.egress.is_none()
@@ -186,9 +189,13 @@ fn is_left_alone(local: &Local, name: &str, ip: Option<IpAddr>) -> bool {
 /// A captured connection goes to the address that the client has chosen: `ip`, or that of any member of the service `name`.
 fn captured(local: &Local, name: &str, ip: Option<IpAddr>, port: Option<u16>, answer: &mut Answer) {
     let Some(passthrough) = &local.snapshot.passthrough else { return };
-    let (service, addresses): (&str, Vec<SocketAddr>) = match ip.map(|ip| passthrough.sidecars.at(ip)) {
-        Some(sidecars) => {
-            sidecars.first().map_or((name, Vec::new()), |first| (&first.service, vec![first.address]))
+    let (service, addresses): (&str, Vec<SocketAddr>) = match ip {
+        Some(ip) => {
+            let known = &passthrough.sidecars;
+            let uncalled = known.uncalled.members.get(&ip).map(|(service, listener)| (service, *listener));
+            let first = known.at(ip).first().map(|first| (&first.service, first.address));
+            let expected = first.or(uncalled.filter(|_| known.announcing(ip).is_none()));
+            expected.map_or((name, Vec::new()), |(service, listener)| (service, vec![listener]))
         }
         None => (name, inbound_listeners(local, name)),
     };

@@ -31,10 +31,15 @@ pub(crate) fn serve(sidecar: &Sidecar, process: &mut Process) {
     sidecar.serve::<access::Access>(process);
 }
 
-/// A question may have credentials, so it goes only to members that have proved their service.
+/// Leaves out the members that have failed to prove their service. The others prove it before they get a question, which may have
+/// credentials.
 fn proved_nodes(sidecar: &Sidecar) -> Vec<Node> {
-    let mut nodes = sidecar.nodes();
-    nodes.retain(|node| node.member.as_ref().is_none_or(|one| one.is_identified || !one.state.is_live()));
+    let (mut nodes, view) = (sidecar.nodes(), sidecar.parts.view());
+    nodes.retain(|node| {
+        node.member
+            .as_ref()
+            .is_none_or(|one| one.is_identified || view.is_unchecked(one) || !one.state.is_live())
+    });
     nodes
 }
 

@@ -135,6 +135,15 @@ pub(super) async fn can_gossip(mesh: &Mesh, party: Party, name: &str, subject: &
     if matches!(name, "OpenQueries" | "Query") {
         return can_ask(mesh, party, "observe/status", party.service()).await;
     }
+    if name == "Relay" {
+        let relays = async |through, port| {
+            let request = SyncRequest::Relay(mesh.member(VICTIM).0.address(port));
+            Session::open(mesh, party, through).await?.request(&request).await
+        };
+        let server = Party::Server.service();
+        assert_eq!((relays(server, 15000).await, relays(VICTIM, 7946).await), (None, None));
+        return relays(server, 7946).await.is_some();
+    }
     let Some(mut session) = Session::open(mesh, party, VICTIM).await else { return false };
     let (card, token, key) = (description(subject).await, mesh.signing_token(party), gossip_key(mesh));
     let (id, change) = (MemberId(mesh.member(VICTIM).1), KeyChange::Use(GossipKeyId::of(&key).0));

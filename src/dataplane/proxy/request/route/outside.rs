@@ -10,7 +10,7 @@ use http::StatusCode;
 use tokio::{net::lookup_host, time::timeout};
 
 use crate::{
-    context::{Downstream, egress::EAI_AGAIN, new_service},
+    context::{Downstream, egress::EAI_AGAIN, first_call, new_service},
     request::{
         respond::reply::{Reason, UNKNOWN_SERVICE},
         route::by_name::Named,
@@ -100,6 +100,7 @@ async fn addresses(
     found.retain(|address| !(downstream.limits.is_own_port(port) && is_this_machine(*address)));
     for address in &mut found {
         *address = behind(downstream, authority, *address).await?;
+        first_call::wait_for_checks(&downstream.worker, address.ip()).await;
     }
     let snapshot = downstream.worker.snapshot.load();
     found.retain(|address| snapshot.may_pass(*address));

@@ -224,6 +224,9 @@ impl Machine {
             if state != MemberState::Alive {
                 self.hooks.round_trips.remove(&id);
             }
+            if !state.is_live() {
+                self.hooks.relayed.remove(&id);
+            }
         }
         if changed {
             self.rescale();
@@ -264,12 +267,11 @@ impl Machine {
         }
     }
 
-    /// Adjusts the settings that depend on the number of members.
+    /// Adjusts the settings that depend on the number of members, and on how many of them this node reaches.
     pub(super) fn rescale(&mut self) {
-        let members = self.swim.num_members() + 1;
-        if members != self.hooks.members {
-            self.hooks.members = members;
-            let _ = self.swim.set_config(swim_config(&self.hooks.tuning, members));
-        }
+        self.hooks.members = self.swim.num_members() + 1;
+        let mut config = swim_config(&self.hooks.tuning, self.hooks.members);
+        config.max_transmissions = self.hooks.transmissions().try_into().unwrap_or(config.max_transmissions);
+        let _ = self.swim.set_config(config);
     }
 }

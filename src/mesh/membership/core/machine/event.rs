@@ -66,6 +66,8 @@ pub enum Event {
     },
     /// A direct probe was answered after this time.
     ProbeAcked(Duration),
+    /// A probe has no answer so far, and should be repeated over TCP.
+    ProbeOverdue(MemberId),
     /// A probe failed, both directly and through other members.
     ProbeFailed(MemberId),
     /// This node was suspected and has refuted it.

@@ -35,6 +35,8 @@ pub(super) enum ScheduledAction {
     Swim(Timer<Identity>),
     /// Report that the target of an indirect probe does not respond.
     Nack { to: Identity, target: MemberId, probe: u8 },
+    /// Repeat the current probe over TCP, unless it is answered.
+    TcpProbe,
 }
 
 /// The current probe.
@@ -86,6 +88,10 @@ pub(super) struct Hooks {
     pub(super) round_trips: BTreeMap<MemberId, Duration>,
     /// Members whose last probe got no direct answer in time, or later.
     pub(super) unanswered: BTreeSet<MemberId>,
+    /// Those of them whose answer another member has brought.
+    pub(super) relayed: BTreeSet<MemberId>,
+    /// Gossip that a firewall may keep from its receivers.
+    pub(super) for_servers: Vec<(MemberId, Vec<u8>)>,
     pub(super) own_incarnation: u16,
     /// Members whose state may have changed since the last check.
     pub(super) touched: BTreeSet<MemberId>,
@@ -107,12 +113,40 @@ impl Hooks {
         }
     }
 
+    /// How often an update is sent. Behind a firewall, the probes that carry about half of the updates are lost.
     pub(super) fn transmissions(&self) -> u8 {
-        self.tuning.transmissions(self.members).get()
+        self.tuning.transmissions(self.members).get().saturating_mul(if self.is_behind_firewall() {
+            2
+        } else {
+            1
+        })
     }
 
     pub(super) fn slowdown(&self) -> u32 {
         self.strain.factor(&self.tuning, self.members)
+    }
+
+    /// LHA-Probe: a member with a poor health score probes more slowly and waits longer.
+    pub(super) fn scale(&self, time: Duration) -> Duration {
+        if self.tuning.lifeguard { self.health.scale(time).max(time * self.slowdown()) } else { time }
+    }
+
+    /// The target of the current probe, while it has not answered.
+    pub(super) fn open_probe(&self) -> Option<MemberId> {
+        self.probe.as_ref().filter(|probe| !probe.acked).map(|probe| probe.target)
+    }
+
+    /// Counts the current probe as answered, if it is open and for `target`. Returns its number.
+    pub(super) fn close_probe(&mut self, target: MemberId) -> Option<u8> {
+        let probe = self.probe.as_mut().filter(|probe| probe.target == target && !probe.acked)?;
+        probe.acked = true;
+        self.health.improve();
+        Some(probe.number)
+    }
+
+    /// Whether a third of the members answer only through others.
+    pub(super) fn is_behind_firewall(&self) -> bool {
+        2 * self.relayed.len() > self.round_trips.len()
     }
 
     pub(super) fn schedule(&mut self, action: ScheduledAction, after: Duration) {
@@ -135,9 +169,17 @@ impl Hooks {
                 .chain(refutations)
                 .for_each(|item| packet.extend(item.encode()));
         }
-        let capacity = MAX_PACKET.saturating_sub(packet.len());
+        let needs_server = private.is_none()
+            && self.is_behind_firewall()
+            && !self.round_trips.contains_key(&to.id)
+            && is_gossip(swim);
+        let capacity =
+            MAX_PACKET.saturating_sub(packet.len() + if needs_server { packet::WRAPPING } else { 0 });
         let limit = self.transmissions();
         self.broadcasts.fill(&mut packet, capacity, limit);
+        if needs_server {
+            self.for_servers.push((to.id, packet.clone()));
+        }
         self.out.push(Output::Send { to: to.address, packet });
     }
 
@@ -257,10 +299,15 @@ impl Hooks {
         match &header.message {
             Message::Ack(number) => {
                 self.unanswered.remove(&source);
+                self.relayed.remove(&source);
                 self.on_ack(source, *number);
             }
             Message::ForwardedAck { origin, probe_number } => {
                 self.relayed_answer = self.on_ack(origin.id, *probe_number).then(|| header.clone());
+                if self.relayed_answer.is_some() {
+                    self.relayed.insert(origin.id);
+                    self.round_trips.remove(&origin.id);
+                }
             }
             Message::PingReq { target, probe_number } => {
                 let after = self.tuning.probe_timeout * NACK_PERCENT / 100;
@@ -341,6 +388,12 @@ impl Hooks {
     }
 }
 
+/// Whether a packet with the message `swim` only spreads news.
+fn is_gossip(swim: &[u8]) -> bool {
+    let header = postcard::take_from_bytes::<Header<Identity>>(swim);
+    swim.is_empty() || header.is_ok_and(|(header, _)| matches!(header.message, Message::Gossip))
+}
+
 impl Runtime<Identity> for Hooks {
     fn notify(&mut self, notification: Notification<'_, Identity>) {
         match notification {
@@ -367,12 +420,8 @@ impl Runtime<Identity> for Hooks {
 
     fn submit_after(&mut self, timer: Timer<Identity>, after: Duration) {
         match timer {
-            // LHA-Probe: a member with a poor health score probes more slowly and waits longer.
-            Timer::ProbeRandomMember(_) | Timer::SendIndirectProbe { .. } if self.tuning.lifeguard => {
-                self.schedule(
-                    ScheduledAction::Swim(timer),
-                    self.health.scale(after).max(after * self.slowdown()),
-                );
+            Timer::ProbeRandomMember(_) | Timer::SendIndirectProbe { .. } => {
+                self.schedule(ScheduledAction::Swim(timer), self.scale(after));
             }
             Timer::PeriodicGossip(_) => self.schedule(ScheduledAction::Swim(timer), after * self.slowdown()),
             // LHA-Suspicion: the deadline depends on the number of suspecting members.

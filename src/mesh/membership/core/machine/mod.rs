@@ -8,10 +8,11 @@ mod identity;
 mod push_pull;
 mod relay;
 mod scan;
+mod tcp_probe;
 
 use std::{net::SocketAddr, num::NonZeroUsize, time::Duration};
 
-use foca::{Config, Foca, NoCustomBroadcast, PeriodicParams, PostcardCodec, Timer};
+use foca::{Config, Foca, Header, Message, NoCustomBroadcast, PeriodicParams, PostcardCodec, Timer};
 
 pub use self::event::{Event, Output, Setup};
 use self::{
@@ -20,9 +21,9 @@ use self::{
 };
 use super::{
     fact::Facts,
-    packet::{self, FactRecord, Item, MAX_GENERATION, MalformedPacket},
+    packet::{self, FactRecord, Hop, Item, MAX_GENERATION, MalformedPacket},
     roster::Roster,
-    tuning::{MAX_SWIM, REAP_AFTER, Tuning},
+    tuning::{LARGE_MESH, MAX_SWIM, REAP_AFTER, Tuning},
     view::{MemberId, MemberState},
 };
 use outrigger_types::Mono;
@@ -65,6 +66,11 @@ impl Machine {
     /// The packet is malformed, or claims another sender; it has no effect then.
     pub fn receive(&mut self, sender: MemberId, bytes: &[u8], now: Mono) -> Result<(), MalformedPacket> {
         self.hooks.now = now;
+        if let Some((receiver, inner)) = packet::unwrap(Hop::ToServer, bytes) {
+            self.forward(sender, receiver, inner);
+            return Ok(());
+        }
+        let (sender, bytes) = packet::unwrap(Hop::FromServer, bytes).unwrap_or((sender, bytes));
         let (swim, items) = packet::decode(bytes)?;
         let identity = if swim.is_empty() { None } else { Some(self.validate_swim(sender, swim)?) };
         self.roster.record_packet(now);
@@ -107,6 +113,10 @@ impl Machine {
             }
             match entry.remove() {
                 ScheduledAction::Swim(timer) => self.handle_timer(timer),
+                ScheduledAction::TcpProbe => {
+                    let overdue = self.hooks.open_probe().map(Event::ProbeOverdue);
+                    self.hooks.out.extend(overdue.map(Output::Event));
+                }
                 ScheduledAction::Nack { to, probe, .. } => {
                     self.hooks.send(&to, &[], Some(&Item::Nack { probe }));
                 }
@@ -128,6 +138,7 @@ impl Machine {
 
     /// Takes the outputs since the last call.
     pub fn take_outputs(&mut self) -> Vec<Output> {
+        self.gossip_through_servers();
         std::mem::take(&mut self.hooks.out)
     }
 
@@ -136,6 +147,23 @@ impl Machine {
         if self.own_record.facts != facts {
             self.own_record.facts = facts;
             self.announce_facts(published_at);
+        }
+    }
+
+    /// Sends the facts of this node at once to all members of a small mesh, or to as many of a large one. One of them may be
+    /// about to call it for the first time.
+    pub fn introduce(&mut self) {
+        let fact = Item::Fact(self.own_record.clone()).encode();
+        for member in self.rng.choose_multiple(self.swim.iter_members().map(foca::Member::id), LARGE_MESH) {
+            let header = Header {
+                src: self.swim.identity().clone(),
+                src_incarnation: self.hooks.own_incarnation,
+                dst: member.clone(),
+                message: Message::Gossip,
+            };
+            let mut packet = packet::with_swim(&postcard::to_allocvec(&header).unwrap_or_default());
+            packet.extend(&fact);
+            self.hooks.out.push(Output::Send { to: member.address, packet });
         }
     }
 
@@ -211,6 +239,10 @@ impl Machine {
         let _ = self.swim.handle_timer(timer, &mut self.hooks);
         if is_indirect_probe && self.hooks.sent_swim {
             self.probe_through_servers();
+        }
+        if is_indirect_probe {
+            self.schedule_tcp_probe();
+            self.rescale();
         }
         if is_gossip && !self.hooks.sent_swim && self.hooks.broadcasts.has_pending(self.hooks.transmissions())
         {

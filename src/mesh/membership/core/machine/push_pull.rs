@@ -191,6 +191,7 @@ impl Machine {
         };
         let mut view = self.roster.view(&own, &self.own_record, &accusers, &self.hooks.round_trips, now);
         view.unanswered = self.hooks.unanswered.iter().copied().collect();
+        view.relayed = self.hooks.relayed.iter().copied().collect();
         view.health_score = self.hooks.health.score;
         view
     }
@@ -207,7 +208,11 @@ impl Machine {
 
     /// Returns a random live member for a state exchange.
     pub fn random_peer(&mut self) -> Option<(MemberId, SocketAddr)> {
-        let all: Vec<&Identity> = self.swim.iter_members().map(foca::Member::id).collect();
+        let mut all: Vec<&Identity> = self.swim.iter_members().map(foca::Member::id).collect();
+        let answers = |member: &&Identity| self.hooks.round_trips.contains_key(&member.id);
+        if self.hooks.is_behind_firewall() && all.iter().any(answers) {
+            all.retain(answers);
+        }
         let chosen = (!all.is_empty()).then(|| all[self.rng.usize(..all.len())])?;
         Some((chosen.id, chosen.address))
     }

@@ -1,10 +1,13 @@
-//! Repeats a probe through servers, too. The engine asks random members, and those may reach neither this node nor the target if
-//! firewalls keep teams apart. Every member reaches the servers.
+//! Repeats probes and gossip through servers. The engine chooses random members, and this node may not reach those if firewalls
+//! keep teams apart. Every member reaches the servers.
 
 use foca::{Header, Message};
 
-use super::{Machine, identity::Identity};
-use crate::core::view::MemberId;
+use super::{Machine, Output, identity::Identity};
+use crate::core::{
+    packet::{self, Hop},
+    view::MemberId,
+};
 
 /// Two, because one may be down.
 const ASKED_SERVERS: usize = 2;
@@ -41,6 +44,33 @@ impl Machine {
         if let Ok(swim) = postcard::to_allocvec(&Header { src: relay.clone(), src_incarnation: 0, ..answer })
         {
             let _ = self.swim.handle_data(&swim, &mut self.hooks);
+        }
+    }
+
+    /// Whether many members answer only through others.
+    pub fn is_behind_firewall(&self) -> bool {
+        self.hooks.is_behind_firewall()
+    }
+
+    /// Gives a server a copy of each gossip packet that may not arrive.
+    pub(super) fn gossip_through_servers(&mut self) {
+        if self.hooks.for_servers.is_empty() {
+            return;
+        }
+        let servers = self.roster.live_servers();
+        for (receiver, inner) in std::mem::take(&mut self.hooks.for_servers) {
+            if let Some((_, server)) = self.rng.choice(&servers) {
+                let packet = packet::wrap(Hop::ToServer, receiver, &inner);
+                self.hooks.out.push(Output::Send { to: server.address, packet });
+            }
+        }
+    }
+
+    /// A server's part in that.
+    pub(super) fn forward(&mut self, sender: MemberId, receiver: MemberId, inner: &[u8]) {
+        if let Some(status) = self.roster.status_of(receiver).filter(|_| self.own_record.facts.is_server()) {
+            let packet = packet::wrap(Hop::FromServer, sender, inner);
+            self.hooks.out.push(Output::Send { to: status.address, packet });
         }
     }
 

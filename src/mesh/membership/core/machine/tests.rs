@@ -176,6 +176,37 @@ fn teams_that_reach_only_themselves_and_the_servers_suspect_only_the_dead() {
 }
 
 #[test]
+fn news_reaches_all_of_thirty_isolated_teams_within_two_seconds() {
+    let passes = |from: usize, to: usize| from < 3 || to < 3 || from / 3 == to / 3;
+    let mut mesh = TestMesh::with_servers(93, 3);
+    mesh.run(10 * SECOND, passes);
+    for member in [5, 40, 92] {
+        let draining = Facts { is_draining: true, ..mesh.machines[member].own_record.facts.clone() };
+        mesh.machines[member].set_facts(draining, 0);
+        mesh.run(2 * SECOND, passes);
+        let known = mesh.machines.iter().filter_map(|one| one.facts(MemberId(member as u64)));
+        assert_eq!(known.filter(|facts| facts.is_draining).count(), 92);
+    }
+}
+
+#[test]
+fn a_member_that_answers_only_over_tcp_is_not_suspected() {
+    for count in [2, 5] {
+        let mut mesh = TestMesh::of(count);
+        for _ in 0..600 {
+            mesh.run(SECOND / 10, |from, to| from != 0 && to != 0);
+            for (at, event) in std::mem::take(&mut mesh.events) {
+                assert!(!matches!(event, Event::ProbeFailed(_)), "{at}: {event:?}");
+                if let Event::ProbeOverdue(id) = event {
+                    mesh.machines[at].record_tcp_answer(id, mesh.now);
+                }
+            }
+        }
+        assert_eq!(mesh.machines[1].view(mesh.now).unanswered, [MemberId(0)]);
+    }
+}
+
+#[test]
 fn degraded_local_health_lengthens_the_probe_interval() {
     let next_probe = |score: u8| {
         let mut table = TestMesh::of(2);

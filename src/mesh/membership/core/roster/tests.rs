@@ -42,18 +42,24 @@ fn routable(roster: &Roster, id: u64, now: Mono) -> Routable {
 }
 
 #[test]
-fn a_suspected_member_need_not_be_asked_at_once_unless_it_takes_requests() {
-    let can_wait = |facts, state| {
-        let (mut roster, record) = (Roster::new(OWN, true), record(1, facts));
+fn only_followed_members_are_proved_and_kept_against_gossip() {
+    let record = record(1, Facts { store: None, ..facts("n1") });
+    let calling = Needs { services: [Arc::clone(&record.facts.service)].into(), ..Needs::default() };
+    for (needs, is_followed) in [(Needs::default(), false), (calling, true)] {
+        let mut roster = Roster::new(OWN, true);
         roster.merge_facts(&record);
-        roster.confirm(sight(state).address, &record, at(0));
-        roster.set_status(record.id, sight(state), at(1));
-        roster.can_wait_for(record.id)
-    };
-    let serving = || Facts { store: None, ..facts("n1") };
-    let starting = || Facts { endpoint: None, ..serving() };
-    assert!(can_wait(starting(), MemberState::Suspect));
-    assert!(!can_wait(starting(), MemberState::Dead) && !can_wait(serving(), MemberState::Suspect));
+        roster.set_status(record.id, sight(MemberState::Alive), at(0));
+        roster.follow(Some(Arc::new(needs)));
+        assert_eq!(roster.unconfirmed().count(), usize::from(is_followed));
+        roster.confirm(sight(MemberState::Alive).address, &record, at(1));
+
+        let facts = Facts { service: "other".into(), ..record.facts.clone() };
+        roster.merge_facts(&FactRecord { sequence: 99, facts, ..record.clone() });
+        roster.set_status(record.id, sight(MemberState::Dead), at(2));
+        roster.trust_gossip_about_others();
+        assert_eq!(roster.doubted(at(2), Duration::ZERO).count(), usize::from(is_followed));
+        assert_eq!(roster.believed_status(record.id).unwrap().state.is_live(), is_followed);
+    }
 }
 
 #[test]

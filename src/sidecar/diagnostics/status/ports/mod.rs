@@ -236,6 +236,10 @@ impl PortChecks {
         // A NetworkPolicy may open a pod only to its callers, so only one whose calls hang tests that port.
         let tests_requests = !self.is_pod(member) || self.lock().silent.contains(&member.address.ip());
         let ports = Port::TCP.into_iter().filter(|port| tests_requests || *port != Port::Requests);
+        // Two clients of the store never call each other there.
+        let tests_store =
+            self.mesh.view().is_server() || member.facts.as_ref().is_some_and(|facts| facts.is_server());
+        let ports = ports.filter(|port| tests_store || *port != Port::Store);
         let ports: Vec<_> = ports.filter_map(|port| Some((port, port.of(member)?))).collect();
         let began = clock::now();
         let replies = probe::test_tcp(&ports).await;
@@ -245,7 +249,9 @@ impl PortChecks {
         if !gossips && probe::is_waiting(&replies) {
             return (Vec::new(), true);
         }
-        (probe::blocked(&replies, is_heard), replies.contains(&(Port::GossipTcp, probe::Reply::Open)))
+        let is_open = replies.contains(&(Port::GossipTcp, probe::Reply::Open));
+        let matters = is_open || self.mesh.view().follows(member);
+        (if matters { probe::blocked(&replies, is_heard) } else { Vec::new() }, is_open)
     }
 
     /// Notes what a member of `service` has found, and returns whether its packets are missing.
@@ -276,16 +282,16 @@ impl PortChecks {
     }
 }
 
-/// Whether `member` is another one whose ports should be open.
+/// Whether `member` is another one whose ports should be open. A firewall may keep out a sidecar that does not call it.
 fn is_expected(member: &Member, view: &MembershipView) -> bool {
     view.own != Some(member.id)
         && member.state != MemberState::Left
+        && (view.follows(member) || view.relayed.binary_search(&member.id).is_err())
         && member.facts.as_ref().is_some_and(|facts| !facts.is_draining)
 }
 
 pub(crate) fn is_server(member: &Arc<Member>) -> bool {
-    Port::Authority.of(member).is_some()
-        || member.facts.as_ref().and_then(|facts| facts.store).is_some_and(|role| role.is_server)
+    member.facts.as_ref().is_some_and(|facts| facts.is_server())
 }
 
 fn is_silent(endpoint: &Endpoint) -> bool {

@@ -1,0 +1,141 @@
+//! Tells the membership which members this sidecar calls, and keeps track of those that it calls by their addresses (ADR 0084).
+
+use std::{
+    collections::{BTreeMap, BTreeSet, hash_map::Entry},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use rustc_hash::{FxHashMap, FxHashSet};
+use tokio::sync::mpsc;
+
+use super::DirectoryParams;
+use outrigger_membership::{Handle, Member, MembershipView, Routable};
+use outrigger_snapshot::{ClusterParams, EndpointSource, KubernetesServices, Uncalled};
+
+/// Names of services, as their members announce them.
+pub(super) type Services = BTreeSet<Arc<str>>;
+
+/// The members that this sidecar calls.
+#[derive(Debug)]
+pub(super) struct Following {
+    /// `None` if the membership follows all members.
+    pub(super) membership: Option<Handle>,
+    /// The called addresses, and whether the first checks of their members are over.
+    addresses: FxHashMap<IpAddr, bool>,
+    wanted: mpsc::Receiver<IpAddr>,
+    /// What connections read.
+    pub(super) uncalled: Arc<Uncalled>,
+}
+
+impl Following {
+    pub(super) fn new() -> Self {
+        let (sender, wanted) = mpsc::channel(QUEUE_CAPACITY);
+        let uncalled = Arc::new(Uncalled { members: FxHashMap::default(), wanted: Some(sender) });
+        Self { membership: None, addresses: FxHashMap::default(), wanted, uncalled }
+    }
+
+    /// Waits until an address is called for the first time. Cancel-safe.
+    pub(super) async fn address_called(&mut self) {
+        while let Some(address) = self.wanted.recv().await {
+            if let Entry::Vacant(new) = self.addresses.entry(address) {
+                new.insert(false);
+                return;
+            }
+        }
+    }
+
+    /// Whether connections wait for checks.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.addresses.values().any(|is_checked| !is_checked)
+    }
+
+    /// Follows the members that `params` needs, and those of `upcoming` services. Returns whether [`Self::uncalled`] is new.
+    pub(super) fn update(
+        &mut self,
+        params: &DirectoryParams,
+        upcoming: Services,
+        kubernetes: Option<&KubernetesServices>,
+        view: &MembershipView,
+    ) -> bool {
+        let Some(membership) = self.membership.clone() else { return false };
+        let has_changed = params.passthrough.is_some() && self.update_addresses(view);
+        let mut services = member_services(&params.clusters);
+        services.extend(upcoming);
+        let mut addresses: FxHashSet<IpAddr> = self.addresses.keys().copied().collect();
+        services.retain(|name| {
+            let port = kubernetes.and_then(|all| all.named(name));
+            addresses.extend(port.iter().flat_map(|port| &port.service.pods).map(|pod| pod.ip));
+            port.is_none()
+        });
+        // Sidecars on one machine must know each other's ports.
+        addresses.extend(view.own_address().map(|own| own.ip()).filter(|ip| !ip.is_loopback()));
+        let mut members = BTreeMap::new();
+        for member in others(view).filter(|member| member.addresses().any(|ip| addresses.contains(&ip))) {
+            members.extend(member.facts.as_ref().map(|facts| (member.id, Arc::clone(&facts.service))));
+        }
+        membership.update_needs(|needs| (needs.services, needs.members) = (services, members));
+        has_changed
+    }
+
+    fn update_addresses(&mut self, view: &MembershipView) -> bool {
+        let (mut members, mut unchecked) = (FxHashMap::default(), FxHashSet::default());
+        for member in others(view) {
+            let Some(facts) = member.facts.as_ref().filter(|facts| facts.secured) else { continue };
+            let Some(listener) = facts.endpoint else { continue };
+            for ip in member.addresses().filter(|ip| !ip.is_loopback()) {
+                members.insert(ip, (Arc::clone(&facts.service), SocketAddr::new(ip, listener.port())));
+                unchecked.extend(view.is_unchecked(member).then_some(ip));
+            }
+        }
+        self.addresses.retain(|ip, is_checked| {
+            *is_checked |= !unchecked.contains(ip);
+            members.contains_key(ip)
+        });
+        members.retain(|ip, _| self.addresses.get(ip) != Some(&true));
+        let has_changed = members != self.uncalled.members;
+        if has_changed {
+            self.uncalled = Arc::new(Uncalled { members, wanted: self.uncalled.wanted.clone() });
+        }
+        has_changed
+    }
+}
+
+/// The services of the members among which `clusters` find their endpoints.
+pub(super) fn member_services(clusters: &[Arc<ClusterParams>]) -> Services {
+    let discovered = clusters.iter().filter(|cluster| cluster.source == EndpointSource::Mesh);
+    discovered.map(|cluster| Arc::clone(cluster.member_service())).collect()
+}
+
+/// How long the first requests to `services` should wait for the identity checks of their instances, in total. They wait for
+/// all instances, because a subset or a hash may select any.
+pub(super) fn time_for_checks(services: &Services, view: &MembershipView) -> Duration {
+    let (mut unchecked, mut usable) = (BTreeSet::new(), BTreeSet::new());
+    for member in &view.members {
+        let Some(service) = member.facts.as_ref().and_then(|facts| services.get(&facts.service)) else {
+            continue;
+        };
+        unchecked.extend(view.is_unchecked_instance(member).then_some(service));
+        usable.extend((member.routable != Routable::No).then_some(service));
+    }
+    if unchecked.is_empty() {
+        Duration::ZERO
+    } else if unchecked.is_subset(&usable) {
+        WAIT_FOR_ALL
+    } else {
+        WAIT_FOR_FIRST
+    }
+}
+
+fn others(view: &MembershipView) -> impl Iterator<Item = &Arc<Member>> {
+    let live = view.members.iter().filter(|member| member.state.is_live() && view.own != Some(member.id));
+    live.chain(&view.restarting)
+}
+
+/// An instance that takes longer has probably failed.
+const WAIT_FOR_ALL: Duration = Duration::from_secs(1);
+/// Enough for a handshake between continents, with a lost packet.
+const WAIT_FOR_FIRST: Duration = Duration::from_secs(4);
+/// Further addresses are dropped, and repeated by their senders.
+const QUEUE_CAPACITY: usize = 256;

@@ -1,0 +1,120 @@
+"""Lets one mesh grow, and measures at each size what a member and the server cost at rest, and how many TLS handshakes a start
+causes. That number must not grow with the mesh. Each service has five instances, which call the previous service.
+
+    run.py sizing [--members 50 250] [--profile wan]
+
+The mesh has a network namespace of its own, in which nftables counts its packets."""
+
+import argparse
+import contextlib
+import json
+import re
+import statistics
+import tempfile
+import time
+from pathlib import Path
+
+from harness import testnet
+from harness.checks import check, check_quietly
+from harness.hosts import LOCAL
+from harness.joined import Joined
+from harness.needs import need_tools, skip
+from harness.processes import cpu_seconds, end
+from harness.programs import echo_app
+from mesh.crowd import check_logs, seconds_until_whole
+
+INSTANCES, REST_SECONDS, STARTS = 5, 30, 10
+
+
+def count_packets(server: Joined) -> None:
+    ports = ", ".join(map(str, server.ports.values()))
+    done = LOCAL.run("nft", "-f", "-", input=f"""table ip sizing {{
+        counter hellos {{}}; counter everybody {{}}; counter server {{}}
+        chain input {{
+            type filter hook input priority 0
+            counter name everybody
+            meta l4proto tcp @ih,0,24 0x160301 counter name hellos
+            th sport {{ {ports} }} counter name server
+            th dport {{ {ports} }} counter name server
+        }}
+    }}""")
+    check_quietly(done.returncode == 0, "nftables counts", done.stderr)
+
+
+def counted(name: str, unit: str) -> int:
+    """Reads a counter, and resets it."""
+    return json.loads(LOCAL.run("nft", "-j", "reset", "counter", "ip", "sizing", name).stdout)["nftables"][-1]["counter"][unit]
+
+
+def private_megabytes(member: Joined) -> float:
+    return int(re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{member.child.pid}/status").read_text())[0]) * 1024 / 1e6
+
+
+def measure_rest(members: list[Joined]) -> float:
+    """Returns the handshakes per second."""
+    for name in ("everybody", "server", "hellos"):
+        counted(name, "bytes")
+    before = [cpu_seconds(member.child.pid) for member in members]
+    time.sleep(REST_SECONDS)
+    shares = [(cpu_seconds(member.child.pid) - start) / REST_SECONDS * 100 for member, start in zip(members, before, strict=True)]
+    total, server = (counted(name, "bytes") / REST_SECONDS / 1000 for name in ("everybody", "server"))
+    print(f"measured: among {len(members) - 1}, a member takes {statistics.mean(shares[1:]):.2f} % of a core, "
+          f"{statistics.median(map(private_megabytes, members)):.1f} MB and {(2 * total - server) / len(members):.1f} kB/s; "
+          f"the server {shares[0]:.2f} %, {private_megabytes(members[0]):.1f} MB and {server:.1f} kB/s")
+    return counted("hellos", "packets") / REST_SECONDS
+
+
+def handshakes_of_start(member: Joined, usual_rate: float, processes: contextlib.ExitStack) -> float:
+    end(member.child)
+    time.sleep(2)
+    counted("hellos", "packets")
+    began = time.monotonic()
+    member.start(processes)
+    member.wait_until_ready()
+    time.sleep(3)
+    return counted("hellos", "packets") - usual_rate * (time.monotonic() - began)
+
+
+def grow(folder: Path, sizes: list[int], profile: str) -> None:
+    with echo_app() as app, contextlib.ExitStack() as processes:
+        members = [server := Joined(folder, "server", ["init"])]
+        server.use_profile(profile)
+        server.start(processes)
+        server.wait_until_ready()
+        count_packets(server)
+        handshakes = []
+        for size in sizes:
+            for number in range(len(members) - 1, size):
+                if number % INSTANCES == 0:
+                    invitation = server.invitation(f"s{number // INSTANCES}", INSTANCES)
+                members.append(server.admit(f"m{number}", invitation, app))
+                members[-1].use_profile(profile)
+                members[-1].start(processes)
+            seconds_until_whole(members, time.monotonic())
+            for number, member in enumerate(members[1 + INSTANCES:]):
+                status, text = member.call(f"s{number // INSTANCES}")
+                # Without a rule, the called sidecar denies it.
+                check_quietly(status == 403, f"the first call of {member.name} arrives", (status, text))
+            time.sleep(REST_SECONDS)
+            rate = measure_rest(members)
+            starts = [handshakes_of_start(members[1 + number % INSTANCES], rate, processes) for number in range(STARTS)]
+            handshakes.append(statistics.mean(starts))
+            print(f"measured: a start causes {handshakes[-1]:.1f} handshakes, beside {rate:.1f} per second at rest")
+            check_logs(members, f"among {size}")
+        check(0 < max(handshakes) <= 1.2 * handshakes[0], "the handshakes of a start grow by less than a fifth", handshakes)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--members", type=int, nargs="+", default=[50, 250])
+    parser.add_argument("--profile", default="lan")
+    arguments = parser.parse_args()
+    need_tools("nft")
+    if unmet := testnet.missing():
+        skip(*unmet)
+    with testnet.Network(1) as network, network.hosts[0].inside(), tempfile.TemporaryDirectory() as folder:
+        grow(Path(folder), arguments.members, arguments.profile)
+
+
+if __name__ == "__main__":
+    main()
