@@ -1,7 +1,7 @@
 //! The record of trust in a running sidecar: takes new versions, stores them, and applies them to the TLS of the mesh.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
@@ -48,6 +48,9 @@ pub struct Held {
     pub versions: Versions<Signed>,
     /// The same on two sidecars with the same versions; 0 without any.
     pub digest: u64,
+    /// The same for what every member must know at once. Used invitations are left out: each join would make all members fetch the
+    /// record, and only a restored server needs them.
+    pub urgent_digest: u64,
 }
 
 /// What a certificate is worth.
@@ -290,9 +293,18 @@ impl Trust {
 impl Held {
     fn of(versions: Versions<Signed>) -> Self {
         let ids: String = versions.list().iter().map(|version| version.id().to_string()).collect();
-        let hash = outrigger_identity::sha256(ids.as_bytes());
-        let digest = hash.iter().take(8).fold(0, |digest, byte| digest << 8 | u64::from(*byte));
-        Self { digest: if ids.is_empty() { 0 } else { digest }, versions }
+        let digest_of = |bytes: &[u8]| {
+            let hash = outrigger_identity::sha256(bytes);
+            if ids.is_empty() {
+                0
+            } else {
+                hash.iter().take(8).fold(0, |digest, byte| digest << 8 | u64::from(*byte))
+            }
+        };
+        let digest = digest_of(ids.as_bytes());
+        let urgent = Record { version: 0, used_invitations: BTreeMap::new(), ..versions.record().clone() };
+        let urgent_digest = serde_json::to_vec(&urgent).map_or(digest, |json| digest_of(&json));
+        Self { versions, digest, urgent_digest }
     }
 
     /// All that the versions say together.

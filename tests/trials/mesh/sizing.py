@@ -1,5 +1,6 @@
-"""Lets one mesh grow, and measures at each size what a member and the server cost at rest, and how many TLS handshakes a start
-causes. That number must not grow with the mesh. Each service has five instances, which call the previous service.
+"""Lets one mesh grow, and measures at each size what a member and the server cost at rest, and how many TLS handshakes a new
+member causes, from its invitation to 3 s after it is ready.
+That number must not grow with the mesh. Each service has five instances, which call the previous service.
 
     run.py sizing [--members 50 250] [--profile wan]
 
@@ -12,6 +13,7 @@ import re
 import statistics
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from harness import testnet
@@ -64,15 +66,17 @@ def measure_rest(members: list[Joined]) -> float:
     return counted("hellos", "packets") / REST_SECONDS
 
 
-def handshakes_of_start(member: Joined, usual_rate: float, processes: contextlib.ExitStack) -> float:
-    end(member.child)
-    time.sleep(2)
+def handshakes_of(start: Callable[[], Joined], usual_rate: float, processes: contextlib.ExitStack) -> float:
+    """Counts from the call of `start`, which returns the member to run. The member ends afterwards."""
     counted("hellos", "packets")
     began = time.monotonic()
-    member.start(processes)
+    (member := start()).start(processes)
     member.wait_until_ready()
     time.sleep(3)
-    return counted("hellos", "packets") - usual_rate * (time.monotonic() - began)
+    handshakes = counted("hellos", "packets") - usual_rate * (time.monotonic() - began)
+    end(member.child)
+    time.sleep(1)
+    return handshakes
 
 
 def grow(folder: Path, sizes: list[int], profile: str) -> None:
@@ -97,7 +101,8 @@ def grow(folder: Path, sizes: list[int], profile: str) -> None:
                 check_quietly(status == 403, f"the first call of {member.name} arrives", (status, text))
             time.sleep(REST_SECONDS)
             rate = measure_rest(members)
-            starts = [handshakes_of_start(members[1 + number % INSTANCES], rate, processes) for number in range(STARTS)]
+            starts = [handshakes_of(lambda: server.invite(f"new-{size}-{number}", "s0", app), rate, processes)
+                      for number in range(STARTS)]
             handshakes.append(statistics.mean(starts))
             print(f"measured: a start causes {handshakes[-1]:.1f} handshakes, beside {rate:.1f} per second at rest")
             check_logs(members, f"among {size}")

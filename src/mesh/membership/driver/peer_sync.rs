@@ -22,7 +22,7 @@ use outrigger_types::{Backoff, Mono};
 const JOIN_BACKOFF: Backoff = Backoff { first: Duration::from_millis(500), max: Duration::from_secs(10) };
 /// Interval in which seeds that are not live members are contacted, so that two parts of a split mesh find each other.
 const SEED_INTERVAL: Duration = Duration::from_secs(15);
-/// Interval of the check for missing facts. If some are missing twice in a row, the packets with them were lost, and
+/// Interval of the check for missing facts. If the same are missing twice in a row, the packets with them were lost, and
 /// this node starts a state exchange at once.
 const GAP_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval of connections to the servers of the store while none of them responds. Starts with the first value and
@@ -171,7 +171,7 @@ pub(super) struct PeerSync {
     last_join: Option<JoinResult>,
     is_own_seed: bool,
     next_gap_check: Mono,
-    had_gaps: bool,
+    gaps: BTreeSet<MemberId>,
     /// When it last connected to the servers of the store.
     last_reconnect: Mono,
 }
@@ -199,7 +199,7 @@ impl PeerSync {
             last_join: None,
             is_own_seed: params.join.is_empty() || params.join.iter().any(|seed| seed.address() == Some(own)),
             next_gap_check: now.after(GAP_CHECK_INTERVAL),
-            had_gaps: false,
+            gaps: BTreeSet::new(),
             last_reconnect: Mono::ZERO,
         }
     }
@@ -252,7 +252,8 @@ impl Driver {
         let mut is_gap = false;
         if sync.next_gap_check <= now {
             sync.next_gap_check = now.after(GAP_CHECK_INTERVAL * self.machine.slowdown());
-            is_gap = std::mem::replace(&mut sync.had_gaps, self.machine.has_missing_facts()) && sync.had_gaps;
+            is_gap = !std::mem::replace(&mut sync.gaps, self.machine.without_facts().collect())
+                .is_disjoint(&sync.gaps);
             // Without UDP, this is its only news. And only a rejected connection can tell it another reason for the silence.
             is_gap |= is_deaf;
         }

@@ -39,6 +39,8 @@ pub(super) struct TrustSync {
     running: BTreeSet<SocketAddr>,
     /// The two digests with which an exchange with each address last began, and until when they cause no other.
     tried: BTreeMap<SocketAddr, ([u64; 2], Mono)>,
+    /// The servers with which this node has exchanged the record, with their generations.
+    told_servers: BTreeMap<MemberId, u64>,
     search: NextAttempt,
     /// Since when the key that this node encrypts with is retired.
     stranded_since: Option<Mono>,
@@ -55,6 +57,7 @@ impl TrustSync {
             spreading: 0,
             running: BTreeSet::new(),
             tried: BTreeMap::new(),
+            told_servers: BTreeMap::new(),
             search: NextAttempt { at: clock::now().after(SEARCH_BACKOFF.first), failures: 0 },
             stranded_since: None,
         }
@@ -98,7 +101,7 @@ impl Driver {
     pub(super) fn note_packet(&mut self, sender: MemberId, digest: Option<u64>) {
         self.trust_sync.last_heard = Some(sender);
         let Some((digest, trust)) = digest.zip(self.connector.trust.as_ref()) else { return };
-        let digests = [digest, trust.held().digest];
+        let digests = [digest, trust.held().urgent_digest];
         let Some(address) = self.address_of(sender).filter(|_| digests[0] != digests[1]) else { return };
         let now = clock::now();
         self.trust_sync.tried.retain(|_, (_, until)| now < *until);
@@ -123,6 +126,7 @@ impl Driver {
             if let Some(address) = self.trust_sync.last_heard.and_then(|id| self.address_of(id)) {
                 self.send_digest(address);
             }
+            self.tell_new_server();
         }
         let is_alone = self.machine.num_peers() == 0 || self.hears_nobody(now);
         trust.note_silence(is_alone);
@@ -130,6 +134,21 @@ impl Driver {
             self.trust_sync.search.failures = 0;
         } else if self.trust_sync.search.at <= now {
             self.search(now);
+        }
+    }
+
+    /// Brings the record to a server that has started. It may come from a backup, and no digest tells of used invitations.
+    fn tell_new_server(&mut self) {
+        let mut servers = self.machine.roster.live_servers();
+        servers.retain(|(id, status)| {
+            self.trust_sync.told_servers.get(id) != Some(&status.generation)
+                && self
+                    .machine
+                    .facts(*id)
+                    .is_some_and(|facts| facts.tags.get(TRUST_TAG).is_some() && !facts.is_of_release_0_4())
+        });
+        if let Some((_, server)) = self.peer_sync.rng.choice(servers) {
+            self.exchange(server.address);
         }
     }
 
@@ -156,6 +175,14 @@ impl Driver {
 
     pub(super) fn on_exchanged(&mut self, address: SocketAddr, has_answered: bool) {
         self.trust_sync.running.remove(&address);
+        let told = self
+            .machine
+            .roster
+            .live_servers()
+            .into_iter()
+            .filter(|(_, one)| has_answered && one.address == address);
+        self.trust_sync.told_servers.extend(told.map(|(id, status)| (id, status.generation)));
+        self.trust_sync.told_servers.retain(|id, _| self.machine.state(*id).is_some());
         let retry_at = clock::now().after(HINT_INTERVAL / 2);
         if !has_answered && let Some((_, until)) = self.trust_sync.tried.get_mut(&address) {
             *until = retry_at.min(*until);
@@ -193,6 +220,11 @@ impl Driver {
         self.dirty = true;
         self.trust_sync.spreading = SPREADING_TICKS;
         self.spread_digest();
+        if self.machine.own_record().facts.is_server() {
+            for address in self.peer_sync.rng.choose_multiple(self.machine.live_addresses(), WITNESSES) {
+                self.exchange(address);
+            }
+        }
     }
 
     /// Whether `id` is of a removed machine. One that was invited again may have kept its ID.
@@ -358,7 +390,7 @@ impl Driver {
     fn send_digest(&mut self, to: SocketAddr) {
         let Some(held) = self.connector.trust.as_ref().map(Trust::held) else { return };
         // Also without a record: a member that has one then brings it.
-        self.send_packet(&packet::with_trust_digest(held.digest), to);
+        self.send_packet(&packet::with_trust_digest(held.urgent_digest), to);
     }
 
     /// Where the member is. The source of its packet may be forged, or changed by NAT.
@@ -389,6 +421,8 @@ const HINT_INTERVAL: Duration = Duration::from_millis(1500);
 /// After a change, this many members get the digest, this many times. Each passes it on in the same way.
 const SPREADING_FANOUT: usize = 3;
 const SPREADING_TICKS: u32 = 3;
+/// A server brings each version to this many members, also if it has nothing urgent.
+const WITNESSES: usize = 4;
 /// Every holder of the gossip key can send digests.
 const MAX_HINTED: usize = 8;
 /// Two digests stay different while one side has a version that the other cannot verify.

@@ -23,7 +23,12 @@ impl Machine {
 
     /// Whether the facts of a live member are missing, because the packets with them were lost.
     pub fn has_missing_facts(&self) -> bool {
-        self.swim.iter_members().any(|member| self.roster.record(member.id().id).is_none())
+        self.without_facts().next().is_some()
+    }
+
+    /// The live members whose facts are missing.
+    pub fn without_facts(&self) -> impl Iterator<Item = MemberId> {
+        self.swim.iter_members().map(|member| member.id().id).filter(|id| self.roster.record(*id).is_none())
     }
 
     /// Members that are servers of the store, dead or alive.
