@@ -223,6 +223,7 @@ pub(crate) fn gossip_message(input: &[u8]) {
             | SyncRequest::Remove(..)
             | SyncRequest::Twin(_)
             | SyncRequest::Relay(_)
+            | SyncRequest::Vouch(_)
             | SyncRequest::OpenQueries
             | SyncRequest::Query { .. },
         )

@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use super::DirectoryParams;
 use outrigger_membership::{Handle, Member, MembershipView, Routable};
 use outrigger_snapshot::{ClusterParams, EndpointSource, KubernetesServices, Uncalled};
+use outrigger_types::ZONE;
 
 /// Names of services, as their members announce them.
 pub(super) type Services = BTreeSet<Arc<str>>;
@@ -86,7 +87,10 @@ impl Following {
             let Some(listener) = facts.endpoint else { continue };
             for ip in member.addresses().filter(|ip| !ip.is_loopback()) {
                 members.insert(ip, (Arc::clone(&facts.service), SocketAddr::new(ip, listener.port())));
-                unchecked.extend(view.is_unchecked(member).then_some(ip));
+                // One that was met only through a server is checked again, at its address.
+                let has_failed = view.failed_checks.contains(&member.id) && view.follows(member);
+                let is_met = member.is_confirmed && view.is_at(member, member.address.ip());
+                unchecked.extend((!is_met && !has_failed && !view.restarting.contains(member)).then_some(ip));
             }
         }
         self.addresses.retain(|ip, is_checked| {
@@ -116,8 +120,12 @@ pub(super) fn time_for_checks(services: &Services, view: &MembershipView) -> Dur
         let Some(service) = member.facts.as_ref().and_then(|facts| services.get(&facts.service)) else {
             continue;
         };
-        unchecked.extend(view.is_unchecked_instance(member).then_some(service));
-        usable.extend((member.routable != Routable::No).then_some(service));
+        // Only an instance with the same tags is sure to be in the same subsets.
+        let tags = member.facts.iter().flat_map(|facts| facts.tags.iter());
+        let tags: Vec<_> =
+            tags.filter(|(name, _)| *name != ZONE && !name.starts_with("outrigger.")).collect();
+        unchecked.extend(view.is_unchecked_instance(member).then(|| (service, tags.clone())));
+        usable.extend((member.routable != Routable::No).then_some((service, tags)));
     }
     if unchecked.is_empty() {
         Duration::ZERO

@@ -11,6 +11,7 @@ mod requests;
 mod start;
 mod trust_sync;
 mod twins;
+mod vouching;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

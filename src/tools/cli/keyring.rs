@@ -121,7 +121,9 @@ fn send_change(admin: &AdminArgs, change: &KeyringChange, output: Output) -> Res
     let report: Received<KeyringReport> = admin.send("POST", "/v1/keyring", body)?;
     output.print(&report, |report| format_report(report, change));
     if !report.failed.is_empty() {
-        note("hint: repeat the command; it does not affect members that have already executed it");
+        note(
+            "hint: repeat the command, on a server if firewalls keep members apart; it does not affect members that have already executed it",
+        );
     }
     ensure(report.failed.is_empty(), exit::FAILED)
 }

@@ -157,6 +157,15 @@ def restarts(company: Company) -> None:
     check(all(member["confirmed"] for member in listed), "`members` proves those behind firewalls", listed)
 
 
+def without_udp_behind_firewall(company: Company) -> None:
+    company.teams[1].instances[0].host.run("nft", "insert rule ip teams input meta l4proto udp drop").check_returncode()
+    for _ in range(30):
+        company.call_all()
+        time.sleep(1)
+    lines = company.new_log_lines(" dead", "suspicion refuted")
+    check(not any(" dead" in line for line in lines), f"an isolated member without UDP stays alive ({len(lines)} suspicions)", lines)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--teams", type=int, default=10)
@@ -178,6 +187,7 @@ def main() -> None:
         # Probes choose their members at random, so the medians differ by a probe or two.
         check(isolated <= usual + 1, f"a killed instance is removed after {isolated:.1f} s, and {usual:.1f} s without isolation")
         restarts(company)
+        without_udp_behind_firewall(company)
 
 
 if __name__ == "__main__":

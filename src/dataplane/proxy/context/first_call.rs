@@ -21,5 +21,5 @@ pub(crate) async fn wait_for_checks(worker: &Worker, ip: IpAddr) {
 }
 
 /// No check takes longer.
-const TIMEOUT: Duration = Duration::from_secs(11);
+const TIMEOUT: Duration = Duration::from_secs(14);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -59,6 +59,8 @@ pub enum SyncRequest {
     Twin(Twin),
     /// Asks a server to connect this connection to the member with this gossip address. Unknown to releases up to 0.4.
     Relay(SocketAddr),
+    /// Asks what this member has proved at its address. The response is a `Hello` with that.
+    Vouch(MemberId),
 }
 
 impl SyncRequest {
@@ -75,7 +77,8 @@ impl SyncRequest {
             | Self::SignedKeyring(_)
             | Self::Remove(..)
             | Self::Twin(_)
-            | Self::Relay(_) => None,
+            | Self::Relay(_)
+            | Self::Vouch(_) => None,
         }
     }
 }

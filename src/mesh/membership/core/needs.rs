@@ -22,10 +22,12 @@ pub struct Needs {
 impl Needs {
     /// Whether the sidecar follows the member `id`, which has these `facts`.
     pub fn includes(&self, id: MemberId, facts: &Facts) -> bool {
-        self.services.contains(&facts.service)
-            || self.partners.contains(&facts.service)
-            || self.members.contains_key(&id)
-            || facts.is_server()
+        self.calls(id, facts) || self.partners.contains(&facts.service) || facts.is_server()
+    }
+
+    /// Whether it may send requests to that member.
+    pub fn calls(&self, id: MemberId, facts: &Facts) -> bool {
+        self.services.contains(&facts.service) || self.members.contains_key(&id)
     }
 
     /// The services whose instances should tell the sidecar when they start and stop.

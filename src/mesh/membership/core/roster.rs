@@ -279,10 +279,17 @@ impl Roster {
         self.review(id);
     }
 
-    /// Whether a member that answers has never been met at the gossip address that it announces.
+    /// Whether a member that has answered has never been met at the gossip address that it announces.
     pub fn is_unlocated(&self, id: MemberId) -> bool {
-        let known = self.standing_proof(id).zip(self.statuses.get(&id));
+        let known = self.proofs.get(&id).filter(|_| self.needs_proof).zip(self.statuses.get(&id));
         known.is_some_and(|(proof, status)| !proof.is_located && proof.address == status.address)
+    }
+
+    /// The address and the facts that a member has proved, if it was met there.
+    pub fn located_proof(&self, id: MemberId) -> Option<(SocketAddr, FactRecord)> {
+        let proof = self.proofs.get(&id).filter(|proof| proof.is_located)?;
+        let (generation, facts) = (proof.generation, Facts::clone(&proof.facts));
+        Some((proof.address, FactRecord { id, generation, sequence: 0, has_left: false, said_at: 0, facts }))
     }
 
     /// Records that a member does not answer at the address that it has proved.

@@ -167,10 +167,13 @@ impl Driver {
             self.published_at = Mono::ZERO;
         }
         for (id, address, connector) in due {
-            let handshake = self.handshake(connector, address, SESSION_TIMEOUT);
-            self.peer_sync
-                .tasks
-                .spawn(async move { TaskResult::Handshake { id, outcome: Box::new(handshake.await) } });
+            let (handshake, vouching) =
+                (self.handshake(connector, address, SESSION_TIMEOUT), self.ask_servers_about(id));
+            self.peer_sync.tasks.spawn(async move {
+                let outcome = Box::new(handshake.await);
+                let vouched = if outcome.is_err() { vouching.await.map(Box::new) } else { None };
+                TaskResult::Handshake { id, outcome, vouched }
+            });
         }
     }
 

@@ -42,8 +42,12 @@ pub(super) enum TaskResult {
     Resolved(Result<Vec<SocketAddr>, String>),
     /// A state exchange of the current round has ended.
     PushPull(Box<Result<PeerResponse, CallError>>),
-    /// An identity check has ended.
-    Handshake { id: MemberId, outcome: Box<Result<PeerResponse, CallError>> },
+    /// An identity check has ended. If it has failed, a server may have vouched for the member.
+    Handshake {
+        id: MemberId,
+        outcome: Box<Result<PeerResponse, CallError>>,
+        vouched: Option<Box<MemberInfo>>,
+    },
     /// A member was asked whether gossip is right about it.
     Asked { id: MemberId, outcome: Box<Result<PeerResponse, CallError>> },
     /// All members were asked to change the keyring.
@@ -427,8 +431,11 @@ impl Driver {
             TaskResult::Nothing => {}
             TaskResult::Probed { id, outcome } => self.on_probed(id, *outcome),
             TaskResult::Remembered => self.remembered_revision = Some(0),
-            TaskResult::Handshake { id, outcome } => {
+            TaskResult::Handshake { id, outcome, vouched } => {
                 self.on_handshake(id, *outcome);
+                if let Some(vouched) = vouched {
+                    self.take_vouched(&vouched);
+                }
                 self.verify_members(clock::now());
             }
             TaskResult::Asked { id, outcome } => self.on_asked(id, *outcome),

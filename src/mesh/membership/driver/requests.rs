@@ -134,6 +134,11 @@ impl Driver {
             SyncRequest::OpenQueries | SyncRequest::Relay(_) | SyncRequest::Query { .. } => {
                 return Ok(SyncReply::Refused("the connection is not open for queries".to_owned()));
             }
+            SyncRequest::Vouch(id) => {
+                return Ok(self
+                    .vouch_for(id)
+                    .map_or_else(|| SyncReply::Refused("it was not met".to_owned()), SyncReply::Hello));
+            }
             SyncRequest::Keyring(change) => self.apply_key_change(change, &sender()).map_err(refused)?,
             SyncRequest::SignedKeyring(signed) => {
                 self.apply_signed_change(signed, &sender()).map_err(refused)?;

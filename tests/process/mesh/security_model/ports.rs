@@ -152,6 +152,7 @@ pub(super) async fn can_gossip(mesh: &Mesh, party: Party, name: &str, subject: &
         "Compare" => SyncRequest::Compare { card, digest: 0, is_joining: true },
         "Everything" => SyncRequest::Everything(card, FullState::default()),
         "Notice" => SyncRequest::Notice(card, Notice::Change),
+        "Vouch" => SyncRequest::Vouch(MemberId(mesh.member(Party::Server.service()).1)),
         "Keyring" => SyncRequest::Keyring(change),
         "SignedKeyring" => {
             SyncRequest::SignedKeyring(SignedKeyChange::new(change, id, &token, now_ms()).expect("a token"))

@@ -233,12 +233,18 @@ impl PortChecks {
 
     /// Returns the blocked ports, and whether that of the gossip is open.
     async fn test_tcp(&self, member: &Member) -> (Vec<Port>, bool) {
-        // A NetworkPolicy may open a pod only to its callers, so only one whose calls hang tests that port.
-        let tests_requests = !self.is_pod(member) || self.lock().silent.contains(&member.address.ip());
+        let view = self.mesh.view();
+        // Where firewalls keep members apart, the port for requests may be open only to callers. For a pod, only calls that hang tell.
+        let is_called = view
+            .needs
+            .as_ref()
+            .zip(member.facts.as_ref())
+            .is_none_or(|(needs, facts)| needs.calls(member.id, facts));
+        let tests_requests = (!self.is_pod(member) && (is_called || view.relayed.is_empty()))
+            || self.lock().silent.contains(&member.address.ip());
         let ports = Port::TCP.into_iter().filter(|port| tests_requests || *port != Port::Requests);
         // Two clients of the store never call each other there.
-        let tests_store =
-            self.mesh.view().is_server() || member.facts.as_ref().is_some_and(|facts| facts.is_server());
+        let tests_store = view.is_server() || member.facts.as_ref().is_some_and(|facts| facts.is_server());
         let ports = ports.filter(|port| tests_store || *port != Port::Store);
         let ports: Vec<_> = ports.filter_map(|port| Some((port, port.of(member)?))).collect();
         let began = clock::now();
@@ -250,8 +256,9 @@ impl PortChecks {
             return (Vec::new(), true);
         }
         let is_open = replies.contains(&(Port::GossipTcp, probe::Reply::Open));
-        let matters = is_open || self.mesh.view().follows(member);
-        (if matters { probe::blocked(&replies, is_heard) } else { Vec::new() }, is_open)
+        let matters = is_open || view.follows(member);
+        let answers_others = member.state == MemberState::Alive && view.relayed.contains(&member.id);
+        (if matters { probe::blocked(&replies, is_heard || answers_others) } else { Vec::new() }, is_open)
     }
 
     /// Notes what a member of `service` has found, and returns whether its packets are missing.
