@@ -144,12 +144,14 @@ def outlive(server: Machine, shop: Machine, web: Machine) -> None:
 
 
 def firewalls(server: Machine, shop: Machine, web: Machine) -> None:
-    """Nothing calls anything, so only the sidecars themselves can notice."""
+    """After one call, nothing calls anything, so only the sidecars themselves can notice."""
     need_tools("nft")
     server.set_up("outrigger init --node s1")
     shop.start_application()
     shop.set_up(f"{server.run('outrigger invite shop')} --node shop-1 --app {APP}")
     web.set_up(f"{server.run('outrigger invite web')} --node web-1")
+    server.until("outrigger intentions allow web --to shop")
+    wait_for(lambda: web.call("shop") == 200, "web reaches shop", LIMIT)
 
     def blocked() -> list[str]:
         return [one["text"] for one in web.document("status --all").get("causes", []) if one["condition"] == "port-blocked"]
