@@ -257,7 +257,10 @@ impl PortChecks {
         }
         let is_open = replies.contains(&(Port::GossipTcp, probe::Reply::Open));
         let matters = is_open || view.follows(member);
-        let answers_others = member.state == MemberState::Alive && view.relayed.contains(&member.id);
+        // One that this sidecar has met may just have moved.
+        let answers_others = member.state == MemberState::Alive
+            && !view.is_at(member, member.address.ip())
+            && view.relayed.contains(&member.id);
         (if matters { probe::blocked(&replies, is_heard || answers_others) } else { Vec::new() }, is_open)
     }
 
