@@ -289,7 +289,7 @@ async fn handle_bundle(
     json(&BundleResponse {
         bundle: &*published,
         server_services: shared.orders.server_list(),
-        record: follows_record.then(|| format!("{:016x}", held.digest)),
+        record: follows_record.then(|| format!("{:016x}", held.urgent_digest)),
         is_unknown: follows_record && caller.machine.is_some() && is_unknown(shared, caller).await,
     })
 }

@@ -208,7 +208,7 @@ impl CertificateRenewal {
         let trust = self.fetcher.trust.clone();
         match record {
             Some((server, digest)) => {
-                if digest != trust.held().digest {
+                if digest != trust.held().urgent_digest {
                     trust.exchange_with(server, EXCHANGE_TIMEOUT).await.map_err(|error| error.to_string())?;
                 }
             }
