@@ -63,7 +63,6 @@ def crowd(folder: Path, count: int, profile: str, is_timed: bool) -> None:
         began = time.monotonic()
         for number in range(1, count + 1):
             members.append(server.admit(f"m{number}", invitations[number // INSTANCES], app))
-            members[-1].use_profile(profile)
             members[-1].start(processes)
             if number % 50 == 0:
                 print(f"measured: {number} have started after {time.monotonic() - began:.0f} s, load {os.getloadavg()[0]:.0f}",

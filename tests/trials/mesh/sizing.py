@@ -92,7 +92,6 @@ def grow(folder: Path, sizes: list[int], profile: str) -> None:
                 if number % INSTANCES == 0:
                     invitation = server.invitation(f"s{number // INSTANCES}", INSTANCES)
                 members.append(server.admit(f"m{number}", invitation, app))
-                members[-1].use_profile(profile)
                 members[-1].start(processes)
             seconds_until_whole(members, time.monotonic())
             for number, member in enumerate(members[1 + INSTANCES:]):
