@@ -199,7 +199,11 @@ impl Names {
     fn take_checked_calls(&mut self, view: &MembershipView) -> Option<Mono> {
         let due = |(since, services): &(Mono, Services)| since.after(time_for_checks(services, view));
         let by_name = self.configured.as_ref().and_then(|params| params.by_name.as_ref());
-        for (call, _) in self.waiting.extract_if(.., |_, waiting| due(waiting) <= clock::now()) {
+        for (call, waiting) in std::mem::take(&mut self.waiting) {
+            if due(&waiting) > clock::now() {
+                self.waiting.insert(call, waiting);
+                continue;
+            }
             match (call, by_name) {
                 (Call::Route(route), _) => self.routes.call(route),
                 (Call::Service(service), Some(by_name)) => {
