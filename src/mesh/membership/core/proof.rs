@@ -24,7 +24,7 @@ pub(super) struct Proof {
     pub(super) at: Mono,
     /// Whether it has failed to answer since, or was not worth asking. Gossip is then believed.
     pub(super) is_silent: bool,
-    /// Whether one of its connections had the IP address of [`Self::address`] at its end.
+    /// Whether one of its connections since [`Self::since`] had the IP address of [`Self::address`] at its end.
     pub(super) is_located: bool,
     /// The last result of [`Self::agrees_with`].
     pub(super) is_agreed: bool,
@@ -52,10 +52,7 @@ impl Proof {
         // Answers on two connections may overtake each other.
         let is_older = (next.generation, next.sequence) < (self.generation, self.sequence);
         if self.is_silent {
-            // The answer may have come through a server.
-            let is_same_process = (next.address, next.generation, &next.facts.service)
-                == (self.address, self.generation, &self.facts.service);
-            *self = Self { is_located: self.is_located && is_same_process, ..next };
+            *self = next;
         } else if next.facts.service != self.facts.service {
             // Another service can copy the ID, but not the certificate.
         } else if is_older && next.address == self.address {
