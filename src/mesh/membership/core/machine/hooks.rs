@@ -123,7 +123,7 @@ impl Hooks {
     }
 
     pub(super) fn slowdown(&self) -> u32 {
-        self.strain.factor(&self.tuning, self.members)
+        self.strain.factor(self.members)
     }
 
     /// LHA-Probe: a member with a poor health score probes more slowly and waits longer.

@@ -101,7 +101,7 @@ impl Machine {
         self.hooks.now = now;
         let lag = self.hooks.next_deadline().map_or(Duration::ZERO, |due| now.since(due));
         if self.hooks.tuning.lifeguard {
-            self.hooks.strain.record(lag, &self.hooks.tuning);
+            self.hooks.strain.record(lag);
         }
         if self.hooks.tuning.lifeguard && lag > self.hooks.tuning.probe_timeout {
             self.hooks.postpone(lag);
