@@ -20,7 +20,7 @@ use std::{
     fs::{self, Permissions},
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, SystemTime},
 };
 
@@ -88,6 +88,8 @@ pub struct Authority {
     pub(super) keys: Keys,
     trust_domain: TrustDomain,
     terms: Live<Terms>,
+    /// The last content of the state file, parsed. Each member's check-in reads it, and it grows with the members.
+    parsed: Mutex<Option<(Vec<u8>, CaState)>>,
 }
 
 impl Authority {
@@ -154,7 +156,16 @@ impl Authority {
         fs::set_permissions(directory, Permissions::from_mode(0o700))
             .map_err(|source| file_error("protect", directory, source))?;
         let terms = Live::new(Arc::default());
-        Ok((lock, Self { directory: directory.to_owned(), keys, trust_domain: trust_domain.clone(), terms }))
+        Ok((
+            lock,
+            Self {
+                directory: directory.to_owned(),
+                keys,
+                trust_domain: trust_domain.clone(),
+                terms,
+                parsed: Mutex::default(),
+            },
+        ))
     }
 
     /// Opens an authority. Reads its state once to check that this is possible.
@@ -166,8 +177,15 @@ impl Authority {
             return Err(CaError::Absent(directory.to_owned()));
         }
         let keys = Keys::derive(master)?;
-        let trust_domain = load(directory, &keys)?.trust_domain;
-        Ok(Self { directory: directory.to_owned(), keys, trust_domain, terms: Live::new(Arc::default()) })
+        let path = directory.join(STATE);
+        let trust_domain = parse_state(&files::read(&path, MAX_STATE_BYTES)?, &path, &keys)?.trust_domain;
+        Ok(Self {
+            directory: directory.to_owned(),
+            keys,
+            trust_domain,
+            terms: Live::new(Arc::default()),
+            parsed: Mutex::default(),
+        })
     }
 
     /// What its sidecar knows beyond the directory.
@@ -195,7 +213,15 @@ impl Authority {
 
     /// Reads the current state. Needs no lock, since the file is replaced as a whole.
     pub(super) fn state(&self) -> Result<CaState, CaError> {
-        load(&self.directory, &self.keys)
+        let path = self.directory.join(STATE);
+        let file = files::read(&path, MAX_STATE_BYTES)?;
+        let mut parsed = self.parsed.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, state)) = parsed.as_ref().filter(|(before, _)| *before == file) {
+            return Ok(state.clone());
+        }
+        let state = parse_state(&file, &path, &self.keys)?;
+        *parsed = Some((file, state.clone()));
+        Ok(state)
     }
 
     /// Changes the state atomically. If `mutate` fails, nothing is written. Returns the result of `mutate` and the new
@@ -292,11 +318,9 @@ impl Authority {
     }
 }
 
-fn load(directory: &Path, keys: &Keys) -> Result<CaState, CaError> {
-    let path = directory.join(STATE);
-    let file = files::read(&path, MAX_STATE_BYTES)?;
-    let body = keys.verify(STATE_MAGIC, &file, &path)?;
-    let damaged = |reason: String| CaError::Damaged { path: path.clone(), reason };
+fn parse_state(file: &[u8], path: &Path, keys: &Keys) -> Result<CaState, CaError> {
+    let body = keys.verify(STATE_MAGIC, file, path)?;
+    let damaged = |reason: String| CaError::Damaged { path: path.to_owned(), reason };
     let state: CaState = serde_json::from_slice(body)
         .map_err(|error| damaged(format!("it is of another version: {error}")))?;
     state.check().map_err(|reason| damaged(reason.to_owned()))?;
