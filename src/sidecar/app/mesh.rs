@@ -35,7 +35,7 @@ use outrigger_types::{
 };
 
 /// Interval at which the announced facts are updated.
-const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
+const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 /// Shortest interval between two looks at the addresses of the machine.
 const ADDRESS_UPDATE_INTERVAL: Duration = Duration::from_millis(400);
 /// Shortest interval between updates of the load, which changes all the time and is sent to all members.

@@ -172,7 +172,7 @@ async fn report_quorum_metrics(quorum: Quorum, metrics: QuorumMetrics) {
                 }
             }
         }
-        sleep(DISK_CHECK_INTERVAL).await;
+        clock::next_tick(DISK_CHECK_INTERVAL).await;
     }
 }
 

@@ -250,7 +250,8 @@ impl Driver {
         }
         let now = clock::now();
         let peers = self.machine.num_peers();
-        let servers = self.recorded_servers();
+        let needs_servers = peers == 0 || !self.peer_sync.has_synced || self.peer_sync.next_seeds <= now;
+        let servers = if needs_servers { self.recorded_servers() } else { Vec::new() };
         let is_deaf = self.hears_nobody(now);
         let sync = &mut self.peer_sync;
         let mut is_gap = false;
@@ -327,12 +328,14 @@ impl Driver {
     /// Restarted servers may only know each other, and have new addresses. So while no server responds, a node contacts
     /// them and the seeds itself.
     pub(super) fn reconnect_servers(&mut self, now: Mono) {
-        let is_lost = self.machine.servers().all(|server| server.state != MemberState::Alive);
+        if self.machine.servers().any(|server| server.state == MemberState::Alive) {
+            return;
+        }
         // Before the first exchange, the attempts to join contact the same addresses.
         let since_start =
             (self.peer_sync.has_synced && !self.remembered.servers.is_empty()).then_some(Mono::ZERO);
         let lost_at = self.machine.servers().map(|server| server.since).max().or(since_start);
-        let Some(lost_at) = lost_at.filter(|_| is_lost) else { return };
+        let Some(lost_at) = lost_at else { return };
         let delay = (now.since(lost_at) / 8).clamp(MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY);
         if now.since(self.peer_sync.last_reconnect) < delay {
             return;

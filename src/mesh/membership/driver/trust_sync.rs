@@ -116,7 +116,10 @@ impl Driver {
     pub(super) fn tend_record(&mut self) {
         let Some(trust) = self.connector.trust.clone().filter(Trust::is_expected) else { return };
         let now = clock::now();
-        self.follow_keys(&trust.take_offered_keys());
+        let offered = trust.take_offered_keys();
+        if !offered.is_empty() || self.trust_sync.next_hint <= now {
+            self.follow_keys(&offered);
+        }
         if self.trust_sync.spreading > 0 {
             self.spread_digest();
         }

@@ -74,7 +74,7 @@ impl CanaryDriver {
     /// Checks the current steps regularly, while this sidecar leads the store. Never returns.
     pub async fn run(mut self) {
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            clock::next_tick(CHECK_INTERVAL).await;
             let Leader { store, registry, state, observations, .. } = self.leader.clone();
             if observations.progress.take_idle(clock::now()) {
                 registry.unwatch();
@@ -93,6 +93,9 @@ impl CanaryDriver {
     /// Takes the next steps that are due. Returns the progress by service.
     async fn check(&mut self, canaries: &[StoredEntry<Canary>]) -> BTreeMap<String, Progress> {
         let mut known = std::mem::take(&mut self.watched);
+        if canaries.is_empty() {
+            return BTreeMap::new();
+        }
         let watch = |one: &StoredEntry<Canary>| {
             known.remove(&one.name).filter(|watched| watched.revision == one.revision).unwrap_or_else(|| {
                 let monitor = CanaryMonitor::new(&one.entry, clock::now());
@@ -110,8 +113,7 @@ impl CanaryDriver {
         let queries: Vec<_> =
             counted.chunks(MAX_COUNTED).map(|batch| self.collect_counts(asked.clone(), batch)).collect();
         let batches = join_all(queries).await;
-        let outdated =
-            if canaries.is_empty() { Vec::new() } else { sidecars_without(&view, Feature::CanaryByTags) };
+        let outdated = sidecars_without(&view, Feature::CanaryByTags);
         let mut progresses = BTreeMap::new();
         for (index, (stored, mut watched)) in canaries.iter().zip(watched).enumerate() {
             let (canary, at) = (&stored.entry, index * 2 % MAX_COUNTED);

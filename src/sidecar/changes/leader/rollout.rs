@@ -81,7 +81,7 @@ impl RolloutDriver {
     pub async fn run(mut self) {
         let mut change_stats = ChangeStats::default();
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            clock::next_tick(CHECK_INTERVAL).await;
             let observations = Arc::clone(&self.leader.observations);
             observations.last_minute.sample(|| by_route(&self.leader.registry), clock::now());
             let rollouts = if self.leader.store.role() == Role::Leader {
