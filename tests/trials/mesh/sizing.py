@@ -1,6 +1,6 @@
 """Lets one mesh grow, and measures at each size what a member and the server cost at rest, and how many TLS handshakes a new
-member causes, from its invitation to 3 s after it is ready.
-That number must not grow with the mesh. Each service has five instances, which call the previous service.
+member causes, with its invitation. That number must not grow with the mesh. Each service has five instances, which
+call the previous service.
 
     run.py sizing [--members 50 250] [--profile wan]
 
@@ -25,7 +25,9 @@ from harness.processes import cpu_seconds, end
 from harness.programs import echo_app
 from mesh.crowd import check_logs, seconds_until_whole
 
-INSTANCES, REST_SECONDS, STARTS = 5, 30, 10
+INSTANCES, STARTS, SETTLING_SECONDS = 5, 14, 15
+# Each member calls the certificate authority once in this time, so all such periods have the same number of those handshakes.
+PERIOD_SECONDS = 61
 
 
 def count_packets(server: Joined) -> None:
@@ -57,26 +59,29 @@ def measure_rest(members: list[Joined]) -> float:
     for name in ("everybody", "server", "hellos"):
         counted(name, "bytes")
     before = [cpu_seconds(member.child.pid) for member in members]
-    time.sleep(REST_SECONDS)
-    shares = [(cpu_seconds(member.child.pid) - start) / REST_SECONDS * 100 for member, start in zip(members, before, strict=True)]
-    total, server = (counted(name, "bytes") / REST_SECONDS / 1000 for name in ("everybody", "server"))
+    time.sleep(PERIOD_SECONDS)
+    shares = [(cpu_seconds(member.child.pid) - start) / PERIOD_SECONDS * 100 for member, start in zip(members, before, strict=True)]
+    total, server = (counted(name, "bytes") / PERIOD_SECONDS / 1000 for name in ("everybody", "server"))
     print(f"measured: among {len(members) - 1}, a member takes {statistics.mean(shares[1:]):.2f} % of a core, "
           f"{statistics.median(map(private_megabytes, members)):.1f} MB and {(2 * total - server) / len(members):.1f} kB/s; "
           f"the server {shares[0]:.2f} %, {private_megabytes(members[0]):.1f} MB and {server:.1f} kB/s")
-    return counted("hellos", "packets") / REST_SECONDS
+    return counted("hellos", "packets") / PERIOD_SECONDS
 
 
-def handshakes_of(start: Callable[[], Joined], usual_rate: float, processes: contextlib.ExitStack) -> float:
-    """Counts from the call of `start`, which returns the member to run. The member ends afterwards."""
+def handshakes_per_start(invite: Callable[[int], Joined], usual_rate: float, processes: contextlib.ExitStack) -> float:
+    """Starts members during one period, and ends them afterwards."""
     counted("hellos", "packets")
     began = time.monotonic()
-    (member := start()).start(processes)
-    member.wait_until_ready()
-    time.sleep(3)
+    started = []
+    for number in range(STARTS):
+        started.append(member := invite(number))
+        member.start(processes)
+        member.wait_until_ready()
+        time.sleep(max(0, began + PERIOD_SECONDS * (number + 1) / STARTS - time.monotonic()))
     handshakes = counted("hellos", "packets") - usual_rate * (time.monotonic() - began)
-    end(member.child)
-    time.sleep(1)
-    return handshakes
+    for member in started:
+        end(member.child)
+    return handshakes / STARTS
 
 
 def grow(folder: Path, sizes: list[int], profile: str) -> None:
@@ -98,11 +103,9 @@ def grow(folder: Path, sizes: list[int], profile: str) -> None:
                 status, text = member.call(f"s{number // INSTANCES}")
                 # Without a rule, the called sidecar denies it.
                 check_quietly(status == 403, f"the first call of {member.name} arrives", (status, text))
-            time.sleep(REST_SECONDS)
+            time.sleep(SETTLING_SECONDS)
             rate = measure_rest(members)
-            starts = [handshakes_of(lambda: server.invite(f"new-{size}-{number}", "s0", app), rate, processes)
-                      for number in range(STARTS)]
-            handshakes.append(statistics.mean(starts))
+            handshakes.append(handshakes_per_start(lambda number: server.invite(f"new-{size}-{number}", "s0", app), rate, processes))
             print(f"measured: a start causes {handshakes[-1]:.1f} handshakes, beside {rate:.1f} per second at rest")
             check_logs(members, f"among {size}")
         check(0 < max(handshakes) <= 1.2 * handshakes[0], "the handshakes of a start grow by less than a fifth", handshakes)
