@@ -111,6 +111,8 @@ struct Driver {
     remembered_revision: Option<u64>,
     udp: UdpSocket,
     udp_test: UdpTest,
+    /// The announced addresses from which packets of their members have arrived.
+    packet_sources: BTreeMap<MemberId, IpAddr>,
     journal: EventLog,
     connector: MemberConnector,
     /// The same with detours through the servers.
@@ -220,8 +222,8 @@ impl Driver {
     fn read_packets(&mut self, buffer: &mut [u8]) {
         for _ in 0..MAX_READ_BATCH {
             // May also report errors of earlier packets, such as an unreachable port; they do not concern this one.
-            let length = match self.udp.try_recv_from(buffer) {
-                Ok((length, _)) => length,
+            let (length, source) = match self.udp.try_recv_from(buffer) {
+                Ok(received) => received,
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return,
                 Err(_) => continue,
             };
@@ -234,6 +236,7 @@ impl Driver {
                     self.heard_in_partition =
                         self.may_miss_several && self.view.borrow().misses_several(self.heard_at);
                     self.udp_test.record_packet(sender, self.heard_at);
+                    self.note_source(sender, source.ip());
                     self.note_packet(sender, packet::trust_digest(&packet));
                     if self.machine.receive(sender, &packet, clock::now()).is_err() {
                         self.journal.metrics.record_drop(GossipDrop::Decode);
@@ -328,6 +331,8 @@ impl Driver {
         }
         view.same_certificate = self.same_certificate.iter().copied().collect();
         view.failed_checks = self.checks.failed();
+        view.only_heard =
+            view.failed_checks.iter().copied().filter(|id| self.was_heard_at_its_address(*id)).collect();
         view.revoked = self.revoked.iter().copied().collect();
         view.hears_nobody = !view.unanswered.is_empty() && self.has_lost_all(clock::now());
         // One member could say that of anybody.
@@ -434,6 +439,7 @@ impl Driver {
         let refresh = (self.machine.num_peers() / MEMBERS_PER_REFRESH_TICK) as u32;
         if self.ticks.is_multiple_of(refresh.clamp(REFRESH_TICKS[0], REFRESH_TICKS[1])) {
             self.udp_test.retain(|id| self.machine.state(id).is_some());
+            self.packet_sources.retain(|id, _| self.machine.state(*id).is_some_and(MemberState::is_live));
             self.dirty = true;
         }
         self.tend_twins();

@@ -1,9 +1,10 @@
 """The first call of a captured machine to the address of a member is never plaintext: not while the member's gossip port is
-blocked, and not after its sidecar was killed."""
+blocked, and not after its sidecar was killed. That also holds without a server."""
 
 import contextlib
 import shutil
 import tempfile
+import time
 from pathlib import Path
 
 from harness import testnet
@@ -14,6 +15,8 @@ from harness.processes import kill
 from harness.programs import echo_binary, outrigger_binary
 
 USER, APP = "1337", "127.0.0.1:8080"
+# In this time, each member probes each other one.
+PROBE_ROUNDS_SECONDS = 5
 
 
 def start_captured(member: Joined) -> None:
@@ -27,7 +30,7 @@ def start_captured(member: Joined) -> None:
     member.wait_until_ready()
 
 
-def trial(folder: Path, hosts: list[testnet.NetworkHost], processes: contextlib.ExitStack) -> None:
+def trial(folder: Path, hosts: list[testnet.NetworkHost], processes: contextlib.ExitStack, has_server: bool) -> None:
     folder.chmod(0o755)
     server = Joined(folder, "server", ["init"], host=hosts[0])
     server.start(processes)
@@ -44,20 +47,25 @@ def trial(folder: Path, hosts: list[testnet.NetworkHost], processes: contextlib.
         member.host.run("nft", "table ip seen { chain early { type filter hook prerouting priority -400; "
                                "iif != lo tcp dport 8080 counter; }; }").check_returncode()
     blocked.host.run("nft", f"add rule ip seen early ip saddr {web.host.address} tcp dport {blocked.ports[GOSSIP]} drop").check_returncode()
+    if not has_server:
+        time.sleep(PROBE_ROUNDS_SECONDS)
+        kill(server.child)
     for member, is_served in ((usual, True), (blocked, True), (killed, False)):
         if member is killed:
             kill(member.child)
         status, _ = web.host.ask(f"{member.host.address}:8080", "/", timeout=30)
         seen = member.host.run("nft", "list table ip seen").stdout
-        check((status == 200) == is_served and "packets 0 " in seen, f"`{member.name}` gets no plaintext", (status, seen))
+        check((status == 200) == is_served and "packets 0 " in seen,
+              f"{'with' if has_server else 'without'} a server, `{member.name}` gets no plaintext", (status, seen))
 
 
 def main() -> None:
     need_tools("nft", "setpriv")
     if unmet := testnet.missing():
         skip(*unmet)
-    with tempfile.TemporaryDirectory() as folder, testnet.Network(5) as network, contextlib.ExitStack() as processes:
-        trial(Path(folder), network.hosts, processes)
+    for has_server in (True, False):
+        with tempfile.TemporaryDirectory() as folder, testnet.Network(5) as network, contextlib.ExitStack() as processes:
+            trial(Path(folder), network.hosts, processes, has_server)
 
 
 if __name__ == "__main__":

@@ -126,16 +126,26 @@ fn all_support(view: &MembershipView, feature: Feature) -> bool {
         .all(|facts| Feature::from_tags(&facts.tags).contains(&feature))
 }
 
-/// Inbound listeners of the sidecars that use mutual TLS and were met at that IP address, with the service in their
+/// Inbound listeners of the sidecars that use mutual TLS and were met or heard at that IP address, with the service in their
 /// certificate. Sorted by address, and then the latest first: a member that was killed seems alive for some seconds after
 /// another has got its address.
 pub(crate) fn sidecars(view: &MembershipView) -> Vec<crate::inputs::SidecarListener> {
-    let located = |member: &Arc<Member>| {
-        let (facts, endpoint) = secured_listener(member).filter(|(_, at)| view.is_at(member, at.ip()))?;
+    let entry = |member: &Member, (facts, endpoint): (&Facts, SocketAddr)| {
         let ports: Option<Box<str>> = facts.tags.get(PORTS_TAG).map(Box::from);
-        Some((endpoint, (member.state, Reverse(member.since)), Arc::clone(&facts.service), ports))
+        (endpoint, (member.state, Reverse(member.since)), Arc::clone(&facts.service), ports)
     };
-    let mut found: Vec<_> = view.members.iter().chain(&view.restarting).filter_map(located).collect();
+    let mut found = Vec::new();
+    for member in view.members.iter().chain(&view.restarting) {
+        let listener = secured_listener(member).filter(|(_, at)| view.is_at(member, at.ip()));
+        found.extend(listener.map(|listener| entry(member, listener)));
+    }
+    // Calls to these succeed with mutual TLS, or fail. They displace no sidecar that has proved its identity.
+    for member in view.only_heard.iter().filter_map(|id| view.member(*id)) {
+        if found.iter().all(|(at, ..)| at.ip() != member.address.ip()) {
+            let listener = unproved_listener(member, view).filter(|(_, at)| at.ip() == member.address.ip());
+            found.extend(listener.map(|listener| entry(member, listener)));
+        }
+    }
     found.sort();
     found.into_iter().map(|(at, _, service, ports)| (at, service, ports)).collect()
 }
@@ -144,7 +154,10 @@ pub(crate) fn sidecars(view: &MembershipView) -> Vec<crate::inputs::SidecarListe
 pub(crate) fn claims(view: &MembershipView) -> Vec<crate::inputs::SidecarListener> {
     let mut found = Vec::new();
     for member in view.members.iter().chain(&view.restarting) {
-        let Some((facts, endpoint)) = secured_listener(member) else { continue };
+        let Some((facts, endpoint)) = secured_listener(member).or_else(|| unproved_listener(member, view))
+        else {
+            continue;
+        };
         let further = ADDRESS_TAGS
             .into_iter()
             .chain([ALT_ADDRESS])
@@ -166,6 +179,15 @@ fn secured_listener(member: &Member) -> Option<(&Facts, SocketAddr)> {
     // Connections are still redirected to a sidecar that is draining.
     let is_reachable = member.routable != Routable::No || (facts.is_draining && member.is_confirmed);
     Some((facts, facts.endpoint.filter(|_| is_reachable && member.state != MemberState::Left)?))
+}
+
+/// The same for a live member that this sidecar calls, and that has failed its check.
+fn unproved_listener<'a>(member: &'a Member, view: &MembershipView) -> Option<(&'a Facts, SocketAddr)> {
+    if !member.state.is_live() || !view.failed_checks.contains(&member.id) || !view.follows(member) {
+        return None;
+    }
+    let facts = member.facts.as_deref().filter(|facts| facts.secured)?;
+    Some((facts, facts.endpoint?))
 }
 
 /// Inbound listeners at the gossip addresses of the members that use mutual TLS and are not among `sidecars`, after the time

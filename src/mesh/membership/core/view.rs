@@ -139,6 +139,8 @@ pub struct MembershipView {
     pub needs: Option<Arc<Needs>>,
     /// Members whose last identity check has failed, sorted.
     pub failed_checks: Vec<MemberId>,
+    /// Those of them whose packets have come from the address that they announce.
+    pub only_heard: Vec<MemberId>,
     /// Live members that may call the service of this node, sorted.
     pub callers: Vec<MemberId>,
     /// Members whose answer to the last probe came only through another member, sorted.
@@ -215,6 +217,7 @@ impl MembershipView {
             unlocated: self.unlocated.clone(),
             needs: self.needs.clone(),
             failed_checks: self.failed_checks.clone(),
+            only_heard: self.only_heard.clone(),
             callers: self.callers.clone(),
             relayed: self.relayed.clone(),
             gone_addresses: self.gone_addresses.clone(),

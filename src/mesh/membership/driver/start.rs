@@ -1,7 +1,7 @@
 //! Opens the sockets and the data directory of a member, and starts its driver.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
@@ -295,6 +295,7 @@ impl Membership {
             remembered_revision: Some(0),
             udp: self.sockets.udp,
             udp_test: self.handle.udp_test,
+            packet_sources: BTreeMap::new(),
             journal: EventLog::new(self.metrics, self.node.id),
             connector: self.connector,
             far_connector: self.far_connector,

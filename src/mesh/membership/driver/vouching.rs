@@ -1,7 +1,11 @@
-//! Asks the servers about a member that this node calls by its address, and whose check fails. If they have met it there, its
-//! address gets no plaintext. Gossip cannot decide that: it could close the way to any host.
+//! Finds out whether a member that fails its check is really at its address, which then gets no plaintext. It is if a server has
+//! met it there, or if its packets come from there. What it announces cannot decide that: it could close the way to any host.
 
-use std::{future::Future, net::SocketAddr, time::Duration};
+use std::{
+    future::Future,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 
@@ -14,6 +18,22 @@ use crate::{
 use outrigger_rt::clock;
 
 impl Driver {
+    /// Notes that a packet of `sender` has come from `source`.
+    pub(super) fn note_source(&mut self, sender: MemberId, source: IpAddr) {
+        let source = source.to_canonical();
+        if self.announced_ip(sender) == Some(source) {
+            self.packet_sources.insert(sender, source);
+        }
+    }
+
+    pub(super) fn was_heard_at_its_address(&self, id: MemberId) -> bool {
+        self.announced_ip(id).is_some_and(|ip| self.packet_sources.get(&id) == Some(&ip))
+    }
+
+    fn announced_ip(&self, id: MemberId) -> Option<IpAddr> {
+        self.machine.roster.status_of(id).map(|status| status.address.ip().to_canonical())
+    }
+
     /// Returns what `id` has proved to a server of the record of trust. Does nothing until it is polled.
     pub(super) fn ask_servers_about(
         &self,
