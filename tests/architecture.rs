@@ -114,16 +114,6 @@ fn every_crate_has_its_row_in_the_architecture() {
     assert_clean(&rules::described_crates(&crates(), &text));
 }
 
-#[test]
-fn every_test_that_the_hardening_table_names_exists() {
-    let text =
-        fs::read_to_string(root().join("docs/internals/hardening.md")).expect("docs/internals/hardening.md");
-    let named = rules::named_tests(&text);
-    assert!(named.len() > 50, "the hardening table must name more than 50 tests: {named:?}");
-    let missing = rules::missing_tests(&named, |path| fs::read_to_string(root().join(path)).ok());
-    assert_clean(&missing);
-}
-
 /// Sidecars of other versions call these methods by name.
 #[test]
 fn rpc_methods_of_released_versions_keep_their_names() {

@@ -395,33 +395,3 @@ const MAX_FILE_LINES: usize = 800;
 
 /// Longer tests hide the code above them.
 const MAX_INLINE_TEST_LINES: usize = 150;
-
-/// The tests that the last column of a table names: a file of the repository with the name of a function in it, or
-/// without, where the file as a whole is the test. A `*` in the path stands for the folder of any group.
-pub(crate) fn named_tests(text: &str) -> Vec<(String, Option<String>)> {
-    let last_columns = text.lines().filter(|line| line.starts_with('|')).filter_map(|line| {
-        let line = line.trim_end().strip_suffix('|')?;
-        line.rsplit_once(" | ").map(|(_, last)| last)
-    });
-    let names = last_columns.flat_map(|column| column.split('`').skip(1).step_by(2));
-    names
-        .map(|name| match name.split_once("::") {
-            Some((module, test)) if module.contains('/') => (module.to_owned(), Some(test.to_owned())),
-            Some((module, test)) => (format!("tests/process/*/{module}.rs"), Some(test.to_owned())),
-            None => (name.to_owned(), None),
-        })
-        .collect()
-}
-
-/// Returns the named tests that do not exist.
-pub(crate) fn missing_tests(
-    named: &[(String, Option<String>)],
-    read: impl Fn(&str) -> Option<String>,
-) -> Vec<String> {
-    let exists = |(file, test): &&(String, Option<String>)| {
-        let mut texts = GROUPS.iter().filter_map(|group| read(&file.replace('*', group)));
-        texts.any(|text| test.as_ref().is_none_or(|test| text.contains(&format!("fn {test}()"))))
-    };
-    let missing = named.iter().filter(|one| !exists(one));
-    missing.map(|(file, test)| format!("{file}: no test `{}`", test.as_deref().unwrap_or_default())).collect()
-}

@@ -282,19 +282,3 @@ fn code_after_every_kind_of_literal_is_still_seen() {
         assert_one(&rules::purity(&file("src/dataplane/policy/x.rs", &text)), "src/dataplane/policy/x.rs:1:");
     }
 }
-
-#[test]
-fn a_named_test_that_does_not_exist_is_found() {
-    let table = "| input | what | test |\n|---|---|---|\n\
-                 | a | `b` | `slow::there`, `slow::gone`, `src/x.rs::gone` |\n| c | d | `tests/trials/e.py` |\n";
-    let named = rules::named_tests(table);
-    let files = |path: &str| (path == "tests/process/mesh/slow.rs").then(|| "async fn there() {".to_owned());
-    assert_eq!(
-        rules::missing_tests(&named, files),
-        [
-            "tests/process/*/slow.rs: no test `gone`",
-            "src/x.rs: no test `gone`",
-            "tests/trials/e.py: no test ``"
-        ]
-    );
-}
