@@ -15,7 +15,7 @@ use std::{
 
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout, timeout_at};
 
 use crate::diagnosis::observations::Port;
 use outrigger_membership::{Handle, Member, MemberId, MemberState, MembershipView};
@@ -221,7 +221,14 @@ impl PortChecks {
 
     /// Tests the TCP ports of `member` for a short time, and leaves the rest to a whole test.
     async fn test_briefly(&self, member: Arc<Member>) {
-        let result = timeout(BRIEF_TIME, self.test_tcp(&member)).await;
+        let deadline = clock::instant(clock::now().after(BRIEF_TIME));
+        // A firewall may keep out those that do not follow it. Questions then take a detour, and have no time to spare.
+        if !self.mesh.view().follows(&member)
+            && timeout(FIRST_KNOCK_TIME, outrigger_net::knock(member.address)).await.is_err()
+        {
+            return self.doubt([member.id]);
+        }
+        let result = timeout_at(deadline, self.test_tcp(&member)).await;
         let mut state = self.lock();
         match result {
             Ok((blocked, _)) if blocked.is_empty() => return,
@@ -342,6 +349,8 @@ const VALID_FOR: Duration = Duration::from_secs(30);
 const GIVE_UP_AFTER: Duration = Duration::from_secs(300);
 /// Enough to find a blocked port in a local network, and well below the time for an answer.
 const BRIEF_TIME: Duration = Duration::from_millis(800);
+/// A round trip in a local network.
+const FIRST_KNOCK_TIME: Duration = Duration::from_millis(100);
 /// Until the packets of a test are sent.
 const UDP_TIME: Duration = Duration::from_millis(1200);
 const QUESTION_TIME: Duration = Duration::from_secs(2);
