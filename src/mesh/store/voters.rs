@@ -123,8 +123,9 @@ impl Voters {
         let led_for = self.leader_since.map(|since| clock::now().since(since));
         let answers =
             |id: &u64| status.since_heard(*id).or(led_for).is_none_or(|silence| silence < MAX_SILENCE);
-        let present =
-            status.voter_ids().filter(answers).filter(|id| servers().any(|peer| peer.id == *id)).count();
+        // An only voter leads before gossip lists it.
+        let runs = |id: &u64| *id == status.id || servers().any(|peer| peer.id == *id);
+        let present = status.voter_ids().filter(answers).filter(runs).count();
         let excluded = servers().filter(|peer| !self.permissions.permits(peer.id, &self.node));
         let excluded: Vec<String> = excluded.map(|peer| peer.name.as_ref().to_owned()).collect();
         // A store that one server has started is meant to have three voters once others have come,
