@@ -74,7 +74,7 @@ class Machine:
             mount -t overlay overlay -o lowerdir=/,upperdir={disk}/upper,workdir={disk}/work {root}
             mount -t proc proc {root}/proc; mount --rbind /dev {root}/dev; mount --rbind /sys {root}/sys
             mount -t tmpfs tmpfs {root}/run; mount -t tmpfs -o mode=1777 tmpfs {root}/tmp
-            rm -rf {root}/etc/outrigger {root}/var/lib/outrigger {root}/var/log/outrigger {root}/usr/bin/outrigger {home}
+            rm -rf {root}/etc/outrigger {root}/var/lib/outrigger* {root}/var/log/outrigger {root}/usr/bin/outrigger {home}
             sed -i '/^outrigger:/d' {root}/etc/passwd {root}/etc/group {root}/etc/shadow
             mkdir -p {home} {root}/run/post
             mount --bind {self.post} {root}/run/post
