@@ -173,7 +173,7 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
 
 # Values for all services that do not set these keys. The shared policy for `*` replaces single keys for outbound calls
 defaults:
-  timeout: 0s # The timeout for a whole request, including its response and retries; `0s` means none
+  timeout: 0s # The timeout for a request, from the end of its body to the end of its response, with retries; `0s` means none
   # The timeout for one connection attempt. If there are other endpoints, the sidecar tries the next endpoint after a fifth of
   # this time or after 1s, whichever is longer
   connect_timeout: 5s
