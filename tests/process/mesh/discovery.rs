@@ -248,6 +248,43 @@ pub(crate) async fn bind_member(node: &str, join: &[&str], mesh: Option<Arc<Mesh
     bound.expect("loopback")
 }
 
+/// Runs the member `old-1` with the version that release 0.3 announces.
+async fn member_of_release_0_3(join: &[&str], app: &App, drain: &Drain) -> outrigger::membership::Handle {
+    let member = bind_member("old-1", join, None).await;
+    let handle = member.handle();
+    let facts = Facts { node: "old-1".into(), version: "0.2.0".into(), ..facts("batch", app) };
+    tokio::spawn(member.run(watch::channel(facts).1, drain.watch()));
+    handle
+}
+
+const TOO_OLD: &str = "`old-1` runs release 0.3 or earlier, which cannot share a mesh with release 0.5: install release 0.4 on it first";
+
+#[tokio::test]
+async fn a_sidecar_that_is_too_old_to_join_is_told_which_release_to_install() {
+    let app = App::with_body("").await;
+    let drain = Drain::default();
+    let seed = Sidecar::start(api("one", &[], &app)).await;
+    let old = member_of_release_0_3(&[&gossip_address(&seed).await], &app, &drain).await;
+    let problem = eventually("it is rejected", async || old.view().join_problem.clone()).await;
+    assert!(problem.contains(TOO_OLD), "{problem}");
+    eventually("the seed logs why", async || seed.log().contains(TOO_OLD).then_some(())).await;
+    assert!(!seed.admin_get("/v1/members").await.text().contains("old-1"));
+}
+
+#[tokio::test]
+async fn a_sidecar_whose_seed_is_too_old_says_which_release_to_install() {
+    let app = App::with_body("").await;
+    let drain = Drain::default();
+    let old = member_of_release_0_3(&[], &app, &drain).await;
+    let seed = eventually("the seed runs", async || Some(old.view().members.first()?.address)).await;
+    let member = bind_member("new-1", &[&seed.to_string()], None).await;
+    let new = member.handle();
+    let facts = Facts { node: "new-1".into(), ..facts("api", &app) };
+    tokio::spawn(member.run(watch::channel(facts).1, drain.watch()));
+    let problem = eventually("it does not join", async || new.view().join_problem.clone()).await;
+    assert!(problem.contains(TOO_OLD), "{problem}");
+}
+
 #[tokio::test]
 async fn a_member_whose_certificate_is_for_another_service_gets_no_request() {
     let authority = Authority::new("mesh");

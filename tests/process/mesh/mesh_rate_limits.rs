@@ -130,7 +130,7 @@ async fn each_calling_service_has_its_own_bucket() {
 }
 
 #[tokio::test]
-async fn another_service_cannot_report_and_an_older_sidecar_blocks_only_its_own_shared_limits() {
+async fn another_service_cannot_report_and_a_shared_limit_takes_effect() {
     let (app, directory) = (App::with_body("yes").await, Directory::new());
     let server = with(
         node("one", &[], "127.0.0.1:0", Some(&directory)),
@@ -139,25 +139,15 @@ async fn another_service_cannot_report_and_an_older_sidecar_blocks_only_its_own_
     let server = Sidecar::start(with(api("one", &[], &app), server)).await;
     let member = bind_member("batch-7", &[&gossip_address(&server).await], None).await;
     let (own, handle, drain) = (member.id(), member.handle(), Drain::default());
-    let facts = Facts { node: "batch-7".into(), version: "0.2.0".into(), ..facts("batch", &app) };
+    let facts = Facts { node: "batch-7".into(), ..facts("batch", &app) };
     tokio::spawn(member.run(watch::channel(facts).1, drain.watch()));
     wait_until("it has joined", || handle.view().members.len() == 2).await;
     let other = Arc::clone(handle.view().members.iter().find(|member| member.id != own).unwrap());
     let answer = handle.queries().ask(other.id, "rate-limits", vec![1, 0], Duration::from_secs(20)).await;
     assert_eq!(answer, Err(QueryError::Refused("not an instance of this service".to_owned())));
 
-    let is_known = async || server.admin_get("/v1/members").await.text().contains("batch-7").then_some(());
-    eventually("the server knows it", is_known).await;
-    let put = async |service: &str| {
-        let entry = json!({ "rate": "9/s", "scope": "mesh", "destination": service }).to_string();
-        server.admin_request("PUT", &format!("/v1/ratelimits/{service}"), &entry).await.unwrap()
-    };
-    eventually("the limit is written", async || (put("api").await.status == 200).then_some(())).await;
+    let entry = json!({ "rate": "9/s", "scope": "mesh", "destination": "api" }).to_string();
+    let put = async || server.admin_request("PUT", "/v1/ratelimits/api", &entry).await.unwrap();
+    eventually("the limit is written", async || (put().await.status == 200).then_some(())).await;
     until_share(&server, |share| share["per_second"] == 9.0).await;
-    let rejected = put("batch").await;
-    assert!(
-        rejected.status >= 400 && rejected.text().contains("do not know `scope`: batch-7"),
-        "{}",
-        rejected.text()
-    );
 }

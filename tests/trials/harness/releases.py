@@ -1,4 +1,4 @@
-"""Provides the binaries of earlier releases, for trials of a mesh with two releases. As a program, it builds the last
+"""Provides the binary of the last release, for trials of a mesh with two releases. As a program, it builds that
 release, or that of the given commit, and prints its path. Standard library only."""
 
 import os
@@ -13,8 +13,6 @@ from harness.programs import ROOT, TARGET
 
 # The commit of the last release. docs/internals/releasing.md lists all of them.
 LAST = "d884aeb8"
-# For trials of its formats.
-RELEASE_0_2 = "886e3b04"
 
 
 def last_release() -> Path:

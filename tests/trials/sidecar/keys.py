@@ -1,7 +1,6 @@
 """Idempotency keys over a long time. On loopback, without mTLS: needs neither root nor a test network.
 
     run.py keys releases            # a key runs once while the last release and this one are in the mesh, and after either
-    run.py keys markers             # the same with release 0.2, whose keys have no user
     run.py keys capacity            # an hour's keys at 50 per second fit; prints what they cost a server
     run.py keys capacity --quick    # 3000 keys, and a short `ttl` after which the store is as before"""
 
@@ -23,7 +22,7 @@ from typing import Any, ClassVar
 from harness.checks import check, wait_for
 from harness.hosts import ask, free_ports
 from harness.programs import outrigger_binary
-from harness.releases import RELEASE_0_2, last_release, release
+from harness.releases import last_release
 from harness.sidecar import Sidecar, base_config
 
 RESPONSE_BYTES = 1024
@@ -48,7 +47,7 @@ class Payments(BaseHTTPRequestHandler):
         with self.lock:
             self.runs[key] += 1
             body = f"{key} {user} {self.runs[key]}".ljust(RESPONSE_BYTES).encode()
-        self.send_response(401 if user == "nobody" else 201)
+        self.send_response(201)
         for name, value in [("Content-Type", "text/plain"), ("Set-Cookie", "login=1"), ("Content-Length", str(len(body)))]:
             self.send_header(name, value)
         self.end_headers()
@@ -132,28 +131,6 @@ def releases(mesh: PaymentSidecars, this: Path) -> None:
     check(twice == {"shared": 2}, "the application has seen nothing else twice", twice)
 
 
-def markers(mesh: PaymentSidecars, this: Path) -> None:
-    last = release(RELEASE_0_2)
-    with mesh.sidecar(last, "server"), mesh.sidecar(last, "old") as old:
-        stored, denied = pay(old, "stored"), pay(old, "denied", "nobody")
-        check((stored.status, denied.status) == (201, 401), "release 0.2 stores responses")
-        with mesh.sidecar(this, "new") as new:
-            both_releases(old, new, "old-store")
-    with mesh.sidecar(this, "server"), mesh.sidecar(this, "new") as new:
-        check(pay(new, "stored") == Response(201, stored.text, False), "after the upgrade they are replayed, without cookies")
-        check(pay(new, "denied").status == 201, "a stored 401 is not")
-        receipts = [pay(new, "upgraded", user).text for user in ("ada", "bob", "ada")]
-        check(receipts == ["upgraded ada 1", "upgraded bob 2", "upgraded ada 1"], "users are kept apart", receipts)
-        check(pay(new, "alone").status == 201, "a key runs while no old sidecar is in the mesh")
-        with mesh.sidecar(last, "old") as old:
-            both_releases(old, new, "new-store")
-    with mesh.sidecar(last, "server"), mesh.sidecar(last, "old") as old:
-        statuses = [pay(old, key).status for key in ("alone", "upgraded", "new-store-new")]
-        check(statuses == [409, 409, 201], "after a downgrade, no key runs again", statuses)
-    twice = {key: runs for key, runs in Payments.runs.items() if runs != 1}
-    check(twice == {"denied": 2, "upgraded": 2}, "the application has seen nothing else twice", twice)
-
-
 def fill(sidecar: Sidecar, name: str, keys: int) -> None:
     def send(first: int) -> Counter[int]:
         with contextlib.closing(connect(sidecar)) as connection:
@@ -185,7 +162,7 @@ def capacity(mesh: PaymentSidecars, this: Path, keys: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("trial", choices=["releases", "markers", "capacity"])
+    parser.add_argument("trial", choices=["releases", "capacity"])
     parser.add_argument("--quick", action="store_const", dest="keys", const=3000, default=KEYS_PER_HOUR)
     parser.add_argument("--keys", type=int, default=KEYS_PER_HOUR)
     arguments = parser.parse_args()
@@ -196,8 +173,6 @@ def main() -> None:
         mesh = PaymentSidecars(f"127.0.0.1:{app.server_port}", Path(directory))
         if arguments.trial == "releases":
             releases(mesh, this)
-        elif arguments.trial == "markers":
-            markers(mesh, this)
         else:
             capacity(mesh, this, arguments.keys)
 

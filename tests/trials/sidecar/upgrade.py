@@ -4,13 +4,12 @@ configuration must exist on all nodes.
 
     run.py upgrade                        # first builds the last release from git, once: some minutes
     run.py upgrade --old PATH             # uses this binary of the old release
-    run.py upgrade --release 4cb80de      # starts from the release with this commit
+    run.py upgrade --release 19f6c5b3     # starts from the release with this commit
     run.py upgrade --quick                # less load, to run next to other trials"""
 
 import argparse
 import json
 import random
-import subprocess
 import threading
 from pathlib import Path
 
@@ -154,11 +153,6 @@ def share(node, number):
     check(told.returncode == 0, f"{node} writes a shared route", told.stdout + told.stderr)
 
 
-def can_change_limits(program: Path) -> bool:
-    """Every release after the first can change the limits of the store."""
-    return "0.1.0" not in subprocess.run([program, "--version"], capture_output=True, text=True, check=True).stdout.split()
-
-
 def change_limits(mesh, keys):
     return mesh.second.cli("kv", "put", "outrigger/limits", json.dumps({"keys": keys}))
 
@@ -191,12 +185,7 @@ def trial(mesh, new, load, seed):
     for release, name, limit in ((mesh.old, "old", 2_000_000), (new, "new", 3_000_000)):
         back.change_to(release)
         mesh.settle(back, f"{back} is back with the {name} release")
-        # Features that the old release does not have are enabled when all nodes are upgraded.
-        if release is mesh.old and not can_change_limits(release):
-            limits = change_limits(mesh, limit)
-            check(limits.returncode == 6 and f": {back}" in limits.stderr, f"{back} does not change the limits", limits.stderr)
-        else:
-            mesh.until(lambda: change_limits(mesh, limit).returncode == 0, "the limits of the store change", AGREES_SECONDS)
+        mesh.until(lambda: change_limits(mesh, limit).returncode == 0, "the limits of the store change", AGREES_SECONDS)
         if release is mesh.old:
             share(mesh.second, 3)
             # Each node asks the leader, so at least one call is between the releases.

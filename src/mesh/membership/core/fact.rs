@@ -59,9 +59,24 @@ impl Facts {
         self.store.is_some_and(|role| role.is_server) || self.tags.get(TRUST_TAG).is_some()
     }
 
-    /// Whether the member runs release 0.4 or an earlier one, which keep no record of trust.
+    /// Whether the member runs release 0.4, which keeps no record of trust.
     pub fn is_of_release_0_4(&self) -> bool {
-        ["0.1.", "0.2.", "0.3.", "0.4."].iter().any(|release| self.version.starts_with(release))
+        self.version.starts_with("0.4.")
+    }
+
+    /// Checks that the member's release can share a mesh with this one.
+    ///
+    /// # Errors
+    /// What the operator has to do. Both sides log this text, so it names the node.
+    pub(crate) fn check_release(&self) -> Result<(), String> {
+        // The text does not quote the version, because release 0.3 calls itself 0.2.0.
+        if ["0.1.", "0.2.", "0.3."].iter().any(|release| self.version.starts_with(release)) {
+            return Err(format!(
+                "`{}` runs release 0.3 or earlier, which cannot share a mesh with release 0.5: install release 0.4 on it first",
+                self.node
+            ));
+        }
+        Ok(())
     }
 }
 

@@ -580,6 +580,7 @@ impl Driver {
         self.journal.metrics.record_message(GossipKind::PushPull, GossipSide::Sent, bytes.0);
         self.journal.metrics.record_message(GossipKind::PushPull, GossipSide::Received, bytes.1);
         self.verify_identity(&info, service.as_deref())?;
+        info.record.facts.check_release()?;
         let (now, id) = (clock::now(), info.seen.id);
         if let Some(mut state) = state {
             if !state.is_within_limits() {

@@ -1,5 +1,5 @@
 //! Handles requests of other members: who this node is, what it knows, and changes of the keyring. Rejects members with
-//! an invalid identity or a name that is taken. `peer_sync.rs` has this node's own requests.
+//! an invalid identity, a release that is too old, or a name that is taken. `peer_sync.rs` has this node's own requests.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -168,6 +168,10 @@ impl Driver {
         }
         if let Err(reason) = self.verify_identity(&info, service) {
             tracing::warn!(address = %info.seen.address, node = %info.record.facts.node, reason = %reason, "member rejected: identity check failed");
+            return Err(Box::new(SyncReply::Refused(reason)));
+        }
+        if let Err(reason) = info.record.facts.check_release() {
+            tracing::warn!(address = %info.seen.address, node = %info.record.facts.node, reason = %reason, "member rejected: its release is too old");
             return Err(Box::new(SyncReply::Refused(reason)));
         }
         let now = clock::now();

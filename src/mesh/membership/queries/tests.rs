@@ -54,7 +54,8 @@ async fn node(name: &str, join: Vec<Seed>) -> Node {
         }
     });
     tokio::spawn(membership.query_server().run());
-    tokio::spawn(membership.run(watch::channel(facts(name)).1, drain.watch()));
+    let own = crate::Facts { version: env!("CARGO_PKG_VERSION").into(), ..facts(name) };
+    tokio::spawn(membership.run(watch::channel(own).1, drain.watch()));
     timeout(LIMIT, driver.view.wait_for(|view| view.members.len() == members)).await.unwrap().unwrap();
     Node { id, handle, queries, driver, _drain: drain }
 }
