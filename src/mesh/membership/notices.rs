@@ -15,9 +15,7 @@ use super::{
 pub enum Receipt {
     /// The member's new requests follow the facts.
     Confirmed(Usage),
-    /// The member has the facts, but did not confirm. Releases up to 0.2 cannot.
-    Delivered,
-    /// The member was not reached, or rejects this one.
+    /// The member was not reached, rejects this one, or did not confirm.
     Failed,
 }
 

@@ -56,9 +56,6 @@ pub struct Query {
 /// Reason why a query has no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QueryError {
-    /// The member runs release 0.2 or older.
-    #[error("it runs an older release")]
-    Unsupported,
     /// This node rejects the certificate of the member.
     #[error("its certificate is rejected: {0}")]
     Certificate(TlsRefusal),

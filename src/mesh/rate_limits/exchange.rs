@@ -150,7 +150,7 @@ impl Exchange {
     fn record_answer(&mut self, member: MemberId, answer: Result<Vec<u8>, QueryError>) {
         let Some(link) = self.links.get_mut(&member) else { return };
         link.in_flight -= 1;
-        if matches!(answer.as_deref(), Ok(NO_LIMITS) | Err(QueryError::Unsupported)) {
+        if answer.as_deref() == Ok(NO_LIMITS) {
             // It sends no reports, which must not look like a partition.
             self.limits.forget(|peer| peer == member.0);
         }

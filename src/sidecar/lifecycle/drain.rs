@@ -132,7 +132,7 @@ impl Lifecycle {
                 _ if !has_called || !member.state.is_live() => continue,
                 Some(Receipt::Confirmed(Usage::Unused)) => continue,
                 Some(Receipt::Confirmed(Usage::Discovered)) => &mut report.last_resort_of,
-                Some(Receipt::Confirmed(Usage::Configured) | Receipt::Delivered | Receipt::Failed) | None => {
+                Some(Receipt::Confirmed(Usage::Configured) | Receipt::Failed) | None => {
                     &mut report.unconfirmed
                 }
             };

@@ -103,9 +103,6 @@ impl Lifecycle {
             (mesh.view(), |facts: &Facts| facts.endpoint.is_some() && !facts.is_draining);
         let callers = mesh.callers();
         let receipts = mesh.announce(callers.clone(), Notice::Change, is_offered).await;
-        if receipts.values().any(|receipt| *receipt == Receipt::Delivered) {
-            sleep(UNCONFIRMED_DELAY).await;
-        }
         let asked = callers.into_iter().filter_map(|id| view.member(id));
         let silent = asked.filter(|member| !matches!(receipts.get(&member.id), Some(Receipt::Confirmed(_))));
         silent.filter_map(|member| Some(member.facts.as_ref()?.node.to_string())).collect()
@@ -192,7 +189,5 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 const FOUNDING_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long connections wait for a start. After that an error is more useful than silence.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for members that cannot confirm: they publish a snapshot at most 120 ms after a change.
-const UNCONFIRMED_DELAY: Duration = Duration::from_millis(300);
 /// Time limit of a test connection to the application.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

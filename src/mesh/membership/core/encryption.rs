@@ -355,7 +355,7 @@ impl StreamPosition<'_> {
             Direction::Request => b"question",
             Direction::Response => b"answer",
         };
-        // Releases up to 0.2 count in one byte.
+        // Part of the protocol: a number that fits into one byte takes only one.
         let number = self.number.to_be_bytes();
         let number = if self.number <= u8::MAX.into() { &number[7..] } else { &number[..] };
         derive_key(master, &[direction, number, self.salt])

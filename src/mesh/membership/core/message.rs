@@ -40,9 +40,9 @@ pub enum SyncRequest {
     Everything(MemberInfo, FullState),
     /// Changes the keyring of a member that knows no operator token.
     Keyring(KeyChange),
-    /// Asks for a confirmation that the server's requests follow this description. Unknown to releases up to 0.2.
+    /// Asks for a confirmation that the server's requests follow this description.
     Notice(MemberInfo, Notice),
-    /// After `Hello`: keeps the connection for queries. Unknown to releases up to 0.2.
+    /// After `Hello`: keeps the connection for queries.
     OpenQueries,
     /// A query on such a connection.
     Query {
@@ -51,13 +51,13 @@ pub enum SyncRequest {
         /// Only the subscriber knows its format.
         body: Bytes,
     },
-    /// Changes the keyring in the name of the operator. Unknown to releases up to 0.3, like all that follow.
+    /// Changes the keyring in the name of the operator.
     SignedKeyring(SignedKeyChange),
     /// Takes a step of the removal of a machine.
     Remove(Removal, RemovalStep),
     /// Compares the client with the server, which may have the same ID.
     Twin(Twin),
-    /// Asks a server to connect this connection to the member with this gossip address. Unknown to releases up to 0.4.
+    /// Asks a server to connect this connection to the member with this gossip address. Unknown to release 0.4.
     Relay(SocketAddr),
     /// Asks what this member has proved at its address. The response is a `Hello` with that.
     Vouch(MemberId),
@@ -187,7 +187,7 @@ pub enum SyncReply {
     Confirmed(Usage),
     /// The response to a query.
     Answer(Bytes),
-    /// Rejected: this order has replaced the client's gossip key. Unknown to releases up to 0.3, like all that follow.
+    /// Rejected: this order has replaced the client's gossip key.
     /// If it is only a notice, another message follows with a list of the later notices. Release 0.4.0 does not read that.
     KeyReplaced(Removal),
     /// The server has the client's ID.

@@ -54,13 +54,10 @@ impl Driver {
             (self.far_connector.clone(), self.keyring.clone(), self.machine.own_info());
         let call = async move {
             let mut session = connector.connect(address).await.ok()?;
-            // All releases understand the first request. Older ones close the connection at the second.
-            session.request(&SyncRequest::Hello(info.clone()), &keyring).await.ok()?;
-            let receipt = match session.request(&SyncRequest::Notice(info, notice), &keyring).await {
-                Ok(SyncReply::Confirmed(usage)) => Receipt::Confirmed(usage),
-                Ok(_) | Err(_) => Receipt::Delivered,
-            };
-            Some(receipt)
+            match session.request(&SyncRequest::Notice(info, notice), &keyring).await {
+                Ok(SyncReply::Confirmed(usage)) => Some(Receipt::Confirmed(usage)),
+                Ok(_) | Err(_) => None,
+            }
         };
         self.peer_sync.tasks.spawn(async move {
             let called = tokio::select! {

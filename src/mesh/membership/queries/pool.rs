@@ -4,7 +4,6 @@ use std::{
     collections::BTreeMap,
     fmt,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
 };
 
 use tokio::sync::Semaphore;
@@ -32,8 +31,6 @@ pub(super) struct Peer {
     /// With the time of their last use, the latest last.
     pub(super) idle: Vec<(Session, Mono)>,
     turns: BTreeMap<&'static str, Arc<Semaphore>>,
-    /// When it turned out to run an older release.
-    unsupported: Option<Mono>,
 }
 
 impl Pool {
@@ -68,9 +65,6 @@ impl Pool {
         let turns = {
             let mut peers = self.peers();
             let peer = peers.entry(key).or_default();
-            if peer.unsupported.is_some() {
-                return Err(QueryError::Unsupported);
-            }
             Arc::clone(peer.turns.entry(topic).or_insert_with(|| Arc::new(Semaphore::new(MAX_PER_TOPIC))))
         };
         let _turn = turns.acquire().await;
@@ -93,15 +87,13 @@ impl Pool {
         self.peers().retain(|_, peer| {
             peer.idle.retain(|(_, used)| now.since(*used) < IDLE_TIMEOUT);
             peer.turns.retain(|_, turns| Arc::strong_count(turns) > 1);
-            peer.unsupported.take_if(|found| now.since(*found) >= UNSUPPORTED_TIMEOUT);
-            !peer.idle.is_empty() || !peer.turns.is_empty() || peer.unsupported.is_some()
+            !peer.idle.is_empty() || !peer.turns.is_empty()
         });
     }
 
     async fn connect(&self, member: &Member) -> Result<Session, QueryError> {
         let mut session = self.connector.connect(member.address).await?;
         let own = self.driver.own.borrow().clone().ok_or_else(not_a_member)?;
-        // All releases understand the first request. Older ones close the connection at the second.
         let SyncReply::Hello(info) = session.request(&SyncRequest::Hello(own), &self.keyring()).await? else {
             return Err(CallError::Protocol.into());
         };
@@ -114,15 +106,9 @@ impl Pool {
         {
             return Err(QueryError::Certificate(TlsRefusal::WrongService));
         }
-        match session.request(&SyncRequest::OpenQueries, &self.keyring()).await {
-            Ok(SyncReply::Done) => Ok(session),
-            Ok(_) => Err(CallError::Protocol.into()),
-            Err(CallError::Closed) => {
-                self.peers().entry((member.id, member.generation)).or_default().unsupported =
-                    Some(clock::now());
-                Err(QueryError::Unsupported)
-            }
-            Err(error) => Err(error.into()),
+        match session.request(&SyncRequest::OpenQueries, &self.keyring()).await? {
+            SyncReply::Done => Ok(session),
+            _ => Err(CallError::Protocol.into()),
         }
     }
 
@@ -187,5 +173,3 @@ impl From<CallError> for QueryError {
 
 /// Concurrent queries per member and topic, so that a slow topic leaves connections for others.
 const MAX_PER_TOPIC: usize = 4;
-/// An older release is tried again after this time: a connection that broke at the wrong moment looks the same.
-const UNSUPPORTED_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,14 +1,12 @@
 //! Queries between members in one process. `tests/process/mesh/queries.rs` has those with certificates.
 
 use futures_util::future::join_all;
-use tokio::net::TcpListener;
 
 use super::*;
 use crate::{
     GossipKey, GossipKeyId, Handle, KeyringCommand, Member, Membership, Params, Profile, Seed,
-    connection::SyncReply, core::fact::tests::facts,
+    core::fact::tests::facts,
 };
-use outrigger_net::Stream;
 use outrigger_rt::{Drain, clock};
 use outrigger_telemetry::metrics::Registry;
 
@@ -174,26 +172,4 @@ async fn another_member_at_the_address_is_not_asked() {
     let (queries, _) = asking.seeing(Member { id: MemberId(1), ..asked.as_member() });
     let error = queries.ask(MemberId(1), "echo", Vec::new(), LIMIT).await.unwrap_err();
     assert_eq!(error.to_string(), "another member responded at its address");
-}
-
-#[tokio::test]
-async fn an_older_release_is_remembered_until_it_restarts() {
-    let (asking, asked) = pair().await;
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (queries, view) =
-        asking.seeing(Member { address: listener.local_addr().unwrap(), ..asked.as_member() });
-    let older = async {
-        let (stream, keyring) = (listener.accept().await.unwrap().0, asked.pool().keyring());
-        let mut session = asked.pool().connector.accept(Stream::Tcp(stream)).await.unwrap().unwrap();
-        crate::connection::MemberConnector::plain("").recv_request(&mut session, &keyring).await.unwrap();
-        let hello = SyncReply::Hello(asked.driver.own.borrow().clone().unwrap());
-        session.reply(&hello, &keyring).await.unwrap();
-        crate::connection::MemberConnector::plain("").recv_request(&mut session, &keyring).await.unwrap();
-    };
-    let ask = || queries.ask(asked.id, "echo", Vec::new(), LIMIT);
-    assert_eq!(tokio::join!(ask(), older).0, Err(QueryError::Unsupported));
-    assert_eq!(ask().await, Err(QueryError::Unsupported));
-    let restarted = Member { generation: asked.as_member().generation + 1, ..asked.as_member() };
-    view.send_modify(|view| Arc::make_mut(view).members = vec![restarted.into()]);
-    assert_eq!(ask().await, Ok(Vec::new()));
 }

@@ -105,7 +105,6 @@ fn silent(sidecar: &Sidecar, (node, error): (Node, QueryError)) -> Option<Silent
     let facts = member.facts.as_ref()?;
     Some(Silent {
         cause: match error {
-            QueryError::Unsupported => Silence::Expected,
             QueryError::Certificate(TlsRefusal::Revoked) => Silence::Revoked,
             QueryError::Certificate(TlsRefusal::Expired) => Silence::Expired,
             QueryError::Certificate(_) => Silence::BadCertificate,
