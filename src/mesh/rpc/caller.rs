@@ -17,9 +17,9 @@ use super::{
     error::{Part, RpcError, RpcFailure},
     wire::{self, IncomingBody, MAX_BODY_SIZE, MAX_CALL_DURATION, ReadError},
 };
-use outrigger_identity::{Alpn, AnyMemberTls, TlsRefusal};
+use outrigger_identity::AnyMemberTls;
 use outrigger_rt::{Spawner, clock};
-use outrigger_types::{EndpointAddress, Mono, Secret, short_duration};
+use outrigger_types::{Mono, Secret, short_duration};
 
 /// Maximum number of peers with connections. A new peer replaces the least recently called one.
 const MAX_PEERS: usize = 64;
@@ -61,18 +61,6 @@ impl Caller {
         if let Some(verified) = &self.0.identity.verified {
             verified.request_proof(node);
         }
-    }
-
-    /// Whether the node at `address` presents a certificate that is revoked or has expired. Tries one handshake within
-    /// `limit`, so the node need not have proved its identity.
-    pub async fn finds_invalid_certificate(&self, address: std::net::SocketAddr, limit: Duration) -> bool {
-        let Some(tls) = &self.0.identity.tls else { return false };
-        let handshake = async {
-            let plain = outrigger_net::dial(&EndpointAddress::Tcp(address), limit).await.ok()?;
-            outrigger_net::tls::connect_any_member(plain, tls, Alpn::Http2, limit).await.err()
-        };
-        let error = tokio::time::timeout(limit, handshake).await.ok().flatten();
-        error.is_some_and(|error| matches!(error.reason, TlsRefusal::Revoked | TlsRefusal::Expired))
     }
 
     fn build(local: &LocalNode, tls: Option<AnyMemberTls>, verified: Option<Arc<VerifiedNodes>>) -> Self {

@@ -28,7 +28,6 @@ use tokio::{
     time::{timeout, timeout_at},
 };
 
-pub use self::node_calls::{CallHandler, NodeCallError};
 pub(super) use self::{
     admission::Admission,
     long_history::HistoryStore,
@@ -139,8 +138,6 @@ pub(super) struct StoreInner {
     pub(super) admission: Admission,
     /// Long history of such entries. `None` on a node without a replica.
     pub(super) history: Option<Arc<HistoryStore>>,
-    /// Handler for calls that do not concern the store.
-    pub(super) other_handler: OnceLock<CallHandler>,
     /// How this server treats the pods of a Kubernetes cluster.
     pub(super) pod_rules: OnceLock<Arc<PodRules>>,
     pub(super) hints: ServerHints,

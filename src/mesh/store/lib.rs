@@ -60,7 +60,7 @@ pub use self::{
 };
 pub use archive::{Archive, ArchiveError, Backup, has_log, restore};
 pub use disk_problem::{DiskProblem, DiskUnavailable};
-pub use embedded::{CallHandler, EmbeddedStore, EmbeddedWatch, NodeCallError};
+pub use embedded::{EmbeddedStore, EmbeddedWatch};
 pub use error::StoreError;
 pub use etcd::{EtcdStore, EtcdWatch};
 pub use handle::{Store, StoreWatch};

@@ -7,8 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    EmbeddedStore, Key, Level, NodeCallError, POSITION, Readable as _, ReplicaPosition, Role, StoreId,
-    StoreMember,
+    EmbeddedStore, Role,
     files::ReadmittedState,
     format_id,
     protocol::{self, READMIT, StoreReply},
@@ -54,46 +53,7 @@ pub(super) async fn request_readmission(
             }
             Some(_) | None => Err("the leader has changed".to_owned()),
         },
-        Err(NodeCallError::Unknown) if request == ReadmissionRequest::TakeOut => {
-            request_from_older_leader(store, &members, leader).await
-        }
         Err(error) => Err(error.to_string()),
-    }
-}
-
-/// Does the same with a leader that does not support the request: only if it reports that this server is not a member.
-async fn request_from_older_leader(
-    store: &EmbeddedStore,
-    members: &[StoreMember],
-    leader: u64,
-) -> Result<ReadmittedState, String> {
-    let own = format_id(store.inner.own_id);
-    let member = members.iter().find(|member| member.id == own);
-    let was_known = match member.map_or("server", |member| member.role.as_str()) {
-        "server" | "client" => false,
-        // It was just added and has never responded.
-        "standby" if member.is_some_and(|member| member.heard_ms.is_none()) => false,
-        "removed" => {
-            voters::remove_tombstone(store, store.inner.own_id).await?;
-            true
-        }
-        _ => {
-            return Err(format!(
-                "the leader has an older release and still counts the lost log: upgrade it, or run `outrigger raft remove {own}`"
-            ));
-        }
-    };
-    // A leader that was replaced without noticing cannot serve this read.
-    let key = Key::new("outrigger/nothing").map_err(|error| error.to_string())?;
-    store.get(&key, Level::Strong).await.map_err(|error| error.to_string())?;
-    let position = store.call_node(leader, POSITION, bytes::Bytes::new(), STEP_TIMEOUT).await;
-    let position = position.map_err(|error| error.to_string())?;
-    match ReplicaPosition::read(&position) {
-        Some(ReplicaPosition { store: Some(id), term, .. }) => {
-            let servers = servers(store);
-            Ok(ReadmittedState { store: StoreId(id), term, leader, was_known, servers })
-        }
-        Some(_) | None => Err("unexpected response from the leader".to_owned()),
     }
 }
 

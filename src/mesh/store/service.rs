@@ -140,7 +140,6 @@ impl StoreService {
             permissions: permissions.clone(),
             admission: Admission::default(),
             history: is_server.then(|| Arc::new(HistoryStore::new(concerns.history_prefixes))),
-            other_handler: OnceLock::new(),
             pod_rules: OnceLock::new(),
             hints: ServerHints::default(),
         });

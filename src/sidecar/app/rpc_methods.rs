@@ -1,5 +1,4 @@
-//! The questions about changes and rules that this sidecar answers: on the gossip port, and for release 0.3 and earlier
-//! ones also on the port of the store. Bodies are JSON.
+//! The questions about changes and rules that this sidecar answers on the gossip port. Bodies are JSON.
 
 use std::sync::Arc;
 
@@ -14,7 +13,6 @@ use outrigger_diagnostics::status::authz_dry_run::{self, RequestEvaluator};
 use outrigger_process::{
     queries::{Question, answer_concurrently, reply},
     state::Process,
-    store_port,
 };
 use outrigger_rpc::Refusal;
 use outrigger_rt::{Phase, clock};
@@ -34,17 +32,6 @@ pub(super) fn serve(changes: &Arc<Changes>, process: &mut Process) {
         let answer = move |question| Arc::clone(&own).answer(topic, question);
         process.spawn_until(Phase::Stopped, topic, answer_concurrently(mesh.clone(), state, topic, answer));
     }
-    let Some(store) = embedded else { return };
-    // The answers have the store, which must not keep itself alive.
-    let answers = Arc::downgrade(&answers);
-    store.set_other_handler(Box::new(move |call| {
-        let answers = answers.upgrade();
-        Box::pin(async move {
-            let answers = answers.ok_or_else(shared::shutting_down)?;
-            let question = store_port::admit(&answers.changes.state, &call)?;
-            answers.answer(call.method.as_str(), question).await
-        })
-    }));
 }
 
 /// The questions about canaries and rollouts, which need the built-in store.

@@ -1,5 +1,5 @@
 //! Asks members about changes of the shared configuration, and tells which of them share this sidecar's store. The
-//! questions are those of `queries.rs`; only a member of an earlier release is asked on the port of the store.
+//! questions are those of `queries.rs`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,16 +8,13 @@ use futures_util::future::join_all;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::Semaphore;
 
-use crate::{
-    queries::{UNKNOWN_QUESTION, envelope},
-    store_port,
-};
+use crate::queries::{UNKNOWN_QUESTION, envelope};
 use outrigger_config::Config;
 use outrigger_identity::TlsRefusal;
 use outrigger_membership::{
     Facts, Handle, MAX_QUERY, Member, MemberState, MembershipView, QueryError, UNKNOWN_TOPIC,
 };
-use outrigger_store::{Backend, NodeCallError, Store};
+use outrigger_store::{Backend, Store};
 use outrigger_types::{FEATURES, Secret};
 
 /// How long a member has for an answer that is little work. It includes the five round trips of a new connection, also
@@ -76,7 +73,7 @@ impl MemberCalls {
     /// Signs the questions with the operator's `token`, if there is one.
     pub fn with_token(self, token: Option<Secret>) -> Self {
         let Some(token) = token else { return self };
-        Self { store: self.store.map(|store| store.with_token(token.clone())), token: Some(token), ..self }
+        Self { token: Some(token), ..self }
     }
 
     /// The members as they are now.
@@ -96,11 +93,6 @@ impl MemberCalls {
             Some(own) => facts.tags.get(FEATURES).is_some_and(|all| all.split(' ').any(|one| one == &**own)),
             None => self.store.is_some() && facts.store.is_some(),
         }
-    }
-
-    /// Whether the member with `facts` may use the same etcd, but runs a release that does not say so.
-    pub fn cannot_tell_store(&self, facts: &Facts) -> bool {
-        self.etcd.is_some() && facts.store.is_none() && store_port::is_needed_for(facts)
     }
 
     /// The other members of `view` that are alive, use the store, and for whose facts `is_concerned` holds.
@@ -147,29 +139,14 @@ impl MemberCalls {
         if embedded.is_some_and(|store| store.is_impostor(member.id.0, &facts.service)) {
             return Err(CallError::Unverified);
         }
-        // Both are boxed, so that the futures of all callers stay small.
-        let answer = if store_port::is_needed_for(facts) {
-            let store = embedded.filter(|_| facts.store.is_some()).ok_or(CallError::Unknown)?;
-            Box::pin(store.call_node(member.id.0, topic, question.clone(), limit)).await?
-        } else {
-            let _turn = if question.len() > MAX_QUERY { self.large.acquire().await.ok() } else { None };
-            let (body, queries) =
-                (envelope(member, (topic, question), self.token.as_ref(), limit), mesh.queries());
-            let answer = Box::pin(queries.ask_as_known(member, topic, body, limit)).await;
-            Bytes::from(answer.map_err(|error| {
-                CallError::of_query(error, !member.is_identified && mesh.view().follows(member))
-            })?)
-        };
+        let _turn = if question.len() > MAX_QUERY { self.large.acquire().await.ok() } else { None };
+        let body = envelope(member, (topic, question), self.token.as_ref(), limit);
+        let queries = mesh.queries();
+        // Boxed, so that the futures of all callers stay small.
+        let answer = Box::pin(queries.ask_as_known(member, topic, body, limit)).await.map_err(|error| {
+            CallError::of_query(error, !member.is_identified && mesh.view().follows(member))
+        })?;
         serde_json::from_slice(&answer).map_err(|error| CallError::Failed(error.to_string()))
-    }
-
-    /// Whether a member of an earlier release has a revoked or expired certificate. For others, [`Self::ask`] says so.
-    pub async fn is_locked_out(&self, facts: &Facts, limit: Duration) -> bool {
-        let role = facts.store.filter(|_| store_port::is_needed_for(facts));
-        match self.store.as_ref().and_then(Store::embedded).zip(role) {
-            Some((store, role)) => Box::pin(store.is_locked_out(role.address, limit)).await,
-            None => false,
-        }
     }
 }
 
@@ -182,16 +159,6 @@ impl CallError {
             QueryError::Certificate(TlsRefusal::Revoked | TlsRefusal::Expired) => Self::LockedOut,
             QueryError::TimedOut | QueryError::Unreachable(_) if lacks_proof => Self::Unverified,
             error => Self::Failed(error.to_string()),
-        }
-    }
-}
-
-impl From<NodeCallError> for CallError {
-    fn from(error: NodeCallError) -> Self {
-        match error {
-            NodeCallError::Unknown => Self::Unknown,
-            NodeCallError::Unverified => Self::Unverified,
-            NodeCallError::Failed(reason) => Self::Failed(reason),
         }
     }
 }

@@ -9,7 +9,6 @@ pub mod queries;
 pub mod records;
 pub mod reload;
 pub mod state;
-pub mod store_port;
 pub mod tenants;
 
 /// The members of the mesh, with later changes.

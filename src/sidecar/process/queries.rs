@@ -64,7 +64,7 @@ struct Envelope {
     /// JSON as a string, since the signature covers its bytes.
     question: String,
     signature: Option<String>,
-    /// How long the member waits for the answer. Release 0.3 does not say.
+    /// How long the member waits for the answer.
     #[serde(default)]
     wait_ms: Option<u64>,
 }

@@ -1,28 +1,19 @@
-//! Calls between nodes that do not concern the store, on its port, because all nodes know that port. Also the reasons
-//! why two nodes cannot communicate.
+//! Calls to one node of the store, and the reasons why two nodes cannot communicate.
 
-use std::{pin::Pin, sync::PoisonError, time::Duration};
+use std::{sync::PoisonError, time::Duration};
 
 use bytes::Bytes;
-use http::StatusCode;
 
 use super::EmbeddedStore;
 use crate::{StoreError, peers};
-use outrigger_rpc::{Call, Refusal, RpcError, RpcFailure, RpcTarget};
-
-/// Handles calls of other nodes that do not concern the store. They use its port, because all nodes know it.
-pub type CallHandler =
-    Box<dyn Fn(Call) -> Pin<Box<dyn Future<Output = Result<Bytes, Refusal>> + Send>> + Send + Sync>;
+use outrigger_rpc::{RpcError, RpcFailure, RpcTarget};
 
 /// Returns why the mesh does not let this node take part, if it does not.
 pub(crate) type Exclusion = Box<dyn Fn() -> Option<String> + Send + Sync>;
 
 /// Why a call to another node failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NodeCallError {
-    /// The node does not support the method.
-    #[error("the version of the node does not support this request")]
-    Unknown,
+pub(crate) enum NodeCallError {
     /// One of the two has only just joined, or they have not reached each other yet.
     #[error("the identity of the node is not verified yet")]
     Unverified,
@@ -32,12 +23,6 @@ pub enum NodeCallError {
 }
 
 impl EmbeddedStore {
-    /// Sets the handler for calls that do not concern the store. Only the first call has an effect.
-    pub fn set_other_handler(&self, handler: CallHandler) {
-        // Set once, when the process starts.
-        let _ = self.inner.other_handler.set(handler);
-    }
-
     /// Sets the function that tells why the mesh does not let this node take part. That is then the reason for failed
     /// requests. Only the first call has an effect.
     pub fn set_exclusion(&self, reason: impl Fn() -> Option<String> + Send + Sync + 'static) {
@@ -45,23 +30,11 @@ impl EmbeddedStore {
         let _ = self.inner.hints.exclusion.set(Box::new(reason));
     }
 
-    /// Returns the handler for `call` if the call does not concern the store.
-    pub(crate) fn other_handler(&self, call: &Call) -> Option<&CallHandler> {
-        let method = call.method.as_str();
-        let is_store_call = ["store/", "raft/", "quorum/"].iter().any(|prefix| method.starts_with(prefix));
-        self.inner.other_handler.get().filter(|_| !is_store_call)
-    }
-
-    /// Whether the node at `address` has a revoked or expired certificate, with which it cannot use the store.
-    pub async fn is_locked_out(&self, address: std::net::SocketAddr, limit: Duration) -> bool {
-        self.inner.caller.finds_invalid_certificate(address, limit).await
-    }
-
-    /// Calls the node with this id with a method that does not concern the store.
+    /// Calls the node with this id.
     ///
     /// # Errors
     /// See [`NodeCallError`].
-    pub async fn call_node(
+    pub(crate) async fn call_node(
         &self,
         id: u64,
         method: &'static str,
@@ -74,9 +47,6 @@ impl EmbeddedStore {
         };
         let response = self.call(&RpcTarget { node: id, address }, method, body, limit).await;
         response.map_err(|error| match error.failure {
-            RpcFailure::Refused { status: StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST, .. } => {
-                NodeCallError::Unknown
-            }
             failure if failure.is_unverified() => NodeCallError::Unverified,
             failure => NodeCallError::Failed(failure.to_string()),
         })

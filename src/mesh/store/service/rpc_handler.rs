@@ -64,9 +64,6 @@ impl RpcHandler {
             let _ = Option::as_ref(&self.messages.peek()).map(|queue| queue.try_send((call.from, message)));
             return Ok(ready_response(Bytes::new()));
         }
-        if let Some(handler) = self.store.other_handler(&call) {
-            return Ok(handler(call));
-        }
         let parts = &self.store.inner;
         let no_replica = || Refusal::new(StatusCode::NOT_FOUND, "this node has no replica of the store");
         let node = parts.node.clone().ok_or_else(no_replica)?;

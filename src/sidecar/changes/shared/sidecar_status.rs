@@ -165,7 +165,7 @@ pub async fn query_all(
             let body = request_for(state, &facts.service, request);
             Some(calls.ask(&member, STATUS_METHOD, &body, wait.max(NETWORK_MARGIN)).await)
         } else {
-            calls.cannot_tell_store(&facts).then_some(Err(CallError::Unknown))
+            None
         };
         item((&facts.node, &facts.service), request, result.as_ref())
     };

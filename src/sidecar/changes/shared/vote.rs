@@ -457,16 +457,13 @@ impl Canvass {
         mut member: Arc<Member>,
         facts: &Facts,
     ) -> Option<Result<VoteResponse, CallError>> {
-        let (started, mut is_first) = (clock::now(), true);
+        let started = clock::now();
         loop {
             let error = match self.ask(&member, facts).await {
                 Err(error) if error != CallError::Unknown => error,
                 response => return Some(response),
             };
-            let may_check = std::mem::take(&mut is_first) && clock::now().since(started) < self.timeout;
-            if error == CallError::LockedOut
-                || (may_check && self.calls.is_locked_out(facts, VERIFICATION_TIME).await)
-            {
+            if error == CallError::LockedOut {
                 tracing::info!(
                     node = &*facts.node,
                     "sidecar has no vote: its certificate is revoked or has expired"

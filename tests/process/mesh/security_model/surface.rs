@@ -24,18 +24,12 @@ pub(super) fn kinds_of_keys() -> BTreeSet<String> {
     own.into_iter().chain(shared.map(str::to_owned)).collect()
 }
 
-/// The constants with a name in the store's families, those that a sidecar registers beside them, and the greeting.
+/// The constants with a name in the store's families, and the greeting.
 pub(super) fn calls() -> BTreeSet<String> {
     let all = source("");
     let of_store = matches(r#"const \w+: &str = "((?:store|raft|quorum)/[a-z_]+)";"#, &all);
-    let mut others = matches(r#"const \w*METHOD: &str = "([a-z_/]+)";"#, &all);
-    others.extend(matches(r#"const HELLO: &str = "(\w+)";"#, &all));
-    // Each arm that is registered must be one of the constants that were found.
-    let registry = source("sidecar/app/rpc_methods.rs");
-    for arm in matches(r#"(?m)^ +([\w:"/| ]+) => "#, &registry) {
-        assert!(arm == "_" || arm.ends_with("METHOD"), "name the constant of the call `{arm}` …_METHOD");
-    }
-    of_store.into_iter().chain(others).collect()
+    let greeting = matches(r#"const HELLO: &str = "(\w+)";"#, &all);
+    of_store.into_iter().chain(greeting).collect()
 }
 
 pub(super) fn gossip_requests() -> BTreeSet<String> {
@@ -45,6 +39,11 @@ pub(super) fn gossip_requests() -> BTreeSet<String> {
 }
 
 pub(super) fn questions() -> BTreeSet<String> {
+    // Each arm that is registered must be one of the constants that are found.
+    let registry = source("sidecar/app/rpc_methods.rs");
+    for arm in matches(r#"(?m)^ +([\w:"/| ]+) => "#, &registry) {
+        assert!(arm == "_" || arm.ends_with("METHOD"), "name the constant of the question `{arm}` …_METHOD");
+    }
     let pattern =
         r#"(?:const TOPIC: &(?:'static )?str =|const \w*METHOD: &str =|Topic \{\s+name:) "([^"]+)""#;
     let mut topics = matches(pattern, &source(""));
