@@ -25,7 +25,7 @@ use outrigger_snapshot::SnapshotCell;
 use outrigger_store::Store;
 use outrigger_store_core::key::Revision;
 use outrigger_telemetry::metrics::Registry;
-use outrigger_types::{CollectMap as _, Feature, Tags, UnknownNames};
+use outrigger_types::{CollectMap as _, Tags, UnknownNames};
 
 /// The parts of a running sidecar that a change needs.
 pub struct Changes {
@@ -200,15 +200,6 @@ impl SharedBackend for Changes {
 
     fn instances(&self, service: &str) -> Vec<Tags> {
         shared::instances(&self.cell.load(), &self.view().unwrap_or_default(), service)
-    }
-
-    fn sidecars_without(&self, feature: Feature) -> Vec<String> {
-        shared::sidecars_without(&self.view().unwrap_or_default(), feature)
-    }
-
-    fn older_sidecars(&self) -> Vec<String> {
-        let older = shared::known_services(self.view().as_deref()).before_namespaces;
-        older.iter().map(|sidecar| sidecar.node.to_string()).collect()
     }
 
     fn touched_traffic(

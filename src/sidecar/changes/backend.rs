@@ -14,7 +14,7 @@ use outrigger_api::shared::{Poll, RequestFilter, SidecarList, SidecarTraffic, St
 use outrigger_api::sidecar::ConfigFindings;
 use outrigger_store::Store;
 use outrigger_store_core::key::Revision;
-use outrigger_types::{Feature, RecordKind, Tags, UnknownNames};
+use outrigger_types::{RecordKind, Tags, UnknownNames};
 
 /// Validates shared entries, and asks other sidecars about them.
 pub trait SharedBackend: Send + Sync + 'static {
@@ -61,10 +61,6 @@ pub trait SharedBackend: Send + Sync + 'static {
     fn canary_progress(self: Arc<Self>) -> ReportFuture<BTreeMap<String, StepProgress>>;
     /// Tags of the instances of `service` that can take requests, as far as this sidecar knows.
     fn instances(&self, service: &str) -> Vec<Tags>;
-    /// Names of the sidecars that use the store and lack `feature`.
-    fn sidecars_without(&self, feature: Feature) -> Vec<String>;
-    /// Names of the live sidecars of release 0.3 or earlier.
-    fn older_sidecars(&self) -> Vec<String>;
     /// What these new texts of entries, or their deletion, touch at each sidecar that can tell, by name.
     fn touched_traffic(
         self: Arc<Self>,

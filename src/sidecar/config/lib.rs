@@ -64,9 +64,9 @@ pub use json_schema::json_schema;
 pub use mask::is_secret_header;
 pub use overlay::{
     ALL_SERVICES, Approval, Base, CLUSTER_FACTOR, CONSUMER_ROUTES, CanaryTarget, CombinedConfig, Document,
-    KnownServices, MAX_RECORD_BYTES, MAX_RECORDS, OlderSidecar, Place, PodNeeds, Record, RecordKind,
-    RecordStatus, SharedFile, Succession, UnknownNames, findings_of, is_policy, is_version_of,
-    parse_document, parse_rules, shared_yaml,
+    KnownServices, MAX_RECORD_BYTES, MAX_RECORDS, Place, PodNeeds, Record, RecordKind, RecordStatus,
+    SharedFile, Succession, UnknownNames, findings_of, is_policy, is_version_of, parse_document, parse_rules,
+    shared_yaml,
 };
 pub use parse::{load, obsolete_keys, parse};
 pub use ports_only::load_ports;

@@ -15,7 +15,7 @@ use outrigger_api::shared::{Poll, RequestFilter, SidecarList, SidecarTraffic, St
 use outrigger_api::sidecar::RejectionFindings;
 use outrigger_store::Store;
 use outrigger_store_core::key::Revision;
-use outrigger_types::{Feature, RecordKind, Tags, UnknownNames};
+use outrigger_types::{RecordKind, Tags, UnknownNames};
 
 /// Lets this crate answer the paths that change the mesh, with `fake` as its sidecar.
 pub(super) fn register(handlers: &mut Handlers, fake: &Arc<Fake>) {
@@ -135,14 +135,6 @@ impl SharedBackend for Fake {
     }
 
     fn instances(&self, _: &str) -> Vec<Tags> {
-        Vec::new()
-    }
-
-    fn sidecars_without(&self, _: Feature) -> Vec<String> {
-        Vec::new()
-    }
-
-    fn older_sidecars(&self) -> Vec<String> {
         Vec::new()
     }
 

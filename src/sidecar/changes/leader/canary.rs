@@ -23,21 +23,17 @@ use crate::{
         step_analysis::{FirstFailure, RequestStats},
     },
     recent_counts::numbers,
-    shared::sidecars_without,
 };
 use outrigger_config::RecordKind;
 use outrigger_membership::{Facts, Member, MemberId};
-use outrigger_process::{
-    calls::CallError,
-    queries::{Question, reply},
-};
+use outrigger_process::queries::{Question, reply};
 use outrigger_rpc::Refusal;
 use outrigger_rt::clock;
 use outrigger_snapshot::VersionSplit;
 use outrigger_store::{Replicated as _, Role, StoreError};
 use outrigger_store_core::{command::Transaction, key::Revision};
 use outrigger_telemetry::metrics::Registry;
-use outrigger_types::{Direction, Feature, VersionTags};
+use outrigger_types::{Direction, VersionTags};
 
 /// Interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -103,7 +99,7 @@ impl CanaryDriver {
             })
         };
         let watched: Vec<WatchedCanary> = canaries.iter().map(watch).collect();
-        let counted: Vec<CountedVersion> = canaries.iter().zip(&watched).flat_map(counted_versions).collect();
+        let counted: Vec<CountedVersion> = canaries.iter().flat_map(counted_versions).collect();
         let judges: Vec<_> = canaries.iter().map(|one| self.judges(one)).collect();
         let (judges, view) = (join_all(judges).await, self.leader.calls.view());
         let asked = self
@@ -113,7 +109,6 @@ impl CanaryDriver {
         let queries: Vec<_> =
             counted.chunks(MAX_COUNTED).map(|batch| self.collect_counts(asked.clone(), batch)).collect();
         let batches = join_all(queries).await;
-        let outdated = sidecars_without(&view, Feature::CanaryByTags);
         let mut progresses = BTreeMap::new();
         for (index, (stored, mut watched)) in canaries.iter().zip(watched).enumerate() {
             let (canary, at) = (&stored.entry, index * 2 % MAX_COUNTED);
@@ -124,9 +119,6 @@ impl CanaryDriver {
             let reports =
                 batches[index * 2 / MAX_COUNTED].iter().filter(is_judge).map(|(id, node, counts)| {
                     let report = match counts.as_ref().and_then(|counts| counts.get(at..at + 2)) {
-                        _ if canary.is_by_tags() && outdated.iter().any(|one| **one == **node) => {
-                            Report::CannotFollow
-                        }
                         Some([old, new]) => Report::Counts(old, new),
                         _ => Report::Silent,
                     };
@@ -165,14 +157,7 @@ impl CanaryDriver {
         let own = calls.view().own.unwrap_or_default().0;
         let mut reports = vec![(own, Arc::from("this sidecar"), Some(local_counts(registry, versions)))];
         for (node, id, response) in calls.ask_all(members, COUNTS_METHOD, versions).await {
-            match response {
-                Ok(counts) => reports.push((id, node, Some(counts))),
-                // An older version without canaries, which sends no requests to them.
-                Err(CallError::Unknown) => {}
-                Err(CallError::Unverified | CallError::LockedOut | CallError::Failed(_)) => {
-                    reports.push((id, node, None));
-                }
-            }
+            reports.push((id, node, response.ok()));
         }
         reports
     }
@@ -229,21 +214,17 @@ fn is_canary(name: &str) -> bool {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct CountedVersion {
     service: String,
-    /// Responses that begin later count as slow.
-    slow_after_ms: Option<u64>,
     /// For a canary by tags: its step, and whether the new version is meant. Otherwise the whole service is.
     #[serde(default)]
     instances: Option<(String, bool)>,
 }
 
 /// The old version of a canary, and the new one.
-fn counted_versions((stored, watched): (&StoredEntry<Canary>, &WatchedCanary)) -> [CountedVersion; 2] {
+fn counted_versions(stored: &StoredEntry<Canary>) -> [CountedVersion; 2] {
     let StoredEntry { name, entry: canary, .. } = stored;
-    let limit = watched.monitor.slow_limit(canary);
     let step = || VersionSplit::step_name(canary.started_ms.unwrap_or_default(), canary.percent);
     [false, true].map(|is_new| CountedVersion {
         service: if is_new && !canary.is_by_tags() { canary.to.clone() } else { name.clone() },
-        slow_after_ms: limit.and_then(|limit| u64::try_from(limit.as_millis()).ok()),
         instances: canary.is_by_tags().then(|| (step(), is_new)),
     })
 }
@@ -256,7 +237,7 @@ pub fn answer_counts(registry: &Registry, question: &Question) -> Result<Bytes, 
 /// Outcome of the requests that this sidecar has sent: to a service since the first query, to instances since the step
 /// began.
 fn local_counts(registry: &Registry, versions: &[CountedVersion]) -> Vec<Counts> {
-    let counts = |CountedVersion { service, slow_after_ms, instances }: &CountedVersion| {
+    let counts = |CountedVersion { service, instances }: &CountedVersion| {
         let totals = match instances {
             Some((step, is_new)) => {
                 let [old, new] = registry.version_totals(service, step);
@@ -267,9 +248,8 @@ fn local_counts(registry: &Registry, versions: &[CountedVersion]) -> Vec<Counts>
             }
         };
         let (diverted, stats) = (totals.diverted, numbers(totals));
-        let slow = stats.tally(slow_after_ms.map_or(Duration::MAX, Duration::from_millis)).slow;
         let RequestStats { requests, errors, refused, waits } = stats;
-        Counts { requests, errors, refused, slow, diverted, waits: Some(waits) }
+        Counts { requests, errors, refused, diverted, waits }
     };
     versions.iter().take(MAX_COUNTED).map(counts).collect()
 }

@@ -42,8 +42,7 @@ pub struct Health {
     pub(crate) revision: u64,
     /// Rejected entries by key, with their error code. The full reason quotes the entry and must not be stored.
     pub(crate) left_out: BTreeMap<String, String>,
-    /// For each filter of the request; empty from sidecars of release 0.2.
-    #[serde(default)]
+    /// For each filter of the request.
     pub(crate) filtered: Vec<FilteredCounts>,
 }
 
@@ -106,14 +105,14 @@ pub fn local(
     }
 }
 
-/// Responds to another sidecar. One of release 0.2 sends no filters.
+/// Responds to another sidecar.
 pub fn answer(
     state: &ProcessState,
     registry: &Registry,
     observations: &Observations,
     question: &Question,
 ) -> Result<Bytes, Refusal> {
-    let filters: Vec<RequestFilter> = if question.body.is_empty() { Vec::new() } else { question.parse()? };
+    let filters: Vec<RequestFilter> = question.parse()?;
     reply(&local(state, registry, observations, &filters))
 }
 

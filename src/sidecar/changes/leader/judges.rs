@@ -15,7 +15,7 @@ use outrigger_config::{Config, Record, RecordKind, Succession};
 use outrigger_membership::Member;
 use outrigger_policy::authz::{EnforcementMode, Policy};
 use outrigger_process::{
-    calls::{CallError, MemberCalls},
+    calls::MemberCalls,
     queries::{Question, reply},
     state::ProcessState,
 };
@@ -61,9 +61,9 @@ struct OwnRules {
 struct Answers {
     /// The callers in the latest answers, which may be from an earlier check.
     admitted: Option<Names>,
-    /// Whether that is not all: no instance answers now, or one is of release 0.3.
+    /// Whether that is not all: no instance answers now.
     is_incomplete: bool,
-    /// Whether the service cannot tell at all: it is outside of the mesh, or has an instance of release 0.3.
+    /// Whether the service cannot tell at all: it is outside of the mesh.
     cannot_tell: bool,
 }
 
@@ -88,18 +88,12 @@ impl Judges {
         let running = state.running();
         let is_own = services.contains(&*running.bundle.directory.local.name);
         let mut answers = Vec::from_iter(is_own.then(|| known.admitted(state, names.clone())));
-        let mut has_old_instance = false;
-        for (_, _, response) in calls.ask_all::<Names>(instances, CALLERS_METHOD, &names).await {
-            match response {
-                Ok(admitted) => answers.push(admitted),
-                Err(CallError::Unknown) => has_old_instance = true,
-                Err(CallError::Unverified | CallError::LockedOut | CallError::Failed(_)) => {}
-            }
-        }
+        let responses = calls.ask_all::<Names>(instances, CALLERS_METHOD, &names).await;
+        answers.extend(responses.into_iter().filter_map(|(_, _, response)| response.ok()));
         let answer = (!answers.is_empty()).then(|| answers.into_iter().flatten().collect());
         let answers = Answers {
-            is_incomplete: answer.is_none() || has_old_instance,
-            cannot_tell: has_old_instance || services.is_disjoint(&names),
+            is_incomplete: answer.is_none(),
+            cannot_tell: services.is_disjoint(&names),
             admitted: known.latest(asked, answer, clock::now()),
         };
         let rules = || SharedRules::for_services(&services, &running, state.tenants.has_namespaces());

@@ -297,9 +297,8 @@ impl<'r> Reports<'r> {
         let filtered = health.filtered.get(self.filter + usize::from(rollout.applies_to(node)));
         match (&rollout.touched, filtered) {
             (Some(_), Some(filtered)) => (&filtered.watched, &filtered.minute),
-            // A sidecar of release 0.2 cannot select requests. They count only if the rollout has chosen it.
-            (Some(_), None) if !rollout.sidecars.iter().any(|one| one == node) => (&NONE, &NONE),
-            (Some(_), None) | (None, _) => (&health.all, &health.minute),
+            (Some(_), None) => (&NONE, &NONE),
+            (None, _) => (&health.all, &health.minute),
         }
     }
 }

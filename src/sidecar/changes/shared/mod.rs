@@ -27,7 +27,7 @@ use tokio::sync::watch;
 
 use self::{client_admission::SavedRules, store_to_workers::Follower};
 pub use self::{
-    neighbours::{instances, known_services, sidecars_without},
+    neighbours::{instances, known_services},
     sidecar_status::{STATUS_METHOD, answer as answer_status, query_all as query_sidecars},
     view::{applied_entry, intentions, list_status, policies, rate_limits, routes_elsewhere},
     vote::{VOTE_METHOD, Voter, shutting_down},

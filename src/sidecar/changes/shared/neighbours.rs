@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use outrigger_config::{KnownServices, OlderSidecar};
+use outrigger_config::KnownServices;
 use outrigger_membership::{Facts, Health, Member, MemberState, MembershipView};
 use outrigger_snapshot::{EndpointSource, MeshSnapshot};
-use outrigger_types::{Feature, Tags};
+use outrigger_types::Tags;
 
 /// Returns no names without a mesh.
 pub fn known_services(view: Option<&MembershipView>) -> KnownServices {
@@ -18,15 +18,6 @@ pub fn known_services(view: Option<&MembershipView>) -> KnownServices {
         match &member.facts {
             Some(facts) if present => {
                 services.present.entry(facts.service.clone()).or_default().push(facts.tags.clone());
-                // Release 0.3 calls itself 0.2.0.
-                if ["0.1.", "0.2.", "0.3."].iter().any(|release| facts.version.starts_with(release)) {
-                    let Facts { node, service, tags, .. } = Facts::clone(facts);
-                    services.before_namespaces.push(OlderSidecar { node, service, tags });
-                }
-                if is_older_release(facts) {
-                    let Facts { node, service, tags, .. } = Facts::clone(facts);
-                    services.older.push(OlderSidecar { node, service, tags });
-                }
             }
             Some(facts) => drop(services.gone.insert(facts.service.clone())),
             None => without_facts += usize::from(present),
@@ -55,29 +46,11 @@ pub fn instances(snapshot: &MeshSnapshot, view: &MembershipView, service: &str) 
     serving.map(|facts| facts.tags.clone()).collect()
 }
 
-/// Names of the other sidecars that use the store and lack `feature`, sorted.
-pub fn sidecars_without(view: &MembershipView, feature: Feature) -> Vec<String> {
-    let others = view.members.iter().filter(|one| view.own != Some(one.id) && is_present(one));
-    let lacking = others
-        .filter_map(|member| member.facts.as_deref())
-        .filter(|facts| facts.store.is_some() && !Feature::from_tags(&facts.tags).contains(&feature));
-    let mut names: Vec<String> = lacking.map(|facts| facts.node.to_string()).collect();
-    names.sort();
-    names
-}
-
 /// All other reachable sidecars. Includes suspected members: they may only be slow, and would
 /// apply a change without having voted.
 pub(super) fn other_sidecars(view: &MembershipView) -> Vec<(Arc<Member>, Arc<Facts>)> {
     let others = view.members.iter().filter(|one| view.own != Some(one.id) && is_present(one));
     others.filter_map(|one| Some((Arc::clone(one), Arc::clone(one.facts.as_ref()?)))).collect()
-}
-
-/// Whether a member runs 0.2 or older. The tag of features has no room for more words, and builds after 0.2 still have its
-/// version; but only they announce this feature, with any store.
-fn is_older_release(facts: &Facts) -> bool {
-    ["0.1.", "0.2."].iter().any(|release| facts.version.starts_with(release))
-        && !Feature::from_tags(&facts.tags).contains(&Feature::HashByNode)
 }
 
 fn is_present(member: &Member) -> bool {

@@ -46,7 +46,7 @@ use outrigger_process::{
 use outrigger_rpc::Refusal;
 use outrigger_rt::{clock, run_blocking};
 use outrigger_telemetry::metrics::Registry;
-use outrigger_types::{Feature, kubernetes::namespace_of, short_duration};
+use outrigger_types::{kubernetes::namespace_of, short_duration};
 
 /// Question to a member: vote on a change.
 pub const VOTE_METHOD: &str = "shared/vote";
@@ -490,11 +490,9 @@ impl Canvass {
     /// Asks once: with the short ballot, or with the full one if the sidecar does not have the other entries.
     async fn ask(&self, member: &Member, facts: &Facts) -> Result<VoteResponse, CallError> {
         let [short, full] = self.ballots.get(&facts.service).ok_or(CallError::Unknown)?;
-        if Feature::from_tags(&facts.tags).contains(&Feature::ShortBallots) {
-            let response = self.calls.ask::<VoteResponse>(member, VOTE_METHOD, short, self.timeout).await?;
-            if !response.lacks {
-                return Ok(response);
-            }
+        let response = self.calls.ask::<VoteResponse>(member, VOTE_METHOD, short, self.timeout).await?;
+        if !response.lacks {
+            return Ok(response);
         }
         self.calls.ask(member, VOTE_METHOD, full, self.timeout).await
     }
@@ -561,7 +559,6 @@ fn hash_entries(mut entries: Vec<(String, &Bytes)>) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
 
     use super::*;
     use outrigger_process::records::StoredRecord;
@@ -602,13 +599,5 @@ mod tests {
         // The shared configuration was changed meanwhile, or this sidecar is behind.
         assert_eq!(result(&short, &shared(&own[..2])), None);
         assert_eq!(result(&Ballot::full(&proposed, &changed, false), &shared(&[])).unwrap(), all);
-    }
-
-    #[test]
-    fn a_ballot_from_an_older_sidecar_is_parsed() {
-        let old_ballot = json!({ "entries": [["routes/a", "1"]], "changed": ["routes/a"] });
-        let ballot: Ballot = serde_json::from_value(old_ballot).unwrap();
-        assert!(!ballot.effect);
-        assert_eq!(ballot.records(&shared(&[("routes/b", "2")])).unwrap().len(), 1);
     }
 }

@@ -13,7 +13,6 @@ mod index;
 mod known_routes;
 mod merge;
 mod namespaces;
-mod older_sidecars;
 mod only;
 mod place;
 mod policies;
@@ -41,7 +40,6 @@ pub use self::{
     change::findings_of,
     document::{parse_rules, shared_yaml},
     namespaces::{CONSUMER_ROUTES, PodNeeds},
-    older_sidecars::OlderSidecar,
     place::Place,
     policy_keys::{ALL_SERVICES, is_policy},
     quota::CLUSTER_FACTOR,

@@ -11,11 +11,7 @@ use std::{
     sync::Arc,
 };
 
-use super::{
-    ALL_SERVICES, Base, Record, RecordKind, UnknownNames, canary,
-    older_sidecars::{self, OlderSidecar},
-    only,
-};
+use super::{ALL_SERVICES, Base, Record, RecordKind, UnknownNames, canary, only};
 use crate::{
     Findings, codes, form,
     report::{Report, error, warning},
@@ -37,10 +33,6 @@ pub struct KnownServices {
     pub gone: BTreeSet<Arc<str>>,
     /// Whether the list is complete: other members are known, and all have announced their service.
     pub is_complete: bool,
-    /// Live members that cannot read all entries.
-    pub older: Vec<OlderSidecar>,
-    /// Live members of release 0.3 or older. They cannot read patterns with a namespace, and some keys of policies.
-    pub before_namespaces: Vec<OlderSidecar>,
 }
 
 /// Reference to a service in a record.
@@ -101,24 +93,6 @@ impl Base {
             } else {
                 warning(codes::NOT_IN_MESH, span, message).label(label).add_to(&mut report);
             }
-        }
-        if let Some(node) = &node {
-            older_sidecars::check(record, node, after, &known_services.older, &mut report);
-            older_sidecars::check_host(record, node, &known_services.before_namespaces, &mut report);
-            older_sidecars::check_policy(
-                record,
-                node,
-                &known_services.before_namespaces,
-                unknown_names,
-                &mut report,
-            );
-            older_sidecars::check_namespaces(
-                record,
-                node,
-                self.bundle(),
-                &known_services.before_namespaces,
-                &mut report,
-            );
         }
         Findings::new(&record.key(), text, node.as_ref(), report)
     }
@@ -392,8 +366,6 @@ routes: [{ name: old, service: named }]
             present: present.into_iter().map(|(name, tags)| (name.into(), tags)).collect(),
             gone: ["asleep".into()].into(),
             is_complete: true,
-            older: Vec::new(),
-            before_namespaces: Vec::new(),
         }
     }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Canary, OldResults};
 use crate::core::step_analysis::{
-    Decision, MIN_BASELINE_REQUESTS, RequestStats, StepMonitor, Tally, VersionTallies,
+    Decision, MIN_BASELINE_REQUESTS, RequestStats, StepMonitor, VersionTallies,
 };
 use outrigger_types::Mono;
 
@@ -27,12 +27,10 @@ pub struct Counts {
     pub errors: u64,
     /// Rejected requests (4xx).
     pub refused: u64,
-    /// Responses slower than the limit that the leader named. Only used without `waits`.
-    pub slow: u64,
     /// Requests that went to another version, because this one had no available instance.
     pub diverted: u64,
-    /// See [`RequestStats::waits`]; `None` from sidecars of release 0.2.
-    pub waits: Option<BTreeMap<u64, u64>>,
+    /// See [`RequestStats::waits`].
+    pub waits: BTreeMap<u64, u64>,
 }
 
 /// What a sidecar says about a canary.
@@ -42,8 +40,6 @@ pub enum Report<'r> {
     Counts(&'r Counts, &'r Counts),
     /// Nothing.
     Silent,
-    /// It is too old for a canary by tags, and sends requests to all instances.
-    CannotFollow,
 }
 
 /// Monitors the current step of a canary.
@@ -57,17 +53,9 @@ pub struct CanaryMonitor {
 }
 
 impl Counts {
-    fn tally(&self) -> Tally {
-        Tally { requests: self.requests, errors: self.errors, refused: self.refused, slow: self.slow }
-    }
-
-    fn stats(&self) -> Option<RequestStats> {
+    fn stats(&self) -> RequestStats {
         let Self { requests, errors, refused, .. } = *self;
-        Some(RequestStats { requests, errors, refused, waits: self.waits.clone()? })
-    }
-
-    fn stats_since(&self, before: &Self) -> Option<RequestStats> {
-        Some(self.stats()?.since(&before.stats().unwrap_or_default()))
+        RequestStats { requests, errors, refused, waits: self.waits.clone() }
     }
 }
 
@@ -86,11 +74,10 @@ impl CanaryMonitor {
     ) -> Decision {
         let (conditions, earlier) = (canary.conditions(), self.step.totals().new);
         let (mut old_stats, mut new_stats, mut is_diverted) = (Vec::new(), Vec::new(), false);
-        let (mut silent, mut outdated) = (None, None);
+        let mut silent = None;
         for (id, node, report) in reports {
             match report {
                 Report::Silent => silent = Some(node),
-                Report::CannotFollow => outdated = Some(node),
                 Report::Counts(old, new) => {
                     let last = self.last.insert(id, [old.clone(), new.clone()]);
                     // Counts by tags begin with the step. Those of a service from before the first report belong to none.
@@ -100,14 +87,8 @@ impl CanaryMonitor {
                         continue;
                     };
                     is_diverted |= new.diverted > last_new.diverted;
-                    if let Some((old, new)) = old.stats_since(&last_old).zip(new.stats_since(&last_new)) {
-                        old_stats.push(old);
-                        new_stats.push(new);
-                    } else {
-                        let (old, new) =
-                            (old.tally().since(last_old.tally()), new.tally().since(last_new.tally()));
-                        self.step.record(VersionTallies { old, new }, now);
-                    }
+                    old_stats.push(old.stats().since(&last_old.stats()));
+                    new_stats.push(new.stats().since(&last_new.stats()));
                 }
             }
         }
@@ -122,17 +103,11 @@ impl CanaryMonitor {
                 return Decision::RollBack(format!("{UNAVAILABLE} for {} s", UNAVAILABLE_TIMEOUT.as_secs()));
             }
         }
-        match (self.step.evaluate(&conditions, silent, now), outdated) {
-            (failure @ Decision::RollBack(_), _) => failure,
-            (_, Some(node)) => Decision::Wait(format!("{node} cannot follow a canary by tags; upgrade it")),
-            (_, None) if self.unavailable_since.is_some() => Decision::Wait(UNAVAILABLE.to_owned()),
-            (decision, None) => decision,
+        match self.step.evaluate(&conditions, silent, now) {
+            failure @ Decision::RollBack(_) => failure,
+            _ if self.unavailable_since.is_some() => Decision::Wait(UNAVAILABLE.to_owned()),
+            decision => decision,
         }
-    }
-
-    /// Returns the time above which responses are slow, for sidecars that report no latencies.
-    pub fn slow_limit(&self, canary: &Canary) -> Option<Duration> {
-        self.step.slow_limit(&canary.conditions())
     }
 
     /// Returns the results of the old version for the next step: those of this one, unless they say less.

@@ -134,7 +134,7 @@ fn the_old_version_of_the_next_canary_is_what_has_the_requests() {
 
 /// Successful requests that took a little less than `millis`.
 fn served(requests: u64, millis: u64) -> Counts {
-    let waits = Some([(millis * 900, 0), (millis * 1000, requests)].into());
+    let waits = [(millis * 900, 0), (millis * 1000, requests)].into();
     Counts { requests, waits, ..Counts::default() }
 }
 
@@ -178,17 +178,11 @@ fn a_version_without_instances_is_rolled_back_unless_they_are_still_to_come() {
 }
 
 #[test]
-fn a_sidecar_that_cannot_follow_tags_holds_the_step() {
-    let (canary, counts) = (by_tags("v=2"), served(1000, 3));
-    let reports = [(1, "web-1", Report::Counts(&counts, &counts)), (2, "web-2", Report::CannotFollow)];
-    let decision = CanaryMonitor::new(&canary, at(0)).evaluate(&canary, reports.into_iter(), at(60));
-    assert_eq!(decision, Decision::Wait("web-2 cannot follow a canary by tags; upgrade it".to_owned()));
-}
-
-#[test]
-fn counts_without_latencies_are_judged_too() {
+fn counts_of_release_0_4_are_judged() {
     let (canary, none) = (canary(), Counts::default());
-    let failing: Counts = serde_json::from_str(r#"{"requests":9,"errors":9,"refused":0,"slow":0}"#).unwrap();
+    let failing: Counts =
+        serde_json::from_str(r#"{"requests":9,"errors":9,"refused":0,"slow":0,"diverted":0,"waits":{}}"#)
+            .unwrap();
     let mut monitor = CanaryMonitor::new(&canary, at(0));
     report(&mut monitor, &canary, (&none, &none), 1);
     assert!(matches!(report(&mut monitor, &canary, (&none, &failing), 2), Decision::RollBack(_)));

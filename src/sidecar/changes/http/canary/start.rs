@@ -19,7 +19,7 @@ use outrigger_api::{
 use outrigger_config::{Approval, Record, RecordKind, is_version_of};
 use outrigger_rt::clock;
 use outrigger_store::{Level, Store};
-use outrigger_types::{Feature, VersionTags};
+use outrigger_types::VersionTags;
 
 /// Returns the canary of `service` that follows the stored one, `previous`, and lines of warnings.
 pub(super) async fn canary(
@@ -42,14 +42,6 @@ pub(super) async fn canary(
     let to = &canary.to;
     if canary.from.as_ref() == Some(to) {
         return Err(Problem::conflict(format!("`{to}` already gets all requests for `{service}`")));
-    }
-    let outdated =
-        if canary.is_by_tags() { backend.sidecars_without(Feature::CanaryByTags) } else { Vec::new() };
-    if !outdated.is_empty() {
-        return Err(Problem::conflict(format!(
-            "these sidecars cannot follow a canary by tags: {}; upgrade them, or run the new version as another service",
-            outdated.join(", ")
-        )));
     }
     let Instances { old, new, .. } = Instances::of(&**backend, service, &canary);
     let promoted = previous.filter(|one| one.state == CanaryState::Promoted && !one.is_by_tags());

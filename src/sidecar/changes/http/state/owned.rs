@@ -7,7 +7,7 @@ use futures_util::{StreamExt as _, stream};
 use http::StatusCode;
 
 use super::{
-    Entries, MAX_GENERAL, MAX_OF_CLUSTER, MAX_READ, Moment,
+    Entries, MAX_OF_CLUSTER, MAX_READ, Moment,
     apply::desired_entries,
     bundle::count_votes,
     entries_within,
@@ -21,7 +21,6 @@ use super::{
 use crate::{backend::SharedBackend, preview};
 use outrigger_admin::{Problem, UnknownNames};
 use outrigger_api::shared::{AppliedFiles, ChangeNote, SharedChange, VoteCounts};
-use outrigger_config::{MAX_RECORD_BYTES, MAX_RECORDS};
 use outrigger_store::Store;
 use outrigger_store_core::key::Key;
 use outrigger_types::{CollectMap as _, RecordKind};
@@ -76,7 +75,7 @@ pub async fn apply_owned(
 ) -> Result<Vec<Result<(), Problem>>, Problem> {
     let Some(first) = changes.first() else { return Ok(Vec::new()) };
     let mut stored = with_timeout(Stored::read(store, &first.owner)).await?;
-    let (mut room, mut drafts) = (Room::new(&stored.entries, backend.older_sidecars()), Vec::new());
+    let (mut room, mut drafts) = (Room::new(&stored.entries), Vec::new());
     for change in changes {
         let draft = with_timeout(stored.draft(backend, store, change)).await;
         drafts.push(draft.and_then(|draft| room.take(&draft.plan, change).map(|()| draft)));
@@ -190,71 +189,45 @@ async fn write(store: &Store, draft: Result<Draft, Problem>) -> Result<(), Probl
     Ok(())
 }
 
-/// The entries and bytes that are in use: of all kinds, of routes, and of policies.
+/// What the shared configuration uses of its limits. Canaries do not count.
 struct Room {
-    used: [(usize, usize); 3],
-    /// The sidecars that take only what release 0.3 did.
-    older: Vec<String>,
+    entries: usize,
+    bytes: usize,
 }
 
 impl Room {
-    fn new(entries: &Entries, older: Vec<String>) -> Self {
-        Self { used: sizes(entries), older }
+    fn new(entries: &Entries) -> Self {
+        let mut room = Self { entries: 0, bytes: 0 };
+        for (key, entry) in &entries.items {
+            if !key.as_str().starts_with(RecordKind::Canary.prefix()) {
+                room.entries += 1;
+                room.bytes += key.as_str().len() + entry.value.len();
+            }
+        }
+        room
     }
 
     /// Counts `plan` if it fits. It always does if it adds nothing.
     fn take(&mut self, plan: &Plan, change: &OwnedChange) -> Result<(), Problem> {
-        let (before, freed, added) = (self.used, sizes(&plan.current), sizes(&plan.target));
-        let after: [(usize, usize); 3] = std::array::from_fn(|at| {
-            (
-                (before[at].0 + added[at].0).saturating_sub(freed[at].0),
-                (before[at].1 + added[at].1).saturating_sub(freed[at].1),
-            )
-        });
-        let exceeds = |size: (usize, usize), limit: (usize, usize)| size.0 > limit.0 || size.1 > limit.1;
-        let refusal = |(entries, bytes): (usize, usize), what: &str| {
-            let detail =
-                format!("{NO_ROOM} for more than {entries} shared entries or {} MiB{what}", bytes >> 20);
-            Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail))
-        };
-        let limit = if change.is_privileged { MAX_READ } else { MAX_OF_CLUSTER };
-        if exceeds(after[0], (limit.0.max(before[0].0), limit.1.max(before[0].1))) {
-            return refusal(limit, "; ask the operator of the cluster");
-        }
-        // Beyond their limits it is too late, and a pod that starts with an old image must not hold up everybody.
-        let is_crossed =
-            |at: &usize| !exceeds(before[*at], OLDER_LIMITS[*at]) && exceeds(after[*at], OLDER_LIMITS[*at]);
-        if let Some(at) = (0..OLDER_LIMITS.len()).find(is_crossed).filter(|_| !self.older.is_empty()) {
-            let names = self.older[..self.older.len().min(MAX_NAMED)].join(", ");
-            return refusal(
-                OLDER_LIMITS[at],
-                &format!(" until the sidecars of an older release are upgraded, such as {names}"),
+        let freed = Self::new(&plan.current);
+        let added = Self::new(&plan.target);
+        let entries = (self.entries + added.entries).saturating_sub(freed.entries);
+        let bytes = (self.bytes + added.bytes).saturating_sub(freed.bytes);
+        let (max_entries, max_bytes) = if change.is_privileged { MAX_READ } else { MAX_OF_CLUSTER };
+        if entries > max_entries.max(self.entries) || bytes > max_bytes.max(self.bytes) {
+            let detail = format!(
+                "{NO_ROOM} for more than {max_entries} shared entries or {} MiB; ask the operator of the cluster",
+                max_bytes >> 20
             );
+            return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
         }
-        self.used = after;
+        *self = Self { entries, bytes };
         Ok(())
     }
 }
 
-/// As in [`Room::used`].
-fn sizes(entries: &Entries) -> [(usize, usize); 3] {
-    ["", RecordKind::Route.prefix(), RecordKind::Policy.prefix()].map(|prefix| {
-        let is_counted = |key: &Key| {
-            key.as_str().starts_with(prefix) && !key.as_str().starts_with(RecordKind::Canary.prefix())
-        };
-        let counted = entries.items.iter().filter(|(key, _)| is_counted(key));
-        counted.fold((0, 0), |(count, bytes), (key, entry)| {
-            (count + 1, bytes + key.as_str().len() + entry.value.len())
-        })
-    })
-}
-
-/// What release 0.3 takes, as in [`Room::used`]. Of rules and rate limits, a sidecar counts only its own.
-const OLDER_LIMITS: [(usize, usize); 3] =
-    [MAX_GENERAL, (MAX_RECORDS, MAX_RECORD_BYTES), (MAX_RECORDS, MAX_RECORD_BYTES)];
 /// Transactions that wait for the store together, so that it writes them to its disks together.
 const AT_ONCE: usize = 16;
-const MAX_NAMED: usize = 10;
 
 #[cfg(test)]
 mod tests {
@@ -323,18 +296,15 @@ mod tests {
     }
 
     #[test]
-    fn only_growth_is_refused_and_older_sidecars_keep_the_mesh_within_their_limits() {
+    fn only_growth_is_refused() {
         let mut plan = Plan::new(Entries { revision: Revision(1), items: BTreeMap::new() });
         let nothing = Plan::new(Entries { revision: Revision(1), items: BTreeMap::new() });
         plan.set(&Key::new("routes/a").unwrap(), Some("1".into()));
-        let fits = |plan: &Plan, routes: usize, older: &[&str], is_privileged: bool| {
-            let older = older.iter().map(|name| (*name).to_owned()).collect();
-            let mut room = Room { used: [(routes, 0), (routes, 0), (0, 0)], older };
+        let fits = |plan: &Plan, entries: usize, is_privileged: bool| {
+            let mut room = Room { entries, bytes: 0 };
             room.take(plan, &OwnedChange { is_privileged, ..change("a", &[]) }).is_ok()
         };
-        assert!(fits(&plan, 999, &["old"], false) && !fits(&plan, 1000, &["old"], false));
-        assert!(fits(&plan, 1000, &[], false) && fits(&plan, 1001, &["old"], false));
-        assert!(fits(&plan, 31_999, &[], false) && !fits(&plan, 32_000, &[], false));
-        assert!(fits(&plan, 32_000, &[], true) && fits(&nothing, 33_000, &[], false));
+        assert!(fits(&plan, 31_999, false) && !fits(&plan, 32_000, false));
+        assert!(fits(&plan, 32_000, true) && fits(&nothing, 33_000, false));
     }
 }
