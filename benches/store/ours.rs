@@ -234,7 +234,6 @@ fn peer(id: u64, name: &str, address: SocketAddr, founded: Option<u64>) -> Peer 
         since: Mono::ZERO,
         zone: "".into(),
         is_draining: false,
-        features: Vec::new(),
     }
 }
 

@@ -219,7 +219,6 @@ impl EmbeddedStore {
     async fn validate_and_commit(&self, op: OpId, request: Request) -> Result<Outcome, StoreError> {
         let command = Command { op, at_ms: clock::wall_ms(), author: Arc::clone(&self.author), request };
         command.check()?;
-        self.check_replicable(&command.request)?;
         self.inner.quorum.refuse_request(&command.request)?;
         if let Some(why) =
             authority_records::refuse_request(&command.request).filter(|_| self.hides_authority())

@@ -21,7 +21,6 @@ mod fence;
 mod files;
 mod freshness;
 mod handle;
-mod large_transactions;
 mod limits;
 #[cfg(any(test, feature = "test-util"))]
 mod memory;

@@ -1,15 +1,13 @@
-//! The checks of the leader before a write, in their order. Changes of the store's limits must be valid, and all servers
-//! must support them.
+//! The checks of the leader before a write, in their order. Changes of the store's limits must be valid.
 
 use super::{
-    Command, EmbeddedStore, Operation, Outcome, Peer, Request, format_id, owners::WriteClient,
-    protocol::StoreReply, raft::Node,
+    Command, EmbeddedStore, Operation, Outcome, Request, owners::WriteClient, protocol::StoreReply,
+    raft::Node,
 };
 use outrigger_store_core::{
     kv::{LIMITS_KEY, Limits},
     quota::{Priority, QUOTAS_KEY, RecordQuotas},
 };
-use outrigger_types::Feature;
 
 impl EmbeddedStore {
     /// Proposes `command` on `node`, if it is the leader and the client has permission. Cancel-safe like
@@ -21,9 +19,7 @@ impl EmbeddedStore {
         writer: WriteClient<'_>,
     ) -> StoreReply<Outcome> {
         if let Some(value) = new_limits(&command.request) {
-            let peers = self.inner.peers.borrow().clone();
-            let refusal = Limits::read(value).err().or_else(|| check_support(&node.replicas(), &peers));
-            if let Some(reason) = refusal {
+            if let Err(reason) = Limits::read(value) {
                 return StoreReply::Denied(format!("cannot change the limits of the store: {reason}"));
             }
             tracing::info!(limits = %String::from_utf8_lossy(value), "changing the capacity limits of the store");
@@ -61,56 +57,13 @@ fn new_value<'a>(request: &'a Request, name: &str) -> Option<&'a [u8]> {
     })
 }
 
-/// Returns the error if some servers do not support the limits.
-fn check_support(replicas: &[u64], peers: &[Peer]) -> Option<String> {
-    let supports =
-        |id: &u64| peers.iter().any(|peer| peer.id == *id && peer.features.contains(&Feature::StoreLimits));
-    let name = |id: &u64| {
-        let peer = peers.iter().find(|peer| peer.id == *id);
-        peer.map_or_else(|| format_id(*id), |peer| peer.name.as_ref().to_owned())
-    };
-    let unsupported: Vec<String> = replicas.iter().filter(|id| !supports(id)).map(name).collect();
-    (!unsupported.is_empty()).then(|| {
-        format!(
-            "not supported by all servers of the store, which have an earlier release or have just started: {}",
-            unsupported.join(", ")
-        )
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::PeerState;
     use outrigger_store_core::{
         command::{Lifetime, Transaction},
         key::Key,
     };
-
-    fn peer(id: u64, features: &[Feature]) -> Peer {
-        Peer {
-            id,
-            name: format!("n{id}").into(),
-            address: ([127, 0, 0, 1], 7947).into(),
-            is_server: true,
-            is_seed: false,
-            store: None,
-            state: PeerState::Alive,
-            since: outrigger_types::Mono::ZERO,
-            zone: "".into(),
-            is_draining: false,
-            features: features.to_vec(),
-        }
-    }
-
-    #[test]
-    fn limits_can_change_only_when_all_store_members_support_the_feature() {
-        let peers = [peer(1, &[Feature::StoreLimits]), peer(2, &[]), peer(3, &[Feature::StoreLimits])];
-        assert_eq!(check_support(&[1, 3], &peers), None);
-        assert!(check_support(&[1, 2, 3], &peers).unwrap().ends_with("just started: n2"));
-        // An unknown node may return.
-        assert!(check_support(&[1, 9], &peers).unwrap().ends_with(": 0000000000000009"));
-    }
 
     #[test]
     fn a_write_to_the_limits_key_is_detected_in_either_transaction_branch() {

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use tokio::sync::watch;
 
-use outrigger_types::{Feature, Mono, text_enum};
+use outrigger_types::{Mono, text_enum};
 
 /// A member of the store, or a node that may become one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,8 +29,6 @@ pub struct Peer {
     pub zone: Arc<str>,
     /// Whether it is draining.
     pub is_draining: bool,
-    /// Features that it supports and earlier releases do not.
-    pub features: Vec<Feature>,
 }
 
 text_enum! {

@@ -56,7 +56,7 @@ pub enum Request {
     /// Ends all expired leases. Only a leader proposes this.
     Expire,
     /// A transaction that the leader has checked against the quotas, and to which the limits for all keys together do
-    /// not apply. Only a leader makes this. Release 0.2.0 cannot parse it, and so cannot come to another result.
+    /// not apply. Only a leader makes this.
     Admitted(Transaction),
 }
 
@@ -159,11 +159,6 @@ pub enum RequestError {
         "a transaction may have at most {MAX_OPERATIONS} comparisons, as many operations, and {MAX_TRANSACTION} bytes"
     )]
     Transaction,
-    /// A large transaction, while the servers with these names cannot replicate one.
-    #[error(
-        "a change of more than {MAX_OPERATIONS} keys or {MAX_TRANSACTION} bytes requires an upgrade of these servers of the store: {0}"
-    )]
-    EarlierServers(String),
     /// A transaction exceeds the limit that etcd sets with this option.
     #[error("the transaction is larger than etcd allows: split it, or start etcd with a larger {0}")]
     Etcd(&'static str),
@@ -206,16 +201,6 @@ impl Command {
     }
 }
 
-impl Request {
-    /// Whether this is a [large](Transaction::is_large) transaction.
-    pub fn is_large(&self) -> bool {
-        match self {
-            Self::Transact(transaction) | Self::Admitted(transaction) => transaction.is_large(),
-            Self::Grant { .. } | Self::KeepAlive(_) | Self::Revoke(_) | Self::Expire => false,
-        }
-    }
-}
-
 impl Transaction {
     /// Returns a transaction that sets one key unconditionally.
     pub fn put(key: Key, value: Bytes, stay: Lifetime) -> Self {
@@ -234,9 +219,9 @@ impl Transaction {
     }
 
     /// Whether it has more than [`MAX_OPERATIONS`] comparisons or operations. Such a transaction may only set keys
-    /// without a lease and remove single keys. Releases up to 0.2.0 cannot parse it.
+    /// without a lease and remove single keys.
     ///
-    /// The size alone makes no transaction large: those releases would parse it, reject it, and diverge.
+    /// The size alone makes no transaction large: replicas of all releases must agree on what they reject.
     pub fn is_large(&self) -> bool {
         self.longest_list() > MAX_OPERATIONS
     }

@@ -57,15 +57,6 @@ impl RecordQuotas {
     }
 }
 
-/// The releases of the replicas.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Servers {
-    /// All apply [`Request::Admitted`](crate::command::Request::Admitted).
-    Current,
-    /// Some apply [`Limits`](crate::kv::Limits) to all keys together.
-    SomeEarlier,
-}
-
 /// Who writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
@@ -96,15 +87,14 @@ pub enum Verdict {
 #[derive(Clone, Copy, Debug)]
 pub struct Quotas<'a> {
     kv: &'a Kv,
-    servers: Servers,
     records: RecordQuotas,
 }
 
 impl<'a> Quotas<'a> {
     /// Returns the quotas that `kv` defines.
-    pub fn new(kv: &'a Kv, servers: Servers) -> Self {
+    pub fn new(kv: &'a Kv) -> Self {
         let stored = Key::new(QUOTAS_KEY).ok().and_then(|key| RecordQuotas::read(&kv.get(&key)?.value).ok());
-        Self { kv, servers, records: stored.unwrap_or_default() }
+        Self { kv, records: stored.unwrap_or_default() }
     }
 
     /// Returns the size of `quota`, with `i64::MAX` keys if their number is free; `None` if it does not apply.
@@ -116,7 +106,7 @@ impl<'a> Quotas<'a> {
             Quota::Mesh => bytes(MESH_BYTES),
             Quota::Records => bytes(self.records.idempotency.into()),
             Quota::Service(_) => bytes(self.records.idempotency_per_service.into()),
-            Quota::Total => (self.servers == Servers::SomeEarlier).then(|| self.below_reserve()),
+            Quota::Total => None,
         }
     }
 
@@ -140,7 +130,7 @@ impl<'a> Quotas<'a> {
         }
         let mut growth = Usage::default();
         changes.iter().for_each(|change| growth.reserve(change));
-        let needs_admission = self.servers == Servers::Current && self.may_reach_limits(transaction, pending);
+        let needs_admission = self.may_reach_limits(transaction, pending);
         Verdict::Fits { growth, needs_admission }
     }
 
@@ -173,12 +163,10 @@ impl<'a> Quotas<'a> {
     }
 
     fn exceeded(&self, change: &Usage, pending: &Usage, priority: Priority) -> Option<Quota> {
-        let grows = |quota: &Quota| change.of(quota).bytes > 0 || change.of(quota).keys > 0;
         let is_exceeded = |(quota, added): &(&Quota, Amount)| {
             let Some(size) = self.size(quota) else { return false };
             let headroom = match quota {
                 Quota::Mesh if priority == Priority::Steering => return false,
-                Quota::Total if !grows(&Quota::Applications) && !grows(&Quota::Records) => return false,
                 Quota::Mesh | Quota::Records | Quota::Service(_) if added.keys <= 0 => HEADROOM,
                 Quota::Applications | Quota::Mesh | Quota::Records | Quota::Service(_) | Quota::Total => 0,
             };
@@ -189,8 +177,7 @@ impl<'a> Quotas<'a> {
         change.iter().find(is_exceeded).map(|(quota, _)| quota.clone())
     }
 
-    /// Returns whether replicas might reject `transaction` by their limits for all keys together. Until then the log
-    /// has only what earlier releases can read.
+    /// Returns whether replicas might reject `transaction` by their limits for all keys together.
     fn may_reach_limits(&self, transaction: &Transaction, pending: &Usage) -> bool {
         let puts = transaction.then.iter().chain(&transaction.otherwise).filter(|one| is_put(one)).count();
         let (pending, line) = (pending.of(&Quota::Total), self.below_reserve());

@@ -20,7 +20,7 @@ pub enum Quota {
     Records,
     /// The records of one service; without a name, those of release 0.2.0.
     Service(Box<str>),
-    /// All keys. Applies only beside servers of earlier releases, and leaves a reserve for the mesh.
+    /// All keys. It has no size; it tells the leader when a write needs an admission.
     Total,
 }
 

@@ -296,7 +296,6 @@ impl From<StoreError> for Problem {
             StoreError::Request(
                 RequestError::Value { .. }
                 | RequestError::Transaction
-                | RequestError::EarlierServers(_)
                 | RequestError::Etcd(_)
                 | RequestError::Removed,
             ) => StatusCode::PAYLOAD_TOO_LARGE,

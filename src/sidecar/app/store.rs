@@ -23,7 +23,6 @@ use outrigger_store::{
     QuorumStatus, Seeds, ServiceParams, Store, StoreMode, StoreService,
 };
 use outrigger_telemetry::metrics::{QuorumMetrics, QuorumStats, Registry};
-use outrigger_types::Feature;
 
 /// Interval at which the disk of the leaderless keyspaces is checked.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -309,6 +308,5 @@ fn peer(member: &Member, seeds: &Seeds, may_serve: impl Fn(&str) -> bool) -> Opt
         since: member.since,
         zone: facts.tags.zone().unwrap_or_default().into(),
         is_draining: facts.is_draining,
-        features: Feature::from_tags(&facts.tags),
     })
 }

@@ -67,7 +67,7 @@ impl Document for StoreStatus {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct StoreQuota {
-    /// `applications`, `mesh`, `idempotency`, `idempotency/SERVICE`, or `total` while a server has an earlier release.
+    /// `applications`, `mesh`, `idempotency` or `idempotency/SERVICE`.
     pub name: String,
     /// Number of keys.
     pub keys: u64,

@@ -10,17 +10,17 @@ use std::{
 };
 
 use crate::{
-    Command, EmbeddedStore, Kv, Outcome, Peer, Request,
+    Command, EmbeddedStore, Kv, Outcome, Request,
     protocol::StoreReply,
     raft::{LeadershipCheck, Node},
     status::QuotaUse,
 };
 use outrigger_rt::clock;
 use outrigger_store_core::{
-    quota::{Priority, Quotas, Servers, Verdict},
+    quota::{Priority, Quotas, Verdict},
     usage::{Amount, Quota, Usage},
 };
-use outrigger_types::{Feature, Mono};
+use outrigger_types::Mono;
 
 /// What the leader remembers between writes.
 #[derive(Debug, Default)]
@@ -57,22 +57,22 @@ impl Admission {
     }
 
     /// Judges `command`, and reserves the space if it fits.
-    fn judge(&self, kv: &Kv, command: &Command, servers: Servers, priority: Priority) -> Verdict {
+    fn judge(&self, kv: &Kv, command: &Command, priority: Priority) -> Verdict {
         let transaction = match &command.request {
             // A repetition must get its first response, also if that write used up the quota.
             Request::Transact(transaction) if !kv.remembers(command.op) => transaction,
             _ => return Verdict::Fits { growth: Usage::default(), needs_admission: false },
         };
         let mut pending = lock(&self.pending);
-        let verdict = Quotas::new(kv, servers).judge(transaction, &pending, priority);
+        let verdict = Quotas::new(kv).judge(transaction, &pending, priority);
         if let Verdict::Fits { growth, .. } = &verdict {
             pending.reserve(growth);
         }
         verdict
     }
 
-    fn record_rejection(&self, kv: &Kv, servers: Servers, quota: Quota) {
-        let Some(size) = Quotas::new(kv, servers).size(&quota) else { return };
+    fn record_rejection(&self, kv: &Kv, quota: Quota) {
+        let Some(size) = Quotas::new(kv).size(&quota) else { return };
         let (now, left) = (clock::now(), space_left(size, kv.usage().of(&quota)));
         let mut rejections = lock(&self.rejections);
         rejections.retain(|_, (at, _)| now.since(*at) < REJECTION_MEMORY);
@@ -92,8 +92,8 @@ impl EmbeddedStore {
         if crate::planted::is_active(crate::planted::Bug::NoReserve) {
             return Ok(node.propose(command).await);
         }
-        let (admission, servers) = (&self.inner.admission, self.releases(node));
-        let judge = || node.state().read(|kv| admission.judge(kv, &command, servers, priority));
+        let admission = &self.inner.admission;
+        let judge = || node.state().read(|kv| admission.judge(kv, &command, priority));
         let mut verdict = judge();
         if !matches!(verdict, Verdict::Fits { .. }) {
             // A response that bypasses the log must be as current as one from it: an earlier attempt of this very
@@ -113,7 +113,7 @@ impl EmbeddedStore {
             }
             Verdict::Reads(outcome) => StoreReply::Done(outcome),
             Verdict::Exceeds(quota) => {
-                node.state().read(|kv| admission.record_rejection(kv, servers, quota));
+                node.state().read(|kv| admission.record_rejection(kv, quota));
                 StoreReply::Full
             }
         })
@@ -121,10 +121,10 @@ impl EmbeddedStore {
 
     /// Returns the quotas that are in use, according to the state of `node`.
     pub(crate) fn quota_use(&self, node: &Node) -> Vec<QuotaUse> {
-        let (servers, now) = (self.releases(node), clock::now());
+        let now = clock::now();
         let rejections = lock(&self.inner.admission.rejections).clone();
         node.state().read(|kv| {
-            let quotas = Quotas::new(kv, servers);
+            let quotas = Quotas::new(kv);
             let describe = |(quota, used): (&Quota, Amount)| {
                 let size = quotas.size(quota)?;
                 let left = space_left(size, used);
@@ -142,28 +142,6 @@ impl EmbeddedStore {
             };
             kv.usage().iter().filter_map(describe).collect()
         })
-    }
-
-    /// A replica that the mesh does not know counts as current: a server that is down must not stop the writes. If it
-    /// returns with an earlier release, it stops at the first entry that it cannot parse.
-    fn releases(&self, node: &Node) -> Servers {
-        let replicas = node.replicas();
-        let is_earlier =
-            |peer: &&Peer| replicas.contains(&peer.id) && !peer.features.contains(&Feature::Quotas);
-        let earlier: Vec<u64> =
-            self.inner.peers.borrow().iter().filter(is_earlier).map(|peer| peer.id).collect();
-        if earlier.is_empty() {
-            return Servers::Current;
-        }
-        // An earlier release rejects all growth of a store that is beyond its limits already. So one server that goes
-        // back would stop the mesh, unless the others go on without it.
-        let is_outgrown =
-            node.state().read(|kv| kv.bytes() > kv.limits().bytes || kv.len() > kv.limits().keys);
-        let has_majority = || {
-            let status = node.status();
-            2 * status.voter_ids().filter(|id| !earlier.contains(id)).count() > status.voters.len()
-        };
-        if is_outgrown && has_majority() { Servers::Current } else { Servers::SomeEarlier }
     }
 }
 

@@ -50,14 +50,13 @@ impl EmbeddedStore {
         {
             return Ok(protocol::write(&StoreReply::<Outcome>::Denied(why)));
         }
-        // Only an authority of a later release than 0.2.0 lists the servers.
         if let Some(why) = records::refuse_unowned(&command.request)
             && !is_operator
             && self.server_services().is_restricted()
         {
             return Ok(protocol::write(&StoreReply::<Outcome>::Denied(why)));
         }
-        Ok(protocol::write(&match command.check().and_then(|()| self.check_replicable(&command.request)) {
+        Ok(protocol::write(&match command.check() {
             Ok(()) if matches!(command.request, Request::Admitted(_)) => {
                 StoreReply::Denied("only the leader admits a write".to_owned())
             }

@@ -285,7 +285,6 @@ mod tests {
             since: Mono::ZERO,
             zone: "".into(),
             is_draining: false,
-            features: Vec::new(),
         }
     }
 

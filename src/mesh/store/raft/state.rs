@@ -1,9 +1,6 @@
 //! State of the strong tier on this node, for readers and for tasks that wait for changes.
 
-use std::sync::{
-    PoisonError, RwLock,
-    atomic::{AtomicU64, Ordering::Relaxed},
-};
+use std::sync::{PoisonError, RwLock};
 
 use openraft::EntryPayload;
 use tokio::sync::watch;
@@ -16,7 +13,6 @@ use crate::{Kv, Revision};
 pub struct ReplicatedState {
     data: RwLock<StateData>,
     applied: watch::Sender<Applied>,
-    last_large_entry: AtomicU64,
 }
 
 /// Progress of a state.
@@ -43,11 +39,7 @@ impl StateData {
 
 impl ReplicatedState {
     pub(super) fn new(data: StateData) -> Self {
-        Self {
-            applied: watch::Sender::new(data.applied()),
-            data: RwLock::new(data),
-            last_large_entry: AtomicU64::new(0),
-        }
+        Self { applied: watch::Sender::new(data.applied()), data: RwLock::new(data) }
     }
 
     /// Calls `read` with the state. Keep it short: no entries are applied meanwhile.
@@ -64,11 +56,6 @@ impl ReplicatedState {
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Applied> {
         self.applied.subscribe()
-    }
-
-    /// Index of the last large transaction that this process has applied; 0 if there was none.
-    pub(super) fn last_large_entry(&self) -> u64 {
-        self.last_large_entry.load(Relaxed)
     }
 
     pub(super) fn copy(&self) -> StateData {
@@ -96,9 +83,6 @@ impl ReplicatedState {
             let outcomes = match &entry.payload {
                 EntryPayload::Blank => Vec::new(),
                 EntryPayload::Normal(proposal) => {
-                    if proposal.0.iter().any(|command| command.request.is_large()) {
-                        self.last_large_entry.store(entry.log_id.index, Relaxed);
-                    }
                     proposal.0.iter().map(|command| data.kv.apply(command)).collect()
                 }
                 EntryPayload::Membership(membership) => {

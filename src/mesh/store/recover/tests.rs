@@ -90,7 +90,6 @@ impl Server {
             since: Mono::ZERO,
             zone: "".into(),
             is_draining: false,
-            features: Vec::new(),
         };
         peers.send_replace(Arc::new(vec![own]));
         let store = service.store();

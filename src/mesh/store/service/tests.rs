@@ -58,7 +58,6 @@ fn peer(id: u64, mode: StoreMode, address: SocketAddr) -> Peer {
         since: Mono::ZERO,
         zone: "".into(),
         is_draining: false,
-        features: Vec::new(),
     }
 }
 

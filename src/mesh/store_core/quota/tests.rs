@@ -1,4 +1,4 @@
-//! What fits into a store whose quotas are used up, and that replicas of earlier releases reach the same state.
+//! What fits into a store whose quotas are used up.
 
 use super::*;
 use crate::{
@@ -10,9 +10,8 @@ use crate::{
 /// A leader and its state.
 struct Leader {
     kv: Kv,
-    servers: Servers,
     sequence: u64,
-    /// Number of commands that earlier releases cannot read.
+    /// Number of commands that needed an admission.
     admitted: usize,
 }
 
@@ -25,8 +24,8 @@ fn put(name: &str, size: usize) -> Transaction {
 }
 
 impl Leader {
-    fn new(servers: Servers, settings: &[(&str, &'static str)]) -> Self {
-        let mut leader = Self { kv: Kv::default(), servers, sequence: 0, admitted: 0 };
+    fn new(settings: &[(&str, &'static str)]) -> Self {
+        let mut leader = Self { kv: Kv::default(), sequence: 0, admitted: 0 };
         for (name, value) in settings {
             leader.write(Transaction::put(key(name), (*value).into(), Lifetime::Forever)).unwrap();
         }
@@ -34,7 +33,7 @@ impl Leader {
     }
 
     fn judge(&self, transaction: &Transaction, priority: Priority) -> Verdict {
-        Quotas::new(&self.kv, self.servers).judge(transaction, &Usage::default(), priority)
+        Quotas::new(&self.kv).judge(transaction, &Usage::default(), priority)
     }
 
     fn write(&mut self, transaction: Transaction) -> Result<CommandResult, Quota> {
@@ -75,7 +74,7 @@ const STEERING: [&str; 5] = ["routes/a", "intentions/a", "canaries/a", "rollouts
 
 #[test]
 fn each_quota_fills_without_taking_from_another() {
-    let mut leader = Leader::new(Servers::Current, &SMALL);
+    let mut leader = Leader::new(&SMALL);
     assert_eq!(leader.fill("data/"), Quota::Applications);
     assert_eq!(leader.fill("outrigger/idempotency/greedy/"), Quota::Service("greedy".into()));
     assert_eq!(leader.fill("outrigger/idempotency/"), Quota::Service("".into()));
@@ -89,25 +88,14 @@ fn each_quota_fills_without_taking_from_another() {
 
 #[test]
 fn the_number_of_keys_is_limited_for_applications_alone() {
-    let mut leader = Leader::new(Servers::Current, &[(LIMITS_KEY, r#"{"keys": 2}"#)]);
+    let mut leader = Leader::new(&[(LIMITS_KEY, r#"{"keys": 2}"#)]);
     let fits = ["a", "b", "c", "routes/a"].map(|name| leader.write(put(name, 1)).is_ok());
     assert_eq!(fits, [true, true, false, true]);
 }
 
 #[test]
-fn beside_earlier_servers_the_mesh_has_a_reserve_within_their_limits() {
-    let mut leader = Leader::new(Servers::SomeEarlier, &SMALL);
-    assert_eq!(leader.fill("data/"), Quota::Total);
-    assert_eq!(leader.write(put("outrigger/idempotency/pay/1", 10)), Err(Quota::Total));
-    for name in STEERING {
-        assert!(leader.write(put(name, 10_000)).is_ok(), "{name}");
-    }
-    assert_eq!(leader.admitted, 0);
-}
-
-#[test]
-fn a_store_far_from_its_limits_writes_only_what_earlier_releases_read() {
-    let mut leader = Leader::new(Servers::Current, &SMALL);
+fn a_store_far_from_its_limits_needs_no_admission() {
+    let mut leader = Leader::new(&SMALL);
     for name in ["a", "routes/a", "outrigger/idempotency/pay/1"] {
         leader.write(put(name, 300_000)).unwrap();
     }
@@ -116,7 +104,7 @@ fn a_store_far_from_its_limits_writes_only_what_earlier_releases_read() {
 
 #[test]
 fn a_full_quota_still_replays_and_settles_its_records() {
-    let mut leader = Leader::new(Servers::Current, &SMALL);
+    let mut leader = Leader::new(&SMALL);
     let claim = |name: &str| {
         Transaction { otherwise: vec![Operation::Get(key(name))], ..put(name, 100) }
             .if_modified_at(key(name), Revision(0))
@@ -135,7 +123,7 @@ fn a_full_quota_still_replays_and_settles_its_records() {
 
 #[test]
 fn a_transaction_may_make_room_for_itself_but_not_hide_growth_in_its_other_branch() {
-    let mut leader = Leader::new(Servers::Current, &SMALL);
+    let mut leader = Leader::new(&SMALL);
     leader.fill("data/");
     let hidden = Transaction { otherwise: put("large", 9000).then, ..Transaction::delete(key("none")) };
     assert_eq!(leader.write(hidden), Err(Quota::Applications));
@@ -146,8 +134,8 @@ fn a_transaction_may_make_room_for_itself_but_not_hide_growth_in_its_other_branc
 
 #[test]
 fn writes_that_are_not_applied_yet_count() {
-    let leader = Leader::new(Servers::Current, &SMALL);
-    let (quotas, mut pending) = (Quotas::new(&leader.kv, Servers::Current), Usage::default());
+    let leader = Leader::new(&SMALL);
+    let (quotas, mut pending) = (Quotas::new(&leader.kv), Usage::default());
     let write = put("a", 400_000);
     let Verdict::Fits { growth, .. } = quotas.judge(&write, &pending, Priority::Member) else { panic!() };
     (0..2).for_each(|_| pending.reserve(&growth));
@@ -158,7 +146,7 @@ fn writes_that_are_not_applied_yet_count() {
 
 #[test]
 fn members_that_fill_the_quota_of_the_mesh_do_not_stop_the_operator() {
-    let mut leader = Leader::new(Servers::Current, &[]);
+    let mut leader = Leader::new(&[]);
     leader.write(put("canaries/pay", 100)).unwrap();
     assert_eq!(leader.fill("intentions/"), Quota::Mesh);
     assert!(leader.write(put("canaries/pay", 5000)).is_ok());
@@ -168,7 +156,7 @@ fn members_that_fill_the_quota_of_the_mesh_do_not_stop_the_operator() {
 #[test]
 #[ignore = "full level: takes seconds of CPU"]
 fn an_hour_of_fifty_records_a_second_fits_by_default_without_a_warning() {
-    let mut leader = Leader::new(Servers::Current, &[]);
+    let mut leader = Leader::new(&[]);
     // 1 kB of body, and 300 bytes for the header and the rest. All records share these bytes.
     let response = Bytes::from(vec![0; 1324]);
     let marker = Bytes::from(format!(r#"{{"service":"payments","fingerprint":"{:0128}"}}"#, 0));
@@ -185,7 +173,7 @@ fn an_hour_of_fifty_records_a_second_fits_by_default_without_a_warning() {
         leader.write(Transaction { then, ..Transaction::default() }).unwrap();
     }
     let quota = Quota::Service("payments".into());
-    let size = Quotas::new(&leader.kv, Servers::Current).size(&quota).unwrap();
+    let size = Quotas::new(&leader.kv).size(&quota).unwrap();
     let used = leader.kv.usage().of(&quota);
     assert!(used.keys == 2 * 50 * 3600 && used.bytes < size.bytes * 8 / 10, "{used:?}");
 }
@@ -202,7 +190,7 @@ fn quotas_outside_their_range_are_rejected() {
 
 #[test]
 fn data_of_applications_does_not_displace_the_changes_of_the_mesh() {
-    let mut leader = Leader::new(Servers::Current, &[]);
+    let mut leader = Leader::new(&[]);
     leader.write(put("routes/a", 10)).unwrap();
     (0..40).for_each(|_| drop(leader.write(put("data", 512 << 10)).unwrap()));
     assert!(leader.kv.changes_after(Revision(0), "", 0).is_err());
@@ -212,7 +200,7 @@ fn data_of_applications_does_not_displace_the_changes_of_the_mesh() {
 
 #[test]
 fn a_page_of_large_changes_stays_small_enough_for_a_call() {
-    let mut leader = Leader::new(Servers::Current, &[]);
+    let mut leader = Leader::new(&[]);
     (0..12).for_each(|_| drop(leader.write(put("data", 512 << 10)).unwrap()));
     let (changes, to) = leader.kv.changes_after(Revision(0), "", 0).unwrap();
     assert_eq!((changes.len(), to), (2, Revision(2)));

@@ -295,10 +295,7 @@ fn quota_usage(quota: &QuotaUse) -> String {
             ("keys of applications", "their writes are rejected, routes and rules are not affected")
         }
         ("mesh", _) => ("shared entries", "only the operator can add more"),
-        _ => (
-            "while a server has an earlier release, all keys together",
-            "writes of applications and new idempotency keys are rejected",
-        ),
+        (name, _) => (name, "writes are rejected"),
     };
     let [used, size] = [quota.bytes, quota.max_bytes].map(|bytes| bytes as f64 / f64::from(1 << 20));
     let keys = quota.max_keys.map_or_else(String::new, |max| format!(" and {} of {max} keys", quota.keys));

@@ -26,23 +26,17 @@ pub(crate) struct CompactionProgress {
 impl Node {
     /// Requests a snapshot if the log after the last one is large, and a purge if the log before it is too large.
     /// openraft does the same by the number of entries. Requests each only once, and does not wait.
-    ///
-    /// A large transaction leaves the log at once, so that an earlier release can open it, or join the store.
     pub(crate) async fn compact(&self, requested: &mut CompactionProgress) {
         let (Some(raft), Some(log)) = (self.raft(), self.log()) else { return };
         let status = self.status();
         let since = status.snapshot.max(requested.snapshot);
-        let large = self.state().last_large_entry();
         let (entries, state_bytes) = (status.applied.saturating_sub(since), self.state().read(Kv::bytes));
-        if entries > 0
-            && (large > since || is_snapshot_due(entries, log.view().bytes_after(since), state_bytes as u64))
-        {
+        if entries > 0 && is_snapshot_due(entries, log.view().bytes_after(since), state_bytes as u64) {
             requested.snapshot = status.applied;
             // This fails if the replica has stopped.
             let _ = raft.trigger().snapshot().await;
         }
         let surplus = log.view().purge_point(status.snapshot, TRAILING_LOG_BYTES);
-        let surplus = surplus.max(Some(large).filter(|large| *large <= status.snapshot));
         if let Some(through) = surplus.filter(|through| *through > requested.purged) {
             requested.purged = through;
             let _ = raft.trigger().purge_log(through).await;

@@ -209,7 +209,7 @@ impl Plan {
             });
         }
         let mut transaction = transaction.enlarged();
-        // The note is optional, so it must not make a transaction large, which earlier releases would refuse.
+        // The note is optional, so it must not make a transaction large, which etcd may refuse.
         if let (Ok(key), Some(Ok(value))) = (Key::new(BUNDLE_KEY), bundle.map(serde_json::to_vec))
             && !self.keys.is_empty()
             && (transaction.is_large()
