@@ -54,8 +54,8 @@ enum Role {
     Record,
     /// Where the record was written before a canary made this service, or its caller, a version of another one.
     FormerRecord,
-    /// Where the sidecars of 0.2.0 of this service look for the key.
-    Flat(String),
+    /// Where a version of this service has its marker, or a record of release 0.2.0.
+    Flat,
 }
 
 /// An earlier request with the same key.
@@ -68,9 +68,9 @@ pub(crate) struct Earlier<'a> {
 
 /// Which markers a transaction may count on.
 #[derive(Clone, Copy)]
-pub(crate) enum Markers<'a> {
-    /// Those that this claim created are unchanged. Those of these services get the response, for sidecars of 0.2.0.
-    Unchanged(&'a BTreeSet<String>),
+pub(crate) enum Markers {
+    /// Those that this claim created are unchanged.
+    Unchanged,
     /// Another user may have sent the same key.
     Shared,
 }
@@ -101,7 +101,7 @@ impl Claim {
         // A caller may follow a canary that was removed, and send the repetition to the service that it asked for.
         let called = Some(&*request.called).filter(|called| host.is_none() && is_version_of(called, service));
         for version in versions.all(service).into_iter().chain(called) {
-            roles.push((names::flat(version, host.as_deref(), key), Role::Flat(version.to_owned())));
+            roles.push((names::flat(version, host.as_deref(), key), Role::Flat));
         }
         let mut seen = BTreeSet::new();
         let entries = roles.into_iter().filter(|(name, _)| seen.insert(name.clone()));
@@ -144,7 +144,7 @@ impl Claim {
         });
         Transaction {
             compare: compare.collect(),
-            then: self.writes(&self.record, Markers::Unchanged(&BTreeSet::new())),
+            then: self.writes(&self.record, Markers::Unchanged),
             otherwise: self.entries.iter().map(|entry| Operation::Get(entry.key.clone())).collect(),
         }
     }
@@ -183,7 +183,7 @@ impl Claim {
                 let found = found.as_ref()?;
                 let state = match role {
                     Role::Record | Role::FormerRecord => self.judge_record(&found.value),
-                    Role::Flat(_) => self.judge_flat(&found.value)?,
+                    Role::Flat => self.judge_flat(&found.value)?,
                 };
                 Some(Earlier { key, revision: found.modified, state })
             },
@@ -192,16 +192,11 @@ impl Claim {
 
     /// Returns the transaction that ends the claim taken at `revision`, unless it was released or taken over. Without a
     /// `state`, the key is free again.
-    pub(crate) fn settle(
-        &self,
-        revision: Revision,
-        state: Option<&State>,
-        markers: Markers<'_>,
-    ) -> Transaction {
+    pub(crate) fn settle(&self, revision: Revision, state: Option<&State>, markers: Markers) -> Transaction {
         let own = self.entries.iter().filter(|entry| match entry.role {
             Role::Record => true,
             Role::FormerRecord => false,
-            Role::Flat(_) => matches!(markers, Markers::Unchanged(_)) && !entry.is_shared(),
+            Role::Flat => matches!(markers, Markers::Unchanged) && !entry.is_shared(),
         });
         let then = match state {
             None => own.clone().map(|entry| Operation::Delete(entry.key.clone())).collect(),
@@ -218,23 +213,19 @@ impl Claim {
     }
 
     /// Returns the operations that write `record` and its markers.
-    fn writes(&self, record: &Record, markers: Markers<'_>) -> Vec<Operation> {
+    fn writes(&self, record: &Record, markers: Markers) -> Vec<Operation> {
         let encoded = record.encode();
         let value = |entry: &Entry| -> Option<Bytes> {
-            let service = match &entry.role {
-                Role::Record => return Some(encoded.clone()),
-                Role::FormerRecord => return None,
-                Role::Flat(service) => service,
-            };
-            // Release 0.2.0 replays a response to anybody, and a marker for several users has no one state.
-            let state = match (markers, &record.state) {
-                (Markers::Unchanged(old), State::Answered(_)) if !old.contains(service) => {
-                    &State::NotKept(None)
+            match entry.role {
+                Role::Record => Some(encoded.clone()),
+                Role::FormerRecord => None,
+                Role::Flat => {
+                    // A marker for several users has no one state.
+                    let is_own = matches!(markers, Markers::Unchanged) && !entry.is_shared();
+                    let state = if is_own { &record.state } else { &State::NotKept(None) };
+                    Some(FlatEntry::marker(&self.service, &self.flat_fingerprint, state))
                 }
-                (Markers::Unchanged(_), state) if !entry.is_shared() => state,
-                (Markers::Unchanged(_) | Markers::Shared, _) => &State::NotKept(None),
-            };
-            Some(FlatEntry::marker(&self.service, &self.flat_fingerprint, state))
+            }
         };
         let put = |entry: &Entry| {
             Some(Operation::Put { key: entry.key.clone(), value: value(entry)?, stay: self.lifetime })
@@ -277,7 +268,7 @@ impl Entry {
 
     /// The service of that marker.
     fn marker_service(&self) -> Option<&str> {
-        let found = self.found.as_ref().filter(|_| matches!(self.role, Role::Flat(_)))?;
+        let found = self.found.as_ref().filter(|_| matches!(self.role, Role::Flat))?;
         area::record_service(self.key.as_str(), &found.value)
     }
 }

@@ -1,7 +1,7 @@
 //! The entries of release 0.2.0: one for each key of a service, whoever sent it, in JSON.
 //!
-//! This release reads those that 0.2.0 wrote. Beside each of its own records it writes one as a *marker*, which keeps a
-//! sidecar of 0.2.0 from running the key. It does so whoever is in the mesh, since a downgrade may come at any time.
+//! This release reads those that 0.2.0 wrote. Beside each of its own records it writes one as a *marker*, which tells
+//! another version of the service that the key has run, even if that version may not read the record.
 
 use bytes::Bytes;
 use data_encoding::BASE64;
@@ -12,7 +12,7 @@ use crate::record::{Answer, Instance, State};
 /// An entry of release 0.2.0, or a marker.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FlatEntry {
-    /// In a marker, the service of the record. Release 0.2.0 ignores it; the store looks for it at the start of the value.
+    /// In a marker, the service of the record. The store looks for it at the start of the value.
     pub(crate) service: Option<String>,
     /// SHA-256 of method, target and body, in hex.
     pub(crate) fingerprint: String,
@@ -37,20 +37,12 @@ enum FlatState {
 }
 
 impl FlatEntry {
-    /// Returns the value of a marker.
+    /// Returns the value of a marker. It never has the response.
     pub(crate) fn marker(service: &str, fingerprint: &str, state: &State) -> Bytes {
         let (Instance { member, generation }, state) = match state {
             State::Running(instance) => (*instance, FlatState::Running),
             State::Unknown => (Instance::default(), FlatState::Unknown),
-            State::NotKept(_) => (Instance::default(), FlatState::NotKept),
-            State::Answered(Answer { status, headers, body }) => {
-                let text = |value: &Bytes| value.iter().copied().map(char::from).collect();
-                let headers = headers.iter().map(|(name, value)| (name.clone(), text(value))).collect();
-                (
-                    Instance::default(),
-                    FlatState::Answered { status: *status, headers, body: BASE64.encode(body) },
-                )
-            }
+            State::NotKept(_) | State::Answered(_) => (Instance::default(), FlatState::NotKept),
         };
         let (fingerprint, service) = (fingerprint.to_owned(), Some(service.to_owned()));
         let marker = Self { service, fingerprint, node: member, life: generation, state };

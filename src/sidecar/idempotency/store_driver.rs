@@ -1,7 +1,7 @@
 //! Takes and settles the claims of the workers in the store: waits for earlier requests, and outlasts a change of the
 //! leader. What is written is decided in `claim`.
 
-use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use tokio::{
     sync::{Semaphore, mpsc, oneshot},
@@ -29,7 +29,7 @@ use outrigger_store_core::{
     key::{Key, OpId, Revision},
     outcome::{self, CommandResult, OperationResult, Scan},
 };
-use outrigger_types::{Feature, Mono};
+use outrigger_types::Mono;
 
 /// Handles questions of the workers.
 #[derive(Clone)]
@@ -301,8 +301,8 @@ impl ClaimManager {
         revision: Revision,
         state: Option<&State>,
     ) -> Result<(), StoreError> {
-        let (old, deadline) = (self.services_with_old_sidecars(), clock::now().after(OUTAGE_TIMEOUT));
-        for markers in [Markers::Unchanged(&old), Markers::Shared] {
+        let deadline = clock::now().after(OUTAGE_TIMEOUT);
+        for markers in [Markers::Unchanged, Markers::Shared] {
             let outcome =
                 self.transact(Store::next_op()?, &claim.settle(revision, state, markers), deadline).await?;
             if matches!(outcome.result, CommandResult::Transacted { held: true, .. }) {
@@ -335,21 +335,6 @@ impl ClaimManager {
         let view = Arc::clone(&members.borrow());
         let member = view.members.iter().find(|member| member.id.0 == instance.member);
         member.is_some_and(|member| instance.is_gone((member.generation, has_ended(member.state))))
-    }
-
-    /// Returns the services with a running sidecar that reads only flat entries.
-    fn services_with_old_sidecars(&self) -> BTreeSet<String> {
-        let Some(members) = &self.members else { return BTreeSet::new() };
-        let view = Arc::clone(&members.borrow());
-        let running = view.members.iter().filter(|member| !has_ended(member.state));
-        // A sidecar without a store announces fewer features, and has no keys.
-        let is_old = |features: &[Feature]| {
-            features.contains(&Feature::StoreLimits) && !features.contains(&Feature::ScopedKeys)
-        };
-        let old = running
-            .filter_map(|member| member.facts.as_ref())
-            .filter(|facts| is_old(&Feature::from_tags(&facts.tags)));
-        old.map(|facts| facts.service.to_string()).collect()
     }
 }
 

@@ -81,7 +81,7 @@ impl Claims {
         page.entries.into_iter().map(|(key, entry)| (key.into(), entry.value)).collect()
     }
 
-    /// Returns what release 0.2.0 finds for the key `a`.
+    /// Returns the flat entry of the key `a`.
     async fn flat(&self) -> Option<Value> {
         let found = self.store.get(&Key::new(FLAT).unwrap(), Level::Strong).await.unwrap();
         found.map(|found| serde_json::from_slice(&found.value).unwrap())
@@ -294,7 +294,7 @@ async fn a_record_of_the_last_release_counts_for_everybody_unless_it_is_a_denial
 }
 
 #[tokio::test]
-async fn the_last_release_finds_a_marker_as_long_as_the_request_of_any_user_may_have_run() {
+async fn a_marker_stays_as_long_as_the_request_of_any_user_may_have_run() {
     let claims = Claims::new();
     let marker = |state| {
         Some(json!({ "service": "pay", "fingerprint": FINGERPRINT, "node": 0, "life": 0, "state": state }))

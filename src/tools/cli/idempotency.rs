@@ -137,7 +137,8 @@ fn release(ReleaseArgs { key: args, force }: &ReleaseArgs) -> Result<(), Failure
             "look at it again with `outrigger idempotency show`",
         );
     }
-    // A marker that stays only makes sidecars of 0.2.0 reject the key. One without a response may stand for others too.
+    // A marker that stays only makes other versions of the service reject the key.
+    // One without a response may stand for others too.
     for marker in item.markers.iter().filter_map(|name| get(admin, name).ok().flatten()) {
         let entry = FlatEntry::decode(&value(&marker)).filter(FlatEntry::is_marker);
         if entry.is_some_and(|entry| !matches!(entry.into_state(), State::NotKept(_))) {
