@@ -30,8 +30,8 @@ use outrigger_process::{
 use outrigger_rt::{Phase, clock};
 use outrigger_snapshot::{AnnouncedPorts, Protocol, Redirection, SnapshotCell};
 use outrigger_types::{
-    ADDRESS_TAGS, ALT_ADDRESS, CERTIFICATE_TAG, EndpointAddress, FEATURES, Feature, METRICS_TAG, Mono,
-    PORTS_TAG, usual_metrics_address,
+    ADDRESS_TAGS, ALL_FEATURES, ALT_ADDRESS, BASIC_FEATURES, CERTIFICATE_TAG, EndpointAddress, FEATURES,
+    METRICS_TAG, Mono, PORTS_TAG, usual_metrics_address,
 };
 
 /// Interval at which the announced facts are updated.
@@ -219,11 +219,10 @@ impl FactSources {
         let local = &bundle.directory.local;
         let trust = self.trust.as_ref().map(|authority| authority.tag(gossip, bundle.mesh.as_ref()));
         let mesh = bundle.mesh.as_ref();
-        // The other features concern the built-in store.
         let features = match etcd_feature(&bundle) {
-            Some(etcd) => format!("{} {etcd}", Feature::HashByNode.as_str()),
-            None if self.store.is_some() => Feature::known(),
-            None => Feature::HashByNode.as_str().to_owned(),
+            Some(etcd) => format!("{BASIC_FEATURES} {etcd}"),
+            None if self.store.is_some() => ALL_FEATURES.to_owned(),
+            None => BASIC_FEATURES.to_owned(),
         };
         let invalidity = self.identity.as_ref().and_then(|identity| identity.invalidity(clock::wall()));
         let ports = self.ports().map(|ports| ports.to_string());

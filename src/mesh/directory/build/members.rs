@@ -8,7 +8,7 @@ use super::demand::Demand;
 use crate::inputs::Instances;
 use outrigger_membership::{Facts, Health, Member, MemberId, MemberState, MembershipView, Routable};
 use outrigger_snapshot::{ClusterParams, EndpointParams, EndpointSource, ReportedHealth, UpstreamTlsParams};
-use outrigger_types::{ADDRESS_TAGS, ALT_ADDRESS, EndpointAddress, Feature, Mono, PORTS_TAG, Tags};
+use outrigger_types::{ADDRESS_TAGS, ALT_ADDRESS, EndpointAddress, Mono, PORTS_TAG, Tags};
 
 /// A member that is no endpoint of its service, because only one of the two uses mutual TLS.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -56,7 +56,6 @@ pub fn discover_endpoints<C: Borrow<ClusterParams>>(
             of_service.push(candidate);
         }
     }
-    let hashes_by_node = all_support(view, Feature::HashByNode);
     let mut discovered = DiscoveredEndpoints::default();
     for cluster in clusters.iter().map(Borrow::borrow) {
         let of_service =
@@ -87,12 +86,8 @@ pub fn discover_endpoints<C: Borrow<ClusterParams>>(
             (address.clone(), is_claim, member.routable, Reverse(member.generation), member.id)
         });
         found.dedup_by(|later, first| later.address == first.address);
-        let endpoint = |candidate: &Candidate<'_>| EndpointParams {
-            node: hashes_by_node.then(|| Arc::clone(&candidate.facts.node)),
-            ..candidate.endpoint()
-        };
         let instances = Instances {
-            endpoints: found.iter().map(endpoint).collect(),
+            endpoints: found.iter().map(Candidate::endpoint).collect(),
             reported_health: reported_health(cluster, &found),
         };
         discovered.instances.insert(Arc::clone(&cluster.name), instances);
@@ -112,18 +107,6 @@ fn reported_health(service: &ClusterParams, instances: &[Candidate<'_>]) -> Vec<
         health
     };
     instances.iter().map(report).collect()
-}
-
-/// Whether all running members announce `feature`. A member that has not described itself yet does not count, or each
-/// one that joins would turn the feature off for a moment.
-fn all_support(view: &MembershipView, feature: Feature) -> bool {
-    let running = view.members.iter().filter(|member| match member.state {
-        MemberState::Alive | MemberState::Suspect => true,
-        MemberState::Dead | MemberState::Left => false,
-    });
-    running
-        .filter_map(|member| member.facts.as_deref())
-        .all(|facts| Feature::from_tags(&facts.tags).contains(&feature))
 }
 
 /// Inbound listeners of the sidecars that use mutual TLS and were met or heard at that IP address, with the service in their
@@ -273,7 +256,7 @@ impl<'a> Candidate<'a> {
             weight: u32::from(self.facts.weight).clamp(1, MAX_WEIGHT),
             priority: 0,
             tags: self.facts.tags.clone(),
-            node: None,
+            node: Some(Arc::clone(&self.facts.node)),
         }
     }
 

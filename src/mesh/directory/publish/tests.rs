@@ -18,7 +18,7 @@ use outrigger_policy::{
     traffic::TrafficParams,
 };
 use outrigger_snapshot::{Cluster, ClusterParams, Protocol, ReportedHealth, SelectionId};
-use outrigger_types::{FEATURES, Tags, TrustDomain};
+use outrigger_types::{Tags, TrustDomain};
 
 const ALL_SHARED: InFile = InFile { routes: 0, services: 0 };
 
@@ -383,10 +383,8 @@ async fn a_newly_configured_service_gets_its_members_and_keeps_them_after_member
     tokio::time::timeout(limit, running).await.unwrap().unwrap();
 }
 
-/// A member that hashes by node name.
 fn named(node: &str, port: u16) -> Member {
-    let tags = Tags::new([(FEATURES.to_owned(), "hash-by-node".to_owned())]);
-    member(u64::from(port), Routable::Yes, Facts { node: node.into(), tags, ..facts("api", port) })
+    member(u64::from(port), Routable::Yes, Facts { node: node.into(), ..facts("api", port) })
 }
 
 fn hashed(policy: fn(Hashing) -> BalanceParams) -> ClusterParams {
@@ -413,21 +411,6 @@ async fn a_member_that_returns_at_a_new_address_keeps_its_keys() {
         mesh.now_has(vec![named("a", 9), named("b", 2), named("c", 3)]);
         assert_eq!(owners(&mesh), expected, "{:?}", hashed(policy).balance);
     }
-}
-
-#[tokio::test]
-async fn keys_go_by_address_while_a_member_of_an_earlier_release_runs() {
-    let service = || hashed(BalanceParams::RingHash);
-    let by_address = owners(&Mesh::start(service(), vec![usual(1), usual(2)]).await);
-    let with = |other: Member| vec![named("a", 1), named("b", 2), other];
-    let caller = || member(7, Routable::Yes, facts("web", 7));
-    let mut mesh = Mesh::start(service(), with(caller())).await;
-    assert_eq!(owners(&mesh), by_address);
-    mesh.now_has(with(Member { state: MemberState::Left, ..caller() }));
-    let by_node = owners(&mesh);
-    assert_ne!(by_node, by_address);
-    mesh.now_has(with(Member { facts: None, ..caller() }));
-    assert_eq!(owners(&mesh), by_node);
 }
 
 #[tokio::test]

@@ -54,7 +54,7 @@ pub(super) fn fits(tags: &[(String, String)]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_types::{ALT_ADDRESS, FEATURES, Feature};
+    use outrigger_types::{ALL_FEATURES, ALT_ADDRESS, FEATURES};
 
     use super::*;
     use crate::core::{
@@ -90,10 +90,9 @@ mod tests {
 
     #[test]
     fn the_features_of_this_release_fit_into_their_tag() {
-        let features = Feature::known();
         assert_eq!(
-            announced_tags(&Tags::default(), &[(FEATURES, &features)]).get(FEATURES),
-            Some(&*features)
+            announced_tags(&Tags::default(), &[(FEATURES, ALL_FEATURES)]).get(FEATURES),
+            Some(ALL_FEATURES)
         );
     }
 
