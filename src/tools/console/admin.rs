@@ -386,7 +386,7 @@ impl AdminArgs {
 }
 
 /// Whether the sidecar announces that a request with `method` may need a token. Trying without one would leave a
-/// rejection in its log, and in that of the store's leader. Release 0.2 announces nothing.
+/// rejection in its log, and in that of the store's leader.
 fn wants_token(addr: &AdminAddress, method: &str, deadline: Mono) -> Result<bool, AdminError> {
     let probe = AdminRequest { method: "GET", path: "/livez", body: String::new(), idempotency_key: None };
     let response = exchange(addr, &probe, None, deadline, MAX_RESPONSE)?;

@@ -61,7 +61,7 @@ impl Head {
         Ok(head)
     }
 
-    /// Stands for a TCP connection. Release 0.3 takes it for a tunnel, and answers that it cannot explain it.
+    /// Stands for a TCP connection.
     pub(crate) fn of_connection(host: &str, port: Option<u16>) -> Self {
         let port = port.map(|port| format!(":{port}")).unwrap_or_default();
         Self {

@@ -38,7 +38,7 @@ pub(crate) enum Detail {
 pub(crate) struct Question {
     by: Detail,
     filter: Filter,
-    /// Whether the asker reads [`Report::lines`]. Release 0.3 does not.
+    /// Always set: without it, release 0.4 leaves [`Report::lines`] empty.
     takes_lines: bool,
 }
 
@@ -50,9 +50,6 @@ pub(crate) struct Report {
     /// The port of its application.
     port: Option<u16>,
     lines: Vec<(Key, Figures)>,
-    /// Instead of `lines`, from and to release 0.3.
-    outbound: Vec<(Names, Counts)>,
-    inbound: Vec<(Names, Counts)>,
 }
 
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -113,8 +110,7 @@ pub(crate) async fn gather(
 fn report(sidecar: &Sidecar, question: &Question) -> Report {
     let (journal, now, own) = (&sidecar.parts.state.journal, clock::now(), sidecar.service());
     let (window, rows) = journal.figures(now);
-    let groups =
-        if question.takes_lines { journal.connections(window.max(MIN_SPAN), now) } else { Vec::new() };
+    let groups = journal.connections(window.max(MIN_SPAN), now);
     let mut lines = BTreeMap::<Key, Figures>::new();
     let key = |call: Call<'_>, route: &str, endpoint: &str, port| {
         let ((from, to), is_inbound) = (call.ends(&own), call.direction == Direction::Inbound);
@@ -142,39 +138,11 @@ fn report(sidecar: &Sidecar, question: &Question) -> Report {
             lines.entry(key).or_default().merge(&Figures::of(group));
         }
     }
-    let mut report = Report {
+    Report {
         window_ms: u32::try_from(window.as_millis()).unwrap_or(u32::MAX),
         has_identity: sidecar.parts.identity.is_some(),
         port: sidecar.parts.cell.load().inbound.port(),
-        ..Report::default()
-    };
-    if question.takes_lines {
-        report.lines = lines.into_iter().collect();
-        return report;
-    }
-    for (Key { is_inbound, names, .. }, Figures { counts, .. }) in lines {
-        let list = if is_inbound { &mut report.inbound } else { &mut report.outbound };
-        list.push((names, counts));
-    }
-    report
-}
-
-impl Report {
-    /// Its rows, in whichever form it has them.
-    fn all_lines(&self) -> Vec<(Key, Figures)> {
-        let line = |is_inbound, (names, counts): &(Names, Counts)| {
-            let port = counts.percentile(50).is_none().then_some(0);
-            (
-                Key { is_inbound, names: names.clone(), port },
-                Figures { counts: counts.clone(), ..Figures::default() },
-            )
-        };
-        let earlier = self
-            .outbound
-            .iter()
-            .map(|one| line(false, one))
-            .chain(self.inbound.iter().map(|one| line(true, one)));
-        earlier.chain(self.lines.iter().cloned()).collect()
+        lines: lines.into_iter().collect(),
     }
 }
 
@@ -201,23 +169,22 @@ impl Figures {
 
 /// A request passes two sidecars and counts once: at its caller, or at the called sidecar if no caller reports it.
 fn sum(reports: &[(Node, Report)], by: Detail, names: &NodeNames) -> Vec<TrafficRow> {
-    let lines: Vec<_> = reports.iter().map(|(node, body)| (node, body, body.all_lines())).collect();
     let reporting: BTreeSet<&str> = reports.iter().map(|(node, _)| &*node.service).collect();
     let ports: BTreeMap<&str, u16> =
         reports.iter().filter_map(|(node, body)| Some((&*node.service, body.port?))).collect_map();
     // Without an identity, the calls of a member arrive like those of clients outside the mesh.
     let (mut called_anonymously, mut connected) = (BTreeSet::new(), BTreeSet::new());
-    for (member, body, lines) in &lines {
-        for (Key { names: [to, ..], port, .. }, _) in lines.iter().filter(|(key, _)| !key.is_inbound) {
+    for (member, body) in reports {
+        for (Key { names: [to, ..], port, .. }, _) in body.lines.iter().filter(|(key, _)| !key.is_inbound) {
             called_anonymously.extend((!body.has_identity).then_some(&**to));
             connected.extend(port.map(|_| (&*member.service, &**to)));
         }
     }
     let mut sums = BTreeMap::<([&str; 4], Option<u16>), (f64, Figures)>::new();
     let mut denials = BTreeMap::<_, u64>::new();
-    for (Node { name: node, service, .. }, body, lines) in &lines {
+    for (Node { name: node, service, .. }, body) in reports {
         let (service, instance) = (&**service, if by == Detail::Instance { &**node } else { "" });
-        for (Key { is_inbound, names: [other, route, endpoint], port }, figures) in lines {
+        for (Key { is_inbound, names: [other, route, endpoint], port }, figures) in &body.lines {
             let (other, route) = (&**other, &**route);
             let ends = match *is_inbound {
                 true => [other, service, route, instance],
@@ -228,7 +195,7 @@ fn sum(reports: &[(Node, Report)], by: Detail, names: &NodeNames) -> Vec<Traffic
                 ends,
                 port.map(|port| if port == 0 { ports.get(ends[1]).copied().unwrap_or(0) } else { port }),
             );
-            // Release 0.3 reports only some of its connections.
+            // A connection that no caller reports counts here.
             let is_known = if port.is_some() {
                 connected.contains(&(other, service))
             } else {
@@ -307,17 +274,20 @@ mod tests {
 
     #[test]
     fn a_request_counts_once_and_each_sidecar_by_its_own_window() {
-        let row = |other| json!([[other, "", ""], { "requests": 100 }]);
+        let row = |is_inbound, other| {
+            let key = json!({ "is_inbound": is_inbound, "names": [other, "", ""] });
+            json!([key, { "counts": { "requests": 100 } }])
+        };
         let cart = |window_ms, has_identity| {
             answer(
                 "cart",
-                json!({ "window_ms": window_ms, "has_identity": has_identity, "outbound": [row("pay")] }),
+                json!({ "window_ms": window_ms, "has_identity": has_identity, "lines": [row(false, "pay")] }),
             )
         };
         let pay = || {
             answer(
                 "pay",
-                json!({ "window_ms": 10_000, "inbound": [row("cart"), row("old"), row("anonymous")] }),
+                json!({ "window_ms": 10_000, "lines": [row(true, "cart"), row(true, "old"), row(true, "anonymous")] }),
             )
         };
         assert_eq!(
@@ -328,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_connection_counts_once_with_its_port_even_if_its_caller_has_release_0_3() {
+    fn an_open_connection_counts_once_with_its_port_even_if_its_caller_does_not_report_it() {
         let line = |is_inbound, other, port| {
             let key = json!({ "is_inbound": is_inbound, "names": [other, "", ""], "port": port });
             json!([key, { "open": 2, "bytes_per_second": [10, 20], "counts": { "latencies": { "3": 1 } } }])

@@ -173,7 +173,6 @@ fn read_desired(args: &ApplyArgs) -> Result<(DesiredState, SharedFiles), Failure
 struct ApplyBody<'b> {
     #[serde(flatten)]
     request: ApplyRequest,
-    // Older sidecars do not know this key.
     #[serde(skip_serializing_if = "Value::is_null")]
     rollout: &'b Value,
 }
@@ -190,35 +189,17 @@ fn send_apply(
     desired: &DesiredState,
     run: Run,
 ) -> Result<Received<SharedChange>, Rejection> {
-    let send = |files: Option<AppliedFiles>, dry_run: bool| {
-        let request = ApplyRequest {
-            entries: desired.entries.clone(),
-            owner: args.owner.clone(),
-            message: args.message.clone(),
-            rollout: None,
-            dry_run,
-            force: args.force,
-            files,
-        };
-        let body = sorted(&ApplyBody { request, rollout: &desired.rollout });
-        votes::propose::<SharedChange>(&args.admin, "/v1/state/apply", &body)
+    let request = ApplyRequest {
+        entries: desired.entries.clone(),
+        owner: args.owner.clone(),
+        message: args.message.clone(),
+        rollout: None,
+        dry_run: run == Run::Dry,
+        force: args.force,
+        files: desired.files.clone(),
     };
-    let result = send(desired.files.clone(), run == Run::Dry);
-    let is_unknown = |rejection: &Rejection| rejection.problem.detail.contains("unknown field `files`");
-    let Some(files) = desired.files.as_ref().filter(|_| result.as_ref().is_err_and(is_unknown)) else {
-        return result;
-    };
-    // An older sidecar does not know which files had entries, so any empty one may be the cause of a deletion.
-    if !args.force && (!files.empty.is_empty() || !files.skipped.is_empty()) {
-        for item in send(None, true)?.items.iter().filter(|item| item.what == "removed") {
-            if let Some(file) = files.skipped.get(&item.key).or(files.empty.first()) {
-                let detail =
-                    format!("{} would be deleted, but `{file}` is skipped; remove that file", item.key);
-                return Err(Rejection::conflict(&detail));
-            }
-        }
-    }
-    send(None, run == Run::Dry)
+    let body = sorted(&ApplyBody { request, rollout: &desired.rollout });
+    votes::propose::<SharedChange>(&args.admin, "/v1/state/apply", &body)
 }
 
 /// Describes a rejection, with the findings of the sidecars at their places in the files.

@@ -11,7 +11,7 @@ use outrigger_api::{
 };
 use outrigger_changes::preview;
 use outrigger_console::{
-    admin::{AdminArgs, AdminError, printable, printable_lines},
+    admin::{AdminArgs, printable, printable_lines},
     columns::cell,
     output::{Output, note, note_text},
 };
@@ -53,13 +53,9 @@ pub(super) fn check_applied(
     }
     let response = sidecars::query_concerned(admin, key, revision, wait);
     if output == Output::Text {
-        let unknown = "cannot check which sidecars have applied the change";
         note(match &response {
             Ok(response) => sidecars::summary(response),
-            Err(AdminError::Rejected(404, _)) => {
-                format!("{unknown}: the queried sidecar runs an older version")
-            }
-            Err(error) => format!("{unknown}: {error}"),
+            Err(error) => format!("cannot check which sidecars have applied the change: {error}"),
         });
     }
     AppliedBy { sidecars: response.ok() }

@@ -120,7 +120,7 @@ impl WriteArgs {
         }
         let shown =
             self.question.ask(self.output, || match voting.send::<SharedEntry>(method, &dry_run, &body) {
-                // Release 0.3 has no dry run. Otherwise the real request fails in the same way.
+                // The real request fails in the same way, and explains why.
                 Err(AdminError::Rejected(400, _)) => Ok(None),
                 tried => Ok(tried?.change.filter(|change| !is_rejected(change))),
             })?;

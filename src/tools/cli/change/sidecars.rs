@@ -21,18 +21,14 @@ pub(super) fn query_concerned(
     revision: u64,
     wait: Duration,
 ) -> Result<Received<SidecarList>, AdminError> {
-    match admin.with_extra_timeout(wait).get(&(path(key, Some(revision), wait) + "&concerned")) {
-        // Release 0.3 does not know the parameter.
-        Err(AdminError::Rejected(400, _)) => query(admin, key, Some(revision), wait),
-        response => response,
-    }
+    admin.with_extra_timeout(wait).get(&(path(key, Some(revision), wait) + "&concerned"))
 }
 
 /// Queries all sidecars about `key`, or about all shared entries, at `revision`. They have `wait` to reach that
 /// revision.
 ///
 /// # Errors
-/// See [`AdminError`]: 404 can also mean that the queried sidecar runs an older version.
+/// See [`AdminError`].
 pub(super) fn query(
     admin: &AdminArgs,
     key: Option<&str>,

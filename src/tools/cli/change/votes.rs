@@ -28,13 +28,6 @@ pub(super) struct Rejection {
     pub(super) problem: Box<ProblemDocument>,
 }
 
-impl Rejection {
-    /// A conflict that the command has found itself.
-    pub(super) fn conflict(detail: &str) -> Self {
-        Self { error: AdminError::Rejected(409, printable(detail)), problem: Box::default() }
-    }
-}
-
 impl From<Rejection> for Failure {
     fn from(rejection: Rejection) -> Self {
         rejection.error.into()

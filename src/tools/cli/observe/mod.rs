@@ -22,31 +22,20 @@ pub(crate) use self::{
 };
 use outrigger_api::mesh::{RequestHop, Unanswered};
 use outrigger_console::{
-    admin::{AdminArgs, AdminError, percent_encode, printable},
+    admin::{AdminArgs, percent_encode, printable},
     columns::{terminal_size, wrap},
-    exit,
     failure::Failure,
 };
 
 const LOCAL_ONLY: &str = "only this sidecar was asked; the operator token (--token-file) is missing or wrong";
 
-fn get<T: DeserializeOwned>(admin: &AdminArgs, path: &str) -> Result<T, Failure> {
-    admin.get(path).map_err(|error| match error {
-        AdminError::Rejected(404, detail) if detail.starts_with("path not found") => {
-            Failure::new(exit::FAILED, "the sidecar runs an older release, which cannot answer this")
-                .with_hint("ask an upgraded one with --admin")
-        }
-        error => error.into(),
-    })
-}
-
-/// Like [`get`], and tries the tokens of this machine if the sidecar answers only for itself. Returns what worked.
+/// Gets `path`, and tries the tokens of this machine if the sidecar answers only for itself. Returns what worked.
 fn get_as_operator<T: DeserializeOwned>(
     admin: &AdminArgs,
     path: &str,
     is_local_only: fn(&T) -> bool,
 ) -> Result<(AdminArgs, T), Failure> {
-    let first = get(admin, path)?;
+    let first = admin.get(path)?;
     let others = if is_local_only(&first) { admin.with_default_tokens() } else { Vec::new() };
     let whole = others.into_iter().find_map(|admin| {
         let document = admin.get(path).ok().filter(|document| !is_local_only(document))?;

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use super::{connection_table, get, unanswered_lines, wrap};
+use super::{connection_table, unanswered_lines, wrap};
 use outrigger_api::{
     Document as _, Received,
     mesh::{Cause, MeshStatus},
@@ -26,7 +26,7 @@ pub(crate) fn status_all(
     output: Option<Output>,
 ) -> Result<(), Failure> {
     let query = if save.is_some() { "?observations=true" } else { "" };
-    let status: Received<MeshStatus> = get(admin, &format!("/v1/mesh/status{query}"))?;
+    let status: Received<MeshStatus> = admin.get(&format!("/v1/mesh/status{query}"))?;
     if let Some((file, observations)) = save.zip(status.observations.as_ref()) {
         fs::write(file, format!("{observations:#}\n"))
             .map_err(context(format!("cannot write {}", file.display())))?;

@@ -3,7 +3,7 @@
 use std::{num::NonZero, time::Duration};
 
 use super::{
-    LOCAL_ONLY, connections, get, get_as_operator, outcome, query, stream, terminal_size, unanswered_lines,
+    LOCAL_ONLY, connections, get_as_operator, outcome, query, stream, terminal_size, unanswered_lines,
 };
 use outrigger_api::mesh::{RequestHop, RequestList};
 use outrigger_console::{
@@ -101,7 +101,7 @@ pub(crate) fn tap(args: &TapArgs) -> Result<(), Failure> {
         if clock::now().since(received) >= LEASE {
             note("requests are missing here, because the output was not read");
         }
-        list = get(&admin, &format!("{path}{}", query(&[("session", Some(&session))])))?;
+        list = admin.get(&format!("{path}{}", query(&[("session", Some(&session))])))?;
     }
 }
 

@@ -7,7 +7,7 @@ use std::{
 
 use clap::ValueEnum as _;
 
-use super::{connections::format_bytes, get, query, stream, terminal_size, unanswered_lines};
+use super::{connections::format_bytes, query, stream, terminal_size, unanswered_lines};
 use outrigger_api::{
     Received,
     mesh::{Traffic, TrafficRow},
@@ -63,7 +63,7 @@ pub(crate) fn top(args: &TopArgs) -> Result<(), Failure> {
     let by = args.by.to_possible_value().unwrap_or_default();
     let parameters =
         query(&[("by", Some(by.get_name())), ("from", args.from.as_deref()), ("to", args.to.as_deref())]);
-    let fetch = || get::<Received<Traffic>>(&args.query.admin, &format!("/v1/mesh/traffic?{parameters}"));
+    let fetch = || args.query.admin.get::<Received<Traffic>>(&format!("/v1/mesh/traffic?{parameters}"));
     // The sidecars begin to count.
     fetch()?;
     if args.once || args.query.output == Output::Json || !io::stdout().is_terminal() {
@@ -76,7 +76,7 @@ pub(crate) fn top(args: &TopArgs) -> Result<(), Failure> {
         stream(&draw(&screen, terminal_size().unwrap_or((24, 80))))?;
         std::thread::sleep(args.interval);
         // A restart of the sidecar does not end the view.
-        screen = fetch().map_or_else(|failure| failure.text, |traffic| text(&traffic, args.by));
+        screen = fetch().map_or_else(|error| Failure::from(error).text, |traffic| text(&traffic, args.by));
     }
 }
 
