@@ -68,8 +68,8 @@ pub use memory::{MemoryStore, MemoryWatch};
 #[cfg(any(test, feature = "test-util"))]
 pub use owners::MemberCheck;
 pub use owners::{
-    APPLICATION_AUTHOR, AUTHORITY_AUTHOR, Concern, Concerns, EntryChange, EntryScope, OwnershipRules,
-    Requirement, Services, Subject,
+    APPLICATION_AUTHOR, AUTHORITY_AUTHOR, EntryChange, EntryScope, OwnershipRules, Requirement, Services,
+    Subject,
 };
 pub use params::{
     Backend, EtcdCertificate, EtcdLogin, EtcdParams, EtcdTls, Params, StoreKey, StoreKeys, StoreMode, Timing,

@@ -144,11 +144,6 @@ pub struct OwnershipRules {
     pub successor: fn(&str, &[u8]) -> Option<String>,
 }
 
-/// The earlier name of [`EntryScope`].
-pub type Concern = EntryScope;
-/// The earlier name of [`OwnershipRules`].
-pub type Concerns = OwnershipRules;
-
 /// See [`OwnershipRules::nested_writes`].
 type NestedWrites = fn(&str, &[u8]) -> Option<Vec<(String, Option<Vec<u8>>)>>;
 

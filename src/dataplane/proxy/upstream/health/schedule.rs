@@ -54,12 +54,6 @@ impl Schedule {
     pub fn confirm_soon(&mut self, now: Mono) {
         self.due = self.due.min(now.after(CONFIRM_INTERVAL));
     }
-
-    /// Applies a new interval after a reload. The next check is due within one new interval from now.
-    pub fn set_interval(&mut self, interval: Duration, now: Mono) {
-        self.interval = interval;
-        self.due = self.due.min(now.after(interval));
-    }
 }
 
 #[cfg(test)]
@@ -108,17 +102,5 @@ mod tests {
             schedule.schedule_next(true, at(50.0), &mut rng);
             assert!(schedule.due() <= at(50.0 + longest), "{interval:?}: {:?}", schedule.due());
         }
-    }
-
-    #[test]
-    fn a_shorter_interval_takes_effect_at_once_and_a_longer_one_after_the_next_check() {
-        let mut rng = fastrand::Rng::with_seed(1);
-        let mut schedule = Schedule::new(INTERVAL, 0, 1, Mono::ZERO, &mut rng);
-        schedule.schedule_next(false, at(0.0), &mut rng);
-        let planned = schedule.due();
-        schedule.set_interval(INTERVAL * 10, at(1.0));
-        assert_eq!(schedule.due(), planned);
-        schedule.set_interval(Duration::from_secs(1), at(1.0));
-        assert_eq!(schedule.due(), at(2.0));
     }
 }
