@@ -193,7 +193,6 @@ pub enum PeerError {
 /// TLS client configuration for one service of the mesh. Only accepts servers with its identity.
 #[derive(Clone, Debug)]
 pub struct PeerTls {
-    expected: SpiffeId,
     name: ServerName<'static>,
     configs: Arc<Live<Configs>>,
     generation: Arc<AtomicU64>,
@@ -238,11 +237,6 @@ impl Configs {
 }
 
 impl PeerTls {
-    /// The expected identity.
-    pub fn expected(&self) -> &SpiffeId {
-        &self.expected
-    }
-
     /// The server name for SNI.
     pub fn server_name(&self) -> ServerName<'static> {
         self.name.clone()
@@ -458,14 +452,13 @@ impl MeshTls {
         server_name: ServerName<'static>,
     ) -> Result<PeerTls, rustls::Error> {
         let generation = self.generation.load(Acquire);
-        let verifier = ServerVerifier::Workload(Arc::clone(&self.material), expected.clone());
+        let verifier = ServerVerifier::Workload(Arc::clone(&self.material), expected);
         let sessions = Resumption::store(Arc::new(ClientSessions::default()));
         let by_alpn = self.client_configs(verifier, &server_name, sessions)?;
         Ok(PeerTls {
             configs: Arc::new(Live::new(Arc::new(Configs { generation, by_alpn }))),
             generation: Arc::clone(&self.generation),
             name: server_name,
-            expected,
         })
     }
 

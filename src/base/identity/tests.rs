@@ -220,5 +220,4 @@ fn the_server_name_is_the_service_name_in_the_trust_domain() {
     // Not a valid DNS name: no server name is sent, and only the identity is checked, as always.
     assert_eq!(name("shop..x"), "0.0.0.0");
     assert!(mesh.peer("..").is_err());
-    assert_eq!(mesh.peer("shop").unwrap().expected().as_str(), SHOP);
 }

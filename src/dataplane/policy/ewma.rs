@@ -121,7 +121,8 @@ pub struct Standing {
 
 impl Standing {
     /// An idle endpoint that always takes `latency` seconds.
-    pub const fn steady(latency: f32) -> Self {
+    #[cfg(test)]
+    pub(crate) const fn steady(latency: f32) -> Self {
         Self { best: latency, mean: latency, burden: 1.0 }
     }
 

@@ -18,8 +18,7 @@ pub(super) fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
     protocol::write_record(FORMAT, value)
 }
 
-/// Serializes an entry of the log. One that release 0.2.0 cannot parse gets a format of its own, so that this release
-/// reports the file as that of another one and leaves it alone, instead of replacing it as damaged.
+/// Serializes an entry of the log. One with an admitted command has a format of its own, as in the files of release 0.4.
 pub(super) fn encode_entry(entry: &Entry) -> io::Result<Vec<u8>> {
     let is_admitted = |command: &Command| matches!(command.request, Request::Admitted(_));
     let is_new =

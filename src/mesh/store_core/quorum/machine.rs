@@ -256,7 +256,6 @@ impl Machine {
             max_bytes: self.rules.max_bytes,
             hints: self.hints.len(),
             members: self.rings.current.members().to_vec(),
-            is_returning: self.reliability == Reliability::Returning,
         }
     }
 

@@ -243,8 +243,6 @@ pub struct QuorumStatus {
     pub hints: usize,
     /// The servers that keep records.
     pub members: Vec<u64>,
-    /// Whether it was away for too long and does not know yet what it missed.
-    pub is_returning: bool,
 }
 
 impl QuorumStatus {
