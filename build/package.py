@@ -148,7 +148,9 @@ class Release:
             version=version, architecture=architecture, glibc=f"2.{glibc}",
             maintainer=self.given.maintainer, kibibytes=sum(map(len, files.values())) // 1024).encode()
         write(self.work / architecture, files | below("DEBIAN", control))
-        run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z6", "--build", self.work / architecture, self.out)
+        # No tilde in the name: GitHub would rename the file, and SHA256SUMS would no longer list it.
+        package = self.out / f"outrigger_{VERSION}-{self.given.revision}_{architecture}.deb"
+        run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z6", "--build", self.work / architecture, package)
 
     def debian_documents(self, version: str) -> Files:
         """What Debian's policy asks of each package."""
