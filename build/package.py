@@ -86,6 +86,10 @@ def linker(architecture: str) -> str:
     return f"{CPUS[architecture]}-linux-gnu-gcc"
 
 
+def image_file(architecture: str) -> str:
+    return f"outrigger-{VERSION}-image-{architecture}.tar"
+
+
 def compile_for(architecture: str, profile: str) -> Path:
     target = triple(architecture)
     if architecture != NATIVE:
@@ -128,7 +132,7 @@ class Release:
         usr = {"bin/outrigger": program} | below(DOC, legal)
         self.debian_package(architecture, binary, below("usr", usr | below(DOC, self.manual) | self.share))
         if architecture == NATIVE and not self.given.no_image:
-            image = self.image(f"outrigger-{VERSION}-image-{architecture}.tar", usr)
+            image = self.image(image_file(architecture), usr)
             components += materials.debian_components(image)
             image.with_suffix(".cdx.json").write_bytes(materials.bill("container", VERSION, components))
 
@@ -197,8 +201,8 @@ def checksums(algorithm: str, files: Files) -> bytes:
     return "".join(f"{hashlib.new(algorithm, files[name]).hexdigest()}  {name}\n" for name in sorted(files)).encode()
 
 
-def run(*command: str | Path) -> bytes:
-    done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=False)
+def run(*command: str | Path, stdin: bytes | None = None) -> bytes:
+    done = subprocess.run(command, cwd=ROOT, input=stdin, stdout=subprocess.PIPE, check=False)
     if done.returncode != 0:
         sys.exit(f"{done.stdout.decode(errors='replace')}failed: {' '.join(map(str, command))}")
     return done.stdout

@@ -1,4 +1,5 @@
-# For servers and sidecars. The defaults name the image of a release, loaded on each node.
+# For servers and sidecars. A published chart names the image of its release in a registry. The chart in the repository and in
+# the packages names an image that is loaded on each node.
 image:
   repository: outrigger
   tag: latest
