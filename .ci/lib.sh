@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What .ci/run and .ci/full share: settings, tools, timed steps and the summary. They source it in the repository's root.
+# What the scripts in .ci share: settings, tools, timed steps and the summary. They source it in the repository's root.
 
 exec </dev/null
 export CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-never}
