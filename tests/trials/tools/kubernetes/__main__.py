@@ -24,7 +24,7 @@ from harness.hosts import ask
 from harness.needs import need_tools
 from harness.processes import end
 from harness.programs import ROOT, outrigger_binary, python_module
-from tools.kubernetes import definitions, guides, images, injection, reach, restrictions, site
+from tools.kubernetes import definitions, guides, images, injection, reach, release, restrictions, site
 from tools.kubernetes.argo import argo_cd
 from tools.kubernetes.cluster import PODS, READY, Api, Json, load_image, need_cluster_tools, until
 from tools.kubernetes.egress import allowed_hosts
@@ -651,7 +651,8 @@ FEATURES = (
     namespaces, patterns, tenants, without_capture, filter_and_policy, rolling_updates, termination, job, broken_sidecar,
     routes, tokens, *injection.CASES, *restrictions.CASES,
     machine, *reach.CASES, start_of_a_pod, watches, servers_restart, outage, thousand_services)
-INSTALLATIONS = (*guides.CASES, restrictions.enter_and_leave, argo_cd, reach.founded_anew, uninstall, injection.helm_template)
+INSTALLATIONS = (*guides.CASES, restrictions.enter_and_leave, argo_cd, reach.founded_anew, uninstall, injection.helm_template,
+                 release.published_release)
 # Each group can have a cluster of its own. Only `load` measures times, and needs the machine for itself.
 GROUPS: dict[str, tuple[cases.Case, ...]] = {"features": FEATURES, "load": (greed, forty_teams), "installations": INSTALLATIONS}
 CASES = [explained(case) for group in GROUPS.values() for case in group]
@@ -695,6 +696,7 @@ def main() -> None:
     need_cluster_tools()
     need_tools(definitions.CARRIER)
     guides.prepare(given.only)
+    release.prepare(given.only)
     with contextlib.nullcontext(given.cluster.resolve()) if given.cluster else own_cluster() as folder:
         enter(folder)
         site.reset()

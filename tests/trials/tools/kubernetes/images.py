@@ -12,6 +12,7 @@ import tarfile
 from pathlib import Path
 
 PYTHON = Path("/usr/bin/python3")
+NATIVE = "arm64" if platform.machine() == "aarch64" else "amd64"
 PAUSE = "localhost/pause:1"
 SIDECAR = "outrigger:latest"
 APP = "localhost/app:1"
@@ -75,7 +76,7 @@ def with_capability(file: tarfile.TarInfo) -> tarfile.TarInfo:
     return file
 
 
-def write(folder: Path, name: str, files: Files, entry: list[str], user: str = "") -> Path:
+def write(folder: Path, name: str, files: Files, entry: list[str], user: str = "", architecture: str = NATIVE) -> Path:
     """Writes an archive in the format of `docker save`."""
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w", dereference=True) as archive:
@@ -89,7 +90,7 @@ def write(folder: Path, name: str, files: Files, entry: list[str], user: str = "
                 link = tarfile.TarInfo(path.lstrip("/"))
                 link.type, link.linkname = tarfile.SYMTYPE, source
                 archive.addfile(link)
-    config = {"os": "linux", "architecture": "arm64" if platform.machine() == "aarch64" else "amd64",
+    config = {"os": "linux", "architecture": architecture,
               "config": {"Env": ["PATH=/usr/bin:/bin"], "Entrypoint": entry, "User": user},
               "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer.getbuffer()).hexdigest()}"]}}
     manifest = [{"Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"]}]

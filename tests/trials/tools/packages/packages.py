@@ -1,4 +1,4 @@
-"""Prepares the trials of the part `packages`: runs build/package.py with OUTRIGGER_BIN, and passes its own arguments on.
+"""Prepares the trials of packages and publishing: runs build/package.py with OUTRIGGER_BIN, and passes its own arguments on.
 No image registry is used: two Debian systems from debootstrap stand in for base images and machines. They are kept in
 target/package-trials; DEBIAN_MIRROR selects their source. Needs root."""
 
