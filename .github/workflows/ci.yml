@@ -33,7 +33,7 @@ jobs:
       image: rust:1.95.0-bookworm
       options: --privileged --init --sysctl net.ipv6.conf.all.disable_ipv6=0
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: Swatinem/rust-cache@v2
       - run: .ci/run
@@ -44,15 +44,23 @@ jobs:
     timeout-minutes: 360
     container:
       image: rust:1.95.0-bookworm
-      options: --privileged --init --sysctl net.ipv6.conf.all.disable_ipv6=0
+      # The cluster of the trials mounts overlays in /tmp, which therefore cannot be on the container's own overlay.
+      options: --privileged --init --sysctl net.ipv6.conf.all.disable_ipv6=0 --volume /tmp
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           # The trials of upgrades build the last release.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: Swatinem/rust-cache@v2
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+          generate-run-shell: false
       - run: xargs .ci/full <<<"$ARGUMENTS"
         shell: bash
         env:
           ARGUMENTS: ${{ inputs.arguments }}
+          # The tools that .ci/full downloads. If one is missing, the run fails instead of skipping its tests.
+          OUTRIGGER_REQUIRE: "${{ env.OUTRIGGER_REQUIRE }},actionlint,argocd,book,cloud-provider-kind,consul,docker-compose,\
+            docker-registry,helm3,kubelet,nginx-1.25,prometheus-kubernetes,traefik"
