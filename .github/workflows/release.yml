@@ -34,9 +34,6 @@ jobs:
       - run: .ci/package "$GITHUB_REF_NAME"
         env:
           MAINTAINER: ${{ vars.MAINTAINER }}
-          # Inside a container, buildah has neither overlays nor a container runtime.
-          STORAGE_DRIVER: vfs
-          BUILDAH_ISOLATION: chroot
       - uses: actions/upload-artifact@v6
         with:
           name: ${{ matrix.architecture }}
