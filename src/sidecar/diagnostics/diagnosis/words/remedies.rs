@@ -10,7 +10,7 @@ use outrigger_config::ALL_SERVICES;
 use outrigger_journal::ANONYMOUS;
 use outrigger_membership::JoinObstacle;
 use outrigger_net::Link;
-use outrigger_process::changes::{Change, Topic};
+use outrigger_process::changes::{Change, Edit, Topic};
 use outrigger_types::RecordKind;
 
 pub(super) fn remedy(group: &[&Finding<'_>], view: View) -> String {
@@ -106,7 +106,9 @@ fn undo(change: &Change, finding: &Finding<'_>) -> String {
         "undo that change of the file".into()
     } else if change.is_rollout {
         format!("`outrigger rollout abort {}` undoes it", word(key.split_once('/').unwrap_or_default().1))
-    } else if let Some(service) = key.strip_prefix(RecordKind::Canary.prefix()) {
+    } else if let Some(service) = key.strip_prefix(RecordKind::Canary.prefix())
+        && change.edit != Edit::Removed
+    {
         format!("`outrigger canary abort {}` undoes it", word(service))
     } else {
         let note = if finding.observer.process.is_pod {
