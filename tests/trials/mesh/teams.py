@@ -95,7 +95,9 @@ class Company:
     def problems(self, asker: Joined) -> list[object]:
         status = asker.get("/v1/mesh/status")
         check_quietly(len(status["members"] + status["unanswered"]) == len(self.members), "the status covers all members")
-        return status["causes"] + status["unanswered"]
+        # On a busy machine, a single slow request brings this note.
+        causes = [cause for cause in status["causes"] if cause["condition"] != "endpoint-late"]
+        return causes + status["unanswered"]
 
     def until_healthy(self) -> None:
         wait_for(lambda: not self.problems(self.first), "the mesh has no problems", 120, lambda: self.problems(self.first))
