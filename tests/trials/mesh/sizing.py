@@ -81,6 +81,8 @@ def handshakes_per_start(invite: Callable[[int], Joined], usual_rate: float, pro
     handshakes = counted("hellos", "packets") - usual_rate * (time.monotonic() - began)
     for member in started:
         end(member.child)
+        # If many leave at once, the news that one is gone can overtake its reason, and is logged as a death.
+        time.sleep(1)
     return handshakes / STARTS
 
 
