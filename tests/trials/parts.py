@@ -174,6 +174,7 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.ALONE, f"week --life --jobs 5 --seed {TWENTY_SEEDS}", f"week --life --jobs 5 --steps 60 --seed {TWENTY_SEEDS}",
               limit_seconds=10800),
         Entry(Lane.ALONE, "week --life --story", limit_seconds=1800),
+        Entry(Lane.ALONE, "week --life --minutes 5", "week --life --minutes 60", limit_seconds=1200),
     ],
     "bugs": [
         Entry(Lane.CLUSTERS, "store --bug stale-read"),
@@ -184,6 +185,7 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.CLUSTERS, "week --bug no-reserve"),
         Entry(Lane.CLUSTERS, "week --life --bug forgets-bans"),
         Entry(Lane.CLUSTERS, "week --life --bug loses-key"),
+        Entry(Lane.CLUSTERS, "week --life --minutes 2 --bug fills-disk"),
     ],
 }
 

@@ -10,6 +10,12 @@ Status: `status --all` finds a problem once calls have failed for 15 s, and none
     run.py week --life --only restore renew kill      # only these; without a fault in the list, there is none
     run.py week --life --story weekend sixty_days     # fixed stories; without names, all of them
     run.py week --life --bug forgets-bans             # passes only if the life finds this bug
+    run.py week --life --minutes 60                   # a long run
+
+A long run has steady load from h2load, and certificates of two minutes instead of a clock that jumps. Four sidecars are never
+restarted, and their memory, descriptors, threads, connections and files must stay flat. It prints these figures for each fifth
+of the time; samples.jsonl beside the logs has all of them. The limits are in growth.py. From an hour on, the load includes
+writes to the store.
 
 The seed decides the operations, the faults and their victims. A failure prints the seed, its steps, the state of each machine,
 and the directory with the logs. The logs have the shifted time of the mesh. Needs libfaketime.
@@ -25,12 +31,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from harness.checks import check
-from harness.needs import SKIPPED
+from harness.needs import SKIPPED, need_tools
 from harness.releases import last_release
 from week.journal import LIMIT_SECONDS, Journal
 from week.life.bugs import BUGS
 from week.life.episodes import live
 from week.life.faults import FAULTS, Fault, no_fault
+from week.life.long_run import FEWEST_MINUTES, LEFT_OUT, live_long
 from week.life.operations import OPERATIONS, Operation
 from week.life.promises import Promise
 from week.life.stage import need_world, new_world
@@ -59,14 +66,17 @@ def play(world: World, given: argparse.Namespace) -> None:
     if only := BUGS[given.bug].steps if given.bug else given.only:
         operations = [operation for operation in dict.fromkeys(OPERATIONS) if operation.__name__ in only] or OPERATIONS
         faults = [fault for fault in FAULTS if fault.__name__ in only] or [no_fault]
-    live(world, operations, faults, given.steps)
+    if given.minutes:
+        live_long(world, operations, faults, given.minutes * 60)
+    else:
+        live(world, operations, faults, given.steps)
 
 
 def run_life(journal: Journal, given: argparse.Namespace, name: str) -> None:
     journal.limit_seconds = given.patience
     with new_world(journal, given.seed[0]) as world:
         play(world, given)
-    for counted in EVERYTHING:
+    for counted in (*EVERYTHING, Promise.UNDISTURBED, Promise.FLAT):
         if journal.checked[counted] and not given.story:
             print(f"ok: {name}: {counted} ({journal.checked[counted]} times)")
     check(True, f"{name} ({time.monotonic() - journal.begun:.0f} s)")
@@ -94,9 +104,18 @@ def several_lives(given: argparse.Namespace) -> None:
     if counts:
         print(*(f"{counts[name]:6} {name}" for name in EVERYTHING), sep="\n")
     check(not failures, f"{len(variants) - len(failures)} of {len(variants)} lives pass", "\n".join(failures))
-    if len(given.seed) >= ENOUGH_SEEDS and given.steps >= STEPS and not (given.story or given.only or given.bug):
+    if len(given.seed) >= ENOUGH_SEEDS and given.steps >= STEPS and not (given.story or given.only or given.bug or given.minutes):
         never = [str(name) for name in EVERYTHING if not counts[name]]
         check(not never, "each operation, fault and promise has come up", f"never: {', '.join(never)}")
+
+
+def check_long_run(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:
+    if given.minutes < FEWEST_MINUTES or given.story:
+        parser.error(f"a long run takes at least {FEWEST_MINUTES} minutes, and has no stories")
+    steps = BUGS[given.bug].steps if given.bug else given.only or []
+    if refused := [step.__name__ for step in LEFT_OUT if step.__name__ in steps]:
+        parser.error(f"a long run cannot have {', '.join(refused)}")
+    need_tools("h2load")
 
 
 def main() -> None:
@@ -105,6 +124,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, nargs="+", default=[1], help="default: 1")
     parser.add_argument("--jobs", type=int, choices=range(1, 21), default=4, metavar="N", help="lives at a time; default: 4")
     parser.add_argument("--steps", type=int, default=STEPS, metavar="N", help="operations of one life; default: %(default)s")
+    parser.add_argument("--minutes", type=float, metavar="N", help="a long run of this length, instead of --steps")
     parser.add_argument("--only", nargs="+", choices=STEP_NAMES, metavar="STEP", help="%(choices)s")
     parser.add_argument("--story", nargs="*", choices=STORY_BY_NAME, metavar="NAME", help="%(choices)s")
     parser.add_argument("--bug", choices=BUGS)
@@ -114,6 +134,8 @@ def main() -> None:
     given = parser.parse_args()
     if given.story == []:
         given.story = list(STORY_BY_NAME)
+    if given.minutes is not None:
+        check_long_run(parser, given)
     need_world()
     if len(given.seed) == 1 and len(given.story or []) <= 1:
         one_life(given)

@@ -1,9 +1,12 @@
 """A life from a seed: episodes of one fault and one or two operations, after each of which the mesh must recover."""
 
 import contextlib
+import math
 import random
+import time
 from collections.abc import Sequence
 
+from harness.member import merged
 from week.life import backups, joining
 from week.life.bans import restarted_alone
 from week.life.faults import Fault
@@ -20,9 +23,10 @@ FIRST_MEMBERS = ("web", "web", "shop", "pay")
 SHARE_IN_PAIRS = 0.5
 
 
-def plan(operations: Sequence[Operation], steps: int, chance: random.Random) -> list[list[Operation]]:
+def plan(world: World, operations: Sequence[Operation], steps: int) -> list[list[Operation]]:
     """A restore is alone in its episode: a ban that has reached no member yet would be lost with the servers."""
     episodes: list[list[Operation]] = []
+    chance = random.Random(f"{world.trial.seed}/operations")
     order = rounds(operations, chance)
     for _ in range(steps):
         operation = next(order)
@@ -39,7 +43,7 @@ def victims_for(world: World, operations: Sequence[Operation]) -> list[Machine]:
     model = world.model
     members = [member for member in model.members if rotate_root not in operations or member not in model.strangers]
     servers = [] if any(operation in NEED_ALL_SERVERS for operation in operations) else model.servers
-    candidates = world.shuffled(members)[:2] + world.shuffled(servers)[:1]
+    candidates = world.shuffled(model.expendable(members))[:2] + world.shuffled(model.expendable(servers))[:1]
     if not candidates:
         return joining.add(world, FIRST_MEMBERS[0])
     return world.shuffled(candidates)[:world.chance.randint(1, 2)]
@@ -63,7 +67,7 @@ def live_episode(world: World, callers: Callers, fault: Fault, operations: Seque
         world.switch_on(machine)
     settle(world)
     if any(machine.leaf().ends > world.clock.now() for machine in model.banned[bans:]):
-        witness = world.chance.choice(model.machines)
+        witness = world.chance.choice(model.expendable(model.machines))
         journal.step(f"  {witness} restarts alone, and must remember the ban")
         with restarted_alone(world, witness):
             pass
@@ -71,15 +75,25 @@ def live_episode(world: World, callers: Callers, fault: Fault, operations: Seque
     until_no_problems(world)
 
 
-def live(world: World, operations: Sequence[Operation], faults: Sequence[Fault], steps: int) -> None:
-    seed = world.trial.seed
-    world.settings = {"defaults": SHORT_EJECTIONS | {"slow_start": "1s"}}
+def found(world: World) -> None:
+    world.settings = merged(world.settings, {"defaults": SHORT_EJECTIONS | {"slow_start": "1s"}})
     joining.found(world, FIRST_MEMBERS)
     backups.back_up(world)
-    episodes = plan(operations, steps, random.Random(f"{seed}/operations"))
+
+
+def live_episodes(world: World, episodes: list[list[Operation]], faults: Sequence[Fault], deadline: float = math.inf) -> None:
+    """No episode begins after the deadline, which is a monotonic time."""
+    seed = world.trial.seed
     for number, (episode, fault) in enumerate(zip(episodes, rounds(faults, random.Random(f"{seed}/faults"))), 1):
+        if time.monotonic() > deadline:
+            return
         world.journal.step(f"episode {number}: {' and '.join(one.__name__ for one in episode)}, with {fault.__name__}")
         world.chance = random.Random(f"{seed}/episode/{number}")
         callers = Callers(world)
         with repeating(world, callers.round):
             live_episode(world, callers, fault, episode)
+
+
+def live(world: World, operations: Sequence[Operation], faults: Sequence[Fault], steps: int) -> None:
+    found(world)
+    live_episodes(world, plan(world, operations, steps), faults)

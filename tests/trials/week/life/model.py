@@ -28,6 +28,8 @@ class Model:
     banned: list[Machine] = field(default_factory=list)
     # Those of them that were never removed.
     revoked: list[Machine] = field(default_factory=list)
+    # Those that keep their process through a long run.
+    lasting: list[Machine] = field(default_factory=list)
     # Pairs of a calling and a called service. All other calls are allowed.
     denied: set[tuple[str, str]] = field(default_factory=set)
     # Pairs of a sidecar and a banned machine, with the monotonic time since which the sidecar is known to refuse it.
@@ -46,6 +48,10 @@ class Model:
     def machines(self) -> list[Machine]:
         """Those that are not banned."""
         return [*self.servers, *self.members]
+
+    def expendable(self, machines: list[Machine]) -> list[Machine]:
+        """Those that a fault or a ban may hit."""
+        return [machine for machine in machines if machine not in self.lasting]
 
     def services(self) -> list[str]:
         return sorted({machine.service for machine in self.machines})

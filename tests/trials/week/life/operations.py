@@ -44,8 +44,9 @@ def dead(world: World, machine: Machine) -> Iterator[None]:
 def a_member_to_ban(world: World, must_be_known: bool) -> Machine:
     """A member that the servers have forgotten can be removed by name only while it runs."""
     model = world.model
-    members = [member for member in world.present(model.members) if not (must_be_known and member in model.strangers)]
-    if len(model.members) <= FEWEST_MEMBERS or not members:
+    expendable = model.expendable(model.members)
+    members = [member for member in world.present(expendable) if not (must_be_known and member in model.strangers)]
+    if len(expendable) <= FEWEST_MEMBERS or not members:
         members += joining.add(world, world.chance.choice(MEMBER_SERVICES))
     return world.chance.choice(members)
 
@@ -70,7 +71,7 @@ def remove_cut_off_member(world: World) -> None:
 
 def replace_server(world: World, state: State) -> None:
     """The new server comes before or after the removal."""
-    server = world.a_server()
+    server = world.chance.choice(world.present(world.model.expendable(world.model.servers)))
     comes_first = world.chance.random() < 0.5
     with state(world, server):
         if comes_first:
@@ -107,7 +108,8 @@ def deny(world: World) -> None:
         pair = world.chance.choice(sorted(model.denied))
         joining.set_rule(world, "allow", *pair)
         model.denied.remove(pair)
-    caller, callee = world.chance.sample(model.services(), 2)
+    services = sorted({machine.service for machine in model.expendable(model.machines)})
+    caller, callee = world.chance.sample(services, 2)
     world.journal.step(f"  deny calls from {caller} to {callee}")
     joining.set_rule(world, "deny", caller, callee)
     model.denied.add((caller, callee))
