@@ -4,7 +4,7 @@ import contextlib
 import math
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from harness.member import merged
 from week.life import backups, joining
@@ -81,7 +81,7 @@ def found(world: World) -> None:
     backups.back_up(world)
 
 
-def live_episodes(world: World, episodes: list[list[Operation]], faults: Sequence[Fault], deadline: float = math.inf) -> None:
+def live_episodes(world: World, episodes: Iterable[list[Operation]], faults: Sequence[Fault], deadline: float = math.inf) -> None:
     """No episode begins after the deadline, which is a monotonic time."""
     seed = world.trial.seed
     for number, (episode, fault) in enumerate(zip(episodes, rounds(faults, random.Random(f"{seed}/faults"))), 1):

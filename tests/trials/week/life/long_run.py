@@ -3,6 +3,7 @@
 A restart would hide a leak. So a caller, its callee and two servers last: no fault or ban hits them. The two servers begin as
 the leader and a follower."""
 
+import itertools
 import time
 from collections.abc import Sequence
 
@@ -19,6 +20,8 @@ from week.life.world import World
 
 CERTIFICATE_SECONDS = 120
 FEWEST_MINUTES = 2
+# Enough for some hours. Then they repeat.
+PLANNED_STEPS = 1000
 # These end the lasting sidecars, or make the clock jump.
 LEFT_OUT = (operations.restore, operations.renew, faults.power_cut, faults.some_off_for_long, faults.servers_off_for_long,
             faults.all_off_for_long)
@@ -35,8 +38,8 @@ def live_long(world: World, chosen_operations: Sequence[Operation], chosen_fault
     traffic = Traffic(world, caller, callee)
     traffic.fill_log()
 
-    # More than the time allows, because an episode takes some seconds.
-    episodes = plan(world, [operation for operation in chosen_operations if operation not in LEFT_OUT], int(seconds))
+    possible = [operation for operation in chosen_operations if operation not in LEFT_OUT]
+    episodes = itertools.cycle(plan(world, possible, PLANNED_STEPS))
     growth = Growth(world)
     with traffic.flowing(seconds), repeating(world, growth.sample, SAMPLE_SECONDS):
         live_episodes(world, episodes, [fault for fault in chosen_faults if fault not in LEFT_OUT], growth.begun + seconds)
