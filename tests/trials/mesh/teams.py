@@ -19,6 +19,8 @@ from harness.processes import end, kill
 from harness.programs import echo_binary
 
 SERVERS, KILLS, APP = 3, 8, "127.0.0.1:8080"
+# Until the members have closed their idle connections for questions. A firewall that cuts one makes the next question fail.
+POOL_SECONDS = 30
 
 
 @dataclass
@@ -183,6 +185,7 @@ def main() -> None:
         without_udp(company, min(arguments.seconds, 70))
         usual = seconds_to_remove(company)
         company.until_healthy()
+        time.sleep(POOL_SECONDS)
         company.isolate("reject" if arguments.reject else "drop")
         stays_quiet(company, arguments.seconds)
         isolated = seconds_to_remove(company)
