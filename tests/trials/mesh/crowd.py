@@ -45,10 +45,13 @@ def seconds_until_whole(members: list[Joined], began: float) -> float:
             return time.monotonic() - began
 
 
-def check_logs(members: list[Joined], what: str) -> None:
+def check_logs(members: list[Joined], what: str, ended_prefix: str = "") -> None:
+    """Ignores the members whose names have that prefix. If many leave at once, some are logged as dead."""
     logs = "".join(member.log.read_text() for member in members)
     print(f"measured: so far, {logs.count('suspicion refuted')} suspicions were refuted")
     deaths = [line for line in logs.splitlines() if any(text in line for text in DEATHS)]
+    if ended_prefix:
+        deaths = [line for line in deaths if f'"node":"{ended_prefix}' not in line]
     check(not deaths, f"  no member is declared dead {what}", f"{len(deaths)} lines, such as {deaths[:3]}")
 
 

@@ -81,8 +81,6 @@ def handshakes_per_start(invite: Callable[[int], Joined], usual_rate: float, pro
     handshakes = counted("hellos", "packets") - usual_rate * (time.monotonic() - began)
     for member in started:
         end(member.child)
-        # If many leave at once, the news that one is gone can overtake its reason, and is logged as a death.
-        time.sleep(1)
     return handshakes / STARTS
 
 
@@ -109,7 +107,7 @@ def grow(folder: Path, sizes: list[int], profile: str) -> None:
             rate = measure_rest(members)
             handshakes.append(handshakes_per_start(lambda number: server.invite(f"new-{size}-{number}", "s0", app), rate, processes))
             print(f"measured: a start causes {handshakes[-1]:.1f} handshakes, beside {rate:.1f} per second at rest")
-            check_logs(members, f"among {size}")
+            check_logs(members, f"among {size}", ended_prefix="new-")
         check(0 < max(handshakes) <= 1.2 * handshakes[0], "the handshakes of a start grow by less than a fifth", handshakes)
 
 
