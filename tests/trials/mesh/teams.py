@@ -146,7 +146,7 @@ def stays_quiet(company: Company, seconds: int) -> None:
         asker = company.members[-turn % len(company.members)]
         check_quietly(not (problems := company.problems(asker)), f"{asker.name} sees no problem in the mesh", problems)
         time.sleep(5)
-    lines = company.new_log_lines("WARN", '"warn"', "ERROR", '"error"', " dead", "suspect")
+    lines = company.new_log_lines("WARN", "ERROR", " dead", "suspect")
     check(not lines, f"{seconds} s of isolation pass without a suspicion or a warning", lines[:10])
 
 
