@@ -131,8 +131,9 @@ def intrusions(world: World) -> list[str]:
     model = world.model
     running = [machine for machine in model.banned if machine.responds]
     tries = [(caller, service) for caller in running for service in model.services()]
+    # No calls that a rule denies: `status` would rightly report them, for up to two minutes.
     tries += [(caller, service) for caller in model.machines for service in sorted({machine.service for machine in running})
-              if service in model.services()]
+              if service in model.services() and (caller.service, service) not in model.denied]
 
     def intrusion(caller: Machine, service: str) -> str | None:
         for _ in range(CALLS_IN_A_ROW):
