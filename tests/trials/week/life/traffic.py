@@ -23,8 +23,8 @@ HANDSHAKE_PAUSE_SECONDS = 0.2
 WRITES_PER_SECOND = 10
 # In seconds. Writes fill the caches of a server, which remembers each for 15 minutes. A shorter run would see only that rise.
 SHORTEST_RUN_WITH_WRITES = 3600
-# The log of the store grows until it is compacted, which happens every 5000 entries and leaves 1000.
-FIRST_WRITES = 6000
+# The file of the store, and with it the cache of its pages, grows with each of the first compactions of the log.
+FIRST_COMPACTIONS, WRITES_PER_COMPACTION = 4, 5000
 HANDSHAKES, WRITES = "new mTLS connections", "writes to the store"
 # Of the traffic that meets faults, so much must succeed for the run to count as loaded.
 LEAST_SUCCESS = 0.9
@@ -66,8 +66,9 @@ class Traffic:
 
     def fill_log(self) -> None:
         """Brings the log of the store to the size that it has in an old mesh."""
-        served, output = self.h2load(FIRST_WRITES, "--clients=16", *self.write_arguments())
-        self.world.journal.verify(Promise.LOADED, served >= FIRST_WRITES * LEAST_SUCCESS, output)
+        for _ in range(FIRST_COMPACTIONS):
+            served, output = self.h2load(WRITES_PER_COMPACTION, "--clients=16", *self.write_arguments())
+            self.world.journal.verify(Promise.LOADED, served >= WRITES_PER_COMPACTION * LEAST_SUCCESS, output)
 
     @contextlib.contextmanager
     def flowing(self, seconds: float) -> Iterator[None]:
