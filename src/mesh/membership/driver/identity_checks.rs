@@ -248,7 +248,9 @@ impl Driver {
             return;
         };
         self.dirty = true;
-        if before == 0 && self.machine.roster.unconfirmed().any(|(other, _)| other == id) {
+        // A check that somebody has only asked for is not repeated, and must not use up the warning.
+        let is_needed = self.machine.roster.unconfirmed().any(|(other, _)| other == id);
+        if before == 0 && is_needed {
             let node = event_log::member_name(id, &self.machine);
             if self.machine.roster.is_unlocated(id) {
                 tracing::warn!(%node, reason = %reason, "member does not respond at the address that it announces");
@@ -260,7 +262,7 @@ impl Driver {
         let at = now.after(pause * self.machine.slowdown());
         self.checks
             .verify_backoffs
-            .insert(id, (NextAttempt { at, failures: before.saturating_add(1) }, generation));
+            .insert(id, (NextAttempt { at, failures: before.saturating_add(is_needed.into()) }, generation));
     }
 
     /// Checks whether the description of a member matches the service that it has proved.
