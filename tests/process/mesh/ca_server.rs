@@ -270,12 +270,11 @@ async fn a_certificate_is_renewed_until_it_is_revoked() {
     ca.cli(&["revoke", &first.leaf.info.serial]);
     let refused = source.certificate(Credential::Member(&first), &cert_request("api")).await.unwrap_err();
     assert!(refused.is_refused(), "a revoked certificate must be rejected immediately: {refused}");
-    eventually("the CA rejects bundle requests with the revoked certificate", async || {
-        let result = source.check_in(&first, &files.roots).await;
-        result.is_err_and(|error| error.is_refused()).then_some(())
+    eventually("the CA rejects the revoked certificate in the handshake", async || {
+        let is_refused = source.check_in(&first, &files.roots).await.is_err_and(|error| error.is_refused());
+        (is_refused && server.metric(REQUESTS, &["result=\"handshake\""]).await >= 1.0).then_some(())
     })
     .await;
-    server.until_metric(REQUESTS, &["result=\"handshake\""], 1.0).await;
 }
 
 #[tokio::test]
