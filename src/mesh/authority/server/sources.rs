@@ -50,8 +50,8 @@ impl Source {
 
 /// Half of what all may have.
 const MAX_CONNECTIONS: usize = 32;
-/// A quarter of the rate for all. The burst is for many instances behind one address.
-const RATE_PER_SECOND: u32 = 5;
+/// Half of the rate for all. The burst is for many instances behind one address.
+const RATE_PER_SECOND: u32 = 10;
 const BURST: u32 = 25;
 /// Each pod has an address of its own, and needs one review.
 const REVIEWS_PER_SECOND: u32 = 1;
