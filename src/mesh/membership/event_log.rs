@@ -115,6 +115,10 @@ impl EventLog {
             MemberState::Dead if by == self.own => {
                 tracing::warn!(%node, service, accusers = accused_by(), "member dead: suspicion not refuted in time");
             }
+            // Only its facts tell a departure from a failure. A node that has just joined may never get them.
+            MemberState::Dead if machine.facts(id).is_none() => {
+                tracing::info!(%node, by = %by_node, "a member that this node never knew has left or failed");
+            }
             MemberState::Dead => {
                 tracing::warn!(%node, service, by = %by_node, accusers = accused_by(), "member reported dead by a peer");
             }
