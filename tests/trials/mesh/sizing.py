@@ -26,8 +26,9 @@ from harness.programs import echo_app
 from mesh.crowd import check_logs, seconds_until_whole
 
 INSTANCES, STARTS, SETTLING_SECONDS = 5, 14, 15
-# Each member calls the certificate authority once in this time, so all such periods have the same number of those handshakes.
-PERIOD_SECONDS = 61
+# In this time, each of 250 members calls the certificate authority twice and exchanges its state once. So all such periods have
+# about the same number of those handshakes.
+PERIOD_SECONDS = 122
 
 
 def count_packets(server: Joined) -> None:
