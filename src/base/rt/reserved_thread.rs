@@ -34,6 +34,11 @@ impl ReservedThread {
         Spawner(self.0.handle().clone())
     }
 
+    /// The runtime of this thread.
+    pub fn handle(&self) -> &Handle {
+        self.0.handle()
+    }
+
     /// Shuts the runtime down and aborts its tasks. Waits for blocking work for at most `timeout`.
     pub fn shutdown(self, timeout: Duration) {
         self.0.shutdown_timeout(timeout);

@@ -45,7 +45,7 @@ use outrigger_store::Store;
 use outrigger_telemetry::{
     access_log::{AccessLog, AccessLogOwner},
     log::{self, LogHandle},
-    metrics::{ConfigMetrics, Registry, ReloadOutcome, ReloadTrigger, SharedMetrics},
+    metrics::{ConfigMetrics, CountedTasks, Registry, ReloadOutcome, ReloadTrigger, SharedMetrics},
     spans::SpanQueue,
 };
 use outrigger_types::Live;
@@ -88,6 +88,8 @@ pub fn run_with_command(params: &RunParams, command: &[OsString]) -> Result<u8, 
     let reserved = (!is_standalone).then(|| ReservedThread::start("mesh")).transpose();
     let reserved = reserved.map_err(RunError::start("cannot start the thread of the mesh"))?;
     let result = runtime.block_on(async {
+        let _control_tasks = CountedTasks::of(runtime.handle());
+        let _mesh_tasks = reserved.as_ref().map(|thread| CountedTasks::of(thread.handle()));
         let mesh_thread = reserved.as_ref().map_or_else(Spawner::current, ReservedThread::spawner);
         Box::pin(serve(loaded, Arc::new(log), mesh_thread, launch, application)).await
     });

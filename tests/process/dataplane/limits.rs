@@ -292,3 +292,19 @@ async fn slow_and_rude_clients_of_the_admin_api_do_not_hurt_the_data_plane_or_ea
     );
     assert_eq!(sidecar.reload().await.0, 200);
 }
+
+#[tokio::test]
+async fn the_count_of_tasks_follows_the_open_connections() {
+    let sidecar = Sidecar::start(json!({ "listeners": { "header_timeout": "5m" } })).await;
+    let tasks = async || sidecar.metric("outrigger_runtime_tasks", &[]).await;
+    let threshold = tasks().await + 50.0;
+    let mut clients = Vec::new();
+    for _ in 0..100 {
+        let mut client = Client::connect(sidecar.outbound()).await;
+        client.send("GET").await;
+        clients.push(client);
+    }
+    eventually("the tasks are counted", async || (tasks().await > threshold).then_some(())).await;
+    drop(clients);
+    eventually("the tasks have ended", async || (tasks().await < threshold).then_some(())).await;
+}

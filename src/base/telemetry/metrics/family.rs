@@ -144,6 +144,8 @@ families! {
     SERIES_OVERFLOW: Counter = "outrigger_metrics_series_overflow_total",
         "Label sets that were combined under `__overflow__` because the metric had too many.";
     WORKERS: Gauge = "outrigger_runtime_workers", "Threads that handle requests (workers).";
+    TASKS: Gauge = "outrigger_runtime_tasks",
+        "Asynchronous tasks of the workers and of the mesh. Steady growth under an even load shows a leak.";
     BUILD_INFO: Gauge = "outrigger_build_info", "Always 1; the labels identify the build.";
 
     PROCESS_CPU: Counter = "process_cpu_seconds_total", "User and system CPU time spent by the process.";

@@ -39,7 +39,7 @@ families! {
     JOINS: Counter = "outrigger_gossip_joins_total",
         "Attempts to join the mesh through the seeds, by result.";
     CONFLICTS: Counter = "outrigger_gossip_conflicts_total",
-        "Name conflicts: two members with the same name.";
+        "Conflicts between members, such as two with the same name or ID. The log has the details.";
 }
 
 /// Number of members by state.

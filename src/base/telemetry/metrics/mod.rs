@@ -23,6 +23,7 @@ mod protection;
 mod source;
 mod spans;
 mod store;
+mod tasks;
 mod tcp;
 #[cfg(test)]
 mod tests;
@@ -66,6 +67,7 @@ pub use self::{
     tcp::{PassthroughMetrics, PassthroughResult, TcpMetrics, TcpResult},
     tls::{CaCopyMetrics, CaMetrics, CaRequest, CaResult, CertificateMetrics, TlsMetrics},
 };
+pub use tasks::CountedTasks;
 
 use self::{
     family::{Family, Kind},
@@ -191,6 +193,7 @@ impl Registry {
         }
         self.render_histograms(&mut text, &hidden, exemplars);
         process::render(&mut text);
+        tasks::render(&mut text);
         text
     }
 

@@ -47,7 +47,7 @@ use outrigger_snapshot::{
 };
 use outrigger_telemetry::{
     access_log::AccessLog,
-    metrics::{CallerLabel, ListenerMetrics, Registry, TcpMetrics},
+    metrics::{CallerLabel, CountedTasks, ListenerMetrics, Registry, TcpMetrics},
     spans::SpanQueue,
 };
 use outrigger_types::{Direction, Live};
@@ -133,6 +133,7 @@ pub(super) fn start(
         allocator::prepare_for(allocator::Demand::Requests);
         match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
             Ok(runtime) => {
+                let _counted = CountedTasks::of(runtime.handle());
                 runtime.block_on(run(index, shared, sockets, updates, syns));
                 // A drop would wait for lookups of names, which cannot be cancelled.
                 runtime.shutdown_background();

@@ -70,7 +70,7 @@ pub(super) struct ForceArgs {
 /// Options for writing an entry.
 #[derive(clap::Args, Clone, Debug)]
 pub(super) struct WriteArgs {
-    /// Show the change, its effect on recent calls, and whether each sidecar would accept it, without making it
+    /// Show the change, its effect on recent calls, and whether the sidecars would accept it, without making it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]

@@ -121,7 +121,7 @@ pub(crate) struct RevertArgs {
     /// Reason for the change, shown by `outrigger state log`
     #[arg(short, long, value_name = "TEXT")]
     message: Option<String>,
-    /// Show the changes, and whether each sidecar would accept them, without applying them
+    /// Show the changes, and whether the sidecars would accept them, without applying them
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]

@@ -83,12 +83,13 @@ class Figure:
     budget: Callable[[World], float] = lambda _: 0
 
 
-# No metric counts tasks. Those that come and go mostly belong to a connection or a watch, and any other shows as memory.
 FIGURES = (
     Figure("memory, KiB", memory_kib, 512, 0.1),
     # The calls that check a recovery open up to ten connections in each direction.
     Figure("descriptors", lambda machine: len(os.listdir(f"/proc/{machine.child.pid}/fd")), 16),
     Figure("threads", lambda machine: process_status(machine, "Threads"), 4),
+    # Each connection and each watch has its tasks.
+    Figure("tasks", lambda machine: machine.metric("outrigger_runtime_tasks"), 40, 0.1),
     Figure("client connections", lambda machine: machine.metric("outrigger_downstream_connections"), 10),
     Figure("endpoint connections", lambda machine: machine.metric("outrigger_upstream_connections"), 10),
     # Each of six members has seven, on a server of its choice.
