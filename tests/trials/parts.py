@@ -87,7 +87,7 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.ALONE, "votes"),
         Entry(Lane.ALONE, "many_routes --timed"),
         Entry(Lane.ALONE, "crowd --members 150", limit_seconds=1800),
-        Entry(Lane.ALONE, "sizing --members 20 60", "sizing", limit_seconds=1800),
+        Entry(Lane.ALONE, "sizing --members 20 60", "sizing --profile wan", limit_seconds=1800),
         Entry(Lane.ALONE, "teams --teams 4 --seconds 30", "teams", limit_seconds=1200),
         Entry(Lane.CLUSTERS, "rare_caller --pause 5", "rare_caller"),
         Entry(Lane.ALONE, "confirmation", limit_seconds=1800),

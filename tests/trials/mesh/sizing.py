@@ -4,6 +4,7 @@ call the previous service.
 
     run.py sizing [--members 50 250] [--profile wan]
 
+If the machine is short of CPU, late probes are repeated over TCP and count as handshakes. The profile `wan` avoids that.
 The mesh has a network namespace of its own, in which nftables counts its packets."""
 
 import argparse
@@ -18,16 +19,15 @@ from pathlib import Path
 
 from harness import testnet
 from harness.checks import check, check_quietly
-from harness.hosts import LOCAL
-from harness.joined import Joined
+from harness.hosts import LOCAL, ask
+from harness.joined import METRICS, Joined
 from harness.needs import need_tools, skip
 from harness.processes import cpu_seconds, end
 from harness.programs import echo_app
 from mesh.crowd import check_logs, seconds_until_whole
 
 INSTANCES, STARTS, SETTLING_SECONDS = 5, 14, 15
-# In this time, each of 250 members calls the certificate authority twice and exchanges its state once. So all such periods have
-# about the same number of those handshakes.
+# Each member calls the certificate authority twice in this time, so all such periods have the same number of those handshakes.
 PERIOD_SECONDS = 122
 
 
@@ -55,6 +55,12 @@ def private_megabytes(member: Joined) -> float:
     return int(re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{member.child.pid}/status").read_text())[0]) * 1024 / 1e6
 
 
+def state_exchanges(members: list[Joined]) -> int:
+    """Members that have joined together make these periodic calls in waves, so two periods differ in their number."""
+    metrics = "".join(ask(f"127.0.0.1:{member.ports[METRICS]}", "/metrics")[1] for member in members)
+    return sum(map(int, re.findall(r'^outrigger_gossip_push_pulls_total{result="ok"} (\d+)', metrics, re.MULTILINE)))
+
+
 def measure_rest(members: list[Joined]) -> float:
     """Returns the handshakes per second."""
     for name in ("everybody", "server", "hellos"):
@@ -70,18 +76,16 @@ def measure_rest(members: list[Joined]) -> float:
 
 
 def handshakes_per_start(invite: Callable[[int], Joined], usual_rate: float, processes: contextlib.ExitStack) -> float:
-    """Starts members during one period, and ends them afterwards."""
+    """Starts members during one period. They run until `processes` is closed."""
     counted("hellos", "packets")
     began = time.monotonic()
-    started = []
     for number in range(STARTS):
-        started.append(member := invite(number))
+        member = invite(number)
         member.start(processes)
+        processes.callback(end, member.child)
         member.wait_until_ready()
         time.sleep(max(0, began + PERIOD_SECONDS * (number + 1) / STARTS - time.monotonic()))
     handshakes = counted("hellos", "packets") - usual_rate * (time.monotonic() - began)
-    for member in started:
-        end(member.child)
     return handshakes / STARTS
 
 
@@ -105,8 +109,14 @@ def grow(folder: Path, sizes: list[int], profile: str) -> None:
                 # Without a rule, the called sidecar denies it.
                 check_quietly(status == 403, f"the first call of {member.name} arrives", (status, text))
             time.sleep(SETTLING_SECONDS)
+            before = state_exchanges(members)
             rate = measure_rest(members)
-            handshakes.append(handshakes_per_start(lambda number: server.invite(f"new-{size}-{number}", "s0", app), rate, processes))
+            at_rest = state_exchanges(members) - before
+            with contextlib.ExitStack() as newcomers:
+                each = handshakes_per_start(lambda number: server.invite(f"new-{size}-{number}", "s0", app), rate, newcomers)
+                with_starts = state_exchanges(members) - before - at_rest
+            check(with_starts < at_rest + size, f"  {with_starts} state exchanges beside {STARTS} starts, and {at_rest} at rest")
+            handshakes.append(each - (with_starts - at_rest) / STARTS)
             print(f"measured: a start causes {handshakes[-1]:.1f} handshakes, beside {rate:.1f} per second at rest")
             check_logs(members, f"among {size}", ended_prefix="new-")
         check(0 < max(handshakes) <= 1.2 * handshakes[0], "the handshakes of a start grow by less than a fifth", handshakes)
