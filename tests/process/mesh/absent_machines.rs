@@ -52,6 +52,33 @@ async fn a_restarted_server_misses_a_lost_machine_until_its_removal_but_none_tha
 }
 
 #[tokio::test]
+#[ignore = "full level: waits for two deaths"]
+async fn members_forget_a_dead_machine_that_its_remover_never_saw_but_not_the_next_one_of_that_name() {
+    let mut server = Machine::init("s1", &[]).await;
+    let witness = server.admit(&["web"], "witness", &[]).await;
+    let until_states = async |expected: &[&str]| {
+        eventually(&format!("the members named `lost` are {expected:?}"), async || {
+            let members = witness.members().await;
+            let named = members.iter().filter(|member| member["node"] == "lost");
+            named.filter_map(|member| member["state"].as_str()).eq(expected.iter().copied()).then_some(())
+        })
+        .await;
+    };
+    let lose_one = async |server: &Machine| {
+        let mut lost = server.admit(&["web"], "lost", &[]).await;
+        until_states(&["alive"]).await;
+        lost.stop("KILL").await;
+        until_states(&["dead"]).await;
+    };
+    lose_one(&server).await;
+    server.stop("TERM").await;
+    server.start().await;
+    server.succeed(&["members", "remove", "lost"]).await;
+    until_states(&[]).await;
+    lose_one(&server).await;
+}
+
+#[tokio::test]
 #[ignore = "full level: waits until the server misses a machine"]
 async fn an_absent_machine_can_be_removed_after_gossip_and_the_authority_have_forgotten_it() {
     let server = Machine::init("s1", &[]).await;

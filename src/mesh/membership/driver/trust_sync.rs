@@ -20,9 +20,12 @@ use crate::{
     connection::CallError,
     core::{encryption::Keyring, packet},
 };
-use outrigger_identity::CertificateStatus;
+use outrigger_identity::{CertificateStatus, ca::Stamp};
 use outrigger_rt::clock;
-use outrigger_trust::{GossipKeys, Held, Trust, core::keys};
+use outrigger_trust::{
+    GossipKeys, Held, Trust,
+    core::{keys, record::Removal},
+};
 use outrigger_types::{Backoff, Mono, Secret, TRUST_TAG};
 
 /// The driver's part in passing on the record.
@@ -236,7 +239,20 @@ impl Driver {
             let certificates = self.certificates.lock().unwrap_or_else(PoisonError::into_inner);
             certificates.get(&id).is_some_and(|certificate| !self.connector.bans(certificate))
         };
-        self.removed.contains(&id) || (self.trust_sync.removed.contains(&id) && !has_valid_certificate())
+        let is_recorded = self.trust_sync.removed.contains(&id) || self.is_gone_under_removed_name(id);
+        self.removed.contains(&id) || (is_recorded && !has_valid_certificate())
+    }
+
+    /// A removal lacks the IDs that its server never saw, as after a restore. A member that has started since the removal is
+    /// another machine.
+    fn is_gone_under_removed_name(&self, id: MemberId) -> bool {
+        let gone = self.machine.roster.believed_status(id).filter(|status| !status.state.is_live());
+        let Some((status, facts)) = gone.zip(self.machine.facts(id)) else { return false };
+        let started = Stamp::from_unix(Duration::from_micros(status.generation).as_secs());
+        self.connector.trust.as_ref().is_some_and(|trust| {
+            let is_meant = |one: &Removal| one.at > started && one.has_name(&facts.service, &facts.node);
+            trust.held().record().removals.iter().any(is_meant)
+        })
     }
 
     /// Whether the record bans the machine of this node.

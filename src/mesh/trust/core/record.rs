@@ -219,6 +219,11 @@ impl Record {
 }
 
 impl Removal {
+    /// Whether the removed machine had these names.
+    pub fn has_name(&self, service: &str, node: &str) -> bool {
+        self.service == service && self.node.as_ref().is_some_and(|name| name.as_str() == node)
+    }
+
     /// When the last invitation from before it expires.
     fn end(&self) -> Stamp {
         self.at.plus(366 * DAY)

@@ -139,12 +139,8 @@ impl Observed<'_> {
     }
 
     fn is_removed(&self, node: &str, machine: &Machine) -> bool {
-        let has_name = |removal: &Removal| {
-            removal.service == machine.service
-                && removal.node.as_ref().is_some_and(|name| name.as_str() == node)
-        };
         let mut later = self.removals.iter().filter(|removal| removal.at >= machine.seen_at);
-        later.any(|removal| removal.members.contains(&machine.id) || has_name(removal))
+        later.any(|removal| removal.members.contains(&machine.id) || removal.has_name(&machine.service, node))
             || self.view.removed.iter().any(|member| member.id.0 == machine.id)
     }
 }
