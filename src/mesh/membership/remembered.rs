@@ -55,23 +55,37 @@ impl Remembered {
         self.had_store || !self.servers.is_empty()
     }
 
-    /// Takes the members of `view` that are alive and have proved their identity. Returns whether anything changed.
+    /// Takes the members of `view` that are alive. Returns whether anything changed.
+    ///
+    /// Those that have proved their identity come first. Others fill the remaining places, because a member that calls nobody
+    /// proves only the servers, and must learn of bans while those are down.
     pub(super) fn update(&mut self, view: &MembershipView) -> bool {
-        let (mut servers, mut others) = (Vec::new(), Vec::new());
-        for member in view
-            .members
-            .iter()
-            .filter(|one| one.state == MemberState::Alive && one.is_identified && view.own != Some(one.id))
+        let own = view.own.and_then(|id| view.member(id)?.facts.as_ref());
+        let (mut servers, mut proved, mut others) = (Vec::new(), Vec::new(), Vec::new());
+        for member in
+            view.members.iter().filter(|one| one.state == MemberState::Alive && view.own != Some(one.id))
         {
-            let role = member.facts.as_ref().and_then(|facts| facts.store);
-            let has_store = role.is_some_and(|role| role.is_server && role.founded.is_some());
-            let kind = if has_store { &mut servers } else { &mut others };
-            kind.push(Contact { id: member.id.0, address: member.address });
+            let Some(facts) = &member.facts else { continue };
+            let contact = Contact { id: member.id.0, address: member.address };
+            if facts.store.is_some_and(|role| role.is_server && role.founded.is_some()) {
+                servers.extend(member.is_identified.then_some(contact));
+            } else {
+                proved.extend(member.is_identified.then_some(contact));
+                others.push((own.is_none_or(|own| own.service != facts.service), contact));
+            }
         }
-        let own = view.own.and_then(|id| view.member(id)).and_then(|own| own.facts.as_ref()?.store);
-        let has_new_store = !self.had_store && own.is_some_and(|role| role.founded.is_some());
+        // A firewall is least likely to hide the same service. Beyond that, each node has an order of its own.
+        let own_id = view.own.unwrap_or_default().0;
+        others.sort_unstable_by_key(|(is_other_service, contact)| (*is_other_service, contact.id ^ own_id));
+        let others: Vec<Contact> = others.into_iter().map(|(_, contact)| contact).collect();
+
+        let has_new_store =
+            !self.had_store && own.and_then(|own| own.store).is_some_and(|role| role.founded.is_some());
         self.had_store |= has_new_store;
-        refill(&mut self.servers, &servers) | refill(&mut self.others, &others) | has_new_store
+        refill(&mut self.servers, &servers)
+            | refill(&mut self.others, &proved)
+            | refill(&mut self.others, &others)
+            | has_new_store
     }
 }
 
