@@ -170,7 +170,7 @@ pub(super) fn format_recovered(renewed: &NewEpoch) -> String {
         .unwrap_or_default();
     format!(
         "store {} recovered in epoch {}, at revision {}, with {}\n\
-         {kept}next: start this sidecar; it raises the epoch if members know it already.\n\
+         {kept}next: start this sidecar, for example with `systemctl start outrigger`.\n\
          On each other server: if its disk is new or empty, start it;\n\
          if it has its old data, start it, and start it again when its log asks for it\n",
         renewed.store,

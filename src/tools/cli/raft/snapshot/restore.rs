@@ -169,7 +169,7 @@ fn text(restored: &Restored) -> String {
         lines.push("the files of this server were kept; only the store was restored\n".to_owned());
     }
     lines.push(
-        "rules, routes and keys are those of the backup: repeat later changes, such as deny rules\n"
+        "rules, routes and `kv` entries are those of the backup: repeat later changes, such as deny rules\n"
             .to_owned(),
     );
     lines.concat() + &format_recovered(&restored.store)
