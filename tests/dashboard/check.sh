@@ -7,10 +7,14 @@ cd "$(dirname "$0")/../.."
 readonly WEB=src/sidecar/admin/dashboard/web TOOLS=tests/dashboard MAX_COMPRESSED_BYTES=80000
 PATH=$PWD/$TOOLS/node_modules/.bin:$PATH
 
+# Several trials may call this at once.
+exec {lock}<$TOOLS
+flock "$lock"
 if ! cmp -s $TOOLS/package-lock.json $TOOLS/node_modules/installed.json; then
     npm ci --prefix $TOOLS --ignore-scripts --no-audit --no-fund --no-update-notifier
     cp $TOOLS/package-lock.json $TOOLS/node_modules/installed.json
 fi
+flock --unlock "$lock"
 case ${1:-} in
 "") format=--check ;;
 --fix) format=--write ;;
