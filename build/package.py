@@ -17,6 +17,7 @@ import tomllib
 from pathlib import Path
 
 import materials
+from book_links import without_outside_links
 from materials import ROOT
 
 VERSION = tomllib.loads((ROOT / "Cargo.toml").read_text(encoding="utf-8"))["workspace"]["package"]["version"]
@@ -28,6 +29,7 @@ NATIVE = "arm64" if platform.machine() == "aarch64" else "amd64"
 COMPLETIONS = {"bash": "bash-completion/completions/outrigger", "zsh": "zsh/vendor-completions/_outrigger",
                "fish": "fish/vendor_completions.d/outrigger.fish"}
 DOC = "share/doc/outrigger"
+MANUAL = ("README.md", "ARCHITECTURE.md", "CHANGELOG.md", "LICENSE", "SECURITY.md", "config", "deploy", "docs", "examples")
 UNITS = ("outrigger.service", "outrigger@.service")
 
 # Contents by relative path.
@@ -117,8 +119,7 @@ class Release:
         self.share = {f"share/man/man1/{name}.gz": gzip.compress(page, mtime=0) for name, page in read(work / "man").items()}
         self.share |= {f"share/{path}": run(native_binary, "completions", shell) for shell, path in COMPLETIONS.items()}
         self.share["share/outrigger/schema.json"] = run(native_binary, "schema")
-        names = run("git", "ls-files", "README.md", "CHANGELOG.md", "config", "deploy", "docs", "examples").decode().splitlines()
-        self.manual = {name: (ROOT / name).read_bytes() for name in names}
+        self.manual = manual()
 
     def add(self, architecture: str, binary: Path) -> None:
         name = f"outrigger-{VERSION}-linux-{architecture}"
@@ -127,8 +128,7 @@ class Release:
         write(self.out, {f"{name}.cdx.json": materials.bill("application", VERSION, components)})
         program = binary.read_bytes()
         legal = {"copyright": (ROOT / "LICENSE").read_bytes(), "third-party.txt": materials.licences(crates)}
-        linked = {file: (ROOT / file).read_bytes() for file in ("LICENSE", "ARCHITECTURE.md")}
-        self.archive(name, {"outrigger": program} | legal | linked | self.manual | self.share)
+        self.archive(name, {"outrigger": program} | legal | self.manual | self.share)
         usr = {"bin/outrigger": program} | below(DOC, legal)
         self.debian_package(architecture, binary, below("usr", usr | below(DOC, self.manual) | self.share))
         if architecture == NATIVE and not self.given.no_image:
@@ -178,6 +178,14 @@ class Release:
         run("buildah", "push", "--quiet", image, f"docker-archive:{self.out / name}:outrigger:latest")
         run("buildah", "rmi", image)
         return self.out / name
+
+
+def manual() -> Files:
+    """Returns the pages and examples, without links to files that a package lacks."""
+    files = {name: (ROOT / name).read_bytes() for name in run("git", "ls-files", *MANUAL).decode().splitlines()}
+    paths = set(files) | {str(parent) for name in files for parent in Path(name).parents}
+    return files | {name: without_outside_links(page.decode(), name, lambda path: path in paths).encode()
+                    for name, page in files.items() if name.endswith(".md")}
 
 
 def below(folder: str, files: Files) -> Files:

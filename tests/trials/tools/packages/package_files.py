@@ -3,6 +3,7 @@ that the binary of each archive proxies a request, that for arm64 under qemu-use
 
 import json
 import os
+import re
 import tempfile
 from pathlib import Path
 
@@ -55,6 +56,13 @@ def check_help(share: Path) -> None:
     check("outrigger intentions allow" in " ".join(page.split()) and "--to" in page, "a subcommand has a man page with its options", page)
 
 
+def check_links(manual: Path) -> None:
+    linked = [page.parent / path for page in manual.rglob("*.md")
+              for path in re.findall(r"\]\(([\w./-]+)[#)]", page.read_text(encoding="utf-8"))]
+    missing = [path for path in linked if not path.exists()]
+    check(bool(linked) and not missing, "the pages link only to files of the package", missing)
+
+
 def check_proxying(unpacked: Path, *launcher: str) -> None:
     os.environ["OUTRIGGER_BIN"] = str(unpacked / "outrigger")
     with echo_app() as app, Sidecar(base_config(app), launcher=launcher) as sidecar:
@@ -69,6 +77,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="outrigger-") as folder:
         unpacked = unpack(native(), Path(folder))
         check_help(unpacked / "share")
+        check_links(unpacked)
         check_proxying(unpacked)
         if not any(RELEASE.glob("*-arm64.tar.gz")):
             not_tried("arm64", "the packages were built without arm64")
