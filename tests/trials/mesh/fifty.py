@@ -41,12 +41,17 @@ def add_members(mesh: Mesh, count: int, profile: str) -> list[Member]:
     return members
 
 
+def count_alive(member: Member) -> int:
+    """Reads the metric, because a request for the list makes the sidecar connect to every member."""
+    return int(member.metric('outrigger_gossip_members{state="alive"}') or 0)
+
+
 def until(members, condition, what, seconds):
     """Waits until the condition holds for all sidecars; each is only checked until it does. Returns the elapsed time."""
     begun, left = time.monotonic(), list(members)
     while left := [member for member in left if not condition(member)]:
         if time.monotonic() - begun > seconds:
-            seen = sorted({member.alive() for member in left})
+            seen = sorted({count_alive(member) for member in left})
             check(False, f"{what} within {seconds} s", f"{len(left)} do not; they see {seen} members alive")
         time.sleep(0.1)
     return time.monotonic() - begun
@@ -113,12 +118,12 @@ def main():
         for member in members:
             member.until_ready()
         left = max(ONE_VIEW_SECONDS - (time.monotonic() - begun), 0)
-        until(members, lambda member: member.alive() == args.count, f"all agree on {args.count} members", left)
+        until(members, lambda member: count_alive(member) == args.count, f"all agree on {args.count} members", left)
         took = time.monotonic() - begun
         check(took <= ONE_VIEW_SECONDS, f"all agree on {args.count} members {took:.1f} s after the last start")
         time.sleep(args.settle)
         figures = at_rest(members, args.seconds)
-        alive = {member.alive() for member in members}
+        alive = {count_alive(member) for member in members}
         check(alive == {args.count}, "and still agree after the measurement", alive)
         found = table(members, took, args.seconds, *figures)
         print(found)

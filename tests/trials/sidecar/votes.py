@@ -4,7 +4,7 @@ other sidecars that propose the changes, all with mutual TLS. Needs root, iprout
 different clocks also need libfaketime.
 
     run.py votes                    # all: about a minute and a half
-    run.py votes --only partition   # slow, unverified, partition, lost_quorum or clocks
+    run.py votes --only partition   # slow, firewall, partition, lost_quorum or clocks
 
 tests/process/sidecar/change_votes.rs has the same tests with sidecars that hang or die."""
 
@@ -37,7 +37,7 @@ NEAR_MS, FAR_MS, TOO_FAR_MS = 40, 150, 1600
 AN_HOUR = 3600
 OLD, NEW = 8080, 8081
 # Versions that no sidecar may ever use.
-REFUSED = {"too-far", "unverified", "cut-off", "cut-off-by-force", "without-quorum"}
+REFUSED = {"too-far", "cut-off", "cut-off-by-force", "without-quorum"}
 SAID = "sidecar voted on a shared configuration change"
 
 
@@ -165,23 +165,20 @@ def slow(cluster):
     apply(cluster, asked, "near-again")
 
 
-def unverified(cluster):
-    """The proposing sidecar restarts and cannot reach another one, which it therefore never verifies. All others reach
-    both, so that one is alive and would apply the change."""
+def firewall(cluster):
+    """The proposing sidecar restarts and cannot reach another one. It must get that vote through a server."""
     asked, hidden = cluster.nodes["w1"], cluster.nodes["w2"]
-    apply(cluster, asked, "verified")
+    apply(cluster, asked, "direct")
     asked.terminate()
     cluster.network.cut(asked.host, hidden.host)
     cluster.network.cut(hidden.host, asked.host)
     asked.start().until_ready()
     cluster.until(lambda: asked.view().get(hidden.name) == "alive", f"{asked} hears of {hidden} from others", BACK_SECONDS)
-    until_served(cluster, [asked], "verified")
-    answer = ask(asked, "unverified")
-    check_refused(answer, {hidden.name}, f"{hidden} is not verified")
-    check("not verified" in answer[1]["detail"], "the rejection names the cause", answer)
+    until_served(cluster, [asked], "direct")
+    status, told, _ = ask(asked, "relayed")
+    check(status == 200 and votes(told).get(hidden.name) == "yes", f"{hidden} votes although {asked} cannot reach it", told)
+    until_served(cluster, cluster.nodes.values(), "relayed")
     cluster.network.reset()
-    cluster.until(lambda: ask(asked, "verified-again")[0] == 200, f"{hidden} is verified and votes", BACK_SECONDS)
-    until_served(cluster, cluster.nodes.values(), "verified-again")
 
 
 def partition(cluster):
@@ -329,7 +326,7 @@ def canary(node):
     return json.loads(node.host.ask(ADMIN, "/v1/canaries")[1])["items"][0]
 
 
-SCENARIOS = {"slow": slow, "unverified": unverified, "partition": partition, "lost_quorum": lost_quorum, "clocks": clocks}
+SCENARIOS = {"slow": slow, "firewall": firewall, "partition": partition, "lost_quorum": lost_quorum, "clocks": clocks}
 
 
 def main():
