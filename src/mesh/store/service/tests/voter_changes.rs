@@ -106,7 +106,13 @@ impl Servers {
             let peer = voter(servers.peers.borrow().last().unwrap());
             servers.node(FIRST).add_learner(id, peer).await.unwrap();
         }
-        servers.node(FIRST).set_voters(voters.to_vec()).await.unwrap();
+        // The call fails if the autopilot writes the second entry first, so only the outcome counts.
+        let changed = servers.node(FIRST).set_voters(voters.to_vec()).await;
+        let has_voters = || {
+            let status = servers.node(FIRST).status();
+            !status.is_changing && status.voter_ids().eq(voters.iter().copied())
+        };
+        servers.until(&format!("the voters are set ({changed:?})"), has_voters).await;
         servers.until_all_applied().await;
         servers
     }
@@ -170,7 +176,10 @@ impl Servers {
             }
             Step::FinalAppended => tokio::select! {
                 () = appended(2) => {}
-                changed = change => changed.unwrap(),
+                changed = change => if let Err(error) = changed {
+                    // The autopilot may have written the second entry.
+                    timeout(LIMIT, appended(2)).await.expect(&error);
+                },
             },
         }
     }
