@@ -162,12 +162,21 @@ def restarts(company: Company) -> None:
 
 
 def without_udp_behind_firewall(company: Company) -> None:
-    company.teams[1].instances[0].host.run("nft", "insert rule ip teams input meta l4proto udp drop").check_returncode()
+    victim = company.teams[1].instances[0]
+    # Only its firewall stays, so the others have no sign that they need a server to reach it.
+    for member in company.members:
+        if member is not victim:
+            set_firewall(member, "accept")
+    # Two rounds of probes.
+    time.sleep(len(company.members))
+    victim.host.run("nft", "insert rule ip teams input meta l4proto udp drop").check_returncode()
     for _ in range(30):
         company.call_all()
         time.sleep(1)
     lines = company.new_log_lines(" dead", "suspicion refuted")
     check(not any(" dead" in line for line in lines), f"an isolated member without UDP stays alive ({len(lines)} suspicions)", lines)
+    # On a busy machine, the answer to a probe may be late. Without the servers, most probes fail.
+    check(len(lines) <= 5, "  probes reach it through the servers", lines)
 
 
 def main() -> None:

@@ -192,8 +192,11 @@ impl Driver {
     /// Repeats the probe of `id` over TCP.
     pub(super) fn probe_over_tcp(&mut self, id: MemberId) {
         let Some(status) = self.machine.roster.status_of(id) else { return };
-        // Otherwise each probe of a dead member would cost a server a handshake.
-        let may_be_blocked = self.machine.is_behind_firewall() || self.hears_nobody(clock::now());
+        // This node may know nothing of a firewall around `id`. But if many members fail together, the servers must not pay a
+        // handshake for each probe.
+        let may_be_blocked = self.machine.num_suspects() <= FEW_SUSPECTS
+            || self.machine.is_behind_firewall()
+            || self.hears_nobody(clock::now());
         let connector = if may_be_blocked { &self.far_connector } else { &self.connector };
         let limit = self.checks.tuning.ask_timeout() * self.machine.slowdown();
         let handshake = self.handshake(connector, status.address, limit);
@@ -291,6 +294,8 @@ const VERIFY_BACKOFF: Backoff = Backoff { first: Duration::from_secs(1), max: Du
 const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of probe periods without a packet after which a node asks for the reason.
 const SILENT_PROBES: u32 = 3;
+/// Each of them costs the servers about one handshake in a probe period, whatever the size of the mesh.
+const FEW_SUSPECTS: usize = 8;
 /// Maximum number of concurrent identity checks.
 const MAX_VERIFICATIONS: usize = 64;
 /// Wait before a member is asked again, while gossip goes on contradicting it.

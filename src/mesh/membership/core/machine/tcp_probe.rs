@@ -15,6 +15,11 @@ impl Machine {
         }
     }
 
+    /// The number of members that are suspected, by this node or by others.
+    pub fn num_suspects(&self) -> usize {
+        self.hooks.suspected.len()
+    }
+
     /// Records that `id` has answered on a connection. If the probe has failed by now, the member is suspected until it refutes
     /// that, but this node does not declare it dead.
     pub fn record_tcp_answer(&mut self, id: MemberId, now: Mono) {
