@@ -57,7 +57,7 @@ pub(crate) use self::{
 pub(crate) type Property = (&'static str, fn(&[u8]));
 
 /// All properties.
-pub(crate) const ALL: [Property; 38] = [
+pub(crate) const ALL: [Property; 39] = [
     ("h1_head", h1_head),
     ("h1_chunked", h1_chunked),
     ("h1_guard", h1_guard),
@@ -70,6 +70,7 @@ pub(crate) const ALL: [Property; 38] = [
     ("onward", onward),
     ("held_syn", held_syn),
     ("netlink", netlink),
+    ("firewall_listing", firewall_listing),
     ("first_line", first_line),
     ("path", path),
     ("trace", trace),
@@ -353,6 +354,14 @@ pub(crate) fn netlink(bytes: &[u8]) {
     parse_filters(bytes, &mut filters);
     for interface in filters.into_iter().map(|(_, interface)| interface).chain(parse_interface(bytes)) {
         assert!(bytes.windows(4).any(|word| word == interface.to_ne_bytes()));
+    }
+}
+
+/// Reads the rules of a firewall: one that does not name Outrigger never counts as its own, which it would delete.
+pub(crate) fn firewall_listing(input: &[u8]) {
+    let text = String::from_utf8_lossy(input);
+    for rule in outrigger_iptables::listing::read(&text) {
+        assert!(rule.contains("OUTRIGGER") && text.lines().any(|line| line == rule), "{rule}");
     }
 }
 

@@ -11,6 +11,7 @@ mod change;
 mod events;
 mod from_config;
 mod install;
+pub mod listing;
 mod neighbours;
 mod networks;
 mod parse;

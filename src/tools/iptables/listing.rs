@@ -1,0 +1,17 @@
+//! Gives the fuzz target `firewall_listing` access to the readers of `iptables-save` and `nft list`.
+
+use super::{change::FirewallRules, neighbours::Neighbours, networks::Family, parse::ParsedRules};
+
+/// Reads `text` as the output of both tools. Returns the lines that count as Outrigger's rules in iptables.
+pub fn read(text: &str) -> Vec<String> {
+    Neighbours::parse(text, text, Some(15001));
+    let saved = FirewallRules::saved(text);
+    for rules in [&saved, &FirewallRules::Table(text.to_owned())] {
+        rules.elements();
+        rules.listener_ports();
+        for family in Family::ALL {
+            ParsedRules::new(rules, family).summary();
+        }
+    }
+    saved.lines().into_iter().map(str::to_owned).collect()
+}
