@@ -31,7 +31,7 @@ def status_at(port: int) -> int:
 
 def documented_rules(work: Path) -> list[str]:
     page = (ROOT / "docs/guides/traffic/capture.md").read_text(encoding="utf-8").replace("\\\n", "")
-    line = re.findall(r"^docker run (.*)$", page, re.MULTILINE)[0]
+    line = re.findall(r"^docker run (.* iptables apply .*)$", page, re.MULTILINE)[0]
     return line.replace("SIDECAR", "sidecar").replace("/etc/outrigger", str(work)).split()
 
 
