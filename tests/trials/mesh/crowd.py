@@ -10,6 +10,7 @@ import contextlib
 import os
 import re
 import signal
+import statistics
 import tempfile
 import time
 from pathlib import Path
@@ -17,6 +18,7 @@ from pathlib import Path
 from harness.checks import check, check_quietly
 from harness.hosts import ask
 from harness.joined import METRICS, START_SECONDS, Joined
+from harness.processes import cpu_seconds, rss_kib
 from harness.programs import echo_app
 
 JOIN_SECONDS, STOP_SECONDS, RETURN_SECONDS, REST_SECONDS = 120, 30, 60, 10
@@ -55,6 +57,19 @@ def check_logs(members: list[Joined], what: str, ended_prefix: str = "") -> None
     check(not deaths, f"  no member is declared dead {what}", f"{len(deaths)} lines, such as {deaths[:3]}")
 
 
+def private_megabytes(member: Joined) -> float:
+    return int(re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{member.child.pid}/status").read_text())[0]) * 1024 / 1e6
+
+
+def print_costs(server: Joined, members: list[Joined]) -> None:
+    print(f"measured: all together have used {sum(cpu_seconds(one.child.pid) for one in [server, *members]):.0f} s of CPU")
+    time.sleep(REST_SECONDS)
+    for name, group in (("a member", members), ("the server", [server])):
+        resident = statistics.median(rss_kib(one.child.pid) for one in group) * 1024 / 1e6
+        private = statistics.median(map(private_megabytes, group))
+        print(f"measured: at rest, {name} has {resident:.1f} MB resident, of which {private:.1f} MB are private")
+
+
 def crowd(folder: Path, count: int, profile: str, is_timed: bool) -> None:
     with echo_app() as app, contextlib.ExitStack() as processes:
         members = [server := Joined(folder, "server", ["init"])]
@@ -72,6 +87,7 @@ def crowd(folder: Path, count: int, profile: str, is_timed: bool) -> None:
                       flush=True)
         took = seconds_until_whole(members, began)
         check(took <= JOIN_SECONDS or not is_timed, f"{count} members join within {took:.1f} s")
+        print_costs(server, members[1:])
         check_logs(members, "while they join")
         for member in members:
             member.child.send_signal(signal.SIGSTOP)

@@ -24,7 +24,7 @@ from harness.joined import METRICS, Joined
 from harness.needs import need_tools, skip
 from harness.processes import cpu_seconds, end
 from harness.programs import echo_app
-from mesh.crowd import check_logs, seconds_until_whole
+from mesh.crowd import check_logs, private_megabytes, seconds_until_whole
 
 INSTANCES, STARTS, SETTLING_SECONDS = 5, 14, 15
 # Each member calls the certificate authority twice in this time, so all such periods have the same number of those handshakes.
@@ -49,10 +49,6 @@ def count_packets(server: Joined) -> None:
 def counted(name: str, unit: str) -> int:
     """Reads a counter, and resets it."""
     return json.loads(LOCAL.run("nft", "-j", "reset", "counter", "ip", "sizing", name).stdout)["nftables"][-1]["counter"][unit]
-
-
-def private_megabytes(member: Joined) -> float:
-    return int(re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{member.child.pid}/status").read_text())[0]) * 1024 / 1e6
 
 
 def state_exchanges(members: list[Joined]) -> int:
