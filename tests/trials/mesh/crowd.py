@@ -61,8 +61,7 @@ def private_megabytes(member: Joined) -> float:
     return int(re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{member.child.pid}/status").read_text())[0]) * 1024 / 1e6
 
 
-def print_costs(server: Joined, members: list[Joined]) -> None:
-    print(f"measured: all together have used {sum(cpu_seconds(one.child.pid) for one in [server, *members]):.0f} s of CPU")
+def print_memory_at_rest(server: Joined, members: list[Joined]) -> None:
     time.sleep(REST_SECONDS)
     for name, group in (("a member", members), ("the server", [server])):
         resident = statistics.median(rss_kib(one.child.pid) for one in group) * 1024 / 1e6
@@ -87,7 +86,7 @@ def crowd(folder: Path, count: int, profile: str, is_timed: bool) -> None:
                       flush=True)
         took = seconds_until_whole(members, began)
         check(took <= JOIN_SECONDS or not is_timed, f"{count} members join within {took:.1f} s")
-        print_costs(server, members[1:])
+        print(f"measured: all together have used {sum(cpu_seconds(member.child.pid) for member in members):.0f} s of CPU")
         check_logs(members, "while they join")
         for member in members:
             member.child.send_signal(signal.SIGSTOP)
@@ -100,6 +99,7 @@ def crowd(folder: Path, count: int, profile: str, is_timed: bool) -> None:
         took = seconds_until_whole(members, began)
         check(took <= RETURN_SECONDS or not is_timed, f"after a stop of {STOP_SECONDS} s, the mesh is whole within {took:.0f} s")
         check_logs(members, "after the stop")
+        print_memory_at_rest(server, members[1:])
 
 
 def main() -> None:
