@@ -37,6 +37,7 @@ def live_long(world: World, chosen_operations: Sequence[Operation], chosen_fault
     settle(world)
     traffic = Traffic(world, caller, callee)
     traffic.fill_log()
+    traffic.fill_remembered_requests()
 
     possible = [operation for operation in chosen_operations if operation not in LEFT_OUT]
     episodes = itertools.cycle(plan(world, possible, PLANNED_STEPS))

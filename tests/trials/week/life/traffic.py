@@ -14,7 +14,7 @@ from week.life.certificates import Answer
 from week.life.machine import Machine
 from week.life.promises import Promise
 from week.life.status import repeating
-from week.life.world import SERVER_SERVICE, World
+from week.life.world import SERVER_SERVICE, SERVERS, World
 
 CALLER_SERVICE, CALLEE_SERVICE = "front", "back"
 # Each round is a new run of h2load.
@@ -25,6 +25,8 @@ WRITES_PER_SECOND = 10
 SHORTEST_RUN_WITH_WRITES = 3600
 # The file of the store, and with it the cache of its pages, grows with each of the first compactions of the log.
 FIRST_COMPACTIONS, WRITES_PER_COMPACTION = 4, 5000
+# A sidecar remembers up to so many failed, slow and retried requests. Otherwise the faults would fill that list during the run.
+REMEMBERED_REQUESTS = 4000
 HANDSHAKES, WRITES = "new mTLS connections", "writes to the store"
 # Of the traffic that meets faults, so much must succeed for the run to count as loaded.
 LEAST_SUCCESS = 0.9
@@ -69,6 +71,13 @@ class Traffic:
         for _ in range(FIRST_COMPACTIONS):
             served, output = self.h2load(WRITES_PER_COMPACTION, "--clients=16", *self.write_arguments())
             self.world.journal.verify(Promise.LOADED, served >= WRITES_PER_COMPACTION * LEAST_SUCCESS, output)
+
+    def fill_remembered_requests(self) -> None:
+        """Brings the lists of failed and slow requests to the size that they have in an old mesh."""
+        for service, instances in ((CALLEE_SERVICE, 1), (SERVER_SERVICE, SERVERS)):
+            requests = REMEMBERED_REQUESTS * instances
+            _, output = self.h2load(requests, "--clients=4", f"--header=:authority: {service}", f"http://{OUTBOUND}/status/404")
+            self.world.journal.verify(Promise.LOADED, f" {requests} 4xx" in output, output)
 
     @contextlib.contextmanager
     def flowing(self, seconds: float) -> Iterator[None]:
