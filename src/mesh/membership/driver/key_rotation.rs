@@ -190,7 +190,7 @@ impl Driver {
     }
 }
 
-/// Sends an order to a member. Returns no response if the member refuses the change, but will follow the record of trust.
+/// Sends an order to a member. Returns no response if the member does not make the change, but will follow the record of trust.
 async fn send_order(
     connector: &MemberConnector,
     (id, address): (MemberId, SocketAddr),
@@ -221,7 +221,10 @@ async fn send_order(
             .as_ref()
             .and_then(|token| SignedKeyChange::new(change.clone(), id, token, clock::wall_ms()));
         match call(signed.map_or(SyncRequest::Keyring(change), SyncRequest::SignedKeyring)).await {
-            Err(CallError::Refused(_)) if matches!(order, KeyringOrder::Replace(..)) => return Ok(None),
+            // A member that has refused the new key cannot decrypt the last step until it has taken the key from the record.
+            Err(CallError::Refused(_) | CallError::Closed) if matches!(order, KeyringOrder::Replace(..)) => {
+                return Ok(None);
+            }
             result => response = Some(result?),
         }
     }
