@@ -4,6 +4,7 @@ import contextlib
 import http.client
 import json
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Self
@@ -38,6 +39,7 @@ class Machine(JoinedMember):
         self.side = 0
         # Whether the trial has started the sidecar, and has not ended it since.
         self.is_on = False
+        self.started_at = 0.0
         # Whether its host is free for another machine.
         self.is_scrapped = False
         # All that it was seen to have, by their files.
@@ -55,7 +57,7 @@ class Machine(JoinedMember):
 
     def start(self) -> Self:
         self.before_start(self)
-        self.is_on = True
+        self.is_on, self.started_at = True, time.monotonic()
         return super().start()
 
     def kill(self) -> None:
