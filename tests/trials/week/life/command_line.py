@@ -57,7 +57,7 @@ COUNT = re.compile(r"^ok: seed \d+: (.*) \((\d+) times\)\n", re.MULTILINE)
 
 def play(world: World, given: argparse.Namespace) -> None:
     if given.bug:
-        world.before_start = BUGS[given.bug].plant
+        world.before_start, world.has_planted_bug = BUGS[given.bug].plant, True
     if given.story:
         STORY_BY_NAME[given.story[0]](world)
         return

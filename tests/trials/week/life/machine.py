@@ -4,7 +4,6 @@ import contextlib
 import http.client
 import json
 import threading
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Self
@@ -39,7 +38,6 @@ class Machine(JoinedMember):
         self.side = 0
         # Whether the trial has started the sidecar, and has not ended it since.
         self.is_on = False
-        self.started_at = 0.0
         # Whether its host is free for another machine.
         self.is_scrapped = False
         # All that it was seen to have, by their files.
@@ -57,7 +55,7 @@ class Machine(JoinedMember):
 
     def start(self) -> Self:
         self.before_start(self)
-        self.is_on, self.started_at = True, time.monotonic()
+        self.is_on = True
         return super().start()
 
     def kill(self) -> None:

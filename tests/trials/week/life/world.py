@@ -44,6 +44,7 @@ class World(NetworkMesh):
         self.release = release
         self.settings: Config = {}
         self.before_start: Callable[[Machine], None] = lambda _: None
+        self.has_planted_bug = False
         self.chance = random.Random(f"{trial.seed}/world")
         self.clock = Clock(self.directory)
         self.model = Model()
