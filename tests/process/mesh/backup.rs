@@ -121,7 +121,9 @@ async fn members_follow_each_restore_of_the_same_backup() {
     for (caller, expected_epoch) in [("first", 1), ("second", 2), ("third", 3)] {
         restore_on_empty_disk(&mut server, &backup).await;
         deny(&server, caller, &member, &["saved", caller]).await;
-        assert_eq!(epoch(&member).await, expected_epoch);
+        // The member uses an epoch at once, but reports it only when that is on its disk.
+        let has_epoch = async || (epoch(&member).await == expected_epoch).then_some(());
+        eventually(&format!("the member reports epoch {expected_epoch}"), has_epoch).await;
     }
 
     // The server cannot learn of the epoch of a member that is off.
