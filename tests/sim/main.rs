@@ -141,6 +141,21 @@ fn partitioned_halves_merge_within_seconds_after_the_partition_heals() {
     });
 }
 
+/// All members start a new generation at once, and gossip alone does not bring each of them to each member.
+#[test]
+#[ignore = "full level: takes seconds of CPU"]
+fn the_halves_of_a_large_mesh_merge_as_fast() {
+    outrigger_testkit::for_each_seed(4, |seed| {
+        let mut mesh = Mesh::formed(100, Lifeguard::On, lossy(0.0), seed);
+        mesh.partition(|node| (node % 2) as u32);
+        mesh.run(60 * SECOND);
+        assert_eq!(mesh.state(0, 1), Some(MemberState::Dead));
+        mesh.partition(|_| 0);
+        let took = mesh.run_until(STEP, 5 * SECOND, |mesh| mesh.is_converged());
+        assert!(took.is_some(), "the views did not converge after the partition healed");
+    });
+}
+
 #[test]
 fn a_broken_link_between_two_members_gets_no_member_declared_dead() {
     for_each_seed(|seed| {

@@ -139,6 +139,9 @@ impl Machine {
             self.hooks.out.push(Output::Event(Event::Fact { id, published_at }));
             // A new name, key or leave message may change how the member is displayed.
             self.hooks.touched.insert(id);
+            if self.outdated_identity(id).is_some() {
+                self.outdated.insert(id);
+            }
             if broadcast {
                 self.hooks.broadcasts.add(&Item::Fact(record));
             }
@@ -155,6 +158,28 @@ impl Machine {
             let alive = foca::Member::alive(sender);
             let _ = self.swim.apply_many([alive].into_iter(), true, &mut self.hooks);
         }
+    }
+
+    /// Returns the known identity of a member whose facts are of a later generation.
+    fn outdated_identity(&self, id: MemberId) -> Option<Identity> {
+        let (status, record) = (self.roster.status_of(id)?, self.roster.record(id)?);
+        let identity = Identity { id, generation: status.generation, address: status.address };
+        (status.generation < record.generation && !record.has_left).then_some(identity)
+    }
+
+    /// Asks a few members for their new generation, each once. After a partition, most members start one at the same
+    /// time, and gossip about some of them misses this node. It would take those for dead until a state exchange.
+    pub(super) fn ask_outdated(&mut self) {
+        let noted = std::mem::take(&mut self.outdated);
+        let mut outdated: Vec<Identity> =
+            noted.into_iter().filter_map(|id| self.outdated_identity(id)).collect();
+        self.rng.shuffle(&mut outdated);
+        let mut outdated = outdated.into_iter();
+        for member in outdated.by_ref().take(self.hooks.tuning.gossip_fanout.into()) {
+            // The engine answers this message in any generation.
+            let _ = self.swim.announce(member, &mut self.hooks);
+        }
+        self.outdated = outdated.map(|member| member.id).collect();
     }
 
     pub(super) fn announce_facts(&mut self, published_at: u64) {

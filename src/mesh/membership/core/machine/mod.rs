@@ -10,7 +10,7 @@ mod relay;
 mod scan;
 mod tcp_probe;
 
-use std::{net::SocketAddr, num::NonZeroUsize, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, num::NonZeroUsize, time::Duration};
 
 use foca::{Config, Foca, Header, Message, NoCustomBroadcast, PeriodicParams, PostcardCodec, Timer};
 
@@ -38,6 +38,8 @@ pub struct Machine {
     hooks: Hooks,
     pub(crate) roster: Roster,
     own_record: FactRecord,
+    /// Members whose facts came from a later generation than the known one, and that were not asked yet.
+    outdated: BTreeSet<MemberId>,
     rng: fastrand::Rng,
     has_left: bool,
 }
@@ -55,6 +57,7 @@ impl Machine {
             hooks: Hooks::new(id, tuning, now),
             roster: Roster::new(id, needs_proof),
             own_record: own,
+            outdated: BTreeSet::new(),
             rng,
             has_left: false,
         }
@@ -243,6 +246,7 @@ impl Machine {
         if is_indirect_probe {
             self.schedule_tcp_probe();
             self.rescale();
+            self.ask_outdated();
         }
         if is_gossip && !self.hooks.sent_swim && self.hooks.broadcasts.has_pending(self.hooks.transmissions())
         {

@@ -480,3 +480,19 @@ fn all_members_follow_one_that_moves_although_its_first_packets_are_lost() {
         assert!(!table.has(4, |event| matches!(event, Event::DuplicateId(_))));
     }
 }
+
+#[test]
+fn a_dead_member_is_asked_when_only_the_facts_of_its_new_generation_arrive() {
+    let mut mesh = TestMesh::of(3);
+    mesh.machines[0].mark_dead(MemberId(1), Mono::ZERO);
+    mesh.machines[1].start_generation_after(1);
+    let facts = mesh.machines[1].own_record.clone();
+    mesh.machines[0].merge_facts(facts, false);
+    // Nothing else tells of it: it reaches a member only after that one has sent it a packet.
+    let was_asked = std::cell::Cell::new(false);
+    mesh.run(SECOND, |from, to| {
+        was_asked.set(was_asked.get() || (from, to) == (0, 1));
+        from != 1 || (to == 0 && was_asked.get())
+    });
+    assert_eq!(mesh.machines[0].state(MemberId(1)), Some(MemberState::Alive));
+}
