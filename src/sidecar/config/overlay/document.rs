@@ -39,14 +39,15 @@ impl Record {
     /// Returns each value with the path of its key, such as `match.path_prefix` and `/new`, in the order of the text.
     /// `None` unless the text is a valid mapping.
     pub fn values_by_path(&self) -> Option<Vec<(String, String)>> {
-        let (node, mut values) = (self.node().filter(|node| !node.entries().is_empty())?, Vec::new());
-        flatten(node, "", &mut values);
+        let (node, mut values) =
+            (self.temporary_node().filter(|node| !node.entries().is_empty())?, Vec::new());
+        flatten(&node, "", &mut values);
         Some(values)
     }
 
     /// Returns the text as JSON; `None` if it is not valid YAML.
     pub fn to_json(&self) -> Option<Value> {
-        self.node().map(json)
+        self.temporary_node().as_deref().map(json)
     }
 
     /// Returns the record with `text` as the value of `key`; the same record unless it is a valid mapping.
@@ -61,7 +62,7 @@ impl Record {
 
     /// Returns the sidecars that the record is limited to; `None` if it is for all sidecars, or invalid.
     pub fn only(&self) -> Option<Value> {
-        // A list of all routes must not leave the tree of each in memory. A key may also be written with escapes.
+        // A list of all routes should not parse each of them. A key may also be written with escapes.
         let text = std::str::from_utf8(&self.text).ok()?;
         if self.kind == RecordKind::Route
             && !text.contains(ONLY)
@@ -69,14 +70,14 @@ impl Record {
         {
             return None;
         }
-        Some(json(self.node()?.get(ONLY)?))
+        Some(json(self.temporary_node()?.get(ONLY)?))
     }
 
     /// Returns whether both records have the same meaning, regardless of their formatting. A record with errors, such
     /// as a duplicate key, only equals a record with the same text.
     pub fn has_same_content(&self, other: &Self) -> bool {
         let normalized = |record: &Self| {
-            let mut value = json(record.node()?);
+            let mut value = record.to_json()?;
             if let Value::Object(members) = &mut value
                 && members.get(record::NAME).and_then(Value::as_str) == Some(&*record.name)
             {

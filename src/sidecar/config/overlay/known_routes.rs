@@ -309,6 +309,23 @@ mod tests {
     }
 
     #[test]
+    fn a_route_that_is_shown_or_compared_keeps_no_tree() {
+        let readers: [fn(&Record) -> bool; 5] = [
+            |route| route.to_json().is_some(),
+            |route| route.values_by_path().is_some(),
+            |route| route.only().is_some(),
+            |route| route.has(&["service"]),
+            |route| route.has_same_content(&record("routes/a", "{ only: { nodes: [n] }, service: s }")),
+        ];
+        let keeps_tree = readers.map(|read| {
+            let route = record("routes/a", "{ service: s, only: { nodes: [n] } }");
+            assert!(read(&route));
+            route.parsed.node.get().is_some()
+        });
+        assert_eq!(keeps_tree, [false; 5]);
+    }
+
+    #[test]
     fn a_new_route_is_compared_with_the_known_ones_for_its_hosts() {
         let (before, after) =
             (records(&[]), records(&[("routes/z", "{ match: { hosts: [H9] }, service: s1 }")]));

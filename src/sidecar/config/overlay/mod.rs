@@ -29,6 +29,7 @@ mod tests;
 mod tree_edit;
 
 use std::{
+    borrow::Cow,
     io,
     path::Path,
     sync::{Arc, OnceLock},
@@ -141,14 +142,23 @@ impl Record {
         Self { kind, name, text, parsed: Arc::default() }
     }
 
-    /// Returns the text as a tree, if it has no findings.
+    /// Returns the text as a tree, if it has no findings. The record and its clones keep the tree.
     fn node(&self) -> Option<&Node> {
-        let read = || {
-            let mut report = Report::default();
-            let node = yaml::read(std::str::from_utf8(&self.text).ok()?, &mut report);
-            node.filter(|_| report.is_empty()).map(Box::new)
-        };
-        self.parsed.node.get_or_init(read).as_deref()
+        self.parsed.node.get_or_init(|| self.parse().map(Box::new)).as_deref()
+    }
+
+    /// Like [`Record::node`], but keeps no new tree. For showing or comparing a record: a tree is about ten times as large as
+    /// its text, and a sidecar holds thousands of routes.
+    fn temporary_node(&self) -> Option<Cow<'_, Node>> {
+        match self.parsed.node.get() {
+            Some(kept) => kept.as_deref().map(Cow::Borrowed),
+            None => self.parse().map(Cow::Owned),
+        }
+    }
+
+    fn parse(&self) -> Option<Node> {
+        let mut report = Report::default();
+        yaml::read(std::str::from_utf8(&self.text).ok()?, &mut report).filter(|_| report.is_empty())
     }
 
     /// Returns the record for a key of the store; `None` if the key is not for a record.

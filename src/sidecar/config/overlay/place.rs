@@ -24,7 +24,7 @@ impl Base {
 impl Record {
     /// Whether it has a value at `path`; see [`Base::place`].
     pub fn has(&self, path: &[&str]) -> bool {
-        self.node().and_then(|node| descend(node, path)).is_some()
+        self.temporary_node().is_some_and(|node| descend(&node, path).is_some())
     }
 }
 
