@@ -146,12 +146,20 @@ mod tests {
     }
 
     #[test]
-    fn the_addresses_of_release_0_4_1_are_kept() {
-        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/fixtures/d884aeb8");
-        let content: serde_json::Value =
-            serde_json::from_slice(&fs::read(fixture.join("content.json")).unwrap()).unwrap();
-        let address = open(&fixture).find("shop.mesh").unwrap();
-        assert_eq!(content["joined"]["virtual_addresses"]["shop.mesh"], address.to_string());
+    fn the_addresses_of_earlier_releases_are_kept() {
+        let all =
+            fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/fixtures")).unwrap();
+        let fixtures: Vec<_> = all
+            .map(|entry| entry.unwrap().path())
+            .filter(|path| path.join("addresses.jsonl").exists())
+            .collect();
+        assert!(fixtures.len() >= 2, "{fixtures:?}");
+        for fixture in fixtures {
+            let content: serde_json::Value =
+                serde_json::from_slice(&fs::read(fixture.join("content.json")).unwrap()).unwrap();
+            let address = open(&fixture).find("shop.mesh").unwrap();
+            assert_eq!(content["joined"]["virtual_addresses"]["shop.mesh"], address.to_string());
+        }
     }
 
     #[tokio::test]

@@ -11,11 +11,15 @@ use std::{
 
 use outrigger::{
     identity::{
-        CertificateDir, Material,
+        CertificateDir, MachineKey, Material,
         ca::{Authority, Candidate, KeyRequest, MasterKey},
     },
     membership::core::removal::{Removal, Removals},
     peer::ServerList,
+    trust::{
+        self,
+        core::versions::{Version as _, Versions},
+    },
     types::OperatorKey,
 };
 use regex::{Captures, Regex};
@@ -27,15 +31,19 @@ use crate::support::{
 };
 
 /// The commits of the releases, the oldest first.
-pub(crate) const RELEASES: [&str; 5] = ["4cb80de", "886e3b04", "5a321173", "19f6c5b3", "d884aeb8"];
+pub(crate) const RELEASES: [&str; 6] =
+    ["4cb80de", "886e3b04", "5a321173", "19f6c5b3", "d884aeb8", "f3e57673"];
 /// The releases that store a long history, change notes, canaries, rollouts and idempotency records.
 const SINCE_0_2: &[&str] = RELEASES.split_at(1).1;
 /// The releases that store quotas, the directories of `init` and `join`, invitations and a replicated authority.
 const SINCE_0_3: &[&str] = RELEASES.split_at(2).1;
-/// The releases that store removed machines, and the services that may be servers.
-const SINCE_0_4: &[&str] = RELEASES.split_at(3).1;
-/// The releases that store a signed notice with each removal.
-const SINCE_0_4_1: &[&str] = RELEASES.split_at(4).1;
+/// The releases that have files for removed machines, and for the services that may be servers. Later ones have both in the record of
+/// trust.
+const ONLY_0_4: [&str; 2] = [RELEASES[3], RELEASES[4]];
+/// The release that stores a signed notice with each removal.
+const RELEASE_0_4_1: &str = RELEASES[4];
+/// The releases that store machine keys and the record of trust, and whose backups have the files of a server.
+const SINCE_0_5: &[&str] = RELEASES.split_at(5).1;
 
 /// A copy of the data of one release, and its reported content.
 struct Fixture {
@@ -352,8 +360,8 @@ fn the_invitations_and_certificates_of_an_earlier_release_are_accepted() {
 }
 
 #[test]
-fn the_removals_and_server_lists_of_an_earlier_release_still_exclude_others() {
-    for release in SINCE_0_4 {
+fn the_removals_and_server_lists_of_release_0_4_still_exclude_others() {
+    for release in ONLY_0_4 {
         let fixture = Fixture::unpack(release);
         let text = fs::read_to_string(fixture.path("joined/shop/mesh/removals")).expect("a file");
         let written: Value = serde_json::from_str(&text).expect("JSON");
@@ -367,14 +375,53 @@ fn the_removals_and_server_lists_of_an_earlier_release_still_exclude_others() {
 }
 
 #[test]
-fn a_removal_of_an_earlier_release_and_its_notice_keep_the_signature_of_the_operator() {
-    for release in SINCE_0_4_1 {
+fn a_removal_of_release_0_4_1_and_its_notice_keep_the_signature_of_the_operator() {
+    let fixture = Fixture::unpack(RELEASE_0_4_1);
+    let read = |name| fs::read_to_string(fixture.path(name)).expect("a file");
+    let operator = OperatorKey::from_token(read("joined/shop/operator.token").trim()).expect("a token");
+    let written: Value = serde_json::from_str(&read("joined/shop/mesh/removals")).expect("JSON");
+    let order: Removal = serde_json::from_value(written["orders"][0].clone()).expect("an order");
+    assert!(order.is_signed_by(&operator) && order.notice().is_signed_by(&operator));
+}
+
+#[test]
+fn the_record_of_trust_of_an_earlier_release_keeps_its_signature_and_its_bans() {
+    for release in SINCE_0_5 {
         let fixture = Fixture::unpack(release);
-        let read = |name| fs::read_to_string(fixture.path(name)).expect("a file");
-        let operator = OperatorKey::from_token(read("joined/shop/operator.token").trim()).expect("a token");
-        let written: Value = serde_json::from_str(&read("joined/shop/mesh/removals")).expect("JSON");
-        let order: Removal = serde_json::from_value(written["orders"][0].clone()).expect("an order");
-        assert!(order.is_signed_by(&operator) && order.notice().is_signed_by(&operator));
+        let identity = |machine: &str| PathBuf::from(fixture.path(&format!("joined/{machine}/identity")));
+        let id = |machine| MachineKey::read(&identity(machine)).expect("a valid file").expect("a key").id();
+        let versions = Versions::of(trust::read_file(&identity("web")).expect("a valid file"));
+        assert!(versions.list().iter().all(|version| version.signer().is_some()));
+        let record = versions.record();
+        assert_eq!(Vec::from_iter(record.machines.keys()), [&id("gone")]);
+        let services = record.servers[&id("shop")].services.as_ref().expect("the services of the servers");
+        assert!(services.contains("shop") && !services.contains("web"));
+        let tokens = &fixture.expected["joined"]["tokens"];
+        for (invitations, token) in
+            [(&record.used_invitations, &tokens[1]), (&record.invitations, &tokens[2])]
+        {
+            assert_eq!(json!(Vec::from_iter(invitations.keys())), json!([token]));
+        }
+    }
+}
+
+#[test]
+fn the_backup_of_an_earlier_release_restores_the_whole_server() {
+    for release in SINCE_0_5 {
+        let fixture = Fixture::unpack(release);
+        let (backup, directory) = (fixture.path("joined/backup"), fixture.path("restored"));
+        let expected = &fixture.expected["joined"]["backup"];
+        assert_has(&run_json(&["raft", "snapshot", "inspect", &backup]), expected, "backup");
+        let restored = run(&["raft", "snapshot", "restore", &backup, "--dir", &directory]);
+        assert!(restored.status.success(), "{restored:?}");
+        for file in ["operator.token", "ca.key", "ca/root-1.key", "identity/machine.key", "mesh/keyring"] {
+            let read = |server| fs::read(fixture.path(&format!("{server}/{file}"))).expect("a file");
+            assert_eq!(read("restored"), read("joined/shop"), "{file}");
+        }
+        let store = run_json(&["raft", "inspect", "--data-dir", &fixture.path("restored/store")]);
+        assert_eq!(store["keys"], expected["keys"]);
+        let checked = run(&["check", &fixture.path("restored/outrigger.yaml")]);
+        assert!(checked.status.success(), "{checked:?}");
     }
 }
 

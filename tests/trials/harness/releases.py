@@ -12,7 +12,7 @@ from harness.needs import skip
 from harness.programs import ROOT, TARGET
 
 # The commit of the last release. docs/internals/releasing.md lists all of them.
-LAST = "d884aeb8"
+LAST = "f3e57673"
 
 
 def last_release() -> Path:

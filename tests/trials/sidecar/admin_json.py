@@ -192,11 +192,9 @@ def record(program: Path) -> tuple[dict[str, Exchange], Any]:
         session.send("POST", "/v1/explain", {"from": "cart", "method": "GET", "url": "http://pay/", "headers": [["a", "1"]]})
         for method in ("POST", "DELETE"):
             session.send(method, "/v1/drain")
-        document = session.peek("pay-1", OPENAPI)
-        if "/v1/members/remove" in document["paths"]:
-            session.send("POST", "/v1/members/remove", {"node": "nobody"}, expect=409)
-            session.send("GET", "/v1/members/targets")
-        return session.exchanges, document
+        session.send("POST", "/v1/members/remove", {"node": "nobody"}, expect=409)
+        session.send("GET", "/v1/members/targets")
+        return session.exchanges, session.peek("pay-1", OPENAPI)
 
 
 def shape(value: Any, path: str = "") -> set[str]:

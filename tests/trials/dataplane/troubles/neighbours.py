@@ -21,8 +21,6 @@ P99_MS = 50
 MANY_DOWNLOADS = 200
 KIB_PER_DOWNLOAD = 1024
 STOP_SECONDS = 0.3
-# Time for stalled streams to fill the window of their connection, and for the peer to notice.
-BLOCKED_SECONDS = 3
 neighbours = scenario(group=NEIGHBOURS, kinds=(PLAIN, MTLS, HAPROXY))
 
 
@@ -111,17 +109,8 @@ def add(name: str, count: int, about: str, method: str = "") -> None:
 
 
 def add_with_last_release(name: str, last: str, method: str, about: str) -> None:
-    """The good client starts after the trouble: an older release may hold up requests that are under way then."""
-    async def play_afterwards(trial: ProxyTrial) -> list[str]:
-        (site,) = start([Site(trial, MTLS, trial.directory, last)])
-        async with bad_clients(site, method, 8) as output:
-            said = await first_line(output, 2 * site.patience)
-            await asyncio.sleep(BLOCKED_SECONDS)
-            async with (client := GoodClient(site.port, site.patience)).running():
-                await asyncio.sleep(trial.seconds(10, 1))
-        return client.verdicts() + ([] if said == OK else [f"bad clients: {said}"])
-
-    scenario(group=LAST_RELEASE, kinds=(MTLS,))(named(name, about, play_afterwards))
+    function = named(name, about, lambda trial: play(trial, [Site(trial, MTLS, trial.directory, last)], method, 8))
+    scenario(group=LAST_RELEASE, kinds=(MTLS,))(function)
 
 
 add("paused_downloads", 4, "Four clients stop reading a download.")

@@ -148,7 +148,7 @@ def upgrade() -> None:
                     shop.reboot()
                 site.reaches(site.web, APP, OTHER, "shop.mesh")
                 site.reaches(shop, f"{WEB}:8080", "web.mesh", UNMESHED)
-            site.check(not site.is_direct(), "all outbound connections are captured")
+            site.check(site.is_direct(), "only calls to the mesh are captured")
             done = shop.attempt(f"""outrigger iptables status -c {CONFIG} --uid outrigger
                 systemctl is-active outrigger-interfaces""")
             site.check(done.returncode == 0, "the rules are current, and `watch` runs", done.stdout)

@@ -1,7 +1,6 @@
 """Backups, the loss of all servers, and the restore, as the manual says."""
 
 import shutil
-import subprocess
 
 from week.life import joining
 from week.life.machine import Machine
@@ -10,22 +9,14 @@ from week.life.recovery import until_acquainted, until_store_works, until_voters
 from week.life.world import SERVER_SERVICE, SERVERS, World
 from week.members import NOT_FOUND
 
-# How a snapshot of release 0.4 begins. It has only the store, so the other files of the server need an archive.
-ONLY_THE_STORE = b"outrigger store 1\n"
-
 
 def back_up(world: World) -> None:
     server = world.a_server()
     world.numbers["backup"] += 1
     snapshot = world.directory / f"backup-{world.numbers['backup']}.snapshot"
     world.insist(server, "raft", "snapshot", "save", snapshot)
-    archive = snapshot.with_suffix(".tar") if snapshot.read_bytes().startswith(ONLY_THE_STORE) else None
-    if archive:
-        command = ["tar", "-C", str(server.disk), "--exclude=./store", "-cf", str(archive), "."]
-        # It fails if a file changes while it is read.
-        world.journal.until(Promise.STEERS, lambda: subprocess.run(command, check=False).returncode == 0, "tar succeeds")
-    world.model.back_up(server, snapshot, archive)
-    world.journal.step(f"  {snapshot.name} is a backup of {server}" + (f", together with {archive.name}" if archive else ""))
+    world.model.back_up(server, snapshot)
+    world.journal.step(f"  {snapshot.name} is a backup of {server}")
 
 
 def restore_one_server(world: World) -> Machine:
@@ -41,8 +32,6 @@ def restore_one_server(world: World) -> Machine:
     shutil.rmtree(server.disk)
     server.disk.mkdir(0o700)
     world.model.restore(backup)
-    if backup.archive:
-        subprocess.run(["tar", "-C", server.disk, "-xf", backup.archive], check=True)
     done = world.run(server, "raft", "snapshot", "restore", backup.snapshot)
     # The backup cannot know that a server which still runs was removed since.
     if "other servers still run" in str(done):

@@ -8,12 +8,10 @@ from week.life.machine import Machine
 
 @dataclass(frozen=True)
 class Backup:
-    """The files of a backup, and the part of the model that goes back with them."""
+    """The file of a backup, and the part of the model that goes back with it."""
 
     server: Machine
     snapshot: Path
-    # The other files of the server, if the snapshot has only the store.
-    archive: Path | None
     denied: frozenset[tuple[str, str]]
     known_bans: frozenset[Machine]
     known_members: frozenset[Machine]
@@ -72,9 +70,9 @@ class Model:
     def all_have_renewed(self, ahead: int) -> None:
         self.strangers, self.renewed_at, self.is_renewal_due = set(), ahead, False
 
-    def back_up(self, server: Machine, snapshot: Path, archive: Path | None) -> None:
+    def back_up(self, server: Machine, snapshot: Path) -> None:
         known_bans = frozenset(banned for sidecar, banned in self.learned if sidecar is server)
-        self.backup = Backup(server, snapshot, archive, frozenset(self.denied), known_bans,
+        self.backup = Backup(server, snapshot, frozenset(self.denied), known_bans,
                              frozenset(self.members) - self.strangers, self.renewed_at)
 
     def restore(self, backup: Backup) -> None:

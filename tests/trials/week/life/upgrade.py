@@ -9,17 +9,17 @@ from harness.checks import check
 from harness.processes import end
 from harness.releases import last_release
 from week.life import bans, joining
-from week.life.clock import HOUR, WEEK
+from week.life.clock import WEEK
 from week.life.faults import off_for
 from week.life.machine import Machine
 from week.life.operations import renew
 from week.life.promises import Promise
-from week.life.recovery import settle, stay_out, until_acquainted, until_ready, until_renewed, until_voters
+from week.life.recovery import settle, stay_out, until_acquainted, until_ready, until_voters
 from week.life.world import SERVER_SERVICE, World
 from week.members import EXIT_SECONDS, Release
 
 # Each called service has a second instance for the time of a restart. Nobody calls the guests, which are banned.
-MEMBERS, GUESTS = ("web", "web", "shop", "shop"), ("guest", "guest", "guest")
+MEMBERS, GUESTS = ("web", "web", "shop", "shop"), ("guest", "guest")
 CALLED = ("web", "shop", SERVER_SERVICE)
 PAUSE_SECONDS, REQUEST_SECONDS = 0.05, 30
 
@@ -69,18 +69,12 @@ def install(world: World, load: Load, machine: Machine, release: Release) -> Non
 
 def upgrade(world: World) -> None:
     """A mesh of the last release is upgraded under load without a failed request, servers first, with a removal and a rollback
-    on the way. Then a member survives weeks off. Machines that had expired or were revoked before the upgrade stay out."""
+    on the way. Then a member survives weeks off. A machine that was revoked before the upgrade stays out."""
     begun = time.monotonic()
     model, new, last = world.model, world.release, Release(last_release())
     world.release = last
     joining.found(world, (*MEMBERS, *GUESTS))
-    *members, expired, revoked, removed = model.members
-    world.journal.step(f"{expired} is off until its certificate has expired")
-    world.switch_off(expired)
-    model.ban(expired)
-    for _ in range(2):
-        world.pass_time(14 * HOUR)
-        until_renewed(world, model.machines)
+    *members, revoked, removed = model.members
     bans.revoke(world, revoked)
     settle(world)
 
@@ -104,8 +98,6 @@ def upgrade(world: World) -> None:
     for machine in model.banned:
         machine.release = new
     off_for(world, model.banned, 0)
-    # With this renewal, the last members get their lasting identities.
-    renew(world)
     stay_out(world)
     off_for(world, [*members[:2], *model.banned], 3 * WEEK)
     stay_out(world)
