@@ -292,6 +292,7 @@ pub(crate) fn entry(
         not_retried: None,
         is_mutual: ends.is_mutual,
         started,
+        queued: Duration::ZERO,
         sent: started,
         answered: started,
         ended: now,

@@ -1,7 +1,7 @@
 //! One request in the journal. What may hold a secret never gets in: headers, bodies, queries, user names in hosts, and
 //! parameters of path segments.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use outrigger_telemetry::{access_log::Failure, trace::TraceId, truncate_str};
 use outrigger_types::{Direction, Flag, GrpcStatus, Mono, RetryDenied, public_path};
@@ -33,7 +33,9 @@ pub struct Entry {
     pub is_mutual: bool,
     /// When it arrived.
     pub started: Mono,
-    /// When its last attempt was sent.
+    /// How long it waited here for a slot or a first instance.
+    pub queued: Duration,
+    /// When its last attempt was sent, or its last wait ended if that is later.
     pub sent: Mono,
     /// When its response began, or else when it ended.
     pub answered: Mono,

@@ -32,6 +32,10 @@ pub struct Sample<'a> {
     pub is_mutual: bool,
     /// Time until its response began; `None` for a connection.
     pub latency: Option<Duration>,
+    /// How long it waited for a slot or a first instance; `None` if it did not.
+    pub queued: Option<Duration>,
+    /// `latency` without `queued`; `None` unless an endpoint has responded.
+    pub work: Option<Duration>,
 }
 
 /// The samples with the same names.
@@ -73,6 +77,38 @@ pub struct Counts {
     pub reasons: BTreeMap<String, u32>,
     /// Latencies, in eight buckets for each doubling of microseconds.
     latencies: BTreeMap<u8, u32>,
+    /// The waits of the samples that had one. Release 0.5 reports none.
+    pub queued: TimeSum,
+    /// The work for the samples that have one. Release 0.5 reports none.
+    pub work: TimeSum,
+}
+
+/// A sum of durations.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TimeSum {
+    /// Their number.
+    pub count: u32,
+    /// Their sum.
+    pub micros: u64,
+}
+
+impl TimeSum {
+    /// Their mean; `None` if there are none.
+    pub fn mean(self) -> Option<Duration> {
+        self.micros.checked_div(self.count.into()).map(Duration::from_micros)
+    }
+
+    fn merge(&mut self, other: Self) {
+        self.count = self.count.saturating_add(other.count);
+        self.micros = self.micros.saturating_add(other.micros);
+    }
+
+    fn add(&mut self, duration: Option<Duration>) {
+        if let Some(duration) = duration {
+            self.merge(Self { count: 1, micros: duration.as_micros() as u64 });
+        }
+    }
 }
 
 impl Counts {
@@ -83,6 +119,8 @@ impl Counts {
         add(&mut self.denied, other.denied);
         add(&mut self.mutual, other.mutual);
         add(&mut self.plain, other.plain);
+        self.queued.merge(other.queued);
+        self.work.merge(other.work);
         other
             .reasons
             .iter()
@@ -109,6 +147,8 @@ impl Counts {
         self.denied += u32::from(sample.is_denied);
         self.mutual += u32::from(sample.is_mutual);
         self.plain += u32::from(!sample.is_mutual && !sample.endpoint.is_empty());
+        self.queued.add(sample.queued);
+        self.work.add(sample.work);
         if let Some((reason, status)) = sample.reason {
             let reason = if status == 0 { reason.to_owned() } else { format!("{reason} {status}") };
             *self.reasons.entry(reason).or_default() += 1;

@@ -30,7 +30,7 @@ pub use self::{
     by_address::{OTHER_ADDRESSES, RequestsByAddress},
     connections::{CONNECTION_MEMORY, ConnectionRow, Ending, Ends, Meter, Totals},
     entry::{Attempt, AttemptResult, Call, Entry, PackedTexts, Texts, Transfer},
-    figures::{Counts, Row, Sample},
+    figures::{Counts, Row, Sample, TimeSum},
     filter::{ANONYMOUS, Filter},
     hosts::{DeniedHost, HostDenial},
     rejected::{RejectedCall, RejectedClient},
@@ -229,6 +229,8 @@ impl Writer {
             is_denied: ending.result == TcpResult::Denied,
             is_mutual: ends.is_mutual,
             latency: None,
+            queued: None,
+            work: None,
         };
         self.count(&sample, now);
         if failure.is_some() || self.is_tapped(now) {

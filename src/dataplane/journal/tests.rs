@@ -21,6 +21,7 @@ fn entry(texts: &Texts<'_>, now: Mono) -> Entry {
         not_retried: None,
         is_mutual: true,
         started: now,
+        queued: Duration::ZERO,
         sent: now,
         answered: now,
         ended: now,
@@ -41,7 +42,18 @@ fn journal() -> (Arc<Journal>, Writer) {
 fn sample(endpoint: &str, millis: u64) -> Sample<'_> {
     let call = Call { direction: Direction::Outbound, source: "", service: "pay" };
     let latency = Some(Duration::from_millis(millis));
-    Sample { call, route: "", endpoint, port: None, reason: None, is_denied: false, is_mutual: true, latency }
+    Sample {
+        call,
+        route: "",
+        endpoint,
+        port: None,
+        reason: None,
+        is_denied: false,
+        is_mutual: true,
+        latency,
+        queued: None,
+        work: latency,
+    }
 }
 
 fn tap(owner: TapOwner, session: u64) -> TapRequest {

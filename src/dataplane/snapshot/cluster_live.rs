@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use super::waiting::QueueLive;
 use outrigger_policy::{
     latency::Latencies,
     retry::RetryBudget,
@@ -34,6 +35,8 @@ pub struct ClusterLive {
     budget: RetryBudget,
     /// Created at the first attempt: in a large mesh, a sidecar calls few of the services.
     answers: OnceLock<Box<Answers>>,
+    /// Created at the first wait.
+    pub(super) queue: OnceLock<Arc<QueueLive>>,
     /// When the service was first configured or discovered.
     known_since: Mono,
     /// When this state was created.

@@ -30,6 +30,7 @@ mod selection;
 mod sidecars;
 mod startup_gate;
 mod upstream_tls;
+mod waiting;
 mod waits;
 
 pub use adaptive::{AdaptiveLimiter, AdaptiveLive, ConcurrencySlot};
@@ -60,4 +61,5 @@ pub use sidecars::{
 };
 pub use startup_gate::StartupGate;
 pub use upstream_tls::{Onward, TlsEpoch, UpstreamTls};
+pub use waiting::{QueueReading, Waiting};
 pub use waits::{WaitEnd, WaitReading, Waits};

@@ -52,6 +52,8 @@ text_enum! {
         DurationMs = "duration_ms",
         /// Time to the first byte of the response.
         TtfbMs = "ttfb_ms",
+        /// Time spent waiting for a slot or a first instance.
+        QueueMs = "queue_ms",
         /// Time spent waiting for the endpoint.
         UpstreamMs = "upstream_ms",
         /// Time spent in the sidecar.

@@ -92,6 +92,7 @@ fn write_field(fields: &mut Fields<'_>, record: &AccessRecord<'_>, field: Field)
         Field::BytesOut => fields.number(name, Some(record.bytes_out)),
         Field::DurationMs => fields.millis(name, Some(record.duration)),
         Field::TtfbMs => fields.millis(name, record.time_to_first_byte),
+        Field::QueueMs => fields.millis(name, record.queued),
         Field::UpstreamMs => fields.millis(name, record.upstream),
         Field::OverheadUs => fields.number(name, record.overhead.map(micros)),
         Field::Attempts => fields.number(name, Some(record.attempts.into())),

@@ -57,6 +57,8 @@ pub struct AccessRecord<'a> {
     pub duration: Duration,
     /// Time from the first request byte to the first response byte.
     pub time_to_first_byte: Option<Duration>,
+    /// Time spent waiting for a slot or a first instance; `None` if it did not wait.
+    pub queued: Option<Duration>,
     /// Time spent waiting for the upstream.
     pub upstream: Option<Duration>,
     /// Time spent in the proxy.

@@ -78,6 +78,7 @@ pub(super) fn write_field(fields: &mut Fields<'_>, record: &TcpRecord<'_>, field
         | Field::Code
         | Field::Hop
         | Field::TtfbMs
+        | Field::QueueMs
         | Field::UpstreamMs
         | Field::OverheadUs
         | Field::RequestId

@@ -48,6 +48,7 @@ fn record() -> AccessRecord<'static> {
         bytes_out: 52,
         duration: Duration::from_micros(1_234),
         time_to_first_byte: None,
+        queued: None,
         upstream: None,
         overhead: None,
         attempts: 1,
@@ -152,6 +153,7 @@ fn a_json_line_has_every_field() {
         bytes_in: 7,
         duration: Duration::from_nanos(2_000_999),
         time_to_first_byte: Some(Duration::from_micros(1)),
+        queued: Some(Duration::from_millis(250)),
         upstream: Some(Duration::from_secs(61)),
         overhead: Some(Duration::from_nanos(15_900)),
         protocol: Version::HTTP_2,
@@ -163,7 +165,7 @@ fn a_json_line_has_every_field() {
         r#"{"ts":"2026-12-31T23:59:59.042Z","direction":"outbound","method":"GET","host":"shop.example","#,
         r#""path":"/a/b","route":"shop/all","service":"shop","endpoint":"10.0.0.1:80","status":503,"#,
         r#""flag":"upstream_connect","code":"UF","bytes_in":7,"bytes_out":52,"duration_ms":2.000,"#,
-        r#""ttfb_ms":0.001,"upstream_ms":61000.000,"overhead_us":15,"attempts":1,"protocol":"HTTP/2","#,
+        r#""ttfb_ms":0.001,"queue_ms":250.000,"upstream_ms":61000.000,"overhead_us":15,"attempts":1,"protocol":"HTTP/2","#,
         r#""request_id":"req-1","trace_id":"abababababababababababababababab","source":"shop","client":"127.0.0.9"}"#,
         "\n"
     );

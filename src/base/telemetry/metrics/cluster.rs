@@ -1,9 +1,12 @@
 //! Metrics per upstream service: endpoints, connections, limits, health checks.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use super::{
-    ConnectionProtocol, HotGauge, HotHistogram, Registry,
+    ConnectionProtocol, HotGauge, HotHistogram, QueueMetrics, Registry,
     family::{self, Family},
 };
 use outrigger_types::{Circuit, EjectionCause, EndpointState, RetryDenied, text_enum};
@@ -25,6 +28,7 @@ pub struct ClusterMetrics {
     checks: [metrics::Counter; 2],
     retries_denied: [metrics::Counter; RetryDenied::ALL.len()],
     hedges: [metrics::Counter; HedgeOutcome::ALL.len()],
+    registry: Weak<Registry>,
 }
 
 text_enum! {
@@ -107,7 +111,7 @@ impl ClusterMetrics {
             .set(1.0);
     }
 
-    fn new(registry: &Registry, service: &str) -> Self {
+    fn new(registry: &Arc<Registry>, service: &str) -> Self {
         let service = ("service", service);
         // The counter of the service with this value of the label `name`.
         let counter =
@@ -138,7 +142,14 @@ impl ClusterMetrics {
             retries_denied: RetryDenied::ALL
                 .map(|reason| counter(&family::RETRIES_DENIED, "reason", reason.as_str())),
             hedges: HedgeOutcome::ALL.map(|outcome| counter(&family::HEDGES, "outcome", outcome.as_str())),
+            registry: Arc::downgrade(registry),
         }
+    }
+
+    /// Creates the series of the requests that wait for `service`, which most services never need. Takes the name, because
+    /// services beyond the limit of series share one handle. Returns `None` if the registry was dropped.
+    pub fn resolve_queue(&self, service: &str) -> Option<QueueMetrics> {
+        self.registry.upgrade().map(|registry| QueueMetrics::resolve(&registry, service))
     }
 
     /// Sets the number of endpoints in each state, in the order of [`EndpointState::ALL`]. Too slow for the request

@@ -20,6 +20,7 @@ mod openmetrics;
 mod peers;
 mod process;
 mod protection;
+mod queue;
 mod source;
 mod spans;
 mod store;
@@ -59,6 +60,7 @@ pub use self::{
         ConcurrencyMetrics, FaultMetrics, LimitDecision, MirrorMetrics, MirrorOutcome, OverloadMetrics,
         RateLimitMetrics,
     },
+    queue::{QueueMetrics, SlotMetrics},
     source::CallerLabel,
     spans::{SpanMetrics, SpanResult},
     store::{
@@ -360,7 +362,8 @@ impl std::fmt::Debug for Registry {
 
 /// Returns all families.
 fn all_families() -> impl Iterator<Item = &'static Family> {
-    let requests = family::FAMILIES.iter().chain(failures::FAMILIES).chain(protection::FAMILIES);
+    let requests =
+        family::FAMILIES.iter().chain(failures::FAMILIES).chain(protection::FAMILIES).chain(queue::FAMILIES);
     let access = access::FAMILIES.iter().chain(tls::FAMILIES).chain(peers::FAMILIES);
     let mesh = gossip::FAMILIES.iter().chain(store::FAMILIES);
     requests.chain(access).chain(mesh).chain(control::FAMILIES).chain(spans::FAMILIES).copied()

@@ -112,6 +112,17 @@ pub struct AttemptSpan<'a> {
     pub denied: Option<RetryDenied>,
 }
 
+/// Span of the time in which a request waited for a slot or a first instance.
+#[derive(Clone, Copy, Debug)]
+pub struct QueueSpan<'a> {
+    /// Data of the request.
+    pub request: RequestInfo<'a>,
+    /// The span of this wait.
+    pub span_id: SpanId,
+    /// From the start of the wait to its end.
+    pub times: SpanTimes,
+}
+
 impl ServerSpan<'_> {
     /// Whether the request is a server error according to the semantic conventions.
     pub fn has_failed(&self) -> bool {
@@ -221,6 +232,27 @@ impl AttemptSpan<'_> {
             message.text("outrigger.retry.denied", denied.as_str());
         }
         write_error(message, self.error_type());
+    }
+}
+
+impl QueueSpan<'_> {
+    pub(super) fn write(&self, message: &mut SpanMessage) {
+        let RequestInfo { context, trace_state, direction, service, .. } = self.request;
+        message.clear();
+        message.span = Span {
+            trace_id: message.copy(context.trace_id.bytes()),
+            span_id: message.copy(self.span_id.bytes()),
+            trace_state: message.copy(trace_state.as_bytes()),
+            parent_span_id: message.copy(context.span_id.bytes()),
+            kind: SpanKind::Internal.into(),
+            start_time_unix_nano: self.times.start,
+            end_time_unix_nano: self.times.end,
+            flags: LOCAL_PARENT | u32::from(context.flags()),
+            ..Span::default()
+        };
+        message.name("queue");
+        message.text("outrigger.direction", direction.as_str());
+        message.text("outrigger.service", service);
     }
 }
 

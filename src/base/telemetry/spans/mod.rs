@@ -13,7 +13,7 @@ use std::time::Duration;
 
 pub use self::{
     collector::{CollectorParams, CollectorUrl, OtlpProtocol},
-    conventions::{AttemptSpan, CallKind, RequestInfo, ServerSpan, SpanTimes, is_abort},
+    conventions::{AttemptSpan, CallKind, QueueSpan, RequestInfo, ServerSpan, SpanTimes, is_abort},
     encode::{EncodedSpan, SpanSource, encode_request},
     queue::{SpanQueue, SpanReceiver, SpanWriter, span_queue},
 };

@@ -9,7 +9,7 @@ use std::sync::{
 use tokio::sync::{Notify, mpsc};
 
 use super::{
-    AttemptSpan, BatchParams, ServerSpan,
+    AttemptSpan, BatchParams, QueueSpan, ServerSpan,
     encode::{EncodedSpan, SpanMessage},
 };
 
@@ -121,6 +121,12 @@ impl SpanWriter {
 
     /// Records an attempt to send a request to an endpoint. Never blocks.
     pub fn record_attempt(&mut self, span: &AttemptSpan<'_>) {
+        span.write(&mut self.message);
+        self.push();
+    }
+
+    /// Records a wait for a slot or a first instance. Never blocks.
+    pub fn record_wait(&mut self, span: &QueueSpan<'_>) {
         span.write(&mut self.message);
         self.push();
     }

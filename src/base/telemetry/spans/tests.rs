@@ -105,6 +105,18 @@ fn has(span: &otlp::Span, attribute: &str) -> bool {
 }
 
 #[test]
+fn a_wait_is_a_span_of_its_own_below_the_request() {
+    let position = position();
+    let AttemptSpan { request, span_id, times, .. } = attempted(exchange(&position));
+    let (spans, _) = read(|writer| writer.record_wait(&QueueSpan { request, span_id, times }));
+    let [wait] = &spans[..] else { panic!("{spans:?}") };
+    assert_eq!((wait.name.as_str(), wait.kind()), ("queue", SpanKind::Internal));
+    assert_eq!(wait.parent_span_id, position.span_id.bytes());
+    assert_eq!((wait.start_time_unix_nano, wait.end_time_unix_nano), (2_000, 3_000));
+    assert_eq!(attributes(&wait.attributes), ["outrigger.direction=outbound", "outrigger.service=api"]);
+}
+
+#[test]
 fn a_request_and_its_attempt_are_read_as_they_were_written() {
     let position = position();
     let (spans, message) = read(|writer| {

@@ -140,6 +140,7 @@ pub(super) async fn reply_tls_required(worker: &Worker, mut stream: TcpStream, p
         bytes_out: sent,
         duration,
         time_to_first_byte: None,
+        queued: None,
         upstream: None,
         overhead: None,
         attempts: 0,

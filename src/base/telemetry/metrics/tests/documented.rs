@@ -146,6 +146,8 @@ fn resolve_others(registry: &Arc<Registry>) {
     drop(ReplicaMetrics::resolve(registry));
     SharedMetrics::resolve(registry).set_records(1, 1, 1);
     drop(SpanMetrics::resolve(registry));
+    drop(SlotMetrics::resolve(registry));
+    drop(ClusterMetrics::resolve(registry, "shop").resolve_queue("shop"));
     drop(StoreMetrics::resolve(registry));
     drop(TcpMetrics::resolve(registry, Direction::Outbound, "db"));
     TlsMetrics::resolve(registry, Direction::Inbound, &["expired"])

@@ -104,6 +104,9 @@ impl RequestRecord {
         if let Some(permit) = &self.service_permit {
             let result = failure.map_or(RequestResult::Served, |failure| self.result(failure));
             permit.service().count(result);
+            if failure.is_none() && self.queued.total().is_some() {
+                permit.service().count_work_after_wait(self.queued.subtract_from(now.since(self.started)));
+            }
             if self.service.as_deref() == Some(observed::OUTSIDE) {
                 self.count_by_address(result);
             }
@@ -216,6 +219,10 @@ impl RequestRecord {
             is_denied: self.reported.unwrap_or(self.flag) == Flag::Denied,
             is_mutual,
             latency: Some(latency),
+            queued: self.queued.total(),
+            // What another sidecar rejects has taken no work.
+            work: (self.head_received_at.is_some() && self.reported.is_none())
+                .then(|| self.queued.subtract_from(latency)),
         };
         worker.journal.count(&sample, now);
         if kept.is_none() && !worker.journal.is_tapped(now) {
@@ -240,6 +247,7 @@ impl RequestRecord {
             response_id: trail.response_id.as_deref().unwrap_or_default(),
         };
         let last = self.endpoint.as_ref().map(|endpoint| trail.current(endpoint));
+        let dequeued = self.queued.periods().last().map_or(self.started, |(_, ended)| *ended);
         let entry = Entry {
             texts: texts.pack(),
             direction: call.direction,
@@ -257,7 +265,8 @@ impl RequestRecord {
             not_retried: trail.not_retried,
             is_mutual,
             started: self.started,
-            sent: self.request_sent_at.unwrap_or(self.started).max(trail.started),
+            queued: self.queued.total().unwrap_or_default(),
+            sent: self.request_sent_at.unwrap_or(self.started).max(trail.started).max(dequeued),
             answered: self.head_sent_at.unwrap_or(now),
             ended: now,
             transfer: None,

@@ -6,6 +6,7 @@ mod field_copy;
 pub(crate) mod forwarded;
 mod journal;
 pub(crate) mod permit;
+mod queued;
 mod spans;
 
 use std::{borrow::Cow, rc::Rc, sync::Arc, time::Duration};
@@ -15,7 +16,9 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version, header, req
 use http_body::Frame;
 
 pub(super) use self::decision_log::Choice;
-use self::{forwarded::ClientOrigin, journal::Trail, permit::AuthorizedRequest, spans::Spans};
+use self::{
+    forwarded::ClientOrigin, journal::Trail, permit::AuthorizedRequest, queued::Queued, spans::Spans,
+};
 use crate::{
     context::{Downstream, pressure::Admitted},
     message::{
@@ -97,7 +100,10 @@ pub(crate) struct RequestRecord {
     pub(super) finished: bool,
     /// Whether the attempt has failed after the head of its response.
     pub(super) has_broken_off: bool,
+    /// Whether this sidecar has declined it, so that nothing is written.
+    is_muted: bool,
     attempts: u32,
+    queued: Queued,
     pub(super) trail: Trail,
     pub(super) sent_bytes: u64,
     /// Bytes from the client in the tunnel that the request became.
@@ -158,7 +164,9 @@ impl RequestRecord {
             is_store_full: false,
             finished: false,
             has_broken_off: false,
+            is_muted: false,
             attempts: 0,
+            queued: Queued::default(),
             trail: Trail::default(),
             sent_bytes: 0,
             tunnelled_bytes: 0,
@@ -251,6 +259,19 @@ impl RequestRecord {
         self.route = Some(Arc::clone(route));
         self.service = service.cloned();
         decision_log::route_chosen(self, self.service.as_deref().unwrap_or_default());
+    }
+
+    /// Records that the request has waited for a slot or a first instance. That time is neither overhead nor work.
+    #[allow(dead_code, reason = "the queue calls it")]
+    pub(crate) fn add_wait(&mut self, began: Mono, ended: Mono) {
+        self.queued.add(began, ended);
+    }
+
+    /// Records that this sidecar has declined the request (ADR 0085). Dropping the record then writes nothing, because the
+    /// request is recorded where it runs.
+    #[allow(dead_code, reason = "the queue calls it")]
+    pub(crate) fn mute(&mut self) {
+        self.is_muted = true;
     }
 
     /// Records that an attempt at `endpoint` starts `now`. Returns the trace context for it.
@@ -383,6 +404,21 @@ impl RequestRecord {
         unchecked.rsplit('@').next().unwrap_or_default().as_bytes()
     }
 
+    #[inline]
+    fn count(&self, metrics: &InFlight, outcome: &RequestOutcome<'_>, failure: Option<Failure>) {
+        metrics.observe(outcome);
+        self.count_for_canary(outcome);
+        if let Some(watched) = metrics.watched().filter(|_| self.has_hidden_failure()) {
+            watched.record_server_fault();
+        }
+        if self.grpc {
+            metrics.record_grpc_call(self.grpc_status);
+        }
+        if let Some(Failure { hop, reason }) = failure {
+            metrics.record_failure(hop, reason);
+        }
+    }
+
     fn count_for_canary(&self, outcome: &RequestOutcome<'_>) {
         let Some(counters) = self.canary.as_ref().and_then(|(requests, version)| version.counters(requests))
         else {
@@ -403,15 +439,22 @@ impl RequestRecord {
         self.has_broken_off && !self.has_grpc_fault()
     }
 
+    fn upstream_time(&self) -> Option<Duration> {
+        Some(self.head_received_at?.since(self.request_sent_at?))
+    }
+
     fn overhead(&self) -> Option<Duration> {
         let (request_sent, head_received, head_sent) =
             (self.request_sent_at?, self.head_received_at?, self.head_sent_at?);
-        Some(request_sent.since(self.started) + head_sent.since(head_received))
+        Some(self.queued.subtract_from(request_sent.since(self.started) + head_sent.since(head_received)))
     }
 }
 
 impl Drop for RequestRecord {
     fn drop(&mut self) {
+        if self.is_muted {
+            return;
+        }
         if !self.finished {
             self.flag = Flag::DownstreamClosed;
         }
@@ -419,7 +462,7 @@ impl Drop for RequestRecord {
         let duration = now.since(self.started);
         let received_bytes = self.upload.as_ref().map_or(0, |upload| upload.bytes()) + self.tunnelled_bytes;
         if let (Some(slot), Some(head_received)) = (&self.admitted.slot, self.head_received_at) {
-            slot.observe(head_received.since(self.started), now);
+            slot.observe(self.queued.subtract_from(head_received.since(self.started)), now);
         }
         let worker = &self.downstream.worker;
         let failure = self.failure();
@@ -442,17 +485,7 @@ impl Drop for RequestRecord {
                     .as_ref()
                     .and_then(|spans| Some((spans.sampled_trace_id()?, worker.wall_at(now)))),
             };
-            metrics.observe(&outcome);
-            self.count_for_canary(&outcome);
-            if let Some(watched) = metrics.watched().filter(|_| self.has_hidden_failure()) {
-                watched.record_server_fault();
-            }
-            if self.grpc {
-                metrics.record_grpc_call(self.grpc_status);
-            }
-            if let Some(Failure { hop, reason }) = failure {
-                metrics.record_failure(hop, reason);
-            }
+            self.count(metrics, &outcome, failure);
         }
         if let Some(spans) = &self.spans {
             spans.report(self, now, failure);
@@ -478,10 +511,8 @@ impl Drop for RequestRecord {
             bytes_out: self.sent_bytes,
             duration,
             time_to_first_byte: ttfb,
-            upstream: self
-                .request_sent_at
-                .zip(self.head_received_at)
-                .map(|(request_sent, head_received)| head_received.since(request_sent)),
+            queued: self.queued.total(),
+            upstream: self.upstream_time(),
             overhead: self.overhead(),
             attempts: self.attempts,
             protocol: self.version,

@@ -20,7 +20,7 @@ use outrigger_telemetry::{
     Propagation,
     access_log::Failure,
     metrics::RetryReason,
-    spans::{AttemptSpan, CallKind, RequestInfo, ServerSpan, SpanTimes, is_abort},
+    spans::{AttemptSpan, CallKind, QueueSpan, RequestInfo, ServerSpan, SpanTimes, is_abort},
     trace::{self, NextHop, SpanContext, SpanId, TraceId, TraceParams},
 };
 use outrigger_types::{GrpcStatus, Hop, Mono, RetryDenied};
@@ -260,6 +260,10 @@ impl Spans {
         }
         let writer = &mut *worker.spans.borrow_mut();
         writer.record_request(&served);
+        for (began, ended) in record.queued.periods() {
+            let span_id = SpanId::random(&mut worker.rng.borrow_mut());
+            writer.record_wait(&QueueSpan { request: exchange, span_id, times: times(*began, *ended) });
+        }
         let sent = self.sent.as_ref().map_or(exchange, |(scheme, host, target)| RequestInfo {
             scheme: scheme.as_str(),
             host: host.as_bytes(),
