@@ -34,8 +34,11 @@ service: # The application that runs beside this sidecar. A plain proxy, which h
     mode: enforce # `enforce` denies calls to other hosts. `audit` allows them, and reports them in the status and the access log
     # Up to 500 names, patterns, addresses or networks, each with or without a port; example
     hosts: [api.example.com, "*.example.org", "db.example.com:5432", 10.8.0.0/16]
-  concurrency: # A limit for concurrent requests to the application. The sidecar learns the limit from the application's latency
-    # `observe` only reports the limit in metrics. `enforce` replies 503 above the limit. With `enforce`, the header
+  concurrency: # Limits for concurrent requests to the application: a fixed one, and one that is learned from its latency
+    # The most requests, or TCP connections, that this instance gets at once from all callers. Further ones wait for the first
+    # instance that has room. It holds in every `mode`, and the shared policy of the service overrides it. 0 means no limit
+    limit: 0
+    # `observe` only reports the learned limit in metrics. `enforce` replies 503 above it. With `enforce`, the header
     # `x-outrigger-priority` decides when a request is rejected: at 75 % of the limit for `sheddable`, at 100 % for `critical`,
     # and at 90 % for all other requests
     mode: observe
@@ -186,7 +189,7 @@ defaults:
   slow_start: 0s # See `services.NAME.slow_start`
   zones: { mode: none } # See `services.NAME.zones`
   limits: { max_requests: 100000 } # See `services.NAME.limits`
-  panic_threshold: 50 # See `services.NAME.panic_threshold`
+  panic_threshold: auto # See `services.NAME.panic_threshold`
   subset_fallback: none # See `services.NAME.subset_fallback`
 
 # Routes decide where outbound requests go; there are none by default. A request that matches no route gets 404, unless
@@ -300,6 +303,9 @@ routes:
     # Sends all requests of one user to the same item of `split`. The value says what identifies a user, with the same keys as
     # `services.NAME.load_balancer.hash_on`. Default: a random choice for each request
     sticky: { header: x-user }
+    # With `true`, the other items of `split` with a weight take a request if the chosen item has no available endpoint, or if
+    # none of its endpoints has processed the request
+    failover: false
     rewrite: { path: /v2/checkout }
 
   - name: moved
@@ -432,10 +438,15 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
     # others. The defaults of `health_check` are then `interval: 1s`, `timeout: 900ms`, `healthy_threshold: 1` and
     # `unhealthy_threshold: 2`
     only_healthy: false
-    # If less than this percentage of the endpoints is healthy, the sidecar uses all endpoints, including the unhealthy ones.
-    # Circuit breakers leave at least this percentage of the endpoints available, and never block the last endpoint. With 0,
-    # circuit breakers and health checks can block all endpoints, so that a service with one endpoint fails fast
-    panic_threshold: 50
+    # With `auto`, an endpoint that fails its health check gets no requests while another one passes, and circuit breakers leave
+    # half of the endpoints available. With a percentage, the sidecar uses all endpoints as soon as a smaller share is healthy,
+    # and circuit breakers leave that share. With 0, circuit breakers and health checks can block all endpoints, so that a
+    # service with one endpoint fails fast
+    panic_threshold: auto
+    # How long a request or a TCP connection waits while the service has no instance. With `0s`, it fails at once
+    wait_for_instance: 0s
+    # concurrency: # Only for the shared policy of a service. It has no effect in the file of a caller. Default: none
+    #   limit: 4 # Required. Overrides `service.concurrency.limit` at the instances of the service; example
     zones: # Distribution of requests over the zones of the endpoints, see `tags`. Default: `defaults.zones`
       # `none` ignores zones. `local` keeps requests in the sidecar's zone while at least 5/7 of the endpoints there are healthy.
       # With fewer, the requests that exceed the capacity of the zone go to other zones. `aware` keeps as many requests in the
@@ -495,10 +506,10 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
 
   postgres:
     endpoints: [10.0.0.11:5432, 10.0.0.12:5432]
-    # Connections from `listeners.tcp` are forwarded as a byte stream. `least_request` counts open connections.
+    # Connections from `listeners.tcp` are forwarded as a byte stream. The load balancer counts open connections.
     # `limits.max_connections` is per endpoint for the whole sidecar; more connections are closed immediately.
     protocol: tcp
-    load_balancer: { policy: least_request, full_scan: false } # The default of TCP services
+    load_balancer: { policy: least_request, full_scan: false } # example
     # With `v1` or `v2`, the sidecar sends the client's address in a PROXY header. The default of `protocol` is then `tcp`
     send_proxy_protocol: none
     health_check: { tcp: true }

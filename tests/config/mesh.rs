@@ -204,7 +204,7 @@ services:
     );
     let cluster = |name: &str| bundle.directory.clusters.iter().find(|one| &*one.name == name).unwrap();
     assert_eq!(cluster("api").connect_timeout, std::time::Duration::from_secs(2));
-    assert_eq!(cluster("postgres").balance, BalanceParams::LeastRequest { full_scan: false });
+    assert_eq!(cluster("postgres").balance, BalanceParams::PeakEwma);
     assert_eq!(Diff::between(&bundle, &round_trip(&bundle)), Diff::default());
     // An empty section for the service makes no difference.
     let explicit = valid(&with_mesh("routes: [{ service: api }]\nservices: { api: {} }"));

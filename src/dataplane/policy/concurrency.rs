@@ -20,11 +20,13 @@ const WARM_UP_WINDOWS: u32 = 10;
 /// Settings of the concurrency limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConcurrencyParams {
-    /// Whether the limit is enforced.
+    /// The most requests or connections that the application gets at once, in every `mode`; further ones wait. Never zero.
+    pub limit: Option<u32>,
+    /// Whether the learned limit is enforced.
     pub mode: ConcurrencyMode,
-    /// Minimum limit.
+    /// Minimum of the learned limit.
     pub min: u32,
-    /// Maximum limit.
+    /// Maximum of the learned limit.
     pub max: u32,
 }
 
@@ -115,7 +117,8 @@ pub fn admits(limit: u32, in_flight: u32, priority: Priority) -> bool {
 mod tests {
     use super::*;
 
-    const PARAMS: ConcurrencyParams = ConcurrencyParams { mode: ConcurrencyMode::Enforce, min: 5, max: 1000 };
+    const PARAMS: ConcurrencyParams =
+        ConcurrencyParams { limit: None, mode: ConcurrencyMode::Enforce, min: 5, max: 1000 };
 
     /// An application that processes this many requests at once and queues the others.
     struct Application {

@@ -22,6 +22,8 @@ pub struct TrafficParams {
     /// The part of a request that selects the service in a weighted split; `None`, or a request without it, selects at
     /// random.
     pub sticky: Option<HashOn>,
+    /// Whether the other targets of a split take the requests that one of them cannot.
+    pub failover: bool,
     /// Maximum body size of a request in bytes; zero is unlimited.
     pub max_request_bytes: u64,
     /// Idempotency settings; `None` forwards `Idempotency-Key` unchanged.

@@ -107,8 +107,7 @@ impl Cluster {
         None
     }
 
-    /// Picks any endpoint of `selection` that is not in `tried`, available or not. Returns `None` if there is none, and
-    /// always with `panic_threshold: 0`, where requests are rejected instead. With `only_healthy` it is a healthy one.
+    /// Picks one of [`Self::last_resorts`] at random.
     #[must_use]
     pub fn admit_any(
         &self,
@@ -117,18 +116,28 @@ impl Cluster {
         now: Mono,
         rng: &mut fastrand::Rng,
     ) -> Option<(usize, Admission)> {
-        let total = self.endpoints.len();
-        if total == 0 || self.params.panic_threshold_percent == 0 {
-            return None;
-        }
-        let selection = self.selection(selection);
-        let start = rng.usize(0..total);
-        let is_match = |index: &usize| {
-            let endpoint = &self.endpoints[*index];
-            !tried.contains(index) && selection.contains(endpoint) && self.permits(endpoint)
-        };
-        let index = (start..total).chain(0..start).find(is_match)?;
+        let candidates = self.last_resorts(selection, tried);
+        let count = candidates.clone().count();
+        // Their health may change between the two passes.
+        let index = candidates.take(rng.usize(1..=count.max(1))).last()?;
         Some((index, self.endpoints[index].force_admit(now)))
+    }
+
+    /// The endpoints of `selection` for a request that finds no available one outside of `tried`: those that pass their
+    /// health checks, or else all others. There are none with `panic_threshold: 0`, where requests are rejected instead.
+    /// With `only_healthy` they are healthy.
+    pub fn last_resorts(
+        &self,
+        selection: SelectionId,
+        tried: &[usize],
+    ) -> impl Iterator<Item = usize> + Clone {
+        let selection = self.selection(selection);
+        let untried = self.endpoints.iter().enumerate().filter(move |(index, endpoint)| {
+            self.params.has_last_resort() && !tried.contains(index) && selection.contains(endpoint)
+        });
+        let takes_failing =
+            !self.params.only_healthy && !untried.clone().any(|(_, one)| one.live.is_healthy());
+        untried.filter(move |(_, one)| takes_failing || one.live.is_healthy()).map(|(index, _)| index)
     }
 
     /// Whether `endpoint` may be used as the last resort.
@@ -274,10 +283,10 @@ impl Cluster {
     }
 
     /// How many more circuits may open while `healthy` endpoints are left, without going below the panic threshold.
-    /// With the default of 50 %, the only endpoint is never excluded, nor more than half of several. Unreachable
+    /// With 50 %, which also holds without one, the only endpoint is never excluded, nor more than half of several. Unreachable
     /// endpoints cannot serve a request and are not counted.
     fn openable_circuits(&self, healthy: usize) -> u32 {
-        let threshold = usize::from(self.params.panic_threshold_percent);
+        let threshold = usize::from(self.params.kept_by_breakers_percent());
         let reachable = self.endpoints.iter().filter(|endpoint| endpoint.live.is_reachable()).count();
         let needed = (reachable * threshold).div_ceil(100).max(usize::from(threshold > 0));
         u32::try_from(healthy.saturating_sub(needed)).unwrap_or(u32::MAX)

@@ -54,8 +54,10 @@ pub struct ClusterParams {
     /// Slow start of endpoints that are discovered later; zero disables it.
     pub slow_start: Duration,
     /// Panic threshold: with a lower share of healthy endpoints, all are used. Percent, 0 to 100; 0 disables panic
-    /// mode.
-    pub panic_threshold_percent: u8,
+    /// mode. With `None`, all are used only if none passes its health check.
+    pub panic_threshold_percent: Option<u8>,
+    /// How long a request or connection waits while the service has no instance; with zero it fails at once.
+    pub wait_for_instance: Duration,
     /// Division of the traffic among the zones of the endpoints.
     pub zones: ZoneParams,
     /// Fallback for routes whose tags match no endpoint.
@@ -68,6 +70,16 @@ impl ClusterParams {
     /// The name under which its instances are members of the mesh, and which their certificates have.
     pub fn member_service(&self) -> &Arc<str> {
         self.instances_of.as_ref().unwrap_or(&self.name)
+    }
+
+    /// Whether an excluded endpoint is tried if no other one is left.
+    pub fn has_last_resort(&self) -> bool {
+        self.panic_threshold_percent != Some(0)
+    }
+
+    /// The share of the reachable endpoints that circuit breakers must leave in use, in percent.
+    pub fn kept_by_breakers_percent(&self) -> u8 {
+        self.panic_threshold_percent.unwrap_or(50)
     }
 }
 
@@ -226,7 +238,7 @@ pub struct HealthCheckParams {
     pub kind: HealthCheckKind,
     /// The port that is asked on the machine of the endpoint; `None` asks the endpoint itself.
     pub port: Option<u16>,
-    /// Time between checks of one endpoint, with a jitter of ±10 %. The first checks are spread over one interval.
+    /// Time between checks of one endpoint, with a jitter of ±10 %.
     pub interval: Duration,
     /// Timeout of one check, including the connection.
     pub timeout: Duration,

@@ -137,6 +137,7 @@ impl Passthrough {
                     metrics: Arc::clone(&self.http),
                 }],
                 total_weight: 1,
+                failover: false,
                 rewrite: Rewrite::default(),
             }),
             timeout: None,

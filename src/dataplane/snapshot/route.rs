@@ -72,6 +72,8 @@ pub struct Forward {
     pub destinations: Vec<Destination>,
     /// Sum of the weights; above zero.
     pub total_weight: u32,
+    /// Whether the other targets with a weight take the requests that one of them cannot.
+    pub failover: bool,
     /// Rewrites of path and host.
     pub rewrite: Rewrite,
 }

@@ -203,7 +203,12 @@ impl Selection {
             }
         });
         let states: Vec<GroupState<'_>> = states.collect();
-        let panic_threshold = if params.only_healthy { 0 } else { params.panic_threshold_percent };
+        let panic_threshold = match params.panic_threshold_percent {
+            _ if params.only_healthy => 0,
+            Some(percent) => percent,
+            None if self.endpoints().any(|one| one.live.is_healthy()) => 0,
+            None => 100,
+        };
         let LoadSplit { shares, panic } =
             locality::split_load(&states, &params.zones, local_zone, panic_threshold);
         self.groups.iter().zip(shares).for_each(|(group, share)| group.share.store(share, Relaxed));

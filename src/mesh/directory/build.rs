@@ -360,6 +360,7 @@ impl Builder<'_> {
                 destinations.shrink_to_fit();
                 RouteAction::Forward(Forward {
                     total_weight: shares.iter().map(|share| share.weight).sum(),
+                    failover: params.traffic.failover,
                     shares,
                     destinations,
                     rewrite: rewrite.clone(),
@@ -391,7 +392,16 @@ impl Builder<'_> {
         clusters: &[Arc<Cluster>],
         timeout_at: impl Fn(&CallParams) -> Option<Duration>,
     ) -> Traffic {
-        let TrafficParams { limits, fault, mirrors, cors, sticky, max_request_bytes, idempotency } = params;
+        let TrafficParams {
+            limits,
+            fault,
+            mirrors,
+            cors,
+            sticky,
+            failover: _,
+            max_request_bytes,
+            idempotency,
+        } = params;
         let registry = self.registry;
         let limits = limits.iter().map(|limit| self.limiter(side, limit, registry)).collect();
         let fault = fault.as_ref().map(|params| Fault {
@@ -471,6 +481,7 @@ impl Builder<'_> {
                     fallback: None,
                 }],
                 total_weight: 1,
+                failover: false,
                 rewrite: Rewrite::default(),
             }),
             timeout: local.timeout,

@@ -110,7 +110,7 @@ pub struct LocalServiceParams {
     pub health_check: Option<HealthCheckParams>,
     /// Rate limits and other traffic tools of inbound requests. Sticky splits and mirroring are not supported here.
     pub traffic: TrafficParams,
-    /// Adaptive concurrency limit of the application.
+    /// The fixed and the learned concurrency limit of the application.
     pub concurrency: ConcurrencyParams,
     /// The hosts outside the mesh that the application may call; `None` allows all.
     pub egress: Option<EgressParams>,
@@ -207,7 +207,8 @@ impl LocalServiceParams {
             outlier_detection: None,
             slow_start: Duration::ZERO,
             // An application with a failing check may still respond. Clients that have another endpoint use that one.
-            panic_threshold_percent: 50,
+            panic_threshold_percent: None,
+            wait_for_instance: Duration::ZERO,
             zones: ZoneParams::None,
             subset_fallback: SubsetFallback::None,
             affinity: None,

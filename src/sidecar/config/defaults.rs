@@ -135,7 +135,7 @@ pub(super) const OVERLOAD: OverloadParams = OverloadParams {
 };
 /// The limit is learned and reported, but not enforced by default.
 pub(super) const CONCURRENCY: ConcurrencyParams =
-    ConcurrencyParams { mode: ConcurrencyMode::Observe, min: 20, max: 1000 };
+    ConcurrencyParams { limit: None, mode: ConcurrencyMode::Observe, min: 20, max: 1000 };
 /// Responses to requests that must not run twice are usually small. A client that times out sends the request again.
 pub(super) const IDEMPOTENCY: IdempotencyParams = IdempotencyParams {
     ttl: Duration::from_secs(3600),
@@ -184,7 +184,6 @@ pub(super) const SUCCESS_RATE: SuccessRateParams =
     SuccessRateParams { minimum_hosts: 5, request_volume: 100, stdev_factor: 1900 };
 pub(super) const FAILURE_PERCENTAGE: FailurePercentageParams =
     FailurePercentageParams { threshold: 85, minimum_hosts: 5, request_volume: 50 };
-pub(super) const PANIC_THRESHOLD_PERCENT: u8 = 50;
 /// Minimum for short TTLs; same rate as in Envoy.
 pub(super) const DNS_REFRESH: Duration = Duration::from_secs(5);
 /// Minimum for zone-aware routing in Envoy.
@@ -236,7 +235,7 @@ pub(super) struct Inherited {
     pub(super) slow_start: Duration,
     pub(super) zones: ZoneParams,
     pub(super) limits: Limits,
-    pub(super) panic_threshold_percent: u8,
+    pub(super) panic_threshold_percent: Option<u8>,
     pub(super) subset_fallback: SubsetFallback,
     pub(super) tls: UpstreamTlsParams,
 }
@@ -268,7 +267,7 @@ impl Inherited {
             slow_start: Duration::ZERO,
             zones: ZoneParams::None,
             limits: LIMITS,
-            panic_threshold_percent: PANIC_THRESHOLD_PERCENT,
+            panic_threshold_percent: None,
             subset_fallback: SubsetFallback::None,
             tls: UpstreamTlsParams::Disabled,
         }

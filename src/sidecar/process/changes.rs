@@ -210,7 +210,7 @@ impl Topic {
             (
                 _,
                 "match" | "service" | "split" | "rewrite" | "redirect" | "direct_response" | "fault"
-                | "route_by_name",
+                | "failover" | "route_by_name",
             ) => Self::Route,
             (
                 _,
@@ -222,6 +222,7 @@ impl Topic {
                 | "send_proxy_protocol"
                 | "subset"
                 | "subset_fallback"
+                | "wait_for_instance"
                 | "tags"
                 | "address",
             ) => Self::Endpoints,

@@ -252,10 +252,7 @@ impl<'a> DryRun<'a> {
         };
         let eligible = selection.endpoints().filter(|endpoint| endpoint.eligible(now));
         let (preferred, others): (Vec<_>, Vec<_>) = eligible.partition(|endpoint| has_share(endpoint));
-        let any = selection
-            .endpoints()
-            .filter(|one| cluster.params.panic_threshold_percent > 0 && cluster.permits(one))
-            .collect();
+        let any = cluster.last_resorts(id, &[]).map(|index| &cluster.endpoints[index]).collect();
         [preferred, others].into_iter().find(|found| !found.is_empty()).unwrap_or(any)
     }
 

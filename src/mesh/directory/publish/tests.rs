@@ -40,7 +40,7 @@ fn params(clusters: Vec<ClusterParams>) -> DirectoryParams {
             idle_timeout: second,
             health_check: None,
             traffic: TrafficParams::default(),
-            concurrency: ConcurrencyParams { mode: ConcurrencyMode::Off, min: 1, max: 1 },
+            concurrency: ConcurrencyParams { limit: None, mode: ConcurrencyMode::Off, min: 1, max: 1 },
             egress: None,
         },
         intentions: Intentions::Absent(authz::Action::Allow),

@@ -82,6 +82,13 @@ pub fn policies(bundle: &Config, view: &SharedView) -> PolicyList {
         let name = list.policy.as_ref().unwrap_or(&bundle.directory.local.name);
         services.entry(&**name).or_insert(Value::Null)["egress"] = effective(bundle, "/service/egress");
     }
+    let local = &bundle.directory.local;
+    let is_shared =
+        view.applied(RecordKind::Policy, &local.name).is_some_and(|one| one.record.has_concurrency());
+    if is_shared || local.concurrency.limit.is_some() {
+        services.entry(&*local.name).or_insert(Value::Null)["concurrency"]["limit"] =
+            local.concurrency.limit.unwrap_or(0).into();
+    }
     let default =
         view.applied(RecordKind::Policy, config::ALL_SERVICES).map(|SharedRecord { record, .. }| {
             let written = record.to_json().unwrap_or_default();

@@ -20,9 +20,17 @@ pub(super) fn cancelled(config: &Config) -> Cancelled {
     }
     if local.protocol == Protocol::Tcp {
         keys.add(
-            &REQUEST_KEYS,
+            &[
+                "timeout",
+                "max_request_size",
+                "rate_limit",
+                "idempotency",
+                "concurrency.mode",
+                "concurrency.min",
+                "concurrency.max",
+            ],
             "has no effect with `protocol: tcp`",
-            "remove this key, which is for requests; `listeners.max_connections` limits the connections",
+            "remove this key, which is for requests; `service.concurrency.limit` limits the connections",
         );
     }
     if local.all_ports && !config.listeners.transparent {
@@ -36,7 +44,7 @@ pub(super) fn cancelled(config: &Config) -> Cancelled {
         keys.add(
             &["concurrency.min", "concurrency.max"],
             "has no effect with `mode: off`",
-            "set `mode: enforce`, or remove this key",
+            "set `mode: enforce`, or remove this key; `concurrency.limit` is a fixed limit that holds in every mode",
         );
     }
     keys

@@ -181,7 +181,7 @@ fn circuit_breaker(service: &ClusterParams, keys: &mut Cancelled) {
         );
     }
     // As in `Cluster::openable_circuits`: this share of the reachable endpoints stays in use, rounded up.
-    let threshold = usize::from(service.panic_threshold_percent);
+    let threshold = usize::from(service.kept_by_breakers_percent());
     let keeps_all = |count: usize| (count * threshold).div_ceil(100) >= count;
     let count = max_endpoints(service);
     if count == Some(1) && threshold > 0 {
@@ -292,7 +292,9 @@ fn panics_at_first_failure(service: &ClusterParams) -> bool {
     }
     let total = u32::try_from(count).unwrap_or(u32::MAX);
     let levels = [PriorityLevel { total, healthy: total.saturating_sub(1) }];
-    in_panic(&levels, service.panic_threshold_percent).any(|panics| panics)
+    service
+        .panic_threshold_percent
+        .map_or(count == 1, |percent| in_panic(&levels, percent).any(|panics| panics))
 }
 
 fn zones(service: &ClusterParams, config: &Config, keys: &mut Cancelled) {

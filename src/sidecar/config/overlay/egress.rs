@@ -1,4 +1,4 @@
-//! `egress` in a shared policy. The other keys of a policy are for the callers of its service; this one is for the sidecars of
+//! `egress` in a shared policy. Most keys of a policy are for the callers of its service; this one is for the sidecars of
 //! the service itself, so it does not go through the tree of the file.
 
 use std::sync::Arc;
@@ -23,7 +23,7 @@ impl Record {
         self.kind == RecordKind::Policy && self.read_lenient(|node| node.get(KEY).is_some()) == Some(true)
     }
 
-    /// Whether this is the policy of one service, and has nothing for its callers.
+    /// Whether this is the policy of one service, and has nothing but that list.
     pub(super) fn is_only_egress(&self) -> bool {
         !self.is_default() && self.has_egress() && self.keys() == [KEY]
     }

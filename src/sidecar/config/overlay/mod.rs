@@ -5,6 +5,7 @@
 mod canary;
 mod change;
 mod compose;
+mod concurrency;
 mod deny_rules;
 mod document;
 mod edit;
@@ -13,6 +14,7 @@ mod index;
 mod known_routes;
 mod merge;
 mod namespaces;
+mod new_keys;
 mod only;
 mod place;
 mod policies;
@@ -396,6 +398,7 @@ impl Base {
         succession.extend_sources(&mut bundle);
         succession.list_related(&mut bundle.directory);
         self.inherit_settings(&succession, (records, &statuses), &mut bundle);
+        concurrency::apply(records, &mut statuses, &mut bundle);
         CombinedConfig { bundle, statuses }
     }
 
@@ -408,7 +411,7 @@ impl Base {
     ) -> bool {
         match candidate.kind {
             RecordKind::Policy if candidate.is_default() => candidate.is_selected,
-            RecordKind::Policy if candidate.is_only_egress => false,
+            RecordKind::Policy if candidate.is_only_for_instances => false,
             RecordKind::Policy | RecordKind::Canary => {
                 let is_called = |name: &str| {
                     self.may_call(name)

@@ -55,7 +55,7 @@ impl<'a> PodNeeds<'a> {
             RecordKind::Intention | RecordKind::Limit => {
                 is_selected && node.get("destination").is_none_or(concerns)
             }
-            RecordKind::Policy if record.is_only_egress() => self.is_near(&record.name),
+            RecordKind::Policy if record.is_only_for_instances() => self.is_near(&record.name),
             RecordKind::Route | RecordKind::Policy => is_selected,
             // They tell which idempotency records belong together.
             RecordKind::Canary => true,

@@ -1,6 +1,6 @@
 //! The keys of a service that a shared policy may set. Address and protocol can only be set in the file.
 
-use super::Record;
+use super::{Record, RecordKind, concurrency, egress};
 use crate::{
     codes,
     report::{Report, error},
@@ -14,6 +14,18 @@ pub const ALL_SERVICES: &str = "*";
 /// Keys of a service that shared policies cannot set: its address, its protocol and the identity for connections.
 const FILE_ONLY_KEYS: [&str; 7] =
     ["endpoints", "dns", "dns_refresh", "instances_of", "protocol", "tls", "send_proxy_protocol"];
+
+/// Keys of a policy that the sidecars of its service apply, not those of the callers.
+pub(super) const INSTANCE_KEYS: [&str; 2] = [egress::KEY, concurrency::KEY];
+
+impl Record {
+    /// Whether this is the policy of one service, and has nothing for its callers.
+    pub(super) fn is_only_for_instances(&self) -> bool {
+        let keys =
+            if self.kind == RecordKind::Policy && !self.is_default() { self.keys() } else { Vec::new() };
+        !keys.is_empty() && keys.iter().all(|key| INSTANCE_KEYS.contains(&key.as_str()))
+    }
+}
 
 /// Returns whether shared policies can set this key of a service.
 pub fn is_policy(key: &str) -> bool {

@@ -5,7 +5,7 @@ use std::{str, sync::Arc};
 use super::{
     Base, Record, RecordKind, RecordStatus, Succession,
     canary::{self, percent, target_service},
-    egress, namespaces, only, policy_keys,
+    concurrency, egress, namespaces, only, policy_keys,
     subject::DESTINATION,
     tree_edit::{ensure_map, text_entry},
 };
@@ -36,7 +36,7 @@ pub(super) struct Candidate {
     /// Whether the record is for this sidecar and affects it.
     pub(super) applies_here: bool,
     /// Whether it is a policy that has nothing for the callers of its service.
-    pub(super) is_only_egress: bool,
+    pub(super) is_only_for_instances: bool,
 }
 
 impl Candidate {
@@ -79,6 +79,7 @@ impl Candidate {
             RecordKind::Policy => {
                 policy_keys::check(record, &node, &mut report);
                 egress::check(record, &node, &mut report);
+                concurrency::check(record, &node, &mut report);
                 record.is_default() || base.may_call(&record.name)
             }
             RecordKind::Canary => {
@@ -115,7 +116,7 @@ impl Candidate {
             offset,
             is_selected,
             applies_here,
-            is_only_egress: record.is_only_egress(),
+            is_only_for_instances: record.is_only_for_instances(),
         })
     }
 
@@ -128,7 +129,8 @@ impl Candidate {
             match self.kind {
                 RecordKind::Intention => entries.retain(|entry| entry.key != DESTINATION),
                 RecordKind::Limit => entries.retain(|entry| entry.key != DESTINATION && entry.key != NAME),
-                RecordKind::Policy => entries.retain(|entry| entry.key != NAME && entry.key != egress::KEY),
+                RecordKind::Policy => entries
+                    .retain(|entry| entry.key != NAME && !policy_keys::INSTANCE_KEYS.contains(&&*entry.key)),
                 RecordKind::Route | RecordKind::Canary => {}
             }
             let is_named = matches!(self.kind, RecordKind::Route | RecordKind::Intention);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{
     load_balancer::{BALANCER, FALLBACKS, ZONE_ROUTING},
     mtls::Mtls,
-    resilience::{BREAKER, LIMITS, OUTLIERS},
+    resilience::{BREAKER, LIMITS, OUTLIERS, PANIC_THRESHOLD},
     retry::{self, RETRY, RETRY_BUDGET},
 };
 use crate::{
@@ -52,7 +52,7 @@ keys! {
         "slow_start" => slow_start: DURATION,
         "zones" => zones: ZONE_ROUTING,
         "limits" => limits: LIMITS,
-        "panic_threshold" => panic_threshold_percent: Count(0..=100),
+        "panic_threshold" => panic_threshold_percent: PANIC_THRESHOLD,
         "subset_fallback" => subset_fallback: Words(&FALLBACKS),
     }
     rest { tls: _ }

@@ -3,12 +3,13 @@
 use serde_json::Value;
 
 use crate::{
-    codec::{Codec, Count, DURATION, LIMIT, OrNone, OrZero, WAIT, Words, is_off},
+    codec::{Codec, Count, DURATION, LIMIT, OrNone, OrZero, Plain, WAIT, Words, is_off},
     codes, defaults,
     fields::Fields,
     keys::{OptionalMapping, all, keys},
     report::{Report, error},
     tree::Node,
+    value,
 };
 use outrigger_policy::{
     breaker::{BreakerParams, ErrorRate, MAX_PROBES, SlowCalls},
@@ -34,6 +35,17 @@ pub(crate) const BREAKER: OrNone<OptionalMapping<BreakerParams>> =
 /// `outlier_detection`, or `none`. Missing values are inherited, or the built-in defaults.
 pub(crate) const OUTLIERS: OrNone<OptionalMapping<OutlierParams>> =
     OrNone(OptionalMapping(&OUTLIER_DETECTION, |inherited| inherited.unwrap_or(defaults::OUTLIER_DETECTION)));
+
+/// `panic_threshold`: a percentage, or `auto`.
+pub(crate) const PANIC_THRESHOLD: Plain<Option<u8>> = Plain {
+    read: |node, report| match value::is_word(node, AUTO, report) {
+        true => Some(None),
+        false => value::number(node, 0..=100, report).map(Some),
+    },
+    show: |percent| percent.map_or_else(|| AUTO.into(), Value::from),
+};
+/// The default of `panic_threshold`.
+pub(crate) const AUTO: &str = "auto";
 
 keys! {
     static CIRCUIT_BREAKER: BreakerParams = "circuit_breaker", "consecutive_errors: 7, open_time: 1s" {

@@ -108,6 +108,9 @@ pub(crate) fn read(root: &Fields<'_>, inherited: &Inherited, report: &mut Report
     routes
 }
 
+/// A flag that is shown only if it is set, because most routes may not have it.
+const SET_FLAG: Plain<bool> = Plain { read: value::flag, show: |flag| flag.then_some(true).into() };
+
 keys! {
     static ROUTE: RouteParams = "route", "match: { path_prefix: / }, service: api" {
         "name" => name: text(|node, report| form::name(node, "route", "/", report)),
@@ -125,6 +128,7 @@ keys! {
         "mirror"; aliases ["mirrors"],
         "cors" in own_traffic.cors: CORS_SECTION,
         "sticky" in own_traffic.sticky: HASH_KEY,
+        "failover" in own_traffic.failover: SET_FLAG; aliases ["fallback"],
         "subset",
         "max_request_size" in own_traffic.max_request_bytes: MAX_REQUEST;
             aliases ["max_request_bytes", "client_max_body_size", "max_body_size"],
@@ -272,12 +276,14 @@ fn put_path(fields: &mut Map<String, Value>, path: Option<&PathRewrite>) {
 fn check_unused(fields: &Fields<'_>, report: &mut Report) {
     let (service, split) = (fields.get("service"), fields.get("split"));
     if service.is_none() && split.is_none() {
-        for key in ["mirror", "sticky", "subset"] {
+        for key in ["mirror", "sticky", "failover", "subset"] {
             fields.reject_key(key, "here", "the route does not forward to a service", report);
         }
     }
     if service.is_some() {
-        fields.reject_key("sticky", "with `service`", "only for `split`", report);
+        for key in ["sticky", "failover"] {
+            fields.reject_key(key, "with `service`", "only for `split`", report);
+        }
     }
     if let (Some(node), Some(_)) = (fields.get("subset"), split) {
         error(codes::CHOICE, node.span, "`subset` has no effect with `split`")

@@ -2,7 +2,7 @@
 
 pub(crate) mod endpoints;
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use serde_json::Value;
 
@@ -11,13 +11,13 @@ use super::{
     health_check::{CHECKS, LOCAL_CHECKS, use_strict_defaults},
     load_balancer::{AFFINITY, BALANCER, FALLBACKS, TAGS, ZONE_ROUTING},
     process::POOL_IDLE_TIMEOUT,
-    resilience::{BREAKER, LIMITS, OUTLIERS},
+    resilience::{BREAKER, LIMITS, OUTLIERS, PANIC_THRESHOLD},
     retry::{self, RETRY, RETRY_BUDGET},
-    traffic::{CONCURRENCY, IDEMPOTENCY_SECTION, MAX_REQUEST, RATE_LIMITS},
+    traffic::{CONCURRENCY, IDEMPOTENCY_SECTION, MAX_REQUEST, POLICY_CONCURRENCY, RATE_LIMITS},
     upstream_tls::{self, UPSTREAM},
 };
 use crate::{
-    codec::{Count, DURATION, FLAG, LIMIT, Plain, WAIT, Words, text},
+    codec::{DURATION, FLAG, LIMIT, Plain, WAIT, Words, text},
     codes,
     defaults::{self, Inherited},
     fields::{Fields, named_entries},
@@ -30,9 +30,7 @@ use crate::{
     value,
 };
 use outrigger_directory::LocalServiceParams;
-use outrigger_policy::{
-    balance::BalanceParams, call::CallParams, egress::EgressParams, traffic::TrafficParams,
-};
+use outrigger_policy::{call::CallParams, egress::EgressParams, traffic::TrafficParams};
 use outrigger_snapshot::{ClusterParams, EndpointSource, Protocol, UpstreamTlsParams};
 use outrigger_types::{ProxyVersion, Tags};
 
@@ -247,6 +245,7 @@ pub(crate) fn default_service(inherited: &Inherited) -> ClusterParams {
         outlier_detection: inherited.outlier_detection,
         slow_start: inherited.slow_start,
         panic_threshold_percent: inherited.panic_threshold_percent,
+        wait_for_instance: Duration::ZERO,
         zones: inherited.zones.clone(),
         subset_fallback: inherited.subset_fallback,
         affinity: None,
@@ -274,7 +273,9 @@ keys! {
         "circuit_breaker" => circuit_breaker: BREAKER,
         "outlier_detection" => outlier_detection: OUTLIERS,
         "slow_start" => slow_start: DURATION,
-        "panic_threshold" => panic_threshold_percent: Count(0..=100); aliases ["healthy_panic_threshold"],
+        "panic_threshold" => panic_threshold_percent: PANIC_THRESHOLD; aliases ["healthy_panic_threshold"],
+        "wait_for_instance" => wait_for_instance: DURATION,
+        "concurrency",
         "zones" => zones: ZONE_ROUTING; aliases ["locality"],
         "subset_fallback" => subset_fallback: Words(&FALLBACKS),
         "session_affinity" => affinity: AFFINITY; aliases ["sticky", "stateful_session"],
@@ -284,10 +285,21 @@ keys! {
         params.calls.own_keys = retry::own_keys(fields);
         retry::check_per_try(fields, &params.calls.retry, params.calls.timeout, report);
         check_protocol(params, fields, report);
+        check_concurrency(fields, report);
     };
 }
 
-/// Reports keys that have no effect with the protocol, and selects the load balancer for it.
+/// `concurrency` is a key of the shared policy of a service, which reaches its instances. The file of a caller does not.
+fn check_concurrency(fields: &Fields<'_>, report: &mut Report) {
+    let Some(node) = fields.get("concurrency") else { return };
+    fields.value("concurrency", &POLICY_CONCURRENCY, defaults::CONCURRENCY, report);
+    warning(codes::NO_EFFECT, node.span, "`concurrency` has no effect under `services`")
+        .label("only the sidecar of an instance can limit its requests")
+        .help("set `service.concurrency.limit` in the file of each instance, or `concurrency.limit` in a shared policy")
+        .add_to(report);
+}
+
+/// Reports keys that have no effect with the protocol.
 fn check_protocol(params: &mut ClusterParams, fields: &Fields<'_>, report: &mut Report) {
     if params.send_proxy.is_some() && fields.get("protocol").is_none() {
         params.protocol = Protocol::Tcp;
@@ -302,10 +314,6 @@ fn check_protocol(params: &mut ClusterParams, fields: &Fields<'_>, report: &mut 
             );
         }
         return;
-    }
-    // The latency of long-lived connections is meaningless for load balancing.
-    if fields.get("load_balancer").is_none() {
-        params.balance = BalanceParams::LeastRequest { full_scan: false };
     }
     fields.reject_key("session_affinity", "on a TCP service", "TCP connections have no cookies", report);
     // Only a warning: one policy reaches the sidecars that send requests to a service, and those that tunnel to it.

@@ -323,7 +323,8 @@ const MODES: [(&str, ConcurrencyMode); 3] = [
 ];
 
 keys! {
-    static CONCURRENCY: ConcurrencyParams = "concurrency", "mode: enforce, max: 500" {
+    static CONCURRENCY: ConcurrencyParams = "concurrency", "limit: 4" {
+        "limit" => limit: FIXED_LIMIT; aliases ["maxconn", "max_concurrency", "workers"],
         "mode" => mode: Words(&MODES); aliases ["enabled"],
         "min" => min: Count(1..=1_000_000); aliases ["min_limit"],
         "max" => max (>= min): Count(1..=1_000_000); aliases ["max_limit"],
@@ -337,6 +338,15 @@ keys! {
             error(codes::OUT_OF_RANGE, fields.span, message).label("the range is empty").add_to(report);
         }
     };
+}
+
+const FIXED_LIMIT: OrZero<Count> = OrZero(Count(0..=1_000_000));
+
+keys! {
+    static POLICY_CONCURRENCY: ConcurrencyParams = "concurrency", "limit: 4" {
+        "limit" => limit: FIXED_LIMIT; needs "4"; aliases ["maxconn", "max_concurrency", "workers", "max"],
+    }
+    rest { .. }
 }
 
 const THRESHOLD: Count = Count(1..=100);

@@ -16,7 +16,7 @@ use crate::{
 use outrigger_policy::authz::{Action, EnforcementMode, Reason};
 use outrigger_rt::clock;
 use outrigger_snapshot::{
-    Cluster, Protocol, SelectionId,
+    Cluster, Endpoint, Protocol, SelectionId,
     listeners::{MtlsMode, TcpListenerParams},
 };
 use outrigger_types::EndpointState;
@@ -119,11 +119,14 @@ pub(crate) fn inbound(local: &Local, caller: Option<&str>, port: Option<u16>) ->
 }
 
 fn to_service(local: &Local, cluster: &Cluster, answer: &mut Answer) {
-    let all: Vec<_> = cluster.selection(SelectionId::ALL).endpoints().collect();
-    let healthy: Vec<_> =
-        all.iter().copied().filter(|one| one.state(clock::now()) == EndpointState::Healthy).collect();
-    let candidates =
-        if healthy.is_empty() && cluster.params.panic_threshold_percent > 0 { all } else { healthy };
+    let is_used = |one: &Endpoint| {
+        one.state(clock::now()) == EndpointState::Healthy || cluster.live.in_panic_at(one.priority)
+    };
+    let mut candidates: Vec<_> =
+        cluster.selection(SelectionId::ALL).endpoints().filter(|one| is_used(one)).collect();
+    if candidates.is_empty() {
+        candidates.extend(cluster.last_resorts(SelectionId::ALL, &[]).map(|index| &cluster.endpoints[index]));
+    }
     let name = &*cluster.params.name;
     service::describe_endpoints(local, cluster, SelectionId::ALL, &candidates, answer);
     if candidates.is_empty() {

@@ -91,7 +91,7 @@ fn misplaced_key(entries: &Entries) -> Option<String> {
         let name = key.strip_prefix(RecordKind::Policy.prefix());
         let name = name.filter(|name| is_of_cluster(name) && !is_port_name(name))?;
         let policy = Record::from_key(key, text.clone().into())?.to_json()?;
-        let key = policy.as_object()?.keys().find(|key| !["egress", "name", "only"].contains(&key.as_str()))?;
+        let key = policy.as_object()?.keys().find(|key| !["egress", "concurrency", "name", "only"].contains(&key.as_str()))?;
         Some(format!(
             "`{key}` for the account `{name}` does not affect the calls to a Service; for these, name the policy \
              `SERVICE.NAMESPACE_PORT`"

@@ -1,6 +1,6 @@
 //! Tables of members and the endpoints that they provide.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, time::Duration};
 
 use super::*;
 use outrigger_identity::{
@@ -46,7 +46,8 @@ pub(crate) fn cluster(name: &str, source: EndpointSource, tls: UpstreamTlsParams
         slow_start: std::time::Duration::ZERO,
         instances_of: None,
         only_healthy: false,
-        panic_threshold_percent: 50,
+        panic_threshold_percent: None,
+        wait_for_instance: Duration::ZERO,
         zones: ZoneParams::None,
         subset_fallback: SubsetFallback::None,
         affinity: None,
