@@ -13,6 +13,7 @@ pub use self::versions::{Version, VersionSplit, Versions};
 use super::{
     Admission, ClusterParams, Endpoint, OnBehalfOf, Selection, SelectionId, SubsetFallback, UpstreamTls,
     cluster_live::{ActiveRequest, ClusterLive},
+    waiting::{QueueLive, Waiting},
 };
 use outrigger_policy::{affinity::SessionId, balance::Candidate as _, ewma::Caution};
 use outrigger_telemetry::metrics::ClusterMetrics;
@@ -65,6 +66,14 @@ impl Cluster {
         let before = self.live.requests.fetch_add(1, Relaxed);
         let guard = ActiveRequest(Arc::clone(&self.live));
         (before < self.params.limits.max_requests).then_some(guard)
+    }
+
+    /// Counts a request or TCP connection as waiting for this service, from `now` until the guard is dropped. Only the sidecar
+    /// that has the request may call it, so that the gauges of all sidecars can be added.
+    #[must_use]
+    pub fn begin_wait(&self, now: Mono) -> Waiting {
+        let create = || QueueLive::new(self.metrics.resolve_queue(&self.params.name));
+        self.live.queue.get_or_init(create).begin_wait(now)
     }
 
     /// Picks an available endpoint of `selection` that is not in `tried`.

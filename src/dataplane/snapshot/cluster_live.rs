@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use super::waiting::QueueLive;
+use super::waiting::{QueueLive, QueueReading};
 use outrigger_policy::{
     latency::Latencies,
     retry::RetryBudget,
@@ -112,6 +112,18 @@ impl ClusterLive {
     /// Counts a request that has ended.
     pub fn count(&self, result: RequestResult) {
         self.results[result as usize].fetch_add(1, Relaxed);
+    }
+
+    /// The waits for a slot or a first instance; `None` if there has never been one.
+    pub fn queue(&self) -> Option<QueueReading> {
+        self.queue.get().map(|queue| queue.read())
+    }
+
+    /// Records that a request which had to wait was then served in `work`.
+    pub fn count_work_after_wait(&self, work: Duration) {
+        if let Some(queue) = self.queue.get() {
+            queue.count_work(work);
+        }
     }
 
     /// Retries in flight.

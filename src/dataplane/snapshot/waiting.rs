@@ -9,7 +9,6 @@ use std::{
     time::Duration,
 };
 
-use super::{Cluster, ClusterLive};
 use outrigger_rt::clock;
 use outrigger_telemetry::metrics::QueueMetrics;
 use outrigger_types::Mono;
@@ -37,7 +36,7 @@ pub struct QueueReading {
 }
 
 /// The counters behind a [`QueueReading`].
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct QueueLive {
     /// `None` if the registry is gone.
     metrics: Option<QueueMetrics>,
@@ -48,51 +47,32 @@ pub(super) struct QueueLive {
     work_micros: AtomicU64,
 }
 
-impl Cluster {
-    /// Counts a request or TCP connection as waiting for this service, from `now` until the guard is dropped. Only the sidecar
-    /// that has the request may call it, so that the gauges of all sidecars can be added.
-    #[must_use]
-    pub fn begin_wait(&self, now: Mono) -> Waiting {
-        self.live.begin_wait(|| self.metrics.resolve_queue(&self.params.name), now)
-    }
-}
-
-impl ClusterLive {
-    /// The waits for this service; `None` if there has never been one.
-    pub fn queue(&self) -> Option<QueueReading> {
-        self.queue.get().map(|queue| QueueReading {
-            waiting: queue.waiting.load(Relaxed),
-            ended: queue.ended.load(Relaxed),
-            wait_micros: queue.wait_micros.load(Relaxed),
-            served: queue.served.load(Relaxed),
-            work_micros: queue.work_micros.load(Relaxed),
-        })
+impl QueueLive {
+    pub(super) fn new(metrics: Option<QueueMetrics>) -> Arc<Self> {
+        Arc::new(Self { metrics, ..Self::default() })
     }
 
-    /// Records that a request which had to wait was then served in `work`.
-    pub fn count_work_after_wait(&self, work: Duration) {
-        if let Some(queue) = self.queue.get() {
-            queue.served.fetch_add(1, Relaxed);
-            queue.work_micros.fetch_add(work.as_micros() as u64, Relaxed);
+    pub(super) fn read(&self) -> QueueReading {
+        QueueReading {
+            waiting: self.waiting.load(Relaxed),
+            ended: self.ended.load(Relaxed),
+            wait_micros: self.wait_micros.load(Relaxed),
+            served: self.served.load(Relaxed),
+            work_micros: self.work_micros.load(Relaxed),
         }
     }
 
-    fn begin_wait(&self, metrics: impl FnOnce() -> Option<QueueMetrics>, now: Mono) -> Waiting {
-        let queue = self.queue.get_or_init(|| {
-            Arc::new(QueueLive {
-                metrics: metrics(),
-                waiting: AtomicU32::new(0),
-                ended: AtomicU32::new(0),
-                wait_micros: AtomicU64::new(0),
-                served: AtomicU32::new(0),
-                work_micros: AtomicU64::new(0),
-            })
-        });
-        queue.waiting.fetch_add(1, Relaxed);
-        if let Some(metrics) = &queue.metrics {
+    pub(super) fn count_work(&self, work: Duration) {
+        self.served.fetch_add(1, Relaxed);
+        self.work_micros.fetch_add(work.as_micros() as u64, Relaxed);
+    }
+
+    pub(super) fn begin_wait(self: &Arc<Self>, now: Mono) -> Waiting {
+        self.waiting.fetch_add(1, Relaxed);
+        if let Some(metrics) = &self.metrics {
             metrics.record_begin();
         }
-        Waiting { queue: Arc::clone(queue), began: now }
+        Waiting { queue: Arc::clone(self), began: now }
     }
 }
 
@@ -116,16 +96,16 @@ mod tests {
     #[test]
     fn a_wait_is_in_the_gauge_while_it_lasts_and_then_in_the_histogram() {
         let registry = Registry::new(100, 1);
-        let (live, metrics) = (ClusterLive::default(), ClusterMetrics::resolve(&registry, "render"));
+        let metrics = ClusterMetrics::resolve(&registry, "render");
         let has = |line: &str| registry.render(Mono::ZERO).contains(line);
-        assert!(live.queue().is_none() && !has("outrigger_queue_"), "a service without waits has no series");
+        assert!(!has("outrigger_queue_"), "a service without waits has no series");
 
-        let [first, _second] =
-            [(); 2].map(|()| live.begin_wait(|| metrics.resolve_queue("render"), clock::now()));
+        let queue = QueueLive::new(metrics.resolve_queue("render"));
+        let [first, _second] = [(); 2].map(|()| queue.begin_wait(clock::now()));
         assert!(has("outrigger_queue_waiting{service=\"render\"} 2\n"));
         drop(first);
         assert!(has("outrigger_queue_waiting{service=\"render\"} 1\n"));
         assert!(has("outrigger_queue_wait_seconds_count{service=\"render\"} 1\n"));
-        assert_eq!(live.queue().map(|queue| (queue.waiting, queue.ended)), Some((1, 1)));
+        assert_eq!((queue.read().waiting, queue.read().ended), (1, 1));
     }
 }
