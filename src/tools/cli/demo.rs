@@ -27,7 +27,9 @@ use outrigger_demo::{self as demo, ApplicationParams, DemoParams, DemoResult, Ne
                   the leader of the store, twice; prints a verdict after about 30 seconds\n  \
                   canary    try a change that one sidecar rejects, promote a second version step by step while the\n            \
                   leader of the store is killed, and roll back a version that fails; prints a verdict\n            \
-                  within a minute\n\n\
+                  within a minute\n  \
+                  queue     send jobs from two callers to three instances with a single worker, first without a\n            \
+                  limit and then with `concurrency.limit`; prints a verdict after about 30 seconds\n\n\
                   Prints the address of the dashboard, the file with the operator token, and commands to try.\n\n\
                   Signals: SIGINT and SIGTERM end the demo; the summary is printed.\n\n\
                   Exit codes: 0 no request failed and the scenario succeeded, 1 requests or the scenario failed, or\n\
@@ -37,7 +39,7 @@ pub(super) struct DemoArgs {
     /// Scenario to run
     #[arg(long, value_enum, default_value_t = ScenarioArg::Failures)]
     scenario: ScenarioArg,
-    /// Run time in seconds, at least 5. Default: until Ctrl-C. For the scenarios `store` and `canary`, this is a timeout
+    /// Run time in seconds, at least 5. Default: until Ctrl-C. For all scenarios but `failures`, this is a timeout
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(5..=86_400))]
     seconds: Option<u32>,
     /// Keep the configurations and logs of the processes; always kept after a failure
@@ -54,6 +56,7 @@ enum ScenarioArg {
     Failures,
     Store,
     Canary,
+    Queue,
 }
 
 /// Run the application of the demo
@@ -80,6 +83,7 @@ pub(super) fn demo(args: &DemoArgs) -> Result<(), Failure> {
             ScenarioArg::Failures => Scenario::Failures,
             ScenarioArg::Store => Scenario::Store,
             ScenarioArg::Canary => Scenario::Canary,
+            ScenarioArg::Queue => Scenario::Queue,
         },
         length: args.seconds.map(|seconds| Duration::from_secs(seconds.into())),
         keep_logs: args.keep_logs,

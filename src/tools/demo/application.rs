@@ -1,5 +1,5 @@
 //! The application of the demo: calls the next service, if there is one, and replies with its name. It can be switched
-//! to failing or slow responses, while its health check always passes. The demo starts it as `outrigger demo-app`.
+//! to failing or slow responses, or to a single worker, while its health check always passes. The demo starts it as `outrigger demo-app`.
 
 use std::{
     convert::Infallible,
@@ -17,9 +17,9 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, h
 use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use tokio::{net::TcpListener, task::JoinSet, time::sleep};
+use tokio::{net::TcpListener, sync::Semaphore, task::JoinSet, time::sleep};
 
-use super::client::{CALLER, DemoConnection, INSTANCE};
+use super::client::{BEHIND, CALLER, DemoConnection, INSTANCE};
 use outrigger_types::text_enum;
 
 /// Printed when the application listens, before its address.
@@ -34,11 +34,20 @@ text_enum! {
         Failing = "/mood/failing",
         /// Responds with a delay.
         Slow = "/mood/slow",
+        /// Does one job at a time; now and then, one is long.
+        SingleWorker = "/mood/single",
     }
 }
 
 /// Delay of slow responses: far above normal latencies, far below any timeout.
 pub(super) const SLOW_DELAY: Duration = Duration::from_millis(200);
+
+/// The jobs of a single worker: most are short, and one in so many is long.
+pub(super) const SHORT_JOB: Duration = Duration::from_millis(40);
+/// See [`SHORT_JOB`]. A health check that waits for it must not time out.
+pub(super) const LONG_JOB: Duration = Duration::from_millis(500);
+/// See [`SHORT_JOB`].
+pub(super) const LONG_JOB_EVERY: u8 = 8;
 
 /// State of a running application.
 #[derive(Debug)]
@@ -46,6 +55,9 @@ struct Application {
     name: HeaderValue,
     /// Index in [`AppBehaviour::ALL`].
     behaviour: AtomicU8,
+    /// The single worker, and the number of its jobs, which wraps.
+    worker: Semaphore,
+    jobs: AtomicU8,
     next: Option<NextService>,
     /// Connections to the sidecar; at most as many as there were concurrent requests.
     idle: Mutex<Vec<DemoConnection>>,
@@ -53,7 +65,14 @@ struct Application {
 
 impl Application {
     fn new(name: HeaderValue, next: Option<NextService>) -> Self {
-        Self { name, behaviour: AtomicU8::new(0), next, idle: Mutex::default() }
+        Self {
+            name,
+            behaviour: AtomicU8::new(0),
+            worker: Semaphore::new(1),
+            jobs: AtomicU8::new(0),
+            next,
+            idle: Mutex::default(),
+        }
     }
 
     fn behaviour(&self) -> AppBehaviour {
@@ -72,6 +91,7 @@ impl Application {
         match self.behaviour() {
             AppBehaviour::Healthy => {}
             AppBehaviour::Slow => sleep(SLOW_DELAY).await,
+            AppBehaviour::SingleWorker => return self.work().await,
             AppBehaviour::Failing => {
                 return self.respond(StatusCode::SERVICE_UNAVAILABLE, "the bank is unavailable\n".to_owned());
             }
@@ -81,6 +101,19 @@ impl Application {
             Some(next) => self.call(next, &head.headers, greeting).await,
             None => self.respond(StatusCode::OK, greeting),
         }
+    }
+
+    async fn work(&self) -> Response<Full<Bytes>> {
+        let is_behind = self.worker.available_permits() == 0;
+        // The semaphore is never closed.
+        let _worker = self.worker.acquire().await;
+        let is_long = self.jobs.fetch_add(1, Relaxed) % LONG_JOB_EVERY == LONG_JOB_EVERY - 1;
+        sleep(if is_long { LONG_JOB } else { SHORT_JOB }).await;
+        let mut response = self.respond(StatusCode::OK, "done\n".to_owned());
+        if is_behind {
+            response.headers_mut().insert(BEHIND, HeaderValue::from_static("1"));
+        }
+        response
     }
 
     /// Calls the next service once, and appends its response to `greeting`. Retries are left to the sidecar.

@@ -15,6 +15,8 @@ use outrigger_types::{EndpointAddress, error_chain};
 pub(super) const INSTANCE: &str = "x-instance";
 /// Response header: the instance that called it.
 pub(super) const CALLER: &str = "x-caller";
+/// Response header: the job had to wait in the application for another one.
+pub(super) const BEHIND: &str = "x-behind";
 
 const MAX_BODY: BodyLimit = BodyLimit::Whole(1024 * 1024);
 
@@ -38,6 +40,8 @@ pub(super) struct FullResponse {
     pub(super) instance: Option<String>,
     /// Value of `x-caller`, if present.
     pub(super) caller: Option<String>,
+    /// Whether it has `x-behind`.
+    pub(super) was_behind: bool,
     /// The whole body.
     pub(super) body: Vec<u8>,
 }
@@ -103,6 +107,7 @@ impl DemoConnection {
             status: response.status().as_u16(),
             instance,
             caller,
+            was_behind: response.headers().contains_key(BEHIND),
             body: response.into_body().into(),
         })
     }

@@ -63,7 +63,9 @@ pub(super) fn write_details(fleet: &Fleet<'_>, out: &mut dyn Write) -> Result<()
            store    the sidecars of {servers} are its servers; all others are clients\n"
     )?;
     write_commands(fleet, out)?;
-    writeln!(out, "load: about {EDGE_RATE} requests per second to the edge\n")?;
+    if fleet.settings.scenario != Scenario::Queue {
+        writeln!(out, "load: about {EDGE_RATE} requests per second to the edge\n")?;
+    }
     Ok(out.flush()?)
 }
 

@@ -2,11 +2,11 @@
 //! services `web`, `cart` and `pay`, with mutual TLS. The sidecars discover each other by gossip, and three of them are
 //! servers of a store. One instance of `pay` is killed and restarted, one fails for a while, one is slow for a while,
 //! and no request may fail. Other scenarios shift a tenth of the traffic to another version while the store loses most
-//! of its servers, or run a canary for a good and a bad version.
+//! of its servers, run a canary for a good and a bad version, or give single workers one queue.
 //!
 //! The processes run this binary. `fleet` owns them, `load` sends requests, `tally` counts, `rotation` and `store`
 //! query the sidecars for members, endpoints and the leader, `plan` has the scenarios with steps (`store_scenario` for
-//! the store, `rollout` for the canaries), and `runner` runs all of it.
+//! the store, `rollout` for the canaries, `one_queue` for the limit), and `runner` runs all of it.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
 
@@ -17,6 +17,7 @@ mod faults;
 mod fleet;
 mod introduction;
 mod load;
+mod one_queue;
 mod plan;
 mod process;
 mod release;
@@ -54,8 +55,8 @@ pub use self::{
 pub struct DemoParams {
     /// The scenario.
     pub scenario: Scenario,
-    /// Length of the demo, at least five seconds; `None` runs until a signal. [`Scenario::Store`] and
-    /// [`Scenario::Canary`] end by themselves, and fail if they take longer.
+    /// Length of the demo, at least five seconds; `None` runs until a signal. All scenarios but
+    /// [`Scenario::Failures`] end by themselves, and fail if they take longer.
     pub length: Option<Duration>,
     /// Keeps configurations and logs.
     pub keep_logs: bool,
@@ -73,6 +74,8 @@ pub enum Scenario {
     /// A change that one sidecar rejects has no effect, a canary is promoted although the store loses its leader, and a
     /// bad canary is rolled back.
     Canary,
+    /// Jobs wait at instances with a single worker, until a limit gives them one queue.
+    Queue,
 }
 
 /// Result of the demo.

@@ -1,13 +1,17 @@
 //! Scenarios with steps, which decide on their next action and check the results. This file selects the scenario;
-//! `store_scenario` and `rollout` have the steps.
+//! `store_scenario`, `rollout` and `one_queue` have the steps.
+
+use std::ffi::OsStr;
 
 use super::{
     DemoError, Scenario,
+    application::{AppBehaviour, LONG_JOB, LONG_JOB_EVERY, SHORT_JOB},
     commands::{self, PERCENT, Shifted},
-    fleet::Fleet,
+    fleet::{Fleet, OTHER},
+    one_queue::{OneQueue, QueueAction},
     release,
     rollout::Rollout,
-    sidecar::NEW_VERSION,
+    sidecar::{NEW_VERSION, SERVICE},
     stages::NextAction,
     store::StoreState,
     store_scenario::StoreScenario,
@@ -23,6 +27,8 @@ pub(super) enum Plan {
     Store(StoreScenario),
     /// Progress of [`Scenario::Canary`].
     Canary(Rollout),
+    /// Progress of [`Scenario::Queue`].
+    Queue(OneQueue),
 }
 
 impl Plan {
@@ -32,6 +38,7 @@ impl Plan {
             Scenario::Failures => None,
             Scenario::Store => Some(Self::Store(StoreScenario::new(now))),
             Scenario::Canary => Some(Self::Canary(Rollout::new(now))),
+            Scenario::Queue => Some(Self::Queue(OneQueue::new(now))),
         }
     }
 
@@ -43,6 +50,10 @@ impl Plan {
                 false
             }
             Self::Canary(rollout) => rollout.count(sample, instance),
+            Self::Queue(scene) => {
+                scene.count(sample, instance);
+                false
+            }
         }
     }
 
@@ -51,6 +62,7 @@ impl Plan {
         match self {
             Self::Store(scenario) => scenario.next(store, now),
             Self::Canary(rollout) => rollout.next(store, now),
+            Self::Queue(scene) => scene.next(now),
         }
     }
 
@@ -82,6 +94,14 @@ impl Plan {
                 rollout.record_result(outcome, clock::now());
                 Ok(Some(message))
             }
+            Self::Queue(scene) => {
+                let outcome = match scene.action() {
+                    QueueAction::UseSingleWorkers => Ok(use_single_workers(fleet).await?),
+                    QueueAction::SetLimit => set_limit(fleet).await,
+                };
+                scene.record_result(outcome.clone().map(drop), clock::now());
+                Ok(Some(outcome.unwrap_or_else(|error| format!("cannot continue: {error}"))))
+            }
         }
     }
 
@@ -90,6 +110,7 @@ impl Plan {
         match self {
             Self::Store(scenario) => scenario.record_kill(instance, at),
             Self::Canary(rollout) => rollout.record_kill(instance, at),
+            Self::Queue(_) => {}
         }
     }
 
@@ -98,6 +119,7 @@ impl Plan {
         match self {
             Self::Store(scenario) => scenario.table(),
             Self::Canary(rollout) => rollout.table(),
+            Self::Queue(scene) => scene.table(),
         }
     }
 
@@ -106,6 +128,7 @@ impl Plan {
         match self {
             Self::Store(scenario) => scenario.faults(),
             Self::Canary(rollout) => rollout.faults(),
+            Self::Queue(scene) => scene.faults(),
         }
     }
 
@@ -118,6 +141,26 @@ impl Plan {
             Self::Canary(_) => {
                 "a good version was promoted although the leader was killed, and a bad one was rolled back"
             }
+            Self::Queue(_) => "with the limit, no job waited at a busy instance",
         }
     }
+}
+
+async fn use_single_workers(fleet: &Fleet<'_>) -> Result<String, DemoError> {
+    // The route of the carts leads to the instances before the other version.
+    for instance in 0..OTHER {
+        fleet.set_behaviour(instance, AppBehaviour::SingleWorker).await?;
+    }
+    let [short, long] = [SHORT_JOB, LONG_JOB].map(|job| job.as_millis());
+    Ok(format!(
+        "each {SERVICE} now does one job at a time: {short} ms, or {long} ms for one in {LONG_JOB_EVERY}"
+    ))
+}
+
+async fn set_limit(fleet: &Fleet<'_>) -> Result<String, String> {
+    let args = ["policies", "set", SERVICE, "concurrency.limit=1"];
+    // Safe to repeat.
+    commands::run(&args.map(OsStr::new), fleet.operator(), |output| output.status.success().then_some(()))
+        .await?;
+    Ok(format!("`outrigger {}` makes one queue", args.join(" ")))
 }

@@ -136,7 +136,7 @@ pub(super) fn table(periods: &[(String, Tally)], total: &Tally) -> String {
     text + "\n"
 }
 
-fn millis(latencies: &Latencies, percent: u8) -> String {
+pub(super) fn millis(latencies: &Latencies, percent: u8) -> String {
     let text = latencies.percentile(percent).map(|latency| format!("{:.1} ms", latency.as_secs_f64() * 1e3));
     text.unwrap_or_else(|| "-".to_owned())
 }

@@ -8,7 +8,7 @@ use tokio::{
 };
 
 use super::{
-    DemoError, DemoParams, DemoResult, StopSignals,
+    DemoError, DemoParams, DemoResult, Scenario, StopSignals,
     application::{AppBehaviour, SLOW_DELAY},
     faults::Faults,
     fleet::{CARTS, FAILING, Fleet, NAMES, SLOW, SPARE, UnexpectedExit, VICTIM},
@@ -56,7 +56,7 @@ pub(super) struct DemoRunner<'a> {
     second: Tally,
     faults: Faults,
     is_verbose: bool,
-    /// Whether changes of the leader are of interest: in a scenario with steps, or once the user has killed a sidecar.
+    /// Whether changes of the leader are of interest: in a scenario that kills it, or once the user has killed a sidecar.
     shows_leader: bool,
 }
 
@@ -74,7 +74,7 @@ impl<'a> DemoRunner<'a> {
             killed: [None; NAMES.len()],
             servers: watch::Sender::new(fleet.servers()),
             store: StoreState::default(),
-            shows_leader: plan.is_some(),
+            shows_leader: matches!(params.scenario, Scenario::Store | Scenario::Canary),
             plan,
             fleet,
             scheduled: schedule.actions().into(),
@@ -278,7 +278,7 @@ impl<'a> DemoRunner<'a> {
     ) -> Result<(), DemoError> {
         self.fleet.set_behaviour(instance, to).await?;
         match to {
-            AppBehaviour::Healthy => self.faults.end(instance, clock::now()),
+            AppBehaviour::Healthy | AppBehaviour::SingleWorker => self.faults.end(instance, clock::now()),
             AppBehaviour::Failing => self.faults.begin(instance, "fails", clock::now()),
             AppBehaviour::Slow => self.faults.begin(instance, "is slow", clock::now()),
         }

@@ -177,7 +177,8 @@ mod tests {
             for sender in 0..CARTS.len() {
                 let is_other = nth.is_some_and(|nth| number % nth == 0);
                 let latency = Duration::from_millis(1);
-                let sample = Sample { sender, started: began, latency, outcome: Ok(String::new()) };
+                let sample =
+                    Sample { sender, started: began, latency, was_behind: false, outcome: Ok(String::new()) };
                 walk.count(&sample, Some(if is_other { OTHER } else { 0 }));
             }
         }

@@ -13,6 +13,8 @@ pub(super) struct Sample {
     pub(super) started: Mono,
     /// Time from the first byte sent to the last byte received, or to the failure.
     pub(super) latency: Duration,
+    /// Whether it had to wait in the application for another job.
+    pub(super) was_behind: bool,
     /// The instance that responded, or why the request failed.
     pub(super) outcome: Result<String, LoadFailure>,
 }

@@ -321,6 +321,20 @@ fn a_good_canary_is_promoted_despite_leader_loss_and_a_bad_one_is_rolled_back() 
 
 #[test]
 #[ignore = "full level: a demo with sixteen processes"]
+fn jobs_wait_at_busy_instances_until_a_limit_makes_one_queue() {
+    let output = Demo::start(&["--scenario", "queue", "--seconds", "240"]).assert_clean_exit();
+    assert_fits(&output);
+    let behind = |row: &str| {
+        let line = output.lines().find(|line| line.starts_with(row));
+        let line = line.unwrap_or_else(|| panic!("no `{row}` in:\n{output}"));
+        line.split_whitespace().last().unwrap().parse::<u32>().unwrap()
+    };
+    assert!(behind("no limit") > 0 && behind("limit 1") == 0, "{output}");
+    assert!(output.contains("concurrency.limit=1") && output.contains("passed: "), "{output}");
+}
+
+#[test]
+#[ignore = "full level: a demo with sixteen processes"]
 fn the_commands_that_the_demo_prints_work_when_run_manually() {
     let mut demo = Demo::start(&["--verbose", "--seconds", "600"]);
     demo.read_until("load:");

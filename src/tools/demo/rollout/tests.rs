@@ -30,7 +30,8 @@ fn store_state(leader: Option<&str>, canary: Option<(u64, &str)>) -> StoreState 
 fn send(rollout: &mut Rollout, instance: usize, began: Mono) {
     for sender in (0..CARTS.len()).cycle().take(CARTS.len() * 300) {
         let outcome = Ok(NAMES[instance].to_owned());
-        let sample = Sample { sender, started: began, latency: Duration::from_millis(1), outcome };
+        let sample =
+            Sample { sender, started: began, latency: Duration::from_millis(1), was_behind: false, outcome };
         assert!(!rollout.count(&sample, Some(instance)));
     }
 }
@@ -38,7 +39,7 @@ fn send(rollout: &mut Rollout, instance: usize, began: Mono) {
 fn error_of(instance: Option<usize>, began: Mono) -> Sample {
     let instance = instance.map(|instance| NAMES[instance].to_owned());
     let outcome = Err(LoadFailure { reason: "status 503".to_owned(), instance });
-    Sample { sender: 0, started: began, latency: Duration::from_millis(1), outcome }
+    Sample { sender: 0, started: began, latency: Duration::from_millis(1), was_behind: false, outcome }
 }
 
 /// Up to the first requests of the good version.
